@@ -29,10 +29,8 @@ pub async fn set_key(
     request: pb::SetRecoveryKeyRequest,
 ) -> Result<pb::SetRecoveryKeyResponse, Status> {
     key::recipient(&request.recipient).map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let authentication_key = match &request.authentication_key[..] {
-        [] => None,
-        bytes => Some(AuthenticationKey::from_bytes(bytes).map_err(super::invalid_argument)?),
-    };
+    let authentication_key =
+        AuthenticationKey::from_bytes(&request.authentication_key).map_err(super::invalid_argument)?;
 
     let state = replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
     match records::snapshot_keys(&state) {

@@ -392,7 +392,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_overdue_snapshot_is_reported_after_a_grace_period() {
         let (replica, _controls) = replica::memory::start_controlled(State::default());
-        let keys = records::SnapshotKeys { recipient: "age1".into(), authentication_key: None };
+        let authentication_key = crate::snapshot::SnapshotRecoveryKey::generate().authentication_key();
+        let keys = records::SnapshotKeys { recipient: "age1".into(), authentication_key };
         records::put_snapshot_keys(&replica, &keys, Timestamp::now()).await.expect("set the key");
         let health = Registry::<Problem>::default();
         base::task::spawn("test", report_overdue(replica.clone(), Duration::from_secs(3600), health.clone()));

@@ -47,8 +47,7 @@ impl Capturer {
         let header = content::header(&state, &config.cluster_id, config.epoch, unix_now(), &keys.recipient);
         let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
         let bundles = self.trust.signing_cas().bundles();
-        // A backup without authentication is better than none. The status and `snapshot save` report it.
-        let header_hmac = keys.authentication_key.map_or_else(Vec::new, |key| key.sign(&header.digest()));
+        let header_hmac = keys.authentication_key.sign(&header.digest());
         let acme = config.acme.iter().flat_map(|acme| acme.to_pairs());
         let settings = crate::membership::ranges::adopt(&config.settings, &state);
         let manifest = SnapshotManifest {

@@ -7,7 +7,7 @@
 //! Anyone who knows the public key can create an age file, so the manifest also has an HMAC of that hash. Only the
 //! cluster can compute it, and nobody can copy it out of a file without the recovery key. It shows who chose the age
 //! file key, under which age authenticates every later chunk and the end. Unlike a signature at the end of the file, it
-//! is verified before the first row is read, cannot be stripped, and leaves the file readable after a rollback.
+//! is verified before the first row is read, and cannot be stripped.
 //!
 //! **Invariant:** the HMAC is as secret as the keys next to it, and never appears outside the encrypted content.
 
@@ -54,7 +54,7 @@ pub struct SnapshotManifest {
     /// The network settings fixed by `hactl cluster init`, keyed by name.
     #[prost(btree_map = "string, string", tag = "7")]
     pub settings: std::collections::BTreeMap<String, String>,
-    /// HMAC-SHA256 of `header_sha256` under the [`key::AuthenticationKey`]. Empty if the writer had no such key.
+    /// HMAC-SHA256 of `header_sha256` under the [`key::AuthenticationKey`].
     #[prost(bytes = "vec", tag = "8")]
     pub header_hmac: Vec<u8>,
 }
@@ -166,17 +166,6 @@ pub struct DecryptedSnapshot {
     pub manifest: SnapshotManifest,
     /// The cluster state stored in the snapshot, without history.
     pub state: State,
-    /// Whether the file proved its origin. False only with [`Unauthenticated::Allow`].
-    pub is_authenticated: bool,
-}
-
-/// What [`open`] does with a snapshot that has no proof of its origin.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unauthenticated {
-    /// Fails before any row is read.
-    Reject,
-    /// Trusts the file. One with an invalid proof is still rejected.
-    Allow,
 }
 
 /// Decrypts a snapshot file and verifies its origin, its checksums, every row and the hash of the resulting state.
@@ -184,11 +173,7 @@ pub enum Unauthenticated {
 ///
 /// # Errors
 /// Fails if the file is encrypted to another key, is corrupt or is not authentic.
-pub fn open(
-    input: impl Read,
-    key: &SnapshotRecoveryKey,
-    unauthenticated: Unauthenticated,
-) -> Result<DecryptedSnapshot, Error> {
+pub fn open(input: impl Read, key: &SnapshotRecoveryKey) -> Result<DecryptedSnapshot, Error> {
     let invalid = |what: String| Error::Invalid(what);
     let reader = SnapshotFileReader::begin(input).map_err(|error| invalid(error.to_string()))?;
     let header = reader.header().clone();
@@ -215,7 +200,9 @@ pub fn open(
     if manifest.header_sha256 != header_digest.as_ref() {
         return Err(invalid("its header was exchanged: it is not the one its content was written under".into()));
     }
-    let is_authenticated = authenticate(&manifest, key, unauthenticated)?;
+    if !key.authentication_key().verifies(&manifest.header_sha256, &manifest.header_hmac) {
+        return Err(invalid("it is forged: the cluster of this recovery key did not save it".into()));
+    }
 
     let mut restore = StateLoader::new();
     let mut count = 0;
@@ -242,7 +229,7 @@ pub fn open(
     if state.revision() != header.revision || format!("{:032x}", state.hash()) != header.state_hash {
         return Err(invalid("its state is not the one its header names".into()));
     }
-    Ok(DecryptedSnapshot { header, manifest, state, is_authenticated })
+    Ok(DecryptedSnapshot { header, manifest, state })
 }
 
 /// Returns the whole input, provided that its age header ends within [`MAX_AGE_HEADER_BYTES`].
@@ -253,30 +240,6 @@ fn limit_age_header(mut input: impl Read) -> io::Result<impl Read> {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the age header is incomplete or too long"));
     }
     Ok(io::Cursor::new(start).chain(input))
-}
-
-/// Verifies the manifest's HMAC. Returns `false` if there is none and that is allowed.
-fn authenticate(
-    manifest: &SnapshotManifest,
-    key: &SnapshotRecoveryKey,
-    unauthenticated: Unauthenticated,
-) -> Result<bool, Error> {
-    if key.authentication_key().verifies(&manifest.header_sha256, &manifest.header_hmac) {
-        return Ok(true);
-    }
-    if !manifest.header_hmac.is_empty() {
-        return Err(Error::Invalid("it is forged: the cluster of this recovery key did not save it".into()));
-    }
-
-    match unauthenticated {
-        Unauthenticated::Allow => Ok(false),
-        Unauthenticated::Reject => Err(Error::Invalid(
-            "it is not authenticated: either an earlier hactl saved it or set its recovery key, or it is forged. \
-             Anyone who could write to its folder or bucket could have created it, and would control the restored \
-             cluster and its machines. If you are sure of its origin, add --allow-unauthenticated"
-                .into(),
-        )),
-    }
 }
 
 fn read_item(plain: &mut impl Read) -> io::Result<Option<ItemKind>> {
@@ -338,8 +301,8 @@ mod tests {
         writer.finish().expect("finish")
     }
 
-    fn rejection(file: &[u8], key: &SnapshotRecoveryKey, unauthenticated: Unauthenticated) -> String {
-        open(file, key, unauthenticated).err().expect("rejected").to_string()
+    fn rejection(file: &[u8], key: &SnapshotRecoveryKey) -> String {
+        open(file, key).err().expect("rejected").to_string()
     }
 
     #[test]
@@ -348,14 +311,10 @@ mod tests {
         let state = State::default();
         let header = header(&state, "c-1", 1, 1_700_000_000, &key.recipient());
 
-        let without_hmac = saved_with(&state, &header, Vec::new());
-        assert!(rejection(&without_hmac, &key, Unauthenticated::Reject).contains("--allow-unauthenticated"));
-        assert!(!open(without_hmac.as_slice(), &key, Unauthenticated::Allow).expect("allowed").is_authenticated);
-
         let of_other_key = SnapshotRecoveryKey::generate().authentication_key().sign(&header.digest());
         let of_other_header = key.authentication_key().sign(&SnapshotFileHeader::default().digest());
-        for hmac in [of_other_key, of_other_header, vec![0]] {
-            let error = rejection(&saved_with(&state, &header, hmac), &key, Unauthenticated::Allow);
+        for hmac in [of_other_key, of_other_header, vec![0], Vec::new()] {
+            let error = rejection(&saved_with(&state, &header, hmac), &key);
             assert!(error.starts_with("it is forged"), "{error}");
         }
     }
@@ -385,7 +344,7 @@ mod tests {
             [first, &rest[AGE_CHUNK_BYTES..]].concat(),
             [first, &forged[second_chunk(&forged)..]].concat(),
         ] {
-            let error = rejection(&pack(&header, &content), &key, Unauthenticated::Allow);
+            let error = rejection(&pack(&header, &content), &key);
             assert!(error.contains("content is damaged"), "{error}");
         }
     }
@@ -410,21 +369,21 @@ mod tests {
             (pack(&with_escape, &content), "control characters"),
             (pack(&header, many_recipients.as_bytes()), "too long"),
         ] {
-            let error = rejection(&file, &key, Unauthenticated::Allow);
+            let error = rejection(&file, &key);
             assert!(error.contains(reason), "{error}");
         }
     }
 
-    /// Encryption is randomized, so these files are read and not compared. They must never be written again.
+    /// Encryption is randomized, so this file is read and not compared. It is written again only for a new format.
     #[test]
-    fn golden_files_stay_readable() {
+    fn the_golden_file_stays_readable() {
         let key = SnapshotRecoveryKey::parse(GOLDEN_KEY).expect("a key");
-        let path = |name: &str| format!("{}/../../tests/golden/snapshot/{name}.bin", env!("CARGO_MANIFEST_DIR"));
-        for (name, is_authenticated) in [("authenticated", true), ("unauthenticated", false)] {
-            let file = std::fs::read(path(name)).expect("golden file");
-            let opened = open(file.as_slice(), &key, Unauthenticated::Allow).expect(name);
-            assert_eq!(opened.is_authenticated, is_authenticated);
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/snapshot/authenticated.bin");
+        let read = || std::fs::read(path).expect("golden file");
+        if std::env::var_os("HACTL_GOLDEN").is_some() && check(read().as_slice()).is_err() {
+            std::fs::write(path, saved(&State::default(), &key)).expect("write");
         }
+        open(read().as_slice(), &key).expect("readable");
     }
 
     #[test]
@@ -436,7 +395,7 @@ mod tests {
         let (header, sums) = check(file.as_slice()).expect("checked");
         assert_eq!((header.revision, header.objects), (300, 100));
         assert!(sums.chunks > 1);
-        let opened = open(file.as_slice(), &key, Unauthenticated::Reject).expect("opened");
+        let opened = open(file.as_slice(), &key).expect("opened");
         assert_eq!(opened.manifest.master_secrets, b"[]");
         assert_eq!(opened.state.hash(), state.hash());
         assert_eq!(opened.state.compacted(), state.revision());
@@ -451,14 +410,14 @@ mod tests {
         let state = fixture_state();
         let key = SnapshotRecoveryKey::generate();
         let file = saved(&state, &key);
-        let error = rejection(&file, &SnapshotRecoveryKey::generate(), Unauthenticated::Allow);
+        let error = rejection(&file, &SnapshotRecoveryKey::generate());
         assert!(error.contains(&key.recipient()), "{error}");
 
         // Combine the chunks of one file with the header of another.
         let (header, content) = unpack(&file);
         let forged = pack(&SnapshotFileHeader { epoch: 9, ..header }, &content);
         assert!(check(forged.as_slice()).is_ok(), "its checksums hold");
-        let error = rejection(&forged, &key, Unauthenticated::Allow);
+        let error = rejection(&forged, &key);
         assert!(error.contains("exchanged"), "{error}");
     }
 }

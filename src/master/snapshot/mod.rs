@@ -15,15 +15,10 @@ mod s3;
 pub(crate) mod source;
 pub mod target;
 
-pub use content::{DecryptedSnapshot, SnapshotManifest, Unauthenticated, check, open};
+pub use content::{DecryptedSnapshot, SnapshotManifest, check, open};
 pub use format::{SnapshotChunkTotals, SnapshotFileHeader};
 pub use key::SnapshotRecoveryKey;
 pub use target::{AutoSnapshotConfig, SnapshotDestination};
-
-/// The warning about a cluster that cannot authenticate its snapshots, with the remedy.
-pub const UNAUTHENTICATED_WARNING: &str = "snapshots are not authenticated, so restoring one needs \
-    --allow-unauthenticated: once all masters and this command are upgraded, run `hactl cluster recovery-key rotate` \
-    and save a snapshot";
 
 /// Formats a Unix time in seconds for display, such as `2026-11-21 05:15:00 UTC`.
 pub fn display_time(seconds: i64) -> String {

@@ -34,12 +34,14 @@ pub struct SnapshotFileInputs {
 }
 
 impl SnapshotFileInputs {
-    /// Creates a snapshot source from a given state, with an empty manifest.
+    /// Creates a snapshot source from a given state, with a manifest that only authenticates it.
     #[cfg(test)]
-    pub fn from_state(state: State, header: SnapshotFileHeader) -> Self {
+    pub fn from_state(state: State, header: SnapshotFileHeader, key: &super::SnapshotRecoveryKey) -> Self {
         static TEST_SLOTS: Semaphore = Semaphore::const_new(Semaphore::MAX_PERMITS);
         let permit = TEST_SLOTS.try_acquire().expect("a free slot");
-        Self { header, state: Arc::new(state), manifest: SnapshotManifest::default(), _permit: permit }
+        let header_hmac = key.authentication_key().sign(&header.digest());
+        let manifest = SnapshotManifest { header_hmac, ..SnapshotManifest::default() };
+        Self { header, state: Arc::new(state), manifest, _permit: permit }
     }
 
     /// Writes the snapshot file to `out`. Blocks.
@@ -54,8 +56,7 @@ impl SnapshotFileInputs {
     pub fn stream(self) -> SnapshotPartStream {
         let (parts, stream) = mpsc::channel(MAX_BUFFERED_PARTS);
         let write = task::blocking(move || {
-            let authenticated = !self.manifest.header_hmac.is_empty();
-            let writer = SnapshotDownloadWriter { parts: parts.clone(), authenticated };
+            let writer = SnapshotDownloadWriter { parts: parts.clone() };
             let out = BufWriter::with_capacity(PART_BYTES, writer);
             let written = self.write(out).and_then(|out| out.into_inner().map_err(io::IntoInnerError::into_error));
             if let Err(error) = written {
@@ -71,14 +72,13 @@ impl SnapshotFileInputs {
 /// A writer that sends its bytes as the messages of a snapshot download.
 struct SnapshotDownloadWriter {
     parts: mpsc::Sender<Result<pb::SnapshotPart, Status>>,
-    authenticated: bool,
 }
 
 impl Write for SnapshotDownloadWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = bytes.len().min(PART_BYTES);
         let data = bytes::Bytes::copy_from_slice(&bytes[..taken]);
-        let part = pb::SnapshotPart { data, authenticated: self.authenticated };
+        let part = pb::SnapshotPart { data };
         let gone = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the receiver disconnected");
         self.parts.blocking_send(Ok(part)).map_err(gone)?;
         Ok(taken)

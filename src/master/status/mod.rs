@@ -292,9 +292,6 @@ impl Reporter {
         for status in response.members.iter().filter_map(|member| member.status.as_ref()) {
             response.notices.extend(status.notices.iter().map(|notice| format!("master {} {notice}", status.name)));
         }
-        if crate::storage::records::snapshot_keys(&state).is_some_and(|keys| keys.authentication_key.is_none()) {
-            response.notices.push(crate::snapshot::UNAUTHENTICATED_WARNING.to_owned());
-        }
         response.notices.extend(self.certificate_notices(&state).await);
         // Without a leader, the readiness of the nodes is not known, and no pod can move.
         if leader.is_some() {

@@ -75,10 +75,8 @@ pub struct RaftMemberRecord {
 pub struct SnapshotKeys {
     /// The public key to which snapshot files are encrypted.
     pub recipient: String,
-    /// The key that authenticates them. `None` if an earlier version set the recovery key. It is not encrypted at rest,
-    /// because a leader of such a version would delete a rotated encryption key that this record still needs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub authentication_key: Option<AuthenticationKey>,
+    /// The key that authenticates them. It is not encrypted at rest.
+    pub authentication_key: AuthenticationKey,
 }
 
 /// The status of the leader's automatic snapshots, stored in the replicated state.
@@ -432,14 +430,11 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_forms_of_the_snapshot_keys_never_change() {
-        let earlier = serde_json::json!({"recipient": "age1x"});
-        let current = serde_json::json!({"recipient": "age1x", "authentication_key": vec![7; 32]});
-        for stored in [earlier, current] {
-            let keys: SnapshotKeys = serde_json::from_value(stored.clone()).expect("readable");
-            assert_eq!(serde_json::json!(keys), stored);
-            assert!(!format!("{keys:?}").contains('7'), "the secret is not logged");
-        }
+    fn the_stored_form_of_the_snapshot_keys_never_changes() {
+        let stored = serde_json::json!({"recipient": "age1x", "authentication_key": vec![7; 32]});
+        let keys: SnapshotKeys = serde_json::from_value(stored.clone()).expect("readable");
+        assert_eq!(serde_json::json!(keys), stored);
+        assert!(!format!("{keys:?}").contains('7'), "the secret is not logged");
     }
 
     #[test]

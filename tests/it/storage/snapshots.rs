@@ -320,26 +320,3 @@ fn a_lost_recovery_key_is_replaced() {
     let found = std::process::Command::new("grep").args(["-rl", secret]).arg(local.dir()).output().expect("grep");
     assert_eq!(text(&found.stdout), "");
 }
-
-#[test]
-fn an_unauthenticated_snapshot_needs_a_flag() {
-    const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/snapshot/unauthenticated.bin");
-    const KEY: &str = "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX";
-    let dir = tempfile::tempdir().expect("dir");
-    std::fs::write(dir.path().join("key"), KEY).expect("written");
-    let run = |arguments: &[&str]| {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_hactl"));
-        command.args(["cluster", "snapshot"]).args(arguments).args([FILE, "--recovery-key-file", "key"]);
-        command.current_dir(dir.path()).output().expect("hactl runs")
-    };
-
-    for arguments in [&["verify"][..], &["restore", "--data-dir", "data", "--node-name", "m"]] {
-        let output = run(arguments);
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success() && error.contains("--allow-unauthenticated"), "{error}");
-    }
-    assert!(!dir.path().join("data").exists());
-
-    let output = run(&["verify", "--allow-unauthenticated"]);
-    assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("not authenticated"));
-}

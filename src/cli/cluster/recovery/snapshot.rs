@@ -13,9 +13,7 @@ use daemon::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig
 use daemon::settings::SettingFlags;
 use daemon::{advertise, cleanup, config, lock, prepare, setting, systemd};
 use master::membership::epoch;
-use master::snapshot::{
-    self, DecryptedSnapshot, SnapshotChunkTotals, SnapshotFileHeader, SnapshotRecoveryKey, Unauthenticated,
-};
+use master::snapshot::{self, DecryptedSnapshot, SnapshotChunkTotals, SnapshotFileHeader, SnapshotRecoveryKey};
 use rpc::{pb, pki};
 use serde_json::json;
 
@@ -128,21 +126,16 @@ impl SnapshotSaveArgs {
         let mut parts = client.save_snapshot(pb::SaveSnapshotRequest {}).await.map_err(admin::rpc_error)?.into_inner();
         let write_failed = || format!("cannot write {}", pending.display());
         let mut bytes = 0;
-        let mut is_authenticated = false;
         loop {
             let part = tokio::time::timeout(RECEIVE_TIMEOUT, parts.message()).await;
             let part = part.context("timed out waiting for the master; try again")?;
             let Some(part) = part.map_err(admin::rpc_error)? else { break };
             file.write_all(&part.data).with_context(write_failed)?;
-            is_authenticated = part.authenticated;
             bytes += part.data.len() as u64;
             progress.update_on_terminal(&format!("{} KiB", bytes >> 10));
         }
         file.sync_all().with_context(write_failed)?;
         progress.done("received");
-        if !is_authenticated {
-            note(snapshot::UNAUTHENTICATED_WARNING);
-        }
         Ok(())
     }
 }
@@ -188,20 +181,10 @@ fn check(file: &Path) -> Result<(SnapshotFileHeader, SnapshotChunkTotals)> {
     snapshot::check(open(file)?).with_context(|| format!("{} cannot be used", file.display()))
 }
 
-/// The `--allow-unauthenticated` flag of the commands that decrypt a snapshot.
-#[derive(Clone, Copy, Debug, clap::Args)]
-struct TrustFlag {
-    /// Accept a snapshot without proof of its origin, such as one of an earlier hactl. Whoever could write to its
-    /// folder or bucket could have forged it
-    #[arg(long)]
-    allow_unauthenticated: bool,
-}
-
 /// Decrypts and verifies a snapshot file in memory. Blocks.
-fn decrypt(file: &Path, key: &SnapshotRecoveryKey, trust: TrustFlag) -> Result<DecryptedSnapshot> {
-    let unauthenticated = if trust.allow_unauthenticated { Unauthenticated::Allow } else { Unauthenticated::Reject };
+fn decrypt(file: &Path, key: &SnapshotRecoveryKey) -> Result<DecryptedSnapshot> {
     let unusable = || format!("{} cannot be used", file.display());
-    let opened = snapshot::open(open(file)?, key, unauthenticated).with_context(unusable)?;
+    let opened = snapshot::open(open(file)?, key).with_context(unusable)?;
     snapshot::auto::check_name(file, &opened.header).with_context(unusable)?;
     if opened.header.created > pki::unix_now() + CLOCK_TOLERANCE_SECONDS {
         note("this snapshot is dated in the future, so a clock is or was wrong: one with an earlier date may be newer");
@@ -221,8 +204,6 @@ pub struct SnapshotVerifyArgs {
     file: PathBuf,
     #[command(flatten)]
     key: RecoveryKeyFlag,
-    #[command(flatten)]
-    trust: TrustFlag,
     /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
@@ -233,18 +214,18 @@ impl SnapshotVerifyArgs {
         let key = self.key.find()?;
         let file = self.file.clone();
         let has_key = key.is_some();
-        let (header, sums, is_authenticated) = blocking(move || -> Result<_> {
+        let (header, sums) = blocking(move || -> Result<_> {
             let (header, sums) = check(&file)?;
-            let Some(key) = key else { return Ok((header, sums, false)) };
+            let Some(key) = key else { return Ok((header, sums)) };
             // The file may have been replaced since it was checked, so report the header that was authenticated.
-            let opened = decrypt(&file, &key, self.trust)?;
-            Ok((opened.header, sums, opened.is_authenticated))
+            let opened = decrypt(&file, &key)?;
+            Ok((opened.header, sums))
         })
         .await?;
         if self.output.is_some() {
             let mut document = to_json(&self.file, &header, sums);
             document["contentVerified"] = json!(has_key);
-            document["authenticated"] = json!(is_authenticated);
+            document["authenticated"] = json!(has_key);
             println!("{}", serde_json::to_string_pretty(&document)?);
             return Ok(());
         }
@@ -258,16 +239,11 @@ impl SnapshotVerifyArgs {
         );
         println!("recipient   {}", header.recipient);
         println!("checksums   {} and the whole file: valid", pluralize(sums.chunks, "chunk"));
-        if is_authenticated {
-            println!("origin      authenticated with the recovery key");
-        } else if has_key {
-            println!("origin      not authenticated; the file could be forged");
-        } else {
-            println!("origin      not checked; without the recovery key a forged file looks the same");
-        }
         if has_key {
+            println!("origin      authenticated with the recovery key");
             println!("content     decrypted; every row is valid and the recomputed state hash matches");
         } else {
+            println!("origin      not checked; without the recovery key a forged file looks the same");
             println!("content     not checked; --recovery-key-file checks it too");
         }
         Ok(())
@@ -283,8 +259,6 @@ pub struct SnapshotRestoreArgs {
     file: PathBuf,
     #[command(flatten)]
     key: RecoveryKeyFlag,
-    #[command(flatten)]
-    trust: TrustFlag,
     #[command(flatten)]
     data_dir: DataDirFlag,
     /// Address or name at which users, nodes and other masters reach this machine [default: unchanged, or the address
@@ -324,14 +298,10 @@ impl SnapshotRestoreArgs {
         let file = self.file.clone();
         let opened = blocking(move || -> Result<_> {
             check(&file)?;
-            decrypt(&file, &key, self.trust)
+            decrypt(&file, &key)
         })
         .await?;
-        progress.done(if opened.is_authenticated {
-            "intact and authenticated"
-        } else {
-            "intact, but not authenticated"
-        });
+        progress.done("intact and authenticated");
 
         let mut flags = self.flags.clone();
         let mut recorded = current.as_ref().map(|current| current.settings.clone()).unwrap_or_default();

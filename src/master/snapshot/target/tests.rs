@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use state::{Command, Key, PutObjectOp, RaftEntryId, RecordHeader, State, StoreTransactionOp};
 
 use super::*;
-use crate::snapshot::{SnapshotRecoveryKey, Unauthenticated, open};
+use crate::snapshot::{SnapshotRecoveryKey, open};
 
 #[test]
 fn only_absolute_paths_and_s3_urls_are_destinations() {
@@ -117,7 +117,7 @@ fn snapshot_source(key: &SnapshotRecoveryKey) -> SnapshotFileInputs {
         &Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() },
     );
     let header = content::header(&state, "c-1", 1, 1_700_000_000, &key.recipient());
-    SnapshotFileInputs::from_state(state, header)
+    SnapshotFileInputs::from_state(state, header, key)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -133,7 +133,7 @@ async fn snapshots_can_be_written_listed_and_deleted() {
             SnapshotDestination::Directory(dir) => std::fs::read(dir.join("one.snapshot")).expect("read"),
             SnapshotDestination::ObjectStore { .. } => bucket.objects.lock()["backups/one/one.snapshot"].clone(),
         };
-        assert_eq!(open(bytes.as_slice(), &key, Unauthenticated::Allow).expect("whole").header.objects, 1, "{target}");
+        assert_eq!(open(bytes.as_slice(), &key).expect("whole").header.objects, 1, "{target}");
         target.remove("one.snapshot").await.expect("remove");
         assert_eq!(target.list().await.expect("names"), [""; 0], "{target}");
     }
