@@ -56,6 +56,17 @@ pub enum DataDirError {
         .0.display()
     )]
     NotInstalled(PathBuf),
+    /// The directory has a format before [`state::DATA_FORMAT`].
+    #[error(
+        "{dir} was written by an earlier hactl, from which there is no upgrade; nothing was changed. Keep using that \
+         hactl, or delete the data and start over: `hactl local down --delete` for a local cluster, otherwise `hactl \
+         cluster leave --force --data-dir {dir}`. See docs/upgrades.md#oldest-supported-build",
+        dir = .0.display()
+    )]
+    OlderFormat(PathBuf),
+    /// The directory has a format after [`state::DATA_FORMAT`].
+    #[error("{} was written by a newer hactl: install that one here again; nothing was changed", .0.display())]
+    NewerFormat(PathBuf),
     /// `init` or `join` has already completed in the directory.
     #[error(
         "{} already belongs to cluster {cluster_id} as `{name}`; `hactl cluster leave` undoes that and keeps volume \

@@ -1,16 +1,22 @@
 //! `<data-dir>/hactl.json`: the cluster membership and roles that `init` or `join` set up for this machine. The file is
 //! written last, so a data directory without it does not belong to any cluster.
+//!
+//! **Invariant:** a command loads this file before it opens a database or writes to the directory, so a directory of
+//! another format stays untouched.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::Flock;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use state::DATA_FORMAT;
 
 use crate::error::{DataDirError, ErrorContextExt, Result};
 use crate::settings::{ResolvedSettings, SettingFlags};
-use crate::{cleanup, lock};
+use crate::{cleanup, lock, setting};
 
 /// Default data directory of a master or node.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/hactl";
@@ -26,6 +32,9 @@ const DRAFT_MARKER: &str = "draft";
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Installation {
+    /// The [`DATA_FORMAT`] of everything in the data directory; 0 if the file states none.
+    #[serde(default)]
+    pub format: u32,
     /// ID of the cluster.
     pub cluster_id: String,
     /// Epoch of the cluster when this machine joined, or was last restored or recovered.
@@ -41,6 +50,13 @@ pub struct Installation {
     /// Settings given to `init` or `join`, by name.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
+}
+
+/// The part of `hactl.json` that is the same in every format.
+#[derive(Deserialize)]
+struct FormatHeader {
+    #[serde(default)]
+    format: u32,
 }
 
 /// The master role of a machine, as recorded in `hactl.json`.
@@ -86,8 +102,41 @@ impl Installation {
     /// Reads `hactl.json` from `data_dir`.
     ///
     /// # Errors
-    /// Fails if the file is missing, unreadable or corrupt.
+    /// Fails if the file is missing, unreadable or corrupt, or if the directory has another format.
     pub fn load(data_dir: &Path) -> Result<Self> {
+        let header: FormatHeader = Self::read(data_dir)?;
+        match header.format.cmp(&DATA_FORMAT) {
+            Ordering::Less => Err(DataDirError::OlderFormat(data_dir.to_owned()).into()),
+            Ordering::Equal => Self::read(data_dir),
+            Ordering::Greater => Err(DataDirError::NewerFormat(data_dir.to_owned()).into()),
+        }
+    }
+
+    /// Reads `hactl.json` in order to remove the machine's pods and files, which an older format does not prevent. The
+    /// settings of such a format may be invalid now, so only the Docker host and the IPv4 pod range are kept.
+    ///
+    /// # Errors
+    /// Fails if the file is missing, unreadable or corrupt, or if the directory has a newer format.
+    pub fn load_for_removal(data_dir: &Path) -> Result<Self> {
+        let header: FormatHeader = Self::read(data_dir)?;
+        if header.format >= DATA_FORMAT {
+            return Self::load(data_dir);
+        }
+
+        let mut installation: Self = Self::read(data_dir)?;
+        let cluster_cidr = setting!(cluster_cidr).name;
+        let kept = [setting!(docker_host).name, cluster_cidr];
+        installation.settings.retain(|name, _| kept.contains(&name.as_str()));
+        // An IPv6 range for pods is valid only together with one for Services.
+        if let Some(ranges) = installation.settings.get_mut(cluster_cidr)
+            && let Some(comma) = ranges.find(',')
+        {
+            ranges.truncate(comma);
+        }
+        Ok(installation)
+    }
+
+    fn read<T: DeserializeOwned>(data_dir: &Path) -> Result<T> {
         let path = data_dir.join(FILE);
         let text = match std::fs::read(&path) {
             Ok(text) => text,
@@ -272,6 +321,36 @@ mod tests {
     }
 
     #[test]
+    fn a_node_of_an_older_format_can_only_be_removed() {
+        let dir = tempfile::tempdir().expect("dir");
+        let stored = serde_json::json!({
+            "cluster_id": "c1", "epoch": 1, "name": "n", "node": {"name": "n", "uid": "u", "masters": []},
+            "settings": {"cluster-cidr": "10.8.0.0/16,fd00:1::/56", "docker-host": "unix:///d", "unknown": "1"},
+        });
+        std::fs::write(dir.path().join(FILE), stored.to_string()).expect("write");
+
+        for error in [Installation::load(dir.path()).err(), SetupGuard::begin(dir.path()).err()] {
+            assert!(matches!(error, Some(crate::Error::DataDir(DataDirError::OlderFormat(_)))), "{error:?}");
+        }
+        assert_eq!(std::fs::read_dir(dir.path()).expect("list").count(), 1);
+
+        let installation = Installation::load_for_removal(dir.path()).expect("readable");
+        let settings = installation.resolve_settings().expect("valid");
+        assert_eq!(settings.docker_host, "unix:///d");
+        assert_eq!(settings.cluster_cidr.to_string(), "10.8.0.0/16");
+    }
+
+    #[test]
+    fn a_newer_format_is_not_reported_as_damage() {
+        let dir = tempfile::tempdir().expect("dir");
+        let stored = serde_json::json!({"format": DATA_FORMAT + 1, "unknown": true});
+        std::fs::write(dir.path().join(FILE), stored.to_string()).expect("write");
+        for loaded in [Installation::load(dir.path()), Installation::load_for_removal(dir.path())] {
+            assert!(matches!(loaded, Err(crate::Error::DataDir(DataDirError::NewerFormat(_)))), "{loaded:?}");
+        }
+    }
+
+    #[test]
     fn a_used_or_foreign_directory_is_rejected() {
         let dir = tempfile::tempdir().expect("dir");
         std::fs::write(dir.path().join("letters.txt"), "dear").expect("write");
@@ -279,6 +358,7 @@ mod tests {
         assert!(error.contains("letters.txt"), "{error}");
         std::fs::remove_file(dir.path().join("letters.txt")).expect("remove");
         let installation = Installation {
+            format: DATA_FORMAT,
             cluster_id: "c1".into(),
             epoch: 1,
             name: "m".into(),

@@ -109,6 +109,7 @@ pub fn init_after_preflight(options: ClusterInitOptions) -> Result<Installation>
         masters: vec![options.advertise_api.clone()],
     });
     let installation = Installation {
+        format: state::DATA_FORMAT,
         cluster_id: created.cluster_id,
         epoch: created.epoch,
         name: options.name,
@@ -193,6 +194,7 @@ async fn register(options: MachineJoinOptions, cloud: Option<&control::cloud::Cl
     shared.extend(joined.settings);
     let recorded = settings_to_record(options.flags.given(), shared);
     let installation = Installation {
+        format: state::DATA_FORMAT,
         cluster_id: joined.cluster_id,
         epoch: joined.epoch,
         name: options.name,

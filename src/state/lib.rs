@@ -55,6 +55,10 @@ pub const VERSION: u32 = 11;
 /// The oldest state version whose apply rules this build implements.
 pub const OLDEST_VERSION: u32 = 8;
 
+/// The format of data directories and snapshot files. Those of any other format are rejected before they are used, so
+/// raising it withdraws all upgrades from earlier builds. See "Compatibility" in `CONTRIBUTING.md`.
+pub const DATA_FORMAT: u32 = 2;
+
 /// The version of an empty state. Every log begins with it, and its first leader raises it at once. Until then the
 /// rules of [`OLDEST_VERSION`] apply.
 const INITIAL_VERSION: u32 = 1;

@@ -59,7 +59,7 @@ impl ClusterLeaveArgs {
     /// Deregisters this machine, stops hactl, and removes its pods, network rules and files.
     pub async fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        let installation = Installation::load(&data_dir)?;
+        let installation = Installation::load_for_removal(&data_dir)?;
         let has_copied_node = installation.node.is_some() && kubelet::is_copy(&data_dir);
         let is_copy = has_copied_node || advertise::is_copied_master(&data_dir);
         if is_copy {

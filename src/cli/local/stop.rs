@@ -171,7 +171,7 @@ async fn teardown(layout: &LocalClusterLayout, name: &str) -> Result<()> {
     if !Installation::exists(&data_dir) {
         return Ok(());
     }
-    let installation = Installation::load(&data_dir)?;
+    let installation = Installation::load_for_removal(&data_dir)?;
     let Some(node) = &installation.node else { return Ok(()) };
     let docker = installation.resolve_settings()?.docker_host.clone();
     roles::remove_network(&data_dir, &installation, node).await?;

@@ -70,6 +70,7 @@ impl UpArgs {
         let dir = self.dir.path();
         let current = if local_dir::has_cluster(&dir) { Some(LocalClusterLayout::load(&dir)?) } else { None };
         if let Some(layout) = &current {
+            check_data_dirs(layout)?;
             self.warn_about_ignored_flags(layout)?;
         }
         let size = |flag: Option<usize>, first: usize| flag.unwrap_or(if current.is_some() { 0 } else { first });
@@ -441,6 +442,17 @@ pub fn lock(dir: &Path) -> Result<Flock<std::fs::File>> {
         created.with_context(|| format!("cannot write in {}; choose another place with --dir", dir.display()))?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock)
         .map_err(|_| anyhow::anyhow!("another `hactl local up` or `down` works in {}; wait for it", dir.display()))
+}
+
+/// Fails if this build cannot use the data directory of one of the machines.
+fn check_data_dirs(layout: &LocalClusterLayout) -> Result<()> {
+    for name in layout.names() {
+        let data_dir = layout.data_dir(&name);
+        if Installation::exists(&data_dir) {
+            Installation::load(&data_dir)?;
+        }
+    }
+    Ok(())
 }
 
 /// Fails if all masters have lost their data but nodes or the recovery key remain, because creating a new cluster would

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Numbers are little-endian. The header is a protobuf message with an append-only schema; any other change needs a new
-//! format version. Files are written and read in a single pass, so they may be larger than memory.
+//! [`DATA_FORMAT`]. Files are written and read in a single pass, so they may be larger than memory.
 //!
 //! [`super::content`] describes the encrypted content.
 
@@ -15,11 +15,10 @@ use std::io::{self, Read, Write};
 
 use prost::Message;
 use ring::digest;
+use state::DATA_FORMAT;
 
 /// The first eight bytes of every snapshot file.
 pub const MAGIC: &[u8; 8] = b"HACTLSNP";
-/// Version of the snapshot container format that this build reads and writes.
-pub const FORMAT_VERSION: u32 = 1;
 /// Size of the chunks that are written to a snapshot file, in bytes. A reader accepts up to four times as much.
 const CHUNK_BYTES: usize = 256 << 10;
 const MAX_CHUNK_BYTES: usize = 4 * CHUNK_BYTES;
@@ -107,7 +106,7 @@ impl<W: Write> SnapshotFileWriter<W> {
         let header = header.encode_to_vec();
         let length = u32::try_from(header.len()).map_err(io::Error::other)?;
         this.emit(MAGIC)?;
-        this.emit(&FORMAT_VERSION.to_le_bytes())?;
+        this.emit(&DATA_FORMAT.to_le_bytes())?;
         this.emit(&length.to_le_bytes())?;
         this.emit(&crc32fast::hash(&header).to_le_bytes())?;
         this.emit(&header)?;
@@ -191,7 +190,7 @@ impl<R: Read> SnapshotFileReader<R> {
     /// Reads and verifies the header of a snapshot file.
     ///
     /// # Errors
-    /// Fails if the input is not a snapshot, has a newer format or has a corrupt header.
+    /// Fails if the input is not a snapshot, has another format or has a corrupt header.
     pub fn begin(mut input: R) -> io::Result<Self> {
         let mut file_hash = digest::Context::new(&digest::SHA256);
         let prefix: [u8; 20] = read_array(&mut input, "the header")?;
@@ -199,9 +198,10 @@ impl<R: Read> SnapshotFileReader<R> {
             return Err(corrupt("this is not a hactl snapshot"));
         }
         let format = read_u32_le(&prefix[8..12]);
-        if format != FORMAT_VERSION {
+        if format != DATA_FORMAT {
             return Err(corrupt(format!(
-                "the file has format {format}, this hactl reads {FORMAT_VERSION}; use a newer hactl"
+                "the snapshot has format {format}, but this hactl reads only format {DATA_FORMAT}. Restore it with the \
+                 hactl that saved it; see docs/upgrades.md#oldest-supported-build"
             )));
         }
 
@@ -403,6 +403,5 @@ mod tests {
             std::fs::write(path, &current).expect("write");
         }
         assert_eq!(std::fs::read(path).expect("golden file"), current);
-        assert_eq!(current[..12], *b"HACTLSNP\x01\0\0\0");
     }
 }

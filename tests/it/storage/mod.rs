@@ -3,5 +3,6 @@
 pub(crate) mod automatic_snapshots;
 mod disks;
 pub(crate) mod durability;
+mod formats;
 pub(crate) mod snapshots;
 pub(crate) mod state_repair;

@@ -357,6 +357,7 @@ impl SnapshotRestoreArgs {
             masters: vec![advertise_api.clone()],
         });
         let installation = Installation {
+            format: state::DATA_FORMAT,
             cluster_id: new_epoch.cluster_id.clone(),
             epoch: new_epoch.epoch,
             name,
