@@ -51,6 +51,9 @@ pub enum JoinConnectError {
         /// The API address (`host:port`) that was contacted.
         address: String,
     },
+    /// The master and this build have no wire protocol version in common.
+    #[error("{0}. Nothing was changed; see docs/upgrades.md#oldest-supported-build")]
+    Incompatible(crate::version::VersionMismatch),
     /// A CA certificate is malformed, or TLS cannot be set up.
     #[error(transparent)]
     Pki(#[from] crate::pki::PkiError),
@@ -59,8 +62,8 @@ pub enum JoinConnectError {
 /// Returns a verified channel to the master at `address`, and the CA certificates that the token pins.
 ///
 /// # Errors
-/// Returns `WrongCluster` or `AuthoritiesRotated` before anything secret is sent. The choice between the two relies on
-/// the unverified server's response.
+/// Returns `WrongCluster`, `AuthoritiesRotated` or `Incompatible` before anything secret is sent. The choice between
+/// them relies on the unverified server's response.
 pub async fn connect(address: &str, token: &JoinToken) -> Result<(Channel, CaBundles), JoinConnectError> {
     let (bundles, response) = fetch_ca_bundles(
         Arc::new(TcpTransport),
@@ -76,6 +79,8 @@ pub async fn connect(address: &str, token: &JoinToken) -> Result<(Channel, CaBun
             JoinConnectError::WrongCluster { address }
         });
     }
+    crate::version::check(&format!("the master at {address}"), response.wire_version, response.wire_needs)
+        .map_err(JoinConnectError::Incompatible)?;
     Ok((dial(Arc::new(TcpTransport), address, tls::api_client(&bundles.client, None)?).await?, bundles))
 }
 

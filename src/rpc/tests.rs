@@ -257,8 +257,8 @@ async fn the_api_port_accepts_nodes_users_and_anonymous_clients() {
     assert!(got.is_err());
 }
 
-/// A fake cluster service that returns the given CA certificates and fails every other call.
-struct FakeClusterService(CaBundles);
+/// A fake cluster service that returns the given CA certificates and wire version, and fails every other call.
+struct FakeClusterService(CaBundles, u32);
 
 #[tonic::async_trait]
 impl pb::cluster_server::Cluster for FakeClusterService {
@@ -284,6 +284,8 @@ impl pb::cluster_server::Cluster for FakeClusterService {
             node_issuer_pem: node,
             client_issuer_pem: client,
             token_known: false,
+            wire_version: self.1,
+            wire_needs: self.1,
         }))
     }
     async fn join(&self, _: Request<pb::JoinRequest>) -> Result<Response<pb::JoinResponse>, Status> {
@@ -351,7 +353,7 @@ impl pb::cluster_server::Cluster for FakeClusterService {
 }
 
 /// Serves the CA certificates `shown` with the API certificate of `pki`, and returns the address.
-async fn serve_issuers(pki: &TestPki, shown: CaBundles) -> String {
+async fn serve_issuers(pki: &TestPki, shown: CaBundles, wire_version: u32) -> String {
     let certificate = tls::ReloadableCertificate::new(&pki.api(), "api").expect("pair");
     let acceptor = TlsAcceptor::from(tls::api_server(&certificate, &pki.bundles, GRACE).expect("server"));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listens");
@@ -360,7 +362,7 @@ async fn serve_issuers(pki: &TestPki, shown: CaBundles) -> String {
         let (stream, _) = listener.accept().await.ok()?;
         Some((acceptor.accept(stream).await, (listener, acceptor)))
     });
-    let service = pb::cluster_server::ClusterServer::new(FakeClusterService(shown));
+    let service = pb::cluster_server::ClusterServer::new(FakeClusterService(shown, wire_version));
     tokio::spawn(tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming));
     address
 }
@@ -371,17 +373,28 @@ async fn joining_rejects_a_cluster_that_the_token_does_not_pin() {
     let stranger = TestPki::new();
     let token = JoinToken::generate(&pki.bundles.pin().expect("pin")).expect("token");
 
-    let address = serve_issuers(&pki, pki.bundles.clone()).await;
+    let address = serve_issuers(&pki, pki.bundles.clone(), crate::version::WIRE).await;
     let (_, bundles) = crate::join::connect(&address, &token).await.expect("the right cluster");
     assert_eq!(bundles, pki.bundles);
 
-    let address = serve_issuers(&stranger, stranger.bundles.clone()).await;
+    let address = serve_issuers(&stranger, stranger.bundles.clone(), crate::version::WIRE).await;
     let error = crate::join::connect(&address, &token).await.expect_err("another cluster");
     assert!(matches!(error, crate::join::JoinConnectError::WrongCluster { .. }), "{error}");
 
     // This server returns the right CA certificates, but its own certificate is not signed by them.
-    let address = serve_issuers(&stranger, pki.bundles.clone()).await;
+    let address = serve_issuers(&stranger, pki.bundles.clone(), crate::version::WIRE).await;
     assert!(crate::join::connect(&address, &token).await.is_err());
+}
+
+#[tokio::test]
+async fn joining_rejects_a_cluster_of_an_unsupported_build() {
+    let pki = TestPki::new();
+    let token = JoinToken::generate(&pki.bundles.pin().expect("pin")).expect("token");
+    for wire_version in [0, crate::version::WIRE + 1] {
+        let address = serve_issuers(&pki, pki.bundles.clone(), wire_version).await;
+        let error = crate::join::connect(&address, &token).await.expect_err("incompatible");
+        assert!(matches!(error, crate::join::JoinConnectError::Incompatible(_)), "{error}");
+    }
 }
 
 /// Returns an address that leads to `to` after a delay, as a distant or slow master does.
@@ -404,7 +417,7 @@ async fn delayed(to: String, delay: Duration) -> String {
 #[tokio::test]
 async fn a_client_waits_for_a_slow_master_but_not_for_a_silent_one() {
     let pki = TestPki::new();
-    let near = serve_issuers(&pki, pki.bundles.clone()).await;
+    let near = serve_issuers(&pki, pki.bundles.clone(), crate::version::WIRE).await;
     let slow = delayed(near.clone(), Duration::from_millis(900)).await;
     let silent = delayed(near.clone(), Duration::from_secs(600)).await;
     let tls = tls::api_client(&pki.bundles.client, None).expect("client");
@@ -426,7 +439,7 @@ async fn a_random_failover_reaches_every_master_but_the_failed_one() {
     let pki = TestPki::new();
     let mut addresses = Vec::new();
     for _ in 0..3 {
-        addresses.push(serve_issuers(&pki, pki.bundles.clone()).await);
+        addresses.push(serve_issuers(&pki, pki.bundles.clone(), crate::version::WIRE).await);
     }
     let tls = tls::api_client(&pki.bundles.client, None).expect("client");
     let mut reached = std::collections::BTreeSet::new();
@@ -442,7 +455,7 @@ async fn a_random_failover_reaches_every_master_but_the_failed_one() {
 #[tokio::test]
 async fn a_client_fails_over_to_a_reachable_master() {
     let pki = TestPki::new();
-    let good = serve_issuers(&pki, pki.bundles.clone()).await;
+    let good = serve_issuers(&pki, pki.bundles.clone(), crate::version::WIRE).await;
     let free = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listens");
     let closed = free.local_addr().expect("address").to_string();
     drop(free);
@@ -474,7 +487,7 @@ fn channel_config(pki: &TestPki, address: String) -> GrpcChannelConfig {
 #[tokio::test]
 async fn an_idle_connection_that_died_in_a_partition_is_not_used_after_it() {
     let pki = TestPki::new();
-    let server = serve_issuers(&pki, pki.bundles.clone()).await;
+    let server = serve_issuers(&pki, pki.bundles.clone(), crate::version::WIRE).await;
     let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listens");
     let config = channel_config(&pki, relay.local_addr().expect("address").to_string());
     let client = pb::cluster_client::ClusterClient::new(config.connect_lazy());

@@ -67,6 +67,8 @@ impl Cluster for ClusterService {
             client_issuer_pem: bundles.client,
             founder: self.config.founder.clone(),
             unix_ms: Timestamp::now().as_millisecond(),
+            wire_version: rpc::version::WIRE,
+            wire_needs: rpc::version::OLDEST,
             token_known: token.is_some_and(|token| token.expires > unix_now() && token.pin == request.get_ref().pin),
         }))
     }

@@ -50,6 +50,7 @@ impl Registrar {
     pub(super) async fn handle_join(&self, request: &pb::JoinRequest) -> Result<pb::JoinResponse, Status> {
         let state = linearizable_read(&self.replica).await?;
         let token = self.check_token(&state, request)?;
+        rpc::version::check("the joining machine", request.wire_version, request.wire_needs)?;
         if token.instance_identity {
             let verifier = self.instance_verifier.as_ref();
             join_checks::admit_instance(verifier, &self.replica, &token, request, self.now()).await?;
@@ -136,6 +137,7 @@ impl Registrar {
     pub(super) async fn probe_joiner(&self, request: &pb::JoinRequest) -> Result<pb::CheckPeerPortResponse, Status> {
         let state = linearizable_read(&self.replica).await?;
         self.check_token(&state, request)?;
+        rpc::version::check("the joining machine", request.wire_version, request.wire_needs)?;
         if !request.tunnel_probe_address.is_empty() {
             let address: std::net::SocketAddr = request.tunnel_probe_address.parse().map_err(invalid_argument)?;
             if !request.node || !crate::membership::tunnel_probe::is_tunnel_address(address) {

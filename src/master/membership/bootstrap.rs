@@ -219,6 +219,8 @@ pub fn join_instance<'a>(
             epoch: options.epoch,
             tunnel_probe_address: String::new(),
             instance_identity,
+            wire_version: rpc::version::WIRE,
+            wire_needs: rpc::version::OLDEST,
         };
         let call = |mut client: JoinGrpcClient| {
             let request = request.clone();
@@ -311,7 +313,7 @@ pub struct UnreachablePeerPorts {
 /// nothing.
 ///
 /// # Errors
-/// Fails like [`join`]. A master of an earlier version that cannot run the check yields an empty response instead.
+/// Fails like [`join`].
 pub fn probe(
     options: &ClusterJoinOptions,
     probes: pb::JoinRequest,
@@ -325,21 +327,13 @@ pub fn probe(
             node: options.node.is_some(),
             name: options.node.clone().unwrap_or_default(),
             member_name: options.master.as_ref().map(|master| master.name.clone()).unwrap_or_default(),
+            wire_version: rpc::version::WIRE,
+            wire_needs: rpc::version::OLDEST,
             ..probes
         };
         let call = |mut client: JoinGrpcClient| {
             let request = request.clone();
-            async move {
-                match client.check_peer_port(request).await {
-                    // Earlier versions lack the call, or reject it for nodes.
-                    Err(status)
-                        if matches!(status.code(), tonic::Code::Unimplemented | tonic::Code::InvalidArgument) =>
-                    {
-                        Ok(tonic::Response::new(Default::default()))
-                    }
-                    response => response,
-                }
-            }
+            async move { client.check_peer_port(request).await }
         };
         call_with_retries(options, &token, call).await
     })

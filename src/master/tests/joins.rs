@@ -33,6 +33,8 @@ async fn request(client: &mut Client, name: &str, nodes_max: u32) -> pb::JoinReq
         node_csr_pem: csr.clone(),
         peer_csr_pem: csr.clone(),
         api_csr_pem: csr,
+        wire_version: rpc::version::WIRE,
+        wire_needs: rpc::version::OLDEST,
         ..Default::default()
     }
 }
@@ -85,5 +87,15 @@ async fn a_token_admits_exactly_its_limit_despite_failed_and_concurrent_joins() 
     let results = join_all().await;
     assert_eq!(results.iter().flatten().count(), 2, "{results:?}");
     assert_eq!(join_all().await, results, "a retry does not count");
+    one.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_machine_of_an_unsupported_build_is_not_registered() {
+    let (one, mut client) = start_cluster().await;
+    let valid = request(&mut client, "current", 1).await;
+    let older = pb::JoinRequest { name: "older".into(), wire_version: 0, wire_needs: 0, ..valid.clone() };
+    assert_eq!(send(&client, &older).await, Err(tonic::Code::FailedPrecondition));
+    send(&client, &valid).await.expect("the token is unused");
     one.stop().await;
 }
