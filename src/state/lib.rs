@@ -53,7 +53,7 @@ pub type Revision = u64;
 pub const VERSION: u32 = 11;
 
 /// The oldest state version whose apply rules this build implements.
-pub const OLDEST_VERSION: u32 = 8;
+pub const OLDEST_VERSION: u32 = 11;
 
 /// The format of data directories and snapshot files. Those of any other format are rejected before they are used, so
 /// raising it withdraws all upgrades from earlier builds. See "Compatibility" in `CONTRIBUTING.md`.

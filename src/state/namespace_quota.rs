@@ -37,8 +37,6 @@ pub const LIMIT_PREFIX: &str = "bound/";
 pub const SCOPE_FIELD: &str = "bound-scope";
 /// The scope tag of an object whose usage is available to other objects. No quota scope names it.
 pub const EXEMPT_TAG: &str = "Exempt";
-/// The first state version that honours the [`EXEMPT_TAG`].
-const EXEMPTION_VERSION: u32 = 9;
 
 /// A namespace quota's limit on the total usage of one resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -193,7 +191,6 @@ impl State {
     }
 
     fn sum_usage(&self, namespace: &str, limits: &QuotaLimits, resource: &str, includes_exempt: bool) -> u64 {
-        let includes_exempt = includes_exempt || self.version < EXEMPTION_VERSION;
         let is_counted = |tags: &str| limits.matches_scope(tags) && (includes_exempt || !is_exempt(tags));
 
         let from = self.quota_usage.range(UsageKeyRef(namespace, resource, "")..);

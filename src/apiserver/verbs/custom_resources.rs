@@ -115,9 +115,7 @@ pub async fn encode(
         if let Some(entries) = &detached {
             write::attach_fields(&call.kind, &mut put, entries)?;
         }
-        if private::is_supported(state) {
-            private::hide(&mut put);
-        }
+        private::hide(&mut put);
         return Ok(EncodedObject { put, definition: None });
     };
     check_definition(call, state)?;
@@ -131,9 +129,7 @@ pub async fn encode(
     conversion::convert(settings, &flow, resource, std::slice::from_mut(&mut stored), &storage.version).await?;
     storage.coerce(&mut stored, true);
     let mut put = write::encode_put(storage, &stored)?;
-    if private::is_supported(state) {
-        private::hide(&mut put);
-    }
+    private::hide(&mut put);
     // An update that changes nothing must keep its resourceVersion, also after a change of the schema.
     let hash = match current.filter(|current| current.body == put.body) {
         Some(current) => current.header.fields.get(SCHEMA_HASH_FIELD),

@@ -56,7 +56,6 @@ pub const ALL: &[Controller] = &[
     storage::attach_detach::CONTROLLER,
     storage::attributes_class::CONTROLLER,
     network::service_addresses::CONTROLLER,
-    core::private_annotations::CONTROLLER,
     network::gateway_class::CONTROLLER,
     network::gateway::CONTROLLER,
 ];

@@ -7,14 +7,10 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use objects::ip::DualCidr;
-use state::State;
-
-/// At these state versions, older masters may run, which would pass the ClusterIP on to nodes as a master's address.
-const LOOPBACK_STATE_VERSIONS: [u32; 2] = [8, 9];
 
 /// Returns the address that the endpoints list for a master at `address`.
-pub(crate) fn published_address(state: &State, service_cidr: DualCidr, address: IpAddr) -> IpAddr {
-    if address != Ipv4Addr::LOCALHOST || LOOPBACK_STATE_VERSIONS.contains(&state.version()) {
+pub(crate) fn published_address(service_cidr: DualCidr, address: IpAddr) -> IpAddr {
+    if address != Ipv4Addr::LOCALHOST {
         return address;
     }
     service_cidr.primary.hosts().next().unwrap_or(address)

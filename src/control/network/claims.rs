@@ -136,12 +136,8 @@ pub fn record_for_ingress(state: &State, ingress: &Ingress, old: Option<&Ingress
     all
 }
 
-/// Returns the record for a Gateway or a route that is written to `key`. It is empty while it could not be hidden.
+/// Returns the record for a Gateway or a route that is written to `key`.
 pub fn record_for_gateway_api(state: &State, key: &Key, object: &Value) -> Claims {
-    if !private::is_supported(state) {
-        return Claims::new();
-    }
-
     let mut all = of_gateway_api(state, &Cache::default(), key, object);
     date_pending(&mut all, &key.namespace, state);
     all

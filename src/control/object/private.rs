@@ -8,14 +8,13 @@
 //!
 //! They are in the object's own record, so they change atomically with it and need no garbage collection.
 //!
-//! **Invariant:** hiding changes nothing that [`record::parse`] returns. A record that is not hidden is therefore still
-//! correct, and records stay so until every master can read hidden ones.
+//! **Invariant:** hiding changes nothing that [`record::parse`] returns.
 
 use objects::kinds::annotations::{FENCING_LEASE_SECONDS, FENCING_OPT_IN};
 use objects::kinds::apps::workload::{OBSERVED_DIGESTS, RESTART_ON_CHANGE, RESTARTED_FOR};
 use objects::meta;
 use serde_json::{Map, Value};
-use state::{Key, PutObjectOp, Record, State};
+use state::{Key, PutObjectOp, Record};
 
 use super::record;
 
@@ -31,8 +30,6 @@ pub const SUPERSEDED: &str = "hactl.io/superseded";
 
 /// The header field with a JSON object of the hidden annotations. Null stands for one that only clients see.
 const FIELD: &str = "private";
-/// The first state version in which every master reads [`FIELD`].
-const MIN_STATE_VERSION: u32 = 10;
 
 /// Returns the private annotations that objects of a group and resource can have.
 fn names(resource: (&str, &str)) -> &'static [&'static str] {
@@ -64,17 +61,12 @@ fn take(object: &mut Value, name: &str) -> Option<Value> {
     Some(value)
 }
 
-/// Returns whether every master can read hidden annotations.
-pub fn is_supported(state: &State) -> bool {
-    state.version() >= MIN_STATE_VERSION
-}
-
 /// Returns whether a record has annotations that its body does not show.
 pub fn has_hidden(record: &Record) -> bool {
     record.header.fields.contains_key(FIELD)
 }
 
-/// Returns an annotation if it is hidden. One that the body shows may be from a client of an older version.
+/// Returns an annotation if it is hidden.
 pub fn hidden(record: &Record, name: &str) -> Option<String> {
     let hidden: Map<String, Value> = serde_json::from_str(record.header.fields.get(FIELD)?).ok()?;
     hidden.get(name)?.as_str().map(str::to_owned)

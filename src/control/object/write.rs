@@ -243,14 +243,6 @@ pub fn refresh_header(key: &Key, current: &Record, cx: &ReconcileContext) -> Opt
     rewrite(key, current, ObjectWriteCategory::Bookkeeping, cx, |_, _| {})
 }
 
-/// Returns the intent to hide the private annotations of a stored object, or `None` if it shows none.
-pub fn hide_private(key: &Key, current: &Record) -> Option<WriteBatch> {
-    let Record { header, body, split, managed_fields, .. } = current.clone();
-    let mut put = PutObjectOp { key: key.clone(), header, body, split, managed_fields };
-    private::hide(&mut put);
-    put_if_changed(key, Some(current), Ok(put), ObjectWriteCategory::Bookkeeping)
-}
-
 /// Returns the intent to store an object after `edit` has changed it. It is rejected if the record is damaged.
 fn rewrite(
     key: &Key,

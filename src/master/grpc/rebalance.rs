@@ -17,16 +17,12 @@ use crate::storage::records;
 ///
 /// # Errors
 /// `NOT_FOUND` if the namespace or the workload does not exist. After `UNAVAILABLE` and `ABORTED`, the caller retries.
-/// `FAILED_PRECONDITION` until the cluster has been upgraded.
 pub async fn step(
     replica: &Replica,
     sessions: &SessionManager,
     request: pb::RebalanceRequest,
 ) -> Result<pb::RebalanceResponse, Status> {
     let mut state = linearizable_read(replica).await?;
-    if state.version() < rebalance::MIN_STATE_VERSION {
-        return Err(Status::failed_precondition("not all machines support rebalancing yet; finish the upgrade first"));
-    }
 
     let scope = scope(&state, &request)?;
     let dry_run = request.dry_run;

@@ -23,8 +23,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         }
         let state = leader.replica.local_state();
         let bytes = leader.store_limits.quota;
-        // The oldest supported build rejects this command until the version of a new cluster has been raised.
-        if state.version() < state::OLDEST_VERSION || state.quota() == bytes {
+        if state.quota() == bytes {
             continue;
         }
         drop(state);

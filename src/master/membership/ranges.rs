@@ -20,8 +20,6 @@ use crate::storage::records;
 /// The resource of the record.
 pub const RESOURCE: &str = "ranges";
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Below this state version, a master may run that drops the IPv6 allocation of each Service and Node that it writes.
-const MIN_STATE_VERSION: u32 = 11;
 
 /// The values of `cluster-cidr` and `service-cluster-ip-range`.
 #[derive(Serialize, Deserialize)]
@@ -41,21 +39,10 @@ pub fn recorded(state: &State) -> Option<(DualCidr, DualCidr)> {
     record.pods.parse().ok().zip(record.services.parse().ok())
 }
 
-/// Returns whether IPv6 must wait for an upgrade. A new cluster, whose version is not raised yet, need not.
-fn awaits_upgrade(state: &State) -> bool {
-    (state::OLDEST_VERSION..MIN_STATE_VERSION).contains(&state.version())
-}
-
-/// Returns a master's `own` settings with the cluster's ranges, which are IPv4 only until all masters are upgraded.
+/// Returns a master's `own` settings with the cluster's ranges.
 pub fn adopt(own: &Settings, state: &State) -> Settings {
     match recorded(state) {
         Some((cluster_cidr, service_cidr)) => Settings { cluster_cidr, service_cidr, ..own.clone() },
-        None if awaits_upgrade(state) => {
-            let mut settings = own.clone();
-            settings.cluster_cidr.secondary = None;
-            settings.service_cidr.secondary = None;
-            settings
-        }
         None => own.clone(),
     }
 }
@@ -107,20 +94,13 @@ fn remedy(pods: DualCidr, services: DualCidr) -> String {
     format!("set `cluster-cidr: {pods}` and `service-cluster-ip-range: {services}` on it, and restart hactl")
 }
 
-/// Records a master's `own` IPv6 ranges unless the cluster has some. Waits for a leader, and for all masters' upgrade.
+/// Records a master's `own` IPv6 ranges unless the cluster has some. Waits for a leader.
 ///
 /// # Errors
 /// Fails if another master has recorded other ranges.
 pub async fn register(own: &Settings, replica: &Replica) -> Result<(), Error> {
     if own.cluster_cidr.secondary.is_none() {
         return Ok(());
-    }
-
-    if awaits_upgrade(&replica.local_state()) {
-        tracing::warn!("the IPv6 ranges are not used yet: upgrade all masters, then restart this one");
-    }
-    while awaits_upgrade(&replica.local_state()) {
-        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 
     let record = RangesRecord { pods: own.cluster_cidr.to_string(), services: own.service_cidr.to_string() };
@@ -147,21 +127,6 @@ mod tests {
         settings
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn ipv6_waits_until_all_masters_are_upgraded() {
-        let (replica, _controls) = replica::memory::start_controlled(State::default());
-        let own = dual_stack("fd00:1::/56");
-        for (version, is_used) in [(MIN_STATE_VERSION - 1, false), (MIN_STATE_VERSION, true)] {
-            let kind = Some(state::op::OpKind::RaiseVersion(state::RaiseVersionOp { version }));
-            let command = state::Command { ops: vec![state::StoreTransactionOp { kind }], ..Default::default() };
-            records::propose(&replica, command).await.expect("raised");
-
-            let registered = tokio::time::timeout(Duration::from_secs(60), register(&own, &replica)).await;
-            assert_eq!(registered.is_ok(), is_used);
-            assert_eq!(adopt(&own, &replica.local_state()).service_cidr.secondary.is_some(), is_used);
-        }
-    }
-
     #[tokio::test]
     async fn added_ranges_must_not_contain_an_address_of_the_machine() {
         let (replica, _controls) = replica::memory::start_controlled(State::default());
@@ -172,7 +137,7 @@ mod tests {
         };
         assert!(is_accepted("fd00:1::5"), "the preflight checks decide for a new cluster");
 
-        let kind = Some(state::op::OpKind::RaiseVersion(state::RaiseVersionOp { version: MIN_STATE_VERSION }));
+        let kind = Some(state::op::OpKind::RaiseVersion(state::RaiseVersionOp { version: state::VERSION }));
         let command = state::Command { ops: vec![state::StoreTransactionOp { kind }], ..Default::default() };
         records::propose(&replica, command).await.expect("raised");
         for (address, expected) in [("fd00:1::5", false), ("fd00:96::5", false), ("fd00:2::5", true)] {

@@ -146,15 +146,12 @@ fn malformed_limits_and_usage_are_ignored() {
 }
 
 #[test]
-fn an_exempt_object_frees_its_quota_from_version_9_and_can_always_take_it_back() {
+fn an_exempt_object_frees_its_quota_and_can_always_take_it_back() {
     let quota = test_object("a/q").field("bound/cpu", "cpu 2");
-    let mut state = state([vec![raise(8)], vec![test_object("@a").put()], vec![quota.put()]]);
+    let mut state = state([vec![raise(crate::VERSION)], vec![test_object("@a").put()], vec![quota.put()]]);
     let pod =
         |name: &str, cpu: &str, tags: &str| vec![test_object(name).field("uses/cpu", cpu).field("class", tags).put()];
     assert_eq!(rejection_of(&mut state, pod("a/old", "2", "Exempt")), None);
-    assert_eq!(rejection_of(&mut state, pod("a/new", "2", "")), quota_error("cpu", 2, 2, 2));
-
-    assert_eq!(rejection_of(&mut state, vec![raise(9)]), None);
     assert_eq!(rejection_of(&mut state, pod("a/old", "3", "Exempt")), quota_error("cpu", 1, 2, 2));
     assert_eq!(rejection_of(&mut state, pod("a/new", "2", "")), None);
     assert_eq!(rejection_of(&mut state, pod("a/old", "2", "")), None);

@@ -1,4 +1,4 @@
-//! Replays logs and snapshots recorded by earlier versions and checks that they produce the same state.
+//! Replays the log and snapshot of each supported state version, and checks that they produce the same state.
 //!
 //! `tests/golden/state/recorded-<version>.{log,rows}` are written once, when that state version is the newest, and
 //! never regenerated. A failure here means that members of two versions would diverge. After raising
@@ -56,7 +56,7 @@ fn log(version: u32) -> Vec<Command> {
                         0 => thing.field("bound/pods", &format!("count/pods {}", draw(3))),
                         1 => thing.field("bound/ore", &format!("ore {}", draw(4))).field("bound-scope", "!raw|fine"),
                         2 => thing.field("uses/ore", "3").field("class", "raw"),
-                        3 if version >= 9 => thing.field("uses/ore", &draw(4).to_string()).field("class", "Exempt"),
+                        3 => thing.field("uses/ore", &draw(4).to_string()).field("class", "Exempt"),
                         _ => thing.field("uses/ore", &draw(4).to_string()),
                     };
                 }
@@ -145,7 +145,7 @@ fn every_version_ends_in_the_state_it_recorded() {
             left = tail;
         }
         let rows: Vec<_> = parts.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect();
-        let mut restored = restore(&rows).expect("a snapshot of an earlier version");
+        let mut restored = restore(&rows).expect("a recorded snapshot");
         replay(&mut restored, &log[log.len() / 2..]);
         assert_eq!(restored, state, "version {version}: snapshot and the rest of the log");
     }

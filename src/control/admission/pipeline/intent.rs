@@ -130,9 +130,7 @@ pub async fn admit_intent(
 
         match admitted {
             Ok(Some(mut put)) => {
-                if private::is_supported(state) {
-                    private::hide(&mut put);
-                }
+                private::hide(&mut put);
                 ops.push(StoreTransactionOp::put(put));
             }
             Ok(None) => ops.push(StoreTransactionOp::delete(write.key)),

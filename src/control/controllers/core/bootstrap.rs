@@ -267,7 +267,7 @@ fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
     let mut by_port = AddressesByPort::new();
     for master in &cx.settings.masters {
         let is_ready = !cx.settings.unready_masters.contains(master);
-        let address = network::api_endpoints::published_address(state, cx.settings.service_cidr, master.ip());
+        let address = network::api_endpoints::published_address(cx.settings.service_cidr, master.ip());
         by_port.entry((IpFamily::of(address), master.port())).or_default().insert(address.to_string(), is_ready);
     }
     if by_port.is_empty() {

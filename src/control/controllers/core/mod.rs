@@ -10,5 +10,4 @@ pub(crate) mod event_ttl;
 pub(crate) mod garbage_collector;
 pub(crate) mod namespace;
 pub(crate) mod pod_gc;
-pub(crate) mod private_annotations;
 pub(crate) mod resource_quota;

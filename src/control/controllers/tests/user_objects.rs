@@ -196,28 +196,6 @@ fn clients_find_the_replica_set_of_a_stuck_restart_and_can_undo_it() {
 }
 
 #[test]
-fn annotations_of_an_earlier_version_are_hidden_without_a_restart() {
-    let mut world = ControllerTestHarness::with_nodes(1);
-    let (map, manifest) = restarting_workload(&mut world);
-    let key = world.create("apps", "deployments", manifest);
-    world.settle();
-    world.change(&map, "data.a", "2".into());
-    let pods = pod_uids(&world);
-
-    let mut sets = world.list("apps", "replicasets", "default");
-    sets.retain(|(_, set)| set["spec"]["replicas"] == 1);
-    let keys = [key, sets.remove(0).0];
-    let is_visible = |world: &ControllerTestHarness, key| served(world, key)["spec"].to_string().contains("hactl.io");
-    for key in &keys {
-        world.put(&world.object(key), key);
-        assert!(is_visible(&world, key));
-    }
-    world.settle_and_verify();
-    assert!(!keys.iter().any(|key| is_visible(&world, key)));
-    assert_eq!(pod_uids(&world), pods);
-}
-
-#[test]
 fn a_fenced_pod_shows_only_its_own_annotations_and_its_kubelet_gets_the_lease() {
     let default = json!({"hactl.io/at-most-once": "true"});
     let explicit = json!({"hactl.io/at-most-once": "true", "hactl.io/grant-seconds": "60"});

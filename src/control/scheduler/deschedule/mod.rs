@@ -67,10 +67,6 @@ struct Move<'a> {
 impl Scheduler {
     /// Runs one descheduling round and returns the writes that start moves. [`Self::finish_moves`] ends them.
     pub fn deschedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
-        if state.version() < rebalance::MIN_STATE_VERSION {
-            return Vec::new();
-        }
-
         self.sync_cache(state);
         self.cache.cost = 0;
 

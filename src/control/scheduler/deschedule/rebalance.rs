@@ -11,8 +11,6 @@ use crate::object::header::NodeHeader;
 use crate::scheduler::{MAX_PASS_COST, Scheduler};
 use crate::{ReconcileContext, WriteBatch};
 
-/// The first state version at which every master, and so every leader, finishes moves.
-pub const MIN_STATE_VERSION: u32 = 9;
 /// The controllers whose pods are replicas of each other.
 const CONTROLLERS: [(&str, &str); 3] =
     [("apps", "replicasets"), ("", "replicationcontrollers"), ("apps", "statefulsets")];

@@ -78,8 +78,6 @@ impl Fixture {
     /// Returns a cluster with the classes `hactl` and `other`, and the Service `b/web`.
     pub fn with_gateway_api() -> Self {
         let mut cluster = Self::new();
-        let version = state::RaiseVersionOp { version: state::VERSION };
-        cluster.apply(StoreTransactionOp { kind: Some(state::op::OpKind::RaiseVersion(version)) });
         for mut definition in gateway::crds::definitions().expect("definitions") {
             cluster.cx().kinds.by_resource(crd::RESOURCE.0, crd::RESOURCE.1).expect("a kind").default(&mut definition);
             definition_status::update(&mut definition, None, &cluster.root, Default::default());
@@ -209,12 +207,10 @@ fn an_old_route_takes_no_host_by_an_edit_a_forged_record_or_a_change_of_class() 
 
     let mut forged = route("a/front", &["shop.example"]);
     forged["metadata"]["annotations"] = json!({private::CLAIMS: r#"{"shop.example":1}"#});
-    // An older master stores the annotation as it is.
-    cluster.apply(StoreTransactionOp::put(cluster.encode(gateway::GROUP, ROUTES, named("a/legacy", forged.clone()))));
     cluster.put(ROUTES, "a/edited", forged);
     cluster.put(GATEWAYS, "a/moved", listeners(&["shop.example"]));
     for _ in 0..2 {
-        assert_eq!(["a/edited", "a/dormant", "a/legacy"].map(|name| cluster.serves(name)), [false; 3]);
+        assert_eq!(["a/edited", "a/dormant"].map(|name| cluster.serves(name)), [false; 2]);
         assert_eq!((cluster.routes("b/shop").len(), cluster.open_listeners("a/moved")), (1, 0));
         cluster.write_statuses();
     }

@@ -156,10 +156,6 @@ async fn invalid_apply_configurations_are_rejected() {
 #[tokio::test]
 async fn no_representation_shows_private_annotations() {
     let api = TestApiServer::new().await;
-    let raise = state::op::OpKind::RaiseVersion(state::RaiseVersionOp { version: state::VERSION });
-    let command = state::Command { ops: vec![state::StoreTransactionOp { kind: Some(raise) }], ..Default::default() };
-    api.replica.propose(command).await.expect("a leader");
-
     let metadata = json!({"name": "a", "annotations": {"hactl.io/at-most-once": "true"}});
     let pod = json!({"metadata": metadata, "spec": {"containers": [{"name": "c", "image": "i:1"}]}});
     let mut responses = vec![api.post(&format!("{PODS}?dryRun=All"), pod.clone()).await, api.post(PODS, pod).await];
