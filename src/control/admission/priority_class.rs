@@ -51,13 +51,10 @@ impl ResolvedPriorityClass {
     /// Returns the PriorityClass with `globalDefault`. If a race left several, the lowest priority wins.
     fn global_default(state: &State) -> Option<Self> {
         let all = state.list(GROUP, RESOURCE, None);
-        let named = all.filter(|(_, class)| PriorityClassHeader::new(class).is_global_default() != Some(false));
+        let named = all.filter(|(_, class)| PriorityClassHeader::new(class).is_global_default());
         // An unreadable class is not the default, because it would otherwise block every new pod.
         let classes = named.filter_map(|(_, class)| record::parse(class).ok());
-        classes
-            .filter(|class| meta::flag(class, &["globalDefault"]))
-            .map(|class| Self::from_object(&class))
-            .min_by_key(|class| class.value)
+        classes.map(|class| Self::from_object(&class)).min_by_key(|class| class.value)
     }
 }
 

@@ -237,12 +237,6 @@ fn put_spec(
     put(key, current, object, purpose, cx)
 }
 
-/// Returns the intent to store an object unchanged with the header that this version computes, or `None` if it has
-/// that header already. An unreadable record is not overwritten.
-pub fn refresh_header(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
-    rewrite(key, current, ObjectWriteCategory::Bookkeeping, cx, |_, _| {})
-}
-
 /// Returns the intent to store an object after `edit` has changed it. It is rejected if the record is damaged.
 fn rewrite(
     key: &Key,

@@ -38,13 +38,10 @@ pub fn is_external(driver: &str) -> bool {
     !super::is_builtin_provisioner(driver) && driver != CLOUD_DRIVER
 }
 
-/// Returns whether a PersistentVolume may be that of an external CSI driver, without decoding it.
-pub(crate) fn may_be_external(volume: &Record) -> bool {
-    match VolumeHeader::new(volume).driver() {
-        // Earlier versions did not record the driver in the header.
-        "" => str::from_utf8(&volume.body).is_ok_and(|body| body.contains("\"csi\":")),
-        driver => is_external(driver),
-    }
+/// Returns whether a PersistentVolume is that of an external CSI driver, without decoding it.
+pub(crate) fn has_external_driver(volume: &Record) -> bool {
+    let driver = VolumeHeader::new(volume).driver();
+    !driver.is_empty() && is_external(driver)
 }
 
 /// A PersistentVolume of an external CSI driver.
@@ -68,7 +65,7 @@ impl CsiVolume {
     /// # Errors
     /// Fails if the record is damaged.
     pub fn from_record(volume: &Record) -> Result<Option<Self>, DecodeError> {
-        if !may_be_external(volume) {
+        if !has_external_driver(volume) {
             return Ok(None);
         }
         let volume = record::decode::<PersistentVolume>(volume)?;

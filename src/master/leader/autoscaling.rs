@@ -113,7 +113,7 @@ async fn run_rounds(leader: &LeaderContext, term: Term, evaluator: &Mutex<HpaCon
         keys.sort_by_cached_key(|key| control::object::json::fnv32(format!("{round} {key}").as_bytes()));
         let measured = keys
             .iter()
-            .filter(|key| state.get(key).is_some_and(|one| AutoscalerHeader::new(one).may_use_resource_metrics()));
+            .filter(|key| state.get(key).is_some_and(|one| AutoscalerHeader::new(one).uses_resource_metrics()));
         let namespaces = measured.map(|key| key.namespace.clone()).collect();
         if keys.is_empty() {
             continue;

@@ -1,9 +1,6 @@
 //! Writes `status.hard` and `status.used` of each ResourceQuota. The state machine counts usage and enforces the
 //! limits; this controller only reports them.
 //!
-//! Objects written by an older version have no usage in their header. A key with an empty name stands for a whole
-//! namespace, and reconciling it rewrites such objects so that they are counted.
-//!
 //! A pod on a failed node stays terminating, and must not block its replacement (kubernetes/kubernetes#52436). The
 //! state machine has no clock, so reconciling the pod's key releases its quota when its grace period has passed.
 //! Reconciling the key of a generic ephemeral claim makes it exempt for as long as its pod is.
@@ -19,8 +16,8 @@ use state::{ChangeEvent, Key, Record, State, namespace_quota};
 
 use crate::controllers::keys_of;
 use crate::object::conditions::{self, StatusConditionFields};
-use crate::object::header::{NodeHeader, ObjectHeader, PodHeader, ServiceHeader};
-use crate::object::{query, record, write};
+use crate::object::header::{NodeHeader, ObjectHeader, PodHeader};
+use crate::object::{query, record};
 use crate::storage::{self, CLAIMS};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
@@ -31,16 +28,12 @@ const NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The controller that maintains the status of ResourceQuotas.
 pub const CONTROLLER: Controller = Controller { name: "resourcequota", watches: &[], keys, reconcile, resync };
 
-fn namespace_wide_key(namespace: &str) -> Key {
-    Key::new("", RESOURCE, namespace, "")
-}
-
 fn resync(state: &State) -> Vec<Key> {
     let quotas = keys_of(state, "", RESOURCE);
-    let mut namespaces: Vec<Key> = quotas.iter().map(|key| namespace_wide_key(&key.namespace)).collect();
+    let mut namespaces = Vec::from_iter(quotas.iter().map(|key| key.namespace.as_str()));
     namespaces.dedup();
-    let objects = Vec::from_iter(namespaces.iter().flat_map(|key| release_candidates(state, &key.namespace)));
-    [quotas, namespaces, objects].concat()
+    let objects = Vec::from_iter(namespaces.into_iter().flat_map(|namespace| release_candidates(state, namespace)));
+    [quotas, objects].concat()
 }
 
 /// Returns the pods and claims of a namespace whose exemption may have to change.
@@ -71,9 +64,9 @@ fn awaits_release(pod: &Record) -> bool {
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let key = &event.key;
     if key.group.is_empty() && key.resource == RESOURCE {
-        // A new quota must count the existing objects.
+        // Nothing is released in a namespace without a quota, so a new one catches up.
         if event.old.is_none() {
-            let mut found = vec![namespace_wide_key(&key.namespace), key.clone()];
+            let mut found = vec![key.clone()];
             found.extend(release_candidates(state, &key.namespace));
             return found;
         }
@@ -90,9 +83,6 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let unchanged = event.old.as_ref().zip(event.new.as_ref()).is_some_and(|(old, new)| counts_alike(old, new));
 
     let mut found = if unchanged { Vec::new() } else { quotas.collect() };
-    if event.new.as_ref().is_some_and(|new| is_uncounted(key, new)) {
-        found.push(namespace_wide_key(&key.namespace));
-    }
     if query::is_builtin(key, "pods") && event.new.as_deref().is_some_and(awaits_release) {
         found.push(key.clone());
     }
@@ -106,30 +96,8 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     found
 }
 
-/// Returns whether an object consumes quota but its header does not record the usage.
-fn is_uncounted(key: &Key, record: &Record) -> bool {
-    let has_usage = |resource_name: &str| {
-        record.header.fields.contains_key(&format!("{}{resource_name}", namespace_quota::USAGE_PREFIX))
-    };
-    match (key.group.as_str(), key.resource.as_str()) {
-        ("", "pods") => !PodHeader::new(record).is_finished() && !has_usage("pods"),
-        ("", "persistentvolumeclaims") => !has_usage("requests.storage"),
-        ("", "services") => match ServiceHeader::new(record).service_type() {
-            "NodePort" => !has_usage("services.nodeports"),
-            "LoadBalancer" => !has_usage("services.loadbalancers"),
-            _ => false,
-        },
-        ("", RESOURCE) => !record.header.fields.iter().any(|(name, _)| name.starts_with(namespace_quota::LIMIT_PREFIX)),
-        _ => false,
-    }
-}
-
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
-    if key.name.is_empty() {
-        backfill_usage(state, &key.namespace, &mut plan, cx);
-        return Ok(plan);
-    }
     let Some(current) = state.get(key) else { return Ok(plan) };
     if key.resource == "pods" {
         return release_pod(state, key, current, cx);
@@ -195,17 +163,9 @@ fn sync_claim(state: &State, key: &Key, claim: &Record, cx: &ReconcileContext) -
     Ok(plan)
 }
 
-fn backfill_usage(state: &State, namespace: &str, plan: &mut ReconcilePlan, cx: &ReconcileContext) {
-    let resources = [RESOURCE, "pods", "services", "persistentvolumeclaims"];
-    let all = resources.into_iter().flat_map(|resource| state.list("", resource, Some(namespace)));
-    let uncounted = all.filter(|(key, record)| is_uncounted(key, record));
-    plan.writes.extend(uncounted.filter_map(|(key, record)| write::refresh_header(key, record, cx)));
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use state::{Command, StoreTransactionOp};
 
     use super::*;
     use crate::harness::{ControllerTestHarness, deployment, pod};
@@ -264,26 +224,5 @@ mod tests {
         world.advance(std::time::Duration::from_secs(60));
         assert_eq!(world.pods().len(), 4);
         world.settle_and_verify();
-    }
-
-    #[test]
-    fn objects_written_by_older_versions_are_counted() {
-        let mut world = ControllerTestHarness::with_nodes(1);
-        let keys = [
-            world.create("", RESOURCE, quota("q", json!({ "hard": { "pods": "5" } }))),
-            world.create("", "pods", pod("old", json!({}))),
-        ];
-        world.settle_and_verify();
-        for key in &keys {
-            let kind = objects::ServedKindSet::builtin().by_resource("", &key.resource).expect("a kind");
-            let mut put = record::put(kind, &world.object(key)).expect("complete");
-            let fields = put.header.fields.iter().filter(|(name, _)| !name.contains('/'));
-            put.header.fields = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-            world.apply(&Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() });
-        }
-        assert_eq!(world.state.namespace_quotas("default").count(), 0);
-        world.become_leader();
-        world.settle_and_verify();
-        assert_eq!(json::at(&world.object(&key("q")), "status.used"), &json!({ "pods": "1" }));
     }
 }

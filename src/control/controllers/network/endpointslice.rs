@@ -28,7 +28,6 @@ use crate::index_cache::PodIndexReader;
 use crate::network::backends::{self, ServiceBackendPort};
 use crate::network::service_families;
 use crate::node::placement;
-use crate::object::header::ServiceHeader;
 use crate::object::{event, query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
@@ -78,10 +77,6 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let slices = owned_slices(state, &current.header.uid, MANAGER);
     // As in Kubernetes, a Service whose selector is removed keeps its slices, which are then the user's.
     let Some(selector) = backends::selector_of(&service) else { return Ok(plan) };
-    if !ServiceHeader::new(current).has_selector() {
-        // The Service was written by a version without the header field that indexes Services by selector.
-        plan.writes.extend(write::refresh_header(key, current, cx));
-    }
     let mut labels = backends::inherited_labels(&service);
     labels.extend([(SERVICE_NAME.into(), key.name.clone()), (MANAGED_BY.into(), MANAGER.into())]);
     let limit = backends::max_backends(backends::ports_of(&service).len());

@@ -136,7 +136,6 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     if typed::annotation(&node.metadata, OBJECT_TTL).is_none() {
         typed::set_annotation(&mut node.edit().metadata, OBJECT_TTL, "0");
     }
-    // Even without edits, this brings a header that an older version wrote up to date.
     if let Some(update) = write::update_spec(key, current, &mut node.to_json(), cx) {
         plan.writes.push(update);
     }

@@ -43,7 +43,7 @@ pub const CONTROLLER: Controller = Controller {
     keys,
     reconcile,
     resync: |state| {
-        let volumes = state.list("", VOLUMES, None).filter(|(_, volume)| csi::may_be_external(volume));
+        let volumes = state.list("", VOLUMES, None).filter(|(_, volume)| csi::has_external_driver(volume));
         let nodes = state.list("", "nodes", None).filter(|(_, node)| may_be_managed(node));
         let keys = volumes.chain(nodes).map(|(key, _)| key.clone());
         keys.chain(keys_of(state, ATTACHMENTS.0, ATTACHMENTS.1)).collect()
@@ -98,7 +98,9 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
             volumes.extend(state.list("", VOLUMES, None).filter(|(_, one)| of_driver(one)).map(|(key, _)| key.clone()));
         }
     }
-    for volume in volumes.into_iter().filter(|key| state.get(key).is_some_and(|volume| csi::may_be_external(volume))) {
+    for volume in
+        volumes.into_iter().filter(|key| state.get(key).is_some_and(|volume| csi::has_external_driver(volume)))
+    {
         found.extend(csi::attachments_of_volume(state, &volume.name).into_iter().map(|(key, _)| key.clone()));
         found.push(volume);
     }

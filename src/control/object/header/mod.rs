@@ -3,8 +3,7 @@
 //! A view is a reference to a [`Record`] and costs nothing to create. The keys of the fields are defined in
 //! `objects::kinds`, beside the code that writes them. A view does not check the record's kind.
 //!
-//! **Invariant:** a record that an older version wrote may lack a field, so every accessor defines its result for a
-//! missing field. Accessors that return text return `""`.
+//! Optional fields are left out of a header. Accessors that return text return `""` for them.
 
 /// Defines a view type that wraps a reference to a record.
 macro_rules! header_view {
@@ -33,7 +32,7 @@ use std::str::FromStr;
 use objects::kinds::apps::workload::{AUTO_ROLLBACK, RESTART_ON_CHANGE, START_AFTER};
 use objects::kinds::{
     autoscaler_fields, event_fields, job_fields, lease_fields, metadata_fields, priority_class_fields, secret_fields,
-    service_fields, volume_fields, workload_fields,
+    service_fields, volume_fields,
 };
 use state::{Record, namespace_quota};
 
@@ -94,11 +93,6 @@ impl<'a> ServiceHeader<'a> {
     /// Returns whether the Service's type is LoadBalancer.
     pub fn is_load_balancer(self) -> bool {
         self.service_type() == "LoadBalancer"
-    }
-
-    /// Returns whether the Service selects pods.
-    pub fn has_selector(self) -> bool {
-        self.0.header.fields.contains_key(workload_fields::SELECTOR)
     }
 }
 
@@ -257,9 +251,9 @@ header_view! {
 }
 
 impl PriorityClassHeader<'_> {
-    /// Returns the class's `globalDefault`, or `None` if the header lacks the field and the body must be read.
-    pub fn is_global_default(self) -> Option<bool> {
-        parsed(self.0, priority_class_fields::GLOBAL_DEFAULT)
+    /// Returns the class's `globalDefault`.
+    pub fn is_global_default(self) -> bool {
+        is_true(self.0, priority_class_fields::GLOBAL_DEFAULT)
     }
 }
 
@@ -274,8 +268,8 @@ impl<'a> AutoscalerHeader<'a> {
         text(self.0, autoscaler_fields::TARGET).split_once('/')
     }
 
-    /// Returns whether the autoscaler needs the CPU or memory usage of pods. A header that lacks the field may.
-    pub fn may_use_resource_metrics(self) -> bool {
-        parsed(self.0, autoscaler_fields::USES_RESOURCE_METRICS).unwrap_or(true)
+    /// Returns whether the autoscaler needs the CPU or memory usage of pods.
+    pub fn uses_resource_metrics(self) -> bool {
+        is_true(self.0, autoscaler_fields::USES_RESOURCE_METRICS)
     }
 }

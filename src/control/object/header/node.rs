@@ -2,12 +2,10 @@
 
 use k8s_openapi::api::core::v1::Taint;
 use objects::kinds::node_fields;
-use objects::meta;
 use objects::typed::TypedJson;
 use serde_json::Value;
 
 use super::{is_true, non_empty, parsed, text};
-use crate::object::record;
 
 /// The status of a Node's Ready condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,12 +79,9 @@ impl<'a> NodeHeader<'a> {
         text(self.0, node_fields::TAINTS)
     }
 
-    /// Decodes the Node's taints, from the body if the header lacks them. An unreadable body yields none, so it
-    /// evicts no pod.
+    /// Decodes the Node's taints. A damaged header yields none, so it evicts no pod.
     pub fn taints(self) -> Vec<Taint> {
-        let taints = serde_json::from_str::<Vec<Value>>(self.taints_json())
-            .or_else(|_| record::parse(self.0).map(|node| meta::list(&node, &["spec", "taints"]).to_vec()));
-        let Ok(taints) = taints else { return Vec::new() };
+        let Ok(taints) = serde_json::from_str::<Vec<Value>>(self.taints_json()) else { return Vec::new() };
         // Every stored taint has passed this decoder when the Node was written.
         taints.iter().filter_map(|taint| Taint::from_json(taint).ok()).collect()
     }

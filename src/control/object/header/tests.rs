@@ -1,7 +1,7 @@
 //! Tests that the header views read what `objects` writes.
 
 use serde_json::json;
-use state::{Key, Record};
+use state::Key;
 
 use super::*;
 use crate::harness::{ControllerTestHarness, node, pod, with};
@@ -27,12 +27,9 @@ fn a_pod_header_has_the_fields_that_the_scheduler_needs() {
 }
 
 #[test]
-fn taints_come_from_the_body_if_the_header_lacks_them() {
+fn a_node_header_has_the_taints() {
     let mut world = ControllerTestHarness::new();
     world.create("", "nodes", with(node("n"), "spec.taints", json!([{"key": "k", "effect": "NoSchedule"}])));
     let current = world.state.get(&Key::node("n")).expect("the node exists");
-    let mut older = Record::clone(current);
-    older.header.fields = Default::default();
-    assert!(NodeHeader::new(current).has_taint("k") && NodeHeader::new(&older).has_taint("k"));
-    assert_eq!(NodeHeader::new(&older).readiness(), NodeReadiness::Unknown);
+    assert!(NodeHeader::new(current).has_taint("k"));
 }
