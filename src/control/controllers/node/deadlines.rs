@@ -11,7 +11,7 @@
 //! `pod_health` postpones both times for a pod that may still serve.
 
 use k8s_openapi::api::core::v1::{PodSpec, Taint};
-use objects::{meta, typed};
+use objects::meta;
 use serde_json::Value;
 use state::{Key, Record, State};
 
@@ -117,25 +117,7 @@ impl<'a> DeadlinePolicy<'a> {
             let spec = placement::scheduling_spec(&owner["spec"]["template"]["spec"]).ok()?;
             toleration_ms(&spec, taint)
         };
-        let may_be_added = stored_ms == self.default_ms || self.may_be_legacy_toleration(pod, taint, stored_ms);
-        !may_be_added || template_ms() == Some(stored_ms)
-    }
-
-    /// Returns whether an earlier version may have added the toleration. It added `pod-eviction-timeout` by name for
-    /// each of the two taints that the pod did not tolerate.
-    fn may_be_legacy_toleration(&self, pod: &TaintedPod<'_>, taint: &Taint, stored_ms: i64) -> bool {
-        let tolerations = typed::items(&pod.spec.tolerations);
-        let is_named = tolerations.iter().any(|toleration| toleration.key.as_ref() == Some(&taint.key));
-
-        let other_key = if taint.key == UNREACHABLE { NOT_READY } else { UNREACHABLE };
-        let other_ms = toleration_ms(&pod.spec, &Taint { key: other_key.into(), ..taint.clone() });
-        let is_newly_admitted = other_ms == Some(self.default_ms);
-
-        // A client owns only what it has sent, and this list holds no other length.
-        let is_from_client =
-            tolerations.len() == 2 && other_ms == Some(stored_ms) && record::has_owner(pod.record, "tolerations");
-
-        stored_ms == self.timeout_ms && is_named && !is_newly_admitted && !is_from_client
+        stored_ms != self.default_ms || template_ms() == Some(stored_ms)
     }
 
     /// Whether no other node could take over for this pod, so that evicting it would only destroy it.

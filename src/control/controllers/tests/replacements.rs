@@ -194,23 +194,20 @@ fn a_replacement_that_tolerates_the_failed_node_avoids_it_and_starts_no_chain() 
 }
 
 #[test]
-fn pods_that_cannot_overlap_get_300_seconds_also_with_the_toleration_of_an_earlier_version() {
-    for seconds in [300, 5] {
-        for mut cluster in [
-            Cluster::new("", "pods", pod("bare", json!({}))),
-            Cluster::new("batch", "jobs", named("job", job_spec(json!({})))),
-            Cluster::new("apps", "statefulsets", named("db", deployment("db", 1)["spec"].take())),
-            Cluster::with_field("spec.strategy", json!({"type": "Recreate"})),
-            Cluster::with_field("spec.template.spec.nodeName", "node-1".into()),
-        ] {
-            let original = cluster.original.clone();
-            cluster.edit_pod(&original, "spec.tolerations", tolerations(seconds));
-            cluster.fail();
+fn pods_that_cannot_overlap_get_300_seconds() {
+    for mut cluster in [
+        Cluster::new("", "pods", pod("bare", json!({}))),
+        Cluster::new("batch", "jobs", named("job", job_spec(json!({})))),
+        Cluster::new("apps", "statefulsets", named("db", deployment("db", 1)["spec"].take())),
+        Cluster::with_field("spec.strategy", json!({"type": "Recreate"})),
+        Cluster::with_field("spec.template.spec.nodeName", "node-1".into()),
+    ] {
+        let original = cluster.original.clone();
+        cluster.fail();
 
-            assert_eq!(cluster.after(293), "not ready", "{original}");
-            assert_eq!(cluster.counts(), (0, 1), "{original}");
-            assert_eq!(cluster.after(2), "deleted", "{original}");
-        }
+        assert_eq!(cluster.after(293), "not ready", "{original}");
+        assert_eq!(cluster.counts(), (0, 1), "{original}");
+        assert_eq!(cluster.after(2), "deleted", "{original}");
     }
 }
 
@@ -244,22 +241,11 @@ fn a_pod_that_is_being_rebalanced_counts_in_the_status_until_it_is_scaled_down()
 }
 
 #[test]
-fn a_bare_pods_own_5_seconds_are_told_from_those_of_an_earlier_version() {
+fn a_bare_pod_is_evicted_after_its_own_toleration() {
     let any_taint = json!({"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5});
-    for own in [tolerations(5), json!([any_taint])] {
-        assert_eq!(Cluster::new("", "pods", pod("bare", json!({"tolerations": own}))).fail(), "deleted");
-    }
-
     let both = [NOT_READY, UNREACHABLE].map(|key| with(any_taint.clone(), "key", key.into()));
-    for (owned, expected) in [(json!({"f:tolerations": {}}), "deleted"), (json!({"f:dnsPolicy": {}}), "not ready")] {
-        let mut cluster = Cluster::new("", "pods", pod("bare", json!({"tolerations": both})));
-        let original = cluster.original.clone();
-        let managers = json!([{
-            "manager": "kubectl", "operation": "Update", "apiVersion": "v1",
-            "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": owned},
-        }]);
-        cluster.edit_pod(&original, "metadata.managedFields", managers);
-        assert_eq!(cluster.fail(), expected);
+    for own in [tolerations(5), json!([any_taint]), json!(both)] {
+        assert_eq!(Cluster::new("", "pods", pod("bare", json!({"tolerations": own}))).fail(), "deleted");
     }
 }
 
