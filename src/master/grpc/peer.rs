@@ -276,7 +276,7 @@ impl Peer for PeerService {
             return Ok(Response::new(pb::MemberStatusResponse { time_ms: rpc::clock::now_ms(), ..Default::default() }));
         }
 
-        let caller = self.require_member(&request)?;
+        self.require_member(&request)?;
         let at = request.get_ref().hash_at_revision;
         objects::quarantine::load(&request.get_ref().crash_log);
         let mut response = self.reporter.local_status().await;
@@ -284,9 +284,6 @@ impl Peer for PeerService {
         response.state_hash_at = self.consensus.hash_at(at).map(hash_check::format_hash).unwrap_or_default();
         let members = self.consensus.members();
         response.members = members.iter().map(|known| member_to_proto(&known.member)).collect();
-        let known = members.into_iter().find(|known| known.member.id == caller);
-        response.acknowledged_index = known.and_then(|known| known.matched).unwrap_or_default();
-        response.repairs_rollback = true;
         Ok(Response::new(response))
     }
 

@@ -1,15 +1,15 @@
 //! Fences a master whose data directory must not participate in Raft: its epoch was superseded, its member was removed,
-//! it is a copy of a running member, or it is an outdated copy. Any of these could break the cluster's consistency.
+//! or it is a copy of a running member. Any of these could break the cluster's consistency.
 //!
 //! ```text
 //!   before binding the ports     does a process respond at our own address?          duplicate
-//!   before serving               ask the others about our ID, epoch and log          removed; superseded; outdated
+//!   before serving               ask the others about our ID and epoch               removed; superseded
 //!   while running                a peer rejects our epoch or calls from a higher
 //!                                one; a node proves a higher one; probe the
 //!                                addresses of unresponsive members and our own       superseded; duplicate
 //! ```
 //!
-//! Consensus itself detects and repairs an outdated copy. It is fenced here only under a leader of an older build.
+//! Consensus itself detects and repairs an outdated copy.
 //!
 //! A superseded master records the new epoch on disk and stops. The machine's node keeps running
 //! (`Error::needs_replacement`).
@@ -84,7 +84,7 @@ pub async fn check_no_duplicate(peers: &PeerPool, config: &Config) -> Result<(),
     }
 }
 
-/// Asks the other members, before serving, whether this member was removed, superseded, duplicated or rolled back.
+/// Asks the other members, before serving, whether this member was removed, superseded or duplicated.
 ///
 /// # Errors
 /// Returns [`Error::Fenced`] if this data directory must not participate in Raft.
@@ -102,7 +102,6 @@ pub async fn check_with_peers(consensus: &RaftMemberHandle, peers: &PeerPool, co
         request_status(peers.client_by_address(&member.peer_address), &member.peer_address).await
     });
     let responses = futures::future::join_all(requested).await;
-    let own = consensus.status().await.map_err(|error| Error::Fenced(error.to_string()))?;
     for response in responses {
         match response {
             Err(Some(status)) if is_removed(&status, config.member_id) => {
@@ -118,24 +117,6 @@ pub async fn check_with_peers(consensus: &RaftMemberHandle, peers: &PeerPool, co
                         epoch,
                     )));
                 }
-            }
-            // A leader of an earlier term may know of entries that a later leader truncated.
-            Ok(reported)
-                if reported.role == "leader"
-                    && !reported.repairs_rollback
-                    && reported.term >= own.term
-                    && reported.acknowledged_index > own.last_log_index =>
-            {
-                return Err(Error::Fenced(format!(
-                    "{} had synced its log up to entry {}, according to {}, but the log in {} ends at {}: this is an \
-                     old copy, which must not rejoin the cluster. Replace it with a new member: `hactl cluster replace \
-                     --data-dir {3}`",
-                    config.name,
-                    reported.acknowledged_index,
-                    reported.name,
-                    config.data_dir.display(),
-                    own.last_log_index
-                )));
             }
             Ok(_) | Err(None) => {}
         }
