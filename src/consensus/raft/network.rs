@@ -208,8 +208,10 @@ impl RaftNetworkV2<RaftTypes> for PeerConnection {
         let response = wire::decode_heartbeat_response(response).map_err(malformed)?;
         self.fitness.record_follower(self.to.id, response.fitness);
         self.peer_disks.record(self.to.id, response.full);
-        if !matches!(response.result, Err(AppendError::HigherVote(_))) {
-            self.timers.record_lease_grant(self.to.id, term, sent, response.lease);
+        if !matches!(response.result, Err(AppendError::HigherVote(_)))
+            && let Some(lease) = response.lease
+        {
+            self.timers.record_lease_grant(self.to.id, term, sent, lease);
         }
         Ok(response.result)
     }

@@ -206,11 +206,10 @@ impl AdaptiveTimers {
         (own.term == rival.term && own > rival && Instant::now() < due).then_some(due)
     }
 
-    /// Records the lease that `peer` granted in response to a heartbeat of `term`. Older builds send none and grant the
-    /// configured lease.
-    pub fn record_lease_grant(&self, peer: u64, term: u64, sent: Instant, lease: Option<Duration>) {
+    /// Records the lease that `peer` granted in response to a heartbeat of `term`.
+    pub fn record_lease_grant(&self, peer: u64, term: u64, sent: Instant, lease: Duration) {
         if let Some(peer) = self.state.lock().peers.get_mut(&peer) {
-            peer.grant = peer.grant.max(Some((term, sent + lease.unwrap_or(self.lease))));
+            peer.grant = peer.grant.max(Some((term, sent + lease)));
         }
     }
 
@@ -368,13 +367,13 @@ mod tests {
         let sent = timers.begin_call(2);
         let acked = now(&timers).await;
         let remaining = |term, voters: &[u64]| timers.remaining_lease(term, acked, &[voters.iter().copied().collect()]);
-        timers.record_lease_grant(2, 7, sent, None);
-        assert_eq!(remaining(7, &[2, 3, 4]), millis(200), "a follower of an earlier build");
-        timers.record_lease_grant(2, 7, sent, Some(millis(900)));
+        timers.record_lease_grant(2, 7, sent, millis(200));
+        assert_eq!(remaining(7, &[2, 3, 4]), millis(200), "a follower with the configured lease");
+        timers.record_lease_grant(2, 7, sent, millis(900));
         assert_eq!(remaining(7, &[2, 3, 4]), millis(900));
         assert_eq!(remaining(8, &[2, 3, 4]), millis(200), "a grant for another term");
         assert_eq!(remaining(7, &[1, 2, 3, 4]), millis(200), "two of four are no quorum");
-        timers.record_lease_grant(2, 7, sent, Some(millis(9000)));
+        timers.record_lease_grant(2, 7, sent, millis(9000));
         assert_eq!(remaining(7, &[2, 3, 4]), millis(1600), "the leader's own lease");
     }
 }

@@ -113,7 +113,7 @@ struct WireAppendResponse {
     #[prost(string, tag = "5")]
     full: String,
     /// In a heartbeat response, the time for which the follower will not vote for another member, in milliseconds.
-    /// Older builds send 0.
+    /// It is 0 for a leader of an outdated term.
     #[prost(uint32, tag = "6")]
     lease_ms: u32,
     /// In a heartbeat response, how well the follower would lead.
@@ -353,7 +353,7 @@ pub struct RaftHeartbeatResponse {
     pub result: AppendResponse,
     /// The reason why the follower rejects new entries, if its disk is full.
     pub full: Option<String>,
-    /// Time for which the follower will not vote for another member. Older builds do not send it.
+    /// Time for which the follower will not vote for another member. `None` for a leader of an outdated term.
     pub lease: Option<Duration>,
     /// How well the follower would lead.
     pub fitness: FitnessReport,
@@ -392,7 +392,7 @@ pub fn decode_heartbeat_response(bytes: Bytes) -> Result<RaftHeartbeatResponse, 
         WireAppendResult::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
     };
     let lease = (reply.lease_ms > 0).then(|| Duration::from_millis(reply.lease_ms.into()));
-    // Older builds report only a full disk.
+    // The report is sampled periodically, and a full disk must count at once.
     let mut fitness = reply.fitness.unwrap_or_default();
     fitness.is_unfit |= full.is_some();
     Ok(RaftHeartbeatResponse { result: response, full, lease, fitness })
@@ -578,7 +578,7 @@ mod tests {
     }
 
     mod golden {
-        //! Bytes that older versions have written to disks.
+        //! The bytes on disk, which must stay readable.
         pub const ENTRY: &[u8] = &[1, 71, 167, 19, 134, 10, 4, 8, 2, 16, 5, 18, 1, 120];
         pub const VOTE: &[u8] = &[1, 167, 49, 18, 128, 8, 2, 16, 3, 24, 1];
     }

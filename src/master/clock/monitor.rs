@@ -100,8 +100,7 @@ impl Monitor {
 
         let received_ms = now_ms();
         let offset = ClockOffset::of_local(sent_ms, remote_ms, received_ms);
-        // Earlier versions do not report their time.
-        (remote_ms != 0).then(|| Reading::new(received_ms.saturating_sub(offset.0)))
+        Some(Reading::new(received_ms.saturating_sub(offset.0)))
     }
 
     async fn ask_peer_port(&self, member: &pb::MemberInfo) -> Result<i64, Status> {

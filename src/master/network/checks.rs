@@ -49,7 +49,6 @@ impl Checker {
             Some(opened) => opened.ok()?,
             None => self.relay.open(open).await.ok()??,
         };
-        // An older kubelet treats this as a log request and never sets `started`.
         let frame = stream.up.next().await?.ok().filter(|frame| frame.started)?;
         pb::ProbeReport::decode(frame.data).ok()
     }

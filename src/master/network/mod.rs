@@ -308,8 +308,7 @@ impl FeedPublisher {
                 redirect: std::mem::take(&mut redirect),
                 ..update
             };
-            let parts = if first.accepts_parts { parts::split(update) } else { vec![update] };
-            for part in parts {
+            for part in parts::split(update) {
                 down.send(Ok(part)).await.ok()?;
             }
             sent = Some(items);

@@ -185,7 +185,7 @@ fn send_redirects(stream: &'static str, connections: &Connections, peers: &[Peer
     }
 }
 
-/// Returns the load of the other masters that respond. Earlier builds do not, and so get no nodes.
+/// Returns the load of the other masters that respond.
 async fn query_peers(members: &Members) -> Vec<Peer> {
     let mut queries = Vec::new();
     for member in members.cached().into_iter().filter(|member| member.id != members.own_id()) {

@@ -41,8 +41,6 @@ pub(super) struct AssignmentFeed {
     pub node: String,
     /// The objects that were already sent to the node.
     pub tracker: AssignmentTracker,
-    /// Whether the kubelet accepts an assignment that is split into several messages (`Hello.accepts_parts`).
-    pub accepts_parts: bool,
     /// The queue of assignment messages to the node.
     pub down: mpsc::Sender<pb::Assignment>,
 }
@@ -108,10 +106,9 @@ impl AssignmentFeed {
     }
 
     async fn send(&mut self, mut update: PendingUpdate) -> Option<()> {
-        let part_bytes = if self.accepts_parts { PART_BYTES } else { usize::MAX };
         loop {
             let permit = tokio::time::timeout(SEND_TIMEOUT, self.down.reserve()).await.ok()?.ok()?;
-            let part = self.tracker.next_part(&mut update, part_bytes);
+            let part = self.tracker.next_part(&mut update, PART_BYTES);
             let is_last = !part.is_partial;
             permit.send(part);
             if is_last {

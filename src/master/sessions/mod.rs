@@ -161,8 +161,6 @@ struct SessionHandle {
     down: mpsc::Sender<Result<pb::MasterMessage, Status>>,
     /// Ends the session when the node opens a newer one.
     ended: CancellationToken,
-    /// Whether the kubelet supports ping requests. Kubelets of earlier builds do not.
-    can_ping: bool,
     last_heartbeat: watch::Sender<tokio::time::Instant>,
     /// The round-trip time to this master as the node measures it, in microseconds; 0 if unknown.
     round_trip_us: u32,
@@ -350,7 +348,6 @@ impl SessionManager {
             serial: self.0.next_serial.fetch_add(1, Ordering::Relaxed),
             down: down.clone(),
             ended: self.disconnect_token(),
-            can_ping: !hello.instance.is_empty(),
             last_heartbeat: watch::Sender::new(tokio::time::Instant::now()),
             round_trip_us: 0,
             extra_interval_seconds: 0,

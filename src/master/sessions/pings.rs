@@ -131,7 +131,7 @@ impl SessionManager {
             // The Raft thread takes this lock too, so only a few of a large master's nodes are looked up.
             let first = if connected.len() > MAX_PINGING_NODES { *next_node % connected.len() } else { 0 };
             let rotated = connected.iter().skip(first).chain(connected.iter().take(first));
-            let healthy = rotated.filter(|(name, node)| node.can_ping && is_healthy(name));
+            let healthy = rotated.filter(|(name, _)| is_healthy(name));
             healthy.take(MAX_PINGING_NODES).map(|(_, node)| node.clone()).collect()
         };
         let requests = FuturesUnordered::new();

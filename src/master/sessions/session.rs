@@ -295,7 +295,6 @@ impl<'a> MessageLoop<'a> {
             sessions: session.sessions.clone(),
             node: session.name.clone(),
             tracker,
-            accepts_parts: hello.accepts_parts,
             down: assignments,
         };
         let feed = AbortOnDropHandle::new(task::spawn("assignment-feed", feed.run(state)));

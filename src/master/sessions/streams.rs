@@ -389,15 +389,8 @@ mod tests {
         let (down, requested) = tokio::sync::mpsc::channel(1);
         let last_heartbeat = tokio::sync::watch::Sender::new(tokio::time::Instant::now());
         let ended = CancellationToken::new();
-        let connected = SessionHandle {
-            serial: 1,
-            down,
-            ended,
-            can_ping: true,
-            round_trip_us: 0,
-            extra_interval_seconds: 0,
-            last_heartbeat,
-        };
+        let connected =
+            SessionHandle { serial: 1, down, ended, round_trip_us: 0, extra_interval_seconds: 0, last_heartbeat };
         sessions.connected().insert("well".into(), connected);
         requested
     }

@@ -337,7 +337,7 @@ pub fn check_name(file: &Path, header: &SnapshotFileHeader) -> Result<(), Error>
 }
 
 /// Returns the file names to delete after the snapshot of the Unix time `saved`: this cluster's automatic snapshots
-/// except the newest `keep`, and the partial files that a crash of an earlier build has left.
+/// except the newest `keep`.
 ///
 /// Others may be able to add files. So names from the future do not count, and those of the last `keep` intervals stay.
 fn names_to_prune(names: Vec<String>, cluster_id: &str, config: &AutoSnapshotConfig, saved: i64) -> Vec<String> {
@@ -352,16 +352,11 @@ fn names_to_prune(names: Vec<String>, cluster_id: &str, config: &AutoSnapshotCon
             time.len() == 16 && time.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'T' | b'Z'))
         })
     };
-    let (mut own, others): (Vec<String>, Vec<String>) = names.into_iter().partition(|name| is_own(name));
+    let mut own = Vec::from_iter(names.into_iter().filter(|name| is_own(name)));
     own.sort_unstable();
     own.retain(|name| *name <= newest);
     own.truncate(own.len().saturating_sub(config.keep));
     own.retain(|name| *name <= newest_expired);
-
-    own.extend(others.into_iter().filter(|name| {
-        let complete = name.strip_prefix('.').and_then(|rest| rest.strip_suffix(".partial"));
-        complete.is_some_and(|complete| is_own(complete) && complete < newest.as_str())
-    }));
     own
 }
 
@@ -452,10 +447,7 @@ mod tests {
         let mut names: Vec<String> = foreign.iter().map(ToString::to_string).collect();
         names.extend([kept[1].clone(), old.clone(), kept[0].clone()]);
         assert_eq!(pruned(names.clone(), 2), [old]);
-        assert_eq!(pruned(names.clone(), 9), [""; 0]);
-        let [crashed, current] = ["20260101T120000Z", "20260104T000000Z"].map(|time| format!(".{}.partial", own(time)));
-        names.extend([crashed.clone(), current]);
-        assert_eq!(pruned(names, 9), [crashed]);
+        assert_eq!(pruned(names, 9), [""; 0]);
     }
 
     #[test]

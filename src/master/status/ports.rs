@@ -73,8 +73,8 @@ impl Reporter {
         match timeout(2 * self.members.status_timeout(), check).await {
             Ok(Ok(response)) if response.get_ref().open => None,
             Ok(Ok(_)) => Some(api_port_closed(&self.config.member(), &other.name)),
-            // The other master is of an earlier version, or one of the two is still joining.
-            Ok(Err(status)) if matches!(status.code(), Code::Unimplemented | Code::NotFound) => None,
+            // One of the two masters is still joining.
+            Ok(Err(status)) if status.code() == Code::NotFound => None,
             Ok(Err(_)) | Err(_) => Some(format!(
                 "master {} failed to check the API port of master {}: try again",
                 other.name, self.config.name

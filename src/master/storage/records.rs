@@ -88,11 +88,9 @@ pub struct AutomaticSnapshotRecord {
     pub saved: i64,
     /// File name of the last saved automatic snapshot.
     pub name: String,
-    /// The directory or S3 URL that holds that file. Empty in records of earlier versions.
-    #[serde(default)]
+    /// The directory or S3 URL that holds that file.
     pub destination: String,
-    /// Name of the master that saved that file. Empty in records of earlier versions.
-    #[serde(default)]
+    /// Name of the master that saved that file.
     pub master: String,
 }
 

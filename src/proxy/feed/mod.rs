@@ -209,7 +209,7 @@ impl Follower {
         channel: Channel,
         problems: &mut mpsc::Receiver<pb::Problem>,
     ) -> Result<Option<String>, Status> {
-        let first = ProxyReport { accepts_parts: true, ..self.view.borrow().resume_report() };
+        let first = self.view.borrow().resume_report();
         let (sender, queued_problems) = mpsc::channel(1);
         let wanted = WatchStream::new(self.link.required_revision.subscribe())
             .map(|wanted| ProxyReport { wanted, ..Default::default() });

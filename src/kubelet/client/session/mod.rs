@@ -336,7 +336,6 @@ impl KubeletSession {
                 wire_needs: rpc::version::OLDEST,
                 instance: self.instance.clone(),
                 machine: machine.clone(),
-                accepts_parts: true,
                 resume: offer.as_ref().map(Offer::to_message),
             };
             let first = message(Up::Hello(hello));

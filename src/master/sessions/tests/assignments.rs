@@ -39,7 +39,7 @@ struct AssignmentTestKubelet {
 }
 
 impl AssignmentTestKubelet {
-    async fn connect(commands: impl IntoIterator<Item = Command>, accepts_parts: bool) -> Self {
+    async fn connect(commands: impl IntoIterator<Item = Command>) -> Self {
         let (sessions, _senders) = sessions(cluster());
         for command in commands {
             assert_eq!(sessions.replica().propose(command).await.expect("a leader").rejection, None);
@@ -50,7 +50,6 @@ impl AssignmentTestKubelet {
             node: "n1".into(),
             uid: "n1".into(),
             node_json,
-            accepts_parts,
             wire_version: rpc::version::WIRE,
             ..Default::default()
         };
@@ -109,7 +108,7 @@ async fn pods_beyond_a_budget_wait_alone_and_start_when_they_fit() {
         pod_with_maps("many", "Pending", 100..4200),
         pod("other", "bystander", "Pending"),
     ];
-    let mut node = AssignmentTestKubelet::connect(maps.chain(pods.iter().map(|pod| put("pods", pod))), true).await;
+    let mut node = AssignmentTestKubelet::connect(maps.chain(pods.iter().map(|pod| put("pods", pod)))).await;
     node.until(|_| true).await;
     assert_eq!((node.count("pods/"), node.count("configmaps/")), (7, 30));
     let waiting = Vec::from_iter(node.objects.iter().filter_map(|object| object.strip_prefix("overbudgetpods/")));
@@ -128,7 +127,7 @@ async fn pods_beyond_a_budget_wait_alone_and_start_when_they_fit() {
 async fn a_running_pod_whose_config_maps_grow_stays_assigned() {
     let maps = (0..21).map(|at| config_map(&format!("m{at}"), 10));
     let pod = put("pods", &pod_with_maps("growing", "Running", 0..21));
-    let mut node = AssignmentTestKubelet::connect(maps.chain([pod]), false).await;
+    let mut node = AssignmentTestKubelet::connect(maps.chain([pod])).await;
     assert!(matches!(node.receive().await, Down::Welcome(_)));
     node.until(|_| true).await;
     for at in 0..20 {
@@ -142,7 +141,7 @@ async fn a_running_pod_whose_config_maps_grow_stays_assigned() {
 async fn heartbeats_overtake_an_assignment() {
     let maps = (0..8).map(|at| config_map(&format!("m{at}"), MEGABYTE));
     let mut node =
-        AssignmentTestKubelet::connect(maps.chain([put("pods", &pod_with_maps("a", "Running", 0..8))]), true).await;
+        AssignmentTestKubelet::connect(maps.chain([put("pods", &pod_with_maps("a", "Running", 0..8))])).await;
     while !matches!(node.receive().await, Down::Assignment(_)) {}
     node.send_heartbeat().await;
     // In virtual time this returns when all other tasks are idle.
@@ -152,7 +151,7 @@ async fn heartbeats_overtake_an_assignment() {
 
 #[tokio::test(start_paused = true)]
 async fn a_config_map_that_changes_constantly_delays_only_its_namespace() {
-    let mut node = AssignmentTestKubelet::connect([put("pods", &pod_with_maps("a", "Running", 0..1))], true).await;
+    let mut node = AssignmentTestKubelet::connect([put("pods", &pod_with_maps("a", "Running", 0..1))]).await;
     let start = tokio::time::Instant::now();
     for round in 0..40 {
         node.write(config_map("m0", MEGABYTE + round)).await;
@@ -184,10 +183,13 @@ async fn pods_beyond_the_budget_of_their_namespace_are_withheld_with_an_event() 
     let (sessions, _senders) = sessions(state);
     let (down, mut parts) = mpsc::channel(100);
     let assigned = AssignmentTracker::default();
-    let feed =
-        AssignmentFeed { sessions: sessions.clone(), node: "n1".into(), tracker: assigned, accepts_parts: false, down };
+    let feed = AssignmentFeed { sessions: sessions.clone(), node: "n1".into(), tracker: assigned, down };
     let _feed = AbortOnDropHandle::new(tokio::spawn(feed.run(sessions.state())));
-    let full = parts.recv().await.expect("an assignment");
+    let mut full = parts.recv().await.expect("an assignment");
+    while full.is_partial {
+        let next = parts.recv().await.expect("the next part");
+        full = pb::Assignment { objects: [full.objects, next.objects].concat(), ..next };
+    }
     let names = Vec::from_iter(full.objects.iter().filter_map(|object| Some(object.name.as_ref()?.name.as_str())));
     assert_eq!((names.len(), names.contains(&"waiting")), (27, false));
     let mut events = sessions.replica().watch(WatchFilter::resource("", "events"), full.revision);
@@ -202,7 +204,7 @@ fn a_panic_fails_one_item() {
 
 #[tokio::test(start_paused = true)]
 async fn heartbeats_are_acknowledged_while_writes_and_assignments_wait() {
-    let mut kubelet = AssignmentTestKubelet::connect([], true).await;
+    let mut kubelet = AssignmentTestKubelet::connect([]).await;
     let sessions = kubelet.sessions.clone();
     let other_work = sessions.0.turns.acquire_many(MAX_RUNNABLE_WORK as u32).await.expect("an open semaphore");
     kubelet.write(put("pods", &pod("tenant", "web", "Pending"))).await;
@@ -236,7 +238,7 @@ async fn a_quarantine_unassigns_no_pod_and_does_not_pass_for_an_absent_config_ma
     let pods = [pod_with_maps("fatal-pod", "Running", 0..1), pod_with_maps("user", "Running", 9000..9002)];
     let maps = ["m0", "m9000", "m9001"].map(|name| config_map(name, 10));
     let commands = maps.into_iter().chain(pods.iter().map(|pod| put("pods", pod)));
-    let mut node = AssignmentTestKubelet::connect(commands, true).await;
+    let mut node = AssignmentTestKubelet::connect(commands).await;
     node.until(|_| true).await;
 
     let expected =
@@ -248,7 +250,7 @@ async fn a_quarantine_unassigns_no_pod_and_does_not_pass_for_an_absent_config_ma
 async fn a_node_with_a_new_pod_does_not_wait_for_other_reconnecting_nodes() {
     for is_bound_first in [true, false] {
         let bind = put("pods", &pod("tenant", "web", "Pending"));
-        let mut kubelet = AssignmentTestKubelet::connect(is_bound_first.then(|| bind.clone()), true).await;
+        let mut kubelet = AssignmentTestKubelet::connect(is_bound_first.then(|| bind.clone())).await;
         let sessions = kubelet.sessions.clone();
         let turns = &sessions.0.full_assignment_turns;
         let _other_nodes = turns.try_acquire_many(MAX_RUNNABLE_FULL_ASSIGNMENTS as u32).expect("nothing has run");

@@ -40,7 +40,7 @@ export function outcomesOf({ counts }) {
     .map(([id, count]) => ({ id, count, tone: "warn", title: id, summary: `would be ${id}`, ...OUTCOMES[id] }));
 }
 
-/** Returns the number of claims that lose data, listed or not. The report of an older master has neither field. */
+/** Returns the number of claims that lose data, listed or not. */
 export function lostClaims({ claims = [], omittedClaims = 0 }) {
   return claims.length + omittedClaims;
 }
