@@ -69,8 +69,8 @@ pub trait CloudProvider: Send + Sync {
     /// Creates the resource or updates it to match `resource`. The error [`CloudErrorKind::Pending`] means that the
     /// caller should retry.
     async fn ensure(&self, name: &str, resource: &DesiredCloudResource) -> Result<CloudAssignedAttributes>;
-    /// Deletes a resource with all its parts, including those of earlier versions. Deleting a network deletes every
-    /// resource of the cluster, starting with the masters.
+    /// Deletes a resource with all its parts. Deleting a network deletes every resource of the cluster, starting with
+    /// the masters.
     async fn remove(&self, name: &str, resource: &DesiredCloudResource) -> Result<()>;
     /// Lists the cluster's cloud resources by kind. Disks of PersistentVolumes are listed under `disk`; boot disks are
     /// not.

@@ -188,7 +188,7 @@ async fn try_update(
     let mut detached = if may_detach { DetachedManagedFields::decode(&plaintext.managed_fields) } else { None };
     let parse = if detached.is_some() { record::parse } else { record::parse_complete };
     let mut old = parse(&plaintext).map_err(StatusError::internal)?;
-    // An earlier version stored zero values as they were sent, which must not look like a change.
+    // A stored zero value that normalization removes must not look like a change.
     call.kind.normalize(&mut old);
 
     let mut cx = call.server.context();

@@ -51,7 +51,6 @@ impl GcpProvider {
         let accounts = match (machine.instance_identity, pool) {
             (true, None) => Some(account(&self.account_email(MASTERS), "compute")),
             (true, Some(_)) => Some(account(&self.account_email(NODES), "userinfo.email")),
-            // A cluster from an earlier version may have no accounts of its own.
             (false, None) => Some(account("default", "compute")),
             (false, Some(_)) => None,
         };

@@ -149,7 +149,7 @@ impl GcpProvider {
         let mut paths = Vec::new();
         for path in [self.role_path(), self.account_path(MASTERS), self.account_path(NODES)] {
             match ignore_not_owned(self.find_in_iam(&path).await) {
-                // The owner of a cluster from an earlier version never needed access to IAM.
+                // Missing access to IAM must not prevent the removal of the resources that cost money.
                 Err(error) if error.cause == CloudErrorKind::PermissionDenied => {
                     tracing::warn!(path, %error, "failed to read IAM resource; it will not be deleted");
                 }

@@ -137,7 +137,7 @@ impl Guard {
         });
         let (stored, file) = opened.await??;
         let stored = stored.filter(|_| !state::mutants::is_chosen("rolled-back-vote"));
-        // An older build leaves the file behind when it replaces the member.
+        // A file of another member says nothing about this one.
         let stored = stored.filter(|stored| stored.author == id).unwrap_or_default();
 
         let guard = Arc::new(Self {

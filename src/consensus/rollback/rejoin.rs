@@ -34,7 +34,7 @@ pub struct Rejoin {
     pub contact: Arc<LastLeaderContact>,
 }
 
-/// A witness with the membership that it knows. Older builds send none.
+/// A witness with the membership that it knows, if it has sent one.
 struct Response {
     member: MemberId,
     witness: Witness,
@@ -167,7 +167,7 @@ impl Rejoin {
         responses
     }
 
-    /// Asks for a member's position with a pre-vote for term 0, which changes nothing and which every build handles.
+    /// Asks for a member's position with a pre-vote for term 0, which changes nothing.
     async fn ask(&self, member: RaftMember) -> Result<Response, Status> {
         let request = VoteRequest::<RaftTypes>::new(RaftVote::new(0, self.guard.id), None);
         let call = self.transport.vote(&member, self.guard.attach(&wire::encode_vote(&request, true)));

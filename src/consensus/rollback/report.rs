@@ -1,7 +1,7 @@
 //! The encoding of what the members have acknowledged, on the wire and in the file `log.acknowledged`.
 //!
 //! A report is appended to an encoded Raft message. Protobuf reads the two as one message, and each decoder skips the
-//! other's fields, as do older builds.
+//! other's fields.
 
 use std::path::Path;
 
@@ -101,7 +101,7 @@ mod tests {
 
         assert_eq!(report.encode_to_vec(), [226, 8, 10, 8, 3, 16, 2, 26, 4, 8, 2, 16, 4, 232, 8, 1, 240, 8, 1]);
         assert_eq!(Report::decode(both.clone()).expect("a report"), report);
-        assert_eq!(Report::decode(message).expect("an older build's message"), Report::default());
+        assert_eq!(Report::decode(message).expect("a message without a report"), Report::default());
         assert_eq!(wire::decode_append_response(both).expect("a response").ok(), Some(Some(log_id(2, 5))));
     }
 }

@@ -178,7 +178,7 @@ async fn the_next_leader_completes_an_interrupted_membership_change() {
     let mut cluster = RaftTestCluster::with_voters(3, TestDisk::Real).await;
     let leader = cluster.leader().await;
     // Write only the first of the two entries: the joint membership of the old and the new voters. openraft needs
-    // it for two new voters, and earlier builds wrote it for every change.
+    // it for two new voters.
     for id in [4, 5] {
         cluster.start(id).await.expect("starts");
         cluster.members[&leader].add_learner(member(id)).await.expect("learner");

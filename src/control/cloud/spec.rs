@@ -53,8 +53,7 @@ pub struct CloudClusterSpec {
     pub masters: MasterGroupSpec,
     /// The node groups, by name.
     pub groups: BTreeMap<String, NodeGroupSpec>,
-    /// Whether new machines must prove their instance identity to join. It is off in clusters from earlier versions,
-    /// whose machines may install a binary that does not support it.
+    /// Whether new machines must prove their instance identity to join. Not every provider supports it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub instance_identity: bool,
     /// Limits on the cloud resources that one namespace can cause to be created.

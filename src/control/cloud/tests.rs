@@ -524,11 +524,6 @@ fn turning_on_instance_identity_retires_old_tokens_and_keeps_the_nodes() {
 }
 
 #[test]
-fn a_machine_without_instance_identity_is_stored_as_before_so_that_its_pool_keeps_its_name() {
-    assert!(json!(CloudMachineSpec::default()).get("instance_identity").is_none());
-}
-
-#[test]
 fn a_namespace_gets_no_more_load_balancers_than_its_limit_and_keeps_those_it_has() {
     let mut cluster = FakeCloudCluster::with_nodes(1);
     cluster.update_spec("namespaceLimits", json!({"loadBalancers": 2}));

@@ -5,8 +5,8 @@
 //! writes there. A route can also become hactl's, or cease to be, through its Gateway, so the leader updates the record
 //! together with the status. [`super::hosts`] gives each name to the namespace with the earliest claim.
 //!
-//! **Invariant:** an Ingress's claim without a recorded revision precedes all others, so that an upgrade removes no
-//! routes. That of another kind follows all others, and an annotation that an older version has stored is no record.
+//! **Invariant:** an Ingress's claim without a recorded revision precedes all others, so that handing its class to
+//! hactl removes no routes. That of another kind follows all others.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -32,7 +32,7 @@ pub const RESOURCES: [(&str, &str); 5] = [
 /// Annotation that lists the namespaces, separated by commas, that may also use the hosts of this object; `*` means
 /// all.
 pub const SHARE_ANNOTATION: &str = "hactl.io/share-hosts-with";
-/// The revision of an Ingress's claim that was made before claims were recorded.
+/// The revision of an Ingress's claim that was made before its class became hactl's.
 pub const UNRECORDED: Revision = 0;
 /// The revision of a claim that the leader has yet to record.
 pub(super) const PENDING: Revision = Revision::MAX;

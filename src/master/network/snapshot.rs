@@ -73,7 +73,7 @@ impl FeedSnapshot {
         if digest != 0 && digest == self.digest {
             return pb::FeedUpdate { buckets, ..Default::default() };
         }
-        // A checkpoint has no digest, and earlier builds do not maintain those of the buckets.
+        // A checkpoint has no digest, and those of the buckets are usable only if they add up to it.
         if digest == 0 || digest != known.total() {
             return pb::FeedUpdate { full: true, ..self.update_from(&Self::default()) };
         }
@@ -132,10 +132,10 @@ mod tests {
         let (old, new) = versions();
         for (case, report, is_full) in [
             ("a checkpoint", report(0, BucketDigests::default().to_vec()), true),
-            ("an older proxy", report(old.digest, Vec::new()), true),
-            ("an older proxy that is current", report(new.digest, Vec::new()), false),
-            ("an older master has sent changes", report(7, old.buckets.to_vec()), true),
-            ("an older master has sent all changes", report(new.digest, old.buckets.to_vec()), false),
+            ("no bucket digests", report(old.digest, Vec::new()), true),
+            ("current, without bucket digests", report(new.digest, Vec::new()), false),
+            ("wrong bucket digests", report(7, old.buckets.to_vec()), true),
+            ("current, with wrong bucket digests", report(new.digest, old.buckets.to_vec()), false),
         ] {
             let update = new.resume(&report);
             assert_eq!((update.full, update.replaces_buckets), (is_full, false), "{case}");

@@ -59,8 +59,7 @@ const REJECTED_WRITE_DELAY: Duration = Duration::from_secs(2);
 const NODE_ADDRESS_CHECKS: usize = 20;
 const NODE_ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_ERROR_BYTES: usize = 1024;
-/// Length at which the message of a node's Event is truncated, in bytes. Kubelets of earlier builds send messages of
-/// any length.
+/// Length at which the message of a node's Event is truncated, in bytes.
 const MAX_EVENT_MESSAGE_BYTES: usize = 2048;
 /// The length of a WireGuard key in base64.
 const WIREGUARD_KEY_BYTES: usize = 44;
@@ -456,7 +455,7 @@ fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value,
 
     let mut status = decode(kind, reported["status"].clone()).map_err(invalid)?;
     let mut conditions = meta::list(&status, &["conditions"]).to_vec();
-    // Earlier versions stored conditions of any shape.
+    // A stored condition that fails validation must not block the update.
     let kept = kept_conditions(stored, &conditions).filter(|old| decode(kind, json!({"conditions": [old]})).is_ok());
     let kept = Vec::from_iter(kept.cloned());
     conditions.extend(kept);

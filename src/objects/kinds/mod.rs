@@ -456,7 +456,7 @@ impl Kind {
         errors.into_vec()
     }
 
-    /// Returns whether an update leaves the spec as it is, apart from zero values that an earlier version has stored.
+    /// Returns whether an update leaves the spec as it is, apart from zero values that normalization removes.
     fn keeps_spec(&self, new: &Value, old: &Value) -> bool {
         let has_spec_of = |old: &Value| meta::json_eq(&new["spec"], &old["spec"]);
         let is_same_when_normalized = || {

@@ -52,7 +52,7 @@ fn commands() {
         ],
         system: false,
     };
-    // `system` is appended as the last field, so older logs keep their meaning.
+    // `system` is the last field, and is left out when it is false.
     let system = Command { system: true, ..full.clone() }.encode_to_vec();
     assert_eq!(system, [full.encode_to_vec().as_slice(), &[0x30, 1]].concat());
     let golden = include_bytes!("../../../tests/golden/state/command.bin");

@@ -160,12 +160,12 @@ async fn discovery_shows_both_versions() {
 }
 
 #[tokio::test]
-async fn zero_values_that_an_earlier_version_stored_are_no_change() {
+async fn stored_zero_values_are_no_change() {
     let api = TestApiServer::new().await;
     let pod = api.pod("p").await.body;
     let mut put = control::object::record::put(&objects::kinds::builtin::POD, &pod).expect("a complete pod");
-    let earlier = String::from_utf8_lossy(&put.body).replace(r#""resources":{}"#, r#""tty":false,"args":[]"#);
-    put.body = earlier.into_bytes().into();
+    let body = String::from_utf8_lossy(&put.body).replace(r#""resources":{}"#, r#""tty":false,"args":[]"#);
+    put.body = body.into_bytes().into();
     let command = state::Command { ops: vec![state::StoreTransactionOp::put(put)], ..state::Command::default() };
     assert_eq!(api.replica.propose(command).await.expect("applied").rejection, None);
     let path = format!("{}/p", super::PODS);

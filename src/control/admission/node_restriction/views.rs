@@ -16,8 +16,8 @@ pub fn status<'a, T: Deserialize<'a> + Default>(object: &'a Value) -> Result<T, 
     member(object, "status")
 }
 
-/// Like [`status`] for a stored object. A malformed status, which an earlier version accepted, counts as empty: its
-/// node can replace it, and every new value is checked.
+/// Like [`status`] for a stored object. A malformed status counts as empty: its node can replace it, and every new
+/// value is checked.
 pub fn stored_status<'a, T: Deserialize<'a> + Default>(object: &'a Value) -> T {
     status(object).unwrap_or_default()
 }

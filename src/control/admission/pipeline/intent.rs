@@ -311,7 +311,7 @@ impl SingleWriteAdmitter<'_> {
 
         let mut old = stored.map(|stored| self.parse(stored)).transpose()?;
         if let (Some(old), Some(schema)) = (&mut old, self.kind()?.fixed_schema()) {
-            // An earlier version stored zero values differently, which is no change.
+            // A stored zero value that normalization removes is no change.
             schema.normalize(old, objects::schema::QuantityNormalization::Unchanged);
         }
         let mut object = self.parse(&record::from_put(put.clone(), stored.map_or(0, |stored| stored.revision)))?;

@@ -6,7 +6,7 @@
 //! rebuilds the index. Events only say which keys to read; the values come from the state.
 //!
 //! While the state has no default roles, the index behaves as if they were stored. Discovery therefore works before the
-//! first leader writes them, and under masters of a version that does not write them.
+//! first leader writes them.
 //!
 //! **Invariant:** an incrementally updated index equals one that is built from scratch.
 

@@ -59,7 +59,7 @@ impl Fixture {
         ReconcileContext::new(&self.root, Default::default(), self.root.revision(), self.settings.clone())
     }
 
-    /// Writes an object without admission, as a master of an older version did for an Ingress.
+    /// Writes an object without admission.
     fn store(&mut self, group: &str, resource: &str, object: Value) {
         let mut put = self.encode(group, resource, object);
         private::hide(&mut put);
@@ -167,7 +167,7 @@ fn a_host_passes_on_only_when_its_namespace_shares_or_releases_it() {
 }
 
 #[test]
-fn an_upgrade_unroutes_nothing_and_an_annotation_forged_before_it_gains_nothing() {
+fn an_unrecorded_claim_is_served_and_the_record_of_an_unclaimed_host_gains_nothing() {
     let mut cluster = Fixture::new();
     let mut forged = rules(&[("own.example", "/")]);
     forged["metadata"]["annotations"] = json!({private::CLAIMS: r#"{"shop.example":0}"#});

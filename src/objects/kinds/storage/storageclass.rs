@@ -67,7 +67,7 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     let binding = new.field("volumeBindingMode");
     let topologies = new.field("allowedTopologies");
     binding.supported(&["Immediate", "WaitForFirstConsumer"], errors);
-    // Earlier versions stored any topologies.
+    // Unchanged topologies stay valid under a stricter rule.
     if old.is_none_or(|old| !meta::semantic_eq(topologies.value, &old.value["allowedTopologies"])) {
         validate_topologies(&topologies, errors);
     }

@@ -176,7 +176,6 @@ impl DesiredService<'_> {
         spec.type_ = Some("LoadBalancer".into());
         spec.selector = None;
         spec.external_ips = None;
-        // A node of an older version finds no local endpoint, and so does not attract the traffic.
         spec.external_traffic_policy = Some("Local".into());
         spec.load_balancer_ip = self.addresses.values().next().map(ToString::to_string);
         spec.ports = Some(self.ports.iter().map(|port| service_port(i32::from(*port), items(&spec.ports))).collect());

@@ -183,7 +183,7 @@ fn wants_to_stay(service: &Service, current: IpAddr, pool: &IpRanges) -> bool {
     let family = IpFamily::of(current);
     // A leader whose pool lacks the whole family may not have been reconfigured yet.
     let is_in_pool = pool.overlaps(current.into()) || !pool.has_family(family);
-    // Earlier versions ignored the annotation, so it takes a working address away only when it can be met.
+    // The annotation takes a working address away only when it can be met.
     let is_wanted =
         requested_by_spec(service, family).is_none_or(|requested| requested.parse::<IpAddr>() == Ok(current));
     is_from_pool(service) && is_in_pool && is_wanted
