@@ -152,7 +152,7 @@ fn write_item(out: &mut impl Write, kind: ItemKind) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if the file is truncated or corrupt, and says where.
-pub fn check(input: impl Read) -> Result<(SnapshotFileHeader, SnapshotChunkTotals), Error> {
+pub fn check(input: &mut dyn Read) -> Result<(SnapshotFileHeader, SnapshotChunkTotals), Error> {
     SnapshotFileReader::begin(input)
         .and_then(SnapshotFileReader::check_rest)
         .map_err(|error| Error::Invalid(error.to_string()))
@@ -173,7 +173,7 @@ pub struct DecryptedSnapshot {
 ///
 /// # Errors
 /// Fails if the file is encrypted to another key, is corrupt or is not authentic.
-pub fn open(input: impl Read, key: &SnapshotRecoveryKey) -> Result<DecryptedSnapshot, Error> {
+pub fn open(input: &mut dyn Read, key: &SnapshotRecoveryKey) -> Result<DecryptedSnapshot, Error> {
     let invalid = |what: String| Error::Invalid(what);
     let reader = SnapshotFileReader::begin(input).map_err(|error| invalid(error.to_string()))?;
     let header = reader.header().clone();
@@ -302,7 +302,7 @@ mod tests {
     }
 
     fn rejection(file: &[u8], key: &SnapshotRecoveryKey) -> String {
-        open(file, key).err().expect("rejected").to_string()
+        open(&mut &file[..], key).err().expect("rejected").to_string()
     }
 
     #[test]
@@ -380,10 +380,10 @@ mod tests {
         let key = SnapshotRecoveryKey::parse(GOLDEN_KEY).expect("a key");
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/snapshot/authenticated.bin");
         let read = || std::fs::read(path).expect("golden file");
-        if std::env::var_os("HACTL_GOLDEN").is_some() && check(read().as_slice()).is_err() {
+        if std::env::var_os("HACTL_GOLDEN").is_some() && check(&mut read().as_slice()).is_err() {
             std::fs::write(path, saved(&State::default(), &key)).expect("write");
         }
-        open(read().as_slice(), &key).expect("readable");
+        open(&mut read().as_slice(), &key).expect("readable");
     }
 
     #[test]
@@ -392,10 +392,10 @@ mod tests {
         let key = SnapshotRecoveryKey::generate();
         let file = saved(&state, &key);
         assert!(!file.windows(8).any(|part| part == b"aaaaaaaa"), "nothing of it can be read");
-        let (header, sums) = check(file.as_slice()).expect("checked");
+        let (header, sums) = check(&mut file.as_slice()).expect("checked");
         assert_eq!((header.revision, header.objects), (300, 100));
         assert!(sums.chunks > 1);
-        let opened = open(file.as_slice(), &key).expect("opened");
+        let opened = open(&mut file.as_slice(), &key).expect("opened");
         assert_eq!(opened.manifest.master_secrets, b"[]");
         assert_eq!(opened.state.hash(), state.hash());
         assert_eq!(opened.state.compacted(), state.revision());
@@ -416,7 +416,7 @@ mod tests {
         // Combine the chunks of one file with the header of another.
         let (header, content) = unpack(&file);
         let forged = pack(&SnapshotFileHeader { epoch: 9, ..header }, &content);
-        assert!(check(forged.as_slice()).is_ok(), "its checksums hold");
+        assert!(check(&mut forged.as_slice()).is_ok(), "its checksums hold");
         let error = rejection(&forged, &key);
         assert!(error.contains("exchanged"), "{error}");
     }

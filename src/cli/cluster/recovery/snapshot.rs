@@ -178,13 +178,13 @@ fn open(file: &Path) -> Result<BufReader<File>> {
 }
 
 fn check(file: &Path) -> Result<(SnapshotFileHeader, SnapshotChunkTotals)> {
-    snapshot::check(open(file)?).with_context(|| format!("{} cannot be used", file.display()))
+    snapshot::check(&mut open(file)?).with_context(|| format!("{} cannot be used", file.display()))
 }
 
 /// Decrypts and verifies a snapshot file in memory. Blocks.
 fn decrypt(file: &Path, key: &SnapshotRecoveryKey) -> Result<DecryptedSnapshot> {
     let unusable = || format!("{} cannot be used", file.display());
-    let opened = snapshot::open(open(file)?, key).with_context(unusable)?;
+    let opened = snapshot::open(&mut open(file)?, key).with_context(unusable)?;
     snapshot::auto::check_name(file, &opened.header).with_context(unusable)?;
     if opened.header.created > pki::unix_now() + CLOCK_TOLERANCE_SECONDS {
         note("this snapshot is dated in the future, so a clock is or was wrong: one with an earlier date may be newer");

@@ -192,7 +192,7 @@ fn write_to_directory(dir: &Path, name: &str, material: SnapshotFileInputs) -> R
     let mut file = out.into_inner().map_err(|error| file_error(error.into_error()))?;
 
     file.rewind().map_err(file_error)?;
-    content::check(BufReader::with_capacity(1 << 20, file))?;
+    content::check(&mut BufReader::with_capacity(1 << 20, file))?;
     replacement.commit().map_err(file_error)
 }
 

@@ -133,7 +133,7 @@ async fn snapshots_can_be_written_listed_and_deleted() {
             SnapshotDestination::Directory(dir) => std::fs::read(dir.join("one.snapshot")).expect("read"),
             SnapshotDestination::ObjectStore { .. } => bucket.objects.lock()["backups/one/one.snapshot"].clone(),
         };
-        assert_eq!(open(bytes.as_slice(), &key).expect("whole").header.objects, 1, "{target}");
+        assert_eq!(open(&mut bytes.as_slice(), &key).expect("whole").header.objects, 1, "{target}");
         target.remove("one.snapshot").await.expect("remove");
         assert_eq!(target.list().await.expect("names"), [""; 0], "{target}");
     }
