@@ -12,15 +12,20 @@
 //!
 //! Work for one request, connection or object has no policy, because its client or owner sees it end. It uses
 //! [`spawn`], [`blocking`] or [`catch_panic`].
+//!
+//! Generic functions only box their work and pass it on. Everything in them, including closures and `async` blocks, is
+//! compiled again for each caller, and so is Tokio's task code for each type that they spawn.
 
 pub mod planted;
 mod supervisor;
 #[cfg(test)]
 mod tests;
 
+use std::any::Any;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 
 pub use supervisor::{Cause, Failure, Outcome, Supervisor, Tasks};
@@ -60,7 +65,11 @@ pub fn report_panic(component: &'static str, key: &str) {
 ///
 /// A panic is reported under `name`, and also fails the handle. Dropping the handle does not stop the work.
 pub fn spawn<T: Send + 'static>(name: &'static str, work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-    let work = AssertUnwindSafe(work.boxed()).catch_unwind();
+    spawn_boxed(name, work.boxed())
+}
+
+fn spawn_boxed<T: Send + 'static>(name: &'static str, work: BoxFuture<'static, T>) -> JoinHandle<T> {
+    let work = AssertUnwindSafe(work).catch_unwind();
     tokio::spawn(work.map(move |result| {
         result.unwrap_or_else(|panic| {
             report_panic("task", name);
@@ -71,12 +80,20 @@ pub fn spawn<T: Send + 'static>(name: &'static str, work: impl Future<Output = T
 
 /// Runs `work` on a thread that may block. A panic continues in the caller. Dropping the future does not stop the work.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    // With the box, tokio's task code is compiled once for each result type instead of once for each caller.
-    let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
-    match tokio::task::spawn_blocking(work).await {
-        Ok(value) => value,
-        Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
-        // The runtime is shutting down, and is about to drop the caller.
-        Err(_) => std::future::pending().await,
-    }
+    let value = blocking_boxed(Box::new(move || -> AnyValue { Box::new(work()) })).await;
+    *value.downcast::<T>().expect("the work returns this type")
+}
+
+type AnyValue = Box<dyn Any + Send>;
+
+fn blocking_boxed(work: Box<dyn FnOnce() -> AnyValue + Send>) -> BoxFuture<'static, AnyValue> {
+    let task = tokio::task::spawn_blocking(work);
+    Box::pin(async move {
+        match task.await {
+            Ok(value) => value,
+            Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+            // The runtime is shutting down, and is about to drop the caller.
+            Err(_) => std::future::pending().await,
+        }
+    })
 }

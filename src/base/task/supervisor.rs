@@ -159,6 +159,10 @@ impl Supervisor {
     ///
     /// Not for a task that processes tenants' objects without catching panics: one object would stop every machine.
     pub fn essential(&self, name: &'static str, task: impl Future<Output: Outcome> + Send + 'static) {
+        self.essential_boxed(name, box_task(task));
+    }
+
+    fn essential_boxed(&self, name: &'static str, task: Task<'static>) {
         let task = contain(name, task);
         let group = self.clone();
         self.spawn(Box::pin(async move {
@@ -172,6 +176,10 @@ impl Supervisor {
 
     /// Starts a task that has an end. After a failure, its condition stays raised until a task of that name succeeds.
     pub fn once(&self, name: &'static str, task: impl Future<Output: Outcome> + Send + 'static) {
+        self.once_boxed(name, box_task(task));
+    }
+
+    fn once_boxed(&self, name: &'static str, task: Task<'static>) {
         let task = contain(name, task);
         let group = self.clone();
         self.spawn(Box::pin(async move {
@@ -191,36 +199,41 @@ impl Supervisor {
     where
         F: Future<Output: Outcome> + Send + 'static,
     {
-        let group = self.clone();
-        self.spawn(Box::pin(async move { group.run_restarting(name, start).await }));
+        self.spawn(self.clone().restart_loop(name, box_start(start)));
     }
 
     /// Like [`Self::restarting`], but within the caller's task, so that dropping the future stops the work at once.
     /// Returns only after the group has stopped.
-    pub async fn run_restarting<F>(&self, name: &'static str, mut start: impl FnMut() -> F + Send)
+    pub async fn run_restarting<F>(&self, name: &'static str, start: impl FnMut() -> F + Send)
     where
         F: Future<Output: Outcome> + Send,
     {
-        // Restarts need no jitter, and the simulation must be reproducible.
-        let mut backoff = Backoff::new(INITIAL_RESTART_DELAY, MAX_RESTART_DELAY).with_seed(0);
-        let _condition = ClearOnDrop { health: &*self.health, task: name };
+        self.clone().restart_loop(name, box_start(start)).await;
+    }
 
-        loop {
-            let mut task = contain(name, async { start().await });
-            let failure = match timeout(RECOVERY_TIME, &mut task).await {
-                Ok(failure) => failure,
-                Err(_) => {
-                    self.health.recovered(name);
-                    backoff.reset();
-                    task.await
+    fn restart_loop<'a>(self, name: &'static str, mut start: Start<'a>) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            // Restarts need no jitter, and the simulation must be reproducible.
+            let mut backoff = Backoff::new(INITIAL_RESTART_DELAY, MAX_RESTART_DELAY).with_seed(0);
+            let _condition = ClearOnDrop { health: &*self.health, task: name };
+
+            loop {
+                let mut task = contain(name, Box::pin(async { start().await }));
+                let failure = match timeout(RECOVERY_TIME, &mut task).await {
+                    Ok(failure) => failure,
+                    Err(_) => {
+                        self.health.recovered(name);
+                        backoff.reset();
+                        task.await
+                    }
+                };
+
+                self.report(&failure);
+                if self.stop.run_until_cancelled(backoff.wait()).await.is_none() {
+                    return;
                 }
-            };
-
-            self.report(&failure);
-            if self.stop.run_until_cancelled(backoff.wait()).await.is_none() {
-                return;
             }
-        }
+        })
     }
 
     /// Logs, counts and raises `failure`. Returns false if the group is stopping, when tasks are expected to end.
@@ -252,9 +265,24 @@ impl Supervisor {
     }
 }
 
+/// One run of a task.
+type Task<'a> = BoxFuture<'a, Cause>;
+/// A function that starts another run of a task.
+type Start<'a> = Box<dyn FnMut() -> Task<'a> + Send + 'a>;
+
+fn box_task<'a>(task: impl Future<Output: Outcome> + Send + 'a) -> Task<'a> {
+    task.map(Outcome::into_cause).boxed()
+}
+
+fn box_start<'a, F>(mut start: impl FnMut() -> F + Send + 'a) -> Start<'a>
+where
+    F: Future<Output: Outcome> + Send + 'a,
+{
+    Box::new(move || box_task(start()))
+}
+
 /// Runs `task` until it returns or panics.
-fn contain<'a>(name: &'static str, task: impl Future<Output: Outcome> + Send + 'a) -> BoxFuture<'a, Failure> {
-    let task = task.map(Outcome::into_cause).boxed();
+fn contain<'a>(name: &'static str, task: Task<'a>) -> BoxFuture<'a, Failure> {
     let task =
         async move { if cfg!(debug_assertions) && planted::trigger(name) { Cause::Returned } else { task.await } };
     let end = catch_panic("task", name, task);
