@@ -2,6 +2,7 @@
 //! inline so that the order of execution stays deterministic.
 
 use base::task::{self, Panic};
+use futures::future::BoxFuture;
 use objects::quarantine::Suspect;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -9,14 +10,27 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 ///
 /// # Errors
 /// Fails if the function panicked.
-pub async fn call<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Result<T, Panic> {
+pub fn call<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> BoxFuture<'static, Result<T, Panic>> {
+    Box::pin(call_boxed(Call(Box::new(call))))
+}
+
+/// A boxed function, so that the code that runs it is compiled for each result type instead of each caller.
+struct Call<T>(Box<dyn FnOnce() -> T + Send>);
+
+impl<T> Call<T> {
+    fn run(self) -> T {
+        (self.0)()
+    }
+}
+
+async fn call_boxed<T: Send + 'static>(call: Call<T>) -> Result<T, Panic> {
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
-        return Ok(call());
+        return Ok(call.run());
     }
     let suspect = Suspect::current();
     let call = move || {
         let _scope = suspect.enter();
-        call()
+        call.run()
     };
     task::catch_panic("node_task", "blocking call", task::blocking(call)).await
 }
