@@ -11,6 +11,7 @@ use std::time::Duration;
 use base::task::Supervisor;
 use control::Controller;
 use control::controllers::ALL;
+use futures::future::BoxFuture;
 use replica::{Leadership, Term};
 use state::Key;
 use tokio::task::JoinSet;
@@ -204,22 +205,22 @@ impl LeaderContext {
     /// Runs one leader loop, and restarts it after a panic while the other loops continue.
     ///
     /// A loop returns when it finds its term over, possibly before [`Self::run`] does, so that is not a failure.
-    pub(super) fn supervise<R, F>(
+    pub(super) fn supervise<'a, R, F>(
         self,
         tasks: &Supervisor,
         name: &'static str,
         term: Term,
         term_ended: &CancellationToken,
         run: R,
-    ) -> impl Future<Output = ()> + Send + use<R, F>
+    ) -> BoxFuture<'a, ()>
     where
-        R: Fn(Self, Term, CancellationToken) -> F + Send + Sync,
-        F: Future<Output = ()> + Send,
+        R: Fn(Self, Term, CancellationToken) -> F + Send + Sync + 'a,
+        F: Future<Output = ()> + Send + 'a,
     {
         let tasks = tasks.clone();
         let loop_ended = term_ended.child_token();
 
-        async move {
+        Box::pin(async move {
             let has_started = AtomicBool::new(false);
             let start = || async {
                 // The loop's last proposals may still be applied, and must not be planned a second time.
@@ -232,6 +233,6 @@ impl LeaderContext {
                 std::future::pending::<()>().await;
             };
             loop_ended.run_until_cancelled(tasks.run_restarting(name, start)).await;
-        }
+        })
     }
 }
