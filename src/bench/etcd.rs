@@ -105,7 +105,7 @@ async fn connect(address: &str, tls: Option<&Arc<ClientConfig>>) -> Result<Chann
         .connect_timeout(CONNECT_TIMEOUT)
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20);
-    endpoint.connect().await.with_context(|| format!("cannot connect to etcd at {address}"))
+    rpc::channel::connect_plain(endpoint).await.with_context(|| format!("cannot connect to etcd at {address}"))
 }
 
 impl EtcdBenchConnections {

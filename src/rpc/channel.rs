@@ -1,4 +1,7 @@
 //! gRPC channels over a `ByteStreamTransport`, with hactl's own TLS configuration.
+//!
+//! The functions that connect return boxed futures. With an `async fn`, each calling crate would compile the HTTP/2
+//! client again.
 
 use std::io;
 use std::pin::Pin;
@@ -6,6 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
@@ -57,6 +61,14 @@ impl std::fmt::Display for NeverConnectedError {
 }
 
 impl std::error::Error for NeverConnectedError {}
+
+/// Connects to an `http://` or `unix://` endpoint, without TLS. Use it instead of [`Endpoint::connect`].
+///
+/// # Errors
+/// Fails if the connection cannot be established.
+pub fn connect_plain(endpoint: Endpoint) -> BoxFuture<'static, Result<Channel, tonic::transport::Error>> {
+    Box::pin(async move { endpoint.connect().await })
+}
 
 /// The address, TLS configuration and timeouts from which a gRPC channel is created.
 #[derive(Clone)]
@@ -185,14 +197,16 @@ impl GrpcChannelConfig {
     ///
     /// # Errors
     /// Fails if the connection or the TLS handshake fails.
-    pub async fn connect(&self) -> std::io::Result<Channel> {
-        // tonic wraps the cause several times, and only the innermost error is informative.
-        self.endpoint().connect_with_connector(self.connector()).await.map_err(|error| {
-            let mut cause: &(dyn std::error::Error + 'static) = &error;
-            while let Some(deeper) = cause.source() {
-                cause = deeper;
-            }
-            std::io::Error::other(format!("{}: {cause}", self.address))
+    pub fn connect(&self) -> BoxFuture<'_, std::io::Result<Channel>> {
+        Box::pin(async move {
+            // tonic wraps the cause several times, and only the innermost error is informative.
+            self.endpoint().connect_with_connector(self.connector()).await.map_err(|error| {
+                let mut cause: &(dyn std::error::Error + 'static) = &error;
+                while let Some(deeper) = cause.source() {
+                    cause = deeper;
+                }
+                std::io::Error::other(format!("{}: {cause}", self.address))
+            })
         })
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use base::dial::{ATTEMPT_DELAY, first_success_with_retries};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http_body_util::{BodyExt, Full};
 use rustls::ClientConfig;
 use tokio_util::sync::CancellationToken;
@@ -143,7 +144,12 @@ impl FailoverClient {
     ///
     /// # Errors
     /// Fails if no master accepts. The error lists the failure of each.
-    pub async fn connect(&self) -> Result<(String, Channel), MastersUnreachable> {
+    pub fn connect(&self) -> BoxFuture<'_, Result<(String, Channel), MastersUnreachable>> {
+        // The box keeps each calling crate from compiling the future again.
+        Box::pin(self.connect_to_any())
+    }
+
+    async fn connect_to_any(&self) -> Result<(String, Channel), MastersUnreachable> {
         let addresses = self.addresses();
         if addresses.is_empty() {
             return Err(MastersUnreachable(vec!["no address is known".to_owned()]));

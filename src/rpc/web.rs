@@ -13,6 +13,7 @@ use std::time::Duration;
 use base::error::chain;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response, header};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
@@ -136,23 +137,26 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the head of the response does not arrive in time.
-    pub async fn send(&self, mut request: Request<Body>) -> Result<Response<Body>, Error> {
-        request.headers_mut().entry(header::USER_AGENT).or_insert(HeaderValue::from_static(USER_AGENT));
-        if let Some(authorization) = self.connector.request_authorization(request.uri()) {
-            request.headers_mut().insert(header::PROXY_AUTHORIZATION, authorization);
-        }
+    pub fn send(&self, mut request: Request<Body>) -> BoxFuture<'_, Result<Response<Body>, Error>> {
+        // With an `async fn`, each calling crate would compile hyper's client again.
+        Box::pin(async move {
+            request.headers_mut().entry(header::USER_AGENT).or_insert(HeaderValue::from_static(USER_AGENT));
+            if let Some(authorization) = self.connector.request_authorization(request.uri()) {
+                request.headers_mut().insert(header::PROXY_AUTHORIZATION, authorization);
+            }
 
-        let host = request.uri().host().unwrap_or_default().to_owned();
-        let exchange = async {
-            let pool = self.pool.get_or_try_init(|| self.new_pool()).await?;
-            pool.request(request).await.map_err(|error| request_error(host, &error))
-        };
-        let response = self.with_timeout(exchange).await?;
+            let host = request.uri().host().unwrap_or_default().to_owned();
+            let exchange = async {
+                let pool = self.pool.get_or_try_init(|| self.new_pool()).await?;
+                pool.request(request).await.map_err(|error| request_error(host, &error))
+            };
+            let response = self.with_timeout(exchange).await?;
 
-        Ok(response.map(|body| {
-            let frames = BodyStream::new(body).timeout(self.config.timeout);
-            StreamBody::new(frames.map(|frame| frame?.map_err(io::Error::other))).boxed()
-        }))
+            Ok(response.map(|body| {
+                let frames = BodyStream::new(body).timeout(self.config.timeout);
+                StreamBody::new(frames.map(|frame| frame?.map_err(io::Error::other))).boxed()
+            }))
+        })
     }
 
     /// Like [`Self::send`], and reads the whole response within one timeout.

@@ -41,7 +41,7 @@ pub async fn call<Q, R, F: Future<Output = Result<Response<R>, Status>>>(
             message: format!("cannot connect to {}: {error}", socket.display()),
         };
         let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display())).map_err(unavailable)?;
-        let channel = endpoint.connect().await.map_err(unavailable)?;
+        let channel = rpc::channel::connect_plain(endpoint).await.map_err(unavailable)?;
         send(channel, request).await.map(Response::into_inner).map_err(|status| {
             // Only a status that the plugin did not send has a source. Its code would be `Unknown`, which is final.
             let is_lost = std::error::Error::source(&status).is_some();

@@ -36,7 +36,7 @@ pub async fn check(host: &str, port: u16, service: &str, timeout: Duration) -> R
     let call = async {
         let endpoint =
             Endpoint::from_shared(format!("http://{address}")).and_then(|to| to.user_agent(http_get::PROBE_USER_AGENT));
-        let connected = endpoint.map_err(ProbeError::GrpcEndpoint)?.connect().await;
+        let connected = rpc::channel::connect_plain(endpoint.map_err(ProbeError::GrpcEndpoint)?).await;
         let channel = connected.map_err(|_| ProbeError::GrpcConnect { address: address.clone(), seconds })?;
         let mut client = tonic::client::Grpc::new(channel);
         client.ready().await.map_err(ProbeError::GrpcTransport)?;
