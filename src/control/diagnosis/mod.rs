@@ -114,7 +114,7 @@ impl<'a> Cluster<'a> {
     /// Returns the readable Events about an object that have one of `reasons`, newest first.
     fn events(&self, key: &Key, object: &Record, reasons: &[&str]) -> Vec<Evidence> {
         let read = |stored: &&Record| {
-            let event = record::typed::<Event>(stored)?;
+            let event = record::decode::<Event>(stored).ok()?;
             Some(Evidence {
                 message: event.message?.chars().take(MAX_EVENT_CHARS).collect(),
                 field_path: event.involved_object.field_path.unwrap_or_default(),

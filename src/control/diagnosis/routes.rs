@@ -365,7 +365,7 @@ fn declared_ports<'a>(
 
 /// As for the endpoint controllers, a damaged pod has no ports.
 fn container_ports(pod: &Record) -> Rc<[ContainerPort]> {
-    let specs = record::typed::<Pod>(pod).and_then(|pod| pod.spec).into_iter();
+    let specs = record::decode::<Pod>(pod).ok().and_then(|pod| pod.spec).into_iter();
     let containers = specs.flat_map(|spec| spec.containers.into_iter().chain(spec.init_containers.unwrap_or_default()));
     containers.flat_map(|container| container.ports.unwrap_or_default()).collect()
 }

@@ -238,6 +238,7 @@ pub fn decode<T: TypedJson>(record: &Record) -> Result<T, DecodeError> {
 }
 
 /// Deserializes a record into a typed struct, or returns `None` if it is quarantined or does not match the type.
+/// For a `k8s-openapi` struct use [`decode`], which does not compile its decoder again.
 pub fn typed<T: DeserializeOwned>(record: &Record) -> Option<T> {
     parse_with(record, |json| serde_json::from_slice(json).ok()).ok()?
 }

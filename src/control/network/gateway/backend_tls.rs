@@ -184,7 +184,7 @@ fn resolve_ca(resolver: &mut Resolver<'_>, reference: &Field<'_>, max_bytes: usi
     let invalid =
         |message: &str| reference.problem("InvalidCACertificateRef", format!("the ConfigMap {name} {message}"));
     let stored = resolver.get(&key).ok_or_else(|| invalid("does not exist"))?;
-    let map = record::typed::<ConfigMap>(stored).ok_or_else(|| invalid("cannot be read"))?;
+    let map = record::decode::<ConfigMap>(stored).map_err(|_| invalid("cannot be read"))?;
     let pem = map.data.as_ref().and_then(|data| data.get("ca.crt")).ok_or_else(|| invalid("has no key ca.crt"))?;
     if pem.len() > max_bytes {
         return Err(invalid(&format!("exceeds the policy's limit of {MAX_CA_BYTES} bytes of certificates")));
