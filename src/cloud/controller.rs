@@ -22,6 +22,7 @@ use control::cloud::spec::CloudClusterSpec;
 use control::cloud::{CloudSettings, ObservedCloudState, RECONCILERS};
 use control::{WriteBatch, admission};
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use replica::{Replica, Term};
 use state::{Command, Revision, State};
 use tokio::task::JoinSet;
@@ -197,7 +198,12 @@ impl CloudController {
 
     /// Runs the controller until the future is dropped, which cancels all its requests. Pauses while the leader lease
     /// is expired.
-    pub async fn run(mut self) {
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        // With the box, the controller is compiled in this crate, which is optimized less than its caller.
+        Box::pin(self.run_ticks())
+    }
+
+    async fn run_ticks(mut self) {
         loop {
             let began = tokio::time::Instant::now();
             if self.replica.leadership().borrow().leading == Some(self.term) {
