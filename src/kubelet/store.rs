@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::node::v1::RuntimeClass;
-use objects::typed::TypedJson as _;
+use objects::typed::TypedJson;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
@@ -17,6 +17,7 @@ use crate::pod::checkpoint::{CachedObject, KubeletCheckpoint, PodCheckpoint, STA
 use crate::pod::pod_failure::PodFailure;
 use crate::spec::env::{NodeResourceAmounts, ObjectSource};
 use crate::stats::probes::ProbeMetricsRegistry;
+use crate::util::json_text::JsonText;
 use crate::volumes::tokens::{MasterClock, ProjectedTokenSpec};
 
 /// The in-memory state of one kubelet, from which its checkpoint is written.
@@ -166,15 +167,23 @@ impl Store {
     }
 
     /// Returns an assigned object, or `None` if it is absent or does not have this type.
-    pub fn object<T: serde::de::DeserializeOwned>(&self, resource: &str, namespace: &str, name: &str) -> Option<T> {
+    pub fn object<T: TypedJson>(&self, resource: &str, namespace: &str, name: &str) -> Option<T> {
+        T::from_slice(self.json(resource, namespace, name)?.get().as_bytes()).ok()
+    }
+
+    /// Like [`Self::object`], for a type that is not a `k8s-openapi` struct.
+    pub fn parse<T: serde::de::DeserializeOwned>(&self, resource: &str, namespace: &str, name: &str) -> Option<T> {
+        serde_json::from_str(self.json(resource, namespace, name)?.get()).ok()
+    }
+
+    fn json(&self, resource: &str, namespace: &str, name: &str) -> Option<JsonText> {
         let key = (resource.to_owned(), namespace.to_owned(), name.to_owned());
-        let json = self.state().objects.get(&key)?.json.clone();
-        serde_json::from_str(json.get()).ok()
+        self.state().objects.get(&key).map(|object| object.json.clone())
     }
 
     /// Returns why the masters withhold some objects of this pod, if they do.
     pub fn withheld_reason(&self, pod: &core::Pod) -> Option<String> {
-        self.object(
+        self.parse(
             crate::pod::withheld::RESOURCE,
             crate::spec::podspec::namespace(pod),
             crate::spec::podspec::name(pod),
@@ -273,8 +282,7 @@ impl ObjectSource for NamespaceObjects<'_> {
         let usable = all
             .into_iter()
             .filter(|o| o.namespace == self.namespace || (o.namespace == "default" && o.name == "kubernetes"));
-        // The API accepts a condition without a time, which only this decoder can read.
-        usable.filter_map(|object| core::Service::from_json(&object.parse().ok()?).ok()).collect()
+        usable.filter_map(|object| object.decode::<core::Service>().ok()).collect()
     }
     fn volume(&self, claim: &str) -> Option<core::PersistentVolume> {
         let claim: core::PersistentVolumeClaim = self.store.object("persistentvolumeclaims", self.namespace, claim)?;

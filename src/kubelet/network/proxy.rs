@@ -116,7 +116,7 @@ impl ProxyClient {
             return;
         }
         for object in store.pods() {
-            if let Ok(pod) = object.parse() {
+            if let Ok(pod) = object.decode() {
                 self.announce(&pod, &store.pod_checkpoint(&object.uid));
             }
         }
@@ -129,7 +129,7 @@ impl ProxyClient {
     /// avoid this one until they are Ready again.
     pub fn announce_reboot(&self, store: &Store) {
         let Some(link) = &self.0 else { return };
-        let pods = store.pods().into_iter().filter_map(|object| object.parse().ok());
+        let pods = store.pods().into_iter().filter_map(|object| object.decode().ok());
         let ready = pods.filter(|pod: &core::Pod| {
             pod.metadata.deletion_timestamp.is_none() && pod.status.as_ref().is_some_and(is_ready)
         });

@@ -350,7 +350,7 @@ impl EvictionManager {
                 .iter()
                 .any(|container| container.state == RuntimeContainerState::Running && !container.is_sandbox());
             let pod: core::Pod = match objects.get(&uid) {
-                Some(object) if object.resource == "pods" => object.parse().ok()?,
+                Some(object) if object.resource == "pods" => object.decode().ok()?,
                 // A pod that was deleted by force runs on for its grace period, which may be long.
                 None if runs && record.allocation.is_some() => {
                     core::Pod { metadata: ObjectMeta { uid: Some(uid), ..Default::default() }, ..Default::default() }

@@ -105,7 +105,7 @@ fn list_pods(storage: &StorageLimitEnforcer) -> Vec<ShutdownPod> {
     }
     for object in store.objects_of("pods") {
         // The pod manager reports a pod that cannot be parsed.
-        let Ok(pod) = object.parse::<core::Pod>().map(Arc::new) else { continue };
+        let Ok(pod) = object.decode::<core::Pod>().map(Arc::new) else { continue };
         let mounters = storage.volumes.mounters(&pod);
         let is_finished = store.pod_checkpoint(&object.uid).finished;
         if is_finished && mounters.is_empty() {

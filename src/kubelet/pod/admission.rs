@@ -111,7 +111,7 @@ fn admitted_pods(store: &Store, except_uid: &str) -> Vec<AdmittedPod> {
     let admitted = others.filter_map(|object| {
         let allocated = store.read_checkpoint(|checkpoint| checkpoint.pods.get(&object.uid)?.allocated_resources())?;
         // It was parsed before it was admitted.
-        let pod: core::Pod = object.parse().ok()?;
+        let pod: core::Pod = object.decode().ok()?;
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         let is_terminating = pod.metadata.deletion_timestamp.is_some() || matches!(phase, Some("Succeeded" | "Failed"));
         Some(AdmittedPod { pod, allocated, is_terminating, is_static: object.resource == STATIC_PODS })

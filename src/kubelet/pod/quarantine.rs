@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use objects::quarantine::{self, Quarantined, Suspect, planted};
+use objects::typed::{DecodeError, TypedJson};
 use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
@@ -36,19 +37,32 @@ struct Owner {
 }
 
 impl CachedObject {
-    /// Parses the object, and attributes a crash meanwhile to it.
+    /// Decodes the object as its `k8s-openapi` struct, and attributes a crash meanwhile to it.
+    ///
+    /// # Errors
+    /// Fails if the object is quarantined or does not have this type.
+    pub fn decode<T: TypedJson>(&self) -> Result<T, DecodeError> {
+        let decoded = self.parse_with(|json| T::from_slice(json.as_bytes()));
+        decoded.map_err(|error| DecodeError { type_name: T::TYPE_NAME, reason: error.to_string() })?
+    }
+
+    /// Like [`Self::decode`], for plain JSON or a struct with only some of the fields.
     ///
     /// # Errors
     /// Fails if the object is quarantined or does not have this type.
     pub fn parse<T: DeserializeOwned>(&self) -> serde_json::Result<T> {
+        self.parse_with(|json| serde_json::from_str::<T>(json)).map_err(serde_json::Error::custom)?
+    }
+
+    fn parse_with<T>(&self, parse: impl FnOnce(&str) -> T) -> Result<T, Quarantined> {
         let suspect = self.suspect();
         if suspect.is_quarantined() {
-            return Err(serde_json::Error::custom(Quarantined(self.path())));
+            return Err(Quarantined(self.path()));
         }
 
         let _scope = suspect.enter();
         planted::abort_if_marked(self.json.get().as_bytes(), planted::NODE_MARKER);
-        serde_json::from_str(self.json.get())
+        Ok(parse(self.json.get()))
     }
 
     /// Returns whether the object must not be processed.
@@ -63,7 +77,7 @@ impl CachedObject {
         Suspect::new(&self.uid, controller.map_or("", |owner| &owner.uid), &self.namespace)
     }
 
-    /// Reads the metadata. Malformed metadata counts as empty; [`Self::parse`] reports it.
+    /// Reads the metadata. Malformed metadata counts as empty; [`Self::decode`] reports it.
     pub fn metadata(&self) -> Metadata {
         #[derive(Deserialize)]
         struct Object {

@@ -52,7 +52,7 @@ pub enum EphemeralStorageError {
     Measurement(io::Error),
     /// The assigned pod is not valid.
     #[error("failed to parse the pod: {0}")]
-    InvalidPod(serde_json::Error),
+    InvalidPod(objects::typed::DecodeError),
     /// The blocking work panicked.
     #[error(transparent)]
     Panicked(#[from] base::task::Panic),

@@ -13,8 +13,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::pod_amounts;
 use objects::quantity::{self, Quantity};
-use serde::Deserialize;
-use serde_json::Value;
+use objects::typed::TypedApiObject;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -114,14 +113,14 @@ impl StorageLimitEnforcer {
 
     /// Measures one pod, and evicts it if it exceeds a limit.
     async fn enforce(&self, json: &JsonText, obstructed_checks: &mut u32) -> Result<()> {
-        let value: Value = serde_json::from_str(json.get()).map_err(EphemeralStorageError::InvalidPod)?;
-        let pod = core::Pod::deserialize(&value).map_err(EphemeralStorageError::InvalidPod)?;
+        let pod = TypedApiObject::<core::Pod>::from_slice(json.get().as_bytes())
+            .map_err(EphemeralStorageError::InvalidPod)?;
         let uid = podspec::uid(&pod);
         if let Some(message) = self.memory_violation(&pod).await? {
             eviction::count("emptydirfs.limit");
             return Ok(eviction::evict(&*self.runtime, &self.store, uid, message).await?);
         }
-        let total = pod_amounts(&value, "limits").get(STORAGE).copied();
+        let total = pod_amounts(pod.raw(), "limits").get(STORAGE).copied();
         if total.is_none() && volume_limits(&pod).next().is_none() {
             return Ok(());
         }

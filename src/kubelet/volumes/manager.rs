@@ -215,7 +215,7 @@ impl VolumeManager {
         let node_uid = &node_uid;
         loop {
             let all = self.store.objects_of("persistentvolumes");
-            let all = all.iter().filter_map(|object| object.parse::<core::PersistentVolume>().ok());
+            let all = all.iter().filter_map(|object| object.decode::<core::PersistentVolume>().ok());
             let to_reclaim = Vec::from_iter(all.filter(|core::PersistentVolume { metadata, .. }| {
                 metadata.deletion_timestamp.is_some()
                     && metadata.labels.as_ref().and_then(|labels| labels.get(RECLAIM)) == Some(node_uid)

@@ -71,7 +71,7 @@ async fn survey(volumes: &VolumeManager) -> (Vec<pb::VolumeCreated>, Vec<String>
     let mut missing = Vec::new();
     for object in volumes.store.objects_of("persistentvolumes") {
         // The pods of a volume that cannot be read or mounted report that.
-        let Ok(volume) = object.parse::<core::PersistentVolume>() else { continue };
+        let Ok(volume) = object.decode::<core::PersistentVolume>() else { continue };
         let Some(spec) = volume.spec.filter(|_| volume.metadata.deletion_timestamp.is_none()) else { continue };
         let Some(plugin) = volumes.plugin(&spec) else { continue };
 

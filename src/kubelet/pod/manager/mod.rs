@@ -263,7 +263,7 @@ impl PodManager {
         }
 
         let _scope = object.suspect().enter();
-        let mut pod: core::Pod = match object.parse() {
+        let mut pod: core::Pod = match object.decode() {
             Ok(pod) => pod,
             Err(error) => {
                 tracing::error!(pod = object.name, %error, "failed to parse an assigned pod");

@@ -81,7 +81,7 @@ impl<'a> CsiRequestBuilder<'a> {
         volume: &'a BoundVolume,
         source: &'a core::CSIPersistentVolumeSource,
     ) -> Result<Self, CsiError> {
-        let object = store.object::<CsiDriverObject>("csidrivers", "", &source.driver);
+        let object = store.parse::<CsiDriverObject>("csidrivers", "", &source.driver);
         let builder = Self { driver, volume, source, store, spec: object.map(|one| one.spec).unwrap_or_default() };
         let mode = builder.lifecycle_mode();
         let modes = builder.spec.volume_lifecycle_modes.as_ref();
@@ -142,7 +142,7 @@ impl<'a> CsiRequestBuilder<'a> {
         if !self.is_attachable() {
             return Some(HashMap::new());
         }
-        let attachment: Value = self.store.object("volumeattachments", "", &self.attachment_name())?;
+        let attachment: Value = self.store.parse("volumeattachments", "", &self.attachment_name())?;
         let status = attachment.get("status").filter(|status| status["attached"] == true)?;
         let entries = status["attachmentMetadata"].as_object().into_iter().flatten();
         Some(entries.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect())
