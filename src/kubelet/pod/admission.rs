@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::{amounts, exempted_pod_fields, pod_amounts};
+use objects::typed::TypedJson as _;
 use parking_lot::Mutex;
-use serde_json::json;
 use tokio::time::Instant;
 
 use crate::pod::allocation::{PodResourceAllocation, ResourceAmounts};
@@ -50,7 +50,7 @@ pub fn os_rejection(pod: &core::Pod) -> Option<PodFailure> {
         return Some(PodFailure::rejected("PodOSNotSupported", message));
     }
     // The node may have been given the label of another operating system.
-    let errors = exempted_pod_fields(&json!(spec));
+    let errors = exempted_pod_fields(&spec.to_json());
     if errors.is_empty() {
         return None;
     }
@@ -121,7 +121,7 @@ fn admitted_pods(store: &Store, except_uid: &str) -> Vec<AdmittedPod> {
 
 /// Returns the pod's resource requests including its overhead, in whole units.
 fn requests(pod: &core::Pod) -> BTreeMap<String, i64> {
-    let object = json!({"spec": pod.spec});
+    let object = podspec::to_json(pod);
     let mut total = BTreeMap::<String, i64>::new();
     for (name, amount) in pod_amounts(&object, "requests").into_iter().chain(amounts(&object, &["spec", "overhead"])) {
         let sum = total.entry(name).or_default();
@@ -188,6 +188,8 @@ impl RejectionBackoff {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

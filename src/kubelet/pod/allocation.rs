@@ -11,9 +11,9 @@ use k8s_openapi::api::core::v1 as core;
 use objects::kinds::{amounts, pod_amounts};
 use objects::quantity::Quantity;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use crate::spec::env::NodeResourceAmounts;
+use crate::spec::podspec;
 use crate::spec::roles;
 
 /// Resource amounts in this order: CPU in millicores, memory in bytes, number of pods.
@@ -47,7 +47,7 @@ fn containers(pod: &core::Pod) -> impl Iterator<Item = &core::Container> {
 impl PodResourceAllocation {
     /// Returns the allocation that the pod's spec requests.
     pub fn from_pod(pod: &core::Pod) -> Self {
-        let object = json!({"spec": pod.spec});
+        let object = podspec::to_json(pod);
         let parts = [pod_amounts(&object, "requests"), amounts(&object, &["spec", "overhead"])];
         let sum = |resource: &str, number: fn(&Quantity) -> i128| {
             i64::try_from(parts.iter().filter_map(|part| part.get(resource)).map(number).sum::<i128>())

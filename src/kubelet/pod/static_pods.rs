@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1 as core;
 use objects::kinds::annotations::MIRROR;
 use objects::kinds::builtin;
 use objects::meta;
+use objects::typed::TypedJson as _;
 use rpc::{pb, trusted_path};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -234,7 +235,7 @@ impl MirrorPodReconciler {
             if let Some(pod) = pod.filter(|_| mirror.is_some())
                 && let Some(status) = store.pod_checkpoint(&pod.uid).status
             {
-                let status_json = json!(status).to_string().into();
+                let status_json = status.to_json().to_string().into();
                 outbox.push_pod_status(pb::PodStatus { namespace, name, uid: pod.uid.clone(), status_json });
             }
         }

@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1 as core;
 use objects::quantity;
+use objects::typed::TypedJson as _;
+use serde_json::Value;
 
 use crate::runtime::{CgroupResources, ContainerHostPort};
 use crate::spec::roles;
@@ -18,6 +20,12 @@ const POD_THREADS_PERCENT: u64 = 50;
 pub fn short_hash(cluster_id: &str, node_uid: &str) -> String {
     let text = format!("{cluster_id}/{node_uid}");
     hex::encode(&ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref()[..4])
+}
+
+/// Returns the pod as a JSON object whose only field is `spec`.
+pub fn to_json(pod: &core::Pod) -> Value {
+    let spec = pod.spec.as_ref().map_or(Value::Null, core::PodSpec::to_json);
+    Value::from_iter([("spec", spec)])
 }
 
 /// Returns the pod's UID, or an empty string if it has none.
