@@ -1,4 +1,4 @@
-//! Command line of the chaos tests, for example `cargo run -p chaos -- run --scenario leader-kill --duration 60s` or
+//! Command line of the chaos tests, for example `cargo run -p chaos -- run --scenario processes --duration 60s` or
 //! `cargo run -p chaos -- sim --seeds 100`.
 
 use anyhow::Result;

@@ -44,8 +44,7 @@ pub struct RunArgs {
     /// Multiply the clients' pauses between requests by this factor, to reduce the load on a busy machine
     #[arg(long, value_name = "TIMES", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pace: u64,
-    /// The hactl binary that the `upgrade` scenario or nemesis installs [default on the target systemd: a changed
-    /// copy of --hactl]
+    /// The hactl binary that the `upgrade` scenario installs [default: a changed copy of --hactl]
     #[arg(long, value_name = "FILE")]
     upgrade_to: Option<PathBuf>,
     /// Directory for report.html, report.json and history.jsonl [default: a new directory, which is printed]
@@ -85,12 +84,6 @@ impl RunArgs {
         }
         let mut selected = scenario.nemeses()?;
         selected.retain(|nemesis| !self.without.iter().any(|name| name == nemesis.name));
-        if self.upgrade_to.is_none() {
-            if scenario.name == "upgrade" {
-                bail!("the scenario upgrade needs --upgrade-to FILE");
-            }
-            selected.retain(|nemesis| nemesis.name != "upgrade");
-        }
         let at_once = self.at_once.unwrap_or(scenario.max_concurrent_faults).max(1);
         Ok(RunSpec {
             workloads: scenario.workloads()?,
@@ -105,9 +98,10 @@ impl RunArgs {
     /// # Errors
     /// Fails if a checker does not pass or the run could not be completed.
     pub async fn run(self) -> Result<()> {
-        let is_nemesis_upgrade = self.scenario == stability::UPGRADE && self.target_args.target != "systemd";
-        let found = stability::SCENARIOS.iter().find(|scenario| scenario.name == self.scenario);
-        if let Some(scenario) = found.filter(|_| !is_nemesis_upgrade) {
+        if self.upgrade_to.is_some() && self.scenario != stability::UPGRADE {
+            bail!("only the scenario {} takes --upgrade-to", stability::UPGRADE);
+        }
+        if let Some(scenario) = stability::SCENARIOS.iter().find(|scenario| scenario.name == self.scenario) {
             return self.run_stability(scenario).await;
         }
         let scenario = ChaosScenario::find(&self.scenario)?;
@@ -173,9 +167,6 @@ impl RunArgs {
         for setting in &self.target_args.settings {
             command = format!("{command} --set {setting}");
         }
-        if let Some(program) = &self.upgrade_to {
-            command = format!("{command} --upgrade-to {}", program.display());
-        }
         command
     }
 
@@ -189,7 +180,6 @@ impl RunArgs {
         target.up().await?;
         let mut session = RunningChaosTest::begin(target.clone(), SeededRng::new(seed), seed).await?;
         session.pace = self.pace;
-        session.context.upgrade_to = self.upgrade_to.as_ref().map(std::path::absolute).transpose()?;
         if script.nemeses.iter().any(|nemesis| nemesis.name == "certificates") {
             session.context.certificate_ttl = Some(nemeses::CERTIFICATE_LIFE);
         }

@@ -2,7 +2,6 @@
 //! already under a fault.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,8 +22,6 @@ pub struct NemesisContext {
     pub history: Arc<Recorder>,
     pub master_clients: ApiClients,
     pub random: SeededRng,
-    /// The hactl binary to which masters are upgraded.
-    pub upgrade_to: Option<PathBuf>,
     /// Lifetime of certificates, if it was shortened for this run.
     pub certificate_ttl: Option<Duration>,
     /// Masters with a file that was corrupted since they last got new disks. Some corruption is detected late.
@@ -45,7 +42,7 @@ impl NemesisContext {
     pub fn new(target: Arc<dyn Target>, history: Arc<Recorder>, master_clients: ApiClients, random: SeededRng) -> Self {
         let damaged = BTreeSet::new();
         let busy = BTreeSet::new();
-        Self { target, history, master_clients, random, upgrade_to: None, certificate_ttl: None, damaged, busy }
+        Self { target, history, master_clients, random, certificate_ttl: None, damaged, busy }
     }
 
     /// Returns the current leader according to the masters' metrics.

@@ -38,7 +38,7 @@ const EVERYTHING: &[&str] = &[
 
 /// Nemeses that disrupt the network between masters.
 const NETWORK: &[&str] = &["halves", "one-way", "deaf", "bridge", "cut-off", "flapping", "loss", "delay"];
-/// Nemeses that disrupt processes, disks and clocks. `upgrade` runs only if `--upgrade-to` is given.
+/// Nemeses that disrupt processes, disks and clocks.
 const MACHINES: &[&str] = &[
     "kill",
     "pause",
@@ -54,7 +54,6 @@ const MACHINES: &[&str] = &[
     "restore",
     "snapshot",
     "certificates",
-    "upgrade",
     "node-kill",
     "kubelet",
     "docker",
@@ -64,15 +63,6 @@ const NODES: &[&str] = &["cut-node"];
 
 /// All scenarios of `chaos run`, except the stability scenarios.
 pub const ALL: &[ChaosScenario] = &[
-    ChaosScenario {
-        name: "leader-kill",
-        about: "masters are killed one at a time, the leader more often than not",
-        masters: 3,
-        nodes: 0,
-        workloads: &["registers", "set", "followers"],
-        nemeses: &[&["kill"]],
-        max_concurrent_faults: 1,
-    },
     ChaosScenario {
         name: "calm",
         about: "no faults: the baseline behavior of the cluster",
@@ -146,24 +136,6 @@ pub const ALL: &[ChaosScenario] = &[
         max_concurrent_faults: 1,
     },
     ChaosScenario {
-        name: "upgrade",
-        about: "a rolling upgrade to the program of --upgrade-to, while masters are killed",
-        masters: 3,
-        nodes: 0,
-        workloads: STORE,
-        nemeses: &[&["upgrade", "kill", "transfer"]],
-        max_concurrent_faults: 2,
-    },
-    ChaosScenario {
-        name: "everything-local",
-        about: "all faults of processes, disks, clocks, certificates, nodes and Docker, concurrently",
-        masters: 3,
-        nodes: 2,
-        workloads: EVERYTHING,
-        nemeses: &[MACHINES],
-        max_concurrent_faults: 3,
-    },
-    ChaosScenario {
         name: "everything",
         about: "all faults, including partitions, lost packets and slow links",
         masters: 3,
@@ -207,7 +179,7 @@ mod tests {
             scenario.nemeses().unwrap_or_else(|error| panic!("{}: {error}", scenario.name));
             scenario.workloads().unwrap_or_else(|error| panic!("{}: {error}", scenario.name));
         }
-        assert!(ChaosScenario::find("leader-kill").is_ok() && ChaosScenario::find("nothing").is_err());
+        assert!(ChaosScenario::find("processes").is_ok() && ChaosScenario::find("nothing").is_err());
     }
 
     #[test]

@@ -81,7 +81,8 @@ fn unsupported_runs_are_rejected_with_an_explanation() {
     };
     rejected(&["--scenario", "partitions", "--target", "local"], "take another --target");
     rejected(&["--scenario", "nothing"], "chaos list");
-    rejected(&["--scenario", "upgrade"], "--upgrade-to");
+    rejected(&["--scenario", "upgrade"], "--target systemd");
+    rejected(&["--scenario", "calm", "--upgrade-to", "hactl"], "only the scenario upgrade");
     rejected(&["--scenario", "calm", "--target", "ssh"], "--hosts");
     rejected(&["--scenario", "calm", "--without", "nothing"], "no nemesis");
 }

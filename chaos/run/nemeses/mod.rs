@@ -89,7 +89,7 @@ const fn exclusive(spec: NemesisRegistryEntry) -> NemesisRegistryEntry {
     NemesisRegistryEntry { exclusive: true, ..spec }
 }
 
-use Capability::{Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks};
+use Capability::{Files, Join, Nodes, Partitions, PrivateDocker, Relay, Settings, Shim, SmallDisks};
 
 /// All nemeses that scenarios can use.
 pub const ALL: &[NemesisRegistryEntry] = &[
@@ -165,9 +165,6 @@ pub const ALL: &[NemesisRegistryEntry] = &[
     )),
     nemesis("snapshot", "the whole cluster is saved to a file, which is verified", &[], (0, 100), || {
         Box::new(admin::snapshot::SnapshotSaveNemesis)
-    }),
-    nemesis("upgrade", "a master is restarted with the program of --upgrade-to", &[Program], (0, 500), || {
-        Box::new(process::upgrade::MasterUpgradeNemesis)
     }),
     nemesis(
         "certificates",

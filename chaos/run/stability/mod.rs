@@ -39,7 +39,7 @@ pub const WORKLOAD_ABOUT: &str =
 /// The name of the fault that powers a machine off.
 pub const POWER_OFF: &str = "power-off";
 
-/// The name of the scenario that upgrades the cluster. On other targets, it names a scenario of `run::scenarios`.
+/// The name of the scenario that upgrades the cluster.
 pub const UPGRADE: &str = "upgrade";
 
 /// Long enough for a silent node to be declared dead (5 s) and for its pods to be replaced (5 s more).
@@ -79,14 +79,8 @@ pub const SCENARIOS: &[StabilityTestScenario] = &[
         power_off: None,
     },
     StabilityTestScenario {
-        name: "power-off",
-        about: "a machine loses power, and its pods must run elsewhere within 15 s",
-        disruptions: Vec::new,
-        power_off: Some(TimeLimits { limit: FAILOVER_LIMIT, wait: Duration::from_secs(3) }),
-    },
-    StabilityTestScenario {
         name: UPGRADE,
-        about: "on the target systemd: `hactl cluster upgrade` under a database, with five failures and one success",
+        about: "`hactl cluster upgrade` under a database, with five failures and one success",
         disruptions: || UpgradeTestStep::ALL.map(Disruption::Upgrade).to_vec(),
         power_off: None,
     },

@@ -156,8 +156,8 @@ impl Target for LabDriver {
     }
 
     fn capabilities(&self) -> Vec<Capability> {
-        use Capability::{Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks};
-        let mut all = vec![Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Program, Nodes];
+        use Capability::{Files, Join, Nodes, Partitions, PrivateDocker, Relay, Settings, Shim, SmallDisks};
+        let mut all = vec![Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Nodes];
         if !self.is_local() {
             all.extend([Partitions, Relay]);
         }
@@ -231,11 +231,6 @@ impl Target for LabDriver {
 
     async fn hactl(&self, arguments: &[&str]) -> Result<String> {
         run_hactl(&self.program, &self.kubeconfig(), arguments).await
-    }
-
-    fn replace_binary(&self, machine: &str, program: &Path) -> Result<()> {
-        self.machine(machine)?.set_program(std::path::absolute(program)?);
-        Ok(())
     }
 
     async fn rejoin(&self, machine: &str) -> Result<()> {

@@ -43,8 +43,6 @@ pub enum Capability {
     Settings,
     /// Machines can be wiped and joined again, and the recovery key is known.
     Join,
-    /// The hactl binary can be replaced.
-    Program,
     /// The cluster has nodes whose containers can be inspected.
     Nodes,
 }
@@ -61,7 +59,6 @@ impl Capability {
             Self::PrivateDocker => "Docker engines of its own",
             Self::Settings => "a cluster whose settings it may choose",
             Self::Join => "machines that it may wipe and join again",
-            Self::Program => "a program that can be exchanged",
             Self::Nodes => "nodes that run pods",
         }
     }
@@ -151,11 +148,6 @@ pub trait Target: Send + Sync {
 
     /// Runs a hactl command with the cluster's kubeconfig, and returns its output.
     async fn hactl(&self, arguments: &[&str]) -> Result<String>;
-
-    /// Makes the machine run another hactl binary from its next start.
-    fn replace_binary(&self, _machine: &str, _program: &Path) -> Result<()> {
-        bail!("the target {} cannot exchange the program", self.name())
-    }
 
     /// Wipes the machine of a removed master and joins it as a new member.
     async fn rejoin(&self, _machine: &str) -> Result<()> {

@@ -1,5 +1,4 @@
-//! Nemeses that disrupt the processes of masters: kills, pauses, restarts, upgrades, clock jumps and expired
-//! certificates.
+//! Nemeses that disrupt the processes of masters: kills, pauses, restarts, clock jumps and expired certificates.
 
 pub(crate) mod blackout;
 pub(crate) mod certificates;
@@ -7,4 +6,3 @@ pub(crate) mod clock;
 pub(crate) mod kill;
 pub(crate) mod pause;
 pub(crate) mod restart;
-pub(crate) mod upgrade;
