@@ -2,7 +2,7 @@
 //!
 //! Every nemesis of the scenario gets a turn before any gets a second one, so that a short run covers them all. No new
 //! fault is injected while one cannot be healed, because healing may need something, such as a quorum, that another
-//! fault prevents.
+//! fault prevents. A run outlasts its duration while a nemesis has not yet injected its fault.
 
 use std::time::Duration;
 
@@ -17,6 +17,8 @@ use super::nemeses::{InjectedFaultDescription, Nemesis, NemesisRegistryEntry, is
 /// Range of the pause between two fault injections, in milliseconds.
 const PAUSE_MS: (u64, u64) = (300, 2_500);
 const HEAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a run may outlast its duration, for the nemeses that have not yet injected a fault.
+const MAX_OVERTIME: Duration = Duration::from_secs(300);
 
 struct ActiveNemesisFault {
     spec: &'static NemesisRegistryEntry,
@@ -34,6 +36,8 @@ pub struct NemesisScheduler {
     nemeses: Vec<&'static NemesisRegistryEntry>,
     /// The nemeses that have not had their turn in this round.
     remaining: Vec<&'static NemesisRegistryEntry>,
+    /// The nemeses that have not injected a fault in any round.
+    pending: Vec<&'static NemesisRegistryEntry>,
     max_concurrent_faults: usize,
     active: Vec<ActiveNemesisFault>,
 }
@@ -41,7 +45,8 @@ pub struct NemesisScheduler {
 impl NemesisScheduler {
     /// Creates a scheduler for the given nemeses, with a limit on concurrent faults.
     pub fn new(nemeses: Vec<&'static NemesisRegistryEntry>, at_once: usize) -> Self {
-        Self { nemeses, remaining: Vec::new(), max_concurrent_faults: at_once, active: Vec::new() }
+        let pending = nemeses.clone();
+        Self { nemeses, remaining: Vec::new(), pending, max_concurrent_faults: at_once, active: Vec::new() }
     }
 
     /// Injects faults for `duration` or until interrupted, and then heals them all.
@@ -54,9 +59,17 @@ impl NemesisScheduler {
         duration: Duration,
         interrupted: &CancellationToken,
     ) -> Result<()> {
-        let end = Instant::now() + duration;
+        let planned_end = Instant::now() + duration;
+        let mut end = planned_end;
         let mut next = Instant::now();
-        while Instant::now() < end && !interrupted.is_cancelled() {
+        while !interrupted.is_cancelled() {
+            if Instant::now() >= planned_end {
+                end = planned_end + MAX_OVERTIME;
+                if self.pending.is_empty() || Instant::now() >= end {
+                    break;
+                }
+                self.remaining.clone_from(&self.pending);
+            }
             if let Some(due) = self.active.iter().position(|active| active.until <= Instant::now()) {
                 self.heal(context, due).await?;
                 continue;
@@ -120,7 +133,8 @@ impl NemesisScheduler {
         if now - stuck > other_timeouts.fold(active.nemesis.heal_timeout(), Duration::max) {
             return Err(error).context(format!("failed to heal {}", active.spec.name));
         }
-        (active.until, active.heal_failed) = (now + HEAL_RETRY_INTERVAL, true);
+        active.until = now + HEAL_RETRY_INTERVAL;
+        active.heal_failed = true;
         self.active.push(active);
         Ok(())
     }
@@ -136,6 +150,9 @@ impl NemesisScheduler {
             Err(error) => InjectedFaultDescription::ineffective(format!("injection failed: {error:#}")),
         };
         let InjectedFaultDescription { description: what, leader, effective } = strike;
+        if effective {
+            self.pending.retain(|other| other.name != spec.name);
+        }
         eprintln!("{:>8.1} s  {}: {what}", begun as f64 / 1e6, spec.name);
         let fault = context.history.record_fault(RecordedFault {
             nemesis: spec.name,

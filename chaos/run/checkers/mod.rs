@@ -179,6 +179,7 @@ pub const ALL: &[Checker] = &[
         tenants::pods_start_in_time,
     ),
     checker("no process restarts", CheckerInput::Workload(HOSTILE_TENANT), "processes", tenants::no_process_restarts),
+    checker("clients made progress", CheckerInput::ApiClients, "writes", count_writes_during_faults),
     checker("faults were injected", CheckerInput::Nemeses, "faults", check_faults_injected),
     checker("a healed cluster converges", CheckerInput::Always, "runs", |record| Findings {
         checked: 1,
@@ -196,22 +197,24 @@ const fn checker(
     Checker { name, input, unit, check }
 }
 
-/// Reports nemeses that were tried repeatedly but never injected their fault, because they prove nothing.
+/// Reports the nemeses of the run that never injected their fault, because they prove nothing.
 fn check_faults_injected(record: &History) -> Findings {
-    let mut tries: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-    for fault in &record.faults {
-        let (all, good) = tries.entry(fault.nemesis).or_default();
-        *all += 1;
-        *good += usize::from(fault.effective);
+    let injected = Vec::from_iter(record.faults.iter().filter(|fault| fault.effective).map(|fault| fault.nemesis));
+    let mut findings = Findings { checked: injected.len(), ..Findings::default() };
+    for name in &record.intended.nemeses {
+        if !injected.contains(name) {
+            findings.inconclusive.push(format!("{name} never injected a fault"));
+        }
     }
-    let unknown = tries.iter().filter(|(_, (all, good))| *all > 1 && *good == 0);
-    Findings {
-        checked: tries.values().map(|(_, good)| good).sum(),
-        inconclusive: unknown
-            .map(|(name, (all, _))| format!("{name} was tried {all} times and never injected a fault"))
-            .collect(),
-        ..Findings::default()
-    }
+    findings
+}
+
+/// Counts the writes that were acknowledged between the first fault and the end of the last one.
+fn count_writes_during_faults(record: &History) -> Findings {
+    let period = record.faults_from..record.healed;
+    let writes = record.operations.iter().filter(|one| one.is_acknowledged_write());
+    let during = writes.filter(|one| period.contains(&one.begun) && period.contains(&one.end()));
+    Findings { checked: during.count(), ..Findings::default() }
 }
 
 /// The result of one checker, as shown in the report of a run.
@@ -404,12 +407,27 @@ mod tests {
             effective,
         };
         let check = |faults: Vec<RecordedFault>, expected: (usize, usize)| {
-            let result = check_faults_injected(&History { faults, ..History::default() });
+            let intended = RunConfig { nemeses: vec!["kill", "damage"], ..RunConfig::default() };
+            let result = check_faults_injected(&History { intended, faults, ..History::default() });
             assert_eq!((result.checked, result.inconclusive.len()), expected);
         };
-        check(vec![fault("kill", true), fault("damage", false)], (1, 0));
-        check(vec![fault("kill", true), fault("damage", false), fault("damage", false)], (1, 1));
-        check(vec![fault("damage", true), fault("damage", false), fault("damage", false)], (1, 0));
+        check(vec![fault("kill", true)], (1, 1));
+        check(vec![fault("kill", true), fault("damage", false)], (1, 1));
+        check(vec![fault("kill", true), fault("damage", false), fault("damage", true)], (2, 0));
+    }
+
+    #[test]
+    fn only_an_acknowledged_write_during_the_faults_is_progress() {
+        use super::super::history::{ClientRequest, Outcome};
+        let passes = |times: (u64, u64), outcome: Outcome| {
+            let write = testing::operation("set", "c", "o", times, ClientRequest::Create("1".into()), outcome);
+            let record = History { operations: vec![write], faults_from: 10, healed: 20, ..History::default() };
+            check_all(&record).iter().any(|verdict| verdict.checker == "clients made progress" && verdict.passed())
+        };
+        assert!(passes((11, 12), Outcome::Done(1)));
+        assert!(!passes((11, 12), testing::unknown()));
+        assert!(!passes((1, 2), Outcome::Done(1)));
+        assert!(!passes((11, 21), Outcome::Done(1)));
     }
 
     #[test]

@@ -181,7 +181,10 @@ impl Nemesis for MasterPartitionNemesis {
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {
         if let Some((stop, task)) = self.flapping.take() {
             stop.cancel();
-            task.await??;
+            // A returned error would be lost, because the retry of `heal` succeeds.
+            if let Err(error) = task.await? {
+                context.history.record_violation(format!("failed to inject a flapping partition: {error:#}"));
+            }
         }
         run_undo_scripts(&*context.target, &mut self.undo).await
     }
