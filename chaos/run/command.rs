@@ -8,21 +8,21 @@ use anyhow::{Context, Result, bail};
 use tokio_util::sync::CancellationToken;
 
 use super::report::{Report, ReportHeader};
-use super::scenarios::ChaosScenario;
+use super::scenarios::{ChaosScenario, Schedule};
 use super::stability::{self, StabilityTestScenario};
 use super::targets::{Target, TargetArgs};
 use super::{RunSpec, RunningChaosTest, check_capabilities, cluster_spec, nemeses, run_spec, take_record};
 use crate::{SeededRng, parse_duration};
 
 /// Arguments of `chaos run`.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub struct RunArgs {
     /// Name of the scenario, as shown by `chaos list`
     #[arg(long, value_name = "NAME")]
     scenario: String,
-    /// How long to inject faults, such as `60s` or `10m`; the stability scenarios have fixed durations
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_duration)]
-    duration: Duration,
+    /// How long to inject random faults, such as `60s` or `10m` [default: set by the scenario]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    duration: Option<Duration>,
     /// Seed for choosing the faults [default: a new one, which is printed]
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
@@ -42,8 +42,9 @@ pub struct RunArgs {
     #[arg(long, value_name = "N")]
     at_once: Option<usize>,
     /// Multiply the clients' pauses between requests by this factor, to reduce the load on a busy machine
-    #[arg(long, value_name = "TIMES", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1000))]
-    pace: u64,
+    /// [default: set by the scenario]
+    #[arg(long, value_name = "TIMES", value_parser = clap::value_parser!(u64).range(1..=1000))]
+    pace: Option<u64>,
     /// The hactl binary that the `upgrade` scenario installs [default: a changed copy of --hactl]
     #[arg(long, value_name = "FILE")]
     upgrade_to: Option<PathBuf>,
@@ -78,19 +79,27 @@ pub fn interrupted() -> CancellationToken {
 }
 
 impl RunArgs {
+    /// Returns the arguments that run a scenario with its defaults on the target `lab`.
+    pub(super) fn in_lab(scenario: &str, hactl: Option<PathBuf>, seed: u64) -> Self {
+        let target_args = TargetArgs { target: "lab".to_owned(), hactl, ..TargetArgs::default() };
+        Self { scenario: scenario.to_owned(), seed: Some(seed), target_args, ..Self::default() }
+    }
+
     fn spec(&self, scenario: &ChaosScenario) -> Result<RunSpec> {
         for name in &self.without {
             nemeses::find(name)?;
         }
         let mut selected = scenario.nemeses()?;
         selected.retain(|nemesis| !self.without.iter().any(|name| name == nemesis.name));
-        let at_once = self.at_once.unwrap_or(scenario.max_concurrent_faults).max(1);
-        Ok(RunSpec {
-            workloads: scenario.workloads()?,
-            nemeses: selected,
-            max_concurrent_faults: at_once,
-            duration: self.duration,
-        })
+
+        let mut schedule = scenario.schedule;
+        if let Schedule::Random { at_once, duration, .. } = &mut schedule {
+            *at_once = self.at_once.unwrap_or(*at_once).max(1);
+            *duration = self.duration.unwrap_or(*duration);
+        } else if self.at_once.is_some() || self.duration.is_some() {
+            bail!("the scenario {} is a fixed sequence, and takes neither --duration nor --at-once", scenario.name);
+        }
+        Ok(RunSpec { workloads: scenario.workloads()?, nemeses: selected, schedule })
     }
 
     /// Runs the scenario and writes the report.
@@ -98,11 +107,16 @@ impl RunArgs {
     /// # Errors
     /// Fails if a checker does not pass or the run could not be completed.
     pub async fn run(self) -> Result<()> {
+        self.run_until(interrupted()).await
+    }
+
+    /// Like [`Self::run`], and ends the faults early when `stop` is cancelled.
+    pub(super) async fn run_until(&self, stop: CancellationToken) -> Result<()> {
         if self.upgrade_to.is_some() && self.scenario != stability::UPGRADE {
             bail!("only the scenario {} takes --upgrade-to", stability::UPGRADE);
         }
         if let Some(scenario) = stability::SCENARIOS.iter().find(|scenario| scenario.name == self.scenario) {
-            return self.run_stability(scenario).await;
+            return self.run_stability(scenario, stop).await;
         }
         let scenario = ChaosScenario::find(&self.scenario)?;
         let script = self.spec(scenario)?;
@@ -111,16 +125,16 @@ impl RunArgs {
         let nodes = self.nodes.unwrap_or(scenario.nodes);
         let target = self.target_args.create(cluster_spec(masters, nodes, &script.nemeses), seed)?;
         check_capabilities(&*target, &script.nemeses)?;
-        self.run_and_report(&*target, seed, self.run_on_target(&target, &script, scenario, seed)).await
+        self.run_and_report(&*target, seed, self.run_on_target(&target, &script, scenario, seed, stop)).await
     }
 
-    async fn run_stability(&self, scenario: &StabilityTestScenario) -> Result<()> {
+    async fn run_stability(&self, scenario: &StabilityTestScenario, stop: CancellationToken) -> Result<()> {
         if self.target_args.target != "systemd" {
             bail!("the scenario {} needs --target systemd", scenario.name);
         }
         let seed = self.seed.unwrap_or_else(fresh_seed);
         let lab = Arc::new(self.target_args.create_systemd(seed)?);
-        let run = scenario.perform(lab.clone(), seed, self.upgrade_to.as_deref(), interrupted());
+        let run = scenario.perform(lab.clone(), seed, self.upgrade_to.as_deref(), stop);
         self.run_and_report(&*lab, seed, run).await
     }
 
@@ -151,15 +165,16 @@ impl RunArgs {
 
     /// Returns the command line that repeats this run.
     fn repeat_command(&self, scenario: &ChaosScenario, target: &str, seed: u64) -> String {
-        let seconds = self.duration.as_secs();
-        let mut command =
-            format!("chaos run --scenario {} --target {target} --duration {seconds}s --seed {seed}", scenario.name);
+        let mut command = format!("chaos run --scenario {} --target {target} --seed {seed}", scenario.name);
+        if let Some(duration) = self.duration {
+            command = format!("{command} --duration {}s", duration.as_secs());
+        }
         let counts = [("masters", self.masters), ("nodes", self.nodes), ("at-once", self.at_once)];
         for (flag, count) in counts.into_iter().filter_map(|(flag, count)| Some((flag, count?))) {
             command = format!("{command} --{flag} {count}");
         }
-        if self.pace > 1 {
-            command = format!("{command} --pace {}", self.pace);
+        if let Some(pace) = self.pace {
+            command = format!("{command} --pace {pace}");
         }
         if !self.without.is_empty() {
             command = format!("{command} --without {}", self.without.join(","));
@@ -176,17 +191,21 @@ impl RunArgs {
         script: &RunSpec,
         scenario: &ChaosScenario,
         seed: u64,
+        stop: CancellationToken,
     ) -> Result<Report> {
         target.up().await?;
         let mut session = RunningChaosTest::begin(target.clone(), SeededRng::new(seed), seed).await?;
-        session.pace = self.pace;
+        session.pace = self.pace.unwrap_or(scenario.pace);
         if script.nemeses.iter().any(|nemesis| nemesis.name == "certificates") {
             session.context.certificate_ttl = Some(nemeses::CERTIFICATE_LIFE);
         }
-        let history = session.context.history.clone();
-        let stop = session.observers.stop.clone();
-        session.observers.tasks.spawn(async move { super::observe::report_progress(&history, stop).await });
-        let performed = run_spec(&mut session, script, interrupted()).await;
+        // Copying the history blocks the clients, which would distort the measurements of a sequence.
+        if matches!(script.schedule, Schedule::Random { .. }) {
+            let history = session.context.history.clone();
+            let stop = session.observers.stop.clone();
+            session.observers.tasks.spawn(async move { super::observe::report_progress(&history, stop).await });
+        }
+        let performed = run_spec(&mut session, script, stop).await;
         let history = session.context.history.clone();
         session.end().await?;
         performed?;

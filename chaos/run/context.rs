@@ -26,12 +26,15 @@ pub struct NemesisContext {
     pub certificate_ttl: Option<Duration>,
     /// Masters with a file that was corrupted since they last got new disks. Some corruption is detected late.
     pub damaged: BTreeSet<String>,
+    /// The victim of the nemeses that have no preference of their own.
+    pub victim: NemesisVictimPreference,
     busy: BTreeSet<String>,
 }
 
 /// Which master a nemesis prefers as its victim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NemesisVictimPreference {
+    Leader,
     Follower,
     /// The leader or a follower, chosen by the seed.
     Any,
@@ -41,8 +44,9 @@ impl NemesisContext {
     /// Creates a context in which no machine is under a fault.
     pub fn new(target: Arc<dyn Target>, history: Arc<Recorder>, master_clients: ApiClients, random: SeededRng) -> Self {
         let damaged = BTreeSet::new();
+        let victim = NemesisVictimPreference::Any;
         let busy = BTreeSet::new();
-        Self { target, history, master_clients, random, certificate_ttl: None, damaged, busy }
+        Self { target, history, master_clients, random, certificate_ttl: None, damaged, victim, busy }
     }
 
     /// Returns the current leader according to the masters' metrics.
@@ -74,7 +78,9 @@ impl NemesisContext {
         let leader = self.leader();
         let free: Vec<String> =
             self.masters().into_iter().map(|master| master.name).filter(|name| !self.busy.contains(name)).collect();
+        let prefer = if prefer == NemesisVictimPreference::Any { self.victim } else { prefer };
         let wants_leader = match prefer {
+            NemesisVictimPreference::Leader => true,
             NemesisVictimPreference::Follower => false,
             NemesisVictimPreference::Any => self.random.between(0, 2) == 0,
         };

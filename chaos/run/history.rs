@@ -10,6 +10,7 @@ use std::time::Instant;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
+use super::sequence::StepResult;
 use super::stability::record::{PowerOffObservations, WorkloadResults};
 
 /// Microseconds since the run began.
@@ -278,6 +279,8 @@ pub struct History {
     #[serde(skip)]
     pub operations: Vec<Operation>,
     pub faults: Vec<RecordedFault>,
+    /// The measurements of a fixed sequence of faults.
+    pub steps: Vec<StepResult>,
     #[serde(rename = "seats")]
     pub leadership: Vec<LeadershipStatus>,
     pub restores: Vec<RecordedSnapshotRestore>,

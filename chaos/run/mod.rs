@@ -27,7 +27,9 @@ mod relay;
 mod report;
 pub mod scenarios;
 mod scheduler;
+mod sequence;
 pub mod stability;
+mod suite;
 mod targets;
 pub mod workloads;
 
@@ -43,6 +45,7 @@ use clients::{ApiClients, WorkloadClient};
 use context::NemesisContext;
 use history::{History, ObservedRevision, Recorder, RunConfig};
 use nemeses::NemesisRegistryEntry;
+use scenarios::Schedule;
 use scheduler::NemesisScheduler;
 use targets::{ClusterSpec, Target};
 use workloads::Workload;
@@ -50,6 +53,7 @@ use workloads::Workload;
 pub use checkers::ALL as CHECKERS;
 pub use command::RunArgs;
 pub use relay::RelayArgs;
+pub use suite::TourArgs;
 
 use crate::SeededRng;
 
@@ -242,12 +246,11 @@ async fn create_namespace(context: &NemesisContext, name: &str) -> Result<()> {
     }
 }
 
-/// The workloads, nemeses and duration of one chaos run.
+/// The workloads, nemeses and schedule of one chaos run.
 struct RunSpec {
     workloads: Vec<&'static Workload>,
     nemeses: Vec<&'static NemesisRegistryEntry>,
-    max_concurrent_faults: usize,
-    duration: Duration,
+    schedule: Schedule,
 }
 
 /// Returns the cluster configuration that the given nemeses require.
@@ -289,7 +292,7 @@ fn check_capabilities(target: &dyn Target, nemeses: &[&NemesisRegistryEntry]) ->
 
 /// Runs the workloads and nemeses on a running cluster and records the history.
 async fn run_spec(session: &mut RunningChaosTest, script: &RunSpec, interrupted: CancellationToken) -> Result<()> {
-    if script.duration >= LONG_RUN {
+    if matches!(script.schedule, Schedule::Random { duration, .. } if duration >= LONG_RUN) {
         session.check_idle_cluster().await?;
     }
     let has_hostile_tenant = script.workloads.iter().any(|workload| workload.name == workloads::HOSTILE_TENANT);
@@ -309,8 +312,18 @@ async fn run_spec(session: &mut RunningChaosTest, script: &RunSpec, interrupted:
         nodes: !session.context.target.nodes().is_empty(),
     };
     history.record_intent(from, intended);
-    let mut conductor = NemesisScheduler::new(script.nemeses.clone(), script.max_concurrent_faults);
-    if let Err(error) = conductor.run(&mut session.context, script.duration, &interrupted).await {
+    let injected = match script.schedule {
+        Schedule::Random { at_once, duration, .. } => {
+            let mut scheduler = NemesisScheduler::new(script.nemeses.clone(), at_once);
+            scheduler.run(&mut session.context, duration, &interrupted).await
+        }
+        Schedule::Sequence(steps) => {
+            let mut steps = steps.to_vec();
+            steps.retain(|step| script.nemeses.iter().any(|nemesis| nemesis.name == step.nemesis));
+            sequence::run(session, &steps, &interrupted).await
+        }
+    };
+    if let Err(error) = injected {
         // The history up to this point is still checked.
         history.record_violation(format!("the faults ended early: {error:#}"));
     }
@@ -323,6 +336,7 @@ async fn run_spec(session: &mut RunningChaosTest, script: &RunSpec, interrupted:
         }
     }
     tokio::time::sleep(FAULT_FREE_PERIOD).await;
+    eprintln!("{:>8.1} s  reading the final state and checking the history", history.now() as f64 / 1e6);
     clients.stop_all("a client").await?;
     session.finish(&script.workloads).await;
     let seen =

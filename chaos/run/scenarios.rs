@@ -1,6 +1,10 @@
-//! The registry of chaos scenarios. Each names its workloads, its nemeses and its limit on concurrent faults.
+//! The registry of chaos scenarios. Each names its workloads and its faults.
 
+use std::time::Duration;
+
+use super::context::NemesisVictimPreference::{self, Any, Follower, Leader};
 use super::nemeses;
+use super::sequence::{Limit, Step};
 use super::workloads;
 
 /// A named combination of cluster size, workloads and nemeses for `chaos run`.
@@ -15,10 +19,24 @@ pub struct ChaosScenario {
     pub nodes: usize,
     /// Names of the workloads that run during the scenario.
     pub workloads: &'static [&'static str],
-    /// Names of the nemeses, in groups that scenarios share.
-    pub nemeses: &'static [&'static [&'static str]],
-    /// Maximum number of concurrent faults.
-    pub max_concurrent_faults: usize,
+    /// Factor by which the clients' pauses between requests are multiplied.
+    pub pace: u64,
+    pub(super) schedule: Schedule,
+}
+
+/// Which faults a scenario injects, and when.
+#[derive(Clone, Copy)]
+pub(super) enum Schedule {
+    /// The seed chooses the order, the victims and the times.
+    Random {
+        /// Names of the nemeses, in groups that scenarios share.
+        nemeses: &'static [&'static [&'static str]],
+        /// Maximum number of concurrent faults.
+        at_once: usize,
+        duration: Duration,
+    },
+    /// One fault at a time, each with its limits. It needs the workload `writers`.
+    Sequence(&'static [Step]),
 }
 
 const STORE: &[&str] = &["registers", "set", "append", "counter", "leases", "services", "followers"];
@@ -61,16 +79,55 @@ const MACHINES: &[&str] = &[
 /// Nemeses that disrupt the network between masters and nodes.
 const NODES: &[&str] = &["cut-node"];
 
+/// The name of the scenario of `chaos tour`.
+pub const TOUR: &str = "tour";
+
+/// The limit that `docs/failures.md` states for one sick master.
+const WRITES_CONTINUE: Limit = Limit::PauseMs(5_000);
+const LEADER_IS_REPLACED: &[Limit] = &[WRITES_CONTINUE, Limit::NewLeader];
+
+/// Returns a step whose fault outlasts a request's timeout, so that a deposed leader gets new requests.
+const fn step(
+    about: &'static str,
+    nemesis: &'static str,
+    victim: NemesisVictimPreference,
+    limits: &'static [Limit],
+) -> Step {
+    Step { about, nemesis, victim, rounds: 2, duration: Duration::from_secs(8), limits }
+}
+
+const TOUR_STEPS: &[Step] = &[
+    step("The leader is killed", "kill", Leader, LEADER_IS_REPLACED),
+    step("A follower is killed", "kill", Follower, &[WRITES_CONTINUE]),
+    step("The leader is shut down", "restart", Leader, LEADER_IS_REPLACED),
+    step("The leader is frozen", "pause", Leader, LEADER_IS_REPLACED),
+    step("A follower is frozen", "pause", Follower, &[WRITES_CONTINUE]),
+    step("The leader is partitioned from the others", "cut-off", Leader, LEADER_IS_REPLACED),
+    step("A follower is partitioned from the others", "halves", Follower, &[WRITES_CONTINUE]),
+    step("The leader can receive but not send", "one-way", Leader, LEADER_IS_REPLACED),
+    step("The leader reaches only one follower", "bridge", Follower, &[WRITES_CONTINUE]),
+    Step { duration: Duration::ZERO, ..step("All masters are killed and restarted", "blackout", Any, &[]) },
+];
+
 /// All scenarios of `chaos run`, except the stability scenarios.
 pub const ALL: &[ChaosScenario] = &[
+    ChaosScenario {
+        name: TOUR,
+        about: "masters are killed, frozen and partitioned, one fault at a time",
+        masters: 3,
+        nodes: 0,
+        workloads: &["writers", "registers", "set", "append", "counter", "leases", "followers"],
+        pace: 4,
+        schedule: Schedule::Sequence(TOUR_STEPS),
+    },
     ChaosScenario {
         name: "calm",
         about: "no faults: the baseline behavior of the cluster",
         masters: 3,
         nodes: 0,
         workloads: STORE,
-        nemeses: &[],
-        max_concurrent_faults: 1,
+        pace: 1,
+        schedule: Schedule::Random { nemeses: &[], at_once: 1, duration: Duration::from_secs(10) },
     },
     ChaosScenario {
         name: "processes",
@@ -78,8 +135,12 @@ pub const ALL: &[ChaosScenario] = &[
         masters: 3,
         nodes: 0,
         workloads: STORE,
-        nemeses: &[&["kill", "pause", "restart", "transfer", "blackout", "snapshot"]],
-        max_concurrent_faults: 2,
+        pace: 1,
+        schedule: Schedule::Random {
+            nemeses: &[&["kill", "pause", "restart", "transfer", "blackout", "snapshot"]],
+            at_once: 2,
+            duration: Duration::from_secs(120),
+        },
     },
     ChaosScenario {
         name: "partitions",
@@ -87,8 +148,12 @@ pub const ALL: &[ChaosScenario] = &[
         masters: 3,
         nodes: 0,
         workloads: STORE,
-        nemeses: &[NETWORK, &["transfer"]],
-        max_concurrent_faults: 2,
+        pace: 1,
+        schedule: Schedule::Random {
+            nemeses: &[NETWORK, &["transfer"]],
+            at_once: 2,
+            duration: Duration::from_secs(180),
+        },
     },
     ChaosScenario {
         name: "disks",
@@ -96,8 +161,12 @@ pub const ALL: &[ChaosScenario] = &[
         masters: 3,
         nodes: 0,
         workloads: STORE,
-        nemeses: &[&["disk-full", "slow-disk", "damage", "members", "remove", "kill", "blackout"]],
-        max_concurrent_faults: 2,
+        pace: 1,
+        schedule: Schedule::Random {
+            nemeses: &[&["disk-full", "slow-disk", "damage", "members", "remove", "kill", "blackout"]],
+            at_once: 2,
+            duration: Duration::from_secs(180),
+        },
     },
     ChaosScenario {
         name: "restore",
@@ -105,8 +174,12 @@ pub const ALL: &[ChaosScenario] = &[
         masters: 3,
         nodes: 0,
         workloads: STORE,
-        nemeses: &[&["restore", "kill", "snapshot"]],
-        max_concurrent_faults: 1,
+        pace: 1,
+        schedule: Schedule::Random {
+            nemeses: &[&["restore", "kill", "snapshot"]],
+            at_once: 1,
+            duration: Duration::from_secs(120),
+        },
     },
     ChaosScenario {
         name: "time",
@@ -114,8 +187,12 @@ pub const ALL: &[ChaosScenario] = &[
         masters: 3,
         nodes: 0,
         workloads: STORE,
-        nemeses: &[&["clock", "certificates", "kill", "restart"]],
-        max_concurrent_faults: 2,
+        pace: 1,
+        schedule: Schedule::Random {
+            nemeses: &[&["clock", "certificates", "kill", "restart"]],
+            at_once: 2,
+            duration: Duration::from_secs(180),
+        },
     },
     ChaosScenario {
         name: "nodes",
@@ -123,8 +200,12 @@ pub const ALL: &[ChaosScenario] = &[
         masters: 3,
         nodes: 2,
         workloads: &["registers", "followers", "deployments", "statefulsets", "daemonsets", "jobs"],
-        nemeses: &[&["node-kill", "kubelet", "docker", "kill", "transfer"]],
-        max_concurrent_faults: 2,
+        pace: 1,
+        schedule: Schedule::Random {
+            nemeses: &[&["node-kill", "kubelet", "docker", "kill", "transfer"]],
+            at_once: 2,
+            duration: Duration::from_secs(180),
+        },
     },
     ChaosScenario {
         name: "hostile-tenant",
@@ -132,8 +213,8 @@ pub const ALL: &[ChaosScenario] = &[
         masters: 3,
         nodes: 2,
         workloads: &["registers", workloads::HOSTILE_TENANT, "bystander"],
-        nemeses: &[],
-        max_concurrent_faults: 1,
+        pace: 1,
+        schedule: Schedule::Random { nemeses: &[], at_once: 1, duration: Duration::from_secs(120) },
     },
     ChaosScenario {
         name: "everything",
@@ -141,8 +222,12 @@ pub const ALL: &[ChaosScenario] = &[
         masters: 3,
         nodes: 2,
         workloads: EVERYTHING,
-        nemeses: &[MACHINES, NETWORK, NODES],
-        max_concurrent_faults: 3,
+        pace: 4,
+        schedule: Schedule::Random {
+            nemeses: &[MACHINES, NETWORK, NODES],
+            at_once: 3,
+            duration: Duration::from_secs(600),
+        },
     },
 ];
 
@@ -160,7 +245,13 @@ impl ChaosScenario {
 
     /// Looks up the scenario's nemeses. Fails if a name is unknown.
     pub fn nemeses(&self) -> anyhow::Result<Vec<&'static nemeses::NemesisRegistryEntry>> {
-        self.nemeses.iter().copied().flatten().map(|name| nemeses::find(name)).collect()
+        let mut names: Vec<&str> = match self.schedule {
+            Schedule::Random { nemeses, .. } => nemeses.concat(),
+            Schedule::Sequence(steps) => steps.iter().map(|step| step.nemesis).collect(),
+        };
+        names.sort_unstable();
+        names.dedup();
+        names.into_iter().map(nemeses::find).collect()
     }
 
     /// Looks up the scenario's workloads. Fails if a name is unknown.
@@ -191,12 +282,9 @@ mod tests {
 
     #[test]
     fn every_nemesis_is_in_some_scenario() {
+        let used = Vec::from_iter(ALL.iter().flat_map(|scenario| scenario.nemeses().expect("known nemeses")));
         for nemesis in nemeses::ALL {
-            assert!(
-                ALL.iter().any(|scenario| scenario.nemeses.iter().any(|group| group.contains(&nemesis.name))),
-                "{}",
-                nemesis.name
-            );
+            assert!(used.iter().any(|other| other.name == nemesis.name), "{}", nemesis.name);
         }
     }
 }

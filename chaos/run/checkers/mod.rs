@@ -179,6 +179,7 @@ pub const ALL: &[Checker] = &[
         tenants::pods_start_in_time,
     ),
     checker("no process restarts", CheckerInput::Workload(HOSTILE_TENANT), "processes", tenants::no_process_restarts),
+    checker("each fault stays within its limits", CheckerInput::Workload("writers"), "faults", check_steps),
     checker("clients made progress", CheckerInput::ApiClients, "writes", count_writes_during_faults),
     checker("faults were injected", CheckerInput::Nemeses, "faults", check_faults_injected),
     checker("a healed cluster converges", CheckerInput::Always, "runs", |record| Findings {
@@ -205,6 +206,16 @@ fn check_faults_injected(record: &History) -> Findings {
         if !injected.contains(name) {
             findings.inconclusive.push(format!("{name} never injected a fault"));
         }
+    }
+    findings
+}
+
+/// Reports the steps of a sequence that exceeded a limit or were not completed.
+fn check_steps(record: &History) -> Findings {
+    let mut findings = Findings::default();
+    for step in &record.steps {
+        findings.checked += step.pauses.len();
+        findings.violations.extend(step.violations.iter().map(|violation| format!("{}: {violation}", step.about)));
     }
     findings
 }

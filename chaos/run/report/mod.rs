@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use super::checkers::{self, Verdict};
 use super::history::{History, LeadershipStatus, Micros, Operation, Outcome, RecordedFault};
+use super::sequence;
 
 /// Time without an accepted write above which the cluster counts as unavailable, in microseconds.
 const OUTAGE_THRESHOLD_US: Micros = 500_000;
@@ -271,7 +272,7 @@ impl Report {
         Some(lines)
     }
 
-    /// Returns a plain-text summary for the terminal.
+    /// Returns a plain-text summary for the terminal, without the checkers that do not apply to the run.
     pub fn summary(&self) -> String {
         let figures = &self.figures;
         let mut text = String::new();
@@ -281,7 +282,7 @@ impl Report {
             } else if !verdict.passed() {
                 "UNKNOWN"
             } else if verdict.checked == 0 {
-                "-"
+                continue;
             } else {
                 "holds"
             };
@@ -312,6 +313,10 @@ impl Report {
             format_micros(figures.longest_gap),
             figures.leader_changes
         );
+        if !self.record.steps.is_empty() {
+            text.push('\n');
+            text.push_str(&sequence::table(&self.record.steps));
+        }
         text
     }
 }

@@ -177,7 +177,7 @@ pub trait Target: Send + Sync {
 }
 
 /// Command-line arguments that select and configure the chaos target.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub struct TargetArgs {
     /// `local`: processes of this machine; `lab`: network namespaces of this machine; `systemd`: containers with
     /// systemd and Docker on this machine; `compose`: docker-compose.yml; `ssh`: your hosts

@@ -14,6 +14,7 @@ mod leases;
 mod registers;
 mod services;
 mod set;
+mod writers;
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -63,6 +64,14 @@ pub const ALL: &[Workload] = &[
         stops_last: false,
         run: |client| Box::pin(set::run(client)),
         finish: |client| Box::pin(set::finish(client)),
+    },
+    Workload {
+        name: "writers",
+        about: "frequent writes through each master, which measure how long writes pause",
+        clients: 3,
+        stops_last: false,
+        run: |client| Box::pin(writers::run(client)),
+        finish: |_| Box::pin(async {}),
     },
     Workload {
         name: "append",

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::SeededRng;
-use crate::run::context::NemesisContext;
+use crate::run::context::{NemesisContext, NemesisVictimPreference};
 use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::targets::{Target, TargetMachine};
 
@@ -161,7 +161,13 @@ impl Nemesis for MasterPartitionNemesis {
     async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let leader = context.leader();
         let names = context.masters().into_iter().map(|master| master.name).collect();
-        let names = context.shuffled(names);
+        let mut names = context.shuffled(names);
+        // Each shape singles out the first master.
+        match context.victim {
+            NemesisVictimPreference::Leader => names.sort_by_key(|name| Some(name) != leader.as_ref()),
+            NemesisVictimPreference::Follower => names.sort_by_key(|name| Some(name) == leader.as_ref()),
+            NemesisVictimPreference::Any => {}
+        }
         let Some(links) = blocked_links(self.shape, &names, leader.as_ref()) else { return Ok(None) };
         let hit =
             leader.is_some_and(|leader| links.iter().any(|(receiver, from)| *receiver == leader || *from == leader));
