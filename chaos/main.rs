@@ -2,7 +2,9 @@
 //! `cargo run -p chaos -- sim --seeds 100`.
 
 use anyhow::Result;
-use chaos::run::{RelayArgs, RunArgs, TourArgs, benchmarks, matrix, nemeses, plug, scenarios, stability, workloads};
+use chaos::run::{
+    RelayArgs, RunArgs, SuiteArgs, TourArgs, benchmarks, matrix, nemeses, plug, scenarios, stability, workloads,
+};
 use clap::Parser;
 
 /// The allocator of hactl. A simulation spends much of its time on small allocations.
@@ -14,6 +16,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 enum ChaosCommand {
     /// Kill, freeze and partition real masters under load for five minutes, and print a table of the results
     Tour(TourArgs),
+    /// Run all scenarios except those of static stability, and print one summary
+    Suite(SuiteArgs),
     /// Run one scenario on a real cluster and check the results
     Run(Box<RunArgs>),
     /// Measure how long the cluster is unavailable when a part of it fails
@@ -51,7 +55,9 @@ fn main() -> Result<()> {
     match &command {
         ChaosCommand::Run(run) => run.target_args.prepare_process()?,
         ChaosCommand::Figures(figures) => figures.target_args.prepare_process()?,
-        ChaosCommand::Tour(_) | ChaosCommand::Matrix(_) | ChaosCommand::Plug(_) => lab::isolate_process()?,
+        ChaosCommand::Tour(_) | ChaosCommand::Suite(_) | ChaosCommand::Matrix(_) | ChaosCommand::Plug(_) => {
+            lab::isolate_process()?
+        }
         _ => {}
     }
     tokio::runtime::Runtime::new()?.block_on(run(command))
@@ -60,6 +66,7 @@ fn main() -> Result<()> {
 async fn run(command: ChaosCommand) -> Result<()> {
     match command {
         ChaosCommand::Tour(tour) => tour.run().await,
+        ChaosCommand::Suite(suite) => suite.run().await,
         ChaosCommand::Run(run) => run.run().await,
         ChaosCommand::Figures(figures) => figures.run().await,
         ChaosCommand::Matrix(matrix) => matrix.run().await,

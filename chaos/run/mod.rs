@@ -53,7 +53,7 @@ use workloads::Workload;
 pub use checkers::ALL as CHECKERS;
 pub use command::RunArgs;
 pub use relay::RelayArgs;
-pub use suite::TourArgs;
+pub use suite::{SuiteArgs, TourArgs};
 
 use crate::SeededRng;
 

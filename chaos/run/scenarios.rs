@@ -1,4 +1,6 @@
 //! The registry of chaos scenarios. Each names its workloads and its faults.
+//!
+//! **Invariant:** `chaos suite` runs every entry, so no scenario, nemesis or workload exists without a test tier.
 
 use std::time::Duration;
 

@@ -1,11 +1,13 @@
 //! The commands that run scenarios with their defaults on the target `lab`. The process must be in the lab's network.
 
 use std::path::PathBuf;
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use tokio::process::Command;
 
-use super::command::{RunArgs, fresh_seed};
+use super::command::{RunArgs, fresh_seed, interrupted};
+use super::matrix::select;
 use super::scenarios;
 
 /// Arguments of `chaos tour`.
@@ -29,6 +31,51 @@ impl TourArgs {
 
         RunArgs::in_lab(scenarios::TOUR, self.hactl, fresh_seed()).run().await?;
         println!("\nPassed: reads and writes were linearizable, and no acknowledged write or watch event was lost.");
+        Ok(())
+    }
+}
+
+/// Arguments of `chaos suite`.
+#[derive(Debug, clap::Args)]
+pub struct SuiteArgs {
+    /// Run only the scenarios whose name contains one of these
+    patterns: Vec<String>,
+    /// The hactl binary, which must be linked dynamically [default: the one next to this program]
+    #[arg(long, value_name = "FILE", env = "HACTL_PROGRAM")]
+    hactl: Option<PathBuf>,
+}
+
+impl SuiteArgs {
+    /// Runs the selected scenarios one after another, each on a new cluster, and prints one summary.
+    ///
+    /// # Errors
+    /// When a pattern matches nothing, a tool is missing, or a scenario fails or is interrupted.
+    pub async fn run(self) -> Result<()> {
+        let all = Vec::from_iter(scenarios::ALL.iter().map(|scenario| (scenario.name.to_owned(), scenario.about)));
+        let selected = select(all, &self.patterns)?;
+        check_tools().await?;
+
+        let stop = interrupted();
+        let mut rows = Vec::new();
+        let mut passed = 0;
+        for (name, about) in &selected {
+            eprintln!("\n=== {name} ({} of {}): {about}", rows.len() + 1, selected.len());
+            let seed = fresh_seed();
+            let began = Instant::now();
+            let result = RunArgs::in_lab(name, self.hactl.clone(), seed).run_until(stop.clone()).await;
+            match &result {
+                _ if stop.is_cancelled() => break,
+                Ok(()) => passed += 1,
+                Err(error) => eprintln!("{name} failed: {error:#}"),
+            }
+
+            let verdict = if result.is_ok() { "passed" } else { "FAILED" };
+            let seconds = began.elapsed().as_secs();
+            rows.push(format!("{verdict} {seconds:>5} s  chaos run --scenario {name} --target lab --seed {seed}"));
+        }
+
+        println!("\n{}\n{passed} of {} scenarios passed", rows.join("\n"), selected.len());
+        ensure!(passed == selected.len(), "a scenario failed or was interrupted");
         Ok(())
     }
 }

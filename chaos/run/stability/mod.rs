@@ -216,3 +216,22 @@ async fn fault(
 fn log(history: &Recorder, what: &str) {
     eprintln!("{:>8.1} s  {what}", history.now() as f64 / 1e6);
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The files that start stability scenarios, relative to this crate.
+    const CALLERS: [&str; 2] = ["tests/systemd.rs", "../tests/run-long"];
+
+    #[test]
+    fn every_scenario_runs_in_a_test_tier() {
+        let read = |file: &str| std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).expect(file);
+        let text = CALLERS.map(read).concat().replace(['"', ',', ']'], " ");
+        let words = Vec::from_iter(text.split_whitespace());
+        for scenario in SCENARIOS {
+            let is_run = words.windows(2).any(|pair| pair[0] == "--scenario" && pair[1] == scenario.name);
+            assert!(is_run, "none of {CALLERS:?} runs the scenario {}", scenario.name);
+        }
+    }
+}
