@@ -2,9 +2,7 @@
 //! `cargo run -p chaos -- sim --seeds 100`.
 
 use anyhow::Result;
-use chaos::run::{
-    RelayArgs, RunArgs, SuiteArgs, TourArgs, benchmarks, matrix, nemeses, plug, scenarios, stability, workloads,
-};
+use chaos::run::{RelayArgs, RunArgs, SuiteArgs, TourArgs, matrix, nemeses, plug, scenarios, stability, workloads};
 use clap::Parser;
 
 /// The allocator of hactl. A simulation spends much of its time on small allocations.
@@ -20,8 +18,6 @@ enum ChaosCommand {
     Suite(SuiteArgs),
     /// Run one scenario on a real cluster and check the results
     Run(Box<RunArgs>),
-    /// Measure how long the cluster is unavailable when a part of it fails
-    Figures(Box<benchmarks::AvailabilityBenchmarkArgs>),
     /// Inject each lasting fault on a leader, a follower and a node, and measure the recovery
     Matrix(matrix::Args),
     /// Pull the plug on each machine, and measure what the visitors of an application notice
@@ -54,7 +50,6 @@ fn main() -> Result<()> {
     }
     match &command {
         ChaosCommand::Run(run) => run.target_args.prepare_process()?,
-        ChaosCommand::Figures(figures) => figures.target_args.prepare_process()?,
         ChaosCommand::Tour(_) | ChaosCommand::Suite(_) | ChaosCommand::Matrix(_) | ChaosCommand::Plug(_) => {
             lab::isolate_process()?
         }
@@ -68,7 +63,6 @@ async fn run(command: ChaosCommand) -> Result<()> {
         ChaosCommand::Tour(tour) => tour.run().await,
         ChaosCommand::Suite(suite) => suite.run().await,
         ChaosCommand::Run(run) => run.run().await,
-        ChaosCommand::Figures(figures) => figures.run().await,
         ChaosCommand::Matrix(matrix) => matrix.run().await,
         ChaosCommand::Plug(plug) => plug.run().await,
         ChaosCommand::Serve => plug::serve().await,
@@ -88,8 +82,6 @@ async fn run(command: ChaosCommand) -> Result<()> {
             nemeses::ALL.iter().for_each(|nemesis| line(nemesis.name, nemesis.about));
             println!("Checkers (run):");
             chaos::run::CHECKERS.iter().for_each(|checker| println!("{}", checker.name));
-            println!("Figures (figures):");
-            benchmarks::ALL.iter().for_each(|figure| line(figure.name, figure.objective));
             println!("Cells (matrix):");
             matrix::cells::all().iter().for_each(|cell| println!("{cell}"));
             println!("Trials (plug):");

@@ -13,7 +13,6 @@
 //! **Invariant:** a run uses only what users have: the API, the hactl commands and administrative access to the
 //! machines. The checkers see only the history.
 
-pub mod benchmarks;
 mod checkers;
 mod clients;
 mod command;

@@ -108,7 +108,22 @@ const TOUR_STEPS: &[Step] = &[
     step("A follower is partitioned from the others", "halves", Follower, &[WRITES_CONTINUE]),
     step("The leader can receive but not send", "one-way", Leader, LEADER_IS_REPLACED),
     step("The leader reaches only one follower", "bridge", Follower, &[WRITES_CONTINUE]),
-    Step { duration: Duration::ZERO, ..step("All masters are killed and restarted", "blackout", Any, &[]) },
+    step("All masters are killed and restarted", "blackout", Any, &[]).repeat(2, 0),
+];
+
+const AFTER_KILL: &[Limit] = &[Limit::MedianPauseMs(500), Limit::PauseMs(1_500), Limit::ControllerDelayMs(1_000)];
+const AFTER_SHUTDOWN: &[Limit] = &[Limit::PauseMs(500), Limit::LatencyMs(500)];
+const AFTER_PARTITION: &[Limit] = &[Limit::PauseMs(2_000), Limit::NewLeader, Limit::StableLeader];
+
+const FAILOVER_STEPS: &[Step] = &[
+    step("The leader is killed", "kill", Leader, AFTER_KILL).repeat(30, 0),
+    step("The leader is shut down", "restart", Leader, AFTER_SHUTDOWN).repeat(3, 1),
+    step("A follower is shut down", "restart", Follower, AFTER_SHUTDOWN).repeat(3, 1),
+    step("The leader is partitioned from the others", "cut-off", Leader, AFTER_PARTITION).repeat(10, 4),
+    step("A master is partitioned briefly", "halves", Any, &[Limit::StableLeader]).repeat(6, 1),
+    step("A master can receive but not send", "one-way", Any, &[Limit::StableLeader]).repeat(6, 6),
+    step("A master can send but not receive", "deaf", Any, &[Limit::StableLeader]).repeat(6, 6),
+    step("A follower returns after four minutes", "kill", Follower, &[Limit::CatchUp]).repeat(1, 240),
 ];
 
 /// All scenarios of `chaos run`, except the stability scenarios.
@@ -121,6 +136,15 @@ pub const ALL: &[ChaosScenario] = &[
         workloads: &["writers", "registers", "set", "append", "counter", "leases", "followers"],
         pace: 4,
         schedule: Schedule::Sequence(TOUR_STEPS),
+    },
+    ChaosScenario {
+        name: "failover",
+        about: "the time limits of elections, planned restarts and a follower's return",
+        masters: 3,
+        nodes: 0,
+        workloads: &["writers"],
+        pace: 1,
+        schedule: Schedule::Sequence(FAILOVER_STEPS),
     },
     ChaosScenario {
         name: "calm",

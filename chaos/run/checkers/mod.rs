@@ -252,9 +252,6 @@ impl Verdict {
     }
 }
 
-/// The linearizability checker for registers, which a benchmark uses on its own.
-pub use registers::check_registers as registers;
-
 /// Runs all checkers on the history of a run.
 pub fn check_all(record: &History) -> Vec<Verdict> {
     // A restore may roll back a register or list, so only its operations before the restore can be checked.

@@ -7,7 +7,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod disk;
-pub mod network;
+pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod process;
 

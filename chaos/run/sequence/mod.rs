@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** the cluster is healthy before each fault, so that a measurement has one cause.
 
+mod controllers;
 mod limits;
 
 use std::time::Duration;
@@ -35,6 +36,13 @@ pub struct Step {
     pub limits: &'static [Limit],
 }
 
+impl Step {
+    /// Returns the step with another number of rounds, in each of which the fault lasts `seconds`.
+    pub const fn repeat(self, rounds: usize, seconds: u64) -> Self {
+        Self { rounds, duration: Duration::from_secs(seconds), ..self }
+    }
+}
+
 /// The measurements of one step.
 #[derive(Clone, Debug, Serialize)]
 pub struct StepResult {
@@ -63,13 +71,12 @@ pub async fn run(session: &mut RunningChaosTest, steps: &[Step], interrupted: &C
             }
         }
 
-        let mut pauses = Vec::from_iter(rounds.iter().map(|round| round.pause));
-        pauses.sort_unstable();
+        let pauses = limits::pauses(&rounds);
         let recovery = rounds.iter().map(|round| round.recovered - round.healed).max().unwrap_or_default();
 
         let mut record = session.context.history.record();
         for limit in step.limits {
-            if let Err(error) = rounds.iter().try_for_each(|round| limit.check(&record, round)) {
+            if let Err(error) = limit.check(&record, &rounds) {
                 violations.push(format!("{error:#}"));
             }
         }
@@ -87,6 +94,7 @@ async fn run_round(session: &mut RunningChaosTest, step: &Step, interrupted: &Ca
     session.context.wait_for_leader(RECOVERY_TIMEOUT).await?;
 
     let begun = history.now();
+    let mut controller_delay = None;
     let fault = async {
         let injected = nemesis.inject(&mut session.context).await?.context("the fault found no victim")?;
         ensure!(injected.effective, "the fault was not injected: {}", injected.description);
@@ -99,6 +107,9 @@ async fn run_round(session: &mut RunningChaosTest, step: &Step, interrupted: &Ca
             leader: injected.leader,
             effective: true,
         });
+        if step.limits.iter().any(|limit| matches!(limit, Limit::ControllerDelayMs(_))) {
+            controller_delay = Some(controllers::measure_delay(session).await?);
+        }
         interrupted.run_until_cancelled(tokio::time::sleep(step.duration)).await.context("interrupted")?;
         anyhow::Ok(index)
     }
@@ -116,7 +127,7 @@ async fn run_round(session: &mut RunningChaosTest, step: &Step, interrupted: &Ca
     let ended = history.now();
     let pause = longest_pause(&history.record(), begun..ended);
     eprintln!("{:>8.1} s  recovered; the longest write pause was {}", ended as f64 / 1e6, format_micros(pause));
-    Ok(Round { begun, healed, recovered, pause })
+    Ok(Round { begun, healed, recovered, ended, pause, controller_delay })
 }
 
 /// Formats the results as a table for the terminal.

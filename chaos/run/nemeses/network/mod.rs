@@ -1,6 +1,6 @@
 //! Nemeses that disrupt the network: partitions, latency and packet loss.
 
 pub(crate) mod delay;
-pub mod loss;
+pub(crate) mod loss;
 pub(crate) mod node_partition;
-pub mod partition;
+pub(crate) mod partition;
