@@ -2,7 +2,7 @@
 //! `cargo run -p chaos -- sim --seeds 100`.
 
 use anyhow::Result;
-use chaos::run::{RelayArgs, RunArgs, SuiteArgs, TourArgs, matrix, nemeses, plug, scenarios, stability, workloads};
+use chaos::run::{RunArgs, SuiteArgs, TourArgs, matrix, nemeses, plug, scenarios, stability, workloads};
 use clap::Parser;
 
 /// The allocator of hactl. A simulation spends much of its time on small allocations.
@@ -25,9 +25,6 @@ enum ChaosCommand {
     /// Run the application of `chaos plug` inside a pod
     #[command(hide = true)]
     Serve,
-    /// Forward TCP traffic with added latency, for the `delay` nemesis
-    #[command(hide = true)]
-    Relay(RelayArgs),
     /// Run the client of the `database` workload inside a pod
     #[command(hide = true)]
     Probe(stability::ProbeArgs),
@@ -66,7 +63,6 @@ async fn run(command: ChaosCommand) -> Result<()> {
         ChaosCommand::Matrix(matrix) => matrix.run().await,
         ChaosCommand::Plug(plug) => plug.run().await,
         ChaosCommand::Serve => plug::serve().await,
-        ChaosCommand::Relay(relay) => relay.run().await,
         ChaosCommand::Probe(probe) => probe.run().await,
         ChaosCommand::Sim(sim) => sim.run().await,
         ChaosCommand::Mutants(mutants) => mutants.run().await,

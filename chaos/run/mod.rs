@@ -22,7 +22,6 @@ pub mod matrix;
 pub mod nemeses;
 mod observe;
 pub mod plug;
-mod relay;
 mod report;
 pub mod scenarios;
 mod scheduler;
@@ -51,7 +50,6 @@ use workloads::Workload;
 
 pub use checkers::ALL as CHECKERS;
 pub use command::RunArgs;
-pub use relay::RelayArgs;
 pub use suite::{SuiteArgs, TourArgs};
 
 use crate::SeededRng;

@@ -89,7 +89,7 @@ const fn exclusive(spec: NemesisRegistryEntry) -> NemesisRegistryEntry {
     NemesisRegistryEntry { exclusive: true, ..spec }
 }
 
-use Capability::{Files, Join, Nodes, Partitions, PrivateDocker, Relay, Settings, Shim, SmallDisks};
+use Capability::{Delay, Files, Join, Nodes, Partitions, PrivateDocker, Settings, Shim, SmallDisks};
 
 /// All nemeses that scenarios can use.
 pub const ALL: &[NemesisRegistryEntry] = &[
@@ -127,7 +127,7 @@ pub const ALL: &[NemesisRegistryEntry] = &[
     nemesis("loss", "a part of all packets between masters is lost", &[Partitions], (2_000, 10_000), || {
         Box::new(network::loss::PacketLossNemesis::default())
     }),
-    exclusive(nemesis("delay", "added latency between masters", &[Relay], (3_000, 10_000), || {
+    exclusive(nemesis("delay", "added latency between masters", &[Delay], (3_000, 10_000), || {
         Box::new(network::delay::NetworkDelayNemesis::default())
     })),
     nemesis("disk-full", "no space is left where a master writes", &[SmallDisks], (2_000, 8_000), || {

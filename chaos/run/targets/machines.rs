@@ -156,10 +156,10 @@ impl Target for LabDriver {
     }
 
     fn capabilities(&self) -> Vec<Capability> {
-        use Capability::{Files, Join, Nodes, Partitions, PrivateDocker, Relay, Settings, Shim, SmallDisks};
+        use Capability::{Delay, Files, Join, Nodes, Partitions, PrivateDocker, Settings, Shim, SmallDisks};
         let mut all = vec![Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Nodes];
         if !self.is_local() {
-            all.extend([Partitions, Relay]);
+            all.extend([Partitions, Delay]);
         }
         all
     }

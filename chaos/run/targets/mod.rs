@@ -29,8 +29,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 pub enum Capability {
     /// Each machine has its own address and nftables, so it can be partitioned.
     Partitions,
-    /// A delaying relay can be put between two machines.
-    Relay,
+    /// The packets between machines can be delayed.
+    Delay,
     /// Files of a stopped machine can be changed.
     Files,
     /// Processes run with a preloaded library that slows syncs and shifts the clock.
@@ -52,7 +52,7 @@ impl Capability {
     pub fn description(self) -> &'static str {
         match self {
             Self::Partitions => "machines with addresses of their own, and nftables on them",
-            Self::Relay => "namespaces in which a relay can take traffic over",
+            Self::Delay => "a network that can delay packets",
             Self::Files => "access to the files of a stopped master",
             Self::Shim => "processes that were started with preloaded calls",
             Self::SmallDisks => "masters on small file systems of their own",
