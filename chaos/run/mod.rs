@@ -29,6 +29,8 @@ mod sequence;
 pub mod stability;
 mod suite;
 mod targets;
+mod trials;
+mod wait;
 pub mod workloads;
 
 use std::sync::Arc;

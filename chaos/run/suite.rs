@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use tokio::process::Command;
 
 use super::command::{RunArgs, fresh_seed, interrupted};
-use super::matrix::select;
 use super::scenarios;
+use super::trials::select;
 
 /// Arguments of `chaos tour`.
 #[derive(Debug, clap::Args)]

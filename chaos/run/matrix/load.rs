@@ -10,9 +10,9 @@ use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use super::cluster::{self, Cluster, NODE_PORT, OBSERVER};
 use crate::run::clients::ApiClient;
 use crate::run::stability::probes::request_ingress;
+use crate::run::trials::cluster::{self, Cluster, NODE_PORT, OBSERVER};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 const WRITE_BYTES: usize = 4096;

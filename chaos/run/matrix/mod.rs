@@ -3,17 +3,17 @@
 //! Unlike a scenario, a cell checks that the cluster works *during* its fault, and that the status explains it.
 
 pub mod cells;
-pub(super) mod cluster;
 mod load;
-pub(super) mod overload;
-pub(super) mod trial;
+mod overload;
+mod trial;
 
 use std::path::PathBuf;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use super::targets::find_program;
-use cluster::Cluster;
+use super::trials::cluster::Cluster;
+use super::trials::{run_each, select};
 
 /// Arguments of `chaos matrix`.
 #[derive(Debug, clap::Args)]
@@ -44,47 +44,4 @@ impl Args {
         };
         run_each(&selected, async || Cluster::install(&program).await, run).await
     }
-}
-
-/// Returns the trials whose name contains one of the patterns, or all if there is no pattern.
-pub(super) fn select<T>(mut all: Vec<(String, T)>, patterns: &[String]) -> Result<Vec<(String, T)>> {
-    for pattern in patterns {
-        ensure!(all.iter().any(|(name, _)| name.contains(pattern)), "nothing matches {pattern}; see `chaos list`");
-    }
-    if !patterns.is_empty() {
-        all.retain(|(name, _)| patterns.iter().any(|pattern| name.contains(pattern)));
-    }
-    Ok(all)
-}
-
-/// Runs named trials on one cluster. After a failure it keeps the journals and continues on a new cluster.
-pub(super) async fn run_each<T: Copy>(
-    trials: &[(String, T)],
-    install: impl AsyncFn() -> Result<Cluster>,
-    run: impl AsyncFn(&Cluster, &str, T) -> Result<()>,
-) -> Result<()> {
-    let mut failed = Vec::new();
-    let mut reusable = None;
-    for (name, trial) in trials {
-        let cluster = match reusable.take() {
-            Some(cluster) => cluster,
-            None => install().await?,
-        };
-        let result = run(&cluster, name.as_str(), *trial).await;
-
-        if let Err(error) = result {
-            eprintln!("{name} failed: {error:#}");
-            failed.push(name.as_str());
-            cluster.remove(true).await?;
-        } else {
-            reusable = Some(cluster);
-        }
-    }
-    if let Some(cluster) = reusable {
-        cluster.remove(false).await?;
-    }
-
-    println!("{} of {} trials passed", trials.len() - failed.len(), trials.len());
-    ensure!(failed.is_empty(), "failed: {}", failed.join(" "));
-    Ok(())
 }

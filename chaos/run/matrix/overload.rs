@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lab::Fault;
-use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::cluster::{Cluster, MASTERS, OBSERVER, VICTIM_NODE};
 use super::load::Load;
+use crate::run::trials::cluster::{Cluster, MASTERS, OBSERVER, VICTIM_NODE};
+use crate::run::trials::saturate_cores;
 
 pub const NAME: &str = "all/overload";
 
@@ -56,14 +56,4 @@ async fn fingerprint(cluster: &Cluster) -> Result<Vec<String>> {
         values.extend(ready.map(|condition| format!("{machine} Ready since {}", condition["lastTransitionTime"])));
     }
     Ok(values)
-}
-
-/// Keeps every core busy until the result is dropped.
-pub fn saturate_cores() -> Result<DropGuard> {
-    let stop = CancellationToken::new();
-    for _ in 0..std::thread::available_parallelism()?.get() {
-        let stop = stop.child_token();
-        std::thread::spawn(move || while !stop.is_cancelled() {});
-    }
-    Ok(stop.drop_guard())
 }

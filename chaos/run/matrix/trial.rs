@@ -6,12 +6,12 @@ use anyhow::{Context, Result, ensure};
 use lab::{Fault, Machine};
 
 use super::cells::{Cell, POD_LIMIT, STATUS_LIMIT, Victim, Visitors, WRITE_LIMIT};
-use super::cluster::{Cluster, OBSERVER, Placement, Status, VICTIM_MASTER, VICTIM_NODE};
 use super::load::Load;
-use crate::run::stability::cluster::eventually;
 use crate::run::targets::blocking;
+use crate::run::trials::cluster::{Cluster, OBSERVER, Placement, Status, VICTIM_MASTER, VICTIM_NODE};
+use crate::run::trials::seconds;
+use crate::run::wait::{eventually, measure, within};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Every fault lasts at least this long, so that a harmful reaction to it has time to show.
 const MIN_FAULT_DURATION: Duration = Duration::from_secs(15);
 
@@ -126,25 +126,4 @@ async fn start_pod(
 ) -> Result<Duration> {
     cluster.deploy(name, "new", placement).await?;
     measure(since, limit, async || cluster.ready_node(name).await.map(drop)).await
-}
-
-/// Returns the time from `since` until `check` succeeds, and fails if that exceeds `limit`.
-pub async fn measure(since: Instant, limit: Duration, check: impl AsyncFn() -> Result<()>) -> Result<Duration> {
-    loop {
-        match check().await {
-            Ok(()) => return within(since.elapsed(), limit),
-            Err(error) if since.elapsed() > limit => return Err(error.context(format!("not within {limit:?}"))),
-            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
-        }
-    }
-}
-
-fn within(time: Duration, limit: Duration) -> Result<Duration> {
-    ensure!(time <= limit, "{time:.1?}, and the limit is {limit:?}");
-    Ok(time)
-}
-
-/// Formats a time for a table.
-pub fn seconds(time: Duration) -> String {
-    format!("{:.1} s", time.as_secs_f64())
 }

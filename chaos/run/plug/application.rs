@@ -13,9 +13,9 @@ use objects::ip::IpFamily;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, UdpSocket};
 
-use crate::run::matrix::cluster::{Cluster, DEPLOYMENTS, MASTERS, NODE_PORT, OBSERVER, PODS, is_ready, list};
-use crate::run::stability::cluster::eventually;
 use crate::run::targets::systemd::{CHAOS_PROGRAM, POSTGRES_ARCHIVE, provide_files};
+use crate::run::trials::cluster::{Cluster, DEPLOYMENTS, MASTERS, NODE_PORT, OBSERVER, PODS, is_ready, list};
+use crate::run::wait::eventually;
 
 pub const API_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 100);
 pub const GATEWAY_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 120);

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use crate::run::matrix::cluster::{Cluster, MASTERS};
+use crate::run::trials::cluster::{Cluster, MASTERS};
 
 const DURATION: Duration = Duration::from_secs(20);
 

@@ -16,9 +16,9 @@ use std::time::Duration;
 use anyhow::Result;
 use objects::ip::IpFamily::{V4, V6};
 
-use super::matrix::cluster::Cluster;
-use super::matrix::{run_each, select};
 use super::targets::find_program;
+use super::trials::cluster::Cluster;
+use super::trials::{run_each, select};
 use crate::parse_duration;
 pub use application::serve;
 use trial::{Failure, Victim};

@@ -10,10 +10,9 @@ use tokio::time::sleep;
 use super::application::{self, API_ADDRESS, GATEWAY_ADDRESS, REPLICAS};
 use super::neighbours;
 use super::visitors::{BadVisit, Path, SLOW, Site, Visitors};
-use crate::run::matrix::cluster::{Cluster, MASTERS, OBSERVER, write};
-use crate::run::matrix::overload::saturate_cores;
-use crate::run::matrix::trial::{measure, seconds};
-use crate::run::stability::cluster::eventually;
+use crate::run::trials::cluster::{Cluster, MASTERS, OBSERVER, write};
+use crate::run::trials::{saturate_cores, seconds};
+use crate::run::wait::{eventually, measure};
 
 /// The time from the fault until the last bad request is sent.
 const OUTAGE_LIMIT: Duration = Duration::from_millis(1500);

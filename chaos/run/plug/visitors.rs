@@ -16,9 +16,9 @@ use tokio_util::sync::CancellationToken;
 use super::application::{self, API_ADDRESS, BODY, GATEWAY_ADDRESS, REPLICAS, UDP_NODE_PORT, cluster_ip, in_family};
 use super::neighbours;
 use crate::run::clients::ApiClients;
-use crate::run::matrix::cluster::{Cluster, NODE_PORT};
-use crate::run::stability::cluster::eventually;
 use crate::run::targets::{TargetMachine, blocking};
+use crate::run::trials::cluster::{Cluster, NODE_PORT};
+use crate::run::wait::eventually;
 
 /// A request is bad if it fails or takes longer than this.
 pub const SLOW: Duration = Duration::from_secs(1);

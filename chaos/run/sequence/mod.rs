@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::context::NemesisVictimPreference;
 use super::history::{Micros, RecordedFault};
 use super::report::{format_micros, quantile};
-use super::stability::cluster::eventually;
+use super::wait::eventually;
 use super::{RECOVERY_TIMEOUT, RunningChaosTest, nemeses};
 pub use limits::Limit;
 use limits::{Round, longest_pause};

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -14,26 +13,10 @@ use crate::run::context::NemesisContext;
 use crate::run::history::Recorder;
 use crate::run::targets::systemd::{MACHINES, SPARE_NODE, SystemdTarget};
 use crate::run::targets::{Target as _, shell_quote};
+use crate::run::wait::{WAIT_TIMEOUT, eventually};
 
-/// Timeout for every wait for a condition. It only detects what never happens; the checkers decide what is too slow.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The key of the taint that keeps the workload off the spare node.
 pub const SPARE_TAINT: &str = "spare";
-
-/// Repeats `check` until it succeeds.
-///
-/// # Errors
-/// Returns the last error of `check` after the wait timeout.
-pub async fn eventually<T>(condition: &str, check: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        match check().await {
-            Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
-            result => return result.with_context(|| format!("waited {WAIT_TIMEOUT:?} until {condition}")),
-        }
-    }
-}
 
 /// The installed cluster of a stability run. Queries go to the first machine and use the namespace `default`.
 pub struct StabilityTestCluster {

@@ -12,12 +12,13 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use super::cluster::{StabilityTestCluster, eventually};
+use super::cluster::StabilityTestCluster;
 use super::probes;
 use super::record::{Attempt, Inventory, RequestKind, now};
 use crate::run::history::Micros;
 use crate::run::targets::Target as _;
 use crate::run::targets::systemd::{MACHINES, POSTGRES_ARCHIVE};
+use crate::run::wait::eventually;
 
 /// The machine on which `database.yaml` places PostgreSQL.
 pub const DATABASE_MACHINE: &str = "m2";

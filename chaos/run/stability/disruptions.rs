@@ -5,11 +5,12 @@ use std::time::Duration;
 use anyhow::Result;
 use futures::future::try_join_all;
 
-use super::cluster::{StabilityTestCluster, eventually};
+use super::cluster::StabilityTestCluster;
 use super::record::{ExemptionCause, ExemptionWindow, now};
 use super::upgrade::UpgradeTestStep;
 use crate::run::targets::Target as _;
 use crate::run::targets::systemd::{MACHINES, RECOVERY_KEY};
+use crate::run::wait::eventually;
 
 /// Script that kills hactl with SIGKILL and waits until the process is gone.
 const KILL: &str = r#"pid=$(systemctl show --property MainPID --value hactl) && [ "$pid" != 0 ] && kill -9 "$pid" &&

@@ -3,7 +3,7 @@
 //! Unlike the other scenarios, these are fixed sequences with one fault at a time, and their clients are applications
 //! rather than API clients. The `undisturbed` and `failover` checkers evaluate the `record` of the run.
 
-pub(super) mod cluster;
+mod cluster;
 mod database;
 mod disruptions;
 mod power_off;

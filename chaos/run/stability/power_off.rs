@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::cluster::{StabilityTestCluster, eventually};
+use super::cluster::StabilityTestCluster;
 use super::record::{ContainerStartEvent, PodRole, PowerOffObservations, micros, now};
 use crate::run::history::Micros;
 use crate::run::targets::Target as _;
 use crate::run::targets::systemd::MACHINES;
+use crate::run::wait::eventually;
 
 /// The machine that is powered off. It has neither the database nor the kubeconfig's master.
 pub const VICTIM: &str = "m3";

@@ -10,9 +10,10 @@ use anyhow::{Context, Result, bail, ensure};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
-use super::cluster::{SPARE_TAINT, StabilityTestCluster, eventually};
+use super::cluster::{SPARE_TAINT, StabilityTestCluster};
 use crate::run::targets::systemd::{MACHINES, SPARE_NODE};
 use crate::run::targets::{Target as _, shell_quote};
+use crate::run::wait::eventually;
 
 /// Time for which `hactl cluster upgrade` may print nothing.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(240);

@@ -1,4 +1,4 @@
-//! The cluster of the fault matrix, and the application on it.
+//! The cluster of the trials, and the application `web` on it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,8 +11,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::run::clients::{ApiClient, ApiClients};
-use crate::run::stability::cluster::eventually;
 use crate::run::targets::{TargetMachine, blocking, create_lab};
+use crate::run::wait::eventually;
 
 /// The machine through which the operator and the visitors see the cluster.
 pub const OBSERVER: &str = "m1";
