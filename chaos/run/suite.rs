@@ -8,7 +8,7 @@ use tokio::process::Command;
 
 use super::command::{RunArgs, fresh_seed, interrupted};
 use super::scenarios;
-use super::trials::select;
+use super::trials::Selection;
 
 /// Arguments of `chaos tour`.
 #[derive(Debug, clap::Args)]
@@ -38,11 +38,8 @@ impl TourArgs {
 /// Arguments of `chaos suite`.
 #[derive(Debug, clap::Args)]
 pub struct SuiteArgs {
-    /// Run only the scenarios whose name contains one of these
-    patterns: Vec<String>,
-    /// The hactl binary, which must be linked dynamically [default: the one next to this program]
-    #[arg(long, value_name = "FILE", env = "HACTL_PROGRAM")]
-    hactl: Option<PathBuf>,
+    #[command(flatten)]
+    selection: Selection,
 }
 
 impl SuiteArgs {
@@ -52,7 +49,8 @@ impl SuiteArgs {
     /// When a pattern matches nothing, a tool is missing, or a scenario fails or is interrupted.
     pub async fn run(self) -> Result<()> {
         let all = Vec::from_iter(scenarios::ALL.iter().map(|scenario| (scenario.name.to_owned(), scenario.about)));
-        let selected = select(all, &self.patterns)?;
+        let selected = self.selection.select(all)?;
+        let program = self.selection.program()?;
         check_tools().await?;
 
         let stop = interrupted();
@@ -62,7 +60,7 @@ impl SuiteArgs {
             eprintln!("\n=== {name} ({} of {}): {about}", rows.len() + 1, selected.len());
             let seed = fresh_seed();
             let began = Instant::now();
-            let result = RunArgs::in_lab(name, self.hactl.clone(), seed).run_until(stop.clone()).await;
+            let result = RunArgs::in_lab(name, Some(program.clone()), seed).run_until(stop.clone()).await;
             match &result {
                 _ if stop.is_cancelled() => break,
                 Ok(()) => passed += 1,

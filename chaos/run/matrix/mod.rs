@@ -7,22 +7,16 @@ mod load;
 mod overload;
 mod trial;
 
-use std::path::PathBuf;
-
 use anyhow::Result;
 
-use super::targets::find_program;
 use super::trials::cluster::Cluster;
-use super::trials::{run_each, select};
+use super::trials::{Selection, run_each};
 
 /// Arguments of `chaos matrix`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Run only the cells whose name contains one of these, such as `leader/` or `disk-hung`
-    patterns: Vec<String>,
-    /// The hactl binary, which must be linked dynamically [default: the one next to this program]
-    #[arg(long, value_name = "FILE", env = "HACTL_PROGRAM")]
-    hactl: Option<PathBuf>,
+    #[command(flatten)]
+    selection: Selection,
 }
 
 impl Args {
@@ -31,11 +25,11 @@ impl Args {
     /// # Errors
     /// When a pattern matches nothing, a cluster cannot be installed or a cell fails.
     pub async fn run(self) -> Result<()> {
-        let program = find_program(self.hactl.as_deref())?;
+        let program = self.selection.program()?;
         let mut all = Vec::from_iter(cells::all().into_iter().map(|cell| (cell.to_string(), Some(cell))));
         // The overload leaves the disks slow, so it comes last.
         all.push((overload::NAME.to_owned(), None));
-        let selected = select(all, &self.patterns)?;
+        let selected = self.selection.select(all)?;
         println!("{}", trial::HEADING);
 
         let run = async |cluster: &Cluster, _: &str, cell: Option<cells::Cell>| match cell {

@@ -62,7 +62,7 @@ async fn prepare(cluster: &Cluster, cell: Cell, victim: &str) -> Result<Load> {
     cluster.reset().await?;
     if cell.row.fault == Fault::RollBackDisk {
         blocking(cluster.lab.machine(victim)?, Machine::save_disk).await?;
-        eventually("the cluster is healthy", async || cluster.check_healthy().await).await?;
+        cluster.await_healthy().await?;
     }
 
     cluster.deploy("before", "web", Placement::Preferred(victim)).await?;

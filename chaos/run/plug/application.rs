@@ -13,8 +13,8 @@ use objects::ip::IpFamily;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, UdpSocket};
 
-use crate::run::targets::systemd::{CHAOS_PROGRAM, POSTGRES_ARCHIVE, provide_files};
-use crate::run::trials::cluster::{Cluster, DEPLOYMENTS, MASTERS, NODE_PORT, OBSERVER, PODS, is_ready, list};
+use crate::run::targets::systemd::{CHAOS_PROGRAM, POSTGRES_ARCHIVE, POSTGRES_IMAGE, provide_files};
+use crate::run::trials::cluster::{Cluster, DEPLOYMENTS, MASTERS, NODE_PORT, OBSERVER, PODS, list, ready_pods};
 use crate::run::wait::eventually;
 
 pub const API_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 100);
@@ -26,8 +26,6 @@ pub const BODY: &str = "served\n";
 
 const POOL: &str = "192.0.2.110-120,2001:db8:1::70/124";
 const PORT: u16 = 8080;
-/// An image with the C and C++ libraries that this program needs.
-const IMAGE: &str = "hactl.local/postgres:17";
 
 /// Returns an address of the lab's network, or its IPv6 counterpart.
 pub fn in_family(address: Ipv4Addr, family: IpFamily) -> IpAddr {
@@ -79,7 +77,7 @@ pub async fn install(program: &Path) -> Result<Cluster> {
     ];
     let cluster = Cluster::start(program, topology, provide_files).await?;
     for machine in MASTERS {
-        cluster.sh(machine, &format!("docker import {POSTGRES_ARCHIVE} {IMAGE}")).await?;
+        cluster.sh(machine, &format!("docker import {POSTGRES_ARCHIVE} {POSTGRES_IMAGE}")).await?;
     }
 
     let tcp = json!({"name": "http", "port": 80, "targetPort": PORT, "nodePort": NODE_PORT});
@@ -126,7 +124,7 @@ fn deployment() -> Value {
     let selector = json!({"matchLabels": {"app": "web"}});
     let container = json!({
         "name": "web",
-        "image": IMAGE,
+        "image": POSTGRES_IMAGE,
         "command": ["/chaos", "serve"],
         "readinessProbe": {"tcpSocket": {"port": PORT}, "periodSeconds": 1, "timeoutSeconds": 10},
         "volumeMounts": [{"name": "program", "mountPath": "/chaos", "readOnly": true}],
@@ -188,9 +186,7 @@ async fn check_spread(cluster: &Cluster, replicas: usize) -> Result<()> {
 /// Returns the node of each Ready pod, according to `master`.
 pub async fn ready_nodes(cluster: &Cluster, master: &str) -> Result<Vec<String>> {
     let client = cluster.clients.for_master(master).context("the master is unknown")?;
-    let mut pods = list(client, PODS).await?;
-    pods.retain(is_ready);
-    Ok(pods.iter().filter_map(|pod| pod["spec"]["nodeName"].as_str()).map(str::to_owned).collect())
+    Ok(ready_pods(client).await?.into_values().collect())
 }
 
 /// Returns the IDs of the application's running containers.

@@ -10,15 +10,13 @@ mod neighbours;
 mod trial;
 mod visitors;
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
 use objects::ip::IpFamily::{V4, V6};
 
-use super::targets::find_program;
 use super::trials::cluster::Cluster;
-use super::trials::{run_each, select};
+use super::trials::{Selection, run_each};
 use crate::parse_duration;
 pub use application::serve;
 use trial::{Failure, Victim};
@@ -56,11 +54,8 @@ pub fn names() -> impl Iterator<Item = &'static str> {
 /// Arguments of `chaos plug`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Run only the trials whose name contains one of these, such as `unplug/` or `false-alarm`
-    patterns: Vec<String>,
-    /// The hactl binary [default: the one next to this program]
-    #[arg(long, value_name = "FILE", env = "HACTL_PROGRAM")]
-    hactl: Option<PathBuf>,
+    #[command(flatten)]
+    selection: Selection,
     /// How long `false-alarm/overload` lasts
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
     overload_for: Duration,
@@ -78,9 +73,9 @@ impl Args {
     /// # Errors
     /// When a pattern matches nothing, a cluster cannot be installed or a trial fails.
     pub async fn run(self) -> Result<()> {
-        let program = find_program(self.hactl.as_deref())?;
+        let program = self.selection.program()?;
         let all = Vec::from_iter(TRIALS.iter().map(|&(name, trial)| (name.to_owned(), trial)));
-        let selected = select(all, &self.patterns)?;
+        let selected = self.selection.select(all)?;
         println!("{}", trial::heading());
 
         let install = async || application::install(&program).await;

@@ -12,7 +12,7 @@ use super::neighbours;
 use super::visitors::{BadVisit, Path, SLOW, Site, Visitors};
 use crate::run::trials::cluster::{Cluster, MASTERS, OBSERVER, write};
 use crate::run::trials::{saturate_cores, seconds};
-use crate::run::wait::{eventually, measure};
+use crate::run::wait::measure;
 
 /// The time from the fault until the last bad request is sent.
 const OUTAGE_LIMIT: Duration = Duration::from_millis(1500);
@@ -292,7 +292,7 @@ async fn await_replacements(cluster: &Cluster, failure: Failure, roles: &Roles, 
 }
 
 async fn await_healing(cluster: &Cluster) -> Result<()> {
-    eventually("the cluster is healthy", async || cluster.check_healthy().await).await?;
+    cluster.await_healthy().await?;
     sleep(SETTLE_TIME).await;
     Ok(())
 }

@@ -3,16 +3,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::SeededRng;
-use crate::run::clients::ApiClients;
+use crate::run::clients::{ApiClient, ApiClients};
 use crate::run::context::NemesisContext;
 use crate::run::history::Recorder;
 use crate::run::targets::systemd::{MACHINES, SPARE_NODE, SystemdTarget};
 use crate::run::targets::{Target as _, shell_quote};
+use crate::run::trials::cluster::{PODS, list, ready_pods};
 use crate::run::wait::{WAIT_TIMEOUT, eventually};
 
 /// The key of the taint that keeps the workload off the spare node.
@@ -77,7 +79,7 @@ impl StabilityTestCluster {
     /// # Errors
     /// When the API does not respond.
     pub async fn pods(&self) -> Result<Vec<Pod>> {
-        self.list("/api/v1/namespaces/default/pods").await
+        self.list(PODS).await
     }
 
     /// Returns the node of each pod that is Ready and not being deleted, by pod name.
@@ -85,17 +87,14 @@ impl StabilityTestCluster {
     /// # Errors
     /// When the API does not respond.
     pub async fn ready_pods(&self) -> Result<BTreeMap<String, String>> {
-        let ready = |pod: Pod| {
-            let is_ready = pod.status?.conditions?.iter().any(|one| one.type_ == "Ready" && one.status == "True");
-            (is_ready && pod.metadata.deletion_timestamp.is_none())
-                .then_some((pod.metadata.name?, pod.spec?.node_name?))
-        };
-        Ok(self.pods().await?.into_iter().filter_map(ready).collect())
+        ready_pods(self.api()).await
+    }
+
+    fn api(&self) -> &ApiClient {
+        &self.context.master_clients.0[0]
     }
 
     async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
-        let master_client =
-            self.context.master_clients.for_master(MACHINES[0]).context("the first master is unknown")?;
-        Ok(serde_json::from_value(master_client.get(path).await?["items"].take())?)
+        Ok(serde_json::from_value(Value::Array(list(self.api(), path).await?))?)
     }
 }

@@ -17,7 +17,7 @@ use super::probes;
 use super::record::{Attempt, Inventory, RequestKind, now};
 use crate::run::history::Micros;
 use crate::run::targets::Target as _;
-use crate::run::targets::systemd::{MACHINES, POSTGRES_ARCHIVE};
+use crate::run::targets::systemd::{MACHINES, POSTGRES_ARCHIVE, POSTGRES_IMAGE};
 use crate::run::wait::eventually;
 
 /// The machine on which `database.yaml` places PostgreSQL.
@@ -39,7 +39,7 @@ impl<'a> PostgresTestWorkload<'a> {
     /// # Errors
     /// When a pod does not become ready, or a client keeps failing.
     pub async fn start(cluster: &'a StabilityTestCluster) -> Result<Self> {
-        let import = format!("docker import {POSTGRES_ARCHIVE} hactl.local/postgres:17");
+        let import = format!("docker import {POSTGRES_ARCHIVE} {POSTGRES_IMAGE}");
         try_join_all(MACHINES.map(|machine| cluster.lab.shell(machine, &import))).await?;
         cluster.apply(include_str!("database.yaml")).await?;
         eventually("the workload's pods are ready", async || {

@@ -20,6 +20,8 @@ pub const SPARE_NODE: &str = "m4";
 pub const CHAOS_PROGRAM: &str = "/usr/local/bin/chaos";
 /// Path of the PostgreSQL image's root file system on every machine.
 pub const POSTGRES_ARCHIVE: &str = "/opt/postgres.tar";
+/// The name under which that image is imported. It has the C and C++ libraries that the chaos binary needs.
+pub const POSTGRES_IMAGE: &str = "hactl.local/postgres:17";
 /// Path on the first machine of the recovery key that `init` printed.
 pub const RECOVERY_KEY: &str = "/root/recovery.key";
 

@@ -1,16 +1,18 @@
 //! The cluster of the trials, and the application `web` on it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use control::object::json::text;
 use http::Method;
 use lab::{Backend, Disk, Fault, Lab, Role, Spec, Topology};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::run::clients::{ApiClient, ApiClients};
+use crate::run::observe;
 use crate::run::targets::{TargetMachine, blocking, create_lab};
 use crate::run::wait::eventually;
 
@@ -80,7 +82,7 @@ impl Cluster {
         let clients = ApiClients::open(&lab.kubeconfig(), &masters).await?;
 
         let cluster = Self { lab, clients };
-        eventually("the cluster is healthy", async || cluster.check_healthy().await).await?;
+        cluster.await_healthy().await?;
         Ok(cluster)
     }
 
@@ -199,6 +201,11 @@ impl Cluster {
         Ok(())
     }
 
+    /// Waits until [`Self::check_healthy`] succeeds.
+    pub async fn await_healthy(&self) -> Result<()> {
+        eventually("the cluster is healthy", async || self.check_healthy().await).await
+    }
+
     /// Makes `master` the leader of a healthy cluster.
     pub async fn elect(&self, master: &str) -> Result<()> {
         eventually(&format!("{master} leads a healthy cluster"), async || {
@@ -233,10 +240,16 @@ pub async fn write(client: &ApiClient, bytes: usize) -> Result<String> {
 }
 
 /// Returns whether a pod is Ready and not being deleted.
-pub fn is_ready(pod: &Value) -> bool {
-    let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-    let is_ready = conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
-    is_ready && pod["metadata"]["deletionTimestamp"].is_null()
+fn is_ready(pod: &Value) -> bool {
+    observe::is_ready(pod) && pod["metadata"]["deletionTimestamp"].is_null()
+}
+
+/// Returns the node of each pod in the namespace `default` that is Ready and not being deleted, by pod name.
+pub async fn ready_pods(client: &ApiClient) -> Result<BTreeMap<String, String>> {
+    let mut pods = list(client, PODS).await?;
+    pods.retain(is_ready);
+    let entry = |pod: &Value| (text(pod, "metadata.name").to_owned(), text(pod, "spec.nodeName").to_owned());
+    Ok(pods.iter().map(entry).collect())
 }
 
 /// Returns the objects of a collection.

@@ -2,22 +2,43 @@
 
 pub mod cluster;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::targets::find_program;
 use cluster::Cluster;
 
-/// Returns the trials whose name contains one of the patterns, or all if there is no pattern.
-pub fn select<T>(mut all: Vec<(String, T)>, patterns: &[String]) -> Result<Vec<(String, T)>> {
-    for pattern in patterns {
-        ensure!(all.iter().any(|(name, _)| name.contains(pattern)), "nothing matches {pattern}; see `chaos list`");
+/// The arguments that select trials or scenarios, and the binary that they test.
+#[derive(Debug, clap::Args)]
+pub struct Selection {
+    /// Run only those whose name contains one of these; `chaos list` shows the names
+    patterns: Vec<String>,
+    /// The hactl binary; slow disks and wrong clocks need a dynamically linked one [default: the one next to this
+    /// program]
+    #[arg(long, value_name = "FILE", env = "HACTL_PROGRAM")]
+    hactl: Option<PathBuf>,
+}
+
+impl Selection {
+    /// Returns the absolute path of the hactl binary. Fails if it does not exist.
+    pub fn program(&self) -> Result<PathBuf> {
+        find_program(self.hactl.as_deref())
     }
-    if !patterns.is_empty() {
-        all.retain(|(name, _)| patterns.iter().any(|pattern| name.contains(pattern)));
+
+    /// Returns the entries whose name contains one of the patterns, or all if there is no pattern. Fails if a pattern
+    /// matches nothing.
+    pub fn select<T>(&self, mut all: Vec<(String, T)>) -> Result<Vec<(String, T)>> {
+        for pattern in &self.patterns {
+            ensure!(all.iter().any(|(name, _)| name.contains(pattern)), "nothing matches {pattern}; see `chaos list`");
+        }
+        if !self.patterns.is_empty() {
+            all.retain(|(name, _)| self.patterns.iter().any(|pattern| name.contains(pattern)));
+        }
+        Ok(all)
     }
-    Ok(all)
 }
 
 /// Runs named trials on one cluster. After a failure it keeps the journals and continues on a new cluster.
