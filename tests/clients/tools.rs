@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{LocalTestCluster, install_packages, run};
+use crate::support::{LocalTestCluster, run};
 
 /// The directory that holds the client scripts.
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients");
@@ -16,15 +16,9 @@ pub struct ClientTools {
 impl ClientTools {
     /// Installs the clients, or returns at once if the cache already has these versions.
     pub fn install() -> Self {
-        let locks = [
-            "clients/python/requirements.txt",
-            "clients/python/program-requirements.txt",
-            "clients/node/package-lock.json",
-        ];
-        let tools = Self { dir: install_packages("clients", &locks) };
-
-        run(&tools.program("python").display().to_string(), &[&format!("{SCRIPTS}/python/unpack.py")]);
-        tools
+        let dir = concat!(env!("CARGO_TARGET_TMPDIR"), "/clients");
+        run("sh", &[&format!("{SCRIPTS}/install"), dir]);
+        Self { dir: dir.into() }
     }
 
     pub fn program(&self, name: &str) -> PathBuf {
