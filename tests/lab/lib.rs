@@ -154,6 +154,13 @@ impl Lab {
         machines.iter().try_for_each(|machine| machine.reap())
     }
 
+    /// Prints the end of each machine's hactl log to standard error. Systemd machines have a journal instead.
+    pub fn print_logs(&self) {
+        for machine in self.machines.lock().iter() {
+            eprintln!("--- {}\n{}", machine.name(), machine.log_tail("hactl"));
+        }
+    }
+
     /// Returns the path of the administrator's kubeconfig, which [`Self::start`] writes.
     pub fn kubeconfig(&self) -> PathBuf {
         self.dir().join("admin.kubeconfig")
@@ -164,9 +171,7 @@ impl Drop for Lab {
     fn drop(&mut self) {
         let has_failed = std::thread::panicking();
         if has_failed && self.host.backend != Backend::Systemd {
-            for machine in self.machines.lock().iter() {
-                eprintln!("--- {}\n{}", machine.name(), machine.log_tail("hactl"));
-            }
+            self.print_logs();
         }
         if let Err(error) = self.stop(has_failed) {
             eprintln!("failed to clean up the lab: {error:#}");

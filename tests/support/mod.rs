@@ -3,10 +3,12 @@
 #![allow(dead_code)] // Each test binary uses only some of these items.
 
 pub mod bench;
+pub mod shared;
 pub mod tools;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lab::{Backend, Lab, Topology};
@@ -41,7 +43,8 @@ pub fn install_packages(name: &str, locks: &[&str]) -> PathBuf {
 }
 
 pub struct LocalTestCluster {
-    pub lab: Lab,
+    pub lab: Arc<Lab>,
+    kubeconfig: PathBuf,
     /// Environment variables for every hactl process of the cluster.
     environment: Vec<(String, String)>,
 }
@@ -81,7 +84,8 @@ impl LocalTestCluster {
         topology.settings.extend(["--timeout", "300"].iter().chain(further).map(ToString::to_string));
 
         let lab = Lab::in_dir(Backend::Processes, HACTL, &dir.keep()).expect("a lab");
-        let local = Self { lab, environment: topology.environment.clone() };
+        let local =
+            Self { kubeconfig: lab.kubeconfig(), lab: Arc::new(lab), environment: topology.environment.clone() };
         local.lab.start(&topology).expect("the cluster starts");
         local
     }
@@ -91,7 +95,26 @@ impl LocalTestCluster {
     }
 
     pub fn kubeconfig(&self) -> PathBuf {
-        self.lab.kubeconfig()
+        self.kubeconfig.clone()
+    }
+
+    /// Creates a namespace and waits until it accepts pods. Returns a kubeconfig whose contexts all select it.
+    pub fn create_namespace(&self, name: &str) -> PathBuf {
+        self.kubectl(&["create", "namespace", name]);
+        eventually("the namespace has its ServiceAccount and CA", || {
+            let get = ["get", "serviceaccount/default", "configmap/kube-root-ca.crt", "--namespace", name];
+            let output = self.try_kubectl(&kubectl_default(), &get);
+            if output.status.success() { Ok(()) } else { Err(text(&output.stderr)) }
+        });
+
+        let bytes = std::fs::read(&self.kubeconfig).expect("kubeconfig");
+        let mut config: Value = serde_json::from_slice(&bytes).expect("JSON");
+        for context in config["contexts"].as_array_mut().expect("contexts") {
+            context["context"]["namespace"] = name.into();
+        }
+        let path = self.dir().join(format!("{name}.kubeconfig"));
+        std::fs::write(&path, config.to_string()).expect("written");
+        path
     }
 
     /// Runs hactl with this cluster's kubeconfig. Commands that manage its processes also get its directory.

@@ -165,7 +165,7 @@ fn get(address: &str) -> std::io::Result<String> {
 
 #[test]
 fn a_missing_image_and_an_unschedulable_pod_are_reported() {
-    let local = LocalTestCluster::up(1, 1);
+    let local = LocalTestCluster::shared(1, 1, "pending");
     let program = crate::support::kubectl_default();
     let kubectl = KubectlBinaryRunner { local: &local, program: &program };
     kubectl.ok("create deployment missing --image=hactl.local/nothing:1");

@@ -1,20 +1,18 @@
 //! Tests typical manifests, with their ConfigMaps, sidecars and readiness gates.
 
 use crate::fixtures::pods::{KubectlRunner, READY};
-use crate::support::tools::TestToolsImage;
 use crate::support::{LocalTestCluster, eventually};
 
 #[test]
 fn typical_manifests_run() {
-    let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up(1, 1);
+    let local = LocalTestCluster::shared(1, 1, "samples");
     let kubectl = KubectlRunner(local.kubeconfig());
     kubectl.run("apply -f", &[concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/samples.yaml")]);
     kubectl.wait_for_output("logs counter -c shipper", "line 2");
     kubectl.wait_for("pod/batch", "{.status.phase}", "Succeeded");
     assert_eq!(kubectl.run("logs batch -c work", &[]), "HELLO BATCH\n");
 
-    let guestbook = "get --raw /api/v1/namespaces/default/services/guestbook:http/proxy";
+    let guestbook = "get --raw /api/v1/namespaces/samples/services/guestbook:http/proxy";
     kubectl.wait_for_output(&format!("{guestbook}/ada"), "hello ada");
     kubectl.wait_for_output(&format!("{guestbook}/grace"), "ada grace");
     kubectl.run("patch configmap guestbook -p", &[r#"{"data":{"greeting":"welcome"}}"#]);

@@ -9,6 +9,7 @@ use std::process::{Child, Command};
 
 use serde_json::{Value, json};
 
+use crate::support::shared::TestNamespace;
 use crate::support::tools::{self, TestToolsImage};
 use crate::support::{HACTL, LocalTestCluster, eventually, kubectl_default, run, text};
 
@@ -54,8 +55,8 @@ fn pod(name: &str, volumes: Value, mut container: Value) -> Value {
 fn docker_specific_image_features_and_log_splitting_are_invisible_to_pods() {
     let _tools = TestToolsImage::load();
     let _image = DockerFeaturesImage::build();
-    let local = LocalTestCluster::up(1, 1);
-    let data = local.dir().join("data");
+    let local = LocalTestCluster::shared(1, 1, "docker");
+    let data = local.work_dir().join("data");
     let volumes = json!([{"name": "outer", "configMap": {"name": "outer"}}, {"name": "inner", "secret": {"secretName": "inner"}},
         {"name": "data", "hostPath": {"path": data}}]);
     let mounts = json!([{"name": "outer", "mountPath": "/etc/app"}, {"name": "inner", "mountPath": "/etc/app/tls/"},
@@ -75,7 +76,7 @@ fn docker_specific_image_features_and_log_splitting_are_invisible_to_pods() {
         pod("terminal", json!([]), writer(true)),
         pod("rotated", json!([]), json!({"command": ["perl", "-e", ROTATING_WRITER]})),
     ];
-    let file = local.dir().join("objects.json");
+    let file = local.work_dir().join("objects.json");
     std::fs::write(&file, json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()).expect("written");
     local.kubectl(&["apply", "-f", file.to_str().expect("a path")]);
     local.kubectl(&["wait", "--for=condition=Ready", "pod/mounts", "--timeout=180s"]);
@@ -113,13 +114,13 @@ fn docker_specific_image_features_and_log_splitting_are_invisible_to_pods() {
 }
 
 /// Checks that `kubectl logs -f` and a collector get each line once while Docker and the node rotate their files.
-fn check_rotation(local: &LocalTestCluster) {
+fn check_rotation(local: &TestNamespace) {
     local.kubectl(&["wait", "--for=condition=Ready", "pod/rotated", "--timeout=180s"]);
     let field = |path: &str| local.kubectl(&["get", "pod", "rotated", "-o", &format!("jsonpath={{{path}}}")]);
     let id = field(".status.containerStatuses[0].containerID").replace("docker://", "");
-    let link = format!("/var/log/containers/rotated_default_main-{id}.log");
-    let file = format!("/var/log/pods/default_rotated_{}/main/0.log", field(".metadata.uid"));
-    let output = local.dir().join("followed");
+    let link = format!("/var/log/containers/rotated_docker_main-{id}.log");
+    let file = format!("/var/log/pods/docker_rotated_{}/main/0.log", field(".metadata.uid"));
+    let output = local.work_dir().join("followed");
     let mut kubectl = Command::new(kubectl_default());
     kubectl.arg("--kubeconfig").arg(local.kubeconfig()).args(["logs", "-f", "rotated"]);
     let mut follower = KilledOnDrop(kubectl.stdout(File::create(&output).expect("a file")).spawn().expect("kubectl"));

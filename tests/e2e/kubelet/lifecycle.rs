@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::support::tools::{IMAGE, TestToolsImage};
+use crate::support::shared::TestNamespace;
+use crate::support::tools::IMAGE;
 use crate::support::{LocalTestCluster, eventually};
 
 /// Returns a container that runs `script` with a host directory mounted at `/log`.
@@ -28,14 +29,14 @@ fn exec(script: &str) -> Value {
     json!({"exec": {"command": ["sh", "-c", script]}})
 }
 
-struct LifecycleTestPods<'a>(&'a LocalTestCluster);
+struct LifecycleTestPods<'a>(&'a TestNamespace);
 
 impl LifecycleTestPods<'_> {
     fn create(&self, name: &str, mut spec: Value) {
         spec["volumes"] =
-            json!([{"name": "log", "hostPath": {"path": self.0.dir().join(name), "type": "DirectoryOrCreate"}}]);
+            json!([{"name": "log", "hostPath": {"path": self.0.work_dir().join(name), "type": "DirectoryOrCreate"}}]);
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
-        let file = self.0.dir().join(format!("{name}.json"));
+        let file = self.0.work_dir().join(format!("{name}.json"));
         std::fs::write(&file, pod.to_string()).expect("written");
         self.0.kubectl(&["create", "-f", file.to_str().expect("a path")]);
     }
@@ -50,7 +51,7 @@ impl LifecycleTestPods<'_> {
     }
 
     fn order(&self, name: &str) -> Vec<String> {
-        let text = std::fs::read_to_string(self.0.dir().join(name).join("order")).unwrap_or_default();
+        let text = std::fs::read_to_string(self.0.work_dir().join(name).join("order")).unwrap_or_default();
         text.lines().map(str::to_owned).collect()
     }
 
@@ -61,8 +62,7 @@ impl LifecycleTestPods<'_> {
 
 #[test]
 fn containers_start_and_stop_in_the_order_that_the_pod_spec_requires() {
-    let _image = TestToolsImage::load();
-    let local = LocalTestCluster::up(1, 1);
+    let local = LocalTestCluster::shared(1, 1, "lifecycle");
     let pods = LifecycleTestPods(&local);
 
     // The probe fails until the test creates the file, and must not restart the sidecar meanwhile.
@@ -91,7 +91,7 @@ fn containers_start_and_stop_in_the_order_that_the_pod_spec_requires() {
         if order == ["first", "side begins"] { Ok(()) } else { Err(order.join(", ")) }
     });
     pods.wait_for_columns("whole", "0/3 Init:1/3");
-    std::fs::write(local.dir().join("whole/up"), "").expect("written");
+    std::fs::write(local.work_dir().join("whole/up"), "").expect("written");
     pods.wait_for_columns("whole", "3/3 Running");
     let mut order = eventually("every container has logged its start", || {
         let order = pods.order("whole");
@@ -137,7 +137,7 @@ fn containers_start_and_stop_in_the_order_that_the_pod_spec_requires() {
     });
     eventually("an Event reports the back-off", || {
         let described = local.kubectl(&["describe", "pod", "crashing"]);
-        let expected = "Back-off restarting failed container first in pod crashing_default(";
+        let expected = "Back-off restarting failed container first in pod crashing_lifecycle(";
         if described.contains(expected) { Ok(()) } else { Err(described) }
     });
 }

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::support::tools::{IMAGE, TestToolsImage};
+use crate::support::shared::TestNamespace;
+use crate::support::tools::IMAGE;
 use crate::support::{LocalTestCluster, eventually};
 
 /// A seccomp profile that denies `mkdir`, which Docker's default profile allows.
@@ -18,8 +19,8 @@ fn pod(name: &str, context: Value, own: Value, volumes: Value, mounts: Value) ->
             "securityContext": own, "volumeMounts": mounts}]}})
 }
 
-fn apply(local: &LocalTestCluster, objects: Vec<Value>) {
-    let file = local.dir().join("objects.json");
+fn apply(local: &TestNamespace, objects: Vec<Value>) {
+    let file = local.work_dir().join("objects.json");
     let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
     std::fs::write(&file, list.to_string()).expect("written");
     local.kubectl(&["apply", "-f", file.to_str().expect("a path")]);
@@ -31,8 +32,7 @@ fn status(local: &LocalTestCluster, pod: &str) -> Value {
 
 #[test]
 fn security_contexts_are_enforced() {
-    let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up(1, 1);
+    let local = LocalTestCluster::shared(1, 1, "security");
     let profiles = local.dir().join("node-1/kubelet/seccomp");
     std::fs::create_dir_all(&profiles).expect("a directory");
     std::fs::write(profiles.join("no-mkdir.json"), PROFILE).expect("written");

@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use nix::mount::{MsFlags, mount};
 use serde_json::{Value, json};
 
-use crate::support::tools::{IMAGE, TestToolsImage};
+use crate::support::tools::IMAGE;
 use crate::support::{LocalTestCluster, eventually};
 
 fn container(name: &str, more: Value) -> Value {
@@ -22,9 +22,8 @@ fn pod(name: &str, mut spec: Value, containers: Vec<Value>) -> Value {
 
 #[test]
 fn volumes_sub_paths_and_dns_settings_appear_in_the_pod() {
-    let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up(1, 1);
-    let on_host = local.dir().join("on-host");
+    let local = LocalTestCluster::shared(1, 1, "volumes");
+    let on_host = local.work_dir().join("on-host");
     std::fs::create_dir(&on_host).expect("a directory");
     symlink("/etc", on_host.join("link")).expect("a link");
     let pod_name = json!([{"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
@@ -78,7 +77,7 @@ fn volumes_sub_paths_and_dns_settings_appear_in_the_pod() {
             )],
         ),
     ];
-    let file = local.dir().join("objects.json");
+    let file = local.work_dir().join("objects.json");
     let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
     std::fs::write(&file, list.to_string()).expect("written");
     local.kubectl(&["apply", "-f", file.to_str().expect("a path")]);
@@ -105,7 +104,7 @@ fn volumes_sub_paths_and_dns_settings_appear_in_the_pod() {
     assert!(!ipv6.contains("eth0"), "{ipv6}");
     let names = sh("parts", "main", "cat /etc/hosts /etc/resolv.conf /proc/sys/kernel/hostname");
     for line in [
-        "\tparts.db.default.svc.cluster.local\tparts\n",
+        "\tparts.db.volumes.svc.cluster.local\tparts\n",
         "192.0.2.7\told.example\n",
         "search example.com\nnameserver 192.0.2.53\noptions ndots:3\n",
         "\nparts\n",

@@ -19,13 +19,7 @@ pub struct TenantTestCluster {
 impl TenantTestCluster {
     /// Creates `namespace` and returns an administrator's kubectl that uses it by default.
     pub fn namespace(&self, namespace: &str) -> KubectlRunner {
-        let kubeconfig = self.local.dir().join(format!("{namespace}.kubeconfig"));
-        std::fs::copy(self.local.kubeconfig(), &kubeconfig).expect("copy the kubeconfig");
-        let kubectl = KubectlRunner(kubeconfig);
-        kubectl.run("create namespace", &[namespace]);
-        kubectl.run("config set-context --current --namespace", &[namespace]);
-        kubectl.wait_for("serviceaccount/default", "{.metadata.name}", "default");
-        kubectl
+        KubectlRunner(self.local.create_namespace(namespace))
     }
 
     /// Returns the process ids of the master and the node, as `local status` reports them.

@@ -72,11 +72,11 @@ fn succeeds(variables: &[(&str, &str)], command: &str) -> String {
 
 #[test]
 fn proxies_and_kubeconfig_lists_work_as_with_kubectl() {
-    let local = LocalTestCluster::up(1, 0);
-    let file = |name: &str| local.dir().join(name).display().to_string();
+    let local = LocalTestCluster::shared(1, 0, "proxies");
+    let file = |name: &str| local.work_dir().join(name).display().to_string();
     let own = local.kubeconfig().display().to_string();
     let remote = file("remote");
-    let data_dir = file("master-1");
+    let data_dir = local.dir().join("master-1").display().to_string();
     // This server can only be reached through the proxy.
     succeeds(&[], &format!("cluster kubeconfig --data-dir {data_dir} --server https://api.invalid:6443 -o {remote}"));
     let proxy = RecordingHttpProxy::start(&local.address("master-1"));

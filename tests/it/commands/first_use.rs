@@ -68,8 +68,8 @@ fn check_access_of_a_colleague(local: &LocalTestCluster) {
 
 #[test]
 fn apply_takes_directories_and_agrees_with_kubectl() {
-    let local = LocalTestCluster::up(1, 0);
-    let dir = local.dir().join("manifests");
+    let local = LocalTestCluster::shared(1, 0, "directories");
+    let dir = local.work_dir().join("manifests");
     std::fs::create_dir(&dir).expect("dir");
     let object = |name: &str, value: &str| {
         format!(

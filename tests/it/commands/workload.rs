@@ -4,8 +4,8 @@ use crate::support::{LocalTestCluster, bench, eventually, kubectl_default, text}
 
 #[test]
 fn apply_get_and_delete() {
-    let local = LocalTestCluster::up(1, 0);
-    let file = local.dir().join("objects.yaml");
+    let local = LocalTestCluster::shared(1, 0, "verbs");
+    let file = local.work_dir().join("objects.yaml");
     let manifest = |value: &str| {
         format!(
             "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: settings\ndata:\n  value: '{value}'\n---\n\

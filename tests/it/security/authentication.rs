@@ -82,7 +82,7 @@ fn joining_needs_a_valid_token_of_this_cluster() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_without_a_certificate_can_read_only_health_endpoints() {
-    let local = LocalTestCluster::up(1, 0);
+    let local = LocalTestCluster::shared(1, 0, "anonymous");
     let kubeconfig = kube::config::Kubeconfig::read_from(local.kubeconfig()).expect("kubeconfig");
     let mut config = kube::Config::from_custom_kubeconfig(kubeconfig, &kube::config::KubeConfigOptions::default())
         .await
@@ -229,13 +229,13 @@ async fn register(admin: &kube::Client, name: &str) -> String {
 
 #[test]
 fn credentials_of_another_cluster_are_reported_as_such() {
-    let one = LocalTestCluster::up(1, 0);
+    let one = LocalTestCluster::shared(1, 0, "credentials");
     let other = LocalTestCluster::up(1, 0);
     let read = |local: &LocalTestCluster| -> serde_json::Value {
         let text = std::fs::read_to_string(local.kubeconfig()).expect("kubeconfig");
         serde_json::from_str(&text).expect("a kubeconfig of ours is JSON")
     };
-    let path = one.dir().join("mixed");
+    let path = one.work_dir().join("mixed");
     let rejected = |kubeconfig: &serde_json::Value| {
         std::fs::write(&path, kubeconfig.to_string()).expect("write");
         for verb in [["get", "nodes"], ["cluster", "status"]] {

@@ -276,8 +276,8 @@ fn restore_keeps_the_uid_of_the_local_node() {
 
 #[test]
 fn the_snapshot_destination_is_checked_before_saving() {
-    let local = LocalTestCluster::up(1, 0);
-    let missing = local.dir().join("nowhere/all.snapshot");
+    let local = LocalTestCluster::shared(1, 0, "destination");
+    let missing = local.work_dir().join("nowhere/all.snapshot");
     let error = local.fails(&["cluster", "snapshot", "save", path(&missing)]);
     assert!(error.contains("there is no directory") && error.contains("nowhere"), "{error}");
     assert!(!error.contains("saving a snapshot"), "nothing was begun: {error}");
