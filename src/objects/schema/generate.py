@@ -1,7 +1,5 @@
 #!/usr/bin/env python3
-"""Prints schema.txt, the schema of the Kubernetes API types. Run it after updating k8s-pb or k8s-openapi:
-
-    python3 src/objects/schema/generate.py > src/objects/schema/schema.txt
+"""Prints schema.txt, the schema of the Kubernetes API types. Run src/generate/run to update that file.
 
 It reads the sources of two crates, in the versions that Cargo.lock names. k8s-pb has the tags and types of
 Kubernetes' .proto files, and their markers (+listType, +patchStrategy and so on) in its comments, but only snake-case
