@@ -3,7 +3,7 @@
 usage: inventory.py BINARY VERSION BILL NOTICES
 
 The crates are those of `cargo tree` for the package hactl, without macros, build dependencies and tests. Cargo does not know the
-C and C++ libraries or the web console's JavaScript libraries, so they are named here.
+C and C++ libraries, the web console's JavaScript libraries or the sources of generated files, so they are named here.
 """
 
 import hashlib
@@ -126,6 +126,16 @@ class Inventory:
                  for name, (version, expression) in CONSOLE_LIBRARIES.items()]
         self.bill.register_dependency(self.bill.metadata.component, added)
 
+    def add_gateway_definitions(self):
+        """Adds the sources of crds.json: the crate that it is generated from, and the project that wrote its descriptions."""
+        generator = REPOSITORY / "src/generate"
+        version = re.search(r'name = "gateway-api"\nversion = "(.+)"', (generator / "Cargo.lock").read_text())[1]
+        release = re.search(r'const VERSION: &str = "(.+)"', (generator / "crds.rs").read_text())[1]
+        crate = self.add(PackageURL("cargo", None, "gateway-api", version), "gateway-api", "MIT", [], ["Shane Utt"])
+        project = self.add(PackageURL("github", "kubernetes-sigs", "gateway-api", release), "kubernetes-sigs/gateway-api", "Apache-2.0",
+                           [Path("/usr/share/common-licenses/Apache-2.0")])
+        self.bill.register_dependency(self.bill.metadata.component, [crate, project])
+
     def add_toolchain(self):
         distribution = run("sh", "-c", '. /etc/os-release; echo "$ID"')
         added = [self.add(PackageURL("generic", None, "rust-std", run("rustc", "--version").split()[1]), "rust-std", "MIT OR Apache-2.0", [],
@@ -150,6 +160,7 @@ def main(binary, version, bill_path, notices_path):
     ))
     inventory.add_crates()
     inventory.add_console_libraries()
+    inventory.add_gateway_definitions()
     inventory.add_toolchain()
 
     bill = JsonV1Dot5(inventory.bill).output_as_string(indent=2)

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use gateway_api::backendtlspolicies::BackendTlsPolicySpec;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, ServiceSpec};
 use objects::typed;
@@ -19,6 +18,7 @@ use x509_parser::pem::Pem;
 use super::fields::{Field, MAX_ITEMS};
 use super::references::{self, Resolver};
 use super::status::{ANCESTORS, Entry, Problem, Update, accepted, condition};
+use super::types::BackendTlsPolicySpec;
 use super::{GROUP, TLS_POLICIES, key};
 use crate::object::json::{items, text, time_ms};
 use crate::object::record;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use gateway_api::httproutes::{HttpRouteRulesFilters, HttpRouteRulesFiltersCors};
 use routing::{Cors, Filter, HeaderEdits, PathEdit, PathMatch, Rule, UrlRedirect};
 
 use super::RouteKind;
 use super::fields::{Field, MAX_ITEMS, MAX_PATH_BYTES, MAX_VALUE_BYTES, consists_of};
 use super::status::Problem;
+use super::types::{CorsFilter, RouteFilter};
 
 /// Maximum length of each list of a CORS filter.
 const MAX_CORS_ITEMS: usize = 64;
@@ -52,7 +52,7 @@ fn filter(item: &Field<'_>, kind: RouteKind, matches: &[Rule]) -> Result<Filter,
 /// Returns the member with a filter's settings, after checking their types and that it is the only one.
 fn settings<'a>(item: &Field<'a>, member: &str) -> Result<Field<'a>, Problem> {
     item.check_members(&["type", member])?;
-    item.decode::<HttpRouteRulesFilters>()?;
+    item.decode::<RouteFilter>()?;
 
     let settings = item.at(member);
     settings.require(settings.value.is_object(), "is required for this type of filter")?;
@@ -137,7 +137,7 @@ fn replacement(field: &Field<'_>) -> Result<String, Problem> {
 }
 
 fn cors(settings: &Field<'_>) -> Result<Filter, Problem> {
-    let decoded: HttpRouteRulesFiltersCors = settings.decode()?;
+    let decoded: CorsFilter = settings.decode()?;
     let max_age_s = u32::try_from(decoded.max_age.unwrap_or(DEFAULT_CORS_MAX_AGE_S));
     Ok(Filter::GatewayCors(Cors {
         origins: settings.at("allowOrigins").list(MAX_CORS_ITEMS)?.iter().map(origin).collect::<Result<_, _>>()?,

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use gateway_api::gateways::{GatewayAddresses, GatewayListeners};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
 use objects::ip::PerFamily;
@@ -20,6 +19,7 @@ use super::cache::Cache;
 use super::fields::{Field, MAX_ITEMS};
 use super::references::{self, Resolver};
 use super::status::{Problem, Update, accepted, condition};
+use super::types::{GatewayAddress, ListenerSpec};
 use super::{GROUP, RouteKind, class, service_name};
 use crate::network::load_balancer_ingress;
 use crate::object::json::{items, text, time_ms};
@@ -171,7 +171,7 @@ fn requested_addresses(spec: &Field<'_>) -> Result<Vec<IpAddr>, Problem> {
 }
 
 fn requested_address(item: &Field<'_>) -> Result<Option<IpAddr>, Problem> {
-    let address: GatewayAddresses = item.decode()?;
+    let address: GatewayAddress = item.decode()?;
     item.at("type").require(address.r#type.is_none_or(|kind| kind == "IPAddress"), "must be IPAddress")?;
     let Some(value) = address.value.filter(|value| !value.is_empty()) else { return Ok(None) };
     value.parse().map(Some).map_err(|_| item.at("value").unsupported("must be an IP address"))
@@ -297,7 +297,7 @@ impl<'a> Listener<'a> {
         let protocol = self.protocol.clone()?;
         let port = self.port.clone()?;
         self.host.clone()?;
-        let decoded: GatewayListeners = self.field.decode()?;
+        let decoded: ListenerSpec = self.field.decode()?;
 
         let tls = self.field.at("tls");
         match protocol {

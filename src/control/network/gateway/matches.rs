@@ -5,14 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use gateway_api::grpcroutes::GrpcRouteRulesMatches;
-use gateway_api::httproutes::HttpRouteRulesMatches;
 use routing::pattern::{self, Pattern};
 use routing::{Condition, PathMatch, Rule, ValueMatch};
 
 use super::RouteKind;
 use super::fields::{Field, MAX_ITEMS, MAX_PATH_BYTES, MAX_VALUE_BYTES, consists_of};
 use super::status::Problem;
+use super::types::{GrpcMatch, HttpMatch};
 
 /// Maximum number of matches in one route.
 const MAX_MATCHES: usize = 128;
@@ -62,10 +61,10 @@ impl Matches {
 
         let mut conditions = Vec::new();
         let path = if kind == RouteKind::Grpc {
-            self.record(item.decode::<GrpcRouteRulesMatches>());
+            self.record(item.decode::<GrpcMatch>());
             self.grpc_path(&item.at("method"))?
         } else {
-            self.record(item.decode::<HttpRouteRulesMatches>());
+            self.record(item.decode::<HttpMatch>());
             let method = item.at("method").optional(Field::token)?;
             conditions.extend(method.map(|method| Condition::Method(method.to_ascii_uppercase())));
             self.http_path(&item.at("path"))?

@@ -23,6 +23,7 @@ mod rules;
 mod status;
 #[cfg(test)]
 mod tests;
+mod types;
 
 use ring::digest::{SHA256, digest};
 use serde_json::Value;

@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use gateway_api::referencegrants::ReferenceGrantSpec;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use state::{Key, Record, State};
 
 use super::cache::Cache;
 use super::status::Problem;
+use super::types::ReferenceGrantSpec;
 use super::{CLASS, CLASSES, CONTROLLER, GRANTS, GROUP, class, key};
 use crate::object::json::text;
 use crate::object::record;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use gateway_api::httproutes::HttpRouteRulesTimeouts;
 use k8s_openapi::api::core::v1::{ServicePort, ServiceSpec};
 use objects::typed::{items, text};
 use routing::{Backend, Filter, Port, Route, Rule, Timeouts, WeightedBackend};
@@ -13,9 +12,18 @@ use super::fields::{Field, MAX_ITEMS};
 use super::matches::Matches;
 use super::references::{self, Resolver};
 use super::status::Problem;
+use super::types::RouteTimeouts;
 use super::{RouteKind, filters};
 
 const MAX_WEIGHT: u32 = 1_000_000;
+/// Maximum number of parts of a duration; `1m30s` has two.
+const MAX_DURATION_PARTS: usize = 4;
+/// Maximum number of digits in one part of a duration.
+const MAX_DURATION_DIGITS: usize = 5;
+/// The longest duration, `99999h59m59s999ms`.
+const MAX_DURATION_MS: u64 = 100_000 * 3_600_000 - 1;
+/// The units of a duration. `ms` precedes its prefix `m`.
+const UNITS_MS: [(&str, u64); 4] = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000)];
 
 /// The translated rules of a route.
 #[derive(Default)]
@@ -140,7 +148,7 @@ fn is_supported(port: &ServicePort, kind: RouteKind) -> bool {
 }
 
 fn timeouts(field: &Field<'_>) -> Result<Timeouts, Problem> {
-    field.decode::<HttpRouteRulesTimeouts>()?;
+    field.decode::<RouteTimeouts>()?;
     Ok(Timeouts {
         request_ms: field.at("request").optional(duration_ms)?,
         backend_ms: field.at("backendRequest").optional(duration_ms)?,
@@ -149,7 +157,39 @@ fn timeouts(field: &Field<'_>) -> Result<Timeouts, Problem> {
 }
 
 fn duration_ms(field: &Field<'_>) -> Result<u64, Problem> {
-    let duration = field.text().parse::<gateway_api::Duration>().ok();
-    let millis = duration.and_then(|duration| u64::try_from(duration.as_millis()).ok());
-    millis.ok_or_else(|| field.unsupported("must be a duration such as 1m30s or 500ms"))
+    parse_duration_ms(field.text()).ok_or_else(|| field.unsupported("must be a duration such as 1m30s or 500ms"))
+}
+
+/// Parses a duration of GEP-2257, which is a subset of Go's format.
+fn parse_duration_ms(mut text: &str) -> Option<u64> {
+    let mut total_ms = 0;
+    for _ in 0..MAX_DURATION_PARTS {
+        let digits = text.bytes().take(MAX_DURATION_DIGITS).take_while(u8::is_ascii_digit).count();
+        let (number, rest) = text.split_at(digits);
+        let (unit, unit_ms) = UNITS_MS.into_iter().find(|(unit, _)| rest.starts_with(unit))?;
+        total_ms += number.parse::<u64>().ok()? * unit_ms;
+
+        text = &rest[unit.len()..];
+        if text.is_empty() {
+            return (total_ms <= MAX_DURATION_MS).then_some(total_ms);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_duration_ms;
+
+    #[test]
+    fn durations_follow_gep_2257() {
+        for (text, expected_ms) in
+            [("0s", 0), ("00060m", 3_600_000), ("1ms1m1ms", 60_002), ("99999h59m59s999ms", 359_999_999_999)]
+        {
+            assert_eq!(parse_duration_ms(text), Some(expected_ms), "{text}");
+        }
+        for text in ["", "0", "s", "1m1", "1d", "1us", "1.5s", "-1s", "+1s", "100000s", "1s1s1s1s1s", "99999h60m"] {
+            assert_eq!(parse_duration_ms(text), None, "{text}");
+        }
+    }
 }
