@@ -33,6 +33,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::quota::ObjectQuotaUsage;
+use crate::schemas::generated::SchemaKey;
 use crate::selector::{FieldSelector, LabelSelector};
 use crate::{FieldError, FieldErrors, FieldRef, meta, names};
 use builtin::BuiltinKind;
@@ -678,9 +679,9 @@ impl Kind {
         (self.strategy().validate_name)(name)
     }
 
-    /// Adds the kind's OpenAPI schema to `generator` and returns the schema's name.
-    pub(crate) fn register_schema(&self, generator: &mut schemars::SchemaGenerator) -> Option<String> {
-        (self.strategy().typed.schema)(generator)
+    /// Returns the key of the kind's generated OpenAPI schema, if there is one.
+    pub(crate) fn schema_key(&self) -> Option<SchemaKey> {
+        self.strategy().typed.schema
     }
 }
 

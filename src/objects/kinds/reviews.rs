@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::{KindCodec, decode};
 use crate::FieldError;
+use crate::schemas::generated::SchemaKey;
 
 /// A request-only kind, such as TokenReview or Binding. It is never stored and supports only the `create` verb.
 pub struct VirtualKind {
@@ -118,9 +119,9 @@ impl VirtualKind {
         decode::decode(object, &self.api_version(), self.kind, self.typed)
     }
 
-    /// Adds the kind's OpenAPI schema to `generator` and returns the schema's name.
-    pub(crate) fn register_schema(&self, generator: &mut schemars::SchemaGenerator) -> Option<String> {
-        (self.typed.schema)(generator)
+    /// Returns the key of the kind's generated OpenAPI schema, if there is one.
+    pub(crate) fn schema_key(&self) -> Option<SchemaKey> {
+        self.typed.schema
     }
 }
 

@@ -7,6 +7,7 @@ use k8s_openapi::api::events::v1::Event;
 use serde_json::Value;
 
 use super::{KindCodec, decode, horizontalpodautoscaler};
+use crate::schemas::generated::SchemaKey;
 use crate::{FieldError, meta};
 
 /// An API version in which a resource is served but not stored, with its conversion to and from the storage version.
@@ -122,9 +123,9 @@ impl NonStorageApiVersion {
         format!("{}List", self.kind)
     }
 
-    /// Adds this version's OpenAPI schema to `generator` and returns the schema's name.
-    pub(crate) fn register_schema(&self, generator: &mut schemars::SchemaGenerator) -> Option<String> {
-        (self.typed.schema)(generator)
+    /// Returns the key of this version's generated OpenAPI schema, if there is one.
+    pub(crate) fn schema_key(&self) -> Option<SchemaKey> {
+        self.typed.schema
     }
 
     /// Translates a field selector path to the storage version, for example `regarding.name` to `involvedObject.name`.

@@ -1,20 +1,20 @@
-//! OpenAPI v3 schemas of the served kinds. Fields, types and descriptions come from the typed structs; merge behaviour
+//! OpenAPI v3 schemas of the served kinds. Fields, types and descriptions come from `openapi.txt`; merge behaviour
 //! comes from the [schema](crate::schema) that strategic merge and server-side apply read.
 //!
 //! OpenAPI paths and operations are not here. **Invariant:** the published merge behaviour of a list is the one this
 //! server implements.
 
 pub(crate) mod enums;
+pub(crate) mod generated;
 mod inline;
 
 use std::collections::BTreeSet;
 
-use schemars::SchemaGenerator;
-use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
 use crate::schema::{ApplyOwnershipGranularity, ProtobufFieldCardinality, ProtobufMessageDescriptor, kind_or_metadata};
 use crate::{Kind, NonStorageApiVersion, VirtualKind, meta};
+use generated::SchemaKey;
 pub use inline::inline_schema;
 
 /// An API type for which an OpenAPI schema is published.
@@ -38,11 +38,11 @@ impl<'a> OpenApiType<'a> {
         }
     }
 
-    fn define(self, generator: &mut SchemaGenerator) -> Option<String> {
+    fn schema_key(self) -> Option<SchemaKey> {
         match self {
-            OpenApiType::Kind(kind) => kind.register_schema(generator),
-            OpenApiType::View(view) => view.register_schema(generator),
-            OpenApiType::Review(review) => review.register_schema(generator),
+            OpenApiType::Kind(kind) => kind.schema_key(),
+            OpenApiType::View(view) => view.schema_key(),
+            OpenApiType::Review(review) => review.schema_key(),
         }
     }
 }
@@ -50,16 +50,17 @@ impl<'a> OpenApiType<'a> {
 /// Returns the OpenAPI schemas of the given types and of all types they refer to, keyed by names like
 /// `io.k8s.api.apps.v1.Deployment`.
 pub fn schemas<'a>(all: impl IntoIterator<Item = OpenApiType<'a>>) -> Map<String, Value> {
-    let mut generator = SchemaSettings::openapi3().into_generator();
-    let named: Vec<(OpenApiType<'a>, String)> =
-        all.into_iter().filter_map(|of| Some((of, of.define(&mut generator)?))).collect();
-    let mut definitions = generator.take_definitions(true);
+    let mut definitions = Map::new();
     let mut annotated = BTreeSet::new();
-    for (of, name) in named {
+    for of in all {
+        let Some(key) = of.schema_key() else { continue };
+        let name = key.name();
+        generated::load(name, &mut definitions);
+
         let (group, version, kind) = of.gvk();
         let message = kind_or_metadata(format!("{group}/{version}").trim_start_matches('/'), kind);
-        annotate(&mut definitions, &name, message, &mut annotated);
-        if let Some(schema) = definitions.get_mut(&name) {
+        annotate(&mut definitions, name, message, &mut annotated);
+        if let Some(schema) = definitions.get_mut(name) {
             let gvk = json!([{ "group": group, "version": version, "kind": kind }]);
             meta::set(schema, &["x-kubernetes-group-version-kind"], gvk);
             // The structs always have `metadata`, but a client need not send it.

@@ -3,11 +3,12 @@
 mod checked;
 pub(crate) mod lenient;
 
+use k8s_openapi::Resource;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::Value;
 
 use crate::schema::{self, QuantityNormalization};
+use crate::schemas::generated::SchemaKey;
 use crate::{FieldError, FieldErrorType, meta, size};
 
 /// Maximum number of list items that are objects, summed over all lists of an object. The two bytes of `{}` become
@@ -25,23 +26,18 @@ type UnknownFieldsResult = Result<Vec<String>, FieldError>;
 pub(super) struct KindCodec {
     /// Checks the types of an object's fields and removes those that are unknown.
     pub prune: fn(&mut Value) -> UnknownFieldsResult,
-    /// Adds the struct's OpenAPI schema to the generator and returns the schema's name.
-    pub schema: fn(&mut SchemaGenerator) -> Option<String>,
+    /// The key of the generated OpenAPI schema, if there is one.
+    pub schema: Option<SchemaKey>,
 }
 
 impl KindCodec {
     /// The codec of a kind without a typed struct. It checks only `metadata` and has no schema.
-    pub const SCHEMALESS: KindCodec = KindCodec { prune: prune_metadata, schema: |_| None };
+    pub const SCHEMALESS: KindCodec = KindCodec { prune: prune_metadata, schema: None };
 
     /// Creates the codec of the kind whose `k8s-openapi` struct is `T`.
-    pub const fn of<T: JsonSchema>() -> Self {
-        Self { prune: prune_builtin, schema: register_schema::<T> }
+    pub const fn of<T: Resource>() -> Self {
+        Self { prune: prune_builtin, schema: Some(SchemaKey::of::<T>()) }
     }
-}
-
-fn register_schema<T: JsonSchema>(generator: &mut SchemaGenerator) -> Option<String> {
-    generator.subschema_for::<T>();
-    Some(T::schema_name().into_owned())
 }
 
 /// Checks an object against the schema of its `apiVersion` and `kind`.
@@ -100,7 +96,7 @@ pub(super) fn normalize(object: &mut Value, api_version: &str, kind: &str) {
 /// # Errors
 /// Returns the path of a value that has the wrong type.
 pub fn decode_builtin_type(object: &mut Value, api_version: &str, kind: &str) -> Result<Vec<String>, FieldError> {
-    decode(object, api_version, kind, KindCodec { prune: prune_builtin, schema: |_| None })
+    decode(object, api_version, kind, KindCodec { prune: prune_builtin, schema: None })
 }
 
 /// Checks and normalizes an object of one version of a built-in kind.

@@ -4,7 +4,6 @@
 
 use base64::Engine as _;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value};
 
 use crate::crd::normalize_number;
@@ -14,9 +13,10 @@ use crate::kinds::decode::{self, KindCodec};
 use crate::schema::{
     ProtobufFieldCardinality, ProtobufFieldDescriptor, ProtobufFieldType, ProtobufMessageDescriptor, kind_or_metadata,
 };
+use crate::schemas::generated::SchemaKey;
 use crate::{FieldError, FieldErrorType, meta};
 
-pub(super) const CODEC: KindCodec = KindCodec { prune, schema: register_schema };
+pub(super) const CODEC: KindCodec = KindCodec { prune, schema: Some(SchemaKey::of::<CustomResourceDefinition>()) };
 
 /// Fields whose empty or false value Go keeps, because they are pointers or have no `omitempty`.
 const FIELDS_WITH_MEANINGFUL_ZERO: &[&str] = &[
@@ -34,18 +34,6 @@ const FIELDS_WITH_MEANINGFUL_ZERO: &[&str] = &[
     "x-kubernetes-map-type",
     "x-kubernetes-preserve-unknown-fields",
 ];
-
-/// Adds the OpenAPI schemas. As in Kubernetes, the types that have several JSON forms get only a description.
-fn register_schema(generator: &mut SchemaGenerator) -> Option<String> {
-    generator.subschema_for::<CustomResourceDefinition>();
-    for (name, schema) in generator.definitions_mut() {
-        let is_union = name.ends_with(".v1.JSON") || name.contains(".v1.JSONSchemaPropsOr");
-        if let Some(schema) = schema.as_object_mut().filter(|_| is_union) {
-            schema.retain(|keyword, _| keyword == "description");
-        }
-    }
-    Some(CustomResourceDefinition::schema_name().into_owned())
-}
 
 fn prune(object: &mut Value) -> Result<Vec<String>, FieldError> {
     let mut unknown = decode::prune_metadata(object)?;
