@@ -3,4 +3,5 @@
 #![allow(clippy::disallowed_methods, reason = "tests need no supervision or durability")]
 
 mod documentation;
+mod generated;
 mod source;
