@@ -18,7 +18,7 @@ jobs:
             ~/.cache/hactl/target
           key: quick-${{ runner.os }}-${{ hashFiles('Cargo.lock') }}
       - run: make lint
-      - run: make test-pure
+      - run: cargo test --locked -p objects -p routing -p state -p control
 
   dependencies:
     runs-on: ubuntu-latest
@@ -39,5 +39,6 @@ jobs:
           path: |
             ~/.cargo/registry
             ~/.cache/hactl/target
+            ~/.cache/hactl/rocksdb-*
           key: ${{ runner.os }}-${{ hashFiles('Cargo.lock') }}
       - run: sudo -E env "PATH=$PATH" "HOME=$HOME" .ci/run

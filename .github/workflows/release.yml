@@ -35,7 +35,7 @@ jobs:
             tests: test-long
           - architecture: arm64
             runner: ubuntu-24.04-arm
-            tests: test-install
+            tests: test-long SUITE=install
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 360
     steps:

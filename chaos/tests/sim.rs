@@ -95,7 +95,7 @@ fn every_drill_meets_its_deadlines() {
 }
 
 #[test]
-#[ignore = "takes minutes; `make test-simulation` runs it"]
+#[ignore = "takes minutes; `make test-long SUITE=simulation` runs it"]
 fn master_drills_pass_with_nodes_and_new_seeds() {
     for drill in drills::ALL.iter().filter(|drill| !drill.needs_nodes()) {
         assert_succeeds(&format!("sim --drill {} --seeds 6 --jobs {JOBS}", drill.name));
@@ -139,14 +139,14 @@ fn a_hung_disk_and_a_rollback_are_deterministic() {
 /// Each injected bug is detected by its recorded seed, which passes without the bug. A checker that has never failed
 /// proves nothing.
 #[test]
-#[ignore = "takes minutes; `make test-simulation` runs it"]
+#[ignore = "takes minutes; `make test-long SUITE=simulation` runs it"]
 fn injected_bugs_are_detected() {
     // The recorded seed normally exposes each bug. The further seeds are tried only if a change shifted the schedule.
     assert_succeeds("mutants --seeds 20 --jobs 2");
 }
 
 #[test]
-#[ignore = "takes minutes; `make test-simulation` runs it"]
+#[ignore = "takes minutes; `make test-long SUITE=simulation` runs it"]
 fn drills_detect_their_injected_bugs_with_every_seed() {
     for mutant in mutants::ALL {
         let Some(drill) = mutant.drill else { continue };

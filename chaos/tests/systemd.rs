@@ -1,5 +1,5 @@
 //! A three-machine installation on Debian machines with systemd and Docker 26 (`tests/lab`),
-//! and the stability scenarios on it. `make test-stability` runs the full-length scenario.
+//! and the stability scenarios on it. `make test-long SUITE=stability` runs the full-length scenario.
 
 use std::process::Command;
 
@@ -29,7 +29,7 @@ fn applications_on_the_readme_installation_outlive_hactl_and_leave_a_dead_machin
     assert!(printed.contains("holds   pods leave a dead machine in time"));
 }
 
-/// One cell of the fault matrix. `make test-matrix` runs all.
+/// One cell of the fault matrix. `make test-long SUITE=matrix` runs all.
 #[test]
 fn a_leader_with_a_hung_disk_is_replaced() {
     let (code, printed) = run(|chaos| chaos.args(["matrix", "leader/disk-hung"]));
@@ -39,7 +39,7 @@ fn a_leader_with_a_hung_disk_is_replaced() {
 }
 
 #[test]
-#[ignore = "run by `make test-simulation`"]
+#[ignore = "run by `make test-long SUITE=simulation`"]
 fn masters_that_take_a_silent_node_for_dead_are_caught() {
     let dir = tempfile::tempdir().expect("a directory");
     let (code, printed) = run(|chaos| {

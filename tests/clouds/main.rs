@@ -249,13 +249,13 @@ fn cluster_lifecycle_on_aws() {
 }
 
 #[test]
-#[ignore = "takes minutes; `make test-simulation` runs it"]
+#[ignore = "takes minutes; `make test-long SUITE=simulation` runs it"]
 fn cluster_lifecycle_on_azure() {
     run_cluster_lifecycle("azure", "westeurope", "azure:///subscriptions/p/resourceGroups/hactl-");
 }
 
 #[test]
-#[ignore = "takes minutes; `make test-simulation` runs it"]
+#[ignore = "takes minutes; `make test-long SUITE=simulation` runs it"]
 fn cluster_lifecycle_on_google_cloud() {
     run_cluster_lifecycle("gcp", "europe-west1", "gce://p/europe-west1-b/hactl-");
 }

@@ -43,11 +43,11 @@ macro_rules! for_each_provider {
 
 for_each_provider!(
     the_contract_holds_with_a_flaky_api,
-    #[ignore = "run by `make test-simulation`"]
+    #[ignore = "run by `make test-long SUITE=simulation`"]
     a_leader_may_die_at_any_call,
-    #[ignore = "run by `make test-simulation`"]
+    #[ignore = "run by `make test-long SUITE=simulation`"]
     a_leader_may_die_at_any_call_with_a_flaky_api,
-    #[ignore = "run by `make test-simulation`"]
+    #[ignore = "run by `make test-long SUITE=simulation`"]
     an_idle_cluster_makes_few_api_calls,
     resources_of_other_owners_are_not_modified,
     api_errors_are_reported_with_advice,

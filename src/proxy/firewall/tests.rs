@@ -1,5 +1,5 @@
-//! Runs the real `nft` and `iptables` in a network namespace of each test. `make test-hosts` tries ufw, firewalld and
-//! Docker themselves.
+//! Runs the real `nft` and `iptables` in a network namespace of each test. `make test-long SUITE=hosts` tries ufw,
+//! firewalld and Docker themselves.
 
 use std::process::Command;
 

@@ -1,7 +1,7 @@
 //! Unmodified applications and deployment tools, each of which does its usual work while masters are killed and frozen.
 //!
 //! This file injects the faults. What a program does is in the `steps.sh` of its folder; see `run-step`. These tests
-//! download programs and take minutes, so only `make test-applications` runs them.
+//! download programs and take minutes, so only `make test-long SUITE=applications` runs them.
 
 use std::process::{Command, Stdio};
 
@@ -61,31 +61,31 @@ fn check_through_faults(program: &str, nodes: usize, faults: &[(Fault, Target)])
 }
 
 #[test]
-#[ignore = "run by `make test-applications`"]
+#[ignore = "run by `make test-long SUITE=applications`"]
 fn argocd_stays_synced_beside_an_autoscaler() {
     check_through_faults("argocd", 1, &FAULTS);
 }
 
 #[test]
-#[ignore = "run by `make test-applications`"]
+#[ignore = "run by `make test-long SUITE=applications`"]
 fn coredns_follows_services_and_endpoints() {
     check_through_faults("coredns", 1, &FAULTS);
 }
 
 #[test]
-#[ignore = "run by `make test-applications`"]
+#[ignore = "run by `make test-long SUITE=applications`"]
 fn opentofu_plans_nothing_after_an_apply() {
     check_through_faults("opentofu", 1, &FAULTS);
 }
 
 #[test]
-#[ignore = "run by `make test-applications`"]
+#[ignore = "run by `make test-long SUITE=applications`"]
 fn patroni_keeps_its_primary_through_ten_faults() {
     check_through_faults("patroni", 3, &FAULTS.repeat(2));
 }
 
 #[test]
-#[ignore = "run by `make test-applications`"]
+#[ignore = "run by `make test-long SUITE=applications`"]
 fn vault_reviews_tokens_and_labels_its_pod() {
     check_through_faults("vault", 1, &FAULTS);
 }

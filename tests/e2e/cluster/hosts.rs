@@ -1,6 +1,6 @@
 //! hactl beside host firewalls and through an upgrade of Docker, on two systemd machines of the lab.
 //!
-//! These tests take several minutes, so only `make test-hosts` runs them.
+//! These tests take several minutes, so only `make test-long SUITE=hosts` runs them.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -157,7 +157,7 @@ impl Drop for FirewallTestHosts {
 }
 
 #[test]
-#[ignore = "run by `make test-hosts`"]
+#[ignore = "run by `make test-long SUITE=hosts`"]
 fn pods_work_behind_ufw_nftables_and_iptables() {
     let hosts = FirewallTestHosts::boot(["stable", "newer"]);
     hosts.sh(1, ENABLE_UFW);
@@ -194,7 +194,7 @@ systemctl restart nftables",
 }
 
 #[test]
-#[ignore = "run by `make test-hosts`"]
+#[ignore = "run by `make test-long SUITE=hosts`"]
 fn pods_work_behind_firewalld() {
     let hosts = FirewallTestHosts::boot(["stable", "newer"]);
     for machine in MACHINES {
@@ -222,7 +222,7 @@ fn pods_work_behind_firewalld() {
 }
 
 #[test]
-#[ignore = "run by `make test-hosts`"]
+#[ignore = "run by `make test-long SUITE=hosts`"]
 fn pods_stay_reachable_when_docker_is_upgraded() {
     let hosts = FirewallTestHosts::boot(["stable", "stable"]);
     hosts.sh(1, r#"echo '{"live-restore": true}' >/etc/docker/daemon.json; systemctl restart docker"#);

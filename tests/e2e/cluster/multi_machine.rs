@@ -173,7 +173,7 @@ fn logs_follow(on: &TestMachine, pod: &str, act: impl Fn()) {
 }
 
 #[test]
-#[ignore = "run by `make test-recovery`"]
+#[ignore = "run by `make test-long SUITE=recovery`"]
 fn a_cluster_of_three_machines_survives_the_loss_of_one() {
     let lab = new_lab();
     let first = TestMachine::new(&lab, "a", 2);

@@ -22,7 +22,7 @@ fn wait_for_containers(node: &TestMachine, pods: &[&str]) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "run by `make test-recovery`"]
+#[ignore = "run by `make test-long SUITE=recovery`"]
 fn a_node_converges_after_pod_disk_clock_docker_and_master_faults() {
     let _tools = TestToolsImage::load();
     let lab = new_lab();

@@ -134,7 +134,7 @@ impl Drop for Fixture {
 }
 
 #[test]
-#[ignore = "run by `make test-peers`"]
+#[ignore = "run by `make test-long SUITE=peers`"]
 fn certificates_are_issued_and_renewed_despite_failures() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().display();

@@ -115,10 +115,10 @@ fn has_wireguard(lab: &NetworkTestLab) -> bool {
 }
 
 #[test]
-#[ignore = "needs WireGuard in the kernel; run by `make test-wireguard`"]
+#[ignore = "needs WireGuard in the kernel; run by `make test-long SUITE=wireguard`"]
 fn wireguard_carries_pod_traffic() {
     let lab = start_with_wireguard();
-    assert!(has_wireguard(&lab), "this kernel has no WireGuard; `make test-long SKIP=test-wireguard` runs the rest");
+    assert!(has_wireguard(&lab), "this kernel has no WireGuard; `make test-long SKIP=wireguard` runs the rest");
 
     lab.kubectl.apply(OBJECTS);
     assert_bulk_transfer(&lab.pod("default", "a"), &lab.pod("default", "b"));

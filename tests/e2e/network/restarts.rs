@@ -231,7 +231,7 @@ fn start(lab: &NetworkTestLab, workers: &[&str], program: &str) {
 }
 
 #[test]
-#[ignore = "run by `make test-recovery`"]
+#[ignore = "run by `make test-long SUITE=recovery`"]
 fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
     let lab = &NetworkTestLab::up(1, 2, &["--ingress-access-log", "on"]);
     lab.sh("router", &format!("{HACTL} cluster enable gateway-api"));

@@ -36,7 +36,7 @@ async fn reconcile(counter: Arc<DynamicObject>, operator: Arc<CounterOperator>) 
 
 /// The operator's main function. It is declared as a test so that this program can serve as the operator's binary.
 #[tokio::test]
-#[ignore = "runs in a pod of `make test-operators`"]
+#[ignore = "runs in a pod of `make test-long SUITE=operators`"]
 async fn run_in_pod() {
     let client = Client::try_from(kube::Config::incluster().expect("this runs in a pod")).expect("a client");
     let kind = GroupVersionKind::gvk("example.com", "v1", "Counter");

@@ -1,7 +1,7 @@
 //! Third-party operators as pods of a cluster whose masters are not nodes: Traefik, a kopf operator with admission
 //! webhooks, and an operator built on the kube crate. Each must go on through a leader failover without a restart.
 //!
-//! This test downloads programs and takes some minutes, so only `make test-operators` runs it.
+//! This test downloads programs and takes some minutes, so only `make test-long SUITE=operators` runs it.
 
 mod counter;
 
@@ -163,7 +163,7 @@ impl Drop for OperatorTestCluster {
 }
 
 #[test]
-#[ignore = "run by `make test-operators`"]
+#[ignore = "run by `make test-long SUITE=operators`"]
 fn operators_work_through_a_leader_failover() {
     let cluster = OperatorTestCluster::start();
     let local = &cluster.local;

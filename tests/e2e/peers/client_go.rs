@@ -8,7 +8,7 @@ const PROGRAM: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/goclient");
 const SCENE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/objects/extreme/scene.json");
 
 #[test]
-#[ignore = "run by `make test-peers`"]
+#[ignore = "run by `make test-long SUITE=peers`"]
 fn client_go_decodes_the_same_values_from_protobuf_as_from_json() {
     run(&format!("{SOURCE}/build"), &[env!("CARGO_TARGET_TMPDIR"), PROGRAM]);
     // The program fills the history, to see a watch expire.

@@ -1,6 +1,6 @@
 //! Unmodified programs of the Kubernetes ecosystem against a cluster.
 //!
-//! These tests download programs, so only `make test-peers` runs them.
+//! These tests download programs, so only `make test-long SUITE=peers` runs them.
 
 mod client_go;
 mod prometheus;

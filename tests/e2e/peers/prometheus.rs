@@ -127,7 +127,7 @@ fn check_monitoring(kubectl: &KubectlRunner, other: TestMachine) {
 }
 
 #[test]
-#[ignore = "run by `make test-peers`"]
+#[ignore = "run by `make test-long SUITE=peers`"]
 fn prometheus_scrapes_all_targets_and_answers_the_usual_queries() {
     let program = install("prometheus=2.34.0").join("prometheus");
     run("sh", &["-c", BUILD_IMAGE, &program.display().to_string()]);

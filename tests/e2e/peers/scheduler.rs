@@ -57,7 +57,7 @@ fn pod(name: &str, mut spec: Value) -> Value {
 }
 
 #[test]
-#[ignore = "run by `make test-peers`"]
+#[ignore = "run by `make test-long SUITE=peers`"]
 fn kube_scheduler_places_pods_as_a_second_scheduler() {
     let program = super::install("kubernetes-server=1.34.3").join("kube-scheduler");
     let cluster = LocalTestCluster::up(1, 1);

@@ -1,5 +1,5 @@
 //! Tests of `deploy/install.sh` with a stand-in for the binary, a prefix in a temporary directory, and stand-ins for
-//! the programs that would change this machine. `make test-install` tests the real release files.
+//! the programs that would change this machine. `make test-long SUITE=install` tests the real release files.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;

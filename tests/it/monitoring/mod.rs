@@ -1,4 +1,5 @@
-//! Tests of the alert rules and the dashboard in `deploy/monitoring`. `make test-peers` runs them against a cluster.
+//! Tests of the alert rules and the dashboard in `deploy/monitoring`. `make test-long SUITE=peers` runs them against a
+//! cluster.
 
 use regex::Regex;
 use serde_json::Value;

@@ -1,6 +1,6 @@
 //! Dual stack on systemd machines, with two versions of Docker and with host firewalls.
 //!
-//! These tests take minutes, so only `make test-hosts` runs them.
+//! These tests take minutes, so only `make test-long SUITE=hosts` runs them.
 
 use lab::{Backend, Fault, Lab, Role, Spec, Stack, Topology, ipv6_of, shell_quote};
 
@@ -45,7 +45,7 @@ fn check_firewall(cluster: &Cluster, reload: &str) {
 }
 
 #[test]
-#[ignore = "run by `make test-hosts`"]
+#[ignore = "run by `make test-long SUITE=hosts`"]
 fn machines_join_by_ipv6_and_serve_both_families_behind_ufw() {
     let mut topology = machines(Stack::Dual, ["newer", "stable", "stable"]);
     for spec in &mut topology.machines {
@@ -61,7 +61,7 @@ fn machines_join_by_ipv6_and_serve_both_families_behind_ufw() {
 }
 
 #[test]
-#[ignore = "run by `make test-hosts`"]
+#[ignore = "run by `make test-long SUITE=hosts`"]
 fn three_masters_gain_ipv6_behind_firewalld() {
     let topology = machines(Stack::Dual, ["stable", "newer", "newer"]);
     let cluster = Cluster::start(Backend::Systemd, &topology, ENABLE_FIREWALLD);
@@ -79,7 +79,7 @@ fn three_masters_gain_ipv6_behind_firewalld() {
 }
 
 #[test]
-#[ignore = "run by `make test-hosts`"]
+#[ignore = "run by `make test-long SUITE=hosts`"]
 fn machines_with_only_ipv6_carry_both_families() {
     let mut topology = machines(Stack::Ipv6, ["stable", "newer", "stable"]);
     topology.machines[0].arguments.extend(flags());
@@ -97,7 +97,7 @@ fn machines_with_only_ipv6_carry_both_families() {
 }
 
 #[test]
-#[ignore = "run by `make test-hosts`"]
+#[ignore = "run by `make test-long SUITE=hosts`"]
 fn preflight_rejects_a_machine_without_ipv6() {
     let lab = Lab::new(Backend::Systemd, HACTL).expect("a lab");
     let mut topology = topology(Stack::Dual);
