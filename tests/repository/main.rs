@@ -3,5 +3,6 @@
 #![allow(clippy::disallowed_methods, reason = "tests need no supervision or durability")]
 
 mod documentation;
+mod features;
 mod generated;
 mod source;
