@@ -13,3 +13,4 @@ pub mod fs;
 pub mod health;
 pub mod task;
 pub mod tcp;
+mod thread_safe;

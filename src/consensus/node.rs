@@ -143,48 +143,50 @@ impl Config {
     }
 }
 
-/// One running instance of openraft with its open databases. It is replaced when the storage is reopened after a disk
-/// failure.
-pub(crate) struct RaftInstance {
-    /// Raft id of this member.
-    pub id: MemberId,
-    /// Handle to openraft.
-    pub raft: RaftHandle,
-    /// Transport for the RPCs to other members.
-    pub transport: Arc<dyn PeerTransport>,
-    /// The storage backend: RocksDB or a simulated disk.
-    pub storage: Arc<dyn StorageBackend>,
-    /// Directory that holds the log, the state and the snapshots.
-    pub data_dir: PathBuf,
-    /// The applied state that readers see.
-    pub published: Arc<PublishedState>,
-    /// Keeps this member out of elections and quorums if its disk was rolled back.
-    pub rollback: Arc<rollback::Guard>,
-    /// The snapshots on disk.
-    pub snapshots: Arc<RaftSnapshotStore>,
-    /// Time of the last message from a leader.
-    pub contact: Arc<LastLeaderContact>,
-    /// The adaptive Raft timers.
-    pub timers: Arc<AdaptiveTimers>,
-    /// Whether this member and its followers are fit to lead.
-    pub fitness: Arc<Fitness>,
-    /// The tasks that run beside openraft.
-    pub tasks: InstanceTasks,
-    /// Batches proposals into log entries.
-    pub batcher: RaftProposalBatcher,
-    /// Serves linearizable reads.
-    pub reads: ReadIndexBatcher,
-    /// The commit index that followers wait for.
-    pub awaited_commit: Arc<AwaitedCommitIndex>,
-    leadership: watch::Receiver<Leadership>,
-    /// Monitor of this member's disk.
-    pub disk: Arc<DiskMonitor>,
-    peer_disks: Arc<FullDisks>,
-    random: Arc<Mutex<StdRng>>,
-    /// Id, name and addresses of this member.
-    pub member: RaftMember,
-    log: RaftLogStore,
-    store: StateWriterHandle,
+base::thread_safe! {
+    /// One running instance of openraft with its open databases. It is replaced when the storage is reopened after a
+    /// disk failure.
+    pub(crate) struct RaftInstance {
+        /// Raft id of this member.
+        pub id: MemberId,
+        /// Handle to openraft.
+        pub raft: RaftHandle,
+        /// Transport for the RPCs to other members.
+        pub transport: Arc<dyn PeerTransport>,
+        /// The storage backend: RocksDB or a simulated disk.
+        pub storage: Arc<dyn StorageBackend>,
+        /// Directory that holds the log, the state and the snapshots.
+        pub data_dir: PathBuf,
+        /// The applied state that readers see.
+        pub published: Arc<PublishedState>,
+        /// Keeps this member out of elections and quorums if its disk was rolled back.
+        pub rollback: Arc<rollback::Guard>,
+        /// The snapshots on disk.
+        pub snapshots: Arc<RaftSnapshotStore>,
+        /// Time of the last message from a leader.
+        pub contact: Arc<LastLeaderContact>,
+        /// The adaptive Raft timers.
+        pub timers: Arc<AdaptiveTimers>,
+        /// Whether this member and its followers are fit to lead.
+        pub fitness: Arc<Fitness>,
+        /// The tasks that run beside openraft.
+        pub tasks: InstanceTasks,
+        /// Batches proposals into log entries.
+        pub batcher: RaftProposalBatcher,
+        /// Serves linearizable reads.
+        pub reads: ReadIndexBatcher,
+        /// The commit index that followers wait for.
+        pub awaited_commit: Arc<AwaitedCommitIndex>,
+        leadership: watch::Receiver<Leadership>,
+        /// Monitor of this member's disk.
+        pub disk: Arc<DiskMonitor>,
+        peer_disks: Arc<FullDisks>,
+        random: Arc<Mutex<StdRng>>,
+        /// Id, name and addresses of this member.
+        pub member: RaftMember,
+        log: RaftLogStore,
+        store: StateWriterHandle,
+    }
 }
 
 /// Handle to a running Raft member: membership changes, status and shutdown.

@@ -56,21 +56,23 @@ pub(crate) struct RaftMemberContext {
     pub random: Arc<Mutex<StdRng>>,
 }
 
-/// Holds the current Raft instance and replaces it when the storage is reopened after a failure.
-pub(crate) struct RaftSupervisor {
-    current: ArcSwap<RaftInstance>,
-    /// The applied state, which stays readable while the storage is closed.
-    pub published: Arc<PublishedState>,
-    /// Monitor of the member's disk.
-    pub disk: Arc<DiskMonitor>,
-    leadership: watch::Receiver<Leadership>,
-    /// The reason why the storage is currently closed.
-    storage_error: Mutex<Option<String>>,
-    /// The reason why the storage will never be reopened.
-    fatal_error: watch::Sender<Option<String>>,
-    stopping: watch::Sender<bool>,
-    /// Held while the storage is being opened or closed.
-    opening: tokio::sync::Mutex<()>,
+base::thread_safe! {
+    /// Holds the current Raft instance and replaces it when the storage is reopened after a failure.
+    pub(crate) struct RaftSupervisor {
+        current: ArcSwap<RaftInstance>,
+        /// The applied state, which stays readable while the storage is closed.
+        pub published: Arc<PublishedState>,
+        /// Monitor of the member's disk.
+        pub disk: Arc<DiskMonitor>,
+        leadership: watch::Receiver<Leadership>,
+        /// The reason why the storage is currently closed.
+        storage_error: Mutex<Option<String>>,
+        /// The reason why the storage will never be reopened.
+        fatal_error: watch::Sender<Option<String>>,
+        stopping: watch::Sender<bool>,
+        /// Held while the storage is being opened or closed.
+        opening: tokio::sync::Mutex<()>,
+    }
 }
 
 impl RaftSupervisor {

@@ -33,19 +33,21 @@ const MAX_TOKEN_TTL_SECONDS: u64 = 365 * 24 * 3600;
 /// Number of expired join tokens that are kept, because they may only look expired by a clock that is ahead.
 const EXPIRED_TOKENS_KEPT: usize = 16;
 
-/// The gRPC service behind `hactl cluster`, which manages members, join tokens, snapshots and rotations.
-pub struct ClusterService {
-    pub config: Arc<Config>,
-    pub replica: Replica,
-    pub consensus: Arc<RaftMemberHandle>,
-    pub members: Members,
-    pub trust: Arc<CertificateManager>,
-    pub registrar: Registrar,
-    pub reporter: Arc<Reporter>,
-    pub capturer: Capturer,
-    pub machines: Machines,
-    pub rotations: Rotations,
-    pub authorities: Authorities,
+base::thread_safe! {
+    /// The gRPC service behind `hactl cluster`, which manages members, join tokens, snapshots and rotations.
+    pub struct ClusterService {
+        pub config: Arc<Config>,
+        pub replica: Replica,
+        pub consensus: Arc<RaftMemberHandle>,
+        pub members: Members,
+        pub trust: Arc<CertificateManager>,
+        pub registrar: Registrar,
+        pub reporter: Arc<Reporter>,
+        pub capturer: Capturer,
+        pub machines: Machines,
+        pub rotations: Rotations,
+        pub authorities: Authorities,
+    }
 }
 
 fn roles(master: bool, node: bool) -> &'static str {

@@ -32,21 +32,23 @@ use crate::sessions::SessionManager;
 use crate::status::Reporter;
 use crate::storage::records;
 
-/// The gRPC service on the peer port: Raft messages, forwarded proposals, relayed streams and key distribution.
-pub struct PeerService {
-    pub config: Arc<Config>,
-    pub consensus: Arc<RaftMemberHandle>,
-    pub replica: Replica,
-    pub peers: PeerPool,
-    pub heartbeats: NodeHeartbeats,
-    pub sessions: SessionManager,
-    pub shedding: Arc<shedding::State>,
-    pub authorizer: RequestAuthorizer,
-    pub machines: Machines,
-    pub reporter: Arc<Reporter>,
-    pub keys: Arc<EncryptionKeyring>,
-    pub authorities: Authorities,
-    pub rotations: Rotations,
+base::thread_safe! {
+    /// The gRPC service on the peer port: Raft messages, forwarded proposals, relayed streams and key distribution.
+    pub struct PeerService {
+        pub config: Arc<Config>,
+        pub consensus: Arc<RaftMemberHandle>,
+        pub replica: Replica,
+        pub peers: PeerPool,
+        pub heartbeats: NodeHeartbeats,
+        pub sessions: SessionManager,
+        pub shedding: Arc<shedding::State>,
+        pub authorizer: RequestAuthorizer,
+        pub machines: Machines,
+        pub reporter: Arc<Reporter>,
+        pub keys: Arc<EncryptionKeyring>,
+        pub authorities: Authorities,
+        pub rotations: Rotations,
+    }
 }
 
 impl PeerService {

@@ -18,14 +18,16 @@ use crate::storage::records;
 /// shown as unreachable.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The Raft members. Cheap to clone.
-#[derive(Clone)]
-pub struct Members {
-    config: Arc<Config>,
-    consensus: Arc<RaftMemberHandle>,
-    replica: Replica,
-    peers: PeerPool,
-    addresses: MasterAddresses,
+base::thread_safe! {
+    /// The Raft members. Cheap to clone.
+    #[derive(Clone)]
+    pub struct Members {
+        config: Arc<Config>,
+        consensus: Arc<RaftMemberHandle>,
+        replica: Replica,
+        peers: PeerPool,
+        addresses: MasterAddresses,
+    }
 }
 
 impl Members {

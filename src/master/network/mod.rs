@@ -65,19 +65,21 @@ struct CompiledFeed {
     items: FeedSnapshot,
 }
 
-/// Compiles the network feed on this master and streams it to the connected proxies.
-pub struct FeedPublisher {
-    config: Arc<Config>,
-    replica: Replica,
-    sessions: SessionManager,
-    settings: Arc<Services>,
-    /// Becomes true when a proxy or a task first needs the compiler.
-    is_needed: watch::Sender<bool>,
-    results: watch::Sender<FeedResults>,
-    /// The newest version of the feed. Watchers are notified only when items change.
-    compiled: watch::Sender<CompiledFeed>,
-    /// The store revision up to which the feed is compiled. Watchers are notified on every revision.
-    progress: watch::Sender<Revision>,
+base::thread_safe! {
+    /// Compiles the network feed on this master and streams it to the connected proxies.
+    pub struct FeedPublisher {
+        config: Arc<Config>,
+        replica: Replica,
+        sessions: SessionManager,
+        settings: Arc<Services>,
+        /// Becomes true when a proxy or a task first needs the compiler.
+        is_needed: watch::Sender<bool>,
+        results: watch::Sender<FeedResults>,
+        /// The newest version of the feed. Watchers are notified only when items change.
+        compiled: watch::Sender<CompiledFeed>,
+        /// The store revision up to which the feed is compiled. Watchers are notified on every revision.
+        progress: watch::Sender<Revision>,
+    }
 }
 
 /// The gRPC service through which node proxies follow the network feed and run health checks.

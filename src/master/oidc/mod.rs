@@ -107,12 +107,14 @@ enum ConsoleClientError {
     NotAnAudience,
 }
 
-/// Authenticates the tokens of the configured providers, and signs the console's users in.
-pub struct Authenticator {
-    config: OidcConfig,
-    loaded: ArcSwap<LoadedConfiguration>,
-    health: Registry<Problem>,
-    token_requests: Semaphore,
+base::thread_safe! {
+    /// Authenticates the tokens of the configured providers, and signs the console's users in.
+    pub struct Authenticator {
+        config: OidcConfig,
+        loaded: ArcSwap<LoadedConfiguration>,
+        health: Registry<Problem>,
+        token_requests: Semaphore,
+    }
 }
 
 impl Authenticator {

@@ -50,27 +50,29 @@ pub struct CaKeySet {
     pub previous: Option<[String; 3]>,
 }
 
-/// Holds this master's CAs, certificates and TLS configurations, and renews them while the master runs.
-pub struct CertificateManager {
-    dir: PkiDir,
-    config: Config,
-    signing_cas: ArcSwap<CertificateAuthorities>,
-    serving_cas: ArcSwap<CertificateAuthorities>,
-    peer: ReloadableCertificate,
-    api: ReloadableCertificate,
-    /// TLS server configuration of the peer port.
-    pub peer_server: ReloadableTlsConfig<ServerConfig>,
-    /// TLS server configuration of the API port.
-    pub api_server: ReloadableTlsConfig<ServerConfig>,
-    /// TLS client configuration for calls to other masters.
-    pub peer_client: ReloadableTlsConfig<ClientConfig>,
-    /// Maps a verified client certificate chain to its identity.
-    pub identifier: CertificateAuthenticator,
-    /// The time for which certificates are issued, and whether this master may sign for others.
-    pub clocks: Clocks,
-    node_trust: watch::Sender<pb::Trust>,
-    /// Serializes changes to the CAs and certificates.
-    update_lock: Mutex<()>,
+base::thread_safe! {
+    /// Holds this master's CAs, certificates and TLS configurations, and renews them while the master runs.
+    pub struct CertificateManager {
+        dir: PkiDir,
+        config: Config,
+        signing_cas: ArcSwap<CertificateAuthorities>,
+        serving_cas: ArcSwap<CertificateAuthorities>,
+        peer: ReloadableCertificate,
+        api: ReloadableCertificate,
+        /// TLS server configuration of the peer port.
+        pub peer_server: ReloadableTlsConfig<ServerConfig>,
+        /// TLS server configuration of the API port.
+        pub api_server: ReloadableTlsConfig<ServerConfig>,
+        /// TLS client configuration for calls to other masters.
+        pub peer_client: ReloadableTlsConfig<ClientConfig>,
+        /// Maps a verified client certificate chain to its identity.
+        pub identifier: CertificateAuthenticator,
+        /// The time for which certificates are issued, and whether this master may sign for others.
+        pub clocks: Clocks,
+        node_trust: watch::Sender<pb::Trust>,
+        /// Serializes changes to the CAs and certificates.
+        update_lock: Mutex<()>,
+    }
 }
 
 impl std::fmt::Debug for CertificateManager {

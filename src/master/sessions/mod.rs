@@ -125,33 +125,35 @@ pub struct SessionDependencies {
 #[derive(Clone)]
 pub struct SessionManager(Arc<ManagerState>);
 
-struct ManagerState {
-    deps: SessionDependencies,
-    connected: Mutex<BTreeMap<String, SessionHandle>>,
-    movable_sessions: balance::Connections,
-    movable_feeds: balance::Connections,
-    pending_streams: streams::PendingStreams,
-    pings: pings::PendingNodePings,
-    claims: ownership::PendingNodeTakeovers,
-    baseline: Mutex<Option<rollback::Baseline>>,
-    /// The round-trip time between the masters.
-    master_round_trip: Mutex<Duration>,
-    usages: usage::ReportCache,
-    traffic: usage::ReportCache,
-    disconnect: Mutex<CancellationToken>,
-    next_serial: AtomicU64,
-    write_permits: tokio::sync::Semaphore,
-    /// The queue of writes and assignment changes; see [`yield_to_heartbeats`].
-    turns: tokio::sync::Semaphore,
-    /// A separate queue for full assignments, so that the nodes of a failed master do not delay those of this one.
-    full_assignment_turns: tokio::sync::Semaphore,
-    /// The writes that wait for admission webhooks, by node.
-    webhook_waits: apiserver::PermitPool,
-    /// The same writes, by `<node>/<namespace>`.
-    namespace_webhook_waits: apiserver::PermitPool,
-    /// The same writes, by namespace.
-    total_webhook_waits: crate::fair_share::FairShare,
-    rates: rate_limits::WriteLimiters,
+base::thread_safe! {
+    struct ManagerState {
+        deps: SessionDependencies,
+        connected: Mutex<BTreeMap<String, SessionHandle>>,
+        movable_sessions: balance::Connections,
+        movable_feeds: balance::Connections,
+        pending_streams: streams::PendingStreams,
+        pings: pings::PendingNodePings,
+        claims: ownership::PendingNodeTakeovers,
+        baseline: Mutex<Option<rollback::Baseline>>,
+        /// The round-trip time between the masters.
+        master_round_trip: Mutex<Duration>,
+        usages: usage::ReportCache,
+        traffic: usage::ReportCache,
+        disconnect: Mutex<CancellationToken>,
+        next_serial: AtomicU64,
+        write_permits: tokio::sync::Semaphore,
+        /// The queue of writes and assignment changes; see [`yield_to_heartbeats`].
+        turns: tokio::sync::Semaphore,
+        /// A separate queue for full assignments, so that the nodes of a failed master do not delay those of this one.
+        full_assignment_turns: tokio::sync::Semaphore,
+        /// The writes that wait for admission webhooks, by node.
+        webhook_waits: apiserver::PermitPool,
+        /// The same writes, by `<node>/<namespace>`.
+        namespace_webhook_waits: apiserver::PermitPool,
+        /// The same writes, by namespace.
+        total_webhook_waits: crate::fair_share::FairShare,
+        rates: rate_limits::WriteLimiters,
+    }
 }
 
 /// The handle through which other tasks on this master reach one node's session.

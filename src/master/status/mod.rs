@@ -59,23 +59,25 @@ fn timing(timing: consensus::MeasuredRaftTiming) -> pb::TimingStatus {
     }
 }
 
-/// Collects the status of this member and of the cluster.
-pub struct Reporter {
-    pub config: Arc<Config>,
-    /// The random ID of this process.
-    pub incarnation: u64,
-    pub consensus: Arc<RaftMemberHandle>,
-    pub replica: Replica,
-    pub members: Members,
-    pub sessions: SessionManager,
-    pub feed: Arc<FeedPublisher>,
-    pub trust: Arc<CertificateManager>,
-    pub keys: Arc<EncryptionKeyring>,
-    pub webhooks: Arc<AdmissionWebhookTracker>,
-    pub write_probe: write_probe::WriteProbe,
-    pub redundancy: redundancy::RedundancyCheck,
-    pub oidc: Option<Arc<Authenticator>>,
-    pub health: Registry<Problem>,
+base::thread_safe! {
+    /// Collects the status of this member and of the cluster.
+    pub struct Reporter {
+        pub config: Arc<Config>,
+        /// The random ID of this process.
+        pub incarnation: u64,
+        pub consensus: Arc<RaftMemberHandle>,
+        pub replica: Replica,
+        pub members: Members,
+        pub sessions: SessionManager,
+        pub feed: Arc<FeedPublisher>,
+        pub trust: Arc<CertificateManager>,
+        pub keys: Arc<EncryptionKeyring>,
+        pub webhooks: Arc<AdmissionWebhookTracker>,
+        pub write_probe: write_probe::WriteProbe,
+        pub redundancy: redundancy::RedundancyCheck,
+        pub oidc: Option<Arc<Authenticator>>,
+        pub health: Registry<Problem>,
+    }
 }
 
 impl Reporter {
