@@ -137,11 +137,23 @@ unit_command() { systemctl show --property=ExecStart hactl.service 2>/dev/null |
 
 is_run_by_unit() { [ "$(unit_command | cut -d' ' -f1)" = "$program" ]; }
 
+find_data_dir() {
+    data_dir=$(unit_command | sed -n 's/.* --data-dir //p')
+    data_dir=${data_dir:-${HACTL_DATA_DIR:-/var/lib/hactl}}
+}
+
+# hactl does not start on a data dir of another format.
+check_data_format() {
+    find_data_dir
+    if $force || [ ! -r "$data_dir/hactl.json" ]; then return; fi
+    [ "$(json_field format <"$data_dir/hactl.json")" = "$(say "$build" | json_field dataFormat)" ] ||
+        refuse "this binary cannot read the format of $data_dir; see docs/upgrades.md#oldest-supported-build"
+}
+
 # A master does not start on data of a later state version than its own. If the master does not respond, the installed binary
 # gives an upper bound.
 check_state_version() {
-    data_dir=$(unit_command | sed -n 's/.* --data-dir //p')
-    data_dir=${data_dir:-${HACTL_DATA_DIR:-/var/lib/hactl}}
+    find_data_dir
     if $force || [ ! -x "$program" ] || ! grep -qs '^  "master": {' "$data_dir/hactl.json"; then return; fi
     supported=$(say "$build" | json_field stateVersion)
     # An unreachable master is listed with version 0.
@@ -266,7 +278,8 @@ install_hactl() {
         say "$program is up to date."
     else
         [ ! -d "$program" ] || refuse "$program is a directory"
-        check_state_version
+        check_data_format
+    check_state_version
         sync "$work/$file" || refuse "cannot write to the disk of $prefix/bin"
         mv -f "$work/$file" "$program" || refuse "cannot replace $program"
         sync "$prefix/bin" || warn "the new binary may not survive a power failure"

@@ -44,7 +44,7 @@ pub fn warn_if_unoptimized() {
   hactl version -o json")]
 pub struct VersionArgs {
     /// Output format: `json`, which adds the architecture, the versions of the state and the wire protocol, the
-    /// release URL, and whether the binary is optimized
+    /// data format, the release URL, and whether the binary is optimized
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
 }
@@ -58,6 +58,7 @@ impl VersionArgs {
             let info = rpc::machine::VersionInfo::local(env!("CARGO_PKG_VERSION"), COMMIT, state::VERSION);
             let mut json = serde_json::to_value(info)?;
             json["kubernetes"] = kubernetes!().into();
+            json["dataFormat"] = state::DATA_FORMAT.into();
             json["releaseUrl"] = RELEASE_URL.into();
             json["optimized"] = IS_OPTIMIZED.into();
             println!("{json}");

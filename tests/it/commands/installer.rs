@@ -25,7 +25,7 @@ fn fake_binary(version: &str, supported: u32, stored: u32) -> String {
     format!(
         r#"#!/bin/sh
 case $1 in
-    version) echo '{{"version":"{version}","stateVersion":{supported}}}' ;;
+    version) echo '{{"version":"{version}","dataFormat":2,"stateVersion":{supported}}}' ;;
     cluster) printf '{{\n  "stateVersion": %s,\n  "supportedVersion": %s\n}}\n' 0 0 {stored} {supported} ;;
     completion) echo "$2" ;;
     man-pages) mkdir -p "$2" && touch "$2/hactl.1" "$2/hactl-get.1" ;;
@@ -202,7 +202,7 @@ fn the_installer_keeps_the_old_binary_on_a_full_disk() {
 #[test]
 fn the_installer_refuses_a_downgrade_past_the_stored_version() {
     let fixture = InstallerFixture::new();
-    fixture.write("data/hactl.json", "{\n  \"master\": {\n  }\n}");
+    fixture.write("data/hactl.json", "{\n  \"format\": 2,\n  \"master\": {\n  }\n}");
     fixture.publish(&fake_binary("0.7.0", 7, 8));
     fixture.assert_refused(&format!("{INSTALL} release"), "reads state versions up to 7");
     // The installed binary supports version 9, but the cluster has not enabled it.
@@ -211,6 +211,19 @@ fn the_installer_refuses_a_downgrade_past_the_stored_version() {
     fixture.assert_installed();
     fixture.publish(&fake_binary("0.7.0", 7, 8));
     fixture.ok(&format!("{INSTALL} release --force"));
+    fixture.assert_installed();
+}
+
+#[test]
+fn the_installer_keeps_the_binary_that_reads_the_data_dir() {
+    let fixture = InstallerFixture::new();
+    for installation in [r#"{"node": {}}"#, r#"{"format": 1, "node": {}}"#, r#"{"format": 3, "node": {}}"#] {
+        fixture.write("data/hactl.json", installation);
+        fixture.assert_refused(&format!("{INSTALL} release"), "cannot read the format");
+    }
+
+    fixture.write("data/hactl.json", r#"{"format": 2, "node": {}}"#);
+    fixture.ok(&format!("{INSTALL} release"));
     fixture.assert_installed();
 }
 
