@@ -194,7 +194,7 @@ impl KillArgs {
         note(format!("{} {}", self.name, if killed { "killed" } else { "was dead already" }));
         if self.with_pods {
             proxy::dataplane::kill(&layout.data_dir(&self.name)).await?;
-            let installation = Installation::load(&layout.data_dir(&self.name))?;
+            let installation = Installation::load_for_removal(&layout.data_dir(&self.name))?;
             let Some(node) = &installation.node else { return Ok(()) };
             let docker = installation.resolve_settings()?.docker_host.clone();
             let count = kubelet::kill_containers(&docker, &installation.cluster_id, &node.uid).await?;
