@@ -52,12 +52,7 @@ fn a_plan_names_every_unmet_precondition() {
         (3, |_, request| request.binaries.clear(), "no binary was given", ""),
         (3, |_, request| with_build(request, STATE_VERSION, 2, 1), "", ""),
         (3, |_, request| with_build(request, STATE_VERSION - 1, 2, 1), "a downgrade past a change", ""),
-        (
-            3,
-            |_, request| with_build(request, STATE_VERSION, rpc::version::WIRE, rpc::version::OLDEST),
-            "a release in between",
-            "",
-        ),
+        (3, |_, request| with_build(request, STATE_VERSION, 4, 3), "a release in between", ""),
         (3, |_, request| with_build(request, STATE_VERSION, 0, 0), "need at least version 1", ""),
         (3, |world, _| world.machine("n1").blocker = "opted out", "", "n1 is not upgraded: opted out"),
         (1, |world, _| world.machines.values_mut().for_each(|one| one.blocker = "no systemd"), "no machine can", "m1"),
