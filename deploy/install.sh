@@ -21,7 +21,7 @@ Installs hactl with its shell completions and man pages. If this machine already
   --prefix DIR        Install DIR/bin/hactl [default: /usr/local]
   -y, --yes           Install Docker, nftables and iptables from the distribution without asking, if they are missing
   --no-dependencies   Do not look for them
-  --force             Install even if the binary seems too old for this master's data
+  --force             Install even if the binary seems unable to read the data dir
   --uninstall         Stop and remove hactl; containers, data and configuration stay
 END
 }
@@ -279,7 +279,7 @@ install_hactl() {
     else
         [ ! -d "$program" ] || refuse "$program is a directory"
         check_data_format
-    check_state_version
+        check_state_version
         sync "$work/$file" || refuse "cannot write to the disk of $prefix/bin"
         mv -f "$work/$file" "$program" || refuse "cannot replace $program"
         sync "$prefix/bin" || warn "the new binary may not survive a power failure"
