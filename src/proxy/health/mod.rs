@@ -35,7 +35,7 @@ use crate::dns::DnsCounters;
 use crate::feed::network_state::NetworkState;
 use crate::kernel::links::RtnetlinkConnection;
 use crate::reachability::Suspects;
-use crate::tables::{NodeNetworkConfig, probe_address};
+use crate::tables::NodeNetworkConfig;
 use namespace::{ConnectivityProbeNetns, PodBridge};
 
 /// The time between two attempts of a check that passes.
@@ -211,12 +211,9 @@ pub async fn keep_probing(channels: Channels, network: NodeNetworkConfig) {
 /// # Errors
 /// When the probe cannot be attached although it should be.
 async fn probe_until_detached(channels: &Channels, network: &NodeNetworkConfig) -> Result<(), crate::Error> {
-    let address = probe_address(network.subnet);
-    // A pod may have received the address from a build that did not reserve it.
-    let is_address_taken = || channels.link.pods.borrow().values().any(|pod| pod.addresses().any(|own| own == address));
     // The checks would blame a firewall for what `IPv6Unavailable` explains.
     let is_unavailable = || network.family() == IpFamily::V6 && channels.link.secondary_error.borrow().is_some();
-    if is_address_taken() || is_unavailable() {
+    if is_unavailable() {
         return Ok(());
     }
     let netlink = RtnetlinkConnection::open()?;
@@ -237,7 +234,7 @@ async fn probe_until_detached(channels: &Channels, network: &NodeNetworkConfig) 
     };
     let checks = async { tokio::join!(checker.publish_reports(), local::run(&checker), peers::run(&checker)) };
     let detached = async {
-        while !is_address_taken() && !is_unavailable() && probe.is_attached(&netlink, network).await {
+        while !is_unavailable() && probe.is_attached(&netlink, network).await {
             tokio::time::sleep(FAILING_INTERVAL).await;
         }
     };
@@ -251,6 +248,7 @@ async fn probe_until_detached(channels: &Channels, network: &NodeNetworkConfig) 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tables::probe_address;
 
     #[test]
     fn only_lasting_results_are_transitions() {
