@@ -59,8 +59,8 @@ pub enum DataDirError {
     /// The directory has a format before [`state::DATA_FORMAT`].
     #[error(
         "{dir} was written by an earlier hactl, from which there is no upgrade; nothing was changed. Keep using that \
-         hactl, or delete the data and start over: `hactl local down --delete` for a local cluster, otherwise `hactl \
-         cluster leave --force --data-dir {dir}`. See docs/upgrades.md#oldest-supported-build",
+         hactl, or delete the data and start over: `hactl local down --delete --dir DIR` for the local cluster in \
+         DIR, otherwise `hactl cluster leave --force --data-dir {dir}`. See docs/upgrades.md#oldest-supported-build",
         dir = .0.display()
     )]
     OlderFormat(PathBuf),

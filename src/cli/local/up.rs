@@ -117,7 +117,8 @@ impl UpArgs {
         if !ignored.is_empty() {
             print_warning(format!(
                 "{ignored}: existing masters and nodes keep their settings; to start over, run \
-                 `hactl local down --delete`"
+                 `hactl local down --delete --dir {}`",
+                layout.dir.display()
             ));
         }
         Ok(())
