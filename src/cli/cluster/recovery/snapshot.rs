@@ -100,7 +100,7 @@ impl SnapshotSaveArgs {
         let file = File::options().create_new(true).write(true).mode(0o600).open(&pending.0);
         let file = file.with_context(|| format!("cannot write in {}", dir.display()))?;
         self.receive(file, &pending.0).await?;
-        let (header, sums) = check(&pending.0).context("the received snapshot is incomplete; try again")?;
+        let (header, sums) = check(&pending.0).context("the received snapshot was not saved")?;
         let file = self.file.clone().unwrap_or_else(|| dir.join(default_file_name(&header)));
         if file.exists() {
             bail!("{} exists; a snapshot is not overwritten, give another name", file.display());
