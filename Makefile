@@ -56,7 +56,7 @@ cluster:
 	@$(ROOT) sh deploy/sample $(HACTL) $(DIR)
 
 chaos:
-	@sh deploy/setup compiler cluster rocksdb
+	@sh deploy/setup compiler network rocksdb
 	$(BUILD_$(PROFILE))
 	cargo build --locked --bin chaos
 	$(ROOT) $(CARGO_TARGET_DIR)/debug/chaos tour --hactl $(HACTL)
@@ -81,6 +81,7 @@ doc:
 	RUSTDOCFLAGS='-D warnings' cargo doc --no-deps --document-private-items --locked
 
 deny:
+	@sh deploy/setup compiler
 	@command -v cargo-deny >/dev/null || cargo install --locked cargo-deny
 	cargo deny --locked check
 
