@@ -2,6 +2,7 @@
 //! signalled only if the start time still matches, so a reused PID never receives a signal meant for another process.
 
 use std::fs::{File, OpenOptions};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -44,6 +45,16 @@ impl BackgroundProcess {
         let record: PidFileRecord = serde_json::from_slice(&text).ok()?;
         let started = start_time(record.pid)?;
         (started == record.started && daemon::lock::is_process_running(record.pid)).then_some(record.pid)
+    }
+
+    /// Returns whether the process is known to run another file than this program, such as an earlier build.
+    pub fn runs_another_binary(&self) -> bool {
+        let Some(pid) = self.pid() else { return false };
+        match (std::fs::metadata(format!("/proc/{pid}/exe")), std::fs::metadata("/proc/self/exe")) {
+            (Ok(its), Ok(own)) => its.dev() != own.dev() || its.ino() != own.ino(),
+            // The process has just ended, or belongs to another user.
+            _ => false,
+        }
     }
 
     /// Starts the current executable with `arguments` in the background, unless the process already runs. Returns the

@@ -104,6 +104,13 @@ impl UpArgs {
         self.wait_for_nodes(&layout).await?;
         self.wait_for_default_namespace(&layout).await?;
         note(format!("\nReady. Use it with: export KUBECONFIG={}", layout.kubeconfig().display()));
+        if layout.spec.masters.iter().any(|master| layout.process(&master.name).runs_another_binary()) {
+            print_warning(format!(
+                "the cluster still runs the binary that started it; to use this one, run \
+                 `hactl local down --dir {}` and start the cluster again",
+                layout.dir.display()
+            ));
+        }
         Ok(())
     }
 

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use crate::support::text;
+use crate::support::{LocalTestCluster, text};
 
 /// Runs the binary that has the same profile as this test.
 fn hactl(arguments: &[&str]) -> Output {
@@ -39,4 +39,23 @@ fn the_warning_does_not_disturb_programs_that_read_the_version() {
     assert_eq!(text(&output.stderr), "");
     let version: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!(version["optimized"].as_bool(), Some(!cfg!(debug_assertions)));
+}
+
+#[test]
+fn local_up_says_that_a_running_cluster_keeps_its_binary() {
+    const WARNING: &str = "still runs the binary that started it";
+    let local = LocalTestCluster::up(1, 0);
+    let dir = tempfile::tempdir().expect("dir");
+    let copy = dir.path().join("hactl");
+    // Another process writes the copy, so that no child of this one inherits a file that is open for writing.
+    crate::support::run("cp", &[env!("CARGO_BIN_EXE_hactl"), copy.to_str().expect("a path")]);
+    let with_copy = |verb: &str| {
+        let output = Command::new(&copy).args(["local", verb, "--dir"]).arg(local.dir()).output().expect("run hactl");
+        assert!(output.status.success(), "{}", text(&output.stderr));
+        text(&output.stderr)
+    };
+
+    assert!(with_copy("up").contains(WARNING));
+    with_copy("down");
+    assert!(!with_copy("up").contains(WARNING));
 }
