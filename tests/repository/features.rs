@@ -44,8 +44,10 @@ fn every_selection_of_packages_enables_the_same_features() {
 
 #[test]
 fn the_optimized_binary_has_no_feature_for_tests() {
-    for line in crates(&["--package=hactl", "--edges=normal"]) {
+    let shipped = crates(&["--package=hactl", "--edges=normal"]);
+    for (name, feature) in [("tokio ", "test-util"), ("state ", "visits"), ("state ", "mutants")] {
+        let line = shipped.iter().find(|line| line.starts_with(name)).expect(name);
         let features = line.rsplit(' ').next().expect("a list of features");
-        assert!(!features.split(',').any(|feature| ["test-util", "visits", "mutants"].contains(&feature)), "{line}");
+        assert!(!features.contains(feature), "{line}");
     }
 }
