@@ -41,6 +41,9 @@ const MASTER_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// `hactl run` confirms the feed every second. After this long it may be frozen, together with this machine's master.
 const FEED_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest time for which a master that has recovered can still be reported as unready: the round of probes that
+/// it failed, the round that it passes, and the delivery of the result.
+const READINESS_LAG: Duration = rpc::readiness::ROUND.saturating_mul(3);
 
 /// The masters that clients should leave.
 pub type AvoidedMasters = BTreeSet<SocketAddr>;
@@ -250,21 +253,28 @@ pub async fn relay_to_master(
     client: TcpStream,
     master: TcpStream,
     address: SocketAddr,
-    mut avoided: watch::Receiver<AvoidedMasters>,
+    avoided: watch::Receiver<AvoidedMasters>,
 ) {
-    let becomes_avoided = async {
-        for wanted in [false, true] {
-            let is_closed = avoided.wait_for(|avoided| avoided.contains(&address) == wanted).await.is_err();
-            // A replaced dataplane keeps its connections.
-            if is_closed {
-                std::future::pending::<()>().await;
-            }
-        }
-    };
     tokio::select! {
         () = relay(client, master) => {}
-        () = becomes_avoided => {}
+        // A replaced dataplane no longer updates `avoided`, and keeps its connections.
+        Ok(()) = wait_until_avoided(address, avoided) => {}
     }
+}
+
+/// Waits until a connection that has just been opened to `address` should end. Fails if `avoided` has no sender.
+///
+/// A report during the first [`READINESS_LAG`] may describe the time before the connection, such as a restart that is
+/// over. It counts only if it still stands at the end of that time.
+async fn wait_until_avoided(
+    address: SocketAddr,
+    mut avoided: watch::Receiver<AvoidedMasters>,
+) -> Result<(), watch::error::RecvError> {
+    let earliest = Instant::now() + READINESS_LAG;
+    avoided.wait_for(|avoided| !avoided.contains(&address)).await?;
+    tokio::time::sleep_until(earliest).await;
+    avoided.wait_for(|avoided| avoided.contains(&address)).await?;
+    Ok(())
 }
 
 #[cfg(test)]
@@ -301,6 +311,29 @@ mod tests {
         futures::future::join_all((0..CLIENTS).map(|_| limiter.retry(attempt))).await;
         assert!(failures.get() <= CLIENTS + RETRIES, "{failures:?}");
         assert!(outage_end.elapsed() <= RETRY_INTERVAL);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_report_of_a_restart_does_not_end_a_new_connection() {
+        let master = SocketAddr::from((Ipv4Addr::LOCALHOST, 6443));
+        // The seconds after the connection was opened in which the master is avoided, and when the connection ends.
+        for (from, until, expected) in [(1, 2, None), (1, 20, Some(3)), (10, 11, Some(10))] {
+            let avoided = watch::Sender::new(AvoidedMasters::new());
+            let opened = Instant::now();
+            let reports = async {
+                for second in 1..30 {
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                    let is_avoided = (from..until).contains(&second);
+                    avoided.send_replace(AvoidedMasters::from_iter(is_avoided.then_some(master)));
+                }
+            };
+
+            let ended = tokio::select! {
+                _ = wait_until_avoided(master, avoided.subscribe()) => Some(opened.elapsed().as_secs()),
+                () = reports => None,
+            };
+            assert_eq!(ended, expected, "avoided from {from} s until {until} s");
+        }
     }
 
     #[tokio::test]
