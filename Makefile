@@ -27,8 +27,8 @@ HACTL = $(CARGO_TARGET_DIR)/$(PROFILE)/hactl
 # Without `--package`, dependencies get the features that the tests use; see tests/workspace-hack.
 BUILD_debug = cargo build --locked --bin hactl
 BUILD_release = cargo build --locked --release --package hactl --bin hactl
-MINUTES_debug = 15
-MINUTES_release = 35
+MINUTES_debug = 20
+MINUTES_release = 50
 # The cluster's processes need root, because they use Docker and write firewall rules.
 ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 
