@@ -31,7 +31,15 @@ const MIN_CHECK_PAUSE: Duration = Duration::from_secs(15);
 const CHECK_PAUSE_FACTOR: u32 = 30;
 /// Shortest interval between two lines with the totals of a run.
 const TOTALS_INTERVAL: Duration = Duration::from_secs(120);
-const METRICS_TIMEOUT: Duration = Duration::from_millis(1000);
+const TIMELINE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A master that does not send its timeline within this time counts as unreachable.
+const TIMELINE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A master renders its metrics even if the client has left, so an abandoned scrape only adds load.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest pause between two scrapes of a master's metrics.
+const MAX_SCRAPE_PAUSE: Duration = Duration::from_secs(5);
+/// Factor by which the pause grows after a scrape that shows no change.
+const SCRAPE_BACKOFF: u32 = 4;
 const CONVERGENCE_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The Docker label that identifies the cluster of a container.
 const CLUSTER_LABEL: &str = "hactl.io/cluster";
@@ -74,26 +82,52 @@ pub async fn report_progress(history: &Recorder, stop: CancellationToken) {
 }
 
 /// Records a master's leadership status whenever it changes, until stopped.
+///
+/// Frequent scrapes would overload an unoptimized master. They therefore back off until the status changes, or the
+/// master's timeline, which is cheap to read and lists each election.
 pub async fn record_leadership(master_client: ApiClient, history: &Recorder, stop: CancellationToken) {
     let mut last: Option<LeadershipStatus> = None;
-    let same = |one: &LeadershipStatus, other: &LeadershipStatus| {
-        (one.reachable, one.leads, one.term) == (other.reachable, other.leads, other.term)
-    };
+    let mut last_timeline = None;
+    let mut pause = POLL_INTERVAL;
+    let mut next_scrape = Instant::now();
     while !stop.is_cancelled() {
-        let sample = sample_leadership(&master_client, history).await;
-        // Confirm a new leader with a second sample, because the metrics are not updated or read atomically.
-        if !last.as_ref().is_some_and(|last| same(last, &sample))
-            && (!sample.leads || same(&sample, &self::sample_leadership(&master_client, history).await))
-        {
-            history.record().leadership.push(sample.clone());
-            last = Some(sample);
+        let timeline = read_timeline(&master_client).await.ok();
+        let is_reachable = timeline.is_some();
+        if timeline != last_timeline {
+            last_timeline = timeline;
+            pause = POLL_INTERVAL;
+            next_scrape = Instant::now();
         }
-        tokio::select! { () = tokio::time::sleep(POLL_INTERVAL) => {}, () = stop.cancelled() => {} }
+
+        if next_scrape <= Instant::now() {
+            let sample = sample_leadership(&master_client, history, is_reachable).await;
+            let has_changed = !last.as_ref().is_some_and(|last| is_same_status(last, &sample));
+            // Confirm a new leader with a second sample, because the metrics are not updated or read atomically.
+            if has_changed
+                && (!sample.leads || is_same_status(&sample, &sample_leadership(&master_client, history, true).await))
+            {
+                history.record().leadership.push(sample.clone());
+                last = Some(sample);
+            }
+            pause = if has_changed { POLL_INTERVAL } else { MAX_SCRAPE_PAUSE.min(pause * SCRAPE_BACKOFF) };
+            next_scrape = Instant::now() + pause;
+        }
+        tokio::select! { () = tokio::time::sleep(TIMELINE_POLL_INTERVAL) => {}, () = stop.cancelled() => {} }
     }
 }
 
-async fn sample_leadership(master_client: &ApiClient, history: &Recorder) -> LeadershipStatus {
-    let text = master_client.text("/metrics", METRICS_TIMEOUT).await;
+fn is_same_status(one: &LeadershipStatus, other: &LeadershipStatus) -> bool {
+    (one.reachable, one.leads, one.term) == (other.reachable, other.leads, other.term)
+}
+
+async fn read_timeline(master_client: &ApiClient) -> Result<Value> {
+    let text = master_client.text("/hactl/v1/history", TIMELINE_TIMEOUT).await?;
+    let mut document: Value = text.parse()?;
+    document.get_mut("timeline").map(Value::take).context("the history has no timeline")
+}
+
+async fn sample_leadership(master_client: &ApiClient, history: &Recorder, is_reachable: bool) -> LeadershipStatus {
+    let text = if is_reachable { master_client.text("/metrics", SCRAPE_TIMEOUT).await.ok() } else { None };
     let metric = |name: &str| {
         let text = text.as_deref().unwrap_or_default();
         let line = text.lines().find(|line| line.starts_with(name));
@@ -102,7 +136,7 @@ async fn sample_leadership(master_client: &ApiClient, history: &Recorder) -> Lea
     LeadershipStatus {
         at: history.now(),
         master: master_client.master.clone(),
-        reachable: text.is_ok(),
+        reachable: text.is_some(),
         leads: metric("hactl_raft_is_leader") > 0.5,
         term: metric("hactl_raft_term") as u64,
     }
