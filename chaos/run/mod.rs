@@ -328,11 +328,8 @@ async fn run_spec(session: &mut RunningChaosTest, script: &RunSpec, interrupted:
     }
     let healed = history.now();
     history.record().healed = healed;
-    while let Err(error) = session.context.wait_until_healthy(RECOVERY_TIMEOUT).await {
-        if scheduler::replace_quarantined_masters(&mut session.context).await == 0 {
-            history.record_violation(format!("after all faults were undone: {error:#}"));
-            break;
-        }
+    if let Err(error) = scheduler::recover(&mut session.context).await {
+        history.record_violation(format!("after all faults were undone: {error:#}"));
     }
     tokio::time::sleep(FAULT_FREE_PERIOD).await;
     eprintln!("{:>8.1} s  reading the final state and checking the history", history.now() as f64 / 1e6);

@@ -2,14 +2,15 @@
 //!
 //! Every nemesis of the scenario gets a turn before any gets a second one, so that a short run covers them all. No new
 //! fault is injected while one cannot be healed, because healing may need something, such as a quorum, that another
-//! fault prevents. A run outlasts its duration while a nemesis has not yet injected its fault.
+//! fault prevents. A nemesis that has had no effect by the end then runs alone, on a healthy cluster with a leader.
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::RECOVERY_TIMEOUT;
 use super::context::NemesisContext;
 use super::history::RecordedFault;
 use super::nemeses::{InjectedFaultDescription, Nemesis, NemesisRegistryEntry, is_quarantined, replace};
@@ -17,8 +18,8 @@ use super::nemeses::{InjectedFaultDescription, Nemesis, NemesisRegistryEntry, is
 /// Range of the pause between two fault injections, in milliseconds.
 const PAUSE_MS: (u64, u64) = (300, 2_500);
 const HEAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a run may outlast its duration, for the nemeses that have not yet injected a fault.
-const MAX_OVERTIME: Duration = Duration::from_secs(300);
+/// Timeout for a nemesis that runs alone to take effect. An election can still defeat a single attempt.
+const INJECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 struct ActiveNemesisFault {
     spec: &'static NemesisRegistryEntry,
@@ -49,34 +50,28 @@ impl NemesisScheduler {
         Self { nemeses, remaining: Vec::new(), pending, max_concurrent_faults: at_once, active: Vec::new() }
     }
 
-    /// Injects faults for `duration` or until interrupted, and then heals them all.
+    /// Injects faults for `duration` and then those that are missing, or until interrupted. Heals them all.
     ///
     /// # Errors
-    /// Fails if a fault could not be healed.
+    /// Fails if a fault could not be injected or healed, or the cluster does not recover.
     pub async fn run(
         &mut self,
         context: &mut NemesisContext,
         duration: Duration,
         interrupted: &CancellationToken,
     ) -> Result<()> {
-        let planned_end = Instant::now() + duration;
-        let mut end = planned_end;
+        let end = Instant::now() + duration;
         let mut next = Instant::now();
-        while !interrupted.is_cancelled() {
-            if Instant::now() >= planned_end {
-                end = planned_end + MAX_OVERTIME;
-                if self.pending.is_empty() || Instant::now() >= end {
-                    break;
-                }
-                self.remaining.clone_from(&self.pending);
-            }
+        while Instant::now() < end && !interrupted.is_cancelled() {
             if let Some(due) = self.active.iter().position(|active| active.until <= Instant::now()) {
                 self.heal(context, due).await?;
                 continue;
             }
             if next <= Instant::now() {
                 replace_quarantined_masters(context).await;
-                self.inject_next(context).await?;
+                if let Some(spec) = self.choose(context) {
+                    self.inject(context, spec).await;
+                }
                 let pause = context.random.between(PAUSE_MS.0, PAUSE_MS.1);
                 next = Instant::now() + Duration::from_millis(pause);
             }
@@ -86,16 +81,38 @@ impl NemesisScheduler {
                 () = interrupted.cancelled() => {}
             }
         }
-        while let Some(due) = self.active.iter().map(|active| active.until).min() {
-            // Heal the remaining faults now. Those whose healing failed wait for their retry time.
-            if self.active.iter().all(|active| active.heal_failed) {
-                tokio::time::sleep_until(due).await;
+        self.heal_all(context, interrupted).await?;
+        self.inject_pending(context, interrupted).await
+    }
+
+    /// Runs each nemesis that has had no effect yet, one at a time and on a healthy cluster.
+    async fn inject_pending(&mut self, context: &mut NemesisContext, interrupted: &CancellationToken) -> Result<()> {
+        for spec in self.pending.clone() {
+            let deadline = Instant::now() + INJECTION_TIMEOUT;
+            while self.pending.iter().any(|other| other.name == spec.name) && !interrupted.is_cancelled() {
+                ensure!(Instant::now() < deadline, "{} has no effect on a healthy cluster", spec.name);
+                recover(context).await?;
+                context.wait_for_leader(RECOVERY_TIMEOUT).await?;
+                self.inject(context, spec).await;
+                self.heal_all(context, interrupted).await?;
             }
-            let first = self.active.iter().enumerate().min_by_key(|(_, active)| (active.heal_failed, active.until));
-            let first = first.map_or(0, |(at, _)| at);
-            self.heal(context, first).await?;
         }
         Ok(())
+    }
+
+    /// Heals each active fault when it is due, or at once if the run is interrupted.
+    async fn heal_all(&mut self, context: &mut NemesisContext, interrupted: &CancellationToken) -> Result<()> {
+        loop {
+            let first = self.active.iter().enumerate().min_by_key(|(_, active)| (active.heal_failed, active.until));
+            let Some(at) = first.map(|(at, _)| at) else { return Ok(()) };
+            let due = self.active[at].until;
+            if self.active[at].heal_failed {
+                tokio::time::sleep_until(due).await;
+            } else {
+                interrupted.run_until_cancelled(tokio::time::sleep_until(due)).await;
+            }
+            self.heal(context, at).await?;
+        }
     }
 
     /// Chooses the next nemesis that may inject its fault now.
@@ -139,13 +156,12 @@ impl NemesisScheduler {
         Ok(())
     }
 
-    async fn inject_next(&mut self, context: &mut NemesisContext) -> Result<()> {
-        let Some(spec) = self.choose(context) else { return Ok(()) };
+    async fn inject(&mut self, context: &mut NemesisContext, spec: &'static NemesisRegistryEntry) {
         let mut nemesis = (spec.create)();
         let begun = context.history.now();
         let strike = match nemesis.inject(context).await {
             Ok(Some(strike)) => strike,
-            Ok(None) => return Ok(()),
+            Ok(None) => return,
             // A partly injected fault must still be healed.
             Err(error) => InjectedFaultDescription::ineffective(format!("injection failed: {error:#}")),
         };
@@ -171,13 +187,25 @@ impl NemesisScheduler {
             heal_failed: false,
             stuck_since: None,
         });
-        Ok(())
     }
+}
+
+/// Waits until all masters serve and vote, and replaces those that have quarantined themselves.
+///
+/// # Errors
+/// Fails if the cluster does not become healthy in time.
+pub async fn recover(context: &mut NemesisContext) -> Result<()> {
+    while let Err(error) = context.wait_until_healthy(RECOVERY_TIMEOUT).await {
+        if replace_quarantined_masters(context).await == 0 {
+            return Err(error);
+        }
+    }
+    Ok(())
 }
 
 /// Replaces masters that are not under a fault but have quarantined themselves because of earlier corruption. Returns
 /// the number replaced. A failed replacement is retried on the next call.
-pub async fn replace_quarantined_masters(context: &mut NemesisContext) -> usize {
+async fn replace_quarantined_masters(context: &mut NemesisContext) -> usize {
     let mut mended = 0;
     for victim in context.unreachable_masters() {
         let begun = context.history.now();
