@@ -28,8 +28,10 @@ pub fn pods_start_in_time(record: &History) -> Findings {
 pub fn no_process_restarts(record: &History) -> Findings {
     let mut result = Findings::default();
     for (machine, before) in &record.tenants.processes_before {
+        // A run that is in progress has no second observation yet.
+        let Some(after) = record.tenants.processes_after.get(machine) else { continue };
         result.checked += 1;
-        match (before, record.tenants.processes_after.get(machine).and_then(Option::as_ref)) {
+        match (before, after) {
             (None, _) => result.inconclusive.push(format!("the process of {machine} was not found before the attacks")),
             (Some(_), None) => result.violations.push(format!("the process of {machine} has ended")),
             (Some(before), Some(after)) if before != after => {
@@ -84,5 +86,12 @@ mod tests {
         assert_eq!(check(Some("7 100"), Some("7 900")), [1, 1, 0]);
         assert_eq!(check(Some("7 100"), None), [1, 1, 0]);
         assert_eq!(check(None, None), [1, 0, 1]);
+    }
+
+    #[test]
+    fn processes_are_not_compared_before_the_run_ends() {
+        let processes_before = [("node-1".to_owned(), Some("7 100".to_owned()))].into();
+        let tenants = TenantObservations { processes_before, ..TenantObservations::default() };
+        assert_eq!(counts(no_process_restarts, tenants), [0, 0, 0]);
     }
 }
