@@ -83,6 +83,8 @@ const NODES: &[&str] = &["cut-node"];
 
 /// The name of the scenario of `chaos tour`.
 pub const TOUR: &str = "tour";
+/// The name of the scenario whose limits apply to an optimized binary.
+pub const FAILOVER: &str = "failover";
 
 /// The limit that `docs/failures.md` states for one sick master.
 const WRITES_CONTINUE: Limit = Limit::PauseMs(5_000);
@@ -138,7 +140,7 @@ pub const ALL: &[ChaosScenario] = &[
         schedule: Schedule::Sequence(TOUR_STEPS),
     },
     ChaosScenario {
-        name: "failover",
+        name: FAILOVER,
         about: "the time limits of elections, planned restarts and a follower's return",
         masters: 3,
         nodes: 0,

@@ -8,6 +8,7 @@ use tokio::process::Command;
 
 use super::command::{RunArgs, fresh_seed, interrupted};
 use super::scenarios;
+use super::targets::find_program;
 use super::trials::Selection;
 
 /// Arguments of `chaos tour`.
@@ -40,23 +41,26 @@ impl TourArgs {
 pub struct SuiteArgs {
     #[command(flatten)]
     selection: Selection,
+    /// The optimized hactl binary for `failover`, which has the limits of the published figures
+    #[arg(long, value_name = "FILE")]
+    optimized: Option<PathBuf>,
 }
 
 impl SuiteArgs {
     /// Runs the selected scenarios one after another, each on a new cluster, and prints one summary.
     ///
     /// # Errors
-    /// When a pattern matches nothing, a tool is missing, or a scenario fails or is interrupted.
+    /// When a pattern matches nothing, a binary or a tool is missing, or a scenario fails or is interrupted.
     pub async fn run(self) -> Result<()> {
         let all = Vec::from_iter(scenarios::ALL.iter().map(|scenario| (scenario.name.to_owned(), scenario.about)));
         let selected = self.selection.select(all)?;
-        let program = self.selection.program()?;
+        let programs = selected.iter().map(|(name, _)| self.program(name)).collect::<Result<Vec<_>>>()?;
         check_tools().await?;
 
         let stop = interrupted();
         let mut rows = Vec::new();
         let mut passed = 0;
-        for (name, about) in &selected {
+        for ((name, about), program) in selected.iter().zip(programs) {
             eprintln!("\n=== {name} ({} of {}): {about}", rows.len() + 1, selected.len());
             let seed = fresh_seed();
             let began = Instant::now();
@@ -69,12 +73,22 @@ impl SuiteArgs {
 
             let verdict = if result.is_ok() { "passed" } else { "FAILED" };
             let seconds = began.elapsed().as_secs();
-            rows.push(format!("{verdict} {seconds:>5} s  chaos run --scenario {name} --target lab --seed {seed}"));
+            let command = format!("chaos run --scenario {name} --target lab --seed {seed}");
+            rows.push(format!("{verdict} {seconds:>5} s  {command} --hactl {}", program.display()));
         }
 
         println!("\n{}\n{passed} of {} scenarios passed", rows.join("\n"), selected.len());
         ensure!(passed == selected.len(), "a scenario failed or was interrupted");
         Ok(())
+    }
+
+    /// Returns the binary that a scenario tests.
+    fn program(&self, scenario: &str) -> Result<PathBuf> {
+        if scenario != scenarios::FAILOVER {
+            return self.selection.program();
+        }
+        let optimized = self.optimized.as_deref().context("failover needs --optimized; `make build` builds one")?;
+        find_program(Some(optimized))
     }
 }
 
