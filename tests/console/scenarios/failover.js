@@ -27,12 +27,18 @@ scenario("the page shows a new leader within 2 s, and stays live", async (t, ope
   await cluster.grant(t, "view", subject, namespace);
   await cluster.apply(cluster.deployment(namespace, "before", { replicas: 0 }));
 
+  // A proxy probes every master several times a second, so each ends with its round.
+  const cleanups = [];
+  const round = { after: (cleanup) => cleanups.push(cleanup) };
+  const stopProxies = () => cleanups.splice(0).forEach((cleanup) => cleanup());
+  t.after(stopProxies);
+
   // The ways to open the console, each given the master that will be killed.
   const ways = new Map([
-    ["hactl ui", async () => open(await cluster.startProxy(t))],
+    ["hactl ui", async () => open(await cluster.startProxy(round))],
     [
       "hactl ui with a kubeconfig that names only the leader",
-      async (leader) => open(await cluster.startProxy(t, cluster.writeKubeconfig(leader))),
+      async (leader) => open(await cluster.startProxy(round, cluster.writeKubeconfig(leader))),
     ],
     [
       "a follower",
@@ -86,6 +92,7 @@ scenario("the page shows a new leader within 2 s, and stays live", async (t, ope
         await shows(page.getByTestId("problems"), leader.name);
         await page.close();
       }
+      stopProxies();
     } finally {
       await cluster.local("start", leader.name);
     }
