@@ -53,15 +53,15 @@ scenario("the page shows a new leader within 2 s, and stays live", async (t, ope
   const delays = new Map([...ways.keys()].map((way) => [way, []]));
   for (let kills = 1; kills <= KILLS; kills++) {
     const leader = await cluster.currentLeader();
-    const pages = new Map();
-    for (const [way, openPage] of ways) {
+    const prepare = async ([way, openPage]) => {
       const page = await openPage(leader.name);
       await navigate(page, `#/workloads/${namespace}`);
       await shows(page.getByTestId("workload-row"), "before");
       await shows(page.getByTestId("leader"), "master-");
       await page.evaluate(recordLeaders);
-      pages.set(way, page);
-    }
+      return [way, page];
+    };
+    const pages = new Map(await Promise.all([...ways].map(prepare)));
 
     assert.equal((await cluster.currentLeader()).name, leader.name, "the leader changed without a fault");
     const survivors = cluster.MASTERS.filter((name) => name !== leader.name);
@@ -82,20 +82,24 @@ scenario("the page shows a new leader within 2 s, and stays live", async (t, ope
       await Promise.all([...pages].map(measure));
 
       await cluster.apply(cluster.deployment(namespace, `after-${kills}`, { replicas: 0 }));
-      for (const page of pages.values()) {
+      await eventually(async () => {
+        const { name } = await cluster.currentLeader();
+        for (const [way, page] of pages) assert.equal(await page.getByTestId("leader").textContent(), name, way);
+      });
+      const checkLive = async (page) => {
         await shows(page.getByTestId("workload-row"), `after-${kills}`);
-        await eventually(async () => {
-          assert.equal(await page.getByTestId("leader").textContent(), (await cluster.currentLeader()).name);
-        });
         await navigate(page, "#/");
         await shows(page.getByTestId("timeline"), new RegExp(survivors.join("|")));
         await shows(page.getByTestId("problems"), leader.name);
-        await page.close();
-      }
+        await page.context().close();
+      };
+      await Promise.all([...pages.values()].map(checkLive));
       stopProxies();
     } finally {
       await cluster.local("start", leader.name);
     }
+    // The next election needs this master.
+    assert.equal((await cluster.request("/readyz", { master: leader.name })).status, 200);
   }
 
   for (const [way, measured] of delays) {
