@@ -53,8 +53,9 @@ export const navigate = (page, route) => page.evaluate((hash) => void (location.
 export async function tabTo(locator) {
   await locator.waitFor();
   await eventually(async () => assert(await locator.isEnabled(), `${locator} is disabled`));
+  const focused = locator.and(locator.page().locator(":focus"));
   for (let presses = 0; presses < MAX_TAB_STOPS; presses++) {
-    if (await locator.evaluate((element) => element === document.activeElement)) return;
+    if ((await focused.count()) > 0) return;
     await locator.page().keyboard.press("Tab");
   }
   assert.fail(`Tab does not reach ${locator}`);
