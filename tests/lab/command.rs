@@ -13,20 +13,26 @@ use nix::sys::signal::Signal;
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(360);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Limit of the pause after a check that takes long, which usually starts processes.
+const MAX_SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Polls `check` until it succeeds, and returns its value.
+/// Polls `check` until it succeeds, and returns its value. A slow check is repeated less often.
 ///
 /// # Errors
 /// The last error of `check`, after `timeout`.
 pub fn wait_for<T>(what: &str, timeout: Duration, mut check: impl FnMut() -> Result<T>) -> Result<T> {
     let since = Instant::now();
     loop {
+        let began = Instant::now();
         match check() {
             Ok(value) => return Ok(value),
             Err(error) if since.elapsed() > timeout => {
                 return Err(error.context(format!("not within {timeout:?}: {what}")));
             }
-            Err(_) => std::thread::sleep((since.elapsed() / 10).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)),
+            Err(_) => {
+                let min_pause = (since.elapsed() / 10).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+                std::thread::sleep((began.elapsed() * 3).clamp(min_pause, MAX_SLOW_POLL_INTERVAL));
+            }
         }
     }
 }
