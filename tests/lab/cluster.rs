@@ -137,24 +137,20 @@ impl Lab {
     /// # Errors
     /// After two minutes.
     pub fn wait_until_ready(&self, node: &Machine) -> Result<()> {
-        self.wait_for_entry(node, "nodes", |entry| entry["ready"] == "true")
+        wait_for(&format!("{} is Ready", node.name()), JOIN_TIMEOUT, || {
+            check_entry(&self.query(&["status"])?, node, "nodes", |entry| entry["ready"] == "true")
+        })
     }
 
     fn wait_until_joined(&self, machine: &Machine) -> Result<()> {
-        if machine.spec.role.is_master() {
-            self.wait_for_entry(machine, "members", |entry| entry["voter"] == true)?;
-        }
-        if machine.spec.role.is_node() {
-            self.wait_for_entry(machine, "nodes", |_| true)?;
-        }
-        Ok(())
-    }
-
-    fn wait_for_entry(&self, machine: &Machine, list: &str, check: fn(&Value) -> bool) -> Result<()> {
         wait_for(&format!("{} joins", machine.name()), JOIN_TIMEOUT, || {
             let status = self.query(&["status"])?;
-            let mut entries = status[list].as_array().into_iter().flatten();
-            ensure!(entries.any(|entry| entry["name"] == machine.name() && check(entry)), "{list}: {}", status[list]);
+            if machine.spec.role.is_master() {
+                check_entry(&status, machine, "members", |entry| entry["voter"] == true)?;
+            }
+            if machine.spec.role.is_node() {
+                check_entry(&status, machine, "nodes", |_| true)?;
+            }
             Ok(())
         })
     }
@@ -246,6 +242,13 @@ impl Machine {
         }
         self.spawn_hactl(command.args(["--foreground", "--node-name", self.name()]))
     }
+}
+
+/// Fails unless a list of the cluster's status has an entry for the machine that passes `check`.
+fn check_entry(status: &Value, machine: &Machine, list: &str, check: fn(&Value) -> bool) -> Result<()> {
+    let mut entries = status[list].as_array().into_iter().flatten();
+    ensure!(entries.any(|entry| entry["name"] == machine.name() && check(entry)), "{list}: {}", status[list]);
+    Ok(())
 }
 
 /// Finds the join command for a role in the output of `init`, and returns what follows `hactl cluster`.
