@@ -89,8 +89,7 @@ impl<'a> PostgresTestWorkload<'a> {
     /// # Errors
     /// When a machine's log cannot be read.
     pub async fn attempts(&self) -> Result<Vec<Attempt>> {
-        let script = format!("cat {ATTEMPT_LOG}");
-        let logs = try_join_all(MACHINES.map(|machine| self.cluster.lab.shell(machine, &script))).await?;
+        let logs = self.shell_on_all(&format!("cat {ATTEMPT_LOG}")).await?;
         let mut attempts = self.ingress_attempts.lock().clone();
         // The last line may be incomplete.
         for line in logs.iter().flat_map(|log| log.split_inclusive('\n')).filter(|line| line.ends_with('\n')) {
@@ -107,16 +106,21 @@ impl<'a> PostgresTestWorkload<'a> {
         let pods = eventually("the API lists the pods", async || self.cluster.pods().await).await?;
         let script = "docker ps --all --quiet --filter label=hactl.io/pod-namespace=default | \
                       xargs -r docker inspect --format '{{.Name}} {{slice .Id 0 12}}, {{.State.Status}}, started {{.State.StartedAt}}'";
+        // A container that is removed between the two commands makes the second fail.
+        let list = async || self.shell_on_all(script).await;
+        let outputs = eventually("Docker lists the containers", list).await?;
         let mut containers = BTreeMap::new();
-        for machine in MACHINES {
-            // A container that is removed between the two commands makes the second fail.
-            let list = async || self.cluster.lab.shell(machine, script).await;
-            let lines = eventually("Docker lists the containers", list).await?;
+        for (machine, lines) in MACHINES.into_iter().zip(outputs) {
             for (name, state) in lines.lines().filter_map(|line| line.split_once(' ')) {
                 containers.insert(format!("{machine}{name}"), state.to_owned());
             }
         }
         Ok(Inventory { at: now(), pods: pods.into_iter().map(describe).collect(), containers })
+    }
+
+    /// Runs a script on all machines at once. Returns the outputs in the order of [`MACHINES`].
+    async fn shell_on_all(&self, script: &str) -> Result<Vec<String>> {
+        try_join_all(MACHINES.map(|machine| self.cluster.lab.shell(machine, script))).await
     }
 }
 
