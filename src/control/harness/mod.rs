@@ -6,7 +6,7 @@ pub(crate) mod extreme_objects;
 mod quarantine;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -67,10 +67,44 @@ pub struct ControllerTestHarness {
     checked: Option<(u64, Revision)>,
 }
 
+/// The fields of a harness that bootstrap changes, other than caches. Bootstrap is deterministic, so it runs only once.
+#[derive(Clone)]
+struct Bootstrap {
+    state: State,
+    index: u64,
+    seed: u64,
+    visits: BTreeMap<&'static str, u64>,
+    timers: BTreeMap<(usize, Key), Timestamp>,
+    checked: Option<(u64, Revision)>,
+}
+
+static BOOTSTRAP: LazyLock<Bootstrap> = LazyLock::new(|| {
+    let mut world = ControllerTestHarness::before_bootstrap();
+    let version = state::RaiseVersionOp { version: state::VERSION };
+    world.apply(&Command {
+        ops: vec![StoreTransactionOp { kind: Some(state::op::OpKind::RaiseVersion(version)) }],
+        ..Command::default()
+    });
+    world.become_leader();
+    world.settle();
+
+    let ControllerTestHarness { state, index, seed, visits, timers, checked, .. } = world;
+    Bootstrap { state, index, seed, visits, timers, checked }
+});
+
 impl ControllerTestHarness {
     /// Creates an empty cluster that has completed bootstrap.
     pub fn new() -> Self {
-        let mut world = Self {
+        let Bootstrap { state, index, seed, visits, timers, checked } = Bootstrap::clone(&BOOTSTRAP);
+        let mut world = Self { state, index, visits, timers, checked, ..Self::before_bootstrap() };
+        // The scheduler fills its cache now, so that it follows the changes of the test incrementally.
+        world.schedule();
+        world.seed = seed;
+        world
+    }
+
+    fn before_bootstrap() -> Self {
+        Self {
             state: State::default(),
             now: "2026-01-02T03:04:05Z".parse().expect("a time"),
             settings: Services {
@@ -80,7 +114,7 @@ impl ControllerTestHarness {
             index: 0,
             seed: 1,
             scheduler: Scheduler::default(),
-            index_cache: Arc::default(),
+            index_cache: Arc::new(PodIndexCache::with_min_objects(0)),
             visits: BTreeMap::new(),
             queue: BTreeSet::new(),
             timers: BTreeMap::new(),
@@ -90,15 +124,7 @@ impl ControllerTestHarness {
             broken_images: BTreeSet::new(),
             next_ip: 1,
             checked: None,
-        };
-        let version = state::RaiseVersionOp { version: state::VERSION };
-        world.apply(&Command {
-            ops: vec![StoreTransactionOp { kind: Some(state::op::OpKind::RaiseVersion(version)) }],
-            ..Command::default()
-        });
-        world.become_leader();
-        world.settle();
-        world
+        }
     }
 
     /// Creates a cluster with `count` Ready nodes, each with 4 CPUs, 8 GiB of memory and capacity for 110 pods.
