@@ -11,7 +11,7 @@
 //! **Invariant:** an incrementally updated index equals one that is built from scratch.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use imbl::OrdMap;
 use serde::Deserialize;
@@ -117,7 +117,8 @@ struct RoleBindingSubject {
 impl Default for RbacIndex {
     /// Returns the index of an empty state, which contains only the default roles and bindings.
     fn default() -> Self {
-        Self::from_state(&State::default())
+        static DEFAULT: LazyLock<RbacIndex> = LazyLock::new(|| RbacIndex::from_state(&State::default()));
+        Self::clone(&DEFAULT)
     }
 }
 
