@@ -18,7 +18,7 @@ use objects::apply::DetachedManagedFields;
 use objects::quarantine::{Quarantined, planted};
 use objects::schema::QuantityNormalization;
 use objects::size::MAX_STORED_DEPTH;
-use objects::typed::{DecodeError, TypedApiObject, TypedJson};
+use objects::typed::{DecodeError, TypedApiObject, TypedJson, parse_json};
 use objects::{FieldError, FieldErrorType, Kind, meta, quota};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Map, Value};
@@ -136,7 +136,7 @@ fn guarded<T>(record: &Record, parse: impl FnOnce() -> T) -> Result<T, Quarantin
 /// Parses a record as API clients see it: with `managedFields`, and without private annotations. Returns `None` if it
 /// is damaged or quarantined.
 pub(super) fn parse_public(record: &Record) -> Option<Value> {
-    guarded(record, || serde_json::from_slice(&record.json()).ok()).ok()?
+    guarded(record, || parse_json(&record.json()).ok()).ok()?
 }
 
 /// Deserializes a record as API clients see it, but without `managedFields`. Returns `None` if it is damaged, is
@@ -184,7 +184,7 @@ fn undecodable<T: TypedJson>(error: Quarantined) -> DecodeError {
 /// Fails if the record is damaged or quarantined. Its content is then unknown, so the caller must not allow or delete
 /// anything that the content might have prevented, and must go on with other objects.
 pub fn parse(record: &Record) -> Result<Value, DecodeError> {
-    match parse_with(record, |json| serde_json::from_slice(json)) {
+    match parse_with(record, parse_json) {
         Ok(parsed) => parsed.map_err(|error| damaged(record, &error)),
         Err(quarantined) => Err(DecodeError { type_name: "JSON", reason: quarantined.to_string() }),
     }
@@ -198,7 +198,7 @@ pub fn parse_complete(record: &Record) -> Result<Value, DecodeError> {
     let mut object = parse(record)?;
     if !record.managed_fields.is_empty() {
         let _scope = quarantine::suspect(record).enter();
-        let entries = serde_json::from_slice(&record.managed_fields).map_err(|error| damaged(record, &error))?;
+        let entries = parse_json(&record.managed_fields).map_err(|error| damaged(record, &error))?;
         meta::set(&mut object, &["metadata", "managedFields"], entries);
     }
     Ok(object)

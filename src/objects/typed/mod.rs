@@ -63,8 +63,18 @@ pub trait TypedJson: Clone + PartialEq {
     }
 }
 
+/// Parses JSON text like [`serde_json::from_slice`], but checks its UTF-8 in one pass, and uses the instance of the
+/// parser that is compiled in `serde_json`, which every profile optimizes.
+///
+/// # Errors
+/// Fails if the text is not UTF-8 or not JSON.
+pub fn parse_json(text: &[u8]) -> Result<Value, serde_json::Error> {
+    let text = std::str::from_utf8(text).map_err(<serde_json::Error as serde::de::Error>::custom)?;
+    text.parse()
+}
+
 fn parse(type_name: &'static str, text: &[u8]) -> Result<Value, DecodeError> {
-    serde_json::from_slice(text).map_err(|error| DecodeError { type_name, reason: error.to_string() })
+    parse_json(text).map_err(|error| DecodeError { type_name, reason: error.to_string() })
 }
 
 macro_rules! typed_json {
