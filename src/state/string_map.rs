@@ -167,7 +167,16 @@ impl<'a> StringMapIter<'a> {
     }
 
     fn length_prefixed(&mut self) -> Option<&'a [u8]> {
-        let length = usize::try_from(decode_varint(&mut self.0).ok()?).ok()?;
+        let length = match self.0 {
+            // Nearly every length fits in one byte.
+            [length @ 0..=0x7f, rest @ ..] => {
+                self.0 = rest;
+                usize::from(*length)
+            }
+            // `decode_varint` would allocate an error at the end of every scan.
+            [] => return None,
+            _ => usize::try_from(decode_varint(&mut self.0).ok()?).ok()?,
+        };
         let (text, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
         Some(text)
