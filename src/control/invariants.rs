@@ -132,7 +132,7 @@ fn quota_violations(state: &State, namespace: &str, events: &[&Arc<ChangeEvent>]
     }
     let mut found = Vec::new();
     for event in events {
-        let others = objects.iter().filter(|(by, _)| **by != &event.key);
+        let others = objects.iter().filter(|(by, _)| by.resource == "resourcequotas" && **by != &event.key);
         let quotas: Vec<_> =
             others.filter_map(|(by, record)| Some((*by, QuotaLimits::from_header(&record.header)?))).collect();
         put(&mut objects, &event.key, event.new.as_ref());
