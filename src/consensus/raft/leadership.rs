@@ -193,8 +193,8 @@ impl LeadershipWatcher {
     }
 
     fn is_only_voter(&self, metrics: &RaftMetrics<RaftTypes>) -> bool {
-        let mut voters = metrics.membership_config.voter_ids();
-        voters.next() == Some(self.id) && voters.next().is_none()
+        let mut voters = metrics.membership_config.membership().get_joint_config().iter().flatten();
+        voters.next() == Some(&self.id) && voters.all(|voter| *voter == self.id)
     }
 
     /// Advances the catch-up after a restart. openraft never restores `cluster_committed` from disk, so its first value
