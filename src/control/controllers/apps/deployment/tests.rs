@@ -274,6 +274,7 @@ proptest! {
             "rollingUpdate": { "maxSurge": surge, "maxUnavailable": unavailable } });
         let mut world = running(replicas, json!({ "strategy": strategy }));
         set_image(&mut world, "image:2");
+        let mut checked_revision = 0;
         for (i, queued) in turns.iter().enumerate() {
             if i == 150 {
                 set_image(&mut world, "image:3");
@@ -285,6 +286,11 @@ proptest! {
                 n if n < waiting.len() + work.len() => world.run_kubelet(&work[n - waiting.len()]),
                 _ => { world.schedule(); }
             }
+            if world.state.revision() == checked_revision {
+                continue;
+            }
+
+            checked_revision = world.state.revision();
             let (available, total) = available_and_total(&world);
             prop_assert!(total <= replicas + surge, "{total} of {replicas}+{surge}");
             prop_assert!(available >= replicas - unavailable, "{available} of {replicas}-{unavailable}");
