@@ -281,8 +281,14 @@ impl Peer for PeerService {
         self.require_member(&request)?;
         let at = request.get_ref().hash_at_revision;
         objects::quarantine::load(&request.get_ref().crash_log);
+        let crash_log = crate::quarantine::crash_log_for_peer(&self.config.data_dir).await;
+        if request.get_ref().fencing_only {
+            let incarnation = self.reporter.incarnation;
+            return Ok(Response::new(pb::MemberStatusResponse { incarnation, crash_log, ..Default::default() }));
+        }
+
         let mut response = self.reporter.local_status().await;
-        response.crash_log = crate::quarantine::crash_log_for_peer(&self.config.data_dir).await;
+        response.crash_log = crash_log;
         response.state_hash_at = self.consensus.hash_at(at).map(hash_check::format_hash).unwrap_or_default();
         let members = self.consensus.members();
         response.members = members.iter().map(|known| member_to_proto(&known.member)).collect();

@@ -40,10 +40,12 @@ const EPOCH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a TCP connection, after which a machine counts as down. It is short because it delays a master's start.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Requests the part of a member's status that fencing needs: its `incarnation` and its `crash_log`.
 async fn request_status(mut client: PeerRpcClient, address: &str) -> Result<pb::MemberStatusResponse, Option<Status>> {
+    let request = pb::MemberStatusRequest { fencing_only: true, ..Default::default() };
     let response = tokio::select! {
         biased;
-        response = client.member_status(pb::MemberStatusRequest::default()) => response.map_err(Some)?.into_inner(),
+        response = client.member_status(request) => response.map_err(Some)?.into_inner(),
         () = response_timeout(address) => return Err(None),
     };
     // A master that starts learns of quarantined objects here, before it processes any.
