@@ -50,6 +50,14 @@ pub struct CaKeySet {
     pub previous: Option<[String; 3]>,
 }
 
+/// The last result of [`list_certificates`] with its inputs. Computing it verifies one signature per certificate.
+#[derive(Default)]
+struct CertificateCache {
+    bundles: CaBundles,
+    own: Vec<(&'static str, String)>,
+    list: Vec<pb::CertificateInfo>,
+}
+
 base::thread_safe! {
     /// Holds this master's CAs, certificates and TLS configurations, and renews them while the master runs.
     pub struct CertificateManager {
@@ -72,6 +80,7 @@ base::thread_safe! {
         node_trust: watch::Sender<pb::Trust>,
         /// Serializes changes to the CAs and certificates.
         update_lock: Mutex<()>,
+        cache: Mutex<CertificateCache>,
     }
 }
 
@@ -109,6 +118,7 @@ impl CertificateManager {
             serving_cas: ArcSwap::new(serving_cas),
             clocks: Clocks::default(),
             update_lock: Mutex::default(),
+            cache: Mutex::default(),
             peer,
             api,
             dir,
@@ -324,7 +334,15 @@ impl CertificateManager {
 
     /// Lists this master's own certificates and the CAs that it trusts.
     pub fn certificates(&self) -> Vec<pb::CertificateInfo> {
-        list_certificates(&self.dir, &self.bundles(), &self.config.name, &MASTER_CERTIFICATES)
+        let bundles = self.bundles();
+        let own = read_certificates(&self.dir, &MASTER_CERTIFICATES);
+
+        let mut cache = self.cache.lock();
+        if cache.bundles != bundles || cache.own != own {
+            let list = list_certificates(&self.dir, &bundles, &self.config.name, &own);
+            *cache = CertificateCache { bundles, own, list };
+        }
+        cache.list.clone()
     }
 
     /// Waits for `duration`, or until shortly after the clock has jumped since it was `checked`.
@@ -457,8 +475,18 @@ fn renew(
     dir.write_certificate(file_name, &pem)
 }
 
-/// Lists the named certificates of a PKI directory and the trusted CAs, for display.
-fn list_certificates(dir: &PkiDir, bundles: &CaBundles, holder: &str, own: &[&str]) -> Vec<pb::CertificateInfo> {
+/// Returns the file name and the PEM text of each named certificate that can be read.
+fn read_certificates(dir: &PkiDir, file_names: &[&'static str]) -> Vec<(&'static str, String)> {
+    file_names.iter().filter_map(|&name| Some((name, dir.credential(name).ok()?.certificate_pem))).collect()
+}
+
+/// Lists the `own` certificates, as [`read_certificates`] returns them, and the trusted CAs, for display.
+fn list_certificates(
+    dir: &PkiDir,
+    bundles: &CaBundles,
+    holder: &str,
+    own: &[(&str, String)],
+) -> Vec<pb::CertificateInfo> {
     let file = |name: &str| dir.path().join(name).display().to_string();
     let info = |holder: &str, name: String, about: inspect::CertificateSummary, file: String| pb::CertificateInfo {
         holder: holder.to_owned(),
@@ -472,7 +500,7 @@ fn list_certificates(dir: &PkiDir, bundles: &CaBundles, holder: &str, own: &[&st
     };
     let mut all: Vec<_> = own
         .iter()
-        .filter_map(|file_name| Some((file_name, describe_certificate(dir, bundles, file_name).ok()?)))
+        .filter_map(|(name, pem)| Some((name, summarize(pem, bundle_for(name, bundles), name).ok()?)))
         .map(|(file_name, about)| info(holder, (*file_name).to_owned(), about, file(&format!("{file_name}.pem"))))
         .collect();
     for role in CaPurpose::ALL {
@@ -532,5 +560,5 @@ pub fn renew_offline(offline: &RenewalOptions, kubeconfig: &PathBuf) -> Result<V
     });
     base::fs::replace_private(kubeconfig, text)
         .map_err(|source| PkiError::File { path: kubeconfig.clone(), source })?;
-    Ok(list_certificates(&dir, &bundles, &config.name, &file_name))
+    Ok(list_certificates(&dir, &bundles, &config.name, &read_certificates(&dir, &file_name)))
 }
