@@ -174,8 +174,14 @@ fn may_replace(value: &str, fixed: &str) -> bool {
     is_same(value, fixed) || value.split_once(',').is_some_and(|(primary, _)| is_same(primary, fixed))
 }
 
-/// Parses all values. Each is first parsed alone, so that an error can name its origin.
+/// Parses all values. After a failure each is parsed alone, so that the error can name its origin.
 fn parse(explicit: &SettingValues) -> Result<Settings, SettingsError> {
+    let values = Vec::from_iter(explicit.iter().map(|(name, value)| (*name, value.text.as_str())));
+    let combined_error = match catalog::parse(&values) {
+        Ok(settings) => return Ok(settings),
+        Err(error) => error,
+    };
+
     for (&name, UnparsedSettingValue { text, origin }) in explicit {
         let Err(error) = catalog::parse(&[(name, text.as_str())]) else { continue };
         let invalid = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<InvalidSettingValue>());
@@ -184,7 +190,7 @@ fn parse(explicit: &SettingValues) -> Result<Settings, SettingsError> {
             None => error.into(),
         });
     }
-    Ok(catalog::parse(&Vec::from_iter(explicit.iter().map(|(name, value)| (*name, value.text.as_str()))))?)
+    Err(combined_error.into())
 }
 
 /// The validated [`Settings`] of a machine, to which it dereferences, with the origin of each value.
