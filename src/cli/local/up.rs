@@ -20,8 +20,8 @@ use crate::cli::client::{admin, api};
 use crate::cli::output::{ProgressLine, note, pluralize, print_warning};
 use crate::cli::{flags, local_dir, recovery_key};
 
-/// Interval between checks of a condition that `up` waits for.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between checks of a condition that `up` waits for. A check of the status commits a write.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How many lines of a failed process's log are shown.
 const TAIL_LINES: usize = 15;
 /// Lifetime of the join tokens that `up` creates. They are revoked right after use, and expire on their own if `up` is
