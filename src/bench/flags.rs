@@ -48,7 +48,7 @@ pub struct KeySpaceFlags {
 }
 
 /// Parses a duration flag like [`duration`], but also accepts zero (`0`, `0s`).
-fn duration_or_zero(text: &str) -> Result<Duration, InvalidSettingValue> {
+pub(crate) fn duration_or_zero(text: &str) -> Result<Duration, InvalidSettingValue> {
     match text.trim_end_matches(char::is_alphabetic) {
         "0" => Ok(Duration::ZERO),
         _ => duration(text),

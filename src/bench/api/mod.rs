@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use targets::ApiBenchResults;
 
 use super::etcd;
-use super::flags::LoadTestFlags;
+use super::flags::{LoadTestFlags, duration_or_zero};
 use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::kv::{self, run_name};
 use super::list;
@@ -44,7 +44,6 @@ use super::watch::WatchBenchArgs;
 
 /// Number of distinct keys for the direct writes to the store.
 const STORE_KEYS: u64 = 10_000;
-const WARM_UP: Duration = Duration::from_secs(1);
 
 /// Measure any Kubernetes API: creates, reads, informers, watches, memory, custom resources
 #[derive(Debug, clap::Args)]
@@ -75,6 +74,9 @@ pub struct ApiBenchArgs {
     /// Duration of each measurement, in seconds or as 10s, 1m
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
     duration: Duration,
+    /// Duration of the unmeasured load before each measurement
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration_or_zero)]
+    warm_up: Duration,
     /// The server's etcd (host:port, without TLS), to compare creates with direct writes; not needed for hactl
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',')]
     etcd: Vec<String>,
@@ -151,7 +153,7 @@ impl ApiBenchArgs {
             clients: self.connections,
             value_size: self.value_size,
             duration: self.duration,
-            warm_up: WARM_UP,
+            warm_up: self.warm_up,
             endpoints: Vec::new(),
             connections: Some(self.connections),
             output: None,
