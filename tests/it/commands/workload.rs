@@ -102,8 +102,16 @@ fn benchmarks_report_figures_and_clean_up() {
     let report = measure(&["watch", "--watchers", "40", "--connections", "4", "--rate", "20"]);
     assert_eq!(report["events_arrived"], report["events_expected"], "{report}");
     assert!(report["events_arrived"].as_u64() > Some(0), "{report}");
+    wait_for_namespaces(&local, &before);
+}
+
+/// These benchmarks use only the kubeconfig's server, so one master is enough.
+#[test]
+fn api_and_scheduler_benchmarks_report_figures_and_clean_up() {
+    let local = LocalTestCluster::up(1, 0);
+    let before = local.ok(&["get", "ns", "-o", "name"]);
     let file = local.dir().join("api.json");
-    let small = ["--connections", "4", "--objects", "600", "--rate", "50", "--duration", "1s"];
+    let small = ["--connections", "4", "--objects", "600", "--rate", "50", "--duration", "1s", "--warm-up", "0s"];
     let extra = ["--crds", "2", "--json", file.to_str().expect("a path")];
     let printed = bench::ok(&local.kubeconfig(), &[&["api"], &small[..], &extra].concat());
     for name in ["creates ", "create p99 ", "GETs ", "informer, list ", "informer, watch ", "watch p99 ", "resident "] {
@@ -125,6 +133,11 @@ fn benchmarks_report_figures_and_clean_up() {
     let printed = bench::ok(&local.kubeconfig(), &["schedule", "--nodes", "12", "--pods", "100"]);
     assert_eq!(printed.matches("(aim: ").count(), 4, "{printed}");
     assert!(!local.ok(&["get", "nodes", "-o", "name"]).contains("bench"));
+    wait_for_namespaces(&local, &before);
+}
+
+/// Waits until `hactl get ns -o name` prints the same as `before`.
+fn wait_for_namespaces(local: &LocalTestCluster, before: &str) {
     eventually("the namespaces are gone", || {
         let now = local.ok(&["get", "ns", "-o", "name"]);
         if now == before { Ok(()) } else { Err(now) }
