@@ -16,7 +16,6 @@ const PLAIN: [&str; 3] = ["correct-horse-battery", "staple-in-an-annotation", "t
 fn files_with(dir: &Path, found: &mut Vec<String>) {
     use base64::Engine;
     let encoded = PLAIN.map(|plain| regex::escape(&base64::engine::general_purpose::STANDARD_NO_PAD.encode(plain)));
-    // A plain search through the masters' reserve files takes a minute in a debug build.
     let needles = regex::bytes::Regex::new(&format!("{}|{}", PLAIN.join("|"), encoded.join("|"))).expect("a pattern");
     for entry in std::fs::read_dir(dir).expect("a directory").flatten() {
         let path = entry.path();
@@ -25,7 +24,9 @@ fn files_with(dir: &Path, found: &mut Vec<String>) {
             continue;
         }
         let bytes = std::fs::read(&path).unwrap_or_default();
-        if needles.is_match(&bytes) {
+        // A master's reserve file has 64 MiB of zeros. In a debug build, comparing is much faster than searching.
+        let is_blank = bytes == vec![0_u8; bytes.len()];
+        if !is_blank && needles.is_match(&bytes) {
             found.push(path.display().to_string());
         }
     }
