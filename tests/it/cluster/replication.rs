@@ -47,6 +47,11 @@ pub async fn list_all_objects(client: &kube::Client) -> BTreeMap<String, String>
 async fn every_master_reads_what_was_written_through_any() {
     let local = LocalTestCluster::up(3, 0);
     let masters = local.masters();
+    let mut readers: Vec<Api<ConfigMap>> = Vec::new();
+    for master in &masters {
+        readers.push(Api::default_namespaced(local.client(master).await));
+    }
+
     for writer in &masters {
         let through: Api<ConfigMap> = Api::default_namespaced(local.client(writer).await);
         let name = format!("written-through-{writer}");
@@ -54,9 +59,8 @@ async fn every_master_reads_what_was_written_through_any() {
         for round in 2..12 {
             let patch = json!({ "data": { "value": round.to_string() } });
             let written = through.patch(&name, &PatchParams::default(), &Patch::Merge(&patch)).await.expect("patch");
-            for reader in &masters {
-                let read: Api<ConfigMap> = Api::default_namespaced(local.client(reader).await);
-                let read = read.get(&name).await.expect("get");
+            for (reader, api) in masters.iter().zip(&readers) {
+                let read = api.get(&name).await.expect("get");
                 assert_eq!(read, written, "{reader} after a write through {writer}");
             }
         }
