@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::support::tools::TestToolsImage;
-use crate::support::{LocalTestCluster, kubectls, run, text};
+use crate::support::{KUBECTL_ENV, LocalTestCluster, kubectls, run, text};
 use crate::transcript::{KubectlCommandRecording, KubectlTranscriptCase};
 
 const RELEASES: &[&str] = &["1.29", "1.31", "1.33"];
@@ -70,6 +70,7 @@ impl<'a> Kubectl<'a> {
             .env("HOME", &self.home)
             .env("KUBECONFIG", &self.kubeconfig)
             .env("NODE", &self.node)
+            .envs(KUBECTL_ENV)
             .stdin(Stdio::null())
             .output()
             .expect("run sh");

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 use crate::support::tools::{IMAGE, TestToolsImage};
-use crate::support::{LocalTestCluster, eventually, kubectls, run, text};
+use crate::support::{KUBECTL_ENV, LocalTestCluster, eventually, kubectls, run, text};
 
 const POD: &str = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"two","labels":{"app":"two"}},"spec":{
     "terminationGracePeriodSeconds":0,"containers":[
@@ -34,7 +34,7 @@ struct KubectlWithContext<'a> {
 impl KubectlWithContext<'_> {
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(self.program);
-        command.args(["--context", self.context]).args(arguments);
+        command.args(["--context", self.context]).args(arguments).envs(KUBECTL_ENV);
         command.env("KUBECONFIG", self.local.kubeconfig()).env("HOME", self.local.dir()).stdin(Stdio::null());
         command
     }
