@@ -28,9 +28,11 @@ const RELEASES: &[&str] = &["1.29", "1.31", "1.33"];
 const COMMAND_TIMEOUT: &str = "300s";
 const EVENTUALLY: &str = "#!/bin/sh
 end=$(($(date +%s) + 120))
+tenths=1
 until \"$@\" >$HOME/last 2>&1; do
     [ $(date +%s) -le $end ] || { echo \"timed out: $*\"; cat $HOME/last; exit 1; } >&2
-    sleep 0.1
+    sleep $((tenths / 10)).$((tenths % 10))
+    [ $tenths -ge 16 ] || tenths=$((tenths * 2))
 done
 cat $HOME/last
 ";

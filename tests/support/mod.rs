@@ -283,20 +283,36 @@ pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Returns the pause before the next check of a wait. It grows, because many checks start a program, which takes CPU
-/// time from the cluster.
+/// Returns the shortest pause before the next check of a wait. It grows, because checks take CPU time from
+/// the cluster.
 fn poll_interval(since: Instant) -> Duration {
     (since.elapsed() / 10).clamp(Duration::from_millis(50), Duration::from_millis(500))
 }
 
 /// Polls `check` until it succeeds, and returns its value. Panics with the last error after the timeout.
-pub fn eventually<T, E: std::fmt::Display>(what: &str, mut check: impl FnMut() -> Result<T, E>) -> T {
+///
+/// A slow check is repeated less often: the pause grows to half of the time waited so far, and at most to 3 s.
+pub fn eventually<T, E: std::fmt::Display>(what: &str, check: impl FnMut() -> Result<T, E>) -> T {
+    poll(what, Duration::from_secs(3), check)
+}
+
+/// Like [`eventually`], but pauses for at most 500 ms. Use it if the wait is timed, if the state is transient, or if
+/// the check drives the test.
+pub fn eventually_promptly<T, E: std::fmt::Display>(what: &str, check: impl FnMut() -> Result<T, E>) -> T {
+    poll(what, Duration::ZERO, check)
+}
+
+fn poll<T, E: std::fmt::Display>(what: &str, max_backoff: Duration, mut check: impl FnMut() -> Result<T, E>) -> T {
     let since = Instant::now();
     loop {
+        let check_start = Instant::now();
         match check() {
             Ok(value) => return value,
             Err(reason) if since.elapsed() > WAIT_TIMEOUT => panic!("not within {WAIT_TIMEOUT:?}: {what}: {reason}"),
-            Err(_) => std::thread::sleep(poll_interval(since)),
+            Err(_) => {
+                let backoff = (check_start.elapsed() * 8).min(since.elapsed() / 2).min(max_backoff);
+                std::thread::sleep(poll_interval(since).max(backoff));
+            }
         }
     }
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, pod};
 use crate::support::tools::{IMAGE, TestToolsImage};
-use crate::support::{LocalTestCluster, eventually, run};
+use crate::support::{LocalTestCluster, eventually, eventually_promptly, run};
 
 const NODES: [&str; 2] = ["node-1", "node-2"];
 const HANDLE: &str = "disk";
@@ -89,7 +89,7 @@ impl CsiCluster<'_> {
 
     /// Serves the drivers' calls and the attachments until the JSONPath `template` of `what` equals `expected`.
     fn run_until(&mut self, what: &str, template: &str, expected: &str) {
-        eventually(&format!("{template} of {what} is {expected:?}"), || {
+        eventually_promptly(&format!("{template} of {what} is {expected:?}"), || {
             while let Ok(call) = self.paused.try_recv() {
                 self.kill_once(call.name, call.node, Some(call));
             }

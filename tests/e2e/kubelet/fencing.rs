@@ -10,8 +10,8 @@ use serde_json::json;
 
 use crate::fixtures::machine::{TestMachine, new_lab};
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, deployment, pod};
-use crate::support::eventually;
 use crate::support::tools::{IMAGE, TestToolsImage};
+use crate::support::{eventually, eventually_promptly};
 
 /// Records SIGTERM and ignores it, so that only SIGKILL releases the lock.
 const HOLD: &str = r#"exec perl -e '$SIG{TERM} = sub { open T, ">/shared/terminated" };
@@ -57,7 +57,7 @@ fn a_fenced_pod_never_runs_twice_at_once() {
     a.signal(ProcessSignal::Terminate).expect("signalled");
     assert!(a.wait_for_hactl_exit());
     let stopped = Instant::now();
-    eventually("the lease would have expired", || {
+    eventually_promptly("the lease would have expired", || {
         assert_eq!(kubectl.get("node/a", READY), "True");
         (stopped.elapsed() > Duration::from_secs(10)).then_some(()).ok_or("not yet")
     });

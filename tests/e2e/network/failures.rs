@@ -9,7 +9,7 @@ use super::gateway::GATEWAY;
 use super::lab::{NetworkNamespace, http_get};
 use super::services::wait_for_backends;
 use crate::fixtures::pods::READY;
-use crate::support::{HACTL, eventually, run};
+use crate::support::{HACTL, eventually, eventually_promptly, run};
 
 const TRIO: &str = "10.96.0.20:80";
 
@@ -44,7 +44,7 @@ pub fn floating_addresses_fail_over(Fixture { lab, a, b, c, router, .. }: &Fixtu
         let old = lab.holder(address);
         let since = Instant::now();
         harm(&old);
-        let new = eventually(address, || {
+        let new = eventually_promptly(address, || {
             Some(lab.holder(address)).filter(|new| !new.is_empty() && *new != old).ok_or("it stays")
         });
         println!("{address} went from {old} to {new} in {:.2?}", since.elapsed());

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::lab::NetworkTestLab;
-use crate::support::{HACTL, eventually};
+use crate::support::{HACTL, eventually, eventually_promptly};
 
 /// Prints the reasons of the problem conditions that are True, and of Ready.
 const TRUE_CONDITIONS: &str = "{.status.conditions[?(@.status=='True')].reason}";
@@ -18,7 +18,7 @@ fn status(lab: &NetworkTestLab) -> String {
 fn wait_for_status_lines(lab: &NetworkTestLab, lines: &[(&str, &str)]) {
     let started = Instant::now();
     for (beginning, part) in lines {
-        eventually(&format!("the status has {beginning:?} with {part:?}"), || {
+        eventually_promptly(&format!("the status has {beginning:?} with {part:?}"), || {
             let text = status(lab);
             if text.lines().any(|line| line.starts_with(beginning) && line.contains(part)) { Ok(()) } else { Err(text) }
         });

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, pod};
 use crate::support::tools::TestToolsImage;
-use crate::support::{LocalTestCluster, eventually, run, text};
+use crate::support::{LocalTestCluster, eventually, eventually_promptly, run, text};
 
 const MASTERS: [&str; 3] = ["master-1", "master-2", "master-3"];
 const NODE: &str = "node-1";
@@ -52,7 +52,7 @@ fn quarantine_running_pod(cluster: &LocalTestCluster, kubectl: &KubectlRunner, n
     // The master may abort before it responds.
     let _ = kubectl.try_run("annotate pod", &[name, &format!("note={marker}")]);
 
-    eventually("all masters serve, and the status names the pod", || {
+    eventually_promptly("all masters serve, and the status names the pod", || {
         for master in MASTERS {
             // A Table is built from the parsed pods.
             kubectl.try_run("get pods --request-timeout=5s --context", &[master])?;
