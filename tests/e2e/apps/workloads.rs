@@ -95,7 +95,10 @@ fn autoscaling_follows_load_and_a_pending_pod_is_explained() {
     kubectl.run("patch hpa web -p", &[r#"{"spec": {"behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}}}}"#]);
     kubectl.wait_for("pods -l app=web", "{.items}", "[]");
     kubectl.run("patch hpa web -p", &[r#"{"spec": {"behavior": {"scaleDown": {"stabilizationWindowSeconds": 300}}}}"#]);
-    let call = r#"while sleep 0.1; do perl -e 'socket S, 2, 1, 0; alarm 1; connect S, pack "SnC4x8", 2, 80, split /\./, $ENV{WEB_SERVICE_HOST}'; done"#;
+    // Ten connections per second, and several times the CPU that the pod requests.
+    let call = r#"perl -e '$SIG{ALRM} = sub {}; while (1) {
+        socket S, 2, 1, 0; alarm 1; connect S, pack "SnC4x8", 2, 80, split /\./, $ENV{WEB_SERVICE_HOST}; close S;
+        $work++ for 1..20000; select undef, undef, undef, 0.1 }'"#;
     kubectl
         .create(&[deployment(&pod("caller", call, json!({"resources": {"requests": {"cpu": "1m"}}}), json!({})), 1)]);
     kubectl.run("autoscale deployment caller --cpu-percent=10 --max=2", &[]);

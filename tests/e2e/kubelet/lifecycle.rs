@@ -20,9 +20,7 @@ fn container(name: &str, script: &str, more: Value) -> Value {
 
 /// Returns a script that runs until SIGTERM, and logs its start and its termination.
 fn run_until_sigterm(name: &str) -> String {
-    format!(
-        "trap 'echo {name} ends >> /log/order; exit 0' TERM; echo {name} begins >> /log/order; while :; do sleep 0.1; done"
-    )
+    format!("trap 'echo {name} ends >> /log/order; exit 0' TERM; echo {name} begins >> /log/order; sleep 100000 & wait")
 }
 
 fn exec(script: &str) -> Value {
