@@ -11,11 +11,14 @@ fn compose_starts_a_cluster_whose_services_outlive_a_node() {
     let machine = TestMachine::new(&lab, "c", 2);
     let engine = machine.docker_host();
     let data = machine.data_dir().display().to_string();
+    let compose = run("sh", &["-c", "docker compose version >&2 && echo docker compose || echo docker-compose"]);
+    // Repeated commands use Docker directly, because Compose is slow to start.
     let sh = |script: &str| {
         let begin = format!(
             "cd {}; export DOCKER_HOST={engine} HACTL_SOCKET={} HACTL_NODES={data}
-             compose='docker compose'; $compose version >/dev/null 2>&1 || compose=docker-compose
-             hactl() {{ $compose exec -T master-1 hactl \"$@\"; }}",
+             master() {{ docker ps -aq --filter label=com.docker.compose.service=master-1; }}
+             compose='{compose}'
+             hactl() {{ docker exec $(master) hactl \"$@\"; }}",
             env!("CARGO_MANIFEST_DIR"),
             engine.trim_start_matches("unix://"),
         );
@@ -32,12 +35,16 @@ fn compose_starts_a_cluster_whose_services_outlive_a_node() {
         {
             return Ok(());
         }
-        Err(output + &sh("$compose logs --tail 5"))
+        Err(output + &sh("for id in $(docker ps -aq); do docker logs --tail 5 $id 2>&1 || true; done"))
     });
-    let address = sh("hactl apply -f - <deploy/sample.yaml >&2; hactl get service sample | awk 'END { print $3 }'");
-    let all_four_answer = || {
-        let pages: Option<BTreeSet<_>> = (0..30).map(|_| machine.fetch(&format!("http://{address}"))).collect();
-        pages.filter(|pages| pages.len() == 4).ok_or("not all")
+    sh("$compose exec -T master-1 hactl apply -f - <deploy/sample.yaml");
+    let address = sh("hactl get service sample | awk 'END { print $3 }'");
+    let urls = format!(" http://{address}").repeat(30);
+    let curl = format!("curl -fsS --fail-early --max-time 5 -H 'Connection: close' -w '|' {urls}");
+    let all_four_answer = || -> Result<BTreeSet<String>, String> {
+        let output = machine.sh(&curl).map_err(|error| format!("{error:#}"))?;
+        let pages: BTreeSet<String> = output.split_terminator('|').map(str::to_owned).collect();
+        if pages.len() == 4 { Ok(pages) } else { Err(format!("{pages:?}")) }
     };
     let before = eventually("the Service answers", all_four_answer);
     sh("$compose kill node-2");
@@ -49,6 +56,6 @@ fn compose_starts_a_cluster_whose_services_outlive_a_node() {
             docker rm -f $(docker ps -q --filter "label=hactl.io/pod-name=$pod")
           done"#);
     eventually("new pods answer", || {
-        all_four_answer().and_then(|now| if now == before { Err("the old") } else { Ok(()) })
+        all_four_answer().and_then(|now| if now == before { Err("the old".to_owned()) } else { Ok(()) })
     });
 }
