@@ -1,16 +1,21 @@
 //! Clusters that the tests of one program share, each test in its own namespace.
 //!
-//! A cluster starts with its first test, and is removed when the program exits. If the program is killed, the lab's
-//! watchdog removes it.
+//! A cluster starts with its first test, and is removed when it is idle or the program exits. If the program is killed,
+//! the lab's watchdog removes it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use super::LocalTestCluster;
 use super::tools::TestToolsImage;
+
+/// The time after which an unused cluster has taken about as much CPU time as starting a new one.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The running clusters, by their numbers of masters and nodes.
 static CLUSTERS: Mutex<BTreeMap<(usize, usize), SharedCluster>> = Mutex::new(BTreeMap::new());
@@ -19,6 +24,7 @@ static HAS_FAILED: AtomicBool = AtomicBool::new(false);
 
 struct SharedCluster {
     local: LocalTestCluster,
+    last_used: Instant,
     /// Keeps the image from being replaced under a running node.
     _tools: Option<TestToolsImage>,
 }
@@ -31,16 +37,38 @@ impl SharedCluster {
         assert_eq!(status, 0, "failed to register the exit handler");
 
         let tools = (nodes > 0).then(TestToolsImage::load);
-        Self { local: LocalTestCluster::up(masters, nodes), _tools: tools }
+        let local = LocalTestCluster::up(masters, nodes);
+        std::thread::spawn(move || remove_when_idle((masters, nodes)));
+        Self { local, last_used: Instant::now(), _tools: tools }
+    }
+
+    fn stop(&self) {
+        if let Err(error) = self.local.lab.stop(HAS_FAILED.load(Ordering::SeqCst)) {
+            eprintln!("failed to remove the shared cluster: {error:#}");
+        }
+    }
+}
+
+fn remove_when_idle(size: (usize, usize)) {
+    loop {
+        std::thread::sleep(Duration::from_secs(1));
+        // The lock also keeps the program from exiting during the removal.
+        let mut clusters = CLUSTERS.lock();
+        let Some(cluster) = clusters.get_mut(&size) else { return };
+        if Arc::strong_count(&cluster.local.lab) > 1 {
+            cluster.last_used = Instant::now();
+        } else if cluster.last_used.elapsed() > IDLE_TIMEOUT {
+            cluster.stop();
+            clusters.remove(&size);
+            return;
+        }
     }
 }
 
 extern "C" fn remove_clusters() {
     let clusters = std::mem::take(&mut *CLUSTERS.lock());
     for cluster in clusters.into_values() {
-        if let Err(error) = cluster.local.lab.stop(HAS_FAILED.load(Ordering::SeqCst)) {
-            eprintln!("failed to remove the shared cluster: {error:#}");
-        }
+        cluster.stop();
     }
 }
 
