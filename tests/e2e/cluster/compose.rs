@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::fixtures::machine::{TestMachine, new_lab};
-use crate::support::{HACTL, eventually, run};
+use crate::support::{HACTL, eventually, eventually_promptly, run};
 
 #[test]
 fn compose_starts_a_cluster_whose_services_outlive_a_node() {
@@ -48,10 +48,10 @@ fn compose_starts_a_cluster_whose_services_outlive_a_node() {
     };
     let before = eventually("the Service answers", all_four_answer);
     sh("$compose kill node-2");
-    eventually("the node is not Ready", || {
+    eventually_promptly("the node is not Ready", || {
         sh("hactl get node node-2").contains("NotReady").then_some(()).ok_or("Ready")
     });
-    assert_eq!(eventually("its pods still answer", all_four_answer), before);
+    assert_eq!(eventually_promptly("its pods still answer", all_four_answer), before);
     sh(r#"for pod in $(hactl get pods -o wide | awk '/ node-2 / { print $1 }'); do
             docker rm -f $(docker ps -q --filter "label=hactl.io/pod-name=$pod")
           done"#);

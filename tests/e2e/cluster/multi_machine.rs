@@ -7,7 +7,7 @@ use lab::{Fault, Role};
 use serde_json::Value;
 
 use crate::fixtures::machine::{TestMachine, new_lab};
-use crate::support::{eventually, kubectl_default, text};
+use crate::support::{eventually, eventually_promptly, kubectl_default, text};
 
 fn pods(on: &TestMachine) -> Result<Vec<Value>, String> {
     let list = on.json(&["get", "pods"])?;
@@ -37,7 +37,7 @@ fn wait_for_distribution(on: &TestMachine, wanted: &[(&str, usize)]) -> Vec<Valu
 }
 
 fn wait_for_node_ready_status(on: &TestMachine, name: &str, wanted: &str) -> Value {
-    eventually(&format!("{name} has Ready={wanted}"), || {
+    eventually_promptly(&format!("{name} has Ready={wanted}"), || {
         let node = on.json(&["get", "node", name])?;
         let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let ready = conditions.iter().find(|condition| condition["type"] == "Ready").cloned().unwrap_or_default();

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use lab::{Backend, Lab};
 
 use crate::support::tools::{IMAGE, TestToolsImage};
-use crate::support::{HACTL, LocalTestCluster, eventually, run, text};
+use crate::support::{HACTL, LocalTestCluster, eventually, eventually_promptly, run, text};
 
 /// An htpasswd file with the user `puller` and the password `swordfish`.
 const USERS: &str = "puller:$2y$05$8ebQoU7WkrtW97LgV19oZeixIdyHAIxh9jgNppBWwv5HJ.3akOYa.\n";
@@ -89,7 +89,7 @@ fn apply(local: &LocalTestCluster, objects: &str) {
 
 /// Waits until the pod reports an image pull error that contains `why`.
 fn wait_for_pull_error(local: &LocalTestCluster, pod: &str, why: &str) {
-    eventually(&format!("{pod} waits"), || {
+    eventually_promptly(&format!("{pod} waits"), || {
         let waiting =
             local.kubectl(&["get", "pod", pod, "-o", "jsonpath={.status.containerStatuses[0].state.waiting}"]);
         let reason = ["ErrImagePull", "ImagePullBackOff"].iter().any(|reason| waiting.contains(reason));
