@@ -28,7 +28,7 @@ HACTL = $(CARGO_TARGET_DIR)/$(PROFILE)/hactl
 BUILD_debug = cargo build --locked --bin hactl
 BUILD_release = cargo build --locked --release --package hactl --bin hactl
 MINUTES_debug = 20
-MINUTES_release = 50
+MINUTES_release = 30
 # The cluster's processes need root, because they use Docker and write firewall rules.
 ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 
