@@ -33,8 +33,9 @@ fn all_sources() -> Vec<PathBuf> {
     found
 }
 
-/// The workspace crates on which each crate may depend.
+/// The workspace crates on which each crate may depend, besides `problem`.
 const MAY_IMPORT: &[(&str, &[&str])] = &[
+    ("problem", &[]),
     ("base", &[]),
     ("objects", &[]),
     ("routing", &[]),
@@ -96,7 +97,7 @@ fn crate_dependencies_follow_the_layering() {
         let dependencies = dependencies(manifest);
         if let Some((_, allowed)) = MAY_IMPORT.iter().find(|(known, _)| known == name) {
             for import in dependencies.iter().filter(|import| ours.contains(import.as_str())) {
-                assert!(allowed.contains(&import.as_str()), "{name} must not import {import}");
+                assert!(import == "problem" || allowed.contains(&import.as_str()), "{name} must not import {import}");
             }
         }
         for (heavy, homes) in ONLY_IN {
