@@ -237,6 +237,8 @@ impl TlsListener {
         );
         let limiter = TlsHandshakeLimiter::new(self.profile.metric_label("api-handshakes"), limits.handshakes);
         let connections = TaskTracker::new();
+        let draining = CancellationToken::new();
+        let drain_guard = draining.clone().drop_guard();
         loop {
             let accepted = tokio::select! {
                 () = shutdown.cancelled() => break,
@@ -261,7 +263,7 @@ impl TlsListener {
             let identifier = self.identifier.clone();
             let limiter = limiter.clone();
             let handlers = handlers.clone();
-            let shutdown = shutdown.clone();
+            let draining = draining.clone();
             let profile = self.profile;
             connections.spawn(async move {
                 let handshake =
@@ -276,13 +278,15 @@ impl TlsListener {
                 let runtime = handlers.bulk.clone().filter(|_| is_bulk);
                 let evicted = registration.evicted.clone();
                 let accepted = AcceptedConnection { stream, from, registration };
-                let served = serve_connection(accepted, identifier, handlers, limits, profile, shutdown);
+                let served = serve_connection(accepted, identifier, handlers, limits, profile, draining);
                 run_on(runtime, evicted.run_until_cancelled_owned(Box::pin(served))).await;
             });
         }
 
-        // A refused client tries another master at once. In the backlog it would wait, and then be reset.
+        // The port closes before its connections. A client that reconnects is then refused, and tries another master at
+        // once. In the backlog it would be reset, and fail a second time.
         drop(self.listener);
+        drop(drain_guard);
         connections.close();
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, connections.wait()).await;
     }

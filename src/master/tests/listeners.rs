@@ -117,6 +117,35 @@ async fn shedding_closes_open_connections_and_accepts_new_ones() {
 }
 
 #[tokio::test]
+async fn at_shutdown_the_port_closes_before_its_connections() {
+    let peers = peers();
+    let port = peers.port(ListenerConnectionLimits::for_peer_port()).await;
+    let address = port.address().expect("bound").to_string();
+    let stop = CancellationToken::new();
+    let mut accepting = Box::pin(port.serve(handlers(None), stop.clone()));
+
+    let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
+    let stream = tokio::select! {
+        stream = connect_tls(&transport, &address, &peers.name, peers.client.clone(), TIMEOUT) => stream,
+        () = &mut accepting => panic!("the port has closed"),
+    };
+    let io = TokioIo::new(stream.expect("connected"));
+    let (mut sender, connection) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.expect("handshake");
+    let connection = tokio::spawn(connection);
+
+    // As on a busy machine, the connection's task runs before the accept loop does. A GOAWAY takes two round trips.
+    stop.cancel();
+    for _ in 0..3 {
+        let request = Request::get("https://hactl/").body(Body::empty()).expect("a request");
+        sender.send_request(request).await.expect("the connection serves while the port is open");
+    }
+
+    accepting.await;
+    assert!(tokio::time::timeout(TIMEOUT, connection).await.is_ok(), "the connection stays open");
+}
+
+#[tokio::test]
 async fn a_stalled_handshake_blocks_no_other_client() {
     let peers = peers();
     // The handshake timeout is too long to free the permit during the test.
