@@ -165,21 +165,15 @@ fn store_limits(settings: &ResolvedSettings) -> Result<master::StoreLimits> {
         disk_reserve: settings.disk_reserve,
         disk_slow: settings.disk_slow_threshold,
         log_entries: settings.raft_log_entries,
-        log_bytes: settings.raft_log_bytes,
-        batch_bytes: settings.raft_batch_bytes,
         history: settings.history_retention,
         history_bytes: settings.history_bytes,
         quota: settings.store_quota,
+        ..master::StoreLimits::default()
     };
     settings.require(
         limits.history >= Duration::from_secs(300),
         setting!(history_retention),
         "must be at least 5m: clients resume from resource versions of that age",
-    )?;
-    settings.require(
-        (64 << 10..=8 << 20).contains(&limits.batch_bytes),
-        setting!(raft_batch_bytes),
-        "must be from 64KiB to 8MiB: each log entry is sent to the other masters in one message",
     )?;
     settings.require(
         limits.log_entries >= 100,
@@ -196,27 +190,17 @@ fn api_limits(settings: &ResolvedSettings) -> Result<(master::ApiServerLimits, m
         |count: usize, setting: &SettingDefinition| settings.require(count > 0, setting, ZERO).map(|()| count);
     let streams = settings.http2_max_streams_per_connection;
     settings.require(streams > 0, setting!(http2_max_streams_per_connection), ZERO)?;
+    let in_flight = positive(settings.max_requests_inflight, setting!(max_requests_inflight))?;
     let requests = master::ApiServerLimits {
-        body_bytes: usize::try_from(settings.api_body).context("api-body is too large")?,
-        large_bodies: positive(settings.api_large_bodies, setting!(api_large_bodies))?,
-        requests: positive(settings.max_requests_inflight, setting!(max_requests_inflight))?,
-        requests_per_user: positive(settings.max_requests_inflight_per_user, setting!(max_requests_inflight_per_user))?,
-        requests_system: positive(settings.max_requests_inflight_system, setting!(max_requests_inflight_system))?,
-        administrators: positive(settings.api_administrators, setting!(api_administrators))?,
-        watches: positive(settings.api_watches, setting!(api_watches))?,
-        watches_per_user: positive(settings.api_watches_per_user, setting!(api_watches_per_user))?,
-        logs: positive(settings.api_streaming_sessions, setting!(api_streaming_sessions))?,
-        logs_per_user: positive(settings.api_streaming_sessions_per_user, setting!(api_streaming_sessions_per_user))?,
+        requests: in_flight,
+        requests_per_user: in_flight.div_ceil(2),
+        ..master::ApiServerLimits::default()
     };
     let port = master::ListenerConnectionLimits {
         connections: positive(settings.api_connections, setting!(api_connections))?,
         connections_per_address: positive(settings.api_connections_per_address, setting!(api_connections_per_address))?,
-        handshakes: positive(settings.api_handshakes, setting!(api_handshakes))?,
-        handshake_timeout: settings.api_handshake_timeout,
-        header_timeout: settings.api_header_timeout,
-        idle_timeout: settings.api_idle_timeout,
-        stall_timeout: settings.api_stall_timeout,
         streams,
+        ..master::ListenerConnectionLimits::default()
     };
     Ok((requests, port))
 }

@@ -1,5 +1,5 @@
-//! Limits on concurrent requests, per user and in total; the counterpart of `--max-requests-inflight`. Each limit is a
-//! named setting, and `/metrics` shows its value, usage and rejections under that name.
+//! Limits on concurrent requests, per user and in total; the counterpart of `--max-requests-inflight`. Each limit has a
+//! name, and `/metrics` shows its value, usage and rejections under that name.
 //!
 //! - Health and version requests are never limited, because they do not wait for anything.
 //! - Nodes, and administrators who read status or metrics, use reserved permits first and shared permits next.
@@ -36,31 +36,33 @@ use crate::response::status::{Result, StatusError};
 /// Maximum number of requests that wait for a read index because their token is not valid in the local state.
 const MAX_TOKEN_RECHECKS: usize = 128;
 
-/// The size and concurrency limits of the API server, configured by the settings that the fields name.
+// What the pools count, in the words of a rejection.
+const REQUESTS: &str = "in-flight requests (setting max-requests-inflight)";
+const WATCHES: &str = "watches";
+const STREAMS: &str = "streaming sessions";
+
+/// The API server's size and concurrency limits. `docs/reference/api-limits.md` lists the defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ApiServerLimits {
-    /// Maximum size of a request body, in bytes (`api-body`).
+    /// Maximum size of a request body, in bytes.
     pub body_bytes: usize,
-    /// Maximum number of in-flight requests with a body over 64 KiB (`api-large-bodies`). One user may hold half of
-    /// them.
+    /// Maximum number of in-flight requests with a body over 64 KiB. One user may hold half of them.
     pub large_bodies: usize,
     /// Maximum number of in-flight requests (`max-requests-inflight`).
     pub requests: usize,
-    /// Maximum number of in-flight requests of one user (`max-requests-inflight-per-user`).
+    /// Maximum number of in-flight requests of one user.
     pub requests_per_user: usize,
-    /// Additional in-flight requests reserved for nodes and for administrators' status reads
-    /// (`max-requests-inflight-system`).
+    /// Additional in-flight requests reserved for nodes and for administrators' status reads.
     pub requests_system: usize,
-    /// Number of extra permits that administrators get in each exhausted pool (`api-administrators`).
+    /// Number of extra permits that administrators get in each exhausted pool.
     pub administrators: usize,
-    /// Maximum number of open watches (`api-watches`).
+    /// Maximum number of open watches.
     pub watches: usize,
-    /// Maximum number of open watches of one user (`api-watches-per-user`).
+    /// Maximum number of open watches of one user.
     pub watches_per_user: usize,
-    /// Maximum number of open streams to nodes: followed logs, exec, attach and port-forward
-    /// (`api-streaming-sessions`).
+    /// Maximum number of open streams to nodes: followed logs, exec, attach and port-forward.
     pub logs: usize,
-    /// Maximum number of open streams to nodes of one user (`api-streaming-sessions-per-user`).
+    /// Maximum number of open streams to nodes of one user.
     pub logs_per_user: usize,
 }
 
@@ -94,7 +96,7 @@ struct PoolState {
     counts: Mutex<ConcurrencyPermitCounts>,
 }
 
-/// One concurrency limit, with the name of its setting and its metrics.
+/// One concurrency limit, with its name and its metrics.
 #[derive(Debug)]
 struct ConcurrencyLimit {
     setting: &'static str,
@@ -104,7 +106,7 @@ struct ConcurrencyLimit {
 }
 
 impl ConcurrencyLimit {
-    /// Creates a limit from a setting name and a maximum. A limit with an empty name exports no metrics.
+    /// Creates a limit from a name and a maximum. A limit with an empty name exports no metrics.
     fn new((setting, max): (&'static str, usize)) -> Self {
         if setting.is_empty() {
             return Self { setting, max, used: metrics::Gauge::noop(), rejected: metrics::Counter::noop() };
@@ -128,7 +130,7 @@ struct ConcurrencyPermitCounts {
     per_key: HashMap<String, usize>,
 }
 
-/// The error for a permit that was denied. It holds the name of the setting whose limit was reached.
+/// The error for a permit that was denied. It holds the name of the limit that was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConcurrencyLimitError(pub &'static str);
 
@@ -141,7 +143,7 @@ pub struct InflightPermit {
 }
 
 impl PermitPool {
-    /// Creates a pool from a total limit and a per-key limit, each with the setting name under which `/metrics` shows
+    /// Creates a pool from a total limit and a per-key limit, each with the name under which `/metrics` shows
     /// it. A limit with an empty name exports no metrics.
     pub fn new(all: (&'static str, usize), each: (&'static str, usize)) -> Self {
         Self::with_system(all, each, ("", 0))
@@ -157,7 +159,7 @@ impl PermitPool {
     /// Acquires a permit for `key` without waiting.
     ///
     /// # Errors
-    /// Fails with the name of the setting whose limit is reached.
+    /// Fails with the name of the limit that is reached.
     pub fn try_acquire(&self, key: &str) -> Result<InflightPermit, ConcurrencyLimitError> {
         let mut counts = self.lock_counts();
         let of_key = counts.per_key.get(key).copied().unwrap_or(0);
@@ -247,7 +249,7 @@ pub(crate) struct InflightLimiter {
     /// Permits for token rechecks. They are separate from `requests`, so that invalid tokens take no capacity from
     /// authenticated users.
     token_rechecks: PermitPool,
-    /// Extra permits for administrators when another pool is exhausted, keyed by that pool's setting name.
+    /// Extra permits for administrators when another pool is exhausted, keyed by that pool's name.
     administrators: PermitPool,
 }
 
@@ -300,8 +302,7 @@ impl InflightLimiter {
     /// # Errors
     /// 429 if too many large bodies are in flight.
     pub fn acquire_large_body(&self, user: &UserIdentity) -> Result<InflightPermit> {
-        // The per-user limit is half of the total and has no setting of its own.
-        self.acquire_from(&self.large_bodies, user).map_err(|_| limit_error(ConcurrencyLimitError("api-large-bodies")))
+        self.admit(&self.large_bodies, "requests with a large body", user)
     }
 
     /// Acquires a permit for an additional stream to a pod within a request, such as a forwarded connection.
@@ -309,7 +310,7 @@ impl InflightLimiter {
     /// # Errors
     /// 429 if too many streams are open.
     pub fn acquire_stream(&self, user: &UserIdentity) -> Result<InflightPermit> {
-        self.acquire_from(&self.logs, user).map_err(limit_error)
+        self.admit(&self.logs, STREAMS, user)
     }
 
     /// Acquires the permits that a request needs. `is_upgrade` is true if the request asks for a protocol upgrade.
@@ -327,21 +328,31 @@ impl InflightLimiter {
             return Ok(RequestConcurrencyPermits::default());
         }
         let system = if is_system(route, user) { self.requests.try_acquire_system() } else { None };
-        let request = Some(system.map_or_else(|| self.acquire_from(&self.requests, user), Ok).map_err(limit_error)?);
+        let request = Some(system.map_or_else(|| self.admit(&self.requests, REQUESTS, user), Ok)?);
         let long = match route {
-            RequestInfo::Resource(resource) if resource.verb == "watch" => Some(&self.watches),
+            RequestInfo::Resource(resource) if resource.verb == "watch" => Some((&self.watches, WATCHES)),
             RequestInfo::Resource(resource) if resource.subresource == "log" && query.flag("follow") => {
-                Some(&self.logs)
+                Some((&self.logs, STREAMS))
             }
-            RequestInfo::Resource(resource) if resource.opens_stream() => Some(&self.logs),
-            RequestInfo::Resource(_) if is_upgrade => Some(&self.logs),
+            RequestInfo::Resource(resource) if resource.opens_stream() => Some((&self.logs, STREAMS)),
+            RequestInfo::Resource(_) if is_upgrade => Some((&self.logs, STREAMS)),
             RequestInfo::NonResource { path, .. } if path.starts_with(CLUSTER_API_PREFIX) => {
-                query.flag("watch").then_some(&self.watches)
+                query.flag("watch").then_some((&self.watches, WATCHES))
             }
             _ => None,
         };
-        let long = long.map(|pool| self.acquire_from(pool, user).map_err(limit_error)).transpose()?;
+        let long = long.map(|(pool, what)| self.admit(pool, what, user)).transpose()?;
         Ok(RequestConcurrencyPermits { request, long_running: long })
+    }
+
+    /// Acquires a permit, or returns a 429 that says whose limit on `what` is reached.
+    fn admit(&self, pool: &PermitPool, what: &str, user: &UserIdentity) -> Result<InflightPermit> {
+        self.acquire_from(pool, user).map_err(|full| {
+            let owner = if full.0 == pool.0.total.setting { "master" } else { "user" };
+            StatusError::too_many_requests(format!(
+                "too many requests, please try again later: this {owner}'s limit on {what} is reached"
+            ))
+        })
     }
 
     fn acquire_from(&self, pool: &PermitPool, user: &UserIdentity) -> Result<InflightPermit, ConcurrencyLimitError> {
@@ -390,13 +401,6 @@ fn is_system(route: &RequestInfo, user: &UserIdentity) -> bool {
             user.is_in_group(MASTERS_GROUP) && is_node_read
         }
     }
-}
-
-fn limit_error(full: ConcurrencyLimitError) -> StatusError {
-    let setting = full.0;
-    StatusError::too_many_requests(format!(
-        "too many requests, please try again later: the limit `{setting}` of this master is reached"
-    ))
 }
 
 /// Keeps a guard alive until the response body has been handed to the connection or dropped. A panic while the body is

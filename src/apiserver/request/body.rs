@@ -50,7 +50,7 @@ impl std::ops::Deref for BufferedRequestBody {
 /// Reads the whole body, and moves the request to the worker pool if the body or the object that it names is large.
 ///
 /// # Errors
-/// 413 for a body beyond the setting `api-body`, 429 when too many large requests are in progress.
+/// 413 for a body beyond the size limit, 429 when too many large requests are in progress.
 pub async fn read(call: &RequestContext, body: Body) -> Result<BufferedRequestBody> {
     let buffered = read_for_user(&call.server, &call.user, body).await?;
     let is_named = !call.resource.name.is_empty();
@@ -104,7 +104,7 @@ async fn collect(server: &ApiServer, user: &UserIdentity, mut body: Body) -> Res
         let Ok(part) = frame.into_data() else { continue };
         let length = buffered.bytes.len() + part.len();
         if length > bytes_max {
-            let reason = format!("Request entity too large: limit is {bytes_max} (setting api-body)");
+            let reason = format!("Request entity too large: limit is {bytes_max}");
             return Err(StatusError::too_large(reason));
         }
         if length > LARGE_BODY_BYTES && buffered.permit.is_none() {

@@ -1,4 +1,5 @@
 //! The struct that defines all settings. To add a setting, add a field and use it in [`config`](crate::config).
+//! A limit is a setting only if Kubernetes, etcd or k3s has a counterpart, or users have a reason to change it.
 //!
 //! - The doc comment, a single paragraph, is the help text.
 //! - `value_parser` is a function of [`units`]. Sizes are in bytes, CPU amounts in millicores, percentages 0 to 100.
@@ -152,13 +153,6 @@ pub struct Settings {
     /// retained for lagging masters.
     #[arg(long, default_value = "10000", value_parser = units::count::<u64>)]
     pub raft_log_entries: u64,
-    /// Size of the Raft log after which the state is flushed and the log is compacted; at most half is retained for
-    /// lagging masters.
-    #[arg(long, default_value = "64MiB", value_parser = units::size)]
-    pub raft_log_bytes: u64,
-    /// Maximum size of a batch of writes in one Raft log entry, 64KiB to 8MiB; a larger write gets its own entry.
-    #[arg(long, default_value = "2MiB", value_parser = units::size)]
-    pub raft_batch_bytes: u64,
     /// How long old versions of objects stay readable, for resumed watches and paginated lists; at least 5m.
     #[arg(long, default_value = "5m", value_parser = units::duration)]
     pub history_retention: Duration,
@@ -229,40 +223,10 @@ pub struct Settings {
     /// Number of rotated audit log files to keep.
     #[arg(long, default_value = "10", value_parser = units::count::<u32>)]
     pub audit_log_maxbackup: u32,
-    /// Maximum size of a request body; a larger one gets 413.
-    #[arg(long, default_value = "3MiB", value_parser = units::size)]
-    pub api_body: u64,
-    /// Maximum in-flight requests with a body over 64 KiB; one user may use half of them.
-    #[arg(long, default_value = "100", value_parser = units::count::<usize>)]
-    pub api_large_bodies: usize,
-    /// Maximum in-flight user requests; further ones get 429 with `Retry-After`. Watches and followed logs are counted
-    /// separately.
+    /// Maximum in-flight user requests; further ones get 429 with `Retry-After`. One user may use half of them. Watches
+    /// and followed logs are counted separately (docs/reference/api-limits.md).
     #[arg(long, default_value = "600", value_parser = units::count::<usize>)]
     pub max_requests_inflight: usize,
-    /// Maximum in-flight requests per user. In all per-user limits, the ServiceAccounts of a namespace count as one
-    /// user.
-    #[arg(long, default_value = "300", value_parser = units::count::<usize>)]
-    pub max_requests_inflight_per_user: usize,
-    /// In-flight requests reserved, in addition to `max-requests-inflight`, for nodes and for administrators reading
-    /// nodes, status and metrics.
-    #[arg(long, default_value = "200", value_parser = units::count::<usize>)]
-    pub max_requests_inflight_system: usize,
-    /// Number of requests, watches, sessions and large bodies (each) reserved for administrators (group
-    /// `system:masters`) in addition to all other limits, so that they keep access under overload.
-    #[arg(long, default_value = "20", value_parser = units::count::<usize>)]
-    pub api_administrators: usize,
-    /// Maximum open watches.
-    #[arg(long, default_value = "20000", value_parser = units::count::<usize>)]
-    pub api_watches: usize,
-    /// Maximum open watches per user.
-    #[arg(long, default_value = "12000", value_parser = units::count::<usize>)]
-    pub api_watches_per_user: usize,
-    /// Maximum streaming sessions: followed logs, exec, attach, port-forward and upgraded proxy connections.
-    #[arg(long, default_value = "1000", value_parser = units::count::<usize>)]
-    pub api_streaming_sessions: usize,
-    /// Maximum streaming sessions per user.
-    #[arg(long, default_value = "200", value_parser = units::count::<usize>)]
-    pub api_streaming_sessions_per_user: usize,
     /// Maximum open connections to the API. At this limit a new connection replaces one that is not authenticated.
     #[arg(long, default_value = "10000", value_parser = units::count::<usize>)]
     pub api_connections: usize,
@@ -272,23 +236,6 @@ pub struct Settings {
     /// Maximum concurrent requests, watches and node streams per HTTP/2 connection.
     #[arg(long, default_value = "2000", value_parser = units::count::<u32>)]
     pub http2_max_streams_per_connection: u32,
-    /// Maximum concurrent TLS handshakes; one address may use half of them, and further ones are queued. A client that
-    /// stalls for more than 100 ms is no longer counted.
-    #[arg(long, default_value = "256", value_parser = units::count::<usize>)]
-    pub api_handshakes: usize,
-    /// Timeout for a TLS handshake.
-    #[arg(long, default_value = "10s", value_parser = units::duration)]
-    pub api_handshake_timeout: Duration,
-    /// Timeout for receiving a request's headers, or the first request of a connection.
-    #[arg(long, default_value = "30s", value_parser = units::duration)]
-    pub api_header_timeout: Duration,
-    /// Timeout for connections without an open request.
-    #[arg(long, default_value = "5m", value_parser = units::duration)]
-    pub api_idle_timeout: Duration,
-    /// Timeout after which a connection whose client reads none of a response is closed; watches and followed logs may
-    /// pause.
-    #[arg(long, default_value = "1m", value_parser = units::duration)]
-    pub api_stall_timeout: Duration,
 
     /// The Docker engine that runs the pods. If it is not set, a new node takes it from `DOCKER_HOST` or the Docker
     /// context.

@@ -92,7 +92,7 @@ fn errors_in_the_config_file_name_their_line() {
         ("node_cpu: 2\n", "did you mean `node-cpu`?"),
         ("event-ttl: soon\n", "hactl.yaml:1: event-ttl = \"soon\": it must begin with a number; write for example 5s"),
         ("\nnode-memory: 12\n", "hactl.yaml:2: node-memory = \"12\": a size needs a unit"),
-        ("api-watches-per-user: 1\napi-watches: x\n", "hactl.yaml:2: api-watches = \"x\""),
+        ("api-connections-per-address: 1\napi-connections: x\n", "hactl.yaml:2: api-connections = \"x\""),
         ("log: ''\n", "hactl.yaml:1: log = \"\": it is empty"),
         ("logging-format: xml\n", "one of text, json"),
         ("node-cpu: [1]\n", "hactl.yaml:1: node-cpu must be one value"),

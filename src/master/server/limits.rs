@@ -12,22 +12,22 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// The connection limits and timeouts of one port. The `api-*` settings configure them for the API port.
+/// The connection limits and timeouts of one port. The defaults are those of the API port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListenerConnectionLimits {
     /// Maximum number of open connections (`api-connections`).
     pub connections: usize,
     /// Maximum number of open connections from one IP address (`api-connections-per-address`).
     pub connections_per_address: usize,
-    /// Maximum number of concurrent TLS handshakes (`api-handshakes`). One IP address may use half of them.
+    /// Maximum number of concurrent TLS handshakes. One IP address may use half of them.
     pub handshakes: usize,
-    /// Timeout for a TLS handshake (`api-handshake-timeout`).
+    /// Timeout for a TLS handshake.
     pub handshake_timeout: Duration,
-    /// Timeout for receiving a request's headers, and for a connection's first request (`api-header-timeout`).
+    /// Timeout for receiving a request's headers, and for a connection's first request.
     pub header_timeout: Duration,
-    /// A connection without a request for this long is closed (`api-idle-timeout`).
+    /// A connection without a request for this long is closed.
     pub idle_timeout: Duration,
-    /// A connection whose client reads nothing of a response for this long is closed (`api-stall-timeout`).
+    /// A connection whose client reads nothing of a response for this long is closed.
     pub stall_timeout: Duration,
     /// Maximum number of concurrent requests, watches and node streams on one connection
     /// (`http2-max-streams-per-connection`).

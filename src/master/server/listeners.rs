@@ -534,7 +534,7 @@ async fn serve_connection(
         }
         () = stalls.stalled_for(limits.stall_timeout) => {
             metrics::counter!("hactl_api_stalled_total").increment(1);
-            tracing::info!("closing connection: client is not reading the response (setting api-stall-timeout)");
+            tracing::info!("closing connection: client is not reading the response");
             return;
         }
         () = shutdown.cancelled() => {

@@ -1,5 +1,5 @@
 //! Detects clients that stop reading, so that their responses do not stay in memory forever. A connection is closed
-//! when a response or the socket makes no progress for `api-stall-timeout`.
+//! when a response or the socket makes no progress for the port's `stall_timeout`.
 //!
 //! ```text
 //! finite response (a list, an object)  ─▶ body:     64 KiB at a time, as HTTP/2's window allows ─┐

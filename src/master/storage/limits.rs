@@ -1,4 +1,4 @@
-//! Configurable limits of the replicated store and of its disk.
+//! Limits of the replicated store and of its disk.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ pub struct StoreLimits {
     pub disk_slow: Duration,
     /// Number of Raft log entries after which a snapshot is taken and the log is truncated (`raft-log-entries`).
     pub log_entries: u64,
-    /// Size of the Raft log, in bytes, after which a snapshot is taken and the log is truncated (`raft-log-bytes`).
+    /// Size of the Raft log, in bytes, after which a snapshot is taken and the log is truncated.
     pub log_bytes: u64,
-    /// Maximum size of the commands batched into one Raft entry, in bytes (`raft-batch-bytes`).
+    /// Maximum size of the commands batched into one Raft entry, in bytes.
     pub batch_bytes: u64,
     /// Time for which old versions of objects stay readable before they are compacted (`history-retention`).
     pub history: Duration,
@@ -41,7 +41,7 @@ impl Default for StoreLimits {
 }
 
 impl StoreLimits {
-    /// Exports the store limits as metrics, each in the unit of its setting.
+    /// Exports the store limits as metrics, in bytes, seconds or entries.
     pub fn export_metrics(&self) {
         for (setting, limit) in [
             ("disk-reserve", self.disk_reserve as f64),

@@ -125,7 +125,7 @@ async fn a_flood_of_one_user_leaves_others_and_nodes_served() {
     let body = rejected.into_body().collect().await.expect("a body").to_bytes();
     let body: serde_json::Value = serde_json::from_slice(&body).expect("JSON");
     assert_eq!((&body["reason"], &body["details"]["retryAfterSeconds"]), (&"TooManyRequests".into(), &1.into()));
-    assert!(body["message"].as_str().is_some_and(|text| text.contains("max-requests-inflight-per-user")), "{body}");
+    assert!(body["message"].as_str().is_some_and(|text| text.contains("this user's limit on in-flight")), "{body}");
 
     let mut other = one.client(&one.administrator("other")).await;
     assert_eq!(other.status(NAMESPACES).await, StatusCode::OK, "another user has room");

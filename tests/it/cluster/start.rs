@@ -113,35 +113,47 @@ fn number(value: &str) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_limit_setting_is_exported_as_a_metric() {
-    let local = LocalTestCluster::up_with(1, 0, &["--api-watches", "1234"]);
+async fn every_limit_is_exported_as_a_metric() {
+    let local = LocalTestCluster::up_with(1, 0, &["--max-requests-inflight", "1234"]);
     let request = http::Request::get("/metrics").body(Vec::new()).expect("request");
     let metrics = local.client("local").await.request_text(request).await.expect("metrics");
     let shown = |setting: &str| -> Option<f64> {
         let name = format!("hactl_bound{{setting=\"{setting}\"}} ");
         metrics.lines().find_map(|line| line.strip_prefix(&name)).and_then(|value| value.parse().ok())
     };
-    let bounds = [
-        "disk-",
-        "raft-log-",
-        "raft-batch-",
-        "history-",
-        "store-quota",
-        "event-ttl",
-        "api-",
-        "max-requests-",
-        "http2-",
-    ];
+    let bounds = ["disk-", "raft-log-", "history-", "store-quota", "event-ttl", "api-", "max-requests-", "http2-"];
     let mut count = 0;
     for setting in daemon::settings::definitions() {
         let label = setting.name;
         if bounds.iter().any(|bound| label.starts_with(bound)) {
-            let wanted = if label == "api-watches" { 1234.0 } else { number(setting.default.expect(label)) };
+            let wanted = if label == "max-requests-inflight" { 1234.0 } else { number(setting.default.expect(label)) };
             assert_eq!(shown(label), Some(wanted), "{label}");
             count += 1;
         }
     }
-    assert!(count > 20, "{count} settings are limits");
+    let without_setting = [
+        ("max-requests-inflight-per-user", "617"),
+        ("raft-log-bytes", "64MiB"),
+        ("raft-batch-bytes", "2MiB"),
+        ("api-body", "3MiB"),
+        ("api-large-bodies", "100"),
+        ("max-requests-inflight-system", "200"),
+        ("api-administrators", "20"),
+        ("api-watches", "20000"),
+        ("api-watches-per-user", "12000"),
+        ("api-streaming-sessions", "1000"),
+        ("api-streaming-sessions-per-user", "200"),
+        ("api-handshakes", "256"),
+        ("api-handshake-timeout", "10s"),
+        ("api-header-timeout", "30s"),
+        ("api-idle-timeout", "5m"),
+        ("api-stall-timeout", "1m"),
+    ];
+    for (label, value) in without_setting {
+        assert_eq!(shown(label), Some(number(value)), "{label}");
+        count += 1;
+    }
+    assert!(count > 20, "{count} limits");
 }
 
 #[test]

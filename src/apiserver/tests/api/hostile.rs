@@ -262,7 +262,7 @@ async fn slow_large_bodies_of_one_user_do_not_block_others() {
     assert!(futures::FutureExt::now_or_never(&mut slow).is_none(), "it waits for the rest of its body");
     let rejected = api.post(MAPS, large("refused")).await;
     assert_eq!(rejected.status, StatusCode::TOO_MANY_REQUESTS, "{}", rejected.text);
-    assert!(rejected.text.contains("api-large-bodies"), "{}", rejected.text);
+    assert!(rejected.text.contains("limit on requests with a large body"), "{}", rejected.text);
     assert_eq!(api.config_map("small", json!({})).await.status, StatusCode::CREATED);
     let user = api.user.replace(UserIdentity::authenticated("other", vec![MASTERS_GROUP.into()]));
     assert_eq!(api.post(MAPS, large("other")).await.status, StatusCode::CREATED, "another user has room");

@@ -608,7 +608,7 @@ async fn oversized_requests_and_objects_are_rejected_as_in_kubernetes() {
         assert!(message.starts_with(&format!("Request entity too large: limit is {limit}")), "{message}");
     };
     // The body limit applies to every kind of request.
-    rejected(&api.config_map("body", large(2 << 20)).await, "2097152 (setting api-body)");
+    rejected(&api.config_map("body", large(2 << 20)).await, "2097152");
     rejected(&api.patch(&format!("{MAPS}/body"), "merge-patch+json", large(2 << 20)).await, "2097152");
     // The object limit applies however the object grew.
     let with = |name: &str, bytes: usize| {
@@ -652,14 +652,14 @@ async fn followed_logs_are_limited_per_user_and_in_total() {
     let one = format!("{PODS}/p/log");
     let follow = format!("{one}?follow=true");
     let user = |name: &str| Some(UserIdentity::authenticated(name, vec![MASTERS_GROUP.into()]));
-    let rejected = |response: &TestApiResponse, setting: &str| {
+    let rejected = |response: &TestApiResponse, limit: &str| {
         let body = &response.body;
         assert_eq!(response.status, StatusCode::TOO_MANY_REQUESTS, "{}", response.text);
         assert_eq!(
             (&body["reason"], &response.headers["retry-after"]),
             (&json!("TooManyRequests"), &"1".parse().expect("a header"))
         );
-        assert!(body["message"].as_str().unwrap_or_default().contains(&format!("`{setting}`")), "{body}");
+        assert!(body["message"].as_str().unwrap_or_default().contains(limit), "{body}");
     };
     let mut open = Vec::new();
     for _ in 0..2 {
@@ -669,7 +669,7 @@ async fn followed_logs_are_limited_per_user_and_in_total() {
         assert!(body.next().await.is_some_and(|frame| frame.is_ok()), "the log has output");
         open.push(body);
     }
-    rejected(&api.get(&follow).await, "api-streaming-sessions-per-user");
+    rejected(&api.get(&follow).await, "this user's limit on streaming sessions");
     let plain = api.get(&one).await;
     assert_eq!(
         (plain.status, plain.text.as_str()),
@@ -680,7 +680,7 @@ async fn followed_logs_are_limited_per_user_and_in_total() {
     let last = api.raw("GET", &follow, &[], Vec::new()).await;
     assert_eq!(last.status(), StatusCode::OK, "another user has room");
     api.user = user("third");
-    rejected(&api.get(&follow).await, "api-streaming-sessions");
+    rejected(&api.get(&follow).await, "this master's limit on streaming sessions");
     // Closing a stream releases its permit.
     drop(open);
     assert_eq!(api.raw("GET", &follow, &[], Vec::new()).await.status(), StatusCode::OK);

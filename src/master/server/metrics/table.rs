@@ -203,8 +203,8 @@ pub const ALL: &[MetricDescription] = &[
         "The kubelet's requests for tokens and reviews; its other traffic uses its session",
     ),
     describe("rest_client_request_duration_seconds", Seconds, "verb, host", "Duration of these requests"),
-    describe("hactl_bound", Gauge, "setting", "Configured value of a limit, by setting name"),
-    describe("hactl_bound_used", Gauge, "setting", "Current usage of a limit, by setting name"),
+    describe("hactl_bound", Gauge, "setting", "Value of a configured or fixed limit, by name"),
+    describe("hactl_bound_used", Gauge, "setting", "Current usage of a limit, by name"),
     describe(
         "hactl_bound_refused_total",
         Counter,

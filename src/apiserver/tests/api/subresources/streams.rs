@@ -480,7 +480,7 @@ async fn each_forwarded_connection_counts_against_its_user() {
     }
     let (channel, reason) = next(&mut socket).await.expect("an error");
     assert!(channel == 5 && reason.starts_with("error forwarding port 80 to pod many"), "{channel}: {reason}");
-    assert!(reason.contains("too many requests") && reason.contains("`api-streaming-sessions-per-user`"), "{reason}");
+    assert!(reason.contains("too many requests") && reason.contains("this user's limit on streaming"), "{reason}");
     for (payload, back) in [(b"\0one", (0, "one")), (b"\x02two", (2, "two"))] {
         send_binary(&mut socket, payload).await;
         assert_eq!(next(&mut socket).await, Some((back.0, back.1.into())));
