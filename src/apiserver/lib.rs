@@ -52,9 +52,7 @@ pub use config::{
 pub use connection::{ClientConnectionHandle, FiniteResponse};
 pub use discovery::master_addresses::MASTERS_HEADER;
 pub use filters::authn::TokenAuthenticatedCallback;
-pub use filters::limits::{
-    ApiServerLimits, ConcurrencyLimitError, InflightPermit, PermitPool, hold_until_sent, user_limit_key,
-};
+pub use filters::limits::{ApiServerLimits, ConcurrencyLimitError, PermitPool, hold_until_sent, user_limit_key};
 pub use health::exposition::kubelet_metrics;
 pub use metrics_api::usage::{
     CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, ResourceUsageSource,

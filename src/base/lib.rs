@@ -11,6 +11,7 @@ pub mod dial;
 pub mod error;
 pub mod fs;
 pub mod health;
+pub mod limit;
 pub mod task;
 pub mod tcp;
 mod thread_safe;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use base::limit::FairSemaphore;
 use rpc::node_problems::NodeProblemRegistry;
 use rpc::pb;
 use rpc::pki::NodeCertificateReport;
@@ -28,7 +29,7 @@ use crate::stats::disk_usage::DiskUsageMeter;
 use crate::stats::endpoint::StatsSources;
 use crate::store::Store;
 use crate::streams::StreamingServer;
-use crate::util::limiter::{MAX_NAMESPACE_OPERATIONS, MAX_NODE_OPERATIONS, PerNamespaceSemaphore};
+use crate::util::limiter::{MAX_NAMESPACE_OPERATIONS, MAX_NODE_OPERATIONS};
 use crate::volumes::csi::{CsiPlugin, CsiPluginConfig};
 use crate::volumes::limits::StorageLimitEnforcer;
 use crate::volumes::manager::VolumeManager;
@@ -67,7 +68,7 @@ impl Components {
         let disks = MountedCloudDisks::default();
         let outbox = Arc::new(Outbox::default());
         let recorder = Arc::new(EventRecorder::new(&store.node_name, outbox.clone()));
-        let operations = Arc::new(PerNamespaceSemaphore::new(MAX_NODE_OPERATIONS, MAX_NAMESPACE_OPERATIONS));
+        let operations = Arc::new(FairSemaphore::new(MAX_NODE_OPERATIONS, MAX_NAMESPACE_OPERATIONS));
         let unpacker = Arc::new(ImageUnpacker::new(&services, host.clone(), data_dir.clone(), name_prefix.clone()));
         let tokens = Arc::new(TokenClient::new(uplink.client()));
 

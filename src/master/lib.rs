@@ -26,7 +26,6 @@ mod aggregation;
 mod clock;
 mod config;
 mod error;
-mod fair_share;
 mod grpc;
 pub mod health;
 pub mod leader;

@@ -1,14 +1,12 @@
 //! Socket helpers: listening on addresses that may not exist yet and on ports shared by several nodes, and
 //! connection limits.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
+use base::limit::{Limiter, Share};
 use base::task;
-use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio_util::sync::CancellationToken;
@@ -65,56 +63,20 @@ pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(bound(address, Type::DGRAM, false)?.into())
 }
 
-/// Limits concurrent operations fairly: a client gets a permit only while it holds fewer than are still free, so no
-/// client can take all.
-#[derive(Clone)]
-pub struct FairConcurrencyLimiter<K = IpAddr>(Arc<Mutex<(usize, BTreeMap<K, usize>)>>);
-
-/// One slot of a `FairConcurrencyLimiter`, released on drop.
-pub struct FairConcurrencyPermit<K: Clone + Ord = IpAddr>(FairConcurrencyLimiter<K>, K);
-
-impl<K: Clone + Ord> FairConcurrencyLimiter<K> {
-    /// Creates a limiter with `count` permits.
-    pub fn new(count: usize) -> Self {
-        Self(Arc::new(Mutex::new((count, BTreeMap::new()))))
-    }
-
-    /// Returns a permit for `client`, or `None` if the client already has its fair share.
-    pub fn try_acquire(&self, client: K) -> Option<FairConcurrencyPermit<K>> {
-        let (free, taken) = &mut *self.0.lock();
-        (taken.get(&client).unwrap_or(&0) < free).then(|| {
-            *free -= 1;
-            *taken.entry(client.clone()).or_default() += 1;
-            FairConcurrencyPermit(self.clone(), client)
-        })
-    }
-}
-
-impl<K: Clone + Ord> Drop for FairConcurrencyPermit<K> {
-    fn drop(&mut self) {
-        let (free, taken) = &mut *self.0.0.lock();
-        *free += 1;
-        if let Some(count @ 2..) = taken.remove(&self.1) {
-            taken.insert(self.1.clone(), count - 1);
-        }
-    }
-}
-
 /// Accepts connections forever and serves each in its own task. A connection over the limit is closed, and each
 /// connection's result is ignored.
 pub async fn serve<F>(listener: TcpListener, max_connections: usize, serve: impl Fn(TcpStream) -> F)
 where
     F: Future + Send + 'static,
 {
-    let limiter = FairConcurrencyLimiter::new(max_connections);
+    let limiter = Limiter::<IpAddr>::new(max_connections, Share::Half);
     loop {
         match listener.accept().await {
             Ok((stream, client)) => {
-                let (Some(permit), Ok(())) =
-                    (limiter.try_acquire(client.ip()), base::tcp::set_options(&stream, Duration::from_secs(30)))
-                else {
+                let Ok(permit) = limiter.try_acquire(&client.ip()) else { continue };
+                if base::tcp::set_options(&stream, Duration::from_secs(30)).is_err() {
                     continue;
-                };
+                }
                 let served = serve(stream);
                 task::spawn("proxy-connection", async move {
                     served.await;

@@ -1,7 +1,8 @@
 //! The limit on each user's concurrent requests to an aggregated API server.
 
+use base::limit::{Limiter, Permit};
+
 use super::transport::ProxiedClientRequest;
-use crate::filters::limits::{InflightPermit, PermitPool};
 
 /// Maximum number of requests and watches of one user to one Service. Each takes one of a node's limited streams.
 const MAX_REQUESTS_PER_USER: usize = 40;
@@ -10,23 +11,22 @@ const RESERVED_REQUESTS_PER_USER: usize = 4;
 
 /// Limits the proxied requests of each user. Their total is limited like that of all requests.
 pub struct RequestLimiter {
-    reserved: PermitPool,
-    shared: PermitPool,
+    reserved: Limiter,
+    shared: Limiter,
 }
 
 impl Default for RequestLimiter {
     fn default() -> Self {
-        let pool = |per_user| PermitPool::new(("", usize::MAX), ("", per_user));
         Self {
-            reserved: pool(RESERVED_REQUESTS_PER_USER),
-            shared: pool(MAX_REQUESTS_PER_USER - RESERVED_REQUESTS_PER_USER),
+            reserved: Limiter::per_key(RESERVED_REQUESTS_PER_USER),
+            shared: Limiter::per_key(MAX_REQUESTS_PER_USER - RESERVED_REQUESTS_PER_USER),
         }
     }
 }
 
 impl RequestLimiter {
     /// Returns a permit and its class for `key`, which names a Service and a user, or `None` at the limit.
-    pub fn try_acquire(&self, key: &str) -> Option<(InflightPermit, ProxiedClientRequest)> {
+    pub fn try_acquire(&self, key: &str) -> Option<(Permit, ProxiedClientRequest)> {
         if let Ok(permit) = self.reserved.try_acquire(key) {
             return Some((permit, ProxiedClientRequest::Reserved));
         }

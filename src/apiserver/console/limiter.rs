@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::filters::limits::{InflightPermit, PermitPool};
+use base::limit::{Limiter, Permit, Share};
+
 use crate::filters::rate_limit::{KeyedRateLimiter, TokenBucketRate};
 use crate::response::status::{Result, StatusError};
 
@@ -15,7 +16,7 @@ const PROVIDER_RATE: TokenBucketRate = TokenBucketRate { bytes_per_second: 50, b
 
 /// Limits the rate and the concurrency of sign-in requests.
 pub struct SignInLimiter {
-    inflight: PermitPool,
+    inflight: Limiter,
     addresses: KeyedRateLimiter<String>,
     provider: KeyedRateLimiter<String>,
 }
@@ -23,7 +24,7 @@ pub struct SignInLimiter {
 impl Default for SignInLimiter {
     fn default() -> Self {
         Self {
-            inflight: PermitPool::new(("", MAX_INFLIGHT_REQUESTS), ("", MAX_INFLIGHT_REQUESTS_PER_ADDRESS)),
+            inflight: Limiter::new(MAX_INFLIGHT_REQUESTS, Share::Fixed(MAX_INFLIGHT_REQUESTS_PER_ADDRESS)),
             addresses: KeyedRateLimiter::new(ADDRESS_RATE),
             provider: KeyedRateLimiter::new(PROVIDER_RATE),
         }
@@ -35,7 +36,7 @@ impl SignInLimiter {
     ///
     /// # Errors
     /// 429 if that address, or all addresses together, are at a limit.
-    pub fn admit_request(&self, from: Option<&IpAddr>) -> Result<InflightPermit> {
+    pub fn admit_request(&self, from: Option<&IpAddr>) -> Result<Permit> {
         let address = from.map(|from| objects::ip::client_key(*from).to_string()).unwrap_or_default();
         let permit = self.inflight.try_acquire(&address).map_err(|_| too_many_requests())?;
         charge(&self.addresses, address)?;

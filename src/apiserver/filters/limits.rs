@@ -15,7 +15,6 @@
 //! **Invariant:** no user exceeds the per-user limit, and ordinary users never take the permits reserved for nodes and
 //! administrators.
 
-use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -23,11 +22,11 @@ use std::task::{Context, Poll};
 
 use axum::body::Body;
 use axum::response::Response;
+use base::limit::{LimitError, Limiter, Permit, Share};
 use bytes::Bytes;
 pub use control::auth::authorizer::user_limit_key;
 use control::auth::authorizer::{MASTERS_GROUP, NODES_GROUP, UserIdentity};
 use http_body::{Frame, SizeHint};
-use parking_lot::{Mutex, MutexGuard};
 
 use crate::request::query::QueryParams;
 use crate::request::route::{CLUSTER_API_PREFIX, RequestInfo};
@@ -83,17 +82,12 @@ impl Default for ApiServerLimits {
     }
 }
 
-/// A non-blocking semaphore with a total limit, a limit per key (a user or an address), and permits reserved for system
-/// traffic.
-#[derive(Clone, Debug)]
-pub struct PermitPool(Arc<PoolState>);
-
+/// A [`Limiter`] whose limits, in total and per key (a user or an address), have names and metrics.
 #[derive(Debug)]
-struct PoolState {
+pub struct PermitPool {
     total: ConcurrencyLimit,
     per_key: ConcurrencyLimit,
-    system: ConcurrencyLimit,
-    counts: Mutex<ConcurrencyPermitCounts>,
+    limiter: Limiter,
 }
 
 /// One concurrency limit, with its name and its metrics.
@@ -123,132 +117,66 @@ impl ConcurrencyLimit {
     }
 }
 
-#[derive(Debug, Default)]
-struct ConcurrencyPermitCounts {
-    total: usize,
-    system: usize,
-    per_key: HashMap<String, usize>,
-}
-
 /// The error for a permit that was denied. It holds the name of the limit that was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConcurrencyLimitError(pub &'static str);
-
-/// A permit from a [`PermitPool`], released when dropped.
-#[derive(Debug)]
-pub struct InflightPermit {
-    pool: PermitPool,
-    /// The key that the permit counts against, or `None` for a reserved system permit.
-    key: Option<String>,
-}
 
 impl PermitPool {
     /// Creates a pool from a total limit and a per-key limit, each with the name under which `/metrics` shows
     /// it. A limit with an empty name exports no metrics.
     pub fn new(all: (&'static str, usize), each: (&'static str, usize)) -> Self {
-        Self::with_system(all, each, ("", 0))
+        Self::with_share(all, each, Share::Fixed(each.1))
     }
 
-    /// Creates a pool with additional reserved permits that only [`PermitPool::try_acquire_system`] hands
-    /// out.
-    pub fn with_system(all: (&'static str, usize), each: (&'static str, usize), system: (&'static str, usize)) -> Self {
-        let [all, each, system] = [all, each, system].map(ConcurrencyLimit::new);
-        Self(Arc::new(PoolState { total: all, per_key: each, system, counts: Mutex::default() }))
+    /// Like [`Self::new`], but the last tenth of a pool of 100 or more is reserved for keys that hold less than a
+    /// hundredth of it.
+    fn with_reserve(all: (&'static str, usize), each: (&'static str, usize)) -> Self {
+        let small = all.1 / 100;
+        if small == 0 {
+            return Self::new(all, each);
+        }
+        Self::with_share(all, each, Share::WithReserve { max: each.1, reserve: 10 * small, small })
+    }
+
+    fn with_share(all: (&'static str, usize), each: (&'static str, usize), share: Share) -> Self {
+        let total = ConcurrencyLimit::new(all);
+        let limiter = Limiter::with_gauge(total.max, share, total.used.clone());
+        Self { total, per_key: ConcurrencyLimit::new(each), limiter }
     }
 
     /// Acquires a permit for `key` without waiting.
     ///
     /// # Errors
     /// Fails with the name of the limit that is reached.
-    pub fn try_acquire(&self, key: &str) -> Result<InflightPermit, ConcurrencyLimitError> {
-        let mut counts = self.lock_counts();
-        let of_key = counts.per_key.get(key).copied().unwrap_or(0);
-        if of_key >= self.0.per_key.max {
-            return Err(self.0.per_key.reject());
-        }
-        if counts.total >= self.0.total.max {
-            return Err(self.0.total.reject());
-        }
-        counts.total += 1;
-        match counts.per_key.get_mut(key) {
-            Some(count) => *count += 1,
-            None => drop(counts.per_key.insert(key.to_owned(), 1)),
-        }
-        self.0.total.used.set(counts.total as f64);
-        Ok(InflightPermit { pool: self.clone(), key: Some(key.to_owned()) })
-    }
-
-    /// Acquires a permit like `try_acquire`, but the last tenth of a pool of 100 or more is reserved for keys that hold
-    /// less than a hundredth of it. A tenant with a few identities therefore cannot lock out the others.
-    fn try_acquire_fair(&self, key: &str) -> Result<InflightPermit, ConcurrencyLimitError> {
-        let small_share = self.0.total.max / 100;
-        let counts = self.lock_counts();
-        let is_in_reserve = small_share > 0 && counts.total >= self.0.total.max - 10 * small_share;
-        if is_in_reserve && counts.per_key.get(key).is_some_and(|count| *count >= small_share) {
-            return Err(self.0.total.reject());
-        }
-        drop(counts);
-        self.try_acquire(key)
-    }
-
-    /// Acquires one of the permits reserved for system traffic, if one is free.
-    pub fn try_acquire_system(&self) -> Option<InflightPermit> {
-        let mut counts = self.lock_counts();
-        if counts.system >= self.0.system.max {
-            return None;
-        }
-        counts.system += 1;
-        self.0.system.used.set(counts.system as f64);
-        Some(InflightPermit { pool: self.clone(), key: None })
+    pub fn try_acquire(&self, key: &str) -> Result<Permit, ConcurrencyLimitError> {
+        self.limiter.try_acquire(key).map_err(|error| match error {
+            LimitError::Share => self.per_key.reject(),
+            LimitError::Capacity => self.total.reject(),
+        })
     }
 
     /// Returns whether `key` has reached the per-key limit.
     pub fn is_key_full(&self, key: &str) -> bool {
-        self.lock_counts().per_key.get(key).is_some_and(|count| *count >= self.0.per_key.max)
+        self.limiter.used_by(key) >= self.per_key.max
     }
 
-    /// Returns the number of permits in use, including system permits.
+    /// Returns the number of permits in use.
     pub fn used(&self) -> usize {
-        let counts = self.lock_counts();
-        counts.total + counts.system
-    }
-
-    fn release(&self, key: Option<&str>) {
-        let mut counts = self.lock_counts();
-        let Some(key) = key else {
-            counts.system -= 1;
-            return self.0.system.used.set(counts.system as f64);
-        };
-        counts.total -= 1;
-        if let Some(count) = counts.per_key.get_mut(key) {
-            *count -= 1;
-            if *count == 0 {
-                counts.per_key.remove(key);
-            }
-        }
-        self.0.total.used.set(counts.total as f64);
-    }
-
-    fn lock_counts(&self) -> MutexGuard<'_, ConcurrencyPermitCounts> {
-        self.0.counts.lock()
-    }
-}
-
-impl Drop for InflightPermit {
-    fn drop(&mut self) {
-        self.pool.release(self.key.as_deref());
+        self.limiter.used()
     }
 }
 
 /// Enforces the API server's concurrency limits, with one permit pool per kind of request.
 pub(crate) struct InflightLimiter {
     requests: PermitPool,
+    /// Additional request permits that only system traffic gets.
+    system: Limiter,
     watches: PermitPool,
     logs: PermitPool,
     large_bodies: PermitPool,
     /// Permits for token rechecks. They are separate from `requests`, so that invalid tokens take no capacity from
     /// authenticated users.
-    token_rechecks: PermitPool,
+    token_rechecks: Limiter,
     /// Extra permits for administrators when another pool is exhausted, keyed by that pool's name.
     administrators: PermitPool,
 }
@@ -256,34 +184,35 @@ pub(crate) struct InflightLimiter {
 /// The concurrency permits that one request holds while it runs.
 #[derive(Default)]
 pub(crate) struct RequestConcurrencyPermits {
-    request: Option<InflightPermit>,
+    request: Option<Permit>,
     /// The permit of a long-running request: a watch or a stream to a node.
-    long_running: Option<InflightPermit>,
+    long_running: Option<Permit>,
 }
 
 impl InflightLimiter {
     /// Creates the permit pools and publishes the limits as metrics.
     pub fn new(limits: &ApiServerLimits) -> Self {
         metrics::gauge!("hactl_bound", "setting" => "api-body").set(limits.body_bytes as f64);
+        let system = ConcurrencyLimit::new(("max-requests-inflight-system", limits.requests_system));
         Self {
-            requests: PermitPool::with_system(
+            requests: PermitPool::with_reserve(
                 ("max-requests-inflight", limits.requests),
                 ("max-requests-inflight-per-user", limits.requests_per_user),
-                ("max-requests-inflight-system", limits.requests_system),
             ),
-            watches: PermitPool::new(
+            system: Limiter::with_gauge(system.max, Share::Fixed(system.max), system.used),
+            watches: PermitPool::with_reserve(
                 ("api-watches", limits.watches),
                 ("api-watches-per-user", limits.watches_per_user),
             ),
-            logs: PermitPool::new(
+            logs: PermitPool::with_reserve(
                 ("api-streaming-sessions", limits.logs),
                 ("api-streaming-sessions-per-user", limits.logs_per_user),
             ),
-            large_bodies: PermitPool::new(
+            large_bodies: PermitPool::with_reserve(
                 ("api-large-bodies", limits.large_bodies),
                 ("", limits.large_bodies.div_ceil(2)),
             ),
-            token_rechecks: PermitPool::new(("", MAX_TOKEN_RECHECKS), ("", MAX_TOKEN_RECHECKS)),
+            token_rechecks: Limiter::per_key(MAX_TOKEN_RECHECKS),
             administrators: PermitPool::new(("", usize::MAX), ("api-administrators", limits.administrators)),
         }
     }
@@ -292,7 +221,7 @@ impl InflightLimiter {
     ///
     /// # Errors
     /// 429 if too many rechecks are in flight.
-    pub fn acquire_token_recheck(&self) -> Result<InflightPermit> {
+    pub fn acquire_token_recheck(&self) -> Result<Permit> {
         let full = |_| StatusError::too_many_requests("too many tokens are being verified, please try again later");
         self.token_rechecks.try_acquire("").map_err(full)
     }
@@ -301,7 +230,7 @@ impl InflightLimiter {
     ///
     /// # Errors
     /// 429 if too many large bodies are in flight.
-    pub fn acquire_large_body(&self, user: &UserIdentity) -> Result<InflightPermit> {
+    pub fn acquire_large_body(&self, user: &UserIdentity) -> Result<Permit> {
         self.admit(&self.large_bodies, "requests with a large body", user)
     }
 
@@ -309,7 +238,7 @@ impl InflightLimiter {
     ///
     /// # Errors
     /// 429 if too many streams are open.
-    pub fn acquire_stream(&self, user: &UserIdentity) -> Result<InflightPermit> {
+    pub fn acquire_stream(&self, user: &UserIdentity) -> Result<Permit> {
         self.admit(&self.logs, STREAMS, user)
     }
 
@@ -327,7 +256,7 @@ impl InflightLimiter {
         if is_probe(route) {
             return Ok(RequestConcurrencyPermits::default());
         }
-        let system = if is_system(route, user) { self.requests.try_acquire_system() } else { None };
+        let system = if is_system(route, user) { self.system.try_acquire("").ok() } else { None };
         let request = Some(system.map_or_else(|| self.admit(&self.requests, REQUESTS, user), Ok)?);
         let long = match route {
             RequestInfo::Resource(resource) if resource.verb == "watch" => Some((&self.watches, WATCHES)),
@@ -346,19 +275,18 @@ impl InflightLimiter {
     }
 
     /// Acquires a permit, or returns a 429 that says whose limit on `what` is reached.
-    fn admit(&self, pool: &PermitPool, what: &str, user: &UserIdentity) -> Result<InflightPermit> {
+    fn admit(&self, pool: &PermitPool, what: &str, user: &UserIdentity) -> Result<Permit> {
         self.acquire_from(pool, user).map_err(|full| {
-            let owner = if full.0 == pool.0.total.setting { "master" } else { "user" };
+            let owner = if full.0 == pool.total.setting { "master" } else { "user" };
             StatusError::too_many_requests(format!(
                 "too many requests, please try again later: this {owner}'s limit on {what} is reached"
             ))
         })
     }
 
-    fn acquire_from(&self, pool: &PermitPool, user: &UserIdentity) -> Result<InflightPermit, ConcurrencyLimitError> {
-        pool.try_acquire_fair(user_limit_key(user)).or_else(|full| {
-            let reserved =
-                user.is_in_group(MASTERS_GROUP).then(|| self.administrators.try_acquire(pool.0.total.setting));
+    fn acquire_from(&self, pool: &PermitPool, user: &UserIdentity) -> Result<Permit, ConcurrencyLimitError> {
+        pool.try_acquire(user_limit_key(user)).or_else(|full| {
+            let reserved = user.is_in_group(MASTERS_GROUP).then(|| self.administrators.try_acquire(pool.total.setting));
             reserved.and_then(Result::ok).ok_or(full)
         })
     }
@@ -380,7 +308,7 @@ impl RequestConcurrencyPermits {
 
 /// A response extension that holds the request's permit for as long as its upgraded connection is in use.
 #[derive(Clone, Default)]
-pub(crate) struct UpgradedConnectionPermit(Arc<OnceLock<InflightPermit>>);
+pub(crate) struct UpgradedConnectionPermit(Arc<OnceLock<Permit>>);
 
 /// Returns whether a request is for a health or version endpoint. These respond at once from local data and are never
 /// limited.
@@ -442,7 +370,7 @@ mod tests {
     use super::*;
 
     fn pool() -> PermitPool {
-        PermitPool::with_system(("all", 3), ("each", 2), ("system", 1))
+        PermitPool::new(("all", 3), ("each", 2))
     }
 
     #[test]
@@ -471,13 +399,14 @@ mod tests {
 
     #[test]
     fn system_permits_are_reserved() {
-        let pool = pool();
-        let _users: Vec<_> = ["a", "b", "c"].map(|user| pool.try_acquire(user).expect("a permit")).into();
-        let reserved = pool.try_acquire_system().expect("its own");
-        assert!(pool.try_acquire_system().is_none());
-        assert_eq!(pool.used(), 4);
+        let limits = ApiServerLimits { requests: 3, requests_system: 1, ..ApiServerLimits::default() };
+        let limiter = InflightLimiter::new(&limits);
+        let _users = ["a", "b", "c"].map(|user| limiter.requests.try_acquire(user).expect("a permit"));
+        let reserved = limiter.system.try_acquire("").expect("its own");
+        assert!(limiter.system.try_acquire("").is_err());
         drop(reserved);
-        assert_eq!(pool.try_acquire("d").expect_err("not for users"), ConcurrencyLimitError("all"));
+        let error = limiter.requests.try_acquire("d").expect_err("not for users");
+        assert_eq!(error, ConcurrencyLimitError("max-requests-inflight"));
     }
 
     #[test]
@@ -493,14 +422,6 @@ mod tests {
         let failing = futures::stream::poll_fn(|_| -> Poll<Option<std::io::Result<Bytes>>> { panic!("on purpose") });
         let response = hold_until_sent(Response::new(Body::from_stream(failing)), ());
         assert!(axum::body::to_bytes(response.into_body(), usize::MAX).await.is_err());
-    }
-
-    #[test]
-    fn released_keys_are_removed() {
-        let pool = pool();
-        drop((pool.try_acquire("a"), pool.try_acquire_system(), pool.try_acquire("b")));
-        assert_eq!(pool.used(), 0);
-        assert!(pool.lock_counts().per_key.is_empty());
     }
 
     #[test]
@@ -530,7 +451,7 @@ mod tests {
         let user = UserIdentity::authenticated("jane", vec![]);
         let admin = UserIdentity::authenticated("admin", vec![MASTERS_GROUP.into()]);
         for pool in [&limiter.requests, &limiter.watches, &limiter.logs, &limiter.large_bodies] {
-            assert!(limiter.acquire_from(pool, &user).is_err(), "{} is full", pool.0.total.setting);
+            assert!(limiter.acquire_from(pool, &user).is_err(), "{} is full", pool.total.setting);
             let reserved = limiter.acquire_from(pool, &admin).expect("an administrator's own");
             assert!(limiter.acquire_from(pool, &admin).is_err(), "the administrators' reserve is limited too");
             drop(reserved);

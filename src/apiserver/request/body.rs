@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use axum::body::Body;
+use base::limit::Permit;
 use bytes::BytesMut;
 use control::auth::authorizer::UserIdentity;
 use http::HeaderMap;
@@ -14,7 +15,6 @@ use serde_json::Value;
 use crate::codec::json;
 use crate::codec::protobuf;
 use crate::context::{ApiServer, RequestContext};
-use crate::filters::limits::InflightPermit;
 use crate::request::negotiate::{self, RequestEncoding};
 use crate::request::query::FieldValidation;
 use crate::response::status::{Result, StatusError};
@@ -36,7 +36,7 @@ const MAX_FIELD_WARNINGS: usize = 20;
 /// A completely read request body. A large body also holds a permit of the `api-large-bodies` limit.
 pub struct BufferedRequestBody {
     bytes: BytesMut,
-    permit: Option<InflightPermit>,
+    permit: Option<Permit>,
 }
 
 impl std::ops::Deref for BufferedRequestBody {

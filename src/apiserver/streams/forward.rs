@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::extract::ws::{Message, WebSocket};
+use base::limit::{Limiter, Permit};
 use bytes::Bytes;
 use control::auth::authorizer::UserIdentity;
 use futures::stream::{FuturesUnordered, SelectAll};
@@ -17,7 +18,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::websocket::{self, ChannelMessage, ChannelProtocol, PONG_INTERVAL};
 use crate::config::PodRef;
 use crate::context::ApiServer;
-use crate::filters::limits::{InflightPermit, PermitPool};
 use crate::streams::pod_stream::{
     PodInputSink, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest, StreamError,
 };
@@ -29,17 +29,17 @@ pub struct PodPortDialer {
     user: UserIdentity,
     pod: PodRef,
     /// A single permit that lets one connection use the permit that the request itself already holds.
-    request_permit: PermitPool,
+    request_permit: Limiter,
 }
 
 impl PodPortDialer {
     /// Creates a dialer for the ports of a pod.
     pub fn new(server: Arc<ApiServer>, user: UserIdentity, pod: PodRef) -> Self {
-        Self { server, user, pod, request_permit: PermitPool::new(("", 1), ("", 1)) }
+        Self { server, user, pod, request_permit: Limiter::per_key(1) }
     }
 
     /// Connects to a port of the pod. Each connection counts against the user's limit of open streams.
-    async fn connect(&self, port: u16) -> Result<(PodStream, InflightPermit), StreamError> {
+    async fn connect(&self, port: u16) -> Result<(PodStream, Permit), StreamError> {
         let permit = self.request_permit.try_acquire("").or_else(|_| self.server.limiter.acquire_stream(&self.user));
         let permit = permit.map_err(|error| StreamError::Unavailable(error.message))?;
         let session = PodStreamRequest::Connect { port, tls: false, proxy_request: None };
@@ -162,7 +162,7 @@ async fn copy_data(pod_stream: PodStream, data: spdy::SpdyStream) -> Result<(), 
 pub async fn over_websocket(socket: WebSocket, ports: Vec<u16>, pod: PodPortDialer) {
     let protocol = ChannelProtocol::of(&socket);
     let (mut to, mut from) = socket.split();
-    let mut inputs: Vec<Option<(PodInputSink, InflightPermit)>> = Vec::new();
+    let mut inputs: Vec<Option<(PodInputSink, Permit)>> = Vec::new();
     let mut outputs = SelectAll::new();
     let opening = async {
         for (at, port) in (0u8..).zip(ports) {

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
+use base::limit::FairSemaphore;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::{Mutex, MutexGuard};
@@ -25,7 +26,6 @@ use crate::spec::env::ObjectSource;
 use crate::spec::podspec;
 use crate::store::Store;
 use crate::util::blocking;
-use crate::util::limiter::PerNamespaceSemaphore;
 use crate::util::message::truncated;
 
 /// Delay before the first progress Event of a pull. Later ones follow at doubling times, because a pod's Events are
@@ -125,10 +125,10 @@ pub struct ImageManager {
     store: Arc<Store>,
     recorder: Arc<EventRecorder>,
     unpacker: Arc<ImageUnpacker>,
-    operations: Arc<PerNamespaceSemaphore>,
+    operations: Arc<FairSemaphore>,
     pressures: watch::Receiver<BTreeSet<NodePressure>>,
     /// Limits concurrent image pulls, in total and per namespace.
-    pub pulls: PerNamespaceSemaphore,
+    pub pulls: FairSemaphore,
     private_pulls: AuthenticatedPulls,
     /// Ticks when another pull may start.
     pull_rate_limiter: tokio::sync::Mutex<tokio::time::Interval>,
@@ -141,7 +141,7 @@ impl ImageManager {
         store: Arc<Store>,
         recorder: Arc<EventRecorder>,
         unpacker: Arc<ImageUnpacker>,
-        operations: Arc<PerNamespaceSemaphore>,
+        operations: Arc<FairSemaphore>,
         pressures: watch::Receiver<BTreeSet<NodePressure>>,
     ) -> Self {
         let mut turns = tokio::time::interval(PULL_INTERVAL);
@@ -153,7 +153,7 @@ impl ImageManager {
             unpacker,
             operations,
             pressures,
-            pulls: PerNamespaceSemaphore::new(MAX_PARALLEL_PULLS, MAX_NAMESPACE_PULLS),
+            pulls: FairSemaphore::new(MAX_PARALLEL_PULLS, MAX_NAMESPACE_PULLS),
             private_pulls: AuthenticatedPulls::default(),
             pull_rate_limiter: turns.into(),
         }

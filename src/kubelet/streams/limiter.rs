@@ -4,9 +4,7 @@
 //! The connections of masters to webhooks and aggregated API servers have a total of their own, so that users cannot
 //! cut those servers off.
 
-use std::collections::BTreeMap;
-
-use parking_lot::{Mutex, MutexGuard};
+use base::limit::{self, Limiter, Permit, Share};
 
 /// Maximum number of log, exec, attach and port-forward streams that are open on this node, and separately of
 /// the connections to webhooks and aggregated API servers.
@@ -32,13 +30,19 @@ pub enum LimitError {
 }
 
 /// Counts the open streams of each user on this node and enforces their limits.
-#[derive(Default)]
-pub struct StreamLimiter(Mutex<BTreeMap<String, usize>>);
+pub struct StreamLimiter {
+    users: Limiter,
+    backends: Limiter,
+}
 
-/// The permit for one open stream on this node, released when dropped.
-pub struct StreamPermit<'a> {
-    limiter: &'a StreamLimiter,
-    user: String,
+impl Default for StreamLimiter {
+    fn default() -> Self {
+        let share = Share::WithReserve { max: MAX_STREAMS_PER_USER, reserve: RESERVED_STREAMS, small: FEW_STREAMS };
+        Self {
+            users: Limiter::new(MAX_STREAMS, share),
+            backends: Limiter::new(MAX_STREAMS, Share::Fixed(MAX_STREAMS_PER_USER)),
+        }
+    }
 }
 
 impl StreamLimiter {
@@ -46,44 +50,19 @@ impl StreamLimiter {
     ///
     /// # Errors
     /// Fails if the node's or the user's limit is reached.
-    pub fn try_acquire(&self, user: &str) -> Result<StreamPermit<'_>, LimitError> {
+    pub fn try_acquire(&self, user: &str) -> Result<Permit, LimitError> {
         let account = user.strip_prefix("system:serviceaccount:").and_then(|_| user.rsplit_once(':'));
         let user = account.map_or(user, |(namespace, _)| namespace);
-        let mut open = self.open();
-        let is_backend = user.starts_with(BACKEND_USER_PREFIX);
-        let same_class = open.iter().filter(|(other, _)| other.starts_with(BACKEND_USER_PREFIX) == is_backend);
-        let has_few = open.get(user).is_none_or(|count| *count < FEW_STREAMS);
-        let limit = if is_backend || has_few { MAX_STREAMS } else { MAX_STREAMS - RESERVED_STREAMS };
-        if same_class.map(|(_, count)| count).sum::<usize>() >= limit {
-            return Err(LimitError::Node);
-        }
-        let own = open.entry(user.to_owned()).or_default();
-        if *own >= MAX_STREAMS_PER_USER {
-            return Err(LimitError::User(user.to_owned()));
-        }
-        *own += 1;
-        Ok(StreamPermit { limiter: self, user: user.to_owned() })
+        let limiter = if user.starts_with(BACKEND_USER_PREFIX) { &self.backends } else { &self.users };
+        limiter.try_acquire(user).map_err(|error| match error {
+            limit::LimitError::Capacity => LimitError::Node,
+            limit::LimitError::Share => LimitError::User(user.to_owned()),
+        })
     }
 
     /// Returns the number of streams that are open on this node.
     pub fn open_count(&self) -> usize {
-        self.open().values().sum()
-    }
-
-    fn open(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
-        self.0.lock()
-    }
-}
-
-impl Drop for StreamPermit<'_> {
-    fn drop(&mut self) {
-        let mut open = self.limiter.open();
-        if let Some(own) = open.get_mut(&self.user) {
-            *own -= 1;
-            if *own == 0 {
-                open.remove(&self.user);
-            }
-        }
+        self.users.used() + self.backends.used()
     }
 }
 
@@ -108,6 +87,6 @@ mod tests {
         );
         assert!(limiter.try_acquire("system:apiserver:hook.shop.svc").is_ok());
         drop((one, other, rest));
-        assert!(limiter.open().is_empty(), "nothing is kept of those who left");
+        assert_eq!(limiter.open_count(), 0);
     }
 }

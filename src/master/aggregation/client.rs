@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use apiserver::{AggregatedApiTransport, ProxiedClientRequest, StreamError, StreamOpener};
 use axum::body::{Body, HttpBody as _};
+use base::limit::FairSemaphore;
 use base::{dial, task};
 use bytes::Bytes;
 use control::aggregation::endpoints::{self, BackendEndpoint};
@@ -32,7 +33,6 @@ use rustls::pki_types::ServerName;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::call_limiter::CallLimiter;
 use super::connector::BackendConnector;
 use super::failover::{self, Prober};
 use super::front_proxy;
@@ -44,6 +44,8 @@ const MAX_POOLS: usize = 256;
 const MAX_CALLS_PER_POD: usize = 40;
 /// Maximum number of concurrent webhook calls to a host that is dialled directly.
 const MAX_CALLS_PER_HOST: usize = 128;
+/// Half of an endpoint's calls are reserved, and a flow gets this many of them, so its slow calls block no other flow.
+const RESERVED_CALLS_PER_FLOW: usize = 2;
 /// Maximum number of idle connections to one endpoint. Each takes one of the limited streams of a node.
 const MAX_IDLE_CONNECTIONS: usize = 16;
 /// Time after which an idle connection is closed.
@@ -66,7 +68,7 @@ struct ConnectionPoolKey {
 #[derive(Clone)]
 struct ConnectionPool {
     client: Client<BackendConnector, Body>,
-    calls: Arc<CallLimiter>,
+    calls: Arc<FairSemaphore>,
     prober: Arc<Prober>,
     last_used: Instant,
 }
@@ -120,7 +122,7 @@ impl WebhookCall<'_> {
 
         // One server often has several webhooks, of which only one may hang.
         let flow = format!("{} {}", self.url.path(), call.flow.as_str());
-        let Ok(Ok(_permit)) = timeout(wait_left, pool.calls.acquire(&flow)).await else {
+        let Ok(_permit) = timeout(wait_left, pool.calls.acquire(&flow)).await else {
             return Err(BackendError::Overloaded);
         };
         self.sent_at.get_or_init(Instant::now);
@@ -201,10 +203,11 @@ impl BackendHttpsClient {
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
             .build(connector);
-        let calls = Arc::new(CallLimiter::new(match key.endpoint {
+        let max_calls = match key.endpoint {
             BackendEndpoint::Pod { .. } => MAX_CALLS_PER_POD,
             BackendEndpoint::Host { .. } => MAX_CALLS_PER_HOST,
-        }));
+        };
+        let calls = Arc::new(FairSemaphore::new(max_calls / 2, RESERVED_CALLS_PER_FLOW).with_shared(max_calls / 2));
         Ok(ConnectionPool { client, calls, prober, last_used: Instant::now() })
     }
 

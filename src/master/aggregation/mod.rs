@@ -2,7 +2,6 @@
 //! front-proxy certificates, and the availability of APIServices.
 
 pub(crate) mod availability;
-mod call_limiter;
 pub(crate) mod client;
 mod connector;
 mod failover;

@@ -8,11 +8,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::PermitPool;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::middleware::{self, Next};
 use axum::response::Response;
+use base::limit::Limiter;
 use http_body_util::BodyExt;
 use rpc::AuthenticatedCertIdentity;
 use tonic::Status;
@@ -65,19 +65,18 @@ impl AccessLevel {
 
 struct GrpcAuthorizationLayer {
     cluster_id: String,
-    public_calls: PermitPool,
-    node_calls: PermitPool,
-    node_sessions: PermitPool,
+    public_calls: Limiter,
+    node_calls: Limiter,
+    node_sessions: Limiter,
 }
 
 /// Wraps a router so that every gRPC call is authorized and limited before its body is read.
 pub fn with_authorization(router: axum::Router, cluster_id: String) -> axum::Router {
-    let per_caller = |max| PermitPool::new(("", usize::MAX), ("", max));
     let layer = Arc::new(GrpcAuthorizationLayer {
         cluster_id,
-        public_calls: per_caller(MAX_PUBLIC_CALLS),
-        node_calls: per_caller(MAX_NODE_CALLS),
-        node_sessions: per_caller(MAX_NODE_SESSIONS),
+        public_calls: Limiter::per_key(MAX_PUBLIC_CALLS),
+        node_calls: Limiter::per_key(MAX_NODE_CALLS),
+        node_sessions: Limiter::per_key(MAX_NODE_SESSIONS),
     });
     router.layer(middleware::from_fn(move |request: Request, next: Next| {
         let layer = layer.clone();
@@ -112,7 +111,7 @@ impl GrpcAuthorizationLayer {
     }
 
     /// Returns the pool that limits the caller's concurrent calls, or `None` if the call is not limited here.
-    fn authorize(&self, access: AccessLevel, head: &tonic::Request<()>) -> Result<Option<&PermitPool>, Status> {
+    fn authorize(&self, access: AccessLevel, head: &tonic::Request<()>) -> Result<Option<&Limiter>, Status> {
         let identity = caller(head);
         match access {
             AccessLevel::Public => Ok(Some(&self.public_calls).filter(|_| !identity.is_admin())),

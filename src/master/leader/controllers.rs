@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::limit::{Limiter, Permit, Share};
 use control::Controller;
 use control::admission::{AdmittedPlan, WriteAdmissionRejection};
 use control::index_cache::PodIndexCache;
@@ -25,15 +26,14 @@ use super::queue::{ControllerWorkQueue, ResyncPriority, WorkItem};
 use super::term_status::{StartPhase, TermStatus};
 use super::worker::{self, ReconcileResult};
 use super::{LeaderContext, count_rejection, resync};
-use crate::fair_share::{FairShare, SharePermit};
 
 /// Maximum number of reconcile batches that run at the same time.
 const MAX_WORKERS: usize = 4;
 /// Maximum total size of the plans that wait for admission webhooks, in KiB. They do not count towards the work queue's
 /// limits, which would hold up other keys.
-const MAX_WAITING_KIB: u64 = 128 << 10;
+const MAX_WAITING_KIB: usize = 128 << 10;
 /// The least that a waiting plan counts towards [`MAX_WAITING_KIB`].
-const MIN_WAITING_PLAN_KIB: u64 = 32;
+const MIN_WAITING_PLAN_KIB: usize = 32;
 /// Delay before a key is reconciled again if there was no room for its plan to wait.
 const NO_ROOM_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -69,7 +69,7 @@ pub async fn run(
     let mut clock = ClockSteps::default();
     // The rejected writes that have yet to be handed to their keys.
     let mut rejections: BTreeMap<WorkItem, WriteAdmissionRejection> = BTreeMap::new();
-    let waiting_room = FairShare::new(MAX_WAITING_KIB);
+    let waiting_room = Limiter::new(MAX_WAITING_KIB, Share::Half);
     let index_cache = Arc::new(PodIndexCache::default());
     if !known_settings.unready_masters.is_empty()
         && let Some(item) = api_endpoints_item(controllers)
@@ -188,14 +188,14 @@ fn api_endpoints_item(controllers: &[Controller]) -> Option<WorkItem> {
 fn reserve_capacity(
     reconciled: &mut ReconcileResult,
     queue: &mut ControllerWorkQueue,
-    waiting_room: &FairShare,
-) -> Option<SharePermit> {
+    waiting_room: &Limiter,
+) -> Option<Permit> {
     if !reconciled.is_waiting {
         queue.charge(&reconciled.item, reconciled.commands, reconciled.bytes);
         return None;
     }
-    let kib = (reconciled.bytes >> 10).max(MIN_WAITING_PLAN_KIB);
-    let room = waiting_room.try_acquire(&reconciled.item.1.namespace, kib);
+    let kib = (reconciled.bytes as usize >> 10).max(MIN_WAITING_PLAN_KIB);
+    let room = waiting_room.try_acquire_many(&reconciled.item.1.namespace, kib).ok();
     if room.is_none() {
         let requeue = AdmittedPlan { requeue_after: Some(NO_ROOM_RETRY_DELAY), ..Default::default() };
         reconciled.plan = Box::pin(std::future::ready(Some(requeue)));
@@ -229,7 +229,7 @@ async fn execute_plan(
     term: Term,
     name: &'static str,
     reconciled: ReconcileResult,
-    _room: Option<SharePermit>,
+    _room: Option<Permit>,
 ) -> PlanOutcome {
     let ReconcileResult { item, plan, not_before, .. } = reconciled;
     let Some(plan) = leader.while_leading(term, plan).await else {

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::limit::{Limiter, Permit, Share};
 use base::{backoff, task};
 use control::admission::{self, AdmittedBatches};
 use control::{ReconcileContext, WriteBatch};
@@ -21,12 +22,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::panic_isolation::{block_in_place, poll_in_place};
 use super::{LeaderContext, count_rejection};
-use crate::fair_share::{FairShare, SharePermit};
 
 /// Maximum total size of one loop's deferred writes, in bytes. Those beyond their namespace's share are backed off.
-const MAX_DEFERRED_BYTES: u64 = 32 << 20;
+const MAX_DEFERRED_BYTES: usize = 32 << 20;
 /// The least that one deferred write counts towards [`MAX_DEFERRED_BYTES`].
-const MIN_WRITE_BYTES: u64 = 16 << 10;
+const MIN_WRITE_BYTES: usize = 16 << 10;
 /// Delay after an object's first rejected write, which doubles up to [`MAX_BACKOFF`], as in kube-scheduler.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ pub struct DeferringWriter {
     term: Term,
     component: &'static str,
     objects: Mutex<HeldObjects>,
-    deferred_bytes: FairShare,
+    deferred_bytes: Limiter,
     write_ended: Arc<Notify>,
 }
 
@@ -51,7 +51,7 @@ struct HeldObjects {
 }
 
 struct DeferredWrite {
-    _bytes: SharePermit,
+    _bytes: Permit,
     /// Receives whether admission rejected the write, once its outcome is applied.
     result: tokio::sync::oneshot::Receiver<bool>,
     _task: AbortOnDropHandle<()>,
@@ -92,7 +92,7 @@ impl DeferringWriter {
             term,
             component,
             objects: Mutex::default(),
-            deferred_bytes: FairShare::new(MAX_DEFERRED_BYTES),
+            deferred_bytes: Limiter::new(MAX_DEFERRED_BYTES, Share::Half),
             write_ended: Arc::default(),
         }
     }
@@ -135,7 +135,7 @@ impl DeferringWriter {
                 let Some(key) = intent.keys().next().filter(|key| !objects.is_held(key, now)).cloned() else {
                     continue;
                 };
-                let bytes = intent.bytes().max(MIN_WRITE_BYTES);
+                let bytes = (intent.bytes() as usize).max(MIN_WRITE_BYTES);
                 let component = self.component;
                 let state = state.clone();
                 let mut context = ReconcileContext { seed: context.next_random(), ..context.clone() };
@@ -152,11 +152,11 @@ impl DeferringWriter {
                             objects.back_off(key, now);
                         }
                     }
-                    None => match self.deferred_bytes.try_acquire(&key.namespace, bytes) {
-                        Some(bytes) => {
+                    None => match self.deferred_bytes.try_acquire_many(&key.namespace, bytes) {
+                        Ok(bytes) => {
                             objects.deferred.insert(key, self.defer(admitting, bytes));
                         }
-                        None => objects.back_off(key, now),
+                        Err(_) => objects.back_off(key, now),
                     },
                 }
             }
@@ -169,11 +169,7 @@ impl DeferringWriter {
         self.leader.propose_all(self.term, self.admit(intents)).await
     }
 
-    fn defer(
-        &self,
-        admitting: impl Future<Output = AdmittedBatches> + Send + 'static,
-        bytes: SharePermit,
-    ) -> DeferredWrite {
+    fn defer(&self, admitting: impl Future<Output = AdmittedBatches> + Send + 'static, bytes: Permit) -> DeferredWrite {
         let leader = self.leader.clone();
         let term = self.term;
         let component = self.component;
@@ -236,7 +232,7 @@ mod tests {
         let (_sender, settings) = tokio::sync::watch::channel(Arc::new(PodWebhooks { waits: true }.settings()));
         let leader = LeaderContext { settings, ..leader(replica.clone()) };
         let writer = DeferringWriter {
-            deferred_bytes: FairShare::new(8 * MIN_WRITE_BYTES),
+            deferred_bytes: Limiter::new(8 * MIN_WRITE_BYTES, Share::Half),
             ..DeferringWriter::new(&leader, 1, "test")
         };
         let mut cx = leader.context();

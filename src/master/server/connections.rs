@@ -19,7 +19,8 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
-use apiserver::{ConcurrencyLimitError, InflightPermit, PermitPool};
+use apiserver::{ConcurrencyLimitError, PermitPool};
+use base::limit::{Limiter, Permit};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
@@ -55,7 +56,7 @@ pub struct ConnectionTracker {
     seats: PermitPool,
     /// Connection slots per user and IP address. The address alone is not enough, because a node's pods share it with
     /// each other and with the kubelet.
-    seats_per_user: PermitPool,
+    seats_per_user: Limiter,
     /// One connection table per authentication stage, indexed by `ConnectionAuthenticationStage`.
     stages: Mutex<[StageConnections; 3]>,
 }
@@ -86,7 +87,7 @@ struct ClientConnections {
 
 /// A tracked connection. It owns the connection's slots, so that an eviction frees them at once.
 struct TrackedConnection {
-    seats: Vec<InflightPermit>,
+    seats: Vec<Permit>,
     evicted: CancellationToken,
 }
 
@@ -138,7 +139,7 @@ impl ConnectionTracker {
         let limits = [MAX_HANDSHAKING_CONNECTIONS, MAX_ANONYMOUS_CONNECTIONS, total.1 - total.1 / 10];
         Arc::new(Self {
             seats: PermitPool::new(total, per_address),
-            seats_per_user: PermitPool::new(("", usize::MAX), ("", per_address.1.div_ceil(2))),
+            seats_per_user: Limiter::per_key(per_address.1.div_ceil(2)),
             stages: Mutex::new(limits.map(|max| StageConnections { max, ..StageConnections::default() })),
         })
     }

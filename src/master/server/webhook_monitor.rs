@@ -2,7 +2,7 @@
 //! `cluster status`.
 //!
 //! A request that waits for a webhook holds a permit for concurrent requests, and a webhook that hangs must not use
-//! those up. The calls themselves are limited in `aggregation::call_limiter`.
+//! those up. The calls themselves are limited in `aggregation::client`.
 //!
 //! **Invariant:** the result of one call never decides another. There is no circuit breaker, because whoever can make a
 //! webhook time out on one object could then bypass it or close it for all objects.
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::{InflightPermit, PermitPool};
+use base::limit::{Limiter, Permit};
 use control::admission::dynamic::{
     AdmissionWebhookCall, AdmissionWebhookId, AdmissionWebhookMonitor, AdmissionWebhookPhase, WebhookCallError,
     WebhookCallOutcome, WebhookCallPermit,
@@ -38,8 +38,8 @@ pub struct AdmissionWebhookTracker(Mutex<BTreeMap<AdmissionWebhookId, Arc<Tracke
 #[derive(Debug)]
 struct TrackedWebhook {
     id: AdmissionWebhookId,
-    api_requests: PermitPool,
-    shared_api_requests: PermitPool,
+    api_requests: Limiter,
+    shared_api_requests: Limiter,
     health: Mutex<WebhookHealth>,
 }
 
@@ -61,7 +61,7 @@ struct TrackedWebhookCall {
     fails_open: bool,
     /// The start of the call, or `None` once its result is recorded.
     started: Option<Instant>,
-    _permit: Option<InflightPermit>,
+    _permit: Option<Permit>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -117,8 +117,8 @@ impl AdmissionWebhookTracker {
         webhooks.retain(|_, webhook| lock(&webhook.health).last_used.elapsed() < RETENTION);
         let webhook = Arc::new(TrackedWebhook {
             id: call.webhook.clone(),
-            api_requests: PermitPool::new(("", usize::MAX), ("", REQUESTS_PER_FLOW)),
-            shared_api_requests: PermitPool::new(("", MAX_SHARED_REQUESTS), ("", usize::MAX)),
+            api_requests: Limiter::per_key(REQUESTS_PER_FLOW),
+            shared_api_requests: Limiter::per_key(MAX_SHARED_REQUESTS),
             health: Mutex::new(WebhookHealth::new(call)),
         });
         webhooks.insert(call.webhook.clone(), webhook.clone());

@@ -41,6 +41,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use base::limit::{Limiter, Share};
 use base::task;
 use control::object::encryption::SecretEncryptor;
 use control::object::header::NodeHeader;
@@ -147,11 +148,11 @@ base::thread_safe! {
         /// A separate queue for full assignments, so that the nodes of a failed master do not delay those of this one.
         full_assignment_turns: tokio::sync::Semaphore,
         /// The writes that wait for admission webhooks, by node.
-        webhook_waits: apiserver::PermitPool,
+        webhook_waits: Limiter,
         /// The same writes, by `<node>/<namespace>`.
-        namespace_webhook_waits: apiserver::PermitPool,
+        namespace_webhook_waits: Limiter,
         /// The same writes, by namespace.
-        total_webhook_waits: crate::fair_share::FairShare,
+        total_webhook_waits: Limiter,
         rates: rate_limits::WriteLimiters,
     }
 }
@@ -190,12 +191,9 @@ impl SessionManager {
             write_permits: tokio::sync::Semaphore::new(writes::MAX_CONCURRENT_WRITES),
             turns: tokio::sync::Semaphore::new(MAX_RUNNABLE_WORK),
             full_assignment_turns: tokio::sync::Semaphore::new(MAX_RUNNABLE_FULL_ASSIGNMENTS),
-            webhook_waits: apiserver::PermitPool::new(("", usize::MAX), ("", writes::MAX_WEBHOOK_WAITS_PER_NODE)),
-            namespace_webhook_waits: apiserver::PermitPool::new(
-                ("", usize::MAX),
-                ("", writes::MAX_WEBHOOK_WAITS_PER_NAMESPACE),
-            ),
-            total_webhook_waits: crate::fair_share::FairShare::new(writes::MAX_WEBHOOK_WAITS),
+            webhook_waits: Limiter::per_key(writes::MAX_WEBHOOK_WAITS_PER_NODE),
+            namespace_webhook_waits: Limiter::per_key(writes::MAX_WEBHOOK_WAITS_PER_NAMESPACE),
+            total_webhook_waits: Limiter::new(writes::MAX_WEBHOOK_WAITS, Share::Half),
             rates: rate_limits::WriteLimiters::default(),
         }))
     }

@@ -43,7 +43,7 @@ pub const MAX_CONCURRENT_WRITES: usize = 256;
 /// it would close a session that does not respond.
 const MAX_WRITE_WAIT: Duration = Duration::from_secs(8);
 /// Maximum number of writes of all nodes that wait for admission webhooks on one master.
-pub const MAX_WEBHOOK_WAITS: u64 = 2048;
+pub const MAX_WEBHOOK_WAITS: usize = 2048;
 /// Maximum number of one node's writes that wait for admission webhooks. A kubelet has up to 32 writes in flight, so it
 /// can always send others.
 pub const MAX_WEBHOOK_WAITS_PER_NODE: usize = 24;
@@ -284,7 +284,7 @@ impl SessionManager {
     fn try_wait_for_webhooks(&self, node: &str, namespace: &str) -> Option<impl Send + use<>> {
         let of_namespace = self.0.namespace_webhook_waits.try_acquire(&format!("{node}/{namespace}")).ok()?;
         let of_node = self.0.webhook_waits.try_acquire(node).ok()?;
-        let of_master = self.0.total_webhook_waits.try_acquire(namespace, 1)?;
+        let of_master = self.0.total_webhook_waits.try_acquire(namespace).ok()?;
         Some(([of_namespace, of_node], of_master))
     }
 

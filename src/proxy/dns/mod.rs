@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use base::limit::{Limiter, Share};
 use futures::{SinkExt as _, StreamExt as _};
 use hickory_proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
@@ -26,7 +27,7 @@ use tokio_util::codec::LengthDelimitedCodec;
 use crate::feed::network_state::NetworkState;
 use crate::problems::ProxyProblemReporter;
 use crate::reachability::Suspects;
-use crate::sockets::{self, Drain, FairConcurrencyLimiter};
+use crate::sockets::{self, Drain};
 use upstream::UpstreamDnsResolver;
 use zone::{LookupResult, TTL_S};
 
@@ -175,7 +176,7 @@ impl Server {
 
     /// Serves DNS over UDP. Send errors are ignored, because the client retries.
     async fn serve_udp(&self, upstream: &Arc<UpstreamDnsResolver>, socket: Arc<UdpSocket>) {
-        let limiter = FairConcurrencyLimiter::new(MAX_FORWARDED_QUERIES);
+        let limiter = Limiter::new(MAX_FORWARDED_QUERIES, Share::Half);
         let mut stopped = std::pin::pin!(self.drain.shutdown.cancelled());
         let mut bytes = [0; MAX_DATAGRAM_BYTES as usize];
         loop {
@@ -190,7 +191,7 @@ impl Server {
             };
             self.counters.queries.fetch_add(1, Ordering::Relaxed);
             if response.unresolved.is_some()
-                && let Some(permit) = limiter.try_acquire(client.ip())
+                && let Ok(permit) = limiter.try_acquire(&client.ip())
             {
                 let upstream = upstream.clone();
                 let socket = socket.clone();

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use base::limit::FairSemaphore;
 use parking_lot::Mutex;
 use rpc::node_problems::NodeProblemRegistry;
 use tokio::sync::watch;
@@ -23,7 +24,6 @@ use crate::node::pressure::NodePressure;
 use crate::pod::admission::RejectionBackoff;
 use crate::runtime::{ImageService, PodNetwork, RuntimeService};
 use crate::store::Store;
-use crate::util::limiter::PerNamespaceSemaphore;
 use crate::volumes::manager::VolumeManager;
 use crate::volumes::tokens::TokenClient;
 
@@ -50,7 +50,7 @@ pub struct PodWorkerContext {
     /// Reads the files of images.
     pub unpacker: Arc<ImageUnpacker>,
     /// Limits concurrent container runtime operations, in total and per namespace.
-    pub operations: Arc<PerNamespaceSemaphore>,
+    pub operations: Arc<FairSemaphore>,
     /// Tells the health checks how container starts progress.
     pub starts: Arc<StartTracker>,
     /// The node's current problems.
