@@ -1,4 +1,4 @@
-//! Compares the wall clocks of two machines by one request and its response, and notices when a clock is set.
+//! Compares the wall clocks of two machines by one request and its response.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -7,8 +7,6 @@ use tokio::time::Instant;
 
 /// Clocks that differ by more than this are reported.
 const MAX_OFFSET_MS: u64 = 5_000;
-/// Interval at which [`sleep_or_jump`] reads the wall clock.
-const JUMP_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The start of 2026 in Unix seconds. A clock that shows an earlier time is certainly wrong.
 pub const EARLIEST_PLAUSIBLE_TIME: i64 = 1_767_225_600;
@@ -72,33 +70,11 @@ impl Reading {
     pub fn now_ms(&self) -> i64 {
         self.unix_ms.saturating_add(i64::try_from(self.age().as_millis()).unwrap_or(i64::MAX))
     }
-
-    /// Returns true if a clock that shows `unix_ms` now differs excessively from this one.
-    pub fn differs_from(&self, unix_ms: i64) -> bool {
-        ClockOffset(unix_ms.saturating_sub(self.now_ms())).is_excessive()
-    }
 }
 
 /// Returns the local wall clock's time in Unix milliseconds.
 pub fn now_ms() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
-}
-
-/// Sleeps for a `duration` that was computed from the wall clock `now_ms`. Returns true, within 2 s, if that clock
-/// jumps by more than 5 s in either direction.
-pub async fn sleep_or_jump(duration: Duration, now_ms: impl Fn() -> i64) -> bool {
-    let deadline = Instant::now() + duration;
-    let mut previous = Reading::new(now_ms());
-    while Instant::now() < deadline {
-        tokio::time::sleep_until(deadline.min(Instant::now() + JUMP_CHECK_INTERVAL)).await;
-
-        let current_ms = now_ms();
-        if previous.differs_from(current_ms) {
-            return true;
-        }
-        previous = Reading::new(current_ms);
-    }
-    false
 }
 
 /// Returns true if the text of a connection error says that a certificate has expired or is not valid yet. tonic does
@@ -111,18 +87,6 @@ pub fn is_validity_error(error: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_sleep_ends_when_the_clock_jumps() {
-        for (jump_ms, expected) in
-            [(0, (false, 600)), (1_000, (false, 600)), (60_000, (true, 10)), (-60_000, (true, 10))]
-        {
-            let start = Reading::new(0);
-            let now_ms = || start.now_ms() + if start.age().as_secs() >= 9 { jump_ms } else { 0 };
-            let has_jumped = sleep_or_jump(Duration::from_secs(600), now_ms).await;
-            assert_eq!((has_jumped, start.age().as_secs()), expected, "{jump_ms}");
-        }
-    }
 
     #[test]
     fn a_slow_response_is_no_offset() {

@@ -10,9 +10,10 @@
 use std::time::Duration;
 
 use base::backoff::Backoff;
+use base::clock_step::{Detector, sleep_or_step};
 use base::task::blocking;
 use rpc::client::{FailoverClient, MastersUnreachable};
-use rpc::clock::{self, Reading};
+use rpc::clock;
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
 use rpc::pki::{self, CaBundles, NodeCertificateReport, PkiDir, files};
@@ -110,7 +111,7 @@ impl NodeCertificateManager {
         let failures = metrics::counter!("kubelet_certificate_manager_client_expiration_renew_errors");
         loop {
             let reported = self.trust_updates.borrow_and_update().clone();
-            let checked = Reading::new(clock::now_ms());
+            let mut steps = Detector::new(clock::now_ms());
             let pause = match self.reconcile(reported.as_ref()).await {
                 Ok(pause) => {
                     backoff.reset();
@@ -122,9 +123,9 @@ impl NodeCertificateManager {
                     backoff.next_delay()
                 }
             };
-            let pause = if checked.differs_from(clock::now_ms()) { MIN_RETRY_DELAY } else { pause };
+            let pause = if steps.check(clock::now_ms()).is_some() { MIN_RETRY_DELAY } else { pause };
             tokio::select! {
-                _ = clock::sleep_or_jump(pause, clock::now_ms) => {}
+                _ = sleep_or_step(pause, clock::now_ms) => {}
                 Ok(()) = self.trust_updates.changed() => {}
             }
         }

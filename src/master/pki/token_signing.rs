@@ -16,17 +16,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::clock_step::Detector;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use control::object::encryption::{EncryptionError, SecretEncryptor};
 use jiff::Timestamp;
 use replica::Replica;
-use rpc::clock::{self, Reading};
+use rpc::clock;
 use rpc::pki::PkiError;
 use rpc::pki::jws::{self, TokenSigningKey, TokenVerificationKey};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use state::{Command, CommandRejection, Key, Precondition, Record, State, StoreTransactionOp};
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::clock::Clocks;
@@ -204,12 +206,14 @@ pub struct SigningKeys {
 impl SigningKeys {
     /// Creates the first token signing key and deletes old keys whose last token has expired. A leader task.
     pub async fn run(self) {
-        let mut steady = Reading::new(clock::now_ms());
+        let mut steps = Detector::default();
+        let mut steady_since = Instant::now();
         loop {
-            if steady.differs_from(clock::now_ms()) {
-                steady = Reading::new(clock::now_ms());
+            let now_ms = clock::now_ms();
+            if steps.check(now_ms).is_some() {
+                steady_since = Instant::now();
             }
-            let pause = match self.reconcile(steady).await {
+            let pause = match self.reconcile(now_ms, steady_since).await {
                 Ok(()) => CHECK_INTERVAL,
                 Err(status) => {
                     tracing::debug!(message = status.message(), "failed to reconcile token signing keys; will retry");
@@ -331,19 +335,19 @@ impl SigningKeys {
         }
     }
 
-    /// `steady` is the wall clock as it was read after its last jump.
-    async fn reconcile(&self, steady: Reading) -> Result<(), Status> {
+    /// `now_ms` is a reading of the wall clock, which has not stepped between `steady_since` and that reading.
+    async fn reconcile(&self, now_ms: i64, steady_since: Instant) -> Result<(), Status> {
         let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let newest = list_signing_keys(&state).pop();
         if newest.as_ref().is_none_or(|entry| entry.stored.decrypt(&entry.key, &*self.keys).is_err()) {
             self.create_key(newest.as_ref().map_or(0, StoredKey::number)).await?;
             tracing::info!("created a ServiceAccount token signing key");
         }
-        if steady.age() < STEADY_CLOCK_TIME {
+        if steady_since.elapsed() < STEADY_CLOCK_TIME {
             return Ok(());
         }
 
-        let now = steady.now_ms() / 1000;
+        let now = now_ms / 1000;
         let count = self.delete_old_keys(&state, |stored| stored.until + CLOCK_SKEW_SECONDS < now).await?;
         if count > 0 {
             tracing::info!(count, "deleted old token signing keys whose tokens have all expired");

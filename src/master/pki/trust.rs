@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use base::clock_step::{Detector, sleep_or_step};
 use base::task;
 use parking_lot::{Mutex, MutexGuard};
-use rpc::clock::{self, Reading};
 use rpc::pb;
 use rpc::pki::files::CaGeneration;
 use rpc::pki::grace::GracePeriod;
@@ -345,10 +345,10 @@ impl CertificateManager {
         cache.list.clone()
     }
 
-    /// Waits for `duration`, or until shortly after the clock has jumped since it was `checked`.
-    async fn wait(&self, checked: Reading, duration: Duration) {
+    /// Waits for `duration`, or until shortly after the clock has stepped since `steps` read it.
+    async fn wait(&self, mut steps: Detector, duration: Duration) {
         let now_ms = || self.clocks.now().as_millisecond();
-        if checked.differs_from(now_ms()) || clock::sleep_or_jump(duration, now_ms).await {
+        if steps.check(now_ms()).is_some() || sleep_or_step(duration, now_ms).await {
             // The other masters may contradict the new time.
             tokio::time::sleep(2 * monitor::INTERVAL).await;
         }
@@ -359,7 +359,7 @@ impl CertificateManager {
         let mut node_trust = self.watch_node_trust();
         let mut address = self.config.address.subscribe();
         loop {
-            let checked = Reading::new(self.clocks.now().as_millisecond());
+            let steps = Detector::new(self.clocks.now().as_millisecond());
             let trust = self.clone();
             let at = self.clocks.now().as_second();
             let renewed = task::blocking(move || trust.renew_due(at));
@@ -372,7 +372,7 @@ impl CertificateManager {
             let remaining = Duration::from_secs(u64::try_from(due - self.clocks.now().as_second()).unwrap_or(0));
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = self.wait(checked, remaining.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)) => {}
+                () = self.wait(steps, remaining.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)) => {}
                 // The CAs have changed, so the kubeconfig must be updated.
                 Ok(()) = node_trust.changed() => {}
                 Ok(()) = address.changed() => {}

@@ -141,7 +141,7 @@ pub async fn check_clock(channels: &Channels) {
         }
         // The jitter spreads nodes that have started together.
         let interval = CLOCK_INTERVAL.mul_f32(rand::random_range(0.75..1.0));
-        clock::sleep_or_jump(interval.saturating_sub(started.elapsed()), now_ms).await;
+        base::clock_step::sleep_or_step(interval.saturating_sub(started.elapsed()), now_ms).await;
     }
 }
 
