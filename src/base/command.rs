@@ -64,7 +64,7 @@ impl Output {
         if text.is_empty() {
             return self.status.to_string();
         }
-        text[..text.floor_char_boundary(MAX_MESSAGE_BYTES)].replace('\n', " ")
+        problem::truncate(text.to_owned(), MAX_MESSAGE_BYTES).replace('\n', " ")
     }
 }
 

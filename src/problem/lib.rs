@@ -167,9 +167,10 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Cuts `text` to at most `max_bytes`, at the boundary of a character.
+/// Cuts `text` to at most `max_bytes`, at the boundary of a character, and frees the rest.
 pub fn truncate(mut text: String, max_bytes: usize) -> String {
     text.truncate(text.floor_char_boundary(max_bytes));
+    text.shrink_to(max_bytes);
     text
 }
 

@@ -12,6 +12,7 @@ use http::{HeaderMap, Request, StatusCode, header};
 use jiff::Timestamp;
 use objects::meta;
 use parking_lot::Mutex;
+use problem::truncate;
 use serde_json::{Value, json};
 
 use crate::config::AuditBackend;
@@ -63,8 +64,8 @@ impl AuditRequestInfo {
         Self {
             id,
             // Omit the scheme and authority, which are part of the URI in HTTP/2.
-            uri: truncate(request.uri().path_and_query().map_or("", |uri| uri.as_str()), MAX_URI_BYTES),
-            user_agent: truncate(header_text(request.headers(), &header::USER_AGENT), MAX_USER_AGENT_BYTES),
+            uri: truncate(request.uri().path_and_query().map_or("", |uri| uri.as_str()).to_owned(), MAX_URI_BYTES),
+            user_agent: truncate(header_text(request.headers(), &header::USER_AGENT).to_owned(), MAX_USER_AGENT_BYTES),
             source_ip: request.extensions().get::<IpAddr>().copied(),
             received_at: at,
         }
@@ -73,10 +74,6 @@ impl AuditRequestInfo {
 
 fn header_text<'a>(headers: &'a HeaderMap, name: &header::HeaderName) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
-}
-
-fn truncate(text: &str, bytes_max: usize) -> String {
-    text[..text.floor_char_boundary(bytes_max)].to_owned()
 }
 
 /// A guard that writes an audit event when it is dropped, after the response was sent or the client disconnected.
@@ -151,7 +148,7 @@ pub(crate) fn object_reference(resource: &ResourceRequestInfo) -> Value {
         ("subresource", &resource.subresource),
     ] {
         if !value.is_empty() {
-            object[field] = truncate(value, MAX_NAME_BYTES).into();
+            object[field] = truncate(value.clone(), MAX_NAME_BYTES).into();
         }
     }
     object

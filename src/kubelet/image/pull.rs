@@ -223,7 +223,7 @@ impl ImagePuller<'_> {
 
     fn failed(&self, reason: &'static str, message: &str) -> ImagePullState {
         self.event("Warning", "Failed", &format!("Error: {reason}"));
-        let message = truncated(message).to_owned();
+        let message = truncated(message);
         ImagePullState::Failed { reason, message, at: Timestamp::now(), tries: self.tries + 1 }
     }
 

@@ -4,6 +4,6 @@
 const MAX_MESSAGE_BYTES: usize = 12 << 10;
 
 /// Truncates a message to `MAX_MESSAGE_BYTES`.
-pub fn truncated(message: &str) -> &str {
-    &message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)]
+pub fn truncated(message: &str) -> String {
+    problem::truncate(message.to_owned(), MAX_MESSAGE_BYTES)
 }

@@ -42,7 +42,7 @@ impl FromIterator<String> for Redactor {
 impl Redactor {
     /// Truncates a message, and replaces the values in it with [`REDACTED`]. The search runs off the async threads.
     pub async fn redact(&self, message: &str) -> String {
-        let message = truncated(message).to_owned();
+        let message = truncated(message);
         if self.0.is_empty() {
             return message;
         }

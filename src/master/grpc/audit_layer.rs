@@ -28,9 +28,9 @@ const DETAILS_ANNOTATION: &str = "hactl.io/about";
 const MAX_DETAILS_BYTES: usize = 256;
 
 /// Adds a description of the call's subject to its audit event. The description must not contain secrets.
-pub fn add_audit_details<T>(request: &tonic::Request<T>, mut details: String) {
+pub fn add_audit_details<T>(request: &tonic::Request<T>, details: String) {
     if let Some(notes) = request.extensions().get::<AuditAnnotations>() {
-        details.truncate(details.floor_char_boundary(MAX_DETAILS_BYTES));
+        let details = problem::truncate(details, MAX_DETAILS_BYTES);
         notes.add([(DETAILS_ANNOTATION.to_owned(), details)]);
     }
 }

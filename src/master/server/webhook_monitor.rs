@@ -185,13 +185,13 @@ impl TrackedWebhookCall {
         if health.revision != self.revision {
             return;
         }
-        let Some(mut error) = failure else {
+        let Some(error) = failure else {
             if std::mem::take(&mut health.consecutive_failures) > 0 {
                 tracing::info!(webhook = name, "the admission webhook responds again");
             }
             return;
         };
-        error.truncate(error.floor_char_boundary(MAX_ERROR_BYTES));
+        let error = problem::truncate(error, MAX_ERROR_BYTES);
         if health.consecutive_failures == 0 {
             tracing::warn!(webhook = name, error, fails_open = self.fails_open, "failed calling an admission webhook");
         }

@@ -163,8 +163,8 @@ impl SessionManager {
     /// Performs a node's write, retrying on conflicts, and returns the result for the node.
     pub(super) async fn write(&self, node: &str, uid: &str, write: pb::Write) -> pb::WriteResult {
         let id = write.id;
-        let respond = |code, mut message: String| {
-            message.truncate(message.floor_char_boundary(MAX_ERROR_BYTES));
+        let respond = |code, message: String| {
+            let message = problem::truncate(message, MAX_ERROR_BYTES);
             pb::WriteResult { id, code, message }
         };
         let Some(request) = write.write else {

@@ -69,8 +69,8 @@ fn expression_warnings(policy: &Value, kinds: &ServedKindSet) -> Vec<Value> {
             let error = environment.compile(source, ResultType::Any).err()?.to_string();
             Some(format!("{kind}: {}\n", error.strip_prefix("compilation failed: ").unwrap_or(&error)))
         });
-        let mut warning = findings.collect::<Vec<_>>().join("\n");
-        warning.truncate(warning.floor_char_boundary(MAX_WARNING_BYTES));
+        let warning = findings.collect::<Vec<_>>().join("\n");
+        let warning = problem::truncate(warning, MAX_WARNING_BYTES);
         if warning.is_empty() {
             return None;
         }

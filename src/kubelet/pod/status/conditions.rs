@@ -126,11 +126,7 @@ fn readiness_gates(pod: &core::Pod, assigned: &[core::PodCondition]) -> PodCondi
         }
     });
     let closed: Vec<String> = closed.collect();
-    if closed.is_empty() {
-        CONDITION_TRUE
-    } else {
-        (false, "ReadinessGatesNotReady", truncated(&closed.join(", ")).to_owned())
-    }
+    if closed.is_empty() { CONDITION_TRUE } else { (false, "ReadinessGatesNotReady", truncated(&closed.join(", "))) }
 }
 
 fn initialized(pod: &core::Pod, summary: &PodConditionInputs<'_>) -> PodConditionValue {

@@ -179,7 +179,7 @@ fn terminated(inputs: &PodStatusInputs<'_>, container: &RuntimeContainer) -> cor
     };
     let reported = inputs.messages.get(&container.id).map(String::as_str).unwrap_or_default();
     let parts: Vec<&str> = [container.error.as_str(), reported].into_iter().filter(|text| !text.is_empty()).collect();
-    let message = bounded(parts.join(": "), max_message_bytes(inputs.pod));
+    let message = problem::truncate(parts.join(": "), max_message_bytes(inputs.pod));
     core::ContainerState {
         terminated: Some(core::ContainerStateTerminated {
             container_id: Some(inputs.runtime.qualify(&container.id)),
@@ -196,11 +196,6 @@ fn terminated(inputs: &PodStatusInputs<'_>, container: &RuntimeContainer) -> cor
 
 fn max_message_bytes(pod: &core::Pod) -> usize {
     MAX_POD_MESSAGE_BYTES / podspec::container_count(pod).max(1)
-}
-
-fn bounded(mut text: String, bytes_max: usize) -> String {
-    text.truncate(text.floor_char_boundary(bytes_max));
-    text
 }
 
 fn time(at: Option<Timestamp>) -> Option<Time> {

@@ -444,7 +444,7 @@ impl PodWorker {
     fn record_failure(&mut self, subject: &str, reason: &'static str, message: String) {
         let tries = self.state.failures.get(subject).map_or(0, |failure| failure.attempts) + 1;
         let at = Timestamp::now();
-        let message = truncated(&message).to_owned();
+        let message = truncated(&message);
         self.state.failures.insert(subject.to_owned(), PodSyncFailure { reason, message, at, attempts: tries });
     }
 

@@ -307,7 +307,7 @@ fn timestamp(text: Option<&str>) -> Option<Timestamp> {
 fn to_container(inspect: ContainerInspectResponse) -> RuntimeContainer {
     let state = inspect.state.unwrap_or_default();
     let config = inspect.config.unwrap_or_default();
-    let error = crate::util::message::truncated(&state.error.unwrap_or_default()).to_owned();
+    let error = crate::util::message::truncated(&state.error.unwrap_or_default());
     let labels = config.labels.unwrap_or_default().into_iter();
     let labels: BTreeMap<_, _> = labels.filter(|(name, _)| name.starts_with(LABEL_PREFIX)).collect();
     let image = labels.get(label::IMAGE).cloned().unwrap_or_default();

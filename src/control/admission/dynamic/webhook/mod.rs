@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use objects::{meta, names, patch};
+use problem::truncate;
 use serde_json::{Value, json};
 use state::{Key, State};
 
@@ -245,11 +246,6 @@ fn flatten(configurations: &[Arc<Vec<AdmissionWebhook>>]) -> Vec<&AdmissionWebho
     configurations.iter().flat_map(|webhooks| webhooks.iter()).collect()
 }
 
-fn truncated(mut text: String) -> String {
-    text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
-    text
-}
-
 impl AdmissionWebhook {
     fn compile(phase: AdmissionWebhookPhase, configuration: &Value, webhook: &Value) -> Self {
         let name = meta::text(webhook, &["name"]).to_owned();
@@ -353,12 +349,14 @@ impl AdmissionWebhook {
                 return Ok(None);
             }
             Err(error) => {
-                return Err(AdmissionError::Internal(truncated(format!("failed calling webhook {name:?}: {error}"))));
+                let message = format!("failed calling webhook {name:?}: {error}");
+                return Err(AdmissionError::Internal(truncate(message, MAX_TEXT_BYTES)));
             }
         };
-        diagnostics.warnings.extend(response.warnings.into_iter().take(MAX_DIAGNOSTICS_PER_RESPONSE).map(truncated));
+        let warnings = response.warnings.into_iter().take(MAX_DIAGNOSTICS_PER_RESPONSE);
+        diagnostics.warnings.extend(warnings.map(|warning| truncate(warning, MAX_TEXT_BYTES)));
         let annotations = response.audit_annotations.into_iter().take(MAX_DIAGNOSTICS_PER_RESPONSE);
-        let annotations = annotations.map(|(key, value)| (format!("{name}/{key}"), truncated(value)));
+        let annotations = annotations.map(|(key, value)| (format!("{name}/{key}"), truncate(value, MAX_TEXT_BYTES)));
         // As in Kubernetes, an annotation with an invalid key is left out and does not fail the request.
         diagnostics.audit_annotations.extend(annotations.filter(|(key, _)| names::qualified_name(key).is_empty()));
         response.denial.map_or(Ok(response.patch), |denial| Err(AdmissionError::Status(Box::new(denial))))
@@ -384,7 +382,8 @@ impl AdmissionWebhook {
                 patch::PatchError::Failed(reason) => reason,
                 other => other.to_string(),
             };
-            AdmissionError::Internal(truncated(format!("the patch of admission webhook {name:?} failed: {reason}")))
+            let message = format!("the patch of admission webhook {name:?} failed: {reason}");
+            AdmissionError::Internal(truncate(message, MAX_TEXT_BYTES))
         })?;
         request.set_object(&matched.version, object).await
     }

@@ -204,11 +204,11 @@ fn decode_patch(encoded: &str, patch_type: Option<&str>) -> Result<Option<Value>
 fn denial(name: &str, status: StatusBody) -> AdmissionStatus {
     let reason = status.reason.unwrap_or_default();
     let message = status.message.unwrap_or_default();
-    let mut message = match [&message, &reason].into_iter().find(|text| !text.is_empty()) {
+    let message = match [&message, &reason].into_iter().find(|text| !text.is_empty()) {
         Some(text) => format!("admission webhook {name:?} denied the request: {text}"),
         None => format!("admission webhook {name:?} denied the request without explanation"),
     };
-    message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
+    let message = problem::truncate(message, MAX_MESSAGE_BYTES);
 
     let code = status.code.and_then(|code| u16::try_from(code).ok()).filter(|code| (400..1000).contains(code));
     AdmissionStatus { code: code.unwrap_or(400), reason, message, details: status.details.map(Value::Object) }
