@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kubelet::node::interfaces::InterfaceAddresses;
+use kubelet::interfaces::InterfaceAddresses;
 use objects::ip::IpFamily;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;

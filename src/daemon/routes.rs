@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use kubelet::node::interfaces::InterfaceAddresses;
+use kubelet::interfaces::InterfaceAddresses;
 
 use crate::error::{AddressError, ErrorContextExt, Result};
 use crate::setting;

@@ -28,10 +28,10 @@ use crate::client::uplink::{self, ConnectError, IncomingMasterMessages, MasterCo
 use crate::config::Config;
 use crate::dependencies::{KubeletDependencies, Options};
 use crate::fencing::guard;
-use crate::network::BENCHMARK_SUBNET;
-use crate::node::host::{Host, HostStats, HostSystemIdentifiers};
+use crate::host::{Host, HostStats, HostSystemIdentifiers};
 use crate::runtime::ContainerRuntimeServices;
 use crate::runtime::hollow::HollowRuntime;
+use crate::runtime::network::BENCHMARK_SUBNET;
 use crate::{Error, run_with_certificates};
 
 /// Maximum number of TLS handshakes that the hollow nodes of one process run at a time. They share one thread, and

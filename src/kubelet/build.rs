@@ -10,7 +10,7 @@ fn main() {
     let rustc = std::env::var_os("RUSTC").expect("cargo sets RUSTC");
     let target = std::env::var("TARGET").expect("cargo sets TARGET");
     for (source, name, page) in [("pause", "pause", ""), ("sample", "sample-1", "1"), ("sample", "sample-2", "2")] {
-        let path = format!("image/builtin/{source}.rs");
+        let path = format!("runtime/images/builtin/{source}.rs");
         println!("cargo:rerun-if-changed={path}");
         let status = Command::new(&rustc)
             .args(["--edition", "2024", "--crate-type", "bin", "--crate-name", source, "--target", &target])

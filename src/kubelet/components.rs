@@ -12,29 +12,29 @@ use tokio::sync::watch;
 
 use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
+use crate::client::tokens::TokenClient;
 use crate::config::Config;
 use crate::dependencies::KubeletDependencies;
 use crate::devices::DeviceManager;
+use crate::eviction::limits::StorageLimitEnforcer;
+use crate::eviction::pressure::EvictionManager;
 use crate::fencing::lease::FencingLeaseManager;
 use crate::image::gc::ImageGarbageCollector;
 use crate::image::pull::ImageManager;
 use crate::image::unpack::ImageUnpacker;
 use crate::network::bridge_manager::{PodBridge, PodBridgeError};
 use crate::network::proxy::ProxyClient;
-use crate::node::pressure::EvictionManager;
 use crate::pod::worker::PodWorkerContext;
-use crate::runtime::ContainerRuntimeServices;
-use crate::spec::podspec;
+use crate::runtime::{ContainerRuntimeServices, short_hash};
 use crate::stats::disk_usage::DiskUsageMeter;
 use crate::stats::endpoint::StatsSources;
 use crate::store::Store;
 use crate::streams::StreamingServer;
 use crate::util::limiter::{MAX_NAMESPACE_OPERATIONS, MAX_NODE_OPERATIONS};
 use crate::volumes::csi::{CsiPlugin, CsiPluginConfig};
-use crate::volumes::limits::StorageLimitEnforcer;
 use crate::volumes::manager::VolumeManager;
-use crate::volumes::plugins::{self, cloud_disk::MountedCloudDisks};
-use crate::volumes::tokens::TokenClient;
+use crate::volumes::plugins;
+use crate::volumes::plugins::cloud_disk::MountedCloudDisks;
 
 /// The parts of one kubelet that its tasks have in common. Each task is given only those that it uses.
 pub(crate) struct Components {
@@ -60,7 +60,7 @@ impl Components {
         let KubeletDependencies { services, uplink, host, guard, options } = dependencies.clone();
         let ContainerRuntimeServices { runtime, images, network, .. } = services.clone();
         let data_dir = &config.data_dir;
-        let name_prefix = podspec::short_hash(&config.cluster_id, &config.node_uid);
+        let name_prefix = short_hash(&config.cluster_id, &config.node_uid);
 
         let host_ips = watch::Sender::new(host_ips);
         let shutting_down = watch::Sender::new(false);

@@ -2,10 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::client::restart_announcement::RestartNotifier;
-use crate::image::gc::ImageGcPolicy;
-use crate::node::pressure::EvictionThresholds;
+
+/// Default minimum of free disk space, as in the kubelet.
+const DEFAULT_DISK_FREE_PERCENT: u64 = 10;
+
+/// Upper bound of the default minimum. The kubelet has none, and evicts pods from a 1 TB disk with 99 GB free.
+const MAX_DEFAULT_DISK_FREE_BYTES: u64 = 5 << 30;
+
+/// The version that the kubelet reports.
+pub(crate) const KUBELET_VERSION: &str = concat!("v1.36.0+hactl.", env!("CARGO_PKG_VERSION"));
 
 /// The directory, within the data directory, that records how far each log file is written.
 pub const LOG_CHECKPOINTS_DIR: &str = "kubelet/container-logs";
@@ -83,4 +91,57 @@ pub struct ReservedResources {
     pub cpu_millis: u64,
     /// Reserved memory, in bytes.
     pub memory_bytes: u64,
+}
+
+/// Minimum free resources, below which the node is under pressure and evicts pods (kubelet's `--eviction-hard`).
+#[derive(Clone, Copy, Debug)]
+pub struct EvictionThresholds {
+    /// Minimum available memory, in bytes.
+    pub memory_bytes: u64,
+    /// Minimum free space on the file systems of the data directory and the container runtime, in percent. `None`
+    /// selects the default of [`Self::disk_bytes`].
+    pub disk_percent: Option<u64>,
+    /// Minimum share of the machine's process IDs that is free, in percent.
+    pub pids_percent: u64,
+    /// Time for which a pressure condition stays set after its cause was last observed (kubelet's
+    /// `--eviction-pressure-transition-period`).
+    pub transition_period: Duration,
+}
+
+impl EvictionThresholds {
+    /// Returns the minimum free space of a file system of `capacity_bytes`. The default is 10%, but at most 5 GiB.
+    pub fn disk_bytes(&self, capacity_bytes: u64) -> u64 {
+        match self.disk_percent {
+            Some(percent) => capacity_bytes / 100 * percent,
+            None => (capacity_bytes / 100 * DEFAULT_DISK_FREE_PERCENT).min(MAX_DEFAULT_DISK_FREE_BYTES),
+        }
+    }
+}
+
+impl Default for EvictionThresholds {
+    fn default() -> Self {
+        Self {
+            memory_bytes: 100 << 20,
+            disk_percent: None,
+            pids_percent: 10,
+            transition_period: Duration::from_secs(300),
+        }
+    }
+}
+
+/// Thresholds for the garbage collection of unused images.
+#[derive(Clone, Copy, Debug)]
+pub struct ImageGcPolicy {
+    /// Disk usage in percent at which image garbage collection starts (kubelet's `--image-gc-high-threshold`).
+    pub high_threshold_percent: u64,
+    /// Disk usage in percent that image garbage collection tries to reach (kubelet's `--image-gc-low-threshold`).
+    pub low_threshold_percent: u64,
+    /// Minimum time since an image was last used before it may be removed.
+    pub min_age: Duration,
+}
+
+impl Default for ImageGcPolicy {
+    fn default() -> Self {
+        Self { high_threshold_percent: 85, low_threshold_percent: 80, min_age: Duration::from_secs(120) }
+    }
 }

@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 
 use crate::client::uplink::MasterConnector;
 use crate::fencing::guard::FencingGuard;
-use crate::node::host::Host;
+use crate::host::Host;
 use crate::runtime::ContainerRuntimeServices;
 
 /// The external systems that a kubelet uses. Tests, simulations and hollow nodes replace them with fakes.

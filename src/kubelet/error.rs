@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use crate::node::certificate::UnreadableCertificate;
-use crate::pod::checkpoint::CheckpointError;
 use crate::runtime;
+use crate::store::checkpoint::CheckpointError;
 use crate::volumes::VolumeError;
 
 /// An error that prevents the kubelet from running or from tearing down its node.

@@ -8,6 +8,7 @@
 //! ```
 //!
 //! [`run()`] creates the parts and gives each the handles that it needs; no part knows the whole.
+//! The modules form layers, which `tests/repository/modules.rs` lists.
 //! The masters decide which pods run where, and the proxy handles Service traffic and DNS.
 //!
 //! **Invariants:** this crate lists and changes only resources that carry the labels of both its cluster and its node.
@@ -22,19 +23,25 @@ mod config;
 mod dependencies;
 mod devices;
 mod error;
+mod eviction;
 pub mod fencing;
+mod host;
 mod image;
 mod network;
 pub mod node;
+mod plan;
 mod plugins;
 mod pod;
+mod probe;
 mod run;
 pub mod runtime;
+mod session;
 mod spec;
 mod stats;
 mod store;
 mod streams;
 mod teardown;
+mod telemetry;
 #[cfg(test)]
 mod tests;
 pub mod util;
@@ -42,16 +49,14 @@ mod volumes;
 
 pub use client::restart_announcement::RestartNotifier;
 pub use client::uplink::{ConnectError, IncomingMasterMessages, MasterConnector};
-pub use config::{Config, NodeCapacityOverrides, ReservedResources};
+pub use config::{Config, EvictionThresholds, ImageGcPolicy, NodeCapacityOverrides, ReservedResources};
 pub use dependencies::{KubeletDependencies, Options};
 pub use error::Error;
-pub use image::gc::ImageGcPolicy;
-pub use network::bridge_interface;
-pub use node::host::{Host, HostStats, HostSystemIdentifiers};
-pub use node::ownership::{is_copy, machine_id};
-pub use node::pressure::EvictionThresholds;
-pub use pod::checkpoint::checkpointed_masters;
+pub use host::{Host, HostStats, HostSystemIdentifiers, interfaces, machine_id};
+pub use node::ownership::is_copy;
 pub use run::{run, run_with_certificates, run_with_dependencies};
+pub use runtime::network::bridge_interface;
+pub use store::checkpoint::checkpointed_masters;
 pub use teardown::{kill_containers, release_volumes, teardown};
 pub use volumes::csi::private_root_dir;
 pub use volumes::plugins::provisioned as provisioned_volumes;

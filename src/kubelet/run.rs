@@ -17,29 +17,29 @@ use rpc::pki::NodeCertificateReport;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::session::{self, KubeletSession};
 use crate::client::uplink::MasterConnector;
 use crate::components::Components;
 use crate::config::{Config, LOG_CHECKPOINTS_DIR};
 use crate::dependencies::{KubeletDependencies, Options};
 use crate::error::Error;
 use crate::fencing::guard;
+use crate::host::LinuxHost;
 use crate::network::bridge_manager::PodBridgeManager;
 use crate::node::address::{NodeAddressSubscribers, NodeAddressTracker};
 use crate::node::certificate::NodeCertificateManager;
-use crate::node::host::LinuxHost;
 use crate::node::ownership::NodeOwnership;
 use crate::node::status::{NodeStatusInputs, Reporter};
 use crate::node::{self, MachineInfo};
 use crate::plugins::watcher;
-use crate::pod::checkpoint::CheckpointStore;
 use crate::pod::manager::{CHECKPOINT_START_DELAY, PodManager, adopt};
 use crate::pod::worker::PodWorkerContext;
 use crate::pod::{checkpoint_writer, quarantine, static_pods};
 use crate::runtime;
+use crate::session::{self, KubeletSession};
 use crate::stats::server::ApiListener;
 use crate::stats::usage;
 use crate::store::Store;
+use crate::store::checkpoint::CheckpointStore;
 use crate::volumes::csi::PLUGINS_REGISTRY;
 
 /// The directory of the links to the containers' log files, as in Kubernetes.

@@ -127,8 +127,11 @@ fn only_its_own_folder_of_the_kubelet_names_docker() {
     const ALLOWED: &[(&str, &[&str])] = &[
         ("runtime/mod.rs", &["pub mod docker;"]),
         ("runtime/select.rs", &["docker::DockerRuntime", "DockerRuntime::new", "docker::remove_log_files"]),
-        ("image/registry.rs", &["docker.io", "dockerconfigjson", "dockercfg", "Docker configuration", "DockerConfig"]),
-        ("node/interfaces.rs", &["\"docker\""]),
+        (
+            "runtime/images/registry.rs",
+            &["docker.io", "dockerconfigjson", "dockercfg", "Docker configuration", "DockerConfig"],
+        ),
+        ("host/interfaces.rs", &["\"docker\""]),
     ];
     let kubelet = root().join("src/kubelet");
     let mut found = Vec::new();

@@ -131,7 +131,7 @@ fn sources(data_dir: &Path, running: Option<ResolvedSettings>, commit: &str, log
         let table = proxy::table_name(&bridge);
         sources.push(("nftables.txt", output("nft", &["list", "table", "ip", table.as_str()])));
         // The settings of a node do not show IPv6 that was added later, but its bridge does.
-        let interfaces = kubelet::node::interfaces::InterfaceAddresses::read();
+        let interfaces = kubelet::interfaces::InterfaceAddresses::read();
         let is_gateway =
             |address: std::net::IpAddr| address.is_ipv6() && !crate::settings::units::is_special_ipv6(address);
         if interfaces.is_ok_and(|all| all.0.iter().any(|(name, own)| *name == bridge && is_gateway(own.addr()))) {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use base::command::Command;
-use kubelet::node::interfaces::InterfaceAddresses;
+use kubelet::interfaces::InterfaceAddresses;
 use kubelet::runtime::docker::{DockerPreflightReport, DockerRuntime};
 use objects::ip::{DualCidr, IpFamily};
 use proxy::firewall::{HostFirewall, PortAndProtocol};

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::time::Duration;
 
-use kubelet::node::interfaces::InterfaceAddresses;
+use kubelet::interfaces::InterfaceAddresses;
 use objects::ip::{DualCidr, IpFamily};
 use proxy::firewall::{HostFirewall, PortAndProtocol};
 use rpc::pb;

@@ -1,7 +1,7 @@
-//! The kubelet's connection to the masters: the session, the queue of outgoing writes, and Events.
+//! The kubelet's connection to the masters: the transport, the queue of outgoing writes, Events and token requests.
 
 pub(crate) mod events;
 pub(crate) mod outbox;
 pub(crate) mod restart_announcement;
-pub(crate) mod session;
+pub(crate) mod tokens;
 pub(crate) mod uplink;

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::node::host::{Host, LinuxHost};
+use crate::host::{Host, LinuxHost};
 use crate::runtime::hollow::HollowRuntime;
 use crate::runtime::processes;
 
@@ -117,8 +117,7 @@ pub struct GuardProcess {
 
 impl GuardProcess {
     pub(crate) fn for_node(cluster_id: &str, node_uid: &str) -> Self {
-        let name =
-            format!("{}-{}", crate::spec::podspec::short_hash(cluster_id, node_uid), LinuxHost.identity().boot_id);
+        let name = format!("{}-{}", crate::runtime::short_hash(cluster_id, node_uid), LinuxHost.identity().boot_id);
         Self { dir: Path::new(RUNTIME_DIR).join(name) }
     }
 

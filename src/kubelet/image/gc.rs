@@ -12,30 +12,14 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::client::events::EventRecorder;
-use crate::image::pull_records::ImagePullRecords;
+use crate::config::ImageGcPolicy;
+use crate::host::Host;
 use crate::image::unpack::ImageUnpacker;
-use crate::node::host::Host;
 use crate::runtime::{ImageService, Result, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
 use crate::store::Store;
+use crate::store::pull_records::ImagePullRecords;
 
 const IMAGE_GC_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Thresholds for the garbage collection of unused images.
-#[derive(Clone, Copy, Debug)]
-pub struct ImageGcPolicy {
-    /// Disk usage in percent at which image garbage collection starts (kubelet's `--image-gc-high-threshold`).
-    pub high_threshold_percent: u64,
-    /// Disk usage in percent that image garbage collection tries to reach (kubelet's `--image-gc-low-threshold`).
-    pub low_threshold_percent: u64,
-    /// Minimum time since an image was last used before it may be removed.
-    pub min_age: Duration,
-}
-
-impl Default for ImageGcPolicy {
-    fn default() -> Self {
-        Self { high_threshold_percent: 85, low_threshold_percent: 80, min_age: Duration::from_secs(120) }
-    }
-}
 
 /// Removes the unused images that this kubelet has pulled, and dead containers.
 pub struct ImageGarbageCollector {
@@ -203,7 +187,7 @@ fn unused_images(pulled: &ImagePullRecords, age: Duration, now: i64) -> Vec<Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::image::pull_records::CompletedImagePull;
+    use crate::store::pull_records::CompletedImagePull;
 
     #[test]
     fn space_is_freed_down_to_the_low_threshold() {

@@ -1,10 +1,6 @@
-//! Container images: pulling, registry credentials, garbage collection, image volumes and the built-in images.
+//! Container images: pulling, garbage collection and image volumes.
 
-pub(crate) mod builtin;
 pub(crate) mod gc;
 pub(crate) mod pull;
-pub(crate) mod pull_records;
-pub(crate) mod reference;
-pub(crate) mod registry;
 pub(crate) mod unpack;
 mod volume_dir;

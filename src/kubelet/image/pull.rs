@@ -15,16 +15,16 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::events::EventRecorder;
-use crate::image::builtin::{self, ImagePullPolicy};
-use crate::image::pull_records::{CompletedImagePull, has_repository};
+use crate::host::NodePressure;
 use crate::image::unpack::ImageUnpacker;
-use crate::image::{reference, registry};
-use crate::node::pressure::NodePressure;
-use crate::pod::plan::ImagePullState;
+use crate::plan::ImagePullState;
+use crate::runtime::images::builtin::{self, ImagePullPolicy};
+use crate::runtime::images::{reference, registry};
 use crate::runtime::{self, ImageService, RegistryCredentials, RuntimeImage};
 use crate::spec::env::ObjectSource;
 use crate::spec::podspec;
 use crate::store::Store;
+use crate::store::pull_records::{CompletedImagePull, has_repository};
 use crate::util::blocking;
 use crate::util::message::truncated;
 

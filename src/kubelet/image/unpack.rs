@@ -12,8 +12,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 
+use crate::host::Host;
 use crate::image::volume_dir;
-use crate::node::host::Host;
 use crate::runtime::{ContainerRuntimeServices, Error, ImageService, Result};
 use crate::spec::container;
 use crate::util::blocking;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-use crate::network::{self, proxy::ProxyClient};
-use crate::runtime::{self, PodBridgeConfig, PodNetwork};
+use crate::network::proxy::ProxyClient;
+use crate::runtime::{self, PodBridgeConfig, PodNetwork, network};
 
 const NETWORK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -11,10 +11,10 @@ use k8s_openapi::api::core::v1 as core;
 use rpc::link::{HostPortClaim, HostPortMapping, LocalPod, PodNetworkError, PodNetworkSettings, PolicyAck, ProxyLink};
 use tokio::sync::watch;
 
-use crate::pod::checkpoint::PodCheckpoint;
 use crate::spec::env::ObjectSource as _;
 use crate::spec::podspec;
 use crate::store::Store;
+use crate::store::checkpoint::PodCheckpoint;
 
 const POLICY_ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new pod waits while IPv6 fails. It covers one retry of the proxy, because the pod's addresses are final.
@@ -273,7 +273,7 @@ fn is_ready(status: &core::PodStatus) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod::checkpoint::PolicyIdentity;
+    use crate::store::checkpoint::PolicyIdentity;
 
     #[test]
     fn a_pod_is_starting_until_it_is_ready_or_finished_or_the_masters_are_back() {

@@ -19,9 +19,9 @@ use tokio::time::Instant;
 
 use crate::client::events::EventRecorder;
 use crate::client::uplink::MasterConnector;
+use crate::host::Host;
+use crate::host::interfaces::InterfaceAddresses;
 use crate::network::proxy::ProxyClient;
-use crate::node::host::Host;
-use crate::node::interfaces::InterfaceAddresses;
 use crate::node::ownership::NodeOwnership;
 use crate::store::Store;
 use crate::util::address::join_ips;

@@ -6,10 +6,7 @@
 pub(crate) mod address;
 pub(crate) mod certificate;
 pub(crate) mod health;
-pub(crate) mod host;
-pub mod interfaces;
 pub(crate) mod ownership;
-pub(crate) mod pressure;
 pub(crate) mod problems;
 pub(crate) mod shutdown;
 pub(crate) mod status;
@@ -24,16 +21,11 @@ use rpc::node_problems::NodeProblemType;
 use rpc::pki::NodeCertificateReport;
 use serde_json::{Value, json};
 
-use crate::config::Config;
+use crate::config::{Config, KUBELET_VERSION};
+use crate::host::{ARCHITECTURE, HostStats, HostSystemIdentifiers};
 use crate::network::bridge_manager::PodBridgeError;
-use crate::node::host::{HostStats, HostSystemIdentifiers};
 use crate::runtime::{self, ContainerRuntimeInfo};
 use crate::spec::env::NodeResourceAmounts;
-
-/// The version that the kubelet reports.
-pub(crate) const KUBELET_VERSION: &str = concat!("v1.36.0+hactl.", env!("CARGO_PKG_VERSION"));
-/// The machine's architecture, under its name in Go.
-pub(crate) const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
 const DEFAULT_MAX_PODS: u32 = 110;
 
@@ -77,7 +69,7 @@ impl MachineInfo {
 
     /// Limits the pod capacity to the addresses of the node's pod CIDR, once that is known.
     fn limited_to(&self, pod_cidr: Option<ipnet::Ipv4Net>) -> MachineInfo {
-        let addresses = pod_cidr.map_or(u32::MAX, crate::network::pod_addresses);
+        let addresses = pod_cidr.map_or(u32::MAX, crate::runtime::network::pod_addresses);
         MachineInfo { pods: self.pods.min(addresses), ..self.clone() }
     }
 

@@ -4,8 +4,6 @@
 //!
 //! **Invariant:** a machine that may be a copy starts no pod from its saved assignment and runs no proxy.
 
-use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,28 +12,12 @@ use rpc::pb::rejection::Kind;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::pod::checkpoint::{CheckpointStore, CheckpointedMachineIdentity, KubeletCheckpoint};
+use crate::host::machine_id;
+use crate::store::checkpoint::{CheckpointStore, CheckpointedMachineIdentity, KubeletCheckpoint};
 
 /// A machine is certainly a copy after it has been rejected as one for this long. Heartbeats that a stalled master
 /// processes late can cause a single rejection.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(10);
-
-/// Returns an id of this machine and its data dir. It survives reboots, and differs for a copied data dir and, where
-/// the hypervisor assigns UUIDs, for a cloned VM. `/etc/machine-id` is no help, because it is cloned too.
-///
-/// # Errors
-/// When the data dir has no lock file, which every `hactl` command that writes there creates.
-pub fn machine_id(data_dir: &Path) -> io::Result<String> {
-    let file = std::fs::metadata(data_dir.join("lock"))?;
-    // ARM boards have a serial number in place of a UUID. Some machines have neither, and some file systems no birth
-    // time.
-    let uuid = std::fs::read_to_string("/sys/class/dmi/id/product_uuid")
-        .or_else(|_| std::fs::read_to_string("/sys/firmware/devicetree/base/serial-number"))
-        .unwrap_or_default();
-    let born = file.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
-    let text = format!("{} {} {}", uuid.trim(), file.ino(), born.map_or(0, |born| born.as_secs()));
-    Ok(rpc::pki::inspect::short_fingerprint(text.as_bytes()))
-}
 
 /// Whether the node's data dir was rejected in favour of another machine, or has not had a session since it came to
 /// this machine.

@@ -23,11 +23,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::pod::eviction;
-use crate::pod::pod_failure::PodFailure;
+use crate::eviction;
+use crate::eviction::limits::StorageLimitEnforcer;
 use crate::spec::roles;
+use crate::store::pod_failure::PodFailure;
 use crate::volumes::csi::PLUGINS_REGISTRY;
-use crate::volumes::limits::StorageLimitEnforcer;
 use crate::volumes::plugins::Mounter;
 
 const LOGIND: [&str; 3] = ["org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager"];

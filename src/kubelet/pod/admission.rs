@@ -16,12 +16,12 @@ use objects::typed::TypedJson as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::pod::allocation::{PodResourceAllocation, ResourceAmounts};
-use crate::pod::checkpoint::{FitResult, STATIC_PODS};
-use crate::pod::pod_failure::PodFailure;
+use crate::plan::allocation::{PodResourceAllocation, ResourceAmounts};
 use crate::runtime::ContainerHostPort;
 use crate::spec::podspec;
 use crate::store::Store;
+use crate::store::checkpoint::{FitResult, STATIC_PODS};
+use crate::store::pod_failure::PodFailure;
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 /// Number of pods of one controller that are rejected without a delay.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::pod::checkpoint::CheckpointStore;
 use crate::store::Store;
+use crate::store::checkpoint::CheckpointStore;
 use crate::util::blocking;
 
 const RETRY_DELAY: Duration = Duration::from_secs(10);

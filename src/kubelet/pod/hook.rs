@@ -1,4 +1,4 @@
-//! Stores container lifecycle hooks in container labels, and runs them.
+//! Runs the lifecycle hooks that are stored in a container's labels.
 //!
 //! `plan` decides when a hook runs. As in Kubernetes, delivery is at least once: a hook may run again if the kubelet
 //! restarts meanwhile.
@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::time::Instant;
 
-use crate::pod::probe::http_get::{self, HttpProbeRequest};
-use crate::pod::probe::{ProbeError, resolve_port};
+use crate::pod::probe::resolve_port;
+use crate::probe::error::ProbeError;
+use crate::probe::http_get::{self, HttpProbeRequest};
 use crate::runtime::{RuntimeContainer, RuntimeService, label};
 
 /// The type of a container lifecycle hook.
@@ -50,21 +50,6 @@ pub enum LifecycleHookError {
     /// The kubelet panicked while it ran the hook.
     #[error(transparent)]
     Panicked(#[from] base::task::Panic),
-}
-
-/// Returns the labels that store a container's lifecycle hooks, with named ports resolved to numbers.
-pub fn labels(desired: &core::Container) -> impl Iterator<Item = (String, String)> {
-    let hooks = desired.lifecycle.clone().unwrap_or_default();
-    let hooks = [(LifecycleHookKind::PostStart, hooks.post_start), (LifecycleHookKind::PreStop, hooks.pre_stop)];
-    hooks.into_iter().filter_map(|(kind, hook)| {
-        let mut hook = hook?;
-        if let Some(get) = &mut hook.http_get
-            && let Ok(number) = resolve_port(desired, &get.port)
-        {
-            get.port = IntOrString::Int(i32::from(number));
-        }
-        Some((kind.label().to_owned(), serde_json::to_string(&hook).ok()?))
-    })
 }
 
 /// Runs a lifecycle hook of a running container, with `timeout` as its time limit.
@@ -140,9 +125,10 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
-    use crate::image::builtin;
     use crate::runtime::ContainerConfig;
     use crate::runtime::hollow::HollowRuntime;
+    use crate::runtime::images::builtin;
+    use crate::spec::container::hook_labels;
 
     #[tokio::test]
     async fn an_https_hook_falls_back_to_http_without_its_credentials() {
@@ -184,7 +170,7 @@ mod tests {
             let spec = ContainerConfig {
                 name: number.to_string(),
                 image: image.clone(),
-                labels: own.chain(labels(&desired)).collect::<BTreeMap<_, _>>(),
+                labels: own.chain(hook_labels(&desired)).collect::<BTreeMap<_, _>>(),
 
                 ..ContainerConfig::default()
             };

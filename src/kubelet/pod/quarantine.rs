@@ -11,8 +11,8 @@ use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
 
-use crate::pod::checkpoint::{CachedObject, STATIC_PODS};
 use crate::store::Store;
+use crate::store::checkpoint::{CachedObject, STATIC_PODS};
 
 /// The resources that are parsed on their own. A crash on any other object is attributed to the pod that uses it.
 const RESOURCES: [&str; 4] = ["pods", STATIC_PODS, "services", "persistentvolumes"];

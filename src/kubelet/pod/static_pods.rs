@@ -23,8 +23,8 @@ use tokio::time::Instant;
 use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
 use crate::config::Config;
-use crate::pod::checkpoint::{CachedObject, STATIC_PODS};
 use crate::store::Store;
+use crate::store::checkpoint::{CachedObject, STATIC_PODS};
 use crate::util::blocking;
 use crate::util::json_text::JsonText;
 

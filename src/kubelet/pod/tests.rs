@@ -11,8 +11,8 @@ use objects::extreme::{self, ExtremeObject, NOW};
 use objects::meta;
 use serde::de::DeserializeOwned;
 
-use crate::pod::allocation::PodResourceAllocation;
-use crate::pod::plan::{self, PlanInputs, PodGoal, PodWorkerState};
+use crate::plan::allocation::PodResourceAllocation;
+use crate::plan::{self, PlanInputs, PodGoal, PodWorkerState};
 use crate::pod::status;
 use crate::runtime::{ContainerConfig, RuntimeContainer, RuntimeContainerState};
 use crate::spec::env::{self, DownwardApiValues, NodeResourceAmounts, ObjectSource};

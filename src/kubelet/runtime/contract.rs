@@ -10,7 +10,7 @@ use futures::StreamExt;
 
 use super::hollow::HollowRuntime;
 use super::*;
-use crate::image::builtin;
+use crate::runtime::images::builtin;
 
 const MISSING_IMAGE: &str = "hactl.local/none:1";
 
@@ -53,7 +53,7 @@ pub async fn contract(services: ContainerRuntimeServices, hash: &str) {
 
     let runtime = &*services.runtime;
     let network = &*services.network;
-    let bridge = crate::network::bridge(hash, hash, subnet(hash));
+    let bridge = crate::runtime::network::bridge(hash, hash, subnet(hash));
     network.ensure_bridge(&bridge).await.expect("a bridge");
     network.ensure_bridge(&bridge).await.expect("the same bridge");
     let address = Ipv4Addr::from(u32::from(bridge.subnet.network()) + 5);
@@ -86,7 +86,7 @@ pub async fn contract(services: ContainerRuntimeServices, hash: &str) {
     assert!(!network.free_address(&bridge.name, address).await.expect("a response"), "its holder runs");
 
     let range = "fd00:9::/64".parse().expect("a range");
-    let secondary = crate::network::secondary_network(address, bridge.subnet, range).expect("an address");
+    let secondary = crate::runtime::network::secondary_network(address, bridge.subnet, range).expect("an address");
     assert!(!runtime.has_ipv6_address(&id, secondary.address.addr()).await.expect("a response"));
     for _ in 0..2 {
         network.add_secondary_address(&id, secondary).await.expect("added");

@@ -13,7 +13,7 @@ use jiff::Timestamp;
 
 use super::metrics::ContainerMetrics;
 use super::*;
-use crate::stats::operations;
+use crate::telemetry::operations;
 
 struct Instrumented<T: ?Sized>(Arc<T>);
 

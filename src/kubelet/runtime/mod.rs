@@ -8,9 +8,11 @@
 pub(crate) mod contract;
 pub mod docker;
 pub mod hollow;
+pub(crate) mod images;
 pub(crate) mod instrumented;
 pub mod metrics;
 mod netns;
+pub(crate) mod network;
 pub(crate) mod processes;
 mod profile;
 pub mod select;
@@ -21,3 +23,9 @@ pub use profile::ContainerRuntimeConventions;
 
 pub use services::*;
 pub use types::*;
+
+/// Returns a short hash of the cluster ID and node UID, which prefixes the names of the node's containers and networks.
+pub fn short_hash(cluster_id: &str, node_uid: &str) -> String {
+    let text = format!("{cluster_id}/{node_uid}");
+    hex::encode(&ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref()[..4])
+}

@@ -5,16 +5,16 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::quantity;
 
-use crate::pod::hook;
 use crate::runtime::{
     ContainerConfig, ContainerMount, ExportRequest, PidNamespaceMode, PodSandboxConfig, SandboxNetwork, label,
 };
 use crate::spec::dns::{self, HostnameTooLong};
 use crate::spec::env::{DownwardApiValues, ExpandedProcess, ObjectSource};
 use crate::spec::podspec::{
-    amount, flag, host_network, host_ports, name, namespace, qos_class, resources, spec_hash, uid,
+    amount, flag, host_network, host_ports, name, named_port, namespace, qos_class, resources, spec_hash, uid,
 };
 use crate::spec::roles;
 use crate::spec::security::{self, SecurityContextError, SecurityContextInputs};
@@ -135,7 +135,7 @@ pub fn container_config(
     labels.insert(label::BACK_OFF_STEP.to_owned(), context.back_off_step.to_string());
     labels.insert(label::SANDBOX_ID.to_owned(), context.sandbox_id.to_owned());
     labels.extend(roles::role(pod, &desired.name).label().map(|role| (label::ROLE.to_owned(), role)));
-    labels.extend(hook::labels(desired));
+    labels.extend(hook_labels(desired));
     labels.insert(
         label::RESOURCES.to_owned(),
         serde_json::json!(desired.resources.clone().unwrap_or_default()).to_string(),
@@ -187,6 +187,22 @@ fn oom_score(class: &str, request: i64, capacity: i64) -> i64 {
         _ if capacity <= 0 => 999,
         _ => (1000 - (1000 * i128::from(request) / i128::from(capacity)) as i64).clamp(3, 999),
     }
+}
+
+/// Returns the labels that store a container's lifecycle hooks, with named ports resolved to numbers.
+pub fn hook_labels(desired: &core::Container) -> impl Iterator<Item = (String, String)> {
+    let hooks = desired.lifecycle.clone().unwrap_or_default();
+    let hooks = [(label::POST_START, hooks.post_start), (label::PRE_STOP, hooks.pre_stop)];
+    hooks.into_iter().filter_map(|(key, hook)| {
+        let mut hook = hook?;
+        if let Some(get) = &mut hook.http_get
+            && let IntOrString::String(port) = &get.port
+            && let Some(number) = named_port(desired, port)
+        {
+            get.port = IntOrString::Int(number);
+        }
+        Some((key.to_owned(), serde_json::to_string(&hook).ok()?))
+    })
 }
 
 #[cfg(test)]

@@ -11,9 +11,9 @@ use k8s_openapi::api::core::v1 as core;
 use objects::quantity::{Quantity, QuantityError};
 
 use crate::spec::podspec;
+use crate::spec::token::ProjectedTokenSpec;
 use crate::util::address::{join_host_port, join_ips, primary_ip};
 use crate::util::redact::Redactor;
-use crate::volumes::tokens::ProjectedTokenSpec;
 
 /// Maximum total size of one container's variables, command and arguments, in bytes. With the usual stack limit, Linux
 /// starts no program with more than 2 MiB.

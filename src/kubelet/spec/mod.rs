@@ -6,3 +6,4 @@ pub(crate) mod env;
 pub(crate) mod podspec;
 pub(crate) mod roles;
 pub(crate) mod security;
+pub(crate) mod token;

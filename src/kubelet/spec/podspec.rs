@@ -16,12 +16,6 @@ const MAX_CPU_MILLIS: i64 = 100_000_000;
 /// The share of the node's threads that one pod may use.
 const POD_THREADS_PERCENT: u64 = 50;
 
-/// Returns a short hash of the cluster ID and node UID, which prefixes the names of the node's containers and networks.
-pub fn short_hash(cluster_id: &str, node_uid: &str) -> String {
-    let text = format!("{cluster_id}/{node_uid}");
-    hex::encode(&ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref()[..4])
-}
-
 /// Returns the pod as a JSON object whose only field is `spec`.
 pub fn to_json(pod: &core::Pod) -> Value {
     let spec = pod.spec.as_ref().map_or(Value::Null, core::PodSpec::to_json);
@@ -167,6 +161,12 @@ pub fn qos_class(pod: &core::Pod) -> &'static str {
         (false, true) => "Burstable",
         (false, false) => "BestEffort",
     }
+}
+
+/// Returns the number of the container's port with this name.
+pub fn named_port(container: &core::Container, name: &str) -> Option<i32> {
+    let port = container.ports.iter().flatten().find(|port| port.name.as_deref() == Some(name))?;
+    Some(port.container_port)
 }
 
 #[cfg(test)]

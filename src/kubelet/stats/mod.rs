@@ -2,9 +2,6 @@
 
 pub(crate) mod disk_usage;
 pub(crate) mod endpoint;
-mod exposition;
-pub(crate) mod operations;
-pub(crate) mod probes;
 pub(crate) mod server;
 pub(crate) mod usage;
 pub(crate) mod volumes;

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::NodeCapacityOverrides;
-use crate::node::host::{Host, HostStats};
+use crate::host::{Host, HostStats};
 use crate::runtime::{self, ContainerStats, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
 use crate::store::Store;
 

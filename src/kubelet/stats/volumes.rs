@@ -23,9 +23,9 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::disk_usage::{DiskUsage, measure_tree};
-use super::exposition::{GAUGE, PrometheusTextBuilder, labels};
 use crate::spec::env::ObjectSource as _;
 use crate::store::Store;
+use crate::telemetry::exposition::{GAUGE, PrometheusTextBuilder, labels};
 use crate::volumes::PodDir;
 use crate::volumes::plugins::plugin_name;
 

@@ -3,7 +3,6 @@
 //!
 //! The API server authorizes the requests. **Invariant:** a stream accesses only the pod whose UID the request names.
 
-pub(crate) mod limiter;
 mod sessions;
 
 use std::net::IpAddr;
@@ -22,8 +21,8 @@ use crate::network::proxy::ProxyClient;
 use crate::runtime::{ContainerLogQuery, Error, OutputStream, RuntimeContainer, RuntimeService, label};
 use crate::stats::endpoint::StatsSources;
 use crate::store::Store;
+use crate::util::stream_limiter::StreamLimiter;
 
-use limiter::StreamLimiter;
 use sessions::FrameChannels;
 
 const MAX_QUEUED_FRAMES: usize = 16;

@@ -78,7 +78,7 @@ mod tests {
     use objects::size::MAX_STORED_DEPTH;
 
     use super::*;
-    use crate::pod::checkpoint::{CachedObject, KubeletCheckpoint};
+    use crate::store::checkpoint::{CachedObject, KubeletCheckpoint};
 
     fn nested(levels: usize) -> String {
         "[".repeat(levels) + &"]".repeat(levels)

@@ -7,4 +7,5 @@ pub(crate) mod json_text;
 pub(crate) mod limiter;
 pub(crate) mod message;
 pub(crate) mod redact;
+pub(crate) mod stream_limiter;
 pub mod tree;

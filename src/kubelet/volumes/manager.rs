@@ -12,12 +12,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
-use crate::pod::withheld;
 use crate::runtime::{ContainerRuntimeConventions, RuntimeNamedVolume};
 use crate::spec::env::ObjectSource;
 use crate::spec::podspec;
-use crate::stats::operations::storage;
-use crate::store::Store;
+use crate::store::{Store, withheld};
+use crate::telemetry::operations::storage;
 use crate::util::blocking;
 use crate::volumes::aliases::{Alias, MAX_ALIASES, PodAliases};
 use crate::volumes::csi::CsiError;
@@ -311,9 +310,9 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::pod::checkpoint::{CachedObject, KubeletCheckpoint};
     use crate::runtime::ContainerRuntimeServices;
     use crate::runtime::hollow::{HollowRuntime, PROFILE};
+    use crate::store::checkpoint::{CachedObject, KubeletCheckpoint};
     use crate::volumes::plugins;
 
     /// Returns a manager that knows one bound claim with this source, and a pod whose volume `v` uses the claim.

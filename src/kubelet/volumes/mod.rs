@@ -35,7 +35,6 @@ mod budget;
 pub(crate) mod csi;
 mod error;
 mod host_files;
-pub(crate) mod limits;
 pub(crate) mod manager;
 pub(crate) mod monitor;
 pub(crate) mod nested_mounts;
@@ -44,7 +43,6 @@ mod pod_dir;
 pub(crate) mod projected;
 mod sources;
 pub(crate) mod subpath;
-pub(crate) mod tokens;
 
 use budget::SizeBudget;
 pub use error::VolumeError;

@@ -7,9 +7,9 @@ use std::path::{Component, Path};
 use k8s_openapi::api::core::v1 as core;
 
 use crate::spec::env::{self, DownwardApiValues, ObjectSource};
+use crate::spec::token::ProjectedTokenSpec;
 use crate::spec::{podspec, security};
 use crate::volumes::error::{SizeLimit, VolumeError};
-use crate::volumes::tokens::ProjectedTokenSpec;
 
 const FILE_MODE: u32 = 0o644;
 /// A file or directory takes whole pages, and at least one.

@@ -15,9 +15,9 @@ use tokio_util::task::AbortOnDropHandle;
 use super::allocator::{Allocator, DeviceIds};
 use super::edits::ContainerEdits;
 use super::*;
-use crate::pod::checkpoint::PodCheckpoint;
 use crate::runtime::hollow::HollowRuntime;
 use crate::runtime::{RuntimeContainer, RuntimeContainerState};
+use crate::store::checkpoint::PodCheckpoint;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

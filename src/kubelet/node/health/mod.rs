@@ -16,8 +16,8 @@ use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
 use tokio::sync::watch;
 
 pub use self::runtime::StartTracker;
+use crate::host::Host;
 use crate::node::NodeHealth;
-use crate::node::host::Host;
 use crate::runtime::RuntimeService;
 
 const DISK_STALLED: &str = "DiskStalled";

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::*;
-use crate::node::host::{HostStats, HostSystemIdentifiers};
+use crate::host::{HostStats, HostSystemIdentifiers};
 use crate::runtime::Error;
 use crate::runtime::hollow::HollowRuntime;
 

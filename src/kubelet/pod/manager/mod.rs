@@ -18,12 +18,12 @@ use rpc::pb;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::node::ownership::NodeOwnership;
-use crate::pod::checkpoint::{CachedObject, STATIC_PODS};
-use crate::pod::plan::PodGoal;
+use crate::plan::PodGoal;
 use crate::pod::static_pods;
 use crate::pod::worker::{DesiredState, PodWorkerContext, supervise};
 use crate::runtime::{self, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
+use crate::store::checkpoint::{CachedObject, STATIC_PODS};
 use crate::store::{Store, key};
 use crate::util::json_text::JsonText;
 pub use sync_loop::CHECKPOINT_START_DELAY;
@@ -200,8 +200,10 @@ impl PodManager {
         let mut namespaces = BTreeSet::new();
         for object in fresh.iter().chain(&removed) {
             let resource = object.resource.as_str();
-            if matches!(resource, "configmaps" | "secrets" | "persistentvolumeclaims" | crate::pod::withheld::RESOURCE)
-            {
+            if matches!(
+                resource,
+                "configmaps" | "secrets" | "persistentvolumeclaims" | crate::store::withheld::RESOURCE
+            ) {
                 namespaces.insert(object.namespace.clone());
             }
         }

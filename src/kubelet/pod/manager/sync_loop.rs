@@ -18,8 +18,8 @@ use tokio::time::{Interval, MissedTickBehavior, Sleep, sleep};
 
 use super::PodManager;
 use crate::network::bridge_manager::BridgeState;
-use crate::pod::checkpoint::CachedObject;
 use crate::runtime::{self, ContainerRuntimeEvent, RuntimeContainer};
+use crate::store::checkpoint::CachedObject;
 use crate::util::blocking;
 use crate::volumes;
 

@@ -7,11 +7,12 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use rpc::node_problems::NodeProblemRegistry;
 use tokio::time::{Instant, timeout_at};
 
-use super::error::ProbeError;
-use super::grpc;
-use super::http_get::{self, HttpProbeRequest};
 use crate::node::health::is_machine_sick;
+use crate::probe::error::ProbeError;
+use crate::probe::grpc;
+use crate::probe::http_get::{self, HttpProbeRequest};
 use crate::runtime::{Error, RuntimeService};
+use crate::spec::podspec::named_port;
 use crate::util::address::join_host_port;
 
 /// An exec probe that fails this long after its timeout has waited for the container runtime, and is repeated once.
@@ -55,8 +56,7 @@ pub fn resolve_port(container: &core::Container, port: &IntOrString) -> Result<u
     let number = match port {
         IntOrString::Int(number) => *number,
         IntOrString::String(name) => {
-            let named = container.ports.iter().flatten().find(|port| port.name.as_deref() == Some(name));
-            named.ok_or_else(|| ProbeError::PortNotFound(name.clone()))?.container_port
+            named_port(container, name).ok_or_else(|| ProbeError::PortNotFound(name.clone()))?
         }
     };
     u16::try_from(number).ok().filter(|port| *port > 0).ok_or(ProbeError::InvalidPort(number))

@@ -3,11 +3,6 @@
 //! Results go to the pod's worker, which acts on them. `check` executes a single probe.
 
 mod check;
-mod error;
-mod exchange;
-mod grpc;
-pub mod http_get;
-pub mod remote;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,35 +17,13 @@ use tokio::task::AbortHandle;
 
 pub use check::resolve_port;
 use check::{ProbeAction, ProbeOutcome};
-pub use error::ProbeError;
 
+use crate::probe::ProbeKind;
+use crate::probe::counters::ProbeResultRecorder;
 use crate::runtime::RuntimeService;
-use crate::stats::probes::ProbeResultRecorder;
 
 /// Maximum number of attempts for a probe that returns an error instead of a result.
 const MAX_PROBE_ATTEMPTS: usize = 3;
-
-/// The type of a container probe.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ProbeKind {
-    /// Checks that the container has started. Other probes wait until it succeeds.
-    Startup,
-    /// Checks that the container can serve traffic.
-    Readiness,
-    /// Checks that the container is healthy. A failure restarts it.
-    Liveness,
-}
-
-impl ProbeKind {
-    /// Returns the probe type as it appears in Events and metrics.
-    pub fn name(self) -> &'static str {
-        match self {
-            ProbeKind::Startup => "Startup",
-            ProbeKind::Readiness => "Readiness",
-            ProbeKind::Liveness => "Liveness",
-        }
-    }
-}
 
 /// A message from a probe task to the pod's worker.
 #[derive(Debug, Clone, PartialEq, Eq)]

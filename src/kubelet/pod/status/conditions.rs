@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::{PodStatusInputs, whole_seconds};
-use crate::pod::plan;
+use crate::plan;
 use crate::runtime::RuntimeContainerState;
 use crate::spec::roles;
 use crate::util::message::truncated;

@@ -5,10 +5,10 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::{PodStatusInputs, whole_seconds};
-use crate::pod::history;
-use crate::pod::plan::{self, ImagePullState, PodGoal};
+use crate::plan::{self, ImagePullState, PodGoal};
 use crate::runtime::{ContainerRole, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
+use crate::store::history;
 
 /// Maximum total size of the termination messages in a pod's status, in bytes, shared equally between its containers.
 const MAX_POD_MESSAGE_BYTES: usize = 12 * 1024;

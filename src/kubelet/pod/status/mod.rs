@@ -13,7 +13,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::pod::plan::{self, PodGoal, PodWorkerState};
+use crate::plan::{self, PodGoal, PodWorkerState};
 use crate::runtime::{ContainerRuntimeConventions, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
 

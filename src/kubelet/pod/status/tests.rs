@@ -1,7 +1,7 @@
 //! Table tests for pod status generation.
 
 use super::*;
-use crate::pod::plan::ImagePullState;
+use crate::plan::ImagePullState;
 use serde_json::json;
 
 const NOW: i64 = 1_000_000;

@@ -7,15 +7,15 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
+use crate::eviction::pressure;
 use crate::fencing::lease::{self, FencingLeaseError};
-use crate::node::pressure;
+use crate::plan::allocation::PodResourceAllocation;
 use crate::pod::admission::{self, PodAdmitResult};
-use crate::pod::allocation::PodResourceAllocation;
-use crate::pod::checkpoint::FitResult;
-use crate::pod::pod_failure::PodFailure;
 use crate::pod::static_pods;
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, security};
+use crate::store::checkpoint::FitResult;
+use crate::store::pod_failure::PodFailure;
 
 /// Interval at which a deferred resize or a delayed rejection is checked again.
 pub const DEFERRED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -201,7 +201,7 @@ impl PodWorker {
         let leases = &self.context.leases;
         let was_granted = self.guarded && !self.state.lacks_lease;
         self.guarded = !self.state.finished || containers.iter().any(|one| one.state == RuntimeContainerState::Running);
-        let existing = Vec::from_iter(containers.iter().filter(|one| !crate::pod::history::is_record(one)).cloned());
+        let existing = Vec::from_iter(containers.iter().filter(|one| !crate::store::history::is_record(one)).cloned());
         let result = match self.guarded {
             true => leases.register_pod(&self.uid, &existing).await,
             false => leases.unregister_pod(&self.uid).await,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
-use crate::pod::plan::{PodSyncAction, PodSyncPlan};
+use crate::plan::{PodSyncAction, PodSyncPlan};
 use crate::runtime::{RuntimeContainer, RuntimeContainerState};
 
 impl PodWorker {

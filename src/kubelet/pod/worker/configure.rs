@@ -73,7 +73,7 @@ impl PodWorker {
         let downward_api = downward_api.clone();
         let device_variables = devices.variables();
         if context.store.withheld_reason(&pod).is_some() {
-            crate::pod::withheld::require_env_sources(&mut desired);
+            crate::store::withheld::require_env_sources(&mut desired);
         }
         let built = blocking::call(move || {
             let source = context.store.source(podspec::namespace(&pod));
@@ -187,7 +187,7 @@ impl PodWorker {
         let mut spec = container::container_config(pod, desired, inputs, &environment, &source)
             .map_err(reported_as(CONFIG_ERROR))?;
         devices.apply(&mut spec);
-        let pids_limit = Some(podspec::pids_limit(pod, crate::node::host::max_threads()));
+        let pids_limit = Some(podspec::pids_limit(pod, crate::host::max_threads()));
         Ok(ContainerConfig { image_id: Some(image.id), pids_limit, ..spec })
     }
 }

@@ -11,21 +11,20 @@ use tokio::sync::watch;
 
 use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
+use crate::client::tokens::TokenClient;
 use crate::dependencies::Options;
 use crate::devices::DeviceManager;
 use crate::fencing::lease::FencingLeaseManager;
+use crate::host::{Host, NodePressure};
 use crate::image::pull::ImageManager;
 use crate::image::unpack::ImageUnpacker;
 use crate::network::bridge_manager::PodBridge;
 use crate::network::proxy::ProxyClient;
 use crate::node::health::StartTracker;
-use crate::node::host::Host;
-use crate::node::pressure::NodePressure;
 use crate::pod::admission::RejectionBackoff;
 use crate::runtime::{ImageService, PodNetwork, RuntimeService};
 use crate::store::Store;
 use crate::volumes::manager::VolumeManager;
-use crate::volumes::tokens::TokenClient;
 
 /// The parts of the kubelet that the workers of all pods call.
 pub struct PodWorkerContext {

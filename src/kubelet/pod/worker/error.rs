@@ -2,10 +2,10 @@
 
 use std::fmt::Display;
 
+use crate::client::tokens::TokenFetchError;
 use crate::fencing::lease::FencingLeaseError;
 use crate::runtime;
 use crate::volumes::VolumeError;
-use crate::volumes::tokens::TokenFetchError;
 
 /// The failure of a pod action that is logged and retried.
 #[derive(Debug, thiserror::Error)]

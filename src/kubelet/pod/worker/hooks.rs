@@ -5,8 +5,8 @@ use objects::quarantine::Suspect;
 use std::time::Duration;
 
 use super::PodWorker;
+use crate::plan::{ContainerKillReason, LifecycleHookState};
 use crate::pod::hook::{self, LifecycleHookError, LifecycleHookKind};
-use crate::pod::plan::{ContainerKillReason, LifecycleHookState};
 use crate::runtime::{RuntimeContainer, label};
 use crate::spec::podspec;
 use crate::util::address::primary_ip;

@@ -6,7 +6,7 @@ use objects::quarantine::Suspect;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{DesiredState, PodWorker};
-use crate::pod::plan::{ImagePullState, PodGoal};
+use crate::plan::{ImagePullState, PodGoal};
 use crate::spec::{podspec, security};
 
 /// The latest request for a container's image.

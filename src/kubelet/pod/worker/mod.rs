@@ -31,16 +31,17 @@ use rpc::pb;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::pod::checkpoint::{FitResult, PodCheckpoint, PolicyIdentity};
-use crate::pod::plan::{
+use crate::plan::{
     self, ImagePullState, PlanInputs, PodGoal, PodSyncAction, PodSyncFailure, PodSyncPlan, PodWorkerState,
 };
-use crate::pod::probe::{self, ProbeKind, ProbeUpdate};
+use crate::pod::probe::{self, ProbeUpdate};
 use crate::pod::status::DEADLINE_EXCEEDED;
 use crate::pod::{hook, quarantine};
+use crate::probe::ProbeKind;
 use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::env::DownwardApiValues;
 use crate::spec::podspec;
+use crate::store::checkpoint::{FitResult, PodCheckpoint, PolicyIdentity};
 use crate::util::message::truncated;
 use crate::util::redact::Redactor;
 pub use context::PodWorkerContext;
@@ -399,7 +400,7 @@ impl PodWorker {
                     let Some(container) = find(id) else { continue };
                     self.context.runtime.kill(container).await.map_err(ActionError::from)
                 }
-                PodSyncAction::Remove { id } if find(id).is_some_and(crate::pod::history::is_record) => {
+                PodSyncAction::Remove { id } if find(id).is_some_and(crate::store::history::is_record) => {
                     requeue_now = true;
                     self.checkpoint.containers.forget(id);
                     Ok(())

@@ -9,9 +9,8 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
 use super::error::{ContainerStartFailure, reported_as};
-use crate::network;
-use crate::pod::plan;
-use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, SecondaryNetwork, label};
+use crate::plan;
+use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, SecondaryNetwork, label, network};
 use crate::spec::podspec;
 
 const NOT_READY: &str = "NetworkNotReady";

@@ -13,9 +13,10 @@ use rpc::pb;
 
 use super::PodWorker;
 use super::stalled::Observation;
-use crate::pod::plan::{self, ContainerKillReason, PodGoal};
-use crate::pod::probe::{self, ProbeKind, ProbeTarget, ProbeUpdate};
+use crate::plan::{self, ContainerKillReason, PodGoal};
+use crate::pod::probe::{self, ProbeTarget, ProbeUpdate};
 use crate::pod::status::{self, PodStatusInputs};
+use crate::probe::ProbeKind;
 use crate::runtime::{ContainerLogQuery, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
 use crate::util::address::primary_ip;
@@ -224,7 +225,8 @@ impl PodWorker {
             .await
             .unwrap_or_default();
         let policy = podspec::find_container(pod, name).and_then(|container| container.termination_message_policy);
-        let falls_back = policy.as_deref() == Some("FallbackToLogsOnError") && !crate::pod::history::is_record(exited);
+        let falls_back =
+            policy.as_deref() == Some("FallbackToLogsOnError") && !crate::store::history::is_record(exited);
         if !text.is_empty() || !falls_back || exited.exit_code == 0 || !exited.error.is_empty() {
             return text;
         }

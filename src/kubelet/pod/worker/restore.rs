@@ -5,9 +5,9 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
 use super::timers::Reading;
-use crate::pod::checkpoint::PodCheckpoint;
-use crate::pod::plan::{self, LifecycleHookState, PodWorkerState};
+use crate::plan::{self, LifecycleHookState, PodWorkerState};
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, label};
+use crate::store::checkpoint::PodCheckpoint;
 
 /// Restores a worker's state from the pod's checkpoint. A hook that was running is run again, and a ready container
 /// stays ready until a probe fails.

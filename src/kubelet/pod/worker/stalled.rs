@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
-use crate::pod::plan::PodGoal;
+use crate::plan::PodGoal;
 use crate::runtime::RuntimeContainer;
 use crate::volumes::VolumeError;
 

@@ -7,7 +7,7 @@ use base::clock_step::Detector;
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::Instant;
 
-use crate::pod::plan::PodGoal;
+use crate::plan::PodGoal;
 
 /// The wall clock at one sync.
 #[derive(Clone, Copy)]

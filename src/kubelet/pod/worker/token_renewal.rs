@@ -14,9 +14,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::error::ActionError;
 use super::{DesiredState, PodWorker};
-use crate::pod::plan::PodGoal;
+use crate::client::tokens::{self, CachedToken};
+use crate::plan::PodGoal;
 use crate::spec::podspec;
-use crate::volumes::tokens::{self, CachedToken};
 
 /// Time for which a pod's first token request is retried while the masters elect a leader or catch up. The pod waits
 /// meanwhile.

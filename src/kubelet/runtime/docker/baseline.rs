@@ -3,13 +3,12 @@
 use futures::future::{BoxFuture, try_join_all};
 
 use super::{DockerRuntime, pause};
-use crate::image::builtin;
-use crate::network::{self, BENCHMARK_SUBNET};
+use crate::runtime::images::builtin;
+use crate::runtime::network::{self, BENCHMARK_SUBNET};
 use crate::runtime::{
     ContainerConfig, Error, PodBridgeConfig, PodNetwork, PodSandboxConfig, Result, RuntimeService, SandboxNetwork,
-    label,
+    label, short_hash,
 };
-use crate::spec::podspec;
 
 /// Starts pods with the minimal Docker calls and no kubelet, as a benchmark baseline. Uses its own bridge and labels.
 pub struct DockerBaseline {
@@ -27,7 +26,7 @@ impl DockerBaseline {
         const OWNER: &str = "bench";
         Box::pin(async move {
             let docker = DockerRuntime::new(docker_host, OWNER, OWNER);
-            let bridge = network::bridge(OWNER, &podspec::short_hash(OWNER, OWNER), BENCHMARK_SUBNET);
+            let bridge = network::bridge(OWNER, &short_hash(OWNER, OWNER), BENCHMARK_SUBNET);
             pause::image().load(&docker).await?;
             let sample = builtin::sample(image);
             sample.ok_or_else(|| Error::NotFound(format!("no image {image} in this binary")))?.load(&docker).await?;

@@ -8,9 +8,8 @@ use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest, NetworkDisconnectR
 use bollard::query_parameters as query;
 
 use super::{DockerRuntime, chains};
-use crate::network;
 use crate::runtime::processes::is_in_container;
-use crate::runtime::{Error, PodBridgeConfig, PodNetwork, Result, SecondaryNetwork, netns};
+use crate::runtime::{Error, PodBridgeConfig, PodNetwork, Result, SecondaryNetwork, netns, network};
 
 #[async_trait]
 impl PodNetwork for DockerRuntime {

@@ -5,8 +5,7 @@ use std::time::Duration;
 use bollard::query_parameters as query;
 
 use super::{DockerRuntime, pause};
-use crate::runtime::{ContainerConfig, Error, ExecResult, Result, RuntimeService, label};
-use crate::spec::podspec;
+use crate::runtime::{ContainerConfig, Error, ExecResult, Result, RuntimeService, label, short_hash};
 
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// No test container is created while this many cannot be removed.
@@ -50,7 +49,7 @@ impl DockerRuntime {
 
         let image = pause::image();
         let image_id = Some(image.load(self).await?);
-        let prefix = podspec::short_hash(&self.cluster_id, &self.node_uid);
+        let prefix = short_hash(&self.cluster_id, &self.node_uid);
         // With a pod UID, a container that a crash has left is removed like an orphaned pod.
         let labels = [label::POD_UID, label::CONTAINER].map(|name| (name.to_owned(), label::TEST.to_owned()));
         let spec = ContainerConfig {

@@ -3,8 +3,8 @@
 //! Its image is built into hactl and loaded on demand.
 
 use super::DockerRuntime;
-use crate::image::builtin::{self, BuiltinImage};
-use crate::image::reference::SANDBOX_REPOSITORY;
+use crate::runtime::images::builtin::{self, BuiltinImage};
+use crate::runtime::images::reference::SANDBOX_REPOSITORY;
 use crate::runtime::{
     CgroupResources, ContainerConfig, Error, PidNamespaceMode, PodSandboxConfig, RunSandboxError, RuntimeService,
     SandboxStartHook,

@@ -185,7 +185,7 @@ fn without_queries(message: &str) -> String {
 fn explain(image: &str, mut error: Error) -> Error {
     let (Error::Rejected(message) | Error::NotFound(message)) = &mut error else { return error };
     *message = without_queries(message);
-    let repository = crate::image::registry::repository(image);
+    let repository = crate::runtime::images::registry::repository(image);
     let registry = repository.split('/').next().unwrap_or_default();
     // A registry's redirect or token realm makes Docker request any URL from the node's network, and quote the
     // response.

@@ -22,7 +22,7 @@ fn the_pause_container_carries_the_settings_of_its_sandbox() {
         ..PodSandboxConfig::default()
     };
     let image = pause::image();
-    assert!(image.bytes.len() < 16 * 1024 && crate::image::reference::is_sandbox(&image.name));
+    assert!(image.bytes.len() < 16 * 1024 && crate::runtime::images::reference::is_sandbox(&image.name));
     let spec = pause::container_config(&sandbox, image.name);
     let body = json!(bodies::create(&spec, &sandbox, bodies::HostProperties::default()));
     for (option, expected) in [
@@ -63,8 +63,7 @@ fn docker_publishes_no_host_port_to_other_machines_over_ipv6() {
 async fn docker_runtime_meets_the_contract() {
     let cluster = uuid::Uuid::new_v4().to_string();
     let docker = Arc::new(DockerRuntime::new("", &cluster, "contract"));
-    contract(ContainerRuntimeServices::new(docker.clone()), &crate::spec::podspec::short_hash(&cluster, "contract"))
-        .await;
+    contract(ContainerRuntimeServices::new(docker.clone()), &crate::runtime::short_hash(&cluster, "contract")).await;
     let logs = docker.container_logs("hactl-no-such-container", &ContainerLogQuery::default()).await;
     let first = logs.expect("a stream").next().await;
     assert!(matches!(first, Some(Err(Error::NotFound(_)))), "{first:?}");
@@ -81,9 +80,9 @@ async fn unavailable_docker_error_names_the_socket_and_the_fix() {
 async fn overlapping_pod_network_is_rejected_with_advice() {
     let clusters = [uuid::Uuid::new_v4().to_string(), uuid::Uuid::new_v4().to_string()];
     let engines = clusters.each_ref().map(|cluster| DockerRuntime::new("", cluster, "n"));
-    let hashes = clusters.each_ref().map(|cluster| crate::spec::podspec::short_hash(cluster, "n"));
+    let hashes = clusters.each_ref().map(|cluster| crate::runtime::short_hash(cluster, "n"));
     let shared = subnet(&clusters[0]);
-    let bridge = |at: usize| crate::network::bridge(&clusters[at], &hashes[at], shared);
+    let bridge = |at: usize| crate::runtime::network::bridge(&clusters[at], &hashes[at], shared);
     engines[0].ensure_bridge(&bridge(0)).await.expect("the first");
     let refused = engines[1].ensure_bridge(&bridge(1)).await;
     let foreign = engines[1].ensure_bridge(&PodBridgeConfig { name: bridge(0).name, ..bridge(1) }).await;
@@ -107,7 +106,7 @@ async fn exec_that_times_out_is_killed() {
     let cluster = uuid::Uuid::new_v4().to_string();
     let docker = DockerRuntime::new("", &cluster, "n");
 
-    let name = format!("{}_probed", crate::spec::podspec::short_hash(&cluster, "n"));
+    let name = format!("{}_probed", crate::runtime::short_hash(&cluster, "n"));
     let sandbox = PodSandboxConfig { name, labels: labels("p", label::SANDBOX), ..PodSandboxConfig::default() };
     let id = docker.run_pod_sandbox(&sandbox, None).await.expect("started");
     let refused = docker.exec_sync(&id, &["/pause".to_owned()], Duration::from_secs(1)).await;
@@ -129,7 +128,7 @@ async fn exec_keeps_running_without_its_streams_until_killed() {
     let cluster = uuid::Uuid::new_v4().to_string();
     let docker = DockerRuntime::new("", &cluster, "n");
 
-    let name = format!("{}_spoken_to", crate::spec::podspec::short_hash(&cluster, "n"));
+    let name = format!("{}_spoken_to", crate::runtime::short_hash(&cluster, "n"));
     let sandbox = PodSandboxConfig { name, labels: labels("p", label::SANDBOX), ..PodSandboxConfig::default() };
     let id = docker.run_pod_sandbox(&sandbox, None).await.expect("started");
     let stdio = ExecStdioSelection { stdin: true, stdout: true, ..ExecStdioSelection::default() };

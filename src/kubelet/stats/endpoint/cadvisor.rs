@@ -8,7 +8,7 @@ use crate::runtime::metrics::{
     BlockDeviceCounters, CgroupStatistic as Statistic, ContainerMetrics, NetworkInterfaceCounters,
 };
 use crate::runtime::{ContainerStats, label};
-use crate::stats::exposition::{COUNTER, GAUGE, PrometheusTextBuilder, labels};
+use crate::telemetry::exposition::{COUNTER, GAUGE, PrometheusTextBuilder, labels};
 
 /// A metric that is one statistic of a cgroup: its name, the statistic, and its help text. A name that ends in
 /// `_seconds_total` is converted from nanoseconds.

@@ -24,15 +24,15 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
-use super::exposition::{GAUGE, PrometheusTextBuilder, labels, unlabelled};
 use super::volumes;
+use crate::host::Host;
 use crate::image::pull::MAX_PARALLEL_PULLS;
 use crate::network::proxy::ProxyClient;
-use crate::node::host::Host;
 use crate::runtime::RuntimeService;
 use crate::store::Store;
-use crate::streams::limiter::StreamLimiter;
+use crate::telemetry::exposition::{GAUGE, PrometheusTextBuilder, labels, unlabelled};
 use crate::util::blocking;
+use crate::util::stream_limiter::StreamLimiter;
 use snapshot::{NodeStatsCache, PodStorageSnapshot};
 
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -157,13 +157,13 @@ fn kubelet_metrics(sources: &StatsSources, storage: &PodStorageSnapshot) -> Stri
     let mut page = PrometheusTextBuilder::default();
     let node = labels(&[("node", &sources.store.node_name)]);
     page.metric("kubelet_node_name", GAUGE, "The node's name. The value is always 1.", [(node, 1.0)]);
-    let (major, minor) = crate::node::KUBELET_VERSION.trim_start_matches('v').split_once('.').unwrap_or_default();
+    let (major, minor) = crate::config::KUBELET_VERSION.trim_start_matches('v').split_once('.').unwrap_or_default();
     let build = labels(&[
         ("compiler", "rustc"),
-        ("git_version", crate::node::KUBELET_VERSION),
+        ("git_version", crate::config::KUBELET_VERSION),
         ("major", major),
         ("minor", minor.split('.').next().unwrap_or_default()),
-        ("platform", &format!("linux/{}", crate::node::ARCHITECTURE)),
+        ("platform", &format!("linux/{}", crate::host::ARCHITECTURE)),
     ]);
     page.metric("kubernetes_build_info", GAUGE, "The kubelet's version. The value is always 1.", [(build, 1.0)]);
     let expiry = sources.certificate.borrow().not_after;

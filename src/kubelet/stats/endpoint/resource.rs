@@ -2,7 +2,7 @@
 
 use super::snapshot::{NodeStatsSnapshot, unix_seconds};
 use crate::runtime::{ContainerStats, label};
-use crate::stats::exposition::{COUNTER, GAUGE, PrometheusTextBuilder, labels, unlabelled};
+use crate::telemetry::exposition::{COUNTER, GAUGE, PrometheusTextBuilder, labels, unlabelled};
 
 /// Renders the response for `/metrics/resource`. Samples carry the time of the measurement, from which metrics-server
 /// computes rates.

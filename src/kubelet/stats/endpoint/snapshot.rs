@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::{ApiError, StatsSources};
-use crate::node::host::{HostStats, HostSystemIdentifiers};
+use crate::host::{HostStats, HostSystemIdentifiers};
 use crate::runtime::metrics::{CgroupStatistic, ContainerMetrics, NetworkInterfaceCounters, network_interfaces};
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, label};
 use crate::stats::volumes::{self, ClaimUsageMeter, FileSystemUsage, PodVolumeStats};

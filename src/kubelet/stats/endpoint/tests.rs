@@ -4,7 +4,7 @@ use jiff::Timestamp;
 
 use super::snapshot::{MeasuredContainer, NodeStatsSnapshot, group_by_pod};
 use super::*;
-use crate::node::host::{HostStats, LinuxHost};
+use crate::host::{HostStats, LinuxHost};
 use crate::runtime::hollow::HollowRuntime;
 use crate::runtime::metrics::{BlockDeviceCounters, CgroupStatistic, ContainerMetrics, NetworkInterfaceCounters};
 use crate::runtime::{ContainerStats, RuntimeContainer, RuntimeContainerState, label};

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use crate::stats::operations;
+use crate::telemetry::operations;
 
 /// Time for which a valid token or a permission is remembered, so that a revocation takes effect within a minute. A
 /// kubelet's defaults are 2 and 5 minutes.

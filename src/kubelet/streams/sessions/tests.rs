@@ -6,14 +6,15 @@ use tokio::sync::watch;
 
 use super::super::{MAX_QUEUED_FRAMES, dispatch};
 use super::*;
-use crate::image::builtin;
-use crate::node::host::LinuxHost;
-use crate::pod::checkpoint::KubeletCheckpoint;
+use crate::host::LinuxHost;
+use crate::runtime::contract::labels;
 use crate::runtime::hollow::{HollowRuntime, PRIVATE_PORT};
-use crate::runtime::{ContainerConfig, PodSandboxConfig, contract::labels};
+use crate::runtime::images::builtin;
+use crate::runtime::{ContainerConfig, PodSandboxConfig};
 use crate::stats::endpoint::StatsSources;
 use crate::store::Store;
-use crate::streams::limiter::StreamLimiter;
+use crate::store::checkpoint::KubeletCheckpoint;
+use crate::util::stream_limiter::StreamLimiter;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -13,7 +13,7 @@ use tonic::{Code, Request, Response, Status};
 use super::CsiError;
 use super::requests::TOKENS_KEY;
 use crate::plugins::call;
-use crate::stats::operations;
+use crate::telemetry::operations;
 use crate::util::redact::Redactor;
 
 /// Timeout for a call about a volume, as in Kubernetes.

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use tonic::Code;
 
+use crate::client::tokens::TokenFetchError;
 use crate::plugins::CallError;
 use crate::volumes::error::VolumeError;
-use crate::volumes::tokens::TokenFetchError;
 
 /// The reason why a CSI driver cannot be registered, or one of its volumes cannot be mounted or unmounted.
 #[derive(Debug, thiserror::Error)]

@@ -43,16 +43,16 @@ pub use root_dir::{PLUGINS_REGISTRY, prepare as prepare_root_dir, private_root_d
 
 use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
+use crate::client::tokens::TokenClient;
 use crate::plugins::watcher::PluginHandler;
 use crate::runtime::RuntimeNamedVolume;
 use crate::spec::podspec;
-use crate::stats::operations::storage;
 use crate::store::Store;
+use crate::telemetry::operations::storage;
 use crate::util::blocking;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason, io_context};
 use crate::volumes::plugins::{BoundVolume, Mounter, VolumePlugin, VolumePublishTarget, apply_fs_group};
 use crate::volumes::subpath;
-use crate::volumes::tokens::TokenClient;
 
 /// Time for which a pod waits for a VolumeAttachment before it gets a `FailedMount` Event and tries again.
 const ATTACHMENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -151,7 +151,7 @@ impl CsiPlugin {
     fn assigned_pod(&self, record: &CsiVolumeRecord) -> Option<core::Pod> {
         let find =
             |resource: &str| self.config.store.object::<core::Pod>(resource, &record.namespace, &record.pod_name);
-        let pod = find("pods").or_else(|| find(crate::pod::checkpoint::STATIC_PODS));
+        let pod = find("pods").or_else(|| find(crate::store::checkpoint::STATIC_PODS));
         pod.filter(|pod| podspec::uid(pod) == record.pod_uid)
     }
 

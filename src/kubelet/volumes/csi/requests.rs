@@ -17,10 +17,11 @@ use serde_json::{Value, json};
 use super::client::RegisteredCsiDriver;
 use super::records::CsiVolumeRecord;
 use super::{CsiError, sha256};
+use crate::client::tokens::TokenClient;
+use crate::spec::token::{DEFAULT_EXPIRATION_SECONDS, ProjectedTokenSpec};
 use crate::spec::{podspec, security};
 use crate::store::Store;
 use crate::volumes::plugins::BoundVolume;
-use crate::volumes::tokens::{DEFAULT_EXPIRATION_SECONDS, ProjectedTokenSpec, TokenClient};
 
 /// Pseudo resource name under which the masters assign the Secrets that PersistentVolumes name.
 const VOLUME_SECRETS: &str = "volumesecrets";

@@ -110,7 +110,7 @@ async fn a_pod_waits_for_its_terminating_predecessor() {
 async fn a_finished_pod_releases_its_address_to_a_pod_that_waits_for_one() {
     let dir = tempfile::tempdir().expect("a directory");
     let runtime = hollow().0;
-    let bridge = crate::network::bridge("c", "0000000a", "10.9.0.0/29".parse().expect("a network"));
+    let bridge = crate::runtime::network::bridge("c", "0000000a", "10.9.0.0/29".parse().expect("a network"));
     runtime.ensure_bridge(&bridge).await.expect("a bridge");
     let mut node = start(runtime.clone(), "c", bridge, dir.path(), KubeletCheckpoint::default(), Duration::ZERO).await;
     // One of the four addresses stays free.
@@ -144,7 +144,7 @@ async fn a_pod_whose_objects_are_withheld_waits_and_a_running_one_keeps_its_file
     spec["volumes"] = json!([{"name": "v", "configMap": {"name": "m", "optional": true}}]);
     let pod = pod("a", spec);
     let marker =
-        pb::AssignedObject { json: r#""too large""#.into(), ..assigned(crate::pod::withheld::RESOURCE, 1, &pod) };
+        pb::AssignedObject { json: r#""too large""#.into(), ..assigned(crate::store::withheld::RESOURCE, 1, &pod) };
     let withheld = |revision| {
         let objects = vec![assigned("pods", 1, &pod), marker.clone()];
         pb::Assignment { epoch: 1, revision, full: true, objects, ..Default::default() }
@@ -161,7 +161,7 @@ async fn a_pod_whose_objects_are_withheld_waits_and_a_running_one_keeps_its_file
     // Without the ConfigMap, a refresh would empty an optional volume.
     node.shared.store.update_checkpoint(|_, objects| objects.retain(|key, _| key.0 != "configmaps"));
     let mut pod: core::Pod = serde_json::from_value(pod.clone()).expect("a pod");
-    crate::pod::withheld::require_volume_sources(&mut pod);
+    crate::store::withheld::require_volume_sources(&mut pod);
     let pod_dir = crate::volumes::dir_for_pod(dir.path(), &pod);
     crate::volumes::refresh(&pod, &pod_dir, &node.shared.store.source("default")).expect("refreshed");
     assert_eq!(std::fs::read_to_string(pod_dir.volume("v").join("key")).expect("the file"), "value");

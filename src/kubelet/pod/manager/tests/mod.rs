@@ -10,14 +10,14 @@ use tokio_util::sync::CancellationToken;
 use super::*;
 use crate::components::Components;
 use crate::config::Config;
-use crate::node::host::LinuxHost;
-use crate::pod::checkpoint::KubeletCheckpoint;
+use crate::host::LinuxHost;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::hollow::HollowRuntime;
 use crate::runtime::{
     ContainerRuntimeServices, ImageService, PodBridgeConfig, PodNetwork, RuntimeContainerState, RuntimeService,
     VolumeService,
 };
+use crate::store::checkpoint::KubeletCheckpoint;
 
 mod admission;
 mod containment;
@@ -169,7 +169,7 @@ fn condition(status: &Value, kind: &str) -> String {
 }
 
 fn hollow() -> (Arc<HollowRuntime>, PodBridgeConfig) {
-    let bridge = crate::network::bridge("c", "0000000a", "10.9.0.0/24".parse().expect("a network"));
+    let bridge = crate::runtime::network::bridge("c", "0000000a", "10.9.0.0/24".parse().expect("a network"));
     (Arc::new(HollowRuntime::new("c", "n")), bridge)
 }
 
@@ -373,9 +373,9 @@ async fn a_missing_image_backs_off() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pod_lifecycle_works_on_docker() {
     let cluster = uuid::Uuid::new_v4().to_string();
-    let hash = crate::spec::podspec::short_hash(&cluster, "n");
+    let hash = crate::runtime::short_hash(&cluster, "n");
     let runtime = Arc::new(DockerRuntime::new("", &cluster, "n"));
-    let bridge = crate::network::bridge(&cluster, &hash, crate::runtime::contract::subnet(&hash));
+    let bridge = crate::runtime::network::bridge(&cluster, &hash, crate::runtime::contract::subnet(&hash));
     runtime.ensure_bridge(&bridge).await.expect("a bridge");
     let dir = tempfile::tempdir().expect("a directory");
     let mut node =

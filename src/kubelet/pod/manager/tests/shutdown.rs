@@ -4,8 +4,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::*;
+use crate::eviction::limits::StorageLimitEnforcer;
 use crate::volumes::VolumeError;
-use crate::volumes::limits::StorageLimitEnforcer;
 use crate::volumes::manager::VolumeManager;
 use crate::volumes::plugins::{BoundVolume, Mounter, VolumePlugin, VolumePublishTarget};
 

@@ -16,9 +16,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::*;
-use crate::pod::checkpoint::CachedObject;
 use crate::runtime::ContainerRuntimeServices;
 use crate::runtime::hollow::{HollowRuntime, PROFILE};
+use crate::store::checkpoint::CachedObject;
 use crate::volumes::manager::VolumeManager;
 use crate::volumes::plugins;
 

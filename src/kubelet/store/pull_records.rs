@@ -63,7 +63,7 @@ pub struct CompletedImagePull<'a> {
 
 /// Returns whether one of the image's names is in `repository`.
 pub fn has_repository(image: &RuntimeImage, repository: &str) -> bool {
-    image.tags.iter().chain(&image.digest).any(|name| crate::image::registry::repository(name) == repository)
+    image.tags.iter().chain(&image.digest).any(|name| crate::runtime::images::registry::repository(name) == repository)
 }
 
 fn hash(credentials: &RegistryCredentials) -> String {
@@ -178,7 +178,7 @@ mod tests {
         let mut pulled = ImagePullRecords::default();
         let mut found = RuntimeImage { id: "sha256:3f2a99".to_owned(), ..RuntimeImage::default() };
         let may_use = |pulled: &ImagePullRecords, found: &RuntimeImage, name: &str| {
-            pulled.may_use(found, &crate::image::registry::repository(name), &[credentials("good")])
+            pulled.may_use(found, &crate::runtime::images::registry::repository(name), &[credentials("good")])
         };
         assert!(may_use(&pulled, &found, "3f2a"), "somebody else brought it");
         let with = Some(&credentials("good"));

@@ -2,7 +2,7 @@
 //!
 //! Like Kubernetes, the API accepts any text as an image, and the node reports `InvalidImageName`.
 
-use crate::image::registry;
+use crate::runtime::images::registry;
 
 /// The repository that is reserved for a container runtime's sandbox image.
 pub const SANDBOX_REPOSITORY: &str = "hactl.local/sandbox";

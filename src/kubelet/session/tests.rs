@@ -219,7 +219,7 @@ fn config(dir: &Path, issuers: &CertificateAuthorities, masters: Vec<String>) ->
 }
 
 async fn run_on(config: Config, runtime: Arc<HollowRuntime>, stop: CancellationToken) -> Result<(), crate::Error> {
-    let host = Arc::new(crate::node::host::LinuxHost);
+    let host = Arc::new(crate::host::LinuxHost);
     let guard = Arc::new(crate::fencing::guard::HollowGuard::start(runtime.clone()));
     crate::run::run_with_certificates(
         config,
@@ -324,7 +324,7 @@ async fn node_registers_runs_pods_reports_status_and_fails_over() {
 
     stop.cancel();
     node.await.expect("ends").expect("ends well");
-    let checkpoint = crate::pod::checkpoint::CheckpointStore::open(dir.path()).expect("a store").load();
+    let checkpoint = crate::store::checkpoint::CheckpointStore::open(dir.path()).expect("a store").load();
     assert_eq!((checkpoint.revision, checkpoint.objects.len(), checkpoint.masters.len()), (7, 1, 2));
     assert_eq!(runtime.list_containers(None).await.expect("a list").len(), 2, "containers run on");
     second.task.abort();
@@ -444,7 +444,7 @@ async fn a_session_resumes_and_an_invalid_resume_is_not_applied() {
 
     stop.cancel();
     node.await.expect("no panic").expect("no error");
-    let checkpoint = crate::pod::checkpoint::CheckpointStore::open(dir.path()).expect("a store").load();
+    let checkpoint = crate::store::checkpoint::CheckpointStore::open(dir.path()).expect("a store").load();
     assert_eq!((checkpoint.revision, checkpoint.objects.len()), (8, 2));
     master.task.abort();
 }

@@ -2,7 +2,7 @@
 //! machine.
 //!
 //! The pod's kernel responds, so the result does not depend on the application or its ports. NetworkPolicies let these
-//! packets pass. A reply does not show that the pod serves; `pod::probe::remote` checks that.
+//! packets pass. A reply does not show that the pod serves; `remote` checks that.
 
 use std::collections::BTreeMap;
 use std::io;

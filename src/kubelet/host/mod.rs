@@ -1,12 +1,18 @@
 //! Information about the machine that a node runs on. `LinuxHost` reads it from the kernel. A simulation supplies fixed
 //! values, so that its results do not depend on the real machine.
 
-use std::io::Write as _;
+pub mod interfaces;
+
+use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use rpc::pb;
+
+/// The machine's architecture, under its name in Go.
+pub(crate) const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
 /// Capacity and current usage of a machine's CPU, memory, disk and process IDs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,11 +64,11 @@ pub trait Host: Send + Sync + 'static {
         None
     }
     /// Returns the machine's addresses, or `None` if its network is not real.
-    async fn interfaces(&self) -> Option<std::io::Result<crate::node::interfaces::InterfaceAddresses>> {
+    async fn interfaces(&self) -> Option<io::Result<interfaces::InterfaceAddresses>> {
         None
     }
     /// Writes and syncs a small file in `dir`, and leaves nothing behind. It takes as long as the disk does.
-    async fn check_disk(&self, _dir: &Path) -> std::io::Result<()> {
+    async fn check_disk(&self, _dir: &Path) -> io::Result<()> {
         Ok(())
     }
     /// Whether the kernel confines programs by AppArmor profiles.
@@ -97,7 +103,7 @@ pub fn max_threads() -> u64 {
 
 #[async_trait]
 impl Host for LinuxHost {
-    async fn check_disk(&self, dir: &Path) -> std::io::Result<()> {
+    async fn check_disk(&self, dir: &Path) -> io::Result<()> {
         let dir = dir.to_owned();
         let written = crate::util::blocking::call(move || {
             let mut file = tempfile::tempfile_in(dir)?;
@@ -108,14 +114,14 @@ impl Host for LinuxHost {
     }
 
     fn machine_id(&self, data_dir: &Path) -> Option<String> {
-        let id = crate::node::ownership::machine_id(data_dir);
+        let id = machine_id(data_dir);
         id.inspect_err(|error| tracing::warn!(%error, "failed to identify this machine; copies of it are not detected"))
             .ok()
     }
 
-    async fn interfaces(&self) -> Option<std::io::Result<crate::node::interfaces::InterfaceAddresses>> {
+    async fn interfaces(&self) -> Option<io::Result<interfaces::InterfaceAddresses>> {
         Some(
-            crate::util::blocking::call(crate::node::interfaces::InterfaceAddresses::read)
+            crate::util::blocking::call(interfaces::InterfaceAddresses::read)
                 .await
                 .map_err(std::io::Error::other)
                 .flatten(),
@@ -123,14 +129,14 @@ impl Host for LinuxHost {
     }
 
     async fn probe(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
-        crate::pod::probe::remote::probe(targets).await.unwrap_or_else(|error| {
+        crate::probe::remote::probe(targets).await.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to probe a silent node; its pods may lose their endpoints");
             Vec::new()
         })
     }
 
     async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
-        crate::network::ping::ping(targets).await.unwrap_or_else(|error| {
+        crate::probe::ping::ping(targets).await.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to ping the pods of a silent node; its failover may take 300 s");
             Vec::new()
         })
@@ -203,6 +209,45 @@ fn filesystem_stats(path: &Path) -> Option<FilesystemStats> {
         inodes: stat.files(),
         inodes_free: stat.files_available(),
     })
+}
+
+/// Returns an id of this machine and its data dir. It survives reboots, and differs for a copied data dir and, where
+/// the hypervisor assigns UUIDs, for a cloned VM. `/etc/machine-id` is no help, because it is cloned too.
+///
+/// # Errors
+/// When the data dir has no lock file, which every `hactl` command that writes there creates.
+pub fn machine_id(data_dir: &Path) -> io::Result<String> {
+    let file = std::fs::metadata(data_dir.join("lock"))?;
+    // ARM boards have a serial number in place of a UUID. Some machines have neither, and some file systems no birth
+    // time.
+    let uuid = std::fs::read_to_string("/sys/class/dmi/id/product_uuid")
+        .or_else(|_| std::fs::read_to_string("/sys/firmware/devicetree/base/serial-number"))
+        .unwrap_or_default();
+    let born = file.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+    let text = format!("{} {} {}", uuid.trim(), file.ino(), born.map_or(0, |born| born.as_secs()));
+    Ok(rpc::pki::inspect::short_fingerprint(text.as_bytes()))
+}
+
+/// A resource that the node is running out of, reported as a Node condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NodePressure {
+    /// Available memory is below its threshold.
+    Memory,
+    /// Free disk space or free inodes are below their threshold.
+    Disk,
+    /// Free process IDs are below their threshold.
+    Processes,
+}
+
+impl NodePressure {
+    /// Returns the type of the Node condition that reports this pressure.
+    pub fn condition(self) -> &'static str {
+        match self {
+            NodePressure::Memory => "MemoryPressure",
+            NodePressure::Disk => "DiskPressure",
+            NodePressure::Processes => "PIDPressure",
+        }
+    }
 }
 
 #[cfg(test)]

@@ -2,6 +2,12 @@
 //!
 //! One lock guards all of them, so that a checkpoint is always consistent. Does no IO.
 
+pub(crate) mod checkpoint;
+pub(crate) mod history;
+pub(crate) mod pod_failure;
+pub(crate) mod pull_records;
+pub(crate) mod withheld;
+
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
@@ -11,14 +17,15 @@ use objects::typed::TypedJson;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
-use crate::network::PodIpAllocator;
-use crate::pod::allocation::{InsufficientResource, PodResourceAllocation};
-use crate::pod::checkpoint::{CachedObject, KubeletCheckpoint, PodCheckpoint, STATIC_PODS};
-use crate::pod::pod_failure::PodFailure;
+use crate::client::tokens::MasterClock;
+use crate::plan::allocation::{InsufficientResource, PodResourceAllocation};
+use crate::probe::counters::ProbeMetricsRegistry;
+use crate::runtime::network::PodIpAllocator;
 use crate::spec::env::{NodeResourceAmounts, ObjectSource};
-use crate::stats::probes::ProbeMetricsRegistry;
+use crate::spec::token::ProjectedTokenSpec;
+use crate::store::checkpoint::{CachedObject, KubeletCheckpoint, PodCheckpoint, STATIC_PODS};
+use crate::store::pod_failure::PodFailure;
 use crate::util::json_text::JsonText;
-use crate::volumes::tokens::{MasterClock, ProjectedTokenSpec};
 
 /// The in-memory state of one kubelet, from which its checkpoint is written.
 pub struct Store {
@@ -184,7 +191,7 @@ impl Store {
     /// Returns why the masters withhold some objects of this pod, if they do.
     pub fn withheld_reason(&self, pod: &core::Pod) -> Option<String> {
         self.parse(
-            crate::pod::withheld::RESOURCE,
+            crate::store::withheld::RESOURCE,
             crate::spec::podspec::namespace(pod),
             crate::spec::podspec::name(pod),
         )

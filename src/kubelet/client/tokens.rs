@@ -18,6 +18,7 @@ use tokio::sync::{Mutex, watch};
 use tonic::transport::Channel;
 
 use crate::spec::podspec;
+use crate::spec::token::{DEFAULT_EXPIRATION_SECONDS, ProjectedTokenSpec};
 
 /// Timeout for a token request on an open connection. It is short because the master may have died unnoticed while a
 /// pod waits to start.
@@ -28,32 +29,6 @@ const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A token that was issued further in the future than this is renewed. The masters accept twice as much.
 const CLOCK_TOLERANCE_SECONDS: i64 = 30;
-/// Token lifetime in seconds if the volume specifies none.
-pub const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
-
-/// The audience and lifetime of a ServiceAccount token that a projected volume requests.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ProjectedTokenSpec {
-    /// Intended audience of the token. Empty means the API server.
-    pub audience: String,
-    /// Requested lifetime of the token, in seconds.
-    pub expiration_seconds: i64,
-}
-
-impl ProjectedTokenSpec {
-    /// Reads the audience and lifetime from a volume's `serviceAccountToken` source.
-    pub fn from_projection(source: &core::ServiceAccountTokenProjection) -> Self {
-        Self {
-            audience: source.audience.clone().unwrap_or_default(),
-            expiration_seconds: source.expiration_seconds.unwrap_or(DEFAULT_EXPIRATION_SECONDS),
-        }
-    }
-
-    /// Returns the key under which the token is stored in the pod's checkpoint.
-    pub fn key(&self) -> String {
-        format!("{} {}", self.expiration_seconds, self.audience)
-    }
-}
 
 /// A ServiceAccount token that the kubelet has obtained for a pod, with its validity period.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -196,7 +171,7 @@ impl TokenClient {
         let (path, request) = request(pod, token_spec);
         let asked = async {
             let channel = self.channel().await?;
-            crate::stats::operations::post(channel, &path, serde_json::to_vec(&request).map_err(retryable)?)
+            crate::telemetry::operations::post(channel, &path, serde_json::to_vec(&request).map_err(retryable)?)
                 .await
                 .map_err(retryable)
         };

@@ -27,7 +27,7 @@ use crate::client::outbox::Outbox;
 use crate::client::restart_announcement::RestartNotifier;
 use crate::client::uplink::{ConnectError, MasterConnector};
 use crate::fencing::lease::FencingLeaseManager;
-use crate::node::host::Host;
+use crate::host::Host;
 use crate::node::ownership::NodeOwnership;
 use crate::store::Store;
 use crate::streams::StreamingServer;
@@ -153,7 +153,7 @@ enum ExitReason {
 
 /// Returns the addresses to dial: those that the masters advertise, those by which they were reached, and `others`.
 /// Behind NAT or a load balancer, the advertised ones may not work.
-pub fn master_addresses(checkpoint: &crate::pod::checkpoint::KubeletCheckpoint, others: &[String]) -> Vec<String> {
+pub fn master_addresses(checkpoint: &crate::store::checkpoint::KubeletCheckpoint, others: &[String]) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let all = checkpoint.masters.iter().chain(&checkpoint.reached_masters).chain(others);
     all.filter(|address| seen.insert(*address)).cloned().collect()

@@ -18,7 +18,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::pod::{eviction, plan};
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, RuntimeService, label};
 use crate::spec::{podspec, roles};
 use crate::stats::disk_usage::{
@@ -27,7 +26,8 @@ use crate::stats::disk_usage::{
 use crate::store::Store;
 use crate::util::blocking;
 use crate::util::json_text::JsonText;
-use crate::volumes::{self, manager::VolumeManager};
+use crate::volumes::manager::VolumeManager;
+use crate::{eviction, plan, volumes};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// After a slow check, the interval is this many times its duration, up to `MAX_CHECK_INTERVAL`.

@@ -9,9 +9,9 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 
-use super::exposition::{COUNTER, PrometheusTextBuilder, labels};
-use crate::pod::probe::ProbeKind;
+use crate::probe::ProbeKind;
 use crate::spec::podspec;
+use crate::telemetry::exposition::{COUNTER, PrometheusTextBuilder, labels};
 
 /// The upper bounds of the duration histogram, in seconds.
 const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];

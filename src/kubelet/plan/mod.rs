@@ -13,6 +13,7 @@
 //! **Invariants:** after a plan's actions are executed, the next plan is empty. Restart count and back-off are stored
 //! in container labels, so a restarted kubelet continues where it stopped. A finished pod never runs again.
 
+pub(crate) mod allocation;
 mod back_off;
 mod init;
 mod resize;
@@ -25,8 +26,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 
 use crate::runtime::{ContainerRole, RuntimeContainer, RuntimeContainerState, label};
-use crate::spec::podspec::spec_hash;
-use crate::spec::{podspec, roles};
+use crate::spec::podspec::{self, spec_hash};
+use crate::spec::roles;
 
 pub use back_off::{MAX_BACK_OFF_STEP, add_seconds, back_off, pull_retry_at, retry_at};
 pub use init::has_initialized;
@@ -98,7 +99,7 @@ pub struct PodWorkerState {
     /// Resources applied to running containers by in-place resize, by container ID. Checkpointed.
     pub resized: BTreeMap<String, core::ResourceRequirements>,
     /// The insufficient resource that keeps a requested resize pending.
-    pub pending_resize: Option<crate::pod::allocation::InsufficientResource>,
+    pub pending_resize: Option<crate::plan::allocation::InsufficientResource>,
     /// Whether the pod needs a fencing lease and has none.
     pub lacks_lease: bool,
     /// Set while the guard is terminating the pod: the time until its lease expires.

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::error::ProbeError;
 use super::grpc;
 use super::http_get::{self, HttpProbeRequest};
-use crate::network::ping::Routes;
+use crate::probe::ping::Routes;
 
 /// Minimum timeout of a probe. A pod's own timeout does not allow for the way between the nodes.
 const MIN_TIMEOUT: Duration = Duration::from_secs(3);

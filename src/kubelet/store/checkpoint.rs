@@ -14,12 +14,12 @@ use rpc::pki::PkiError;
 use rpc::pki::encryption::FileEncryptionKey;
 use serde::{Deserialize, Serialize};
 
-use crate::image::pull_records::ImagePullRecords;
-use crate::pod::history::RunHistory;
-use crate::pod::plan::StopProgress;
-use crate::pod::pod_failure::PodFailure;
+use crate::client::tokens::CachedToken;
+use crate::plan::StopProgress;
+use crate::store::history::RunHistory;
+use crate::store::pod_failure::PodFailure;
+use crate::store::pull_records::ImagePullRecords;
 use crate::util::json_text::{self, JsonText};
-use crate::volumes::tokens::CachedToken;
 
 /// Pseudo resource name under which static pods are stored among the node's assigned objects.
 pub const STATIC_PODS: &str = "staticpods";
@@ -128,7 +128,7 @@ pub struct PodCheckpoint {
     pub failure: Option<PodFailure>,
     /// The node resources allocated to the pod when it was admitted or resized.
     #[serde(default)]
-    pub allocation: Option<crate::pod::allocation::PodResourceAllocation>,
+    pub allocation: Option<crate::plan::allocation::PodResourceAllocation>,
     /// Resources applied to containers by in-place resize, by container ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub resized: BTreeMap<String, ResourceRequirements>,
@@ -170,7 +170,7 @@ impl PodCheckpoint {
 
     /// Returns the node resources that the pod holds. A pod with a terminal status holds none, because the scheduler
     /// reuses them as soon as it sees that status, even while the pod is being deleted.
-    pub fn allocated_resources(&self) -> Option<crate::pod::allocation::ResourceAmounts> {
+    pub fn allocated_resources(&self) -> Option<crate::plan::allocation::ResourceAmounts> {
         Some(self.allocation.as_ref().filter(|_| !self.finished && !self.has_terminal_status())?.total)
     }
 }

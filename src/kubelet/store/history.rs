@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use serde::{Deserialize, Serialize};
 
-use crate::pod::plan;
+use crate::plan;
 use crate::runtime::{ContainerRole, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
 

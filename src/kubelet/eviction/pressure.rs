@@ -20,16 +20,17 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::config::EvictionThresholds;
+use crate::eviction;
+use crate::eviction::limits::StorageLimitEnforcer;
+use crate::host::{Host, HostStats, NodePressure};
 use crate::image::gc::ImageGarbageCollector;
-use crate::node::host::{Host, HostStats};
-use crate::pod::eviction;
 use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
 use crate::spec::{podspec, security};
 use crate::stats::disk_usage::{
     ChargeTarget, DiskUsage, DiskUsageMeter, DiskUsageScope, EphemeralStorageError, PendingScan, PodDiskUsage, Result,
 };
 use crate::store::Store;
-use crate::volumes::limits::StorageLimitEnforcer;
 
 /// Interval between pressure checks. It is short because a check is cheap and memory can run out quickly.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,70 +51,8 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// about to start.
 const MIN_IMAGE_AGE: Duration = Duration::from_secs(120);
 const INODES_FREE_PERCENT: u64 = 5;
-/// Default minimum of free disk space, as in the kubelet.
-const DEFAULT_DISK_FREE_PERCENT: u64 = 10;
-/// Upper bound of the default minimum. The kubelet has none, and evicts pods from a 1 TB disk with 99 GB free.
-const MAX_DEFAULT_DISK_FREE_BYTES: u64 = 5 << 30;
 /// Pods of this priority or higher are critical and are never evicted (`system-cluster-critical`).
 const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
-
-/// Minimum free resources, below which the node is under pressure and evicts pods (kubelet's `--eviction-hard`).
-#[derive(Clone, Copy, Debug)]
-pub struct EvictionThresholds {
-    /// Minimum available memory, in bytes.
-    pub memory_bytes: u64,
-    /// Minimum free space on the file systems of the data directory and the container runtime, in percent. `None`
-    /// selects the default of [`Self::disk_bytes`].
-    pub disk_percent: Option<u64>,
-    /// Minimum share of the machine's process IDs that is free, in percent.
-    pub pids_percent: u64,
-    /// Time for which a pressure condition stays set after its cause was last observed (kubelet's
-    /// `--eviction-pressure-transition-period`).
-    pub transition_period: Duration,
-}
-
-impl EvictionThresholds {
-    /// Returns the minimum free space of a file system of `capacity_bytes`. The default is 10%, but at most 5 GiB.
-    pub fn disk_bytes(&self, capacity_bytes: u64) -> u64 {
-        match self.disk_percent {
-            Some(percent) => capacity_bytes / 100 * percent,
-            None => (capacity_bytes / 100 * DEFAULT_DISK_FREE_PERCENT).min(MAX_DEFAULT_DISK_FREE_BYTES),
-        }
-    }
-}
-
-impl Default for EvictionThresholds {
-    fn default() -> Self {
-        Self {
-            memory_bytes: 100 << 20,
-            disk_percent: None,
-            pids_percent: 10,
-            transition_period: Duration::from_secs(300),
-        }
-    }
-}
-
-/// A resource that the node is running out of, reported as a Node condition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NodePressure {
-    /// Available memory is below its threshold.
-    Memory,
-    /// Free disk space or free inodes are below their threshold.
-    Disk,
-    /// Free process IDs are below their threshold.
-    Processes,
-}
-
-impl NodePressure {
-    /// Returns the type of the Node condition that reports this pressure.
-    pub fn condition(self) -> &'static str {
-        match self {
-            NodePressure::Memory => "MemoryPressure",
-            NodePressure::Disk => "DiskPressure",
-            NodePressure::Processes => "PIDPressure",
-        }
-    }
-}
 
 /// Returns each resource that is below its threshold, with the threshold and the available amount.
 fn thresholds_met(stats: &[HostStats], thresholds: EvictionThresholds) -> BTreeMap<NodePressure, (u64, u64)> {

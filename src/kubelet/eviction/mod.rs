@@ -1,12 +1,17 @@
 //! Stops a pod that the node has decided to fail, and waits until it has stopped.
+//!
+//! `pressure` and `limits` decide which pods to evict.
+
+pub(crate) mod limits;
+pub(crate) mod pressure;
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::pod::pod_failure::PodFailure;
 use crate::runtime::{self, RuntimeContainer, RuntimeContainerState, RuntimeService};
 use crate::store::Store;
+use crate::store::pod_failure::PodFailure;
 
 /// Time beyond its grace period that a pod may take to stop before its containers are killed without its worker.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
