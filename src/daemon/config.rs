@@ -55,7 +55,7 @@ pub fn master_config(
         election_min: settings.raft_election_timeout_min,
         election_max: settings.raft_election_timeout_max,
     };
-    config.audit = settings.audit_log_path.clone().map(|path| master::server::audit::AuditLogConfig {
+    config.audit = settings.audit_log_path.clone().map(|path| master::AuditLogConfig {
         path,
         max_bytes: settings.audit_log_maxsize,
         max_backups: settings.audit_log_maxbackup,

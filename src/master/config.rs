@@ -7,7 +7,7 @@ use std::time::Duration;
 use rpc::pb::MemberInfo;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, ListenerConnectionLimits, StoreLimits};
+use crate::{Error, StoreLimits};
 
 /// The Raft heartbeat interval and election timeout range.
 #[derive(Clone, Copy, Debug)]
@@ -102,7 +102,7 @@ pub struct Config {
     /// Settings for the snapshots that the leader saves periodically; `None` disables them.
     pub automatic_snapshots: Option<crate::snapshot::AutoSnapshotConfig>,
     /// The folder of manifests that this master applies; `None` if it has none.
-    pub manifests: Option<crate::ManifestFolderConfig>,
+    pub manifests: Option<ManifestFolderConfig>,
     /// Validity periods of the certificates that this master issues.
     pub lifetimes: rpc::pki::CertificateLifetimes,
     /// Grace period during which a node may still renew an expired certificate.
@@ -112,9 +112,9 @@ pub struct Config {
     /// Minimum time for which a Secret encryption key is kept after a new key has replaced it.
     pub key_retirement_delay: Duration,
     /// Settings of the audit log; `None` disables it.
-    pub audit: Option<crate::server::audit::AuditLogConfig>,
+    pub audit: Option<AuditLogConfig>,
     /// Settings of authentication with OpenID Connect; `None` disables it.
-    pub oidc: Option<crate::OidcConfig>,
+    pub oidc: Option<OidcConfig>,
     /// Settings of automatic certificates; `None` disables them.
     pub acme: Option<AcmeConfig>,
     /// The API server's limits on concurrent requests.
@@ -322,6 +322,117 @@ pub fn network_settings(settings: &control::Settings) -> impl Iterator<Item = (S
 /// Returns the hosts for an API serving certificate: the advertised host and the additional names.
 pub(crate) fn api_hosts(advertise_api: &str, extra: &[String]) -> Vec<String> {
     std::iter::once(host(advertise_api).to_owned()).chain(extra.iter().cloned()).collect()
+}
+
+/// The location of a master's manifests folder, and how often it is read.
+#[derive(Clone, Debug)]
+pub struct ManifestFolderConfig {
+    /// The folder. It need not exist.
+    pub dir: PathBuf,
+    /// Interval between scans. A file is read once two consecutive scans have found it unchanged.
+    pub scan_interval: Duration,
+}
+
+impl ManifestFolderConfig {
+    /// Creates the configuration for a folder that is scanned every second.
+    pub fn new(dir: PathBuf) -> Self {
+        Self { dir, scan_interval: Duration::from_secs(1) }
+    }
+}
+
+/// The settings of authentication with OpenID Connect.
+#[derive(Clone, Debug)]
+pub struct OidcConfig {
+    /// The file with the `AuthenticationConfiguration`, like kube-apiserver's `--authentication-config`.
+    pub path: PathBuf,
+    /// The client with which the console signs users in; `None` if it has no single sign-on.
+    pub console: Option<ConsoleClient>,
+}
+
+/// The client with which the console signs users in.
+#[derive(Clone, Debug)]
+pub struct ConsoleClient {
+    /// The URL of the issuer; `None` means the only issuer of the authentication configuration.
+    pub issuer: Option<String>,
+    /// The client ID, which must be one of the issuer's audiences.
+    pub client_id: String,
+    /// The file with the client's secret, which is read for each request; `None` for a public client.
+    pub client_secret_file: Option<PathBuf>,
+    /// The scopes to request, in addition to `openid`.
+    pub scopes: Vec<String>,
+}
+
+/// The location and rotation settings of the audit log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AuditLogConfig {
+    /// Path of the active audit log file, like kube-apiserver's `--audit-log-path`.
+    pub path: PathBuf,
+    /// Maximum size of the audit log file before it is rotated, in bytes.
+    pub max_bytes: u64,
+    /// Number of rotated audit log files to keep, like kube-apiserver's `--audit-log-maxbackup`.
+    pub max_backups: u32,
+}
+
+/// The connection limits and timeouts of one port. The defaults are those of the API port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ListenerConnectionLimits {
+    /// Maximum number of open connections (`api-connections`).
+    pub connections: usize,
+    /// Maximum number of open connections from one IP address (`api-connections-per-address`).
+    pub connections_per_address: usize,
+    /// Maximum number of concurrent TLS handshakes. One IP address may use half of them.
+    pub handshakes: usize,
+    /// Timeout for a TLS handshake.
+    pub handshake_timeout: Duration,
+    /// Timeout for receiving a request's headers, and for a connection's first request.
+    pub header_timeout: Duration,
+    /// A connection without a request for this long is closed.
+    pub idle_timeout: Duration,
+    /// A connection whose client reads nothing of a response for this long is closed.
+    pub stall_timeout: Duration,
+    /// Maximum number of concurrent requests, watches and node streams on one connection
+    /// (`http2-max-streams-per-connection`).
+    pub streams: u32,
+}
+
+impl Default for ListenerConnectionLimits {
+    fn default() -> Self {
+        Self {
+            connections: 10_000,
+            connections_per_address: 4_000,
+            handshakes: 256,
+            handshake_timeout: Duration::from_secs(10),
+            header_timeout: Duration::from_secs(30),
+            idle_timeout: Duration::from_secs(300),
+            stall_timeout: Duration::from_secs(60),
+            streams: 2_000,
+        }
+    }
+}
+
+impl ListenerConnectionLimits {
+    /// Returns the limits for the peer port, whose clients are a few authenticated masters with long-lived connections.
+    pub fn for_peer_port() -> Self {
+        Self {
+            connections_per_address: 10_000,
+            idle_timeout: Duration::MAX,
+            stall_timeout: Duration::MAX,
+            ..Self::default()
+        }
+    }
+
+    /// Exports the timeouts (in seconds) and the stream limit as metrics. The pools export their own limits.
+    pub fn export_metrics(&self) {
+        for (setting, limit) in [
+            ("api-handshake-timeout", self.handshake_timeout.as_secs_f64()),
+            ("api-header-timeout", self.header_timeout.as_secs_f64()),
+            ("api-idle-timeout", self.idle_timeout.as_secs_f64()),
+            ("api-stall-timeout", self.stall_timeout.as_secs_f64()),
+            ("http2-max-streams-per-connection", f64::from(self.streams)),
+        ] {
+            metrics::gauge!("hactl_bound", "setting" => setting).set(limit);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -7,12 +7,13 @@
 //!        │                                    └─ HTTP  ─▶ apiserver
 //!        │             6444: TLS ─▶ peer      ─── gRPC  ─▶ grpc::peer
 //!        ├─ sessions   the nodes that dialled this master
-//!        ├─ manifests  the folder of manifests that this master applies
+//!        ├─ operations automatic certificates, backups, manifests, key rotations and upgrades
 //!        ├─ leader     while this member leads: the controllers, and the leader-only tasks
 //!        └─ membership becoming a voter, fencing, reports to the leader
 //! ```
 //! Start reading at [`run()`], which lists the start-up stages and all tasks. Each component is a struct with the
-//! handles that it uses, and `startup` connects them.
+//! handles that it uses, and `startup` connects them. The modules form layers, which
+//! `tests/repository/modules.rs` lists.
 //!
 //! Controllers are in `control`, the Kubernetes HTTP API in `apiserver` and log replication in `consensus`.
 //!
@@ -21,18 +22,19 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
 
-mod acme;
 mod aggregation;
 mod clock;
 mod config;
+mod controllers;
 mod error;
 mod grpc;
 pub mod health;
 pub mod leader;
 mod machines;
-mod manifests;
 mod network;
 mod oidc;
+mod operations;
+mod peers;
 mod problem;
 pub mod quarantine;
 mod run;
@@ -41,23 +43,25 @@ pub mod snapshot;
 mod startup;
 
 pub use apiserver::ApiServerLimits;
-pub use config::{AcmeConfig, AddressChanges, BootstrapFile, Config, RaftTimeoutConfig, host, shell_word};
+pub use config::{
+    AcmeConfig, AddressChanges, AuditLogConfig, BootstrapFile, Config, ConsoleClient, ListenerConnectionLimits,
+    ManifestFolderConfig, OidcConfig, RaftTimeoutConfig, host, shell_word,
+};
 pub use consensus::THREAD_NAME as CONSENSUS_THREAD;
 pub use error::Error;
-pub use manifests::ManifestFolderConfig;
 pub use membership::bootstrap::{
     ClusterJoinOptions, ClusterJoinResult, CreateClusterOptions, CreateClusterResult, MasterJoinOptions,
     UnreachablePeerPorts, check_peer_ports, closed_peer_ports, create, join, join_instance, last_known_masters, probe,
     write_kubeconfig,
 };
 pub use membership::fence::known_epoch;
-pub use membership::port_probe::connect as probe_tcp;
 pub use membership::tunnel_probe::TUNNEL_PROBE;
-pub use oidc::{ConsoleClient, OidcConfig};
+pub use operations::backup::auto::check_name as check_snapshot_name;
+pub use operations::upgrade::versions::StateVersionUpgrader;
+pub use peers::port_probe::connect as probe_tcp;
 pub use pki::trust::{RenewalOptions, renew_offline};
 pub use problem::Problem;
 pub use run::run;
-pub use server::limits::ListenerConnectionLimits;
 pub use server::metrics::{
     install as install_metrics, render as render_process_metrics, render_node_metrics, run_upkeep as run_metrics_upkeep,
 };
@@ -75,4 +79,3 @@ mod storage;
 mod test_webhooks;
 #[cfg(test)]
 mod tests;
-mod upgrade;

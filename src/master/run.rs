@@ -19,12 +19,14 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::aggregation::{availability, front_proxy};
-use crate::leader::{LeaderContext, Task, cloud_controller};
+use crate::controllers::{cloud_controller, token_secrets};
+use crate::leader::{LeaderContext, Task};
 use crate::membership::fence::{self, Fence};
-use crate::membership::versions::StateVersionUpgrader;
-use crate::membership::{address_change, hash_check, heartbeat_relay, maintenance, ranges, voter};
-use crate::pki::rotation::Rotations;
-use crate::pki::token_secrets;
+use crate::membership::{address_change, hash_check, heartbeat_relay, maintenance, voter};
+use crate::operations::rotation::Rotations;
+use crate::operations::upgrade::UpgradeDriver;
+use crate::operations::upgrade::versions::StateVersionUpgrader;
+use crate::operations::{backup, manifests};
 use crate::problem::Problem;
 use crate::server::audit::FileAuditLog;
 use crate::startup::handlers;
@@ -34,8 +36,8 @@ use crate::startup::operations::Operations;
 use crate::startup::services::{Extensions, Services};
 use crate::startup::store::Store;
 use crate::status::gauges;
-use crate::upgrade::{self, UpgradeDriver};
-use crate::{Config, Error, manifests, server, snapshot};
+use crate::storage::ranges;
+use crate::{Config, Error, server};
 
 /// Timeout for each stage of a graceful shutdown, except for stopping Raft.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -212,7 +214,7 @@ fn spawn_cloud_controller(tasks: &Supervisor, identity: &Identity, store: &Store
 }
 
 fn spawn_acme_controller(tasks: &Supervisor, config: &Config, store: &Store, services: &Services) {
-    let controller = crate::acme::Controller {
+    let controller = crate::operations::acme::Controller {
         config: config.acme.clone(),
         replica: store.replica.clone(),
         sessions: services.sessions.clone(),
@@ -234,7 +236,7 @@ fn spawn_credential_tasks(
     let stop = tasks.stop_token();
     tasks.graceful().restarting("master-certificates", move || trust.clone().run(stop.clone()));
 
-    let monitor = crate::clock::monitor::Monitor {
+    let monitor = crate::membership::clock_monitor::Monitor {
         consensus: store.consensus.clone(),
         members: store.members.clone(),
         trust: identity.trust.clone(),
@@ -343,15 +345,13 @@ fn spawn_snapshots(
 
     let replica = store.replica.clone();
     let interval = schedule.interval;
-    tasks.restarting("snapshot-metrics", move || snapshot::auto::export_metrics(replica.clone(), interval));
+    tasks.restarting("snapshot-metrics", move || backup::auto::export_metrics(replica.clone(), interval));
 
     let replica = store.replica.clone();
     let problems = health.clone();
-    tasks.restarting("snapshot-age", move || {
-        snapshot::auto::report_overdue(replica.clone(), interval, problems.clone())
-    });
+    tasks.restarting("snapshot-age", move || backup::auto::report_overdue(replica.clone(), interval, problems.clone()));
 
-    let saver = snapshot::auto::Saver {
+    let saver = backup::auto::Saver {
         config: config.clone(),
         replica: store.replica.clone(),
         capturer: operations.capturer.clone(),
@@ -413,7 +413,7 @@ fn spawn_monitoring(
     tasks.restarting("status-metrics", move || gauges::export_status(reporter.clone()));
 
     let replica = store.replica.clone();
-    tasks.restarting("upgrade-metrics", move || upgrade::report::export_gauge(replica.clone()));
+    tasks.restarting("upgrade-metrics", move || crate::status::upgrade::export_gauge(replica.clone()));
 
     if let Some(prometheus) = extensions.prometheus.clone() {
         let stop = tasks.stop_token();

@@ -2,11 +2,10 @@
 //!
 //! A clock is wrong if the clocks of a majority of the voters agree with each other and it differs from each of them.
 //! A master with a wrong clock leaves renewals and ServiceAccount tokens to the others. It uses the majority's time
-//! for its own certificates, for joins and for the API. `monitor` takes the readings.
+//! for its own certificates, for joins and for the API. `membership::clock_monitor` takes the readings.
 //!
 //! **Invariant:** without such a majority no clock counts as wrong, so clocks never disqualify all masters.
 
-pub mod monitor;
 #[cfg(test)]
 mod tests;
 
@@ -20,6 +19,9 @@ use rpc::clock::{self, ClockOffset, Reading};
 use rpc::pb;
 use tokio::time::Instant;
 use tonic::Status;
+
+/// Pause between two comparisons of the clocks.
+pub const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Time for which a node's report of its clock is shown. The node repeats it every 20 s.
 const NODE_REPORT_TTL: Duration = Duration::from_secs(45);
@@ -41,19 +43,19 @@ impl From<WrongClock> for Status {
 
 /// The clock of one master.
 #[derive(Debug)]
-struct Sample {
-    name: String,
-    is_voter: bool,
+pub struct Sample {
+    pub name: String,
+    pub is_voter: bool,
     /// The milliseconds by which it is ahead of the local clock.
-    offset_ms: i64,
+    pub offset_ms: i64,
 }
 
 /// The clocks of the masters that could be read, including the local one.
 #[derive(Debug, Default)]
-struct Survey {
-    samples: Vec<Sample>,
+pub struct Survey {
+    pub samples: Vec<Sample>,
     /// The number of all voters, whether or not they responded.
-    voters: usize,
+    pub voters: usize,
 }
 
 impl Survey {
@@ -72,7 +74,8 @@ impl Survey {
     }
 }
 
-fn describe(error: ClockOffset) -> String {
+/// Describes a master whose clock differs from the majority's by `error`.
+pub fn describe(error: ClockOffset) -> String {
     format!("{WRONG_CLOCK} {error} those of the other masters, so it avoids leading: {}", clock::ADVICE)
 }
 
@@ -111,7 +114,7 @@ impl Clocks {
     }
 
     /// Stores a survey that is relative to the local time `local_ms`. Returns the local clock's error, if it is wrong.
-    fn update(&self, survey: Survey, local_ms: i64) -> Option<ClockOffset> {
+    pub fn update(&self, survey: Survey, local_ms: i64) -> Option<ClockOffset> {
         let error = survey.error(0);
         let mut known = self.0.write();
         known.survey = survey;

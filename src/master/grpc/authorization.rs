@@ -17,8 +17,8 @@ use http_body_util::BodyExt;
 use rpc::AuthenticatedCertIdentity;
 use tonic::Status;
 
-use super::{caller, require_admin, require_node, require_node_allow_expired};
 use crate::server::connections::OpenConnectionGuard;
+use crate::server::request::{caller, require_admin, require_node, require_node_allow_expired};
 
 /// Maximum size of a unary request from anyone but an administrator, in bytes. A `Join` with an instance identity is
 /// the largest.

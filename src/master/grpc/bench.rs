@@ -20,7 +20,7 @@ use rpc::pb::{self, bench_server::Bench};
 use state::{Command, CommandOutcome, Key, PutObjectOp, Record, RecordHeader, StoreTransactionOp};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::require_admin;
+use crate::server::request::require_admin;
 use crate::storage::{fsync_latency, records};
 
 const MAX_RUN_NAME_CHARS: usize = 40;

@@ -15,16 +15,18 @@ use rpc::token::JoinToken;
 use state::{Command, CommandRejection, Key, Precondition, StoreTransactionOp};
 use tonic::{Request, Response, Status};
 
-use super::audit_layer::add_audit_details;
-use super::{caller, invalid_argument, join_checks, linearizable_read, rebalance, require_admin, snapshots};
+use super::{linearizable_read, rebalance, snapshots};
 use crate::config::Config;
 use crate::grpc::join::Registrar;
 use crate::machines::Machines;
-use crate::membership::members::{Members, consensus_status};
-use crate::pki::ca_rotation::Authorities;
-use crate::pki::rotation::{RotationProgressStream, Rotations};
+use crate::membership::join_checks;
+use crate::operations::backup::capture::Capturer;
+use crate::operations::rotation::ca_rotation::Authorities;
+use crate::operations::rotation::{RotationProgressStream, Rotations};
+use crate::peers::members::{Members, consensus_status};
 use crate::pki::trust::CertificateManager;
-use crate::snapshot::capture::Capturer;
+use crate::server::audit_layer::add_audit_details;
+use crate::server::request::{caller, invalid_argument, require_admin};
 use crate::status::Reporter;
 use crate::storage::records;
 

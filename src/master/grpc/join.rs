@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::admission::{self, WriteBatchAuthor};
 use jiff::Timestamp;
 use replica::Replica;
 use rpc::pb;
@@ -19,16 +18,19 @@ use rpc::token;
 use state::{Command, CommandRejection, Key, Precondition, State};
 use tonic::Status;
 
-use super::join_checks::nonce_fingerprint;
 use super::join_receipts::{self, JoinId};
-use super::{invalid_argument, join_checks, linearizable_read};
+use super::linearizable_read;
 use crate::config::{Config, api_hosts, shared_ips};
-use crate::membership::members::Members;
-use crate::membership::{bootstrap, port_probe, ranges};
+use crate::membership::bootstrap;
+use crate::membership::join_checks::{self, nonce_fingerprint};
+use crate::membership::registration::node_registration;
+use crate::peers::members::Members;
+use crate::peers::port_probe;
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::trust::CertificateManager;
-use crate::sessions::{self, SessionManager};
-use crate::storage::records;
+use crate::server::request::invalid_argument;
+use crate::sessions::SessionManager;
+use crate::storage::{ranges, records};
 
 /// Maximum number of attempts to register a machine when concurrent joins conflict.
 const MAX_ATTEMPTS: usize = 16;
@@ -420,25 +422,4 @@ fn name_taken_error(name: &str) -> Status {
         "a node named {name} exists already and is another machine; give this one another --node-name, or remove \
          that one first (`kubectl delete node {name}`)"
     ))
-}
-
-/// Returns the command that creates the Node of a joining machine.
-///
-/// # Errors
-/// `INVALID_ARGUMENT` if the name is not a valid Node name, or admission rejects the Node.
-pub async fn node_registration(
-    sessions: &SessionManager,
-    state: &State,
-    name: &str,
-    uid: &str,
-    taint: Option<&str>,
-) -> Result<Command, Status> {
-    let cx = sessions.context();
-    let intent = sessions::new_node_intent(name, uid, taint, Timestamp::now());
-    let mut command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane(admission::KUBELET), state, &cx)
-        .await
-        .map_err(|rejection| invalid_argument(sessions::WriteRejection::from(rejection.error).1))?;
-    command.time_ms = Timestamp::now().as_millisecond();
-    command.system = true;
-    Ok(command)
 }

@@ -13,7 +13,7 @@ use rpc::pki::fingerprint;
 use state::{Command, Key, Precondition, State, StoreTransactionOp};
 use tonic::Status;
 
-use super::join_checks::{INSTANCE_RETRY_MS, MAX_NODES, nonce_fingerprint};
+use crate::membership::join_checks::{INSTANCE_RETRY_MS, MAX_NODES, nonce_fingerprint};
 use crate::storage::records::{self, JoinTokenRecord};
 
 const RESOURCE: &str = "joinreceipts";

@@ -10,9 +10,9 @@ use rpc::pki::{NodeSubject, unix_now};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{caller, require_node, require_node_allow_expired};
 use crate::config::Config;
 use crate::pki::trust::CertificateManager;
+use crate::server::request::{caller, require_node, require_node_allow_expired};
 use crate::sessions::{MasterMessageStream, SessionManager, WriteClass, check_node};
 
 /// The gRPC metadata key in which a node identifies the requested stream that it is opening.

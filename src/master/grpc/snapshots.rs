@@ -5,7 +5,7 @@ use replica::Replica;
 use rpc::pb;
 use tonic::Status;
 
-use crate::snapshot::capture::Capturer;
+use crate::operations::backup::capture::Capturer;
 use crate::snapshot::key::{self, AuthenticationKey};
 use crate::snapshot::source::{DOWNLOAD_SLOT, SnapshotPartStream};
 use crate::storage::records::{self, SnapshotKeys};
@@ -30,7 +30,7 @@ pub async fn set_key(
 ) -> Result<pb::SetRecoveryKeyResponse, Status> {
     key::recipient(&request.recipient).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let authentication_key =
-        AuthenticationKey::from_bytes(&request.authentication_key).map_err(super::invalid_argument)?;
+        AuthenticationKey::from_bytes(&request.authentication_key).map_err(crate::server::request::invalid_argument)?;
 
     let state = replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
     match records::snapshot_keys(&state) {

@@ -15,7 +15,7 @@ use rpc::pb;
 use rpc::peer::{PeerPool, TrafficClass};
 use tonic::Status;
 
-use crate::membership::addresses::MasterAddresses;
+use crate::peers::addresses::MasterAddresses;
 use crate::sessions::SessionManager;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,7 +6,7 @@ use consensus::{MemberHealth, RaftMemberHandle};
 use replica::Leadership;
 
 use super::DISK_STALLED;
-use crate::membership::port_probe;
+use crate::peers::port_probe;
 use crate::problem::Problem;
 
 const NO_LEADER: &str = "no leader: too few masters are running or can reach each other";

@@ -22,7 +22,6 @@
 
 mod autoscaling;
 mod clock_steps;
-pub(crate) mod cloud_controller;
 mod compaction;
 mod controllers;
 mod deferred_writes;
@@ -35,6 +34,7 @@ mod queue;
 mod quota;
 mod reachability;
 mod resync;
+pub(crate) mod scheduler_metrics;
 mod scheduling;
 mod tasks;
 mod term;

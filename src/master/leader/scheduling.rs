@@ -17,7 +17,7 @@ use super::LeaderContext;
 use super::deferred_writes::DeferringWriter;
 use super::panic_isolation::{PanicBackoff, block_in_place, panic_event};
 use super::term_status::{StartPhase, TermStatus};
-use crate::server::metrics::scheduler::{PendingPodsGauge, SchedulingPassMetrics};
+use crate::leader::scheduler_metrics::{PendingPodsGauge, SchedulingPassMetrics};
 
 /// The source of the Events that this loop records.
 const COMPONENT: &str = "default-scheduler";

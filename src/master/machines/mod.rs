@@ -24,7 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 use crate::config::Config;
-use crate::membership::members::Members;
+use crate::peers::members::Members;
 use crate::sessions::{SessionManager, forward_to_master};
 
 /// Maximum number of frames buffered in each direction of a call.

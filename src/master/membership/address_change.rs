@@ -14,9 +14,9 @@ use rpc::peer::PeerPool;
 
 use super::error::RaftMembershipError;
 use crate::config::Config;
-use crate::grpc::peer_transport::GrpcPeerTransport;
-use crate::membership::addresses::member_from_proto;
 use crate::membership::fence::Fence;
+use crate::peers::addresses::member_from_proto;
+use crate::peers::peer_transport::GrpcPeerTransport;
 use crate::storage::records;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -15,7 +15,7 @@ use rpc::transport::{ByteStreamTransport, TcpTransport};
 
 use crate::Error;
 use crate::config::{BootstrapFile, api_hosts, shared_ips};
-use crate::membership::port_probe;
+use crate::peers::port_probe;
 use crate::pki::local_certificates;
 
 /// The epoch of a cluster that was never restored.

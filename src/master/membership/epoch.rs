@@ -24,7 +24,7 @@ use state::{Command, Key, RaftEntryId, Revision, State, StoreTransactionOp};
 
 use crate::config::{BootstrapFile, api_hosts, shared_ips};
 use crate::membership::bootstrap::write_kubeconfig;
-use crate::membership::port_probe;
+use crate::peers::port_probe;
 use crate::pki::local_certificates;
 use crate::snapshot::DecryptedSnapshot;
 use crate::storage::records::{self, RaftMemberRecord};

@@ -26,7 +26,7 @@ use rpc::pb;
 use rpc::peer::{PeerPool, PeerRpcClient, TrafficClass, epoch_of, is_removed};
 use tonic::Status;
 
-use crate::membership::addresses::MasterAddresses;
+use crate::peers::addresses::MasterAddresses;
 use crate::{Config, Error};
 
 /// Base timeout for a member's status response. It is short, because masters that start together do not serve each

@@ -21,7 +21,7 @@ use consensus::RaftMemberHandle;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use crate::membership::members::Members;
+use crate::peers::members::Members;
 use crate::problem::Problem;
 use crate::sessions::SessionManager;
 

@@ -13,7 +13,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tonic::Request;
 
 use crate::leader::NodeHeartbeats;
-use crate::membership::members::Members;
+use crate::peers::members::Members;
 use crate::sessions::SessionManager;
 
 /// Interval at which node heartbeats are reported to the leader.

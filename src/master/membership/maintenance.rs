@@ -11,7 +11,7 @@ use rpc::peer::PeerPool;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
-use crate::membership::members::Members;
+use crate::peers::members::Members;
 use crate::pki::trust::CertificateManager;
 use crate::server::shedding::Addresses;
 

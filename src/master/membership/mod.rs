@@ -1,18 +1,15 @@
-//! The life of a Raft member: bootstrap and join, addresses, epochs and fencing, hash checks and version upgrades.
+//! The life of a Raft member: bootstrap and join, address changes, epochs, fencing, and checks of hashes and clocks.
 
 pub(crate) mod address_change;
-pub(crate) mod addresses;
 pub(crate) mod bootstrap;
+pub(crate) mod clock_monitor;
 pub mod epoch;
-pub(crate) mod epoch_proof;
 mod error;
 pub(crate) mod fence;
 pub(crate) mod hash_check;
 pub(crate) mod heartbeat_relay;
+pub(crate) mod join_checks;
 pub(crate) mod maintenance;
-pub(crate) mod members;
-pub(crate) mod port_probe;
-pub(crate) mod ranges;
+pub(crate) mod registration;
 pub(crate) mod tunnel_probe;
-pub mod versions;
 pub(crate) mod voter;

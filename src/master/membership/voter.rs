@@ -13,10 +13,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::error::RaftMembershipError;
 use crate::config::{BootstrapFile, Config};
-use crate::grpc::join::node_registration;
-use crate::grpc::peer_transport::GrpcPeerTransport;
-use crate::membership::addresses::{MasterAddresses, member_from_proto, member_to_proto, raft_members};
-use crate::membership::members::Members;
+use crate::membership::registration::node_registration;
+use crate::peers::addresses::{MasterAddresses, member_from_proto, member_to_proto, raft_members};
+use crate::peers::members::Members;
+use crate::peers::peer_transport::GrpcPeerTransport;
 use crate::pki::trust::CertificateManager;
 use crate::sessions::SessionManager;
 use crate::storage::records::{self, RaftMemberRecord};

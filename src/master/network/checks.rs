@@ -10,8 +10,8 @@ use rpc::pb;
 use tokio::net::TcpStream;
 
 use crate::clock::Clocks;
-use crate::grpc::stream_relay::GrpcStreamRelay;
-use crate::membership::members::Members;
+use crate::peers::members::Members;
+use crate::sessions::stream_relay::GrpcStreamRelay;
 use crate::sessions::{SessionManager, StreamRelay as _};
 
 /// Timeout for a response from another node or master. The requesting node's own timeout is longer.

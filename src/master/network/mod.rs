@@ -44,8 +44,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::Config;
-use crate::grpc::require_node;
 use crate::leader::LeaderContext;
+use crate::server::request::require_node;
 use crate::sessions::{QuotaTier, SessionManager, WriteClass};
 use compile::{FeedCompiler, FeedWarning};
 pub use results::FeedResults;

@@ -2,8 +2,6 @@
 //!
 //! **Invariant:** an ID token is returned only if it was issued to this client and the API accepts it.
 
-use std::path::PathBuf;
-
 use apiserver::{OidcLoginError, OidcLoginRequest, OidcTokens};
 use base::task;
 use base64::Engine;
@@ -16,19 +14,7 @@ use url::form_urlencoded;
 
 use super::provider::without_body;
 use super::{ConfiguredIssuer, read_file};
-
-/// The client with which the console signs users in.
-#[derive(Clone, Debug)]
-pub struct ConsoleClient {
-    /// The URL of the issuer; `None` means the only issuer of the authentication configuration.
-    pub issuer: Option<String>,
-    /// The client ID, which must be one of the issuer's audiences.
-    pub client_id: String,
-    /// The file with the client's secret, which is read for each request; `None` for a public client.
-    pub client_secret_file: Option<PathBuf>,
-    /// The scopes to request, in addition to `openid`.
-    pub scopes: Vec<String>,
-}
+use crate::config::ConsoleClient;
 
 /// What the console presents to the token endpoint.
 #[derive(Clone, Copy)]

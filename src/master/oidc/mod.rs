@@ -13,7 +13,7 @@ mod provider;
 #[cfg(test)]
 mod tests;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +23,6 @@ use base::health::Registry;
 use base::task;
 use control::auth::oidc::{AuthenticationConfigError, JwtAuthenticator, parse_authentication_config};
 use control::auth::tokens::{ISSUER, InvalidTokenError, TokenAuthenticationResult};
-pub use login::ConsoleClient;
 use login::TokenGrant;
 use objects::{FieldError, FieldErrorType};
 use provider::OidcProvider;
@@ -33,6 +32,7 @@ use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Error;
+use crate::config::{ConsoleClient, OidcConfig};
 use crate::problem::Problem;
 
 /// Interval at which the configuration file is checked for changes.
@@ -41,15 +41,6 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_FILE_BYTES: u64 = 4 << 20;
 /// Maximum number of concurrent requests to the token endpoint. Anyone can cause one.
 const MAX_TOKEN_REQUESTS: usize = 32;
-
-/// The settings of authentication with OpenID Connect.
-#[derive(Clone, Debug)]
-pub struct OidcConfig {
-    /// The file with the `AuthenticationConfiguration`, like kube-apiserver's `--authentication-config`.
-    pub path: PathBuf,
-    /// The client with which the console signs users in; `None` if it has no single sign-on.
-    pub console: Option<ConsoleClient>,
-}
 
 /// An entry of `jwt` in the configuration file, with the provider of its keys.
 struct ConfiguredIssuer {

@@ -19,7 +19,8 @@ use ring::signature::{self, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Authenticator, ConsoleClient, OidcConfig, jwt};
+use super::{Authenticator, jwt};
+use crate::config::{ConsoleClient, OidcConfig};
 
 const EXAMPLE_ISSUER: &str = "https://id.example.com";
 

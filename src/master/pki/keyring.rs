@@ -83,7 +83,7 @@ impl EncryptionKeyring {
     }
 
     /// Generates and stores a new encryption key without activating it, and returns its ID.
-    pub(super) async fn generate_key(self: &Arc<Self>) -> Result<String, Status> {
+    pub async fn generate_key(self: &Arc<Self>) -> Result<String, Status> {
         let keys = self.clone();
         let added = task::blocking(move || {
             let mut fresh = String::new();

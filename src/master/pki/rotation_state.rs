@@ -18,13 +18,13 @@ impl KeyRotationLock {
     }
 
     /// Takes the lock, or returns `None` if a rotation is running.
-    pub(super) fn try_lock(&self) -> Option<RotationGuard> {
+    pub fn try_lock(&self) -> Option<RotationGuard> {
         (!self.0.swap(true, Ordering::AcqRel)).then(|| RotationGuard(self.0.clone()))
     }
 }
 
 /// Sends the progress of a rotation to the client that requested it.
-pub struct ProgressReporter(pub(super) mpsc::Sender<Result<pb::Progress, Status>>);
+pub struct ProgressReporter(pub mpsc::Sender<Result<pb::Progress, Status>>);
 
 impl ProgressReporter {
     /// Logs a rotation step and sends it to the client.
@@ -36,7 +36,7 @@ impl ProgressReporter {
 }
 
 /// Releases the `KeyRotationLock` on drop, however the rotation ends.
-pub(super) struct RotationGuard(Arc<AtomicBool>);
+pub struct RotationGuard(Arc<AtomicBool>);
 
 impl Drop for RotationGuard {
     fn drop(&mut self) {

@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::Config;
-use crate::clock::{Clocks, monitor};
+use crate::clock::Clocks;
 
 /// Maximum interval between checks for certificate expiry. A jump of the clock causes one too.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -350,7 +350,7 @@ impl CertificateManager {
         let now_ms = || self.clocks.now().as_millisecond();
         if steps.check(now_ms()).is_some() || sleep_or_step(duration, now_ms).await {
             // The other masters may contradict the new time.
-            tokio::time::sleep(2 * monitor::INTERVAL).await;
+            tokio::time::sleep(2 * crate::clock::INTERVAL).await;
         }
     }
 

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::Error;
+use crate::config::AuditLogConfig;
 
 /// Maximum total size of the audit lines waiting to be written, in bytes.
 const MAX_QUEUE_BYTES: usize = 16 << 20;
@@ -28,17 +29,6 @@ const ANONYMOUS_BYTES_PER_SECOND: u32 = 1 << 10;
 const ANONYMOUS_BURST: Duration = Duration::from_secs(256);
 /// Minimum interval between log messages about failed writes to the audit log.
 const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The location and rotation settings of the audit log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AuditLogConfig {
-    /// Path of the active audit log file, like kube-apiserver's `--audit-log-path`.
-    pub path: PathBuf,
-    /// Maximum size of the audit log file before it is rotated, in bytes.
-    pub max_bytes: u64,
-    /// Number of rotated audit log files to keep, like kube-apiserver's `--audit-log-maxbackup`.
-    pub max_backups: u32,
-}
 
 /// An audit log that queues lines for a writer thread. All queued lines have been written when `close` returns.
 pub struct FileAuditLog {

@@ -12,68 +12,6 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// The connection limits and timeouts of one port. The defaults are those of the API port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ListenerConnectionLimits {
-    /// Maximum number of open connections (`api-connections`).
-    pub connections: usize,
-    /// Maximum number of open connections from one IP address (`api-connections-per-address`).
-    pub connections_per_address: usize,
-    /// Maximum number of concurrent TLS handshakes. One IP address may use half of them.
-    pub handshakes: usize,
-    /// Timeout for a TLS handshake.
-    pub handshake_timeout: Duration,
-    /// Timeout for receiving a request's headers, and for a connection's first request.
-    pub header_timeout: Duration,
-    /// A connection without a request for this long is closed.
-    pub idle_timeout: Duration,
-    /// A connection whose client reads nothing of a response for this long is closed.
-    pub stall_timeout: Duration,
-    /// Maximum number of concurrent requests, watches and node streams on one connection
-    /// (`http2-max-streams-per-connection`).
-    pub streams: u32,
-}
-
-impl Default for ListenerConnectionLimits {
-    fn default() -> Self {
-        Self {
-            connections: 10_000,
-            connections_per_address: 4_000,
-            handshakes: 256,
-            handshake_timeout: Duration::from_secs(10),
-            header_timeout: Duration::from_secs(30),
-            idle_timeout: Duration::from_secs(300),
-            stall_timeout: Duration::from_secs(60),
-            streams: 2_000,
-        }
-    }
-}
-
-impl ListenerConnectionLimits {
-    /// Returns the limits for the peer port, whose clients are a few authenticated masters with long-lived connections.
-    pub fn for_peer_port() -> Self {
-        Self {
-            connections_per_address: 10_000,
-            idle_timeout: Duration::MAX,
-            stall_timeout: Duration::MAX,
-            ..Self::default()
-        }
-    }
-
-    /// Exports the timeouts (in seconds) and the stream limit as metrics. The pools export their own limits.
-    pub fn export_metrics(&self) {
-        for (setting, limit) in [
-            ("api-handshake-timeout", self.handshake_timeout.as_secs_f64()),
-            ("api-header-timeout", self.header_timeout.as_secs_f64()),
-            ("api-idle-timeout", self.idle_timeout.as_secs_f64()),
-            ("api-stall-timeout", self.stall_timeout.as_secs_f64()),
-            ("http2-max-streams-per-connection", f64::from(self.streams)),
-        ] {
-            metrics::gauge!("hactl_bound", "setting" => setting).set(limit);
-        }
-    }
-}
-
 /// For each client IP address, the number of waiting or running handshakes and the semaphore that limits them.
 type HandshakesByAddress = HashMap<IpAddr, (usize, Arc<Semaphore>)>;
 

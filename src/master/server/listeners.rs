@@ -47,8 +47,9 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
 use crate::Error;
+use crate::config::ListenerConnectionLimits;
 use crate::server::connections::{ConnectionTracker, HandshakeStream, OpenConnectionGuard};
-use crate::server::limits::{ConnectionIdleTracker, ListenerConnectionLimits, TlsHandshakeLimiter};
+use crate::server::limits::{ConnectionIdleTracker, TlsHandshakeLimiter};
 use crate::server::slow_clients::{SlowClientDetector, WriteTimeoutStream};
 
 /// HTTP/2 keep-alive interval and timeout. A half-open connection is detected within twice this time.

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::health::HealthChecks;
-use crate::membership::members::Members;
+use crate::peers::members::Members;
 use crate::sessions::SessionManager;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(200);

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::SessionManager;
-use crate::membership::members::Members;
+use crate::peers::members::Members;
 
 /// The pause between two rounds. A node moves in less time, so each round sees the result of the previous one.
 const ROUND: Duration = Duration::from_secs(2);

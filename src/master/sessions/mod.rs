@@ -27,6 +27,7 @@ mod pings;
 mod rate_limits;
 pub mod rollback;
 mod session;
+pub(crate) mod stream_relay;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -62,7 +63,7 @@ use tonic::Status;
 
 use crate::leader::NodeHeartbeats;
 use crate::leader::overload::OverloadMonitor;
-use crate::membership::epoch_proof::EpochSigner;
+use crate::pki::epoch_proof::EpochSigner;
 use ownership::Decision;
 use session::Session;
 

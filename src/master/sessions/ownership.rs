@@ -31,7 +31,7 @@ use tonic::Status;
 use super::writes::QuotaTier;
 use super::{SessionHandle, SessionManager};
 use crate::leader::overload::extra_interval_seconds;
-use crate::membership::addresses::MasterAddresses;
+use crate::peers::addresses::MasterAddresses;
 
 /// The annotation of a Node that names its machine, as `<id>@<address>`.
 const MACHINE: &str = "hactl.io/machine";

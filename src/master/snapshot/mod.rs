@@ -4,10 +4,8 @@
 //! - [`mod@format`]: the container format and its checksums, readable without a key.
 //! - [`content`]: the encrypted content, written from a state and read back into one.
 //! - [`key`]: the recovery key, and the authentication key that is derived from it.
-//! - [`auto`]: the snapshots that the leader saves periodically to a [`target`].
+//! - [`target`]: the destinations to which `operations::backup` saves snapshots.
 
-pub mod auto;
-pub(crate) mod capture;
 pub mod content;
 pub mod format;
 pub mod key;

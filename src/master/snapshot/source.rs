@@ -19,7 +19,7 @@ const MAX_BUFFERED_PARTS: usize = 4;
 /// Allows one download at a time per process, because writing one occupies a CPU core and pins a version of the state.
 pub(crate) static DOWNLOAD_SLOT: Semaphore = Semaphore::const_new(1);
 /// The same for automatic snapshots. It is separate, so that a destination that hangs does not prevent a download.
-pub(super) static AUTOMATIC_SLOT: Semaphore = Semaphore::const_new(1);
+pub static AUTOMATIC_SLOT: Semaphore = Semaphore::const_new(1);
 
 /// A snapshot file as a stream of gRPC messages.
 pub type SnapshotPartStream = ReceiverStream<Result<pb::SnapshotPart, Status>>;
@@ -28,9 +28,9 @@ pub type SnapshotPartStream = ReceiverStream<Result<pb::SnapshotPart, Status>>;
 pub struct SnapshotFileInputs {
     /// The unencrypted header of the snapshot file.
     pub header: SnapshotFileHeader,
-    pub(super) state: Arc<State>,
-    pub(super) manifest: SnapshotManifest,
-    pub(super) _permit: SemaphorePermit<'static>,
+    pub state: Arc<State>,
+    pub manifest: SnapshotManifest,
+    pub _permit: SemaphorePermit<'static>,
 }
 
 impl SnapshotFileInputs {

@@ -16,16 +16,17 @@ use super::operations::Operations;
 use super::services::{Extensions, Services};
 use super::store::Store;
 use crate::config::Config;
+use crate::grpc::authorization;
 use crate::grpc::bench::BenchGrpcService;
 use crate::grpc::cluster::ClusterService;
 use crate::grpc::join::Registrar;
 use crate::grpc::node::NodeGrpcService;
 use crate::grpc::peer::PeerService;
-use crate::grpc::{audit_layer, authorization};
 use crate::network::{FeedService, checks};
+use crate::operations::upgrade::UpgradeService;
+use crate::server::audit_layer;
 use crate::server::listeners::ListenerRequestHandlers;
 use crate::server::revocation::{identity_check, revocation_watch};
-use crate::upgrade::UpgradeService;
 
 /// Maximum size of a gRPC message on either port, in bytes: a batch of commands, or an assignment with many large
 /// Secrets.

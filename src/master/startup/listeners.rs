@@ -5,9 +5,8 @@ use std::sync::Arc;
 use rpc::transport::{ByteStreamTransport, TcpTransport};
 
 use crate::Error;
-use crate::config::Config;
+use crate::config::{Config, ListenerConnectionLimits};
 use crate::pki::trust::CertificateManager;
-use crate::server::limits::ListenerConnectionLimits;
 use crate::server::listeners::{API, PEER, TlsListener};
 
 /// The socket addresses to which a running master's ports are bound.

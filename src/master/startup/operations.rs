@@ -10,18 +10,18 @@ use super::services::{Extensions, Services};
 use super::store::Store;
 use crate::config::Config;
 use crate::machines::Machines;
-use crate::pki::ca_rotation::Authorities;
-use crate::pki::encryption_keys::EncryptionKeys;
-use crate::pki::rotation::Rotations;
+use crate::operations::backup::capture::Capturer;
+use crate::operations::rotation::Rotations;
+use crate::operations::rotation::ca_rotation::Authorities;
+use crate::operations::rotation::encryption_keys::EncryptionKeys;
+use crate::operations::upgrade::LiveCluster;
 use crate::pki::rotation_state::KeyRotationLock;
 use crate::pki::token_signing::SigningKeys;
 use crate::problem::Problem;
 use crate::server::health::HealthChecks;
 use crate::sessions::SessionManager;
-use crate::snapshot::capture::Capturer;
 use crate::status::Reporter;
 use crate::status::cluster_api::{LocalView, MasterClusterApi};
-use crate::upgrade::LiveCluster;
 
 /// The components that both a request handler and a background task use.
 pub struct Operations {

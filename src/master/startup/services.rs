@@ -15,18 +15,18 @@ use super::store::Store;
 use crate::Error;
 use crate::aggregation::client::{BackendHttpsClient, MasterWebhookClient};
 use crate::config::Config;
-use crate::grpc::stream_relay::GrpcStreamRelay;
 use crate::grpc::usage::UsageCollector;
 use crate::leader::NodeHeartbeats;
-use crate::membership::epoch_proof::EpochSigner;
 use crate::membership::maintenance;
 use crate::network::FeedPublisher;
 use crate::oidc::Authenticator;
+use crate::pki::epoch_proof::EpochSigner;
 use crate::pki::token_signing::ServiceAccountSigner;
 use crate::problem::Problem;
 use crate::server::audit::FileAuditLog;
 use crate::server::metrics;
 use crate::server::webhook_monitor::AdmissionWebhookTracker;
+use crate::sessions::stream_relay::GrpcStreamRelay;
 use crate::sessions::{OtherMasterClients, SessionDependencies, SessionManager, StreamDialer};
 
 /// The optional parts of the API server. They need no store, so a wrong setting fails before Raft starts.

@@ -14,10 +14,11 @@ use tokio_util::sync::CancellationToken;
 use super::identity::Identity;
 use crate::Error;
 use crate::config::Config;
-use crate::grpc::peer_transport::GrpcPeerTransport;
-use crate::membership::addresses::{MasterAddresses, member_from_proto, raft_members};
-use crate::membership::members::Members;
-use crate::membership::{fence, ranges};
+use crate::membership::fence;
+use crate::peers::addresses::{MasterAddresses, member_from_proto, raft_members};
+use crate::peers::members::Members;
+use crate::peers::peer_transport::GrpcPeerTransport;
+use crate::storage::ranges;
 
 /// The replicated state, and the members that replicate it.
 pub struct Store {

@@ -32,7 +32,7 @@ use super::diagnosis::DiagnosisCache;
 use super::history::{self, ClusterHistory};
 use super::{ISOLATED_LEADER_ROLE, Reporter, describe_no_leader, has_reachable_quorum, node_summary};
 use crate::config::Config;
-use crate::membership::members::Members;
+use crate::peers::members::Members;
 
 /// Minimum pause between two collections of the status.
 const STATUS_PAUSE: Duration = Duration::from_secs(1);

@@ -21,9 +21,9 @@ use state::Record;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::membership::members::Members;
-use crate::upgrade::record::{self as upgrade_record, UpgradePhase, UpgradeRecord};
-use crate::upgrade::report;
+use crate::peers::members::Members;
+use crate::status::upgrade as report;
+use crate::storage::upgrade::{self as upgrade_record, UpgradePhase, UpgradeRecord};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of samples: 30 minutes.
@@ -247,7 +247,7 @@ mod tests {
     use control::object::header::NodeReadiness::{NotReady, Ready, Unknown};
 
     use super::*;
-    use crate::upgrade::record::UpgradeHeader;
+    use crate::storage::upgrade::UpgradeHeader;
 
     fn timeline(history: &ClusterHistory) -> Vec<String> {
         let document = history.to_json();

@@ -11,6 +11,8 @@ mod node_problems;
 mod node_summary;
 mod ports;
 mod redundancy;
+pub(crate) mod snapshots;
+pub(crate) mod upgrade;
 mod workloads;
 mod write_probe;
 
@@ -31,15 +33,16 @@ use state::State;
 use self::node_problems::{NodeProblemSummary, truncated};
 use crate::config::Config;
 use crate::health::Verdict;
-use crate::membership::members::{Members, STATUS_TIMEOUT};
-use crate::membership::{port_probe, ranges};
 use crate::network::FeedPublisher;
 use crate::oidc::Authenticator;
+use crate::peers::members::{Members, STATUS_TIMEOUT};
+use crate::peers::port_probe;
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::trust::CertificateManager;
 use crate::problem::Problem;
 use crate::server::webhook_monitor::AdmissionWebhookTracker;
 use crate::sessions::{self, SessionManager};
+use crate::storage::ranges;
 
 /// The role shown for a leader that no quorum has recently acknowledged, or that has not yet applied the first entry of
 /// its term.
@@ -288,7 +291,7 @@ impl Reporter {
             members,
             nodes,
             problems,
-            automatic_snapshots: Some(crate::snapshot::auto::status(&self.config, &self.replica.local_state())),
+            automatic_snapshots: Some(crate::status::snapshots::status(&self.config, &self.replica.local_state())),
             ..Default::default()
         };
         for status in response.members.iter().filter_map(|member| member.status.as_ref()) {
@@ -299,7 +302,7 @@ impl Reporter {
         if leader.is_some() {
             response.notices.extend(self.redundancy.notices(state).await);
         }
-        crate::upgrade::report::add_to_cluster_status(&mut response, &self.replica.local_state());
+        crate::status::upgrade::add_to_cluster_status(&mut response, &self.replica.local_state());
         response
     }
 

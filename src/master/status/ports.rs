@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::{Reporter, has_reachable_quorum};
-use crate::membership::port_probe;
+use crate::peers::port_probe;
 
 impl Reporter {
     /// Describes the closed API ports between this master and those that respond, in one line for each port. It takes

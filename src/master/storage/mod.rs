@@ -3,4 +3,6 @@
 pub(crate) mod acme;
 pub(crate) mod fsync_latency;
 pub(crate) mod limits;
+pub(crate) mod ranges;
 pub(crate) mod records;
+pub(crate) mod upgrade;

@@ -55,7 +55,7 @@ async fn tokens_outlive_new_keys_until_the_former_ones_are_dropped() {
     use pb::rotate_request::What;
     let dir = tempfile::tempdir().expect("tempdir");
     let path = dir.path().join("audit.log");
-    let plan = crate::server::audit::AuditLogConfig { path: path.clone(), max_bytes: 1 << 20, max_backups: 1 };
+    let plan = crate::config::AuditLogConfig { path: path.clone(), max_bytes: 1 << 20, max_backups: 1 };
     let one = start_first_master_with(|config| config.audit = Some(plan)).await;
     one.wait_for_leader().await;
     let mut api = one.api().await;

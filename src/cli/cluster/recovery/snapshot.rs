@@ -185,7 +185,7 @@ fn check(file: &Path) -> Result<(SnapshotFileHeader, SnapshotChunkTotals)> {
 fn decrypt(file: &Path, key: &SnapshotRecoveryKey) -> Result<DecryptedSnapshot> {
     let unusable = || format!("{} cannot be used", file.display());
     let opened = snapshot::open(&mut open(file)?, key).with_context(unusable)?;
-    snapshot::auto::check_name(file, &opened.header).with_context(unusable)?;
+    master::check_snapshot_name(file, &opened.header).with_context(unusable)?;
     if opened.header.created > pki::unix_now() + CLOCK_TOLERANCE_SECONDS {
         note("this snapshot is dated in the future, so a clock is or was wrong: one with an earlier date may be newer");
     }

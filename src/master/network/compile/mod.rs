@@ -31,8 +31,7 @@ use super::policies::{MAX_POD_GROUPS, NetworkPolicyIndex};
 use super::results::FeedResults;
 use super::snapshot::FeedSnapshot;
 use crate::leader::catch_panic;
-use crate::membership::ranges;
-use crate::storage::acme;
+use crate::storage::{acme, ranges};
 use references::References;
 
 /// Maximum number of pending Warning Events per namespace. Further ones are dropped.

@@ -422,7 +422,7 @@ fn nodes_and_policy_peers_have_both_families() {
 fn the_feed_has_the_ipv6_ranges_that_another_master_recorded() {
     let mut cluster = Fixture::new();
     let spec = json!({"pods": "10.244.0.0/16,fd00:244::/56", "services": "10.96.0.0/16,fd00:96::/112"});
-    let put = crate::storage::records::put(crate::membership::ranges::key(), &spec, false, Default::default());
+    let put = crate::storage::records::put(crate::storage::ranges::key(), &spec, false, Default::default());
     cluster.apply(StoreTransactionOp::put(put));
 
     let Some(Item::Cluster(network)) = cluster.item("cluster") else { panic!("the item is missing") };

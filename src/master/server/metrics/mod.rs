@@ -3,7 +3,6 @@
 //!
 //! **Invariant:** `ALL` lists exactly the metrics that the code records. A test checks this.
 
-pub mod scheduler;
 mod table;
 
 use std::sync::OnceLock;

@@ -1,0 +1,458 @@
+//! Automatic snapshots: the leader saves one periodically and deletes the oldest ones.
+//!
+//! ```text
+//!   leading ─▶ due? ─▶ record the attempt (fenced by term) ─▶ save ─▶ record it ─▶ apply `snapshot-retention`
+//! ```
+//!
+//! The time of the last snapshot is stored in the replicated state, so that a new leader continues the schedule.
+//! With the default destination, each other master follows that record and saves a snapshot to its own disk.
+//!
+//! **Invariant:** only a leader that could record its attempt writes to a `snapshot-dir`, which may be shared. Only
+//! files with this cluster's automatic snapshot names are ever deleted, and a file that someone else adds never
+//! causes the deletion of one within the retention period.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::backoff::Backoff;
+use base::health::{Pending, Progress, Registry, Stall};
+use jiff::Timestamp;
+use replica::{Replica, Term};
+use rpc::pki::unix_now;
+use state::State;
+use tokio::time::Instant;
+
+use crate::Error;
+use crate::config::Config;
+use crate::operations::backup::capture::Capturer;
+use crate::problem::Problem;
+use crate::snapshot::SnapshotFileHeader;
+use crate::snapshot::source::AUTOMATIC_SLOT;
+use crate::snapshot::target::AutoSnapshotConfig;
+use crate::storage::records::{self, AutomaticSnapshotRecord};
+
+/// The start of the file name of every automatic snapshot.
+const NAME_PREFIX: &str = "hactl-auto-";
+/// Delay before a failed or interrupted automatic snapshot is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Maximum interval between checks whether an automatic snapshot is due.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the time of the last snapshot is copied from the replicated state to its metric.
+const METRICS_INTERVAL: Duration = Duration::from_secs(5);
+/// Time after which an operation on the destination counts as stalled, for an empty cluster.
+const MIN_STALL_LIMIT: Duration = Duration::from_secs(20);
+/// The slowest rate of saving that does not count as stalled.
+const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
+
+/// Saves and prunes automatic snapshots.
+#[derive(Clone)]
+pub(crate) struct Saver {
+    pub config: Arc<Config>,
+    pub replica: Replica,
+    pub capturer: Capturer,
+    pub health: Registry<Problem>,
+    /// The unfinished operations on the destination.
+    pub progress: Progress,
+}
+
+impl Saver {
+    /// Saves automatic snapshots in `term`. A leader task.
+    pub(crate) async fn run(self, schedule: AutoSnapshotConfig, term: Term) {
+        let _clear_failure = FailureGuard(&self.health);
+        self.wait_for_recovery_key().await;
+        let mut waiting_since = Instant::now();
+        loop {
+            let last = records::automatic_snapshot(&self.replica.local_state());
+            // The monotonic clock limits the wait, in case the wall clock is set back meanwhile.
+            let max_delay = schedule.interval.saturating_sub(waiting_since.elapsed());
+            let mut delay = time_until_next(last, unix_now(), schedule.interval).min(max_delay);
+            if delay.is_zero() {
+                self.attempt(&schedule, term).await;
+                waiting_since = Instant::now();
+                // Avoid spinning if even the attempt could not be recorded.
+                delay = MIN_ATTEMPT_INTERVAL;
+            }
+            tokio::time::sleep(delay.min(MAX_CHECK_INTERVAL)).await;
+        }
+    }
+
+    /// Keeps a snapshot on this master that is as recent as the last one of the leader. Runs on every master.
+    pub(crate) async fn follow(self, schedule: AutoSnapshotConfig) {
+        let health = self.health.about("snapshot-copy");
+        let mut backoff = Backoff::new(MIN_ATTEMPT_INTERVAL, RETRY_DELAY);
+        let mut followed = 0;
+        loop {
+            tokio::time::sleep(MIN_ATTEMPT_INTERVAL).await;
+            let saved = records::automatic_snapshot(&self.replica.local_state()).unwrap_or_default().saved;
+            // A master that cannot read reports that itself. It is not a failure of its snapshots.
+            if saved == followed || self.replica.read().await.is_err() {
+                continue;
+            }
+
+            match self.catch_up(&schedule, saved).await {
+                Ok(()) => {
+                    followed = saved;
+                    backoff.reset();
+                    health.clear(Problem::Snapshots);
+                }
+                Err(error) => {
+                    report_failure(&health, &schedule, &error);
+                    backoff.wait().await;
+                }
+            }
+        }
+    }
+
+    /// Saves a snapshot and prunes old ones, unless the destination has one of the Unix time `saved` or later.
+    async fn catch_up(&self, schedule: &AutoSnapshotConfig, saved: i64) -> Result<(), Error> {
+        let cluster_id = &self.config.cluster_id;
+        let pending = self.begin(schedule);
+        let names = schedule.target.list().await?;
+        drop(pending);
+
+        let recent = name(cluster_id, saved)..=name(cluster_id, saved.max(unix_now()));
+        if names.iter().any(|name| recent.contains(name)) {
+            return Ok(());
+        }
+
+        let created = self.write(schedule).await?;
+        report_success(schedule, &name(cluster_id, created));
+        let _pending = self.begin(schedule);
+        prune(schedule, cluster_id, created).await
+    }
+
+    /// Waits until the cluster has a key to encrypt snapshots to, and reports its absence meanwhile.
+    async fn wait_for_recovery_key(&self) {
+        loop {
+            let state = self.replica.local_state();
+            if records::snapshot_keys(&state).is_some() {
+                return self.health.clear(Problem::Snapshots);
+            }
+            let problem = "saves no automatic snapshots, because the cluster has no recovery key: create one with \
+                           `hactl cluster recovery-key rotate`, or set `snapshot-interval: off`";
+            self.health.raise(Problem::Snapshots, "NoRecoveryKey", problem);
+            let mut changes = self.replica.watch(records::recovery_key_filter(), state.revision());
+            drop(state);
+            if changes.next().await.is_err() {
+                // The watch fell behind compaction, or the replica is stopping.
+                tokio::time::sleep(MIN_ATTEMPT_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn attempt(&self, schedule: &AutoSnapshotConfig, term: Term) {
+        match self.save(schedule, term).await {
+            Ok(Some(AutomaticSnapshotRecord { name, saved, .. })) => {
+                report_success(schedule, &name);
+                let _pending = self.begin(schedule);
+                match prune(schedule, &self.config.cluster_id, saved).await {
+                    Ok(()) => self.health.clear(Problem::Snapshots),
+                    Err(error) => {
+                        let message = format!("cannot remove old snapshots from {}: {error}", schedule.target);
+                        self.health.raise(Problem::Snapshots, "PruneFailed", message);
+                    }
+                }
+            }
+            // Losing leadership is not a snapshot failure.
+            Ok(None) => {}
+            Err(error) => report_failure(&self.health, schedule, &error),
+        }
+    }
+
+    /// Saves one automatic snapshot and returns its record, or `None` if this member no longer leads.
+    async fn save(&self, schedule: &AutoSnapshotConfig, term: Term) -> Result<Option<AutomaticSnapshotRecord>, Error> {
+        let to_error = |status: tonic::Status| Error::Rejected(status.message().to_owned());
+        let before = records::automatic_snapshot(&self.replica.local_state()).unwrap_or_default();
+        let attempted = AutomaticSnapshotRecord { tried: unix_now(), ..before };
+        if !records::record_automatic_snapshot(&self.replica, term, &attempted, Timestamp::now())
+            .await
+            .map_err(to_error)?
+        {
+            return Ok(None);
+        }
+        let created = self.write(schedule).await?;
+        let name = name(&self.config.cluster_id, created);
+        let destination = schedule.target.to_string();
+        let master = self.config.name.clone();
+        let saved = AutomaticSnapshotRecord { saved: created, name, destination, master, ..attempted };
+        // A leader that was deposed meanwhile has saved one extra snapshot, which is harmless.
+        records::record_automatic_snapshot(&self.replica, term, &saved, Timestamp::now()).await.map_err(to_error)?;
+        Ok(Some(saved))
+    }
+
+    /// Writes a snapshot of the current state to the destination, and returns its time in Unix seconds.
+    async fn write(&self, schedule: &AutoSnapshotConfig) -> Result<i64, Error> {
+        let expected_bytes = self.replica.local_state().bytes();
+        let pending = self.begin(schedule);
+        schedule.target.check_free_space(expected_bytes, self.config.store_limits.disk_reserve).await?;
+        drop(pending);
+
+        let captured = self.capturer.capture(&AUTOMATIC_SLOT).await;
+        let source = captured.map_err(|status| Error::Rejected(status.message().to_owned()))?;
+        let created = source.header.created;
+
+        let _pending = self.begin(schedule);
+        schedule.target.put(&name(&self.config.cluster_id, created), source).await?;
+        Ok(created)
+    }
+
+    /// Records the start of an operation on the destination, so that it is reported if it hangs.
+    fn begin(&self, schedule: &AutoSnapshotConfig) -> Pending {
+        let stall = Stall {
+            limit: stall_limit(&self.replica.local_state()),
+            kind: Problem::Snapshots,
+            reason: "SaveStalled",
+            message: format!(
+                "cannot save automatic snapshots to {}: it does not respond. Check that disk, mount or bucket",
+                schedule.target
+            ),
+        };
+        self.health.watch("snapshot-destination", &self.progress, stall);
+        self.progress.begin()
+    }
+}
+
+fn report_success(schedule: &AutoSnapshotConfig, name: &str) {
+    tracing::info!(name, to = %schedule.target, "automatic snapshot saved");
+    metrics::counter!("hactl_snapshots_total", "result" => "saved").increment(1);
+}
+
+fn report_failure(health: &Registry<Problem>, schedule: &AutoSnapshotConfig, error: &Error) {
+    tracing::error!(to = %schedule.target, %error, "failed to save automatic snapshot");
+    metrics::counter!("hactl_snapshots_total", "result" => "failed").increment(1);
+    let message = format!("cannot save automatic snapshots to {}: {error}", schedule.target);
+    health.raise(Problem::Snapshots, "SaveFailed", message);
+}
+
+/// Returns the longest time that saving a snapshot of `state` may take.
+fn stall_limit(state: &State) -> Duration {
+    MIN_STALL_LIMIT + Duration::from_secs(state.bytes() / MIN_BYTES_PER_SECOND)
+}
+
+/// Reports that the last snapshot is older than `interval`, whatever the cause.
+///
+/// Only the leader reports it. Every master measures the delay, so that a change of leader does not restart the grace
+/// period, which covers one interrupted attempt and the next one.
+pub(crate) async fn report_overdue(replica: Replica, interval: Duration, health: Registry<Problem>) {
+    let health = health.about("snapshot-age");
+    let mut last_saved = 0;
+    let mut due_since = Instant::now();
+    loop {
+        tokio::time::sleep(MIN_ATTEMPT_INTERVAL).await;
+        let state = replica.local_state();
+        let saved = records::automatic_snapshot(&state).unwrap_or_default().saved;
+        let is_possible = replica.leadership().borrow().serving && records::snapshot_keys(&state).is_some();
+        if !is_possible || saved != last_saved || !time_left(saved, unix_now(), interval).is_zero() {
+            due_since = Instant::now();
+        }
+        last_saved = saved;
+
+        let grace = RETRY_DELAY.min(interval) + stall_limit(&state);
+        let is_leader = replica.leadership().borrow().leading.is_some();
+        if is_leader && due_since.elapsed() > grace {
+            let message = "reports that no automatic snapshot was saved within snapshot-interval: see its log, and \
+                           save one with `hactl cluster snapshot save`";
+            health.raise(Problem::Snapshots, "Overdue", message);
+        } else {
+            health.clear(Problem::Snapshots);
+        }
+    }
+}
+
+/// Keeps the metrics of automatic snapshots current on every master, so that they survive a change of leader.
+pub(crate) async fn export_metrics(replica: Replica, interval: Duration) {
+    metrics::gauge!("hactl_snapshot_interval_seconds").set(interval.as_secs_f64());
+    for result in ["saved", "failed"] {
+        metrics::counter!("hactl_snapshots_total", "result" => result).increment(0);
+    }
+    loop {
+        let last = records::automatic_snapshot(&replica.local_state()).unwrap_or_default();
+        metrics::gauge!("hactl_snapshot_last_saved_seconds").set(last.saved as f64);
+        tokio::time::sleep(METRICS_INTERVAL).await;
+    }
+}
+
+/// Clears the last snapshot failure when the term ends, because only the current leader reports one.
+struct FailureGuard<'a>(&'a Registry<Problem>);
+
+impl Drop for FailureGuard<'_> {
+    fn drop(&mut self) {
+        self.0.clear(Problem::Snapshots);
+    }
+}
+
+/// Returns the time until the next automatic snapshot is due.
+fn time_until_next(last: Option<AutomaticSnapshotRecord>, now: i64, interval: Duration) -> Duration {
+    let Some(last) = last else { return Duration::ZERO };
+    let retry = time_left(last.tried, now, RETRY_DELAY.min(interval));
+    time_left(last.saved, now, interval).max(retry)
+}
+
+/// Returns what is left at `now` of a `period` that began at `start`, both in Unix seconds. Nothing is left if `start`
+/// is in the future: one of the two clocks was wrong, so its age is unknown.
+fn time_left(start: i64, now: i64, period: Duration) -> Duration {
+    let age = u64::try_from(now.saturating_sub(start));
+    age.map_or(Duration::ZERO, |age| period.saturating_sub(Duration::from_secs(age)))
+}
+
+fn prefix(cluster_id: &str) -> String {
+    format!("{NAME_PREFIX}{cluster_id}-")
+}
+
+fn name(cluster_id: &str, created: i64) -> String {
+    format!("{}{}.snapshot", prefix(cluster_id), crate::snapshot::compact_time(created))
+}
+
+/// Checks that a file with the name of an automatic snapshot has the cluster and the time that the name says.
+///
+/// # Errors
+/// Fails if it has not, as when an old snapshot was copied over the newest one.
+pub fn check_name(file: &Path, header: &SnapshotFileHeader) -> Result<(), Error> {
+    let actual = file.file_name().unwrap_or_default().to_string_lossy();
+    let expected = name(&header.cluster_id, header.created);
+    // A copy may have another ending.
+    if !actual.starts_with(NAME_PREFIX) || actual.starts_with(expected.trim_end_matches(".snapshot")) {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!(
+        "it was saved at {}, and its name says otherwise: someone may have passed off an older snapshot as a newer \
+         one. To use it anyway, rename it to {expected}",
+        crate::snapshot::display_time(header.created)
+    )))
+}
+
+/// Returns the file names to delete after the snapshot of the Unix time `saved`: this cluster's automatic snapshots
+/// except the newest `keep`.
+///
+/// Others may be able to add files. So names from the future do not count, and those of the last `keep` intervals stay.
+fn names_to_prune(names: Vec<String>, cluster_id: &str, config: &AutoSnapshotConfig, saved: i64) -> Vec<String> {
+    let period_seconds = config.interval.as_secs().saturating_mul(config.keep as u64);
+    let newest_expired = name(cluster_id, saved.saturating_sub_unsigned(period_seconds).max(0));
+    let newest = name(cluster_id, saved);
+
+    let prefix = prefix(cluster_id);
+    let is_own = |name: &str| {
+        let time = name.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(".snapshot"));
+        time.is_some_and(|time| {
+            time.len() == 16 && time.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'T' | b'Z'))
+        })
+    };
+    let mut own = Vec::from_iter(names.into_iter().filter(|name| is_own(name)));
+    own.sort_unstable();
+    own.retain(|name| *name <= newest);
+    own.truncate(own.len().saturating_sub(config.keep));
+    own.retain(|name| *name <= newest_expired);
+    own
+}
+
+async fn prune(config: &AutoSnapshotConfig, cluster_id: &str, saved: i64) -> Result<(), Error> {
+    for name in names_to_prune(config.target.list().await?, cluster_id, config, saved) {
+        config.target.remove(&name).await?;
+        tracing::info!(name, "old automatic snapshot removed");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: i64 = 24 * 3600;
+    /// 2026-01-03 00:00:00 UTC.
+    const NOW: i64 = 1_767_398_400;
+
+    /// Applies the retention of daily snapshots.
+    fn pruned(names: Vec<String>, keep: usize) -> Vec<String> {
+        let target = crate::snapshot::SnapshotDestination::Directory("/".into());
+        let config =
+            AutoSnapshotConfig { interval: Duration::from_secs(DAY as u64), keep, target, on_every_master: false };
+        names_to_prune(names, "c-1", &config, NOW)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_overdue_snapshot_is_reported_after_a_grace_period() {
+        let (replica, _controls) = replica::memory::start_controlled(State::default());
+        let authentication_key = crate::snapshot::SnapshotRecoveryKey::generate().authentication_key();
+        let keys = records::SnapshotKeys { recipient: "age1".into(), authentication_key };
+        records::put_snapshot_keys(&replica, &keys, Timestamp::now()).await.expect("set the key");
+        let health = Registry::<Problem>::default();
+        base::task::spawn("test", report_overdue(replica.clone(), Duration::from_secs(3600), health.clone()));
+
+        for (age, is_overdue) in [(DAY, true), (0, false), (-DAY, true)] {
+            let record = AutomaticSnapshotRecord { saved: unix_now() - age, ..Default::default() };
+            assert!(records::record_automatic_snapshot(&replica, 1, &record, Timestamp::now()).await.expect("record"));
+            tokio::time::sleep(RETRY_DELAY).await;
+            assert!(health.current().is_empty(), "age {age}");
+
+            tokio::time::sleep(2 * MIN_STALL_LIMIT).await;
+            assert_eq!(health.current().get(Problem::Snapshots).is_some(), is_overdue, "age {age}");
+        }
+    }
+
+    #[test]
+    fn added_files_do_not_displace_real_snapshots() {
+        for (real, added) in [([NOW - 9 * DAY, NOW], [NOW + 1, NOW + DAY]), ([NOW - DAY, NOW], [NOW - 2, NOW - 1])] {
+            let names = real.into_iter().chain(added).map(|time| name("c-1", time));
+            assert_eq!(pruned(names.collect(), 2), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn the_snapshot_just_saved_outlives_those_of_a_wrong_clock() {
+        let names = [NOW - 30 * DAY, NOW, NOW + 30 * DAY, NOW + 31 * DAY].map(|time| name("c-1", time));
+        assert_eq!(pruned(names.to_vec(), 1), [name("c-1", NOW - 30 * DAY)]);
+    }
+
+    #[test]
+    fn a_snapshot_cannot_take_the_name_of_another() {
+        let header = SnapshotFileHeader { cluster_id: "c-1".into(), created: NOW, ..Default::default() };
+        for (name, is_accepted) in [
+            (name("c-1", NOW), true),
+            (name("c-1", NOW) + ".1", true),
+            ("all.snapshot".to_owned(), true),
+            (name("c-1", NOW + DAY), false),
+            (name("c-2", NOW), false),
+        ] {
+            assert_eq!(check_name(&Path::new("/backups").join(&name), &header).is_ok(), is_accepted, "{name}");
+        }
+    }
+
+    #[test]
+    fn only_old_automatic_snapshots_of_this_cluster_are_pruned() {
+        let own = |time: &str| format!("hactl-auto-c-1-{time}.snapshot");
+        let kept = ["20260102T000000Z", "20260103T000000Z"].map(own);
+        let old = own("20260101T000000Z");
+        let foreign = [
+            "hactl-auto-c-2-20250101T000000Z.snapshot",
+            "hactl-c-1-20250101T000000Z.snapshot",
+            "hactl-auto-c-1-20250101T000000Z.snapshot.mine",
+            "hactl-auto-c-1-holiday.snapshot",
+            "photos",
+        ];
+        let mut names: Vec<String> = foreign.iter().map(ToString::to_string).collect();
+        names.extend([kept[1].clone(), old.clone(), kept[0].clone()]);
+        assert_eq!(pruned(names.clone(), 2), [old]);
+        assert_eq!(pruned(names, 9), [""; 0]);
+    }
+
+    #[test]
+    fn the_next_snapshot_is_due_after_the_interval_or_the_retry_delay() {
+        let hour = Duration::from_secs(3600);
+        let last = |attempted, saved| Some(AutomaticSnapshotRecord { tried: attempted, saved, ..Default::default() });
+        for (last, now, expected) in [
+            (None, 1_000_000, 0),
+            (last(1_000_000, 1_000_000), 1_000_000, 3600),
+            (last(1_000_000, 1_000_000), 1_003_600, 0),
+            (last(1_003_600, 1_000_000), 1_003_610, 50),
+            (last(1_000_010, 0), 1_000_020, 50),
+            (last(9_000_000, 9_000_000), 1_000_000, 0),
+            (last(1_000_000, 9_000_000), 1_000_010, 50),
+            (last(9_000_000, 1_000_000), 1_003_600, 0),
+        ] {
+            assert_eq!(time_until_next(last, now, hour).as_secs(), expected, "at {now}");
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! Takes snapshots of a running cluster, on request and on a schedule. [`crate::snapshot`] defines their files.
+
+pub(crate) mod auto;
+pub(crate) mod capture;

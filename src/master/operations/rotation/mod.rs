@@ -1,0 +1,94 @@
+//! Runs the rotations that an administrator requests: of the Secret encryption key, the token signing key and the CAs.
+//! Any master accepts the request. The leader runs one rotation at a time and streams its progress.
+
+pub(crate) mod ca_rotation;
+pub(crate) mod encryption_keys;
+
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use replica::Replica;
+use rpc::pb::{self, rotate_request::What};
+use rpc::peer::TrafficClass;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use crate::operations::rotation::ca_rotation::Authorities;
+use crate::operations::rotation::encryption_keys::EncryptionKeys;
+use crate::peers::members::Members;
+use crate::pki::rotation_state::{KeyRotationLock, ProgressReporter};
+use crate::pki::token_signing::SigningKeys;
+
+/// The stream of progress messages of a key or CA rotation.
+pub type RotationProgressStream = BoxStream<'static, Result<pb::Progress, Status>>;
+
+/// Maximum number of unread progress messages of a rotation. The rotation does not wait for a client that has
+/// disconnected.
+const MAX_PENDING_STEPS: usize = 64;
+
+/// Starts the rotations that an administrator requests.
+#[derive(Clone)]
+pub struct Rotations {
+    pub replica: Replica,
+    pub members: Members,
+    pub rotation_lock: KeyRotationLock,
+    pub authorities: Authorities,
+    pub encryption_keys: EncryptionKeys,
+    pub signing_keys: SigningKeys,
+    /// The main runtime. Callers may be on the Raft runtime, whose single thread must never block.
+    pub runtime: Handle,
+}
+
+impl Rotations {
+    /// Starts a rotation on this master if it leads, or else forwards the request to the leader.
+    ///
+    /// # Errors
+    /// Fails if there is no leader or another rotation is in progress.
+    pub async fn rotate(&self, what: What) -> Result<RotationProgressStream, Status> {
+        let leadership = self.replica.leadership().borrow().clone();
+        if leadership.leading.is_some() {
+            return self.rotate_as_leader(what);
+        }
+        let leader = self.members.remote_leader().ok_or_else(|| Status::unavailable("no leader; try again"))?;
+        let mut client = self.members.client(&leader, TrafficClass::General);
+        let steps = client.rotate(pb::RotateRequest { what: what.into() }).await?.into_inner();
+        Ok(steps.boxed())
+    }
+
+    /// Starts a rotation on this master, which must be the leader. The rotation continues if the client disconnects.
+    ///
+    /// # Errors
+    /// Fails if this member is not the leader or another rotation is in progress.
+    pub fn rotate_as_leader(&self, what: What) -> Result<RotationProgressStream, Status> {
+        if self.replica.leadership().borrow().leading.is_none() {
+            return Err(Status::failed_precondition("this master is not the leader; try again"));
+        }
+        let Some(guard) = self.rotation_lock.try_lock() else {
+            return Err(Status::failed_precondition("another rotation is in progress; wait until it has finished"));
+        };
+        let (sender, steps) = mpsc::channel(MAX_PENDING_STEPS);
+        let rotations = self.clone();
+        self.runtime.spawn(async move {
+            let progress = ProgressReporter(sender.clone());
+            let result = match what {
+                What::DataKey => rotations.encryption_keys.rotate(&progress).await,
+                What::Issuers => rotations.authorities.rotate(&progress).await,
+                What::IssuersFinish => rotations.authorities.finish(&progress).await,
+                What::TokenKey => rotations.signing_keys.rotate(&progress).await,
+                What::TokenKeyFinish => rotations.signing_keys.finish(&progress).await,
+                What::Unspecified => Err(Status::invalid_argument("this master does not know that rotation")),
+            };
+            drop(guard);
+            let last = match result {
+                Ok(()) => Ok(pb::Progress { step: String::new(), done: true }),
+                Err(status) => {
+                    tracing::warn!(message = status.message(), "rotation failed");
+                    Err(status)
+                }
+            };
+            let _ = sender.send(last).await;
+        });
+        Ok(ReceiverStream::new(steps).boxed())
+    }
+}

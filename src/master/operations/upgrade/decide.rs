@@ -1,0 +1,555 @@
+//! Decides the leader's next step of an upgrade from the record and the observed cluster. Pure.
+//!
+//! ```text
+//!   Staging ─▶ Upgrading ─────────────▶ CleaningUp ─▶ Succeeded
+//!      └──────────┴───▶ RollingBack ──▶ CleaningUp ─▶ RolledBack, or Failed ─▶ RollingBack
+//! ```
+//! **Invariant:** a machine counts as upgraded only when its agent reports the confirmation. The agent alone decides
+//! the race between a confirmation and its watchdog's timeout.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use rpc::machine::{MachineError, MachineErrorKind};
+use rpc::pb;
+use rpc::pb::upgrade_attempt::Phase as AttemptPhase;
+
+use super::cluster::{ClusterView, MachineView};
+use super::plan::{incompatibility, version_mismatch};
+use crate::storage::upgrade::MachineUpgradeState::{
+    self, Pending, Restarting, Restored, Restoring, RollbackFailed, Skipped, Staged, UpToDate, Upgraded,
+};
+use crate::storage::upgrade::{MachineUpgradeRecord, UpgradeHeader, UpgradePhase, UpgradeRecord, bounded, label};
+
+/// Time within which a restarted machine must be healthy. It is shorter than the watchdog's timeout, so that a machine
+/// which runs but is unhealthy is reported with its problem.
+pub const RESTART_TIMEOUT: Duration = Duration::from_secs(50);
+/// Time for which the leader waits for a machine that is unhealthy although it was not restarted.
+pub const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which the leader retries the removal of staged files.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which the new process must have run before it counts as healthy.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
+/// The settling time of the first machine, where a faulty binary is most likely to show.
+const FIRST_SETTLING_TIME: Duration = Duration::from_secs(10);
+/// The number of restarts of an upgraded machine at which the upgrade fails. One may be an administrator's.
+const MAX_RESTARTS: u32 = 2;
+/// The number of most recently upgraded nodes that are watched besides the masters. The last check covers all.
+const WATCHED_NODES: usize = 3;
+/// Maximum number of machines that receive the binary at once.
+const MAX_CONCURRENT_TRANSFERS: usize = 8;
+/// Maximum number of machines that one step cleans up or writes.
+const MAX_BATCH_MACHINES: usize = 32;
+
+/// A write of the upgrade's record.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RecordUpdate {
+    /// The new header.
+    pub header: UpgradeHeader,
+    /// The machines that change.
+    pub machines: Vec<MachineUpgradeRecord>,
+}
+
+/// The leader's next step.
+#[derive(Clone, Debug, PartialEq)]
+pub enum UpgradeStep {
+    /// Nothing is to be done now.
+    Idle,
+    /// Observe the cluster again, because of the given condition.
+    Wait(String),
+    /// Record progress.
+    Write(Box<RecordUpdate>),
+    /// Send the binary to these machines, and pass the results to [`UpgradeDecision::after_staging`].
+    Stage(Vec<MachineUpgradeRecord>),
+    /// Restart a machine with the staged binary of this checksum.
+    Activate { machine: String, sha256: String },
+    /// Tell a machine to keep the new binary.
+    Confirm(String),
+    /// Restart a machine with its previous binary.
+    RollBack(String),
+    /// Transfer leadership to this member.
+    TransferLeadership(u64),
+    /// Remove the staged files of these machines, and pass the results to [`UpgradeDecision::after_cleanup`].
+    Discard(Vec<MachineUpgradeRecord>),
+}
+
+/// Returns the machines whose descriptions the next decision needs. Except for the last check, their number does not
+/// depend on the size of the cluster.
+pub fn machines_to_describe(upgrade: &UpgradeRecord, leader: &str) -> Vec<String> {
+    let machines: Vec<&MachineUpgradeRecord> = match upgrade.header.phase {
+        UpgradePhase::Upgrading => match next_to_upgrade(upgrade, leader) {
+            Some(next) => watched(upgrade).chain([next]).collect(),
+            None => upgrade.in_state(Upgraded).collect(),
+        },
+        UpgradePhase::RollingBack => next_to_restore(upgrade, leader).into_iter().collect(),
+        UpgradePhase::Failed => resumable(upgrade).collect(),
+        _ => Vec::new(),
+    };
+    machines.into_iter().map(|machine| machine.name.clone()).collect()
+}
+
+/// Returns whether the leader may have to act without a change of the record.
+pub fn needs_leader(upgrade: &UpgradeRecord) -> bool {
+    match upgrade.header.phase {
+        UpgradePhase::Unknown => false,
+        UpgradePhase::Failed => resumable(upgrade).next().is_some(),
+        phase => phase.is_running(),
+    }
+}
+
+fn watched(upgrade: &UpgradeRecord) -> impl Iterator<Item = &MachineUpgradeRecord> {
+    let nodes = upgrade.in_state(Upgraded).rev().filter(|machine| !machine.master).take(WATCHED_NODES);
+    upgrade.in_state(Upgraded).filter(|machine| machine.master).chain(nodes)
+}
+
+fn resumable(upgrade: &UpgradeRecord) -> impl Iterator<Item = &MachineUpgradeRecord> {
+    upgrade.in_state(RollbackFailed).rev().filter(|machine| machine.resumable).take(MAX_BATCH_MACHINES)
+}
+
+/// Returns the machine that is restarting, or else the next one. The leader is last, wherever the plan had it.
+fn next_to_upgrade<'a>(upgrade: &'a UpgradeRecord, leader: &str) -> Option<&'a MachineUpgradeRecord> {
+    let next = || upgrade.in_state(Staged).min_by_key(|machine| machine.name == leader);
+    upgrade.in_state(Restarting).next().or_else(next)
+}
+
+/// Returns the machine that is restarting, or else the next one: followers, the leader, and then nodes.
+fn next_to_restore<'a>(upgrade: &'a UpgradeRecord, leader: &str) -> Option<&'a MachineUpgradeRecord> {
+    let next = || upgrade.in_state(Upgraded).rev().min_by_key(|machine| (!machine.master, machine.name == leader));
+    upgrade.in_state(Restoring).chain(upgrade.in_state(Restarting)).next().or_else(next)
+}
+
+/// The inputs of one decision.
+#[derive(Clone, Copy)]
+pub struct UpgradeDecision<'a> {
+    /// The record of the upgrade.
+    pub upgrade: &'a UpgradeRecord,
+    /// The cluster, with the descriptions of [`machines_to_describe`].
+    pub view: &'a ClusterView,
+    /// The time for which this leader has tried to make progress.
+    pub waited: Duration,
+    /// The error of the last call, if no progress was recorded since.
+    pub last_error: Option<&'a MachineError>,
+}
+
+impl UpgradeDecision<'_> {
+    /// Returns the next step.
+    pub fn next_step(self) -> UpgradeStep {
+        let upgrade = self.upgrade;
+        if !needs_leader(upgrade) || upgrade.in_state(MachineUpgradeState::Unknown).next().is_some() {
+            return UpgradeStep::Idle;
+        }
+        if upgrade.header.epoch != self.view.epoch {
+            return self.abandon();
+        }
+        if let Some(step) = self.drop_departed_machines() {
+            return step;
+        }
+        match upgrade.header.phase {
+            UpgradePhase::Staging => self.stage(),
+            UpgradePhase::Upgrading => self.upgrade_next(),
+            UpgradePhase::RollingBack => self.restore_next(),
+            UpgradePhase::CleaningUp => self.clean_up(),
+            _ => self.resume_rollback(),
+        }
+    }
+
+    fn write(self, phase: UpgradePhase, failure: Option<&str>, machines: Vec<MachineUpgradeRecord>) -> UpgradeStep {
+        let mut header = UpgradeHeader { phase, waiting_for: String::new(), ..self.upgrade.header.clone() };
+        if let Some(failure) = failure {
+            header.failure = bounded(failure);
+        }
+        UpgradeStep::Write(Box::new(RecordUpdate { header, machines }))
+    }
+
+    fn update(self, machine: MachineUpgradeRecord) -> UpgradeStep {
+        self.write(self.upgrade.header.phase, None, vec![machine])
+    }
+
+    fn fail(self, failure: &str) -> UpgradeStep {
+        self.write(UpgradePhase::RollingBack, Some(failure), Vec::new())
+    }
+
+    fn wait_or_fail(self, timeout: Duration, condition: String) -> UpgradeStep {
+        match self.waited < timeout {
+            true => UpgradeStep::Wait(condition),
+            false => self.fail(&format!("{condition} (waited {} s)", timeout.as_secs())),
+        }
+    }
+
+    /// Returns the error of the last call if repeating the call cannot help.
+    fn permanent_error(&self) -> Option<&MachineError> {
+        self.last_error.filter(|error| !is_transient(error))
+    }
+
+    /// Returns a step of the upgrade that calls a machine, unless that call has failed for good or for too long.
+    fn call(self, name: &str, step: UpgradeStep) -> UpgradeStep {
+        match self.last_error {
+            Some(error) if !is_transient(error) || self.waited >= RESTART_TIMEOUT => {
+                self.fail(&format!("cannot upgrade {name}: {error}"))
+            }
+            _ if self.waited >= RESTART_TIMEOUT + UNAVAILABLE_TIMEOUT => {
+                self.fail(&format!("the upgrade of {name} makes no progress"))
+            }
+            _ => step,
+        }
+    }
+
+    /// Ends an upgrade that a restored snapshot contains. The machines have moved on since, so none is restarted.
+    fn abandon(self) -> UpgradeStep {
+        let uncertain = self
+            .upgrade
+            .machines
+            .iter()
+            .filter(|machine| matches!(machine.state, Restarting | Upgraded | Restoring) || machine.resumable);
+        let machines = uncertain.map(|machine| MachineUpgradeRecord {
+            resumable: false,
+            ..machine.with_state(RollbackFailed, "it was left as it is")
+        });
+        let failure = "the cluster was restored or recovered to a state in which this upgrade had not ended";
+        self.write(UpgradePhase::Failed, Some(failure), machines.collect())
+    }
+
+    fn drop_departed_machines(self) -> Option<UpgradeStep> {
+        let departed = self.upgrade.machines.iter().filter(|machine| {
+            !matches!(machine.state, Skipped | UpToDate | Restored) && !self.view.machines.contains_key(&machine.name)
+        });
+        let machines: Vec<_> = departed
+            .take(MAX_BATCH_MACHINES)
+            .map(|machine| machine.with_state(Skipped, "it left the cluster"))
+            .collect();
+        let phase = match self.upgrade.header.phase {
+            UpgradePhase::Failed => UpgradePhase::RollingBack,
+            phase => phase,
+        };
+        (!machines.is_empty()).then(|| self.write(phase, None, machines))
+    }
+
+    fn stage(self) -> UpgradeStep {
+        let machines: Vec<_> = self.upgrade.in_state(Pending).take(MAX_CONCURRENT_TRANSFERS).cloned().collect();
+        match machines.is_empty() {
+            true => self.write(UpgradePhase::Upgrading, None, Vec::new()),
+            false => UpgradeStep::Stage(machines),
+        }
+    }
+
+    /// Returns the step that follows [`UpgradeStep::Stage`]. It checks the build that each machine has run.
+    pub fn after_staging(
+        self,
+        results: &[(MachineUpgradeRecord, Result<pb::StagedBinary, MachineError>)],
+    ) -> UpgradeStep {
+        let mut header = UpgradeHeader { waiting_for: String::new(), ..self.upgrade.header.clone() };
+        let mut machines = Vec::new();
+        let mut condition = String::new();
+        for (machine, result) in results {
+            let name = &machine.name;
+            let build = match result.as_ref().map(|staged| staged.build.as_ref()) {
+                Ok(Some(build)) => build,
+                Ok(None) => return self.fail(&format!("{name} cannot run the binary for {}", machine.architecture)),
+                Err(error) => {
+                    condition = format!("cannot copy the binary to {name}: {error}");
+                    if !is_transient(error) {
+                        return self.fail(&condition);
+                    }
+                    continue;
+                }
+            };
+            if let Some(reason) = incompatibility(build, self.view.state_version, header.wire) {
+                return self.fail(&reason);
+            }
+            for binary in header.binaries.iter_mut().filter(|binary| binary.architecture == machine.architecture) {
+                binary.version = label(&build.version);
+            }
+            machines.push(machine.with_state(Staged, ""));
+        }
+        if let Some(reason) = version_mismatch(header.binaries.iter().map(|binary| binary.version.as_str())) {
+            return self.fail(&reason);
+        }
+        match machines.is_empty() {
+            true => self.wait_or_fail(UNAVAILABLE_TIMEOUT, condition),
+            false => UpgradeStep::Write(Box::new(RecordUpdate { header, machines })),
+        }
+    }
+
+    fn observed(&self, machine: &MachineUpgradeRecord) -> Option<&MachineView> {
+        self.view.machines.get(&machine.name)
+    }
+
+    fn description(&self, machine: &MachineUpgradeRecord) -> Option<&pb::MachineDescription> {
+        self.observed(machine)?.described()
+    }
+
+    /// Returns a machine's attempt, if it belongs to this upgrade.
+    fn attempt(&self, machine: &MachineUpgradeRecord) -> Option<&pb::UpgradeAttempt> {
+        self.description(machine)?.attempt.as_ref().filter(|attempt| attempt.upgrade_id == self.upgrade.header.id)
+    }
+
+    fn target_checksum(&self, machine: &MachineUpgradeRecord) -> &str {
+        self.upgrade.binary_for(machine).map_or("", |binary| binary.sha256.as_str())
+    }
+
+    /// Describes why a machine is unhealthy.
+    fn problem(self, machine: &MachineUpgradeRecord) -> Option<String> {
+        Some(format!("{} {}", machine.name, self.observed(machine)?.problem()?))
+    }
+
+    /// Describes why a restarted machine does not pass the health check.
+    fn health_check(self, machine: &MachineUpgradeRecord, settling_time: Duration) -> Option<String> {
+        let name = &machine.name;
+        match self.description(machine) {
+            None => Some(format!("{name} is not back after its restart")),
+            Some(own) if own.sha256 != self.target_checksum(machine) => {
+                Some(format!("{name} has not started the new binary"))
+            }
+            Some(own) => {
+                let observed = self.observed(machine)?;
+                let problem = if machine.state == Restarting {
+                    observed.problem_before_confirmation()
+                } else {
+                    observed.problem()
+                };
+                let is_settling = Duration::from_millis(own.uptime_ms) < settling_time;
+                let settling = is_settling.then(|| format!("must stay up for {} s", settling_time.as_secs()));
+                Some(format!("{name} {}", problem.or(settling)?))
+            }
+        }
+    }
+
+    fn upgrade_next(self) -> UpgradeStep {
+        if let Some(step) = self.upgrade.in_state(Upgraded).find_map(|machine| self.detect_restart(machine)) {
+            return step;
+        }
+        let Some(machine) = next_to_upgrade(self.upgrade, &self.view.leader) else { return self.finish_upgrading() };
+        if machine.state == Restarting && (self.description(machine).is_none() || self.attempt(machine).is_some()) {
+            return self.check_restarted(machine);
+        }
+        // These checks run again before the activation, which a later leader may make.
+        let obstacle = watched(self.upgrade)
+            .find_map(|upgraded| self.health_check(upgraded, SETTLING_TIME))
+            .or_else(|| self.problem(machine))
+            .or_else(|| self.unhealthy_voter(machine))
+            .or_else(|| self.quorum_risk(machine));
+        if let Some(obstacle) = obstacle {
+            return self.wait_or_fail(UNAVAILABLE_TIMEOUT, obstacle);
+        }
+        let step = match self.successor(machine, Upgraded) {
+            Some(successor) => UpgradeStep::TransferLeadership(successor),
+            None if machine.state == Staged => return self.update(machine.with_state(Restarting, "")),
+            None => {
+                UpgradeStep::Activate { machine: machine.name.clone(), sha256: self.target_checksum(machine).into() }
+            }
+        };
+        self.call(&machine.name, step)
+    }
+
+    /// Returns the step that records a restart of an upgraded machine, which its watchdog tolerates for longer.
+    fn detect_restart(self, machine: &MachineUpgradeRecord) -> Option<UpgradeStep> {
+        let own = self.description(machine)?;
+        let name = &machine.name;
+        if own.sha256 != self.target_checksum(machine) {
+            let reason = self.attempt(machine).map(|attempt| &attempt.failure).filter(|failure| !failure.is_empty());
+            let reason = reason.map(|failure| format!(": {failure}")).unwrap_or_default();
+            Some(self.fail(&format!("{name} no longer runs the new binary{reason}")))
+        } else if own.instance == machine.instance {
+            None
+        } else if machine.restarts + 1 >= MAX_RESTARTS {
+            Some(self.fail(&format!("the new binary keeps restarting on {name}; see `journalctl -u hactl` there")))
+        } else {
+            let restarts = machine.restarts + 1;
+            Some(self.update(MachineUpgradeRecord { instance: own.instance, restarts, ..machine.clone() }))
+        }
+    }
+
+    fn check_restarted(self, machine: &MachineUpgradeRecord) -> UpgradeStep {
+        let name = &machine.name;
+        match self.attempt(machine).map(|attempt| (attempt.phase(), attempt)) {
+            Some((AttemptPhase::RollingBack | AttemptPhase::RolledBack, attempt)) => {
+                let log = attempt.log.last().map(|line| format!("; its last log line: {line}")).unwrap_or_default();
+                self.fail(&format!("the new binary failed on {name}: {}{log}", attempt.failure))
+            }
+            Some((AttemptPhase::Confirmed, _)) => {
+                let instance = self.description(machine).map_or(0, |own| own.instance);
+                self.update(MachineUpgradeRecord { instance, ..machine.with_state(Upgraded, "") })
+            }
+            _ => {
+                let is_first = self.upgrade.in_state(Upgraded).next().is_none();
+                match self.health_check(machine, if is_first { FIRST_SETTLING_TIME } else { SETTLING_TIME }) {
+                    Some(problem) => self.wait_or_fail(RESTART_TIMEOUT, problem),
+                    None => self.call(name, UpgradeStep::Confirm(name.clone())),
+                }
+            }
+        }
+    }
+
+    /// Checks all upgraded machines once more, and records those that have joined meanwhile.
+    fn finish_upgrading(self) -> UpgradeStep {
+        if let Some(problem) = self.upgrade.in_state(Upgraded).find_map(|one| self.health_check(one, SETTLING_TIME)) {
+            return self.wait_or_fail(UNAVAILABLE_TIMEOUT, problem);
+        }
+        let known: BTreeSet<&String> = self.upgrade.machines.iter().map(|machine| &machine.name).collect();
+        let joined = self.view.machines.iter().filter(|(name, _)| !known.contains(name));
+        let joined = joined.zip(known.len()..).map(|((name, machine), position)| MachineUpgradeRecord {
+            name: name.clone(),
+            position,
+            master: machine.member_id.is_some(),
+            node: machine.node,
+            state: Skipped,
+            detail: "it joined during the upgrade; run the command again to include it".to_owned(),
+            ..MachineUpgradeRecord::default()
+        });
+        self.write(UpgradePhase::CleaningUp, None, joined.collect())
+    }
+
+    /// Returns the other voters if the machine is a voter, and otherwise none.
+    fn other_voters(&self, machine: &MachineUpgradeRecord) -> Vec<(&String, &MachineView)> {
+        let is_voter = self.observed(machine).is_some_and(|observed| observed.voter);
+        self.view.voters().filter(|(name, _)| is_voter && **name != machine.name).collect()
+    }
+
+    fn record_of(&self, name: &str) -> Option<&MachineUpgradeRecord> {
+        self.upgrade.machines.iter().find(|machine| machine.name == name)
+    }
+
+    /// Describes an unhealthy voter that forbids upgrading this master. Those named with `--skip` do not.
+    fn unhealthy_voter(self, machine: &MachineUpgradeRecord) -> Option<String> {
+        self.other_voters(machine).into_iter().find_map(|(name, voter)| {
+            let problem =
+                voter.master_problem.filter(|_| !self.record_of(name).is_some_and(|own| own.skip_requested))?;
+            Some(format!("{name} {problem}, so {} cannot be restarted", machine.name))
+        })
+    }
+
+    /// Describes why restarting this master would lose the quorum. A single voter may restart.
+    fn quorum_risk(self, machine: &MachineUpgradeRecord) -> Option<String> {
+        let others = self.other_voters(machine);
+        let healthy = others.iter().filter(|(_, voter)| voter.master_problem.is_none()).count();
+        (!others.is_empty() && healthy <= self.view.voters().count() / 2)
+            .then(|| format!("restarting {} would lose the quorum, because too few masters are healthy", machine.name))
+    }
+
+    /// Returns the member that should lead while this machine restarts, if it leads now. One in the `preferred` state
+    /// will not be restarted again.
+    fn successor(self, machine: &MachineUpgradeRecord, preferred: MachineUpgradeState) -> Option<u64> {
+        if machine.name != self.view.leader {
+            return None;
+        }
+        let healthy = self.other_voters(machine).into_iter().filter(|(_, voter)| voter.master_problem.is_none());
+        let rank = |name: &str| match self.record_of(name).map(|record| record.state) {
+            Some(state) if state == preferred => 0,
+            Some(Skipped) | None => 2,
+            Some(_) => 1,
+        };
+        healthy.min_by_key(|(name, _)| rank(name))?.1.member_id
+    }
+
+    /// Returns whether a machine's agent has restored and started the previous binary, or never replaced it.
+    fn runs_previous_binary(self, machine: &MachineUpgradeRecord) -> bool {
+        self.attempt(machine).zip(self.description(machine)).is_some_and(|(attempt, own)| {
+            attempt.phase() == AttemptPhase::RolledBack
+                && (attempt.previous_sha256.is_empty() || attempt.previous_sha256 == own.sha256)
+        })
+    }
+
+    /// Describes why the rollback of a machine cannot begin, or has yet to end.
+    fn rollback_obstacle(self, machine: &MachineUpgradeRecord) -> Option<String> {
+        match self.attempt(machine).map(pb::UpgradeAttempt::phase) {
+            _ if self.description(machine).is_none() => Some(format!("{} does not respond", machine.name)),
+            Some(AttemptPhase::RollingBack | AttemptPhase::RolledBack) => {
+                Some(format!("{} has not started its previous binary", machine.name))
+            }
+            // The watchdog restarts an unconfirmed machine in any case, and one without an attempt does not restart.
+            Some(AttemptPhase::Activating) | None => None,
+            Some(_) => self.quorum_risk(machine),
+        }
+    }
+
+    fn restore_next(self) -> UpgradeStep {
+        let Some(machine) = next_to_restore(self.upgrade, &self.view.leader) else {
+            return self.write(UpgradePhase::CleaningUp, None, Vec::new());
+        };
+        let give_up = |detail: &str, resumable| {
+            self.update(MachineUpgradeRecord { resumable, ..machine.with_state(RollbackFailed, detail) })
+        };
+        // A machine whose new binary hangs returns only after its watchdog's timeout.
+        let is_overdue = self.waited >= if machine.state == Upgraded { UNAVAILABLE_TIMEOUT } else { RESTART_TIMEOUT };
+        if self.runs_previous_binary(machine) {
+            return match self.problem(machine) {
+                Some(problem) if !is_overdue => UpgradeStep::Wait(problem),
+                problem => self.update(machine.with_state(Restored, &problem.unwrap_or_default())),
+            };
+        }
+        if let Some(error) = self.permanent_error() {
+            return give_up(&error.message, false);
+        }
+        match self.rollback_obstacle(machine) {
+            Some(obstacle) if is_overdue => give_up(&obstacle, true),
+            Some(obstacle) => UpgradeStep::Wait(obstacle),
+            None if machine.state != Restoring => self.update(machine.with_state(Restoring, "")),
+            None if is_overdue => give_up(self.last_error.map_or("timed out", |error| &error.message), true),
+            None => match self.successor(machine, Restored).filter(|_| self.attempt(machine).is_some()) {
+                // If the transfer fails, the leader tries again as it shuts down, or else an election follows.
+                Some(successor) if self.last_error.is_none() => UpgradeStep::TransferLeadership(successor),
+                _ => UpgradeStep::RollBack(machine.name.clone()),
+            },
+        }
+    }
+
+    /// Returns the step that follows [`UpgradeStep::RollBack`] if the machine never activated the binary. Only the
+    /// response says so; its description has no attempt of this upgrade.
+    pub fn after_rollback(self, name: &str, attempt: &pb::UpgradeAttempt) -> Option<UpgradeStep> {
+        let is_unchanged = attempt.phase() == AttemptPhase::RolledBack && attempt.sha256.is_empty();
+        Some(self.update(self.record_of(name).filter(|_| is_unchanged)?.with_state(Restored, "")))
+    }
+
+    fn resume_rollback(self) -> UpgradeStep {
+        let is_ready = |machine: &&MachineUpgradeRecord| {
+            self.runs_previous_binary(machine) || self.rollback_obstacle(machine).is_none()
+        };
+        let Some(machine) = resumable(self.upgrade).find(is_ready) else { return UpgradeStep::Idle };
+        let machine = MachineUpgradeRecord { resumable: false, ..machine.with_state(Restoring, "") };
+        self.write(UpgradePhase::RollingBack, None, vec![machine])
+    }
+
+    fn clean_up(self) -> UpgradeStep {
+        let has_files = |machine: &&MachineUpgradeRecord| match machine.state {
+            // It still needs its previous binary.
+            RollbackFailed => false,
+            // A master may hold the upload.
+            Skipped | UpToDate => machine.master,
+            _ => true,
+        };
+        let remaining = self.upgrade.machines.iter().filter(|machine| !machine.cleaned).filter(has_files);
+        let machines: Vec<_> = remaining.take(MAX_BATCH_MACHINES).cloned().collect();
+        if !machines.is_empty() {
+            return UpgradeStep::Discard(machines);
+        }
+        let phase = match self.upgrade.in_state(RollbackFailed).next() {
+            _ if self.upgrade.header.failure.is_empty() => UpgradePhase::Succeeded,
+            Some(_) => UpgradePhase::Failed,
+            None => UpgradePhase::RolledBack,
+        };
+        self.write(phase, None, Vec::new())
+    }
+
+    /// Returns the step that follows [`UpgradeStep::Discard`]. Files that remain are removed by the next upgrade.
+    pub fn after_cleanup(self, results: &[(MachineUpgradeRecord, Result<(), MachineError>)]) -> UpgradeStep {
+        let mut machines = Vec::new();
+        for (machine, result) in results {
+            let mut machine = MachineUpgradeRecord { cleaned: true, ..machine.clone() };
+            match result {
+                Err(_) if machine.state == Skipped => {}
+                Err(error) if is_transient(error) && self.waited < CLEANUP_TIMEOUT => continue,
+                Err(error) => machine.detail = bounded(&format!("its staged files were not removed: {error}")),
+                Ok(()) => {}
+            }
+            machines.push(machine);
+        }
+        match machines.is_empty() {
+            true => UpgradeStep::Wait("a machine does not respond".to_owned()),
+            false => self.write(UpgradePhase::CleaningUp, None, machines),
+        }
+    }
+}
+
+fn is_transient(error: &MachineError) -> bool {
+    matches!(error.kind, MachineErrorKind::Unavailable | MachineErrorKind::StaleLeader)
+}

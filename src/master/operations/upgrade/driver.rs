@@ -1,0 +1,291 @@
+//! The leader's task that carries out the steps of an upgrade, which `decide` chooses.
+//!
+//! The task keeps only timers and the last error in memory. A new leader starts them afresh, so it never gives up on
+//! a machine early, and no clocks are compared. The machine's watchdog bounds the time regardless of who leads.
+//!
+//! **Invariant:** writes carry the leader's term and calls carry a fence, so a deposed leader changes nothing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use control::object::event::{EventSpec, record_event};
+use replica::Term;
+use rpc::machine::{MachineAgent, MachineError};
+use rpc::pb;
+use serde_json::json;
+use state::State;
+use tokio::time::Instant;
+
+use super::cluster::{ClusterView, DESCRIBE_TIMEOUT, UpgradeTarget};
+use super::decide::{self, RecordUpdate, UpgradeDecision, UpgradeStep};
+use crate::leader::LeaderContext;
+use crate::status::upgrade as report;
+use crate::storage::upgrade::{
+    self as record, MachineUpgradeRecord, MachineUpgradeState, TargetBinary, UpgradeHeader, UpgradePhase, UpgradeRecord,
+};
+
+/// The source of the upgrade's Events.
+const COMPONENT: &str = "cluster-upgrade";
+/// Interval at which the cluster is observed while the leader waits for a machine.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum time after a write of the record before the awaited condition is written. A master counts as caught up only
+/// when it has applied the last write, so without it slow masters might never all do so at once.
+const CONDITION_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which the leader checks whether a failed rollback can be resumed.
+const RESUME_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for a description or a cleanup. A machine that restarts may leave a call unanswered.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The state of the leader's task in one term.
+pub struct UpgradeDriver {
+    cluster: Arc<dyn UpgradeTarget>,
+    leader: LeaderContext,
+    term: Term,
+    /// The time at which the first step without progress ended.
+    stalled_since: Option<Instant>,
+    last_error: Option<MachineError>,
+    /// The time at which this task saw the last write of the record.
+    written_at: Instant,
+}
+
+impl UpgradeDriver {
+    /// Creates the task of the leader of `term`.
+    pub fn new(cluster: Arc<dyn UpgradeTarget>, leader: LeaderContext, term: Term) -> Self {
+        Self { cluster, leader, term, stalled_since: None, last_error: None, written_at: Instant::now() }
+    }
+
+    /// Carries out every upgrade that is or will be recorded. Drop the future to stop it.
+    pub async fn run(mut self) {
+        let replica = self.leader.replica.clone();
+        let mut loaded_revision = 0;
+        let mut loaded = None::<UpgradeRecord>;
+        loop {
+            let state = replica.local_state();
+            if record::revision(&state) != loaded_revision {
+                self.written_at = Instant::now();
+                let previous = loaded.take().map(|upgrade| (upgrade.header.id, upgrade.header.phase));
+                (loaded_revision, loaded) = (record::revision(&state), UpgradeRecord::load(&state));
+                if previous != loaded.as_ref().map(|upgrade| (upgrade.header.id.clone(), upgrade.header.phase)) {
+                    (self.stalled_since, self.last_error) = (None, None);
+                }
+            }
+            let revision = state.revision();
+            let Some(upgrade) = loaded.as_ref().filter(|upgrade| decide::needs_leader(upgrade)) else {
+                drop(state);
+                record::changed(&replica, revision).await;
+                continue;
+            };
+            match self.reconcile(&state, upgrade).await {
+                Some(delay) => tokio::time::sleep(delay).await,
+                None => tokio::select! {
+                    () = record::changed(&replica, revision) => {}
+                    () = tokio::time::sleep(RESUME_INTERVAL) => {}
+                },
+            }
+        }
+    }
+
+    /// Carries out one step, and returns the delay until the next, or `None` if there is nothing to do now.
+    async fn reconcile(&mut self, state: &State, upgrade: &UpgradeRecord) -> Option<Duration> {
+        let mut view = self.cluster.survey().await;
+        let names = decide::machines_to_describe(upgrade, &view.leader);
+        view.describe(&*self.cluster, names, CALL_TIMEOUT).await;
+        if record::revision(&self.leader.replica.local_state()) != record::revision(state) {
+            // The upgrade was cancelled meanwhile.
+            return Some(Duration::ZERO);
+        }
+        let waited = self.stalled_since.map_or(Duration::ZERO, |since| since.elapsed());
+        let decision = UpgradeDecision { upgrade, view: &view, waited, last_error: self.last_error.as_ref() };
+        let fence = pb::UpgradeFence { upgrade_id: upgrade.header.id.clone(), epoch: view.epoch, term: self.term };
+        let step = match decision.next_step() {
+            UpgradeStep::Stage(machines) => tokio::select! {
+                results = self.stage(upgrade, &view, machines) => decision.after_staging(&results),
+                () = record::changed(&self.leader.replica, state.revision()) => return Some(Duration::ZERO),
+            },
+            UpgradeStep::Discard(machines) => decision.after_cleanup(&self.discard(&fence, machines).await),
+            step => step,
+        };
+        let result = match step {
+            UpgradeStep::Idle | UpgradeStep::Stage(_) | UpgradeStep::Discard(_) => return None,
+            UpgradeStep::Write(update) => {
+                self.record_progress(state, upgrade, *update).await;
+                // The other masters must apply this write before they count as caught up.
+                return Some(POLL_INTERVAL);
+            }
+            UpgradeStep::Wait(condition) => {
+                let header = UpgradeHeader { waiting_for: record::bounded(&condition), ..upgrade.header.clone() };
+                if header != upgrade.header && self.written_at.elapsed() >= CONDITION_INTERVAL {
+                    self.write(state, &header, &[]).await;
+                }
+                Ok(())
+            }
+            UpgradeStep::Activate { machine, sha256 } => {
+                tracing::info!(machine, sha256, "upgrade: restarting a machine with the new binary");
+                self.cluster.agent(&machine).activate(fence, sha256).await.map(drop)
+            }
+            UpgradeStep::Confirm(machine) => self.cluster.agent(&machine).confirm(fence).await.map(drop),
+            UpgradeStep::RollBack(machine) => {
+                tracing::info!(machine, "upgrade: restoring the previous binary");
+                let result = self.cluster.agent(&machine).roll_back(fence).await;
+                if let Some(UpgradeStep::Write(update)) =
+                    result.as_ref().ok().and_then(|attempt| decision.after_rollback(&machine, attempt))
+                {
+                    self.record_progress(state, upgrade, *update).await;
+                    return Some(POLL_INTERVAL);
+                }
+                result.map(drop)
+            }
+            UpgradeStep::TransferLeadership(to) => {
+                tracing::info!(to, "upgrade: transferring leadership before this master restarts");
+                self.cluster.transfer_leadership(to).await
+            }
+        };
+        if let Err(error) = result {
+            tracing::warn!(%error, "upgrade: a step failed");
+            self.last_error = Some(error);
+        }
+        self.stalled_since.get_or_insert_with(Instant::now);
+        Some(POLL_INTERVAL)
+    }
+
+    /// Writes the record, and returns whether the write was applied. If not, the next step decides again.
+    async fn write(&self, state: &State, header: &UpgradeHeader, machines: &[MachineUpgradeRecord]) -> bool {
+        let command = record::update_command(state, header, machines, (self.leader.now)());
+        match self.leader.replica.propose_as_leader(self.term, command).await.map(|outcome| outcome.rejection) {
+            Ok(None) => return true,
+            Ok(Some(rejection)) => tracing::info!(?rejection, "failed to write the upgrade record; will retry"),
+            Err(error) => tracing::info!(%error, "failed to write the upgrade record; will retry"),
+        }
+        false
+    }
+
+    async fn record_progress(&mut self, state: &State, before: &UpgradeRecord, mut update: RecordUpdate) {
+        update.header.finished = if update.header.phase.is_running() { 0 } else { (self.leader.now)().as_second() };
+        if self.write(state, &update.header, &update.machines).await {
+            (self.stalled_since, self.last_error) = (None, None);
+            self.record_events(before, update).await;
+        }
+    }
+
+    /// Logs a change of the record and records its Events: on the Node for a machine, otherwise on `kube-system`.
+    async fn record_events(&self, before: &UpgradeRecord, update: RecordUpdate) {
+        let after = UpgradeRecord { header: update.header, machines: before.machines.clone() };
+        let target = report::target(&after.header);
+        let cluster_event = match after.header.phase {
+            phase if phase == before.header.phase => None,
+            UpgradePhase::Upgrading => {
+                Some(("Normal", "UpgradeStarted", format!("{} started an upgrade to {target}", after.header.user)))
+            }
+            UpgradePhase::Succeeded => Some(("Normal", "UpgradeSucceeded", report::summary(&after))),
+            UpgradePhase::RolledBack => Some(("Warning", "UpgradeRolledBack", report::summary(&after))),
+            UpgradePhase::Failed => Some(("Warning", "UpgradeFailed", report::summary(&after))),
+            _ => None,
+        };
+        let mut events = Vec::from_iter(cluster_event.map(|event| (None, event)));
+        for machine in &update.machines {
+            let name = &machine.name;
+            let event = match machine.state {
+                state if before.in_state(state).any(|earlier| earlier.name == *name) => continue,
+                MachineUpgradeState::Upgraded => ("Normal", "MachineUpgraded", format!("{name} runs {target}")),
+                MachineUpgradeState::Restored => {
+                    ("Warning", "MachineRolledBack", format!("{name} runs hactl {} again", machine.from_version))
+                }
+                MachineUpgradeState::RollbackFailed => {
+                    ("Warning", "MachineRollbackFailed", format!("{name} was not rolled back: {}", machine.detail))
+                }
+                _ => continue,
+            };
+            events.push((Some(name).filter(|_| machine.node), event));
+        }
+        let mut intents = Vec::new();
+        for (node, (event_type, reason, message)) in events {
+            tracing::info!(reason, "upgrade: {message}");
+            let (kind, name) = node.map_or(("Namespace", "kube-system"), |name| ("Node", name.as_str()));
+            let object = json!({ "apiVersion": "v1", "kind": kind, "metadata": { "name": name } });
+            let spec = EventSpec { component: COMPONENT, event_type, reason, message: &message };
+            intents.extend(record_event(
+                &self.leader.replica.local_state(),
+                &object,
+                &spec,
+                &mut self.leader.context(),
+            ));
+        }
+        // An Event that cannot be written is not retried: the record and the log hold the same information.
+        self.leader.write_all(self.term, COMPONENT, intents).await;
+    }
+
+    /// Sends each machine its binary from this master's copy.
+    async fn stage(
+        &self,
+        upgrade: &UpgradeRecord,
+        view: &ClusterView,
+        machines: Vec<MachineUpgradeRecord>,
+    ) -> Vec<(MachineUpgradeRecord, Result<pb::StagedBinary, MachineError>)> {
+        let mut sources = BTreeMap::new();
+        for binary in &upgrade.header.binaries {
+            if machines.iter().any(|machine| machine.architecture == binary.architecture) {
+                sources.insert(binary.architecture.clone(), self.fetch(view, binary).await.map(|()| binary));
+            }
+        }
+        let sources = &sources;
+        let own = &self.cluster.agent(&view.leader);
+        let transfers = machines.into_iter().map(|machine| async move {
+            let result = match sources.get(&machine.architecture) {
+                Some(Ok(binary)) => copy(&**own, &*self.cluster.agent(&machine.name), binary, false).await,
+                Some(Err(error)) => Err(error.clone()),
+                None => Err(MachineError::rejected("there is no binary for its architecture")),
+            };
+            (machine, result)
+        });
+        futures::future::join_all(transfers).await
+    }
+
+    /// Copies a binary to this master from another one, unless it is here already.
+    async fn fetch(&self, view: &ClusterView, binary: &TargetBinary) -> Result<(), MachineError> {
+        let holds = |description: &pb::MachineDescription| description.staged.contains(&binary.sha256);
+        let on_leader = |error: MachineError| MachineError {
+            message: format!("the leader, {}, cannot get it: {error}", view.leader),
+            kind: error.kind,
+        };
+        let own: Arc<dyn MachineAgent> = self.cluster.agent(&view.leader);
+        if holds(&own.describe().await.map_err(on_leader)?) {
+            return Ok(());
+        }
+        for (name, master) in &view.machines {
+            if master.member_id.is_none() || master.master_problem.is_some() {
+                continue;
+            }
+            let source = self.cluster.agent(name);
+            let described = tokio::time::timeout(DESCRIBE_TIMEOUT, source.describe()).await;
+            if matches!(described, Ok(Ok(description)) if holds(&description)) {
+                return copy(&*source, &*own, binary, true).await.map(drop).map_err(on_leader);
+            }
+        }
+        Err(MachineError::unavailable("the master that holds the upload does not respond"))
+    }
+
+    async fn discard(
+        &self,
+        fence: &pb::UpgradeFence,
+        machines: Vec<MachineUpgradeRecord>,
+    ) -> Vec<(MachineUpgradeRecord, Result<(), MachineError>)> {
+        let calls = machines.into_iter().map(|machine| async move {
+            let agent = self.cluster.agent(&machine.name);
+            let result = tokio::time::timeout(CALL_TIMEOUT, agent.discard(fence.clone())).await;
+            (machine, result.unwrap_or_else(|_| Err(MachineError::unavailable("timed out"))))
+        });
+        futures::future::join_all(calls).await
+    }
+}
+
+async fn copy(
+    from: &dyn MachineAgent,
+    to: &dyn MachineAgent,
+    binary: &TargetBinary,
+    for_distribution: bool,
+) -> Result<pb::StagedBinary, MachineError> {
+    let content = from.read_binary(binary.sha256.clone()).await?;
+    let request = pb::StageBinaryRequest { sha256: binary.sha256.clone(), size: binary.size_bytes, for_distribution };
+    to.stage(request, content).await
+}

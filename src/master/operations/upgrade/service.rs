@@ -1,0 +1,279 @@
+//! The `ClusterUpgrade` gRPC service, which any master serves to administrators. It writes the record, and leaves
+//! everything else to the leader's task.
+
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use replica::Replica;
+use rpc::AuthenticatedCertIdentity;
+use rpc::machine::{MAX_BINARY_BYTES, MachineError};
+use rpc::pb::{self, cluster_upgrade_server::ClusterUpgrade};
+use state::{Command, CommandRejection, State};
+use tonic::{Request, Response, Status, Streaming};
+
+use super::cluster::{ClusterView, DESCRIBE_TIMEOUT, LiveCluster, UpgradeTarget};
+use super::plan::{self, UpgradePlan};
+use crate::machines::Machines;
+use crate::server::audit_layer::add_audit_details;
+use crate::server::request::{caller, require_admin};
+use crate::status::upgrade as report;
+use crate::storage::records;
+use crate::storage::upgrade::{
+    self as record, MachineUpgradeState, TargetBinary, UpgradeHeader, UpgradePhase, UpgradeRecord, label,
+};
+
+/// Maximum number of attempts of a write that conflicts with the leader's writes.
+const MAX_ATTEMPTS: usize = 16;
+/// Timeout for each chunk of an upload.
+const CHUNK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+/// Time after which the masters are surveyed again if one lags, because it may only have missed the latest heartbeat.
+const RESURVEY_DELAY: std::time::Duration = std::time::Duration::from_millis(500);
+
+/// The administrator's operations on upgrades, independent of gRPC.
+pub struct UpgradeOperations {
+    /// The cluster to upgrade.
+    pub cluster: Arc<dyn UpgradeTarget>,
+    /// The replica that holds the record.
+    pub replica: Replica,
+    /// The wall clock.
+    pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
+}
+
+impl UpgradeOperations {
+    async fn read(&self) -> Result<Arc<State>, Status> {
+        self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    /// Proposes a write of the record. Returns `false` if the record has changed meanwhile.
+    async fn write(&self, command: Command) -> Result<bool, Status> {
+        match records::propose(&self.replica, command).await?.rejection {
+            None => Ok(true),
+            Some(CommandRejection::Conflict(_) | CommandRejection::AlreadyExists(_)) => Ok(false),
+            Some(other) => Err(Status::failed_precondition(format!("cannot record the upgrade: {other:?}"))),
+        }
+    }
+
+    async fn observe(&self) -> ClusterView {
+        let mut view = self.cluster.survey().await;
+        if view.voters().any(|(_, voter)| voter.master_problem.is_some()) {
+            tokio::time::sleep(RESURVEY_DELAY).await;
+            view = self.cluster.survey().await;
+        }
+        let names = view.machines.keys().cloned().collect();
+        view.describe(&*self.cluster, names, DESCRIBE_TIMEOUT).await;
+        view
+    }
+
+    /// Plans an upgrade without changing anything.
+    ///
+    /// # Errors
+    /// Fails if there is no leader.
+    pub async fn plan(&self, request: &pb::UpgradeRequest) -> Result<UpgradePlan, Status> {
+        let running = running(&*self.read().await?);
+        let mut plan = plan::plan(request, &self.observe().await);
+        if let Some(running) = running {
+            plan.errors = vec![already_running(&running)];
+        }
+        Ok(plan)
+    }
+
+    /// Starts an upgrade, or returns the running one if it has the same binaries.
+    ///
+    /// # Errors
+    /// Fails if there is no leader, a precondition does not hold, or another upgrade is running.
+    pub async fn start(&self, request: &pb::UpgradeRequest, user: &str) -> Result<UpgradeRecord, Status> {
+        for _ in 0..MAX_ATTEMPTS {
+            let state = self.read().await?;
+            if let Some(running) = running(&state) {
+                let is_target = |binary: &pb::UpgradeBinary| {
+                    running.header.binaries.iter().any(|target| target.sha256 == binary.sha256)
+                };
+                return match !request.binaries.is_empty() && request.binaries.iter().all(is_target) {
+                    true => Ok(running),
+                    false => Err(Status::failed_precondition(already_running(&running))),
+                };
+            }
+            let upgrade = self.prepare(request, &self.observe().await, user)?;
+            if self.write(upgrade.start_command(&state, (self.now)())).await? {
+                tracing::info!(id = upgrade.header.id, user, "upgrade: started");
+                return Ok(upgrade);
+            }
+        }
+        Err(Status::unavailable("the upgrade record keeps changing; try again"))
+    }
+
+    fn prepare(&self, request: &pb::UpgradeRequest, view: &ClusterView, user: &str) -> Result<UpgradeRecord, Status> {
+        let plan = plan::plan(request, view);
+        if !plan.errors.is_empty() {
+            return Err(Status::failed_precondition(plan.errors.join("\n")));
+        }
+        let pending = || plan.machines.iter().filter(|machine| machine.state == MachineUpgradeState::Pending);
+        for binary in &request.binaries {
+            let masters = view.machines.values().filter(|machine| machine.member_id.is_some());
+            let is_uploaded =
+                masters.filter_map(|master| master.described()).any(|own| own.staged.contains(&binary.sha256));
+            if !is_uploaded && pending().any(|machine| machine.architecture == binary.architecture) {
+                let architecture = &binary.architecture;
+                return Err(Status::not_found(format!(
+                    "no master holds the binary for {architecture}; upload it again"
+                )));
+            }
+        }
+        let binaries = request.binaries.iter().map(|binary| TargetBinary {
+            sha256: binary.sha256.clone(),
+            size_bytes: binary.size_bytes,
+            architecture: binary.architecture.clone(),
+            version: label(&binary.version),
+            ..TargetBinary::default()
+        });
+        let header = UpgradeHeader {
+            id: uuid::Uuid::new_v4().to_string(),
+            epoch: view.epoch,
+            phase: if pending().next().is_some() { UpgradePhase::Staging } else { UpgradePhase::CleaningUp },
+            binaries: binaries.collect(),
+            wire: plan.wire,
+            user: label(user),
+            started: (self.now)().as_second(),
+            ..UpgradeHeader::default()
+        };
+        Ok(UpgradeRecord { header, machines: plan.machines })
+    }
+
+    /// Rolls the running upgrade back, or dismisses a failed one.
+    ///
+    /// # Errors
+    /// Fails if there is no leader or nothing to cancel.
+    pub async fn cancel(&self, user: &str) -> Result<UpgradeRecord, Status> {
+        for _ in 0..MAX_ATTEMPTS {
+            let state = self.read().await?;
+            let mut upgrade =
+                UpgradeRecord::load(&state).ok_or_else(|| Status::failed_precondition("no upgrade is running"))?;
+            match upgrade.header.phase {
+                UpgradePhase::Staging | UpgradePhase::Upgrading => {
+                    upgrade.header.phase = UpgradePhase::RollingBack;
+                    upgrade.header.failure = format!("{} cancelled it", label(user));
+                    upgrade.header.waiting_for.clear();
+                }
+                UpgradePhase::RolledBack | UpgradePhase::Failed => upgrade.header.phase = UpgradePhase::Dismissed,
+                UpgradePhase::RollingBack | UpgradePhase::CleaningUp if !upgrade.header.failure.is_empty() => {
+                    return Ok(upgrade);
+                }
+                UpgradePhase::Unknown => return Err(Status::failed_precondition(report::summary(&upgrade))),
+                _ => {
+                    return Err(Status::failed_precondition(
+                        "no upgrade is running; to return to an earlier version, name its binary with --to",
+                    ));
+                }
+            }
+            if self.write(record::update_command(&state, &upgrade.header, &[], (self.now)())).await? {
+                return Ok(upgrade);
+            }
+        }
+        Err(Status::unavailable("the upgrade record keeps changing; try again"))
+    }
+}
+
+fn running(state: &State) -> Option<UpgradeRecord> {
+    UpgradeRecord::load(state).filter(|upgrade| upgrade.header.phase.is_running())
+}
+
+fn already_running(upgrade: &UpgradeRecord) -> String {
+    format!(
+        "an upgrade to {} is running ({}); follow it with `hactl cluster upgrade`, or roll it back with \
+         --cancel",
+        report::target(&upgrade.header),
+        report::summary(upgrade)
+    )
+}
+
+/// Returns the name of the administrator who makes a call.
+fn administrator<T>(request: &Request<T>) -> Result<String, Status> {
+    require_admin(request)?;
+    Ok(match caller(request) {
+        AuthenticatedCertIdentity::User { name, .. } => name,
+        other => other.to_string(),
+    })
+}
+
+/// The gRPC service behind `hactl cluster upgrade`.
+pub struct UpgradeService {
+    operations: UpgradeOperations,
+    machines: Machines,
+    /// The name of this master.
+    name: String,
+}
+
+impl UpgradeService {
+    /// Creates the service of a running master.
+    pub fn new(cluster: Arc<LiveCluster>) -> Self {
+        let machines = cluster.machines.clone();
+        let name = cluster.config.name.clone();
+        let operations =
+            UpgradeOperations { replica: cluster.replica.clone(), cluster, now: Arc::new(jiff::Timestamp::now) };
+        Self { operations, machines, name }
+    }
+}
+
+#[tonic::async_trait]
+impl ClusterUpgrade for UpgradeService {
+    async fn plan(&self, request: Request<pb::UpgradeRequest>) -> Result<Response<pb::UpgradePlan>, Status> {
+        require_admin(&request)?;
+        let UpgradePlan { machines, errors, warnings, .. } = self.operations.plan(request.get_ref()).await?;
+        Ok(Response::new(pb::UpgradePlan { machines: machines.iter().map(Into::into).collect(), errors, warnings }))
+    }
+
+    async fn upload(
+        &self,
+        request: Request<Streaming<pb::UpgradeBinaryChunk>>,
+    ) -> Result<Response<pb::UploadUpgradeBinaryResponse>, Status> {
+        require_admin(&request)?;
+        let (metadata, extensions, chunks) = request.into_parts();
+        let mut chunks = tokio_stream::StreamExt::timeout(chunks, CHUNK_TIMEOUT)
+            .map(|chunk| match chunk {
+                Ok(Ok(chunk)) => Ok(chunk),
+                Ok(Err(status)) => Err(MachineError::unavailable(format!("the upload failed: {}", status.message()))),
+                Err(_) => Err(MachineError::unavailable("the upload has stalled")),
+            })
+            .boxed();
+        let first = chunks.next().await.ok_or_else(|| Status::invalid_argument("the upload is empty"))??;
+        if !plan::is_checksum(&first.sha256) || !(1..=MAX_BINARY_BYTES).contains(&first.size_bytes) {
+            let limit = MAX_BINARY_BYTES >> 20;
+            return Err(Status::invalid_argument(format!(
+                "a binary needs a SHA-256 checksum, and at most {limit} MiB"
+            )));
+        }
+        add_audit_details(&Request::from_parts(metadata, extensions, ()), format!("binary {}", first.sha256));
+        // The agent keeps few binaries, so an upload could displace one that the upgrade needs.
+        if let Some(running) = running(&*self.operations.read().await?) {
+            return Err(Status::failed_precondition(already_running(&running)));
+        }
+        let stage = pb::StageBinaryRequest { sha256: first.sha256, size: first.size_bytes, for_distribution: true };
+        let rest = chunks.map(|chunk| chunk.map(|chunk| chunk.data));
+        let staged =
+            self.machines.local().stage(stage, futures::stream::iter([Ok(first.data)]).chain(rest).boxed()).await;
+        staged.map_err(|error| MachineError {
+            message: format!("master {} cannot store the binary: {error}", self.name),
+            ..error
+        })?;
+        Ok(Response::new(pb::UploadUpgradeBinaryResponse {}))
+    }
+
+    async fn start(&self, request: Request<pb::UpgradeRequest>) -> Result<Response<pb::UpgradeStatus>, Status> {
+        let user = administrator(&request)?;
+        let upgrade = request.get_ref();
+        let binaries: Vec<&str> = upgrade.binaries.iter().map(|binary| binary.sha256.as_str()).collect();
+        add_audit_details(&request, format!("binaries {binaries:?}, skipping {:?}", upgrade.skip));
+        Ok(Response::new(report::status(&self.operations.start(upgrade, &user).await?)))
+    }
+
+    async fn status(&self, request: Request<pb::UpgradeStatusRequest>) -> Result<Response<pb::UpgradeStatus>, Status> {
+        require_admin(&request)?;
+        let upgrade = UpgradeRecord::load(&*self.operations.read().await?);
+        Ok(Response::new(upgrade.as_ref().map(report::status).unwrap_or_default()))
+    }
+
+    async fn cancel(&self, request: Request<pb::CancelUpgradeRequest>) -> Result<Response<pb::UpgradeStatus>, Status> {
+        let user = administrator(&request)?;
+        Ok(Response::new(report::status(&self.operations.cancel(&user).await?)))
+    }
+}

@@ -1,0 +1,328 @@
+//! Whole upgrades of simulated machines, driven by the real leader task in paused time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use control::{SeedGenerator, Services};
+use futures::FutureExt as _;
+use replica::memory::{self, TestControls};
+use rpc::pb;
+use state::{Command, Key, PutObjectOp, State, StoreTransactionOp};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::fake::{FakeCluster, FakeMachine, FakeWorld, NewBinary, STATE_VERSION};
+use super::{cluster, request};
+use crate::leader::LeaderContext;
+use crate::operations::upgrade::cluster::skipped_state_versions;
+use crate::operations::upgrade::driver::UpgradeDriver;
+use crate::operations::upgrade::service::UpgradeOperations;
+use crate::operations::upgrade::versions::StateVersionUpgrader;
+use crate::status::upgrade as report;
+use crate::storage::upgrade::{self as record, MachineUpgradeState, UpgradePhase, UpgradeRecord};
+
+const TICK: Duration = Duration::from_millis(200);
+
+/// A simulated cluster with its replicated state, its elections and its leader's task.
+struct UpgradeSimulation {
+    cluster: FakeCluster,
+    operations: UpgradeOperations,
+    controls: TestControls,
+    term: u64,
+    /// The leader's name and task.
+    driver: Option<(String, JoinHandle<()>)>,
+    /// Whether leadership moves after every write of the record and every call that changes a machine.
+    unstable: bool,
+    progress: (u64, u64),
+}
+
+impl UpgradeSimulation {
+    async fn new(masters: u64) -> Self {
+        let (replica, controls) = memory::start_controlled(State::default());
+        let mut namespace = PutObjectOp { key: Key::namespace("default"), ..PutObjectOp::default() };
+        namespace.header.uid = "default".into();
+        let command = Command { ops: vec![StoreTransactionOp::put(namespace)], ..Command::default() };
+        assert_eq!(replica.propose(command).await.expect("applies").rejection, None);
+        let cluster = cluster(masters);
+        let now = Arc::new(|| jiff::Timestamp::UNIX_EPOCH);
+        let operations = UpgradeOperations { cluster: Arc::new(cluster.clone()), replica, now };
+        Self { cluster, operations, controls, term: 1, driver: None, unstable: false, progress: (0, 0) }
+    }
+
+    fn state(&self) -> Arc<State> {
+        self.operations.replica.local_state()
+    }
+
+    fn record(&self) -> UpgradeRecord {
+        UpgradeRecord::load(&self.state()).expect("a record")
+    }
+
+    fn change(&self, change: impl FnOnce(&mut FakeWorld)) {
+        change(&mut self.cluster.world());
+    }
+
+    fn restarts(&self) -> String {
+        self.cluster.world().restarts.join(" ")
+    }
+
+    fn upgraded(&self) -> String {
+        let world = self.cluster.world();
+        let upgraded = world.machines.iter().filter(|(_, machine)| machine.runs_new);
+        upgraded.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(" ")
+    }
+
+    fn has_staged_files(&self) -> bool {
+        self.cluster.world().machines.values().any(|machine| !machine.staged.is_empty())
+    }
+
+    async fn start(&self) {
+        self.operations.start(&request(&["amd64"]), "admin").await.expect("starts");
+    }
+
+    /// Lets the machines act, and runs the leader's task on the master that leads, if there is a quorum.
+    fn tick(&mut self) {
+        let revision = record::revision(&self.state());
+        let mut world = self.cluster.world();
+        world.machines.values_mut().for_each(FakeMachine::tick);
+        let running = world.running_masters();
+        let progress = (revision, world.changes);
+        let is_deposed = self.unstable && std::mem::replace(&mut self.progress, progress) != progress;
+        if is_deposed || !running.contains(&world.leader) {
+            let next = running.iter().find(|name| **name > world.leader).or(running.first()).cloned();
+            world.leader = next.unwrap_or_default();
+        }
+        let leader = (running.len() > world.masters() / 2).then(|| world.leader.clone());
+        if let Some((_, task)) = self.driver.take_if(|(name, _)| is_deposed || Some(&*name) != leader.as_ref()) {
+            task.abort();
+        }
+        if let (None, Some(leader)) = (&self.driver, leader) {
+            self.term += 1;
+            self.controls.lead(self.term);
+            let context = LeaderContext {
+                progress: Default::default(),
+                usages: Arc::new(()),
+                aggregation: Arc::new(()),
+                replica: self.operations.replica.clone(),
+                settings: tokio::sync::watch::channel(Arc::new(Services::default())).1,
+                heartbeats: Default::default(),
+                now: self.operations.now.clone(),
+                seeds: Arc::new(SeedGenerator::new(self.term)),
+                store_limits: Default::default(),
+            };
+            let driver = UpgradeDriver::new(self.operations.cluster.clone(), context, self.term);
+            self.driver = Some((leader, tokio::spawn(driver.run())));
+        }
+    }
+
+    async fn run_until(&mut self, done: impl Fn(&Self) -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(400);
+        while !done(self) {
+            assert!(Instant::now() < deadline, "stuck after {}: {:#?}", self.restarts(), self.record());
+            self.tick();
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    fn phase(&self) -> UpgradePhase {
+        record::header(&self.state()).expect("a record").phase
+    }
+
+    async fn finish(&mut self) -> UpgradePhase {
+        self.run_until(|simulation| !simulation.phase().is_running()).await;
+        self.phase()
+    }
+
+    async fn run_until_restarted(&mut self, name: &str) {
+        self.run_until(|simulation| simulation.restarts().ends_with(name)).await;
+    }
+
+    fn event_reasons(&self) -> Vec<String> {
+        let state = self.state();
+        let events =
+            state.list("", "events", None).map(|(_, event)| control::object::record::parse(event).expect("readable"));
+        let mut reasons: Vec<_> = events.map(|event| event["reason"].as_str().unwrap_or_default().to_owned()).collect();
+        reasons.sort();
+        reasons.dedup();
+        reasons
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_then_followers_then_the_leader_are_upgraded_once() {
+    for (masters, restarts) in [(3, "+n1 +n2 +m2 +m3 +m1"), (1, "+n1 +n2 +m1")] {
+        let mut simulation = UpgradeSimulation::new(masters).await;
+        let started = Instant::now();
+        simulation.start().await;
+        assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+        assert!(started.elapsed() < Duration::from_secs(50), "{:?}", started.elapsed());
+        assert!(!simulation.has_staged_files() && !record::holds_state_version(&simulation.state()));
+        assert_eq!(report::summary(&simulation.record()), format!("upgraded {} machines to hactl 2.0", masters + 2));
+        assert_eq!(simulation.event_reasons(), ["MachineUpgraded", "UpgradeStarted", "UpgradeSucceeded"]);
+
+        simulation.start().await;
+        assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+        assert!(report::summary(&simulation.record()).starts_with("no machine needed an upgrade"));
+        assert_eq!(simulation.restarts(), restarts);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upgrade_and_its_rollback_survive_a_change_of_leader_at_every_step() {
+    for (on_m3, phase, upgraded) in [
+        (NewBinary::Works, UpgradePhase::Succeeded, "m1 m2 m3 n1 n2"),
+        (NewBinary::CrashesAtOnce, UpgradePhase::RolledBack, ""),
+    ] {
+        let mut simulation = UpgradeSimulation::new(3).await;
+        simulation.unstable = true;
+        simulation.change(|world| world.machine("m3").new_binary = on_m3);
+        simulation.start().await;
+        assert_eq!((simulation.finish().await, simulation.upgraded().as_str()), (phase, upgraded));
+        let restarts = simulation.restarts();
+        assert!(restarts.split(' ').all(|restart| restarts.matches(restart).count() == 1), "{restarts}");
+        assert!(simulation.term > 15 && !simulation.has_staged_files());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_faulty_binary_is_rolled_back_everywhere() {
+    for (masters, machine, behaviour, restarts, failure) in [
+        (3, "n1", NewBinary::CrashesAtOnce, "+n1", "failed on n1: it crashed twice"),
+        (3, "m3", NewBinary::CrashesAtOnce, "+n1 +n2 +m2 +m3 -m2 -n2 -n1", "failed on m3"),
+        (3, "m1", NewBinary::CrashesAtOnce, "+n1 +n2 +m2 +m3 +m1 -m3 -m2 -n2 -n1", "failed on m1"),
+        (1, "m1", NewBinary::CrashesAtOnce, "+n1 +n2 +m1 -n2 -n1", "failed on m1"),
+        (1, "m1", NewBinary::NeverReady, "+n1 +n2 +m1 -m1 -n2 -n1", "m1 is not Ready (waited 50 s)"),
+        (3, "m2", NewBinary::Hangs, "+n1 +n2 +m2 -n2 -n1", "m2 is not back after its restart (waited 50 s)"),
+        (3, "n2", NewBinary::MissesConfirmation, "+n1 +n2 -n1", "failed on n2: it was not confirmed"),
+        (3, "n1", NewBinary::CrashesLater, "", "keeps restarting on n1"),
+    ] {
+        let mut simulation = UpgradeSimulation::new(masters).await;
+        simulation.change(|world| world.machine(machine).new_binary = behaviour);
+        simulation.start().await;
+        assert_eq!(simulation.finish().await, UpgradePhase::RolledBack, "{failure}");
+        let summary = report::summary(&simulation.record());
+        assert!(summary.contains(failure), "{summary}");
+        assert!(restarts.is_empty() || simulation.restarts() == restarts, "{failure}: {}", simulation.restarts());
+        assert!(simulation.upgraded().is_empty() && !simulation.has_staged_files(), "{failure}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_while_staging_restarts_nothing() {
+    type Change = fn(&mut FakeWorld);
+    let cases: [(Change, &str); 4] = [
+        (|world| world.machine("m2").disk_fills = true, "cannot copy the binary to m2: No space left"),
+        (|world| world.machine("m1").disk_fills = true, "the leader, m1, cannot get it: No space left"),
+        (|world| world.machine("n2").down = true, "cannot copy the binary to n2: no connection (waited 30 s)"),
+        (|world| world.new_state_version = STATE_VERSION - 1, "a downgrade past a change of the stored format"),
+    ];
+    for (change, failure) in cases {
+        let mut simulation = UpgradeSimulation::new(3).await;
+        simulation.start().await;
+        simulation.change(change);
+        assert_eq!(simulation.finish().await, UpgradePhase::RolledBack);
+        let summary = report::summary(&simulation.record());
+        assert!(summary.contains("before any machine was restarted") && summary.contains(failure), "{summary}");
+        assert!(simulation.restarts().is_empty() && !simulation.has_staged_files());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rollback_that_would_lose_the_quorum_continues_when_the_master_is_back() {
+    let mut simulation = UpgradeSimulation::new(3).await;
+    simulation.start().await;
+    simulation.run_until_restarted("+m3").await;
+    simulation.change(|world| world.machine("m3").down = true);
+    assert_eq!(simulation.finish().await, UpgradePhase::Failed);
+    assert_eq!(simulation.upgraded(), "m2 m3");
+    let mut status = pb::ClusterStatusResponse::default();
+    report::add_to_cluster_status(&mut status, &simulation.state());
+    assert!(status.problems[0].contains("m2, m3 may still run the new binary"), "{status:?}");
+
+    simulation.change(|world| world.machine("m3").down = false);
+    simulation.run_until(|simulation| simulation.phase() == UpgradePhase::RolledBack).await;
+    assert!(simulation.upgraded().is_empty() && !simulation.has_staged_files());
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_upgrade_runs_at_a_time_and_holds_the_state_version_until_it_is_dismissed() {
+    let mut simulation = UpgradeSimulation::new(3).await;
+    simulation.operations.cancel("admin").await.expect_err("nothing to cancel");
+    simulation.start().await;
+    let upgrader = StateVersionUpgrader {
+        replica: simulation.operations.replica.clone(),
+        newest: state::VERSION,
+        query_members: Box::new(|| async { Vec::new() }.boxed()),
+        now: simulation.operations.now.clone(),
+    };
+    tokio::spawn(Arc::new(upgrader).run());
+    simulation.run_until_restarted("+m2").await;
+    let again = simulation.operations.start(&request(&["amd64"]), "other").await.expect("attaches");
+    assert_eq!(again.header.user, "admin");
+    let rejected = simulation.operations.start(&request(&["arm64"]), "other").await.expect_err("another binary");
+    assert!(rejected.message().contains("an upgrade to hactl 2.0 is running"), "{rejected}");
+
+    simulation.operations.cancel("admin").await.expect("cancels");
+    assert_eq!(simulation.finish().await, UpgradePhase::RolledBack);
+    assert_eq!(simulation.restarts(), "+n1 +n2 +m2 -m2 -n2 -n1");
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert!(simulation.state().version() < state::VERSION);
+    simulation.operations.cancel("admin").await.expect("dismisses");
+    simulation.run_until(|simulation| simulation.state().version() == state::VERSION).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn machines_that_cannot_be_upgraded_are_skipped_and_hold_the_state_version() {
+    let mut simulation = UpgradeSimulation::new(5).await;
+    simulation.change(|world| {
+        world.machine("m1").blocker = "remote-upgrade is false";
+        world.machine("m2").down = true;
+        world.machine("m3").architecture = "arm64";
+        world.machine("n1").down = true;
+        world.machine("n2").blocker = "it is not run by systemd";
+    });
+    let mut request = request(&["amd64", "arm64"]);
+    request.skip.push("n1".into());
+    let rejected = simulation.operations.start(&request, "admin").await.expect_err("m2 is down");
+    assert!(rejected.message().contains("--skip m2") && record::revision(&simulation.state()) == 0, "{rejected}");
+    request.skip.push("m2".into());
+    simulation.operations.start(&request, "admin").await.expect("starts");
+    assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+    assert_eq!((simulation.restarts().as_str(), simulation.has_staged_files()), ("+m3 +m4 +m5", false));
+
+    let upgrade = simulation.record();
+    for (present, want) in [("n1", Some(None)), ("n2", Some(Some(STATE_VERSION))), ("m3", None)] {
+        let versions = skipped_state_versions(&simulation.cluster, &upgrade, &[present.to_owned()].into()).await;
+        assert_eq!(versions, Vec::from_iter(want), "{present}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn machines_may_join_leave_and_restart_once_meanwhile() {
+    let mut simulation = UpgradeSimulation::new(3).await;
+    simulation.start().await;
+    simulation.run_until_restarted("+n2").await;
+    simulation.change(|world| {
+        world.machines.remove("n2");
+        world.machines.insert("n3".into(), FakeMachine::new(None));
+        world.machine("n1").restart(true);
+    });
+    assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+    let upgrade = simulation.record();
+    let skipped: Vec<_> = upgrade.in_state(MachineUpgradeState::Skipped).map(|one| one.name.as_str()).collect();
+    assert_eq!((skipped, simulation.upgraded().as_str()), (vec!["n2", "n3"], "m1 m2 m3 n1"));
+
+    let missing = simulation.operations.start(&request(&["amd64"]), "admin").await.expect_err("not uploaded");
+    assert_eq!(missing.code(), tonic::Code::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restored_snapshot_does_not_continue_its_upgrade() {
+    let mut simulation = UpgradeSimulation::new(3).await;
+    simulation.start().await;
+    simulation.run_until_restarted("+n2").await;
+    simulation.change(|world| world.epoch += 1);
+    assert_eq!(simulation.finish().await, UpgradePhase::Failed);
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!((simulation.phase(), simulation.restarts().as_str()), (UpgradePhase::Failed, "+n1 +n2"));
+    assert!(simulation.record().header.failure.contains("restored"));
+}

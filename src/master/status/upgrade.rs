@@ -1,0 +1,175 @@
+//! Describes an upgrade for people and for monitoring: its status, its part of `cluster status`, and its gauge.
+
+use std::collections::BTreeMap;
+
+use replica::Replica;
+use rpc::pb;
+use rpc::pb::upgrade_status::Phase as WirePhase;
+use state::State;
+
+use crate::storage::upgrade::MachineUpgradeState::{
+    self, Pending, Restarting, Restored, Restoring, RollbackFailed, Skipped, Staged, Upgraded,
+};
+use crate::storage::upgrade::{self as record, UpgradeHeader, UpgradePhase, UpgradeRecord, label};
+
+/// Maximum number of names in one list of a message.
+const MAX_NAMES: usize = 5;
+
+/// Returns the status of an upgrade, with all its machines.
+pub fn status(upgrade: &UpgradeRecord) -> pb::UpgradeStatus {
+    let header = &upgrade.header;
+    let phase = match header.phase {
+        UpgradePhase::Staging => WirePhase::Staging,
+        UpgradePhase::Upgrading => WirePhase::Upgrading,
+        UpgradePhase::RollingBack => WirePhase::RollingBack,
+        UpgradePhase::CleaningUp => WirePhase::CleaningUp,
+        UpgradePhase::Succeeded => WirePhase::Succeeded,
+        UpgradePhase::RolledBack => WirePhase::RolledBack,
+        UpgradePhase::Failed => WirePhase::Failed,
+        UpgradePhase::Dismissed => return pb::UpgradeStatus::default(),
+        UpgradePhase::Unknown => WirePhase::Unknown,
+    };
+    let binaries = header.binaries.iter().map(|binary| pb::UpgradeBinary {
+        sha256: binary.sha256.clone(),
+        size_bytes: binary.size_bytes,
+        architecture: binary.architecture.clone(),
+        version: binary.version.clone(),
+        ..pb::UpgradeBinary::default()
+    });
+    pb::UpgradeStatus {
+        id: header.id.clone(),
+        phase: phase.into(),
+        binaries: binaries.collect(),
+        machines: upgrade.machines.iter().map(Into::into).collect(),
+        summary: summary(upgrade),
+        failure: header.failure.clone(),
+        user: header.user.clone(),
+        started: header.started,
+        finished: header.finished,
+    }
+}
+
+/// Names the build to which an upgrade leads, such as `hactl 0.2.0`.
+pub fn target(header: &UpgradeHeader) -> String {
+    let version = header.binaries.iter().map(|binary| &binary.version).find(|version| !version.is_empty());
+    version.map_or_else(|| "the new binary".to_owned(), |version| format!("hactl {version}"))
+}
+
+/// Describes the current step or the outcome of an upgrade in one line.
+pub fn summary(upgrade: &UpgradeRecord) -> String {
+    let header = &upgrade.header;
+    let target = target(&upgrade.header);
+    let count = |states: &[MachineUpgradeState]| {
+        upgrade.machines.iter().filter(|machine| states.contains(&machine.state)).count()
+    };
+    let done = count(&[Upgraded]);
+    let total = count(&[Pending, Staged, Restarting, Upgraded]);
+    let step = match header.phase {
+        UpgradePhase::Staging => format!("copying {target} to the machines ({} of {total})", count(&[Staged])),
+        UpgradePhase::Upgrading => match upgrade.in_state(Restarting).next() {
+            Some(machine) => format!("upgrading {} ({} of {total})", machine.name, done + 1),
+            None => format!("{done} of {total} machines upgraded"),
+        },
+        UpgradePhase::RollingBack => match upgrade.in_state(Restoring).chain(upgrade.in_state(Restarting)).next() {
+            Some(machine) => format!("rolling back {}", machine.name),
+            None => "rolling back".to_owned(),
+        },
+        UpgradePhase::CleaningUp => "removing the staged files".to_owned(),
+        UpgradePhase::Succeeded if done == 0 => format!("no machine needed an upgrade to {target}"),
+        UpgradePhase::Succeeded => format!("upgraded {done} machine{} to {target}", if done == 1 { "" } else { "s" }),
+        UpgradePhase::RolledBack if count(&[Restored]) == 0 => {
+            format!("the upgrade to {target} stopped before any machine was restarted: {}", header.failure)
+        }
+        UpgradePhase::RolledBack => format!("the upgrade to {target} was rolled back: {}", header.failure),
+        UpgradePhase::Failed | UpgradePhase::Dismissed => {
+            let mut text = format!("the upgrade to {target} failed: {}", header.failure);
+            if count(&[RollbackFailed]) > 0 {
+                let names = names(upgrade.in_state(RollbackFailed).map(|machine| machine.name.as_str()));
+                text.push_str(&format!("; {names} may still run the new binary"));
+            }
+            if upgrade.in_state(RollbackFailed).any(|machine| machine.resumable) {
+                text.push_str("; the rollback continues by itself when the machines are back");
+            }
+            text
+        }
+        UpgradePhase::Unknown => "a later version of hactl has recorded an upgrade; ask a master that runs it".into(),
+    };
+    if header.waiting_for.is_empty() { step } else { format!("{step}: {}", header.waiting_for) }
+}
+
+fn names<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    let names: Vec<&str> = names.collect();
+    match names.split_at_checked(MAX_NAMES) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
+/// Adds a running or failed upgrade, and differences between the machines' versions, to the status of a cluster.
+pub fn add_to_cluster_status(response: &mut pb::ClusterStatusResponse, state: &State) {
+    const REMEDY: &str = "Upgrade again, or dismiss this with `hactl cluster upgrade --cancel`";
+    let upgrade = UpgradeRecord::load(state);
+    if let Some(upgrade) = &upgrade {
+        let summary = summary(upgrade);
+        match upgrade.header.phase {
+            UpgradePhase::Failed => response.problems.push(format!("{summary}. {REMEDY}")),
+            UpgradePhase::RolledBack => response.notices.push(format!("{summary}. {REMEDY}")),
+            UpgradePhase::Succeeded | UpgradePhase::Dismissed => {
+                response.notices.extend(held_state_version(response, upgrade, state.version()));
+            }
+            _ => response.notices.push(format!("an upgrade to {} is running: {summary}", target(&upgrade.header))),
+        }
+        response.upgrade = Some(pb::UpgradeStatus { machines: Vec::new(), ..status(upgrade) });
+    }
+    if !upgrade.is_some_and(|upgrade| upgrade.header.phase.is_running()) {
+        response.notices.extend(version_skew(response));
+    }
+}
+
+/// Explains why the state version is lower than all masters support.
+fn held_state_version(response: &pb::ClusterStatusResponse, upgrade: &UpgradeRecord, current: u32) -> Option<String> {
+    let supported =
+        response.members.iter().filter_map(|member| Some(member.status.as_ref()?.supported_version)).min()?;
+    let is_node = |name: &&str| response.nodes.iter().any(|node| node.name == *name);
+    let skipped = upgrade.in_state(Skipped).map(|machine| machine.name.as_str());
+    let skipped = (supported > current).then(|| names(skipped.filter(is_node))).filter(|names| !names.is_empty())?;
+    Some(format!(
+        "state version {supported} is not enabled until the machines that the last upgrade skipped are upgraded or \
+         deleted: {skipped}"
+    ))
+}
+
+fn version_skew(response: &pb::ClusterStatusResponse) -> Option<String> {
+    // A kubelet reports `v1.36.0+hactl.VERSION`.
+    let nodes = response.nodes.iter().filter_map(|node| Some((&*node.name, node.version.split_once("+hactl.")?.1)));
+    let masters = response.members.iter().filter_map(|member| member.status.as_ref());
+    let machines: BTreeMap<&str, &str> = nodes.chain(masters.map(|own| (&*own.name, &*own.version))).collect();
+    let mut by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (name, version) in machines.into_iter().filter(|(_, version)| !version.is_empty()) {
+        by_version.entry(version).or_default().push(name);
+    }
+    let describe =
+        |(version, machines): (&str, Vec<&str>)| format!("{} on {}", label(version), names(machines.into_iter()));
+    let versions: Vec<String> = by_version.into_iter().take(MAX_NAMES).map(describe).collect();
+    (versions.len() > 1).then(|| {
+        format!("the machines run different versions of hactl ({}); see `hactl cluster upgrade`", versions.join("; "))
+    })
+}
+
+/// Keeps the gauge `hactl_upgrade_state` current. Every master runs this task.
+pub async fn export_gauge(replica: Replica) {
+    loop {
+        let state = replica.local_state();
+        let value = match record::header(&state).map(|header| (header.phase, header.failure.is_empty())) {
+            None | Some((UpgradePhase::Succeeded | UpgradePhase::Dismissed, _)) => 0.0,
+            Some((UpgradePhase::RolledBack, _)) => 3.0,
+            Some((UpgradePhase::Failed, _)) => 4.0,
+            Some((_, true)) => 1.0,
+            Some((_, false)) => 2.0,
+        };
+        metrics::gauge!("hactl_upgrade_state").set(value);
+        let revision = state.revision();
+        drop(state);
+        record::changed(&replica, revision).await;
+    }
+}

@@ -1,0 +1,293 @@
+//! The replicated record of the running or last upgrade: one header, and one record per machine, so that the size of a
+//! step's write does not depend on the number of machines.
+//!
+//! Leadership passes between builds during an upgrade. Every field therefore has a default, unknown fields are written
+//! back unchanged, and a leader leaves a record with an unknown phase or state alone.
+//!
+//! **Invariant:** every write includes the header and is conditional on the header's revision.
+
+use replica::Replica;
+use replica::watch::WatchFilter;
+use rpc::pb;
+use serde::{Deserialize, Serialize};
+use state::{Command, Key, Precondition, Revision, State, StoreTransactionOp};
+
+use crate::storage::records::{self, GROUP};
+
+/// Maximum length of a version or an architecture, in bytes.
+const MAX_LABEL_BYTES: usize = 64;
+
+const HEADERS: &str = "upgrades";
+const MACHINES: &str = "upgrademachines";
+/// Maximum length of a stored message, in bytes. Messages include text from machines.
+const MAX_MESSAGE_BYTES: usize = 1024;
+
+type UnknownFields = serde_json::Map<String, serde_json::Value>;
+
+/// The phase of an upgrade. `UpgradeStatus.Phase` in `upgrade.proto` describes the values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum UpgradePhase {
+    Staging,
+    Upgrading,
+    RollingBack,
+    CleaningUp,
+    Succeeded,
+    RolledBack,
+    Failed,
+    /// An administrator has acknowledged a failed upgrade.
+    Dismissed,
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl UpgradePhase {
+    /// Returns whether the upgrade has yet to end.
+    pub fn is_running(self) -> bool {
+        !matches!(self, Self::Succeeded | Self::RolledBack | Self::Failed | Self::Dismissed)
+    }
+}
+
+/// The state of one machine in an upgrade. `UpgradeMachine.State` in `upgrade.proto` describes the values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MachineUpgradeState {
+    Pending,
+    Staged,
+    Restarting,
+    Upgraded,
+    UpToDate,
+    Skipped,
+    Restoring,
+    Restored,
+    RollbackFailed,
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// The binary to which the machines of one architecture are upgraded.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TargetBinary {
+    /// The SHA-256 checksum, in hexadecimal.
+    pub sha256: String,
+    /// The size of the file.
+    pub size_bytes: u64,
+    /// `amd64` or `arm64`.
+    pub architecture: String,
+    /// The version that the binary states; empty until the caller or a machine has run it.
+    pub version: String,
+    /// The fields that a later build wrote.
+    #[serde(flatten)]
+    pub unknown: UnknownFields,
+}
+
+/// The wire protocol versions that a binary must support to communicate with a set of machines.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WireRequirement {
+    /// The lowest version that any of the machines speaks.
+    pub lowest_spoken: u32,
+    /// The highest version that any of the machines needs.
+    pub highest_needed: u32,
+}
+
+/// The part of an upgrade's record that concerns the whole cluster.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpgradeHeader {
+    /// A random ID, which the agents store with their attempts.
+    pub id: String,
+    /// The cluster epoch in which the upgrade started. It differs after a restore or recovery.
+    pub epoch: u64,
+    /// The number of writes of the record. It makes each write change the header, and therefore its revision.
+    pub sequence: u64,
+    /// The current phase.
+    pub phase: UpgradePhase,
+    /// One binary per architecture.
+    pub binaries: Vec<TargetBinary>,
+    /// The wire protocol versions of the machines when the upgrade started.
+    pub wire: WireRequirement,
+    /// The condition for which the leader is waiting; empty if there is none.
+    pub waiting_for: String,
+    /// The reason for the rollback; empty if there is none.
+    pub failure: String,
+    /// The user who started the upgrade.
+    pub user: String,
+    /// The start time, in Unix seconds.
+    pub started: i64,
+    /// The end time, in Unix seconds; 0 while the upgrade runs.
+    pub finished: i64,
+    /// The fields that a later build wrote.
+    #[serde(flatten)]
+    pub unknown: UnknownFields,
+}
+
+/// One machine's part in an upgrade.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MachineUpgradeRecord {
+    /// The machine's name, which is also the name of the record.
+    pub name: String,
+    /// The machine's position in the order of the upgrade.
+    pub position: usize,
+    /// Whether the machine is a master.
+    pub master: bool,
+    /// Whether the machine is a node.
+    pub node: bool,
+    /// `amd64` or `arm64`; empty if the machine did not respond.
+    pub architecture: String,
+    /// The version that the machine ran before the upgrade.
+    pub from_version: String,
+    /// The machine's progress.
+    pub state: MachineUpgradeState,
+    /// The reason why the machine is skipped or was not rolled back.
+    pub detail: String,
+    /// Whether the administrator named the machine with `--skip`. Such a master may be down while others restart.
+    pub skip_requested: bool,
+    /// The ID of the upgraded process that the leader saw last.
+    pub instance: u64,
+    /// The number of restarts that the leader has seen since it confirmed the new binary.
+    pub restarts: u32,
+    /// Whether a failed rollback is resumed when it becomes possible.
+    pub resumable: bool,
+    /// Whether the leader has finished removing the machine's staged files.
+    pub cleaned: bool,
+    /// The fields that a later build wrote.
+    #[serde(flatten)]
+    pub unknown: UnknownFields,
+}
+
+impl MachineUpgradeRecord {
+    /// Returns a copy of this record with another state and detail.
+    pub fn with_state(&self, state: MachineUpgradeState, detail: &str) -> Self {
+        Self { state, detail: bounded(detail), ..self.clone() }
+    }
+}
+
+/// The complete record of an upgrade.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct UpgradeRecord {
+    /// The part that concerns the whole cluster.
+    pub header: UpgradeHeader,
+    /// The machines, in the order of the upgrade.
+    pub machines: Vec<MachineUpgradeRecord>,
+}
+
+impl UpgradeRecord {
+    /// Reads the running or last upgrade, if there is one.
+    pub fn load(state: &State) -> Option<Self> {
+        let header = header(state)?;
+        let mut machines = Vec::new();
+        for (key, record) in state.list(GROUP, MACHINES, None) {
+            machines.push(MachineUpgradeRecord { name: key.name.clone(), ..records::spec(record).unwrap_or_default() });
+        }
+        machines.sort_by_key(|machine| machine.position);
+        Some(Self { header, machines })
+    }
+
+    /// Returns the machines that are in a state, in the order of the upgrade.
+    pub fn in_state(&self, state: MachineUpgradeState) -> impl DoubleEndedIterator<Item = &MachineUpgradeRecord> {
+        self.machines.iter().filter(move |machine| machine.state == state)
+    }
+
+    /// Returns the binary to which a machine is upgraded.
+    pub fn binary_for(&self, machine: &MachineUpgradeRecord) -> Option<&TargetBinary> {
+        self.header.binaries.iter().find(|binary| binary.architecture == machine.architecture)
+    }
+
+    /// Returns the command that replaces the record of an earlier upgrade in `state` with this one.
+    pub fn start_command(&self, state: &State, now: jiff::Timestamp) -> Command {
+        let names: std::collections::BTreeSet<&str> = self.machines.iter().map(|machine| &*machine.name).collect();
+        let mut command = update_command(state, &self.header, &self.machines, now);
+        let stale = state.list(GROUP, MACHINES, None).filter(|(key, _)| !names.contains(key.name.as_str()));
+        command.ops.extend(stale.map(|(key, _)| StoreTransactionOp::delete(key.clone())));
+        command
+    }
+}
+
+fn header_key() -> Key {
+    Key::new(GROUP, HEADERS, "", "current")
+}
+
+/// Reads the header of the running or last upgrade. One that cannot be parsed has the phase `Unknown`.
+pub fn header(state: &State) -> Option<UpgradeHeader> {
+    state.get(&header_key()).map(|record| records::spec(record).unwrap_or_default())
+}
+
+/// Returns the revision of the last write of the record, or 0 if there has been no upgrade.
+pub fn revision(state: &State) -> Revision {
+    state.get(&header_key()).map_or(0, |record| record.revision)
+}
+
+/// Returns the precondition that the record is still as it is in `state`.
+pub fn unchanged(state: &State) -> Precondition {
+    match revision(state) {
+        0 => Precondition::absent(header_key()),
+        revision => Precondition::revision(header_key(), revision),
+    }
+}
+
+/// Returns whether an upgrade forbids raising the state version, because masters may return to their previous binary.
+pub fn holds_state_version(state: &State) -> bool {
+    header(state).is_some_and(|header| !matches!(header.phase, UpgradePhase::Succeeded | UpgradePhase::Dismissed))
+}
+
+/// Returns the command that writes the header and some machines, unless the record has changed since `state`.
+pub fn update_command(
+    state: &State,
+    header: &UpgradeHeader,
+    machines: &[MachineUpgradeRecord],
+    now: jiff::Timestamp,
+) -> Command {
+    let header = UpgradeHeader { sequence: header.sequence.wrapping_add(1), ..header.clone() };
+    let mut command = records::command(vec![unchanged(state)], records::put(header_key(), &header, false, now), now);
+    command.ops.extend(machines.iter().map(|machine| {
+        StoreTransactionOp::put(records::put(Key::new(GROUP, MACHINES, "", &machine.name), machine, false, now))
+    }));
+    command
+}
+
+/// Waits until the record is written after the revision `after`. It may return early.
+pub async fn changed(replica: &Replica, after: Revision) {
+    if let Err(error) = replica.watch(WatchFilter::resource(GROUP, HEADERS), after).next().await {
+        tracing::debug!(%error, "the watch of the upgrade record fell behind");
+    }
+}
+
+/// Returns a message as one line of limited length.
+pub fn bounded(message: &str) -> String {
+    message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)].replace(char::is_control, " ")
+}
+
+impl From<&MachineUpgradeRecord> for pb::UpgradeMachine {
+    fn from(machine: &MachineUpgradeRecord) -> Self {
+        use pb::upgrade_machine::State as Wire;
+        let state = match machine.state {
+            MachineUpgradeState::Pending => Wire::Pending,
+            MachineUpgradeState::Staged => Wire::Staged,
+            MachineUpgradeState::Restarting => Wire::Restarting,
+            MachineUpgradeState::Upgraded => Wire::Upgraded,
+            MachineUpgradeState::UpToDate => Wire::UpToDate,
+            MachineUpgradeState::Skipped => Wire::Skipped,
+            MachineUpgradeState::Restoring => Wire::Restoring,
+            MachineUpgradeState::Restored => Wire::Restored,
+            MachineUpgradeState::RollbackFailed => Wire::RollbackFailed,
+            MachineUpgradeState::Unknown => Wire::Unknown,
+        };
+        Self {
+            name: machine.name.clone(),
+            master: machine.master,
+            node: machine.node,
+            architecture: machine.architecture.clone(),
+            from_version: machine.from_version.clone(),
+            state: state.into(),
+            detail: machine.detail.clone(),
+        }
+    }
+}
+
+/// Returns a version or an architecture from outside as one short line.
+pub fn label(text: &str) -> String {
+    bounded(&text[..text.floor_char_boundary(MAX_LABEL_BYTES)])
+}
