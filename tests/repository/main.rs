@@ -5,4 +5,6 @@
 mod documentation;
 mod features;
 mod generated;
+mod imports;
+mod modules;
 mod source;

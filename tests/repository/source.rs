@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::documentation::files;
 
-fn root() -> &'static Path {
+pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
@@ -34,7 +34,7 @@ fn all_sources() -> Vec<PathBuf> {
 }
 
 /// The workspace crates on which each crate may depend, besides `problem`.
-const MAY_IMPORT: &[(&str, &[&str])] = &[
+pub const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("problem", &[]),
     ("base", &[]),
     ("objects", &[]),
