@@ -253,7 +253,7 @@ start_unit() {
         say "hactl.service is not running. Start it with \`systemctl start hactl\`."
     elif $1; then
         systemctl restart hactl.service || fail "hactl is installed but does not restart; see \`journalctl -u hactl\`"
-        say "Restarted hactl. Before the next machine, wait until \`hactl cluster status --strict\` succeeds on a master."
+        say "Restarted hactl. Before the next machine, wait until \`hactl cluster status\` on a master lists no new problem."
     fi
 }
 

@@ -27,6 +27,7 @@ pub mod scenarios;
 mod scheduler;
 mod sequence;
 pub mod stability;
+mod status;
 mod suite;
 mod targets;
 mod trials;

@@ -210,7 +210,7 @@ impl SimControlPlane {
                 let exchanged = reporting.exchange_pings(&cluster, id, &replica, results);
                 tokio::time::timeout(RPC_TIMEOUT, exchanged).map(|targets| targets.ok().flatten().unwrap_or_default())
             };
-            let health = Registry::<master::Problem>::default();
+            let health = Registry::<master::Check>::default();
             let tasks = Tasks::new(&shutdown, &health);
             master::health::spawn(&tasks, &consensus, &health, &leader.progress);
             tasks.essential("health-watcher", health.run_watcher());

@@ -8,6 +8,7 @@ pub mod backoff;
 pub mod clock_step;
 pub mod command;
 pub mod dial;
+pub mod disk_latency;
 pub mod error;
 pub mod fs;
 pub mod health;

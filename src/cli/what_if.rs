@@ -21,7 +21,7 @@ const OUTCOME_COLUMN: usize = 3;
 /// Predict what would happen if a machine or a zone failed; changes nothing
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  # Show whether quorum holds, which pods move where, and which Services and volume data are lost
+  # Show whether quorum holds, which pods move where, and which sites, Services and volume data are lost
   hactl what-if node/worker-1
 
   # The same for all machines whose label topology.kubernetes.io/zone is eu-west-1a
@@ -105,7 +105,7 @@ async fn fetch(access: &KubeconfigFlags, target: &FailureTarget) -> Result<Value
     Err(first_error.unwrap_or_else(|| anyhow!("the kubeconfig names no server")))
 }
 
-/// Formats a report: the quorum, the pods, the Services, the claims, the notes, and a verdict.
+/// Formats a report: the quorum, the sites, the pods, the Services, the claims, the notes, and a verdict.
 fn render(report: &WhatIfReport) -> String {
     let (named, others) = report.failed_nodes.split_at(report.failed_nodes.len().min(MAX_NAMED_NODES));
     let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
@@ -124,6 +124,10 @@ fn render(report: &WhatIfReport) -> String {
             "  Data:   {claims} would be lost if the disks never return; see docs/volume-backup.md\n"
         ));
     }
+    if report.affected_sites() > 0 {
+        text.push_str(&format!("  Sites:  {} would go down or be interrupted\n", report.affected_sites()));
+    }
+    text.push_str(&render_sites(report));
     text.push_str(&render_pods(report));
     if !report.services.is_empty() {
         let mut rows = vec![["SERVICE", "ENDPOINTS NOW", "AFTER THE FAILURE"].map(str::to_owned).to_vec()];
@@ -159,6 +163,25 @@ fn describe_quorum(quorum: &QuorumPrediction) -> String {
     }
     if quorum.holds {
         text.push_str(&format!("; further master failures tolerated: {failures_tolerated}"));
+    }
+    text
+}
+
+fn render_sites(report: &WhatIfReport) -> String {
+    if report.sites.is_empty() {
+        return String::new();
+    }
+    let mut rows = vec![["SITE", "DEFINED BY", "SERVICES", "AFTER THE FAILURE"].map(str::to_owned).to_vec()];
+    for site in &report.sites {
+        let extent = if site.partial { "partly " } else { "" };
+        let outcome = if site.recovers { "interrupted" } else { "down" };
+        let after = format!("{extent}{outcome}");
+        rows.push(vec![site.hosts.join(","), site.subject.to_string(), site.services.join(","), after]);
+    }
+
+    let mut text = format!("\n{}", table(&rows));
+    if report.omitted_sites > 0 {
+        text.push_str(&format!("... and {}\n", pluralize(report.omitted_sites, "more site")));
     }
     text
 }
@@ -231,6 +254,8 @@ mod tests {
 
     #[test]
     fn a_report_is_rendered_without_control_characters() {
+        let site = json!({"hosts": ["web.example"], "subject": {"kind": "Ingress", "namespace": "n", "name": "www"},
+            "services": ["n/web"], "partial": true, "recovers": true});
         let report = json!({
             "target": "node/a", "failedNodes": ["a"], "counts": {"Moves": 2, "DoesNotFit": 1}, "omittedPods": 1,
             "quorum": {"holds": true, "voters": 3, "required": 2, "remaining": 2, "lostMasters": ["a"],
@@ -243,7 +268,7 @@ mod tests {
             ],
             "services": [{"namespace": "n", "name": "web", "endpoints": 1, "recovers": true}],
             "claims": [{"namespace": "n", "name": "data", "volume": "v", "node": "a", "capacity": "1Gi"}],
-            "omittedClaims": 2,
+            "omittedClaims": 2, "sites": [site], "omittedSites": 1,
             "notes": ["A\u{7}note."],
         });
         let text = render(&serde_json::from_value(report).expect("a report"));
@@ -257,6 +282,9 @@ mod tests {
             "n/web - a Moves b 10s -",
             "... and 1 more pod with no worse outcome",
             "[1] No room.",
+            "Sites: 2 would go down or be interrupted",
+            "web.example ingress n/www n/web partly interrupted",
+            "... and 1 more site",
             "n/web 1 none until a pod has moved",
             "Data: 3 claims would be lost if the disks never return; see docs/volume-backup.md",
             "n/data a 1Gi v",

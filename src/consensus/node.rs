@@ -12,6 +12,7 @@ use futures::future::BoxFuture;
 use openraft::SnapshotPolicy;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use parking_lot::Mutex;
+use problem::Problem;
 use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use replica::hub::WatchNotificationHub;
@@ -612,8 +613,8 @@ impl RaftMemberHandle {
 
     /// Returns the reason why this member rejects writes: its disk is full, or the storage failed and has not been
     /// reopened yet.
-    pub fn disk_problem(&self) -> Option<String> {
-        self.supervisor.storage_error().or_else(|| self.supervisor.disk.full_reason())
+    pub fn disk_problem(&self) -> Option<Problem> {
+        self.supervisor.storage_error().or_else(|| self.supervisor.disk.full_problem())
     }
 
     /// Returns whether the free disk space is below the configured reserve.
@@ -632,7 +633,7 @@ impl RaftMemberHandle {
     }
 
     /// Returns the reason and the remedy if this member is quarantined.
-    pub fn quarantined(&self) -> Option<String> {
+    pub fn quarantined(&self) -> Option<Problem> {
         self.supervisor.quarantined()
     }
 
@@ -642,14 +643,17 @@ impl RaftMemberHandle {
     pub async fn quarantine(&self, reason: &str) {
         let inner = self.supervisor.current();
         if self.supervisor.quarantined().is_none() {
+            let problem = quarantine::problem(&inner.data_dir, &inner.member, reason);
             let marked = inner.clone();
             let reason = reason.to_owned();
             let executor = marked.storage.executor();
             let marked = executor
                 .call(move || quarantine::mark(marked.storage.as_ref(), &marked.data_dir, &marked.member, &reason));
-            let Ok(reason) = marked.await else { return };
+            if marked.await.is_err() {
+                return;
+            }
             // If two calls race, the first reason is kept.
-            let _ = self.supervisor.published.quarantined.set(format!("is quarantined: {reason}"));
+            let _ = self.supervisor.published.quarantined.set(problem);
             metrics::gauge!("hactl_state_quarantined").set(1.0);
         }
         inner.raft.runtime_config().elect(false);
@@ -733,7 +737,7 @@ impl RaftInstance {
     /// Returns the reason why this member rejects proposals: it is quarantined or rolled back, or its disk is full.
     pub(crate) fn rejection_reason(&self) -> Option<String> {
         let reason = self.published.quarantined.get().cloned().or_else(|| self.rollback.problem());
-        let reason = reason.or_else(|| self.disk.full_reason())?;
+        let reason = reason.or_else(|| self.disk.full_problem())?;
         Some(format!("member {} {reason}", self.id))
     }
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use problem::{Code, Problem};
 use rand::rngs::StdRng;
 use replica::hub::WatchNotificationHub;
 use replica::{Backend, Leadership, Term};
@@ -66,7 +67,7 @@ base::thread_safe! {
         pub disk: Arc<DiskMonitor>,
         leadership: watch::Receiver<Leadership>,
         /// The reason why the storage is currently closed.
-        storage_error: Mutex<Option<String>>,
+        storage_error: Mutex<Option<Problem>>,
         /// The reason why the storage will never be reopened.
         fatal_error: watch::Sender<Option<String>>,
         stopping: watch::Sender<bool>,
@@ -116,22 +117,22 @@ impl RaftSupervisor {
     }
 
     /// Returns the reason why the storage is closed, if it is.
-    pub fn storage_error(&self) -> Option<String> {
+    pub fn storage_error(&self) -> Option<Problem> {
         self.storage_error.lock().clone()
     }
 
     /// Returns the reason and the remedy if this member is quarantined.
-    pub fn quarantined(&self) -> Option<String> {
+    pub fn quarantined(&self) -> Option<Problem> {
         self.published.quarantined.get().cloned()
     }
 
-    fn set_storage_error(&self, storage_error: Option<String>) {
+    fn set_storage_error(&self, storage_error: Option<Problem>) {
         metrics::gauge!("hactl_disk_failed").set(f64::from(u8::from(storage_error.is_some())));
         *self.storage_error.lock() = storage_error;
     }
 
     fn set_fatal_error(&self, reason: &Error) {
-        self.set_storage_error(Some(reason.to_string()));
+        self.set_storage_error(Some(stopped_problem(reason)));
         self.fatal_error.send_replace(Some(reason.to_string()));
     }
 
@@ -159,6 +160,17 @@ impl RaftSupervisor {
     }
 }
 
+/// Returns the problem of a member whose Raft instance has stopped.
+pub(crate) fn stopped_problem(reason: &dyn std::fmt::Display) -> Problem {
+    let remedy = "Read its log with `journalctl -u hactl` on its machine";
+    Problem::new(Code::MasterNotServing, format!("has stopped replicating: {reason}"), remedy)
+}
+
+fn failed_disk_problem(message: String) -> Problem {
+    let remedy = "Check the device and the kernel log (`dmesg`); the master recovers when the disk does";
+    Problem::new(Code::DiskFailed, message, remedy)
+}
+
 /// Quarantines the member if `error` reports corruption, and returns the error with the remedy added.
 async fn quarantine_if_corrupt(context: &RaftMemberContext, error: Error) -> Error {
     let Error::Corrupt(reason) = error else { return error };
@@ -181,14 +193,12 @@ async fn reopen_on_failure(supervisor: Arc<RaftSupervisor>, context: RaftMemberC
         }
         if let Some(reason) = supervisor.published.unsupported_version.get() {
             tracing::error!("{reason}");
-            supervisor.set_storage_error(Some(reason.clone()));
+            supervisor.set_storage_error(Some(stopped_problem(reason)));
             supervisor.fatal_error.send_replace(Some(reason.clone()));
             return;
         }
         tracing::error!("{reason}; closing and reopening the storage");
-        supervisor.set_storage_error(Some(format!(
-            "cannot write to its disk, and recovers when the disk does. Check the device and the kernel log: {reason}"
-        )));
+        supervisor.set_storage_error(Some(failed_disk_problem(format!("cannot write to its disk: {reason}"))));
         {
             let _opening = supervisor.opening.lock().await;
             let inner = supervisor.current();
@@ -231,7 +241,7 @@ async fn reopen_on_failure(supervisor: Arc<RaftSupervisor>, context: RaftMemberC
                 }
                 Err(error) => {
                     tracing::error!("failed to reopen the storage: {error}; retrying");
-                    supervisor.set_storage_error(Some(format!("cannot open its disk: {error}; retrying")));
+                    supervisor.set_storage_error(Some(failed_disk_problem(format!("cannot open its disk: {error}"))));
                 }
             }
         }

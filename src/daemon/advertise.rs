@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use kubelet::interfaces::InterfaceAddresses;
 use objects::ip::IpFamily;
+use problem::{Code, Problem};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -371,14 +372,15 @@ impl HostAddressWatcher {
         &mut self,
         (api, peer): &(String, String),
         record: &AdvertisedAddressRecord,
-    ) -> Result<Option<String>> {
+    ) -> Result<Option<Problem>> {
         let replacement = self.replacement.take();
         let missing_polls = std::mem::take(&mut self.missing_polls);
         let Some(address) = master::host(api).parse::<IpAddr>().ok().filter(|address| !address.is_loopback()) else {
             return Ok(None);
         };
         if address.is_ipv6() && self.ipv6_listener.is_none() {
-            return Ok(Some(format!("advertises {api}, but listens on IPv4 only: restart hactl there")));
+            let message = format!("advertises {api}, but listens on IPv4 only");
+            return Ok(Some(Problem::new(Code::AddressUnusable, message, "Run `systemctl restart hactl` there")));
         }
         let machine = kubelet::machine_id(&self.data_dir).context("failed to read this machine's ID")?;
         let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
@@ -421,7 +423,7 @@ impl HostAddressWatcher {
         family: IpFamily,
         polls: u32,
         interfaces: &InterfaceAddresses,
-    ) -> Option<String> {
+    ) -> Option<Problem> {
         let known = self.master.borrow().problem.clone();
         if polls % POLLS_PER_PROBE != STABLE_POLLS {
             return known;
@@ -431,9 +433,10 @@ impl HostAddressWatcher {
             return None;
         }
         let own = interfaces.default_address(family).map_or("HOST".to_owned(), |address| address.to_string());
-        let problem = format!(
-            "advertises {api}, which is not an address of its machine and does not respond: give the machine that \
-             address again, or run `hactl cluster set-address --advertise {own}` there"
+        let problem = Problem::new(
+            Code::AddressUnusable,
+            format!("advertises {api}, which is not an address of its machine and does not respond"),
+            format!("Give the machine that address again, or run `hactl cluster set-address --advertise {own}` there"),
         );
         if known.as_ref() != Some(&problem) {
             tracing::error!("this master {problem}");

@@ -163,7 +163,6 @@ pub fn lifetimes(settings: &ResolvedSettings) -> Result<rpc::pki::CertificateLif
 fn store_limits(settings: &ResolvedSettings) -> Result<master::StoreLimits> {
     let limits = master::StoreLimits {
         disk_reserve: settings.disk_reserve,
-        disk_slow: settings.disk_slow_threshold,
         log_entries: settings.raft_log_entries,
         history: settings.history_retention,
         history_bytes: settings.history_bytes,

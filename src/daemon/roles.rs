@@ -71,7 +71,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
 
     // The node reports the problems of the process, because it may outlive the master. Without one, the master does.
     let link = Arc::<ProxyLink>::default();
-    let master_health = Registry::<master::Problem>::default();
+    let master_health = Registry::<master::Check>::default();
     let tasks = match installation.node {
         Some(_) => start_tasks(data_dir, &link.problems),
         None => start_tasks(data_dir, &master_health),
@@ -118,7 +118,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
             ..node_config(data_dir, installation, role, &settings)
         };
         spawn_cloud_agent(&tasks, &settings, &config)?;
-        spawn_node_monitoring(&tasks, data_dir.to_owned(), link.clone());
+        spawn_node_monitoring(&tasks, data_dir.to_owned(), config.node_name.clone(), link.clone());
 
         let proxy = proxy::run(proxy_config(data_dir, installation, role), link, shutdown.clone());
         roles.spawn(async move { proxy.await.context("the proxy stopped") });
@@ -177,8 +177,8 @@ fn spawn_cloud_agent(tasks: &Supervisor, settings: &ResolvedSettings, node: &kub
     Ok(())
 }
 
-fn spawn_node_monitoring(tasks: &Supervisor, data_dir: PathBuf, link: Arc<ProxyLink>) {
-    tasks.restarting("doctor-report", move || node_report::keep_writing(data_dir.clone(), link.clone()));
+fn spawn_node_monitoring(tasks: &Supervisor, data_dir: PathBuf, name: String, link: Arc<ProxyLink>) {
+    tasks.restarting("doctor-report", move || node_report::keep_writing(data_dir.clone(), name.clone(), link.clone()));
 
     // The upkeep limits the recorder's memory while nobody scrapes it.
     if let Some(recorder) = master::install_metrics() {

@@ -68,7 +68,7 @@ pub struct Report {
     pub responses: Vec<Responses>,
     /// Problems to log and to record as Events.
     #[prost(message, repeated, tag = "4")]
-    pub problems: Vec<pb::Problem>,
+    pub problems: Vec<pb::ProxyWarning>,
     /// The IP addresses of the pods that seem slow to respond.
     #[prost(string, repeated, tag = "5")]
     pub hints: Vec<String>,

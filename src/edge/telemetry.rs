@@ -49,7 +49,7 @@ impl Telemetry {
         let key = (about.to_owned(), reason);
         if recent.len() < MAX_RECENT_PROBLEMS && !recent.contains_key(&key) {
             recent.insert(key, Instant::now());
-            self.report.lock().problems.push(pb::Problem { about: about.into(), reason: reason.into(), message });
+            self.report.lock().problems.push(pb::ProxyWarning { about: about.into(), reason: reason.into(), message });
         }
     }
 
@@ -57,7 +57,7 @@ impl Telemetry {
     pub fn misconfigured(&self, route: String, message: String) {
         let problems = &mut self.report.lock().problems;
         if problems.len() < MAX_RECENT_PROBLEMS {
-            problems.push(pb::Problem { about: route, reason: "NotServed".into(), message });
+            problems.push(pb::ProxyWarning { about: route, reason: "NotServed".into(), message });
         }
     }
 

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use problem::Problem;
 use rpc::pb::MemberInfo;
 use serde::{Deserialize, Serialize};
 
@@ -37,9 +38,8 @@ pub struct AddressChanges {
     pub advertised: Option<(String, String)>,
     /// The time at which the master's address last changed, possibly before this start, in Unix seconds.
     pub changed_at: Option<i64>,
-    /// The message for `cluster status` if the advertised address does not reach this master. It follows the master's
-    /// name.
-    pub problem: Option<String>,
+    /// Set if the advertised address does not reach this master. The message follows the master's name.
+    pub problem: Option<Problem>,
     /// The IPv6 addresses of the machine on which the API listens. The API serving certificate includes them.
     pub ipv6_addresses: Vec<IpAddr>,
 }
@@ -138,7 +138,7 @@ pub struct Config {
     /// The agent of this machine, which other masters may call; `None` in a simulation.
     pub agent: Option<std::sync::Arc<dyn rpc::machine::MachineAgent>>,
     /// The conditions that this master shows in the status. The process that runs it may add its own.
-    pub health: base::health::Registry<crate::Problem>,
+    pub health: base::health::Registry<crate::Check>,
 }
 
 impl Config {

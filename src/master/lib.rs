@@ -23,6 +23,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
 
 mod aggregation;
+mod check;
 mod clock;
 mod config;
 mod controllers;
@@ -35,7 +36,6 @@ mod network;
 mod oidc;
 mod operations;
 mod peers;
-mod problem;
 pub mod quarantine;
 mod run;
 pub mod sessions;
@@ -43,6 +43,7 @@ pub mod snapshot;
 mod startup;
 
 pub use apiserver::ApiServerLimits;
+pub use check::Check;
 pub use config::{
     AcmeConfig, AddressChanges, AuditLogConfig, BootstrapFile, Config, ConsoleClient, ListenerConnectionLimits,
     ManifestFolderConfig, OidcConfig, RaftTimeoutConfig, host, shell_word,
@@ -60,7 +61,6 @@ pub use operations::backup::auto::check_name as check_snapshot_name;
 pub use operations::upgrade::versions::StateVersionUpgrader;
 pub use peers::port_probe::connect as probe_tcp;
 pub use pki::trust::{RenewalOptions, renew_offline};
-pub use problem::Problem;
 pub use run::run;
 pub use server::metrics::{
     install as install_metrics, render as render_process_metrics, render_node_metrics, run_upkeep as run_metrics_upkeep,

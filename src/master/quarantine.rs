@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use base::task;
 use control::object::{quarantine::list, query};
+use objects::ServedKindSet;
 use objects::quarantine::{self, Quarantine};
+use problem::{Code, Problem, Subject};
 use state::{Key, State};
 
 /// Maximum number of quarantined objects that the status names. The rest are counted.
@@ -48,18 +50,20 @@ pub(crate) async fn crash_log_for_peer(data_dir: &Path) -> String {
     })
 }
 
-/// Describes the quarantined objects that exist in `state`, one message each.
-pub(crate) fn problems(state: &State) -> Vec<String> {
+/// Describes the quarantined objects that exist in `state`, one problem each.
+pub(crate) fn problems(state: &State) -> Vec<Problem> {
     let keys = list(state);
     let quarantine = quarantine::snapshot();
     let mut problems = Vec::from_iter(keys.iter().take(MAX_NAMED_OBJECTS).map(|key| describe(state, key, &quarantine)));
-    if keys.len() > MAX_NAMED_OBJECTS {
-        problems.push(format!("{} more objects are quarantined", keys.len() - MAX_NAMED_OBJECTS));
+    if let Some(next) = keys.iter().nth(MAX_NAMED_OBJECTS) {
+        let message = format!("{} more objects are quarantined, beginning with {next}", keys.len() - MAX_NAMED_OBJECTS);
+        let remedy = "Resolve the others, and the status names these";
+        problems.push(Problem::new(Code::ObjectQuarantined, message, remedy).about(subject(next)));
     }
     problems
 }
 
-fn describe(state: &State, key: &Key, quarantine: &Quarantine) -> String {
+fn describe(state: &State, key: &Key, quarantine: &Quarantine) -> Problem {
     let delete = kubectl("delete", key);
     let controller = controller_of(state, key);
     let covers_all = |controller: &Key| {
@@ -71,23 +75,31 @@ fn describe(state: &State, key: &Key, quarantine: &Quarantine) -> String {
     if let Some(controller) = controller
         && covers_all(controller)
     {
-        let remedy = match controller_of(state, controller) {
+        let repair = match controller_of(state, controller) {
             Some(owner) if query::is_builtin(owner, "deployments") => {
                 format!("correct {owner} or run `{}`", kubectl("rollout restart", owner))
             }
             _ => "replace that controller".to_owned(),
         };
-        return format!(
+        let message = format!(
             "{key} is quarantined like every present and future object of {controller}, because two of them have \
-             crashed hactl: {remedy}, and only then run `{delete}`; read {GUIDE} first"
+             crashed hactl"
         );
+        let remedy = format!("Read {GUIDE} first. Then {repair}, and only then run `{delete}`");
+        return Problem::new(Code::ObjectQuarantined, message, remedy).about(subject(key));
     }
 
     let origin = controller.map(|controller| format!(" (created by {controller})")).unwrap_or_default();
-    format!(
-        "{key}{origin} is quarantined, because processing it has crashed hactl: `{delete}` removes it at once; read \
-         {GUIDE} first"
-    )
+    let message = format!("{key}{origin} is quarantined, because processing it has crashed hactl");
+    let remedy = format!("Read {GUIDE} first; `{delete}` removes it at once");
+    Problem::new(Code::ObjectQuarantined, message, remedy).about(subject(key))
+}
+
+/// The resource stands for the kind of a custom object, because a quarantined object must not be parsed.
+fn subject(key: &Key) -> Subject {
+    let builtin = ServedKindSet::builtin().by_resource(&key.group, &key.resource);
+    let kind = builtin.map_or(&key.resource, |builtin| &builtin.kind);
+    Subject::object(kind, &key.namespace, &key.name)
 }
 
 fn controller_of<'a>(state: &'a State, key: &Key) -> Option<&'a Key> {
@@ -131,10 +143,12 @@ mod tests {
         let mut quarantine = Quarantine { objects: ["p".to_owned()].into(), controllers: [].into() };
 
         let alone = describe(&state, &pod, &quarantine);
-        assert!(alone.contains("`kubectl delete pods/web-1-x -n a` removes it at once"), "{alone}");
+        assert_eq!(alone.code, Code::ObjectQuarantined);
+        assert_eq!(alone.subject, Subject::object("Pod", "a", "web-1-x"));
+        assert!(alone.remedy.contains("`kubectl delete pods/web-1-x -n a` removes it at once"), "{alone}");
 
         quarantine.controllers.insert(("r".into(), "a".into()));
-        let with_all = describe(&state, &pod, &quarantine);
+        let with_all = describe(&state, &pod, &quarantine).remedy;
         assert!(with_all.contains("`kubectl rollout restart deployments.apps/web -n a`, and only then"), "{with_all}");
     }
 }

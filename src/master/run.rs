@@ -19,6 +19,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::aggregation::{availability, front_proxy};
+use crate::check::Check;
 use crate::controllers::{cloud_controller, token_secrets};
 use crate::leader::{LeaderContext, Task};
 use crate::membership::fence::{self, Fence};
@@ -27,7 +28,6 @@ use crate::operations::rotation::Rotations;
 use crate::operations::upgrade::UpgradeDriver;
 use crate::operations::upgrade::versions::StateVersionUpgrader;
 use crate::operations::{backup, manifests};
-use crate::problem::Problem;
 use crate::server::audit::FileAuditLog;
 use crate::startup::handlers;
 use crate::startup::identity::Identity;
@@ -321,7 +321,7 @@ fn spawn_storage_checks(
     tasks: &Supervisor,
     store: &Store,
     services: &Services,
-    health: &Registry<Problem>,
+    health: &Registry<Check>,
     serving: &CancellationToken,
 ) {
     let checker = hash_check::Checker {
@@ -339,7 +339,7 @@ fn spawn_snapshots(
     config: &Arc<Config>,
     store: &Store,
     operations: &Operations,
-    health: &Registry<Problem>,
+    health: &Registry<Check>,
 ) {
     let Some(schedule) = config.automatic_snapshots.clone() else { return };
 
@@ -373,7 +373,7 @@ fn spawn_manifests(
     config: &Config,
     store: &Store,
     api: axum::Router,
-    health: &Registry<Problem>,
+    health: &Registry<Check>,
     serving: &CancellationToken,
 ) {
     let Some(folder) = config.manifests.clone() else { return };

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use problem::{Code, Problem};
 use rpc::link::{PodNetworkSettings, ProxyLink};
-use rpc::node_problems::NodeProblemType;
+use rpc::node_problems::NodeCheck;
 use tokio::sync::watch::Sender;
 
 use crate::Error;
@@ -32,9 +33,10 @@ pub fn publish_secondary_error(link: &ProxyLink, error: Option<Error>) {
     match &error {
         Some(error) => {
             let message = format!("its new pods get only an IPv4 address: {error}");
-            conditions.raise(NodeProblemType::PodNetwork, "IPv6Unavailable", message);
+            let remedy = "Enable IPv6 on the machine, with an MTU of at least 1280 for pods";
+            conditions.raise(NodeCheck::PodNetwork, Problem::new(Code::IPv6Unavailable, message, remedy));
         }
-        None => conditions.clear(NodeProblemType::PodNetwork),
+        None => conditions.clear(NodeCheck::PodNetwork),
     }
 
     link.secondary_error.send_if_modified(|current| {

@@ -11,8 +11,9 @@ use base::error::BoxError;
 use base::health::Registry;
 use base::task::{Failure, Tasks};
 use objects::ip::IpFamily;
+use problem::{Code, Problem};
 use rpc::link::{PodNetworkSettings, ProxyLink};
-use rpc::node_problems::NodeProblemType;
+use rpc::node_problems::NodeCheck;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -233,10 +234,11 @@ async fn report_secondary_rules(link: Arc<ProxyLink>) {
     results.mark_changed();
     while results.changed().await.is_ok() {
         if matches!(*results.borrow(), Some(Err(_))) {
-            let message = "its new pods get only an IPv4 address; its RulesNotApplied Events say why";
-            conditions.raise(NodeProblemType::PodNetwork, "IPv6Unavailable", message);
+            let message = "its new pods get only an IPv4 address, because the IPv6 rules cannot be applied";
+            let remedy = "Find the cause with `kubectl get events -A --field-selector reason=RulesNotApplied`";
+            conditions.raise(NodeCheck::PodNetwork, Problem::new(Code::IPv6Unavailable, message, remedy));
         } else {
-            conditions.clear(NodeProblemType::PodNetwork);
+            conditions.clear(NodeCheck::PodNetwork);
         }
     }
 }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use objects::ip::{IpFamily, PerFamily};
+use problem::{Code, Problem};
 
 use crate::digest::digest;
 use crate::feed::network_state::{NetworkState, node_subnet};
@@ -193,7 +194,7 @@ pub fn plan(config: &NodeNetworkConfig, view: &NetworkState, own: &Machine, netw
 /// Describes the first of the machine's other routes, given as interface and destination, that lies in a range of the
 /// cluster. A Docker network or a VPN may add one at any time. A wider route does no harm, because the cluster's own
 /// take precedence.
-pub fn overlap<'a>(config: &NodeNetworkConfig, mut routes: impl Iterator<Item = (&'a str, IpNet)>) -> Option<String> {
+pub fn overlap<'a>(config: &NodeNetworkConfig, mut routes: impl Iterator<Item = (&'a str, IpNet)>) -> Option<Problem> {
     routes.find_map(|(interface, network)| {
         let (setting, range) = if config.services.contains(&network) {
             ("service-cluster-ip-range", config.services)
@@ -202,10 +203,11 @@ pub fn overlap<'a>(config: &NodeNetworkConfig, mut routes: impl Iterator<Item = 
         } else {
             return None;
         };
-        Some(format!(
-            "{network} on the interface {interface} lies in {setting} {range}, so traffic for those addresses may go to the wrong \
-             place: remove that network or route, or move it to another range"
-        ))
+        let message = format!(
+            "{network} on the interface {interface} lies in {setting} {range}, so traffic for those addresses may go \
+             to the wrong place"
+        );
+        Some(Problem::new(Code::NetworkOverlap, message, "Remove that network or route, or move it to another range"))
     })
 }
 

@@ -23,8 +23,9 @@ use http::{Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use imbl::ordmap::DiffItem;
 use objects::ip::IpFamily;
+use problem::{Code, Problem};
 use rpc::link::{HostPortClaims, ProxyLink};
-use rpc::node_problems::NodeProblemType;
+use rpc::node_problems::NodeCheck;
 use rpc::pb::{self, Builtin, Protocol, feed_item::Item};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
@@ -261,19 +262,22 @@ impl PortTracker {
         // With an address of its own, the Ingress proxy does not depend on the node's ports.
         let service = self.view.service(INGRESS_SERVICE).filter(|service| service.balanced_ips.is_empty());
         let Some(service) = service.filter(|_| !self.yielded.is_empty()) else {
-            problems.clear(NodeProblemType::IngressPort);
+            problems.clear(NodeCheck::IngressPort);
             return;
         };
         let is_https =
             |number: &u16| service.ports.iter().any(|port| port.name == "https" && port.port == u32::from(*number));
-        // The ingress controller reads the reason.
-        let reason = if self.yielded.keys().all(is_https) { "HTTPSPortInUse" } else { "HTTPPortInUse" };
+        // The ingress controller reads the code.
+        let code = if self.yielded.keys().all(is_https) { Code::HTTPSPortInUse } else { Code::HTTPPortInUse };
         let numbers = Vec::from_iter(self.yielded.keys().map(ToString::to_string)).join(" and ");
         let message = format!(
-            "Ingresses of the class hactl are not served on port {numbers}, which a pod, a Service or a program uses: free the port, \
-             give the Ingresses another class, set load-balancer-pool, or change the ports of the Service {INGRESS_SERVICE}"
+            "Ingresses of the class hactl are not served on port {numbers}, which a pod, a Service or a program uses"
         );
-        problems.raise(NodeProblemType::IngressPort, reason, message);
+        let remedy = format!(
+            "Free the port, give the Ingresses another class, set load-balancer-pool, or change the ports of the \
+             Service {INGRESS_SERVICE}"
+        );
+        problems.raise(NodeCheck::IngressPort, Problem::new(code, message, remedy));
     }
 
     fn desired_ports(&self, name: &str) -> Vec<ServiceHostPort> {

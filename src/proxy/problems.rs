@@ -22,12 +22,12 @@ const MAX_PER_NAMESPACE: usize = 64;
 #[derive(Clone)]
 pub struct ProxyProblemReporter {
     reported: Arc<Mutex<BTreeMap<String, Instant>>>,
-    sender: mpsc::Sender<pb::Problem>,
+    sender: mpsc::Sender<pb::ProxyWarning>,
 }
 
 impl ProxyProblemReporter {
     /// Creates a reporter, and the receiver from which its problems are sent to a master.
-    pub fn new() -> (Self, mpsc::Receiver<pb::Problem>) {
+    pub fn new() -> (Self, mpsc::Receiver<pb::ProxyWarning>) {
         let (up, problems) = mpsc::channel(MAX_PROBLEMS);
         (Self { reported: Arc::default(), sender: up }, problems)
     }
@@ -46,7 +46,7 @@ impl ProxyProblemReporter {
             reported.insert(key, Instant::now());
             tracing::warn!(about, reason, "{message}");
             // If the queue is full, only the Event is lost; the problem has been logged.
-            let _ = self.sender.try_send(pb::Problem { about: about.into(), reason: reason.into(), message });
+            let _ = self.sender.try_send(pb::ProxyWarning { about: about.into(), reason: reason.into(), message });
         }
     }
 }

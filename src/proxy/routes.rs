@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::health::Progress;
 use objects::ip::IpFamily;
 use rpc::link::ProxyLink;
-use rpc::node_problems::{NodeProblemType, watch_loop};
+use rpc::node_problems::{NodeCheck, watch_loop};
 use tokio::sync::watch;
 
 use crate::channels::{publish, publish_secondary_error};
@@ -59,8 +59,8 @@ pub async fn run(mut channels: Channels, mut mesh: PodRouteReconciler, mut chang
             channels.problems.report("", "PodNetworkIncomplete", why);
         }
         match &mesh.overlap {
-            Some(message) => conditions.raise(NodeProblemType::NetworkOverlap, "RangeInUse", message.clone()),
-            None => conditions.clear(NodeProblemType::NetworkOverlap),
+            Some(problem) => conditions.raise(NodeCheck::NetworkOverlap, problem.clone()),
+            None => conditions.clear(NodeCheck::NetworkOverlap),
         }
         drop(pending);
 

@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let here = std::env::var("CARGO_MANIFEST_DIR")?;
     let root = Path::new(&here).join("../../proto");
     let files = [
+        "hactl/v1/problem.proto",
         "hactl/v1/raft.proto",
         "hactl/v1/stream.proto",
         "hactl/v1/machine.proto",

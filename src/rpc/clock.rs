@@ -12,8 +12,8 @@ const MAX_OFFSET_MS: u64 = 5_000;
 pub const EARLIEST_PLAUSIBLE_TIME: i64 = 1_767_225_600;
 
 /// The text that explains the consequences of clock skew and how to fix it, for use in messages.
-pub const ADVICE: &str = "certificates, tokens and timestamps depend on the time. Synchronize the clocks of all machines \
-                          (`timedatectl set-ntp true`, and open UDP port 123 to the time servers)";
+pub const ADVICE: &str = "Synchronize the clocks of all machines (`timedatectl set-ntp true`, and open UDP port 123 to \
+                          the time servers), because certificates, tokens and timestamps depend on the time";
 
 /// The milliseconds by which one clock is at least ahead of another. It is negative if the clock is behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

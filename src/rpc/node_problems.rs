@@ -1,48 +1,29 @@
-//! The problems that a node reports about itself. Each is a Node condition, as with Kubernetes' node-problem-detector.
+//! The problems that a node reports about itself.
 //!
-//! The kubelet and the proxy raise and clear them here. The kubelet writes the conditions and their Events, and
-//! `hactl cluster status` prints those that are True.
+//! The kubelet and the proxy raise and clear them here. The kubelet sends them whole in an annotation of the Node, and
+//! summarizes them in Node conditions whose reasons are their codes, as with Kubernetes' node-problem-detector.
 //!
-//! **Invariant:** only `Disk`, `Runtime` and `Loop` can make the node not Ready. `Clock` makes the scheduler prefer
-//! other nodes. The other conditions only inform: no taint, eviction or route depends on them.
+//! **Invariant:** only the checks `Disk`, `Runtime` and `Loop` can make the node not Ready. `Clock` makes the scheduler
+//! prefer other nodes, and `IngressPort` withdraws the node from Ingresses. No taint or route depends on the others.
 
 use std::time::Duration;
 
 use base::health::{self, Progress, Stall};
+use problem::{Code, Problem, node};
 
-macro_rules! problem_types {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// The type of a Node condition that hactl owns. One task raises and clears each type.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum NodeProblemType {
-            $($(#[$doc])* $name,)*
-        }
-
-        impl NodeProblemType {
-            /// All types.
-            pub const ALL: &[Self] = &[$(Self::$name,)*];
-
-            /// Returns the `type` of the condition, which ends in `Problem`.
-            pub fn condition(self) -> &'static str {
-                match self {
-                    $(Self::$name => concat!(stringify!($name), "Problem"),)*
-                }
-            }
-        }
-    };
-}
-
-problem_types! {
+/// A check of a node, described by what it finds. One task raises and clears the problems of each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NodeCheck {
     /// Pods do not reach the pods of other nodes.
     PodNetwork,
     /// Small packets pass between pods, but full-size ones do not.
-    MTU,
+    Mtu,
     /// Pods do not reach the cluster's DNS.
-    DNS,
+    Dns,
     /// The upstream name servers do not answer the queries of pods.
-    UpstreamDNS,
+    UpstreamDns,
     /// Pods do not reach the API through the `kubernetes` Service.
-    APIAccess,
+    Api,
     /// Pods do not reach other pods through a ClusterIP.
     Service,
     /// The node does not reach some of the masters.
@@ -54,9 +35,9 @@ problem_types! {
     /// The node has no address at which other machines can reach it.
     Address,
     /// The probe that checks the pod network cannot run.
-    NetworkCheck,
-    /// Pods do not work correctly with the configuration of the node's Docker Engine.
-    DockerConfiguration,
+    Probe,
+    /// Pods do not work correctly with the configuration of the container runtime.
+    RuntimeConfiguration,
     /// A pod or a program has a port of the built-in Ingress. The node's address is left out of the Ingresses' status.
     IngressPort,
     /// The process that serves Ingresses keeps failing.
@@ -79,19 +60,43 @@ problem_types! {
     Task,
 }
 
-impl health::Kind for NodeProblemType {
+impl NodeCheck {
+    /// Returns the type of the Node condition that is True while this check has a problem.
+    pub fn condition(self) -> &'static str {
+        match self {
+            Self::PodNetwork
+            | Self::Mtu
+            | Self::Service
+            | Self::Conntrack
+            | Self::Address
+            | Self::Probe
+            | Self::Firewall
+            | Self::NetworkOverlap => node::POD_NETWORK,
+            Self::Dns | Self::UpstreamDns => node::DNS,
+            Self::Api | Self::MasterConnection => node::MASTER_CONNECTION,
+            Self::IngressPort | Self::Ingress => node::INGRESS,
+            Self::Clock => node::CLOCK,
+            Self::Disk | Self::Volume => node::DISK,
+            Self::Runtime | Self::RuntimeConfiguration => node::RUNTIME,
+            Self::Loop | Self::Quarantine | Self::Task => node::TASK,
+        }
+    }
+}
+
+impl health::Kind for NodeCheck {
     const TASK: Self = Self::Task;
 }
 
 /// A handle to the problems of one node. Clones share them.
-pub type NodeProblemRegistry = health::Registry<NodeProblemType>;
+pub type NodeProblemRegistry = health::Registry<NodeCheck>;
 
 /// Watches the loop of the task `name`, which is wedged if one of its rounds takes longer than `limit`.
 ///
 /// The node is then not Ready and hactl may be restarted, so `limit` must exceed the timeouts within a round.
 pub fn watch_loop(problems: &NodeProblemRegistry, name: &str, limit: Duration) -> Progress {
     let rounds = Progress::default();
-    let message = format!("the loop {name} of hactl does not advance; restart hactl (systemctl restart hactl)");
-    problems.watch(name, &rounds, Stall { limit, kind: NodeProblemType::Loop, reason: "LoopStalled", message });
+    let message = format!("the loop {name} of hactl does not advance");
+    let problem = Problem::new(Code::LoopStalled, message, "Run `systemctl restart hactl` on that machine");
+    problems.watch(name, &rounds, Stall { limit, kind: NodeCheck::Loop, problem });
     rounds
 }

@@ -111,7 +111,7 @@ fn crate_dependencies_follow_the_layering() {
 
 #[test]
 fn pure_crates_depend_on_no_runtime_or_randomness() {
-    for name in ["objects", "routing", "state", "control"] {
+    for name in ["problem", "objects", "routing", "state", "control"] {
         let dependencies = dependencies(&root().join("src").join(name).join("Cargo.toml"));
         for banned in ["tokio", "rand", "tonic", "reqwest"] {
             assert!(!dependencies.contains(banned), "{name} is pure and must not use {banned}");

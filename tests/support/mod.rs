@@ -4,6 +4,7 @@
 
 pub mod bench;
 pub mod shared;
+pub mod status;
 pub mod tools;
 
 use std::path::{Path, PathBuf};
@@ -146,6 +147,11 @@ impl LocalTestCluster {
 
     pub fn status(&self) -> Value {
         serde_json::from_str(&self.ok(&["local", "status", "-o", "json"])).expect("status is JSON")
+    }
+
+    /// Returns the problems that `hactl cluster status` reports, and expects the cluster to have a leader.
+    pub fn cluster_status(&self) -> status::Status {
+        status::Status::parse(&self.ok(&["cluster", "status", "-o", "json"])).expect("a status")
     }
 
     pub fn masters(&self) -> Vec<String> {

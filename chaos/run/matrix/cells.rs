@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lab::Direction::{Inbound, Outbound};
 use lab::Fault;
+use problem::Code;
 
 /// The longest pause between two writes of a client of a healthy master.
 pub const WRITE_LIMIT: Duration = Duration::from_secs(5);
@@ -43,8 +44,10 @@ pub enum Visitors {
 pub struct Row {
     pub(super) name: &'static str,
     pub(super) fault: Fault,
-    /// What the status must say beside the machine's name, in lower case.
-    pub(super) cause: &'static str,
+    /// The code that the status must report if the victim is a master; see [`Cell::code`].
+    code: Code,
+    /// What that problem's message or remedy must contain, in lower case.
+    pub(super) fact: &'static str,
     pub(super) visitors: Visitors,
 }
 
@@ -55,26 +58,26 @@ impl Row {
     }
 }
 
-const fn row(name: &'static str, fault: Fault, cause: &'static str, visitors: Visitors) -> Row {
-    Row { name, fault, cause, visitors }
+const fn row(name: &'static str, fault: Fault, code: Code, fact: &'static str, visitors: Visitors) -> Row {
+    Row { name, fault, code, fact, visitors }
 }
 
 const ROWS: &[Row] = &[
-    row("disk-hung", Fault::StallDisk, "disk", Visitors::Unaffected),
-    row("disk-slow", Fault::SlowDisk(3000), "disk", Visitors::Unaffected),
-    row("disk-read-only", Fault::ReadOnlyDisk, "read-only", Visitors::Unaffected),
-    row("disk-full", Fault::FullDisk(0), "disk", Visitors::Recover(30)),
-    row("disk-rolled-back", Fault::RollBackDisk, "rolled back", Visitors::Recover(30)),
-    row("frozen", Fault::Freeze, "is frozen.", Visitors::Recover(2)),
-    row("runtime-hung", Fault::StallRuntime, "runtime", Visitors::Unaffected),
-    row("clock-ahead", Fault::ShiftClock(24 * HOUR_MS), "clock", Visitors::Unaffected),
-    row("clock-behind", Fault::ShiftClock(-24 * HOUR_MS), "clock", Visitors::Unaffected),
-    row("6443-in", Fault::BlockPort(Inbound, 6443), "6443", Visitors::Unaffected),
-    row("6443-out", Fault::BlockPort(Outbound, 6443), "6443", Visitors::Unaffected),
-    row("6444-in", Fault::BlockPort(Inbound, 6444), "6444", Visitors::Unaffected),
-    row("6444-out", Fault::BlockPort(Outbound, 6444), "6444", Visitors::Unaffected),
-    row("8472-in", Fault::BlockPort(Inbound, 8472), "8472", Visitors::Recover(2)),
-    row("8472-out", Fault::BlockPort(Outbound, 8472), "8472", Visitors::Recover(2)),
+    row("disk-hung", Fault::StallDisk, Code::DiskStalled, "disk", Visitors::Unaffected),
+    row("disk-slow", Fault::SlowDisk(3000), Code::DiskSlow, "disk", Visitors::Unaffected),
+    row("disk-read-only", Fault::ReadOnlyDisk, Code::DiskFailed, "read-only", Visitors::Unaffected),
+    row("disk-full", Fault::FullDisk(0), Code::DiskFull, "disk", Visitors::Recover(30)),
+    row("disk-rolled-back", Fault::RollBackDisk, Code::MasterRolledBack, "rolled back", Visitors::Recover(30)),
+    row("frozen", Fault::Freeze, Code::NodeUnreachable, "the machine is frozen.", Visitors::Recover(2)),
+    row("runtime-hung", Fault::StallRuntime, Code::RuntimeStalled, "runtime", Visitors::Unaffected),
+    row("clock-ahead", Fault::ShiftClock(24 * HOUR_MS), Code::ClockSkew, "clock", Visitors::Unaffected),
+    row("clock-behind", Fault::ShiftClock(-24 * HOUR_MS), Code::ClockSkew, "clock", Visitors::Unaffected),
+    row("6443-in", Fault::BlockPort(Inbound, 6443), Code::MasterPortClosed, "6443", Visitors::Unaffected),
+    row("6443-out", Fault::BlockPort(Outbound, 6443), Code::MasterPortClosed, "6443", Visitors::Unaffected),
+    row("6444-in", Fault::BlockPort(Inbound, 6444), Code::MasterPortClosed, "6444", Visitors::Unaffected),
+    row("6444-out", Fault::BlockPort(Outbound, 6444), Code::MasterCutOff, "6444", Visitors::Unaffected),
+    row("8472-in", Fault::BlockPort(Inbound, 8472), Code::TunnelBlocked, "8472", Visitors::Recover(2)),
+    row("8472-out", Fault::BlockPort(Outbound, 8472), Code::TunnelBlocked, "8472", Visitors::Recover(2)),
 ];
 
 /// One fault on one victim. It is displayed as its name, such as `leader/disk-hung`.
@@ -82,6 +85,17 @@ const ROWS: &[Row] = &[
 pub struct Cell {
     pub(super) victim: Victim,
     pub(super) row: Row,
+}
+
+impl Cell {
+    /// Returns the code that the status must report.
+    pub(super) fn code(&self) -> Code {
+        match (self.victim, self.row.fault) {
+            (Victim::Node, Fault::FullDisk(_)) => Code::DiskPressure,
+            (Victim::Node, Fault::BlockPort(Outbound, 6443)) => Code::NodeUnreachable,
+            _ => self.row.code,
+        }
+    }
 }
 
 impl std::fmt::Display for Cell {

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lab::Fault;
+use problem::Code;
 
 use super::load::Load;
 use crate::run::trials::cluster::{Cluster, MASTERS, OBSERVER, VICTIM_NODE};
@@ -30,7 +31,7 @@ pub async fn run(cluster: &Cluster) -> Result<()> {
     let began = Instant::now();
     while began.elapsed() < DURATION {
         let mut problems = cluster.status().await?.problems;
-        problems.retain(|problem| !problem.contains("has a slow disk"));
+        problems.retain(|entry| entry.flatten().any(|problem| problem.code != Code::DiskSlow));
         ensure!(problems.is_empty(), "false alarm after {:.0?}: {problems:#?}", began.elapsed());
         tokio::time::sleep(CHECK_INTERVAL).await;
     }

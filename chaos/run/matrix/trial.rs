@@ -3,12 +3,15 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lab::{Fault, Machine};
+use lab::{Direction, Fault, Machine};
+use parking_lot::Mutex;
+use problem::{Code, Problem};
 
 use super::cells::{Cell, POD_LIMIT, STATUS_LIMIT, Victim, Visitors, WRITE_LIMIT};
 use super::load::Load;
+use crate::run::status::Status;
 use crate::run::targets::blocking;
-use crate::run::trials::cluster::{Cluster, OBSERVER, Placement, Status, VICTIM_MASTER, VICTIM_NODE};
+use crate::run::trials::cluster::{Cluster, OBSERVER, Placement, VICTIM_MASTER, VICTIM_NODE};
 use crate::run::trials::seconds;
 use crate::run::wait::{eventually, measure, within};
 
@@ -27,11 +30,12 @@ pub async fn run(cluster: &Cluster, cell: Cell) -> Result<()> {
     let victim = if cell.victim == Victim::Node { VICTIM_NODE } else { VICTIM_MASTER };
     let load = prepare(cluster, cell, victim).await.context("failed to prepare")?;
 
+    let last_codes = Mutex::new(String::new());
     let began = Instant::now();
     cluster.inject(victim, cell.row.fault).await?;
     let (pod, status, ()) = tokio::join!(
         start_pod(cluster, "during", Placement::Preferred(victim), began, POD_LIMIT),
-        measure(Instant::now(), STATUS_LIMIT, async || check_status(cluster, cell, victim).await),
+        measure(Instant::now(), STATUS_LIMIT, async || check_status(cluster, cell, victim, &last_codes).await),
         tokio::time::sleep(MIN_FAULT_DURATION),
     );
     let visits = check_visitors(&load, cell.row.visitors, began).await;
@@ -75,20 +79,52 @@ async fn prepare(cluster: &Cluster, cell: Cell, victim: &str) -> Result<Load> {
     Ok(load)
 }
 
-async fn check_status(cluster: &Cluster, cell: Cell, victim: &str) -> Result<()> {
-    let Status { mut problems, notices, .. } = cluster.status().await?;
+/// Fails unless the status has the cell's code. Prints all its codes if they differ from `last_codes`.
+async fn check_status(cluster: &Cluster, cell: Cell, victim: &str, last_codes: &Mutex<String>) -> Result<()> {
+    let mut status = cluster.status().await?;
+    let codes = status.codes();
+    if *last_codes.lock() != codes {
+        eprintln!("{cell}: codes: {codes}");
+        *last_codes.lock() = codes;
+    }
+
     if cell.row.fault == Fault::RollBackDisk {
         // A node without volumes has lost nothing, and a master may have caught up before anyone asks.
         if cell.victim == Victim::Node {
             return cluster.check_healthy().await;
         }
-        problems.extend(notices);
+        status.problems.append(&mut status.notices);
     }
 
-    let names_both = |problem: &&String| problem.contains(victim) && problem.to_lowercase().contains(cell.row.cause);
-    let problem = problems.iter().find(names_both).with_context(|| format!("{problems:#?}"))?;
-    eprintln!("{cell}: {problem}");
+    // A probe cannot tell which end drops its packets, so the subject is the master that the victim cannot reach.
+    let is_sender = cell.victim != Victim::Node && cell.row.fault == Fault::BlockPort(Direction::Outbound, 6443);
+    let machine = if is_sender { OBSERVER } else { victim };
+    let problem = status.find(cell.code(), machine, cell.row.fact)?;
+    ensure!(names(problem, victim), "{victim} is not named: {problem:#?}");
+    if cell.row.fault == Fault::Freeze {
+        check_one_entry(&status, cell, victim)?;
+    }
+    eprintln!("{cell}: {} {}: {problem}", problem.code, problem.subject);
     Ok(())
+}
+
+/// Fails unless all that the status says about a dead machine, in both of its roles, is one entry.
+fn check_one_entry(status: &Status, cell: Cell, victim: &str) -> Result<()> {
+    if cell.victim != Victim::Node {
+        status.find(Code::MasterUnreachable, victim, "6444")?;
+    }
+
+    let entries = status.problems.iter().filter(|entry| entry.flatten().any(|problem| names(problem, victim)));
+    let codes = Vec::from_iter(entries.map(|entry| entry.code));
+    ensure!(codes == [cell.code()], "the entries about {victim} are {codes:?}: {:#?}", status.problems);
+    Ok(())
+}
+
+/// Returns whether `machine` is the subject of `problem`, or a word of its message or remedy.
+fn names(problem: &Problem, machine: &str) -> bool {
+    let text = problem.to_string();
+    let mut words = text.split(|character: char| !character.is_alphanumeric());
+    problem.subject.machine() == Some(machine) || words.any(|word| word == machine)
 }
 
 /// Waits until the visitors have recovered, and describes their last failure.

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use problem::Code;
 
 use super::cluster::StabilityTestCluster;
 use super::record::{ContainerStartEvent, PodRole, PowerOffObservations, micros, now};
 use crate::run::history::Micros;
+use crate::run::status::{STATUS_SCRIPT, Status};
 use crate::run::targets::Target as _;
 use crate::run::targets::systemd::MACHINES;
 use crate::run::wait::eventually;
@@ -62,8 +64,8 @@ impl TimeLimits {
         })
         .await?;
         tokio::time::sleep(self.wait).await;
-        let command = advice(cluster, &format!("hactl why {WAITING_POD}")).await?;
-        let in_status = advice(cluster, "hactl cluster status").await?;
+        let command = advice_of_why(cluster).await?;
+        let in_status = advice_of_status(cluster).await?;
         ensure!(command == in_status, "`hactl why` prints `{command}`, but `hactl cluster status` `{in_status}`");
         record.released = Some(now());
         cluster.lab.workstation(&command).await?;
@@ -92,19 +94,31 @@ async fn place_stateful_pods(cluster: &StabilityTestCluster) -> Result<()> {
     cluster.await_healthy().await
 }
 
-/// Waits until `command` prints how to release the waiting pod, which either it or its output must name. Returns the
-/// printed command.
-async fn advice(cluster: &StabilityTestCluster, command: &str) -> Result<String> {
-    let (printed, advice) = eventually(&format!("`{command}` says how to release {WAITING_POD}"), async || {
-        // Both commands may report a problem through their exit code.
-        let printed = cluster.lab.shell(SURVIVORS[0], &format!("{command} 2>&1 || true")).await?;
-        let advice = taint_command(&printed).filter(|_| command.contains(WAITING_POD) || printed.contains(WAITING_POD));
-        let advice = advice.with_context(|| format!("it prints: {printed}"))?;
-        Ok((printed, advice))
+/// Waits until `hactl why` prints the command that releases the waiting pod, and returns it.
+async fn advice_of_why(cluster: &StabilityTestCluster) -> Result<String> {
+    eventually(&format!("`hactl why` says how to release {WAITING_POD}"), async || {
+        // It may report a problem through its exit code.
+        let printed = cluster.lab.shell(SURVIVORS[0], &format!("hactl why {WAITING_POD} 2>&1 || true")).await?;
+        let advice = taint_command(&printed).with_context(|| format!("it prints: {printed}"))?;
+        eprintln!("$ hactl why {WAITING_POD}\n{printed}");
+        Ok(advice)
     })
-    .await?;
-    eprintln!("$ {command}\n{printed}");
-    Ok(advice)
+    .await
+}
+
+/// Waits until the status lists the waiting pod below the dead machine, and returns the command of its remedy.
+async fn advice_of_status(cluster: &StabilityTestCluster) -> Result<String> {
+    eventually(&format!("the status says how to release {WAITING_POD}"), async || {
+        let status = Status::parse(&cluster.lab.shell(SURVIVORS[0], STATUS_SCRIPT).await?)?;
+        let machine = status.find(Code::NodeUnreachable, VICTIM, "off or disconnected")?;
+        let blocked = status.find(Code::FailoverBlocked, VICTIM, WAITING_POD)?;
+        ensure!(machine.consequences.contains(blocked), "they are separate entries: {}", status.codes());
+
+        let advice = taint_command(&blocked.remedy).with_context(|| format!("it says: {blocked}"))?;
+        eprintln!("status: {}\n{blocked}", status.codes());
+        Ok(advice)
+    })
+    .await
 }
 
 /// Returns the first `kubectl taint node NAME TAINT` command in a text.

@@ -8,11 +8,11 @@ use anyhow::{Context, Result, ensure};
 use control::object::json::text;
 use http::Method;
 use lab::{Backend, Disk, Fault, Lab, Role, Spec, Topology};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::run::clients::{ApiClient, ApiClients};
 use crate::run::observe;
+use crate::run::status::{STATUS_SCRIPT, Status};
 use crate::run::targets::{TargetMachine, blocking, create_lab};
 use crate::run::wait::eventually;
 
@@ -26,15 +26,6 @@ pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 pub const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 pub const PODS: &str = "/api/v1/namespaces/default/pods";
-
-/// The part of `hactl cluster status -o json` that the checks use.
-#[derive(Debug, Deserialize)]
-pub struct Status {
-    pub leader: Option<String>,
-    pub members: Vec<Value>,
-    pub problems: Vec<String>,
-    pub notices: Vec<String>,
-}
 
 /// Whether a Deployment's pod may run on another node than the given one.
 #[derive(Clone, Copy)]
@@ -183,12 +174,10 @@ impl Cluster {
     }
 
     pub async fn status(&self) -> Result<Status> {
-        // The command also prints the status when it fails for want of a leader.
-        let printed = self.sh(OBSERVER, "hactl cluster status -o json || true").await?;
-        serde_json::from_str(&printed).context("`hactl cluster status` printed no status")
+        Status::parse(&self.sh(OBSERVER, STATUS_SCRIPT).await?)
     }
 
-    /// Fails unless the status has no problem, and all masters vote and accept a write.
+    /// Fails unless the status has no problem, not even of an application, and all masters vote and accept a write.
     pub async fn check_healthy(&self) -> Result<()> {
         let status = self.status().await?;
         ensure!(status.problems.is_empty(), "{:#?}", status.problems);

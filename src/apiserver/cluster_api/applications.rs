@@ -6,10 +6,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use control::auth::authorizer::{AuthorizationAttributes, UserIdentity};
-use control::diagnosis::{Entry, RequestRate, Severity, WORKLOAD_RESOURCES};
+use control::diagnosis::{self, Entry, RequestRate, WORKLOAD_RESOURCES};
 use control::network::gateway;
+use control::what_if::WhatIfReport;
+use problem::{Problem, Severity};
 use serde::Serialize;
+use state::Key;
 
+use super::why;
 use crate::context::ApiServer;
 use crate::request::query::QueryParams;
 
@@ -30,6 +34,13 @@ const REVEALED: [(&str, &[(&str, &str)]); 9] = [
     ("horizontalpodautoscalers", &[("autoscaling", "horizontalpodautoscalers")]),
 ];
 
+/// Iterates over the groups and resources that a user must be able to list to see the diagnosis of `resource`.
+pub(super) fn revealed_by(resource: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
+    let own = REVEALED.into_iter().filter(move |(of, _)| *of == resource).flat_map(|(_, revealed)| revealed).copied();
+    let itself = WORKLOAD_RESOURCES.into_iter().chain([("", "nodes")]).filter(move |(_, of)| *of == resource);
+    [("", "pods"), ("", "events")].into_iter().chain(own).chain(itself)
+}
+
 /// See `docs/reference/cluster-api.md`.
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -41,19 +52,21 @@ pub(super) struct Document {
     traffic: RequestRate,
     items: Vec<Entry>,
     omitted: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    problems: Option<Vec<Problem>>,
 }
 
 /// What one user may list.
-struct Visibility<'a> {
+pub(super) struct Visibility<'a> {
     server: &'a ApiServer,
     user: &'a UserIdentity,
     /// The decisions so far, by namespace and resource.
-    decisions: BTreeMap<(&'a str, &'a str), bool>,
+    decisions: BTreeMap<(String, &'static str), bool>,
 }
 
-impl<'a> Visibility<'a> {
-    fn may_list(&mut self, namespace: &'a str, group: &str, resource: &'a str) -> bool {
-        *self.decisions.entry((namespace, resource)).or_insert_with(|| {
+impl Visibility<'_> {
+    fn may_list(&mut self, namespace: &str, group: &str, resource: &'static str) -> bool {
+        *self.decisions.entry((namespace.to_owned(), resource)).or_insert_with(|| {
             let attributes = AuthorizationAttributes {
                 group: group.into(),
                 namespace: namespace.into(),
@@ -64,26 +77,40 @@ impl<'a> Visibility<'a> {
     }
 
     /// Returns whether the user may see the entries of a resource. The empty namespace stands for all.
-    fn shows(&mut self, namespace: &'a str, resource: &str) -> bool {
-        let own = REVEALED.iter().filter(|(of, _)| *of == resource).flat_map(|(_, revealed)| *revealed);
-        let workload = WORKLOAD_RESOURCES.iter().filter(|(_, of)| *of == resource);
-        let mut revealed = [("", "pods"), ("", "events")].iter().chain(own).chain(workload);
-        revealed
+    pub fn shows(&mut self, namespace: &str, resource: &str) -> bool {
+        revealed_by(resource)
             .all(|(group, resource)| self.may_list("", group, resource) || self.may_list(namespace, group, resource))
     }
 
-    fn shows_workloads(&mut self, namespace: &'a str) -> bool {
+    fn shows_workloads(&mut self, namespace: &str) -> bool {
         WORKLOAD_RESOURCES.iter().all(|(_, resource)| self.shows(namespace, resource))
     }
 
     /// Returns whether the user sees another entry that reports the same failure.
-    fn is_covered(&mut self, entry: &'a Entry) -> bool {
+    fn is_covered(&mut self, entry: &Entry) -> bool {
         match entry.covered_by {
             Some("pods") => self.shows_workloads(&entry.namespace),
             Some(other) => self.shows(&entry.namespace, other),
             None => false,
         }
     }
+}
+
+/// Removes the sites whose Ingress, route or Service the user may not list.
+pub(super) fn redact_sites(server: &ApiServer, user: &UserIdentity, report: &mut WhatIfReport) {
+    let mut visibility = Visibility { server, user, decisions: BTreeMap::new() };
+    report.redact_sites(|subject| {
+        let Some(resource) = diagnosis::resource_of(subject) else { return false };
+        let Some(group) = diagnosis::group_of(resource) else { return false };
+        visibility.may_list("", group, resource) || visibility.may_list(&subject.namespace, group, resource)
+    });
+}
+
+/// Returns the key if the parameters name one object. Only a node has no namespace.
+fn single_object(namespace: &str, resource: &str, name: &str) -> Option<Key> {
+    let group = diagnosis::group_of(resource)?;
+    let is_complete = !name.is_empty() && namespace.is_empty() == (resource == "nodes");
+    is_complete.then(|| Key::new(group, resource, namespace, name))
 }
 
 /// Selects the entries for a request. The cost is proportional to the number of all entries.
@@ -100,17 +127,31 @@ pub(super) fn document(
         && REVEALED.iter().all(|(resource, _)| visibility.shows(namespace, resource));
     let mut document = Document { complete, age_seconds: age.as_secs(), ..Document::default() };
 
-    for entry in entries {
+    let on_demand;
+    let mut selected = Vec::from_iter(entries.iter().filter(|entry| {
         let filters = [(namespace, &entry.namespace), (resource, &entry.resource), (name, &entry.name)];
-        let is_selected = filters.iter().all(|(wanted, actual)| wanted.is_empty() || wanted == actual);
-        if !is_selected || !visibility.shows(&entry.namespace, &entry.resource) {
+        filters.iter().all(|(wanted, actual)| wanted.is_empty() || wanted == actual)
+    }));
+    if let Some(key) = single_object(namespace, resource, name) {
+        let state = server.config.replica.local_state();
+        if selected.is_empty() && resource != "nodes" && visibility.shows(namespace, resource) {
+            on_demand = diagnosis::diagnose_object(&state, &key, (server.config.now)().as_millisecond());
+            selected.push(&on_demand);
+        }
+        document.problems = Some(why::problems(&mut visibility, &state, &key, selected.first().copied(), entries));
+    }
+
+    for entry in selected {
+        if !visibility.shows(&entry.namespace, &entry.resource) {
             continue;
         }
 
         if entry.is_workload() {
             document.workloads += 1;
-            document.failing_workloads += usize::from(entry.severity() == Some(Severity::Failing));
-        } else if let Some(rate) = entry.traffic.filter(|_| entry.resource == "services") {
+            document.failing_workloads += usize::from(entry.severity() >= Some(Severity::Degraded));
+        } else if entry.resource == "services"
+            && let Some(rate) = entry.traffic
+        {
             document.traffic.requests += rate.requests;
             document.traffic.errors += rate.errors;
         }

@@ -7,6 +7,7 @@
 
 mod applications;
 pub(crate) mod backend;
+mod why;
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -76,6 +77,7 @@ pub(crate) async fn serve(
             if server.check_permission(user, &list_permission(control::storage::CLAIMS)).is_err() {
                 report.redact_claims();
             }
+            applications::redact_sites(server, user, &mut report);
             let document = serde_json::to_string(&report).map_err(StatusError::internal)?;
             format!("{document}\n").into()
         }

@@ -1,4 +1,4 @@
-//! Exports the raised conditions as a gauge. The reasons are constants, so the number of series is bounded.
+//! Exports the raised problems as a gauge. The codes are constants, so the number of series is bounded.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ impl<K: Kind> Registry<K> {
         // The recorder never forgets a series, so a reason that has cleared must be set to 0.
         let mut counts = BTreeMap::<&'static str, u32>::new();
         loop {
-            for (_, condition) in self.current().iter() {
-                *counts.entry(condition.reason).or_default() += 1;
+            for (_, problem) in self.current().iter() {
+                *counts.entry(problem.code.as_str()).or_default() += 1;
             }
             for (&reason, count) in &mut counts {
                 let raised = std::mem::take(count);

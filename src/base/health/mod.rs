@@ -1,4 +1,4 @@
-//! What is currently wrong with a role. Components raise and clear conditions, and the status reads them.
+//! What is currently wrong with a role. Components raise and clear problems, and the status reads them.
 //! A component that hangs can raise nothing, so [`Registry::watch`] does it from the age of its unfinished work.
 //!
 //! **Invariant:** the registry touches neither disk nor network, so it works when they do not.
@@ -7,42 +7,26 @@ mod gauge;
 mod progress;
 mod watcher;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
+use problem::Problem;
 use tokio::sync::watch;
 
 pub use progress::{Pending, Progress};
 pub use watcher::Stall;
 
-/// Longer messages are truncated, because they are copied into API objects.
-const MAX_MESSAGE_BYTES: usize = 1000;
-
-/// The kinds of condition that a role has, as an enum.
+/// The checks of a role, as an enum. Each raises and clears its own problems.
 pub trait Kind: Copy + Ord + Send + Sync + 'static {
     /// The kind that [`crate::task`] raises when a task fails.
     const TASK: Self;
 }
 
-/// One thing that is wrong.
+/// The problems that are raised at one moment, ordered by kind and subject.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Condition {
-    /// The cause in CamelCase.
-    pub reason: &'static str,
-    /// A description of the cause and of how to fix it, of at most 1000 bytes.
-    pub message: String,
-}
-
-impl Condition {
-    fn new(reason: &'static str, mut message: String) -> Self {
-        message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
-        Self { reason, message }
-    }
-}
-
-/// The conditions that are raised at one moment, ordered by kind and subject.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Conditions<K>(BTreeMap<(K, Arc<str>), Condition>);
+pub struct Conditions<K>(BTreeMap<(K, Arc<str>), Problem>);
 
 impl<K> Default for Conditions<K> {
     fn default() -> Self {
@@ -56,25 +40,23 @@ impl<K: Kind> Conditions<K> {
         self.0.is_empty()
     }
 
-    /// Returns all conditions. A kind occurs once for each of its subjects.
-    pub fn iter(&self) -> impl Iterator<Item = (K, &Condition)> {
-        self.0.iter().map(|((kind, _), condition)| (*kind, condition))
+    /// Returns all problems. A kind occurs once for each of its subjects.
+    pub fn iter(&self) -> impl Iterator<Item = (K, &Problem)> {
+        self.0.iter().map(|((kind, _), problem)| (*kind, problem))
     }
 
-    /// Returns the conditions of `kind`, one for each subject.
-    pub fn of(&self, kind: K) -> impl Iterator<Item = &Condition> {
-        self.iter().filter(move |(other, _)| *other == kind).map(|(_, condition)| condition)
+    /// Returns the problems of `kind`, one for each subject.
+    pub fn of(&self, kind: K) -> impl Iterator<Item = &Problem> {
+        self.iter().filter(move |(other, _)| *other == kind).map(|(_, problem)| problem)
     }
 
-    /// Returns the conditions of `kind` as one: the first reason, and the messages joined by `; `.
-    pub fn get(&self, kind: K) -> Option<Condition> {
-        let reason = self.of(kind).next()?.reason;
-        let messages: Vec<&str> = self.of(kind).map(|condition| condition.message.as_str()).collect();
-        Some(Condition::new(reason, messages.join("; ")))
+    /// Returns the first of the most severe problems of `kind`.
+    pub fn get(&self, kind: K) -> Option<&Problem> {
+        self.of(kind).min_by_key(|problem| Reverse(problem.severity))
     }
 }
 
-/// A handle to the conditions of one role. Clones share them.
+/// A handle to the problems of one role. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Registry<K> {
     conditions: watch::Sender<Conditions<K>>,
@@ -89,30 +71,33 @@ impl<K> Default for Registry<K> {
 }
 
 impl<K: Kind> Registry<K> {
-    /// Returns a handle that raises and clears only the conditions of `subject`, such as one task or one file.
+    /// Returns a handle that raises and clears only the problems of `subject`, such as one task or one file.
     #[must_use]
     pub fn about(&self, subject: &str) -> Self {
         Self { subject: subject.into(), ..self.clone() }
     }
 
-    /// Raises a condition, or replaces it.
+    /// Raises a problem, or replaces it. Its `since` defaults to the time from which its code has been raised.
     ///
     /// Repeating a call notifies nobody. A new message may cause a write and an Event, so it must not contain a counter
     /// or a time. It should not name this machine, because the status groups equal messages.
-    pub fn raise(&self, kind: K, reason: &'static str, message: impl Into<String>) {
-        let condition = Condition::new(reason, message.into());
+    pub fn raise(&self, kind: K, mut problem: Problem) {
         self.conditions.send_if_modified(|raised| {
-            let previous = raised.0.insert((kind, self.subject.clone()), condition.clone());
-            previous != Some(condition)
+            let key = (kind, self.subject.clone());
+            let previous = raised.0.get(&key).filter(|previous| previous.code == problem.code);
+            problem.since = problem.since.or(previous.map_or_else(unix_now, |previous| previous.since));
+            let is_changed = previous != Some(&problem);
+            raised.0.insert(key, problem);
+            is_changed
         });
     }
 
-    /// Clears a condition if it is raised.
+    /// Clears a problem if it is raised.
     pub fn clear(&self, kind: K) {
         self.conditions.send_if_modified(|raised| raised.0.remove(&(kind, self.subject.clone())).is_some());
     }
 
-    /// Returns the current conditions of all subjects.
+    /// Returns the current problems of all subjects.
     pub fn current(&self) -> Conditions<K> {
         self.conditions.borrow().clone()
     }
@@ -123,40 +108,55 @@ impl<K: Kind> Registry<K> {
     }
 }
 
-/// For a process whose only conditions are failed tasks.
+/// Returns the time in Unix seconds, or `None` if the clock is before 1970.
+fn unix_now() -> Option<i64> {
+    i64::try_from(UNIX_EPOCH.elapsed().ok()?.as_secs()).ok()
+}
+
+/// For a process whose only problems are failed tasks.
 impl Kind for () {
     const TASK: Self = ();
 }
 
 #[cfg(test)]
 mod tests {
+    use problem::Code;
+
     use super::*;
+
+    fn fault(code: Code) -> Problem {
+        Problem::new(code, "a fault", "Repair it")
+    }
 
     #[test]
     fn subjects_are_raised_and_cleared_independently() {
         let health = Registry::default();
-        let message = || health.current().get(()).map(|condition| condition.message);
+        let worst = || health.current().get(()).map(|problem| problem.code);
 
-        health.about("a").raise((), "Invalid", "a is invalid");
-        health.about("b").raise((), "Missing", "b is missing");
-        assert_eq!(message().as_deref(), Some("a is invalid; b is missing"));
+        health.about("a").raise((), fault(Code::DiskSlow));
+        health.about("b").raise((), fault(Code::DiskFull));
+        assert_eq!(worst(), Some(Code::DiskFull));
 
-        health.about("a").clear(());
-        assert_eq!(message().as_deref(), Some("b is missing"));
+        health.about("b").clear(());
+        assert_eq!(worst(), Some(Code::DiskSlow));
     }
 
     #[test]
-    fn only_a_change_notifies() {
+    fn only_a_change_notifies_and_only_a_new_code_has_a_new_start() {
         let health = Registry::default();
-        health.raise((), "Full", "the disk is full");
+        let since = || health.current().get(()).unwrap().since;
+        health.raise((), fault(Code::DiskFull).since(7));
         let changes = health.subscribe();
 
-        health.raise((), "Full", "the disk is full");
+        health.raise((), fault(Code::DiskFull));
         health.about("other").clear(());
         assert!(!changes.has_changed().unwrap());
 
-        health.raise((), "Full", "€".repeat(MAX_MESSAGE_BYTES));
+        health.raise((), Problem::new(Code::DiskFull, "another message", "Repair it"));
         assert!(changes.has_changed().unwrap());
-        assert_eq!(health.current().get(()).unwrap().message.len(), 999);
+        assert_eq!(since(), Some(7));
+
+        health.raise((), fault(Code::DiskFailed));
+        assert!(since() > Some(7));
     }
 }

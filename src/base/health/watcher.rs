@@ -1,10 +1,11 @@
-//! Turns the age of unfinished work into conditions.
+//! Turns the age of unfinished work into problems.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use problem::Problem;
 use tokio::time::Instant;
 
 use super::{Kind, Progress, Registry};
@@ -13,27 +14,25 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// After a longer gap between two checks, the whole process counts as having been paused.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// When work counts as stalled, and the condition that says so. See [`Registry::raise`].
+/// When work counts as stalled, and the problem that says so. See [`Registry::raise`].
 #[derive(Clone, Debug)]
 pub struct Stall<K> {
     /// The longest time for which work may stay unfinished.
     pub limit: Duration,
-    /// The kind of the condition.
+    /// The check that owns the problem.
     pub kind: K,
-    /// The cause in CamelCase.
-    pub reason: &'static str,
-    /// A description of the cause and of how to fix it.
-    pub message: String,
+    /// The problem to raise.
+    pub problem: Problem,
 }
 
 /// The watched components by name.
 pub(super) type Watched<K> = Arc<Mutex<BTreeMap<Arc<str>, (Progress, Stall<K>)>>>;
 
 impl<K: Kind> Registry<K> {
-    /// Keeps a condition about `name` raised while `progress` is stalled, provided that [`Self::run_watcher`] runs.
+    /// Keeps a problem about `name` raised while `progress` is stalled, provided that [`Self::run_watcher`] runs.
     ///
     /// A later call with the same name replaces this one. A component that has ended has no unfinished work, so its
-    /// condition clears.
+    /// problem clears.
     pub fn watch(&self, name: &str, progress: &Progress, stall: Stall<K>) {
         let mut watched = self.watched.lock();
         if let Some((_, replaced)) = watched.insert(name.into(), (progress.clone(), stall)) {
@@ -56,14 +55,14 @@ impl<K: Kind> Registry<K> {
         }
     }
 
-    /// Updates the conditions. Work from before a pause of the process gets its full limit again.
+    /// Updates the problems. Work from before a pause of the process gets its full limit again.
     fn check(&self, running_for: Duration) {
         for (name, (progress, stall)) in self.watched.lock().iter() {
             let subject = Self { subject: name.clone(), ..self.clone() };
             if progress.age() <= stall.limit {
                 subject.clear(stall.kind);
             } else if running_for > stall.limit {
-                subject.raise(stall.kind, stall.reason, stall.message.as_str());
+                subject.raise(stall.kind, stall.problem.clone());
             }
         }
     }
@@ -71,6 +70,7 @@ impl<K: Kind> Registry<K> {
 
 #[cfg(test)]
 mod tests {
+    use problem::Code;
     use tokio::time::{advance, sleep};
 
     use super::*;
@@ -80,7 +80,8 @@ mod tests {
     fn watched() -> (Registry<()>, Progress) {
         let health = Registry::default();
         let progress = Progress::default();
-        health.watch("sync", &progress, Stall { limit: LIMIT, kind: (), reason: "Stalled", message: "hangs".into() });
+        let problem = Problem::new(Code::LoopStalled, "it hangs", "Restart it");
+        health.watch("sync", &progress, Stall { limit: LIMIT, kind: (), problem });
         tokio::spawn(health.clone().run_watcher());
         (health, progress)
     }
@@ -95,7 +96,7 @@ mod tests {
 
         drop(progress.begin());
         sleep(CHECK_INTERVAL * 2).await;
-        assert_eq!(health.current().get(()).unwrap().reason, "Stalled");
+        assert_eq!(health.current().get(()).unwrap().code, Code::LoopStalled);
 
         drop(hung);
         sleep(CHECK_INTERVAL * 2).await;

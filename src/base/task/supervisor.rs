@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use problem::{Code, Problem};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -297,7 +298,8 @@ trait Health: Send + Sync {
 
 impl<K: Kind> Health for Registry<K> {
     fn failed(&self, failure: &Failure) {
-        self.about(failure.task).raise(K::TASK, "TaskFailed", format!("{failure}; see the log"));
+        let remedy = "Find the cause with `journalctl -u hactl` on that machine";
+        self.about(failure.task).raise(K::TASK, Problem::new(Code::TaskFailed, failure.to_string(), remedy));
     }
 
     fn recovered(&self, task: &str) {

@@ -27,7 +27,7 @@ fn group() -> (Tasks, Registry<()>) {
 }
 
 fn message(health: &Registry<()>) -> Option<String> {
-    health.current().get(()).map(|condition| condition.message)
+    health.current().get(()).map(|problem| problem.message.clone())
 }
 
 #[tokio::test(start_paused = true)]
@@ -37,7 +37,7 @@ async fn any_end_of_an_essential_task_fails_the_group() {
         tasks.essential("port", end_as(end));
 
         assert_eq!(tasks.failed().await.to_string(), format!("the task port {end}"));
-        assert_eq!(message(&health), Some(format!("the task port {end}; see the log")));
+        assert_eq!(message(&health), Some(format!("the task port {end}")));
     }
 }
 
@@ -54,7 +54,7 @@ async fn a_restarting_task_is_reported_until_it_has_recovered() {
 
         sleep(4 * SECOND).await;
         assert_eq!(starts.len(), 3);
-        assert_eq!(message(&health), Some(format!("the task feed {end}; see the log")));
+        assert_eq!(message(&health), Some(format!("the task feed {end}")));
 
         sleep(RECOVERY_TIME).await;
         assert_eq!(message(&health), None);

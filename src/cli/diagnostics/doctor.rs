@@ -127,8 +127,8 @@ fn evaluate_status(status: Result<pb::ClusterStatusResponse>, findings: &mut Pre
         Some(leader) => add(FindingStatus::Passed, format!("{leader} is the leader")),
         None => add(FindingStatus::Failed, "there is no leader: `hactl cluster status` says what to do".to_owned()),
     }
-    for problem in status.problems {
-        add(FindingStatus::Warning, problem);
+    for problem in rpc::problem::decode(&status.problems) {
+        findings.add_problem(PreflightCheck::Cluster, FindingStatus::Warning, problem);
     }
 }
 
@@ -140,7 +140,7 @@ fn print(report: &DoctorReport, as_json: bool) -> Result<()> {
         let describe = |finding: &PreflightFinding| {
             let check = finding.check.to_string();
             let status = finding.status.to_string();
-            json!({ "check": check, "status": status, "message": finding.message })
+            json!({ "check": check, "status": status, "message": finding.message, "problem": finding.problem })
         };
         let findings = Vec::from_iter(report.findings.all().into_iter().map(describe));
         let all = json!({

@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::layout::{DirFlag, LocalClusterLayout};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::cluster::status::verdict;
+use crate::cli::cluster::status::render_problems;
 use crate::cli::output::{colored_table, failure, pluralize};
 
 /// Show the processes of the cluster
@@ -104,6 +104,7 @@ impl StatusArgs {
             return Ok(());
         }
         print!("{}", render(&status));
+        println!("\nkubeconfig: {}", layout.kubeconfig().display());
         if status.leader().is_none() {
             let all = status.masters.len();
             let living = status.masters.iter().filter(|one| one.pid.is_some()).count();
@@ -115,9 +116,8 @@ impl StatusArgs {
                 if needed == 1 { "is" } else { "are" }
             );
         } else if let Some(cluster) = &status.cluster {
-            print!("\n{}", verdict(cluster));
+            print!("\n{}", render_problems(cluster, rpc::pki::unix_now()).trim_start());
         }
-        println!("\nkubeconfig: {}", layout.kubeconfig().display());
         Ok(())
     }
 }

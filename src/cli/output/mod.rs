@@ -4,6 +4,7 @@
 //! or an object cannot forge lines or send commands to the terminal.
 
 mod color;
+pub mod problem;
 mod progress;
 mod table;
 

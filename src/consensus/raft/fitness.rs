@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::disk_latency;
 use base::health::Progress;
 use parking_lot::Mutex;
+use problem::Problem;
 use replica::{Leadership, MemberId, Term};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -23,11 +25,7 @@ use crate::storage::disk_space::DiskMonitor;
 
 /// A disk counts as hung when a write of the log has taken this long.
 pub const DISK_STALL_LIMIT: Duration = Duration::from_secs(4);
-/// A disk is too slow for a leader while one sync takes this long, or the election timeout if that is longer.
-const SYNC_LIMIT: Duration = Duration::from_millis(1500);
-/// A disk is also too slow for a leader after three syncs in a row that each took this long.
-const SUSTAINED_SYNC_LIMIT: Duration = Duration::from_secs(1);
-/// A disk is also too slow for a leader while `apply` has waited this long for the state database.
+/// A disk is too slow for a leader while `apply` has waited this long for the state database.
 const APPLY_LIMIT: Duration = Duration::from_secs(3);
 /// A successor's disk must be this many times as fast as the leader's.
 const MIN_SPEEDUP: u32 = 4;
@@ -45,15 +43,17 @@ const UNREACHABLE_COOLDOWN: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What consensus knows about the health of its member. The default is healthy.
+///
+/// The message of each problem in this crate follows the member's name, and its subject is left to the caller.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberHealth {
     /// See [`RaftMemberHandle::quarantined`].
-    pub quarantined: Option<String>,
-    /// The description and the remedy, if the member's disk was rolled back and it has not caught up yet.
-    pub rolled_back: Option<String>,
+    pub quarantined: Option<Problem>,
+    /// Set if the member's disk was rolled back and it has not caught up yet.
+    pub rolled_back: Option<Problem>,
     /// See [`RaftMemberHandle::disk_problem`].
-    pub disk_problem: Option<String>,
-    /// Whether each of the last three syncs of the log took more than a second.
+    pub disk_problem: Option<Problem>,
+    /// Whether each of the last three syncs of the log took longer than [`disk_latency::VERY_SLOW`].
     pub is_disk_slow: bool,
     /// The member's own peer address, if it has neither led nor heard from a leader for a few seconds.
     pub cut_off: Option<String>,
@@ -134,9 +134,9 @@ impl Fitness {
 
     /// If this member's disk is too slow for a leader, returns the longest sync of a disk that is clearly better.
     pub fn better_sync(&self) -> Option<Duration> {
-        let sync_limit = SYNC_LIMIT.max(self.timers.election_timeout());
+        let sync_limit = disk_latency::STALLING.max(self.timers.election_timeout());
         let in_flight = Some(self.disk.log.writes.age()).filter(|age| *age > sync_limit);
-        let sustained = Some(self.disk.log.fastest_sync()).filter(|sync| *sync > SUSTAINED_SYNC_LIMIT);
+        let sustained = Some(self.disk.log.fastest_sync()).filter(|sync| *sync > disk_latency::VERY_SLOW);
         let apply = Some(self.published.apply_wait.age()).filter(|age| *age > APPLY_LIMIT);
 
         let sync = in_flight.max(sustained).max(apply.map(|age| age / SYNCS_PER_FLUSH))?;
@@ -279,7 +279,7 @@ impl RaftMemberHandle {
             quarantined: self.quarantined(),
             rolled_back: inner.rollback.problem(),
             disk_problem: self.disk_problem(),
-            is_disk_slow: inner.disk.log.fastest_sync() > SUSTAINED_SYNC_LIMIT,
+            is_disk_slow: inner.disk.log.fastest_sync() > disk_latency::VERY_SLOW,
             cut_off: inner.fitness.is_cut_off().then(|| inner.member.peer_address.clone()),
             unreachable_leader: inner.fitness.unreachable_leader(),
         }

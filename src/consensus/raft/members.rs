@@ -7,6 +7,7 @@ use std::time::Duration;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
 use openraft::{ChangeMembers, RaftMetrics, ServerState};
+use problem::Problem;
 use replica::MemberId;
 use tokio::time::Instant;
 use tonic::Code;
@@ -16,6 +17,7 @@ use crate::node::RaftInstance;
 use crate::raft::transport::MembershipChange;
 use crate::raft::types::{LogId, RaftHandle, RaftMember, RaftTypes};
 use crate::storage::disk_space::FsyncLatencyStats;
+use crate::supervisor::stopped_problem;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 /// Timeout for a learner to catch up before its promotion, and for a membership change to be committed.
@@ -104,12 +106,12 @@ pub struct RaftStatus {
     pub state_bytes: u64,
     /// Disk usage of the snapshots, in bytes, excluding files shared with the state database.
     pub snapshot_bytes: u64,
-    /// A message for the operator if this member rejects writes because its disk is full.
-    pub disk_full: Option<String>,
+    /// Set if this member rejects writes because its disk is full.
+    pub disk_full: Option<Problem>,
     /// Latency of the recent fsync calls on the Raft log.
     pub syncs: Option<FsyncLatencyStats>,
     /// The reason why this member has stopped, or why it cannot commit writes as the leader.
-    pub problem: Option<String>,
+    pub problem: Option<Problem>,
 }
 
 fn role(state: ServerState) -> RaftRole {
@@ -192,15 +194,19 @@ impl RaftInstance {
             log_bytes,
             state_bytes,
             snapshot_bytes,
-            disk_full: self.disk.full_reason(),
+            disk_full: self.disk.full_problem(),
             syncs: self.disk.syncs.stats(),
-            problem: metrics
-                .running_state
-                .err()
-                .map(|error| error.to_string())
-                .or_else(|| self.rollback.problem())
-                .or_else(|| self.insufficient_space_reason()),
+            problem: match &metrics.running_state {
+                Ok(()) => self.rollback.problem().or_else(|| self.insufficient_space_problem()),
+                Err(error) => Some(stopped_problem(error)),
+            },
         }
+    }
+
+    fn insufficient_space_problem(&self) -> Option<Problem> {
+        let message = self.insufficient_space_reason()?;
+        let remedy = "Free space on the masters whose disks are full, and start those that are down";
+        Some(Problem::new(problem::Code::WritesFailing, message, remedy))
     }
 
     pub(crate) fn members(&self) -> Vec<MemberProgress> {

@@ -264,8 +264,8 @@ impl RaftPeerService {
     /// Confirms leadership and returns the index that a follower must apply before serving a linearizable read (Raft's
     /// ReadIndex).
     pub async fn read_index(&self) -> Result<u64, Status> {
-        if let Some(reason) = self.0.quarantined() {
-            return Err(Status::failed_precondition(reason));
+        if let Some(problem) = self.0.quarantined() {
+            return Err(Status::failed_precondition(problem.to_string()));
         }
         let inner = self.0.current();
         let index = inner.reads.leader_index().await.map_err(|error| Status::failed_precondition(error.to_string()))?;

@@ -6,8 +6,12 @@
 
 use std::path::{Path, PathBuf};
 
+use problem::{Code, Problem};
+
 use crate::storage::StorageBackend;
 use crate::{Error, RaftMember};
+
+const EFFECT: &str = "What it acknowledged may be lost, so it takes no part any more";
 
 fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("quarantine")
@@ -25,7 +29,7 @@ pub fn check(storage: &dyn StorageBackend, data_dir: &Path) -> Result<(), Error>
 
 /// Writes the quarantine marker and returns the reason followed by the remedy.
 pub fn mark(storage: &dyn StorageBackend, data_dir: &Path, member: &RaftMember, reason: &str) -> String {
-    let reason = format!("{reason}. {}", remedy(data_dir, member));
+    let reason = format!("{reason}. {EFFECT}. {}", remedy(data_dir, member));
     tracing::error!("this member is quarantined: {reason}");
     if check(storage, data_dir).is_ok()
         && let Err(error) = storage.replace(&file(data_dir), format!("{reason}\n").as_bytes())
@@ -35,14 +39,19 @@ pub fn mark(storage: &dyn StorageBackend, data_dir: &Path, member: &RaftMember, 
     reason
 }
 
+/// Returns the problem of a running member that was quarantined for `reason`.
+pub fn problem(data_dir: &Path, member: &RaftMember, reason: &str) -> Problem {
+    Problem::new(Code::MasterQuarantined, format!("is quarantined: {reason}. {EFFECT}"), remedy(data_dir, member))
+}
+
 /// Returns the instructions for replacing a quarantined member.
 fn remedy(data_dir: &Path, member: &RaftMember) -> String {
     let name = &member.name;
     let dir = data_dir.display();
     format!(
-        "What it acknowledged may be lost, so it takes no part any more, and a new member takes its place: `hactl cluster replace \
-         {name} --data-dir {dir}` on this machine, or `hactl cluster replace {name} --from <host:port of a healthy master> --token \
-         <from hactl cluster token create --master>` on another one. Where it was the only master: `hactl cluster snapshot restore` \
-         into an empty data dir. Check the disk first"
+        "Check the disk first. Then let a new member take its place: `hactl cluster replace {name} --data-dir {dir}` \
+         on this machine, or `hactl cluster replace {name} --from <host:port of a healthy master> --token <from hactl \
+         cluster token create --master>` on another one. Where it was the only master: `hactl cluster snapshot \
+         restore` into an empty data dir"
     )
 }

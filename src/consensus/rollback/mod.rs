@@ -28,6 +28,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::{RaftMetrics, ServerState};
 use parking_lot::Mutex;
+use problem::{Code, Problem, Severity};
 use prost::Message as _;
 use replica::MemberId;
 use tokio::sync::{Notify, watch};
@@ -46,26 +47,26 @@ use rules::{Phase, Position};
 pub use rejoin::Rejoin;
 pub use transport::GuardedTransport;
 
-const PROBLEM: &str = "was rolled back: its disk holds less than it once acknowledged, so it does not vote. It \
-    catches up by itself once the other masters form a majority: start those that are down. If they are permanently \
-    lost, stop this master and run `hactl cluster recover --from-this-member` on an intact one. If they run and this \
-    lasts, run `hactl cluster replace` on this machine";
+const MESSAGE: &str = "was rolled back: its disk holds less than it once acknowledged, so it does not vote. It \
+    catches up by itself once the other masters form a majority";
+const REMEDY: &str = "Start the masters that are down. If they are permanently lost, stop this master and run `hactl \
+    cluster recover --from-this-member` on an intact one. If they run and this lasts, run `hactl cluster replace` on \
+    this machine";
 /// Time for which a member reports a rollback from which it has recovered.
 const NOTICE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
 impl RaftMemberHandle {
     /// Describes a rollback from which this member has recovered within the last day, unless it has restarted since.
-    /// The text follows the member's name.
-    pub fn rollback_notice(&self) -> Option<String> {
+    /// The message follows the member's name.
+    pub fn rollback_notice(&self) -> Option<Problem> {
         let inner = self.supervisor.current();
         let recovered_at = *inner.rollback.recovered_at.lock();
         let age = recovered_at?.elapsed();
         (age < NOTICE_PERIOD).then(|| {
-            format!(
-                "was rolled back, and caught up with the other masters {} min ago. If nobody restored its disk from an \
-             image, check that the disk does not lose synced writes",
-                age.as_secs() / 60
-            )
+            let minutes = age.as_secs() / 60;
+            let message = format!("was rolled back, and caught up with the other masters {minutes} min ago");
+            let remedy = "If nobody restored its disk from an image, check that the disk does not lose synced writes";
+            Problem::new(Code::MasterRolledBack, message, remedy).with_severity(Severity::Notice)
         })
     }
 }
@@ -182,9 +183,9 @@ impl Guard {
         self.phase() == Phase::Intact
     }
 
-    /// Describes the rollback and its remedy until this member has caught up. The text follows the member's name.
-    pub fn problem(&self) -> Option<String> {
-        (!self.is_intact()).then(|| PROBLEM.to_owned())
+    /// Describes the rollback and its remedy until this member has caught up. The message follows the member's name.
+    pub fn problem(&self) -> Option<Problem> {
+        (!self.is_intact()).then(|| Problem::new(Code::MasterRolledBack, MESSAGE, REMEDY))
     }
 
     /// Fails with `FAILED_PRECONDITION` if this member must not acknowledge the leader of `term`.

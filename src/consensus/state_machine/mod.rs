@@ -22,6 +22,7 @@ use openraft::EntryPayload;
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::{Mutex, MutexGuard};
+use problem::Problem;
 use replica::hub::WatchNotificationHub;
 use state::{ChangeEvent, CommandOutcome, RaftEntryId, Revision, State};
 use tokio::sync::watch;
@@ -81,7 +82,7 @@ pub struct PublishedState {
     /// Set to an error message when the log requires a state version that this build does not support.
     pub unsupported_version: OnceLock<String>,
     /// Set to the reason and the remedy when this member is quarantined. The state is then no longer served.
-    pub quarantined: OnceLock<String>,
+    pub quarantined: OnceLock<Problem>,
     /// The time that recent log entries took until they were applied.
     pub commit_latency: CommitLatencyTracker,
     /// The wait of `apply` for the state database, during which no write completes on this member.

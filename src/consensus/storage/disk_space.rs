@@ -19,6 +19,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use problem::{Code, Problem};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::log::progress::LogProgress;
@@ -69,17 +70,24 @@ impl DiskMonitor {
         })
     }
 
-    /// Returns a message for the operator if the disk is full.
+    /// Returns a problem if the disk is full.
+    pub fn full_problem(&self) -> Option<Problem> {
+        if !self.is_full() {
+            return None;
+        }
+        let message = format!(
+            "has a full disk: {} MiB are free for {}, at least {} MiB are needed (setting disk-reserve). It takes no \
+             writes until there is more space",
+            self.free.load(Ordering::Relaxed) >> 20,
+            self.data_dir.display(),
+            (self.watermark + self.watermark / HYSTERESIS_DIVISOR) >> 20
+        );
+        Some(Problem::new(Code::DiskFull, message, "Remove what does not belong there, or make the file system larger"))
+    }
+
+    /// Returns [`Self::full_problem`] as the text of an error.
     pub fn full_reason(&self) -> Option<String> {
-        self.full.load(Ordering::Relaxed).then(|| {
-            format!(
-                "has a full disk: {} MiB are free for {}, at least {} MiB are needed (setting disk-reserve). It takes no writes \
-                 until there is more space: remove what does not belong there, or make the file system larger",
-                self.free.load(Ordering::Relaxed) >> 20,
-                self.data_dir.display(),
-                (self.watermark + self.watermark / HYSTERESIS_DIVISOR) >> 20
-            )
-        })
+        self.full_problem().map(|problem| problem.to_string())
     }
 
     /// Returns whether the disk was full at the last check.

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use problem::Code;
 
 use super::cluster::{TEST_TIMEOUT, accepted, create, key, put};
 use super::{RaftTestCluster, TestDisk};
@@ -17,7 +18,7 @@ impl RaftTestCluster {
         let reported = async {
             loop {
                 match self.members[&id].disk_problem() {
-                    Some(reason) if wrong => return reason,
+                    Some(problem) if wrong => return problem.message,
                     None if !wrong => return String::new(),
                     _ => tokio::time::sleep(Duration::from_millis(10)).await,
                 }
@@ -47,7 +48,9 @@ async fn a_failed_sync_closes_the_storage_and_the_other_members_continue() {
     let reason = cluster.wait_for_disk_problem(leader, true).await;
     assert!(reason.contains("the disk fails"), "{reason}");
     let status = cluster.members[&leader].status().await.expect("it still answers");
-    assert!(status.problem.is_some_and(|problem| problem.contains("the disk fails")));
+    let problem = status.problem.expect("a problem");
+    assert_eq!(problem.code, Code::DiskFailed);
+    assert!(problem.message.contains("the disk fails"), "{problem}");
     cluster.sims[&leader].fail_syncs(None);
     cluster.wait_for_disk_problem(leader, false).await;
     cluster.wait_until_serving(leader).await;
@@ -243,7 +246,8 @@ async fn a_member_with_a_full_disk_rejects_entries_and_catches_up_later() {
     }
     let status = cluster.members[&full].status().await.expect("status");
     assert_eq!(status.last_log_index, before, "its log does not grow");
-    assert!(status.disk_full.is_some() && status.leader == Some(leader), "it still follows");
+    assert_eq!(status.disk_full.map(|problem| problem.code), Some(Code::DiskFull));
+    assert_eq!(status.leader, Some(leader), "it still follows");
     assert!(cluster.replica(full).read().await.is_err(), "what it does not have it does not answer");
     cluster.sims[&full].set_free(1000 * MIB);
     cluster.wait_for_disk_problem(full, false).await;
@@ -295,8 +299,9 @@ async fn writes_are_rejected_while_a_majority_of_disks_is_full() {
         }
     };
     let problem = tokio::time::timeout(TEST_TIMEOUT, known).await.expect("the leader hears of it");
+    assert_eq!(problem.code, Code::WritesFailing);
     for id in &others {
-        assert!(problem.contains(&format!("m{id} has a full disk")), "{problem}");
+        assert!(problem.message.contains(&format!("m{id} has a full disk")), "{problem}");
     }
     let rejected = cluster.replica(leader).propose(create("refused")).await;
     assert!(
@@ -539,7 +544,8 @@ async fn a_quarantined_member_neither_serves_nor_leads() {
     let status = cluster.members[&leader].status().await.expect("it still answers");
     let problem = status.problem.expect("it says so");
     let remedy = format!("hactl cluster replace m{leader} --data-dir {}", dir.display());
-    assert!(problem.contains("it differs") && problem.contains(&remedy), "{problem}");
+    assert_eq!(problem.code, Code::MasterQuarantined);
+    assert!(problem.message.contains("it differs") && problem.remedy.contains(&remedy), "{problem}");
     let read = cluster.replica(leader).read().await;
     assert!(
         matches!(&read, Err(replica::Error::Unavailable(reason)) if reason.contains("quarantined")),

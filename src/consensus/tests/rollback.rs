@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use openraft::raft::VoteRequest;
+use problem::Code;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{TEST_TIMEOUT, accepted, key, put};
@@ -100,7 +101,7 @@ async fn a_rolled_back_member_elects_nobody_who_lacks_what_it_forgot() {
         cluster.start(victim).await.expect("starts");
         sleep(SETTLE).await;
         let problem = cluster.members[&victim].status().await.expect("a status").problem;
-        assert!(problem.is_some_and(|problem| problem.starts_with("was rolled back")), "member {victim}");
+        assert_eq!(problem.map(|problem| problem.code), Some(Code::MasterRolledBack), "member {victim}");
 
         // Now only the member's own disk knows of the rollback.
         cluster.power_off(witness).await;

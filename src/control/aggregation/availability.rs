@@ -1,6 +1,7 @@
 //! Computes the `Available` condition of an APIService, with the reasons and messages of Kubernetes.
 
 use objects::meta;
+use problem::{Code, Problem, Subject};
 use serde_json::json;
 use state::{Key, Record, State};
 
@@ -83,14 +84,21 @@ impl ApiServiceAvailability {
 }
 
 /// Describes each aggregated API server whose `Available` condition is false, for `hactl cluster status`.
-pub fn problems(state: &State) -> Vec<String> {
+pub fn problems(state: &State) -> Vec<Problem> {
     let describe = |api: RemoteApiService| {
         let key = api.key();
         let path = api.path();
         let object = record::parse(state.get(&key)?).ok()?;
         let condition = json::condition(&object, "Available").filter(|condition| condition["status"] == "False")?;
         let [reason, message] = ["reason", "message"].map(|field| json::truncated(json::text(condition, field)));
-        Some(format!("the APIService {} is not available, so requests for {path} fail ({reason}): {message}", key.name))
+        let name = &key.name;
+        let problem = Problem::new(
+            Code::APIServiceUnavailable,
+            format!("the APIService {name} is not available, so requests for {path} fail ({reason}): {message}"),
+            format!("Repair the Service that `kubectl get apiservice {name}` names, or delete an unused APIService"),
+        );
+        let since = json::time_ms(condition, "lastTransitionTime").map(|ms| ms / 1000);
+        Some(Problem { since, ..problem.about(Subject::object("APIService", "", name)) })
     };
     RemoteApiService::all(state).into_iter().filter_map(describe).collect()
 }

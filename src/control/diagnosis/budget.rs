@@ -7,10 +7,10 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+use problem::Code;
 use state::Key;
 
-use super::Entry;
-use super::Severity::Warning;
+use super::{Cause, Entry};
 
 /// A Deployment with a Service and an Ingress costs roughly 20 KiB.
 const NAMESPACE_BUDGET: usize = 32 << 20;
@@ -30,13 +30,17 @@ impl Budget {
 
     /// Returns the result of `diagnose`, or a warning if the budget does not cover `cost` and all of its steps.
     pub fn entry(&self, key: &Key, cost: usize, diagnose: impl FnOnce() -> Entry) -> Entry {
-        let entry = self.spend(key, cost).then(diagnose);
-        entry.filter(|_| self.spend(key, 0)).unwrap_or_else(|| not_diagnosed(key))
+        if !self.spend(key, cost) {
+            return not_diagnosed(key);
+        }
+        let entry = diagnose();
+        if self.spend(key, 0) { entry } else { not_diagnosed(key) }
     }
 }
 
 /// Returns the entry of an object for which no budget is left.
 pub(super) fn not_diagnosed(key: &Key) -> Entry {
     let message = "It may be failing: the objects of its namespace are too many or too large to check them all";
-    Entry::new(key, "", Some(Warning.because("NotDiagnosed", message)))
+    let remedy = format!("Check them with `kubectl get all -n {}`, and split the namespace", key.namespace);
+    Entry::new(key, "", Some(Cause::new(Code::NotDiagnosed, message, remedy)))
 }

@@ -5,38 +5,73 @@
 //! ```
 //!
 //! The stored status conditions tell whether an object is served. A Gateway or Service of another namespace is named,
-//! but not diagnosed. Objects are read as JSON, because their definitions may be of any release.
+//! but its problems appear only upstream. Objects are read as JSON, because their definitions may be of any release.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use objects::meta;
+use problem::Code;
+use problem::Severity::{Degraded, Outage, Warning};
 use routing::Port;
 use serde_json::Value;
 use state::{Key, Record};
 
-use super::Severity::{Failing, Waiting, Warning};
-use super::routes::{Backends, CHAIN_COST, Sender, causes, entry_of, not_issued, total_traffic};
-use super::{CONTROLLER_GRACE_MS, Cause, Cluster, Entry, Link, or_unreadable, worst};
+use super::report::truncated;
+use super::routes::{Backends, CHAIN_COST, Sender, causes, entry_of, total_traffic};
+use super::{CONTROLLER_GRACE_MS, Cause, Cluster, Entry, Link, Target, certificates, kinds, or_unreadable, worst};
 use crate::network::ACME_ANNOTATION;
 use crate::network::gateway::cache::Cache;
-use crate::network::gateway::{CLASSES, GATEWAYS, GROUP, RouteKind, listeners, route};
+use crate::network::gateway::{CLASS, CLASSES, GATEWAYS, GROUP, RouteKind, listeners, route};
 use crate::network::hosts::{Claimant, HostClaims};
-use crate::object::json::{int, items, text};
+use crate::object::json::{int, items, text, time_ms};
 use crate::object::record;
 
 /// The limit of the specification for a route's parents.
 const MAX_PARENTS: usize = 32;
 
+/// The faults of each Gateway that the status of its routes does not show.
+type Faults<'a> = BTreeMap<&'a Key, Vec<Fault>>;
+
+/// A missing class or a bad certificate.
+struct Fault {
+    /// The name of the affected listener, or empty for all.
+    listener: String,
+    /// The listener's host or wildcard, or empty for all.
+    host: String,
+    cause: Cause,
+}
+
+impl Fault {
+    /// Returns whether it concerns a route with this `parentRef` and these `hostnames`.
+    fn affects(&self, parent: &Value, hosts: &[Value]) -> bool {
+        let section = text(parent, "sectionName");
+        let covers =
+            |host: &str| self.host.strip_prefix('*').map_or(self.host == host, |domain| host.ends_with(domain));
+        (self.listener.is_empty() || section.is_empty() || section == self.listener)
+            && (self.host.is_empty() || hosts.is_empty() || hosts.iter().filter_map(Value::as_str).any(covers))
+    }
+}
+
 pub(super) fn diagnose(cluster: &Cluster<'_>, services: &Backends<'_>) -> Vec<Entry> {
-    let resources = RouteKind::ALL.into_iter().map(|kind| kind.resource()).chain([GATEWAYS]);
-    let entries = resources.flat_map(|resource| cluster.list(GROUP, resource)).map(|(key, stored)| {
+    let mut entries = Vec::new();
+    let mut faults = Faults::new();
+    let resources = [GATEWAYS].into_iter().chain(RouteKind::ALL.into_iter().map(|kind| kind.resource()));
+    for (key, stored) in resources.flat_map(|resource| cluster.list(GROUP, resource)) {
         let diagnose = |object| {
-            let subject = Subject { cluster, key, stored, object };
-            if key.resource == GATEWAYS { subject.gateway_entry() } else { subject.route_entry(services) }
+            let inspection = Inspection { cluster, key, stored, object };
+            if key.resource != GATEWAYS {
+                return inspection.route_entry(services, &faults);
+            }
+            let found = inspection.faults();
+            let entry = inspection.gateway_entry(&found);
+            faults.insert(key, found);
+            entry
         };
-        cluster.budget.entry(key, stored.body.len(), || or_unreadable(key, record::parse(stored).map(diagnose)))
-    });
-    entries.collect()
+        let parse = || or_unreadable(key, record::parse(stored).map(diagnose));
+        entries.push(cluster.budget.entry(key, stored.body.len(), parse));
+    }
+    entries
 }
 
 /// Adds the claims of hactl's Gateways and routes, to which an Ingress can lose a host.
@@ -65,25 +100,25 @@ fn read_claimant(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cl
     Some(claimant)
 }
 
+/// Returns whether a `backendRef` names a Service.
+fn is_service(reference: &Value) -> bool {
+    text(reference, "group").is_empty() && matches!(text(reference, "kind"), "" | "Service")
+}
+
 /// A Gateway or a route.
-struct Subject<'a> {
+struct Inspection<'a> {
     cluster: &'a Cluster<'a>,
     key: &'a Key,
     stored: &'a Record,
     object: Value,
 }
 
-impl Subject<'_> {
-    fn gateway_entry(&self) -> Entry {
+impl Inspection<'_> {
+    fn gateway_entry(&self, faults: &[Fault]) -> Entry {
         let class = text(&self.object, "spec.gatewayClassName");
         let status = &self.object["status"];
-        let mut found = Vec::new();
-        if self.cluster.state.get(&Key::new(GROUP, CLASSES, "", class)).is_none() {
-            let message = format!("GatewayClass {class} does not exist, so nothing serves this Gateway");
-            found.push(Failing.because("MissingClass", message));
-        }
+        let mut found = Vec::from_iter(faults.iter().map(|fault| fault.cause.clone()));
 
-        found.extend(self.acme_cause());
         // A listener's reason is more precise than the Gateway's.
         for listener in items(status, "listeners") {
             found.extend(self.condition_cause(listener, &format!("Listener {}: ", text(listener, "name"))));
@@ -93,29 +128,80 @@ impl Subject<'_> {
             found.push(self.pending(&format!("The controller of GatewayClass {class} has not accepted this Gateway")));
         }
 
+        // The conditions report the Secret as missing while ACME issues it for a new Gateway.
+        if found.iter().any(|cause| cause.problem.code == Code::CertificateNotIssued) {
+            found.truncate(faults.len());
+        }
+
         let address = status["addresses"][0]["value"].as_str().unwrap_or("without an address");
         Entry::new(self.key, format!("Class {class}, {address}"), worst(found))
     }
 
-    fn acme_cause(&self) -> Option<Cause> {
-        if meta::annotation(&self.object, ACME_ANNOTATION) != "true" {
-            return None;
+    fn faults(&self) -> Vec<Fault> {
+        let class = text(&self.object, "spec.gatewayClassName");
+        if self.cluster.state.get(&Key::new(GROUP, CLASSES, "", class)).is_none() {
+            let message = format!("GatewayClass {class} does not exist, so nothing serves this Gateway");
+            let command = kinds::patch_spec(self.key, &format!(r#""gatewayClassName":"{CLASS}""#));
+            let remedy = format!("Install its controller, or use the built-in one: {command}");
+            let cause = Cause::new(Code::MissingClass, message, remedy).about(self.key);
+            return vec![Fault { listener: String::new(), host: String::new(), cause }];
         }
-        let mut secrets = listeners::certificates(&self.object).into_iter().map(|certificate| certificate.secret);
-        let missing =
-            secrets.find(|key| key.namespace == self.key.namespace && self.cluster.state.get(key).is_none())?;
-        Some(not_issued("Gateway", &missing.name))
+
+        let mut faults = Vec::new();
+        for listener in items(&self.object, "spec.listeners").iter().filter(|one| one["tls"]["mode"] != "Passthrough") {
+            let references = items(listener, "tls.certificateRefs").iter();
+            let affordable = references.take_while(|_| self.cluster.budget.spend(self.key, CHAIN_COST));
+            let Some(mut cause) = worst(affordable.filter_map(|one| self.certificate_cause(one))) else { continue };
+            let name = text(listener, "name");
+            let host = text(listener, "hostname");
+            let site = if host.is_empty() { format!("Listener {name}") } else { host.to_owned() };
+            cause.problem.message = truncated(&format!("{site}: {}", cause.problem.message));
+            faults.push(Fault { listener: name.to_owned(), host: host.to_owned(), cause: cause.about(self.key) });
+        }
+        faults
     }
 
-    fn route_entry(&self, services: &Backends<'_>) -> Entry {
-        let hosts = Vec::from_iter(items(&self.object, "spec.hostnames").iter().filter_map(Value::as_str));
-        let hosts = if hosts.is_empty() { "*".to_owned() } else { hosts.join(", ") };
-        let parents = self.parents_link();
+    fn certificate_cause(&self, reference: &Value) -> Option<Cause> {
+        if !matches!(text(reference, "kind"), "" | "Secret") {
+            return None;
+        }
+        let secret = Key::new("", "secrets", self.namespace_of(reference), text(reference, "name"));
+        let is_local = self.is_local(reference);
+        let uses_acme = is_local && meta::annotation(&self.object, ACME_ANNOTATION) == "true";
+        let cause = certificates::cause(self.cluster, self.key, self.stored, &secret, uses_acme)?;
+        (is_local || self.is_granted(&secret)).then_some(cause)
+    }
+
+    /// Returns whether a Secret of another namespace exists, and a ReferenceGrant lets this Gateway use it.
+    fn is_granted(&self, secret: &Key) -> bool {
+        let grants = self.cluster.state.list(GROUP, "referencegrants", Some(&secret.namespace));
+        let cost = self.stored.body.len() + grants.map(|(_, grant)| grant.body.len()).sum::<usize>();
+        if !self.cluster.budget.spend(self.key, cost) {
+            return false;
+        }
+
+        let is_used = Cell::new(false);
+        listeners::translate(self.cluster.state, &self.object, &|used: &Key| {
+            is_used.set(is_used.get() || used == secret);
+            true
+        });
+        is_used.get()
+    }
+
+    fn route_entry(&self, services: &Backends<'_>, faults: &Faults<'_>) -> Entry {
+        let names = items(&self.object, "spec.hostnames").iter().filter_map(Value::as_str);
+        let mut names = Vec::from_iter(names.map(str::to_owned));
+        if names.is_empty() {
+            names.push("*".to_owned());
+        }
+        let hosts = names.join(", ");
+        let parents = self.parents_link(faults);
         let events = self.cluster.events(self.key, self.stored, &["BackendFailed"]);
         let sender = Sender { cluster: self.cluster, key: self.key, events: &events };
         let is_affordable = || self.cluster.budget.spend(self.key, CHAIN_COST + hosts.len());
 
         let mut chains = Vec::new();
+        let mut targets = Vec::new();
         let mut rates = BTreeMap::new();
         for rule in items(&self.object, "spec.rules").iter().take_while(|_| is_affordable()) {
             let host = Link::new("Host", format!("{hosts}{}", text(&rule["matches"][0], "path.value")), None);
@@ -127,6 +213,11 @@ impl Subject<'_> {
             }
 
             for reference in backends.into_iter().take_while(|_| is_affordable()) {
+                if is_service(reference) {
+                    let service = Key::new("", "services", self.namespace_of(reference), text(reference, "name"));
+                    targets.push(Target { hosts: names.clone(), service });
+                }
+
                 let mut chain = start.clone();
                 if let Some(target) = self.local_service(reference) {
                     let backend = services.get(&Key::new("", "services", &self.key.namespace, &target.service));
@@ -139,73 +230,116 @@ impl Subject<'_> {
             }
         }
 
-        let found = Vec::from_iter(chains.iter().flat_map(|chain| causes(chain)).chain(parents.cause));
-        Entry { traffic: total_traffic(rates), ..entry_of(self.key, hosts, chains, found) }
+        let mut found = Vec::from_iter(chains.iter().flat_map(|chain| causes(chain)).chain(parents.cause.clone()));
+        // The link of a missing Service has a better remedy than the condition that reports it.
+        found.sort_by_key(|cause| cause.problem.code == Code::MissingService && Some(cause) == parents.cause.as_ref());
+        Entry { traffic: total_traffic(rates), targets, ..entry_of(self.key, hosts, chains, found) }
     }
 
     /// Returns one link for all parents of the route, with the worst of their causes.
-    fn parents_link(&self) -> Link {
+    fn parents_link(&self, faults: &Faults<'_>) -> Link {
         let parents = items(&self.object, "spec.parentRefs").iter().take(MAX_PARENTS);
         let names = Vec::from_iter(parents.clone().map(|parent| self.display_name(parent)));
         if names.is_empty() {
-            let cause = Warning.because("NoParent", "It has no parentRefs, so no Gateway serves it");
+            let cause = self.missing_gateway("It has no parentRefs, so no Gateway serves it").with_severity(Warning);
             return Link::new("Gateway", "none", Some(cause));
         }
-        Link::new("Gateway", names.join(", "), worst(parents.filter_map(|parent| self.parent_cause(parent))))
+        Link::new("Gateway", names.join(", "), worst(parents.filter_map(|parent| self.parent_cause(parent, faults))))
     }
 
-    fn parent_cause(&self, parent: &Value) -> Option<Cause> {
+    fn missing_gateway(&self, message: &str) -> Cause {
+        let command = match items(&self.object, "spec.parentRefs") {
+            [only] if self.is_local(only) => kinds::patch_spec(self.key, r#""parentRefs":[{"name":"GATEWAY"}]"#),
+            _ => kinds::edit(self.key),
+        };
+        let remedy = format!("Create the Gateway, or name another: {command}. `kubectl get gateways -A` lists them");
+        Cause::new(Code::MissingGateway, message, remedy)
+    }
+
+    fn parent_cause(&self, parent: &Value, faults: &Faults<'_>) -> Option<Cause> {
         let name = self.display_name(parent);
+        let is_gateway = matches!(text(parent, "kind"), "" | "Gateway");
+        let gateway = Key::new(GROUP, GATEWAYS, self.namespace_of(parent), text(parent, "name"));
+        let hosts = items(&self.object, "spec.hostnames");
+        let known = faults.get(&gateway).into_iter().flatten();
+        let fault = known
+            .take_while(|_| self.cluster.budget.spend(self.key, 1 + hosts.len()))
+            .find(|fault| is_gateway && fault.cause.problem.severity == Outage && fault.affects(parent, hosts));
+        let inherited = fault.map(|Fault { cause, .. }| {
+            let remedy = format!("Repair the Gateway, as `hactl why {}` advises", kinds::arguments(&gateway));
+            Cause::new(cause.problem.code, format!("Gateway {name} cannot serve it"), remedy).caused_by(cause)
+        });
+        if inherited.is_some() && self.is_local(parent) {
+            return inherited;
+        }
+
         let status = items(&self.object, "status.parents").iter().take(MAX_PARENTS).find(|status| {
             let reported = &status["parentRef"];
             self.namespace_of(reported) == self.namespace_of(parent)
                 && ["name", "sectionName", "port"].into_iter().all(|field| reported[field] == parent[field])
         });
         if let Some(status) = status {
-            return self.condition_cause(status, &format!("Gateway {name}: "));
+            return self.condition_cause(status, &format!("Gateway {name}: ")).or(inherited);
         }
         // A service mesh need not report a status.
         if parent["kind"] == "Service" {
             return None;
         }
 
-        let is_local = matches!(text(parent, "kind"), "" | "Gateway") && self.is_local(parent);
-        if is_local && self.cluster.state.get(&Key::new(GROUP, GATEWAYS, &self.key.namespace, &name)).is_none() {
-            return Some(Failing.because("MissingGateway", format!("Gateway {name} does not exist")));
+        let pending = self.pending(&format!("No controller has accepted this route for {name}; check that it exists"));
+        if is_gateway && self.cluster.state.get(&gateway).is_none() {
+            let missing = self.missing_gateway(&format!("Gateway {name} does not exist"));
+            return Some(if self.is_local(parent) { missing } else { pending.caused_by(&missing.about(&gateway)) });
         }
-        Some(self.pending(&format!("No controller has accepted this route for {name}; check that it exists")))
+        Some(match fault {
+            Some(fault) => pending.caused_by(&fault.cause),
+            None => pending,
+        })
     }
 
     /// Returns the worst problem in `status.conditions`, with `prefix` before its message.
     fn condition_cause(&self, status: &Value, prefix: &str) -> Option<Cause> {
         let problems = [
-            ("Accepted", "False", "NotAccepted"),
-            ("Conflicted", "True", "NotAccepted"),
-            ("ResolvedRefs", "False", "InvalidReference"),
-            ("PartiallyInvalid", "True", "PartiallyInvalid"),
-            ("Programmed", "False", "NotProgrammed"),
+            ("Accepted", "False", Outage),
+            ("Conflicted", "True", Outage),
+            ("ResolvedRefs", "False", Outage),
+            ("PartiallyInvalid", "True", Degraded),
+            ("Programmed", "False", Outage),
         ];
-        worst(problems.into_iter().filter_map(|(type_, value, reason)| {
+        worst(problems.into_iter().filter_map(|(type_, value, severity)| {
             let found =
                 items(status, "conditions").iter().find(|one| one["type"] == type_ && one["status"] == value)?;
             let message = format!("{prefix}{} ({})", text(found, "message"), text(found, "reason"));
             if int(found, "observedGeneration").is_some_and(|observed| observed < meta::generation(&self.object)) {
-                return Some(Waiting.because("Pending", "The controller has not yet seen the latest change"));
+                return Some(Cause::new(Code::Starting, "The controller has not yet seen the latest change", ""));
             }
-            Some(if found["reason"] == "Pending" { self.pending(&message) } else { Failing.because(reason, message) })
+
+            let correct = format!("Correct what the message names: {}", kinds::edit(self.key));
+            let mut cause = match text(found, "reason") {
+                "Pending" => return Some(self.pending(&message)),
+                "BackendNotFound" => Cause::new(Code::MissingService, message, correct),
+                "InvalidCertificateRef" => Cause::new(Code::InvalidSecret, message, correct),
+                "RefNotPermitted" => {
+                    let remedy = "Create a ReferenceGrant in the namespace of the target: `kubectl apply -f FILE`";
+                    Cause::new(Code::NotAccepted, message, remedy)
+                }
+                _ => Cause::new(Code::NotAccepted, message, correct),
+            };
+            cause.problem.since = time_ms(found, "lastTransitionTime").map(|since_ms| since_ms / 1000);
+            Some(cause.with_severity(severity))
         }))
     }
 
     fn pending(&self, message: &str) -> Cause {
         let is_late = self.cluster.elapsed_ms(self.stored.header.creation_ms) > CONTROLLER_GRACE_MS;
-        let severity = if is_late { Failing } else { Waiting };
-        severity.because("Pending", message)
+        let remedy =
+            format!("Check that the controller of the class runs, or correct the spec: {}", kinds::edit(self.key));
+        Cause::new(if is_late { Code::NotAccepted } else { Code::Starting }, message, remedy)
     }
 
     /// Returns the target of a `backendRef` if it is a Service of the route's namespace.
     fn local_service(&self, reference: &Value) -> Option<routing::Backend> {
-        let is_service = text(reference, "group").is_empty() && matches!(text(reference, "kind"), "" | "Service");
-        if !is_service || !self.is_local(reference) {
+        if !is_service(reference) || !self.is_local(reference) {
             return None;
         }
         let port = Port::Number(int(reference, "port")?.try_into().ok()?);

@@ -1,13 +1,18 @@
-//! Finds the applications that do not work, and the cause of each, for the web console.
+//! Finds the applications that do not work, and the cause of each, for the status, `hactl why` and the console.
 //!
-//! It reads only objects, Events and request rates. It probes nothing, and names logs without reading them.
+//! It reads only objects, Events and [`Observations`]. It probes nothing, and names logs without reading them.
 //!
-//! **Invariants:** an entry reveals nothing of another namespace, and no content of a Secret. An Event only explains a
-//! failure that the current objects confirm, because it outlives its cause. The body of a steady pod is not parsed,
-//! except for a few of each Service. Work that can grow faster than the stored objects is charged to a budget.
+//! **Invariants:** the JSON of an entry reveals nothing of another namespace, and of a Secret only what visitors see.
+//! An Event only explains a failure that the current objects confirm, because it outlives its cause. The body of a
+//! steady pod is not parsed, except for a few of each Service. Work that can grow faster than the stored objects is
+//! charged to a budget.
 
 mod budget;
+mod certificates;
+mod findings;
 mod gateways;
+mod kinds;
+mod nodes;
 mod pods;
 mod report;
 mod routes;
@@ -16,18 +21,23 @@ mod tests;
 mod workloads;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim};
 use objects::kinds::event_fields;
 use objects::typed::{self, DecodeError, items, text};
-use state::{Key, Record, Revision, State};
+use problem::Code;
+use problem::Severity::{Degraded, Notice, Warning};
+use state::{Key, Record, State};
 
-use self::Severity::{Failing, Waiting, Warning};
 use self::budget::Budget;
-pub use self::report::{Cause, Entry, Link, LogSource, RequestRate, Severity};
+pub use self::certificates::Certificate;
+pub use self::findings::{Finding, problems, track_since};
+pub use self::kinds::{group_of, resource_of, subject_of};
+pub use self::report::{Cause, Entry, Link, LogSource, RequestRate, Target};
 pub use self::workloads::RESOURCES as WORKLOAD_RESOURCES;
+use self::workloads::Workloads;
 use crate::object::header::{ClaimHeader, EventHeader};
 use crate::object::record;
 
@@ -41,15 +51,24 @@ const CONTROLLER_GRACE_MS: i64 = 60_000;
 /// Request rates by the key of their Service.
 pub type RequestRates = BTreeMap<Key, RequestRate>;
 
+/// What a master knows in addition to the stored objects.
+#[derive(Debug, Default)]
+pub struct Observations {
+    /// The rates of the Services that have had requests.
+    pub rates: RequestRates,
+    /// The TLS Secrets that hactl serves, by their key. Other Secrets are only checked for existence.
+    pub certificates: BTreeMap<Key, Certificate>,
+}
+
 /// Returns an entry for each workload, pod without a workload, Ingress, Gateway, route, Service, claim and autoscaler
 /// that is not being deleted, the most severe first. `now_ms` is Unix time.
 ///
 /// The cost is proportional to the size of the cluster.
 /// Once a namespace has used up its budget, its remaining objects get the warning `NotDiagnosed`.
-pub fn diagnose(state: &State, rates: &RequestRates, now_ms: i64) -> Vec<Entry> {
-    let cluster = Cluster::new(state, now_ms);
+pub fn diagnose(state: &State, observations: &Observations, now_ms: i64) -> Vec<Entry> {
+    let cluster = Cluster::new(state, None, observations, now_ms);
     let workloads = workloads::diagnose(&cluster);
-    let mut entries = routes::diagnose(&cluster, &workloads, rates);
+    let mut entries = routes::diagnose(&cluster, &workloads);
 
     for (key, claim) in cluster.list("", "persistentvolumeclaims") {
         let diagnose = || or_unreadable(key, diagnose_claim(&cluster, key, claim));
@@ -58,10 +77,8 @@ pub fn diagnose(state: &State, rates: &RequestRates, now_ms: i64) -> Vec<Entry> 
         entries.push(entry);
     }
 
-    let failing = workloads.entries.iter().filter(|entry| entry.severity() == Some(Failing));
-    let failing = failing.map(|entry| Key::new("apps", &entry.resource, &entry.namespace, &entry.name)).collect();
     for (key, autoscaler) in cluster.list("autoscaling", "horizontalpodautoscalers") {
-        let diagnose = || or_unreadable(key, diagnose_autoscaler(&cluster, key, autoscaler, &failing));
+        let diagnose = || or_unreadable(key, diagnose_autoscaler(&cluster, key, autoscaler, &workloads));
         entries.push(cluster.budget.entry(key, autoscaler.body.len(), diagnose));
     }
 
@@ -70,9 +87,51 @@ pub fn diagnose(state: &State, rates: &RequestRates, now_ms: i64) -> Vec<Entry> 
     entries
 }
 
+/// Diagnoses an object for which [`diagnose`] had no entry: one that a workload owns, is being deleted, or is newer.
+///
+/// The cost is proportional to the object's pods, the Events of its namespace and the number of nodes.
+pub fn diagnose_object(state: &State, key: &Key, now_ms: i64) -> Entry {
+    let too_new = || {
+        let remedy = format!("Run `hactl why {}` again in a few seconds", kinds::arguments(key));
+        let cause = Cause::new(Code::NotDiagnosed, "It did not exist at the time of the last diagnosis", remedy);
+        Entry::new(key, "", Some(cause.with_severity(Notice)))
+    };
+    let Some(stored) = state.get(key) else { return too_new() };
+
+    let observations = Observations::default();
+    let cluster = Cluster::new(state, Some(&key.namespace), &observations, now_ms);
+    cluster.budget.entry(key, stored.body.len(), || {
+        if key.resource == "pods" {
+            let cause = pods::cause(&cluster, key, stored).or_else(|| deletion_cause(&cluster, key, stored));
+            return Entry::new(key, "", cause);
+        }
+        match deletion_cause(&cluster, key, stored) {
+            Some(cause) => Entry::new(key, "", Some(cause)),
+            None if workloads::is_workload(key) => workloads::diagnose_one(&cluster, key, stored),
+            None => too_new(),
+        }
+    })
+}
+
+/// Returns a notice for an object that is being deleted, and a warning once that takes long.
+fn deletion_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cause> {
+    let deletion_ms = stored.header.deletion_ms;
+    if deletion_ms == 0 {
+        return None;
+    }
+
+    let remedy =
+        format!("Find what holds it in the finalizers and Events of `hactl describe {}`", kinds::arguments(key));
+    let cause = Cause::new(Code::StuckTerminating, format!("The deleted {} has not ended", subject_of(key)), remedy);
+    let is_stuck = cluster.elapsed_ms(deletion_ms) > pods::SLOW_MS;
+    Some(cause.with_severity(if is_stuck { Warning } else { Notice }).since_ms(deletion_ms.min(cluster.now_ms)))
+}
+
 /// The state at one time, with an index of its Events.
 struct Cluster<'a> {
     state: &'a State,
+    observations: &'a Observations,
+    failed_nodes: Vec<(&'a Key, &'a Record)>,
     now_ms: i64,
     budget: Budget,
     /// The Events that can explain a failure, newest first, by their namespace and the UID of their object.
@@ -84,13 +143,13 @@ struct Evidence {
     message: String,
     field_path: String,
     last_seen_ms: i64,
-    revision: Revision,
 }
 
 impl<'a> Cluster<'a> {
-    fn new(state: &'a State, now_ms: i64) -> Self {
+    /// Indexes the Events of `namespace`, or of all namespaces.
+    fn new(state: &'a State, namespace: Option<&str>, observations: &'a Observations, now_ms: i64) -> Self {
         let mut events = BTreeMap::<_, Vec<&Record>>::new();
-        for (key, event) in state.list("", "events", None) {
+        for (key, event) in state.list("", "events", namespace) {
             let is_relevant = event.header.fields.get("type") == Some("Warning")
                 || matches!(EventHeader::new(event).reason(), "Killing" | "FailedBinding" | "ExternalProvisioning");
             if is_relevant && let Some(uid) = event.header.fields.get(event_fields::INVOLVED_UID) {
@@ -102,7 +161,7 @@ impl<'a> Cluster<'a> {
             about_one.sort_by_key(|event| Reverse(event.revision));
             about_one.truncate(MAX_EVENTS);
         }
-        Self { state, now_ms, budget: Budget::default(), events }
+        Self { state, observations, failed_nodes: nodes::failed(state), now_ms, budget: Budget::default(), events }
     }
 
     /// Iterates over the objects of a resource that are not being deleted.
@@ -119,7 +178,6 @@ impl<'a> Cluster<'a> {
                 message: event.message?.chars().take(MAX_EVENT_CHARS).collect(),
                 field_path: event.involved_object.field_path.unwrap_or_default(),
                 last_seen_ms: stored.header.fields.get(event_fields::LAST_SEEN)?.parse().ok()?,
-                revision: stored.revision,
             })
         };
         let all = self.events.get(&(key.namespace.as_str(), object.header.uid.as_str())).into_iter().flatten();
@@ -134,16 +192,17 @@ impl<'a> Cluster<'a> {
 
 /// Returns the first of the most severe causes.
 fn worst(causes: impl IntoIterator<Item = Cause>) -> Option<Cause> {
-    causes.into_iter().min_by_key(|cause| Reverse(cause.severity))
+    causes.into_iter().min_by_key(|cause| Reverse(cause.problem.severity))
 }
 
 /// The message leaves out the error, which may quote the object.
-fn unreadable() -> Cause {
-    Failing.because("Unreadable", "The stored object cannot be read")
+fn unreadable(key: &Key) -> Cause {
+    let remedy = format!("Write it again from its manifest: `kubectl replace -n {} -f FILE`", key.namespace);
+    Cause::new(Code::NotDiagnosed, format!("The stored {} cannot be read", subject_of(key)), remedy)
 }
 
 fn or_unreadable(key: &Key, entry: Result<Entry, DecodeError>) -> Entry {
-    entry.unwrap_or_else(|_| Entry::new(key, "", Some(unreadable())))
+    entry.unwrap_or_else(|_| Entry::new(key, "", Some(unreadable(key))))
 }
 
 fn diagnose_claim(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Result<Entry, DecodeError> {
@@ -161,53 +220,80 @@ fn claim_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Caus
         return None;
     }
 
-    let cause = |severity: Severity, why: &str| {
-        Some(severity.because("UnboundClaim", format!("Claim {} has no volume: {why}", key.name)))
+    let cause = |why: &str, remedy: String| {
+        Cause::new(Code::UnboundClaim, format!("Claim {} has no volume: {why}", key.name), remedy).about(key)
     };
     if !claim.is_pending() {
-        return cause(Failing, &format!("PersistentVolume {} is lost", claim.volume_name()));
+        let remedy = "Create that PersistentVolume again from its manifest: `kubectl apply -f FILE`";
+        return Some(cause(&format!("PersistentVolume {} is lost", claim.volume_name()), remedy.into()));
     }
+
+    let created_ms = stored.header.creation_ms;
     let class = claim.storage_class();
     if !class.is_empty() && cluster.state.get(&Key::new("storage.k8s.io", "storageclasses", "", class)).is_none() {
-        return cause(Failing, &format!("StorageClass {class} does not exist"));
+        let remedy = format!(
+            "Create that StorageClass. Or, while the claim is Pending, give its manifest a class from \
+             `kubectl get storageclasses`, and run `kubectl delete {}` and `kubectl apply -n {} -f FILE`",
+            kinds::arguments(key),
+            key.namespace
+        );
+        return Some(cause(&format!("StorageClass {class} does not exist"), remedy).since_ms(created_ms));
     }
+
+    let remedy = format!(
+        "Repair the provisioner of its class, or create a PersistentVolume that matches `kubectl get {} -o yaml`",
+        kinds::arguments(key)
+    );
     if let Some(event) = cluster.events(key, stored, &["ProvisioningFailed", "FailedBinding", "VolumeMismatch"]).first()
     {
-        return cause(Failing, &event.message);
+        return Some(cause(&event.message, remedy).since_ms(created_ms));
     }
 
     let requested = cluster.events(key, stored, &["ExternalProvisioning"]).pop()?;
-    let is_late = cluster.elapsed_ms(stored.header.creation_ms) > CONTROLLER_GRACE_MS;
-    cause(if is_late { Warning } else { Waiting }, &requested.message)
+    let is_late = cluster.elapsed_ms(created_ms) > CONTROLLER_GRACE_MS;
+    Some(cause(&requested.message, remedy).since_ms(created_ms).with_severity(if is_late { Warning } else { Notice }))
 }
 
 fn diagnose_autoscaler(
     cluster: &Cluster<'_>,
     key: &Key,
     stored: &Record,
-    failing_workloads: &BTreeSet<Key>,
+    workloads: &Workloads<'_>,
 ) -> Result<Entry, DecodeError> {
     let HorizontalPodAutoscaler { spec, status, .. } = record::decode(stored)?;
     let status = status.unwrap_or_default();
+    let target = &spec.scale_target_ref;
+    let workload = Key::new("apps", format!("{}s", target.kind.to_lowercase()), &key.namespace, &target.name);
     let causes = items(&status.conditions).iter().filter_map(|condition| {
+        let (code, remedy) = match (condition.type_.as_str(), condition.status.as_str(), text(&condition.reason)) {
+            (_, _, "ScalingDisabled") => return None,
+            ("AbleToScale", "False", _) => (Code::CannotScale, format!("Correct scaleTargetRef: {}", kinds::edit(key))),
+            ("ScalingActive", "False", "FailedGetResourceMetric") => {
+                let command =
+                    format!("kubectl set resources {} --requests=RESOURCE=AMOUNT", kinds::arguments(&workload));
+                (Code::CannotScale, format!("Give each container a request for the measured resource: `{command}`"))
+            }
+            ("ScalingActive", "False", _) => (Code::CannotScale, format!("Correct its metrics: {}", kinds::edit(key))),
+            ("ScalingLimited", "True", "TooManyReplicas") => (
+                Code::TooManyReplicas,
+                format!("Raise the maximum: {}", kinds::patch_spec(key, r#""maxReplicas":COUNT"#)),
+            ),
+            _ => return None,
+        };
         let since_ms = typed::time_ms(&condition.last_transition_time).unwrap_or(stored.header.creation_ms);
-        let is_new = cluster.elapsed_ms(since_ms) < CONTROLLER_GRACE_MS;
-        let message = text(&condition.message);
-        match (condition.type_.as_str(), condition.status.as_str(), text(&condition.reason)) {
-            (_, _, "ScalingDisabled") => None,
-            ("AbleToScale", "False", _) => Some(Failing.because("CannotScale", message)),
-            ("ScalingActive", "False", _) if is_new => Some(Waiting.because("NoMetrics", message)),
-            ("ScalingActive", "False", _) => Some(Failing.because("NoMetrics", message)),
-            ("ScalingLimited", "True", "TooManyReplicas") => Some(Warning.because("AtMaximum", message)),
-            _ => None,
-        }
+        let awaits_metrics = condition.type_ == "ScalingActive" && cluster.elapsed_ms(since_ms) < CONTROLLER_GRACE_MS;
+        let cause = Cause::new(code, text(&condition.message), remedy).since_ms(since_ms);
+        Some(cause.with_severity(if awaits_metrics { Notice } else { Warning }))
     });
 
-    let target = &spec.scale_target_ref;
     let range = format!("{} to {}", spec.min_replicas.unwrap_or(1), spec.max_replicas);
     let summary =
         format!("{}/{}: {range} pods, now {}", target.kind, target.name, status.current_replicas.unwrap_or(0));
-    let target = Key::new("apps", format!("{}s", target.kind.to_lowercase()), &key.namespace, &target.name);
-    let covered_by = failing_workloads.contains(&target).then_some("pods");
-    Ok(Entry { covered_by, ..Entry::new(key, summary, worst(causes)) })
+    let failure = workloads.cause_of(&workload).filter(|cause| cause.problem.severity >= Degraded);
+    Ok(match (worst(causes), failure) {
+        (Some(cause), Some(failure)) => {
+            Entry { covered_by: Some("pods"), ..Entry::new(key, summary, Some(cause.caused_by(failure))) }
+        }
+        (cause, _) => Entry::new(key, summary, cause),
+    })
 }

@@ -2,10 +2,13 @@
 
 use k8s_openapi::api::core::v1::{Container, ContainerStateTerminated, ContainerStatus, Pod, PodSpec, PodStatus};
 use objects::typed::{self, items, text};
+use problem::Code;
+use problem::Severity::{Notice, Outage, Warning};
 use state::{Key, Record};
 
-use super::Severity::{Failing, Waiting, Warning};
-use super::{Cause, Cluster, Evidence, LogSource, claim_cause, unreadable, worst};
+use super::{
+    Cause, Cluster, Evidence, LogSource, claim_cause, deletion_cause, kinds, nodes, unreadable, workloads, worst,
+};
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
 use crate::object::{conditions, record};
 
@@ -19,9 +22,10 @@ const PROBE_GRACE_MS: i64 = 30_000;
 pub(super) const SLOW_MS: i64 = 300_000;
 /// The exit codes after SIGKILL and SIGTERM.
 const KILLED: [i32; 2] = [137, 143];
-
-/// The reason of a pod that is in an ordinary start.
-pub(super) const STARTING: &str = "Starting";
+/// The exit codes of a container whose machine or container runtime has stopped.
+const STOPPED: [i32; 4] = [0, 137, 143, 255];
+/// A container that keeps crashing within this time does not serve, even while it is Ready.
+const USEFUL_RUN_MS: i64 = 60_000;
 
 /// Returns whether the header alone shows that the pod works or has succeeded.
 pub(super) fn is_steady(cluster: &Cluster<'_>, stored: &Record) -> bool {
@@ -30,7 +34,7 @@ pub(super) fn is_steady(cluster: &Cluster<'_>, stored: &Record) -> bool {
     (pod.is_ready() && (pod.restarts() == 0 || is_stable())) || pod.phase() == Some(PodPhase::Succeeded)
 }
 
-/// Returns why the pod does not work, or `None` if it does.
+/// Returns why the pod does not work, or `None` if it does. The severity is the harm to this pod alone.
 pub(super) fn cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cause> {
     if is_steady(cluster, stored) || !cluster.budget.spend(key, stored.body.len()) {
         return None;
@@ -38,9 +42,11 @@ pub(super) fn cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option
 
     let cause = match record::decode::<Pod>(stored) {
         Ok(Pod { spec: Some(spec), status, .. }) => {
-            Inspection { cluster, key, stored, spec, status: status.unwrap_or_default() }.cause()?
+            let workload = workloads::top_owner(cluster, key);
+            let inspection = Inspection { cluster, key, stored, workload, spec, status: status.unwrap_or_default() };
+            inspection.cause()?.since_ms(inspection.readiness_changed_ms())
         }
-        _ => unreadable(),
+        _ => unreadable(key),
     };
     Some(Cause { pod: Some(key.name.clone()), ..cause })
 }
@@ -49,6 +55,8 @@ struct Inspection<'a> {
     cluster: &'a Cluster<'a>,
     key: &'a Key,
     stored: &'a Record,
+    /// The object in which the pod's spec is changed. It may be the pod.
+    workload: &'a Key,
     spec: PodSpec,
     status: PodStatus,
 }
@@ -58,21 +66,18 @@ impl Inspection<'_> {
         let pod = PodHeader::new(self.stored);
         let header = &self.stored.header;
         if pod.is_finished() {
-            let message = text(&self.status.message);
-            return match text(&self.status.reason) {
-                "" => self.containers().or_else(|| Some(Failing.because("PodFailed", "The pod has failed"))),
-                "Evicted" => Some(Failing.because("Evicted", message)),
-                reason => Some(Failing.because("PodFailed", format!("{reason}: {message}"))),
-            };
+            return Some(self.failure().at_most(Warning));
         }
 
         let node = self.cluster.state.get(&Key::node(&header.node));
         if !pod.is_ready() && !header.node.is_empty() && !node.is_some_and(|node| NodeHeader::new(node).is_ready()) {
-            return Some(Failing.because("NodeFailure", format!("Its node {} is not Ready", header.node)));
+            let name = kinds::word(&header.node);
+            let remedy = format!("Bring the node back. `hactl why node/{name}` says how, and what releases its pods");
+            let cause = Cause::new(Code::NodeFailure, format!("Its node {name} is not Ready"), remedy);
+            return Some(Cause { nodes: vec![name.to_owned()], ..cause });
         }
-        if header.deletion_ms != 0 {
-            let is_stuck = self.cluster.elapsed_ms(header.deletion_ms) > SLOW_MS;
-            return is_stuck.then(|| Failing.because("StuckTerminating", "A deleted pod has not ended"));
+        if let Some(cause) = deletion_cause(self.cluster, self.key, self.stored) {
+            return (cause.problem.severity != Notice).then_some(cause);
         }
 
         let of_containers = self.containers();
@@ -85,12 +90,68 @@ impl Inspection<'_> {
             return Some(cause);
         }
 
-        let ready = conditions::find(&self.status.conditions, "Ready");
-        let since_ms = ready.and_then(|ready| typed::time_ms(&ready.last_transition_time));
-        if self.cluster.elapsed_ms(since_ms.unwrap_or(header.creation_ms)) < SLOW_MS {
-            return Some(Waiting.because(STARTING, "A pod is starting"));
+        if self.cluster.elapsed_ms(self.readiness_changed_ms()) < SLOW_MS {
+            return Some(Cause::new(Code::Starting, "A pod is starting", ""));
         }
         self.slow_start()
+    }
+
+    fn readiness_changed_ms(&self) -> i64 {
+        let ready = conditions::find(&self.status.conditions, "Ready");
+        ready.and_then(|ready| typed::time_ms(&ready.last_transition_time)).unwrap_or(self.stored.header.creation_ms)
+    }
+
+    /// Explains a pod in the phase Failed.
+    fn failure(&self) -> Cause {
+        let remedy = format!("Correct that, save the log, and run `kubectl delete {}`", kinds::arguments(self.key));
+        match text(&self.status.reason) {
+            "" => self.containers().unwrap_or_else(|| Cause::new(Code::PodFailed, "The pod has failed", remedy)),
+            reason => Cause::new(Code::PodFailed, format!("{reason}: {}", text(&self.status.message)), remedy),
+        }
+    }
+
+    /// Returns the commands that change the pod's spec with a `verb` of kubectl, as the end of a sentence.
+    fn change(&self, verb: &str, options: &str) -> String {
+        let command = format!("kubectl {verb} {} {options}", kinds::arguments(self.workload));
+        let command = command.trim_end();
+        let then_delete = |key: &Key| format!("`{command}`, and then `kubectl delete {}`", kinds::arguments(key));
+        match (self.workload.resource.as_str(), workloads::owner(self.cluster, self.key)) {
+            ("deployments" | "daemonsets", _) => format!("`{command}`"),
+            ("pods", _) if verb == "set image" => format!("`{command}`"),
+            ("pods" | "jobs", _) => workloads::recreate(self.workload),
+            ("cronjobs", Some(job)) => then_delete(job),
+            // The other controllers do not replace a broken pod when its template changes.
+            _ => then_delete(self.key),
+        }
+    }
+
+    /// Returns how to create the first missing ConfigMap or Secret of the pod that the kubelet's `error` names.
+    fn create_missing(&self, error: &str) -> Option<String> {
+        let mut references: Vec<(&str, &str)> = Vec::new();
+        for volume in items(&self.spec.volumes) {
+            references.extend(volume.config_map.iter().map(|one| ("configmaps", one.name.as_str())));
+            references.extend(volume.secret.iter().map(|one| ("secrets", text(&one.secret_name))));
+        }
+        for container in self.spec.containers.iter().chain(items(&self.spec.init_containers)) {
+            for source in items(&container.env_from) {
+                references.extend(source.config_map_ref.iter().map(|one| ("configmaps", one.name.as_str())));
+                references.extend(source.secret_ref.iter().map(|one| ("secrets", one.name.as_str())));
+            }
+            for source in items(&container.env).iter().filter_map(|variable| variable.value_from.as_ref()) {
+                references.extend(source.config_map_key_ref.iter().map(|one| ("configmaps", one.name.as_str())));
+                references.extend(source.secret_key_ref.iter().map(|one| ("secrets", one.name.as_str())));
+            }
+        }
+
+        let namespace = &self.key.namespace;
+        self.cluster.budget.spend(self.key, self.stored.body.len());
+        let mut affordable = references.into_iter().take_while(|_| self.cluster.budget.spend(self.key, error.len()));
+        let (resource, name) = affordable.find(|&(resource, name)| {
+            error.contains(name) && self.cluster.state.get(&Key::new("", resource, namespace, name)).is_none()
+        })?;
+        let name = kinds::word(name);
+        let kind = if resource == "secrets" { "secret generic" } else { "configmap" };
+        Some(format!("Create it: `kubectl create {kind} {name} -n {namespace} --from-literal=KEY=VALUE`"))
     }
 
     /// Names the first unmet condition of a pod that has not been Ready for a long time.
@@ -106,7 +167,8 @@ impl Inspection<'_> {
         let why = unmet.map_or("no scheduler or node has reported on it", |condition| text(&condition.message));
         let mut inits = items(&self.status.init_container_statuses).iter();
         let log = inits.find(|init| !init.ready && running_since_ms(init).is_some()).map(|init| log_of(init, false));
-        Some(Cause { log, ..Warning.because("SlowStart", format!("A pod is still not Ready: {why}")) })
+        let message = format!("A pod is still not Ready: {why}");
+        Some(Cause { log, ..Cause::new(Code::SlowStart, message, kinds::read_events(self.key)) })
     }
 
     /// Returns what keeps the pod from getting a node, its volumes or its sandbox.
@@ -114,31 +176,57 @@ impl Inspection<'_> {
         for name in PodHeader::new(self.stored).claim_names() {
             let key = Key::new("", "persistentvolumeclaims", &self.key.namespace, name);
             let Some(claim) = self.cluster.state.get(&key) else {
-                return Some(Failing.because("MissingClaim", format!("PersistentVolumeClaim {name} does not exist")));
+                let remedy = format!(
+                    "Create the claim with `kubectl apply -n {} -f FILE`, or correct claimName: {}",
+                    key.namespace,
+                    self.change("edit", "")
+                );
+                let message = format!("PersistentVolumeClaim {name} does not exist");
+                return Some(Cause::new(Code::MissingClaim, message, remedy));
             };
             if let Some(cause) = claim_cause(self.cluster, &key, claim) {
-                return Some(cause);
+                return Some(if cause.problem.severity == Notice { cause } else { cause.with_severity(Outage) });
             }
         }
 
         if self.stored.header.node.is_empty() {
-            let scheduled = conditions::find(&self.status.conditions, "PodScheduled")?;
-            let pod = PodHeader::new(self.stored);
-            let is_expected = pod.has_scheduling_gates() || pod.nominated_node().is_some();
-            // Further sentences say only that preemption does not help.
-            let obstacles = text(&scheduled.message).split(". ").next()?;
-            return (!is_expected).then(|| Failing.because("Unschedulable", obstacles));
+            return self.unschedulable();
         }
-
         if conditions::is_true(&self.status.conditions, "PodReadyToStartContainers") {
             return None;
         }
-        let explain = |reason, events: &[&str]| {
-            let events = self.cluster.events(self.key, self.stored, events);
-            events.first().map(|event| Failing.because(reason, &event.message))
-        };
-        explain("VolumeMount", &["FailedMount", "FailedAttachVolume", "FailedMapVolume"])
-            .or_else(|| explain("CannotStart", &["FailedCreatePodSandBox", "NetworkNotReady", "Failed"]))
+
+        let newest = |reasons: &[&str]| self.cluster.events(self.key, self.stored, reasons).into_iter().next();
+        if let Some(event) = newest(&["FailedMount", "FailedAttachVolume", "FailedMapVolume"]) {
+            let repair = || format!("Repair the storage, or correct the volume: {}", self.change("edit", ""));
+            let remedy = self.create_missing(&event.message).unwrap_or_else(repair);
+            return Some(Cause::new(Code::FailedMount, event.message, remedy));
+        }
+        let event = newest(&["FailedCreatePodSandBox", "NetworkNotReady", "Failed"])?;
+        let remedy = format!(
+            "Check the node with `hactl why node/{}`, or correct the pod: {}",
+            self.stored.header.node,
+            self.change("edit", "")
+        );
+        Some(Cause::new(Code::CannotStart, event.message, remedy))
+    }
+
+    fn unschedulable(&self) -> Option<Cause> {
+        let scheduled = conditions::find(&self.status.conditions, "PodScheduled")?;
+        let pod = PodHeader::new(self.stored);
+        if pod.has_scheduling_gates() || pod.nominated_node().is_some() {
+            return None;
+        }
+
+        // Further sentences of kube-scheduler's wording say only that preemption does not help.
+        let obstacles = text(&scheduled.message).split(". ").next()?;
+        let remedy = format!(
+            "Add or repair a node, or change what the pod asks for: {}. `hactl why {}` checks each node",
+            self.change("edit", ""),
+            kinds::arguments(self.key)
+        );
+        let nodes = nodes::awaited_by(self.cluster, self.key, self.stored, &self.spec);
+        Some(Cause { nodes, ..Cause::new(Code::Unschedulable, obstacles, remedy) })
     }
 
     fn containers(&self) -> Option<Cause> {
@@ -162,68 +250,118 @@ impl Inspection<'_> {
     fn container(&self, subject: &str, spec: &Container, status: &ContainerStatus) -> Option<Cause> {
         let state = status.state.as_ref()?;
         let last_run = status.last_state.as_ref().and_then(|state| state.terminated.as_ref());
-        let ended = |run, previous| Cause { log: Some(log_of(status, previous)), ..self.exit(subject, spec, run) };
+        let ended = |run, previous| self.exit(subject, spec, run, log_of(status, previous));
+        let must_keep_running = text(&self.spec.restart_policy) == "Always"
+            && self.spec.containers.iter().any(|container| container.name == spec.name);
 
         if let Some(run) = &state.terminated {
-            let must_keep_running = text(&self.spec.restart_policy) == "Always"
-                && self.spec.containers.iter().any(|container| container.name == spec.name);
             let is_stopped_sidecar =
                 text(&spec.restart_policy) == "Always" && PodHeader::new(self.stored).is_finished();
             return (must_keep_running || (run.exit_code != 0 && !is_stopped_sidecar)).then(|| ended(run, false));
         }
+
+        let last_crash =
+            last_run.filter(|run| (must_keep_running || run.exit_code != 0) && !self.was_stopped(spec, run));
         if let Some(waiting) = &state.waiting {
-            let reason = match text(&waiting.reason) {
-                "" | "ContainerCreating" | "PodInitializing" => return None,
-                "CrashLoopBackOff" if last_run.is_some() => return last_run.map(|run| ended(run, false)),
-                "CreateContainerConfigError" => "Configuration",
-                reason if reason.contains("Image") => "ImagePull",
-                _ => "CannotStart",
+            return match text(&waiting.reason) {
+                "PodInitializing" => None,
+                "" | "ContainerCreating" => last_crash.map(|run| ended(run, false)),
+                "CrashLoopBackOff" if last_run.is_some() => last_run.map(|run| ended(run, false)),
+                reason => Some(self.start_failure(subject, spec, reason, text(&waiting.message))),
             };
-            let detail = text(&waiting.message);
-            let message = match reason {
-                "ImagePull" => {
-                    let error = detail.split_once("ErrImagePull: ").map_or(detail, |(_, error)| error);
-                    format!("Image {} cannot be pulled: {error}", text(&spec.image))
-                }
-                _ => format!("{subject} cannot start: {detail}"),
-            };
-            return Some(Failing.because(reason, message));
         }
 
         let running_ms = self.cluster.elapsed_ms(running_since_ms(status)?);
-        if let Some(run) = last_run.filter(|run| may_repeat(run, running_ms)) {
-            let severity = if status.ready && status.restart_count < 2 { Warning } else { Failing };
-            return Some(Cause { severity, ..ended(run, true) });
+        if let Some(run) = last_crash.filter(|run| may_repeat(run, running_ms)) {
+            let serves = status.ready && (status.restart_count < 2 || lasted_ms(run) >= USEFUL_RUN_MS);
+            return Some(ended(run, true).with_severity(if serves { Warning } else { Outage }));
         }
 
         // A startup probe has a limit of its own, after which the kubelet restarts the container.
-        let probe = spec.readiness_probe.as_ref().filter(|_| !status.ready && status.started != Some(false))?;
+        if status.ready || status.started == Some(false) {
+            return None;
+        }
+        let probe = spec.readiness_probe.as_ref()?;
         let probed_ms = running_ms - i64::from(probe.initial_delay_seconds.unwrap_or(0)) * 1000;
         if probed_ms < PROBE_GRACE_MS {
             return None;
         }
         let failure = self.event(spec, "Unhealthy", "Readiness probe").map(|event| event.message);
         let failure = failure.or_else(|| (probed_ms > SLOW_MS).then(|| "Readiness probe failed".into()))?;
-        let severity = if probed_ms > SLOW_MS { Failing } else { Warning };
-        let cause = severity.because("ReadinessProbe", format!("{subject} is not Ready. {failure}"));
-        Some(Cause { log: Some(log_of(status, false)), ..cause })
+        let message = format!("{subject} is not Ready. {failure}");
+        Some(self.program_failure(Code::ProbeFailed, &message, "readinessProbe", log_of(status, false)))
     }
 
-    /// Explains the end of a run.
-    fn exit(&self, subject: &str, spec: &Container, run: &ContainerStateTerminated) -> Cause {
-        if text(&run.reason) == "OOMKilled" {
-            let limit = spec.resources.as_ref().and_then(|resources| resources.limits.as_ref()?.get("memory"));
-            let limit = limit.map_or("it has no limit of its own".into(), |limit| format!("its limit is {}", limit.0));
-            return Failing.because("OutOfMemory", format!("{subject} was killed for lack of memory; {limit}"));
+    /// Explains why a container was not started. `reason` and `detail` are from its status.
+    fn start_failure(&self, subject: &str, spec: &Container, reason: &str, detail: &str) -> Cause {
+        if reason.contains("Image") {
+            let error = detail.split_once("ErrImagePull: ").map_or(detail, |(_, error)| error);
+            let message = format!("Image {} cannot be pulled: {error}", text(&spec.image));
+            let commands = self.change("set image", &format!("{}=IMAGE", spec.name));
+            let remedy = format!("Correct the image: {commands}. A private registry needs imagePullSecrets");
+            return Cause::new(Code::ErrImagePull, message, remedy);
         }
 
-        for (reason, probe) in [("LivenessProbe", "Liveness probe"), ("StartupProbe", "Startup probe")] {
+        let message = format!("{subject} cannot start: {detail}");
+        let correct = format!("Correct the container: {}", self.change("edit", ""));
+        if reason == "CreateContainerConfigError" {
+            let remedy = self.create_missing(detail).unwrap_or(correct);
+            return Cause::new(Code::CreateContainerConfigError, message, remedy);
+        }
+        Cause::new(Code::CannotStart, message, correct)
+    }
+
+    /// Returns a cause that `log` may explain. `fields` names the parts of the container that may be wrong.
+    fn program_failure(&self, code: Code, message: &str, fields: &str, log: LogSource) -> Cause {
+        let remedy = format!(
+            "Read `kubectl logs {} -c {}{}`. Then correct the program, or its {fields}: {}",
+            kinds::arguments(self.key),
+            log.container,
+            if log.previous { " --previous" } else { "" },
+            self.change("edit", "")
+        );
+        Cause { log: Some(log), ..Cause::new(code, message, remedy) }
+    }
+
+    /// Returns whether a run seems to have been ended from outside, as by a reboot, so that no repetition is expected.
+    fn was_stopped(&self, spec: &Container, run: &ContainerStateTerminated) -> bool {
+        let follows_start = |event: Evidence| Some(event.last_seen_ms) > typed::time_ms(&run.started_at);
+        STOPPED.contains(&run.exit_code)
+            && text(&run.reason) != "OOMKilled"
+            && lasted_ms(run) > SETUP_GRACE_MS
+            && self.failed_probe(spec, run).is_none()
+            && !self.event(spec, "BackOff", "").is_some_and(follows_start)
+    }
+
+    /// Returns the field and the error of the probe that ended a run. The Events have Kubernetes' wording.
+    fn failed_probe(&self, spec: &Container, run: &ContainerStateTerminated) -> Option<(&'static str, String)> {
+        for (field, probe) in [("livenessProbe", "Liveness probe"), ("startupProbe", "Startup probe")] {
             let Some(kill) = self.event(spec, "Killing", &probe.to_lowercase()) else { continue };
             // The kubelet limits the rate of Events, so the latest kill may have none.
             if KILLED.contains(&run.exit_code) || Some(kill.last_seen_ms) >= typed::time_ms(&run.started_at) {
-                let failure = self.event(spec, "Unhealthy", probe).unwrap_or(kill);
-                return Failing.because(reason, format!("{subject} was killed. {}", failure.message));
+                return Some((field, self.event(spec, "Unhealthy", probe).unwrap_or(kill).message));
             }
+        }
+        None
+    }
+
+    /// Explains the end of a run, whose log is `log`.
+    fn exit(&self, subject: &str, spec: &Container, run: &ContainerStateTerminated, log: LogSource) -> Cause {
+        let reason = text(&run.reason);
+        if matches!(reason, "StartError" | "ContainerCannotRun") {
+            return self.start_failure(subject, spec, reason, text(&run.message));
+        }
+        if reason == "OOMKilled" {
+            let limit = spec.resources.as_ref().and_then(|resources| resources.limits.as_ref()?.get("memory"));
+            let flag = if limit.is_some() { "limits" } else { "requests" };
+            let commands = self.change("set resources", &format!("-c {} --{flag}=memory=SIZE", spec.name));
+            let limit = limit.map_or("it has no limit of its own".into(), |limit| format!("its limit is {}", limit.0));
+            let message = format!("{subject} was killed for lack of memory; {limit}");
+            let cause = Cause::new(Code::OOMKilled, message, format!("Give it more memory: {commands}"));
+            return Cause { log: Some(log), ..cause };
+        }
+        if let Some((field, error)) = self.failed_probe(spec, run) {
+            return self.program_failure(Code::ProbeFailed, &format!("{subject} was killed. {error}"), field, log);
         }
 
         let detail = match text(&run.message) {
@@ -231,7 +369,8 @@ impl Inspection<'_> {
             "" => String::new(),
             message => format!(": {message}"),
         };
-        Failing.because("Crash", format!("{subject} exited with code {}{detail}", run.exit_code))
+        let message = format!("{subject} exited with code {}{detail}", run.exit_code);
+        self.program_failure(Code::ContainerCrashed, &message, "command or environment", log)
     }
 
     /// Returns the newest Event about a container that has this reason and contains `phrase`.
@@ -244,10 +383,14 @@ impl Inspection<'_> {
 
 /// A crash-looping container is Ready between its crashes. It has recovered once it clearly outlasts its last run.
 fn may_repeat(last_run: &ContainerStateTerminated, running_ms: i64) -> bool {
-    let times = typed::time_ms(&last_run.started_at).zip(typed::time_ms(&last_run.finished_at));
-    let lasted_ms = times.map_or(0, |(started_ms, finished_ms)| finished_ms - started_ms);
+    let lasted_ms = lasted_ms(last_run);
     let is_suspect = lasted_ms < STABLE_RUN_MS || text(&last_run.reason) == "OOMKilled";
     is_suspect && running_ms < (2 * lasted_ms + SETUP_GRACE_MS).min(STABLE_RUN_MS)
+}
+
+fn lasted_ms(run: &ContainerStateTerminated) -> i64 {
+    let times = typed::time_ms(&run.started_at).zip(typed::time_ms(&run.finished_at));
+    times.map_or(0, |(started_ms, finished_ms)| finished_ms - started_ms)
 }
 
 fn running_since_ms(status: &ContainerStatus) -> Option<i64> {

@@ -1,45 +1,81 @@
 //! The result of a diagnosis. It is the content of `/hactl/v1/applications`, so fields are only ever added.
 
-use serde::Serialize;
+use problem::{Code, MAX_TEXT_BYTES, Problem, Severity, Subject};
+use serde::{Deserialize, Serialize};
 use state::Key;
 
-/// Maximum length of a text that a user or a container can influence, in characters.
-const MAX_TEXT_CHARS: usize = 1024;
-
-/// How much attention a finding needs, in ascending order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub enum Severity {
-    /// It is part of an ordinary start or rollout.
-    Waiting,
-    /// It is probably a mistake.
-    Warning,
-    /// The object does not work.
-    Failing,
-}
+use super::kinds;
 
 /// Why an object does not work.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Cause {
-    /// How much attention it needs.
-    pub severity: Severity,
-    /// Its category in CamelCase, such as `OutOfMemory`.
-    pub reason: &'static str,
-    /// A sentence for people.
-    pub message: String,
-    /// The name of a pod that shows it.
+    /// The problem of the object. It has no consequences.
+    #[serde(flatten)]
+    pub problem: Problem,
+    /// The name of a pod of the same namespace that shows it.
     pub pod: Option<String>,
     /// The log of that pod that may explain it.
     pub log: Option<LogSource>,
+    /// The problems of other objects that lead to this one, the root cause first. Each needs its own permission.
+    #[serde(skip)]
+    pub upstream: Vec<Problem>,
+    /// The names of the nodes that cause it by not being Ready. They need the permission to list nodes.
+    #[serde(skip)]
+    pub nodes: Vec<String>,
 }
 
-impl Severity {
-    pub(super) fn because(self, reason: &'static str, message: impl AsRef<str>) -> Cause {
-        Cause { severity: self, reason, message: truncated(message.as_ref()), pod: None, log: None }
+impl From<Problem> for Cause {
+    fn from(problem: Problem) -> Self {
+        Self { problem, pod: None, log: None, upstream: Vec::new(), nodes: Vec::new() }
+    }
+}
+
+impl Cause {
+    /// Returns a cause that has no subject until [`Self::about`] gives it one.
+    pub(super) fn new(code: Code, message: impl AsRef<str>, remedy: impl Into<String>) -> Self {
+        Problem::new(code, message.as_ref().trim_end().trim_end_matches('.'), remedy).into()
+    }
+
+    pub(super) fn with_severity(mut self, severity: Severity) -> Self {
+        self.problem.severity = severity;
+        self
+    }
+
+    /// Limits the severity.
+    pub(super) fn at_most(mut self, severity: Severity) -> Self {
+        self.problem.severity = self.problem.severity.min(severity);
+        self
+    }
+
+    pub(super) fn since_ms(mut self, unix_ms: i64) -> Self {
+        self.problem.since = Some(unix_ms / 1000);
+        self
+    }
+
+    /// Makes the object at `key` the subject. If another object was, its problem remains upstream.
+    pub(super) fn about(mut self, key: &Key) -> Self {
+        let subject = kinds::subject_of(key);
+        if self.problem.subject != Subject::cluster() && self.problem.subject != subject {
+            self.upstream.push(self.problem.clone());
+        }
+        self.problem.subject = subject;
+        self
+    }
+
+    /// Records that this follows from `origin`, which has a subject.
+    pub(super) fn caused_by(self, origin: &Self) -> Self {
+        Self { problem: self.problem, upstream: origin.problems(), ..origin.clone() }
+    }
+
+    /// Returns the problems from the root cause to the object's own. None is less severe than the last.
+    pub fn problems(&self) -> Vec<Problem> {
+        let all = self.upstream.iter().chain([&self.problem]);
+        all.map(|one| one.clone().with_severity(one.severity.max(self.problem.severity))).collect()
     }
 }
 
 /// One run of a container.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LogSource {
     /// The container's name.
     pub container: String,
@@ -75,6 +111,15 @@ pub struct RequestRate {
     pub errors: f64,
 }
 
+/// A Service that receives requests from outside the cluster.
+#[derive(Clone, Debug)]
+pub struct Target {
+    /// The host names or addresses of the requests. `*` stands for any.
+    pub hosts: Vec<String>,
+    /// The Service. It may be missing, or in another namespace.
+    pub service: Key,
+}
+
 /// The diagnosis of one object.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Entry {
@@ -92,6 +137,9 @@ pub struct Entry {
     pub chains: Vec<Vec<Link>>,
     /// The requests to a Service, or to all Services of an Ingress or route.
     pub traffic: Option<RequestRate>,
+    /// Where an Ingress, a route or a load balancer sends requests. Unlike `chains`, it is not truncated.
+    #[serde(skip)]
+    pub targets: Vec<Target>,
     /// The resource of another entry that reports the same failure. `pods` stands for any workload.
     #[serde(skip)]
     pub covered_by: Option<&'static str>,
@@ -100,12 +148,13 @@ pub struct Entry {
 impl Entry {
     pub(super) fn new(key: &Key, summary: impl AsRef<str>, cause: Option<Cause>) -> Self {
         let Key { resource, namespace, name, .. } = key.clone();
+        let cause = cause.map(|cause| cause.about(key));
         Self { resource, namespace, name, summary: truncated(summary.as_ref()), cause, ..Self::default() }
     }
 
     /// Returns the severity of the entry's cause.
     pub fn severity(&self) -> Option<Severity> {
-        self.cause.as_ref().map(|cause| cause.severity)
+        self.cause.as_ref().map(|cause| cause.problem.severity)
     }
 
     /// Returns whether the object is a pod or creates pods.
@@ -114,6 +163,6 @@ impl Entry {
     }
 }
 
-fn truncated(text: &str) -> String {
-    text.chars().take(MAX_TEXT_CHARS).collect()
+pub(super) fn truncated(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned()
 }

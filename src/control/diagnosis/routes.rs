@@ -15,13 +15,18 @@ use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::selector::LabelSelector;
 use objects::typed::{self, items, text};
+use problem::Severity::{Degraded, Notice, Outage, Warning};
+use problem::{Code, Subject};
 use routing::{PathMatch, Port, Route, Rule};
 use state::{Key, Record};
 
-use super::Severity::{Failing, Waiting, Warning};
 use super::budget::{Budget, not_diagnosed};
-use super::workloads::Workloads;
-use super::{Cause, Cluster, Entry, Evidence, Link, RequestRate, RequestRates, gateways, pods, unreadable, worst};
+use super::report::truncated;
+use super::workloads::{Workloads, top_owner};
+use super::{
+    CONTROLLER_GRACE_MS, Cause, Cluster, Entry, Evidence, Link, RequestRate, Target, certificates, gateways, kinds,
+    pods, unreadable, worst,
+};
 use crate::controllers::network::endpointslice;
 use crate::network::gateway::RouteKind;
 use crate::network::hosts::{Claimant, HostClaims, ResolvedIngress};
@@ -36,13 +41,15 @@ const MAX_CHAINS: usize = 50;
 const MAX_SAMPLED_PODS: usize = 4;
 /// Maximum number of ports that a message lists.
 const MAX_LISTED_PORTS: usize = 8;
-/// The share of failed requests from which a Service gets a warning, and from which it is failing.
-const WARNING_ERROR_SHARE: f64 = 0.05;
-const FAILING_ERROR_SHARE: f64 = 0.5;
+/// The share of failed requests from which a Service is degraded, and from which it is down.
+const DEGRADED_ERROR_SHARE: f64 = 0.05;
+const OUTAGE_ERROR_SHARE: f64 = 0.5;
 /// Time for which a refused connection counts if no request follows it.
 const REFUSAL_TTL_MS: i64 = 300_000;
-/// The reason of a Service whose pods are reported with their workload.
-const NO_READY_POD: &str = "NoReadyPod";
+/// Maximum number of hosts and paths that a message names.
+const MAX_LISTED_HOSTS: usize = 3;
+/// The label values by which operators select standby replicas, of which there may be none.
+const STANDBY_ROLES: [&str; 3] = ["replica", "secondary", "standby"];
 /// What the budget is charged for the links of one rule or port, and for compiling one regular expression.
 pub(super) const CHAIN_COST: usize = 2048;
 const PATTERN_COST: usize = 16_384;
@@ -56,7 +63,7 @@ type PortCache<'a> = BTreeMap<&'a str, Rc<[ContainerPort]>>;
 /// All Services by their key.
 pub(super) type Backends<'a> = BTreeMap<&'a Key, Backend<'a>>;
 
-pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>, rates: &RequestRates) -> Vec<Entry> {
+pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>) -> Vec<Entry> {
     let mut entries = Vec::new();
     let mut services = BTreeMap::new();
     let mut ports = PortCache::new();
@@ -66,28 +73,30 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>, rates: 
             continue;
         }
         let Ok(service) = record::decode(stored) else {
-            entries.push(Entry::new(key, "", Some(unreadable())));
+            entries.push(Entry::new(key, "", Some(unreadable(key))));
             continue;
         };
-        services.insert(key, Backend::new(cluster, workloads, &mut ports, key, service, rates.get(key).copied()));
+        services.insert(key, Backend::new(cluster, workloads, &mut ports, key, service));
     }
 
     let mut hosts = HostClaims::default();
     let mut sites = Vec::new();
     for (key, stored) in cluster.list(GROUP, "ingresses") {
         let Ok(ingress) = record::decode::<Ingress>(stored) else {
-            entries.push(Entry::new(key, "", Some(unreadable())));
+            entries.push(Entry::new(key, "", Some(unreadable(key))));
             continue;
         };
         let (route, errors) = translate(cluster, key, stored, &ingress);
         let mut rejection = None;
         if network::is_builtin_ingress(cluster.state, &ingress) {
             hosts.set(key, Some(Claimant::of_ingress(&ingress, stored.created)));
-            rejection = errors.first().map(|error| Failing.because("RouteRejected", error));
+            let remedy = format!("Correct or remove what the message names: {}", kinds::edit(key));
+            rejection = errors.first().map(|error| Cause::new(Code::NotAccepted, error, remedy));
         }
-        let events = cluster.events(key, stored, &["NotServed", "BackendFailed"]);
+        let events = cluster.events(key, stored, &["BackendFailed"]);
         let uses_acme = typed::annotation(&ingress.metadata, network::ACME_ANNOTATION) == Some("true");
-        sites.push(Site { cluster, key, class: class_link(cluster, &ingress), route, rejection, events, uses_acme });
+        let class = class_link(cluster, key, &ingress);
+        sites.push(Site { cluster, key, stored, class, route, rejection, events, uses_acme });
     }
 
     if !sites.is_empty() {
@@ -103,7 +112,7 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>, rates: 
 
     let reported = Reported::new(&entries);
     for (key, backend) in services {
-        let mut entry = cluster.budget.entry(key, 0, || backend.entry());
+        let mut entry = cluster.budget.entry(key, 0, || backend.entry(cluster));
         entry.covered_by = entry.covered_by.or(reported.covering(&entry));
         entries.push(entry);
     }
@@ -113,8 +122,8 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>, rates: 
 /// What the entries of Ingresses and routes report. The values are the resources of those entries.
 #[derive(Default)]
 struct Reported {
-    /// By namespace and message of the cause.
-    causes: BTreeMap<(String, String), &'static str>,
+    /// By the subject and the code of each upstream problem.
+    causes: BTreeMap<(Subject, Code), &'static str>,
     /// By namespace and name of a Service in a chain.
     services: BTreeMap<(String, String), &'static str>,
 }
@@ -124,8 +133,10 @@ impl Reported {
         let mut reported = Self::default();
         for resource in RouteKind::ALL.into_iter().map(|kind| kind.resource()).chain(["ingresses"]) {
             for entry in entries.iter().filter(|entry| entry.resource == resource) {
-                let Some(cause) = &entry.cause else { continue };
-                reported.causes.insert((entry.namespace.clone(), cause.message.clone()), resource);
+                let Some(cause) = entry.cause.as_ref().filter(|cause| cause.problem.severity != Notice) else {
+                    continue;
+                };
+                reported.causes.extend(cause.upstream.iter().map(|one| ((one.subject.clone(), one.code), resource)));
 
                 let services = entry.chains.iter().flatten().filter(|link| link.kind == "Service");
                 for (name, _) in services.filter_map(|link| link.text.split_once(':')) {
@@ -139,10 +150,10 @@ impl Reported {
     /// Returns the resource of an entry that reports the failure of this Service.
     fn covering(&self, service: &Entry) -> Option<&'static str> {
         let cause = service.cause.as_ref()?;
-        if cause.reason == "ServerErrors" {
+        if cause.problem.code == Code::ServerErrors {
             return self.services.get(&(service.namespace.clone(), service.name.clone())).copied();
         }
-        self.causes.get(&(service.namespace.clone(), cause.message.clone())).copied()
+        self.causes.get(&(cause.problem.subject.clone(), cause.problem.code)).copied()
     }
 }
 
@@ -181,14 +192,37 @@ pub(super) fn causes(chain: &[Link]) -> impl Iterator<Item = Cause> {
     chain.iter().filter_map(|link| link.cause.clone())
 }
 
-/// Builds an entry. A fault of the object itself is preferred to one that a workload reports too.
-pub(super) fn entry_of(key: &Key, summary: String, mut chains: Vec<Vec<Link>>, found: Vec<Cause>) -> Entry {
-    chains.sort_by_cached_key(|chain| Reverse(causes(chain).map(|cause| cause.severity).max()));
-    chains.truncate(MAX_CHAINS);
+/// Builds an entry. A fault of the object itself is preferred to an equally severe one that a workload reports too.
+pub(super) fn entry_of(key: &Key, summary: String, mut chains: Vec<Vec<Link>>, mut found: Vec<Cause>) -> Entry {
+    let is_inherited = |cause: &Cause| cause.problem.code == Code::NoReadyPod;
+    found.sort_by_key(is_inherited);
+    let cause = worst(found).map(|cause| {
+        let hosts = affected_hosts(&chains, &cause);
+        let mut cause = cause.about(key);
+        if !hosts.is_empty() {
+            cause.problem.message = truncated(&format!("{hosts}: {}", cause.problem.message));
+        }
+        cause
+    });
 
-    let (inherited, own): (Vec<_>, Vec<_>) = found.into_iter().partition(|cause| cause.reason == NO_READY_POD);
-    let covered_by = own.is_empty().then_some("pods");
-    Entry { chains, covered_by, ..Entry::new(key, summary, worst(own).or_else(|| worst(inherited))) }
+    chains.sort_by_cached_key(|chain| Reverse(causes(chain).map(|cause| cause.problem.severity).max()));
+    chains.truncate(MAX_CHAINS);
+    for link in chains.iter_mut().flatten() {
+        link.cause = link.cause.take().map(|cause| cause.about(key));
+    }
+    let covered_by = cause.as_ref().is_none_or(is_inherited).then_some("pods");
+    Entry { chains, covered_by, ..Entry::new(key, summary, cause) }
+}
+
+/// Lists the hosts and paths whose requests meet `cause`. The list of a Service is empty.
+fn affected_hosts(chains: &[Vec<Link>], cause: &Cause) -> String {
+    let affected = chains.iter().filter(|chain| chain.iter().any(|link| link.cause.as_ref() == Some(cause)));
+    let hosts = BTreeSet::from_iter(affected.flatten().filter(|link| link.kind == "Host").map(|link| &link.text));
+    let listed = Vec::from_iter(hosts.iter().take(MAX_LISTED_HOSTS).map(|host| format!("{host:.100}"))).join(", ");
+    match hosts.len().saturating_sub(MAX_LISTED_HOSTS) {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
 }
 
 /// A Service with its pods.
@@ -210,8 +244,8 @@ impl<'a> Backend<'a> {
         ports: &mut PortCache<'a>,
         key: &'a Key,
         service: Service,
-        traffic: Option<RequestRate>,
     ) -> Self {
+        let traffic = cluster.observations.rates.get(key).copied();
         let pods = Link::new("Pods", "no selector", None);
         let budget = &cluster.budget;
         let mut backend =
@@ -221,20 +255,19 @@ impl<'a> Backend<'a> {
             let slices = (endpointslice::GROUP, "endpointslices");
             if query::selected(cluster.state, slices, &key.namespace, &selector).is_empty() {
                 let message = format!("Service {} has neither a selector nor endpoints", key.name);
-                backend.pods.cause = Some(Failing.because("NoEndpoints", message));
+                backend.pods.cause = Some(Cause::new(Code::NoEndpoints, message, set_selector(key)).about(key));
             }
             return backend;
         };
 
         let selected = selected_pods(cluster, key, &selector);
         let ready = Vec::from_iter(selected.iter().map(|(_, pod)| *pod).filter(|pod| PodHeader::new(pod).is_ready()));
-        let cause = match selected.first() {
-            None => Some(explain_empty_selection(budget, workloads, key, &selector)),
-            Some((pod_key, pod)) if ready.is_empty() => {
-                pods::cause(cluster, pod_key, pod).map(|cause| no_ready_pod(key, cause))
-            }
-            Some(_) => backend.check_family(ready.iter().map(|pod| PodHeader::new(pod))),
+        let cause = if selected.is_empty() {
+            Some(explain_empty_selection(budget, workloads, key, &selector))
+        } else {
+            check_pods(cluster, workloads, key, &selected).or_else(|| backend.check_family(&ready))
         };
+        let cause = cause.map(|cause| cause.about(key));
 
         backend.pods = Link::new("Pods", format!("{} of {} Ready", ready.len(), selected.len()), cause);
         backend.ready_addresses = ready.iter().flat_map(|pod| PodHeader::new(pod).addresses()).collect();
@@ -243,13 +276,16 @@ impl<'a> Backend<'a> {
     }
 
     /// Returns a cause if all Ready pods have addresses only outside the Service's primary family.
-    fn check_family<'p>(&self, mut ready: impl Iterator<Item = PodHeader<'p>>) -> Option<Cause> {
+    fn check_family(&self, ready: &[&Record]) -> Option<Cause> {
         let family = network::service_families(&self.service)[0];
-        if ready.any(|pod| pod.pod_ip().is_empty() || pod.address_in(family).is_some()) {
+        let mut pods = ready.iter().map(|pod| PodHeader::new(pod));
+        if ready.is_empty() || pods.any(|pod| pod.pod_ip().is_empty() || pod.address_in(family).is_some()) {
             return None;
         }
         let message = format!("Service {} uses {family}, but no Ready pod has an {family} address", self.key.name);
-        Some(Failing.because("NoEndpoints", message))
+        let command = format!("kubectl rollout restart KIND/NAME -n {}", self.key.namespace);
+        let remedy = format!("Restart its workload, so that the pods get addresses of both families: `{command}`");
+        Some(Cause::new(Code::NoEndpoints, message, remedy))
     }
 
     /// Returns the links from one port of the Service on. `refusals` are Events about refused connections.
@@ -267,14 +303,14 @@ impl<'a> Backend<'a> {
                 Some(IntOrString::Int(number)) => number.to_string(),
                 None => port.port.to_string(),
             };
-            let cause = self.check_target(&target, refusals).or_else(|| self.check_errors());
-            chain.push(Link::new("Port", target, cause));
+            let cause = self.check_target(port.port, &target, refusals).or_else(|| self.check_errors());
+            chain.push(Link::new("Port", target, cause.map(|cause| cause.about(self.key))));
         }
         chain
     }
 
-    /// `target` is the number or the name of a port of the pods.
-    fn check_target(&self, target: &str, refusals: &[&Evidence]) -> Option<Cause> {
+    /// `target` is the number or the name of a port of the pods, to which `service_port` leads.
+    fn check_target(&self, service_port: i32, target: &str, refusals: &[&Evidence]) -> Option<Cause> {
         if self.ready_addresses.is_empty() {
             return None;
         }
@@ -290,8 +326,21 @@ impl<'a> Backend<'a> {
         let others = if others.is_empty() { "no port".into() } else { Vec::from_iter(others).join(", ") };
         let sends = format!("Service {} sends to targetPort {target}", self.key.name);
         let mismatch = format!("{sends}, but its pods declare {others}");
+        let wrong_port = |message: String| {
+            let correct = match all().next() {
+                Some(only) if declared.is_none() && all().all(|port| port == only) => only.container_port.to_string(),
+                _ => "PORT".to_owned(),
+            };
+            let patch = format!(r#"'{{"spec":{{"ports":[{{"port":{service_port},"targetPort":{correct}}}]}}}}'"#);
+            let command = format!("kubectl patch {} -p {patch}", kinds::arguments(self.key));
+            Cause::new(
+                Code::WrongTargetPort,
+                message,
+                format!("Send to the port on which the pods listen: `{command}`"),
+            )
+        };
         let Some(number) = number.or(declared.map(|port| port.container_port)) else {
-            return Some(Failing.because("WrongTargetPort", mismatch));
+            return Some(wrong_port(mismatch));
         };
         if self.traffic.is_some_and(|rate| rate.errors < rate.requests) {
             return None;
@@ -303,22 +352,25 @@ impl<'a> Backend<'a> {
         if declared.is_none() && all().next().is_some() {
             // A program may listen on a port that its pod does not declare.
             if !is_refused && self.traffic.is_none() {
-                return Some(Warning.because("UndeclaredPort", mismatch));
+                let mut cause = wrong_port(mismatch).with_severity(Warning);
+                cause.problem.remedy += &format!(". If they do listen on {number}, declare it as a containerPort");
+                return Some(cause);
             }
-            return Some(Failing.because("WrongTargetPort", mismatch));
+            return Some(wrong_port(mismatch));
         }
-        is_refused.then(|| Failing.because("WrongTargetPort", format!("{sends}, on which its pods refuse connections")))
+        is_refused.then(|| wrong_port(format!("{sends}, on which its pods refuse connections")))
     }
 
     fn check_errors(&self) -> Option<Cause> {
         let share =
-            self.traffic.map(|rate| rate.errors / rate.requests).filter(|share| *share >= WARNING_ERROR_SHARE)?;
-        let severity = if share >= FAILING_ERROR_SHARE { Failing } else { Warning };
+            self.traffic.map(|rate| rate.errors / rate.requests).filter(|share| *share >= DEGRADED_ERROR_SHARE)?;
+        let severity = if share >= OUTAGE_ERROR_SHARE { Outage } else { Degraded };
         let message = format!("{:.0}% of the requests to Service {} get a 5xx status", share * 100.0, self.key.name);
-        Some(severity.because("ServerErrors", message))
+        let remedy = format!("Find the error in `kubectl logs {} --all-containers`", kinds::arguments(self.key));
+        Some(Cause::new(Code::ServerErrors, message, remedy).with_severity(severity))
     }
 
-    fn entry(&self) -> Entry {
+    fn entry(&self, cluster: &Cluster<'_>) -> Entry {
         let ports = backends::ports_of(&self.service);
         // Something other than pods may serve a Service without a selector.
         let ports = if backends::selector_of(&self.service).is_some() { ports } else { &[] };
@@ -327,24 +379,36 @@ impl<'a> Backend<'a> {
         // Charts often add a port for an optional feature, so one port that works is enough.
         let per_port = chains.iter().map(|chain| worst(causes(chain)));
         let mut found = per_port.collect::<Option<Vec<_>>>().unwrap_or_default();
-        // Only an Ingress or route shows that a Service must have pods. One for standby replicas may have none.
-        found.retain(|cause| cause.reason != "ScaledToZero");
-        for cause in found.iter_mut().filter(|cause| cause.reason == "NoMatchingPod") {
-            cause.severity = Warning;
+        // Only an Ingress or route shows that a Service must have pods. A headless one often only discovers them.
+        let spec = self.service.spec.clone().unwrap_or_default();
+        let is_standby = spec.selector.iter().flatten().any(|(_, value)| STANDBY_ROLES.contains(&value.as_str()));
+        let may_be_empty = is_standby || text(&spec.cluster_ip) == "None";
+        for cause in found.iter_mut().filter(|cause| cause.problem.code == Code::NoMatchingPod) {
+            cause.problem.severity = if may_be_empty { Notice } else { Warning };
         }
 
-        let spec = self.service.spec.clone().unwrap_or_default();
         let address = match network::load_balancer_ingress(&self.service).first() {
             Some(balancer) => balancer.ip.as_ref().or(balancer.hostname.as_ref()),
             None if text(&spec.type_) == "LoadBalancer" => None,
             None => spec.external_name.as_ref().or(spec.cluster_ip.as_ref()),
         };
         if address.is_none() && !chains.is_empty() {
-            found.push(Warning.because("NoAddress", "No load balancer has given this Service an address"));
+            let created_ms = typed::time_ms(&self.service.metadata.creation_timestamp);
+            let is_new = created_ms.is_some_and(|created_ms| cluster.elapsed_ms(created_ms) < CONTROLLER_GRACE_MS);
+            let message = "No load balancer has given this Service an address";
+            let cause = Cause::new(Code::NoAddress, message, kinds::read_events(self.key));
+            found.push(cause.with_severity(if is_new { Notice } else { Warning }));
         }
         let address = address.map_or("without an address", String::as_str);
         let summary = format!("{} {address}, {}", text(&spec.type_), self.pods.text);
-        Entry { traffic: self.traffic, ..entry_of(self.key, summary, chains, found) }
+        let targets = Vec::from_iter(self.load_balancer_target());
+        Entry { traffic: self.traffic, targets, ..entry_of(self.key, summary, chains, found) }
+    }
+
+    fn load_balancer_target(&self) -> Option<Target> {
+        let balancers = network::load_balancer_ingress(&self.service).iter();
+        let hosts = Vec::from_iter(balancers.filter_map(|one| one.ip.as_ref().or(one.hostname.as_ref())).cloned());
+        (!hosts.is_empty()).then(|| Target { hosts, service: self.key.clone() })
     }
 }
 
@@ -370,10 +434,48 @@ fn container_ports(pod: &Record) -> Rc<[ContainerPort]> {
     containers.flat_map(|container| container.ports.unwrap_or_default()).collect()
 }
 
-fn no_ready_pod(service: &Key, cause: Cause) -> Cause {
-    let severity = if cause.severity == Waiting { Waiting } else { Failing };
-    let message = format!("Service {} has no Ready pod. {}", service.name, cause.message);
-    Cause { severity, reason: NO_READY_POD, message, ..cause }
+/// Returns a cause if none of the `selected` pods serves. A crash-looping pod does not, even while it is Ready.
+fn check_pods(
+    cluster: &Cluster<'_>,
+    workloads: &Workloads<'_>,
+    service: &Key,
+    selected: &[(&Key, &Record)],
+) -> Option<Cause> {
+    let is_down =
+        |key: &Key| workloads.cause_of(top_owner(cluster, key)).is_some_and(|cause| cause.problem.severity == Outage);
+    if selected.iter().any(|(key, pod)| PodHeader::new(pod).is_ready() && !is_down(key)) {
+        return None;
+    }
+
+    let of_workloads = selected.iter().filter_map(|(key, _)| workloads.cause_of(top_owner(cluster, key)));
+    if let Some(origin) = of_workloads.max_by_key(|cause| cause.problem.severity) {
+        return Some(no_ready_pod(service, origin));
+    }
+    let &(key, pod) = selected.first()?;
+    Some(no_ready_pod(service, &pods::cause(cluster, key, pod)?.about(key)))
+}
+
+/// `origin` is the cause of the Service's workload.
+fn no_ready_pod(service: &Key, origin: &Cause) -> Cause {
+    // The reader of a Service may read its pods, but may have no permission for the workload's conditions.
+    let events = format!("Read `kubectl events -n {} --types=Warning`", service.namespace);
+    let (detail, remedy) = match origin.pod {
+        Some(_) => (origin.problem.message.as_str(), origin.problem.remedy.clone()),
+        None => ("Its workload lacks pods", events),
+    };
+
+    let mut cause =
+        Cause::new(Code::NoReadyPod, format!("Service {} has no Ready pod. {detail}", service.name), remedy);
+    cause.problem.since = origin.problem.since;
+    cause.with_severity(if origin.problem.severity == Notice { Notice } else { Outage }).caused_by(origin)
+}
+
+fn set_selector(service: &Key) -> String {
+    format!(
+        "Select its pods: `kubectl set selector {} KEY=VALUE`. `kubectl get pods -n {} --show-labels` lists the labels",
+        kinds::arguments(service),
+        service.namespace
+    )
 }
 
 fn explain_empty_selection(
@@ -386,24 +488,18 @@ fn explain_empty_selection(
     let mut templates = templates.take_while(|_| budget.spend(service, selector.requirements.len() * COMPARISON_COST));
     let Some(template) = templates.find(|template| selector.matches(&template.labels)) else {
         let message = format!("The selector {selector} of Service {} matches no pod", service.name);
-        return Failing.because("NoMatchingPod", message);
+        return Cause::new(Code::NoMatchingPod, message, set_selector(service));
     };
 
-    match &workloads.entries[template.entry].cause {
-        Some(cause) if cause.pod.is_some() => no_ready_pod(service, cause.clone()),
-        // The reader of a Service may have no permission for the workload's conditions.
-        Some(cause) => no_ready_pod(service, cause.severity.because(cause.reason, "Its workload has no pods")),
-        None => Warning.because("ScaledToZero", format!("The workload behind Service {} wants no pods", service.name)),
+    match workloads.cause_of(template.workload) {
+        Some(cause) => no_ready_pod(service, cause),
+        None => {
+            Cause::new(Code::ScaledToZero, format!("The workload behind Service {} wants no pods", service.name), "")
+        }
     }
 }
 
-/// Returns the cause for a missing TLS Secret of an object of `kind` that asks for automatic certificates.
-pub(super) fn not_issued(kind: &str, secret: &str) -> Cause {
-    let advice = format!("see the Events of this {kind}, such as CertificateFailed or CertificateNotOrdered");
-    Failing.because("CertificateNotIssued", format!("ACME has not yet issued Secret {secret}; {advice}"))
-}
-
-fn class_link(cluster: &Cluster<'_>, ingress: &Ingress) -> Link {
+fn class_link(cluster: &Cluster<'_>, key: &Key, ingress: &Ingress) -> Link {
     let class = network::ingress_class(ingress);
     let exists = class.is_some_and(|name| cluster.state.get(&Key::new(GROUP, "ingressclasses", "", name)).is_some());
     // Other controllers may serve an Ingress that has no class, or only the annotation, without an IngressClass.
@@ -413,7 +509,14 @@ fn class_link(cluster: &Cluster<'_>, ingress: &Ingress) -> Link {
 
     let problem =
         class.map_or("It has no ingressClassName".into(), |name| format!("IngressClass {name} does not exist"));
-    let cause = Failing.because("MissingClass", format!("{problem}, so nothing serves this Ingress"));
+    let command = match typed::annotation(&ingress.metadata, "kubernetes.io/ingress.class") {
+        Some(_) => {
+            format!("`kubectl annotate {} --overwrite kubernetes.io/ingress.class=hactl`", kinds::arguments(key))
+        }
+        None => kinds::patch_spec(key, r#""ingressClassName":"hactl""#),
+    };
+    let remedy = format!("Install its controller, or use the built-in one: {command}");
+    let cause = Cause::new(Code::MissingClass, format!("{problem}, so nothing serves this Ingress"), remedy);
     Link::new("Class", class.unwrap_or("none"), (!exists && !is_adopted).then_some(cause))
 }
 
@@ -421,6 +524,7 @@ fn class_link(cluster: &Cluster<'_>, ingress: &Ingress) -> Link {
 struct Site<'a> {
     cluster: &'a Cluster<'a>,
     key: &'a Key,
+    stored: &'a Record,
     class: Link,
     route: Route,
     rejection: Option<Cause>,
@@ -431,7 +535,11 @@ struct Site<'a> {
 impl Site<'_> {
     /// `resolved` is `None` for an Ingress of another controller.
     fn entry(&self, services: &Backends<'_>, resolved: Option<&ResolvedIngress>) -> Entry {
-        let conflict = resolved.and_then(|one| one.conflict.as_ref()).map(|why| Failing.because("HostConflict", why));
+        let conflict = resolved.and_then(|one| one.conflict.as_ref()).map(|why| {
+            Cause::new(Code::HostConflict, why, format!("Choose another host or path: {}", kinds::edit(self.key)))
+        });
+        // Another controller may read its Secrets from elsewhere, or have a default certificate.
+        let check_secret = |name: &str| if resolved.is_some() { self.check_secret(name) } else { None };
         let served = resolved.iter().flat_map(|one| &one.route.rules).map(|rule| (&rule.host, rule.path.text()));
         let served = BTreeSet::from_iter(served);
         let mut certificates = BTreeMap::new();
@@ -443,23 +551,32 @@ impl Site<'_> {
         }
 
         let mut chains = Vec::new();
+        let mut targets = Vec::new();
         let mut rates = BTreeMap::new();
         for rule in self.route.rules.iter().take_while(|_| self.cluster.budget.spend(self.key, CHAIN_COST)) {
-            let lost = conflict.clone().filter(|_| !served.contains(&(&rule.host, rule.path.text())));
+            let is_served = served.contains(&(&rule.host, rule.path.text()));
+            let lost = if is_served { None } else { conflict.clone() };
             let path = if rule.path == PathMatch::Default { " (default)" } else { rule.path.text() };
             let host = Link::new("Host", format!("{}{path}", host_of(rule)), self.rejection.clone().or(lost));
+            let is_reachable = host.cause.is_none() && self.class.cause.is_none();
             let mut chain = vec![host, self.class.clone()];
 
             let wildcard = rule.host.split_once('.').map(|(_, domain)| format!("*.{domain}")).unwrap_or_default();
             let secret = [rule.host.as_str(), &wildcard, ""].into_iter().find_map(|host| certificates.get(host));
-            chain.extend(secret.map(|name| Link::new("Secret", name, self.check_secret(name))));
+            chain.extend(secret.map(|name| Link::new("Secret", name, check_secret(name))));
 
             let Some(target) = &rule.backend else { continue };
-            let backend = services.get(&Key::new("", "services", &self.key.namespace, &target.service));
+            let service = Key::new("", "services", &self.key.namespace, &target.service);
+            let backend = services.get(&service);
+            if is_reachable {
+                targets.push(Target { hosts: vec![host_of(rule).to_owned()], service: service.clone() });
+            }
+
             // Another controller may support a backend that is not a Service, or is an ExternalName.
             let is_external =
                 backend.and_then(|backend| backend.service.spec.as_ref()?.external_name.as_ref()).is_some();
-            if resolved.is_some() || !(is_external || target.service.is_empty()) {
+            let is_action = matches!(&target.port, Port::Name(name) if name == "use-annotation");
+            if resolved.is_some() || !(is_external || is_action || target.service.is_empty()) {
                 chain.extend(self.sender().backend_links(target, backend));
             }
             rates.extend(backend.and_then(|backend| Some((backend.key, backend.traffic?))));
@@ -467,32 +584,29 @@ impl Site<'_> {
         }
 
         let mut found = Vec::from_iter(chains.iter().flat_map(|chain| causes(chain)).chain(self.rejection.clone()));
-        found.extend(self.route.secrets().filter(|name| !name.is_empty()).filter_map(|name| self.check_secret(name)));
+        found.extend(self.route.secrets().filter(|name| !name.is_empty()).filter_map(check_secret));
         let hosts = Vec::from_iter(BTreeSet::from_iter(self.route.rules.iter().map(host_of)));
-        Entry { traffic: total_traffic(rates), ..entry_of(self.key, hosts.join(", "), chains, found) }
+        Entry { traffic: total_traffic(rates), targets, ..entry_of(self.key, hosts.join(", "), chains, found) }
     }
 
     fn sender(&self) -> Sender<'_> {
         Sender { cluster: self.cluster, key: self.key, events: &self.events }
     }
 
-    /// Only proxies read a Secret's content, so their Event about its current version tells whether it is usable.
     fn check_secret(&self, name: &str) -> Option<Cause> {
-        let Some(secret) = self.cluster.state.get(&Key::new("", "secrets", &self.key.namespace, name)) else {
-            let mut listeners = self.route.listeners.iter().take_while(|_| self.cluster.budget.spend(self.key, 1));
-            if self.uses_acme && listeners.any(|listener| listener.secret == name) {
-                return Some(not_issued("Ingress", name));
-            }
-            return Some(Failing.because("MissingSecret", format!("Secret {name} does not exist")));
-        };
+        let namespace = &self.key.namespace;
+        let secret = Key::new("", "secrets", namespace, name);
+        let mut listeners = self.route.listeners.iter().take_while(|_| self.cluster.budget.spend(self.key, 1));
+        if listeners.any(|listener| listener.secret == name) {
+            return certificates::cause(self.cluster, self.key, self.stored, &secret, self.uses_acme);
+        }
+        if self.cluster.state.get(&secret).is_some() {
+            return None;
+        }
 
-        let complaint = format!("Secret {name:?} cannot be used");
-        let sender = self.sender();
-        let current = sender.search_events().filter(|event| event.revision > secret.revision);
-        let relevant = current.filter(|event| event.message.contains(&complaint));
-        let mut problems = relevant.flat_map(|event| event.message.split("; "));
-        let problem = problems.find(|problem| problem.contains(&complaint) && !problem.ends_with("it is missing"))?;
-        Some(Failing.because("InvalidSecret", problem))
+        let name = kinds::word(name);
+        let remedy = format!("Create it: `kubectl create secret generic {name} -n {namespace} --from-file=auth=FILE`");
+        Some(Cause::new(Code::InvalidSecret, format!("Secret {name} does not exist"), remedy))
     }
 }
 
@@ -512,14 +626,25 @@ impl Sender<'_> {
     /// Returns the links from `target` on. `backend` is its Service, if that exists.
     pub fn backend_links(&self, target: &routing::Backend, backend: Option<&Backend<'_>>) -> Vec<Link> {
         let routing::Backend { service, port } = target;
-        let broken = |reason, message: String| {
-            vec![Link::new("Service", format!("{service}:{port}"), Some(Failing.because(reason, message)))]
+        let broken = |message: String, remedy: String| {
+            let cause = Cause::new(Code::MissingService, message, remedy);
+            vec![Link::new("Service", format!("{service}:{port}"), Some(cause))]
         };
+        let edit = kinds::edit(self.key);
         if service.is_empty() {
-            return broken("MissingService", "The backend is not a Service".into());
+            return broken("The backend is not a Service".into(), format!("Name a Service: {edit}"));
         }
         let Some(backend) = backend else {
-            return broken("MissingService", format!("Service {service} does not exist"));
+            let remedy = match port {
+                Port::Number(number) => format!(
+                    "Create it with `kubectl expose deployment/NAME -n {} --name={} --port={number} \
+                     --target-port=PORT`, or correct the backend: {edit}",
+                    self.key.namespace,
+                    kinds::word(service)
+                ),
+                Port::Name(_) => format!("Create it, or correct the backend: {edit}"),
+            };
+            return broken(format!("Service {service} does not exist"), remedy);
         };
 
         let ports = backends::ports_of(&backend.service);
@@ -531,7 +656,8 @@ impl Sender<'_> {
         let Some(found) = found else {
             let others = Vec::from_iter(ports.iter().take(MAX_LISTED_PORTS).map(|one| one.port.to_string()));
             let others = if others.is_empty() { "none".into() } else { others.join(", ") };
-            return broken("MissingPort", format!("Service {service} has no port {port}; it has {others}"));
+            let message = format!("Service {service} has no port {port}; it has {others}");
+            return broken(message, format!("Correct the port of the backend: {edit}"));
         };
 
         let is_recent = |event: &Evidence| self.cluster.elapsed_ms(event.last_seen_ms) < REFUSAL_TTL_MS;

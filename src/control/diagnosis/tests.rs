@@ -10,15 +10,19 @@ use crate::network::{GROUP, gateway};
 use crate::object::{event, json, private};
 
 fn entry(world: &World, key: &Key, rates: &RequestRates, later_s: i64) -> Entry {
-    let mut all = diagnose(&world.state, rates, world.now.as_millisecond() + later_s * 1000).into_iter();
+    observed_entry(world, key, &Observations { rates: rates.clone(), ..Observations::default() }, later_s)
+}
+
+fn observed_entry(world: &World, key: &Key, observations: &Observations, later_s: i64) -> Entry {
+    let mut all = diagnose(&world.state, observations, world.now.as_millisecond() + later_s * 1000).into_iter();
     all.find(|one| Key::new(&key.group, &one.resource, &one.namespace, &one.name) == *key).expect("an entry")
 }
 
 fn describe(entry: &Entry) -> String {
-    entry.cause.as_ref().map(|cause| format!("{:?} {}", cause.severity, cause.reason)).unwrap_or_default()
+    entry.cause.as_ref().map(|cause| format!("{:?} {}", cause.problem.severity, cause.problem.code)).unwrap_or_default()
 }
 
-/// Returns the severity and the reason of an object, as they are `later_s` seconds from now.
+/// Returns the severity and the code of an object, as they are `later_s` seconds from now.
 fn verdict(world: &World, key: &Key, later_s: i64) -> String {
     describe(&entry(world, key, &RequestRates::new(), later_s))
 }
@@ -42,25 +46,32 @@ fn a_pod_explains_its_workload_although_others_are_ready() {
     };
     let back_off = waiting("CrashLoopBackOff");
     let between_crashes = with(after(&running, 1, "Error"), "ready", json!(true));
+    let earlier = (World::with_nodes(1).now - Duration::from_secs(30)).to_string();
+    let rebooted = with(after(&between_crashes, 255, "Unknown"), "lastState.terminated.startedAt", json!(earlier));
     let unready = Some(("Unhealthy", "Readiness probe failed: 503"));
     let killed = Some(("Killing", "Container c failed liveness probe, will be restarted"));
 
     for (status, event, later_s, expected) in [
-        (waiting("ContainerCreating"), None, 60, "Waiting Starting"),
-        (waiting("ContainerCreating"), None, 600, "Warning SlowStart"),
-        (waiting("ContainerCreating"), Some(("FailedMount", "no ConfigMap")), 60, "Failing VolumeMount"),
-        (waiting("ImagePullBackOff"), None, 0, "Failing ImagePull"),
-        (waiting("CreateContainerConfigError"), None, 0, "Failing Configuration"),
-        (after(&back_off, 1, "Error"), unready, 0, "Failing Crash"),
-        (after(&back_off, 0, "Completed"), None, 0, "Failing Crash"),
-        (after(&back_off, 137, "OOMKilled"), killed, 0, "Failing OutOfMemory"),
-        (after(&back_off, 137, "Error"), killed, 0, "Failing LivenessProbe"),
-        (between_crashes.clone(), None, 2, "Failing Crash"),
+        (waiting("ContainerCreating"), None, 60, "Notice Starting"),
+        (waiting("ContainerCreating"), None, 600, "Degraded SlowStart"),
+        (waiting("ContainerCreating"), Some(("FailedMount", "no ConfigMap")), 60, "Degraded FailedMount"),
+        (waiting("ImagePullBackOff"), None, 0, "Degraded ErrImagePull"),
+        (waiting("CreateContainerConfigError"), None, 0, "Degraded CreateContainerConfigError"),
+        (after(&back_off, 1, "Error"), unready, 0, "Degraded ContainerCrashed"),
+        (after(&back_off, 0, "Completed"), None, 0, "Degraded ContainerCrashed"),
+        (after(&back_off, 137, "OOMKilled"), killed, 0, "Degraded OOMKilled"),
+        (after(&back_off, 137, "Error"), killed, 0, "Degraded ProbeFailed"),
+        (between_crashes.clone(), None, 2, "Degraded ContainerCrashed"),
         (between_crashes, unready, 60, ""),
-        (running.clone(), unready, 5, "Waiting Starting"),
-        (with(running.clone(), "started", json!(false)), unready, 60, "Waiting Starting"),
-        (running.clone(), unready, 60, "Warning ReadinessProbe"),
-        (running, None, 600, "Failing ReadinessProbe"),
+        (after(&waiting("ContainerCreating"), 1, "Error"), None, 0, "Degraded ContainerCrashed"),
+        (waiting("RunContainerError"), None, 0, "Degraded CannotStart"),
+        (after(&back_off, 128, "StartError"), None, 0, "Degraded CannotStart"),
+        (rebooted.clone(), None, 2, ""),
+        (rebooted, Some(("BackOff", "Back-off restarting failed container")), 2, "Degraded ContainerCrashed"),
+        (running.clone(), unready, 5, "Notice Starting"),
+        (with(running.clone(), "started", json!(false)), unready, 60, "Notice Starting"),
+        (running.clone(), unready, 60, "Degraded ProbeFailed"),
+        (running, None, 600, "Degraded ProbeFailed"),
     ] {
         let mut world = World::with_nodes(1);
         let mut web = deployment("web", 2);
@@ -89,14 +100,14 @@ fn a_rollout_fails_only_if_it_is_stuck() {
     world.edit(&web, |web| json::set(web, "spec.template.metadata.labels.version", json!("2")));
     for step in 0..300 {
         world.random_step(step * 7919);
-        assert!(matches!(verdict(&world, &web, 0).as_str(), "" | "Waiting Starting"));
+        assert!(matches!(verdict(&world, &web, 0).as_str(), "" | "Notice Starting"));
     }
 
     world.settle();
     world.edit(&web, |web| json::set(web, "spec.template.spec.nodeSelector", json!({"disk": "none"})));
     world.settle();
     let stuck = entry(&world, &web, &RequestRates::new(), 60);
-    assert_eq!(describe(&stuck), "Failing Unschedulable");
+    assert_eq!(describe(&stuck), "Warning Unschedulable");
     assert_eq!(stuck.summary, "3 of 3 pods Ready");
 }
 
@@ -115,10 +126,14 @@ fn a_quota_explains_every_kind_of_workload() {
     keys.push(world.create("batch", "jobs", named("once", job_spec(json!({})))));
     world.settle();
 
-    let entries = diagnose(&world.state, &RequestRates::new(), world.now.as_millisecond());
+    let entries = diagnose(&world.state, &Observations::default(), world.now.as_millisecond());
     assert_eq!(entries.iter().filter(|entry| entry.resource == "replicasets").count(), 1);
     for key in keys {
-        assert_eq!(verdict(&world, &key, 0), "Failing Quota", "{key}");
+        let severity = if key.resource == "jobs" { "Warning" } else { "Outage" };
+        let entry = entry(&world, &key, &RequestRates::new(), 0);
+        assert_eq!(describe(&entry), format!("{severity} QuotaExceeded"), "{key}");
+        let command = r#"`kubectl patch resourcequota/none -n default -p '{"spec":{"hard":{"pods":"LIMIT"}}}'`"#;
+        assert!(entry.cause.unwrap().problem.remedy.ends_with(command), "{key}");
     }
 }
 
@@ -135,12 +150,12 @@ fn a_cron_job_fails_until_a_run_succeeds() {
     for (code, fails_while_running) in [(1, false), (0, true)] {
         world.advance(Duration::from_secs(60));
         world.settle();
-        assert_eq!(verdict(&world, &key, 0).starts_with("Failing"), fails_while_running);
+        assert_eq!(verdict(&world, &key, 0).starts_with("Warning"), fails_while_running);
         let mut pods = world.pods().into_iter();
         let (pod, _) = pods.find(|(_, pod)| crate::object::header::PodHeader::new(pod).is_active()).expect("a run");
         world.exit(&pod, code);
         world.settle();
-        assert_eq!(verdict(&world, &key, 0).starts_with("Failing"), code != 0);
+        assert_eq!(verdict(&world, &key, 0).starts_with("Warning"), code != 0);
     }
 }
 
@@ -152,12 +167,12 @@ fn a_claim_explains_its_pod_and_is_reported_once() {
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let unused = world.create("", "persistentvolumeclaims", named("unused", spec.clone()));
     world.settle();
-    assert_eq!(verdict(&world, &pod, 60), "Failing MissingClaim");
+    assert_eq!(verdict(&world, &pod, 60), "Outage MissingClaim");
     assert_eq!(verdict(&world, &unused, 600), "");
 
     let claim = world.create("", "persistentvolumeclaims", named("data", with(spec, "storageClassName", json!("ssd"))));
     world.settle();
-    assert_eq!(verdict(&world, &pod, 60), "Failing UnboundClaim");
+    assert_eq!(verdict(&world, &pod, 60), "Outage UnboundClaim");
     assert_eq!(entry(&world, &claim, &RequestRates::new(), 60).covered_by, Some("pods"));
 }
 
@@ -199,14 +214,14 @@ fn the_broken_link_of_a_route_is_found() {
     let route = with(world.object(&key), "status", status("Accepted", "True", 1));
 
     for (path, value, link, expected) in [
-        ("spec.parentRefs", json!([]), "Gateway", "Warning NoParent"),
-        ("spec.parentRefs", json!([{"name": "other"}]), "Gateway", "Failing MissingGateway"),
-        ("spec.parentRefs", json!([{"name": "public", "namespace": "other"}]), "Gateway", "Failing Pending"),
-        ("status", status("Accepted", "False", 1), "Gateway", "Failing NotAccepted"),
-        ("status", status("Accepted", "False", 0), "Gateway", "Waiting Pending"),
-        ("status", status("ResolvedRefs", "False", 1), "Gateway", "Failing InvalidReference"),
-        ("spec.rules", rules(json!({"name": "web", "port": 81})), "Service", "Failing MissingPort"),
-        ("spec.rules", rules(json!({"name": "new", "port": 80})), "Service", "Failing MissingService"),
+        ("spec.parentRefs", json!([]), "Gateway", "Warning MissingGateway"),
+        ("spec.parentRefs", json!([{"name": "other"}]), "Gateway", "Outage MissingGateway"),
+        ("spec.parentRefs", json!([{"name": "public", "namespace": "other"}]), "Gateway", "Outage NotAccepted"),
+        ("status", status("Accepted", "False", 1), "Gateway", "Outage NotAccepted"),
+        ("status", status("Accepted", "False", 0), "Gateway", "Notice Starting"),
+        ("status", status("ResolvedRefs", "False", 1), "Gateway", "Outage NotAccepted"),
+        ("spec.rules", rules(json!({"name": "web", "port": 81})), "Service", "Outage MissingService"),
+        ("spec.rules", rules(json!({"name": "new", "port": 80})), "Service", "Outage MissingService"),
         ("spec.rules", rules(json!({"name": "new", "port": 80, "weight": 0})), "", ""),
         ("spec.rules", rules(json!({"name": "new", "port": 80, "namespace": "other"})), "", ""),
     ] {
@@ -219,7 +234,7 @@ fn the_broken_link_of_a_route_is_found() {
 
     let service = Key::new("", "services", "default", "web");
     let rates = RequestRates::from([(service.clone(), RequestRate { requests: 2.0, errors: 2.0 })]);
-    assert_eq!(describe(&entry(&world, &key, &rates, 0)), "Failing ServerErrors");
+    assert_eq!(describe(&entry(&world, &key, &rates, 0)), "Outage ServerErrors");
     assert_eq!(entry(&world, &service, &rates, 0).covered_by, Some("httproutes"));
     // The requests may come from a route of another namespace, whose entry does not show them.
     world.remove(&key);
@@ -232,15 +247,15 @@ fn a_gateway_is_explained_by_its_class_and_its_conditions() {
     world.enable_gateway_api();
     let spec = json!({"gatewayClassName": "hactl", "listeners": [{"name": "http", "port": 80, "protocol": "HTTP"}]});
     let key = world.create(gateway::GROUP, gateway::GATEWAYS, named("public", spec));
-    assert_eq!(verdict(&world, &key, 0), "Waiting Pending");
-    assert_eq!(verdict(&world, &key, 120), "Failing Pending");
+    assert_eq!(verdict(&world, &key, 0), "Notice Starting");
+    assert_eq!(verdict(&world, &key, 120), "Outage NotAccepted");
 
     let status = |type_, status| json!({"conditions": [{"type": type_, "status": status}]});
     for (path, value, expected) in [
         ("status", status("Programmed", "True"), ""),
-        ("status", status("Programmed", "False"), "Failing NotProgrammed"),
-        ("status.listeners", json!([status("ResolvedRefs", "False")]), "Failing InvalidReference"),
-        ("spec.gatewayClassName", json!("other"), "Failing MissingClass"),
+        ("status", status("Programmed", "False"), "Outage NotAccepted"),
+        ("status.listeners", json!([status("ResolvedRefs", "False")]), "Outage NotAccepted"),
+        ("spec.gatewayClassName", json!("other"), "Outage MissingClass"),
     ] {
         world.put(&with(world.object(&key), path, value), &key);
         assert_eq!(verdict(&world, &key, 0), expected);
@@ -252,17 +267,17 @@ fn the_broken_link_of_an_ingress_is_found() {
     let snippet = json!({"nginx.ingress.kubernetes.io/configuration-snippet": "deny all;"});
     for (path, value, link, expected) in [
         ("deployments.spec.replicas", json!(2), "", ""),
-        ("ingresses.metadata.annotations", snippet, "Host", "Failing RouteRejected"),
-        ("ingresses.spec.ingressClassName", json!("nginx"), "Class", "Failing MissingClass"),
-        ("ingresses.spec.tls", json!([{"hosts": ["*.example"], "secretName": "a"}]), "Secret", "Failing MissingSecret"),
-        ("services.metadata.name", json!("other"), "Service", "Failing MissingService"),
-        ("services.spec.ports", json!([{"port": 81}]), "Service", "Failing MissingPort"),
-        ("services.spec.selector.app", json!("wbe"), "Pods", "Failing NoMatchingPod"),
-        ("services.spec.selector", json!({}), "Pods", "Failing NoEndpoints"),
-        ("deployments.spec.replicas", json!(0), "Pods", "Warning ScaledToZero"),
-        ("deployments.spec.template.spec.nodeSelector", json!({"a": "b"}), "Pods", "Failing NoReadyPod"),
-        ("services.spec.ports", json!([{"port": 80, "targetPort": "http"}]), "Port", "Failing WrongTargetPort"),
-        ("services.spec.ports", json!([{"port": 80}]), "Port", "Warning UndeclaredPort"),
+        ("ingresses.metadata.annotations", snippet, "Host", "Outage NotAccepted"),
+        ("ingresses.spec.ingressClassName", json!("nginx"), "Class", "Outage MissingClass"),
+        ("ingresses.spec.tls", json!([{"hosts": ["*.example"], "secretName": "a"}]), "Secret", "Outage InvalidSecret"),
+        ("services.metadata.name", json!("other"), "Service", "Outage MissingService"),
+        ("services.spec.ports", json!([{"port": 81}]), "Service", "Outage MissingService"),
+        ("services.spec.selector.app", json!("wbe"), "Pods", "Outage NoMatchingPod"),
+        ("services.spec.selector", json!({}), "Pods", "Outage NoEndpoints"),
+        ("deployments.spec.replicas", json!(0), "Pods", "Notice ScaledToZero"),
+        ("deployments.spec.template.spec.nodeSelector", json!({"a": "b"}), "Pods", "Outage NoReadyPod"),
+        ("services.spec.ports", json!([{"port": 80, "targetPort": "http"}]), "Port", "Outage WrongTargetPort"),
+        ("services.spec.ports", json!([{"port": 80}]), "Port", "Warning WrongTargetPort"),
     ] {
         let (world, ingress) = create_site(with(site(), path, value));
         let entry = entry(&world, &ingress, &RequestRates::new(), 60);
@@ -279,7 +294,7 @@ fn a_host_conflict_does_not_name_the_other_namespace() {
     let second = world.create(GROUP, "ingresses", copy);
 
     let lost = entry(&world, &second, &RequestRates::new(), 0);
-    assert_eq!(describe(&lost), "Failing HostConflict");
+    assert_eq!(describe(&lost), "Outage HostConflict");
     assert!(!json!(lost).to_string().contains("default"));
     assert_eq!(verdict(&world, &first, 0), "");
 }
@@ -298,8 +313,8 @@ fn create_claimant(world: &mut World, resource: &str, namespace: &str, object: V
 #[test]
 fn an_ingress_loses_its_host_to_an_earlier_gateway_or_route() {
     for (listener_host, route_namespace, expected) in [
-        (Some("web.example"), None, "Failing HostConflict"),
-        (None, Some("kube-public"), "Failing HostConflict"),
+        (Some("web.example"), None, "Outage HostConflict"),
+        (None, Some("kube-public"), "Outage HostConflict"),
         (Some("*.example"), Some("default"), ""),
     ] {
         let (mut world, ingress) = create_site(site());
@@ -336,7 +351,8 @@ fn a_missing_automatic_certificate_is_reported_but_not_the_service_of_a_gateway(
 
     for key in [ingress, public] {
         world.put(&with(world.object(&key), "metadata.annotations", json!({"hactl.io/acme": "true"})), &key);
-        assert_eq!(verdict(&world, &key, 0), "Failing CertificateNotIssued", "{key}");
+        assert_eq!(verdict(&world, &key, 0), "Notice CertificateNotIssued", "{key}");
+        assert_eq!(verdict(&world, &key, 120), "Outage CertificateNotIssued", "{key}");
     }
 }
 
@@ -346,10 +362,10 @@ fn requests_confirm_or_refute_a_refused_connection() {
     let pod = world.object(&world.pods()[0].0);
     let message = format!("cannot connect to {}:8080: Connection refused", json::text(&pod, "status.podIP"));
     warn(&mut world, &ingress, "BackendFailed", &message);
-    assert_eq!(verdict(&world, &ingress, 0), "Failing WrongTargetPort");
+    assert_eq!(verdict(&world, &ingress, 0), "Outage WrongTargetPort");
     assert_eq!(verdict(&world, &ingress, 600), "");
 
-    for (errors, expected) in [(1.0, ""), (10.0, "Warning ServerErrors"), (100.0, "Failing WrongTargetPort")] {
+    for (errors, expected) in [(1.0, ""), (10.0, "Degraded ServerErrors"), (100.0, "Outage WrongTargetPort")] {
         let rates = [(Key::new("", "services", "default", "web"), RequestRate { requests: 100.0, errors })];
         assert_eq!(describe(&entry(&world, &ingress, &rates.into(), 600)), expected);
     }
@@ -365,9 +381,9 @@ fn no_workload_is_starting_forever() {
     world.settle();
 
     for (key, early, late) in [
-        (web, "Waiting StartOrder", "Failing StartOrder"),
-        (job, "Waiting StartOrder", "Warning StartOrder"),
-        (paused, "Waiting Starting", "Warning SlowStart"),
+        (web, "Notice StartOrder", "Outage StartOrder"),
+        (job, "Notice StartOrder", "Warning StartOrder"),
+        (paused, "Notice Starting", "Outage SlowStart"),
     ] {
         assert_eq!([verdict(&world, &key, 0), verdict(&world, &key, 400)], [early, late], "{key}");
     }
@@ -405,7 +421,7 @@ fn an_exhausted_budget_is_reported_and_spares_other_namespaces() {
             let event = json!({
                 "apiVersion": "v1", "kind": "Event",
                 "metadata": {"name": format!("e{index}"), "namespace": "default"},
-                "type": "Warning", "reason": "NotServed", "message": "; ".repeat(repeats),
+                "type": "Warning", "reason": "BackendFailed", "message": "; ".repeat(repeats),
                 "lastTimestamp": world.cx().time(),
                 "involvedObject": {"namespace": "default", "uid": world.object(&ingress)["metadata"]["uid"]},
             });
@@ -414,7 +430,7 @@ fn an_exhausted_budget_is_reported_and_spares_other_namespaces() {
         assert_eq!(verdict(&world, &ingress, 0), expected);
     }
     assert_eq!(verdict(&world, &Key::new("apps", "deployments", "default", "web"), 0), "");
-    assert_eq!(verdict(&world, &other, 0), "Failing HostConflict");
+    assert_eq!(verdict(&world, &other, 0), "Outage HostConflict");
 }
 
 #[test]
@@ -426,7 +442,7 @@ fn an_ipv6_service_needs_a_pod_with_an_ipv6_address() {
     world.settle();
     world.create("", "services", with(site()["services"].take(), "spec.ipFamilies", json!(["IPv6"])));
     world.settle();
-    assert_eq!(verdict(&world, &ingress, 60), "Failing NoEndpoints");
+    assert_eq!(verdict(&world, &ingress, 60), "Outage NoEndpoints");
 
     world.change(&Key::new("apps", "deployments", "default", "web"), "spec.replicas", json!(2));
     assert_eq!(verdict(&world, &ingress, 60), "");
@@ -442,6 +458,175 @@ fn a_missing_device_is_named() {
     world.settle();
 
     let cause = entry(&world, &key, &RequestRates::new(), 60).cause.expect("a cause");
-    assert_eq!(cause.reason, "Unschedulable");
-    assert!(cause.message.contains("Insufficient example.com/gpu"), "{}", cause.message);
+    assert_eq!(cause.problem.code, Code::Unschedulable);
+    assert!(cause.problem.message.contains("Insufficient example.com/gpu"), "{}", cause.problem.message);
+}
+
+fn entries(world: &World, later_s: i64) -> Vec<Entry> {
+    diagnose(&world.state, &Observations::default(), world.now.as_millisecond() + later_s * 1000)
+}
+
+fn headings<'a>(problems: impl IntoIterator<Item = &'a problem::Problem>) -> Vec<String> {
+    problems.into_iter().map(|one| format!("{:?} {} {}", one.severity, one.code, one.subject)).collect()
+}
+
+/// Gives the only pod a container with this status.
+fn set_container(world: &mut World, status: Value) -> Key {
+    let (key, _) = world.pods().remove(0);
+    let ready = json!({"type": "Ready", "status": if status["ready"] == true { "True" } else { "False" }});
+    let containers = [with(status, "name", json!("c"))];
+    let status = json!({"phase": "Running", "conditions": [ready], "containerStatuses": containers});
+    world.put(&with(world.object(&key), "status", status), &key);
+    key
+}
+
+#[test]
+fn a_crash_loop_is_one_finding_in_each_of_its_phases() {
+    let (mut world, ingress) = create_site(site());
+    let now = world.cx().time();
+    let ended = json!({"terminated": {"exitCode": 3, "startedAt": now, "finishedAt": now}});
+    for (state, ready) in [
+        (ended.clone(), false),
+        (json!({"waiting": {"reason": "CrashLoopBackOff"}}), false),
+        (json!({"running": {"startedAt": now}}), true),
+    ] {
+        let pod =
+            set_container(&mut world, json!({"state": state, "ready": ready, "restartCount": 2, "lastState": ended}));
+        let expected = [
+            "Outage ContainerCrashed deployment default/web",
+            "Outage NoReadyPod service default/web",
+            "Outage NoReadyPod ingress default/web",
+        ];
+        let findings = problems(&entries(&world, 1));
+        assert_eq!(findings.len(), 1, "{findings:?}");
+        assert_eq!(headings(findings[0].problem.flatten()), expected, "{state}");
+
+        let cause = entry(&world, &ingress, &RequestRates::new(), 1).cause.unwrap();
+        assert_eq!(headings(&cause.problems()), expected);
+        assert_eq!(cause.problem.message, "web.example/: Service web has no Ready pod. Container c exited with code 3");
+        assert_eq!(cause.log.unwrap().previous, ready);
+        let owned = diagnose_object(&world.state, &pod, world.now.as_millisecond());
+        assert_eq!(describe(&owned), "Outage ContainerCrashed");
+    }
+}
+
+#[test]
+fn a_remedy_names_the_object_to_change() {
+    let remedy = |world: &World| problems(&entries(world, 60)).remove(0).problem.remedy;
+    let (mut world, _) = create_site(site());
+    set_container(&mut world, json!({"state": {"waiting": {"reason": "ErrImagePull"}}}));
+    assert!(remedy(&world).contains("`kubectl set image deployment/web -n default c=IMAGE`"));
+
+    for (path, value, command) in [
+        ("services.spec.selector.app", json!("wbe"), "`kubectl set selector service/web -n default KEY=VALUE`"),
+        ("services.spec.ports", json!([{"port": 80}]), r#"-p '{"spec":{"ports":[{"port":80,"targetPort":8080}]}}'`"#),
+        ("ingresses.spec.ingressClassName", json!("nginx"), r#"-p '{"spec":{"ingressClassName":"hactl"}}'`"#),
+    ] {
+        let (world, _) = create_site(with(site(), path, value));
+        assert!(remedy(&world).contains(command), "{}", remedy(&world));
+    }
+    assert_eq!(kinds::arguments(&Key::new("apps", "deployments", "a", "$(reboot)")), "deployment/NAME -n a");
+}
+
+#[test]
+fn unusual_but_healthy_objects_are_no_finding() {
+    assert_eq!(problems(&entries(&World::with_nodes(0), 600)), []);
+
+    let (mut world, _) = create_site(with(site(), "deployments.spec.replicas", json!(0)));
+    for (name, spec) in [
+        ("headless", json!({"clusterIP": "None", "selector": {"component": "kube-scheduler"}})),
+        ("external", json!({"type": "ExternalName", "externalName": "db.example"})),
+        ("manual", json!({})),
+        ("standby", json!({"selector": {"role": "replica"}})),
+    ] {
+        world.create("", "services", named(name, with(spec, "ports", json!([{"port": 80}]))));
+    }
+    world.settle();
+
+    // The controllers of clouds need no IngressClass, and have their own backends and certificates.
+    let action = json!({"service": {"name": "redirect", "port": {"name": "use-annotation"}}});
+    let foreign = named("foreign", json!({"defaultBackend": action, "tls": [{"secretName": "elsewhere"}]}));
+    let foreign = with(foreign, "metadata.annotations", json!({"kubernetes.io/ingress.class": "alb"}));
+    let key = world.create(GROUP, "ingresses", foreign);
+    world.put(&with(world.object(&key), "status.loadBalancer.ingress", json!([{"ip": "192.0.2.1"}])), &key);
+    assert_eq!(problems(&entries(&world, 600)), []);
+}
+
+#[test]
+fn a_dead_node_is_named_only_by_the_pods_that_it_could_run() {
+    let mut world = World::with_nodes(2);
+    let on_node = |name| {
+        with(deployment(name, 1), "spec.template.spec.nodeSelector", json!({"kubernetes.io/hostname": "node-1"}))
+    };
+    let lost = world.create("apps", "deployments", on_node("lost"));
+    world.settle();
+    world.silence("node-1", true);
+    world.settle();
+
+    let waiting = world.create("apps", "deployments", on_node("waiting"));
+    let mut huge = on_node("huge");
+    huge["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "100"}});
+    let huge = world.create("apps", "deployments", huge);
+    world.settle();
+    for (key, nodes) in [(lost, "node-1"), (waiting, "node-1"), (huge, "")] {
+        let cause = entry(&world, &key, &RequestRates::new(), 60).cause.expect("a cause");
+        assert_eq!(cause.nodes.concat(), nodes, "{key}");
+    }
+}
+
+#[test]
+fn the_certificate_of_an_ingress_or_gateway_is_checked() {
+    let tls = json!([{"hosts": ["web.example"], "secretName": "a"}]);
+    let (mut world, ingress) = create_site(with(site(), "ingresses.spec.tls", tls));
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a", "namespace": "default"}});
+    let secret = world.create("", "secrets", secret);
+    world.enable_gateway_api();
+    let tls = json!({"certificateRefs": [{"name": "a", "namespace": "default"}]});
+    let listener = json!({"name": "a", "port": 443, "protocol": "HTTPS", "tls": tls});
+    let public = named("public", json!({"gatewayClassName": "hactl", "listeners": [listener]}));
+    let [public, without_grant] = ["default", "kube-public"].map(|namespace| {
+        let object = with(public.clone(), "metadata.namespace", json!(namespace));
+        let key = world.create(gateway::GROUP, gateway::GATEWAYS, object);
+        let status = json!({"conditions": [{"type": "Programmed", "status": "True"}]});
+        world.put(&with(world.object(&key), "status", status), &key);
+        key
+    });
+
+    let parsed = |lifetime_h: i64, left_h: i64| {
+        let not_after = world.now.as_second() + left_h * 3600;
+        Certificate::Parsed { not_before: not_after - lifetime_h * 3600, not_after }
+    };
+    for (certificate, expected) in [
+        (parsed(365 * 24, 15 * 24), ""),
+        (parsed(90 * 24, 13 * 24), "Warning CertificateExpiring"),
+        (parsed(160, 53), ""),
+        (parsed(24, 7), ""),
+        (parsed(24, 3), "Warning CertificateExpiring"),
+        (parsed(24, 0), "Outage CertificateExpired"),
+        (Certificate::Invalid, "Outage InvalidSecret"),
+    ] {
+        let observations = Observations { certificates: [(secret.clone(), certificate)].into(), ..Default::default() };
+        for (key, expected) in [(&ingress, expected), (&public, expected), (&without_grant, "")] {
+            assert_eq!(describe(&observed_entry(&world, key, &observations, 0)), expected, "{key} {certificate:?}");
+        }
+    }
+}
+
+#[test]
+fn a_route_is_a_consequence_of_its_gateway_and_keeps_its_first_time() {
+    let mut world = World::with_nodes(1);
+    world.enable_gateway_api();
+    let spec = json!({"gatewayClassName": "other", "listeners": [{"name": "http", "port": 80, "protocol": "HTTP"}]});
+    world.create(gateway::GROUP, gateway::GATEWAYS, named("public", spec));
+    world.create(gateway::GROUP, "httproutes", named("web", json!({"parentRefs": [{"name": "public"}]})));
+
+    let mut first = entries(&world, 0);
+    track_since(&mut first, &[], 100);
+    let mut second = entries(&world, 30);
+    track_since(&mut second, &first, 130);
+    let findings = problems(&second);
+    assert_eq!(findings.len(), 1);
+    let expected = ["Outage MissingClass gateway default/public", "Outage MissingClass httproute default/web"];
+    assert_eq!(headings(findings[0].problem.flatten()), expected);
+    assert!(findings[0].problem.flatten().all(|problem| problem.since == Some(100)));
 }

@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use objects::typed;
+use problem::Code;
+use problem::Severity::{Degraded, Notice, Outage, Warning};
 use serde::Deserialize;
 use state::{Key, Record};
 
-use super::Severity::{Failing, Waiting, Warning};
 use super::budget::not_diagnosed;
-use super::{CONTROLLER_GRACE_MS, Cause, Cluster, Entry, pods, unreadable, worst};
+use super::{CONTROLLER_GRACE_MS, Cause, Cluster, Entry, kinds, pods, unreadable, worst};
 use crate::controllers::apps::start_order::{self, STARTED};
 use crate::object::header::{JobHeader, JobOutcome, PodHeader};
 use crate::object::{query, record};
@@ -27,22 +28,37 @@ pub const RESOURCES: [(&str, &str); 7] = [
 ];
 /// Maximum number of pods that are parsed for one workload.
 const MAX_INSPECTED_PODS: usize = 16;
+/// Maximum number of objects that are searched for a replica of an operator's pod.
+const MAX_INSPECTED_DEPENDENTS: usize = 64;
 
 /// The diagnosis of all workloads, and what that of other objects needs from it.
 #[derive(Default)]
 pub(super) struct Workloads<'a> {
     pub entries: Vec<Entry>,
+    /// The indexes in `entries`.
+    indexes: BTreeMap<&'a Key, usize>,
     /// The pod templates of each namespace.
-    pub templates: BTreeMap<&'a str, Vec<Template>>,
+    pub templates: BTreeMap<&'a str, Vec<Template<'a>>>,
     /// The claims of the pods that are reported for an unbound claim.
     pub blocking_claims: BTreeSet<Key>,
 }
 
+impl<'a> Workloads<'a> {
+    fn add(&mut self, key: &'a Key, entry: Entry) {
+        self.indexes.insert(key, self.entries.len());
+        self.entries.push(entry);
+    }
+
+    /// Returns the cause in the entry of a workload, or of a pod without one.
+    pub fn cause_of(&self, key: &Key) -> Option<&Cause> {
+        self.entries[*self.indexes.get(key)?].cause.as_ref()
+    }
+}
+
 /// The labels that a workload gives its pods.
-pub(super) struct Template {
+pub(super) struct Template<'a> {
     pub labels: BTreeMap<String, String>,
-    /// The workload's index in [`Workloads::entries`].
-    pub entry: usize,
+    pub workload: &'a Key,
 }
 
 /// The fields that are read from any kind of workload. The API omits counts that are 0.
@@ -58,6 +74,7 @@ struct Workload {
 struct Spec {
     replicas: Option<usize>,
     suspend: bool,
+    paused: bool,
     template: PartialTemplate,
 }
 
@@ -76,19 +93,27 @@ struct Status {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct Condition {
     r#type: String,
     status: String,
     reason: String,
     message: String,
+    last_transition_time: Option<Time>,
+}
+
+impl Condition {
+    /// Gives `cause` the time of this condition.
+    fn date(&self, mut cause: Cause) -> Cause {
+        cause.problem.since = self.last_transition_time.as_ref().map(|time| time.0.as_second());
+        cause
+    }
 }
 
 impl Workload {
-    /// Returns the message of a condition, if it has this status.
-    fn condition(&self, kind: &str, status: &str) -> Option<&str> {
-        let found = self.status.conditions.iter().find(|one| one.r#type == kind && one.status == status);
-        found.map(|condition| condition.message.as_str())
+    /// Returns a condition, if it has this status.
+    fn condition(&self, kind: &str, status: &str) -> Option<&Condition> {
+        self.status.conditions.iter().find(|one| one.r#type == kind && one.status == status)
     }
 }
 
@@ -105,16 +130,14 @@ pub(super) fn diagnose<'a>(cluster: &Cluster<'a>) -> Workloads<'a> {
             if is_covered || (resource == "jobs" && controller.is_some_and(|owner| owners.contains(owner))) {
                 continue;
             }
-            let sets =
-                if resource == "deployments" { children(cluster, stored, ("apps", "replicasets")) } else { Vec::new() };
-            owners.extend(sets.iter().map(|&(_, set)| set.header.uid.as_str()));
+            owners.extend(replica_sets(cluster, key, stored).into_iter().map(|(_, set)| set.header.uid.as_str()));
 
             if !cluster.budget.spend(key, stored.body.len()) {
-                all.entries.push(not_diagnosed(key));
+                all.add(key, not_diagnosed(key));
                 continue;
             }
             let Some(workload) = record::typed::<Workload>(stored) else {
-                all.entries.push(Entry::new(key, "", Some(unreadable())));
+                all.add(key, Entry::new(key, "", Some(unreadable(key))));
                 continue;
             };
             // Another controller, such as Argo Rollouts, keeps empty ReplicaSets as its history.
@@ -122,20 +145,10 @@ pub(super) fn diagnose<'a>(cluster: &Cluster<'a>) -> Workloads<'a> {
                 continue;
             }
 
-            let entry = cluster.budget.entry(key, 0, || match resource {
-                "cronjobs" => Entry::new(key, "", cron_job_cause(cluster, key, stored, &workload)),
-                "jobs" => Entry::new(key, "", job_cause(cluster, key, stored)),
-                _ => {
-                    let mut pods = children(cluster, stored, ("", "pods"));
-                    for (_, set) in sets {
-                        pods.extend(children(cluster, set, ("", "pods")));
-                    }
-                    diagnose_replicas(cluster, key, stored, &workload, pods)
-                }
-            });
+            let entry = cluster.budget.entry(key, 0, || entry_of(cluster, key, stored, &workload));
             let labels = workload.spec.template.metadata.labels.unwrap_or_default();
-            all.templates.entry(&key.namespace).or_default().push(Template { labels, entry: all.entries.len() });
-            all.entries.push(entry);
+            all.templates.entry(&key.namespace).or_default().push(Template { labels, workload: key });
+            all.add(key, entry);
         }
     }
 
@@ -143,12 +156,13 @@ pub(super) fn diagnose<'a>(cluster: &Cluster<'a>) -> Workloads<'a> {
         // Another controller, such as that of a pipeline, keeps finished pods as its history.
         let is_covered = |owner| owners.contains(owner) || PodHeader::new(pod).is_finished();
         if !query::controller_of(pod).is_some_and(is_covered) {
-            all.entries.push(cluster.budget.entry(key, 0, || Entry::new(key, "", pods::cause(cluster, key, pod))));
+            all.add(key, cluster.budget.entry(key, 0, || Entry::new(key, "", single_pod_cause(cluster, key, pod))));
         }
     }
 
     for Entry { namespace, cause, .. } in &all.entries {
-        if let Some(Cause { reason: "UnboundClaim", pod: Some(name), .. }) = cause
+        if let Some(Cause { problem, pod: Some(name), .. }) = cause
+            && problem.code == Code::UnboundClaim
             && let Some(pod) = cluster.state.get(&Key::new("", "pods", namespace, name))
         {
             let names = PodHeader::new(pod).claim_names();
@@ -156,6 +170,69 @@ pub(super) fn diagnose<'a>(cluster: &Cluster<'a>) -> Workloads<'a> {
         }
     }
     all
+}
+
+/// Diagnoses one workload, even if another owns it.
+pub(super) fn diagnose_one(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Entry {
+    match record::typed::<Workload>(stored) {
+        Some(workload) => entry_of(cluster, key, stored, &workload),
+        None => Entry::new(key, "", Some(unreadable(key))),
+    }
+}
+
+fn entry_of(cluster: &Cluster<'_>, key: &Key, stored: &Record, workload: &Workload) -> Entry {
+    // No visitor waits for a Job.
+    let batch_entry = |cause: Option<Cause>| Entry::new(key, "", cause.map(|cause| cause.at_most(Warning)));
+    match key.resource.as_str() {
+        "cronjobs" => batch_entry(cron_job_cause(cluster, key, stored, workload)),
+        "jobs" => batch_entry(job_cause(cluster, key, stored)),
+        _ => {
+            let mut pods = children(cluster, stored, ("", "pods"));
+            for (_, set) in replica_sets(cluster, key, stored) {
+                pods.extend(children(cluster, set, ("", "pods")));
+            }
+            diagnose_replicas(cluster, key, stored, workload, pods)
+        }
+    }
+}
+
+/// Returns the cause of a pod without a workload. The other pods of an operator's object are its replicas.
+fn single_pod_cause(cluster: &Cluster<'_>, key: &Key, pod: &Record) -> Option<Cause> {
+    let cause = pods::cause(cluster, key, pod)?;
+    let Some(owner) = query::controller_of(pod) else { return Some(cause) };
+    let dependents = cluster.state.dependents(owner).take(MAX_INSPECTED_DEPENDENTS);
+    let mut replicas = dependents.filter(|(other, _)| other.resource == "pods" && other.namespace == key.namespace);
+    let has_replica = replicas.any(|(other, replica)| other != key && PodHeader::new(replica).is_ready());
+    Some(if has_replica { cause.at_most(Degraded) } else { cause })
+}
+
+pub(super) fn is_workload(key: &Key) -> bool {
+    RESOURCES.contains(&(key.group.as_str(), key.resource.as_str()))
+}
+
+/// Returns the workload that controls an object.
+pub(super) fn owner<'a>(cluster: &Cluster<'a>, key: &Key) -> Option<&'a Key> {
+    let owner = cluster.state.by_uid(query::controller_of(cluster.state.get(key)?)?)?;
+    (owner.namespace == key.namespace && is_workload(owner)).then_some(owner)
+}
+
+/// Returns the object in which users change this one, such as the Deployment of a pod. It may be the object itself.
+pub(super) fn top_owner<'a>(cluster: &Cluster<'a>, key: &'a Key) -> &'a Key {
+    let parent = owner(cluster, key).unwrap_or(key);
+    owner(cluster, parent).unwrap_or(parent)
+}
+
+/// Returns how to change a pod or a Job, whose spec is immutable, as the end of a sentence.
+pub(super) fn recreate(key: &Key) -> String {
+    let Key { namespace, .. } = key;
+    format!(
+        "change the manifest, and run `kubectl delete {}` and `kubectl apply -n {namespace} -f FILE`",
+        kinds::arguments(key)
+    )
+}
+
+fn replica_sets<'a>(cluster: &Cluster<'a>, key: &Key, stored: &'a Record) -> Objects<'a> {
+    if key.resource == "deployments" { children(cluster, stored, ("apps", "replicasets")) } else { Vec::new() }
 }
 
 /// Returns the objects of a resource that `owner` controls, newest first.
@@ -167,18 +244,39 @@ fn children<'a>(cluster: &Cluster<'a>, owner: &'a Record, resource: (&'a str, &'
 }
 
 /// Returns the worst cause among pods that are ordered newest first.
-fn worst_pod(cluster: &Cluster<'_>, mut pods: Objects<'_>) -> Option<Cause> {
+fn worst_pod(cluster: &Cluster<'_>, pods: Objects<'_>) -> Option<Cause> {
+    worst(inspect(cluster, pods).into_iter().map(|(_, cause)| cause))
+}
+
+/// Returns a sample of the pods that do not work, each with its cause.
+fn inspect<'a>(cluster: &Cluster<'_>, mut pods: Objects<'a>) -> Vec<(&'a Record, Cause)> {
     pods.retain(|(_, pod)| !pods::is_steady(cluster, pod));
     // Both ends are kept, so that many starting pods do not hide an old one that fails.
     if pods.len() > MAX_INSPECTED_PODS {
         pods.drain(MAX_INSPECTED_PODS / 2..pods.len() - MAX_INSPECTED_PODS / 2);
     }
-    worst(pods.into_iter().filter_map(|(key, pod)| pods::cause(cluster, key, pod)))
+    pods.into_iter().filter_map(|(key, pod)| Some((pod, pods::cause(cluster, key, pod)?))).collect()
 }
 
-fn rejection(message: &str) -> Cause {
-    let is_quota = message.contains("exceeded quota") || message.contains("failed quota");
-    Failing.because(if is_quota { "Quota" } else { "Rejected" }, message)
+/// Explains the API's `message` with which the pods of the workload at `key` are rejected.
+fn rejection(cluster: &Cluster<'_>, key: &Key, message: &str) -> Cause {
+    if let Some((quota, resource)) = exceeded_quota(message) {
+        let patch = format!(r#"'{{"spec":{{"hard":{{"{resource}":"LIMIT"}}}}}}'"#);
+        let remedy = format!("Raise the quota: `kubectl patch resourcequota/{quota} -n {} -p {patch}`", key.namespace);
+        return Cause::new(Code::QuotaExceeded, message, remedy);
+    }
+
+    let workload = top_owner(cluster, key);
+    let commands = if workload.resource == "jobs" { recreate(workload) } else { kinds::edit(workload) };
+    Cause::new(Code::FailedCreate, message, format!("Repair what the message names, or correct the pods: {commands}"))
+}
+
+/// Returns the quota and the first resource in Kubernetes' error, for which conditions and Events have no field.
+fn exceeded_quota(message: &str) -> Option<(&str, &str)> {
+    let (_, details) = message.split_once("exceeded quota: ")?;
+    let (quota, requested) = details.split_once(", requested: ")?;
+    let (resource, _) = requested.split_once('=')?;
+    (kinds::is_plain(quota) && kinds::is_plain(resource)).then_some((quota, resource))
 }
 
 /// Returns why a controller could not create an object, unless it has created one since.
@@ -187,30 +285,38 @@ fn failed_create(cluster: &Cluster<'_>, key: &Key, owner: &Record, created: &Obj
     let event = events.first()?;
     // Revisions would be too exact: one plan can create some pods after it has recorded the rejection of others.
     let is_current = created.iter().all(|(_, child)| child.header.creation_ms <= event.last_seen_ms);
-    is_current.then(|| rejection(&event.message))
+    is_current.then(|| rejection(cluster, key, &event.message))
 }
 
 /// Returns what a workload with `hactl.io/start-after` waits for.
-fn start_order_cause(cluster: &Cluster<'_>, stored: &Record, workload: &Workload) -> Option<Cause> {
-    let waiting = workload.status.conditions.iter().find(|one| one.r#type == STARTED && one.status == "False")?;
-    let is_blocked = waiting.reason == start_order::CIRCULAR || waiting.message.contains(start_order::NOT_FOUND);
-    let severity = match cluster.elapsed_ms(stored.header.creation_ms) {
-        age_ms if is_blocked && age_ms > CONTROLLER_GRACE_MS => Failing,
-        age_ms if age_ms > pods::SLOW_MS => Warning,
-        _ => Waiting,
-    };
-    Some(severity.because("StartOrder", &waiting.message))
+fn start_order_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record, workload: &Workload) -> Option<Cause> {
+    let waiting = workload.condition(STARTED, "False")?;
+    let is_blocked = waiting.reason == start_order::CIRCULAR
+        || start_order::predecessors(cluster.state, key).iter().any(|other| cluster.state.get(other).is_none());
+    let grace_ms = if is_blocked { CONTROLLER_GRACE_MS } else { pods::SLOW_MS };
+    let severity = if cluster.elapsed_ms(stored.header.creation_ms) > grace_ms { Warning } else { Notice };
+
+    let command = format!("kubectl annotate {} hactl.io/start-after-", kinds::arguments(key));
+    let remedy = format!("Create or repair what it waits for, or let it start now: `{command}`");
+    Some(waiting.date(Cause::new(Code::StartOrder, &waiting.message, remedy).with_severity(severity)))
 }
 
 /// Returns the cause of a workload that lacks pods for no known reason. It is a warning once nothing has happened to
 /// its pods for a long time.
-fn missing_pods(cluster: &Cluster<'_>, stored: &Record, pods: &Objects<'_>) -> Cause {
+fn missing_pods(cluster: &Cluster<'_>, key: &Key, stored: &Record, workload: &Workload, pods: &Objects<'_>) -> Cause {
     let changes = pods.iter().flat_map(|(_, pod)| {
         [pod.header.creation_ms, pod.header.deletion_ms, PodHeader::new(pod).ready_since_ms().unwrap_or(0)]
     });
-    let is_slow = cluster.elapsed_ms(changes.fold(stored.header.creation_ms, i64::max)) > pods::SLOW_MS;
-    let (severity, reason) = if is_slow { (Warning, "SlowStart") } else { (Waiting, pods::STARTING) };
-    severity.because(reason, "Its controller has not created all pods yet")
+    let transitions = workload.status.conditions.iter().filter_map(|one| typed::time_ms(&one.last_transition_time));
+    let changed_ms = changes.chain(transitions).fold(stored.header.creation_ms, i64::max);
+
+    let code = if cluster.elapsed_ms(changed_ms) > pods::SLOW_MS { Code::SlowStart } else { Code::Starting };
+    let remedy = if workload.spec.paused {
+        format!("Resume it: `kubectl rollout resume {}`", kinds::arguments(key))
+    } else {
+        kinds::read_events(key)
+    };
+    Cause::new(code, "Its controller has not created all pods yet", remedy).since_ms(changed_ms)
 }
 
 /// Diagnoses a workload that keeps a number of pods running.
@@ -226,39 +332,65 @@ fn diagnose_replicas(
     let active = pods.iter().filter(|(_, pod)| is_active(pod)).count();
     let ready = pods.iter().filter(|(_, pod)| is_active(pod) && PodHeader::new(pod).is_ready()).count();
 
-    let mut causes = Vec::from_iter(workload.condition("ReplicaFailure", "True").map(rejection));
+    let rejected = workload.condition("ReplicaFailure", "True");
+    let mut causes = Vec::from_iter(rejected.map(|one| one.date(rejection(cluster, key, &one.message))));
     if active < desired {
         causes.extend(failed_create(cluster, key, stored, &pods));
     }
     if active == 0 && workload.spec.replicas != Some(0) {
-        causes.extend(start_order_cause(cluster, stored, workload));
+        causes.extend(start_order_cause(cluster, key, stored, workload));
     }
-    let unexplained = (ready < desired).then(|| missing_pods(cluster, stored, &pods));
+    let unexplained = (ready < desired).then(|| missing_pods(cluster, key, stored, workload, &pods));
 
-    // A pod that was evicted, lost or deleted matters only while it has no replacement.
+    // A pod that was evicted or deleted matters until it has a replacement, and a lost one until that is Ready.
     let is_stopped = |pod: &Record| pod.header.deletion_ms != 0 && PodHeader::new(pod).is_finished();
-    pods.retain(|(_, pod)| is_active(pod) || (active < desired && !is_stopped(pod)));
-    if let Some(mut cause) = worst_pod(cluster, pods) {
-        if ready == 0 && cause.severity == Warning {
-            cause.severity = Failing;
-        }
-        causes.push(cause);
+    let is_missed = |pod: &Record| ready < desired && PodHeader::new(pod).is_active();
+    let has_steady_pod = pods.iter().any(|(_, pod)| is_active(pod) && pods::is_steady(cluster, pod));
+    pods.retain(|(_, pod)| is_active(pod) || is_missed(pod) || (active < desired && !is_stopped(pod)));
+    let inspected = inspect(cluster, pods);
+
+    // A crash-looping pod is Ready between its crashes.
+    let is_down = |cause: &Cause| cause.problem.severity == Outage;
+    let is_ready = |pod: &Record| is_active(pod) && PodHeader::new(pod).is_ready();
+    let serving = ready - inspected.iter().filter(|(pod, cause)| is_ready(pod) && is_down(cause)).count();
+    let is_sample_down = inspected.iter().filter(|(_, cause)| is_down(cause)).count() == MAX_INSPECTED_PODS;
+    let harm = if serving >= desired {
+        Warning
+    } else if serving == 0 || (is_sample_down && !has_steady_pod) {
+        Outage
+    } else {
+        Degraded
+    };
+
+    let nodes = BTreeSet::from_iter(inspected.iter().flat_map(|(_, cause)| cause.nodes.clone()));
+    causes.extend(inspected.into_iter().map(|(_, cause)| cause));
+    if let Some(stuck) = workload.condition("Progressing", "False") {
+        let remedy = format!("Return to the previous revision: `kubectl rollout undo {}`", kinds::arguments(key));
+        causes.push(stuck.date(Cause::new(Code::ProgressDeadlineExceeded, &stuck.message, remedy)));
     }
 
-    causes.extend(workload.condition("Progressing", "False").map(|message| Failing.because("StuckRollout", message)));
-    Entry::new(key, format!("{ready} of {desired} pods Ready"), worst(causes).or(unexplained))
+    let cause = worst(causes).or(unexplained).map(|mut cause| {
+        if !cause.nodes.is_empty() {
+            cause.nodes = Vec::from_iter(nodes);
+        }
+        if cause.problem.severity == Notice { cause } else { cause.with_severity(harm) }
+    });
+    Entry::new(key, format!("{ready} of {desired} pods Ready"), cause)
 }
 
 fn job_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cause> {
     if JobHeader::new(stored).outcome() == Some(JobOutcome::Complete) {
         return None;
     }
-    let Some(job) = record::typed::<Workload>(stored) else { return Some(unreadable()) };
+    let Some(job) = record::typed::<Workload>(stored) else { return Some(unreadable(key)) };
     let mut pods = children(cluster, stored, ("", "pods"));
     pods.retain(|(_, pod)| pod.header.deletion_ms == 0);
 
-    if let Some(message) = job.condition("Failed", "True") {
-        return worst(worst_pod(cluster, pods).into_iter().chain([Failing.because("JobFailed", message)]));
+    if let Some(failed) = job.condition("Failed", "True") {
+        let remedy =
+            format!("{}. Then remove the Job: `kubectl delete {}`", kinds::read_events(key), kinds::arguments(key));
+        let unexplained = failed.date(Cause::new(Code::JobFailed, &failed.message, remedy));
+        return worst(worst_pod(cluster, pods).into_iter().chain([unexplained]));
     }
     if job.spec.suspend {
         return None;
@@ -269,9 +401,10 @@ fn job_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cause>
         pods.retain(|(_, pod)| PodHeader::new(pod).is_active());
         return worst_pod(cluster, pods);
     }
-    let obstacle = start_order_cause(cluster, stored, &job).or_else(|| failed_create(cluster, key, stored, &pods));
-    obstacle
-        .or_else(|| if pods.is_empty() { Some(missing_pods(cluster, stored, &pods)) } else { worst_pod(cluster, pods) })
+    let obstacle = start_order_cause(cluster, key, stored, &job).or_else(|| failed_create(cluster, key, stored, &pods));
+    obstacle.or_else(|| {
+        if pods.is_empty() { Some(missing_pods(cluster, key, stored, &job, &pods)) } else { worst_pod(cluster, pods) }
+    })
 }
 
 /// A CronJob fails from a failed run until the next successful one, also while another run is in progress.

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use objects::kinds::AWAITING_BOOT;
+use problem::{Code, Problem, Subject};
 use state::{Key, Record, State};
 
 use crate::node::placement::ZONE;
@@ -11,7 +11,7 @@ use crate::node::taints::is_out_of_service;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, json, query, record};
 
-/// Maximum number of zones, of nodes in a zone, and of workloads that are named.
+/// Maximum number of nodes of a zone that are named.
 const MAX_NAMED: usize = 5;
 /// Maximum number of workloads whose replacements are checked.
 const MAX_WORKLOADS: usize = 500;
@@ -28,19 +28,10 @@ pub(crate) fn awaited_since_ms(node: &Record) -> Option<i64> {
     (header.is_unknown() && header.evictable_since_ms().is_none() && !is_out_of_service(node)).then_some(since_ms)
 }
 
-/// Says, as sentences that follow the description of a node, that it keeps its pods while it may be booting. The text
-/// is empty for other nodes.
-pub(super) fn describe_boot_grace(state: &State, node: &str) -> String {
+/// Returns whether a node has pods, and keeps them because it may be booting.
+pub(super) fn is_in_boot_grace(state: &State, node: &str) -> bool {
     let is_awaited = state.get(&Key::node(node)).is_some_and(|node| awaited_since_ms(node).is_some());
-    if !is_awaited || state.on_node(node).next().is_none() {
-        return String::new();
-    }
-
-    let seconds = BOOT_GRACE_MS / 1000;
-    format!(
-        ". It has not been seen since the masters started, and has {seconds} s to boot before its pods are replaced. \
-         To stop waiting, run `kubectl annotate node {node} {AWAITING_BOOT}-`"
-    )
+    is_awaited && state.on_node(node).next().is_some()
 }
 
 /// Returns whether evictions are halted in a zone with these numbers of nodes. `any_ready` is about all zones.
@@ -48,8 +39,8 @@ pub(crate) fn is_halted(any_ready: bool, ready: usize, failed: usize) -> bool {
     !any_ready || (ready > 0 && failed >= 3 && failed * 100 >= (ready + failed) * 55)
 }
 
-/// Returns one line for each zone in which failed nodes keep their pods because evictions are halted.
-pub(super) fn halted_evictions(state: &State) -> Vec<String> {
+/// Returns a problem for each zone in which evictions are halted, with the first of the nodes that keep their pods.
+pub(super) fn halted_evictions(state: &State) -> Vec<(&str, Problem)> {
     let mut zones = BTreeMap::<&str, (usize, Vec<&str>)>::new();
     for (key, node) in state.list("", "nodes", None) {
         let (ready, held) = zones.entry(node.header.labels.get(ZONE).unwrap_or("")).or_default();
@@ -62,85 +53,90 @@ pub(super) fn halted_evictions(state: &State) -> Vec<String> {
     }
 
     let any_ready = zones.values().any(|(ready, _)| *ready > 0);
-    let cause = if any_ready {
-        "most nodes of their zone are not ready, which suggests a network failure. Bring them back, or run \
-         `kubectl delete node NAME` for each machine that is gone for good"
+    let (cause, remedy) = if any_ready {
+        (
+            "most nodes of their zone are not ready, which suggests a network failure",
+            "Bring them back, or run `kubectl delete node NAME` for each machine that is gone for good",
+        )
     } else {
-        "no node is ready to take their pods. Bring one back, or add one with `hactl cluster join`"
+        ("no node is ready to take their pods", "Bring one back, or add one with `hactl cluster join`")
     };
     let halted =
         zones.into_values().filter(|(ready, held)| !held.is_empty() && is_halted(any_ready, *ready, held.len()));
-    let lines = halted.take(MAX_NAMED).map(|(_, held)| {
+    let problems = halted.map(|(_, held)| {
         let (named, rest) = held.split_at(held.len().min(MAX_NAMED));
         let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
-        format!("evictions are halted on {}{more}: {cause}", named.join(", "))
+        let message = format!("evictions are halted on {}{more}: {cause}", named.join(", "));
+        (held[0], Problem::new(Code::EvictionsHalted, message, remedy))
     });
-    lines.collect()
+    problems.collect()
 }
 
-/// Returns one line for each workload that has a lost or evicted pod on a failed node and cannot replace it.
-pub(super) fn blocked_replacements(state: &State) -> Vec<String> {
+/// Returns a problem for each workload that cannot replace a lost or evicted pod, with the failed node of that pod.
+pub(super) fn blocked_replacements(state: &State) -> Vec<(&str, Problem)> {
     let mut checked = BTreeSet::new();
-    let mut lines = Vec::new();
+    let mut problems = Vec::new();
     for (node, _) in state.list("", "nodes", None).filter(|(_, node)| !NodeHeader::new(node).is_ready()) {
         for key in state.on_node(&node.name) {
             let evicted = state.get(key).filter(|pod| pod.header.deletion_ms != 0 || PodHeader::new(pod).is_lost());
             let Some(owner) = evicted.and_then(|pod| query::controller_of(pod)) else { continue };
             if checked.len() < MAX_WORKLOADS
                 && checked.insert(owner)
-                && let Some(cause) = rejection(state, owner).or_else(|| unschedulable_pod(state, owner))
+                && let Some((cause, remedy)) = rejection(state, owner).or_else(|| unschedulable_pod(state, owner))
+                && let Some(workload) = workload_subject(state, owner)
             {
                 let Key { namespace, name, .. } = key;
-                lines.push(format!(
-                    "the replacement of pod {namespace}/{name} on node {} is blocked: {cause}",
-                    node.name
-                ));
+                let node = node.name.as_str();
+                let message = format!("the replacement of pod {namespace}/{name} on node {node} is blocked: {cause}");
+                problems.push((node, Problem::new(Code::ReplacementBlocked, message, remedy).about(workload)));
             }
         }
     }
-
-    if lines.len() > MAX_NAMED {
-        let more = lines.split_off(MAX_NAMED).len();
-        lines.push(format!("the replacements of {more} more workloads are blocked: see `kubectl get deployments -A`"));
-    }
-    lines
+    problems
 }
 
-/// Describes why the workload with this UID cannot create pods, if it reports that.
-fn rejection(state: &State, owner: &str) -> Option<String> {
+/// Returns the workload with this UID, or the Deployment or CronJob that controls it, as the diagnosis names it.
+fn workload_subject(state: &State, uid: &str) -> Option<Subject> {
+    let own = state.by_uid(uid)?;
+    let controller = query::controller_of(state.get(own)?).and_then(|uid| state.by_uid(uid));
+    let key = controller.filter(|key| matches!(key.resource.as_str(), "deployments" | "cronjobs")).unwrap_or(own);
+    let workload = record::parse(state.get(key)?).ok()?;
+    Some(Subject::object(json::text(&workload, "kind"), &key.namespace, &key.name))
+}
+
+/// Returns why the workload with this UID cannot create pods, if it reports that, and the remedy.
+fn rejection(state: &State, owner: &str) -> Option<(String, String)> {
     let key = state.by_uid(owner)?;
-    // An unreadable object has its own line in the status.
+    // An unreadable object is a problem of its own in the status.
     let workload = record::parse(state.get(key)?).ok()?;
     let message = json::text(json::condition(&workload, "ReplicaFailure")?, "message");
 
-    let Key { resource, namespace, name, .. } = key;
-    let advice = if message.contains("exceeded quota") {
-        format!("Raise the quota with `kubectl edit resourcequota -n {namespace}`")
-    } else if message.contains("webhook") {
-        "Repair the webhook, or exempt the pod from it with \
+    let namespace = &key.namespace;
+    let remedy = format!(
+        "Bring the node back, or remove the cause: raise a quota with `kubectl edit resourcequota -n {namespace}`; \
+         repair a webhook, or exempt the pod from it with \
          `kubectl edit mutatingwebhookconfigurations,validatingwebhookconfigurations`"
-            .to_owned()
-    } else {
-        format!("See `kubectl describe {resource} {name} -n {namespace}`")
-    };
-    Some(format!("{}. {advice}", quote(message)))
+    );
+    Some((quote(message), remedy))
 }
 
-/// Describes a pod of the workload with this UID for which the scheduler has found no node.
-fn unschedulable_pod(state: &State, owner: &str) -> Option<String> {
+/// Returns why the scheduler has found no node for a pod of the workload with this UID, and the remedy.
+fn unschedulable_pod(state: &State, owner: &str) -> Option<(String, String)> {
     let mut pods = query::controlled_by(state, owner, ("", "pods"));
     let (key, pod) = pods.find(|(_, pod)| pod.header.node.is_empty() && PodHeader::new(pod).is_active())?;
-    let scheduled = conditions::find_on_pod(&record::parse(pod).ok()?, "PodScheduled")?;
+    let pod = record::parse(pod).ok()?;
+    let scheduled = conditions::find_on_pod(&pod, "PodScheduled")?;
     let mut message = quote(&scheduled.message?);
-    if message.contains("topology spread") {
+    if !json::items(&pod, "spec.topologySpreadConstraints").is_empty() {
         message.push_str(". A spread constraint counts the failed node unless it has `nodeTaintsPolicy: Honor`");
     }
 
     let Key { namespace, name, .. } = key;
-    Some(format!(
-        "{message}. Bring the node back, or run `hactl why {name} -n {namespace}` to see what the pod needs; \
+    let remedy = format!(
+        "Bring the node back, or run `hactl why {name} -n {namespace}` to see what the pod needs; \
          `hactl cluster join` adds a node"
-    ))
+    );
+    Some((message, remedy))
 }
 
 /// Returns the start of a message as part of one line.

@@ -9,5 +9,6 @@ pub mod node_lease;
 pub mod outage;
 pub mod placement;
 pub mod pod_deletion;
+pub mod problems;
 pub mod taints;
 pub mod timers;

@@ -4,23 +4,27 @@
 //! **Invariant:** the out-of-service taint is never recommended for a silent node whose pods may still serve, and
 //! always with the warning that the machine must be off.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use objects::kinds::{AWAITING_BOOT, builtin};
+use problem::{Code, Problem, Subject};
+use serde_json::Value;
 use state::{Key, Record, State};
 
 use crate::node::evidence::Evidence;
+use crate::node::problems::reported;
 use crate::node::taints::OUT_OF_SERVICE;
-use crate::node::{failover, fencing_lease, node_health};
+use crate::node::{failover, fencing_lease};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
-use crate::object::{query, record};
+use crate::object::{json, quarantine, query, record};
 use crate::storage::{self, SharingMode};
 
-/// Maximum number of nodes that `hactl cluster status` describes. It only counts the rest.
+/// Maximum number of nodes whose waiting pods are searched for.
 const MAX_NODES: usize = 10;
-/// Maximum number of pods named in one line of `hactl cluster status`. The rest are only counted.
+/// Maximum number of pods named in one message. The rest are only counted.
 const MAX_NAMED_PODS: usize = 5;
-/// The cluster status checks this many unscheduled pods with claims against each node that it describes.
+/// The cluster status checks this many unscheduled pods with claims against each of those nodes.
 const MAX_PENDING_PODS: usize = 500;
 
 /// Whether the Node carries the [`OUT_OF_SERVICE`] taint, even if it is Ready.
@@ -71,41 +75,69 @@ impl OutageState {
         }
     }
 
-    /// Describes the node's state, as the rest of a sentence that begins with the node's name.
-    fn describe(self, state: &State, node: &str) -> String {
-        const START: &str = "Start hactl on that machine (`systemctl restart hactl`), or check that it reaches the \
-                             masters' API (by default port 6443)";
-        let has_ready_node = || state.list("", "nodes", None).any(|(_, other)| NodeHeader::new(other).is_ready());
-        match self {
-            Self::NotReady => format!("is not ready: `kubectl describe node {node}` says more"),
-            Self::KubeletSilent | Self::NoEvidence if !has_ready_node() => {
-                format!("is not ready: its hactl is silent, and no other node is ready to check its pods. {START}")
+    /// Describes the node's state, as the rest of a sentence that begins with the node's name. `any_ready` says
+    /// whether another node is Ready.
+    fn describe(self, state: &State, node: &str, any_ready: bool) -> String {
+        let text = match self {
+            Self::NotReady => "is not ready",
+            Self::KubeletSilent | Self::NoEvidence if !any_ready => {
+                "is not ready: its hactl is silent, and no other node is ready to check its pods"
             }
-            Self::KubeletSilent => format!(
+            Self::KubeletSilent => {
                 "is not ready: its hactl is stopped, hangs or cannot reach the masters. Other processes there \
-                 respond, so its pods still run. {START}"
-            ),
-            Self::NoEvidence => format!(
+                 respond, so its pods still run"
+            }
+            Self::NoEvidence => {
                 "is not ready: its hactl is silent, and other nodes cannot tell whether only hactl has stopped or the \
-                 machine is frozen or off. {START}"
-            ),
+                 machine is frozen or off"
+            }
             Self::Frozen => {
-                "is not ready: the machine is frozen. Its kernel answers, but neither its hactl nor its pods do. \
-                 Check its memory and storage, or reboot it"
-                    .to_owned()
+                "is not ready: the machine is frozen. Its kernel answers, but neither its hactl nor its pods do"
             }
-            Self::Unreachable => format!(
-                "is not ready: neither its hactl nor its pods answer, so the machine is probably off or disconnected{}",
-                failover::describe_boot_grace(state, node)
+            Self::Unreachable => {
+                "is not ready: neither its hactl nor its pods answer, so the machine is probably off or disconnected"
+            }
+            Self::OutOfService => "is not ready and marked out of service",
+        };
+        if self != Self::Unreachable || !failover::is_in_boot_grace(state, node) {
+            return text.to_owned();
+        }
+
+        let seconds = failover::BOOT_GRACE_MS / 1000;
+        format!(
+            "{text}. It has not been seen since the masters started, and has {seconds} s to boot before its pods are \
+             replaced"
+        )
+    }
+
+    fn remedy(self, state: &State, node: &str) -> String {
+        let local = format!("In a local cluster, run `hactl local start {node}`");
+        match self {
+            Self::NotReady => format!("See `kubectl describe node {node}`, and run `hactl doctor` on that machine"),
+            Self::KubeletSilent | Self::NoEvidence => format!(
+                "Start hactl on that machine (`systemctl restart hactl`), or check that it reaches the masters' API \
+                 (by default port 6443). {local}"
             ),
-            Self::OutOfService => {
-                format!(
-                    "is not ready and marked out of service. When the machine is back, run {}",
-                    untaint_command(node)
-                )
+            Self::Frozen => "Check its memory and storage, or reboot it".to_owned(),
+            Self::Unreachable if failover::is_in_boot_grace(state, node) => {
+                format!("Start the machine. To stop waiting, run `kubectl annotate node {node} {AWAITING_BOOT}-`")
             }
+            Self::Unreachable => format!("Start the machine, or repair its network. {local}"),
+            Self::OutOfService => format!("When the machine is back, run {}", untaint_command(node)),
         }
     }
+
+    fn code(self) -> Code {
+        match self {
+            Self::NotReady => Code::NodeNotReady,
+            Self::OutOfService => Code::NodeOutOfService,
+            Self::KubeletSilent | Self::NoEvidence | Self::Frozen | Self::Unreachable => Code::NodeUnreachable,
+        }
+    }
+}
+
+fn has_ready_node(state: &State) -> bool {
+    state.list("", "nodes", None).any(|(_, node)| NodeHeader::new(node).is_ready())
 }
 
 fn untaint_command(node: &str) -> String {
@@ -232,73 +264,113 @@ pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
                     None => "Its volume is on".to_owned(),
                 },
             };
-            let advice = reason.filter(|_| outage.holds_up(pod)).and_then(|reason| reason.advice(node, outage));
+            let advice =
+                if outage.holds_up(pod) { reason.and_then(|reason| reason.advice(node, outage)) } else { None };
             let advice = advice.map(|advice| format!("\n{advice}.")).unwrap_or_default();
-            Some(format!("{subject} node {node}, which {}.{advice}", outage.describe(state, node)))
+            let description = outage.describe(state, node, has_ready_node(state));
+            Some(format!("{subject} node {node}, which {description}. {}.{advice}", outage.remedy(state, node)))
         },
     )
 }
 
-/// Lists, for `hactl cluster status`, the nodes that are not Ready, restarting or out of service, the stateful pods
-/// that wait for them, and other blocked failovers. The output is limited; nodes that need
-/// a decision of the operator come first.
-pub fn describe_node_problems(state: &State) -> Vec<String> {
-    let mut nodes = Vec::from_iter(state.list("", "nodes", None).filter(|(_, node)| {
-        let header = NodeHeader::new(node);
-        !header.is_ready() || header.restarting_instance().is_some() || has_out_of_service_taint(node)
-    }));
-    if nodes.is_empty() {
-        return Vec::new();
+/// Returns the problems of all nodes, one for each node and cause. It parses every Node.
+///
+/// The first problem of a node that is not Ready says why, and has its blocked failovers as consequences. What a
+/// silent node has reported is out of date, and is left out.
+pub fn problems(state: &State) -> Vec<Problem> {
+    problems_where(state, |_| true)
+}
+
+/// Like [`problems`], but for one node, which is the only one that is parsed.
+pub fn problems_of(state: &State, node: &str) -> Vec<Problem> {
+    problems_where(state, |name| name == node)
+}
+
+fn problems_where(state: &State, is_wanted: impl Fn(&str) -> bool) -> Vec<Problem> {
+    let any_ready = has_ready_node(state);
+    let mut blocked = blocked_failovers(state);
+    let mut all = Vec::new();
+    for (Key { name, .. }, stored) in state.list("", "nodes", None).filter(|(key, _)| is_wanted(&key.name)) {
+        let node = quarantine::parse_or_placeholder(&builtin::NODE, stored);
+        let mut reports = if NodeHeader::new(stored).is_unknown() { Vec::new() } else { reported(name, &node) };
+        match OutageState::from_node(stored) {
+            Some(outage) => {
+                let ready = json::condition(&node, "Ready").unwrap_or(&Value::Null);
+                let cause = reports.iter().position(|report| report.code.as_str() == json::text(ready, "reason"));
+                let mut problem = match cause {
+                    Some(position) if outage == OutageState::NotReady => reports.remove(position),
+                    _ => not_ready(state, name, outage, ready, any_ready),
+                };
+                problem.consequences = blocked.remove(name.as_str()).unwrap_or_default();
+                all.push(problem);
+            }
+            None => all.extend(takes_no_pods(name, stored)),
+        }
+        all.extend(reports);
     }
-    nodes.sort_by_cached_key(|(_, node)| OutageState::from_node(node) != Some(OutageState::Unreachable));
+    all
+}
+
+/// Describes a node that is not Ready, given its Ready condition.
+fn not_ready(state: &State, name: &str, outage: OutageState, ready: &Value, any_ready: bool) -> Problem {
+    let mut message = format!("node {name} {}", outage.describe(state, name, any_ready));
+    let cause = json::text(ready, "message");
+    if outage == OutageState::NotReady && !cause.is_empty() {
+        message = format!("{message}: {cause}");
+    }
+
+    let problem = Problem::new(outage.code(), message, outage.remedy(state, name)).about(Subject::node(name));
+    Problem { since: json::time_ms(ready, "lastTransitionTime").map(|ms| ms / 1000), ..problem }
+}
+
+/// Describes a Ready node that is out of service or restarting.
+fn takes_no_pods(name: &str, node: &Record) -> Option<Problem> {
+    let problem = if has_out_of_service_taint(node) {
+        let message = format!("node {name} is ready but still marked out of service, so it runs no pods");
+        Problem::new(Code::NodeOutOfService, message, format!("Run {}", untaint_command(name)))
+    } else if NodeHeader::new(node).restarting_instance().is_some() {
+        let message = format!(
+            "node {name} announced a restart of hactl: its pods keep running, and it gets no new ones until hactl \
+             is back"
+        );
+        Problem::new(Code::NodeRestarting, message, format!("If this lasts, run `systemctl start hactl` on {name}"))
+    } else {
+        return None;
+    };
+    Some(problem.about(Subject::node(name)))
+}
+
+/// Returns the failovers that cannot finish, by the name of their node.
+fn blocked_failovers(state: &State) -> BTreeMap<&str, Vec<Problem>> {
+    let nodes = state.list("", "nodes", None);
+    let mut failed = Vec::from_iter(nodes.filter_map(|(key, node)| Some((key, OutageState::from_node(node)?))));
+    let mut blocked = BTreeMap::<&str, Vec<Problem>>::new();
+    if failed.is_empty() {
+        return blocked;
+    }
+
+    // These nodes need a decision of the operator.
+    failed.sort_by_key(|(_, outage)| *outage != OutageState::Unreachable);
     let pending = state.list("", "pods", None).map(|(key, pod)| (key, &**pod)).filter(|(_, pod)| {
         pod.header.node.is_empty() && PodHeader::new(pod).is_active() && PodHeader::new(pod).has_claims()
     });
     let pending = Vec::from_iter(pending.take(MAX_PENDING_PODS));
-    let mut problems = Vec::new();
-    for (Key { name, .. }, node) in nodes.iter().take(MAX_NODES) {
-        match OutageState::from_node(node) {
-            Some(outage) => {
-                let reported = not_ready_message(node).filter(|_| outage == OutageState::NotReady);
-                let status =
-                    reported.map_or_else(|| outage.describe(state, name), |why| format!("is not ready: {why}"));
-                problems.push(format!("node {name} {status}"));
-                problems.extend(waiting_pods(state, name, outage, &pending));
-            }
-            None if has_out_of_service_taint(node) => problems.push(format!(
-                "node {name} is ready but still marked out of service, so it runs no pods: run {}",
-                untaint_command(name)
-            )),
-            None => problems.push(format!(
-                "node {name} announced a restart of hactl: its pods keep running, and it gets no new ones until hactl \
-                 is back"
-            )),
-        }
+    for (key, outage) in failed.into_iter().take(MAX_NODES) {
+        blocked.insert(&key.name, waiting_pods(state, &key.name, outage, &pending));
     }
-    if nodes.len() > MAX_NODES {
-        problems.push(format!(
-            "{} more nodes are not ready, restarting or out of service: see `kubectl get nodes`, and `hactl why POD` \
-             for a pod that waits",
-            nodes.len() - MAX_NODES
-        ));
+    for (node, problem) in failover::halted_evictions(state).into_iter().chain(failover::blocked_replacements(state)) {
+        blocked.entry(node).or_default().push(problem);
     }
-    problems.extend(failover::halted_evictions(state));
-    problems.extend(failover::blocked_replacements(state));
-    problems
+    blocked
 }
 
-/// Returns the message of the Node's Ready condition, unless it is empty.
-fn not_ready_message(node: &Record) -> Option<String> {
-    node_health::ready_condition(node)?.message.filter(|message| !message.is_empty())
-}
-
-/// Returns one line for each reason for which pods wait for this node.
-fn waiting_pods(state: &State, node: &str, outage: OutageState, pending: &[(&Key, &Record)]) -> Vec<String> {
+/// Returns one problem for each reason for which pods wait for this node.
+fn waiting_pods(state: &State, node: &str, outage: OutageState, pending: &[(&Key, &Record)]) -> Vec<Problem> {
     let mut waiting = Vec::new();
     let held_up = pods_on(state, node).filter(|(_, pod)| outage.holds_up(pod));
     waiting.extend(held_up.filter_map(|(key, pod)| Some((key, WaitReason::for_pod(state, key, pod, node)?))));
     waiting.extend(pending.iter().filter_map(|&(key, pod)| Some((key, WaitReason::for_pod(state, key, pod, node)?))));
-    let line = |reason: WaitReason| {
+    let describe = |reason: WaitReason| {
         let advice = reason.advice(node, outage)?;
         let pods = Vec::from_iter(waiting.iter().filter(|(_, own)| *own == reason).map(|(key, _)| key));
         let named = pods.iter().take(MAX_NAMED_PODS).map(|key| format!("{}/{}", key.namespace, key.name));
@@ -309,20 +381,20 @@ fn waiting_pods(state: &State, node: &str, outage: OutageState, pending: &[(&Key
             2..=MAX_NAMED_PODS => format!("pods {named} wait"),
             count => format!("pods {named} and {} more wait", count - MAX_NAMED_PODS),
         };
-        Some(format!("{subject} for node {node}. {advice}"))
+        let problem = Problem::new(Code::FailoverBlocked, format!("{subject} for node {node}"), advice);
+        Some(problem.about(Subject::node(node)))
     };
-    WaitReason::ALL.into_iter().filter_map(line).collect()
+    WaitReason::ALL.into_iter().filter_map(describe).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
     use crate::harness::{ControllerTestHarness, deployment, named, with};
-    use crate::object::json;
     use crate::scheduler::explain;
 
     const RELEASE: &str = "`kubectl taint node node-1 node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`";
@@ -356,6 +428,10 @@ mod tests {
         pods.map(|(key, pod)| explain(&world.state, key, pod).summary).collect()
     }
 
+    fn codes(world: &ControllerTestHarness) -> Vec<Code> {
+        problems(&world.state).iter().flat_map(Problem::flatten).map(|problem| problem.code).collect()
+    }
+
     fn add_taint(world: &mut ControllerTestHarness, taint: Value) {
         world.edit(&Key::node("node-1"), |node| json::list(node, "spec.taints").push(taint));
     }
@@ -380,7 +456,7 @@ mod tests {
             world.advance(Duration::from_secs(600));
             let mut texts = why(&world);
             assert_eq!(texts.len(), waiting, "{resource} {class}: {texts:?}");
-            texts.push(describe_node_problems(&world.state).join("\n"));
+            texts.push(Vec::from_iter(problems(&world.state)[0].flatten().map(Problem::to_string)).join("\n"));
             for text in texts {
                 assert!(text.contains(expected), "{resource} {class}: {text}");
                 for part in [RELEASE, UNTAINT, "really off"] {
@@ -397,12 +473,12 @@ mod tests {
             world.silence("node-1", true);
             world.advance(Duration::from_secs(60));
             assert!(world.pods().iter().all(|(_, pod)| pod.header.node != "node-2"), "{resource} waits");
-            assert!(describe_node_problems(&world.state)[1].contains("default/db-"));
+            assert!(problems(&world.state)[0].consequences[0].message.contains("default/db-"));
             mark_out_of_service(&mut world);
             world.advance(Duration::from_secs(60));
             assert_eq!(world.pods()[0].1.header.node, "node-2", "{resource}");
-            let lines = describe_node_problems(&world.state);
-            assert!(lines.len() == 1 && lines[0].contains(UNTAINT), "{lines:?}");
+            assert_eq!(codes(&world), [Code::NodeOutOfService]);
+            assert!(problems(&world.state)[0].remedy.contains(UNTAINT));
         }
     }
 
@@ -422,22 +498,22 @@ mod tests {
         world.remove(&Key::new("", "pods", "default", "db-0"));
         world.settle();
         assert!(why(&world)[0].contains("Its volume is on node node-1"), "{:?}", why(&world));
-        let line = &describe_node_problems(&world.state)[1];
-        assert!(line.starts_with("pod default/db-0 waits") && line.contains("gives up that data"), "{line}");
+        assert_eq!(codes(&world), [Code::NodeUnreachable, Code::FailoverBlocked]);
+        let line = problems(&world.state)[0].consequences[0].to_string();
+        assert!(line.contains("pod default/db-0 waits") && line.contains("gives up that data"), "{line}");
     }
 
     #[test]
     fn ready_nodes_are_listed_while_restarting_or_out_of_service() {
         let mut world = ControllerTestHarness::with_nodes(2);
-        assert!(describe_node_problems(&world.state).is_empty());
+        assert!(problems(&world.state).is_empty());
         mark_out_of_service(&mut world);
         let now = world.cx().time();
         world.edit(&Key::node("node-2"), |node| {
             node["metadata"]["annotations"] = json!({objects::kinds::RESTARTING: now})
         });
-        let lines = describe_node_problems(&world.state);
-        assert!(lines[0].starts_with("node node-1 is ready but still") && lines[0].contains(UNTAINT), "{lines:?}");
-        assert!(lines[1].starts_with("node node-2 announced a restart"), "{lines:?}");
+        assert_eq!(codes(&world), [Code::NodeOutOfService, Code::NodeRestarting]);
+        assert!(problems(&world.state)[0].remedy.contains(UNTAINT));
     }
 
     #[test]
@@ -446,11 +522,30 @@ mod tests {
         let mut node = world.object(&Key::node("node-1"));
         node["status"]["conditions"] = json!([{"type": "Ready", "status": "False", "message": "nft is missing"}]);
         world.put(&node, &Key::node("node-1"));
-        assert_eq!(describe_node_problems(&world.state), ["node node-1 is not ready: nft is missing"]);
+        assert_eq!(codes(&world), [Code::NodeNotReady]);
+        assert_eq!(problems(&world.state)[0].message, "node node-1 is not ready: nft is missing");
     }
 
     #[test]
-    fn the_status_is_limited_in_a_large_outage() {
+    fn a_report_explains_a_node_that_is_not_ready_and_is_stale_on_a_silent_one() {
+        for (ready, expected) in [
+            ("True", vec![Code::MemoryPressure]),
+            ("False", vec![Code::NetworkNotReady, Code::MemoryPressure]),
+            ("Unknown", vec![Code::NodeUnreachable]),
+        ] {
+            let mut world = ControllerTestHarness::with_nodes(1);
+            let mut node = world.object(&Key::node("node-1"));
+            node["status"]["conditions"] = json!([
+                {"type": "MemoryPressure", "status": "True"},
+                {"type": "Ready", "status": ready, "reason": "NetworkNotReady"},
+            ]);
+            world.put(&node, &Key::node("node-1"));
+            assert_eq!(codes(&world), expected);
+        }
+    }
+
+    #[test]
+    fn waiting_pods_are_found_in_a_large_outage() {
         let mut world = cluster("statefulsets", "", 8);
         for index in 0..MAX_NODES + 2 {
             let name = format!("a-{index}");
@@ -458,9 +553,9 @@ mod tests {
             world.silence(&name, false);
         }
         world.silence("node-1", true);
-        let lines = describe_node_problems(&world.state);
-        assert_eq!(lines.len(), MAX_NODES + 2, "{lines:?}");
-        assert!(lines[1].contains("default/db-4 and 3 more wait for node node-1"), "{lines:?}");
-        assert!(lines[MAX_NODES + 1].starts_with("3 more nodes"), "{lines:?}");
+        let all = problems(&world.state);
+        assert_eq!(all.len(), MAX_NODES + 3, "{all:?}");
+        let waiting = &all[MAX_NODES + 2].consequences[0];
+        assert!(waiting.message.contains("default/db-4 and 3 more wait for node node-1"), "{waiting}");
     }
 }

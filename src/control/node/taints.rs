@@ -57,7 +57,7 @@ const CONDITION_TAINTS: &[NodeConditionTaint] = &[
     // A node that rejects the dates of the masters' certificates keeps its session, but gets no tokens for new pods.
     // This is only a preference, because a small offset is harmless and all nodes report one if the masters are wrong.
     NodeConditionTaint {
-        condition: "ClockProblem",
+        condition: problem::node::CLOCK,
         statuses: &["True"],
         key: "hactl.io/clock-skewed",
         effects: &["PreferNoSchedule"],

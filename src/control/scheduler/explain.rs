@@ -49,7 +49,7 @@ pub fn explain(state: &State, key: &Key, current: &Record) -> SchedulingExplanat
     let header = PodHeader::new(current);
     let mut nodes = BTreeMap::new();
     let summary = if !current.header.node.is_empty() {
-        format!("It is on node {}; `hactl describe` shows its status.", current.header.node)
+        format!("It is on node {}.", current.header.node)
     } else if header.has_scheduling_gates() {
         describe_gates(current)
     } else if scores::profile(current).is_none() {

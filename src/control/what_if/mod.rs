@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! target ─▶ failed nodes and masters ─▶ quorum ─▶ `simulation`: taints, evictions, replacements, bindings
-//!                                                  └─▶ `outcomes`: why a pod did not move ─▶ `services` ─▶ report
+//!                                                  └─▶ `outcomes`: why a pod did not move ─▶ `services` ─▶ `sites`
 //! ```
 //!
 //! Pods beyond the limits of the simulation get an estimate from the scheduler's filters and scores alone. `claims` finds
@@ -16,6 +16,7 @@ mod outcomes;
 mod report;
 mod services;
 mod simulation;
+mod sites;
 #[cfg(test)]
 mod tests;
 mod webhooks;
@@ -31,10 +32,12 @@ use crate::node::placement::ZONE;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::query;
 use outcomes::OutcomeClassifier;
-pub use report::{LostClaim, PodOutcome, PodPrediction, QuorumPrediction, ServicePrediction, WhatIfReport};
+pub use report::{
+    LostClaim, PodOutcome, PodPrediction, QuorumPrediction, ServicePrediction, SitePrediction, WhatIfReport,
+};
 use simulation::FailureSimulation;
 
-/// Maximum number of pods, of Services, and of claims that a report lists.
+/// Maximum number of pods, of Services, of sites and of claims that a report lists.
 const MAX_LISTED: usize = 1000;
 
 /// The machines that fail.
@@ -149,6 +152,9 @@ pub fn simulate(
     }
     let mut pods = Vec::from_iter(affected.iter().map(|pod| classifier.predict(pod)));
     let mut services = services::without_endpoints(state, &failed, &pods);
+    let mut sites = sites::affected(state, &services, &mut notes);
+    let omitted_sites = sites.len().saturating_sub(MAX_LISTED);
+    sites.truncate(MAX_LISTED);
     if services.len() > MAX_LISTED {
         notes.push(format!("{} more Services lose all endpoints, and are not listed.", services.len() - MAX_LISTED));
         services.truncate(MAX_LISTED);
@@ -171,6 +177,8 @@ pub fn simulate(
         counts,
         omitted_pods,
         services,
+        sites,
+        omitted_sites,
         claims,
         omitted_claims,
         notes,

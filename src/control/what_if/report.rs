@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use problem::Subject;
 use serde::{Deserialize, Serialize};
 
 /// The predicted effects of the failure of a machine or a zone.
@@ -24,6 +25,10 @@ pub struct WhatIfReport {
     pub omitted_pods: usize,
     /// The Services that have ready endpoints now and none after the failure, with those that do not recover first.
     pub services: Vec<ServicePrediction>,
+    /// The sites that lead to those Services, with those that do not recover first. The length is limited.
+    pub sites: Vec<SitePrediction>,
+    /// The number of such sites that `sites` does not list, because of its limit or of the user's permissions.
+    pub omitted_sites: usize,
     /// The claims whose data is lost unless the machines' disks return, by namespace and name. The length is limited.
     pub claims: Vec<LostClaim>,
     /// The number of such claims that `claims` does not list, because of its limit or of the user's permissions.
@@ -45,6 +50,21 @@ impl WhatIfReport {
     /// Returns the number of claims that lose data, listed or not.
     pub fn lost_claims(&self) -> usize {
         self.claims.len().saturating_add(self.omitted_claims)
+    }
+
+    /// Returns the number of sites that go down or are interrupted, listed or not.
+    pub fn affected_sites(&self) -> usize {
+        self.sites.len().saturating_add(self.omitted_sites)
+    }
+
+    /// Removes the sites whose object the user may not see. Their number stays.
+    pub fn redact_sites(&mut self, mut is_visible: impl FnMut(&Subject) -> bool) {
+        let listed = self.sites.len();
+        self.sites.retain(|site| is_visible(&site.subject));
+        if self.sites.len() < listed {
+            self.omitted_sites += listed - self.sites.len();
+            self.notes.push("Some sites are not named, because you may not list their Ingresses or routes.".to_owned());
+        }
     }
 
     /// Removes the claims for a user who may not list them. Their number stays, so the verdict does not change.
@@ -135,6 +155,21 @@ pub struct PodPrediction {
     pub after_seconds: Option<u64>,
     /// Why the pod has this outcome.
     pub reason: String,
+}
+
+/// A host of an Ingress, a route or a Service of type LoadBalancer that leads to a Service without endpoints.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct SitePrediction {
+    /// The host names or addresses that visitors use. `*` stands for any.
+    pub hosts: Vec<String>,
+    /// The Ingress, the route or the Service.
+    pub subject: Subject,
+    /// Its Services that stay down or, if it recovers, that are interrupted, as `NAMESPACE/NAME`.
+    pub services: Vec<String>,
+    /// Whether some of its paths or backends lead to other Services than those.
+    pub partial: bool,
+    /// Whether all of its Services get an endpoint back.
+    pub recovers: bool,
 }
 
 /// A Service that loses all of its ready endpoints.

@@ -12,6 +12,7 @@ use super::PodOutcome::{DoesNotFit, Lost, Moves, NoQuorum, NodeBound, PinnedByVo
 use super::{FailureTarget, MasterPlacement, UnknownTargetError, WhatIfReport, simulate};
 use crate::controllers::network::endpointslice::{GROUP, SERVICE_NAME};
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
+use crate::network::{self, gateway};
 use crate::node::fencing_lease::LeaseExpiryTracker;
 use crate::node::placement::ZONE;
 use crate::node::taints::UNREACHABLE;
@@ -356,6 +357,68 @@ fn claims_are_lost_only_if_their_data_is_on_the_failed_machines() {
         without_pods.redact_claims();
         assert_eq!(without_pods.recovers(), expected.is_empty());
     }
+}
+
+#[test]
+fn a_site_shares_the_fate_of_its_services() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    world.enable_gateway_api();
+    world.create("apps", "deployments", deployment("web", 1));
+    world.create("apps", "statefulsets", workload("db", 1, json!({})));
+    world.settle();
+    for name in ["node-2", "node-3"] {
+        world.create("", "nodes", node(name));
+    }
+    world.create("apps", "deployments", workload("safe", 1, json!({"nodeName": "node-2"})));
+    for app in ["web", "db", "safe"] {
+        expose(&mut world, app);
+    }
+    let spec = json!({"type": "LoadBalancer", "selector": {"app": "db"}, "ports": [{"port": 5432}]});
+    let balancer = world.create("", "services", named("public", spec));
+    world.settle();
+    let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}});
+    world.put(&with(world.object(&balancer), "status", status), &balancer);
+
+    // A site's value is whether it recovers, and whether only a part of it is affected.
+    let mut expected = BTreeMap::from([("Service 192.0.2.7".to_owned(), (false, false))]);
+    for (name, class, services, outcome) in [
+        ("moves", "hactl", vec!["web"], Some((true, false))),
+        ("waits", "hactl", vec!["db"], Some((false, false))),
+        ("mixed", "hactl", vec!["web", "db"], Some((false, true))),
+        ("half", "hactl", vec!["web", "safe"], Some((true, true))),
+        ("survives", "hactl", vec!["safe"], None),
+        ("unserved", "missing", vec!["db"], None),
+    ] {
+        let paths = Vec::from_iter(services.into_iter().map(|service| {
+            let backend = json!({"service": {"name": service, "port": {"number": 80}}});
+            json!({"path": format!("/{service}"), "pathType": "Prefix", "backend": backend})
+        }));
+        let rule = json!({"host": format!("{name}.example"), "http": {"paths": paths}});
+        world.create(network::GROUP, "ingresses", named(name, json!({"ingressClassName": class, "rules": [rule]})));
+        expected.extend(outcome.map(|outcome| (format!("Ingress {name}.example"), outcome)));
+    }
+    for (name, namespace, weight, outcome) in [
+        ("canary", "default", 1, Some((false, true))),
+        ("released", "default", 0, None),
+        ("foreign", "kube-public", 1, Some((false, true))),
+    ] {
+        let backends = json!([
+            {"namespace": "default", "name": "safe", "port": 80},
+            {"namespace": "default", "name": "db", "port": 80, "weight": weight},
+        ]);
+        let spec = json!({"parentRefs": [{"name": "public"}], "hostnames": [format!("{name}.example")],
+            "rules": [{"backendRefs": backends}]});
+        world.create(gateway::GROUP, "httproutes", with(named(name, spec), "metadata.namespace", json!(namespace)));
+        expected.extend(outcome.map(|outcome| (format!("HTTPRoute {name}.example"), outcome)));
+    }
+
+    let report = predict(&world, FailureTarget::Node("node-1".into()));
+    let mut actual = BTreeMap::new();
+    for site in &report.sites {
+        actual.insert(format!("{} {}", site.subject.kind, site.hosts.join(",")), (site.recovers, site.partial));
+    }
+    assert_eq!(actual, expected, "{report:#?}");
+    assert!(report.sites.is_sorted_by_key(|site| site.recovers));
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use problem::{Problem, Subject};
 use rpc::link::ProxyLink;
 use serde::{Deserialize, Serialize};
 
@@ -26,8 +27,8 @@ pub(crate) struct NodeSelfReport {
     pub probe_started: Option<i64>,
     /// The reason why the pod network is not ready.
     pub pod_network_error: Option<String>,
-    /// The type and the message of each `…Problem` condition that is True.
-    pub problems: Vec<(String, String)>,
+    /// The problems that the node has raised.
+    pub problems: Vec<Problem>,
 }
 
 /// Reads the last report. Returns `None` if there is none or it is damaged. Blocks.
@@ -35,7 +36,7 @@ pub(crate) fn read(data_dir: &Path) -> Option<NodeSelfReport> {
     serde_json::from_slice(&std::fs::read(data_dir.join(FILE)).ok()?).ok()
 }
 
-fn observe(link: &ProxyLink, previous: &NodeSelfReport) -> NodeSelfReport {
+fn observe(name: &str, link: &ProxyLink, previous: &NodeSelfReport) -> NodeSelfReport {
     let problems = link.problems.current();
     let masters = link.registration.borrow().as_ref().map(|node| node.masters.addresses().to_vec());
     let is_probing = link.probe_report.borrow().is_some();
@@ -45,10 +46,7 @@ fn observe(link: &ProxyLink, previous: &NodeSelfReport) -> NodeSelfReport {
         masters: masters.unwrap_or_default(),
         probe_started: is_probing.then(|| previous.probe_started.unwrap_or_else(rpc::pki::unix_now)),
         pod_network_error: pod_network.and_then(Result::err).map(|error| base::error::chain(&*error)),
-        problems: problems
-            .iter()
-            .map(|(kind, problem)| (kind.condition().to_owned(), problem.message.clone()))
-            .collect(),
+        problems: problems.iter().map(|(_, problem)| problem.clone().about(Subject::node(name))).collect(),
     }
 }
 
@@ -57,13 +55,13 @@ async fn write(path: PathBuf, report: &NodeSelfReport) -> Result<()> {
     base::task::blocking(move || base::fs::replace_private(&path, json)).await.context("cannot write it")
 }
 
-/// Writes the report whenever it changes. Never returns.
-pub(crate) async fn keep_writing(data_dir: PathBuf, link: Arc<ProxyLink>) {
+/// Writes the report of the node `name` whenever it changes. Never returns.
+pub(crate) async fn keep_writing(data_dir: PathBuf, name: String, link: Arc<ProxyLink>) {
     let mut report = NodeSelfReport::default();
     let mut is_written = false;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let current = observe(&link, &report);
+        let current = observe(&name, &link, &report);
         if is_written && current == report {
             continue;
         }

@@ -3,6 +3,7 @@
 use std::fmt::{self, Display};
 
 use clap::ValueEnum;
+use problem::Problem;
 
 use crate::error::Result;
 
@@ -92,6 +93,8 @@ pub struct PreflightFinding {
     pub status: FindingStatus,
     /// The observation and, for a problem, its fix.
     pub message: String,
+    /// The problem that the running node or the cluster has reported, if the finding shows one.
+    pub problem: Option<Problem>,
     /// Whether `--ignore-preflight-errors` applies.
     is_ignorable: bool,
 }
@@ -128,7 +131,17 @@ impl PreflightFindings {
     pub fn add(&mut self, check: PreflightCheck, status: FindingStatus, message: String) {
         let is_ignored = self.ignored.iter().any(|ignored| [check, PreflightCheck::All].contains(ignored));
         let status = if is_ignored && status == FindingStatus::Failed { FindingStatus::Warning } else { status };
-        self.items.push(PreflightFinding { check, status, message, is_ignorable: true });
+        self.items.push(PreflightFinding { check, status, message, problem: None, is_ignorable: true });
+    }
+
+    /// Records a problem of the running node or of the cluster, unless both report it and it is recorded already.
+    pub fn add_problem(&mut self, check: PreflightCheck, status: FindingStatus, problem: Problem) {
+        if self.items.iter().any(|finding| finding.problem.as_ref() == Some(&problem)) {
+            return;
+        }
+        let lines = Vec::from_iter(problem.flatten().map(|one| format!("{} {}: {one}", one.code, one.subject)));
+        let message = lines.join("\n");
+        self.items.push(PreflightFinding { check, status, message, problem: Some(problem), is_ignorable: true });
     }
 
     pub(super) fn error(&mut self, check: PreflightCheck, message: impl Display) {
@@ -156,7 +169,13 @@ impl PreflightFindings {
 
     /// Records an error that cannot be ignored, because the command would fail on it anyway.
     pub(super) fn fatal(&mut self, check: PreflightCheck, message: String) {
-        self.items.push(PreflightFinding { check, status: FindingStatus::Failed, message, is_ignorable: false });
+        self.items.push(PreflightFinding {
+            check,
+            status: FindingStatus::Failed,
+            message,
+            problem: None,
+            is_ignorable: false,
+        });
     }
 
     /// Records the error of `result`, if any, with [`Self::fatal`].

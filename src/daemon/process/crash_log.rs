@@ -14,6 +14,7 @@ use base::health::{Kind, Registry};
 use base::task;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 use objects::quarantine::{self, Suspect};
+use problem::{Code, Problem};
 
 use crate::error::{Error, ErrorContextExt, Result};
 use crate::systemd::watchdog;
@@ -100,7 +101,8 @@ pub(crate) async fn report_restart<K: Kind>(data_dir: PathBuf, health: Registry<
     // The last process ended before its own count could be scraped.
     metrics::counter!("hactl_task_failures_total", "task" => "previous-process").increment(1);
     let health = health.about(LAST_FAILURE);
-    health.raise(K::TASK, "Restarted", format!("hactl restarted because {cause}"));
+    let remedy = "Find the cause with `journalctl -u hactl` on that machine";
+    health.raise(K::TASK, Problem::new(Code::TaskFailed, format!("hactl restarted because {cause}"), remedy));
 
     let report_time = if cause.as_bytes().starts_with(WATCHDOG_CAUSE) { WATCHDOG_REPORT_TIME } else { REPORT_TIME };
     tokio::time::sleep(report_time).await;
@@ -185,7 +187,7 @@ mod tests {
 
         let report = tokio::spawn(report_restart(dir.path().to_owned(), health.clone()));
         changes.changed().await.expect("a condition");
-        let message = health.current().get(()).expect("raised").message;
+        let message = health.current().get(()).expect("raised").message.clone();
         assert!(message.starts_with("hactl restarted because a role exited"), "{message}");
 
         report.await.expect("no panic").expect("reported");

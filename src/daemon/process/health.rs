@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
-use base::health::{Condition, Progress, Registry, Stall};
-use master::Problem;
-use rpc::node_problems::NodeProblemType;
+use base::health::{Progress, Registry, Stall};
+use master::Check;
+use problem::{Code, Problem};
+use rpc::node_problems::NodeCheck;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -16,10 +17,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::error::{ErrorContextExt, Result};
 use crate::systemd::watchdog::Watchdog;
 
-/// The reason of a condition that a restart cures.
-const LOOP_STALLED: &str = "LoopStalled";
-/// The reasons of conditions that stall loops too, but that a restart does not cure.
-const MACHINE_REASONS: [&str; 3] = ["DiskStalled", "DiskFailed", "RuntimeStalled"];
+/// The problems that stall loops too, but that a restart does not cure.
+const MACHINE_FAULTS: [Code; 4] = [Code::DiskStalled, Code::DiskFailed, Code::DiskFull, Code::RuntimeStalled];
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The longest time that the async runtime may take to run a task that sleeps for [`INTERVAL`].
@@ -29,10 +28,10 @@ const STARTUP_GRACE: Duration = Duration::from_secs(10 * 60);
 
 /// What the health thread watches.
 pub(crate) struct Monitor {
-    /// The master's conditions. Those of the async runtime are added here, also on a machine without a master.
-    pub master: Registry<Problem>,
-    /// The node's conditions.
-    pub node: Registry<NodeProblemType>,
+    /// The master's problems. Those of the async runtime are added here, also on a machine without a master.
+    pub master: Registry<Check>,
+    /// The node's problems.
+    pub node: Registry<NodeCheck>,
     /// The readiness of the master, if there is one.
     pub ready: Option<watch::Receiver<bool>>,
 }
@@ -72,8 +71,9 @@ impl Monitor {
     /// Keeps one task in `runtime` that needs both a worker thread and the timer. Returns when the runtime ends.
     async fn probe_runtime(&self, runtime: Handle) {
         let progress = Progress::default();
-        let message = "the threads of hactl are blocked and run no tasks".to_owned();
-        let stall = Stall { limit: RUNTIME_LIMIT, kind: Problem::Task, reason: LOOP_STALLED, message };
+        let message = "the threads of hactl are blocked and run no tasks";
+        let problem = Problem::new(Code::LoopStalled, message, "Run `systemctl restart hactl` on that machine");
+        let stall = Stall { limit: RUNTIME_LIMIT, kind: Check::Task, problem };
         self.master.watch("async-runtime", &progress, stall);
 
         loop {
@@ -92,7 +92,7 @@ impl Monitor {
             has_started |= self.ready.as_ref().is_none_or(|ready| *ready.borrow());
             has_started |= started.elapsed() > STARTUP_GRACE;
 
-            if let Some(cause) = self.restart_cause().filter(|_| has_started) {
+            if has_started && let Some(cause) = self.restart_cause() {
                 tracing::error!(cause, "hactl makes no progress; systemd's watchdog restarts it unless it recovers");
             } else if let Err(error) = send() {
                 tracing::warn!(%error, "failed to notify systemd's watchdog");
@@ -105,13 +105,13 @@ impl Monitor {
     fn restart_cause(&self) -> Option<String> {
         let master = self.master.current();
         let node = self.node.current();
-        let mut conditions: Vec<&Condition> = master.iter().map(|(_, condition)| condition).collect();
-        conditions.extend(node.iter().map(|(_, condition)| condition));
+        let mut problems: Vec<&Problem> = master.iter().map(|(_, problem)| problem).collect();
+        problems.extend(node.iter().map(|(_, problem)| problem));
 
-        if conditions.iter().any(|condition| MACHINE_REASONS.contains(&condition.reason)) {
+        if problems.iter().any(|problem| MACHINE_FAULTS.contains(&problem.code)) {
             return None;
         }
-        let stalled = conditions.iter().find(|condition| condition.reason == LOOP_STALLED)?;
+        let stalled = problems.iter().find(|problem| problem.code == Code::LoopStalled)?;
         Some(stalled.message.clone())
     }
 }
@@ -132,17 +132,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_stalled_loop_on_a_healthy_machine_stops_the_keep_alives() {
         for (is_ready, of_master, of_node, expected) in [
-            (true, "Restarted", "ClockSkewed", true),
-            (true, "LoopStalled", "ClockSkewed", false),
-            (true, "Restarted", "LoopStalled", false),
-            (true, "DiskStalled", "LoopStalled", true),
-            (true, "LoopStalled", "DiskFailed", true),
-            (true, "LoopStalled", "RuntimeStalled", true),
-            (false, "LoopStalled", "LoopStalled", true),
+            (true, Code::TaskFailed, Code::ClockSkew, true),
+            (true, Code::LoopStalled, Code::ClockSkew, false),
+            (true, Code::TaskFailed, Code::LoopStalled, false),
+            (true, Code::DiskStalled, Code::LoopStalled, true),
+            (true, Code::LoopStalled, Code::DiskFailed, true),
+            (true, Code::LoopStalled, Code::RuntimeStalled, true),
+            (true, Code::LoopStalled, Code::DiskFull, true),
+            (false, Code::LoopStalled, Code::LoopStalled, true),
         ] {
             let monitor = monitor(is_ready);
-            monitor.master.raise(Problem::TASK, of_master, "a fault");
-            monitor.node.raise(NodeProblemType::TASK, of_node, "a fault");
+            monitor.master.raise(Check::TASK, Problem::new(of_master, "a fault", "Repair it"));
+            monitor.node.raise(NodeCheck::TASK, Problem::new(of_node, "a fault", "Repair it"));
 
             let was_sent = Cell::new(false);
             let send = || {
@@ -157,11 +158,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_runtime_that_runs_no_tasks_is_a_stalled_loop() {
         let undriven = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
-        for (runtime, expected) in [(Handle::current(), None), (undriven.handle().clone(), Some(LOOP_STALLED))] {
+        for (runtime, expected) in [(Handle::current(), None), (undriven.handle().clone(), Some(Code::LoopStalled))] {
             let monitor = monitor(true);
             let health = monitor.master.clone();
             timeout(RUNTIME_LIMIT * 2, monitor.run(runtime, None)).await.expect_err("it never returns");
-            assert_eq!(health.current().get(Problem::Task).map(|condition| condition.reason), expected);
+            assert_eq!(health.current().get(Check::Task).map(|problem| problem.code), expected);
         }
         undriven.shutdown_background();
     }

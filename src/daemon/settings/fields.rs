@@ -146,9 +146,6 @@ pub struct Settings {
     /// until space is freed.
     #[arg(long, default_value = "256MiB", value_parser = units::size)]
     pub disk_reserve: u64,
-    /// A disk is reported as slow when its typical sync takes longer than this.
-    #[arg(long, default_value = "100ms", value_parser = units::duration)]
-    pub disk_slow_threshold: Duration,
     /// Number of Raft log entries after which the state is flushed and the log is compacted; a tenth as many are
     /// retained for lagging masters.
     #[arg(long, default_value = "10000", value_parser = units::count::<u64>)]

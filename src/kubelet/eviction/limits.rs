@@ -36,6 +36,9 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A pod is evicted when its files have prevented this many measurements in a row.
 const MAX_INCOMPLETE_CHECKS: u32 = 3;
 const STORAGE: &str = "ephemeral-storage";
+const POD_SIGNAL: &str = "ephemeralpodfs.limit";
+const CONTAINER_SIGNAL: &str = "ephemeralcontainerfs.limit";
+const VOLUME_SIGNAL: &str = "emptydirfs.limit";
 
 /// Handle of the task that enforces the storage limits of one pod.
 struct MonitorHandle {
@@ -117,7 +120,7 @@ impl StorageLimitEnforcer {
             .map_err(EphemeralStorageError::InvalidPod)?;
         let uid = podspec::uid(&pod);
         if let Some(message) = self.memory_violation(&pod).await? {
-            eviction::count("emptydirfs.limit");
+            eviction::count(VOLUME_SIGNAL);
             return Ok(eviction::evict(&*self.runtime, &self.store, uid, message).await?);
         }
         let total = pod_amounts(pod.raw(), "limits").get(STORAGE).copied();
@@ -132,14 +135,12 @@ impl StorageLimitEnforcer {
         let usage = measurement.run(&self.meter, |usage| limits.violation(usage).is_some()).await?;
         *obstructed_checks = if usage.is_incomplete { *obstructed_checks + 1 } else { 0 };
         let obstruction = (*obstructed_checks >= MAX_INCOMPLETE_CHECKS).then(|| {
-            "Pod ephemeral local storage usage cannot be measured: too many files or nested directories. ".to_owned()
+            let message =
+                "Pod ephemeral local storage usage cannot be measured: too many files or nested directories. ";
+            Violation { signal: POD_SIGNAL, message: message.to_owned() }
         });
-        if let Some(message) = limits.violation(&usage).or(obstruction) {
-            eviction::count(match &message {
-                text if text.starts_with("Usage of EmptyDir") => "emptydirfs.limit",
-                text if text.starts_with("Container") => "ephemeralcontainerfs.limit",
-                _ => "ephemeralpodfs.limit",
-            });
+        if let Some(Violation { signal, message }) = limits.violation(&usage).or(obstruction) {
+            eviction::count(signal);
             return Ok(eviction::evict(&*self.runtime, &self.store, uid, message).await?);
         }
         // Kubernetes does not evict a pod for the files of its replaced containers, so these are removed instead.
@@ -191,11 +192,19 @@ impl StorageLimitEnforcer {
     }
 }
 
+/// Why a pod is evicted.
+#[derive(Clone)]
+struct Violation {
+    /// The label of the metric that counts evictions.
+    signal: &'static str,
+    message: String,
+}
+
 /// The local storage limit of one container or volume.
 struct EphemeralStorageLimit {
     account: ChargeTarget,
     bytes: u64,
-    message: String,
+    violation: Violation,
 }
 
 /// The local storage limits of one pod.
@@ -215,7 +224,10 @@ impl StorageLimits {
             Some(EphemeralStorageLimit {
                 account: ChargeTarget::Container(latest.get(name.as_str())?.id.as_str().into()),
                 bytes: positive_bytes(limit)?,
-                message: format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\". "),
+                violation: Violation {
+                    signal: CONTAINER_SIGNAL,
+                    message: format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\". "),
+                },
             })
         });
         let is_replaced = |container: &&RuntimeContainer| {
@@ -230,15 +242,19 @@ impl StorageLimits {
         self.total.is_some_and(|limit| bytes.map(i128::from).sum::<i128>() > limit.value())
     }
 
-    /// Returns the message of the pod's eviction, if it exceeds a limit.
-    fn violation(&self, usage: &PodDiskUsage) -> Option<String> {
+    /// Returns the cause of the pod's eviction, if it exceeds a limit.
+    fn violation(&self, usage: &PodDiskUsage) -> Option<Violation> {
         let is_replaced =
             |account: &ChargeTarget| matches!(account, ChargeTarget::Container(id) if self.replaced.contains(id));
         let current = usage.accounts.iter().filter(|(account, _)| !is_replaced(account)).map(|(_, usage)| usage.bytes);
-        if let Some(limit) = self.total.filter(|_| self.exceeds_total(current)) {
-            return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "));
+        if let Some(limit) = self.total
+            && self.exceeds_total(current)
+        {
+            let message = format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. ");
+            return Some(Violation { signal: POD_SIGNAL, message });
         }
-        self.accounts.iter().find(|limit| usage.bytes(&limit.account) > limit.bytes).map(|limit| limit.message.clone())
+        let exceeded = self.accounts.iter().find(|limit| usage.bytes(&limit.account) > limit.bytes)?;
+        Some(exceeded.violation.clone())
     }
 }
 
@@ -256,7 +272,10 @@ fn volume_limits(pod: &core::Pod) -> impl Iterator<Item = EphemeralStorageLimit>
         Some(EphemeralStorageLimit {
             account: ChargeTarget::Volume(name.as_str().into()),
             bytes: positive_bytes(limit)?,
-            message: format!("Usage of EmptyDir volume \"{name}\" exceeds the limit \"{limit}\". "),
+            violation: Violation {
+                signal: VOLUME_SIGNAL,
+                message: format!("Usage of EmptyDir volume \"{name}\" exceeds the limit \"{limit}\". "),
+            },
         })
     })
 }

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use objects::ip::IpFamily;
-use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
+use problem::{Code, Problem};
+use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -123,25 +124,24 @@ fn detect_secondary(interfaces: &InterfaceAddresses, primary: IpAddr, current: O
     kept_beside.or(beside).or(kept).or_else(|| interfaces.default_address(family))
 }
 
-/// Returns the reason and message of the Node's `AddressProblem`, if it has one.
+/// Returns the problem of the node's address, if it has one.
 fn address_problem(
     interfaces: &InterfaceAddresses,
     configured: Option<IpAddr>,
     detected: Option<IpAddr>,
-) -> Option<(&'static str, String)> {
+) -> Option<Problem> {
     match (configured, detected) {
         (Some(address), _) if address.is_loopback() || interfaces.name_of(address).is_some() => None,
         (Some(address), _) if interfaces.may_be_nat(address) => None,
-        (Some(address), _) => Some((
-            "NodeIPNotOnMachine",
-            format!(
-                "node-ip {address} is not an address of this machine, so other nodes cannot reach its pods: correct the setting \
-                 node-ip, or remove it, and restart hactl"
-            ),
+        (Some(address), _) => Some(Problem::new(
+            Code::AddressUnusable,
+            format!("node-ip {address} is not an address of this machine, so other nodes cannot reach its pods"),
+            "Correct the setting node-ip, or remove it, and restart hactl",
         )),
-        (None, None) => Some((
-            "NoAddress",
-            "the machine has no address that other nodes can reach, and the pod network needs one: add one".to_owned(),
+        (None, None) => Some(Problem::new(
+            Code::AddressUnusable,
+            "the machine has no address that other nodes can reach, and the pod network needs one",
+            "Add an address to one of its interfaces",
         )),
         (None, Some(_)) => None,
     }
@@ -157,7 +157,7 @@ pub struct NodeAddressSubscribers {
     pub claim: Arc<NodeOwnership>,
     /// The node proxy, which registers with the address.
     pub proxy: ProxyClient,
-    /// Receives the Node's `AddressProblem`.
+    /// Receives the problem of the address.
     pub problems: NodeProblemRegistry,
     /// The recorder for the Event that reports a change of the node's address.
     pub recorder: Arc<EventRecorder>,
@@ -229,8 +229,8 @@ impl NodeAddressTracker {
             let problem = self.update(interfaces.clone()).await;
             self.update_secondary(&interfaces, store.read_checkpoint(|checkpoint| checkpoint.is_dual_stack()));
             match problem.or_else(|| address_problem(&interfaces, Some(self.configured_secondary?), None)) {
-                Some((reason, message)) => problems.raise(NodeProblemType::Address, reason, message),
-                None => problems.clear(NodeProblemType::Address),
+                Some(problem) => problems.raise(NodeCheck::Address, problem),
+                None => problems.clear(NodeCheck::Address),
             }
             let previous = host_ips.borrow().clone();
             let announced = self.announced();
@@ -259,8 +259,8 @@ impl NodeAddressTracker {
         }
     }
 
-    /// Selects the local address. Returns the reason and message of the Node's `AddressProblem`, if there is one.
-    async fn update(&mut self, interfaces: InterfaceAddresses) -> Option<(&'static str, String)> {
+    /// Selects the local address. Returns its problem, if there is one.
+    async fn update(&mut self, interfaces: InterfaceAddresses) -> Option<Problem> {
         if let Some(address) = self.configured.filter(|address| interfaces.name_of(*address).is_some()) {
             self.local = Some(address);
             self.debounce.interface = interfaces.name_of(address).map(str::to_owned);
@@ -419,12 +419,12 @@ mod tests {
 
     #[test]
     fn a_node_ip_that_is_not_on_the_machine_is_a_problem_unless_it_can_be_nat() {
-        let reason =
-            |configured: &str| address_problem(&machine(), Some(ip(configured)), None).map(|(reason, _)| reason);
-        assert_eq!(reason("192.168.56.100"), None);
-        assert_eq!(reason("203.0.113.7"), None);
-        assert_eq!(reason("192.168.56.6"), Some("NodeIPNotOnMachine"));
-        assert_eq!(reason("10.9.9.9"), Some("NodeIPNotOnMachine"));
-        assert_eq!(address_problem(&machine(), None, None).map(|(reason, _)| reason), Some("NoAddress"));
+        let code =
+            |configured: &str| address_problem(&machine(), Some(ip(configured)), None).map(|problem| problem.code);
+        assert_eq!(code("192.168.56.100"), None);
+        assert_eq!(code("203.0.113.7"), None);
+        assert_eq!(code("192.168.56.6"), Some(Code::AddressUnusable));
+        assert_eq!(code("10.9.9.9"), Some(Code::AddressUnusable));
+        assert_eq!(address_problem(&machine(), None, None).map(|problem| problem.code), Some(Code::AddressUnusable));
     }
 }

@@ -17,7 +17,7 @@ use std::net::IpAddr;
 use base::health::Conditions;
 use jiff::Timestamp;
 use objects::quantity::Quantity;
-use rpc::node_problems::NodeProblemType;
+use rpc::node_problems::NodeCheck;
 use rpc::pki::NodeCertificateReport;
 use serde_json::{Value, json};
 
@@ -87,7 +87,7 @@ impl MachineInfo {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeHealth {
     /// The problems that the kubelet and the proxy have raised.
-    pub problems: Conditions<NodeProblemType>,
+    pub problems: Conditions<NodeCheck>,
     /// Error from the container runtime, or `None` if it is healthy.
     pub runtime_error: Option<runtime::Error>,
     /// Error from the pod network setup, or `None` if the network is ready.

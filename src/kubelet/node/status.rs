@@ -8,7 +8,7 @@ use std::time::Duration;
 use base::health::Conditions;
 use bytes::Bytes;
 use jiff::Timestamp;
-use rpc::node_problems::{NodeProblemRegistry, NodeProblemType, watch_loop};
+use rpc::node_problems::{NodeCheck, NodeProblemRegistry, watch_loop};
 use rpc::pki::NodeCertificateReport;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -21,7 +21,7 @@ use crate::devices::{self, DeviceCount};
 use crate::host::NodePressure;
 use crate::network::bridge_manager::{BridgeState, PodBridge};
 use crate::node::health::is_machine_sick;
-use crate::node::problems::{NodeProblemConditions, NodeProblemEvent};
+use crate::node::problems::{NodeProblemConditions, NodeProblemEvent, annotation};
 use crate::node::{MachineInfo, NodeHealth, build_node};
 use crate::runtime::{self, ContainerRuntimeInfo, ImageService, RuntimeImage, RuntimeService};
 use crate::store::Store;
@@ -84,7 +84,7 @@ pub struct Reporter {
     recorder: Arc<EventRecorder>,
     node: watch::Sender<Bytes>,
     bridge: watch::Receiver<BridgeState>,
-    problems: watch::Receiver<Conditions<NodeProblemType>>,
+    problems: watch::Receiver<Conditions<NodeCheck>>,
     problem_conditions: NodeProblemConditions,
     /// The status and last transition time of each standard condition.
     transitions: BTreeMap<String, (String, String)>,
@@ -206,11 +206,9 @@ impl Reporter {
         // The pod manager reports an unavailable runtime.
         let runtime = &self.inputs.runtime;
         let Ok(info) = runtime.profile().with_timeout(runtime.version()).await else { return };
-        if let Some((kind, reason)) = self.inputs.runtime.profile().configuration_problem {
-            match &info.unsupported {
-                Some(message) => self.inputs.problems.raise(kind, reason, message),
-                None => self.inputs.problems.clear(kind),
-            }
+        match &info.unsupported {
+            Some(problem) => self.inputs.problems.raise(NodeCheck::RuntimeConfiguration, problem.clone()),
+            None => self.inputs.problems.clear(NodeCheck::RuntimeConfiguration),
         }
         self.runtime_info = info;
     }
@@ -238,6 +236,9 @@ impl Reporter {
         let mut node =
             build_node(&self.config, &machine, runtime, host_ips, health, certificate, &mut self.transitions);
 
+        if let Some(problems) = annotation(&health.problems, &self.config.node_name) {
+            node["metadata"]["annotations"][problem::node::ANNOTATION] = problems.into();
+        }
         node["status"]["images"] = json!(self.images);
         for (resource, count) in devices {
             node["status"]["capacity"][resource] = json!(count.capacity.to_string());

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use objects::quarantine::{self, Quarantined, Suspect, planted};
 use objects::typed::{DecodeError, TypedJson};
-use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
+use problem::{Code, Problem};
+use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
 
@@ -116,12 +117,10 @@ fn update_condition(store: &Store, problems: &NodeProblemRegistry) {
     let quarantined = objects.filter(CachedObject::is_quarantined);
     let names = Vec::from_iter(quarantined.take(MAX_NAMED_OBJECTS).map(|object| object.path()));
     if names.is_empty() {
-        return problems.clear(NodeProblemType::Quarantine);
+        return problems.clear(NodeCheck::Quarantine);
     }
 
-    let message = format!(
-        "hactl has crashed on {}, now quarantined; see docs/troubleshooting.md#an-object-is-quarantined",
-        names.join(", ")
-    );
-    problems.raise(NodeProblemType::Quarantine, "ObjectQuarantined", message);
+    let message = format!("hactl has crashed on {}, now quarantined", names.join(", "));
+    let remedy = "Save the object and then delete it, but read docs/troubleshooting.md#objectquarantined first";
+    problems.raise(NodeCheck::Quarantine, Problem::new(Code::ObjectQuarantined, message, remedy));
 }

@@ -35,7 +35,6 @@ pub static PROFILE: ContainerRuntimeConventions = ContainerRuntimeConventions {
     volume_driver: "hollow.hactl.io",
     fallback_resolver: "127.0.0.1",
     added_paths: &[],
-    configuration_problem: None,
 };
 
 /// Buffer size of the echo streams, in bytes.

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use rpc::node_problems::NodeProblemType;
-
 use super::types::{Error, Result};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -23,8 +21,6 @@ pub struct ContainerRuntimeConventions {
     pub fallback_resolver: &'static str,
     /// Empty files, directories and links that the runtime adds to an exported image.
     pub added_paths: &'static [&'static str],
-    /// The Node condition and reason that report an unsupported configuration of the runtime.
-    pub configuration_problem: Option<(NodeProblemType, &'static str)>,
 }
 
 impl ContainerRuntimeConventions {

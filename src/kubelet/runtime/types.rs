@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use jiff::Timestamp;
+use problem::Problem;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub mod label {
@@ -489,8 +490,8 @@ pub struct ContainerRuntimeInfo {
     pub root_dir: String,
     /// The directory that holds logs and runtime volumes, if it differs from `root_dir`.
     pub data_dir: Option<String>,
-    /// If pods cannot work correctly with the runtime's configuration, a message with the cause and the fix.
-    pub unsupported: Option<String>,
+    /// Set if pods cannot work correctly with the runtime's configuration.
+    pub unsupported: Option<Problem>,
 }
 
 /// The CPU, memory and process usage of one container.

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use base::error::BoxError;
 use nix::errno::Errno;
+use problem::{Code, Problem};
 
 use crate::runtime;
 use crate::spec::env::ContainerEnvError;
@@ -50,11 +51,7 @@ pub enum VolumeError {
     #[error("the volume of persistentvolumeclaim {claim:?} {reason}")]
     Unusable { claim: String, reason: VolumeUnmountableReason },
     /// The storage of the PersistentVolume with this name once existed on this node, and is gone.
-    #[error(
-        "the data of PersistentVolume {0} is missing: its disk is not mounted, was rolled back or was replaced, or the \
-         data was deleted. Bring the data back, or accept an empty volume with \
-         `kubectl annotate pv {0} hactl.io/created-`"
-    )]
+    #[error("{}", data_missing(.0, &[]))]
     DataMissing(String),
     /// The volume was not provisioned by hactl, and is not deleted.
     #[error("the volume does not belong to a driver of hactl")]
@@ -174,4 +171,18 @@ pub struct SizeLimit {
 pub fn io_context(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> VolumeError + use<> {
     let path = path.to_owned();
     move |cause| VolumeError::File { action, path, cause }
+}
+
+/// Returns the problem that the data of the PersistentVolume `name` is gone, like that of the `others`.
+pub(super) fn data_missing(name: &str, others: &[String]) -> Problem {
+    let mut message = format!(
+        "the data of PersistentVolume {name} is missing: its disk is not mounted, was rolled back or was replaced, or \
+         the data was deleted"
+    );
+    if !others.is_empty() {
+        message += &format!(". Also missing: {}", others.join(", "));
+    }
+    let remedy =
+        format!("Bring the data back, or accept an empty volume with `kubectl annotate pv {name} hactl.io/created-`");
+    Problem::new(Code::VolumeDataMissing, message, remedy)
 }

@@ -10,12 +10,12 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::{SELECTED_NODE, VOLUME_CREATED};
 use objects::typed::{annotation, text};
-use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
+use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
 use rpc::pb;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::outbox::Outbox;
-use crate::volumes::error::VolumeError;
+use crate::volumes::error::{VolumeError, data_missing};
 use crate::volumes::manager::VolumeManager;
 use crate::volumes::plugins::{BoundVolume, VolumePlugin};
 
@@ -50,13 +50,9 @@ pub async fn run(volumes: Arc<VolumeManager>, outbox: Arc<Outbox>, problems: Nod
         }
 
         if let Some((first, others)) = missing.split_first() {
-            let mut message = VolumeError::DataMissing(first.clone()).to_string();
-            if !others.is_empty() {
-                message += &format!(". Also missing: {}", others.join(", "));
-            }
-            problems.raise(NodeProblemType::Volume, "VolumeDataMissing", message);
+            problems.raise(NodeCheck::Volume, data_missing(first, others));
         } else {
-            problems.clear(NodeProblemType::Volume);
+            problems.clear(NodeCheck::Volume);
         }
 
         sleep(MIN_CHECK_INTERVAL).await;

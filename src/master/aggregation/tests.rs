@@ -363,8 +363,9 @@ async fn the_leader_keeps_the_available_condition_up_to_date() {
         tokio::time::sleep(Duration::from_secs(5)).await;
         let api = RemoteApiService::find(&replica.local_state(), "example.com", "v1");
         assert_eq!(api.map(|api| api.is_available), Some(is_available), "{name}");
-        let problems = control::aggregation::availability::problems(&replica.local_state()).concat();
-        assert_eq!(problems.contains("APIService v1.example.com is not available"), !is_available, "{problems}");
+        let problems = control::aggregation::availability::problems(&replica.local_state());
+        let found = problems.iter().find(|problem| problem.subject.name == "v1.example.com");
+        assert_eq!(found.map(|problem| problem.code), (!is_available).then_some(problem::Code::APIServiceUnavailable));
     }
 }
 

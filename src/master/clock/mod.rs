@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use parking_lot::RwLock;
+use problem::{Code, Problem, Subject};
 use rpc::clock::{self, ClockOffset, Reading};
 use rpc::pb;
 use tokio::time::Instant;
@@ -27,8 +28,6 @@ pub const INTERVAL: Duration = Duration::from_secs(2);
 const NODE_REPORT_TTL: Duration = Duration::from_secs(45);
 /// Maximum number of nodes whose reports are kept.
 const MAX_NODE_REPORTS: usize = 32;
-/// The start of the message about a wrong clock, which follows the master's name.
-const WRONG_CLOCK: &str = "has a clock that is";
 
 /// The refusal of a master with a wrong clock to sign a certificate or token.
 #[derive(Debug, thiserror::Error)]
@@ -74,9 +73,14 @@ impl Survey {
     }
 }
 
-/// Describes a master whose clock differs from the majority's by `error`.
+/// Describes a wrong clock. The text follows the master's name.
 pub fn describe(error: ClockOffset) -> String {
-    format!("{WRONG_CLOCK} {error} those of the other masters, so it avoids leading: {}", clock::ADVICE)
+    format!("has a clock that is {error} those of the other masters, so it avoids leading")
+}
+
+/// Returns the problem of a wrong clock, without a subject.
+pub fn skew_problem(message: String) -> Problem {
+    Problem::new(Code::ClockSkew, message, clock::ADVICE)
 }
 
 #[derive(Debug, Default)]
@@ -134,39 +138,39 @@ impl Clocks {
         }
     }
 
-    /// Returns status lines for the masters with a wrong clock that do not say so themselves in `members`. If no
-    /// majority decides, the lines name the masters whose clocks differ from that of `own_name`.
-    pub fn skewed_masters(&self, own_name: &str, members: &[pb::MemberStatus]) -> Vec<String> {
-        let says_so = |name: &str| {
+    /// Returns a problem for each master with a wrong clock that does not report it in `members`. If no majority
+    /// decides, the subjects are the masters whose clocks differ from that of `own_name`.
+    pub fn skewed_masters(&self, own_name: &str, members: &[pb::MemberStatus]) -> Vec<Problem> {
+        let has_reported = |name: &str| {
             let own = members.iter().filter_map(|member| member.status.as_ref()).filter(|status| status.name == name);
-            let mut problems = own.flat_map(|status| status.problems.iter().chain(&status.task_problems));
-            problems.any(|problem| problem.contains(WRONG_CLOCK))
+            own.flat_map(|status| &status.problems).any(|problem| problem.code == Code::ClockSkew.as_str())
         };
 
         let known = self.0.read();
-        let mut lines = Vec::new();
+        let mut problems = Vec::new();
         for Sample { name, offset_ms, .. } in &known.survey.samples {
             let own_offset = ClockOffset(offset_ms.saturating_neg());
-            match known.survey.error(*offset_ms) {
-                Some(error) if !says_so(name) => lines.push(format!("master {name} {}", describe(error))),
-                None if known.correction.is_none() && own_offset.is_excessive() => lines.push(format!(
-                    "the clock of master {own_name} is {own_offset} that of master {name}: {}",
-                    clock::ADVICE
-                )),
-                _ => {}
-            }
+            let message = match known.survey.error(*offset_ms) {
+                Some(error) if !has_reported(name) => format!("master {name} {}", describe(error)),
+                None if known.correction.is_none() && own_offset.is_excessive() => {
+                    format!("the clock of master {own_name} is {own_offset} that of master {name}")
+                }
+                _ => continue,
+            };
+            problems.push(skew_problem(message).about(Subject::master(name)));
         }
-        lines
+        problems
     }
 
-    /// Returns status lines for the nodes with a wrong clock that have no session. The others have a Node condition.
-    pub fn skewed_nodes(&self, nodes: &[pb::NodeSummary]) -> Vec<String> {
+    /// Returns a problem for each node with a wrong clock that has no session. The others report it themselves.
+    pub fn skewed_nodes(&self, nodes: &[pb::NodeSummary]) -> Vec<Problem> {
         let reports = self.0.read().nodes.clone();
         let unknown = control::object::header::NodeReadiness::Unknown.as_str();
-        let line = |node: &pb::NodeSummary| {
+        let problem = |node: &pb::NodeSummary| {
             let (offset, _) = reports.get(&node.name)?;
-            Some(format!("node {}: its clock is {offset} the masters' clocks: {}", node.name, clock::ADVICE))
+            let message = format!("node {}: its clock is {offset} the masters' clocks", node.name);
+            Some(skew_problem(message).about(Subject::node(&node.name)))
         };
-        nodes.iter().filter(|node| node.ready == unknown).filter_map(line).collect()
+        nodes.iter().filter(|node| node.ready == unknown).filter_map(problem).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Tests the verdict on clocks and its status lines.
+//! Tests the verdict on clocks and its problems.
 
 use super::*;
 
@@ -46,34 +46,36 @@ async fn a_master_with_a_wrong_clock_does_not_sign_and_uses_the_majoritys_time()
 #[test]
 fn masters_with_different_clocks_are_named() {
     let clocks = Clocks::default();
-    for (offsets, expected) in [
-        (vec![0, 60], "the clock of master a is about 60 s behind that of master b"),
-        (vec![0, 60, 60], "master a has a clock that is about 60 s behind"),
-        (vec![0, 0, 60], "master c has a clock that is about 60 s ahead of"),
+    for (offsets, name, expected) in [
+        (vec![0, 60], "b", "the clock of master a is about 60 s behind that of master b"),
+        (vec![0, 60, 60], "a", "master a has a clock that is about 60 s behind"),
+        (vec![0, 0, 60], "c", "master c has a clock that is about 60 s ahead of"),
     ] {
         clocks.update(survey(3, &offsets), 0);
-        let lines = clocks.skewed_masters("a", &[]);
-        assert!(lines.len() == 1 && lines[0].starts_with(expected), "{lines:?}");
+        let problems = clocks.skewed_masters("a", &[]);
+        assert!(problems.len() == 1 && problems[0].message.starts_with(expected), "{problems:?}");
+        assert_eq!(problems[0].code, Code::ClockSkew);
+        assert_eq!(problems[0].subject, Subject::master(name));
     }
 
-    let problems = vec![describe(ClockOffset(60_000))];
+    let problems = rpc::problem::encode(vec![skew_problem("any wording".to_owned())]);
     let status = pb::MemberStatusResponse { name: "c".into(), problems, ..Default::default() };
     let member = pb::MemberStatus { status: Some(status), ..Default::default() };
-    assert!(clocks.skewed_masters("a", &[member]).is_empty(), "the master's own line is not repeated");
+    assert!(clocks.skewed_masters("a", &[member]).is_empty(), "the master's own problem is not repeated");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_without_a_session_is_named_while_it_reports_its_clock() {
     let clocks = Clocks::default();
-    let lines = |ready: &str| {
+    let problems = |ready: &str| {
         clocks.skewed_nodes(&[pb::NodeSummary { name: "n".into(), ready: ready.into(), ..Default::default() }])
     };
 
     clocks.record_node("n", ClockOffset(-7_200_000));
-    assert!(lines("unknown")[0].starts_with("node n: its clock is about 2 h behind"));
-    assert!(lines("true").is_empty());
+    assert!(problems("unknown")[0].message.starts_with("node n: its clock is about 2 h behind"));
+    assert!(problems("true").is_empty());
 
     tokio::time::sleep(NODE_REPORT_TTL).await;
     clocks.update(Survey::default(), 0);
-    assert!(lines("unknown").is_empty());
+    assert!(problems("unknown").is_empty());
 }

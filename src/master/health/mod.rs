@@ -15,12 +15,13 @@ use std::time::Duration;
 use base::health::{Pending, Progress, Registry, Stall};
 use base::task::Supervisor;
 use consensus::{DISK_STALL_LIMIT, RaftMemberHandle};
+use problem::{Code, Problem};
 
 pub(crate) use verdict::Verdict;
 
-use crate::problem::Problem;
+use crate::check::Check;
 
-const DISK_STALLED: &str = "DiskStalled";
+const DISK_REMEDY: &str = "Check the device and the kernel log (`dmesg`); the master recovers when the disk does";
 const VERDICT_INTERVAL: Duration = Duration::from_millis(500);
 const CANARY_INTERVAL: Duration = Duration::from_secs(1);
 /// A master may not lead once the main runtime's canary was late at this many verdicts in a row. A pause of the whole
@@ -35,12 +36,7 @@ const FLUSH_LIMIT: Duration = Duration::from_secs(60);
 
 /// Registers the watches of a master in `health`, and starts the tasks that act on them. `leader_loops` is
 /// [`crate::leader::LeaderContext::progress`]. The caller runs [`Registry::run_watcher`].
-pub fn spawn(
-    tasks: &Supervisor,
-    consensus: &Arc<RaftMemberHandle>,
-    health: &Registry<Problem>,
-    leader_loops: &Progress,
-) {
+pub fn spawn(tasks: &Supervisor, consensus: &Arc<RaftMemberHandle>, health: &Registry<Check>, leader_loops: &Progress) {
     let disk = consensus.disk_progress();
     health.watch("log-sync", &disk.log, disk_stall(DISK_STALL_LIMIT));
     health.watch("state-write", &disk.apply, disk_stall(APPLY_LIMIT));
@@ -58,15 +54,15 @@ pub fn spawn(
     tasks.on(consensus.runtime()).essential("verdict", publish);
 }
 
-fn disk_stall(limit: Duration) -> Stall<Problem> {
-    let message = "has a hung disk: writes to its data dir do not complete. Check the device and the kernel log; the \
-                   master recovers when the disk does";
-    Stall { limit, kind: Problem::Disk, reason: DISK_STALLED, message: message.to_owned() }
+fn disk_stall(limit: Duration) -> Stall<Check> {
+    let message = "has a hung disk: writes to its data dir do not complete";
+    Stall { limit, kind: Check::Disk, problem: Problem::new(Code::DiskStalled, message, DISK_REMEDY) }
 }
 
-fn loop_stall(component: &str) -> Stall<Problem> {
-    let message = format!("is stalled: {component} has made no progress for {LOOP_LIMIT:?}. Restart it if this lasts");
-    Stall { limit: LOOP_LIMIT, kind: Problem::Loop, reason: "LoopStalled", message }
+fn loop_stall(component: &str) -> Stall<Check> {
+    let message = format!("is stalled: {component} has made no progress for {LOOP_LIMIT:?}");
+    let remedy = "Restart it if this lasts: run `systemctl restart hactl` on its machine";
+    Stall { limit: LOOP_LIMIT, kind: Check::Loop, problem: Problem::new(Code::LoopStalled, message, remedy) }
 }
 
 /// Keeps work pending that ends only if the current runtime runs its timers and tasks.
@@ -80,7 +76,7 @@ async fn run_canary(progress: Progress) {
 /// Passes the verdict to consensus. It is also the canary of the consensus thread.
 async fn publish_verdict(
     consensus: Arc<RaftMemberHandle>,
-    health: Registry<Problem>,
+    health: Registry<Check>,
     progress: Progress,
     main_runtime: Progress,
 ) {
@@ -91,8 +87,10 @@ async fn publish_verdict(
 
         // This tells the watchdog that a restart would not help.
         match consensus.disk_problem() {
-            Some(_) => storage.raise(Problem::Disk, "DiskFailed", "cannot write to its disk"),
-            None => storage.clear(Problem::Disk),
+            Some(_) => {
+                storage.raise(Check::Disk, Problem::new(Code::DiskFailed, "cannot write to its disk", DISK_REMEDY))
+            }
+            None => storage.clear(Check::Disk),
         }
 
         // A hand-over is cheap, so it does not wait for the condition, which can cause a restart.

@@ -1,19 +1,19 @@
 //! The one decision whether a master is alive, can serve and may lead.
 
 use apiserver::HealthCheckResult;
+use base::disk_latency;
 use base::health::{Conditions, Registry};
 use consensus::{MemberHealth, RaftMemberHandle};
+use problem::{Code, Problem};
 use replica::Leadership;
 
-use super::DISK_STALLED;
+use crate::check::Check;
 use crate::peers::port_probe;
-use crate::problem::Problem;
 
 const NO_LEADER: &str = "no leader: too few masters are running or can reach each other";
 const NOT_CAUGHT_UP: &str =
     "no leader was confirmed within the last 10 s, or what was committed before the start is still being applied";
 const NOT_SERVING: &str = "does not serve: it has no confirmed leader, or is still catching up";
-const SLOW_DISK: &str = "has a very slow disk: each sync takes more than a second. Check the device and its load";
 
 /// What follows from everything that is known about a master's health.
 #[derive(Debug)]
@@ -24,81 +24,85 @@ pub struct Verdict {
     pub readiness: Vec<HealthCheckResult>,
     /// If false, the master leads only while no other would do better.
     pub may_lead: bool,
-    /// The lines for the status. Each follows the master's name.
-    pub problems: Vec<String>,
+    /// The problems for the status, one for each cause. Each message follows the master's name.
+    pub problems: Vec<Problem>,
 }
 
 impl Verdict {
     /// Returns the verdict on a running master. It reads only memory.
-    pub fn current(consensus: &RaftMemberHandle, health: &Registry<Problem>) -> Self {
+    pub fn current(consensus: &RaftMemberHandle, health: &Registry<Check>) -> Self {
         let leadership = consensus.replica().leadership().borrow().clone();
         Self::decide(&leadership, consensus.health(), &health.current())
     }
 
-    fn decide(leadership: &Leadership, member: MemberHealth, conditions: &Conditions<Problem>) -> Self {
-        let message = |kind| conditions.get(kind).map(|condition| condition.message);
-        let stalled_disk = conditions.of(Problem::Disk).find(|condition| condition.reason == DISK_STALLED);
-        let disk = member.disk_problem.clone().or_else(|| stalled_disk.map(|condition| condition.message.clone()));
+    fn decide(leadership: &Leadership, member: MemberHealth, conditions: &Conditions<Check>) -> Self {
+        let stalled_disk = conditions.of(Check::Disk).find(|problem| problem.code == Code::DiskStalled);
+        let disk = member.disk_problem.clone().or_else(|| stalled_disk.cloned());
 
         // A sick disk also stops loops and replication, and a rolled-back member rejects its leader. Only the cause
         // is reported.
-        let loops = message(Problem::Loop).filter(|_| disk.is_none());
-        let peers = peer_problem(&member).filter(|_| disk.is_none() && member.rolled_back.is_none());
-        let slow_disk = (member.is_disk_slow && disk.is_none()).then(|| SLOW_DISK.to_owned());
+        let loops = if disk.is_some() { None } else { conditions.get(Check::Loop).cloned() };
+        let peers = if disk.is_some() || member.rolled_back.is_some() { None } else { peer_problem(&member) };
+        let slow_disk = (member.is_disk_slow && disk.is_none()).then(very_slow_disk_problem);
         let state = member.quarantined.or(member.rolled_back);
 
-        let liveness = vec![check("loops", loops.as_deref())];
+        let liveness = vec![check("loops", loops.as_ref())];
         let readiness = vec![
             HealthCheckResult { name: "leader", failure: leadership.leader.is_none().then(|| NO_LEADER.to_owned()) },
             HealthCheckResult { name: "caught-up", failure: (!leadership.serving).then(|| NOT_CAUGHT_UP.to_owned()) },
-            check("state", state.as_deref()),
-            check("disk", disk.as_deref()),
-            check("peers", peers.as_deref()),
-            check("loops", loops.as_deref()),
+            check("state", state.as_ref()),
+            check("disk", disk.as_ref()),
+            check("peers", peers.as_ref()),
+            check("loops", loops.as_ref()),
         ];
 
         // A master without a leader must be able to become one, so only its own faults count against leading.
-        let own_faults = [state, disk, slow_disk, loops, message(Problem::Clock)];
+        let own_faults = [state, disk, slow_disk, loops, conditions.get(Check::Clock).cloned()];
         let may_lead = own_faults.iter().all(Option::is_none);
 
         let mut problems = Vec::from_iter(own_faults.into_iter().flatten());
         problems.extend(peers);
         if !leadership.serving && problems.is_empty() {
-            problems.push(NOT_SERVING.to_owned());
+            let remedy = "If this lasts, read its log with `journalctl -u hactl` on its machine";
+            problems.push(Problem::new(Code::MasterNotServing, NOT_SERVING, remedy));
         }
         Self { liveness, readiness, may_lead, problems }
     }
 }
 
-fn check(name: &'static str, problem: Option<&str>) -> HealthCheckResult {
+fn check(name: &'static str, problem: Option<&Problem>) -> HealthCheckResult {
     HealthCheckResult { name, failure: problem.map(|problem| format!("this master {problem}")) }
 }
 
-fn peer_problem(member: &MemberHealth) -> Option<String> {
+fn very_slow_disk_problem() -> Problem {
+    let limit = disk_latency::VERY_SLOW;
+    let message = format!("has a very slow disk: each sync takes more than {limit:?}, so it avoids leading");
+    Problem::new(Code::DiskSlow, message, "Check the device and its load")
+}
+
+fn peer_problem(member: &MemberHealth) -> Option<Problem> {
     if let Some(own_address) = &member.cut_off {
         let port = port_probe::port(own_address);
-        return Some(format!(
-            "hears from no leader: if the other masters are running, check that they can reach its TCP port {port}"
-        ));
+        let remedy = format!("If the other masters are running, check that they can reach its TCP port {port}");
+        return Some(Problem::new(Code::MasterCutOff, "hears from no leader", remedy));
     }
 
     let address = member.unreachable_leader.as_ref()?;
     let port = port_probe::port(address);
-    Some(format!(
-        "hears from the leader, but its requests to {address} fail: check that it can reach TCP port {port} there"
-    ))
+    let message = format!("hears from the leader, but its requests to {address} fail");
+    Some(Problem::new(Code::MasterCutOff, message, format!("Check that it can reach TCP port {port} there")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Checks what a follower can still do, and that its only problem contains `cause`.
+    /// Checks what a follower can still do, and that its only problem has the code `cause`.
     #[track_caller]
-    fn expect(member: MemberHealth, raised: &[(Problem, &'static str)], abilities: &str, cause: Option<&str>) {
+    fn expect(member: MemberHealth, raised: &[(Check, Code)], abilities: &str, cause: Option<Code>) {
         let health = Registry::default();
-        for &(kind, reason) in raised {
-            health.raise(kind, reason, reason);
+        for &(kind, code) in raised {
+            health.raise(kind, Problem::new(code, "fails", "Repair it"));
         }
         let leadership = Leadership { leader: Some(2), term: 1, leading: None, serving: true };
         let verdict = Verdict::decide(&leadership, member, &health.current());
@@ -108,31 +112,41 @@ mod tests {
         assert_eq!(pass(&verdict.readiness), abilities.contains("serve"), "{verdict:?}");
         assert_eq!(verdict.may_lead, abilities.contains("lead"), "{verdict:?}");
         assert_eq!(verdict.problems.len(), usize::from(cause.is_some()), "{verdict:?}");
-        assert!(cause.is_none_or(|cause| verdict.problems[0].contains(cause)), "{verdict:?}");
+        assert!(cause.is_none_or(|cause| verdict.problems[0].code == cause), "{verdict:?}");
     }
 
     #[test]
     fn each_fault_has_its_consequences_and_names_its_cause() {
         let healthy = MemberHealth::default;
         let address = || Some("10.0.0.1:6444".to_owned());
-        let hung = (Problem::Disk, DISK_STALLED);
-        let wedged = (Problem::Loop, "LoopStalled");
+        let problem = |code| Problem::new(code, "fails", "Repair it");
+        let hung = (Check::Disk, Code::DiskStalled);
+        let wedged = (Check::Loop, Code::LoopStalled);
 
         expect(healthy(), &[], "live serve lead", None);
-        expect(healthy(), &[(Problem::Snapshots, "Failed")], "live serve lead", None);
-        expect(healthy(), &[(Problem::Clock, "ClockSkew")], "live serve", Some("ClockSkew"));
-        expect(healthy(), &[wedged], "", Some("LoopStalled"));
-        expect(healthy(), &[hung], "live", Some(DISK_STALLED));
-        expect(MemberHealth { cut_off: address(), ..healthy() }, &[hung, wedged], "live", Some(DISK_STALLED));
-        expect(MemberHealth { disk_problem: Some("full".into()), ..healthy() }, &[], "live", Some("full"));
+        expect(healthy(), &[(Check::Snapshots, Code::SnapshotsFailing)], "live serve lead", None);
+        expect(healthy(), &[(Check::Clock, Code::ClockSkew)], "live serve", Some(Code::ClockSkew));
+        expect(healthy(), &[wedged], "", Some(Code::LoopStalled));
+        expect(healthy(), &[hung], "live", Some(Code::DiskStalled));
+        expect(MemberHealth { cut_off: address(), ..healthy() }, &[hung, wedged], "live", Some(Code::DiskStalled));
         expect(
-            MemberHealth { rolled_back: Some("old".into()), cut_off: address(), ..healthy() },
+            MemberHealth { disk_problem: Some(problem(Code::DiskFull)), ..healthy() },
             &[],
             "live",
-            Some("old"),
+            Some(Code::DiskFull),
         );
-        expect(MemberHealth { is_disk_slow: true, ..healthy() }, &[], "live serve", Some("slow disk"));
-        expect(MemberHealth { cut_off: address(), ..healthy() }, &[], "live lead", Some("port 6444"));
-        expect(MemberHealth { unreachable_leader: address(), ..healthy() }, &[], "live lead", Some("port 6444"));
+        expect(
+            MemberHealth { rolled_back: Some(problem(Code::MasterRolledBack)), cut_off: address(), ..healthy() },
+            &[],
+            "live",
+            Some(Code::MasterRolledBack),
+        );
+        expect(MemberHealth { is_disk_slow: true, ..healthy() }, &[], "live serve", Some(Code::DiskSlow));
+        let cut_off = MemberHealth { cut_off: address(), ..healthy() };
+        let unheard = MemberHealth { unreachable_leader: address(), ..healthy() };
+        for member in [cut_off, unheard] {
+            assert!(peer_problem(&member).expect("a problem").remedy.contains("port 6444"));
+            expect(member, &[], "live lead", Some(Code::MasterCutOff));
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the clocks of the other masters, and raises [`Problem::Clock`] while this master's is wrong.
+//! Reads the clocks of the other masters, and raises [`Check::Clock`] while this master's is wrong.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use rpc::pb::{self, cluster_client::ClusterClient};
 use rpc::peer::TrafficClass;
 use tonic::Status;
 
-use crate::clock::{INTERVAL, Sample, Survey, describe};
+use crate::check::Check;
+use crate::clock::{INTERVAL, Sample, Survey, describe, skew_problem};
 use crate::peers::members::Members;
 use crate::pki::trust::CertificateManager;
-use crate::problem::Problem;
 
 /// Time for which the reading of a master that no longer responds still counts.
 const READING_TTL: Duration = Duration::from_secs(10);
@@ -27,7 +27,7 @@ pub struct Monitor {
     pub consensus: Arc<RaftMemberHandle>,
     pub members: Members,
     pub trust: Arc<CertificateManager>,
-    pub health: Registry<Problem>,
+    pub health: Registry<Check>,
 }
 
 impl Monitor {
@@ -67,8 +67,8 @@ impl Monitor {
         let was_wrong = self.trust.clocks.check_signing().is_err();
         let error = self.trust.clocks.update(survey, local.now_ms());
         match error {
-            Some(error) => self.health.raise(Problem::Clock, "ClockSkewed", describe(error)),
-            None => self.health.clear(Problem::Clock),
+            Some(error) => self.health.raise(Check::Clock, skew_problem(describe(error))),
+            None => self.health.clear(Check::Clock),
         }
         match (error, was_wrong) {
             (Some(error), false) => {

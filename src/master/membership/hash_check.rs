@@ -18,11 +18,12 @@ use std::time::Duration;
 
 use base::health::Registry;
 use consensus::RaftMemberHandle;
+use problem::{Code, Problem};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
+use crate::check::Check;
 use crate::peers::members::Members;
-use crate::problem::Problem;
 use crate::sessions::SessionManager;
 
 const HASH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -72,7 +73,7 @@ pub struct Checker {
     pub consensus: Arc<RaftMemberHandle>,
     pub members: Members,
     pub sessions: SessionManager,
-    pub health: Registry<Problem>,
+    pub health: Registry<Check>,
     pub serving: CancellationToken,
 }
 
@@ -97,9 +98,9 @@ impl Checker {
 
     /// Runs one hash check and returns the reason why this member must be quarantined, if it must.
     async fn quarantine_reason(&self) -> Option<String> {
-        if let Some(reason) = self.consensus.quarantined() {
+        if let Some(problem) = self.consensus.quarantined() {
             // Repeat the quarantine, because this member may have become leader again.
-            return Some(reason);
+            return Some(problem.message);
         }
         let others: Vec<_> =
             self.members.cached().into_iter().filter(|member| member.id != self.members.own_id()).collect();
@@ -137,11 +138,7 @@ impl Checker {
                 None
             }
             StateHashComparison::NoMajority => {
-                self.report_mismatch(format!(
-                    "has a state hash mismatch with another master at revision {revision} (hash {own}), and no \
-                     majority is available to resolve it: this is a bug. Keep all data dirs and report it; `hactl \
-                     cluster snapshot restore` goes back to one state"
-                ));
+                self.report_mismatch(revision, &own);
                 None
             }
         }
@@ -158,9 +155,15 @@ impl Checker {
         (!response.state_hash.is_empty()).then_some((response.revision, response.state_hash))
     }
 
-    fn report_mismatch(&self, problem: String) {
+    fn report_mismatch(&self, revision: u64, hash: &str) {
+        let message = format!(
+            "has a state hash mismatch with another master at revision {revision} (hash {hash}), and no majority is \
+             available to resolve it: this is a bug"
+        );
+        let remedy = "Keep all data dirs and report it; `hactl cluster snapshot restore` goes back to one state";
+        let problem = Problem::new(Code::StateMismatch, message, remedy);
         tracing::error!("this master {problem}");
-        self.health.raise(Problem::StateHash, "HashMismatch", problem);
+        self.health.raise(Check::StateHash, problem);
     }
 }
 

@@ -47,6 +47,7 @@ use crate::config::Config;
 use crate::leader::LeaderContext;
 use crate::server::request::require_node;
 use crate::sessions::{QuotaTier, SessionManager, WriteClass};
+pub use compile::secrets::SecretChecks;
 use compile::{FeedCompiler, FeedWarning};
 pub use results::FeedResults;
 use snapshot::FeedSnapshot;
@@ -386,7 +387,12 @@ async fn next_change(compiled: &mut watch::Receiver<CompiledFeed>, pause: Durati
 
 /// Returns the intent to record a Warning Event for a proxy's problem. Identical problems from several nodes become
 /// one Event.
-fn problem_event(state: &State, node: &str, problem: &pb::Problem, cx: &mut ReconcileContext) -> Option<WriteBatch> {
+fn problem_event(
+    state: &State,
+    node: &str,
+    problem: &pb::ProxyWarning,
+    cx: &mut ReconcileContext,
+) -> Option<WriteBatch> {
     let key = keys::to_object(&problem.about).unwrap_or_else(|| Key::node(node));
     let [reason, message] =
         [&problem.reason, &problem.message].map(|text| &text[..text.floor_char_boundary(MAX_EVENT_TEXT_BYTES)]);

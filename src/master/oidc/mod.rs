@@ -25,6 +25,7 @@ use control::auth::oidc::{AuthenticationConfigError, JwtAuthenticator, parse_aut
 use control::auth::tokens::{ISSUER, InvalidTokenError, TokenAuthenticationResult};
 use login::TokenGrant;
 use objects::{FieldError, FieldErrorType};
+use problem::{Code, Problem};
 use provider::OidcProvider;
 use rpc::trusted_path;
 use serde_json::Value;
@@ -32,8 +33,8 @@ use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Error;
+use crate::check::Check;
 use crate::config::{ConsoleClient, OidcConfig};
-use crate::problem::Problem;
 
 /// Interval at which the configuration file is checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -103,7 +104,7 @@ base::thread_safe! {
     pub struct Authenticator {
         config: OidcConfig,
         loaded: ArcSwap<LoadedConfiguration>,
-        health: Registry<Problem>,
+        health: Registry<Check>,
         token_requests: Semaphore,
     }
 }
@@ -116,7 +117,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// Fails if a file cannot be read, or names the invalid fields of the configuration.
-    pub fn load(config: OidcConfig, health: Registry<Problem>) -> Result<Self, Error> {
+    pub fn load(config: OidcConfig, health: Registry<Check>) -> Result<Self, Error> {
         let invalid = |setting: &str, path: &Path, error: &dyn std::error::Error| {
             Error::Invalid(format!("{setting} {}: {error}", path.display()))
         };
@@ -191,10 +192,10 @@ impl Authenticator {
             Err(error) => Some(error.to_string()),
         };
 
-        let before = self.health.current().get(Problem::AuthenticationConfig);
+        let before = self.health.current();
         self.set_load_failure(failure.as_deref());
         if let Some(error) = failure
-            && before != self.health.current().get(Problem::AuthenticationConfig)
+            && before.get(Check::AuthenticationConfig) != self.health.current().get(Check::AuthenticationConfig)
         {
             tracing::error!(error, "failed to reload authentication-config; the previous version stays in use");
         }
@@ -202,26 +203,32 @@ impl Authenticator {
 
     /// Reports why the file on disk is not the one in use; `None` if it is.
     fn set_load_failure(&self, failure: Option<&str>) {
-        let Some(error) = failure else { return self.health.clear(Problem::AuthenticationConfig) };
+        let Some(error) = failure else { return self.health.clear(Check::AuthenticationConfig) };
         let path = self.config.path.display();
         let effect = if self.loaded.load().text.is_empty() { "ignores" } else { "uses the previous version of" };
         let message = format!("{effect} {path} until the file is corrected: {error}");
-        self.health.raise(Problem::AuthenticationConfig, "LoadFailed", message);
+        let remedy = format!("Correct {path}; the master reloads it within {RELOAD_INTERVAL:?}");
+        self.health.raise(Check::AuthenticationConfig, Problem::new(Code::MasterMisconfigured, message, remedy));
     }
 
-    /// Returns the problems of the configuration in use, as phrases that follow the master's name.
-    pub fn problems(&self) -> Vec<String> {
+    /// Returns the problems of the configuration in use. Each message follows the master's name.
+    pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for issuer in &self.loaded.load().issuers {
             let Some(error) = issuer.provider.failure() else { continue };
-            problems.push(format!(
-                "cannot fetch the keys of the OIDC issuer {} ({error}): check the provider and the master's route to \
-                 it; until then, only keys that were fetched before are accepted",
+            let message = format!(
+                "cannot fetch the keys of the OIDC issuer {} ({error}), so only keys that were fetched before are \
+                 accepted",
                 issuer.authenticator.issuer.url
-            ));
+            );
+            let remedy = "Check the provider and the master's route to it";
+            problems.push(Problem::new(Code::OidcIssuerUnreachable, message, remedy));
         }
         if let Some(Err(error)) = self.config.console.as_ref().map(|client| self.console_issuer(client)) {
-            problems.push(format!("has no single sign-on in the console: {error}"));
+            let message = format!("has no single sign-on in the console: {error}");
+            let path = self.config.path.display();
+            let remedy = format!("Correct {path}, or correct the `console-oidc-*` settings and restart hactl");
+            problems.push(Problem::new(Code::MasterMisconfigured, message, remedy));
         }
         problems
     }

@@ -14,6 +14,7 @@ use control::auth::oidc::JwtIssuer;
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, MutexGuard};
+use problem::{Code, Problem};
 use ring::rand::SystemRandom;
 use ring::signature::{self, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
@@ -230,9 +231,12 @@ impl FakeProvider {
     }
 
     #[track_caller]
-    fn assert_problem(&self, expected: &str) {
+    fn assert_problem(&self, code: Code, expected: &str) {
         let problems = all_problems(&self.oidc);
-        assert!(problems.iter().any(|problem| problem.contains(expected)), "{problems:?}");
+        assert!(
+            problems.iter().any(|problem| problem.code == code && problem.message.contains(expected)),
+            "{problems:?}"
+        );
     }
 }
 
@@ -253,7 +257,7 @@ async fn keys_rotate_with_one_fetch_and_outlive_the_provider() {
 
     provider.server.abort();
     provider.fetch_keys().await;
-    provider.assert_problem("cannot fetch the keys of the OIDC issuer https://localhost");
+    provider.assert_problem(Code::OidcIssuerUnreachable, "cannot fetch the keys of the OIDC issuer https://localhost");
     assert_eq!(provider.user(&old).await, None, "the key was withdrawn");
     provider.edit_file("first:", "second:");
     assert_eq!(provider.user(&new).await.as_deref(), Some("second:alice"), "a reload keeps the keys");
@@ -269,14 +273,14 @@ async fn an_invalid_file_or_provider_is_reported() {
         ("CERTIFICATE", "KEY", "jwt[0].issuer.certificateAuthority: Invalid value"),
     ] {
         provider.edit_file(from, to);
-        provider.assert_problem(field);
+        provider.assert_problem(Code::MasterMisconfigured, field);
         assert!(provider.user(&key).await.is_some(), "the previous file stays in use");
         let error =
             Authenticator::load(provider.oidc.config.clone(), Registry::default()).err().expect(field).to_string();
         assert!(error.starts_with("authentication-config /") && error.contains(field), "{error}");
         std::fs::write(&provider.oidc.config.path, &provider.oidc.loaded.load().text).expect("written");
         provider.oidc.reload();
-        assert_eq!(all_problems(&provider.oidc), Vec::<String>::new());
+        assert_eq!(all_problems(&provider.oidc), Vec::<Problem>::new());
     }
 
     let discovery = "/.well-known/openid-configuration";
@@ -287,12 +291,12 @@ async fn an_invalid_file_or_provider_is_reported() {
     ] {
         provider.state().responses.insert(path, response);
         provider.fetch_keys().await;
-        provider.assert_problem(problem);
+        provider.assert_problem(Code::OidcIssuerUnreachable, problem);
         assert_eq!(provider.user(&key).await, None);
     }
 
     provider.edit_file("\"hactl\"", "\"other\"");
-    provider.assert_problem("console-oidc-client-id is not one of the issuer's `audiences`");
+    provider.assert_problem(Code::MasterMisconfigured, "console-oidc-client-id is not one of the issuer's `audiences`");
     assert_eq!(provider.oidc.login_issuer(), None);
 }
 
@@ -353,7 +357,7 @@ fn a_configuration_that_another_user_can_replace_is_ignored_until_that_is_correc
     let oidc = Authenticator::load(OidcConfig { path, console: None }, Registry::default()).expect("the master starts");
     oidc.reload();
     assert!(oidc.issuer("https://issuer.example").is_none());
-    assert!(all_problems(&oidc).concat().contains("other than root"));
+    assert!(all_problems(&oidc)[0].message.contains("other than root"));
 
     chmod(dir.path(), 0o700);
     oidc.reload();
@@ -362,7 +366,7 @@ fn a_configuration_that_another_user_can_replace_is_ignored_until_that_is_correc
 }
 
 /// Returns what the status shows about `oidc`.
-fn all_problems(oidc: &Authenticator) -> Vec<String> {
+fn all_problems(oidc: &Authenticator) -> Vec<Problem> {
     let raised = oidc.health.current();
-    raised.iter().map(|(_, condition)| condition.message.clone()).chain(oidc.problems()).collect()
+    raised.iter().map(|(_, problem)| problem.clone()).chain(oidc.problems()).collect()
 }

@@ -15,6 +15,7 @@ use arc_swap::ArcSwap;
 use base::clock_step::{Detector, sleep_or_step};
 use base::task;
 use parking_lot::{Mutex, MutexGuard};
+use problem::{Code, Problem, Severity};
 use rpc::pb;
 use rpc::pki::files::CaGeneration;
 use rpc::pki::grace::GracePeriod;
@@ -289,28 +290,26 @@ impl CertificateManager {
         )
     }
 
-    /// Returns a warning if a signing CA is not valid now or has less than a tenth of its lifetime left.
-    pub fn ca_expiry_warning(&self, now: i64) -> Option<&'static str> {
+    /// Returns a problem if a signing CA is not valid now or has less than a tenth of its lifetime left.
+    pub fn ca_problem(&self, now: i64) -> Option<Problem> {
+        const ROTATE: &str = "`hactl cluster certs rotate-issuers`, and then the same command with --finish";
         let own = self.signing_cas.load().signing_certificates();
         let ends: Vec<_> =
             CaPurpose::ALL.into_iter().filter_map(|role| expiry(own.for_role(role), role.name()).ok()).collect();
         if ends.iter().any(|end| end.is_expired(now)) {
-            return Some(
-                "has expired CAs, so kubectl and other clients reject its certificates: `hactl cluster certs rotate-issuers` and \
-                 then the same command with --finish replace them",
-            );
+            let message = "has expired CAs, so kubectl and other clients reject its certificates";
+            let problem = Problem::new(Code::CaRotationDue, message, format!("Run {ROTATE}"));
+            return Some(problem.with_severity(Severity::Outage));
         }
         if ends.iter().any(|end| now < end.not_before) {
-            return Some(
-                "has CAs that are not valid yet by its clock: if the clock is right, `hactl cluster certs rotate-issuers` \
-                 and then the same command with --finish replace them",
-            );
+            let remedy = format!("If the clock is right, run {ROTATE}");
+            return Some(Problem::new(Code::CaRotationDue, "has CAs that are not valid yet by its clock", remedy));
         }
 
         // A CA that is valid from the Unix epoch does not show its lifetime.
         let ttl = i64::try_from(self.config.lifetimes.issuer.as_secs()).unwrap_or(i64::MAX);
         let soon = ends.iter().any(|end| (end.not_after - now) * 10 < ttl.min(end.not_after - end.issued()));
-        soon.then_some("has CAs that expire soon: run `hactl cluster certs rotate-issuers`")
+        soon.then(|| Problem::new(Code::CaRotationDue, "has CAs that expire soon", format!("Run {ROTATE}")))
     }
 
     fn export_metrics(&self) {

@@ -595,7 +595,7 @@ async fn route_request(
     let http = match (grpc, handlers.http, rejection) {
         // The gRPC methods check the Node themselves.
         (true, _, None | Some(ClientCertificateRejection::Unconfirmed { .. })) => None,
-        (true, _, Some(reason)) => return Ok(tonic::Status::permission_denied(reason.to_string()).into_http()),
+        (true, _, Some(reason)) => return Ok(rpc::revocation::revoked(reason.to_string()).into_http()),
         (false, Some(http), None) => Some(http),
         (false, Some(_), Some(reason)) => return Ok(rejection_response(&reason)),
         (false, None, _) => {

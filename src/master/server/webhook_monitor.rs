@@ -17,6 +17,7 @@ use control::admission::dynamic::{
     WebhookCallOutcome, WebhookCallPermit,
 };
 use parking_lot::{Mutex, MutexGuard};
+use problem::{Code, Problem, Severity, Subject};
 use state::State;
 use tokio::time::Instant;
 
@@ -79,27 +80,36 @@ impl WebhookHealth {
             last_error: String::new(),
         }
     }
+
+    /// Describes the failing calls. The message follows the master's name.
+    fn problem(&self, id: &AdmissionWebhookId) -> Problem {
+        let configuration = format!("{}/{}", id.phase.resource(), id.configuration);
+        let effect = if self.fails_open { "are admitted without it" } else { "are rejected" };
+        let message = format!(
+            "cannot call the admission webhook {} of {configuration}, so the writes that it matches {effect} (failed \
+             calls in a row: {}): {}",
+            id.name, self.consecutive_failures, self.last_error
+        );
+        let remedy = format!("Repair the webhook's server, or correct its entry with `kubectl edit {configuration}`");
+        let kind = match id.phase {
+            AdmissionWebhookPhase::Mutating => "MutatingWebhookConfiguration",
+            AdmissionWebhookPhase::Validating => "ValidatingWebhookConfiguration",
+        };
+        let subject = Subject::object(kind, "", &id.configuration);
+        let problem = Problem::new(Code::WebhookFailing, message, remedy).about(subject);
+        if self.fails_open { problem.with_severity(Severity::Warning) } else { problem }
+    }
 }
 
 impl AdmissionWebhookTracker {
     /// Describes each webhook whose last call from this master failed, unless its configuration has changed since.
-    pub fn problems(&self, state: &State) -> Vec<String> {
+    pub fn problems(&self, state: &State) -> Vec<Problem> {
         let describe = |webhook: &Arc<TrackedWebhook>| {
             let health = lock(&webhook.health);
             let id = &webhook.id;
             let is_current = state.get(&id.configuration_key()).is_some_and(|one| one.revision == health.revision);
-            let effect = if health.fails_open { "are admitted without it" } else { "are rejected" };
-            (is_current && health.consecutive_failures > 0 && health.last_used.elapsed() < RETENTION).then(|| {
-                format!(
-                    "cannot call the admission webhook {} of {}/{}, so the writes that it matches {effect} (failed \
-                     calls in a row: {}): {}",
-                    id.name,
-                    id.phase.resource(),
-                    id.configuration,
-                    health.consecutive_failures,
-                    health.last_error
-                )
-            })
+            let is_failing = health.consecutive_failures > 0 && health.last_used.elapsed() < RETENTION;
+            (is_current && is_failing).then(|| health.problem(id))
         };
         lock(&self.0).values().filter_map(describe).collect()
     }
@@ -284,7 +294,8 @@ mod tests {
             tracker.try_acquire(call).expect("a permit").finish(WebhookCallOutcome::Failed(&timeout));
         }
         let problems = tracker.problems(&state);
-        assert!(problems[0].contains("a.b.c of mutatingwebhookconfigurations/pods"), "{problems:?}");
+        assert_eq!(problems[0].code, Code::WebhookFailing);
+        assert!(problems[0].message.contains("a.b.c of mutatingwebhookconfigurations/pods"), "{problems:?}");
         assert!(tracker.problems(&State::default()).is_empty(), "a deleted webhook is no problem");
 
         let mut permits = Vec::from_iter((0..100).map(|_| tracker.try_acquire(call).expect("a permit")));

@@ -37,7 +37,7 @@ pub fn kept_conditions<'a>(stored: &'a Value, reported: &'a [Value]) -> impl Ite
     let kept = meta::list(stored, &["status", "conditions"]).iter().filter(move |old| {
         let Ok(Condition { r#type: kind, .. }) = Condition::deserialize(*old) else { return false };
         // A restarted kubelet does not know which problems it had raised.
-        let is_own_problem = rpc::node_problems::NodeProblemType::ALL.iter().any(|own| own.condition() == kind);
+        let is_own_problem = problem::node::CONDITIONS.contains(&kind);
         let is_dropped = is_own_problem || TRANSIENT_CONDITIONS.contains(&kind);
         !is_dropped && !reported.iter().any(|new| new.r#type == kind)
     });

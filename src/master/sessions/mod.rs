@@ -399,14 +399,14 @@ fn catch_panic<T>(item: &dyn std::fmt::Display, work: impl FnOnce() -> T) -> Opt
 pub fn check_node(state: &State, name: &str, uid: &str) -> Result<(), Status> {
     match state.get(&Key::node(name)) {
         Some(record) if record.header.uid == uid => Ok(()),
-        Some(_) => Err(Status::permission_denied(format!(
+        Some(_) => Err(rpc::revocation::revoked(format!(
             "node {name} is another machine now; join again under another --node-name"
         ))),
         // The first machine's node can connect before its Node exists.
         None if crate::storage::records::is_cluster_being_created(state) => {
             Err(Status::unavailable("the cluster is being created; try again"))
         }
-        None => Err(Status::permission_denied(format!(
+        None => Err(rpc::revocation::revoked(format!(
             "node {name} was deleted; run `hactl cluster leave` there, which keeps volume data, then join again"
         ))),
     }

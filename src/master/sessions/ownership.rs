@@ -21,6 +21,7 @@ use control::node::node_health;
 use control::object::header::{NodeHeader, PodHeader};
 use control::object::{event, json, quarantine, record, write};
 use parking_lot::{Mutex, MutexGuard};
+use problem::{Code, Problem, Subject};
 use rpc::pb;
 use rpc::pb::rejection::Kind;
 use rpc::peer::{PeerPool, TrafficClass};
@@ -75,8 +76,8 @@ struct PendingNodeTakeover {
     last_attempt: Instant,
     /// The revision of the Node while it is Unknown, and when this master first saw that revision.
     unknown: Option<(state::Revision, Instant)>,
-    /// The line for `cluster status`, unless the machine is probably the Node's own.
-    problem: Option<String>,
+    /// The problem for `cluster status`, unless the machine is probably the Node's own.
+    problem: Option<Problem>,
 }
 
 /// The pending requests to take over Nodes, keyed by node name and machine.
@@ -114,7 +115,7 @@ impl PendingNodeTakeovers {
         Ok((now - claim.first_attempt, claim.unknown.map(|(_, since)| now - since)))
     }
 
-    fn set_problem(&self, name: &str, machine: &str, problem: Option<String>) {
+    fn set_problem(&self, name: &str, machine: &str, problem: Option<Problem>) {
         if let Some(claim) = self.lock().get_mut(name).and_then(|claims| claims.get_mut(machine)) {
             claim.problem = problem;
         }
@@ -273,11 +274,13 @@ impl SessionManager {
             if let Some(kind) = decide((id, address), claim, observed) {
                 let problem = match kind {
                     Kind::Checking => None,
-                    Kind::Waiting => Some(waiting_message(name, address, &claim.address)),
-                    Kind::Duplicate => Some(duplicate_message(name, address, &claim.address)),
+                    Kind::Waiting => Some(waiting_problem(name, address, &claim.address)),
+                    Kind::Duplicate => Some(duplicate_problem(name, address, &claim.address)),
                 };
                 self.0.claims.set_problem(name, &machine, problem.clone());
-                if let Some(problem) = problem.filter(|_| kind == Kind::Duplicate) {
+                if let Some(problem) = problem
+                    && kind == Kind::Duplicate
+                {
                     self.record_duplicate_event(state, &node, &problem).await;
                 }
                 return Ok(Decision::Rejected(pb::Rejection { kind: kind.into(), holder_address: address.to_owned() }));
@@ -305,7 +308,7 @@ impl SessionManager {
     }
 
     /// Records the `DuplicateNode` Event, unless it exists.
-    async fn record_duplicate_event(&self, state: &State, node: &serde_json::Value, problem: &str) {
+    async fn record_duplicate_event(&self, state: &State, node: &serde_json::Value, problem: &Problem) {
         let mut cx = self.context();
         let message = format!("A master {problem}");
         let Some(event) = event::warn_once(state, node, ("node-controller", "DuplicateNode"), &message, &mut cx) else {
@@ -352,9 +355,9 @@ impl SessionManager {
         (shortest.unwrap_or_default(), responses.iter().all(Option::is_some))
     }
 
-    /// Returns a `cluster status` line for each duplicate machine that recently contacted this master. Each line
+    /// Returns a problem for each duplicate machine that recently contacted this master. Each message
     /// follows the master's name.
-    pub fn duplicate_problems(&self) -> Vec<String> {
+    pub fn duplicate_problems(&self) -> Vec<Problem> {
         let mut all = self.0.claims.lock();
         all.retain(|_, claims| {
             claims.retain(|_, claim| claim.last_attempt.elapsed() < CLAIM_TTL);
@@ -364,19 +367,26 @@ impl SessionManager {
     }
 }
 
-fn waiting_message(node: &str, holder: &str, claimant: &str) -> String {
-    format!(
-        "keeps a second machine ({claimant}) with the data dir of node {node} ({holder}) waiting: it becomes that node if the first \
-         has failed. If it is a clone, run `hactl cluster leave` on {claimant}, then join again with another --node-name"
-    )
+fn waiting_problem(node: &str, holder: &str, claimant: &str) -> Problem {
+    let message = format!(
+        "keeps a second machine ({claimant}) with the data dir of node {node} ({holder}) waiting: it becomes that node \
+         if the first has failed"
+    );
+    let remedy =
+        format!("If it is a clone, run `hactl cluster leave` on {claimant}, then join again with another --node-name");
+    Problem::new(Code::DuplicateNode, message, remedy).about(Subject::node(node))
 }
 
-fn duplicate_message(node: &str, holder: &str, duplicate: &str) -> String {
-    format!(
-        "rejects a second machine ({duplicate}) that claims to be node {node} ({holder}): it has a copy of that node's data dir, \
-         as a cloned VM does. On {duplicate}, run `hactl cluster leave`, then join again with another --node-name. If \
-         {duplicate} is the original, shut {holder} down instead and run `kubectl annotate node {node} {MACHINE}-`"
-    )
+fn duplicate_problem(node: &str, holder: &str, duplicate: &str) -> Problem {
+    let message = format!(
+        "rejects a second machine ({duplicate}) that claims to be node {node} ({holder}): it has a copy of that node's \
+         data dir, as a cloned VM does"
+    );
+    let remedy = format!(
+        "On {duplicate}, run `hactl cluster leave`, then join again with another --node-name. If {duplicate} is the \
+         original, shut {holder} down instead and run `kubectl annotate node {node} {MACHINE}-`"
+    );
+    Problem::new(Code::DuplicateNode, message, remedy).about(Subject::node(node))
 }
 
 #[cfg(test)]

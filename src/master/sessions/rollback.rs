@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use problem::{Code, Problem};
 use rpc::pb;
 use serde::{Deserialize, Serialize};
 use state::{Key, Revision, State};
@@ -19,8 +20,6 @@ use crate::storage::records;
 
 /// The internal resource that holds one finding per node name.
 const FINDINGS: &str = "rollbacks";
-/// The beginning of the status line.
-pub const PROBLEM_PREFIX: &str = "the database was rolled back";
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The record of a node that has followed a revision which the store has lost.
@@ -116,25 +115,29 @@ impl SessionManager {
 }
 
 /// Describes the rollback and its remedy, if a node has followed revisions of `epoch` that `state` has lost.
-pub fn problem(state: &State, epoch: u64) -> Option<String> {
+pub fn problem(state: &State, epoch: u64) -> Option<Problem> {
     state.list(records::GROUP, FINDINGS, None).find_map(|(key, record)| {
         let finding: Finding = records::spec(record)?;
         finding.is_current(state, &key.name, epoch).then(|| describe(state, &key.name, &finding))
     })
 }
 
-fn describe(state: &State, node: &str, finding: &Finding) -> String {
+fn describe(state: &State, node: &str, finding: &Finding) -> Problem {
     let masters = master_names(state);
     let place = match masters.as_slice() {
         [only] => only.as_str(),
         _ => "one master, after stopping all of them",
     };
-    format!(
-        "{PROBLEM_PREFIX} on master {}: node {node} has followed revision {}, but the disk held only {}. Nodes that \
-         are ahead keep their pods and get no changes. Put the newer disk back, or accept the loss, which stops the \
-         pods created since: run `hactl cluster recover --from-this-member` on {place}",
+    let message = format!(
+        "the database was rolled back on master {}: node {node} has followed revision {}, but the disk held only {}. \
+         Nodes that are ahead keep their pods and get no changes",
         masters.join(", "),
         finding.node_revision,
         finding.store_revision
-    )
+    );
+    let remedy = format!(
+        "Put the newer disk back, or accept the loss, which stops the pods created since: run `hactl cluster recover \
+         --from-this-member` on {place}"
+    );
+    Problem::new(Code::DatabaseRolledBack, message, remedy)
 }

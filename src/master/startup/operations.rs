@@ -8,6 +8,7 @@ use tokio::runtime::Handle;
 use super::identity::Identity;
 use super::services::{Extensions, Services};
 use super::store::Store;
+use crate::check::Check;
 use crate::config::Config;
 use crate::machines::Machines;
 use crate::operations::backup::capture::Capturer;
@@ -17,11 +18,11 @@ use crate::operations::rotation::encryption_keys::EncryptionKeys;
 use crate::operations::upgrade::LiveCluster;
 use crate::pki::rotation_state::KeyRotationLock;
 use crate::pki::token_signing::SigningKeys;
-use crate::problem::Problem;
 use crate::server::health::HealthChecks;
 use crate::sessions::SessionManager;
 use crate::status::Reporter;
 use crate::status::cluster_api::{LocalView, MasterClusterApi};
+use crate::status::diagnosis::DiagnosisCache;
 
 /// The components that both a request handler and a background task use.
 pub struct Operations {
@@ -42,7 +43,7 @@ impl Operations {
         store: &Store,
         services: &Services,
         extensions: &Extensions,
-        health: &Registry<Problem>,
+        health: &Registry<Check>,
     ) -> Self {
         let Identity { trust, keys, .. } = identity;
         let Store { consensus, replica, members, .. } = store;
@@ -57,9 +58,15 @@ impl Operations {
             trust: trust.clone(),
             keys: keys.clone(),
             webhooks: services.webhooks.clone(),
-            feed: services.feed.clone(),
+            diagnosis: DiagnosisCache::new(
+                replica.clone(),
+                services.usages.clone(),
+                services.feed.clone(),
+                services.settings.clone(),
+            ),
             write_probe: Default::default(),
             redundancy: Default::default(),
+            first_seen: Default::default(),
             oidc: extensions.oidc.clone(),
             health: health.clone(),
         });

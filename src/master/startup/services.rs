@@ -14,6 +14,7 @@ use super::identity::Identity;
 use super::store::Store;
 use crate::Error;
 use crate::aggregation::client::{BackendHttpsClient, MasterWebhookClient};
+use crate::check::Check;
 use crate::config::Config;
 use crate::grpc::usage::UsageCollector;
 use crate::leader::NodeHeartbeats;
@@ -22,7 +23,6 @@ use crate::network::FeedPublisher;
 use crate::oidc::Authenticator;
 use crate::pki::epoch_proof::EpochSigner;
 use crate::pki::token_signing::ServiceAccountSigner;
-use crate::problem::Problem;
 use crate::server::audit::FileAuditLog;
 use crate::server::metrics;
 use crate::server::webhook_monitor::AdmissionWebhookTracker;
@@ -41,7 +41,7 @@ impl Extensions {
     ///
     /// # Errors
     /// Fails if a configured file cannot be used.
-    pub fn load(config: &Config, health: &Registry<Problem>) -> Result<Self, Error> {
+    pub fn load(config: &Config, health: &Registry<Check>) -> Result<Self, Error> {
         let audit = config.audit.clone().map(FileAuditLog::start).transpose()?;
         let oidc = match config.oidc.clone() {
             Some(oidc) => Some(Arc::new(Authenticator::load(oidc, health.clone())?)),

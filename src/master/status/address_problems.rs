@@ -4,23 +4,24 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use control::object::json;
+use problem::{Code, Problem};
 use serde_json::Value;
 use state::State;
 
 /// A node that stops responding within this many seconds of the master's address change has probably lost contact with
 /// the master.
 const LOST_WITHIN_SECONDS: i64 = 180;
-/// Maximum number of node names in one line of `cluster status`.
+/// Maximum number of node names in one message.
 const MAX_NAMES: usize = 10;
 
-/// Returns the lines of `cluster status` about node address problems. In a cluster with one master, `only_master` is
+/// Returns the problems with the addresses of nodes. In a cluster with one master, `only_master` is
 /// its API address and the Unix time in seconds at which it got that address.
-pub fn describe(state: &State, only_master: Option<(&str, i64)>) -> Vec<String> {
+pub fn describe(state: &State, only_master: Option<(&str, i64)>) -> Vec<Problem> {
     let nodes = state.list("", "nodes", None).filter_map(|(_, record)| control::object::record::parse(record).ok());
     find_address_problems(nodes, only_master)
 }
 
-fn find_address_problems(nodes: impl Iterator<Item = Value>, only_master: Option<(&str, i64)>) -> Vec<String> {
+fn find_address_problems(nodes: impl Iterator<Item = Value>, only_master: Option<(&str, i64)>) -> Vec<Problem> {
     let mut lost = Vec::new();
     let mut by_address = BTreeMap::<IpAddr, Vec<(String, String)>>::new();
     for node in nodes {
@@ -48,28 +49,31 @@ fn find_address_problems(nodes: impl Iterator<Item = Value>, only_master: Option
         Vec::from_iter(on_loopback.filter(|(_, boot_id)| !boot_id.is_empty()).map(|(name, _)| name.clone()));
     by_address.retain(|address, _| !address.is_loopback());
     if !on_loopback.is_empty() && !by_address.is_empty() {
-        problems.push(format!(
-            "these nodes have a loopback address, so other machines cannot reach their pods: {}. If a master advertises one, run \
-             `hactl cluster set-address --advertise HOST` there; otherwise set node-ip",
-            format_names(on_loopback)
+        let names = format_names(on_loopback);
+        problems.push(Problem::new(
+            Code::AddressUnusable,
+            format!("these nodes have a loopback address, so other machines cannot reach their pods: {names}"),
+            "If a master advertises one, run `hactl cluster set-address --advertise HOST` there; otherwise set node-ip",
         ));
     }
     // Several nodes on one machine share its address.
     by_address.retain(|_, nodes| nodes.iter().any(|(_, boot_id)| *boot_id != nodes[0].1));
     for (address, nodes) in by_address {
-        problems.push(format!(
-            "nodes {} are different machines with the same address {address}, so their pods cannot be reached: give each its own \
-             address, or select another interface with the setting node-ip",
-            format_names(nodes.into_iter().map(|(name, _)| name).collect())
-        ));
+        let names = format_names(nodes.into_iter().map(|(name, _)| name).collect());
+        let message = format!(
+            "nodes {names} are different machines with the same address {address}, so their pods cannot be reached"
+        );
+        let remedy = "Give each its own address, or select another interface with the setting node-ip";
+        problems.push(Problem::new(Code::AddressUnusable, message, remedy));
     }
-    if let Some((master, _)) = only_master.filter(|_| !lost.is_empty()) {
-        problems.push(format!(
-            "the master's address has changed, and these nodes have not connected since: {}. On each of them, run `hactl cluster \
-             set-address --master {}`",
-            format_names(lost),
-            crate::config::shell_word(master)
-        ));
+    if !lost.is_empty()
+        && let Some((master, changed_at)) = only_master
+    {
+        let names = format_names(lost);
+        let message = format!("the master's address has changed, and these nodes have not connected since: {names}");
+        let master = crate::config::shell_word(master);
+        let remedy = format!("On each of them, run `hactl cluster set-address --master {master}`");
+        problems.push(Problem::new(Code::MasterAddressChanged, message, remedy).since(changed_at));
     }
     problems
 }
@@ -103,15 +107,16 @@ mod tests {
             node("dead", "192.0.2.1", "4", "Unknown"),
         ];
         let problems = find_address_problems(nodes.into_iter(), None);
-        assert!(problems.len() == 1 && problems[0].starts_with("nodes a, b are different machines"), "{problems:?}");
+        assert_eq!(Vec::from_iter(problems.iter().map(|problem| problem.code)), [Code::AddressUnusable]);
+        assert!(problems[0].message.contains("nodes a, b are different machines"), "{problems:?}");
     }
 
     #[test]
     fn a_loopback_address_is_a_problem_only_beside_other_machines() {
         let local = node("a", "127.0.0.1", "1", "True");
         let remote = node("b", "192.0.2.1", "2", "True");
-        assert_eq!(find_address_problems([local.clone()].into_iter(), None), Vec::<String>::new());
-        assert!(find_address_problems([local, remote].into_iter(), None)[0].contains("cannot reach their pods: a."));
+        assert_eq!(find_address_problems([local.clone()].into_iter(), None), Vec::<Problem>::new());
+        assert!(find_address_problems([local, remote].into_iter(), None)[0].message.ends_with("their pods: a"));
     }
 
     #[test]
@@ -119,7 +124,8 @@ mod tests {
         let problems = |changed_at| {
             find_address_problems([node("a", "", "", "Unknown")].into_iter(), Some(("m:6443", changed_at)))
         };
-        assert!(problems(3590)[0].contains("`hactl cluster set-address --master m:6443`"));
-        assert_eq!(problems(0), Vec::<String>::new(), "it failed an hour after the change");
+        assert_eq!(problems(3590)[0].code, Code::MasterAddressChanged);
+        assert!(problems(3590)[0].remedy.contains("`hactl cluster set-address --master m:6443`"));
+        assert_eq!(problems(0), Vec::<Problem>::new(), "it failed an hour after the change");
     }
 }

@@ -21,6 +21,7 @@ use control::object::header::NodeReadiness;
 use control::what_if::{self, FailureTarget, MasterPlacement};
 use futures::StreamExt;
 use jiff::Timestamp;
+use problem::{Code, Problem};
 use replica::{Leadership, Replica};
 use rpc::pb;
 use serde_json::{Value, json};
@@ -28,9 +29,9 @@ use state::Key;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::diagnosis::DiagnosisCache;
 use super::history::{self, ClusterHistory};
-use super::{ISOLATED_LEADER_ROLE, Reporter, describe_no_leader, has_reachable_quorum, node_summary};
+use super::member::ISOLATED_LEADER_ROLE;
+use super::{Reporter, grouping, has_reachable_quorum, node_summary};
 use crate::config::Config;
 use crate::peers::members::Members;
 
@@ -132,9 +133,12 @@ impl CurrentLeader {
         };
         let leader = self.id.filter(|id| !is_cut_off(id));
         if leader.is_some() && status.leader == 0 {
-            let voters = status.members.iter().filter(|member| member.voter).count();
-            let outdated = describe_no_leader(&status.members, voters);
-            status.problems.retain(|problem| *problem != outdated);
+            let mut problems = rpc::problem::decode(&status.problems);
+            if let Some(position) = problems.iter().position(grouping::is_leader_loss) {
+                let outdated = problems.remove(position);
+                problems.extend(outdated.consequences);
+            }
+            status.problems = rpc::problem::encode(problems);
         }
         status.leader = leader.unwrap_or_default();
         for own in status.members.iter_mut().filter_map(|member| member.status.as_mut()) {
@@ -156,7 +160,6 @@ pub struct MasterClusterApi {
     status: SharedCollection<Arc<CollectedStatus>>,
     nodes: SharedCollection<Bytes>,
     history: ClusterHistory,
-    diagnosis: DiagnosisCache,
     simulations: Arc<Semaphore>,
 }
 
@@ -176,7 +179,6 @@ impl MasterClusterApi {
             status: SharedCollection::new(),
             nodes: SharedCollection::new(),
             history: ClusterHistory::default(),
-            diagnosis: DiagnosisCache::default(),
             simulations: Arc::new(Semaphore::new(MAX_SIMULATIONS)),
         })
     }
@@ -263,7 +265,7 @@ impl ClusterApiBackend for MasterClusterApi {
     }
 
     async fn diagnosis(&self) -> (Arc<[control::diagnosis::Entry]>, Duration) {
-        self.diagnosis.get(&self.local.replica, &*self.usages).await
+        self.reporter.diagnosis.get().await
     }
 
     async fn what_if(&self, target: FailureTarget) -> Result<what_if::WhatIfReport, WhatIfError> {
@@ -367,7 +369,8 @@ impl LocalView {
         leader.apply_to(&mut status);
         status.write_committed = collected.is_some_and(|collected| collected.confirms_writes(status.leader));
         if !status.write_committed && status.problems.is_empty() {
-            status.problems.push("no recent write is confirmed: the masters are being checked".to_owned());
+            let message = "no recent write is confirmed: the masters are being checked";
+            status.problems.push(Problem::new(Code::StatusIncomplete, message, "Wait a few seconds").into());
         }
         let mut document = super::json::to_json(&status);
         objects::meta::remove(&mut document, &["nodes"]);
@@ -419,9 +422,10 @@ mod tests {
             (["leader", "follower", "follower"], 2, ["unknown", "leader", "follower"], 0),
             (["", "candidate", "follower"], 2, ["", "leader", "follower"], 1),
             (["", CUT_OFF, "follower"], 2, ["", "leader", "follower"], 1),
-            (["", CUT_OFF, ""], 0, ["", CUT_OFF, ""], 3),
+            (["", CUT_OFF, ""], 0, ["", CUT_OFF, ""], 1),
         ] {
             let member = |(id, role): (u64, &str)| pb::MemberStatus {
+                member: Some(pb::MemberInfo { id, name: format!("m{id}"), ..Default::default() }),
                 voter: true,
                 reachable: !role.is_empty(),
                 status: (!role.is_empty()).then(|| pb::MemberStatusResponse {
@@ -434,8 +438,9 @@ mod tests {
             };
             let members = Vec::from_iter((1..).zip(roles).map(member));
             let leader = (roles[0] == "leader").then_some(1);
+            let survey = crate::status::Survey { members: members.clone(), leader, ..Default::default() };
             let mut status = pb::ClusterStatusResponse {
-                problems: crate::status::describe_problems(&members, &[], leader, &[], &[], 0),
+                problems: rpc::problem::encode(grouping::group(survey.problems(&[]), Vec::new())),
                 leader: leader.unwrap_or_default(),
                 members,
                 ..Default::default()

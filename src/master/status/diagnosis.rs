@@ -1,20 +1,24 @@
-//! Keeps the latest diagnosis of all applications, for `/hactl/v1/applications`.
+//! Keeps the latest diagnosis of all applications, for the status and `/hactl/v1/applications`.
 //!
 //! **Invariant:** all clients share one diagnosis, which is made only on request and reused for longer if it is slow.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::ResourceUsageSource;
 use base::task;
-use control::diagnosis::{self, Entry, RequestRates};
+use control::Services;
+use control::diagnosis::{self, Certificate, Entry, Observations, RequestRates};
 use control::network::traffic::{self, PodTrafficRate};
+use control::network::{self, gateway};
 use jiff::Timestamp;
 use replica::Replica;
-use state::Key;
+use state::{Key, State};
 use tokio::sync::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+
+use crate::network::{FeedPublisher, FeedResults, SecretChecks};
 
 /// A diagnosis is reused for this time, or for [`TTL_FACTOR`] times as long as it took if that is longer.
 const MIN_TTL: Duration = Duration::from_secs(2);
@@ -23,10 +27,21 @@ const TTL_FACTOR: u32 = 10;
 const MAX_TTL: Duration = Duration::from_secs(30);
 /// Request rates are averaged over this time. One report covers 3 s, in which a quiet site has no request.
 const RATE_WINDOW: Duration = Duration::from_secs(30);
+/// A problem that two diagnoses find within this time is taken to have lasted between them.
+const MAX_GAP: Duration = Duration::from_secs(120);
+/// Time for which a diagnosis waits for the feed's compiler. If that lags, its last results are good enough.
+const FEED_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that one diagnosis may spend on new private keys. The next one continues.
+const MAX_KEY_CHECK_TIME: Duration = Duration::from_millis(200);
 
-/// The latest diagnosis.
-#[derive(Default)]
-pub struct DiagnosisCache(Arc<Mutex<Cached>>);
+/// The latest diagnosis, and the sources of the next.
+pub struct DiagnosisCache {
+    replica: Replica,
+    usages: Arc<dyn ResourceUsageSource>,
+    feed: Arc<FeedPublisher>,
+    settings: Arc<Services>,
+    cached: Arc<Mutex<Cached>>,
+}
 
 #[derive(Default)]
 struct Cached {
@@ -34,35 +49,98 @@ struct Cached {
     started: Option<Instant>,
     expires: Option<Instant>,
     samples: VecDeque<(Instant, RequestRates)>,
+    secrets: SecretChecks,
 }
 
 impl DiagnosisCache {
+    /// Creates an empty cache.
+    pub fn new(
+        replica: Replica,
+        usages: Arc<dyn ResourceUsageSource>,
+        feed: Arc<FeedPublisher>,
+        settings: Arc<Services>,
+    ) -> Arc<Self> {
+        Arc::new(Self { replica, usages, feed, settings, cached: Arc::default() })
+    }
+
+    /// Returns when the first certificate of an Ingress or Gateway expires, in Unix seconds.
+    pub fn earliest_expiry(&self) -> Option<i64> {
+        let results = self.feed.results();
+        results.expiries.values().map(|validity| validity.not_after).min()
+    }
+
     /// Returns the diagnosis and its age, after making a new one if it has expired.
-    pub async fn get(&self, replica: &Replica, usages: &dyn ResourceUsageSource) -> (Arc<[Entry]>, Duration) {
-        let mut cached = self.0.clone().lock_owned().await;
+    pub async fn get(&self) -> (Arc<[Entry]>, Duration) {
+        let mut cached = self.cached.clone().lock_owned().await;
         if let Some(started) = cached.started
             && cached.expires.is_some_and(|expires| Instant::now() < expires)
         {
             return (cached.entries.clone(), started.elapsed());
         }
 
-        // Without a proxy's report, no Service has a request rate.
-        let flows = usages.traffic("", false).await.unwrap_or_default().flows;
-        let state = replica.local_state();
+        let flows = self.observe_routes().await;
+        let compiled = self.feed.results();
+        let state = self.replica.local_state();
+        let settings = self.settings.clone();
         // The work continues if its client leaves, so it holds the lock itself.
         task::blocking(move || {
             let started = Instant::now();
             let rates = cached.average(&flows, started);
-            cached.entries = diagnosis::diagnose(&state, &rates, Timestamp::now().as_millisecond()).into();
+            let certificates = cached.certificates(&state, &compiled, &settings);
+            let now = Timestamp::now();
+            let mut entries = diagnosis::diagnose(&state, &Observations { rates, certificates }, now.as_millisecond());
+            let is_recent = cached.started.is_some_and(|previous| started - previous < MAX_GAP);
+            let previous = if is_recent { &cached.entries[..] } else { &[] };
+            diagnosis::track_since(&mut entries, previous, now.as_second());
+
+            cached.entries = entries.into();
             cached.expires = Some(Instant::now() + (started.elapsed() * TTL_FACTOR).clamp(MIN_TTL, MAX_TTL));
             cached.started = Some(started);
             (cached.entries.clone(), started.elapsed())
         })
         .await
     }
+
+    /// Lets the feed's compiler catch up, and returns the current traffic. A cluster without routes needs neither.
+    async fn observe_routes(&self) -> Vec<PodTrafficRate> {
+        let state = self.replica.local_state();
+        let exists = |group: &str, resource: &str| state.list(group, resource, None).next().is_some();
+        if !exists(network::GROUP, "ingresses") && !exists(gateway::GROUP, gateway::GATEWAYS) {
+            return Vec::new();
+        }
+
+        let compiled = timeout(FEED_TIMEOUT, self.feed.wait_for(state.revision()));
+        let (traffic, _) = tokio::join!(self.usages.traffic("", false), compiled);
+        // Without a proxy's report, no Service has a request rate.
+        traffic.unwrap_or_default().flows
+    }
 }
 
 impl Cached {
+    /// Describes the served TLS Secrets. Keys are checked here, because that would delay the feed.
+    fn certificates(
+        &mut self,
+        state: &State,
+        compiled: &FeedResults,
+        settings: &Services,
+    ) -> BTreeMap<Key, Certificate> {
+        let mut certificates = BTreeMap::new();
+        for (key, validity) in &compiled.expiries {
+            let parsed = Certificate::Parsed { not_before: validity.not_before, not_after: validity.not_after };
+            certificates.insert(key.clone(), parsed);
+        }
+
+        self.secrets.prune(state);
+        let deadline = Instant::now() + MAX_KEY_CHECK_TIME;
+        let secrets = compiled.certificates.values().flat_map(|user| user.secrets.keys());
+        for key in secrets.take_while(|_| Instant::now() < deadline) {
+            if !self.secrets.is_valid(state, key, settings) {
+                certificates.insert(key.clone(), Certificate::Invalid);
+            }
+        }
+        certificates
+    }
+
     /// Adds a sample, and returns the mean rates of the Services that had requests within [`RATE_WINDOW`].
     fn average(&mut self, flows: &[PodTrafficRate], now: Instant) -> RequestRates {
         let mut sample = RequestRates::new();

@@ -9,10 +9,9 @@ use std::time::Duration;
 use base::task;
 use consensus::{MemberProgress, RaftMemberHandle};
 use control::object::header::NodeHeader;
-use objects::meta;
+use problem::{Code, Severity};
 use replica::Replica;
-use rpc::node_problems::NodeProblemType;
-use serde_json::Value;
+use rpc::pb;
 use state::State;
 
 use super::Reporter;
@@ -52,12 +51,23 @@ impl Exporter {
 pub async fn export_status(reporter: Arc<Reporter>) {
     loop {
         let is_leader = reporter.replica.leadership().borrow().leading.is_some();
-        let status = if is_leader { reporter.cluster_status().await } else { Default::default() };
-        metrics::gauge!("hactl_status_problems").set(status.problems.len() as f64);
-        metrics::gauge!("hactl_status_write_failed").set(u32::from(is_leader && !status.write_committed));
-        drop(status);
+        let counts = if is_leader { reporter.cluster_status().await.counts } else { Vec::new() };
+        export_problems(&counts);
+        let expiry = if is_leader { reporter.diagnosis.earliest_expiry() } else { None };
+        metrics::gauge!("hactl_site_certificate_end_seconds").set(expiry.unwrap_or(0) as f64);
 
         tokio::time::sleep(STATUS_INTERVAL).await;
+    }
+}
+
+/// Exports the number of problems of every code and severity, which is 0 for those that `counts` lacks.
+fn export_problems(counts: &[pb::ProblemCount]) {
+    for code in Code::ALL.iter().copied().map(Code::as_str) {
+        for severity in [Severity::Warning, Severity::Degraded, Severity::Outage].map(Severity::as_str) {
+            let count = counts.iter().find(|count| count.code == code && count.severity == severity);
+            let total = count.map_or(0, |count| count.total);
+            metrics::gauge!("hactl_status_problems", "code" => code, "severity" => severity).set(total as f64);
+        }
     }
 }
 
@@ -77,45 +87,13 @@ fn export_members(members: &[MemberProgress], leader: Option<u64>) {
 /// Exports the gauges of the nodes. `state` is `None` unless this master leads. Blocks.
 fn export_nodes(state: Option<&State>) {
     let mut readiness = [("true", 0), ("false", 0), ("unknown", 0)];
-    let mut problems = Vec::from_iter(NodeProblemType::ALL.iter().map(|problem| (problem.condition(), 0)));
     for (_, record) in state.into_iter().flat_map(|state| state.list("", "nodes", None)) {
         let header = NodeHeader::new(record);
         for (ready, count) in &mut readiness {
             *count += u32::from(*ready == header.readiness().as_str());
         }
-        // The conditions of a node that does not report are out of date.
-        if !header.is_unknown()
-            && let Ok(node) = control::object::record::parse(record)
-        {
-            count_conditions(&node, &mut problems);
-        }
     }
     for (ready, count) in readiness {
         metrics::gauge!("hactl_nodes", "ready" => ready).set(count);
-    }
-    for (condition, count) in problems {
-        metrics::gauge!("hactl_node_problems", "condition" => condition).set(count);
-    }
-}
-
-/// Increments the count of each condition type that is True on `node`.
-fn count_conditions(node: &Value, counts: &mut [(&'static str, u32)]) {
-    let conditions = meta::list(node, &["status", "conditions"]);
-    for (kind, count) in counts {
-        *count += u32::from(conditions.iter().any(|one| one["type"] == *kind && one["status"] == "True"));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    #[test]
-    fn only_true_conditions_of_known_types_are_counted() {
-        let conditions = [("DNSProblem", "True"), ("DNSProblem", "True"), ("MTUProblem", "False"), ("Other", "True")];
-        let conditions = conditions.map(|(kind, status)| json!({"type": kind, "status": status}));
-        let mut counts = [("DNSProblem", 1), ("MTUProblem", 0)];
-        super::count_conditions(&json!({"status": {"conditions": conditions}}), &mut counts);
-        assert_eq!(counts, [("DNSProblem", 2), ("MTUProblem", 0)]);
     }
 }

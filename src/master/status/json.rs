@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use rpc::pb;
+use rpc::problem::decode;
 use serde_json::json;
+
+pub use super::summary::verdict;
 
 /// Returns the status in the form of `hactl cluster status -o json`.
 pub fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
@@ -24,7 +27,7 @@ pub fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
                 "certificateExpires": own.certificate_expires, "stateHash": own.state_hash,
                 "sealingKey": own.sealing_key,
                 "stateVersion": own.state_version, "supportedVersion": own.supported_version,
-                "wireVersion": own.wire_version, "problems": own.problems,
+                "wireVersion": own.wire_version, "problems": decode(&own.problems),
                 "roundTripUs": member_round_trip(status, info.id),
                 "electionTimeoutUs": own.timing.map(|timing| timing.election_timeout_us),
             })
@@ -41,20 +44,20 @@ pub fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
             })
         })
         .collect();
-    let workloads = status
-        .workloads
-        .as_ref()
-        .map(|all| json!({"total": all.total, "notReady": all.not_ready, "examples": all.examples}));
+    let counts = Vec::from_iter(status.counts.iter().map(
+        |count| json!({"code": count.code, "severity": count.severity, "total": count.total, "omitted": count.omitted}),
+    ));
     let mut infos = status.members.iter().filter_map(|member| member.member.as_ref());
     let leader = infos.find(|info| status.leader != 0 && info.id == status.leader);
     json!({
-        "writeCommitted": status.write_committed, "workloads": workloads,
+        "writeCommitted": status.write_committed, "verdict": verdict(status),
         "quorum": quorum_to_json(&status.members),
         "automaticSnapshots": status.automatic_snapshots.as_ref().map(|last| json!({
             "enabled": last.enabled, "saved": last.saved, "location": last.location, "master": last.master,
         })),
         "clusterId": status.cluster_id, "epoch": status.epoch, "leader": leader.map(|info| &info.name),
-        "members": members, "nodes": nodes, "problems": status.problems, "notices": status.notices,
+        "members": members, "nodes": nodes, "problems": decode(&status.problems), "notices": decode(&status.notices),
+        "omittedProblems": status.omitted_problems, "counts": counts,
         "upgrade": status.upgrade.as_ref().filter(|upgrade| !upgrade.id.is_empty()).map(|upgrade| json!({
             "id": upgrade.id, "phase": upgrade.phase().as_str_name(), "summary": upgrade.summary,
             "failure": upgrade.failure,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use base::task;
 use control::scheduler::rebalance::{self, Concentration};
+use problem::{Code, Problem};
 use state::State;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -16,11 +17,11 @@ const TTL_FACTOR: u32 = 20;
 
 /// Finds lost redundancy, and keeps the last notices with the time at which they expire.
 #[derive(Default)]
-pub struct RedundancyCheck(Mutex<Option<(Instant, Vec<String>)>>);
+pub struct RedundancyCheck(Mutex<Option<(Instant, Vec<Problem>)>>);
 
 impl RedundancyCheck {
     /// Returns the notices for the cluster's status, each with its remedy.
-    pub async fn notices(&self, state: Arc<State>) -> Vec<String> {
+    pub async fn notices(&self, state: Arc<State>) -> Vec<Problem> {
         let mut last = self.0.lock().await;
         let started = Instant::now();
         if let Some((expires, notices)) = &*last
@@ -32,16 +33,16 @@ impl RedundancyCheck {
         let search = task::blocking(move || describe(&rebalance::concentrations(&state)));
         let notices = task::catch_panic("status", "redundancy", search)
             .await
-            .unwrap_or_else(|error| vec![format!("failed to check the spread of the workloads: {error}")]);
+            .unwrap_or_else(|error| vec![super::check_failed("the spread of the workloads", &error)]);
         *last = Some((started + started.elapsed() * TTL_FACTOR, notices.clone()));
         notices
     }
 }
 
-fn describe(all: &[Concentration]) -> Vec<String> {
+fn describe(all: &[Concentration]) -> Vec<Problem> {
     let remedies = [
-        (true, "run `hactl cluster rebalance`"),
-        (false, "a new pod cannot start before the old one stops, so delete a pod to move it"),
+        (true, "Run `hactl cluster rebalance`"),
+        (false, "A new pod cannot start before the old one stops, so delete a pod to move it"),
     ];
 
     let mut notices = Vec::new();
@@ -56,8 +57,8 @@ fn describe(all: &[Concentration]) -> Vec<String> {
             count => format!(" and {count} more"),
         };
         if !names.is_empty() {
-            notices
-                .push(format!("all replicas run on one machine although they could spread ({names}{more}): {remedy}"));
+            let message = format!("all replicas run on one machine although they could spread ({names}{more})");
+            notices.push(Problem::new(Code::ReplicasNotSpread, message, remedy));
         }
     }
     notices

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use problem::{Code, Problem, Severity};
 use replica::Replica;
 use rpc::pb;
 use rpc::pb::upgrade_status::Phase as WirePhase;
@@ -14,6 +15,7 @@ use crate::storage::upgrade::{self as record, UpgradeHeader, UpgradePhase, Upgra
 
 /// Maximum number of names in one list of a message.
 const MAX_NAMES: usize = 5;
+const SKEW_REMEDY: &str = "Upgrade the remaining machines: see `hactl cluster upgrade --help`";
 
 /// Returns the status of an upgrade, with all its machines.
 pub fn status(upgrade: &UpgradeRecord) -> pb::UpgradeStatus {
@@ -109,37 +111,45 @@ fn names<'a>(names: impl Iterator<Item = &'a str>) -> String {
 pub fn add_to_cluster_status(response: &mut pb::ClusterStatusResponse, state: &State) {
     const REMEDY: &str = "Upgrade again, or dismiss this with `hactl cluster upgrade --cancel`";
     let upgrade = UpgradeRecord::load(state);
+    let mut notices = Vec::new();
     if let Some(upgrade) = &upgrade {
         let summary = summary(upgrade);
         match upgrade.header.phase {
-            UpgradePhase::Failed => response.problems.push(format!("{summary}. {REMEDY}")),
-            UpgradePhase::RolledBack => response.notices.push(format!("{summary}. {REMEDY}")),
-            UpgradePhase::Succeeded | UpgradePhase::Dismissed => {
-                response.notices.extend(held_state_version(response, upgrade, state.version()));
+            UpgradePhase::Failed => response.problems.push(Problem::new(Code::UpgradeFailed, summary, REMEDY).into()),
+            UpgradePhase::RolledBack => {
+                notices.push(Problem::new(Code::UpgradeFailed, summary, REMEDY).with_severity(Severity::Notice));
             }
-            _ => response.notices.push(format!("an upgrade to {} is running: {summary}", target(&upgrade.header))),
+            UpgradePhase::Succeeded | UpgradePhase::Dismissed => {
+                notices.extend(held_state_version(response, upgrade, state.version()));
+            }
+            _ => {
+                let message = format!("an upgrade to {} is running: {summary}", target(&upgrade.header));
+                notices.push(Problem::new(Code::UpgradeRunning, message, "").since(upgrade.header.started));
+            }
         }
         response.upgrade = Some(pb::UpgradeStatus { machines: Vec::new(), ..status(upgrade) });
     }
     if !upgrade.is_some_and(|upgrade| upgrade.header.phase.is_running()) {
-        response.notices.extend(version_skew(response));
+        notices.extend(version_skew(response));
     }
+    response.notices.extend(rpc::problem::encode(notices));
 }
 
 /// Explains why the state version is lower than all masters support.
-fn held_state_version(response: &pb::ClusterStatusResponse, upgrade: &UpgradeRecord, current: u32) -> Option<String> {
+fn held_state_version(response: &pb::ClusterStatusResponse, upgrade: &UpgradeRecord, current: u32) -> Option<Problem> {
     let supported =
         response.members.iter().filter_map(|member| Some(member.status.as_ref()?.supported_version)).min()?;
     let is_node = |name: &&str| response.nodes.iter().any(|node| node.name == *name);
     let skipped = upgrade.in_state(Skipped).map(|machine| machine.name.as_str());
     let skipped = (supported > current).then(|| names(skipped.filter(is_node))).filter(|names| !names.is_empty())?;
-    Some(format!(
+    let message = format!(
         "state version {supported} is not enabled until the machines that the last upgrade skipped are upgraded or \
          deleted: {skipped}"
-    ))
+    );
+    Some(Problem::new(Code::VersionSkew, message, SKEW_REMEDY))
 }
 
-fn version_skew(response: &pb::ClusterStatusResponse) -> Option<String> {
+fn version_skew(response: &pb::ClusterStatusResponse) -> Option<Problem> {
     // A kubelet reports `v1.36.0+hactl.VERSION`.
     let nodes = response.nodes.iter().filter_map(|node| Some((&*node.name, node.version.split_once("+hactl.")?.1)));
     let masters = response.members.iter().filter_map(|member| member.status.as_ref());
@@ -152,7 +162,8 @@ fn version_skew(response: &pb::ClusterStatusResponse) -> Option<String> {
         |(version, machines): (&str, Vec<&str>)| format!("{} on {}", label(version), names(machines.into_iter()));
     let versions: Vec<String> = by_version.into_iter().take(MAX_NAMES).map(describe).collect();
     (versions.len() > 1).then(|| {
-        format!("the machines run different versions of hactl ({}); see `hactl cluster upgrade`", versions.join("; "))
+        let message = format!("the machines run different versions of hactl ({})", versions.join("; "));
+        Problem::new(Code::VersionSkew, message, SKEW_REMEDY)
     })
 }
 

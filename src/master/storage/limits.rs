@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-/// Limits on the size of the store, its history and the Raft log, and thresholds for the disk.
+/// Limits on the size of the store, its history and the Raft log, and the reserve of the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLimits {
     /// Free space in bytes below which this member stops writing and gives up leadership (`disk-reserve`); 0 disables
     /// the check.
     pub disk_reserve: u64,
-    /// Median fsync latency above which the disk is reported as slow (`disk-slow-threshold`).
-    pub disk_slow: Duration,
     /// Number of Raft log entries after which a snapshot is taken and the log is truncated (`raft-log-entries`).
     pub log_entries: u64,
     /// Size of the Raft log, in bytes, after which a snapshot is taken and the log is truncated.
@@ -29,7 +27,6 @@ impl Default for StoreLimits {
     fn default() -> Self {
         Self {
             disk_reserve: 256 << 20,
-            disk_slow: Duration::from_millis(100),
             log_entries: 10_000,
             log_bytes: 64 << 20,
             batch_bytes: 2 << 20,
@@ -45,7 +42,6 @@ impl StoreLimits {
     pub fn export_metrics(&self) {
         for (setting, limit) in [
             ("disk-reserve", self.disk_reserve as f64),
-            ("disk-slow-threshold", self.disk_slow.as_secs_f64()),
             ("raft-log-entries", self.log_entries as f64),
             ("raft-log-bytes", self.log_bytes as f64),
             ("raft-batch-bytes", self.batch_bytes as f64),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use control::Settings;
 use objects::ip::DualCidr;
+use problem::{Code, Problem};
 use replica::Replica;
 use serde::{Deserialize, Serialize};
 use state::{Key, Precondition, State};
@@ -57,7 +58,7 @@ pub fn check(own: &Settings, state: &State) -> Result<(), Error> {
         return Ok(());
     }
     Err(Error::Invalid(format!(
-        "this master's IPv6 ranges differ from the cluster's, which cannot be changed: {}",
+        "this master's IPv6 ranges differ from the cluster's, which cannot be changed. {}",
         remedy(pods, services)
     )))
 }
@@ -84,14 +85,17 @@ pub fn check_unused(own: &Settings, addresses: &[IpAddr], state: &State) -> Resu
     Ok(())
 }
 
-/// Returns the message for `cluster status` if IPv6 was added after this master started. It follows the master's name.
-pub fn problem(own: &Settings, state: &State) -> Option<String> {
-    let (pods, services) = recorded(state).filter(|_| own.cluster_cidr.secondary.is_none())?;
-    Some(format!("runs without the cluster's IPv6 ranges: {}", remedy(pods, services)))
+/// Returns a problem if IPv6 was added after this master started. The message follows the master's name.
+pub fn problem(own: &Settings, state: &State) -> Option<Problem> {
+    if own.cluster_cidr.secondary.is_some() {
+        return None;
+    }
+    let (pods, services) = recorded(state)?;
+    Some(Problem::new(Code::MasterMisconfigured, "runs without the cluster's IPv6 ranges", remedy(pods, services)))
 }
 
 fn remedy(pods: DualCidr, services: DualCidr) -> String {
-    format!("set `cluster-cidr: {pods}` and `service-cluster-ip-range: {services}` on it, and restart hactl")
+    format!("Set `cluster-cidr: {pods}` and `service-cluster-ip-range: {services}` on it, and restart hactl")
 }
 
 /// Records a master's `own` IPv6 ranges unless the cluster has some. Waits for a leader.
@@ -162,7 +166,7 @@ mod tests {
 
         let state = replica.local_state();
         check(&unchanged, &state).expect("it may start");
-        assert!(problem(&unchanged, &state).is_some());
+        assert_eq!(problem(&unchanged, &state).expect("a problem").code, Code::MasterMisconfigured);
         let adopted = adopt(&unchanged, &state);
         assert_eq!(adopted.cluster_cidr, first.cluster_cidr);
         assert_eq!(problem(&adopted, &state), None);

@@ -83,7 +83,7 @@ async fn the_status_stream_follows_the_leader_and_outlives_the_quorum() {
     assert_eq!(first["nodeCounts"], json!({"total": 1, "ready": 0}));
 
     for master in [&one, &two] {
-        let names_port = |status: &Value| status["problems"].to_string().contains("at 127.0.0.1:1: open TCP port 1 ");
+        let names_port = |status: &Value| status["problems"].to_string().contains("open TCP port 1 to users");
         let mut statuses = DocumentStream::open(master, "status").await;
         statuses.until(|status| status["writeCommitted"] == true && names_port(status)).await;
     }

@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use http::Method;
+use problem::{Code, Problem};
 use serde_json::Value;
 
 use super::*;
@@ -66,7 +67,12 @@ async fn manifests_are_applied_and_repaired_and_broken_ones_are_reported() {
     one.wait_for_leader().await;
     let get = async |path: &str| one.api().await.send(Method::GET, path, Value::Null).await.1;
     let has_color = async |color: &str| get(SETTINGS).await["data"]["color"] == color;
-    let problems = async || one.wait_for_leader().await.problems.join("\n");
+    let problems = async || {
+        let problems = rpc::problem::decode(&one.wait_for_leader().await.problems);
+        let all = problems.iter().flat_map(Problem::flatten);
+        let failures = all.filter(|problem| problem.code == Code::ManifestNotApplied);
+        String::from_iter(failures.map(|problem| problem.message.as_str()))
+    };
 
     wait_until("the objects are created", async || has_color("red").await).await;
     assert_eq!(get("/apis/example.com/v1/namespaces/shop/widgets/w").await["size"], 1);
@@ -92,7 +98,7 @@ async fn manifests_are_applied_and_repaired_and_broken_ones_are_reported() {
     for name in ["app.yaml", "invalid.yaml", "kind.yaml", "typo.yaml"] {
         std::fs::remove_file(dir.path().join(name)).expect("remove");
     }
-    wait_until("the errors are gone", async || !problems().await.contains("cannot apply")).await;
+    wait_until("the errors are gone", async || problems().await.is_empty()).await;
     assert_eq!(get(SETTINGS).await, before, "removing a file deletes nothing");
     one.stop().await;
 }

@@ -148,7 +148,7 @@ pub struct SupervisorMessage {
 pub struct DataplaneActivityReport {
     /// Problems for the supervisor to log and record as Events.
     #[prost(message, repeated, tag = "1")]
-    pub problems: Vec<pb::Problem>,
+    pub problems: Vec<pb::ProxyWarning>,
     /// Log lines for the supervisor to write.
     #[prost(message, repeated, tag = "2")]
     pub log: Vec<DataplaneLogLine>,

@@ -181,7 +181,7 @@ struct DataplaneControlServer {
     listeners: DataplaneListeners,
     port_servers: NodePortServers,
     log: Arc<DataplaneLogBuffer>,
-    queued_problems: mpsc::Receiver<pb::Problem>,
+    queued_problems: mpsc::Receiver<pb::ProxyWarning>,
     feed_confirmations: watch::Sender<()>,
 }
 

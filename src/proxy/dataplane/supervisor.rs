@@ -14,8 +14,9 @@ use base::task::{self, blocking};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use objects::ip::{IpFamily, PerFamily};
+use problem::{Code, Problem};
 use rpc::link::ProxyLink;
-use rpc::node_problems::NodeProblemType;
+use rpc::node_problems::NodeCheck;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::process::Child;
@@ -344,10 +345,11 @@ fn publish_edge(channels: &Channels, report: &DataplaneActivityReport) {
     dataplane.send_if_modified(|health| std::mem::replace(&mut health.is_pending, is_pending) != is_pending);
 
     match &report.edge_failure {
-        None => problems.clear(NodeProblemType::Ingress),
+        None => problems.clear(NodeCheck::Ingress),
         Some(cause) => {
-            let message = format!("the process that serves Ingresses keeps failing: {cause}; see this node's log");
-            problems.raise(NodeProblemType::Ingress, "EdgeFailing", message);
+            let message = format!("the process that serves Ingresses keeps failing: {cause}");
+            let remedy = "Find the cause with `journalctl -u hactl` on that machine";
+            problems.raise(NodeCheck::Ingress, Problem::new(Code::EdgeFailing, message, remedy));
         }
     }
 }

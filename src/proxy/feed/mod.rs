@@ -54,7 +54,7 @@ pub struct Follower {
     /// This machine's public WireGuard key; empty without WireGuard.
     pub wireguard_key: watch::Receiver<String>,
     /// The problems to record as Events. The queue outlives a restart of the follower.
-    pub problems: Arc<Mutex<mpsc::Receiver<pb::Problem>>>,
+    pub problems: Arc<Mutex<mpsc::Receiver<pb::ProxyWarning>>>,
     /// Set on a hollow node, whose network state has a position but no items.
     pub hollow: Option<HollowProxy>,
 }
@@ -141,7 +141,7 @@ impl Follower {
     }
 
     /// Runs sessions forever, and reconnects to the next master with back-off.
-    async fn follow(&self, masters: FailoverClient, problems: &mut mpsc::Receiver<pb::Problem>) {
+    async fn follow(&self, masters: FailoverClient, problems: &mut mpsc::Receiver<pb::ProxyWarning>) {
         let mut backoff = Backoff::new(MIN_RETRY_BACKOFF, MAX_RETRY_BACKOFF);
         let mut last_contact = Instant::now();
         let masters = masters.independent(PING_TIMEOUT);
@@ -207,7 +207,7 @@ impl Follower {
         masters: &FailoverClient,
         address: &str,
         channel: Channel,
-        problems: &mut mpsc::Receiver<pb::Problem>,
+        problems: &mut mpsc::Receiver<pb::ProxyWarning>,
     ) -> Result<Option<String>, Status> {
         let first = self.view.borrow().resume_report();
         let (sender, queued_problems) = mpsc::channel(1);

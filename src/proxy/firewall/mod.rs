@@ -24,7 +24,8 @@ mod tests;
 use std::time::Duration;
 
 use objects::ip::IpFamily;
-use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
+use problem::{Code, Problem};
+use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
 use tokio::sync::Notify;
 
 use crate::Error;
@@ -44,7 +45,16 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// A single pass may fail because the firewall is being reloaded, so only this many failures in a row are reported.
 const FAILURE_THRESHOLD: u32 = 3;
 
-/// Keeps the exceptions for one family in place, and raises `FirewallProblem` while it cannot. Never returns.
+fn exception_missing(error: &Error) -> Problem {
+    let mark = crate::tables::ADMITTED;
+    Problem::new(
+        Code::FirewallExceptionMissing,
+        format!("the host firewall may drop pod traffic, and hactl cannot add its exception ({error})"),
+        format!("Allow connections with `ct mark & {mark} == {mark}` in the input, forward and output chains"),
+    )
+}
+
+/// Keeps the exceptions for one family in place, and raises a problem while it cannot. Never returns.
 ///
 /// `changed` must be notified when another program changes nftables.
 pub(crate) async fn run(network: &NodeNetworkConfig, changed: &Notify, problems: &NodeProblemRegistry) {
@@ -55,18 +65,13 @@ pub(crate) async fn run(network: &NodeNetworkConfig, changed: &Notify, problems:
         match reconcile(network, &mut firewalld).await {
             Ok(()) => {
                 failures = 0;
-                problems.clear(NodeProblemType::Firewall);
+                problems.clear(NodeCheck::Firewall);
             }
             Err(error) => {
                 failures = failures.saturating_add(1);
                 tracing::debug!(%error, failures, "failed to add exceptions to the host firewall");
                 if failures >= FAILURE_THRESHOLD {
-                    let message = format!(
-                        "the host firewall may drop pod traffic, and hactl cannot add its exception ({error}): allow \
-                         connections with `ct mark & {mark} == {mark}` in the input, forward and output chains",
-                        mark = crate::tables::ADMITTED
-                    );
-                    problems.raise(NodeProblemType::Firewall, "ExceptionNotAdded", message);
+                    problems.raise(NodeCheck::Firewall, exception_missing(&error));
                 }
             }
         }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use objects::ip::IpFamily;
-use rpc::node_problems::NodeProblemType;
+use problem::{Code, Problem};
+use rpc::node_problems::NodeCheck;
 use rpc::pb::Builtin;
 use tokio::time::Instant;
 
@@ -46,45 +47,40 @@ impl CheckKind {
         }
     }
 
-    fn problem_type(self) -> NodeProblemType {
+    fn node_check(self) -> NodeCheck {
         match self {
-            Self::Dns => NodeProblemType::DNS,
-            Self::UpstreamDns => NodeProblemType::UpstreamDNS,
-            Self::Api => NodeProblemType::APIAccess,
-            Self::Service => NodeProblemType::Service,
+            Self::Dns => NodeCheck::Dns,
+            Self::UpstreamDns => NodeCheck::UpstreamDns,
+            Self::Api => NodeCheck::Api,
+            Self::Service => NodeCheck::Service,
         }
     }
 
-    /// Returns the reason and the message of the problem.
-    fn describe(self, network: &NodeNetworkConfig, firewall: Option<&HostFirewall>) -> (&'static str, String) {
-        let allow_input = || {
-            format!(
-                "the node serves it itself, so its firewall must accept input from the pod range {}: {}",
-                network.pods,
-                allow_input_advice(network, firewall)
-            )
+    /// Returns the problem that a lasting failure means.
+    fn describe(self, network: &NodeNetworkConfig, firewall: Option<&HostFirewall>) -> Problem {
+        let pods = network.pods;
+        let input_blocked = |code: Code, symptom: &str| {
+            let message = format!(
+                "{symptom}; the node serves it itself, so its firewall must accept input from the pod range {pods}"
+            );
+            Problem::new(code, message, format!("On the node, {}", allow_input_advice(network, firewall)))
         };
         match self {
-            Self::Dns => ("DNSUnreachable", format!("pods get no response from the cluster's DNS; {}", allow_input())),
-            Self::Api => (
-                "APIUnreachable",
-                format!("pods cannot connect to the API at kubernetes.default; {}", allow_input()),
+            Self::Dns => input_blocked(Code::DNSUnreachable, "pods get no response from the cluster's DNS"),
+            Self::Api => input_blocked(Code::APIUnreachable, "pods cannot connect to the API at kubernetes.default"),
+            Self::UpstreamDns => Problem::new(
+                Code::UpstreamDNSFailing,
+                "pods' DNS queries for names outside the cluster fail, because no upstream name server answers them",
+                "Check the servers in the node's /etc/resolv.conf and that port 53 to them is open, or name others \
+                 with the setting dns-forward",
             ),
-            Self::UpstreamDns => (
-                "UpstreamDNSFailing",
-                "pods' DNS queries for names outside the cluster fail, because no upstream name server answers them: check the \
-                 servers in the node's /etc/resolv.conf and that port 53 to them is open, or name others with the setting \
-                 dns-forward"
-                    .to_owned(),
-            ),
-            Self::Service => (
-                "ServiceUnreachable",
+            Self::Service => Problem::new(
+                Code::ServiceUnreachable,
                 format!(
-                    "pods cannot reach other pods through a Service's ClusterIP; the node's firewall must forward the pod range \
-                     {}: {}",
-                    network.pods,
-                    allow_forwarding_advice(network, firewall)
+                    "pods cannot reach other pods through a Service's ClusterIP; the node's firewall must forward the \
+                     pod range {pods}"
                 ),
+                format!("On the node, {}", allow_forwarding_advice(network, firewall)),
             ),
         }
     }
@@ -163,10 +159,10 @@ async fn repeat(checker: &NetworkHealthChecker<'_>, check: CheckKind) {
         }
         match streak.record(passed) {
             Some(HealthCheckTransition::Failed) => {
-                let (reason, message) = check.describe(network, firewall::detect(network.family()).await.as_ref());
-                checker.raise(check.problem_type(), reason, &message);
+                let problem = check.describe(network, firewall::detect(network.family()).await.as_ref());
+                checker.raise(check.node_check(), problem);
             }
-            Some(HealthCheckTransition::Recovered) => checker.clear(check.problem_type()),
+            Some(HealthCheckTransition::Recovered) => checker.clear(check.node_check()),
             None => {}
         }
         if check == CheckKind::Service {
@@ -229,14 +225,15 @@ pub async fn check_conntrack(channels: &Channels) {
             match count.saturating_mul(100) / limit {
                 CONNTRACK_FULL_PERCENT.. => {
                     count_failure("conntrack");
-                    let message = format!(
-                        "the kernel's connection tracking table is full, so new connections are dropped: raise its limit of \
-                         {limit} with `sysctl -w net.netfilter.nf_conntrack_max={}`",
+                    let message = "the kernel's connection tracking table is full, so new connections are dropped";
+                    let remedy = format!(
+                        "Raise its limit of {limit} with `sysctl -w net.netfilter.nf_conntrack_max={}`",
                         limit.saturating_mul(2)
                     );
-                    channels.link.problems.raise(NodeProblemType::Conntrack, "ConntrackFull", message);
+                    let problem = Problem::new(Code::ConntrackFull, message, remedy);
+                    channels.link.problems.raise(NodeCheck::Conntrack, problem);
                 }
-                ..CONNTRACK_RECOVERED_PERCENT => channels.link.problems.clear(NodeProblemType::Conntrack),
+                ..CONNTRACK_RECOVERED_PERCENT => channels.link.problems.clear(NodeCheck::Conntrack),
                 _ => {}
             }
         }

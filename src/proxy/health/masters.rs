@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::future::join_all;
+use problem::{Code, Problem};
 use rpc::client::FailoverClient;
 use rpc::clock::{self, ClockOffset, now_ms};
-use rpc::node_problems::NodeProblemType;
+use rpc::node_problems::NodeCheck;
 use rpc::pb::{self, cluster_client::ClusterClient, network_client::NetworkClient};
 use tokio::time::Instant;
 use tonic::Status;
@@ -131,12 +132,13 @@ pub async fn check_clock(channels: &Channels) {
             match reported {
                 Some(offset) => {
                     count_failure("clock");
-                    let message = format!("its clock is {offset} the masters' clocks: {}", clock::ADVICE);
-                    channels.link.problems.raise(NodeProblemType::Clock, "ClockSkewed", message);
+                    let message = format!("its clock is {offset} the masters' clocks");
+                    let problem = Problem::new(Code::ClockSkew, message, clock::ADVICE);
+                    channels.link.problems.raise(NodeCheck::Clock, problem);
                     // The condition needs a session, which a large offset prevents.
                     measure_all(channels, reported).await;
                 }
-                None => channels.link.problems.clear(NodeProblemType::Clock),
+                None => channels.link.problems.clear(NodeCheck::Clock),
             }
         }
         // The jitter spreads nodes that have started together.
@@ -194,15 +196,16 @@ pub async fn check_connections(channels: &Channels) {
         }
         let blocked = Vec::from_iter(checks.iter().filter(|(_, check)| check.is_blocked).map(|(address, _)| *address));
         match blocked.first() {
-            None => channels.link.problems.clear(NodeProblemType::MasterConnection),
+            None => channels.link.problems.clear(NodeCheck::MasterConnection),
             Some(first) => {
                 let message = format!(
-                    "it cannot connect to the API of a running master at {}, so its pods cannot use that master and it cannot \
-                     fail over to it: open TCP port {} on that master and on the network in between",
+                    "it cannot connect to the API of a running master at {}, so its pods cannot use that master and it \
+                     cannot fail over to it",
                     Vec::from_iter(blocked.iter().map(ToString::to_string)).join(", "),
-                    first.port()
                 );
-                channels.link.problems.raise(NodeProblemType::MasterConnection, "MasterUnreachable", message);
+                let remedy = format!("Open TCP port {} on that master and on the network in between", first.port());
+                let problem = Problem::new(Code::MasterConnectionBlocked, message, remedy);
+                channels.link.problems.raise(NodeCheck::MasterConnection, problem);
             }
         }
         // A master that is known to be down or blocked needs no quick attempts.

@@ -25,8 +25,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use objects::ip::IpFamily;
+use problem::{Code, Problem};
 use rpc::link::ProxyLink;
-use rpc::node_problems::NodeProblemType;
+use rpc::node_problems::NodeCheck;
 use rpc::pb;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -81,10 +82,8 @@ struct ResultStreak {
 impl ResultStreak {
     /// Records one result, and returns a transition when a threshold is reached.
     fn record(&mut self, passed: bool) -> Option<HealthCheckTransition> {
-        (self.failures, self.successes) = match passed {
-            true => (0, self.successes.saturating_add(1)),
-            false => (self.failures.saturating_add(1), 0),
-        };
+        self.failures = if passed { 0 } else { self.failures.saturating_add(1) };
+        self.successes = if passed { self.successes.saturating_add(1) } else { 0 };
         match (self.failures, self.successes) {
             (FAILURE_THRESHOLD, _) => Some(HealthCheckTransition::Failed),
             (_, SUCCESS_THRESHOLD) => Some(HealthCheckTransition::Recovered),
@@ -114,14 +113,16 @@ struct NetworkHealthChecker<'a> {
 
 impl NetworkHealthChecker<'_> {
     /// Raises a problem of this probe's family.
-    fn raise(&self, kind: NodeProblemType, reason: &'static str, message: &str) {
+    fn raise(&self, kind: NodeCheck, mut problem: Problem) {
         let family = self.network.family();
-        let scope = if family == IpFamily::V4 { "" } else { "over IPv6, " };
-        self.channels.link.problems.about(family.name()).raise(kind, reason, format!("{scope}{message}"));
+        if family == IpFamily::V6 {
+            problem.message.insert_str(0, "over IPv6, ");
+        }
+        self.channels.link.problems.about(family.name()).raise(kind, problem);
     }
 
     /// Clears a problem of this probe's family.
-    fn clear(&self, kind: NodeProblemType) {
+    fn clear(&self, kind: NodeCheck) {
         self.channels.link.problems.about(self.network.family().name()).clear(kind);
     }
 
@@ -192,14 +193,14 @@ pub async fn keep_probing(channels: Channels, network: NodeNetworkConfig) {
         let result = probe_until_detached(&channels, &network).await;
         // The Ready condition explains a node that has no pod network yet.
         let is_ready = channels.view.borrow().node(&network.node).is_some_and(|node| node.ready);
-        let error = result.err().filter(|_| is_ready);
+        let error = if is_ready { result.err() } else { None };
         match (streak.record(error.is_none()), error) {
-            (Some(HealthCheckTransition::Failed), Some(error)) => conditions.raise(
-                NodeProblemType::NetworkCheck,
-                "ProbeUnavailable",
-                format!("the pod network cannot be checked ({error}): restart hactl, which must run as root"),
-            ),
-            (Some(HealthCheckTransition::Recovered), _) => conditions.clear(NodeProblemType::NetworkCheck),
+            (Some(HealthCheckTransition::Failed), Some(error)) => {
+                let message = format!("the pod network cannot be checked ({error})");
+                let remedy = "Restart hactl, which must run as root";
+                conditions.raise(NodeCheck::Probe, Problem::new(Code::NetworkProbeUnavailable, message, remedy));
+            }
+            (Some(HealthCheckTransition::Recovered), _) => conditions.clear(NodeCheck::Probe),
             _ => {}
         }
         tokio::time::sleep(FAILING_INTERVAL).await;
@@ -224,7 +225,7 @@ async fn probe_until_detached(channels: &Channels, network: &NodeNetworkConfig) 
         Err(error) => return Err(error),
     };
     let probe = ConnectivityProbeNetns::attach(&netlink, network, bridge, &channels.link.problems).await?;
-    channels.link.problems.about(network.family().name()).clear(NodeProblemType::NetworkCheck);
+    channels.link.problems.about(network.family().name()).clear(NodeCheck::Probe);
     let checker = NetworkHealthChecker {
         channels,
         network,

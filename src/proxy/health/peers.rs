@@ -15,7 +15,8 @@ use std::sync::atomic::Ordering;
 use futures::future::join_all;
 use ipnet::IpNet;
 use objects::ip::IpFamily;
-use rpc::node_problems::NodeProblemType;
+use problem::{Code, Problem};
+use rpc::node_problems::NodeCheck;
 use rpc::pb;
 use tokio::time::Instant;
 
@@ -288,9 +289,9 @@ fn route_kind(interface: Option<&str>, prefix: &str) -> RouteKind {
 
 /// Raises or clears both problems. Each describes its first finding, and names all peers that share it.
 async fn publish(checker: &NetworkHealthChecker<'_>, findings: &[(ConfirmedFailure, String)], mtu: u32) {
-    for kind in [NodeProblemType::PodNetwork, NodeProblemType::MTU] {
+    for kind in [NodeCheck::PodNetwork, NodeCheck::Mtu] {
         let is_of_kind = |finding: &ConfirmedFailure| {
-            (finding.symptom == ProbeFailure::LargePacketsLost) == (kind == NodeProblemType::MTU)
+            (finding.symptom == ProbeFailure::LargePacketsLost) == (kind == NodeCheck::Mtu)
         };
         let Some(first) = findings.iter().map(|(finding, _)| *finding).filter(is_of_kind).min() else {
             checker.clear(kind);
@@ -303,19 +304,18 @@ async fn publish(checker: &NetworkHealthChecker<'_>, findings: &[(ConfirmedFailu
             _ => checker.network.family(),
         };
         let firewall = firewall::detect(filtered).await;
-        let (reason, message) = describe(first, &names, checker.network, mtu, firewall.as_ref());
-        checker.raise(kind, reason, &message);
+        checker.raise(kind, describe(first, &names, checker.network, mtu, firewall.as_ref()));
     }
 }
 
-/// Returns the reason and the message for a finding about these peers.
+/// Returns the problem for a finding about these peers.
 fn describe(
     ConfirmedFailure { symptom, evidence }: ConfirmedFailure,
     names: &[&str],
     config: &NodeNetworkConfig,
     mtu: u32,
     firewall: Option<&HostFirewall>,
-) -> (&'static str, String) {
+) -> Problem {
     let peers = format!("{} {}", if names.len() == 1 { "node" } else { "nodes" }, names.join(", "));
     let pods = config.pods;
     let forward = allow_forwarding_advice(config, firewall);
@@ -323,36 +323,45 @@ fn describe(
         true => format!("the responses of {peers} do not arrive at the reporting node"),
         false => format!("its packets do not arrive at {peers}"),
     };
-    let (reason, cause) = match (symptom, evidence.route) {
+    let blocked = |code: Code, cause: &str, remedy: &str| {
+        Problem::new(code, format!("its pods cannot reach the pods of {peers}: {cause}"), remedy)
+    };
+
+    match (symptom, evidence.route) {
         (ProbeFailure::LargePacketsLost, _) => {
             let link_mtu = match evidence.route {
                 RouteKind::Tunnel(underlay) => mtu + config.mode.overhead(underlay),
                 _ => mtu,
             };
             let message = format!(
-                "packets of the pods' MTU ({mtu} bytes) are lost between its pods and those of {peers} while small ones pass, \
-                 so large transfers hang: give every interface and switch between the machines an MTU of at least {link_mtu}, \
-                 or lower the MTU of all nodes' interfaces to that of the path (see docs/networking.md)"
+                "packets of the pods' MTU ({mtu} bytes) are lost between its pods and those of {peers} while small \
+                 ones pass, so large transfers hang"
             );
-            return ("MTUBlackHole", message);
+            let remedy = format!(
+                "Give every interface and switch between the machines an MTU of at least {link_mtu}, or lower the MTU \
+                 of all nodes' interfaces to that of the path (see docs/networking.md)"
+            );
+            Problem::new(Code::MTUBlackHole, message, remedy)
         }
         _ if evidence.own_forwarding_fails => {
-            ("ForwardingBlocked", format!("its own firewall does not forward the pod range {pods}; {forward}"))
+            let cause = format!("its own firewall does not forward the pod range {pods}");
+            blocked(Code::ForwardingBlocked, &cause, &format!("On the reporting node, {forward}"))
         }
-        _ if evidence.peer_forwarding_fails => (
-            "PeerForwardingBlocked",
-            format!("the firewall of {peers} does not forward the pod range {pods}; allow that on {peers}"),
-        ),
+        _ if evidence.peer_forwarding_fails => {
+            let cause = format!("the firewall of {peers} does not forward the pod range {pods}");
+            blocked(Code::ForwardingBlocked, &cause, &format!("Allow that on {peers}; `hactl doctor` there shows how"))
+        }
         (_, RouteKind::Missing) => {
-            ("RouteMissing", "it has no route to them; its PodNetworkIncomplete Events say why".to_owned())
+            let remedy = "Find the cause with `kubectl get events -A --field-selector reason=PodNetworkIncomplete`";
+            blocked(Code::RouteMissing, "it has no route to them", remedy)
         }
         (ProbeFailure::TcpLost | ProbeFailure::UdpLost, _) => {
             let protocol = if symptom == ProbeFailure::TcpLost { "TCP" } else { "UDP" };
-            let cause = format!(
-                "{protocol} is dropped while other traffic passes. Both nodes and the network between them must forward the \
-                 pod range {pods}; on the reporting node, {forward}"
+            let remedy = format!(
+                "Let both nodes and the network between them forward the pod range {pods}; on the reporting node, \
+                 {forward}"
             );
-            ("ProtocolBlocked", cause)
+            blocked(Code::ForwardingBlocked, &format!("{protocol} is dropped while other traffic passes"), &remedy)
         }
         (ProbeFailure::NoResponse, RouteKind::Tunnel(_)) => {
             let (tunnel, port) = if config.mode == PodNetworkMode::WireGuard {
@@ -366,24 +375,24 @@ fn describe(
                 (true, None) => "the reporting node".to_owned(),
                 (false, _) => peers.clone(),
             };
-            let cause = format!(
-                "{lost} through the {tunnel} tunnel. Open UDP port {port} for incoming packets on {receiver}. If it is \
-                 open, check the sender's outgoing rules, the network's firewall, and that both nodes forward the pod range {pods}"
+            let remedy = format!(
+                "Open UDP port {port} for incoming packets on {receiver}. If it is open, check the sender's outgoing \
+                 rules, the network's firewall, and that both nodes forward the pod range {pods}"
             );
-            ("TunnelBlocked", cause)
+            blocked(Code::TunnelBlocked, &format!("{lost} through the {tunnel} tunnel"), &remedy)
         }
         (ProbeFailure::NoResponse, RouteKind::Direct) => {
-            let cause = format!(
-                "{lost}. Both nodes must forward the pod range {pods} (on the reporting node, {forward}). If the network between them \
-                 drops or does not route these addresses, as clouds do, use the setting pod-network: vxlan"
+            let remedy = format!(
+                "Let both nodes forward the pod range {pods} (on the reporting node, {forward}). If the network \
+                 between them drops or does not route these addresses, as clouds do, use the setting pod-network: vxlan"
             );
-            ("RouteBlocked", cause)
+            blocked(Code::RouteBlocked, &lost, &remedy)
         }
         (ProbeFailure::NoResponse, RouteKind::SameMachine) => {
-            ("ForwardingBlocked", format!("their machine's firewall does not forward the pod range {pods}; {forward}"))
+            let cause = format!("their machine's firewall does not forward the pod range {pods}");
+            blocked(Code::ForwardingBlocked, &cause, &format!("On that machine, {forward}"))
         }
-    };
-    (reason, format!("its pods cannot reach the pods of {peers}: {cause}"))
+    }
 }
 
 #[cfg(test)]
@@ -449,33 +458,34 @@ mod tests {
     #[test]
     fn the_message_names_the_cause() {
         let config = crate::bench::test_network_config();
-        for (symptom, evidence, reason, text) in [
-            (ProbeFailure::NoResponse, TUNNEL, "TunnelBlocked", "8472 for incoming packets on nodes a, b."),
+        for (symptom, evidence, code, text) in [
+            (ProbeFailure::NoResponse, TUNNEL, Code::TunnelBlocked, "8472 for incoming packets on nodes a, b."),
             (
                 ProbeFailure::NoResponse,
                 PeerUnreachableDiagnostics { requests_arrive: true, ..TUNNEL },
-                "TunnelBlocked",
+                Code::TunnelBlocked,
                 "ufw allow 8472/udp",
             ),
             (
                 ProbeFailure::NoResponse,
                 PeerUnreachableDiagnostics { route: RouteKind::Direct, ..TUNNEL },
-                "RouteBlocked",
+                Code::RouteBlocked,
                 "pod-network: vxlan",
             ),
             (
                 ProbeFailure::NoResponse,
                 PeerUnreachableDiagnostics { own_forwarding_fails: true, ..TUNNEL },
-                "ForwardingBlocked",
+                Code::ForwardingBlocked,
                 "ufw route",
             ),
-            (ProbeFailure::TcpLost, TUNNEL, "ProtocolBlocked", "TCP is dropped"),
-            (ProbeFailure::LargePacketsLost, TUNNEL, "MTUBlackHole", "an MTU of at least 1500"),
+            (ProbeFailure::TcpLost, TUNNEL, Code::ForwardingBlocked, "TCP is dropped"),
+            (ProbeFailure::LargePacketsLost, TUNNEL, Code::MTUBlackHole, "an MTU of at least 1500"),
         ] {
             let found =
                 describe(ConfirmedFailure { symptom, evidence }, &["a", "b"], &config, 1450, Some(&HostFirewall::Ufw));
-            assert!(found.0 == reason && found.1.contains(text) && found.1.contains("nodes a, b"), "{found:?}");
-            assert_eq!(found.1.contains("ufw allow 8472/udp"), evidence.requests_arrive, "{found:?}");
+            assert_eq!(found.code, code);
+            assert!(found.to_string().contains(text) && found.message.contains("nodes a, b"), "{found:?}");
+            assert_eq!(found.remedy.contains("ufw allow 8472/udp"), evidence.requests_arrive, "{found:?}");
         }
     }
 

@@ -179,7 +179,7 @@ impl Supervisor {
         }
 
         let view = view.borrow().clone();
-        for pb::Problem { about, reason, message } in report.problems {
+        for pb::ProxyWarning { about, reason, message } in report.problems {
             let is_expected = !about.is_empty() || protocol::NODE_REASONS.contains(&reason.as_str());
             if is_expected && responses::is_current(&view, &about) {
                 let message =

@@ -15,6 +15,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use ipnet::IpNet;
 use objects::ip::{IpFamily, PerFamily};
+use problem::Problem;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags};
 use rtnetlink::packet_route::link::{InfoBridgePort, InfoPortData, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
@@ -268,7 +269,7 @@ pub struct PodRouteReconciler {
     /// This machine's public WireGuard key; empty until the interface is configured.
     pub wireguard_key: String,
     /// The result of [`mesh::overlap`] at the last `reconcile`.
-    pub overlap: Option<String>,
+    pub overlap: Option<Problem>,
 }
 
 impl PodRouteReconciler {

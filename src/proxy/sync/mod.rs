@@ -16,8 +16,9 @@ use std::time::Duration;
 use base::health::{Progress, Stall};
 use base::task::blocking;
 use objects::ip::IpFamily;
+use problem::{Code, Problem};
 use rpc::link::{LocalPods, PodNetworkError, PolicyAck, ProxyLink};
-use rpc::node_problems::{NodeProblemType, watch_loop};
+use rpc::node_problems::{NodeCheck, watch_loop};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
 
@@ -235,7 +236,9 @@ impl NftablesSyncer {
 
         let seconds = DELAY_LIMIT.as_secs();
         let message = format!("an update of the rules for Services and NetworkPolicies takes more than {seconds} s");
-        let stall = Stall { limit: DELAY_LIMIT, kind: NodeProblemType::Loop, reason: "RulesDelayed", message };
+        let remedy = "Reduce the load on the machine's CPUs, and check that `nft list tables` responds there";
+        let problem = Problem::new(Code::RulesDelayed, message, remedy);
+        let stall = Stall { limit: DELAY_LIMIT, kind: NodeCheck::Loop, problem };
         problems.watch(name, &syncs, stall);
         syncs
     }

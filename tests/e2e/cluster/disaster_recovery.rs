@@ -2,11 +2,13 @@
 //! surviving master.
 
 use lab::Role;
+use problem::{Code, Subject};
 use serde_json::{Value, json};
 
 use crate::cluster::failures::{containers, deploy_web, wait_for_node_ready_status};
 use crate::fixtures::machine::{TestMachine, new_lab};
 use crate::fixtures::pods::{IDLE, KubectlRunner, pod};
+use crate::support::status::Status;
 use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{LocalTestCluster, eventually, kubectl_default, run, text};
 
@@ -158,11 +160,11 @@ fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_an
     };
     block(&c, "-A");
     eventually("the status shows the healthy majority", || {
-        let output = c.hactl(&["cluster", "status"]);
+        let output = c.hactl(&["cluster", "status", "-o", "json"]);
         let said = text(&output.stdout);
         assert!(!said.contains("cluster recover"), "{said}");
-        let is_named = said.contains("master c runs: it answers on its API port but not on its peer port");
-        if output.status.success() && is_named { Ok(()) } else { Err(said) }
+        Status::parse(&said)?.find(Code::MasterPortClosed, &Subject::master("c"), &["open TCP port 6444"])?;
+        if output.status.success() { Ok(()) } else { Err(said) }
     });
     c.kill_hactl();
     let refused = c.hactl(&["cluster", "recover", "--from-this-member", "--yes"]);

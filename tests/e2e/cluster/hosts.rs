@@ -7,7 +7,9 @@ use std::process::Command;
 use std::sync::Arc;
 
 use lab::{Backend, Lab, Machine, Role, Spec};
+use problem::{Code, Subject};
 
+use crate::support::status::Status;
 use crate::support::{HACTL, eventually, kubectl_default};
 
 const OBJECTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/hosts.yaml");
@@ -244,8 +246,8 @@ fn pods_stay_reachable_when_docker_is_upgraded() {
 
     hosts.sh(2, "ip route add 10.0.0.0/8 via 192.0.2.254; docker network create --subnet 10.96.200.0/24 other");
     eventually("the overlap is reported", || {
-        let status = hosts.try_sh(1, "hactl cluster status")?;
-        if status.contains("10.96.200.0/24 on the interface br-") { Ok(()) } else { Err(status) }
+        let status = Status::parse(&hosts.try_sh(1, "hactl cluster status -o json")?)?;
+        status.find(Code::NetworkOverlap, &Subject::node("m2"), &["10.96.200.0/24 on the interface br-"])
     });
     hosts.sh(2, "docker network rm other");
     hosts.await_healthy_status();

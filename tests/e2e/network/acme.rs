@@ -6,10 +6,12 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::Arc;
 
+use problem::{Code, Subject};
 use serde_json::{Value, json};
 
 use super::lab::NetworkTestLab;
 use crate::fixtures::pods::READY;
+use crate::support::status::Status;
 use crate::support::{HACTL, WAIT_TIMEOUT, eventually};
 
 const ROUTER: &str = "192.0.2.1";
@@ -256,10 +258,17 @@ fn the_status_names_an_expired_certificate(fixture: &Fixture) {
     fixture.apply_ingress("default", "old", &["old"]);
 
     fixture.lab.kubectl.wait_for_output("events --for ingress/old", "hactl did not write its certificate");
-    // The Event comes from the leader, but the status may come from a master whose feed lags.
-    let notices = eventually("a notice", || {
-        let notices = fixture.status()["notices"].to_string();
-        if notices.contains("have expired (Secret default/old") { Ok(notices) } else { Err(notices) }
+    // The Event comes from the leader, but the status may come from a master that lags.
+    let status = eventually("the status names the Ingress and its Secret", || -> Result<Status, String> {
+        let status = Status::parse(&fixture.status().to_string())?;
+        status.find(
+            Code::CertificateExpired,
+            &Subject::object("Ingress", "default", "old"),
+            &["Secret default/old"],
+        )?;
+        Ok(status)
     });
-    assert!(!notices.contains("default/gate"), "{notices}");
+    for problem in status.with_code(Code::CertificateExpired).chain(status.with_code(Code::CertificateExpiring)) {
+        assert!(!problem.message.contains("default/gate"), "{problem}");
+    }
 }

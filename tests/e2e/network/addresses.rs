@@ -1,7 +1,10 @@
 //! Machines whose address changes, and machines that are cloned.
 
+use problem::{Code, Subject};
+
 use super::lab::NetworkTestLab;
 use crate::fixtures::pods::READY;
+use crate::support::status::Status;
 use crate::support::{HACTL, eventually};
 
 const NODE_IP: &str = "{.status.addresses[?(@.type=='InternalIP')].address}";
@@ -37,11 +40,16 @@ fn cluster(lab: &NetworkTestLab, machine: &str, arguments: &str) -> String {
     lab.sh(machine, &format!("{HACTL} cluster {arguments} --data-dir {}/{machine}/data 2>&1 || true", lab.dir))
 }
 
-fn await_status(lab: &NetworkTestLab, machine: &str, expected: &str) {
-    eventually(&format!("the status says {expected:?}"), || {
+fn await_healthy(lab: &NetworkTestLab, machine: &str) {
+    eventually("nothing is wrong", || {
         let status = cluster(lab, machine, "status");
-        if status.contains(expected) { Ok(()) } else { Err(status) }
+        if status.contains("Nothing is wrong") { Ok(()) } else { Err(status) }
     });
+}
+
+fn await_problem(lab: &NetworkTestLab, code: Code, subject: &Subject, fact: &str) {
+    let script = format!("{HACTL} cluster status -o json --data-dir {}/m1/data || true", lab.dir);
+    eventually("m1 reports the problem", || Status::parse(&lab.sh("m1", &script))?.find(code, subject, &[fact]));
 }
 
 /// Waits until kubectl, which verifies the certificate, reaches the API with the kubeconfig of a master.
@@ -80,7 +88,7 @@ fn machines_follow_their_addresses_and_a_clone_is_rejected() {
     assert!(warning.contains("tls-san: ['api.example', '203.0.113.9', 'other.example']"), "{warning}");
     assert!(!write_kubeconfig("api.example").contains("warning"));
     let command = "set-address --master 192.0.2.22:6443";
-    await_status(lab, "m1", command);
+    await_problem(lab, Code::MasterAddressChanged, &Subject::cluster(), command);
     for node in ["w1", "w2"] {
         cluster(lab, node, command);
     }
@@ -95,7 +103,12 @@ fn machines_follow_their_addresses_and_a_clone_is_rejected() {
     let copy = format!("cd {}; rm -rf w2/data; cp -a w1/data w2/; sed -i s,/w1/,/w2/, w2/data/hactl.json", lab.dir);
     eventually("the data directory is copied", || lab.on("w2").sh(&copy));
     lab.start_hactl("w2");
-    await_status(lab, "m1", "second machine (192.0.2.6) that claims to be node w1 (192.0.2.55)");
+    await_problem(
+        lab,
+        Code::DuplicateNode,
+        &Subject::node("w1"),
+        "second machine (192.0.2.6) that claims to be node w1 (192.0.2.55)",
+    );
     lab.kubectl.wait_for_output("get events --field-selector reason=DuplicateNode", "192.0.2.6");
     lab.kill_hactl("w1");
     lab.start_hactl("w1");
@@ -111,7 +124,7 @@ fn machines_follow_their_addresses_and_a_clone_is_rejected() {
 fn one_master_of_three_follows_its_address() {
     let lab = &NetworkTestLab::up(3, 0, &["--tls-san", "api.example"]);
     let endpoints = "{.subsets[*].addresses[*].ip}";
-    await_status(lab, "m1", "Nothing is wrong");
+    await_healthy(lab, "m1");
     await_api(lab, "m3", "--tls-server-name api.example");
 
     // A follower, while it runs.
@@ -119,7 +132,7 @@ fn one_master_of_three_follows_its_address() {
     renumber(lab, "m3", "192.0.2.44");
     await_api(lab, "m3", "");
     lab.kubectl.wait_for("endpoints/kubernetes", endpoints, "192.0.2.2 192.0.2.3 192.0.2.44");
-    await_status(lab, "m3", "Nothing is wrong");
+    await_healthy(lab, "m3");
 
     // The leader comes back with another interface, which is not followed. The status names the command.
     lab.kill_hactl("m1");
@@ -127,8 +140,8 @@ fn one_master_of_three_follows_its_address() {
     lab.sh("m1", "ip address add 192.0.2.22/24 dev eth1");
     lab.start_hactl("m1");
     let command = "set-address --advertise 192.0.2.22";
-    await_status(lab, "m1", command);
+    await_problem(lab, Code::AddressUnusable, &Subject::master("m1"), command);
     cluster(lab, "m1", command);
     lab.kubectl.wait_for("endpoints/kubernetes", endpoints, "192.0.2.22 192.0.2.3 192.0.2.44");
-    await_status(lab, "m1", "Nothing is wrong");
+    await_healthy(lab, "m1");
 }

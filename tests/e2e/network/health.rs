@@ -2,7 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use problem::{Code, Subject};
+
 use super::lab::NetworkTestLab;
+use crate::support::status::Status;
 use crate::support::{HACTL, eventually, eventually_promptly};
 
 /// Prints the reasons of the problem conditions that are True, and of Ready.
@@ -10,20 +13,19 @@ const TRUE_CONDITIONS: &str = "{.status.conditions[?(@.status=='True')].reason}"
 /// The documented detection time.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn status(lab: &NetworkTestLab) -> String {
-    lab.sh("m1", &format!("{HACTL} cluster status --data-dir {}/m1/data || true", lab.dir))
+fn status(lab: &NetworkTestLab, flags: &str) -> String {
+    lab.sh("m1", &format!("{HACTL} cluster status {flags} --data-dir {}/m1/data || true", lab.dir))
 }
 
-/// Waits until each of the lines, given by its beginning and another part, has appeared in the status.
-fn wait_for_status_lines(lab: &NetworkTestLab, lines: &[(&str, &str)]) {
+/// Waits until each problem, given by its code, its node and two facts, has appeared in the status.
+fn wait_for_problems(lab: &NetworkTestLab, problems: &[(Code, &str, [&str; 2])]) {
     let started = Instant::now();
-    for (beginning, part) in lines {
-        eventually_promptly(&format!("the status has {beginning:?} with {part:?}"), || {
-            let text = status(lab);
-            if text.lines().any(|line| line.starts_with(beginning) && line.contains(part)) { Ok(()) } else { Err(text) }
+    for (code, node, facts) in problems {
+        eventually_promptly("the status names the cause", || {
+            Status::parse(&status(lab, "-o json"))?.find(*code, &Subject::node(node), facts)
         });
     }
-    println!("named after {:.1?}:\n{}", started.elapsed(), status(lab));
+    println!("named after {:.1?}:\n{}", started.elapsed(), status(lab, ""));
     assert!(started.elapsed() < DETECTION_TIMEOUT);
 }
 
@@ -63,13 +65,13 @@ fn nodes_report_a_broken_data_path_and_its_repair() {
             }
         }\nEOF";
     lab.sh("w2", drop_dns);
-    wait_for_status_lines(
+    wait_for_problems(
         lab,
         &[
-            ("- node w1: its pods cannot reach the pods of node w3", "not arrive at node w3 through the VXLAN tunnel"),
-            ("- node w3: its pods cannot reach the pods of node w1", "Open UDP port 8472"),
-            ("- node w2: packets of the pods' MTU (1450 bytes) are lost", "node w1"),
-            ("- node w2: pods get no response from the cluster's DNS", "must accept input from the pod range"),
+            (Code::TunnelBlocked, "w1", ["the pods of node w3", "not arrive at node w3 through the VXLAN tunnel"]),
+            (Code::TunnelBlocked, "w3", ["the pods of node w1", "Open UDP port 8472"]),
+            (Code::MTUBlackHole, "w2", ["1450 bytes", "node w1"]),
+            (Code::DNSUnreachable, "w2", ["the cluster's DNS", "must accept input from the pod range"]),
         ],
     );
     lab.kubectl.wait_for("node/w2", TRUE_CONDITIONS, "MTUBlackHole DNSUnreachable KubeletReady");
@@ -80,7 +82,7 @@ fn nodes_report_a_broken_data_path_and_its_repair() {
     lab.sh("router", "nft delete table bridge faults; nft delete table ip faults");
     lab.sh("w2", "nft delete table ip faults");
     eventually("nothing is wrong", || {
-        let text = status(lab);
+        let text = status(lab, "");
         if text.contains("Nothing is wrong") { Ok(()) } else { Err(text) }
     });
     lab.kubectl.wait_for("node/w2", "{.status.conditions[?(@.type=='DNSProblem')].status}", "False");

@@ -72,7 +72,7 @@ pub fn protects_or_closes_and_explains(Fixture { lab, .. }: &Fixture) {
         let output = lab.kubectl.run("get --raw /hactl/v1/applications", &[]);
         let document: serde_json::Value = serde_json::from_str(&output).expect("JSON");
         let has_errors = document["traffic"]["errors"].as_f64() > Some(0.0);
-        if has_errors && output.contains("MissingPort") { Ok(()) } else { Err(output) }
+        if has_errors && output.contains("MissingService") { Ok(()) } else { Err(output) }
     });
     lab.kubectl.run("delete ingress admin", &[]);
 }

@@ -5,9 +5,11 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use objects::quarantine::{CRASH_LOG, planted};
+use problem::{Code, Subject};
 use serde_json::{Value, json};
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, pod};
+use crate::support::status::Status;
 use crate::support::tools::TestToolsImage;
 use crate::support::{LocalTestCluster, eventually, eventually_promptly, run, text};
 
@@ -34,19 +36,23 @@ fn objects_that_abort_hactl_are_quarantined_and_can_be_deleted() {
             scope.spawn(move || supervise(cluster, name, &stopped));
         }
 
-        quarantine_running_pod(cluster, kubectl, "fatal-to-masters", planted::MASTER_MARKER);
-        quarantine_running_pod(cluster, kubectl, "fatal-to-the-node", planted::NODE_MARKER);
+        let subject = Subject::object("Pod", "default", "fatal-to-masters");
+        quarantine_running_pod(cluster, kubectl, &subject.name, planted::MASTER_MARKER, &subject);
+        quarantine_running_pod(cluster, kubectl, "fatal-to-the-node", planted::NODE_MARKER, &Subject::node(NODE));
     });
 
     assert!(is_running(&bystander));
     assert_eq!(kubectl.get("pod/bystander", "{.status.containerStatuses[0].restartCount}"), "0");
-    eventually("nothing is quarantined", || match status(cluster) {
-        status if status.contains("quarantined") => Err(status),
-        _ => Ok(()),
-    });
+    eventually("nothing is quarantined", || status(cluster)?.check_absent(Code::ObjectQuarantined));
 }
 
-fn quarantine_running_pod(cluster: &LocalTestCluster, kubectl: &KubectlRunner, name: &str, marker: &str) {
+fn quarantine_running_pod(
+    cluster: &LocalTestCluster,
+    kubectl: &KubectlRunner,
+    name: &str,
+    marker: &str,
+    subject: &Subject,
+) {
     let container = start_pod(kubectl, name);
     let marked_at = Instant::now();
     // The master may abort before it responds.
@@ -57,10 +63,7 @@ fn quarantine_running_pod(cluster: &LocalTestCluster, kubectl: &KubectlRunner, n
             // A Table is built from the parsed pods.
             kubectl.try_run("get pods --request-timeout=5s --context", &[master])?;
         }
-        match status(cluster) {
-            status if status.contains(&format!("pods/default/{name}")) => Ok(()),
-            status => Err(status),
-        }
+        status(cluster)?.find(Code::ObjectQuarantined, subject, &[&format!("pods/default/{name}")])
     });
     assert!(marked_at.elapsed() < RECOVERY_LIMIT, "{name}: recovered after {:?}", marked_at.elapsed());
     let crashes = crash_logs(cluster);
@@ -96,8 +99,9 @@ fn is_running(container: &str) -> bool {
     !run("docker", &["ps", "--quiet", "--filter", &format!("id={container}")]).trim().is_empty()
 }
 
-fn status(cluster: &LocalTestCluster) -> String {
-    text(&cluster.hactl(&["cluster", "status"]).stdout)
+fn status(cluster: &LocalTestCluster) -> Result<Status, String> {
+    let output = cluster.hactl(&["cluster", "status", "-o", "json"]);
+    Status::parse(&[text(&output.stdout), text(&output.stderr)].concat())
 }
 
 fn crash_logs(cluster: &LocalTestCluster) -> Vec<Option<String>> {

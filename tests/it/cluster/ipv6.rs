@@ -3,9 +3,11 @@
 use std::net::{Ipv6Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
 
+use problem::Code;
 use serde_json::Value;
 use tokio::net::TcpSocket;
 
+use crate::support::status::Status;
 use crate::support::{HACTL, eventually, text};
 
 const PODS: &str = "--cluster-cidr=198.18.0.0/16,2001:db8:1::/56";
@@ -89,9 +91,11 @@ impl Master {
     /// Waits for this many reachable `voters`, of which `outdated` run without the cluster's IPv6 ranges.
     fn wait_for_masters(&self, voters: usize, outdated: usize) {
         self.wait_for(&format!("{voters} voters, {outdated} outdated"), &["cluster", "status"], |status| {
+            let report = Status::parse(&status.to_string()).expect("a status");
+            let misconfigured = report.with_code(Code::MasterMisconfigured);
             let members = status["members"].as_array().into_iter().flatten();
             members.filter(|member| member["voter"] == true && member["reachable"] == true).count() == voters
-                && status["problems"].to_string().matches("without the cluster's IPv6 ranges").count() == outdated
+                && misconfigured.filter(|problem| problem.message.contains("IPv6 ranges")).count() == outdated
         });
     }
 }

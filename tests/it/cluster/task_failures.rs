@@ -1,9 +1,11 @@
 //! A task that panics or returns early shows in `hactl cluster status`, under each policy. The failures are planted in
 //! debug builds; see [`base::task::planted`].
 
-use anyhow::{Result, ensure};
+use anyhow::{Error, Result, ensure};
 use lab::{Backend, Lab, ProcessSignal, Topology};
+use problem::{Code, Subject};
 
+use crate::support::status::Status;
 use crate::support::{eventually, text};
 
 const ESSENTIAL: &str = "api-port";
@@ -17,7 +19,7 @@ fn the_status_names_a_failed_task_under_each_policy() -> Result<()> {
     lab.start(&Topology::separate(1, 0))?;
     let master = lab.machine("master-1")?;
     let mut status = master.command(master.program())?;
-    status.args(["cluster", "status"]).env("KUBECONFIG", lab.kubeconfig());
+    status.args(["cluster", "status", "-o", "json"]).env("KUBECONFIG", lab.kubeconfig());
 
     for (end, cause) in [("panic", "panicked"), ("return", "returned unexpectedly")] {
         master.signal(ProcessSignal::Terminate)?;
@@ -34,15 +36,18 @@ fn the_status_names_a_failed_task_under_each_policy() -> Result<()> {
             let shown = text(&output.stdout) + &text(&output.stderr);
             ensure!(output.status.success(), "the master does not serve: {shown}");
 
+            let report = Status::parse(&shown).map_err(Error::msg)?;
+            let find =
+                |fact: &str| report.find(Code::TaskFailed, &Subject::master("master-1"), &[fact]).map_err(Error::msg);
             let restart = format!("hactl restarted because the master stopped: the task {ESSENTIAL} {cause}");
-            ensure!(shown.contains(&restart), "{shown}");
+            find(&restart)?;
             for task in RESTARTING {
-                ensure!(shown.contains(&format!("the task {task} {cause}")), "{shown}");
+                find(&format!("the task {task} {cause}"))?;
             }
 
             // A task that runs once may return.
             let has_failed = end == "panic";
-            ensure!(shown.contains(ONCE) == has_failed, "{shown}");
+            ensure!(find(ONCE).is_ok() == has_failed, "{shown}");
             Ok(())
         });
     }

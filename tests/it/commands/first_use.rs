@@ -108,6 +108,9 @@ async fn without_a_quorum_every_error_names_the_cause_and_the_next_step() {
     });
     assert_eq!(shown.status.code(), Some(1), "{shown:?}");
     let reported = text(&shown.stdout);
+    for heading in ["[Outage] QuorumLost: cluster", "    [Degraded] MasterUnreachable: master master-1"] {
+        assert!(reported.lines().any(|line| line.starts_with(heading)), "{heading}: {reported}");
+    }
     assert!(reported.contains("1 of 3 masters responds: without a majority"), "{reported}");
     assert!(reported.contains("docs/backup-and-recovery.md"), "{reported}");
     let peer = format!("127.0.0.1:{}", local.plan()["masters"][0]["peer"]);

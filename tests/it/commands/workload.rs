@@ -278,7 +278,7 @@ fn a_deployment_is_created_updated_and_rolled_back_without_kubectl() {
         let pods = ok("get pods -l app=web -o name");
         let output = local.hactl(&["describe", pods.lines().next().ok_or("there is no pod")?]);
         let page = text(&output.stdout);
-        let is_explained = page.contains("\nWaits:\n") && page.contains("of deployment.apps/web");
+        let is_explained = page.contains("\nProblems:\n") && page.contains("of deployment.apps/web");
         if output.status.success() && is_explained { Ok(()) } else { Err(page + &text(&output.stderr)) }
     });
     assert_eq!(ok("top pods"), "", "nothing runs");

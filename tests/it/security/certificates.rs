@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::{StreamExt, TryStreamExt};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams, WatchEvent, WatchParams};
+use problem::{Code, Subject};
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
 use rpc::pki::{NodeSubject, PeerSubject, PkiDir, kubeconfig, signing_request_for_key, unix_now};
@@ -326,8 +327,10 @@ async fn expired_cas_sign_until_they_are_rotated() {
     for master in local.masters() {
         local.serves(&master).await;
     }
-    let status = local.ok(&["cluster", "status"]);
-    assert!(status.contains("has expired CAs") && status.contains("rotate-issuers"), "{status}");
+    local
+        .cluster_status()
+        .find(Code::CaRotationDue, &Subject::cluster(), &["expired", "rotate-issuers"])
+        .expect("reported");
     local.ok(&["get", "configmaps"]);
     let others = |wanted: bool| {
         let output = local.try_kubectl(&crate::support::kubectl_default(), &["get", "configmaps"]);
@@ -337,8 +340,7 @@ async fn expired_cas_sign_until_they_are_rotated() {
     rotate(&local, &[]);
     rotate(&local, &["--finish"]);
     others(true);
-    let status = local.ok(&["cluster", "status"]);
-    assert!(!status.contains("issuers"), "{status}");
+    local.cluster_status().check_absent(Code::CaRotationDue).expect("the CAs are new");
 }
 
 /// Opens an HTTP/2 connection. The returned task ends when the server closes it.

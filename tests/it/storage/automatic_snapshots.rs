@@ -5,6 +5,8 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use problem::{Code, Subject};
+
 use crate::support::{LocalTestCluster, eventually, install_packages, reserve_port, text};
 
 fn names(dir: &Path) -> Vec<String> {
@@ -83,8 +85,8 @@ fn a_hung_destination_is_reported_and_does_not_prevent_a_manual_snapshot() {
     let local = LocalTestCluster::up_with_environment(LocalTestCluster::fresh(), 1, 0, &settings, environment);
 
     eventually("the status says so", || {
-        let status = local.ok(&["cluster", "status", "-o", "json"]);
-        if status.contains("s3://backups/hung: it does not respond") { Ok(()) } else { Err(status) }
+        let facts = ["s3://backups/hung: it does not respond"];
+        local.cluster_status().find(Code::SnapshotsFailing, &Subject::master("master-1"), &facts)
     });
     local.ok(&["cluster", "snapshot", "save", &local.dir().join("manual.snapshot").display().to_string()]);
 }
@@ -98,12 +100,8 @@ fn a_failed_automatic_snapshot_is_shown_in_the_status() {
     let directory_name = directory.to_str().expect("a path");
     let local = LocalTestCluster::up_with(1, 0, &["--snapshot-interval", "1s", "--snapshot-dir", directory_name]);
     eventually("the status says so", || {
-        let status = local.ok(&["cluster", "status"]);
-        if status.contains("cannot save automatic snapshots to") && status.contains(directory_name) {
-            Ok(())
-        } else {
-            Err(status)
-        }
+        let facts = ["cannot save", directory_name];
+        local.cluster_status().find(Code::SnapshotsFailing, &Subject::master("master-1"), &facts)
     });
     std::fs::remove_file(&directory).expect("remove");
     eventually("it goes on by itself", || {

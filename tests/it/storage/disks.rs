@@ -8,6 +8,7 @@ use kube::api::{Api, PostParams};
 use lab::{Disk, Fault, Topology};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use problem::{Code, Subject};
 
 use crate::cluster::replication::{config_map, list_all_objects};
 use crate::support::{LocalTestCluster, eventually, eventually_async};
@@ -76,10 +77,7 @@ async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space()
     create(&local, "master-2", "before", "1").await.expect("create");
 
     small.inject(NEARLY_FULL).expect("injected");
-    eventually("it says so", || {
-        let status = local.ok(&["cluster", "status"]);
-        if status.contains("master master-1 has a full disk") { Ok(()) } else { Err(status) }
-    });
+    eventually("it says so", || local.cluster_status().find(Code::DiskFull, &Subject::master("master-1"), &[]));
     eventually("another one leads", || match local.leader() {
         leader if leader == "master-1" => Err("master-1 leads"),
         _ => Ok(()),
@@ -102,15 +100,7 @@ async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space()
 
     small.heal(FULL).expect("healed");
     local.serves("master-1").await;
-    eventually("nothing is wrong with it", || {
-        let member = member(&local, "master-1");
-        let problems = member["problems"].as_array().expect("problems");
-        if problems.iter().any(|problem| problem.to_string().contains("full disk")) {
-            Err(member.to_string())
-        } else {
-            Ok(())
-        }
-    });
+    eventually("its disk is no longer reported", || local.cluster_status().check_absent(Code::DiskFull));
     create(&local, "master-1", "afterwards", "1").await.expect("create");
     let expected = list_all_objects(&local.client("master-2").await).await;
     assert_eq!(list_all_objects(&local.client("master-1").await).await, expected);
@@ -120,10 +110,7 @@ async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space()
     local.ok(&["local", "kill", "master-1"]);
     small.inject(FULL).expect("injected");
     local.ok(&["local", "start", "master-1"]);
-    eventually("it says so again", || {
-        let status = local.ok(&["cluster", "status"]);
-        if status.contains("master master-1 has a full disk") { Ok(()) } else { Err(status) }
-    });
+    eventually("it says so again", || local.cluster_status().find(Code::DiskFull, &Subject::master("master-1"), &[]));
     small.heal(FULL).expect("healed");
     local.serves("master-1").await;
 }
@@ -136,9 +123,8 @@ async fn writes_survive_one_full_disk_and_are_rejected_while_a_majority_is_full(
     local.ok(&["cluster", "transfer-leadership", "master-1"]);
     let says = |name: &str, wanted: bool| {
         eventually(&format!("the status says that {name} is full: {wanted}"), || {
-            let status = local.ok(&["cluster", "status"]);
-            let reported = status.contains(&format!("master {name} has a full disk"));
-            if reported == wanted { Ok(()) } else { Err(status) }
+            let found = local.cluster_status().find(Code::DiskFull, &Subject::master(name), &[]);
+            if found.is_ok() == wanted { Ok(()) } else { Err(format!("{found:?}")) }
         });
     };
     let term = member(&local, "master-1")["term"].as_u64();
@@ -247,17 +233,17 @@ async fn a_disk_that_fills_up_in_the_middle_of_a_write_loses_nothing_acknowledge
 }
 
 /// Starts three masters whose syncs the lab can delay and record.
-fn up_with_shim(further: &[&str]) -> LocalTestCluster {
+fn up_with_shim() -> LocalTestCluster {
     let mut topology = Topology::separate(3, 0);
     for machine in &mut topology.machines {
         machine.shim = true;
     }
-    LocalTestCluster::up_on(LocalTestCluster::fresh(), topology, further)
+    LocalTestCluster::up_on(LocalTestCluster::fresh(), topology, &[])
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_disk_is_reported_and_causes_no_election() {
-    let local = up_with_shim(&["--disk-slow-threshold", "200ms"]);
+    let local = up_with_shim();
     let leader = local.leader();
     let term = member(&local, &leader)["term"].as_u64().expect("a term");
     let slow = |names: &[String]| {
@@ -283,7 +269,8 @@ async fn a_slow_disk_is_reported_and_causes_no_election() {
     for name in local.masters() {
         eventually("it says so", || {
             let member = member(&local, &name);
-            let reported = member["problems"].to_string().contains("has a slow disk");
+            let problems = member["problems"].as_array().expect("problems");
+            let reported = problems.iter().any(|problem| problem["code"] == Code::DiskSlow.as_str());
             let figure = member["disk"]["syncP50Us"].as_u64().unwrap_or_default();
             if reported && figure >= 500_000 { Ok(()) } else { Err(member.to_string()) }
         });
@@ -305,7 +292,7 @@ async fn a_slow_disk_is_reported_and_causes_no_election() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_power_loss_on_all_masters_loses_no_acknowledged_write() {
-    let local = up_with_shim(&[]);
+    let local = up_with_shim();
     let masters = local.masters();
     for name in &masters {
         local.lab.machine(name).expect("a machine").record_syncs().expect("recording");

@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
+use problem::{Code, Subject};
 
 use crate::cluster::replication::{config_map, list_all_objects};
 use crate::support::{HACTL, LocalTestCluster, eventually, text};
@@ -71,7 +72,6 @@ async fn a_flipped_byte_in_the_log_prevents_the_start() {
     let api: Api<ConfigMap> = Api::default_namespaced(local.client("local").await);
     api.create(&PostParams::default(), &config_map("after", "1")).await.expect("two of three accept writes");
     eventually("the status names it", || {
-        let status = local.ok(&["cluster", "status"]);
-        if status.contains(&victim) && status.contains("unreachable") { Ok(()) } else { Err(status) }
+        local.cluster_status().find(Code::MasterUnreachable, &Subject::master(&victim), &[])
     });
 }

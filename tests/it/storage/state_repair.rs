@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use consensus::storage::{DatabaseWriteOp, RaftDatabaseKind, StorageBackend, WriteDurability, rocks::RocksDbBackend};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
+use problem::{Code, Subject};
 use state::{Key, StateLoader, StoreTransactionOp, codec};
 
 use crate::cluster::replication::{config_map, list_all_objects};
@@ -156,9 +157,7 @@ async fn a_master_with_a_diverged_state_is_quarantined_until_it_is_replaced() {
     eventually_async("it finds out", async || {
         write(&local, &healthy, number..number + 1).await;
         number += 1;
-        let status = local.ok(&["cluster", "status"]);
-        let reported = status.contains(&format!("master {victim} is quarantined")) && status.contains(&remedy);
-        if reported { Ok(()) } else { Err(status) }
+        local.cluster_status().find(Code::MasterQuarantined, &Subject::master(&victim), &[remedy.as_str()])
     })
     .await;
     let rejected = get(&local, &victim, "/api/v1/configmaps?resourceVersion=0").await.expect_err("serves nobody");

@@ -9,6 +9,7 @@ use daemon::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig
 use daemon::{config, lock, roles, systemd};
 use master::membership::epoch::{self, PeerProbe, StoppedMember};
 use master::sessions::rollback;
+use problem::{Code, Problem};
 use rpc::pki::{CertificateLifetimes, PeerSubject};
 
 use super::{next_steps, replace};
@@ -138,8 +139,9 @@ impl ClusterRecoverArgs {
         else {
             bail!("the master of {} is running but does not respond; stop it, then run this again", data_dir.display());
         };
-        let is_rolled_back =
-            status.members.len() == 1 && status.problems.iter().any(|line| line.starts_with(rollback::PROBLEM_PREFIX));
+        let problems = rpc::problem::decode(&status.problems);
+        let is_rolled_back = status.members.len() == 1
+            && problems.iter().flat_map(Problem::flatten).any(|problem| problem.code == Code::DatabaseRolledBack);
         if !is_rolled_back && let Some(leader) = admin::leader_name(&status) {
             bail!(
                 "{leader} is the leader, so a majority of the masters is alive and no recovery is needed. Nothing was \

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use daemon::installation::Installation;
-use master::status_json::{failures_tolerated, node_round_trips_us, to_json};
+use master::status_json::{failures_tolerated, node_round_trips_us, to_json, verdict};
 use rpc::pb;
+use rpc::problem::decode;
 
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::output::{colored_table, failure, printable, success, warning};
+use crate::cli::output::{self, colored_table, failure, printable, success, warning};
 
 /// Time to wait for a leader election in progress; a healthy cluster elects a leader sooner.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -31,7 +32,7 @@ pub struct ClusterStatusArgs {
     /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
-    /// Exit with 1 on any problem, not only when there is no leader
+    /// Exit with 1 on any problem, also of an application, and not only when there is no leader
     #[arg(long)]
     strict: bool,
     #[command(flatten)]
@@ -158,40 +159,40 @@ pub fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
     text.push_str(&describe_tolerance(&status.members));
     text.push_str(&round_trips::summary(status));
     text.extend(status.automatic_snapshots.as_ref().map(describe_snapshots));
-    for notice in &status.notices {
-        text.push_str(&format!("Note: {}.\n", printable(notice)));
-    }
-    text.push_str(&verdict(status));
+    text.push_str(&render_problems(status, now));
     text
 }
 
-/// Formats the workloads that lack Ready pods, the leader, and the problems or that there are none.
-pub fn verdict(status: &pb::ClusterStatusResponse) -> String {
+/// Formats the notices, the problems and, as the last line, the verdict. `now` is in Unix seconds.
+pub fn render_problems(status: &pb::ClusterStatusResponse, now: i64) -> String {
     let mut text = String::new();
-    text.extend(status.workloads.as_ref().and_then(describe_workloads));
-    match admin::leader_name(status) {
-        Some(name) => text.push_str(&format!("{name} is the leader.")),
-        None => text.push_str(&failure("There is no leader.")),
+    for notice in decode(&status.notices) {
+        let subject = if notice.subject.name.is_empty() { String::new() } else { format!("{}: ", notice.subject) };
+        text.push_str(&printable(&format!("Note: {subject}{notice} ({}).", notice.code)));
+        text.push('\n');
     }
-    if status.problems.is_empty() {
-        // A notice may say that a workload has lost its redundancy.
-        let scope = if status.notices.is_empty() { "" } else { " with the masters or the nodes" };
-        text.push_str(&format!(" {}\n", success(format!("Nothing is wrong{scope}."))));
-    } else {
-        text.push_str(&format!(" {}\n", failure("Problems:")));
-        for problem in &status.problems {
-            text.push_str(&format!("- {}\n", printable(problem)));
-        }
+    for problem in decode(&status.problems) {
+        text.push('\n');
+        text.push_str(&output::problem::render(&problem, now));
     }
-    text
-}
+    if !status.problems.is_empty() {
+        text.push('\n');
+    }
 
-/// Returns the line that counts the workloads that lack Ready pods, if there are any.
-fn describe_workloads(workloads: &pb::WorkloadCounts) -> Option<String> {
-    let pb::WorkloadCounts { total, not_ready, examples } = workloads;
-    let names = printable(&examples.join(", "));
-    let more = if *not_ready as usize > examples.len() { " and more" } else { "" };
-    (*not_ready > 0).then(|| format!("Workloads that lack Ready pods: {not_ready} of {total} ({names}{more}).\n"))
+    let omitted = status.counts.iter().filter(|count| count.omitted > 0);
+    let omitted = Vec::from_iter(omitted.map(|count| format!("{} {} ({})", count.omitted, count.code, count.severity)));
+    if !omitted.is_empty() {
+        let counts = printable(&omitted.join(", "));
+        text.push_str(&format!("Not listed: {counts}. `hactl why KIND/NAME` explains any object.\n"));
+    }
+
+    let verdict = printable(&verdict(status));
+    let verdict = match (status.problems.is_empty(), status.notices.is_empty()) {
+        (true, true) => success(verdict),
+        (true, false) => warning(verdict),
+        (false, _) => failure(verdict),
+    };
+    format!("{text}{verdict}\n")
 }
 
 /// Colours a cell of the table of masters or of nodes. Column 1 is the role or the readiness.
@@ -258,13 +259,18 @@ pub fn format_time_left(expires: i64, now: i64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use problem::{Code, Problem, Subject};
+
     use super::*;
 
     #[test]
     fn text_from_nodes_cannot_control_the_terminal() {
+        let hostile = "\x1b[1A\u{9b}2K\nforged";
+        let problem = pb::Problem::from(Problem::new(Code::Unknown, hostile, hostile).about(Subject::node(hostile)));
         let status = pb::ClusterStatusResponse {
             nodes: vec![pb::NodeSummary { version: "v1\x1b[2J".into(), ..Default::default() }],
-            problems: vec!["node a: \x1b[1A\u{9b}2K\nforged".into()],
+            problems: vec![problem.clone()],
+            notices: vec![problem],
             ..Default::default()
         };
         let text = render(&status, 0);
@@ -296,13 +302,15 @@ mod tests {
         let status = pb::ClusterStatusResponse {
             leader: 2,
             members: vec![member(1, "a", "follower", false), member(2, "b", "leader", true)],
-            problems: vec!["master a does not respond".into()],
+            problems: vec![Problem::new(Code::MasterUnreachable, "Silent", "Start it").into()],
             ..Default::default()
         };
         let text = render(&status, 0);
         assert!(text.contains("a        unreachable   -"), "{text}");
         assert!(text.contains("b        leader        3"), "{text}");
-        assert!(text.ends_with("b is the leader. Problems:\n- master a does not respond\n"), "{text}");
+        assert!(text.contains("[Degraded] MasterUnreachable"), "{text}");
+        assert_eq!(text.lines().last(), to_json(&status)["verdict"].as_str());
+        assert_eq!(to_json(&status)["problems"][0]["code"], "MasterUnreachable");
         assert_eq!(to_json(&status)["leader"], "b");
         assert_eq!(to_json(&status)["quorum"]["failuresTolerated"], -1);
         assert!(!has_majority(&status), "one of two is not a majority");
@@ -312,12 +320,9 @@ mod tests {
     }
 
     #[test]
-    fn the_verdict_has_the_workloads_beside_it() {
-        let workloads = Some(pb::WorkloadCounts { total: 5, not_ready: 2, examples: vec!["deployments/a/web".into()] });
-        let status = pb::ClusterStatusResponse { workloads, ..Default::default() };
-        let text = verdict(&status);
-        assert!(text.starts_with("Workloads that lack Ready pods: 2 of 5 (deployments/a/web and more)."), "{text}");
-        assert!(text.contains("Nothing is wrong"), "{text}");
-        assert_eq!(to_json(&status)["workloads"]["notReady"], 2);
+    fn the_text_says_what_is_not_listed() {
+        let count = pb::ProblemCount { code: "DiskFull".into(), severity: "Degraded".into(), total: 500, omitted: 492 };
+        let text = render_problems(&pb::ClusterStatusResponse { counts: vec![count], ..Default::default() }, 0);
+        assert!(text.starts_with("Not listed: 492 DiskFull (Degraded)."), "{text}");
     }
 }

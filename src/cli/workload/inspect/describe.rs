@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::events;
 use super::get::{ACCEPT_TABLE, render};
+use super::why::Explanation;
 use crate::cli::output;
 use crate::cli::workload::client::{ConfigFlags, json as request_json, label_selector, percent_encode, read, request};
 use crate::cli::workload::discovery::{DiscoveredApiResources, DiscoveredResource};
@@ -61,7 +62,7 @@ impl ObjectDescriber<'_> {
         for (title, text) in [("Namespace", resource.namespaced.then(|| self.namespace.to_owned()))]
             .into_iter()
             .chain(cells(&row))
-            .chain([("IPs", dual_stack_addresses(&object))])
+            .chain([("IPs", dual_stack_addresses(&object)), ("Deleted", deletion(&object))])
             .chain([("Labels", labels(&object["metadata"]["labels"])), ("Owned by", self.owners(&object).await?)])
         {
             if let Some(text) = text.filter(|text| !text.is_empty()) {
@@ -70,8 +71,10 @@ impl ObjectDescriber<'_> {
         }
         page.push_str(&output::compact_table(&fields));
         let dependents = self.dependents(resource, &object).await?;
+        let explanation = Explanation::fetch(self.client, resource, self.namespace, name).await?;
+        let problems = explanation.filter(|one| !one.problems.is_empty()).map_or_else(String::new, |one| one.render());
         for (title, text) in [
-            ("Waits", bullets(&pending_reasons(&object))),
+            ("Problems", problems),
             ("Conditions", conditions(&object)),
             ("Below it", dependents),
             ("Events", self.events(&object).await?),
@@ -182,10 +185,6 @@ fn labels(labels: &Value) -> Option<String> {
     Some(label_selector(labels.as_object().unwrap_or(&none)))
 }
 
-fn bullets(lines: &[String]) -> String {
-    lines.iter().map(|line| format!("- {line}\n")).collect()
-}
-
 fn conditions(object: &Value) -> String {
     let conditions = object["status"]["conditions"].as_array().map_or(&[][..], Vec::as_slice);
     let cell = |condition: &Value, field: &str| condition[field].as_str().unwrap_or_default().to_owned();
@@ -198,37 +197,12 @@ fn conditions(object: &Value) -> String {
     render(&json!({"columnDefinitions": columns, "rows": rows}), false, false, None, true)
 }
 
-/// Returns the reasons why an object is not in its desired state, from its finalizers, conditions and container
-/// statuses.
-fn pending_reasons(object: &Value) -> Vec<String> {
-    let mut why = Vec::new();
-    if let Some(since) = object["metadata"]["deletionTimestamp"].as_str() {
-        let holders = object["metadata"]["finalizers"].as_array().map_or(&[][..], Vec::as_slice);
-        let holders: Vec<&str> = holders.iter().filter_map(Value::as_str).collect();
-        let held = if holders.is_empty() { String::new() } else { format!("; held by {}", holders.join(", ")) };
-        why.push(format!("it is being deleted since {since}{held}"));
-    }
-    for condition in object["status"]["conditions"].as_array().into_iter().flatten() {
-        // For most conditions True is healthy; for those that name a fault it is False.
-        let kind = condition["type"].as_str().unwrap_or_default();
-        let names_fault = ["Pressure", "Failure", "Problem", "Unavailable"].iter().any(|end| kind.ends_with(end));
-        let bad = if names_fault { "True" } else { "False" };
-        let succeeded = object["status"]["phase"] == "Succeeded";
-        if condition["status"] == bad && !succeeded {
-            let text = |field: &str| condition[field].as_str().unwrap_or_default();
-            let message = if text("message").is_empty() { text("reason") } else { text("message") };
-            why.push(format!("{kind}: {message}"));
-        }
-    }
-    for list in ["initContainerStatuses", "containerStatuses"] {
-        for container in object["status"][list].as_array().into_iter().flatten() {
-            let waiting = &container["state"]["waiting"];
-            let Some(reason) = waiting["reason"].as_str() else { continue };
-            let message = waiting["message"].as_str().map_or_else(String::new, |message| format!(": {message}"));
-            why.push(format!("container {}: {reason}{message}", container["name"].as_str().unwrap_or_default()));
-        }
-    }
-    why
+/// Returns the time and the finalizers of an object that is being deleted.
+fn deletion(object: &Value) -> Option<String> {
+    let since = object["metadata"]["deletionTimestamp"].as_str()?;
+    let holders = object["metadata"]["finalizers"].as_array().map_or(&[][..], Vec::as_slice);
+    let holders: Vec<&str> = holders.iter().filter_map(Value::as_str).collect();
+    Some(if holders.is_empty() { since.to_owned() } else { format!("{since}; held by {}", holders.join(", ")) })
 }
 
 #[cfg(test)]
@@ -236,40 +210,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pending_reasons_come_from_conditions_containers_and_finalizers() {
-        let pod = json!({
-            "metadata": {"name": "p"},
-            "status": {
-                "phase": "Pending",
-                "conditions": [
-                    {"type": "PodScheduled", "status": "False", "reason": "Unschedulable",
-                    "message": "0/2 nodes are available"},
-                    {"type": "Initialized", "status": "True"},
-                ],
-                "containerStatuses": [
-                    {"name": "c", "state": {"waiting": {"reason": "ImagePullBackOff", "message": "no such image"}}},
-                    {"name": "d", "state": {"running": {}}},
-                ],
-            },
-        });
-        assert_eq!(
-            pending_reasons(&pod),
-            ["PodScheduled: 0/2 nodes are available", "container c: ImagePullBackOff: no such image"]
-        );
-        let node = json!({"status": {"conditions": [
-            {"type": "MemoryPressure", "status": "False", "message": "enough"},
-            {"type": "Ready", "status": "True"},
-        ]}});
-        assert!(pending_reasons(&node).is_empty());
-        let broken = json!({"status": {"conditions": [
-            {"type": "NetworkUnavailable", "status": "False"},
-            {"type": "PodNetworkProblem", "status": "True", "reason": "IPv6Unavailable"},
-        ]}});
-        assert_eq!(pending_reasons(&broken), ["PodNetworkProblem: IPv6Unavailable"]);
+    fn a_deletion_names_its_finalizers() {
         let held = json!({"metadata": {"deletionTimestamp": "t", "finalizers": ["a", "b"]}});
-        assert_eq!(pending_reasons(&held), ["it is being deleted since t; held by a, b"]);
-        let done = json!({"status": {"phase": "Succeeded", "conditions": [{"type": "Ready", "status": "False"}]}});
-        assert!(pending_reasons(&done).is_empty());
+        assert_eq!(deletion(&held).as_deref(), Some("t; held by a, b"));
+        assert_eq!(deletion(&json!({"metadata": {"finalizers": ["a"]}})), None);
     }
 
     #[test]

@@ -1,50 +1,217 @@
-//! `hactl why`: shows which scheduler filters reject a pod on each node.
+//! `hactl why`: prints the masters' diagnosis of one object, with the log or the scheduler's explanation behind it.
+//!
+//! **Invariant:** nothing is diagnosed here, and every part is read with the caller's own permissions.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
+use control::diagnosis::{self, Cause, LogSource};
 use control::scheduler::SchedulingExplanation;
+use futures::AsyncReadExt;
+use problem::{Code, Problem};
+use serde::{Deserialize, Serialize};
 
-use crate::cli::output;
-use crate::cli::workload::client::{ConfigFlags, percent_encode, read};
+use crate::cli::output::{self, printable};
+use crate::cli::workload::client::{ConfigFlags, is_code, percent_encode, read, request, try_request, user_error};
+use crate::cli::workload::discovery::{DiscoveredApiResources, DiscoveredResource};
 
 /// Maximum number of node names printed for each group of nodes with the same filter failures.
 const MAX_LISTED_NODES: usize = 5;
+/// Limits of the end of a log that is printed.
+const MAX_LOG_LINES: usize = 10;
+const MAX_LOG_BYTES: usize = 16 * 1024;
+/// A node that hangs must not hold back the diagnosis.
+const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Explain why a pod is unscheduled or waits for a failed node, and what would help
+/// Explain why a workload, pod, Service, route, claim or node does not work
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
+  # Follow a site that is down to the cause
+  hactl why ingress/shop -n shop
+
+  # Show the exit code and the last log lines of a crashing Deployment
+  hactl why deploy/web
+
   # Show why no node takes a pod
   hactl why web-0")]
 pub struct WhyArgs {
-    pod: String,
+    /// The object: `deployment/web`, `service web`, or the name of a pod
+    #[arg(required = true, value_name = "RESOURCE NAME")]
+    what: Vec<String>,
+    /// Output format: `json`
+    #[arg(short, long, value_parser = ["json"])]
+    output: Option<String>,
     #[command(flatten)]
     scope: ConfigFlags,
 }
 
 impl WhyArgs {
-    /// Fetches the scheduler's explanation for the pod and prints it, grouped by filter failure.
+    /// Prints the diagnosis. It succeeds whether or not the object works.
     pub async fn run(self) -> Result<()> {
-        let name = self.pod.trim_start_matches("pod/");
-        anyhow::ensure!(
-            !name.contains('/'),
-            "{name} is not a pod; `hactl describe {name}` shows its pods, and what it waits for"
-        );
         let client = self.scope.client().await?;
-        let path = format!("/api/v1/namespaces/{}/pods/{}/why", self.scope.namespace(&client), percent_encode(name));
-        let SchedulingExplanation { summary, nodes } = serde_json::from_value(read(&client, &path).await?)?;
-        println!("{summary}");
-        let mut groups = BTreeMap::<_, Vec<_>>::new();
-        for (node, failures) in nodes {
-            groups.entry((failures.len(), failures)).or_default().push(node);
+        let namespace = self.scope.namespace(&client);
+        let catalog = DiscoveredApiResources::load(&client).await?;
+        let (resource, name) = match self.what.as_slice() {
+            [pod] if !pod.contains('/') => (catalog.find("pods")?, pod.as_str()),
+            words => catalog.resolve_object(words)?,
+        };
+        let object = resource.display_name(name);
+        read(&client, &resource.object_path(namespace, &percent_encode(name))).await?;
+
+        let explanation = Explanation::fetch(&client, resource, namespace, name).await?.with_context(|| {
+            format!("a {} is not diagnosed; `hactl describe {object}` shows its conditions and Events", resource.kind)
+        })?;
+        let text = if self.output.is_some() {
+            format!("{}\n", serde_json::to_string_pretty(&explanation)?)
+        } else if explanation.problems.is_empty() {
+            format!("No problem was found in {object}.\n{}", explanation.render())
+        } else {
+            explanation.render()
+        };
+        output::print_all(text.as_bytes())
+    }
+}
+
+/// The fields that are read from `/hactl/v1/applications` for one object.
+#[derive(Deserialize)]
+struct Document {
+    problems: Vec<Problem>,
+    items: Vec<Item>,
+}
+
+#[derive(Deserialize)]
+struct Item {
+    cause: Option<Cause>,
+}
+
+/// What `hactl why` and `hactl describe` print. It is also the JSON output.
+#[derive(Serialize)]
+pub(super) struct Explanation {
+    /// The root cause first. Empty if the object works.
+    pub problems: Vec<Problem>,
+    /// The pod to which `log` and `scheduling` belong.
+    pod: Option<String>,
+    /// The last lines of the failed container.
+    log: Vec<String>,
+    scheduling: Option<SchedulingExplanation>,
+}
+
+impl Explanation {
+    /// Returns `None` for a kind that is not diagnosed. A log that cannot be read is only a warning.
+    pub async fn fetch(
+        client: &kube::Client,
+        resource: &DiscoveredResource,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Self>> {
+        if diagnosis::group_of(&resource.plural) != Some(resource.group.as_str()) {
+            return Ok(None);
         }
-        for ((_, failures), nodes) in groups {
-            let (named, others) = nodes.split_at(nodes.len().min(MAX_LISTED_NODES));
-            let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-            println!("\n{}{others}{}", named.join(", "), if failures.is_empty() { ": it fits" } else { "" });
-            let rows = failures.iter().map(|failure| vec![format!("  {}", failure.filter), failure.advice.to_string()]);
-            print!("{}", output::compact_table(&rows.collect::<Vec<_>>()));
+
+        let namespace = if resource.namespaced { percent_encode(namespace) } else { String::new() };
+        let query = format!("namespace={namespace}&resource={}&name={}", resource.plural, percent_encode(name));
+        let document = read(client, &format!("/hactl/v1/applications?{query}")).await?;
+        let Document { problems, items } = serde_json::from_value(document).context("cannot read the diagnosis")?;
+        let cause = items.into_iter().find_map(|item| item.cause);
+
+        let is_pod = resource.plural == "pods";
+        let pod = if is_pod { Some(name.to_owned()) } else { cause.as_ref().and_then(|cause| cause.pod.clone()) };
+        let mut explanation = Self { problems, pod: pod.clone(), log: Vec::new(), scheduling: None };
+        let Some(pod) = pod else { return Ok(Some(explanation)) };
+
+        let path = format!("/api/v1/namespaces/{namespace}/pods/{}", percent_encode(&pod));
+        let may_await_node = |problem: &Problem| {
+            matches!(problem.code, Code::Unschedulable | Code::NodeFailure | Code::Starting | Code::SlowStart)
+        };
+        if let Some(source) = cause.and_then(|cause| cause.log) {
+            match read_log(client, &path, &source).await {
+                Ok(lines) => explanation.log = lines,
+                Err(error) => output::print_warning(format!("cannot read the log of pod {pod}: {error:#}")),
+            }
+        } else if is_pod || explanation.problems.iter().any(may_await_node) {
+            explanation.scheduling = read_scheduling(client, &path).await?;
         }
-        Ok(())
+        Ok(Some(explanation))
+    }
+
+    /// Formats the root cause with what follows from it, and then the details of the pod.
+    pub fn render(&self) -> String {
+        let mut text = String::new();
+        if let Some((root, effects)) = self.problems.split_first() {
+            let mut root = root.clone();
+            root.consequences.extend(effects.iter().flat_map(Problem::flatten).cloned());
+            text.push_str(&output::problem::render(&root, jiff::Timestamp::now().as_second()));
+        }
+
+        let Some(pod) = self.pod.as_deref().map(printable) else { return text };
+        if !self.log.is_empty() {
+            text.push_str(&format!("\nLast log lines of pod {pod}:\n"));
+            text.extend(self.log.iter().map(|line| format!("  {}\n", printable(line))));
+        }
+        if let Some(scheduling) = &self.scheduling {
+            text.push_str(&format!("\nPod {pod}: {}", render_scheduling(scheduling)));
+        }
+        text
+    }
+}
+
+async fn read_log(client: &kube::Client, pod_path: &str, source: &LogSource) -> Result<Vec<String>> {
+    let path = format!(
+        "{pod_path}/log?container={}&previous={}&tailLines={MAX_LOG_LINES}&limitBytes={MAX_LOG_BYTES}",
+        percent_encode(&source.container),
+        source.previous
+    );
+    let download = async {
+        let stream = client.request_stream(request("GET", &path, "*/*", None)?).await.map_err(user_error)?;
+        let mut stream = std::pin::pin!(stream);
+        let mut bytes = Vec::new();
+        stream.read_to_end(&mut bytes).await?;
+        anyhow::Ok(bytes)
+    };
+    let bytes = tokio::time::timeout(LOG_TIMEOUT, download).await.context("its node does not respond")??;
+    Ok(String::from_utf8_lossy(&bytes).lines().map(str::to_owned).collect())
+}
+
+/// Returns `None` if the caller may not get `pods/why`, or the pod has gone.
+async fn read_scheduling(client: &kube::Client, pod_path: &str) -> Result<Option<SchedulingExplanation>> {
+    match try_request(client, request("GET", &format!("{pod_path}/why"), "application/json", None)?).await? {
+        Ok(explanation) => Ok(Some(serde_json::from_value(explanation)?)),
+        Err(error) if is_code(&error, 403) || is_code(&error, 404) => Ok(None),
+        Err(error) => Err(user_error(error)),
+    }
+}
+
+/// Groups the nodes by their filter failures.
+fn render_scheduling(explanation: &SchedulingExplanation) -> String {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for (node, failures) in &explanation.nodes {
+        groups.entry((failures.len(), failures)).or_default().push(node.as_str());
+    }
+
+    let mut text = String::from_iter(explanation.summary.lines().map(|line| printable(line) + "\n"));
+    for ((_, failures), nodes) in groups {
+        let (named, others) = nodes.split_at(nodes.len().min(MAX_LISTED_NODES));
+        let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+        let verdict = if failures.is_empty() { ": it fits" } else { "" };
+        text.push_str(&format!("\n{}{others}{verdict}\n", named.join(", ")));
+        let rows = failures.iter().map(|failure| vec![format!("  {}", failure.filter), failure.advice.clone()]);
+        text.push_str(&output::compact_table(&rows.collect::<Vec<_>>()));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_root_cause_comes_first_and_a_log_cannot_control_the_terminal() {
+        let problems = [Code::ContainerCrashed, Code::NoReadyPod].map(|code| Problem::new(code, "Down", "Repair it"));
+        let log = vec!["no\x1b[2Jdatabase".to_owned()];
+        let text = Explanation { problems: problems.into(), pod: Some("web".into()), log, scheduling: None }.render();
+
+        assert!(text.find("ContainerCrashed").unwrap() < text.find("NoReadyPod").unwrap(), "{text}");
+        assert!(text.ends_with("Last log lines of pod web:\n  no [2Jdatabase\n"), "{text}");
     }
 }

@@ -25,8 +25,8 @@ use crate::network;
 use crate::object::header::NodeHeader;
 use crate::object::record;
 
-/// Node annotation: the kubelet's report on its certificate. It is the only `hactl.io/` annotation that a node sets
-/// itself.
+/// Node annotation: the kubelet's report on its certificate. Of the `hactl.io/` annotations, a node sets only this one
+/// and [`problem::node::ANNOTATION`] itself.
 pub const CERTIFICATE_ANNOTATION: &str = "hactl.io/certificate";
 /// Node annotation: the node's public WireGuard key.
 pub const WIREGUARD_KEY: &str = "hactl.io/wireguard-key";
@@ -288,7 +288,8 @@ fn check_node(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Resu
     }
 
     let is_free = |key: &str, value: Option<&str>| {
-        !key.starts_with("hactl.io/") || key == CERTIFICATE_ANNOTATION || (key == WIREGUARD_KEY && value.is_none())
+        let is_report = key == CERTIFICATE_ANNOTATION || key == problem::node::ANNOTATION;
+        !key.starts_with("hactl.io/") || is_report || (key == WIREGUARD_KEY && value.is_none())
     };
     let annotations = forbidden_changes(entries(&before.annotations), entries(&after.annotations), is_free);
     if !annotations.is_empty() {

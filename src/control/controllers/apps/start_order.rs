@@ -20,12 +20,11 @@ use crate::object::{event, query, record};
 pub const STARTED: &str = "hactl.io/Started";
 /// The condition's reason if the workload waits for itself.
 pub const CIRCULAR: &str = "CircularStartOrder";
-/// Follows the name of a missing predecessor in the condition's message.
-pub const NOT_FOUND: &str = " (not found)";
 /// Interval for polling the predecessors of a waiting workload, because their events do not trigger it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-fn predecessors(state: &State, key: &Key) -> Vec<Key> {
+/// Returns the workloads that `hactl.io/start-after` of a workload names. They need not exist.
+pub(crate) fn predecessors(state: &State, key: &Key) -> Vec<Key> {
     let names = state.get(key).map_or("", |workload| WorkloadHeader::new(workload).start_after());
     let named = names.split(',').filter_map(parse_start_dependency);
     named.map(|(group, resource, name)| Key::new(group, resource, &key.namespace, name)).collect()
@@ -127,7 +126,7 @@ impl<T: PodTemplateWorkload> WorkloadReconciler<'_, T> {
         }
         let started = has_pods || conditions::is_true(conditions, STARTED) || has_started_sibling(state, self.current)?;
         let names = if started { Vec::new() } else { unready_predecessors(state, key)? }.into_iter().map(|key| {
-            let remark = if state.get(&key).is_none() { NOT_FOUND } else { "" };
+            let remark = if state.get(&key).is_none() { " (not found)" } else { "" };
             format!("{}/{}{remark}", key.resource.trim_end_matches('s'), key.name)
         });
         let (status, reason, message) = match Vec::from_iter(names).join(", ") {

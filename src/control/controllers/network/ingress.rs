@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::{Ingress, IngressLoadBalancerIngress};
 use objects::ip::PerFamily;
 use objects::typed::{self, DecodeError, TypedJson as _, items, text};
+use problem::Code;
 use state::{ChangeEvent, Key, Record, State};
 
 use crate::controllers::keys_of;
@@ -55,13 +56,14 @@ impl IngressServingNode {
         }
 
         let status = record::decode::<Node>(node).ok()?.status?;
-        let problem = conditions::find(&status.conditions, "IngressPortProblem").filter(|one| one.status == "True");
+        let raised = conditions::find(&status.conditions, problem::node::INGRESS).filter(|one| one.status == "True");
+        let code = raised.map(|condition| Code::from_name(text(&condition.reason)));
         let internal = items(&status.addresses).iter().filter(|one| one.type_ == "InternalIP");
         let addresses = internal.filter_map(|one| one.address.parse::<IpAddr>().ok()).collect();
-        if problem.is_some_and(|problem| text(&problem.reason) != "HTTPSPortInUse") {
+        if code == Some(Code::HTTPPortInUse) {
             return None;
         }
-        Some(Self { addresses, serves_tls: problem.is_none() })
+        Some(Self { addresses, serves_tls: code != Some(Code::HTTPSPortInUse) })
     }
 }
 
@@ -134,14 +136,17 @@ mod tests {
             let spec = json!({"ingressClassName": "hactl", "defaultBackend": backend, "tls": tls});
             world.create(GROUP, "ingresses", json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec}))
         });
-        for (status, reason, addresses) in
-            [("True", "HTTPSPortInUse", [1, 0]), ("True", "HTTPPortInUse", [0, 0]), ("False", "Resolved", [1, 1])]
-        {
+        for (status, reason, addresses) in [
+            ("True", "HTTPSPortInUse", [1, 0]),
+            ("True", "HTTPPortInUse", [0, 0]),
+            ("True", "EdgeFailing", [1, 1]),
+            ("False", "Resolved", [1, 1]),
+        ] {
             let mut node = world.object(&node_key);
             json::set(&mut node, "status.addresses", json!([{"type": "InternalIP", "address": "192.0.2.1"}]));
             let conditions = json::list(&mut node, "status.conditions");
-            conditions.retain(|condition| condition["type"] != "IngressPortProblem");
-            conditions.push(json!({"type": "IngressPortProblem", "status": status, "reason": reason}));
+            conditions.retain(|condition| condition["type"] != "IngressProblem");
+            conditions.push(json!({"type": "IngressProblem", "status": status, "reason": reason}));
             world.put(&node, &node_key);
             world.settle();
             assert_eq!(

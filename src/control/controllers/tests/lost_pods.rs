@@ -125,7 +125,7 @@ fn a_machine_has_time_to_boot_until_it_is_seen_or_the_operator_stops_waiting() {
         world.advance(Duration::from_secs(280));
         assert_eq!(pods_on(&world, "node-2", "web"), 1);
         assert_eq!(world.pods().iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count(), 1);
-        assert!(outage::describe_node_problems(&world.state)[0].contains("300 s to boot"));
+        assert!(outage::problems(&world.state)[0].message.contains("300 s to boot"));
 
         end_grace(&mut world);
         fail_over(&mut world);
@@ -209,7 +209,7 @@ fn the_advised_taint_releases_a_stateful_pod_that_is_not_terminating() {
         });
         fail_over(&mut world);
         assert_eq!(pods_on(&world, "node-1", "db"), 1);
-        assert!(outage::describe_node_problems(&world.state).concat().contains("=nodeshutdown:NoExecute"));
+        assert!(outage::problems(&world.state)[0].consequences[0].remedy.contains("=nodeshutdown:NoExecute"));
 
         let taint = json!({"key": crate::node::taints::OUT_OF_SERVICE, "effect": effect});
         world.edit(&Key::node("node-1"), |node| node["spec"]["taints"].as_array_mut().expect("taints").push(taint));

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use problem::{Code, Problem, Subject};
 use serde_json::json;
 use state::Key;
 
@@ -161,9 +162,10 @@ fn a_stall_of_all_nodes_evicts_nothing() {
 }
 
 #[track_caller]
-fn assert_status(world: &ControllerTestHarness, parts: &[&str]) {
-    let lines = crate::node::outage::describe_node_problems(&world.state);
-    assert!(lines.iter().any(|line| parts.iter().all(|part| line.contains(*part))), "{parts:?}: {lines:#?}");
+fn assert_status(world: &ControllerTestHarness, code: Code, parts: &[&str]) {
+    let all = crate::node::outage::problems(&world.state);
+    let mut texts = all.iter().flat_map(Problem::flatten).filter(|one| one.code == code).map(Problem::to_string);
+    assert!(texts.any(|text| parts.iter().all(|part| text.contains(*part))), "{code} {parts:?}: {all:#?}");
 }
 
 #[test]
@@ -175,12 +177,12 @@ fn the_status_says_what_is_known_of_a_silent_node_and_that_evictions_are_halted(
         (Evidence::Serving, "its pods still run"),
     ] {
         observe(&mut world, "node-1", evidence);
-        assert_status(&world, &["node node-1 is not ready", expected]);
+        assert_status(&world, Code::NodeUnreachable, &["node node-1 is not ready", expected]);
     }
 
     world.observe("node-2", 60_000, None);
-    assert_status(&world, &["node node-1", "no other node is ready", "port 6443"]);
-    assert_status(&world, &["evictions are halted on node-1, node-2"]);
+    assert_status(&world, Code::NodeUnreachable, &["node node-1", "no other node is ready", "port 6443"]);
+    assert_status(&world, Code::EvictionsHalted, &["evictions are halted on node-1, node-2"]);
 }
 
 #[test]
@@ -189,11 +191,15 @@ fn the_status_names_a_replacement_that_fits_on_no_node_until_it_does() {
     world.change(&Key::node("node-2"), "spec.unschedulable", true.into());
     world.silence("node-1", true);
     world.advance(Duration::from_secs(10));
-    assert_status(&world, &["the replacement of pod default/web-", "on node node-1 is blocked", "`hactl why web-"]);
+    assert_status(
+        &world,
+        Code::ReplacementBlocked,
+        &["replacement of pod default/web-", "on node node-1 is blocked", "`hactl why web-"],
+    );
 
     world.change(&Key::node("node-2"), "spec.unschedulable", false.into());
     world.advance(Duration::from_secs(10));
-    assert_eq!(crate::node::outage::describe_node_problems(&world.state).len(), 1);
+    assert_eq!(crate::node::outage::problems(&world.state).iter().flat_map(Problem::flatten).count(), 1);
 }
 
 #[test]
@@ -203,5 +209,13 @@ fn the_status_names_a_replacement_that_a_quota_rejects() {
     world.settle();
     world.silence("node-1", true);
     world.advance(Duration::from_secs(10));
-    assert_status(&world, &["is blocked", "exceeded quota", "`kubectl edit resourcequota -n default`"]);
+    assert_status(
+        &world,
+        Code::ReplacementBlocked,
+        &["is blocked", "exceeded quota", "`kubectl edit resourcequota -n default`"],
+    );
+
+    let node = crate::node::outage::problems(&world.state).remove(0);
+    let blocked = Vec::from_iter(node.consequences.into_iter().map(|problem| problem.subject));
+    assert_eq!(blocked, ["plain", "web"].map(|name| Subject::object("Deployment", "default", name)));
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use kubelet::EvictionThresholds;
 use kubelet::runtime::docker::DockerPreflightReport;
-use rpc::node_problems::NodeProblemType;
+use problem::{Code, Severity};
 
 use super::NEEDS_ROOT;
-use super::observe::{AUTHORITY, CertificateFile, CgroupSupport, DiskUsage, MasterProbe, UnitState};
+use super::observe::{AUTHORITY, CertificateFile, CgroupSupport, DiskUsage, MasterProbe, Rejection, UnitState};
 use crate::diagnostics::node_report::NodeSelfReport;
 use crate::preflight::findings::{FindingStatus, PreflightCheck, PreflightFindings};
 use crate::preflight::{host, remote};
@@ -219,7 +219,7 @@ pub(super) fn fsync(dir: &Path, latencies: io::Result<Vec<u64>>, slow: Duration,
 }
 
 /// Returns the steps that register this machine's node again. Those for a master do not touch its database.
-pub(super) fn node_rejoin_steps(is_master: bool) -> &'static str {
+fn node_rejoin_steps(is_master: bool) -> &'static str {
     if is_master {
         "delete its Node and run `hactl cluster join MASTER_ADDRESS --node` here, which restarts its pods"
     } else {
@@ -272,16 +272,16 @@ pub(super) fn certificates(files: &[CertificateFile], now: i64, findings: &mut P
     findings.otherwise_passed(PreflightCheck::Certificates, format!("valid until {first_end}"));
 }
 
-/// Describes the error of a node's call to the masters. Returns `None` if they have revoked its certificate, which is
-/// the only cause that requires a new join.
-pub(super) fn temporary_rejection(error: &str) -> Option<String> {
-    let is_revoked = ["was deleted", "another machine", "belongs to cluster"].iter().any(|text| error.contains(text));
-    (!is_revoked).then(|| {
-        format!(
-            "the masters do not accept this node ({error}): check the clocks of this machine and of the masters. \
-             {CLOCK_REMEDY}. If this lasts, see docs/troubleshooting.md#a-certificate-has-expired"
-        )
-    })
+/// Describes why the masters do not accept this node. Only a revoked certificate requires a new join.
+pub(super) fn rejection(Rejection { cause, is_revoked }: &Rejection, is_master: bool) -> String {
+    let rejected = format!("the masters do not accept this node ({cause})");
+    if *is_revoked {
+        return format!("{rejected}. To register it again, {}", node_rejoin_steps(is_master));
+    }
+    format!(
+        "{rejected}: check the clocks of this machine and of the masters. {CLOCK_REMEDY}. If this lasts, see \
+         docs/troubleshooting.md#certificatenotrenewed"
+    )
 }
 
 /// Evaluates the connections to the masters and the offset to their clocks.
@@ -328,24 +328,31 @@ pub(super) fn resolv_conf(text: &str, findings: &mut PreflightFindings) {
     }
 }
 
-/// Shows what the running node has found out about its data path. `now` is in Unix seconds.
+/// Returns the check under which a problem of the running node is listed.
+fn check_of(code: Code) -> PreflightCheck {
+    match code {
+        Code::DNSUnreachable | Code::UpstreamDNSFailing => PreflightCheck::Dns,
+        Code::ClockSkew => PreflightCheck::Clock,
+        Code::DiskSlow | Code::DiskStalled | Code::DiskFailed | Code::DiskFull | Code::VolumeDataMissing => {
+            PreflightCheck::Disk
+        }
+        Code::RuntimeSlow | Code::RuntimeStalled | Code::RuntimeUnsupported | Code::ContainerRuntimeNotReady => {
+            PreflightCheck::Docker
+        }
+        Code::LoopStalled | Code::TaskFailed | Code::ObjectQuarantined => PreflightCheck::Service,
+        _ => PreflightCheck::Network,
+    }
+}
+
+/// Shows what the running node has found out about itself. `now` is in Unix seconds.
 pub(super) fn node_report(report: Option<&NodeSelfReport>, now: i64, findings: &mut PreflightFindings) {
-    use FindingStatus::{Failed, Warning};
-    use NodeProblemType as Problem;
     let Some(report) = report else {
         return findings.skipped(PreflightCheck::Network, "the node does not run, or has not reported yet");
     };
-    for (condition, message) in &report.problems {
-        let (check, status) = match Problem::ALL.iter().find(|kind| kind.condition() == condition) {
-            Some(Problem::DNS) => (PreflightCheck::Dns, Failed),
-            Some(Problem::UpstreamDNS) => (PreflightCheck::Dns, Warning),
-            Some(Problem::PodNetwork | Problem::MTU | Problem::APIAccess | Problem::Service) => {
-                (PreflightCheck::Network, Failed)
-            }
-            Some(Problem::Conntrack | Problem::Address) => (PreflightCheck::Network, Failed),
-            _ => (PreflightCheck::Network, Warning),
-        };
-        findings.add(check, status, format!("the node reports {condition}: {message}"));
+    for problem in &report.problems {
+        let status =
+            if problem.severity >= Severity::Degraded { FindingStatus::Failed } else { FindingStatus::Warning };
+        findings.add_problem(check_of(problem.code), status, problem.clone());
     }
     if let Some(error) = &report.pod_network_error {
         findings.error(PreflightCheck::Network, format!("the pod network is not ready ({error}): {SEE_JOURNAL}"));

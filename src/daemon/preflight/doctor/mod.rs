@@ -377,7 +377,7 @@ fn data_disk(machine: &ExaminedMachine, findings: &mut PreflightFindings) {
     let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(data_dir);
     disk_space(machine, dir, machine.is_master, findings);
     if machine.is_master {
-        evaluate::fsync(dir, observe::fsync_latencies(dir), machine.settings.disk_slow_threshold, findings);
+        evaluate::fsync(dir, observe::fsync_latencies(dir), base::disk_latency::SLOW, findings);
     }
 }
 
@@ -464,18 +464,9 @@ async fn masters(machine: Arc<ExaminedMachine>) -> PreflightFindings {
     if machine.is_node
         && machine.installation.is_some()
         && !reachable.is_empty()
-        && let Err(error) = observe::authenticate_node(machine.options.data_dir.clone(), reachable).await
+        && let Err(rejection) = observe::authenticate_node(machine.options.data_dir.clone(), reachable).await
     {
-        if let Some(message) = evaluate::temporary_rejection(&base::error::chain(&error)) {
-            findings.error(PreflightCheck::Reachability, message);
-            return findings;
-        }
-        let message = format!(
-            "the masters do not accept this node ({}). To register it again, {}",
-            base::error::chain(&error),
-            evaluate::node_rejoin_steps(machine.is_master)
-        );
-        findings.error(PreflightCheck::Reachability, message);
+        findings.error(PreflightCheck::Reachability, evaluate::rejection(&rejection, machine.is_master));
     }
     findings
 }

@@ -197,8 +197,22 @@ pub(super) async fn master(address: String) -> MasterProbe {
     MasterProbe { address, request_ms: sent_ms..now_ms(), time_ms }
 }
 
+/// Why a call with the node's certificate has failed.
+pub(super) struct Rejection {
+    /// The error with its causes.
+    pub cause: String,
+    /// Whether the masters will never accept the certificate again.
+    pub is_revoked: bool,
+}
+
+impl From<crate::Error> for Rejection {
+    fn from(error: crate::Error) -> Self {
+        Self { cause: base::error::chain(&error), is_revoked: false }
+    }
+}
+
 /// Makes a call to one of the masters with the node's certificate.
-pub(super) async fn authenticate_node(data_dir: PathBuf, masters: Vec<String>) -> Result<()> {
+pub(super) async fn authenticate_node(data_dir: PathBuf, masters: Vec<String>) -> Result<(), Rejection> {
     const FAILED: &str = "its credentials cannot be used";
     let load = move || {
         let pki = PkiDir::new(&data_dir);
@@ -209,5 +223,8 @@ pub(super) async fn authenticate_node(data_dir: PathBuf, masters: Vec<String>) -
         task::catch_panic("doctor", "credentials", task::blocking(load)).await.context(FAILED)?.context(FAILED)?;
     let (_, channel) = FailoverClient::new(masters, tls).connect().await.context("cannot connect")?;
     let response = NetworkClient::new(channel).check(pb::CheckRequest::default()).await;
-    response.map(drop).map_err(|status| io::Error::other(status.message().to_owned())).context("the call failed")
+    response.map(drop).map_err(|status| Rejection {
+        cause: format!("the call failed: {}", status.message()),
+        is_revoked: rpc::revocation::is_revoked(&status),
+    })
 }

@@ -6,10 +6,11 @@ use std::path::Path;
 
 use kubelet::EvictionThresholds;
 use kubelet::runtime::docker::DockerPreflightReport;
+use problem::{Code, Problem, Subject};
 use proxy::firewall::HostFirewall;
 use rpc::pki::CertificateValidity;
 
-use super::observe::{AUTHORITY, CertificateFile, CgroupSupport, DiskUsage, MasterProbe, UnitState};
+use super::observe::{AUTHORITY, CertificateFile, CgroupSupport, DiskUsage, MasterProbe, Rejection, UnitState};
 use super::*;
 
 const DAY: i64 = 86_400;
@@ -166,10 +167,11 @@ fn a_wrong_clock_is_named_and_is_no_reason_to_leave() {
     }
 
     let mut messages = Vec::from_iter(findings.all().into_iter().map(|finding| finding.message.clone()));
-    messages.extend(evaluate::temporary_rejection("invalid peer certificate: certificate not valid yet"));
+    let rejection = |is_revoked| evaluate::rejection(&Rejection { cause: "denied".into(), is_revoked }, false);
+    messages.push(rejection(false));
     assert_eq!(messages.len(), 4, "{messages:?}");
     assert!(messages.iter().all(|message| message.contains("clock") && !message.contains("leave")), "{messages:?}");
-    assert_eq!(evaluate::temporary_rejection("node n was deleted"), None);
+    assert!(rejection(true).contains("hactl cluster leave"));
 }
 
 #[test]
@@ -201,14 +203,15 @@ fn only_the_loss_of_all_masters_is_a_failure() {
 
 #[test]
 fn the_nodes_own_report_is_shown() {
-    for (condition, probe_started, expected) in [
+    for (code, probe_started, expected) in [
         (None, Some(0), ("passed", "no problem")),
         (None, Some(95), ("skipped", "try again")),
-        (Some("DNSProblem"), Some(0), ("failed", "[dns] the node reports DNSProblem: open it")),
-        (Some("PodNetworkProblem"), Some(0), ("failed", "[network]")),
-        (Some("FutureProblem"), None, ("warning", "open it")),
+        (Some(Code::DNSUnreachable), Some(0), ("failed", "[dns] DNSUnreachable node a: blocked. Open it")),
+        (Some(Code::TunnelBlocked), Some(0), ("failed", "[network]")),
+        (Some(Code::Unknown), None, ("warning", "Open it")),
     ] {
-        let problems = Vec::from_iter(condition.map(|condition| (condition.to_owned(), "open it".to_owned())));
+        let problems =
+            Vec::from_iter(code.map(|code| Problem::new(code, "blocked", "Open it").about(Subject::node("a"))));
         let report = NodeSelfReport { probe_started, problems, ..Default::default() };
         expect(expected, |findings| evaluate::node_report(Some(&report), 100, findings));
     }

@@ -8,19 +8,21 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base::health::{Progress, Stall};
-use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
+use problem::{Code, Problem};
+use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{DISK_FAILED, DISK_STALLED, Monitor};
+use super::Monitor;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay after a write that failed or was slow.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const STALL_LIMIT: Duration = Duration::from_secs(15);
-const SLOW_WRITE: Duration = Duration::from_millis(2500);
+const SLOW_WRITE: Duration = base::disk_latency::SATURATED;
 /// The time for which all writes must fail or be slow before that is reported.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
+const CHECK_DEVICE: &str = "Check the device with `dmesg`";
 
 /// Checks the directories forever, and publishes the duration of each round's slowest write as `latency`.
 pub(super) async fn run(
@@ -63,8 +65,9 @@ impl Disk {
     fn new(problems: &NodeProblemRegistry, dir: &Path) -> Self {
         let dir = dir.display();
         let seconds = STALL_LIMIT.as_secs();
-        let message = format!("the disk of {dir} completes no write within {seconds} s; check the device (dmesg)");
-        let stall = Stall { limit: STALL_LIMIT, kind: NodeProblemType::Disk, reason: DISK_STALLED, message };
+        let message = format!("the disk of {dir} completes no write within {seconds} s");
+        let problem = Problem::new(Code::DiskStalled, message, CHECK_DEVICE);
+        let stall = Stall { limit: STALL_LIMIT, kind: NodeCheck::Disk, problem };
 
         let writes = Progress::default();
         problems.watch(&format!("writes to {dir}"), &writes, stall);
@@ -93,13 +96,9 @@ impl Disk {
 
         if error.is_none() && latency < SLOW_WRITE {
             self.bad_since = None;
-            self.problems.clear(NodeProblemType::Disk);
+            self.problems.clear(NodeCheck::Disk);
         } else if self.bad_since.is_some_and(|since| since.elapsed() >= REPORT_DELAY) {
-            let (reason, state) = match error {
-                Some(error) => (DISK_FAILED, describe(&error)),
-                None => ("DiskSlow", format!("is slow: each write takes more than {} s", SLOW_WRITE.as_secs_f32())),
-            };
-            self.problems.raise(NodeProblemType::Disk, reason, format!("the disk of {} {state}", dir.display()));
+            self.problems.raise(NodeCheck::Disk, describe(dir, error));
         } else {
             self.bad_since.get_or_insert(started);
         }
@@ -109,20 +108,35 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        self.problems.clear(NodeProblemType::Disk);
+        self.problems.clear(NodeCheck::Disk);
     }
 }
 
-fn describe(error: &io::Error) -> String {
+/// Returns the problem of writes to `dir` that fail with `error`, or else are slow.
+fn describe(dir: &Path, error: Option<io::Error>) -> Problem {
+    let dir = dir.display();
+    let Some(error) = error else {
+        let message = format!("the disk of {dir} is slow: each write takes more than {} s", SLOW_WRITE.as_secs_f32());
+        return Problem::new(
+            Code::DiskSlow,
+            message,
+            "Stop the program that keeps the disk busy, or use a faster disk",
+        );
+    };
+
     match error.kind() {
         ErrorKind::ReadOnlyFilesystem => {
-            "is read-only; check the device (dmesg), repair the file system and mount it again".to_owned()
+            let remedy = format!("{CHECK_DEVICE}, repair the file system and mount it again");
+            Problem::new(Code::DiskFailed, format!("the disk of {dir} is read-only"), remedy)
         }
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "is full; free some space or inodes".to_owned(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+            let remedy = format!("Free some space or inodes; `df -h {dir}` and `df -i {dir}` show which has run out");
+            Problem::new(Code::DiskFull, format!("the disk of {dir} is full"), remedy)
+        }
         kind => {
             // Other errors contain the file's random name, which would make each message a new one.
             let cause = if error.raw_os_error().is_some() { error.to_string() } else { kind.to_string() };
-            format!("rejects writes: {cause}; check the device (dmesg)")
+            Problem::new(Code::DiskFailed, format!("the disk of {dir} rejects writes: {cause}"), CHECK_DEVICE)
         }
     }
 }

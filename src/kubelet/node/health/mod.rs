@@ -11,8 +11,9 @@ mod tests;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use base::health::{Condition, Conditions};
-use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
+use base::health::Conditions;
+use problem::Code;
+use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
 use tokio::sync::watch;
 
 pub use self::runtime::StartTracker;
@@ -23,44 +24,52 @@ use crate::runtime::RuntimeService;
 const DISK_STALLED: &str = "DiskStalled";
 const DISK_FAILED: &str = "DiskFailed";
 const RUNTIME_STALLED: &str = "RuntimeStalled";
-const RUNTIME_FAILED: &str = "RuntimeFailed";
 const RUNTIME_NOT_READY: &str = "ContainerRuntimeNotReady";
 const KUBELET_STALLED: &str = "KubeletStalled";
 
-/// The reasons of the problems that make a node not Ready, each with the reason of the Ready condition. A cause comes
+/// The codes of the problems that make a node not Ready, each with the reason of the Ready condition. A cause comes
 /// before its effects.
-const FAULTS: [(&str, &str); 5] = [
-    (DISK_STALLED, DISK_STALLED),
-    (DISK_FAILED, DISK_FAILED),
-    (RUNTIME_STALLED, RUNTIME_STALLED),
-    (RUNTIME_FAILED, RUNTIME_NOT_READY),
-    ("LoopStalled", KUBELET_STALLED),
+const FAULTS: [(Code, &str); 6] = [
+    (Code::DiskStalled, DISK_STALLED),
+    (Code::DiskFailed, DISK_FAILED),
+    (Code::DiskFull, DISK_FAILED),
+    (Code::RuntimeStalled, RUNTIME_STALLED),
+    (Code::ContainerRuntimeNotReady, RUNTIME_NOT_READY),
+    (Code::LoopStalled, KUBELET_STALLED),
 ];
 
-fn first_fault(problems: &Conditions<NodeProblemType>) -> Option<Condition> {
-    FAULTS.into_iter().find_map(|(raised, reason)| {
-        let (_, problem) = problems.iter().find(|(_, problem)| problem.reason == raised)?;
-        Some(Condition { reason, message: problem.message.clone() })
+/// The fields of a Ready condition that is False.
+pub struct NotReady {
+    /// The cause in CamelCase, by which the masters decide whether the node can still stop pods.
+    pub reason: &'static str,
+    /// The cause and its remedy.
+    pub message: String,
+}
+
+fn first_fault(problems: &Conditions<NodeCheck>) -> Option<NotReady> {
+    FAULTS.into_iter().find_map(|(code, reason)| {
+        let (_, problem) = problems.iter().find(|(_, problem)| problem.code == code)?;
+        Some(NotReady { reason, message: problem.to_string() })
     })
 }
 
 /// Returns whether a disk or the container runtime completes no work.
-pub fn is_machine_sick(problems: &Conditions<NodeProblemType>) -> bool {
+pub fn is_machine_sick(problems: &Conditions<NodeCheck>) -> bool {
     first_fault(problems).is_some_and(|fault| fault.reason != KUBELET_STALLED)
 }
 
 /// Returns the reason and message with which the node is not Ready, or `None` if it is Ready.
-pub fn verdict(health: &NodeHealth) -> Option<Condition> {
+pub fn verdict(health: &NodeHealth) -> Option<NotReady> {
     if let Some(fault) = first_fault(&health.problems) {
         return Some(fault);
     }
     if let Some(error) = &health.runtime_error {
-        return Some(Condition { reason: RUNTIME_NOT_READY, message: error.to_string() });
+        return Some(NotReady { reason: RUNTIME_NOT_READY, message: error.to_string() });
     }
     if health.shutting_down {
-        return Some(Condition { reason: "KubeletNotReady", message: "node is shutting down".to_owned() });
+        return Some(NotReady { reason: "KubeletNotReady", message: "node is shutting down".to_owned() });
     }
-    health.network_error.as_ref().map(|error| Condition { reason: "NetworkNotReady", message: error.to_string() })
+    health.network_error.as_ref().map(|error| NotReady { reason: "NetworkNotReady", message: error.to_string() })
 }
 
 /// The task that raises and clears the problems `Disk` and `Runtime`.

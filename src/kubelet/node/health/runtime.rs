@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use base::health::{Progress, Stall};
 use futures::future::BoxFuture;
-use rpc::node_problems::NodeProblemType;
+use problem::{Code, Problem};
+use rpc::node_problems::NodeCheck;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{Monitor, RUNTIME_FAILED, RUNTIME_STALLED};
+use super::Monitor;
 use crate::runtime::{ContainerRuntimeConventions, Error, Result, RuntimeService};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -60,6 +61,15 @@ impl StartTracker {
     }
 }
 
+/// Returns a problem that a restart of the runtime may cure.
+fn fault(monitor: &Monitor, code: Code, message: &str) -> Problem {
+    let ContainerRuntimeConventions { daemon, name, .. } = monitor.runtime.profile();
+    let remedy = format!(
+        "Check the logs of the {daemon} and of containerd (`journalctl -u {name} -u containerd`) and restart them"
+    );
+    Problem::new(code, message, remedy)
+}
+
 /// The calls of one kind, and the time that they may take.
 struct Calls {
     progress: Progress,
@@ -87,12 +97,8 @@ impl<'a> Checker<'a> {
         dirs: watch::Sender<Vec<PathBuf>>,
         disk_latency: watch::Receiver<Duration>,
     ) -> Self {
-        let ContainerRuntimeConventions { daemon, name, .. } = monitor.runtime.profile();
-        let message = format!(
-            "the container runtime completes no work; check the logs of the {daemon} and of containerd \
-             (journalctl -u {name} -u containerd) and restart them"
-        );
-        let stall = Stall { limit: STALL_LIMIT, kind: NodeProblemType::Runtime, reason: RUNTIME_STALLED, message };
+        let problem = fault(monitor, Code::RuntimeStalled, "the container runtime completes no work");
+        let stall = Stall { limit: STALL_LIMIT, kind: NodeCheck::Runtime, problem };
 
         let queries = Calls { progress: Progress::default(), limit: STALL_LIMIT, syncs: SYNCS_PER_QUERY };
         let tests = Calls { progress: Progress::default(), limit: TEST_STALL_LIMIT, syncs: SYNCS_PER_TEST };
@@ -100,11 +106,12 @@ impl<'a> Checker<'a> {
         monitor.problems.watch("test container", &tests.progress, Stall { limit: tests.limit, ..stall });
 
         let message = format!("the container runtime takes more than {} s to start a container", STALL_LIMIT.as_secs());
-        let slow = Stall { limit: STALL_LIMIT, kind: NodeProblemType::Runtime, reason: "RuntimeSlow", message };
+        let problem = Problem::new(Code::RuntimeSlow, message, "Reduce the load on the machine's CPUs and disks");
+        let slow = Stall { limit: STALL_LIMIT, kind: NodeCheck::Runtime, problem };
         monitor.problems.watch("test container delay", &tests.progress, slow);
 
         // A task that failed may have left it raised.
-        monitor.problems.clear(NodeProblemType::Runtime);
+        monitor.problems.clear(NodeCheck::Runtime);
         Self { monitor, dirs, disk_latency, queries, tests, components: Ok(()), failures: 0 }
     }
 
@@ -156,7 +163,7 @@ impl<'a> Checker<'a> {
             // The pod manager reports a runtime that cannot be reached.
             Ok(()) | Err(Error::Unavailable(_)) => {
                 self.failures = 0;
-                problems.clear(NodeProblemType::Runtime);
+                problems.clear(NodeCheck::Runtime);
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to start a test container");
@@ -164,7 +171,7 @@ impl<'a> Checker<'a> {
                 // Raised only once, because each error names another container.
                 if self.failures == MAX_FAILURES {
                     let message = format!("the container runtime cannot start any container: {error}");
-                    problems.raise(NodeProblemType::Runtime, RUNTIME_FAILED, message);
+                    problems.raise(NodeCheck::Runtime, fault(self.monitor, Code::ContainerRuntimeNotReady, &message));
                 }
             }
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
+use problem::Problem;
 use tokio::time::{sleep, timeout};
 
 use super::*;
@@ -157,12 +158,13 @@ async fn a_slow_test_container_is_reported_before_it_makes_the_node_not_ready() 
 fn the_verdict_names_the_cause_and_not_its_effects() {
     let problems = NodeProblemRegistry::default();
     for (kind, raised, expected) in [
-        (NodeProblemType::DNS, "Unreachable", None),
-        (NodeProblemType::Loop, "LoopStalled", Some(KUBELET_STALLED)),
-        (NodeProblemType::Runtime, RUNTIME_STALLED, Some(RUNTIME_STALLED)),
-        (NodeProblemType::Disk, DISK_STALLED, Some(DISK_STALLED)),
+        (NodeCheck::Dns, Code::DNSUnreachable, None),
+        (NodeCheck::Loop, Code::LoopStalled, Some(KUBELET_STALLED)),
+        (NodeCheck::Runtime, Code::RuntimeStalled, Some(RUNTIME_STALLED)),
+        (NodeCheck::Disk, Code::DiskFull, Some(DISK_FAILED)),
+        (NodeCheck::Disk, Code::DiskStalled, Some(DISK_STALLED)),
     ] {
-        problems.raise(kind, raised, "a message");
+        problems.raise(kind, Problem::new(raised, "a message", "A remedy"));
         let health = NodeHealth { problems: problems.current(), ..NodeHealth::default() };
         assert_eq!(verdict(&health).map(|fault| fault.reason), expected);
     }

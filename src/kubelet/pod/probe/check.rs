@@ -214,7 +214,8 @@ mod tests {
         let timeout = Duration::from_secs(1);
         assert!(matches!(rejected.run(&runtime, &problems, &id, timeout).await, ProbeOutcome::Failure(_)));
 
-        problems.raise(rpc::node_problems::NodeProblemType::Runtime, "RuntimeStalled", "it hangs");
+        let stall = problem::Problem::new(problem::Code::RuntimeStalled, "it hangs", "Restart it");
+        problems.raise(rpc::node_problems::NodeCheck::Runtime, stall);
         assert!(matches!(rejected.run(&runtime, &problems, &id, timeout).await, ProbeOutcome::Error(_)));
         assert!(matches!(failing.run(&runtime, &problems, &id, timeout).await, ProbeOutcome::Failure(_)));
     }

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use bollard::models::SystemInfo;
+use problem::{Code, Problem};
 
 use crate::runtime::processes::is_in_container;
 
@@ -15,18 +16,20 @@ const CONTAINERD_CONFIG: &str = "/etc/containerd/config.toml";
 const CONTAINERD_ROOT: &str = "/var/lib/containerd";
 
 /// Returns the cause and the fix if pods cannot work correctly on this Docker Engine.
-pub fn unsupported(info: &SystemInfo) -> Option<String> {
+pub fn unsupported(info: &SystemInfo) -> Option<Problem> {
     let has = |name: &str| info.security_options.iter().flatten().any(|option| option.split(',').next() == Some(name));
-    let text = if has("name=rootless") {
-        "the Docker Engine is rootless, so hactl cannot reach its networks or mount volumes for it; use an engine that runs as root \
-         (--docker-host unix:///var/run/docker.sock)"
-    } else if has("name=userns") {
-        "the Docker Engine remaps user ids, which breaks the ownership of volumes, privileged pods and host namespaces; remove \
-         userns-remap from /etc/docker/daemon.json, or select another engine with --docker-host"
-    } else {
-        return None;
-    };
-    Some(text.to_owned())
+    if has("name=rootless") {
+        let message = "the Docker Engine is rootless, so hactl cannot reach its networks or mount volumes for it";
+        let remedy = "Use an engine that runs as root (--docker-host unix:///var/run/docker.sock)";
+        return Some(Problem::new(Code::RuntimeUnsupported, message, remedy));
+    }
+    if has("name=userns") {
+        let message = "the Docker Engine remaps user ids, which breaks the ownership of volumes, privileged pods and \
+                       host namespaces";
+        let remedy = "Remove userns-remap from /etc/docker/daemon.json, or select another engine with --docker-host";
+        return Some(Problem::new(Code::RuntimeUnsupported, message, remedy));
+    }
+    None
 }
 
 /// Returns the directory that holds Docker's images and writable layers. Blocks.
@@ -127,8 +130,8 @@ mod tests {
         let reason =
             |option: &str| unsupported(&info(json!({"SecurityOptions": ["name=seccomp,profile=builtin", option]})));
         assert_eq!(reason("name=cgroupns"), None);
-        assert!(reason("name=rootless").is_some_and(|text| text.contains("rootless")));
-        assert!(reason("name=userns").is_some_and(|text| text.contains("userns-remap")));
+        assert!(reason("name=rootless").is_some_and(|problem| problem.message.contains("rootless")));
+        assert!(reason("name=userns").is_some_and(|problem| problem.remedy.contains("userns-remap")));
     }
 
     #[test]

@@ -78,7 +78,6 @@ pub static PROFILE: ContainerRuntimeConventions = ContainerRuntimeConventions {
         "proc",
         "sys",
     ],
-    configuration_problem: Some((rpc::node_problems::NodeProblemType::DockerConfiguration, "UnsupportedDockerEngine")),
 };
 
 /// Address of the Docker Engine's socket when `--docker-host` is not set.

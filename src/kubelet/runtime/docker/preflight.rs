@@ -44,7 +44,7 @@ impl DockerRuntime {
 
 /// Evaluates the engine's description. Blocks.
 fn report(info: &SystemInfo) -> DockerPreflightReport {
-    let mut errors = Vec::from_iter(engine::unsupported(info));
+    let mut errors = Vec::from_iter(engine::unsupported(info).map(|problem| problem.to_string()));
     if info.operating_system.as_deref().is_some_and(|name| name.contains("Docker Desktop")) {
         errors.push(
             "Docker Desktop runs containers in a virtual machine whose network and files hactl cannot reach; install Docker Engine \

@@ -9,7 +9,7 @@ mod gateway_api;
 mod model;
 mod references;
 mod routes;
-mod secrets;
+pub(super) mod secrets;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -16,7 +16,7 @@ use crate::network::items;
 /// Remembers which TLS Secrets the edge can use. Checking a key takes milliseconds, and a Gateway is compiled again
 /// whenever its status is written.
 #[derive(Default)]
-pub(super) struct SecretChecks(Mutex<BTreeMap<Key, (Revision, bool)>>);
+pub struct SecretChecks(Mutex<BTreeMap<Key, (Revision, bool)>>);
 
 impl SecretChecks {
     /// Returns whether the Secret `key` has a certificate and its private key.
@@ -34,6 +34,11 @@ impl SecretChecks {
         let is_valid = rpc::tls::web_server(&CertifiedKeyPem { certificate_pem, key_pem }).is_ok();
         checked.insert(key.clone(), (secret.revision, is_valid));
         is_valid
+    }
+
+    /// Forgets the Secrets that no longer exist.
+    pub fn prune(&mut self, state: &State) {
+        self.0.get_mut().retain(|key, _| state.get(key).is_some());
     }
 }
 

@@ -372,7 +372,7 @@ fn a_quarantined_tls_policy_closes_the_services_of_its_namespace() {
 fn a_problem_of_a_node_becomes_an_event_of_its_route() {
     let mut cluster = Fixture::with_gateway_api();
     cluster.put(ROUTES, "b/shop", route("a/front", &[]));
-    let problem = pb::Problem { about: "httproute/b/shop".into(), ..Default::default() };
+    let problem = pb::ProxyWarning { about: "httproute/b/shop".into(), ..Default::default() };
     let event = problem_event(&cluster.root, "node-1", &problem, &mut cluster.cx()).expect("an Event");
     assert!(event.keys().all(|key| key.namespace == "b" && key.name.starts_with("shop.")));
 }

@@ -18,15 +18,16 @@ use std::time::Duration;
 use base::backoff::Backoff;
 use base::health::{Pending, Progress, Registry, Stall};
 use jiff::Timestamp;
+use problem::{Code, Problem};
 use replica::{Replica, Term};
 use rpc::pki::unix_now;
 use state::State;
 use tokio::time::Instant;
 
 use crate::Error;
+use crate::check::Check;
 use crate::config::Config;
 use crate::operations::backup::capture::Capturer;
-use crate::problem::Problem;
 use crate::snapshot::SnapshotFileHeader;
 use crate::snapshot::source::AUTOMATIC_SLOT;
 use crate::snapshot::target::AutoSnapshotConfig;
@@ -53,7 +54,7 @@ pub(crate) struct Saver {
     pub config: Arc<Config>,
     pub replica: Replica,
     pub capturer: Capturer,
-    pub health: Registry<Problem>,
+    pub health: Registry<Check>,
     /// The unfinished operations on the destination.
     pub progress: Progress,
 }
@@ -96,7 +97,7 @@ impl Saver {
                 Ok(()) => {
                     followed = saved;
                     backoff.reset();
-                    health.clear(Problem::Snapshots);
+                    health.clear(Check::Snapshots);
                 }
                 Err(error) => {
                     report_failure(&health, &schedule, &error);
@@ -129,11 +130,11 @@ impl Saver {
         loop {
             let state = self.replica.local_state();
             if records::snapshot_keys(&state).is_some() {
-                return self.health.clear(Problem::Snapshots);
+                return self.health.clear(Check::Snapshots);
             }
-            let problem = "saves no automatic snapshots, because the cluster has no recovery key: create one with \
-                           `hactl cluster recovery-key rotate`, or set `snapshot-interval: off`";
-            self.health.raise(Problem::Snapshots, "NoRecoveryKey", problem);
+            let message = "saves no automatic snapshots, because the cluster has no recovery key";
+            let remedy = "Create one with `hactl cluster recovery-key rotate`, or set `snapshot-interval: off`";
+            self.health.raise(Check::Snapshots, Problem::new(Code::SnapshotsFailing, message, remedy));
             let mut changes = self.replica.watch(records::recovery_key_filter(), state.revision());
             drop(state);
             if changes.next().await.is_err() {
@@ -149,10 +150,10 @@ impl Saver {
                 report_success(schedule, &name);
                 let _pending = self.begin(schedule);
                 match prune(schedule, &self.config.cluster_id, saved).await {
-                    Ok(()) => self.health.clear(Problem::Snapshots),
+                    Ok(()) => self.health.clear(Check::Snapshots),
                     Err(error) => {
                         let message = format!("cannot remove old snapshots from {}: {error}", schedule.target);
-                        self.health.raise(Problem::Snapshots, "PruneFailed", message);
+                        self.health.raise(Check::Snapshots, destination_problem(message));
                     }
                 }
             }
@@ -201,18 +202,20 @@ impl Saver {
 
     /// Records the start of an operation on the destination, so that it is reported if it hangs.
     fn begin(&self, schedule: &AutoSnapshotConfig) -> Pending {
+        let message = format!("cannot save automatic snapshots to {}: it does not respond", schedule.target);
         let stall = Stall {
             limit: stall_limit(&self.replica.local_state()),
-            kind: Problem::Snapshots,
-            reason: "SaveStalled",
-            message: format!(
-                "cannot save automatic snapshots to {}: it does not respond. Check that disk, mount or bucket",
-                schedule.target
-            ),
+            kind: Check::Snapshots,
+            problem: destination_problem(message),
         };
         self.health.watch("snapshot-destination", &self.progress, stall);
         self.progress.begin()
     }
+}
+
+fn destination_problem(message: String) -> Problem {
+    let remedy = "Check that disk, mount or bucket, its free space and its permissions, or change `snapshot-dir`";
+    Problem::new(Code::SnapshotsFailing, message, remedy)
 }
 
 fn report_success(schedule: &AutoSnapshotConfig, name: &str) {
@@ -220,11 +223,11 @@ fn report_success(schedule: &AutoSnapshotConfig, name: &str) {
     metrics::counter!("hactl_snapshots_total", "result" => "saved").increment(1);
 }
 
-fn report_failure(health: &Registry<Problem>, schedule: &AutoSnapshotConfig, error: &Error) {
+fn report_failure(health: &Registry<Check>, schedule: &AutoSnapshotConfig, error: &Error) {
     tracing::error!(to = %schedule.target, %error, "failed to save automatic snapshot");
     metrics::counter!("hactl_snapshots_total", "result" => "failed").increment(1);
     let message = format!("cannot save automatic snapshots to {}: {error}", schedule.target);
-    health.raise(Problem::Snapshots, "SaveFailed", message);
+    health.raise(Check::Snapshots, destination_problem(message));
 }
 
 /// Returns the longest time that saving a snapshot of `state` may take.
@@ -236,8 +239,7 @@ fn stall_limit(state: &State) -> Duration {
 ///
 /// Only the leader reports it. Every master measures the delay, so that a change of leader does not restart the grace
 /// period, which covers one interrupted attempt and the next one.
-pub(crate) async fn report_overdue(replica: Replica, interval: Duration, health: Registry<Problem>) {
-    let health = health.about("snapshot-age");
+pub(crate) async fn report_overdue(replica: Replica, interval: Duration, health: Registry<Check>) {
     let mut last_saved = 0;
     let mut due_since = Instant::now();
     loop {
@@ -253,11 +255,11 @@ pub(crate) async fn report_overdue(replica: Replica, interval: Duration, health:
         let grace = RETRY_DELAY.min(interval) + stall_limit(&state);
         let is_leader = replica.leadership().borrow().leading.is_some();
         if is_leader && due_since.elapsed() > grace {
-            let message = "reports that no automatic snapshot was saved within snapshot-interval: see its log, and \
-                           save one with `hactl cluster snapshot save`";
-            health.raise(Problem::Snapshots, "Overdue", message);
+            let message = "reports that no automatic snapshot was saved within snapshot-interval";
+            let remedy = "See its log, and save one with `hactl cluster snapshot save cluster.snapshot`";
+            health.raise(Check::SnapshotAge, Problem::new(Code::SnapshotsFailing, message, remedy));
         } else {
-            health.clear(Problem::Snapshots);
+            health.clear(Check::SnapshotAge);
         }
     }
 }
@@ -276,11 +278,11 @@ pub(crate) async fn export_metrics(replica: Replica, interval: Duration) {
 }
 
 /// Clears the last snapshot failure when the term ends, because only the current leader reports one.
-struct FailureGuard<'a>(&'a Registry<Problem>);
+struct FailureGuard<'a>(&'a Registry<Check>);
 
 impl Drop for FailureGuard<'_> {
     fn drop(&mut self) {
-        self.0.clear(Problem::Snapshots);
+        self.0.clear(Check::Snapshots);
     }
 }
 
@@ -378,7 +380,7 @@ mod tests {
         let authentication_key = crate::snapshot::SnapshotRecoveryKey::generate().authentication_key();
         let keys = records::SnapshotKeys { recipient: "age1".into(), authentication_key };
         records::put_snapshot_keys(&replica, &keys, Timestamp::now()).await.expect("set the key");
-        let health = Registry::<Problem>::default();
+        let health = Registry::<Check>::default();
         base::task::spawn("test", report_overdue(replica.clone(), Duration::from_secs(3600), health.clone()));
 
         for (age, is_overdue) in [(DAY, true), (0, false), (-DAY, true)] {
@@ -388,7 +390,7 @@ mod tests {
             assert!(health.current().is_empty(), "age {age}");
 
             tokio::time::sleep(2 * MIN_STALL_LIMIT).await;
-            assert_eq!(health.current().get(Problem::Snapshots).is_some(), is_overdue, "age {age}");
+            assert_eq!(health.current().get(Check::SnapshotAge).is_some(), is_overdue, "age {age}");
         }
     }
 

@@ -25,6 +25,7 @@ use base::{backoff, task};
 use control::registry::KindRegistry;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
+use problem::{Code, Problem};
 use replica::Replica;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -33,8 +34,8 @@ use self::api::LoopbackClient;
 use self::apply::{ManifestApplier, SyncedManifest};
 use self::error::ManifestError;
 use self::folder::FileStamp;
+use crate::check::Check;
 use crate::config::ManifestFolderConfig;
-use crate::problem::Problem;
 
 /// Interval after which the objects of an unchanged file are checked for drift, in scans.
 const SCANS_PER_REPAIR: u32 = 10;
@@ -47,21 +48,23 @@ const MAX_LISTED_PROBLEMS: usize = 10;
 /// Maximum length of an error message, in characters.
 const MAX_MESSAGE_CHARS: usize = 900;
 
-/// Publishes the files that cannot be applied, as phrases that follow the master's name.
-fn publish_problems(health: &Registry<Problem>, mut problems: Vec<String>) {
+/// Publishes the files that cannot be applied. Each message follows the master's name.
+fn publish_problems(health: &Registry<Check>, mut problems: Vec<Problem>) {
     metrics::gauge!("hactl_manifest_files_failing").set(problems.len() as f64);
     let unlisted = problems.len().saturating_sub(MAX_LISTED_PROBLEMS);
     if unlisted > 0 {
         problems.truncate(MAX_LISTED_PROBLEMS);
-        problems.push(format!("cannot apply {unlisted} more manifests: see its log"));
+        let message = format!("cannot apply {unlisted} more manifests");
+        let remedy = "Find them with `journalctl -u hactl` on its machine";
+        problems.push(Problem::new(Code::ManifestNotApplied, message, remedy));
     }
 
-    // The subject of a condition is its line in the list, which keeps their order.
+    // The slot of a problem is its line in the list, which keeps their order.
     for line in 0..=MAX_LISTED_PROBLEMS {
         let health = health.about(&format!("{line:02}"));
         match problems.get(line) {
-            Some(problem) => health.raise(Problem::Manifests, "ApplyFailed", problem),
-            None => health.clear(Problem::Manifests),
+            Some(problem) => health.raise(Check::Manifests, problem.clone()),
+            None => health.clear(Check::Manifests),
         }
     }
 }
@@ -76,7 +79,7 @@ pub struct Syncer {
     pub kinds: Arc<KindRegistry>,
     /// The master's API, through which objects are written.
     pub api: axum::Router,
-    pub health: Registry<Problem>,
+    pub health: Registry<Check>,
     /// Cancelled when this master is quarantined, after which it applies nothing.
     pub serving: CancellationToken,
 }
@@ -141,7 +144,7 @@ impl TrackedFile {
 /// The state of the loop that applies the folder.
 struct ManifestFolder {
     applier: ManifestApplier,
-    health: Registry<Problem>,
+    health: Registry<Check>,
     config: ManifestFolderConfig,
     /// The entries by their paths relative to the folder. The empty path is the folder itself.
     files: BTreeMap<PathBuf, TrackedFile>,
@@ -241,20 +244,21 @@ impl ManifestFolder {
             let is_new = file.error != file.logged_error;
             file.logged_error.clone_from(&file.error);
             let Some(error) = &file.error else { continue };
-            let problem = format!("cannot apply {}: {error}", path.display());
+            let failure = format!("cannot apply {}: {error}", path.display());
             if is_new {
                 tracing::error!(file = ?path, %error, "failed to apply a manifest");
                 file.event_due = Some(Instant::now());
             }
             if file.event_due.take_if(|due| *due <= Instant::now()).is_some() {
-                let message = format!("master {} {problem}", self.applier.master);
+                let message = format!("master {} {failure}", self.applier.master);
                 let recorded = self.applier.api.record_event(&name.to_string_lossy(), &message, Timestamp::now()).await;
                 if let Err(error) = recorded {
                     tracing::debug!(%error, "failed to record the Event of a manifest");
                     file.event_due = Some(Instant::now() + self.config.scan_interval * SCANS_PER_REPAIR);
                 }
             }
-            problems.push(problem);
+            let remedy = format!("Correct or remove {} on {}", path.display(), self.applier.master);
+            problems.push(Problem::new(Code::ManifestNotApplied, failure, remedy));
         }
         publish_problems(&self.health, problems);
     }

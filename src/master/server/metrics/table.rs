@@ -261,26 +261,14 @@ pub const ALL: &[MetricDescription] = &[
     describe(
         "hactl_status_problems",
         Gauge,
-        "",
-        "Problems in `hactl cluster status`, on the leader; 0 on other masters",
-    ),
-    describe(
-        "hactl_status_write_failed",
-        Gauge,
-        "",
-        "1 if the leader's last test write was not committed; 0 on other masters",
+        "code, severity",
+        "Problems and consequences in `hactl cluster status`, listed or not, on the leader; 0 on other masters",
     ),
     describe(
         "hactl_health_conditions",
         Gauge,
         "role, reason",
         "Health conditions that this machine's `master` or `node` has raised",
-    ),
-    describe(
-        "hactl_node_problems",
-        Gauge,
-        "condition",
-        "Nodes on which a problem condition is True, on the leader; 0 on other masters",
     ),
     describe(
         "hactl_state_comparisons_total",
@@ -309,6 +297,12 @@ pub const ALL: &[MetricDescription] = &[
         Gauge,
         "certificate",
         "Expiry of this master's certificates (`peer`, `api`) and of the first CA to expire (`ca`), in Unix seconds",
+    ),
+    describe(
+        "hactl_site_certificate_end_seconds",
+        Gauge,
+        "",
+        "On the leader: the earliest expiry of a certificate of an Ingress or Gateway, in Unix seconds; otherwise 0",
     ),
     describe("hactl_snapshots_total", Counter, "result", "Automatic snapshots attempted by this master"),
     describe(

@@ -46,7 +46,8 @@ async fn a_node_that_is_ahead_gets_no_assignment_until_a_new_epoch() {
     assert!(!gets_assignment(&restarted, "n1", 1, ahead).await);
 
     let problem = rollback::problem(&restarted.state(), 1).expect("a problem");
-    assert!(problem.starts_with("the database was rolled back on master m1: node n1"), "{problem}");
+    assert_eq!(problem.code, problem::Code::DatabaseRolledBack);
+    assert!(problem.message.starts_with("the database was rolled back on master m1: node n1"), "{problem}");
     assert_eq!(rollback::problem(&restarted.state(), 2), None);
 }
 

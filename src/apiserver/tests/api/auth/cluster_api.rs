@@ -6,10 +6,11 @@ use std::time::Duration;
 use apiserver::{ApiServerLimits, ClusterApiBackend, ClusterDocumentStream, WhatIfError};
 use bytes::Bytes;
 use control::auth::authorizer::UserIdentity;
-use control::diagnosis::{Cause, Entry, Severity};
-use control::what_if::{FailureTarget, LostClaim, WhatIfReport};
+use control::diagnosis::{Cause, Entry};
+use control::what_if::{FailureTarget, LostClaim, SitePrediction, WhatIfReport};
 use futures::{StreamExt, stream};
 use http::StatusCode;
+use problem::{Code, Problem, Subject};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -37,10 +38,13 @@ impl ClusterApiBackend for FakeDependencies {
     }
 
     async fn diagnosis(&self) -> (Arc<[Entry]>, Duration) {
-        let cause = Cause { severity: Severity::Failing, reason: "", message: String::new(), pod: None, log: None };
+        let hidden = Problem::new(Code::QuotaExceeded, "hidden", "").about(Subject::object("Job", "own", "hidden"));
+        let own = Problem::new(Code::NoReadyPod, "", "").about(Subject::object("Service", "own", "web"));
+        let cause = Cause { upstream: vec![hidden], nodes: vec!["hidden".into()], ..Cause::from(own) };
         let entry = |(namespace, resource): (&str, &str)| Entry {
             namespace: namespace.into(),
             resource: resource.into(),
+            name: "web".into(),
             cause: Some(cause.clone()),
             covered_by: (resource == "services").then_some("ingresses"),
             ..Entry::default()
@@ -50,8 +54,17 @@ impl ClusterApiBackend for FakeDependencies {
     }
 
     async fn what_if(&self, target: FailureTarget) -> Result<WhatIfReport, WhatIfError> {
+        let sites = Vec::from(["Service", "Ingress"].map(|kind| SitePrediction {
+            hosts: Vec::new(),
+            subject: Subject::object(kind, "own", "web"),
+            services: Vec::new(),
+            partial: false,
+            recovers: false,
+        }));
         match target {
-            FailureTarget::Node(_) => Ok(WhatIfReport { claims: vec![LostClaim::default()], ..Default::default() }),
+            FailureTarget::Node(_) => {
+                Ok(WhatIfReport { sites, claims: vec![LostClaim::default()], ..Default::default() })
+            }
             FailureTarget::Zone(zone) => Err(WhatIfError::UnknownTarget(zone)),
         }
     }
@@ -119,6 +132,8 @@ async fn the_cluster_api_is_authorized_and_served_without_a_leader() {
         let report = api.get("/hactl/v1/what-if?node=n").await.body;
         assert_eq!(report["claims"].as_array().map(Vec::len), Some(listed), "{user}");
         assert_eq!(report["omittedClaims"], 1 - listed, "{user}");
+        assert_eq!(report["sites"].as_array().map(Vec::len), Some(1 + listed), "{user}");
+        assert_eq!(report["omittedSites"], 1 - listed, "{user}");
     }
 }
 
@@ -164,6 +179,9 @@ async fn applications_are_shown_only_to_those_who_may_list_them() {
         bind(&api, "User", user, name).await;
     }
 
+    let node = api.post("/api/v1/nodes", json!({"metadata": {"name": "hidden"}})).await;
+    assert_eq!(node.status, StatusCode::CREATED, "{}", node.text);
+
     let named = |name| Some(UserIdentity::authenticated(name, Vec::new()));
     for (user, query, resources, workloads) in [
         (api.user.clone(), "", json!(["jobs", "ingresses", "pods"]), 2),
@@ -180,6 +198,25 @@ async fn applications_are_shown_only_to_those_who_may_list_them() {
         assert_eq!(document["workloads"], workloads);
         assert_eq!(document["complete"], workloads == 2);
         assert_eq!(document["ageSeconds"], 20);
+    }
+
+    let service = "namespace=own&resource=services&name=web";
+    for (user, query, subjects, last_code) in [
+        ("operator", service, json!(["Node", "Job", "Service"]), "NoReadyPod"),
+        ("viewer", service, json!(["Job", "Service"]), "NoReadyPod"),
+        ("tenant", service, json!(["Service"]), "NoReadyPod"),
+        ("stranger", service, json!(["Service"]), "NotDiagnosed"),
+        ("tenant", "namespace=other&resource=pods&name=web", json!(["Pod"]), "NotDiagnosed"),
+        ("tenant", "namespace=other&resource=pods&name=absent", json!(["Pod"]), "NotDiagnosed"),
+        ("tenant", "resource=nodes&name=absent", json!(["Node"]), "NotDiagnosed"),
+    ] {
+        api.user = named(user);
+        let response = api.get(&format!("/hactl/v1/applications?{query}")).await;
+        let problems = response.body["problems"].as_array().expect("problems");
+        let kinds = Vec::from_iter(problems.iter().map(|problem| &problem["subject"]["kind"]));
+        assert_eq!(json!(kinds), subjects, "{user} {query}");
+        assert_eq!(problems[problems.len() - 1]["code"], last_code, "{user} {query}");
+        assert_eq!(response.text.contains("hidden"), problems.len() > 1, "{user}: {}", response.text);
     }
 
     api.user = None;

@@ -178,8 +178,10 @@ fn cluster_status_notes_different_versions() {
         let nodes = vec![node("a", versions[0]), node("b", versions[1])];
         let mut response = pb::ClusterStatusResponse { nodes, ..Default::default() };
         report::add_to_cluster_status(&mut response, &state::State::default());
-        response.notices.join("\n")
+        rpc::problem::decode(&response.notices)
     };
-    assert_eq!(notices(["1.0", "1.0"]), "");
-    assert!(notices(["2.0", "1.0"]).contains("different versions of hactl (1.0 on b; 2.0 on a)"));
+    assert!(notices(["1.0", "1.0"]).is_empty());
+    let skew = notices(["2.0", "1.0"]).remove(0);
+    assert_eq!(skew.code, problem::Code::VersionSkew);
+    assert!(skew.message.contains("different versions of hactl (1.0 on b; 2.0 on a)"));
 }

@@ -236,7 +236,8 @@ async fn a_rollback_that_would_lose_the_quorum_continues_when_the_master_is_back
     assert_eq!(simulation.upgraded(), "m2 m3");
     let mut status = pb::ClusterStatusResponse::default();
     report::add_to_cluster_status(&mut status, &simulation.state());
-    assert!(status.problems[0].contains("m2, m3 may still run the new binary"), "{status:?}");
+    assert_eq!(status.problems[0].code, problem::Code::UpgradeFailed.as_str());
+    assert!(status.problems[0].message.contains("m2, m3 may still run the new binary"), "{status:?}");
 
     simulation.change(|world| world.machine("m3").down = false);
     simulation.run_until(|simulation| simulation.phase() == UpgradePhase::RolledBack).await;

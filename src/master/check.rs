@@ -1,8 +1,8 @@
-//! The kinds of condition in a master's health registry, which `hactl cluster status` shows.
+//! The checks that raise problems in a master's health registry, which `hactl cluster status` shows.
 
-/// What a background task has found to be wrong. Except for a task's, a message follows the master's name.
+/// The owner of a problem in the registry. Except for a task's, a message follows the master's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Problem {
+pub enum Check {
     /// A task has failed.
     Task,
     /// The disk hangs, is full or has failed. The master neither serves nor leads.
@@ -11,8 +11,10 @@ pub enum Problem {
     Loop,
     /// The state hash differs from another master's, and no majority decides. Only a restart clears it.
     StateHash,
-    /// Automatic snapshots are overdue, or cannot be saved or pruned.
+    /// Automatic snapshots cannot be saved or pruned.
     Snapshots,
+    /// The next automatic snapshot is overdue.
+    SnapshotAge,
     /// A file of the manifests folder cannot be applied.
     Manifests,
     /// The file `authentication-config` on disk is not the one in use.
@@ -21,6 +23,6 @@ pub enum Problem {
     Clock,
 }
 
-impl base::health::Kind for Problem {
+impl base::health::Kind for Check {
     const TASK: Self = Self::Task;
 }

@@ -1,0 +1,59 @@
+//! The text form of a problem, which all commands share.
+
+use objects::kinds::human_duration;
+use problem::{Problem, Severity};
+
+use super::{failure, printable, warning};
+
+/// Formats a problem and, indented, its consequences, as lines that end in a line break. `now` is in Unix seconds.
+/// A remedy that several of them share is printed once.
+pub fn render(problem: &Problem, now: i64) -> String {
+    let mut text = String::new();
+    let mut remedies = Vec::new();
+    for (position, part) in problem.flatten().enumerate() {
+        let indent = if position == 0 { "" } else { "    " };
+        text.push_str(&format!("{indent}{}\n", heading(part, now)));
+        text.push_str(&format!("{indent}  {}.\n", printable(&part.message)));
+        if !part.remedy.is_empty() && !remedies.contains(&part.remedy.as_str()) {
+            text.push_str(&format!("{indent}  Remedy: {}.\n", printable(&part.remedy)));
+            remedies.push(part.remedy.as_str());
+        }
+    }
+    text
+}
+
+fn heading(problem: &Problem, now: i64) -> String {
+    let label = format!("[{}]", problem.severity.as_str());
+    let label = match problem.severity {
+        Severity::Outage => failure(label),
+        Severity::Degraded | Severity::Warning => warning(label),
+        Severity::Notice => label,
+    };
+    let age = match problem.since {
+        Some(since) if since < now => format!(", for {}", human_duration(now.saturating_sub(since))),
+        _ => String::new(),
+    };
+    format!("{label} {}: {}{age}", problem.code, printable(&problem.subject.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use problem::{Code, Subject};
+
+    use super::*;
+
+    #[test]
+    fn consequences_are_indented_and_repeat_no_remedy() {
+        let mut node = Problem::new(Code::NodeUnreachable, "It is off", "Start it").about(Subject::node("a")).since(10);
+        let master = Problem::new(Code::MasterUnreachable, "It is silent", "Start it").about(Subject::master("a"));
+        node.consequences.push(master);
+        let expected = [
+            "[Degraded] NodeUnreachable: node a, for 30s",
+            "  It is off.",
+            "  Remedy: Start it.",
+            "    [Degraded] MasterUnreachable: master a",
+            "      It is silent.",
+        ];
+        assert_eq!(Vec::from_iter(render(&node, 40).lines()), expected);
+    }
+}

@@ -1,0 +1,72 @@
+//! Turns the entries of a diagnosis into the problems of the cluster's status: one for each root cause.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use problem::{Code, Problem, Severity, Subject};
+
+use super::Entry;
+
+/// Maximum number of consequences of one finding. The most severe are kept.
+const MAX_CONSEQUENCES: usize = 32;
+
+/// One root cause.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Finding {
+    /// The cause, with the objects that it breaks as consequences. It is as severe as the worst of them.
+    pub problem: Problem,
+    /// The names of the nodes that cause it by not being Ready, if any.
+    pub nodes: Vec<String>,
+}
+
+/// Returns the root causes in the result of [`super::diagnose`], the most severe first. Notices are left out.
+pub fn problems(entries: &[Entry]) -> Vec<Finding> {
+    let mut findings = BTreeMap::<(Subject, Code), Finding>::new();
+    for entry in entries {
+        let Some(cause) = &entry.cause else { continue };
+        // The errors of a broken route are counted for its Service.
+        let is_duplicate = cause.problem.code == Code::ServerErrors && entry.covered_by.is_some();
+        if cause.problem.severity == Severity::Notice || is_duplicate {
+            continue;
+        }
+
+        let mut chain = cause.problems().into_iter();
+        let Some(root) = chain.next() else { continue };
+        // An exhausted budget concerns thousands of objects.
+        let scope = match root.code {
+            Code::NotDiagnosed => Subject::object("Namespace", "", &entry.namespace),
+            _ => root.subject.clone(),
+        };
+        let slot = findings.entry((scope, root.code));
+        let Finding { problem, .. } = slot.or_insert_with(|| Finding { problem: root, nodes: cause.nodes.clone() });
+        problem.severity = problem.severity.max(cause.problem.severity);
+        for consequence in chain {
+            let is_listed = problem.consequences.iter().any(|other| other.subject == consequence.subject);
+            if !is_listed && problem.consequences.len() < MAX_CONSEQUENCES {
+                problem.consequences.push(consequence);
+            }
+        }
+    }
+
+    let mut findings = Vec::from_iter(findings.into_values());
+    findings.sort_by_key(|finding| Reverse(finding.problem.severity));
+    findings
+}
+
+/// Gives each problem the earliest time at which it is known to have existed: its own, that in the `previous`
+/// diagnosis, or `now_s`, in Unix seconds. A selector records no time, and a crash loop only that of its last run.
+pub fn track_since(entries: &mut [Entry], previous: &[Entry], now_s: i64) {
+    let mut known = BTreeMap::new();
+    for cause in previous.iter().filter_map(|entry| entry.cause.as_ref()) {
+        for problem in cause.upstream.iter().chain([&cause.problem]) {
+            known.insert((problem.subject.clone(), problem.code), problem.since);
+        }
+    }
+
+    for cause in entries.iter_mut().filter_map(|entry| entry.cause.as_mut()) {
+        for problem in cause.upstream.iter_mut().chain([&mut cause.problem]) {
+            let earlier = known.get(&(problem.subject.clone(), problem.code)).copied().flatten();
+            problem.since = [earlier, problem.since, Some(now_s)].into_iter().flatten().min();
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The kinds that are diagnosed, and the names of their objects in problems and commands.
+
+use problem::Subject;
+use state::Key;
+
+use crate::network::{self, gateway};
+
+/// The group, the resource and the name of each kind.
+const KINDS: [(&str, &str, &str); 17] = [
+    ("", "pods", "Pod"),
+    ("apps", "deployments", "Deployment"),
+    ("apps", "replicasets", "ReplicaSet"),
+    ("", "replicationcontrollers", "ReplicationController"),
+    ("apps", "statefulsets", "StatefulSet"),
+    ("apps", "daemonsets", "DaemonSet"),
+    ("batch", "cronjobs", "CronJob"),
+    ("batch", "jobs", "Job"),
+    ("", "services", "Service"),
+    (network::GROUP, "ingresses", "Ingress"),
+    (gateway::GROUP, "gateways", "Gateway"),
+    (gateway::GROUP, "httproutes", "HTTPRoute"),
+    (gateway::GROUP, "grpcroutes", "GRPCRoute"),
+    (gateway::GROUP, "tlsroutes", "TLSRoute"),
+    ("", "persistentvolumeclaims", "PersistentVolumeClaim"),
+    ("autoscaling", "horizontalpodautoscalers", "HorizontalPodAutoscaler"),
+    ("", "nodes", "Node"),
+];
+
+/// Returns the API group of a plural resource name, or `None` if `hactl why` does not take that resource.
+pub fn group_of(resource: &str) -> Option<&'static str> {
+    KINDS.iter().find(|(_, plural, _)| *plural == resource).map(|(group, _, _)| *group)
+}
+
+/// Returns the plural resource name of a subject, or `None` if `hactl why` does not take its kind.
+pub fn resource_of(subject: &Subject) -> Option<&'static str> {
+    KINDS.iter().find(|(_, _, kind)| *kind == subject.kind).map(|(_, plural, _)| *plural)
+}
+
+/// Returns an object as the subject of a problem. The resource stands in for a kind that is not diagnosed.
+pub fn subject_of(key: &Key) -> Subject {
+    let found = KINDS.iter().find(|(_, plural, _)| *plural == key.resource);
+    Subject::object(found.map_or(key.resource.as_str(), |(_, _, kind)| *kind), &key.namespace, &key.name)
+}
+
+/// Returns the arguments that select an object in kubectl and hactl, such as `deployment/web -n shop`.
+pub(super) fn arguments(key: &Key) -> String {
+    format!("{}/{} -n {}", word(&subject_of(key).kind.to_lowercase()), word(&key.name), word(&key.namespace))
+}
+
+/// Returns whether a shell reads `text` as one literal word that is not an option.
+pub(super) fn is_plain(text: &str) -> bool {
+    !text.starts_with('-') && text.chars().all(|one| one.is_ascii_alphanumeric() || "-._/".contains(one))
+}
+
+/// Returns `name` for use in a command, or a placeholder. Not every reference to an object is validated, and an
+/// administrator must be able to paste the remedy for a tenant's object.
+pub(super) fn word(name: &str) -> &str {
+    if is_plain(name) { name } else { "NAME" }
+}
+
+/// Returns the command that edits an object, in backticks.
+pub(super) fn edit(key: &Key) -> String {
+    format!("`kubectl edit {}`", arguments(key))
+}
+
+/// Returns the command that merges the JSON `fields`, given without braces, into an object's spec, in backticks.
+pub(super) fn patch_spec(key: &Key, fields: &str) -> String {
+    format!(r#"`kubectl patch {} --type=merge -p '{{"spec":{{{fields}}}}}'`"#, arguments(key))
+}
+
+/// Returns the remedy for a failure that only the Events and conditions of an object can explain.
+pub(super) fn read_events(key: &Key) -> String {
+    format!("Read the conditions and Events in `kubectl describe {}`", arguments(key))
+}

@@ -1,0 +1,54 @@
+//! Finds the nodes that would take an unschedulable pod if they were Ready.
+
+use k8s_openapi::api::core::v1::{Node, PodSpec};
+use objects::quantity;
+use state::{Key, Record, State};
+
+use super::Cluster;
+use crate::node::placement;
+use crate::node::taints::{NOT_READY, OUT_OF_SERVICE, UNREACHABLE};
+use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::record;
+
+/// Maximum number of nodes against which a pod is checked.
+const MAX_FAILED_NODES: usize = 16;
+
+/// Returns the first nodes that are not Ready.
+pub(super) fn failed(state: &State) -> Vec<(&Key, &Record)> {
+    let all = state.list("", "nodes", None).map(|(key, node)| (key, &**node));
+    all.filter(|(_, node)| !NodeHeader::new(node).is_ready()).take(MAX_FAILED_NODES).collect()
+}
+
+/// Returns the names of the failed nodes that hold the pod's volume, or else of those that suit the pod.
+pub(super) fn awaited_by(cluster: &Cluster<'_>, key: &Key, pod: &Record, spec: &PodSpec) -> Vec<String> {
+    let mut names = Vec::new();
+    for &(Key { name, .. }, node) in &cluster.failed_nodes {
+        if !cluster.budget.spend(key, pod.body.len()) {
+            break;
+        }
+        if crate::storage::is_pinned(cluster.state, pod, name) {
+            return vec![name.clone()];
+        }
+
+        let mut taints = NodeHeader::new(node).taints();
+        taints.retain(|taint| ![NOT_READY, UNREACHABLE, OUT_OF_SERVICE].contains(&taint.key.as_str()));
+        let is_tolerated = placement::untolerated(spec, &taints, &["NoSchedule", "NoExecute"]).next().is_none();
+        if is_tolerated && placement::matches_node(spec, name, &node.header.labels) && is_large_enough(node, pod) {
+            names.push(name.clone());
+        }
+    }
+    names
+}
+
+/// Returns whether the pod's requests would fit on the empty node. An unreadable node takes no pod.
+fn is_large_enough(node: &Record, pod: &Record) -> bool {
+    let Some(allocatable) = record::decode::<Node>(node).ok().and_then(|node| node.status?.allocatable) else {
+        return false;
+    };
+    let amount = |resource: &str| allocatable.get(resource).map_or("0", |amount| amount.0.as_str());
+
+    let pod = PodHeader::new(pod);
+    let mut requests = pod.other_requests().chain([("memory", pod.memory_request_bytes())]);
+    quantity::milli(amount("cpu")) >= pod.cpu_request_millis()
+        && requests.all(|(resource, requested)| quantity::value(amount(resource)) >= requested)
+}

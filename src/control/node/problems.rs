@@ -1,0 +1,141 @@
+//! Reads the problems that a node has reported about itself.
+//!
+//! **Invariant:** a node is not trusted. It speaks only about itself, in bounded texts, and cannot declare an outage.
+
+use objects::meta;
+use problem::node::{ANNOTATION, CONDITIONS, MAX_ANNOTATION_BYTES};
+use problem::{Code, Problem, Severity, Subject};
+use serde_json::Value;
+
+/// Maximum number of problems of one node.
+const MAX_PROBLEMS: usize = 32;
+
+/// Returns at most 32 problems of the Node `name`: those in its annotation, and those that only a condition states,
+/// such as a pressure or the finding of another program. They are out of date if the node is silent.
+pub fn reported(name: &str, node: &Value) -> Vec<Problem> {
+    let mut problems = from_annotation(node).unwrap_or_default();
+    let annotated = Vec::from_iter(problems.iter().map(|problem| problem.code));
+
+    for condition in meta::list(node, &["status", "conditions"]) {
+        let is_summary = !annotated.is_empty() && CONDITIONS.contains(&meta::text(condition, &["type"]));
+        if is_summary {
+            continue;
+        }
+        let is_new = |problem: &Problem| problem.code == Code::Unknown || !annotated.contains(&problem.code);
+        problems.extend(from_condition(name, condition).filter(is_new));
+    }
+    problems.into_iter().take(MAX_PROBLEMS).map(|problem| restrict(problem, name)).collect()
+}
+
+/// Returns `None` if the annotation is absent, too long or damaged. The conditions then stand in for it.
+fn from_annotation(node: &Value) -> Option<Vec<Problem>> {
+    let text = meta::text(node, &["metadata", "annotations", ANNOTATION]);
+    if text.len() > MAX_ANNOTATION_BYTES {
+        return None;
+    }
+    serde_json::from_str(text).ok()
+}
+
+fn from_condition(name: &str, condition: &Value) -> Option<Problem> {
+    let field = |key: &str| meta::text(condition, &[key]);
+    let kind = field("type");
+    let failing_status = if kind == "Ready" { "False" } else { "True" };
+    if field("status") != failing_status {
+        return None;
+    }
+
+    let reason = Code::from_name(field("reason"));
+    let message = field("message");
+    let describe = format!("See the node's conditions and Events with `kubectl describe node {name}`");
+    let problem = match kind {
+        "Ready" if reason == Code::ContainerRuntimeNotReady => {
+            let remedy = format!("Start Docker on {name} with `systemctl start docker`, or run `hactl doctor` there");
+            Problem::new(reason, message, remedy)
+        }
+        "Ready" if reason == Code::NetworkNotReady => {
+            Problem::new(reason, message, format!("Run `hactl doctor` on {name}, and correct what it finds"))
+        }
+        "MemoryPressure" => Problem::new(
+            Code::MemoryPressure,
+            "it is short of memory, and evicts pods",
+            "Give its largest pods memory requests and limits, or add memory or nodes",
+        ),
+        "DiskPressure" => Problem::new(
+            Code::DiskPressure,
+            "it is short of disk space or inodes, evicts pods and accepts no new ones",
+            format!("Enlarge the disk or free space; `hactl doctor` on {name} names the disk"),
+        ),
+        "PIDPressure" => Problem::new(
+            Code::PIDPressure,
+            "it is short of process IDs, evicts pods and accepts no new ones",
+            format!("Stop the program that leaks processes or threads; `ps -eLf` on {name} lists them"),
+        ),
+        _ if CONDITIONS.contains(&kind) => Problem::new(reason, message, describe),
+        _ if kind.ends_with("Problem") => Problem::new(Code::Unknown, format!("{kind}: {message}"), describe),
+        _ => return None,
+    };
+    let since = meta::time(condition, &["lastTransitionTime"]).map(|time| time.as_second());
+    Some(Problem { since, ..problem })
+}
+
+/// Reduces `problem` to what the node `name` may claim.
+fn restrict(problem: Problem, name: &str) -> Problem {
+    let Problem { code, severity, since, message, remedy, .. } = problem;
+    let code = if code.is_reported_by_nodes() { code } else { Code::Unknown };
+    Problem {
+        subject: Subject::node(name),
+        severity: severity.min(Severity::Degraded),
+        since: since.filter(|seconds| *seconds >= 0),
+        ..Problem::new(code, message, remedy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn node(annotation: &str, conditions: &[[&str; 3]]) -> Value {
+        let to_json = |[kind, status, reason]: &[&str; 3]| json!({"type": kind, "status": status, "reason": reason});
+        let conditions = Vec::from_iter(conditions.iter().map(to_json));
+        json!({"metadata": {"annotations": {ANNOTATION: annotation}}, "status": {"conditions": conditions}})
+    }
+
+    #[test]
+    fn a_problem_arrives_unchanged_and_once() {
+        let code = Code::ContainerRuntimeNotReady;
+        let sent = [Problem::new(code, "no cgroup", "Restart it").about(Subject::node("a")).since(7)];
+        let conditions = [["RuntimeProblem", "True", code.as_str()], ["Ready", "False", code.as_str()]];
+        assert_eq!(reported("a", &node(&json!(sent).to_string(), &conditions)), sent);
+    }
+
+    #[test]
+    fn conditions_state_what_the_annotation_does_not() {
+        for (condition, expected) in [
+            (["DNSProblem", "True", "DNSUnreachable"], Some(Code::DNSUnreachable)),
+            (["DNSProblem", "True", "QuorumLost"], Some(Code::Unknown)),
+            (["DiskProblem", "True", "DatabaseRolledBack"], Some(Code::Unknown)),
+            (["DNSProblem", "False", "ProblemResolved"], None),
+            (["KernelProblem", "True", "DiskFull"], Some(Code::Unknown)),
+            (["DiskPressure", "True", "KubeletHasDiskPressure"], Some(Code::DiskPressure)),
+            (["Ready", "False", "NetworkNotReady"], Some(Code::NetworkNotReady)),
+            (["Ready", "False", "KubeletNotReady"], None),
+            (["Ready", "True", "KubeletReady"], None),
+        ] {
+            let problems = reported("a", &node("damaged", &[condition]));
+            assert_eq!(problems.first().map(|problem| problem.code), expected, "{condition:?}");
+        }
+    }
+
+    #[test]
+    fn a_node_speaks_only_about_itself_and_within_limits() {
+        let plain = Problem::new(Code::DiskFull, "full", "Free space");
+        let mut forged = plain.clone().about(Subject::master("b")).with_severity(Severity::Outage).since(i64::MIN);
+        forged.consequences.push(plain.clone());
+        let sent = vec![forged; MAX_PROBLEMS + 1];
+
+        let problems = reported("a", &node(&json!(sent).to_string(), &[]));
+        assert_eq!(problems, vec![plain.about(Subject::node("a")); MAX_PROBLEMS]);
+    }
+}

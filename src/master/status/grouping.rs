@@ -1,0 +1,274 @@
+//! Makes one entry of all problems that have one cause, and limits the size of the list. Pure.
+//!
+//! **Invariants:** grouping loses no problem. The problems of applications never displace those of the cluster.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use control::diagnosis::Finding;
+use problem::{Code, Problem, Subject};
+
+/// Maximum number of entries about the cluster, and again about applications.
+pub const MAX_ENTRIES: usize = 30;
+/// Maximum number of notices, or of consequences of one entry, about the cluster, and again about applications.
+pub const MAX_DETAILS: usize = 8;
+/// Maximum number of the cluster's problems with one code in one list.
+const MAX_PER_CODE: usize = 8;
+
+/// A problem that may be the consequence of another.
+pub struct Effect {
+    pub problem: Problem,
+    /// The subjects whose failure would explain it.
+    pub causes: Vec<Subject>,
+}
+
+impl From<Finding> for Effect {
+    fn from(Finding { problem, nodes }: Finding) -> Self {
+        let mut causes = Vec::from_iter(nodes.iter().map(|node| Subject::node(node)));
+        // The pod that is rejected may be a replacement, whose workload is then listed below the failed node.
+        if matches!(problem.code, Code::Unschedulable | Code::QuotaExceeded | Code::FailedCreate) {
+            causes.push(problem.subject.clone());
+        }
+        Self { problem, causes }
+    }
+}
+
+/// Returns one entry for each cause, with the worst severity of its consequences.
+///
+/// The order of `problems` decides: an effect goes below the first problem of its cause, and the first of two equally
+/// severe problems of a machine heads their entry.
+pub fn group(problems: Vec<Problem>, effects: Vec<Effect>) -> Vec<Problem> {
+    let mut entries = merge_roles(problems);
+    attach(&mut entries, effects);
+    merge_leader_loss(&mut entries);
+    entries
+}
+
+/// Merges the problems that the master and the node of one machine have in common.
+fn merge_roles(problems: Vec<Problem>) -> Vec<Problem> {
+    let mut entries = Vec::<Problem>::new();
+    let mut positions = BTreeMap::new();
+    let mut shared = BTreeMap::new();
+    let mut seen = BTreeSet::new();
+    for mut problem in problems {
+        // Several masters can report the same problem of the cluster.
+        if !seen.insert((problem.code, problem.subject.clone(), problem.message.clone())) {
+            continue;
+        }
+        problem.severity = problem.consequences.iter().map(|one| one.severity).fold(problem.severity, Ord::max);
+
+        if is_seen_by_several_masters(problem.code) {
+            let position = *shared.entry((problem.code, problem.subject.clone())).or_insert(entries.len());
+            match entries.get_mut(position) {
+                Some(entry) => add_consequence(entry, problem),
+                None => entries.push(problem),
+            }
+            continue;
+        }
+
+        let Some(machine) = problem.subject.machine() else {
+            entries.push(problem);
+            continue;
+        };
+        let position = *positions.entry((machine.to_owned(), family(problem.code))).or_insert(entries.len());
+        match entries.get_mut(position) {
+            Some(entry) if entry.subject != problem.subject || entry.code != problem.code => {
+                if problem.severity > entry.severity {
+                    std::mem::swap(entry, &mut problem);
+                }
+                add_consequence(entry, problem);
+            }
+            _ => entries.push(problem),
+        }
+    }
+    entries
+}
+
+/// Returns whether several masters report one cause with this code, each under its own name.
+fn is_seen_by_several_masters(code: Code) -> bool {
+    matches!(code, Code::CaRotationDue | Code::WebhookFailing | Code::DuplicateNode | Code::WritesFailing)
+}
+
+/// Returns one code for all those that are symptoms of the same fault of a machine.
+fn family(code: Code) -> Code {
+    match code {
+        Code::MasterUnreachable | Code::NodeOutOfService | Code::NodeRestarting => Code::NodeUnreachable,
+        Code::DiskSlow | Code::DiskStalled => Code::DiskFailed,
+        Code::DiskSpaceLow | Code::DiskPressure => Code::DiskFull,
+        other => other,
+    }
+}
+
+/// Puts each effect below the entry of its first cause that has one, or else makes it an entry.
+fn attach(entries: &mut Vec<Problem>, effects: Vec<Effect>) {
+    let mut positions = BTreeMap::new();
+    for (position, entry) in entries.iter().enumerate() {
+        for problem in entry.flatten() {
+            positions.entry(problem.subject.clone()).or_insert(position);
+        }
+    }
+
+    for Effect { mut problem, causes } in effects {
+        problem.severity = problem.consequences.iter().map(|one| one.severity).fold(problem.severity, Ord::max);
+        match causes.iter().find_map(|cause| positions.get(cause)) {
+            Some(&position) => add_consequence(&mut entries[position], problem),
+            None => entries.push(problem),
+        }
+    }
+}
+
+/// Returns whether `problem` says that the cluster has no leader.
+pub fn is_leader_loss(problem: &Problem) -> bool {
+    matches!(problem.code, Code::QuorumLost | Code::NoLeader) && problem.subject == Subject::cluster()
+}
+
+/// Puts the masters that lack a leader, and those that a lost quorum lacks, below that problem.
+fn merge_leader_loss(entries: &mut Vec<Problem>) {
+    let Some(position) = entries.iter().position(is_leader_loss) else { return };
+    let mut loss = entries.remove(position);
+    let is_quorum_lost = loss.code == Code::QuorumLost;
+    let is_part = |problem: &Problem| match problem.code {
+        Code::NoLeader | Code::MasterNotServing => true,
+        Code::MasterUnreachable | Code::MasterCutOff => is_quorum_lost,
+        _ => false,
+    };
+    for part in entries.extract_if(.., |entry| entry.flatten().any(is_part)) {
+        add_consequence(&mut loss, part);
+    }
+    entries.insert(0, loss);
+}
+
+fn add_consequence(entry: &mut Problem, mut consequence: Problem) {
+    let indirect = std::mem::take(&mut consequence.consequences);
+    entry.severity = entry.severity.max(consequence.severity);
+    entry.consequences.push(consequence);
+    entry.consequences.extend(indirect);
+}
+
+/// Keeps at most `max` problems of the cluster and `max` of applications, the most severe first, and limits their
+/// consequences likewise. Within a severity, the cluster's codes take turns, and so do the namespaces.
+pub fn limit(mut problems: Vec<Problem>, max: usize) -> Vec<Problem> {
+    problems.sort_by_key(|one| (Reverse(one.severity), one.subject.is_application(), one.consequences.is_empty()));
+
+    let mut turns = BTreeMap::<(bool, &str), usize>::new();
+    let mut cluster = Vec::new();
+    let mut applications = Vec::new();
+    for (position, problem) in problems.iter().enumerate() {
+        let is_application = problem.subject.is_application();
+        let share = if is_application { problem.subject.namespace.as_str() } else { problem.code.as_str() };
+        let turn = turns.entry((is_application, share)).or_default();
+        *turn += 1;
+        let candidate = (Reverse(problem.severity), *turn, position);
+        if is_application {
+            applications.push(candidate);
+        } else if *turn <= MAX_PER_CODE {
+            cluster.push(candidate);
+        }
+    }
+
+    let mut selected = BTreeSet::new();
+    for mut candidates in [cluster, applications] {
+        candidates.sort_unstable();
+        selected.extend(candidates.into_iter().take(max).map(|(_, _, position)| position));
+    }
+
+    let mut kept = Vec::new();
+    for (position, mut problem) in problems.into_iter().enumerate() {
+        if selected.contains(&position) {
+            problem.consequences = limit(problem.consequences, MAX_DETAILS);
+            kept.push(problem);
+        }
+    }
+    kept
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// Parses `CODE KIND/NAMESPACE/NAME`.
+    pub fn parse(text: &str) -> Problem {
+        let parts = Vec::from_iter(text.split([' ', '/']));
+        Problem::new(Code::from_name(parts[0]), text, "Act").about(Subject::object(parts[1], parts[2], parts[3]))
+    }
+
+    /// Returns the severity and the codes of each entry.
+    fn outline(problems: Vec<Problem>, effects: Vec<Effect>) -> String {
+        let line = |entry: &Problem| {
+            let codes = Vec::from_iter(entry.flatten().map(|problem| problem.code.as_str()));
+            format!("{} {}", entry.severity.as_str(), codes.join(" "))
+        };
+        Vec::from_iter(limit(group(problems, effects), MAX_ENTRIES).iter().map(line)).join("; ")
+    }
+
+    #[test]
+    fn one_cause_is_one_entry() {
+        for (problems, expected) in [
+            ("NodeUnreachable Node//a, MasterUnreachable Master//a", "Degraded NodeUnreachable MasterUnreachable"),
+            ("NodeRestarting Node//a, MasterUnreachable Master//a", "Degraded MasterUnreachable NodeRestarting"),
+            ("ClockSkew Node//a, ClockSkew Master//a", "Warning ClockSkew ClockSkew"),
+            ("ClockSkew Node//a, ClockSkew Master//b", "Warning ClockSkew; Warning ClockSkew"),
+            ("DiskSlow Node//a, DiskStalled Master//a", "Degraded DiskStalled DiskSlow"),
+            ("CaRotationDue Cluster//, CaRotationDue Cluster//", "Warning CaRotationDue"),
+            ("TaskFailed Master//a one, TaskFailed Master//a two", "Warning TaskFailed; Warning TaskFailed"),
+            (
+                "ClockSkew Node//a, DiskFull Master//a, StoreFull Cluster//",
+                "Outage StoreFull; Degraded DiskFull; Warning ClockSkew",
+            ),
+            (
+                "NodeUnreachable Node//b, QuorumLost Cluster//, MasterCutOff Master//a, DiskSlow Master//a, \
+                 MasterUnreachable Master//b, MasterUnreachable Master//c",
+                "Outage QuorumLost NodeUnreachable MasterUnreachable MasterCutOff MasterUnreachable; Warning DiskSlow",
+            ),
+            (
+                "NoLeader Cluster//, MasterNotServing Master//a, MasterUnreachable Master//c",
+                "Outage NoLeader MasterNotServing; Degraded MasterUnreachable",
+            ),
+        ] {
+            assert_eq!(outline(problems.split(", ").map(parse).collect(), Vec::new()), expected);
+        }
+    }
+
+    #[test]
+    fn a_dead_machine_has_its_consequences_and_their_severity() {
+        let mut node = parse("NodeUnreachable Node//a");
+        node.consequences.push(parse("ReplacementBlocked Deployment/shop/web"));
+        let mut lost = parse("NodeFailure StatefulSet/shop/db");
+        lost.consequences.push(parse("NoReadyPod Ingress/shop/site"));
+        let unplaced = |text| Effect::from(Finding { problem: parse(text), nodes: Vec::new() });
+        let effects = vec![
+            Effect { problem: parse("QuorumAtRisk Cluster//"), causes: vec![Subject::master("a")] },
+            Finding { problem: lost, nodes: vec!["returned".into(), "a".into()] }.into(),
+            unplaced("QuotaExceeded Deployment/shop/web"),
+            unplaced("Unschedulable Deployment/shop/other"),
+        ];
+        assert_eq!(
+            outline(vec![node, parse("MasterUnreachable Master//a")], effects),
+            "Outage NodeUnreachable NodeFailure NoReadyPod QuotaExceeded MasterUnreachable QuorumAtRisk \
+             ReplacementBlocked; Outage Unschedulable"
+        );
+    }
+
+    #[test]
+    fn a_flood_displaces_no_other_code_or_namespace() {
+        let rare = ["ErrImagePull Deployment/shop/web", "ClockSkew Master//a"].map(parse);
+        let mut problems = Vec::from_iter((0..5000).map(|at| parse(&format!("ErrImagePull Deployment/noisy/d{at}"))));
+        problems.extend((0..500).map(|at| parse(&format!("DiskFull Node//n{at}"))));
+        problems.extend(rare.clone());
+
+        let kept = limit(problems, MAX_ENTRIES);
+        assert_eq!(kept.len(), MAX_ENTRIES + MAX_PER_CODE + 1);
+        assert!(rare.iter().all(|problem| kept.contains(problem)));
+    }
+
+    #[test]
+    fn the_reports_of_several_masters_about_one_webhook_are_one_entry() {
+        let report = |message: &str, name: &str| {
+            let subject = Subject::object("MutatingWebhookConfiguration", "", name);
+            Problem::new(Code::WebhookFailing, message, "Repair it").about(subject)
+        };
+        let entries = group(vec![report("from a", "x"), report("from a", "y"), report("from b", "x")], Vec::new());
+        let merged = Problem { consequences: vec![report("from b", "x")], ..report("from a", "x") };
+        assert_eq!(entries, [merged, report("from a", "y")]);
+    }
+}

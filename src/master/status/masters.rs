@@ -1,0 +1,221 @@
+//! Finds the problems of the masters and of their quorum in what the masters have answered. Pure.
+
+use std::collections::BTreeMap;
+
+use problem::{Code, Problem, Severity, Subject};
+use rpc::pb;
+use rpc::problem::decode;
+
+use super::grouping::Effect;
+use super::json::{can_store_writes, failures_tolerated};
+use super::ports::peer_port_closed;
+use crate::peers::port_probe;
+
+/// What this master has learned by asking all masters.
+#[derive(Default)]
+pub struct Survey {
+    pub members: Vec<pb::MemberStatus>,
+    /// The ID of the master that says that it leads.
+    pub leader: Option<u64>,
+    /// Why this master is cut off from others that run. Their quorum may be healthy, so no recovery is advised.
+    pub isolation: Vec<Problem>,
+    /// The wrong clocks that their masters do not report.
+    pub clocks: Vec<Problem>,
+}
+
+impl Survey {
+    /// Returns the problems and notices that are not among the [`Self::effects`]. `blocked_peers` are the IDs of the
+    /// masters behind a closed peer port.
+    pub fn problems(&self, blocked_peers: &[u64]) -> Vec<Problem> {
+        let is_isolated = self.leader.is_none() && !self.isolation.is_empty();
+        let mut problems = self.isolation.clone();
+        if is_isolated {
+            problems.iter_mut().for_each(|problem| problem.severity = Severity::Outage);
+        } else if self.leader.is_none() {
+            problems.push(no_leader(&self.members));
+        } else {
+            problems.extend(even_count(&self.members));
+        }
+
+        for member in &self.members {
+            if let Some(own) = &member.status {
+                problems.extend(decode(&own.problems).into_iter().filter(|one| one.code != Code::WritesFailing));
+                problems.extend(decode(&own.task_problems));
+                problems.extend(decode(&own.notices));
+            } else if !is_isolated && let Some(info) = &member.member {
+                let is_blocked = blocked_peers.contains(&info.id);
+                problems.push(if is_blocked { peer_port_closed(info) } else { no_response(info) });
+            }
+        }
+        problems.extend_from_slice(&self.clocks);
+        problems.extend(store_full(&self.members));
+        problems.extend(state_mismatch(&self.members));
+        problems
+    }
+
+    /// Returns what the failure of voters does to the quorum, and a failure of writes with its causes if they are known.
+    pub fn effects(&self, failed_write: Option<Problem>) -> Vec<Effect> {
+        let failed = self.members.iter().filter(|member| member.voter && !can_store_writes(member));
+        let names = Vec::from_iter(failed.filter_map(|member| member.member.as_ref()).map(|info| info.name.as_str()));
+        let causes = Vec::from_iter(names.iter().copied().map(Subject::master));
+        let tolerated = failures_tolerated(&self.members);
+
+        let mut effects = Vec::new();
+        if self.leader.is_some() && tolerated == 0 && !names.is_empty() {
+            let message = "if one more master fails, nothing can be changed";
+            let remedy = format!("Repair or replace {} before you restart another master", names.join(", "));
+            effects.push(Effect { problem: Problem::new(Code::QuorumAtRisk, message, remedy), causes: causes.clone() });
+        }
+
+        // The leader's own report says more than the test write.
+        let reports = self.members.iter().filter_map(|member| member.status.as_ref());
+        let reported = reports.flat_map(|own| decode(&own.problems)).find(|one| one.code == Code::WritesFailing);
+        if let Some(problem) = reported.or(failed_write) {
+            effects.push(Effect { problem, causes: if tolerated < 0 { causes } else { Vec::new() } });
+        }
+        effects
+    }
+}
+
+/// Returns whether a majority of the voters responds.
+pub fn has_reachable_quorum(members: &[pb::MemberStatus]) -> bool {
+    let voters = members.iter().filter(|member| member.voter).count();
+    members.iter().filter(|member| member.voter && member.reachable).count() > voters / 2
+}
+
+fn no_leader(members: &[pb::MemberStatus]) -> Problem {
+    let voters = members.iter().filter(|member| member.voter).count();
+    let responding = members.iter().filter(|member| member.voter && member.reachable).count();
+    let verb = if responding == 1 { "responds" } else { "respond" };
+    let count = format!("{responding} of {voters} masters {verb}");
+    match (voters / 2 + 1).saturating_sub(responding) {
+        0 => Problem::new(
+            Code::NoLeader,
+            format!("{count}, but none is the leader: an election usually takes a second"),
+            "Try again, then check that they can reach each other",
+        ),
+        missing => Problem::new(
+            Code::QuorumLost,
+            format!("{count}: without a majority nothing can be changed, but containers keep running"),
+            format!(
+                "Start {missing} more (`systemctl start hactl` there, or `hactl local start NAME`); if they are \
+                 permanently lost, run `hactl cluster recover --from-this-member` on one that responds: see \
+                 docs/backup-and-recovery.md"
+            ),
+        ),
+    }
+}
+
+fn even_count(members: &[pb::MemberStatus]) -> Option<Problem> {
+    let voters = members.iter().filter(|member| member.voter).count();
+    if voters == 0 || voters % 2 == 1 {
+        return None;
+    }
+
+    let message = format!("{voters} voting masters tolerate only as many failures as {} would", voters - 1);
+    let remedy = "Add one, or remove one that is permanently lost (`hactl cluster remove NAME`)";
+    Some(Problem::new(Code::EvenMasterCount, message, remedy))
+}
+
+fn no_response(master: &pb::MemberInfo) -> Problem {
+    let pb::MemberInfo { name, peer_address, .. } = master;
+    let message = format!("master {name} does not respond at {peer_address}");
+    let remedy = format!(
+        "Check its machine and port {}, and start hactl (`systemctl start hactl` there, or `hactl local start {name}`)",
+        port_probe::port(peer_address)
+    );
+    Problem::new(Code::MasterUnreachable, message, remedy).about(Subject::master(name))
+}
+
+fn store_full(members: &[pb::MemberStatus]) -> Option<Problem> {
+    let disks = members.iter().filter_map(|member| member.status.as_ref()?.disk.as_ref());
+    let disk = disks.max_by_key(|disk| disk.store_bytes)?;
+    if !is_store_full(disk.store_bytes, disk.store_quota_bytes) {
+        return None;
+    }
+
+    let message = format!(
+        "new objects are rejected, because the store is full: its objects take {} MiB of {}",
+        disk.store_bytes >> 20,
+        disk.store_quota_bytes >> 20
+    );
+    Some(Problem::new(Code::StoreFull, message, "Delete objects, or raise the setting store-quota"))
+}
+
+/// Returns whether the store has no room for an object of 1 MiB, or of a sixteenth of a small quota. Creates are
+/// rejected before they exceed the quota, so a full store is usually just below it. A quota of 0 is no limit.
+fn is_store_full(bytes: u64, quota_bytes: u64) -> bool {
+    quota_bytes.saturating_sub(bytes) < (quota_bytes / 16).min(1 << 20)
+}
+
+fn state_mismatch(members: &[pb::MemberStatus]) -> Option<Problem> {
+    let mut hashes = BTreeMap::<u64, &str>::new();
+    for own in members.iter().filter_map(|member| member.status.as_ref()) {
+        let hash = own.state_hash.as_str();
+        if !hash.is_empty() && *hashes.entry(own.revision).or_insert(hash) != hash {
+            let message = format!("masters differ at revision {}: this must never happen", own.revision);
+            return Some(Problem::new(Code::StateMismatch, message, "Keep all data dirs and report it"));
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::grouping::group;
+
+    #[test]
+    fn a_store_just_below_its_quota_is_full() {
+        const GIB: u64 = 1 << 30;
+        for (bytes, quota, is_full) in [
+            (GIB, 0, false),
+            (0, 4096, false),
+            (GIB / 100 * 99, GIB, false),
+            (GIB - 100, GIB, true),
+            (GIB + 1, GIB, true),
+        ] {
+            assert_eq!(is_store_full(bytes, quota), is_full, "{bytes} of {quota}");
+        }
+    }
+
+    /// Returns a survey in which the first `responding` voters respond.
+    fn survey(voters: u64, responding: u64, leader: Option<u64>) -> Survey {
+        let member = |id: u64| pb::MemberStatus {
+            member: Some(pb::MemberInfo { id, name: format!("m{id}"), ..Default::default() }),
+            voter: true,
+            reachable: id <= responding,
+            status: (id <= responding).then(Default::default),
+            lag: 0,
+        };
+        Survey { members: (1..=voters).map(member).collect(), leader, ..Default::default() }
+    }
+
+    #[test]
+    fn missing_masters_are_listed_with_their_effect_on_the_quorum() {
+        for (survey, blocked_peer, expected) in [
+            (survey(1, 1, Some(1)), None, ""),
+            (survey(2, 2, Some(1)), None, "EvenMasterCount"),
+            (survey(5, 4, Some(1)), None, "MasterUnreachable"),
+            (survey(3, 2, Some(1)), None, "MasterUnreachable QuorumAtRisk"),
+            (survey(3, 2, Some(1)), Some(3), "MasterPortClosed QuorumAtRisk"),
+            (survey(3, 2, None), None, "NoLeader; MasterUnreachable"),
+            (survey(3, 1, None), None, "QuorumLost MasterUnreachable MasterUnreachable"),
+        ] {
+            let entries = group(survey.problems(Option::<u64>::as_slice(&blocked_peer)), survey.effects(None));
+            let codes = |entry: &Problem| Vec::from_iter(entry.flatten().map(|one| one.code.as_str())).join(" ");
+            assert_eq!(Vec::from_iter(entries.iter().map(codes)).join("; "), expected);
+        }
+    }
+
+    #[test]
+    fn a_rejected_master_is_not_advised_to_recover() {
+        let mut survey = survey(3, 1, None);
+        let remedy = survey.problems(&[]).remove(0).remedy;
+        assert!(remedy.contains("Start 1 more") && remedy.contains("hactl cluster recover"), "{remedy}");
+
+        let rejection = Problem::new(Code::MasterRejected, "Member 1 was removed", "Join again");
+        survey.isolation.push(rejection.clone());
+        assert_eq!(survey.problems(&[]), [rejection.with_severity(Severity::Outage)]);
+    }
+}

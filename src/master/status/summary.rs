@@ -1,0 +1,156 @@
+//! Puts the problems and their counts into the status, and states the verdict. Pure.
+//!
+//! **Invariant:** the counts and the verdict include the problems that are not listed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use problem::{Code, Problem, Severity};
+use rpc::pb;
+use rpc::problem::{decode, encode};
+
+use super::grouping::{self, MAX_DETAILS, MAX_ENTRIES};
+
+/// Sets the problems, the notices and the counts of `status`, given all grouped entries and notices.
+pub(super) fn fill(status: &mut pb::ClusterStatusResponse, all: Vec<Problem>) {
+    let totals = count(all.iter());
+    let down = all.iter().flat_map(Problem::flatten).filter(|problem| is_down(problem));
+    status.objects_down = BTreeSet::from_iter(down.map(|problem| &problem.subject)).len() as u64;
+
+    let (notices, entries): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| one.severity == Severity::Notice);
+    let entry_count = entries.len();
+    let entries = grouping::limit(entries, MAX_ENTRIES);
+    let notices = grouping::limit(notices, MAX_DETAILS);
+    status.omitted_problems = (entry_count - entries.len()) as u64;
+
+    let listed = count(entries.iter().chain(&notices));
+    let counts = totals.into_iter().map(|((code, severity), total)| pb::ProblemCount {
+        code: code.as_str().to_owned(),
+        severity: severity.as_str().to_owned(),
+        total,
+        omitted: total - listed.get(&(code, severity)).copied().unwrap_or(0),
+    });
+    status.counts = counts.collect();
+    status.problems = encode(entries);
+    status.notices = encode(notices);
+}
+
+fn count<'a>(entries: impl Iterator<Item = &'a Problem>) -> BTreeMap<(Code, Severity), u64> {
+    let mut counts = BTreeMap::new();
+    for problem in entries.flat_map(Problem::flatten) {
+        *counts.entry((problem.code, problem.severity)).or_default() += 1;
+    }
+    counts
+}
+
+fn is_down(problem: &Problem) -> bool {
+    problem.subject.is_application() && problem.severity == Severity::Outage
+}
+
+/// Returns the last line of the status, without a line break: who leads, and how much harm the problems do.
+pub fn verdict(status: &pb::ClusterStatusResponse) -> String {
+    let mut members = status.members.iter().filter_map(|member| member.member.as_ref());
+    match members.find(|member| status.leader != 0 && member.id == status.leader) {
+        Some(leader) => format!("{} is the leader. {}.", leader.name, describe_health(status)),
+        None => "There is no leader. Nothing can be changed, and the state of the applications is unknown.".to_owned(),
+    }
+}
+
+fn describe_health(status: &pb::ClusterStatusResponse) -> String {
+    let problems = decode(&status.problems);
+    let starting = status.counts.iter().filter(|count| count.code == Code::Starting.as_str());
+    let starting = match starting.map(|count| count.total).sum::<u64>() {
+        0 => None,
+        1 => Some("1 workload is still starting".to_owned()),
+        count => Some(format!("{count} workloads are still starting")),
+    };
+
+    let failures = match problems.len() as u64 + status.omitted_problems {
+        0 => None,
+        1 => Some(format!("1 problem: {}", describe_harm(&problems, status.objects_down))),
+        count => Some(format!("{count} problems: {}", describe_harm(&problems, status.objects_down))),
+    };
+    match (failures, starting) {
+        (Some(failures), Some(starting)) => format!("{failures}. {starting}"),
+        (Some(only), None) | (None, Some(only)) => only,
+        (None, None) if status.notices.is_empty() => "Nothing is wrong".to_owned(),
+        // A notice may say that a workload has lost its redundancy.
+        (None, None) => "Nothing is wrong with the masters or the nodes".to_owned(),
+    }
+}
+
+fn describe_harm(problems: &[Problem], objects_down: u64) -> String {
+    if let Some(Problem { subject, .. }) = problems.iter().flat_map(Problem::flatten).find(|problem| is_down(problem)) {
+        return match objects_down.saturating_sub(1) {
+            0 => format!("{subject} is down"),
+            more => format!("{subject} and {more} more are down"),
+        };
+    }
+
+    let harm = match problems.iter().map(|problem| problem.severity).max() {
+        Some(Severity::Outage) => "there is an outage",
+        Some(Severity::Degraded) => "redundancy or capacity is lost",
+        _ => "attention is needed",
+    };
+    harm.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use problem::{MAX_TEXT_BYTES, Subject};
+    use prost::Message as _;
+
+    use super::*;
+    use crate::status::grouping::tests::parse;
+
+    fn status(all: Vec<Problem>) -> pb::ClusterStatusResponse {
+        let member = Some(pb::MemberInfo { id: 1, name: "a".into(), ..Default::default() });
+        let members = vec![pb::MemberStatus { member, ..Default::default() }];
+        let mut status = pb::ClusterStatusResponse { leader: 1, members, ..Default::default() };
+        fill(&mut status, all);
+        status
+    }
+
+    #[test]
+    fn the_verdict_reassures_only_if_everything_runs() {
+        for (problems, expected) in [
+            ("", "Nothing is wrong"),
+            ("ReplicasNotSpread Cluster//", "Nothing is wrong with the masters or the nodes"),
+            ("Starting Deployment/shop/web", "1 workload is still starting"),
+            ("ClockSkew Node//a, Starting Pod/shop/p", "1 problem: attention is needed. 1 workload is still starting"),
+            ("ClockSkew Node//a, DiskFull Node//a", "2 problems: redundancy or capacity is lost"),
+            ("WritesFailing Cluster//", "1 problem: there is an outage"),
+            ("CertificateExpired Ingress/shop/site", "1 problem: ingress shop/site is down"),
+        ] {
+            let mut status = status(problems.split_terminator(", ").map(parse).collect());
+            assert_eq!(verdict(&status), format!("a is the leader. {expected}."));
+
+            status.leader = 0;
+            assert!(verdict(&status).starts_with("There is no leader. Nothing can be changed"));
+        }
+    }
+
+    #[test]
+    fn what_is_not_listed_is_counted() {
+        let broken = |at: usize| Problem {
+            consequences: vec![parse(&format!("NoReadyPod Service/shop/s{at}"))],
+            ..parse(&format!("ErrImagePull Deployment/shop/d{at}"))
+        };
+        let status = status((0..5000).map(broken).collect());
+        assert_eq!(verdict(&status), "a is the leader. 5000 problems: deployment shop/d0 and 9999 more are down.");
+
+        let counts = status.counts.iter().map(|count| (count.code.as_str(), count.total, count.omitted));
+        assert_eq!(Vec::from_iter(counts), [("ErrImagePull", 5000, 4970), ("NoReadyPod", 5000, 4970)]);
+    }
+
+    #[test]
+    fn the_longest_list_fits_into_a_grpc_message() {
+        let text = "x".repeat(MAX_TEXT_BYTES);
+        let mut all = Vec::new();
+        for namespace in ["", &text[..63]] {
+            let subject = Subject::object("Deployment", namespace, &text[..253]);
+            all.extend(Code::ALL[..50].iter().map(|code| Problem::new(*code, &text, &text).about(subject.clone())));
+        }
+        let entries = all.iter().map(|entry| Problem { consequences: all.clone(), ..entry.clone() });
+        assert!(status(entries.collect()).encoded_len() < 3 << 20);
+    }
+}

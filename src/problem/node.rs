@@ -1,0 +1,26 @@
+//! The annotation and the types of the conditions in which a Node carries the problems that it has found.
+
+/// Key of the annotation that holds the problems as a JSON array, most severe first. A healthy Node has none.
+pub const ANNOTATION: &str = "hactl.io/problems";
+/// Maximum length of the annotation's value, in bytes.
+pub const MAX_ANNOTATION_BYTES: usize = 16 << 10;
+
+/// The traffic of pods does not pass, or may not.
+pub const POD_NETWORK: &str = "PodNetworkProblem";
+/// Pods cannot resolve names.
+pub const DNS: &str = "DNSProblem";
+/// The node or its pods do not reach a master.
+pub const MASTER_CONNECTION: &str = "MasterConnectionProblem";
+/// The node does not serve all Ingresses. While a port is in use, that is the reason.
+pub const INGRESS: &str = "IngressProblem";
+/// The node's clock differs from the masters'.
+pub const CLOCK: &str = "ClockProblem";
+/// A disk is slow or broken, or the data of a volume is missing.
+pub const DISK: &str = "DiskProblem";
+/// The container runtime is slow, broken or unsupported.
+pub const RUNTIME: &str = "RuntimeProblem";
+/// A part of hactl has stalled or failed.
+pub const TASK: &str = "TaskProblem";
+
+/// The types of all problem conditions that hactl owns.
+pub const CONDITIONS: [&str; 8] = [POD_NETWORK, DNS, MASTER_CONNECTION, INGRESS, CLOCK, DISK, RUNTIME, TASK];
