@@ -3,10 +3,9 @@
 import assert from "node:assert/strict";
 import { createApplications, ingress, service } from "../support/applications.js";
 import * as cluster from "../support/cluster.js";
-import { assertAccessible, button, scenario, shows } from "../support/scenario.js";
+import { assertAccessible, button, problem, scenario, shows } from "../support/scenario.js";
 
-const finding = (page, name) =>
-  page.getByTestId("finding").filter({ has: page.getByRole("link", { name, exact: true }) });
+const link = (scope, name) => scope.getByRole("link", { name, exact: true });
 
 scenario("the cause of each broken application is within two clicks of the first page", async (t, open) => {
   const shop = await cluster.createNamespace(t, "shop");
@@ -18,12 +17,13 @@ scenario("the cause of each broken application is within two clicks of the first
   const { subject, token } = await cluster.createServiceAccount(finance, "viewer");
   await cluster.grant(t, "view", subject, finance);
   const viewer = await open(await cluster.startProxy(t, cluster.writeKubeconfig("local", { token })));
-  await shows(finding(viewer, "invoices"), causes.invoices);
-  await shows(viewer.getByRole("heading"), "1 of 1 workload is failing");
+  const quota = problem(viewer, "QuotaExceeded", "Deployment/invoices");
+  await shows(quota, "Outage");
+  await shows(viewer.getByTestId("verdict"), /^Applications have 1 problem$/);
   assert.doesNotMatch(await viewer.content(), /shop-|master-\d/);
 
-  await finding(viewer, "invoices").getByRole("link").click();
-  await shows(viewer.getByTestId("cause"), "exceeded quota");
+  await link(quota, "invoices").click();
+  await shows(problem(viewer.getByTestId("cause"), "QuotaExceeded", "Deployment/invoices"), "exceeded quota");
   const annotations = { enabled: "no", note: "<b>\n  managedFields:\n" };
   await cluster.patch(`/apis/apps/v1/namespaces/${finance}/deployments/invoices`, { metadata: { annotations } });
   await button(viewer, "YAML").click();
@@ -37,13 +37,22 @@ scenario("the cause of each broken application is within two clicks of the first
   await viewer.close();
 
   const page = await open(await cluster.startProxy(t));
-  for (const [name, cause] of Object.entries(causes)) await shows(finding(page, name), cause);
-  await shows(page.getByRole("heading"), /^6 of \d+ workloads and 1 Ingress are failing$/);
+  for (const [name, [code, detail]] of Object.entries(causes)) {
+    await shows(problem(page, code, `Deployment/${name}`), detail);
+  }
+  const site = problem(problem(page, "NoMatchingPod", "Service/www"), "NoMatchingPod", "Ingress/www");
+  await shows(site, "www.example");
+  await shows(page.getByTestId("verdict"), /is the leader\. \d+ problems: .* and 7 more are down/);
+  const shown = await page
+    .locator("[data-code]", { hasText: shop })
+    .evaluateAll((all) => all.map(({ dataset }) => dataset.subject));
+  assert.deepEqual(shown, [...new Set(shown)], "an object is shown twice");
   assert.equal(await page.locator("#injected, .headline.tone-ok, [data-testid=problems] .tone-ok").count(), 0);
   await assertAccessible(page);
 
-  await finding(page, "www").getByRole("link", { name: "www", exact: true }).click();
-  await shows(page.getByTestId("cause"), "app=storefrnot of Service www matches no pod");
+  await link(site, "www").click();
+  await shows(problem(page.getByTestId("cause"), "NoMatchingPod", "Ingress/www"), "app=storefrnot");
+  assert.equal(await page.locator("[data-code]").count(), 1);
   await shows(page.locator("[data-broken=Pods]"), "0 of 0 Ready");
   await cluster.apply(service(shop, "www", "storefront"));
   await shows(page.getByRole("list", { name: "The way of a request" }), "1 of 1 Ready");
@@ -66,13 +75,13 @@ scenario("a viewer follows a route through its Gateway to the backend that is br
   const { subject, token } = await cluster.createServiceAccount(namespace, "viewer");
   await cluster.grant(t, "view", subject, namespace);
   const page = await open(await cluster.startProxy(t, cluster.writeKubeconfig("local", { token })));
-  await shows(finding(page, "site"), "Gateway public does not exist");
+  await shows(problem(page, "MissingGateway", "HTTPRoute/site"), "Gateway public");
 
   const listeners = [{ name: "http", port: 80, protocol: "HTTP" }];
   await apply("Gateway", "public", { gatewayClassName: "hactl", listeners });
-  await shows(finding(page, "public"), "load-balancer-pool");
-  await finding(page, "site").getByRole("link", { name: "site", exact: true }).click();
-  await shows(page.getByTestId("cause"), "app=canary of Service canary matches no pod");
+  await shows(problem(page, "NotAccepted", "Gateway/public"), "load-balancer-pool");
+  await link(problem(page, "NoMatchingPod", "HTTPRoute/site"), "site").click();
+  await shows(problem(page.getByTestId("cause"), "NoMatchingPod", "HTTPRoute/site"), "app=canary");
   await shows(page.getByRole("main"), "stable 90%, canary 10%");
   await assertAccessible(page);
 });

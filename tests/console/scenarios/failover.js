@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { signInWithToken } from "../support/chromium.js";
 import * as cluster from "../support/cluster.js";
-import { navigate, scenario, shows } from "../support/scenario.js";
+import { navigate, problem, scenario, shows } from "../support/scenario.js";
 import { eventually } from "../support/wait.js";
 
 const MEDIAN_LIMIT_MS = 2000;
@@ -90,7 +90,7 @@ scenario("the page shows a new leader within 2 s, and stays live", async (t, ope
         await shows(page.getByTestId("workload-row"), `after-${kills}`);
         await navigate(page, "#/");
         await shows(page.getByTestId("timeline"), new RegExp(survivors.join("|")));
-        await shows(page.getByTestId("problems"), leader.name);
+        await shows(problem(page, "MasterUnreachable", `Master/${leader.name}`), "Remedy");
         await page.context().close();
       };
       await Promise.all([...pages.values()].map(checkLive));
@@ -123,6 +123,7 @@ scenario("the page reports the loss of the quorum, and recovers with it", async 
     signalOthers("SIGSTOP");
     await shows(page.getByTestId("stale-notice"), "Quorum is lost");
     await shows(page.getByTestId("leader"), "none");
+    await shows(problem(page, "QuorumLost", "Cluster/"), "Outage");
   } finally {
     signalOthers("SIGCONT");
   }

@@ -1,13 +1,14 @@
 // What-if predicts, on the command line and in the console, what then happens when the node dies.
 
 import assert from "node:assert/strict";
+import { ingress } from "../support/applications.js";
 import * as cluster from "../support/cluster.js";
 import { assertAccessible, navigate, scenario, shows } from "../support/scenario.js";
 import { eventually } from "../support/wait.js";
 
 const [VICTIM, FULL_NODE, HALF_FULL_NODE] = cluster.NODES;
 
-/** The Deployments, each with a Service, its node and its share of that node's CPU. */
+/** The Deployments, each with a Service, an Ingress, its node and its share of that node's CPU. */
 const APPS = {
   full: { node: FULL_NODE, share: 0.8 },
   "half-full": { node: HALF_FULL_NODE, share: 0.5 },
@@ -40,6 +41,7 @@ async function deploy(t, namespace) {
     await cluster.apply(cluster.deployment(namespace, name, { container, pod }));
     const spec = { selector: { app: name }, ports: [{ port: 80 }] };
     await cluster.apply({ apiVersion: "v1", kind: "Service", metadata: { namespace, name }, spec });
+    await cluster.apply(ingress(namespace, name));
   }
   const pods = {};
   for (const name of Object.keys(APPS)) pods[name] = await cluster.readyPod(namespace, name);
@@ -78,6 +80,9 @@ scenario("what-if predicts what happens when a node dies", async (t, open) => {
     const predictedPods = byName(report.pods, (pod) => [pod.outcome, pod.to]);
     const predictedRecovery = byName(report.services, (service) => service.recovers);
     assert.deepEqual([predictedPods, predictedRecovery], [expectedPods, expectedRecovery]);
+    const sites = report.sites.filter(({ subject }) => subject.namespace === namespace);
+    const predictedSites = Object.fromEntries(sites.map(({ hosts, recovers }) => [hosts.join(), recovers]));
+    assert.deepEqual(predictedSites, { "small.example": true, "large.example": false, "database.example": false });
     const lostClaims = byName(report.claims, (claim) => claim.node);
     assert.deepEqual(lostClaims, { data: VICTIM });
     assert.deepEqual([report.failedNodes, report.quorum.holds, report.quorum.lostMasters], [[VICTIM], true, []]);
@@ -108,6 +113,7 @@ scenario("what-if predicts what happens when a node dies", async (t, open) => {
   }
   for (const [name, recovers] of Object.entries(expectedRecovery)) {
     await shows(page.locator(`[data-service="${namespace}/${name}"]`), recovers ? "Recovers" : "Stays down");
+    await shows(page.locator(`[data-site="${name}.example"]`), recovers ? "Interrupted" : "Stays down");
   }
   await shows(page.locator(`[data-claim="${namespace}/data"]`), VICTIM);
   await assertAccessible(page);

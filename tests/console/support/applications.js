@@ -24,7 +24,7 @@ export function ingress(namespace, name) {
   };
 }
 
-/** Creates the applications in two namespaces. Returns the cause of each broken one, by its name. */
+/** Creates the applications in two namespaces. Returns the code and a detail of each broken one, by its name. */
 export async function createApplications(shop, finance) {
   const create = (namespace, name, container) => apply(deployment(namespace, name, { container }));
   const quota = { metadata: { namespace: finance, name: "budget" }, spec: { hard: { "requests.cpu": "1" } } };
@@ -42,11 +42,11 @@ export async function createApplications(shop, finance) {
   await create(shop, "recommender", { resources: { requests: { cpu: "4000" } } });
   await create(finance, "invoices", { resources: { requests: { cpu: "2" } } });
   return {
-    checkout: /Crash.*code 3.*FATAL <img id="injected" src="x">\\u202e DATABASE_URL is not set/,
-    search: /Image pull.*search:2 cannot be pulled/,
-    thumbnails: /Out of memory.*16Mi/,
-    cart: /Liveness probe.*:81/,
-    recommender: /Unschedulable.*Insufficient cpu/,
-    invoices: /Quota.*exceeded quota: budget/,
+    checkout: ["ContainerCrashed", /code 3.*FATAL <img id="injected" src="x">\\u202e DATABASE_URL is not set/],
+    search: ["ErrImagePull", /search:2.*kubectl set image deployment\/search/s],
+    thumbnails: ["OOMKilled", "16Mi"],
+    cart: ["ProbeFailed", ":81"],
+    recommender: ["Unschedulable", "Insufficient cpu"],
+    invoices: ["QuotaExceeded", "exceeded quota: budget"],
   };
 }

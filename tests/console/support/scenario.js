@@ -46,6 +46,9 @@ export const button = (scope, name) => scope.getByRole("button", { name, exact: 
 /** Waits until the element that `locator` finds shows `text`. */
 export const shows = (locator, text) => locator.filter({ hasText: text, visible: true }).first().waitFor();
 
+/** Finds the problem with `code` whose subject is `KIND/NAME`. */
+export const problem = (scope, code, subject) => scope.locator(`[data-code=${code}][data-subject="${subject}"]`);
+
 /** Follows a route of the console without loading the page again. */
 export const navigate = (page, route) => page.evaluate((hash) => void (location.hash = hash), route);
 

@@ -3,11 +3,13 @@
 import { useAccess } from "../access.js";
 import { path, withQuery } from "../api.js";
 import { Badge, Card, Icon, Notice } from "../components.js";
-import { capitalize, duration, printable, sentence } from "../format.js";
+import { duration, printable, sentence } from "../format.js";
 import { useFetch } from "../live.js";
 import { workloadHref } from "../router.js";
+import { needsAttention, problemStatus } from "../severity.js";
 import { html } from "../view.js";
 import { printableLine } from "./log-stream.js";
+import { Problem } from "./problem.js";
 
 const INTERVAL_MS = 2500;
 const STALE_SECONDS = 10;
@@ -16,7 +18,6 @@ const MAX_LOG_BYTES = 65_536;
 const MAX_LINE_CHARS = 400;
 const LOG_LINES = 20;
 
-const TONES = { Failing: "bad", Warning: "warn", Waiting: "info" };
 const LINK_LABELS = { Secret: "TLS Secret", Port: "Target port" };
 
 /** Polls `/hactl/v1/applications`. `filter` may have a `namespace`, a `resource` and a `name`. */
@@ -30,32 +31,19 @@ export function DiagnosisAge({ data }) {
   return html`<${Notice} tone="warn">The applications were last checked ${duration(data.ageSeconds)} ago.<//>`;
 }
 
-/** Returns the `tone` and the `text` of a badge for a cause, which is `null` for an object that works. */
-export function causeStatus(cause) {
-  if (!cause) return { tone: "ok", text: "OK" };
-  const text = capitalize(cause.reason.replace(/\B[A-Z]/g, " $&").toLowerCase());
-  return { tone: TONES[cause.severity] ?? "warn", text };
-}
-
-/** Returns whether a cause is more than an ordinary start. */
-export function needsAttention(cause) {
-  return Boolean(cause) && cause.severity !== "Waiting";
-}
-
-/** The category of a cause. */
+/** The code of a cause, which is `null` for an object that works. */
 export function CauseBadge({ cause }) {
-  const { tone, text } = causeStatus(cause);
+  const { tone, text } = problemStatus(cause);
   return html`<${Badge} tone=${tone}>${text}<//>`;
 }
 
-/** The message of a cause, with a link to its pod and up to `logLines` lines of the log. */
-export function Cause({ namespace, cause: { message, pod, log }, logLines }) {
+/** Up to `logLines` lines of the log that explains a cause, and a link to its pod. */
+export function Evidence({ cause: { subject, pod, log }, logLines }) {
+  if (!pod) return null;
+  const { namespace } = subject;
   return html`
-    <p>
-      ${sentence(message)}${" "}
-      ${pod && html`<a class="pod-link" href=${workloadHref(namespace, "pods", pod)} title=${pod}>Open pod</a>`}
-    </p>
-    ${log && logLines > 0 && html`<${LogTail} key=${log.restarts} ...${{ namespace, pod, log, logLines }} />`}
+    ${log && html`<${LogTail} key=${log.restarts} ...${{ namespace, pod, log, logLines }} />`}
+    ${subject.kind !== "Pod" && html`<p><a href=${workloadHref(namespace, "pods", pod)} title=${pod}>Open pod</a></p>`}
   `;
 }
 
@@ -79,8 +67,8 @@ function LogTail({ namespace, pod, log: { container, previous }, logLines }) {
 export function CauseCard({ entry }) {
   if (!needsAttention(entry?.cause)) return null;
   return html`
-    <${Card} title="What is wrong" class="cause-card tone-${causeStatus(entry.cause).tone}" data-testid="cause">
-      <div class="cause"><${Cause} namespace=${entry.namespace} cause=${entry.cause} logLines=${LOG_LINES} /></div>
+    <${Card} title="What is wrong" class="cause-card tone-${problemStatus(entry.cause).tone}" data-testid="cause">
+      <${Problem} problem=${entry.cause}><${Evidence} cause=${entry.cause} logLines=${LOG_LINES} /><//>
     <//>
   `;
 }
@@ -88,8 +76,8 @@ export function CauseCard({ entry }) {
 /** The way of a request, with the links marked at which it ends. */
 export function Chain({ namespace, links }) {
   const step = ({ kind, text, cause }) => {
-    const { tone, text: status } = causeStatus(cause);
-    const hasPage = kind === "Service" && cause?.reason !== "MissingService";
+    const { tone, text: status } = problemStatus(cause);
+    const hasPage = kind === "Service" && cause?.code !== "MissingService";
     const target = hasPage && workloadHref(namespace, "services", text.split(":")[0]);
     return html`
       <li class="tone-${tone}" data-broken=${needsAttention(cause) ? kind : undefined}>

@@ -1,4 +1,4 @@
-// The Overview: which applications fail, how many more failures the control plane survives, and what has happened.
+// The Overview: what is wrong, how many more failures the control plane survives, and what has happened.
 
 import { useClusterStatus } from "../cluster-status.js";
 import { Age, Badge, Card, Empty, Icon, Stat, Table, placeholder } from "../components.js";
@@ -17,15 +17,14 @@ import {
 import { useFetch } from "../live.js";
 import { Plot } from "../plot.js";
 import { html, useEffect } from "../view.js";
-import { Applications, applicationsVerdict } from "./applications.js";
-import { useDiagnosis } from "./diagnosis.js";
+import { Health } from "./health.js";
 
 const HISTORY_INTERVAL_MS = 5000;
 
 const TIMELINE_TYPES = {
   Election: { tone: "info", label: "Election" },
-  NodeFailed: { tone: "bad", label: "Node failed" },
-  NodeRecovered: { tone: "ok", label: "Node recovered" },
+  NodeFailed: { tone: "bad", label: "Failure" },
+  NodeRecovered: { tone: "ok", label: "Recovery" },
   Upgrade: { tone: "neutral", label: "Upgrade" },
 };
 
@@ -33,52 +32,32 @@ const TIMELINE_TYPES = {
 export function OverviewPage({ mayReadStatus }) {
   const result = useClusterStatus();
   const { data: status, stale } = result;
-  // Without a leader, the status of pods is not updated.
-  const polled = useDiagnosis();
-  const diagnosis = { ...polled, stale: polled.stale || Boolean(status && !status.leader) };
-
-  // Nothing at the top is green while an application fails, or while that is not known.
-  const [tone] = applicationsVerdict(diagnosis);
-  const shared = { status, stale, okTone: tone === "ok" || tone === "info" ? "ok" : "neutral" };
-  const applications = html`<${Applications} key="applications" result=${diagnosis} />`;
-  const controlPlane =
-    mayReadStatus &&
-    html`<div key="control-plane" class="stack">
-      ${placeholder(result) ?? html`<${Headline} ...${shared} />`}
-      ${status && status.complete !== false && html`<${Problems} ...${shared} diagnosed=${polled.data?.complete} />`}
-    </div>`;
-  // A problem of the cluster comes first, because it may be why applications fail.
-  const hasProblems = status?.complete !== false && status?.problems.length > 0;
   return html`
     <h1 class="visually-hidden">Overview</h1>
-    ${hasProblems ? [controlPlane, applications] : [applications, controlPlane]}
+    <${Health} mayReadStatus=${mayReadStatus} />
+    ${mayReadStatus && (placeholder(result) ?? html`<${Quorum} status=${status} stale=${stale} />`)}
     ${status && html`<${Masters} status=${status} /><${History} leader=${status.leader} />`}
   `;
 }
 
-/** Returns the tone, the headline and its explanation. */
-function verdict({ quorum, leader, problems }, stale) {
-  if (!quorum || stale) return ["neutral", "Checking the masters…", "Waiting for their responses."];
+/** Returns the figures of the quorum as a headline and its explanation. */
+function describeQuorum(quorum, stale) {
+  if (!quorum || stale) return ["Checking the masters…", "Waiting for their responses."];
   const { voters, reachable, required, failuresTolerated } = quorum;
   const count = `${reachable} of ${plural(voters, "voting master")} ${reachable === 1 ? "responds" : "respond"}`;
   const detail = `${count}; a quorum needs ${required}.`;
-  if (failuresTolerated < 0) return ["bad", "The cluster has lost its quorum", detail];
-  if (!leader) return ["warn", "The masters are electing a leader", detail];
-  if (voters === 1) {
-    return ["warn", "The cluster survives no master failure", "There is one voting master. Three survive one."];
-  }
-  if (failuresTolerated === 0) return ["warn", "The cluster survives no further master failure", detail];
-  const tone = reachable < voters || problems.length > 0 ? "warn" : "ok";
-  return [tone, `The cluster survives ${plural(failuresTolerated, "more master failure")}`, detail];
+  if (failuresTolerated < 0) return [`The quorum lacks ${plural(-failuresTolerated, "master")}`, detail];
+  if (failuresTolerated === 0) return ["The cluster survives no further master failure", detail];
+  return [`The cluster survives ${plural(failuresTolerated, "more master failure")}`, detail];
 }
 
-function Headline({ status, stale, okTone }) {
-  const [tone, title, detail] = verdict(status, stale);
+function Quorum({ status, stale }) {
+  const [title, detail] = describeQuorum(status.quorum, stale);
   const tolerated = status.quorum?.failuresTolerated;
   const nodes = status.complete === false ? null : status.nodeCounts;
   const notReady = nodes && nodes.total - nodes.ready;
   return html`
-    <section class="card headline tone-${tone === "ok" ? okTone : tone}">
+    <section class="card headline tone-neutral">
       <div class="survival">
         <div class="survival-figure" aria-hidden="true">
           <span data-testid="failures-tolerated">${tolerated >= 0 ? tolerated : NONE}</span>
@@ -116,52 +95,6 @@ function Snapshot({ snapshots }) {
     html`<${Age} time=${saved * 1000} suffix=" ago" />`,
     html`<span class="truncate" title=${printable(location)}>${printable(place)}</span>`,
   );
-}
-
-/** Shows a message of the status, in which backquotes enclose commands. */
-function withCommands(text) {
-  return sentence(text)
-    .split("`")
-    .map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
-}
-
-function Problems({ status: { problems, notices, upgrade, workloads, writeCommitted }, stale, okTone, diagnosed }) {
-  const rows = [
-    ...problems.map((text) => ({ tone: "bad", label: "Problem", text })),
-    ...notices.map((text) => ({ tone: "info", label: "Note", text })),
-  ];
-  // The server repeats the summary of an upgrade in a problem or a notice, depending on its phase.
-  if (
-    upgrade &&
-    !/succeeded|dismissed/i.test(upgrade.phase) &&
-    !rows.some(({ text }) => text.includes(upgrade.summary))
-  ) {
-    rows.push({ tone: "info", label: "Upgrade", text: upgrade.summary });
-  }
-  if (!diagnosed && workloads?.notReady > 0) {
-    const { notReady, total, examples } = workloads;
-    const names = examples.join(", ") + (notReady > examples.length ? " and more" : "");
-    const text = `Workloads that lack Ready pods: ${number(notReady)} of ${number(total)} (${names})`;
-    rows.push({ tone: "warn", label: "Workloads", text });
-  }
-  if (stale || (problems.length === 0 && !writeCommitted)) {
-    rows.unshift({ tone: "warn", label: "Status", text: "The current status of the cluster is not confirmed" });
-  } else if (problems.length === 0) {
-    rows.unshift({ tone: okTone, label: "Status", text: "Nothing is wrong with the masters or the nodes" });
-  }
-  return html`
-    <${Card} title=${problems.length > 0 && plural(problems.length, "problem")} flush data-testid="problems">
-      <ul class="messages">
-        ${rows.map(
-          ({ tone, label, text }) =>
-            html`<li>
-              <${Icon} tone=${tone} />
-              <span><span class="visually-hidden">${label}: </span>${withCommands(text)}</span>
-            </li>`,
-        )}
-      </ul>
-    <//>
-  `;
 }
 
 function Role({ member, complete }) {
@@ -245,12 +178,10 @@ function Timeline({ entries }) {
   if (entries.length === 0) return html`<${Empty}>No election, node failure or upgrade since this master started.<//>`;
   const item = ({ time, type, subject, message }) => {
     const { tone, label } = TIMELINE_TYPES[type] ?? { tone: "neutral", label: type };
-    // The label says already that the subject is a node.
-    const text = type.startsWith("Node") ? message.replace(/^node /, "") : message;
     return html`
       <li key="${time} ${type} ${subject}">
         <${Icon} tone=${tone} />
-        <span> <strong>${label}</strong> ${sentence(text)} </span>
+        <span> <strong>${label}</strong> ${sentence(message)} </span>
         <${Age} time=${time} suffix=" ago" />
       </li>
     `;

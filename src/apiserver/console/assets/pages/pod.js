@@ -53,7 +53,7 @@ export function PodPage({ namespace, name }) {
     >
       <${YamlButton} namespace=${namespace} resource="pods" name=${name} />
     <//>
-    <${CauseCard} entry=${entry && { ...entry, cause: { ...entry.cause, pod: null, log: null } }} />
+    <${CauseCard} entry=${entry?.cause && { ...entry, cause: { ...entry.cause, pod: null, log: null } }} />
     <${Card} title="Pod"><${Facts} items=${facts} /><//>
     ${!spec.nodeName && html`<${WhyCard} pod=${pod} />`}
     <${ContainersCard} containers=${containers} />

@@ -1,13 +1,15 @@
 // Ingresses, Gateways, routes, Services, claims and autoscalers: their table in a namespace, and the page of one.
 
 import { Age, Card, Empty, Facts, PageHeader, Table, placeholder } from "../components.js";
-import { NONE, errorRate, number, printable, sentence } from "../format.js";
+import { NONE, errorRate, number, printable } from "../format.js";
 import { useObject } from "../live.js";
 import { href, workloadHref } from "../router.js";
+import { needsAttention } from "../severity.js";
 import { html } from "../view.js";
-import { RequestStats } from "./applications.js";
 import { CauseBadge, CauseCard, Chain, useDiagnosis } from "./diagnosis.js";
 import { EventsCard } from "./events.js";
+import { RequestStats } from "./health.js";
+import { Problem } from "./problem.js";
 import { RELATED_KINDS, collectionPath, resourceOfKind, selectorText } from "./workload-kinds.js";
 import { PodsCard } from "./workload-tables.js";
 import { YamlButton } from "./yaml.js";
@@ -74,12 +76,29 @@ export function RelatedPage({ namespace, resource, name }) {
   `;
 }
 
+/** Returns the links whose causes the page does not show already. Many chains can lead through one broken object. */
+function furtherFailures({ cause, chains }) {
+  const failures = new Map();
+  for (const links of chains) {
+    let object = "";
+    for (const link of links) {
+      if (!["Host", "Pods", "Port"].includes(link.kind)) object = link.text;
+      const key = link.cause && `${link.cause.code}/${object}`;
+      if (key && !failures.has(key)) failures.set(key, link);
+    }
+  }
+
+  const all = [...failures.values()];
+  const shown = needsAttention(cause) && all.find((link) => link.cause.code === cause.code);
+  return new Set(all.filter((link) => link !== shown));
+}
+
 function RoutesCard({ entry }) {
-  const isFurther = (cause) => cause && cause.message !== entry.cause?.message;
+  const further = furtherFailures(entry);
   const route = (links) => html`
-    <div class="cause">
+    <div class="route">
       <${Chain} namespace=${entry.namespace} links=${links} />
-      ${links.map(({ cause }) => isFurther(cause) && html`<p>${sentence(cause.message)}</p>`)}
+      ${links.map((link) => further.has(link) && html`<${Problem} problem=${link.cause} />`)}
     </div>
   `;
   return html`

@@ -2,7 +2,7 @@
 
 import { path } from "../api.js";
 import { number, printable } from "../format.js";
-import { causeStatus, needsAttention } from "./diagnosis.js";
+import { needsAttention, problemStatus } from "../severity.js";
 
 /** The kinds of workload, by resource. `revisions` is the resource that holds earlier pod templates. */
 export const WORKLOAD_KINDS = new Map([
@@ -13,21 +13,18 @@ export const WORKLOAD_KINDS = new Map([
   ["cronjobs", { kind: "CronJob", group: "batch" }],
 ]);
 
-const gatewayKind = (kind) => ({ kind, group: "gateway.networking.k8s.io", nouns: [kind] });
+const gatewayKind = (kind) => ({ kind, group: "gateway.networking.k8s.io" });
 
-/** The kinds that serve a workload, by resource. `nouns` has a short name and, if it is irregular, its plural. */
+/** The kinds that serve a workload, by resource. */
 export const RELATED_KINDS = new Map([
-  ["ingresses", { kind: "Ingress", group: "networking.k8s.io", nouns: ["Ingress", "Ingresses"] }],
+  ["ingresses", { kind: "Ingress", group: "networking.k8s.io" }],
   ["gateways", gatewayKind("Gateway")],
   ["httproutes", gatewayKind("HTTPRoute")],
   ["grpcroutes", gatewayKind("GRPCRoute")],
   ["tlsroutes", gatewayKind("TLSRoute")],
-  ["services", { kind: "Service", group: "", nouns: ["Service"] }],
-  ["persistentvolumeclaims", { kind: "PersistentVolumeClaim", group: "", nouns: ["claim"] }],
-  [
-    "horizontalpodautoscalers",
-    { kind: "HorizontalPodAutoscaler", group: "autoscaling", version: "v2", nouns: ["autoscaler"] },
-  ],
+  ["services", { kind: "Service", group: "" }],
+  ["persistentvolumeclaims", { kind: "PersistentVolumeClaim", group: "" }],
+  ["horizontalpodautoscalers", { kind: "HorizontalPodAutoscaler", group: "autoscaling", version: "v2" }],
 ]);
 
 /** All kinds that have a page, by resource. */
@@ -78,7 +75,7 @@ export function selectorText({ matchLabels = {}, matchExpressions = [] } = {}) {
 export function workloadStatus(resource, object, cause) {
   const summarize = { jobs: jobStatus, cronjobs: cronJobStatus }[resource] ?? rolloutStatus;
   const summary = summarize({ status: {}, ...object }, resource);
-  if (needsAttention(cause)) return { ...summary, ...causeStatus(cause) };
+  if (needsAttention(cause)) return { ...summary, ...problemStatus(cause) };
   return object.metadata.deletionTimestamp ? { ...summary, tone: "warn", text: "Terminating" } : summary;
 }
 

@@ -1,15 +1,17 @@
-// The page of one node: its load, facts, conditions, taints, pods and events. Each part loads on its own, so a user who
-// may read only some of them sees those.
+// The page of one node: its problems, load, facts, conditions, taints, pods and events. Each part loads on its own, so
+// a user who may read only some of them sees those.
 
 import { useAccess } from "../../access.js";
 import { path, withQuery } from "../../api.js";
-import { Age, Badge, Card, Empty, Facts, Notice, PageHeader, Stat, Table, placeholder } from "../../components.js";
-import { NONE, number, percent, printable, sentence } from "../../format.js";
+import { Age, Badge, Card, Empty, Facts, PageHeader, Stat, Table, placeholder } from "../../components.js";
+import { NONE, number, percent, printable } from "../../format.js";
 import { useFetch, useList, useObject } from "../../live.js";
 import { podStatus } from "../../pods.js";
 import { href } from "../../router.js";
 import { html, useMemo } from "../../view.js";
+import { useDiagnosis } from "../diagnosis.js";
 import { EventsCard } from "../events.js";
+import { ProblemList } from "../problem.js";
 import { NodeActions } from "./actions.js";
 import { GaugeBar } from "./card.js";
 import { DrainProgress } from "./drain-progress.js";
@@ -49,12 +51,7 @@ export function NodeDetail({ name }) {
       ${maySimulate && html`<a class="button" href=${href("what-if", "node", name)}>What if it fails?</a>`}
       <${NodeActions} node=${node} isReady=${isReady} pods=${pods} />
     <//>
-    ${
-      !isReady &&
-      html`<${Notice} tone="bad">
-        <b>This node is not ready.</b> ${sentence(ready?.message || "It has not reported its status")}
-      <//>`
-    }
+    <${Problems} name=${name} />
     <${DrainProgress} name=${name} />
     <${Load} node=${node} pods=${pods} />
     <${Pods} name=${name} pods=${pods} />
@@ -64,6 +61,13 @@ export function NodeDetail({ name }) {
     </div>
     <${EventsCard} namespace="" fieldSelector="involvedObject.kind=Node,involvedObject.name=${name}" />
   `;
+}
+
+/** What `hactl why` says about the node. */
+function Problems({ name }) {
+  const problems = useDiagnosis({ resource: "nodes", name }).data?.problems;
+  if (!problems?.length) return null;
+  return html`<${Card} title="What is wrong" flush data-testid="cause"><${ProblemList} problems=${problems} /><//>`;
 }
 
 function Load({ node, pods }) {
@@ -149,7 +153,7 @@ const POD_COLUMNS = [
 /** `Ready` should be true. Every other standard condition names a problem, and should be false. */
 function conditionTone({ type, status }) {
   if (type === "Ready") return status === "True" ? "ok" : "bad";
-  if (!/Pressure$|Unavailable$/.test(type)) return "neutral";
+  if (!/Pressure$|Problem$|Unavailable$/.test(type)) return "neutral";
   return { False: "ok", True: "bad" }[status] ?? "warn";
 }
 
@@ -159,7 +163,7 @@ const CONDITION_COLUMNS = [
     class: "wrap",
     cell: ({ type, message, reason }) =>
       html`${printable(type)}
-        <div class="muted">${printable(message || reason)}</div>`,
+        <div class="muted">${printable([reason, message].filter(Boolean).join(": "))}</div>`,
   },
   {
     title: "Status",

@@ -1,11 +1,12 @@
-// Shows a `WhatIfReport`: the verdict, quorum, Services without endpoints, lost claims, notes, and the pods by outcome.
+// Shows a `WhatIfReport`: the verdict, sites, quorum, Services, lost claims, notes, and the pods by outcome.
 
 import { Badge, Card, Icon, Table } from "../../components.js";
 import { NONE, clock, duration, number, plural, printable, sentence } from "../../format.js";
 import { href } from "../../router.js";
 import { html, useMemo } from "../../view.js";
 import { PodLink } from "../nodes/pod-link.js";
-import { describeQuorum, lostClaims, outcomesOf, verdictOf } from "./verdict.js";
+import { Subject } from "../problem.js";
+import { affectedSites, describeQuorum, lostClaims, outcomesOf, verdictOf } from "./verdict.js";
 
 const ROWS_PER_PAGE = 10;
 
@@ -25,6 +26,7 @@ export function Report({ report }) {
         </ul>
       </div>
     </section>
+    ${affectedSites(report) > 0 && html`<${Sites} sites=${report.sites} count=${affectedSites(report)} />`}
     <div class="columns">
       <${Quorum} quorum=${report.quorum} />
       <${Services} services=${report.services} />
@@ -51,6 +53,42 @@ function Quorum({ quorum }) {
     <${Card} title="Control plane" actions=${badge} data-testid="what-if-quorum" data-holds=${String(quorum.holds)}>
       <div class="what-if-voters">${Array.from({ length: quorum.voters }, voter)}</div>
       <p>${printable(describeQuorum(quorum).join(" "))}</p>
+    <//>
+  `;
+}
+
+function hostsOf(site) {
+  return printable(site.hosts.join(", "));
+}
+
+function siteOutcome({ recovers, partial }) {
+  const text = `${recovers ? "Interrupted" : "Stays down"}${partial ? " in part" : ""}`;
+  return html`<${Badge} tone=${recovers ? "warn" : "bad"}>${text}<//>`;
+}
+
+const SITE_COLUMNS = [
+  { title: "Site", class: "wrap", cell: hostsOf },
+  { title: "Defined by", class: "wrap", cell: ({ subject }) => html`<${Subject} ...${subject} />` },
+  { title: "Services", class: "wrap optional", cell: ({ services }) => services.join(", ") },
+  { title: "Afterwards", cell: siteOutcome },
+];
+
+function Sites({ sites, count }) {
+  const listed = sites.length < count && html`<span class="muted">${number(sites.length)} listed of</span>`;
+  const badge = html`${listed}<${Badge}>${plural(count, "site")}<//>`;
+  const describe = (site) => `${hostsOf(site)} ${site.subject.kind} ${qualifiedName(site.subject)}`;
+  return html`
+    <${Card} title="Affected sites" actions=${badge} flush>
+      <${Table}
+        label="affected sites"
+        columns=${SITE_COLUMNS}
+        rows=${sites}
+        rowKey=${describe}
+        rowProps=${(site) => ({ "data-site": hostsOf(site) })}
+        filterText=${describe}
+        pageSize=${ROWS_PER_PAGE}
+        empty="You may not list their Ingresses or routes."
+      />
     <//>
   `;
 }

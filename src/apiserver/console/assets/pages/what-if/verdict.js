@@ -40,6 +40,11 @@ export function outcomesOf({ counts }) {
     .map(([id, count]) => ({ id, count, tone: "warn", title: id, summary: `would be ${id}`, ...OUTCOMES[id] }));
 }
 
+/** Returns the number of sites that go down or are interrupted, listed or not. */
+export function affectedSites({ sites, omittedSites }) {
+  return sites.length + omittedSites;
+}
+
 /** Returns the number of claims that lose data, listed or not. */
 export function lostClaims({ claims = [], omittedClaims = 0 }) {
   return claims.length + omittedClaims;
@@ -57,7 +62,9 @@ export function verdictOf(report) {
   const interrupted = report.services.length - down;
   const harmful = outcomes.filter((outcome) => !outcome.harmless);
   const lost = lostClaims(report);
+  const sites = affectedSites(report);
   const details = [
+    sites > 0 && `${plural(sites, "site")} would go down or be interrupted.`,
     lost > 0 && `The data of ${plural(lost, "claim")} would be lost if the disks never return.`,
     down > 0 && `${plural(down, "Service")} would stay without endpoints.`,
     interrupted > 0 && `${plural(interrupted, "Service")} would have no endpoints until pods have moved.`,
