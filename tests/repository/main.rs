@@ -7,4 +7,5 @@ mod features;
 mod generated;
 mod imports;
 mod modules;
+mod problems;
 mod source;
