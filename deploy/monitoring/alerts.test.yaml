@@ -32,59 +32,6 @@ tests:
         eval_time: 110m
         exp_samples: [{labels: "{}", value: 1}]
 
-  - name: HactlMasterDown
-    interval: 1m
-    input_series:
-      - series: 'hactl_raft_voters{job="apiserver",instance="a"}'
-        values: 5+0x59 5+0x59
-      - series: 'hactl_raft_voters_reachable{job="apiserver",instance="a"}'
-        values: 5+0x59 4+0x59
-      - series: 'hactl_raft_voters{job="apiserver",instance="b"}'
-        values: 5+0x59 5+0x59
-      - series: 'hactl_raft_voters_reachable{job="apiserver",instance="b"}'
-        values: 0+0x59 0+0x59
-    promql_expr_test:
-      - expr: count(ALERTS{alertname="HactlMasterDown",alertstate="firing"})
-        eval_time: 50m
-        exp_samples: []
-      - expr: count(ALERTS{alertname="HactlMasterDown",alertstate="firing"})
-        eval_time: 110m
-        exp_samples: [{labels: "{}", value: 1}]
-
-  - name: HactlNoFailureTolerance
-    interval: 1m
-    input_series:
-      - series: 'hactl_raft_voters{job="apiserver",instance="a"}'
-        values: 5+0x59 5+0x59
-      - series: 'hactl_raft_voters_reachable{job="apiserver",instance="a"}'
-        values: 4+0x59 3+0x59
-      - series: 'hactl_raft_voters{job="apiserver",instance="b"}'
-        values: 5+0x59 5+0x59
-      - series: 'hactl_raft_voters_reachable{job="apiserver",instance="b"}'
-        values: 0+0x59 0+0x59
-    promql_expr_test:
-      - expr: count(ALERTS{alertname="HactlNoFailureTolerance",alertstate="firing"})
-        eval_time: 50m
-        exp_samples: []
-      - expr: count(ALERTS{alertname="HactlNoFailureTolerance",alertstate="firing"})
-        eval_time: 110m
-        exp_samples: [{labels: "{}", value: 1}]
-
-  - name: HactlNoFailureTolerance
-    interval: 1m
-    input_series:
-      - series: 'hactl_raft_voters{job="apiserver",instance="a"}'
-        values: 1+0x59 2+0x59
-      - series: 'hactl_raft_voters_reachable{job="apiserver",instance="a"}'
-        values: 1+0x59 2+0x59
-    promql_expr_test:
-      - expr: count(ALERTS{alertname="HactlNoFailureTolerance",alertstate="firing"})
-        eval_time: 50m
-        exp_samples: []
-      - expr: count(ALERTS{alertname="HactlNoFailureTolerance",alertstate="firing"})
-        eval_time: 110m
-        exp_samples: [{labels: "{}", value: 1}]
-
   - name: HactlMasterNotScraped
     interval: 1m
     input_series:
@@ -136,19 +83,6 @@ tests:
         eval_time: 50m
         exp_samples: []
       - expr: count(ALERTS{alertname="HactlMasterQuarantined",alertstate="firing"})
-        eval_time: 110m
-        exp_samples: [{labels: "{}", value: 1}]
-
-  - name: HactlObjectQuarantined
-    interval: 1m
-    input_series:
-      - series: 'hactl_store_quarantined_objects{job="apiserver",instance="a"}'
-        values: 0+0x59 1+0x59
-    promql_expr_test:
-      - expr: count(ALERTS{alertname="HactlObjectQuarantined",alertstate="firing"})
-        eval_time: 50m
-        exp_samples: []
-      - expr: count(ALERTS{alertname="HactlObjectQuarantined",alertstate="firing"})
         eval_time: 110m
         exp_samples: [{labels: "{}", value: 1}]
 
@@ -241,68 +175,6 @@ tests:
         eval_time: 50m
         exp_samples: []
       - expr: count(ALERTS{alertname="HactlSnapshotMissing",alertstate="firing"})
-        eval_time: 110m
-        exp_samples: [{labels: "{}", value: 1}]
-
-  - name: HactlSnapshotFailing
-    interval: 1m
-    input_series:
-      - series: 'hactl_snapshots_total{job="apiserver",instance="a",result="failed"}'
-        values: 0+0x9 1+0x49 2+0x9 3+0x9 4+0x9 5+0x9 6+0x9 7+0x9
-      - series: 'hactl_snapshots_total{job="apiserver",instance="a",result="saved"}'
-        values: 0+1x119
-    promql_expr_test:
-      - expr: count(ALERTS{alertname="HactlSnapshotFailing",alertstate="firing"})
-        eval_time: 50m
-        exp_samples: []
-      - expr: count(ALERTS{alertname="HactlSnapshotFailing",alertstate="firing"})
-        eval_time: 110m
-        exp_samples: [{labels: "{}", value: 1}]
-
-  - name: HactlNodeNotReady
-    interval: 1m
-    input_series:
-      - series: 'hactl_nodes{job="apiserver",instance="a",ready="true"}'
-        values: 3+0x59 2+0x59
-      - series: 'hactl_nodes{job="apiserver",instance="a",ready="unknown"}'
-        values: 0+0x59 1+0x59
-      - series: 'hactl_nodes{job="apiserver",instance="b",ready="unknown"}'
-        values: 0+0x59 0+0x59
-    promql_expr_test:
-      - expr: count(ALERTS{alertname="HactlNodeNotReady",alertstate="firing"})
-        eval_time: 50m
-        exp_samples: []
-      - expr: count(ALERTS{alertname="HactlNodeNotReady",alertstate="firing"})
-        eval_time: 110m
-        exp_samples: [{labels: "{}", value: 1}]
-
-  - name: HactlDataPathBroken
-    interval: 1m
-    input_series:
-      - series: 'hactl_node_problems{job="apiserver",instance="a",condition="PodNetworkProblem"}'
-        values: 0+0x59 2+0x59
-      - series: 'hactl_node_problems{job="apiserver",instance="a",condition="UpstreamDNSProblem"}'
-        values: 1+0x59 1+0x59
-    promql_expr_test:
-      - expr: count(ALERTS{alertname="HactlDataPathBroken",alertstate="firing"})
-        eval_time: 50m
-        exp_samples: []
-      - expr: count(ALERTS{alertname="HactlDataPathBroken",alertstate="firing"})
-        eval_time: 110m
-        exp_samples: [{labels: "{}", value: 1}]
-
-  - name: HactlNodeProblem
-    interval: 1m
-    input_series:
-      - series: 'hactl_node_problems{job="apiserver",instance="a",condition="ClockProblem"}'
-        values: 0+0x59 1+0x59
-      - series: 'hactl_node_problems{job="apiserver",instance="a",condition="DNSProblem"}'
-        values: 1+0x59 1+0x59
-    promql_expr_test:
-      - expr: count(ALERTS{alertname="HactlNodeProblem",alertstate="firing"})
-        eval_time: 50m
-        exp_samples: []
-      - expr: count(ALERTS{alertname="HactlNodeProblem",alertstate="firing"})
         eval_time: 110m
         exp_samples: [{labels: "{}", value: 1}]
 
@@ -450,32 +322,6 @@ tests:
         eval_time: 110m
         exp_samples: [{labels: "{}", value: 1}]
 
-  - name: HactlManifestsFailing
-    interval: 1m
-    input_series:
-      - series: 'hactl_manifest_files_failing{job="apiserver",instance="a"}'
-        values: 0+0x59 1+0x59
-    promql_expr_test:
-      - expr: count(ALERTS{alertname="HactlManifestsFailing",alertstate="firing"})
-        eval_time: 50m
-        exp_samples: []
-      - expr: count(ALERTS{alertname="HactlManifestsFailing",alertstate="firing"})
-        eval_time: 110m
-        exp_samples: [{labels: "{}", value: 1}]
-
-  - name: HactlWritesFailing
-    interval: 1m
-    input_series:
-      - series: 'hactl_status_write_failed{job="apiserver",instance="a"}'
-        values: 0+0x59 1+0x59
-    promql_expr_test:
-      - expr: count(ALERTS{alertname="HactlWritesFailing",alertstate="firing"})
-        eval_time: 50m
-        exp_samples: []
-      - expr: count(ALERTS{alertname="HactlWritesFailing",alertstate="firing"})
-        eval_time: 110m
-        exp_samples: [{labels: "{}", value: 1}]
-
   - name: HactlMachineStalled
     interval: 1m
     input_series:
@@ -489,15 +335,140 @@ tests:
         eval_time: 110m
         exp_samples: [{labels: "{}", value: 1}]
 
+  - name: HactlWritesFailing
+    interval: 1m
+    input_series:
+      - series: 'hactl_status_problems{job="apiserver",instance="a",code="WritesFailing",severity="Outage"}'
+        values: 0+0x59 1+0x59
+      - series: 'hactl_status_problems{job="apiserver",instance="b",code="WritesFailing",severity="Outage"}'
+        values: 0+0x119
+      - series: 'hactl_status_problems{job="apiserver",instance="a",code="ClockSkew",severity="Degraded"}'
+        values: 1+0x119
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="HactlWritesFailing",alertstate="firing"})
+        eval_time: 50m
+        exp_samples: []
+    alert_rule_test:
+      - alertname: HactlWritesFailing
+        eval_time: 110m
+        exp_alerts:
+          - exp_labels: {severity: critical, code: WritesFailing}
+            exp_annotations:
+              summary: The cluster does not accept changes, or does not apply them.
+              description: 'Problems with the code WritesFailing: 1. `hactl cluster status` has the remedy.'
+              runbook_url: docs/troubleshooting.md#writesfailing
+
+  - name: HactlMasterDown
+    interval: 1m
+    input_series:
+      - series: 'hactl_status_problems{job="apiserver",instance="a",code="MasterUnreachable",severity="Degraded"}'
+        values: 0+0x59 1+0x59
+      - series: 'hactl_status_problems{job="apiserver",instance="b",code="MasterUnreachable",severity="Degraded"}'
+        values: 0+0x119
+      - series: 'hactl_status_problems{job="apiserver",instance="a",code="ClockSkew",severity="Degraded"}'
+        values: 1+0x119
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="HactlMasterDown",alertstate="firing"})
+        eval_time: 50m
+        exp_samples: []
+    alert_rule_test:
+      - alertname: HactlMasterDown
+        eval_time: 110m
+        exp_alerts:
+          - exp_labels: {severity: warning, code: MasterUnreachable}
+            exp_annotations:
+              summary: A master cannot be reached.
+              description: 'Problems with the code MasterUnreachable: 1. `hactl cluster status` has the remedy.'
+              runbook_url: docs/troubleshooting.md#masterunreachable
+
+  - name: HactlNoFailureTolerance
+    interval: 1m
+    input_series:
+      - series: 'hactl_status_problems{job="apiserver",instance="a",code="QuorumAtRisk",severity="Degraded"}'
+        values: 0+0x59 1+0x59
+      - series: 'hactl_status_problems{job="apiserver",instance="b",code="QuorumAtRisk",severity="Degraded"}'
+        values: 0+0x119
+      - series: 'hactl_status_problems{job="apiserver",instance="a",code="ClockSkew",severity="Degraded"}'
+        values: 1+0x119
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="HactlNoFailureTolerance",alertstate="firing"})
+        eval_time: 50m
+        exp_samples: []
+    alert_rule_test:
+      - alertname: HactlNoFailureTolerance
+        eval_time: 110m
+        exp_alerts:
+          - exp_labels: {severity: critical, code: QuorumAtRisk}
+            exp_annotations:
+              summary: The cluster loses its leader if one more master fails.
+              description: 'Problems with the code QuorumAtRisk: 1. `hactl cluster status` has the remedy.'
+              runbook_url: docs/troubleshooting.md#quorumatrisk
+
+  - name: HactlNodeNotReady
+    interval: 1m
+    input_series:
+      - series: 'hactl_status_problems{job="apiserver",instance="a",code="NodeUnreachable",severity="Degraded"}'
+        values: 0+0x59 1+0x59
+      - series: 'hactl_status_problems{job="apiserver",instance="b",code="NodeUnreachable",severity="Degraded"}'
+        values: 0+0x119
+      - series: 'hactl_status_problems{job="apiserver",instance="a",code="ClockSkew",severity="Degraded"}'
+        values: 1+0x119
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="HactlNodeNotReady",alertstate="firing"})
+        eval_time: 50m
+        exp_samples: []
+    alert_rule_test:
+      - alertname: HactlNodeNotReady
+        eval_time: 110m
+        exp_alerts:
+          - exp_labels: {severity: warning, code: NodeUnreachable}
+            exp_annotations:
+              summary: A node is not Ready.
+              description: 'Problems with the code NodeUnreachable: 1. `hactl cluster status` has the remedy.'
+              runbook_url: docs/troubleshooting.md#nodeunreachable
+
+  - name: HactlDataPathBroken
+    interval: 1m
+    input_series:
+      - series: 'hactl_status_problems{job="apiserver",instance="a",code="TunnelBlocked",severity="Degraded"}'
+        values: 0+0x59 1+0x59
+      - series: 'hactl_status_problems{job="apiserver",instance="b",code="TunnelBlocked",severity="Degraded"}'
+        values: 0+0x119
+      - series: 'hactl_status_problems{job="apiserver",instance="a",code="ClockSkew",severity="Degraded"}'
+        values: 1+0x119
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="HactlDataPathBroken",alertstate="firing"})
+        eval_time: 50m
+        exp_samples: []
+    alert_rule_test:
+      - alertname: HactlDataPathBroken
+        eval_time: 110m
+        exp_alerts:
+          - exp_labels: {severity: critical, code: TunnelBlocked}
+            exp_annotations:
+              summary: Pods cannot reach other pods, Services, DNS or the API.
+              description: 'Problems with the code TunnelBlocked: 1. `hactl cluster status` has the remedy.'
+              runbook_url: docs/troubleshooting.md#tunnelblocked
+
   - name: HactlStatusProblems
     interval: 1m
     input_series:
-      - series: 'hactl_status_problems{job="apiserver",instance="a"}'
+      - series: 'hactl_status_problems{job="apiserver",instance="a",code="CertificateExpired",severity="Outage"}'
         values: 0+0x59 1+0x59
+      - series: 'hactl_status_problems{job="apiserver",instance="b",code="CertificateExpired",severity="Outage"}'
+        values: 0+0x119
+      - series: 'hactl_status_problems{job="apiserver",instance="a",code="MasterUnreachable",severity="Degraded"}'
+        values: 1+0x119
     promql_expr_test:
       - expr: count(ALERTS{alertname="HactlStatusProblems",alertstate="firing"})
         eval_time: 50m
         exp_samples: []
-      - expr: count(ALERTS{alertname="HactlStatusProblems",alertstate="firing"})
+    alert_rule_test:
+      - alertname: HactlStatusProblems
         eval_time: 110m
-        exp_samples: [{labels: "{}", value: 1}]
+        exp_alerts:
+          - exp_labels: {severity: warning, code: CertificateExpired}
+            exp_annotations:
+              summary: The cluster or an application has a problem.
+              description: 'Problems with the code CertificateExpired: 1. `hactl cluster status` has the remedy.'
+              runbook_url: docs/troubleshooting.md#certificateexpired

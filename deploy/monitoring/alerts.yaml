@@ -4,6 +4,79 @@
 # A master that is also a node serves its hactl_* series in both jobs, so the rules select one. Gauges that only the
 # leader knows are 0 on the other masters; `max` selects the leader's, and keeps an alert active across elections.
 groups:
+  # The problems of `hactl cluster status`, which only the leader exports. Each code is an alert of its own.
+  - name: hactl-problems
+    rules:
+      - alert: HactlWritesFailing
+        expr: |
+          sum by (code) (max by (code, severity) (hactl_status_problems{job="apiserver",
+            code=~"WritesFailing|StoreFull|DatabaseRolledBack"})) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The cluster does not accept changes, or does not apply them.
+          description: 'Problems with the code {{ $labels.code }}: {{ $value }}. `hactl cluster status` has the remedy.'
+          runbook_url: 'docs/troubleshooting.md#{{ $labels.code | toLower }}'
+
+      - alert: HactlMasterDown
+        expr: |
+          sum by (code) (max by (code, severity) (hactl_status_problems{job="apiserver",
+            code=~"MasterUnreachable|MasterPortClosed"})) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A master cannot be reached.
+          description: 'Problems with the code {{ $labels.code }}: {{ $value }}. `hactl cluster status` has the remedy.'
+          runbook_url: 'docs/troubleshooting.md#{{ $labels.code | toLower }}'
+
+      - alert: HactlNoFailureTolerance
+        expr: |
+          sum by (code) (max by (code, severity) (hactl_status_problems{job="apiserver",
+            code=~"QuorumAtRisk"})) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: The cluster loses its leader if one more master fails.
+          description: 'Problems with the code {{ $labels.code }}: {{ $value }}. `hactl cluster status` has the remedy.'
+          runbook_url: 'docs/troubleshooting.md#{{ $labels.code | toLower }}'
+
+      - alert: HactlNodeNotReady
+        expr: |
+          sum by (code) (max by (code, severity) (hactl_status_problems{job="apiserver",
+            code=~"NodeUnreachable|NodeNotReady|NetworkNotReady|ContainerRuntimeNotReady"})) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A node is not Ready.
+          description: 'Problems with the code {{ $labels.code }}: {{ $value }}. `hactl cluster status` has the remedy.'
+          runbook_url: 'docs/troubleshooting.md#{{ $labels.code | toLower }}'
+
+      - alert: HactlDataPathBroken
+        expr: |
+          sum by (code) (max by (code, severity) (hactl_status_problems{job="apiserver",
+            code=~"TunnelBlocked|RouteBlocked|RouteMissing|ForwardingBlocked|MTUBlackHole|ServiceUnreachable|ConntrackFull|DNSUnreachable|UpstreamDNSFailing|APIUnreachable"})) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Pods cannot reach other pods, Services, DNS or the API.
+          description: 'Problems with the code {{ $labels.code }}: {{ $value }}. `hactl cluster status` has the remedy.'
+          runbook_url: 'docs/troubleshooting.md#{{ $labels.code | toLower }}'
+
+      - alert: HactlStatusProblems
+        expr: |
+          sum by (code) (max by (code, severity) (hactl_status_problems{job="apiserver",
+            code!~"WritesFailing|StoreFull|DatabaseRolledBack",
+            code!~"MasterUnreachable|MasterPortClosed",
+            code!~"QuorumAtRisk",
+            code!~"NodeUnreachable|NodeNotReady|NetworkNotReady|ContainerRuntimeNotReady",
+            code!~"TunnelBlocked|RouteBlocked|RouteMissing|ForwardingBlocked|MTUBlackHole|ServiceUnreachable|ConntrackFull|DNSUnreachable|UpstreamDNSFailing|APIUnreachable"})) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster or an application has a problem.
+          description: 'Problems with the code {{ $labels.code }}: {{ $value }}. `hactl cluster status` has the remedy.'
+          runbook_url: 'docs/troubleshooting.md#{{ $labels.code | toLower }}'
+
   - name: hactl-consensus
     rules:
       - alert: HactlNoLeader
@@ -15,39 +88,6 @@ groups:
           summary: No master is the leader.
           description: Nothing can be changed, and failed pods are not replaced. Running pods are not affected.
           runbook_url: docs/troubleshooting.md#hactlnoleader
-
-      - alert: HactlWritesFailing
-        expr: |
-          max(hactl_status_write_failed{job="apiserver"}) > 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: The leader commits no writes.
-          description: Nothing can be changed. `hactl cluster status` shows the cause.
-          runbook_url: docs/troubleshooting.md#hactlwritesfailing
-
-      - alert: HactlMasterDown
-        expr: |
-          max(hactl_raft_voters{job="apiserver"} - hactl_raft_voters_reachable{job="apiserver"}
-            and hactl_raft_voters_reachable{job="apiserver"} > 0) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: A master does not respond to the leader.
-          description: 'Masters that do not respond: {{ $value }}. `hactl cluster status` names them.'
-          runbook_url: docs/troubleshooting.md#hactlmasterdown
-
-      - alert: HactlNoFailureTolerance
-        expr: |
-          min(hactl_raft_voters_reachable{job="apiserver"} - floor(hactl_raft_voters{job="apiserver"} / 2) - 1
-            and hactl_raft_voters_reachable{job="apiserver"} > 0
-            and hactl_raft_voters{job="apiserver"} > 1) <= 0
-        for: 10m
-        labels: {severity: critical}
-        annotations:
-          summary: The cluster loses its leader if one more master fails.
-          description: Only a bare majority of the masters responds.
-          runbook_url: docs/troubleshooting.md#hactlnofailuretolerance
 
       - alert: HactlMasterNotScraped
         expr: |
@@ -88,16 +128,6 @@ groups:
           summary: A master's state differs from the majority's.
           description: '{{ $labels.instance }} has stopped serving, and must be replaced.'
           runbook_url: docs/troubleshooting.md#hactlmasterquarantined
-
-      - alert: HactlObjectQuarantined
-        expr: |
-          max(hactl_store_quarantined_objects{job="apiserver"}) > 0
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: An object has crashed hactl and is no longer processed.
-          description: 'Quarantined objects: {{ $value }}.'
-          runbook_url: docs/troubleshooting.md#hactlobjectquarantined
 
   - name: hactl-storage
     rules:
@@ -154,72 +184,18 @@ groups:
           description: No automatic snapshot was saved for two snapshot intervals.
           runbook_url: docs/troubleshooting.md#hactlsnapshotmissing
 
-      - alert: HactlSnapshotFailing
-        expr: |
-          sum(increase(hactl_snapshots_total{job="apiserver",result="failed"}[15m])) > 0
-        for: 30m
-        labels: {severity: warning}
-        annotations:
-          summary: Automatic snapshots fail.
-          description: '`hactl cluster status` shows the error.'
-          runbook_url: docs/troubleshooting.md#hactlsnapshotfailing
-
-  - name: hactl-nodes
-    rules:
-      - alert: HactlNodeNotReady
-        expr: |
-          sum(max by (ready) (hactl_nodes{job="apiserver",ready!="true"})) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: A node is not Ready.
-          description: 'Nodes that are not Ready: {{ $value }}. `hactl get nodes` names them.'
-          runbook_url: docs/troubleshooting.md#hactlnodenotready
-
-      - alert: HactlDataPathBroken
-        expr: |
-          max by (condition) (hactl_node_problems{
-            job="apiserver",condition=~"(PodNetwork|MTU|DNS|APIAccess|Service|Conntrack)Problem"}) > 0
-        for: 2m
-        labels: {severity: critical}
-        annotations:
-          summary: Pods cannot reach other pods, Services, DNS or the API.
-          description: 'Nodes with {{ $labels.condition }}: {{ $value }}. `hactl cluster status` shows the cause.'
-          runbook_url: docs/troubleshooting.md#hactldatapathbroken
-
-      - alert: HactlNodeProblem
-        expr: |
-          max by (condition) (hactl_node_problems{
-            job="apiserver",condition!~"(PodNetwork|MTU|DNS|APIAccess|Service|Conntrack)Problem"}) > 0
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: A node reports a problem.
-          description: 'Nodes with {{ $labels.condition }}: {{ $value }}. `hactl cluster status` shows the cause.'
-          runbook_url: docs/troubleshooting.md#hactlnodeproblem
-
   - name: hactl-operations
     rules:
       - alert: HactlMachineStalled
         expr: |
           hactl_health_conditions{job="apiserver",role="master",reason=~".*Stalled|DiskFailed"} > 0
-            or hactl_health_conditions{job="kubelet",role="node",reason=~".*Stalled|DiskFailed"} > 0
+            or hactl_health_conditions{job="kubelet",role="node",reason=~".*Stalled|DiskFailed|DiskFull"} > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: A machine responds but completes no work.
           description: The {{ $labels.role }} {{ $labels.instance }} reports {{ $labels.reason }}.
           runbook_url: docs/troubleshooting.md#hactlmachinestalled
-
-      - alert: HactlStatusProblems
-        expr: |
-          max(hactl_status_problems{job="apiserver"}) > 0
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: The status of the cluster reports problems.
-          description: 'Problems: {{ $value }}. `hactl cluster status` lists them.'
-          runbook_url: docs/troubleshooting.md#hactlstatusproblems
 
       - alert: HactlAPIErrors
         expr: |
@@ -285,13 +261,3 @@ groups:
           summary: An upgrade has failed.
           description: '`hactl cluster status` shows the cause and the state of the rollback.'
           runbook_url: docs/troubleshooting.md#hactlupgradefailed
-
-      - alert: HactlManifestsFailing
-        expr: |
-          hactl_manifest_files_failing{job="apiserver"} > 0
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: Files in the manifests folder are not applied.
-          description: 'Failing files on {{ $labels.instance }}: {{ $value }}. `hactl cluster status` shows the errors.'
-          runbook_url: docs/troubleshooting.md#hactlmanifestsfailing

@@ -44,13 +44,27 @@ fn every_alert_has_a_test_and_a_section_of_the_troubleshooting_page() {
     let page = read("docs/troubleshooting.md");
     let tests = read("deploy/monitoring/alerts.test.yaml");
     let rules = nested("alerts.yaml", "groups", "rules");
+    let selector = Regex::new(r#"code[=!]~"([^"]*)""#).expect("a valid pattern");
+    let mut sections = 0;
     for rule in &rules {
         let name = rule["alert"].as_str().expect("a name");
-        assert_eq!(rule["annotations"]["runbook_url"], format!("docs/troubleshooting.md#{}", name.to_lowercase()));
-        assert!(page.contains(&format!("\n### {name}\n")), "docs/troubleshooting.md has no section {name}");
+        let query = rule["expr"].as_str().expect("an expression");
+        let runbook = &rule["annotations"]["runbook_url"];
         assert!(tests.contains(&format!("alertname=\"{name}\"")), "alerts.test.yaml has no case for {name}");
+        if query.contains("hactl_status_problems") {
+            assert_eq!(*runbook, "docs/troubleshooting.md#{{ $labels.code | toLower }}");
+            for selected in selector.captures_iter(query) {
+                for code in selected[1].split('|') {
+                    assert_eq!(problem::Code::from_name(code).as_str(), code, "{name} selects an unknown code");
+                }
+            }
+        } else {
+            assert_eq!(*runbook, format!("docs/troubleshooting.md#{}", name.to_lowercase()));
+            assert!(page.contains(&format!("\n### {name}\n")), "docs/troubleshooting.md has no section {name}");
+            sections += 1;
+        }
     }
-    assert_eq!(page.matches("\n### Hactl").count(), rules.len(), "a section describes an alert that does not exist");
+    assert_eq!(page.matches("\n### Hactl").count(), sections, "a section describes an alert that needs none");
 }
 
 #[test]
