@@ -5,6 +5,7 @@
 mod applications;
 mod apps;
 mod cluster;
+mod diagnosis;
 mod fixtures;
 mod kubelet;
 mod network;
