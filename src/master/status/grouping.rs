@@ -12,8 +12,8 @@ use problem::{Code, Problem, Subject};
 pub const MAX_ENTRIES: usize = 30;
 /// Maximum number of notices, or of consequences of one entry, about the cluster, and again about applications.
 pub const MAX_DETAILS: usize = 8;
-/// Maximum number of the cluster's problems with one code in one list.
-const MAX_PER_CODE: usize = 8;
+/// Maximum number of the cluster's problems of one [`kind`] in one list.
+const MAX_PER_KIND: usize = 8;
 
 /// A problem that may be the consequence of another.
 pub struct Effect {
@@ -145,32 +145,42 @@ fn add_consequence(entry: &mut Problem, mut consequence: Problem) {
     entry.consequences.extend(indirect);
 }
 
+/// Returns the code of `problem` and those of its consequences for the cluster, which have remedies of their own.
+fn kind(problem: &Problem) -> (Code, BTreeSet<Code>) {
+    let consequences = problem.consequences.iter().filter(|one| !one.subject.is_application());
+    (problem.code, consequences.map(|one| one.code).collect())
+}
+
 /// Keeps at most `max` problems of the cluster and `max` of applications, the most severe first, and limits their
-/// consequences likewise. Within a severity, the cluster's codes take turns, and so do the namespaces.
+/// consequences likewise. Each kind of the cluster's problems gets one place before any gets a second. Within a
+/// severity, the kinds take turns, and so do the namespaces.
 pub fn limit(mut problems: Vec<Problem>, max: usize) -> Vec<Problem> {
     problems.sort_by_key(|one| (Reverse(one.severity), one.subject.is_application(), one.consequences.is_empty()));
 
-    let mut turns = BTreeMap::<(bool, &str), usize>::new();
+    let mut namespace_turns = BTreeMap::<&str, usize>::new();
+    let mut kind_turns = BTreeMap::<(Code, BTreeSet<Code>), usize>::new();
     let mut cluster = Vec::new();
     let mut applications = Vec::new();
     for (position, problem) in problems.iter().enumerate() {
-        let is_application = problem.subject.is_application();
-        let share = if is_application { problem.subject.namespace.as_str() } else { problem.code.as_str() };
-        let turn = turns.entry((is_application, share)).or_default();
+        if problem.subject.is_application() {
+            let turn = namespace_turns.entry(problem.subject.namespace.as_str()).or_default();
+            *turn += 1;
+            applications.push((Reverse(problem.severity), *turn, position));
+            continue;
+        }
+
+        let turn = kind_turns.entry(kind(problem)).or_default();
         *turn += 1;
-        let candidate = (Reverse(problem.severity), *turn, position);
-        if is_application {
-            applications.push(candidate);
-        } else if *turn <= MAX_PER_CODE {
-            cluster.push(candidate);
+        if *turn <= MAX_PER_KIND {
+            let is_repeat = *turn > 1;
+            cluster.push((is_repeat, Reverse(problem.severity), *turn, position));
         }
     }
 
-    let mut selected = BTreeSet::new();
-    for mut candidates in [cluster, applications] {
-        candidates.sort_unstable();
-        selected.extend(candidates.into_iter().take(max).map(|(_, _, position)| position));
-    }
+    cluster.sort_unstable();
+    applications.sort_unstable();
+    let mut selected = BTreeSet::from_iter(cluster.into_iter().take(max).map(|(.., position)| position));
+    selected.extend(applications.into_iter().take(max).map(|(.., position)| position));
 
     let mut kept = Vec::new();
     for (position, mut problem) in problems.into_iter().enumerate() {
@@ -257,7 +267,27 @@ pub(super) mod tests {
         problems.extend(rare.clone());
 
         let kept = limit(problems, MAX_ENTRIES);
-        assert_eq!(kept.len(), MAX_ENTRIES + MAX_PER_CODE + 1);
+        assert_eq!(kept.len(), MAX_ENTRIES + MAX_PER_KIND + 1);
+        assert!(rare.iter().all(|problem| kept.contains(problem)));
+    }
+
+    #[test]
+    fn a_large_outage_hides_neither_halted_evictions_nor_a_warning() {
+        let failed = |at: usize, consequence: &str| Problem {
+            consequences: vec![parse(consequence)],
+            ..parse(&format!("NodeUnreachable Node//n{at}"))
+        };
+        let rare = [failed(0, "EvictionsHalted Cluster//"), parse("SnapshotsFailing Master//a")];
+        let mut problems = rare.to_vec();
+        for at in 1..20 {
+            problems.push(failed(at, "NodeFailure Deployment/shop/web"));
+            for code in ["TunnelBlocked", "DNSUnreachable", "MemoryPressure"] {
+                problems.push(parse(&format!("{code} Node//other{at}")));
+            }
+        }
+
+        let kept = limit(group(problems, Vec::new()), MAX_ENTRIES);
+        assert_eq!(kept.len(), MAX_ENTRIES);
         assert!(rare.iter().all(|problem| kept.contains(problem)));
     }
 
