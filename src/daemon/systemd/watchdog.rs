@@ -4,12 +4,11 @@
 //! the binary, and not to the unit, which an upgrade does not replace.
 
 use std::io;
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+use base::notify::{Notifier, SOCKET_VARIABLE};
 
 /// The time without a keep-alive after which systemd sends SIGABRT.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -22,10 +21,7 @@ static FIRST_KEEP_ALIVE: OnceLock<Instant> = OnceLock::new();
 static SENT_S: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
 /// The sender of keep-alives.
-pub(crate) struct Watchdog {
-    socket: UnixDatagram,
-    address: SocketAddr,
-}
+pub(crate) struct Watchdog(Notifier);
 
 impl Watchdog {
     /// Returns `None` unless this is the main process of a unit that accepts notifications.
@@ -38,15 +34,12 @@ impl Watchdog {
             Ok(pid) => pid == std::process::id().to_string(),
             Err(_) => std::os::unix::process::parent_id() == 1,
         };
-        let Some(path) = std::env::var_os("NOTIFY_SOCKET").filter(|_| is_main) else { return Ok(None) };
+        if !is_main {
+            return Ok(None);
+        }
 
-        let address = match path.as_bytes().strip_prefix(b"@") {
-            Some(name) => SocketAddr::from_abstract_name(name)?,
-            None => SocketAddr::from_pathname(&path)?,
-        };
-        let socket = UnixDatagram::unbound()?;
-        socket.set_nonblocking(true)?;
-        Ok(Some(Self { socket, address }))
+        let Some(address) = std::env::var_os(SOCKET_VARIABLE) else { return Ok(None) };
+        Ok(Some(Self(Notifier::new(&address, Duration::ZERO)?)))
     }
 
     /// Enables the watchdog, and restarts its timer. Never blocks.
@@ -55,7 +48,7 @@ impl Watchdog {
     /// Fails if systemd does not read its socket.
     pub fn keep_alive(&self) -> io::Result<()> {
         let message = format!("WATCHDOG_USEC={}\nWATCHDOG=1", TIMEOUT.as_micros());
-        self.socket.send_to_addr(message.as_bytes(), &self.address)?;
+        self.0.send(&message, &[])?;
 
         let now_s = FIRST_KEEP_ALIVE.get_or_init(Instant::now).elapsed().as_secs();
         SENT_S[0].store(SENT_S[1].load(Ordering::SeqCst), Ordering::SeqCst);
@@ -76,14 +69,16 @@ pub(crate) fn is_due() -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::net::UnixDatagram;
+
     use super::*;
 
     #[test]
     fn the_process_enables_the_watchdog_and_the_unit_does_not() {
         let dir = tempfile::tempdir().expect("a directory");
-        let systemd = UnixDatagram::bind(dir.path().join("notify")).expect("bound");
-        let address = systemd.local_addr().expect("an address");
-        let watchdog = Watchdog { socket: UnixDatagram::unbound().expect("a socket"), address };
+        let path = dir.path().join("notify");
+        let systemd = UnixDatagram::bind(&path).expect("bound");
+        let watchdog = Watchdog(Notifier::new(path.as_os_str(), Duration::ZERO).expect("a socket"));
         watchdog.keep_alive().expect("sent");
 
         let mut message = [0; 64];

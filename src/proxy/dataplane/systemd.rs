@@ -2,15 +2,13 @@
 //! both processes of the unit are dead.
 
 use std::collections::BTreeMap;
-use std::io::{self, IoSlice};
-use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::net::UnixDatagram;
+use std::io;
+use std::os::fd::{FromRawFd as _, OwnedFd, RawFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base::notify::{Notifier, SOCKET_VARIABLE};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
-use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use objects::ip::IpFamily;
 
 use super::listeners::{DataplaneListeners, stored_names};
@@ -50,7 +48,7 @@ pub fn take_stored_listeners() -> Option<DataplaneListeners> {
 pub fn warn_if_store_is_missing() {
     // The variable alone is also inherited by whatever a service starts.
     let is_service = std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
-    if is_service && std::env::var_os("NOTIFY_SOCKET").is_none() {
+    if is_service && std::env::var_os(SOCKET_VARIABLE).is_none() {
         tracing::warn!(
             "systemd cannot keep the DNS, API and Ingress sockets open when all of hactl's processes are killed; run \
              `systemctl edit hactl`, add FileDescriptorStoreMax=16 and NotifyAccess=main to [Service], and restart hactl"
@@ -60,19 +58,11 @@ pub fn warn_if_store_is_missing() {
 
 /// Replaces the sockets in the store. Does nothing when systemd did not start this process. Blocks.
 pub fn store_listeners(listeners: &DataplaneListeners) -> io::Result<()> {
-    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
-    let address = match path.as_bytes().strip_prefix(b"@") {
-        Some(name) => UnixAddr::new_abstract(name)?,
-        None => UnixAddr::new(path.as_bytes())?,
-    };
-    let socket = UnixDatagram::unbound()?;
-    socket.set_write_timeout(Some(SEND_TIMEOUT))?;
-    let notify = |text: String, control: &[ControlMessage<'_>]| {
-        sendmsg(socket.as_raw_fd(), &[IoSlice::new(text.as_bytes())], control, MsgFlags::MSG_NOSIGNAL, Some(&address))
-    };
+    let Some(address) = std::env::var_os(SOCKET_VARIABLE) else { return Ok(()) };
+    let notifier = Notifier::new(&address, SEND_TIMEOUT)?;
     for (name, descriptor) in IpFamily::ALL.into_iter().flat_map(stored_names).zip(listeners.descriptors()) {
-        notify(format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[])?;
-        notify(format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}"), &[ControlMessage::ScmRights(&[descriptor])])?;
+        notifier.send(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[])?;
+        notifier.send(&format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}"), &[descriptor])?;
     }
     Ok(())
 }
