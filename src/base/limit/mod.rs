@@ -2,7 +2,8 @@
 //!
 //! A [`Limiter`] rejects a key that has its share, and a [`FairSemaphore`] makes it wait.
 //!
-//! **Invariant:** a limiter keeps nothing of a key that holds no permit.
+//! **Invariant:** a [`Limiter`] keeps nothing of a key that holds no permit. A [`FairSemaphore`] removes idle keys
+//! whenever its table has doubled.
 
 mod semaphore;
 #[cfg(test)]

@@ -80,3 +80,17 @@ impl FairSemaphore {
 async fn take(semaphore: Arc<Semaphore>) -> OwnedSemaphorePermit {
     semaphore.acquire_owned().await.expect("the semaphore is never closed")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn idle_keys_are_removed() {
+        let semaphore = FairSemaphore::new(2, 1);
+        for key in 0..100 {
+            drop(semaphore.acquire(&key.to_string()).await);
+        }
+        assert_eq!(semaphore.keys.lock().semaphores.len(), 1);
+    }
+}

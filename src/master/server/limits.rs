@@ -3,97 +3,54 @@
 //! These limits apply before a client is authenticated. Limits per request and per user are in `apiserver`.
 //! An IPv6 /64 counts as one address.
 
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::limit::{FairPermit, FairSemaphore};
+use metrics::Gauge;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// For each client IP address, the number of waiting or running handshakes and the semaphore that limits them.
-type HandshakesByAddress = HashMap<IpAddr, (usize, Arc<Semaphore>)>;
-
 /// Limits concurrent TLS handshakes. One IP address may hold half of the permits; further handshakes wait.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct TlsHandshakeLimiter {
-    setting: &'static str,
-    total: Arc<Semaphore>,
-    max_per_address: usize,
-    addresses: Arc<Mutex<HandshakesByAddress>>,
+    semaphore: Arc<FairSemaphore>,
+    used: Gauge,
 }
 
 /// Permission to run one TLS handshake, released on drop.
 pub(crate) struct TlsHandshakePermit {
-    _address_permit: OwnedSemaphorePermit,
-    _total_permit: OwnedSemaphorePermit,
-    waiter: ClientGuard,
-}
-
-/// Keeps a client address registered in the `TlsHandshakeLimiter` while one of its handshakes waits or runs.
-struct ClientGuard {
-    limiter: TlsHandshakeLimiter,
-    from: IpAddr,
+    _permit: FairPermit,
+    used: Gauge,
 }
 
 impl TlsHandshakeLimiter {
     /// Creates a limiter with the given number of permits. A non-empty `setting` labels its metrics.
     pub fn new(setting: &'static str, permits: usize) -> Self {
-        if !setting.is_empty() {
+        let used = if setting.is_empty() {
+            Gauge::noop()
+        } else {
             metrics::gauge!("hactl_bound", "setting" => setting).set(permits as f64);
-        }
-        Self {
-            setting,
-            total: Arc::new(Semaphore::new(permits.clamp(1, Semaphore::MAX_PERMITS))),
-            max_per_address: permits.div_ceil(2).clamp(1, Semaphore::MAX_PERMITS),
-            addresses: Arc::default(),
-        }
+            metrics::gauge!("hactl_bound_used", "setting" => setting)
+        };
+        let permits = permits.clamp(1, Semaphore::MAX_PERMITS);
+        Self { semaphore: Arc::new(FairSemaphore::new(permits, permits.div_ceil(2))), used }
     }
 
     /// Waits until a TLS handshake from the address `from` may run.
     pub async fn acquire(&self, from: IpAddr) -> TlsHandshakePermit {
-        let from = objects::ip::client_key(from);
-        let semaphore = {
-            let mut addresses = self.addresses();
-            let (waiting, semaphore) =
-                addresses.entry(from).or_insert_with(|| (0, Arc::new(Semaphore::new(self.max_per_address))));
-            *waiting += 1;
-            semaphore.clone()
-        };
-        let waiter = ClientGuard { limiter: self.clone(), from };
-        let address_permit = semaphore.acquire_owned().await.expect("the semaphore is never closed");
-        let total_permit = self.total.clone().acquire_owned().await.expect("the semaphore is never closed");
-        self.add_to_usage_metric(1.0);
-        TlsHandshakePermit { _address_permit: address_permit, _total_permit: total_permit, waiter }
-    }
-
-    fn addresses(&self) -> MutexGuard<'_, HandshakesByAddress> {
-        self.addresses.lock()
-    }
-
-    fn add_to_usage_metric(&self, by: f64) {
-        if !self.setting.is_empty() {
-            metrics::gauge!("hactl_bound_used", "setting" => self.setting).increment(by);
-        }
+        let key = objects::ip::client_key(from).to_string();
+        let permit = self.semaphore.acquire(&key).await;
+        self.used.increment(1.0);
+        TlsHandshakePermit { _permit: permit, used: self.used.clone() }
     }
 }
 
 impl Drop for TlsHandshakePermit {
     fn drop(&mut self) {
-        self.waiter.limiter.add_to_usage_metric(-1.0);
-    }
-}
-
-impl Drop for ClientGuard {
-    fn drop(&mut self) {
-        let mut addresses = self.limiter.addresses();
-        if let Some((waiting, _)) = addresses.get_mut(&self.from) {
-            *waiting -= 1;
-            if *waiting == 0 {
-                addresses.remove(&self.from);
-            }
-        }
+        self.used.decrement(1.0);
     }
 }
 
@@ -179,7 +136,7 @@ mod tests {
         let other = tokio::time::timeout(wait, limiter.acquire(TWO)).await;
         assert!(other.is_ok(), "another address gets in");
         drop((held, other));
-        assert!(limiter.addresses().is_empty(), "idle addresses are removed");
+        assert!(tokio::time::timeout(wait, limiter.acquire(ONE)).await.is_ok(), "its permits are released");
     }
 
     #[tokio::test(start_paused = true)]
