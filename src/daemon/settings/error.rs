@@ -36,9 +36,12 @@ pub enum SettingsError {
         /// The name of a setting that may have been meant.
         similar: Option<&'static str>,
     },
-    /// A newer hactl has recorded this setting in the data directory.
-    #[error("the data dir records a setting `{0}` that this version does not know; use the newer hactl")]
-    RecordedByNewerVersion(String),
+    /// An older or a newer hactl has recorded this setting in the data directory.
+    #[error(
+        "hactl.json in the data dir records the setting `{0}`, which this version does not have; run the version that \
+         recorded it, or remove it from `settings` in that file to continue without it"
+    )]
+    UnknownRecorded(String),
     /// The YAML value is not of the `expected` shape.
     #[error("{origin}: {name} must be {expected}")]
     WrongShape {

@@ -108,7 +108,7 @@ impl SettingFlags {
             .insert(setting.name, UnparsedSettingValue { text: value.into(), origin: format!("--{}", setting.name) });
     }
 
-    /// Adds the settings that a snapshot has `saved`, except those that are given. Skips settings of a newer version.
+    /// Adds the settings that a snapshot has `saved`, except those that are given. Skips unknown settings.
     /// IPv6 ranges that were added after the snapshot stay, whether they are given or `recorded` in the data directory.
     ///
     /// # Errors
@@ -148,8 +148,8 @@ impl SettingFlags {
     pub fn resolve(&self, recorded: &BTreeMap<String, String>) -> Result<ResolvedSettings, SettingsError> {
         let mut explicit = SettingValues::new();
         for (name, text) in recorded {
-            // Ignoring a setting of a newer version could change what the machine does.
-            let setting = find(name).ok_or_else(|| SettingsError::RecordedByNewerVersion(name.clone()))?;
+            // Ignoring a setting of another version could change what the machine does.
+            let setting = find(name).ok_or_else(|| SettingsError::UnknownRecorded(name.clone()))?;
             let origin = "hactl.json in the data dir".to_owned();
             explicit.insert(setting.name, UnparsedSettingValue { text: text.clone(), origin });
         }
