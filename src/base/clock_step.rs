@@ -8,8 +8,8 @@ use tokio::time::Instant;
 const MIN_STEP_MS: u64 = 2_000;
 /// Interval at which [`sleep_or_step`] reads the wall clock.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Steps up to this size do not end a sleep.
-const SLEEP_TOLERANCE_MS: u64 = 5_000;
+/// Steps up to this size do not end a sleep, and leave the clock steady.
+const TOLERANCE_MS: u64 = 5_000;
 
 /// Remembers the previous readings of both clocks.
 #[derive(Debug, Default)]
@@ -19,6 +19,12 @@ impl Detector {
     /// Creates a detector whose first reading of the wall clock is `now_ms`, in Unix milliseconds.
     pub fn new(now_ms: i64) -> Self {
         Self(Some((Instant::now(), now_ms)))
+    }
+
+    /// Returns whether the wall clock `now_ms`, in Unix milliseconds, has stepped by at most 5 s since the last
+    /// reading. It keeps that reading, so small steps add up over repeated calls.
+    pub fn is_steady(&self, now_ms: i64) -> bool {
+        Self(self.0).check(now_ms).is_none_or(|step_ms| step_ms.unsigned_abs() <= TOLERANCE_MS)
     }
 
     /// Takes the wall clock in Unix milliseconds. If it has stepped since the last reading, returns by how many
@@ -38,7 +44,7 @@ pub async fn sleep_or_step(duration: Duration, now_ms: impl Fn() -> i64) -> bool
     let mut detector = Detector::new(now_ms());
     while Instant::now() < deadline {
         tokio::time::sleep_until(deadline.min(Instant::now() + CHECK_INTERVAL)).await;
-        if detector.check(now_ms()).is_some_and(|step_ms| step_ms.unsigned_abs() > SLEEP_TOLERANCE_MS) {
+        if detector.check(now_ms()).is_some_and(|step_ms| step_ms.unsigned_abs() > TOLERANCE_MS) {
             return true;
         }
     }
@@ -48,6 +54,15 @@ pub async fn sleep_or_step(duration: Duration, now_ms: impl Fn() -> i64) -> bool
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn small_steps_add_up_to_an_unsteady_clock() {
+        let detector = Detector::new(0);
+        for minute in 1..10 {
+            tokio::time::advance(Duration::from_secs(60)).await;
+            assert_eq!(detector.is_steady(minute * 61_500), minute <= 3, "{minute}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_sleep_ends_when_the_clock_steps() {

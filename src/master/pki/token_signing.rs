@@ -206,11 +206,12 @@ pub struct SigningKeys {
 impl SigningKeys {
     /// Creates the first token signing key and deletes old keys whose last token has expired. A leader task.
     pub async fn run(self) {
-        let mut steps = Detector::default();
+        let mut steps = Detector::new(clock::now_ms());
         let mut steady_since = Instant::now();
         loop {
             let now_ms = clock::now_ms();
-            if steps.check(now_ms).is_some() {
+            if !steps.is_steady(now_ms) {
+                steps = Detector::new(now_ms);
                 steady_since = Instant::now();
             }
             let pause = match self.reconcile(now_ms, steady_since).await {
