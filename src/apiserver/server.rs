@@ -175,7 +175,11 @@ impl ApiServer {
                 Box::pin(cluster_api::serve(self, &method, path, query, &user, &work)).await?
             }
             RequestInfo::NonResource { path, .. } => {
-                let own = self.handle_non_resource(request.method(), path, query);
+                let method = request.method().clone();
+                let handle = || self.handle_non_resource(&method, path, query);
+                // The metrics grow with the cluster. A health check must never wait for a worker.
+                let cost = if path.trim_matches('/') == "metrics" { usize::MAX } else { 0 };
+                let own = work.run(cost, handle).await;
                 match own {
                     Some(response) => response?,
                     None => Box::pin(discovery::handler::serve(self, &user, query, &work, request)).await?,
