@@ -106,6 +106,8 @@ impl ManifestApplier {
     /// file is checked only as far as possible. Returns whether there was such an object.
     async fn dry_run(&self, manifest: &Manifest, may_defer: bool) -> Result<bool, ManifestError> {
         let mut pending = Vec::<&ManifestObject>::new();
+        // The pending prerequisites that do not exist at all.
+        let mut missing = Vec::<&ManifestObject>::new();
         let mut has_deferred = false;
         for object in &manifest.objects {
             let is_defined_by = |other: &&ManifestObject| {
@@ -118,7 +120,9 @@ impl ManifestApplier {
             let address = self.locate(object, &object.namespace).map_err(|error| object.error(error))?;
             let is_pending = match self.revision_if_in_sync(object, &address).await {
                 Ok(revision) => revision.is_none(),
-                Err(error) if pending.iter().any(|other| is_missing(&error, other)) => {
+                Err(ApiRequestError::Status { code: StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, .. })
+                    if missing.iter().any(|other| object.needs(other)) =>
+                {
                     self.validate_elsewhere(object).await.map_err(|error| object.error(error))?;
                     has_deferred = true;
                     true
@@ -127,6 +131,9 @@ impl ManifestApplier {
             };
             if may_defer && is_pending && object.is_prerequisite() {
                 pending.push(object);
+                if revision(&self.replica.local_state(), &address.key).is_none() {
+                    missing.push(object);
+                }
             }
         }
         Ok(has_deferred)
@@ -226,14 +233,6 @@ impl ManifestApplier {
 
 fn revision(state: &State, key: &Key) -> Option<Revision> {
     state.get(key).map(|record| record.revision)
-}
-
-/// Returns whether admission rejected an object because `prerequisite` does not exist.
-fn is_missing(error: &ApiRequestError, prerequisite: &ManifestObject) -> bool {
-    let ApiRequestError::Status { code: StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, message, .. } = error else {
-        return false;
-    };
-    message.contains(&prerequisite.name) && (message.contains("not found") || message.contains("was found"))
 }
 
 fn to_value(json: &Bytes) -> Option<Value> {

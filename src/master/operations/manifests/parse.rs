@@ -19,6 +19,13 @@ const EXPANSION_ALLOWANCE_BYTES: usize = 64 << 10;
 /// The kinds without which other objects are rejected, in the order in which they are applied.
 const PREREQUISITE_KINDS: [&str; 5] =
     ["Namespace", "CustomResourceDefinition", "PriorityClass", "RuntimeClass", "ServiceAccount"];
+/// The kinds that admission looks up for a Pod, each with the field of `spec` that names the object.
+const POD_REFERENCES: [(&str, &str); 4] = [
+    ("PriorityClass", "priorityClassName"),
+    ("RuntimeClass", "runtimeClassName"),
+    ("ServiceAccount", "serviceAccountName"),
+    ("ServiceAccount", "serviceAccount"),
+];
 
 /// A parsed file of the manifests folder.
 #[derive(Debug)]
@@ -45,6 +52,8 @@ pub(super) struct ManifestObject {
     pub name: String,
     /// For a CustomResourceDefinition, the group and the kind that it defines.
     pub defines: Option<(String, String)>,
+    /// For a Pod, the kind and name of each object that admission looks up. An unset name is empty.
+    references: Vec<(&'static str, String)>,
     /// The configuration to apply. It has no namespace, which the API server takes from the URL.
     pub json: Bytes,
     pub hash: String,
@@ -64,6 +73,15 @@ impl ManifestObject {
     /// Returns whether other objects may be rejected until this one exists.
     pub fn is_prerequisite(&self) -> bool {
         PREREQUISITE_KINDS.contains(&self.kind.as_str())
+    }
+
+    /// Returns whether admission rejects this object while `other` does not exist.
+    pub fn needs(&self, other: &Self) -> bool {
+        match other.kind.as_str() {
+            "Namespace" => other.name == self.namespace,
+            "ServiceAccount" if other.namespace != self.namespace => false,
+            _ => self.references.iter().any(|(kind, name)| *kind == other.kind && *name == other.name),
+        }
     }
 
     /// Returns the position, kind and name, for messages.
@@ -93,12 +111,16 @@ impl ManifestObject {
         let text = |path: &[&str]| meta::text(&value, path).to_owned();
         let defines =
             (kind == "CustomResourceDefinition").then(|| (text(&["spec", "group"]), text(&["spec", "names", "kind"])));
+        let mut references = Vec::new();
+        if kind == "Pod" {
+            references.extend(POD_REFERENCES.map(|(kind, field)| (kind, text(&["spec", field]))));
+        }
         // The output of `kubectl get` has fields that would tie it to one stored version of the object.
         for field in ["namespace", "resourceVersion", "uid", "managedFields", "creationTimestamp"] {
             meta::remove(&mut value, &["metadata", field]);
         }
         let json = Bytes::from(value.to_string());
-        Ok(Self { position, api_version, kind, namespace, name, defines, hash: hash(&json), json })
+        Ok(Self { position, api_version, kind, namespace, name, defines, references, hash: hash(&json), json })
     }
 }
 
