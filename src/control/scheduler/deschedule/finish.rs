@@ -2,8 +2,8 @@
 
 use state::{Key, Record, State};
 
-use super::workload::{Workload, is_on_ready_node};
-use super::{MAX_MOVES, NODE_FAILED, evict, has_elapsed, warn_of_failure};
+use super::workload::{Failure, Workload, is_on_ready_node};
+use super::{FAILED_REBALANCE, MAX_MOVES, NODE_FAILED, evict, has_elapsed, warn_of_failure};
 use crate::object::header::PodHeader;
 use crate::object::{json, quarantine, query, record, write};
 use crate::scheduler::node::PodInfo;
@@ -21,6 +21,8 @@ enum Step {
     Evict(WriteBatch),
     /// The pod stays, for this reason.
     GiveUp(String),
+    /// The pod stays, because the node of another replica has failed.
+    NodeFailed,
 }
 
 impl Scheduler {
@@ -55,19 +57,22 @@ impl Scheduler {
             return replacement::unmark(key, current, cx);
         }
 
-        let reason = match self.next_step(state, &workload, (key, current), cx) {
+        let step = self.next_step(state, &workload, (key, current), cx);
+        let reason = if matches!(step, Step::NodeFailed) { NODE_FAILED } else { FAILED_REBALANCE };
+        let cause = match step {
             Step::Evict(evicted) => return Some(evicted),
-            Step::GiveUp(reason) => reason,
+            Step::GiveUp(cause) => cause,
+            Step::NodeFailed => "the node of its replacement or of another replica has failed".to_owned(),
             Step::Wait if is_overdue(&workload, current, cx) => {
                 format!("its replacement or another replica was not Ready after {} s", READY_TIMEOUT_MS / 1000)
             }
             Step::Wait => return None,
         };
 
-        let message = format!("pod {} stays on {}: {reason}", key.name, current.header.node);
+        let message = format!("pod {} stays on {}: {cause}", key.name, current.header.node);
         let recorded = warn_of_failure(state, &workload, &message, cx);
         let unmarked = replacement::unmark(key, current, cx)?.and(delete_replacement(&workload, cx));
-        Some(unmarked.and(workload.set_failure(Some(&message), cx)).and(recorded))
+        Some(unmarked.and(workload.set_failure(Some(Failure { reason, message: &message }), cx)).and(recorded))
     }
 
     fn next_step(
@@ -79,7 +84,7 @@ impl Scheduler {
     ) -> Step {
         let mut others = workload.pods.iter().filter(|(other, pod)| *other != key && !pod.header.node.is_empty());
         if others.any(|(_, pod)| !PodHeader::new(pod).is_ready() && !is_on_ready_node(state, pod)) {
-            return Step::GiveUp(NODE_FAILED.to_owned());
+            return Step::NodeFailed;
         }
 
         let mut replicas = workload.pods.clone();

@@ -49,7 +49,9 @@ const MIN_NODE_READY_MS: i64 = 60_000;
 /// Time after a failed move in which no pod of that workload moves automatically.
 const BACKOFF_MS: i64 = 30 * 60_000;
 /// The one reason for giving up that causes no back-off, because the workload must spread when the node returns.
-const NODE_FAILED: &str = "the node of its replacement or of another replica has failed";
+const NODE_FAILED: &str = "NodeFailed";
+/// The reason of any other failed move, and of the Events about all of them.
+const FAILED_REBALANCE: &str = "FailedRebalance";
 
 /// A pod that is better off on another node.
 struct Move<'a> {
@@ -96,7 +98,7 @@ impl Scheduler {
     fn deschedule_workload(&mut self, state: &State, owner: &str, cx: &mut ReconcileContext) -> Option<WriteBatch> {
         let mut workload = Workload::read(state, owner)?;
         self.cache.cost += workload.cost();
-        let failure = workload.failure().filter(|(_, message)| !message.ends_with(NODE_FAILED));
+        let failure = workload.failure().filter(|(_, failure)| failure.reason != NODE_FAILED);
         let is_backing_off = failure.is_some_and(|(since_ms, _)| !has_elapsed(since_ms, BACKOFF_MS, cx));
         if is_backing_off || workload.is_moving || workload.instability(state).is_some() {
             return None;
@@ -304,7 +306,7 @@ fn warn_of_failure(
 ) -> Option<WriteBatch> {
     let key = public_key(state, workload.key, workload.current);
     let subject = event::subject(key, state.get(key)?, cx)?;
-    event::warn_once(state, &subject, (COMPONENT, "FailedRebalance"), message, cx)
+    event::warn_once(state, &subject, (COMPONENT, FAILED_REBALANCE), message, cx)
 }
 
 fn has_elapsed(since_ms: i64, delay_ms: i64, cx: &ReconcileContext) -> bool {

@@ -191,8 +191,8 @@ pub fn plan(state: &State, scope: &Scope) -> Report {
 pub fn start(state: &State, scope: &Scope, cx: &mut ReconcileContext) -> Report {
     let mut planner = Planner::new(state);
     for workload in workloads(state, controllers(state, scope)) {
-        if let Some((_, reason)) = workload.failure() {
-            planner.add(&workload, Outcome::Failed(reason.to_owned()), None);
+        if let Some((_, failure)) = workload.failure() {
+            planner.add(&workload, Outcome::Failed(failure.message.to_owned()), None);
             continue;
         }
         let Some(planned) = planner.first_move(&workload) else { continue };

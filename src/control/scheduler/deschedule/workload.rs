@@ -13,6 +13,15 @@ const FAILURE_CONDITION: &str = "hactl.io/RebalanceFailed";
 /// The cost of reading one pod's header, on the scale of bytes parsed.
 pub const HEADER_COST: u64 = 64;
 
+/// Why a move has failed.
+#[derive(Clone, Copy)]
+pub struct Failure<'a> {
+    /// The reason of the condition, such as `NodeFailed`.
+    pub reason: &'a str,
+    /// The explanation for users.
+    pub message: &'a str,
+}
+
 /// A controller of pods, such as a ReplicaSet.
 pub struct Workload<'a> {
     /// The key of the controller.
@@ -102,23 +111,24 @@ impl<'a> Workload<'a> {
     }
 
     /// Returns when the last move failed, in Unix milliseconds, and why.
-    pub fn failure(&self) -> Option<(i64, &str)> {
+    pub fn failure(&self) -> Option<(i64, Failure<'_>)> {
         let condition = json::condition(&self.object, FAILURE_CONDITION)?;
-        Some((json::time_ms(condition, "lastTransitionTime")?, json::text(condition, "message")))
+        let failure = Failure { reason: json::text(condition, "reason"), message: json::text(condition, "message") };
+        Some((json::time_ms(condition, "lastTransitionTime")?, failure))
     }
 
     /// Returns the write that records why a move has failed or, with `None`, that removes such a record.
-    pub fn set_failure(&self, message: Option<&str>, cx: &ReconcileContext) -> Option<WriteBatch> {
-        if message.is_none() && self.failure().is_none() {
+    pub fn set_failure(&self, failure: Option<Failure<'_>>, cx: &ReconcileContext) -> Option<WriteBatch> {
+        if failure.is_none() && self.failure().is_none() {
             return None;
         }
 
         let mut object = self.object.clone();
         let conditions = json::list(&mut object, "status.conditions");
         conditions.retain(|condition| condition["type"] != FAILURE_CONDITION);
-        if let Some(message) = message {
+        if let Some(Failure { reason, message }) = failure {
             conditions.push(json!({
-                "type": FAILURE_CONDITION, "status": "True", "reason": "FailedRebalance",
+                "type": FAILURE_CONDITION, "status": "True", "reason": reason,
                 "message": json::truncated(message), "lastTransitionTime": cx.time(),
             }));
         }
