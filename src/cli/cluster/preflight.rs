@@ -46,7 +46,7 @@ impl PreflightFlags {
         if errors.is_empty() {
             return Ok(());
         }
-        let hint = match errors.iter().any(|error| error.starts_with('[')) {
+        let hint = match findings.has_ignorable_failure() {
             true => "\nIf a [check] is wrong about this machine, add --ignore-preflight-errors=CHECK",
             false => "",
         };

@@ -118,6 +118,11 @@ impl PreflightFindings {
         all
     }
 
+    /// Returns whether `--ignore-preflight-errors` applies to any of the failures.
+    pub fn has_ignorable_failure(&self) -> bool {
+        self.items.iter().any(|finding| finding.status == FindingStatus::Failed && finding.is_ignorable)
+    }
+
     /// Returns the messages with this status. Those that `--ignore-preflight-errors` applies to start with `[check]`.
     pub fn messages(&self, status: FindingStatus) -> Vec<String> {
         let describe = |finding: &PreflightFinding| match finding.is_ignorable {

@@ -29,7 +29,8 @@ const WATCHDOG_REPORT_TIME: Duration = Duration::from_secs(15);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The content of [`LAST_FAILURE`] after an abort by the watchdog.
-const WATCHDOG_CAUSE: &[u8] = b"it was frozen or made no progress, and systemd's watchdog ended it";
+const WATCHDOG_MARKER: &[u8] = b"WatchdogAbort";
+const WATCHDOG_CAUSE: &str = "it was frozen or made no progress, and systemd's watchdog ended it";
 
 /// A stack overflow raises SIGSEGV. A failed allocation and a panic that cannot unwind raise SIGABRT.
 const FATAL_SIGNALS: [Signal; 3] = [Signal::SIGSEGV, Signal::SIGILL, Signal::SIGABRT];
@@ -98,13 +99,16 @@ pub(crate) async fn report_restart<K: Kind>(data_dir: PathBuf, health: Registry<
     };
     tokio::fs::remove_file(&path).await.with_context(|| format!("cannot remove {}", path.display()))?;
 
+    let is_watchdog = cause.as_bytes().starts_with(WATCHDOG_MARKER);
+    let cause = if is_watchdog { WATCHDOG_CAUSE } else { cause.as_str() };
+
     // The last process ended before its own count could be scraped.
     metrics::counter!("hactl_task_failures_total", "task" => "previous-process").increment(1);
     let health = health.about(LAST_FAILURE);
     let remedy = "Find the cause with `journalctl -u hactl` on that machine";
     health.raise(K::TASK, Problem::new(Code::TaskFailed, format!("hactl restarted because {cause}"), remedy));
 
-    let report_time = if cause.as_bytes().starts_with(WATCHDOG_CAUSE) { WATCHDOG_REPORT_TIME } else { REPORT_TIME };
+    let report_time = if is_watchdog { WATCHDOG_REPORT_TIME } else { REPORT_TIME };
     tokio::time::sleep(report_time).await;
     health.clear(K::TASK);
     Ok(())
@@ -121,7 +125,7 @@ extern "C" fn on_fatal_signal(signal: c_int, info: *mut libc::siginfo_t, _: *mut
     if is_fault || is_abort {
         append(&handler.log_path, Suspect::current().line());
     } else if signal == libc::SIGABRT && watchdog::is_due() {
-        append(&handler.failure_path, WATCHDOG_CAUSE);
+        append(&handler.failure_path, WATCHDOG_MARKER);
     }
 
     // Restore all actions, or the abort that follows a stack overflow would count as a second crash.
@@ -198,7 +202,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_restart_by_the_watchdog_is_soon_no_problem() {
         let dir = tempfile::tempdir().expect("a directory");
-        base::fs::replace(&dir.path().join(LAST_FAILURE), WATCHDOG_CAUSE, 0o600).expect("written");
+        base::fs::replace(&dir.path().join(LAST_FAILURE), WATCHDOG_MARKER, 0o600).expect("written");
 
         let started = tokio::time::Instant::now();
         report_restart(dir.path().to_owned(), Registry::<()>::default()).await.expect("reported");
