@@ -20,6 +20,9 @@ pub struct PodFailure {
     pub reason: String,
     /// Value for the pod's `status.message`.
     pub message: String,
+    /// Why admission rejected the pod, if it did.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rejection: Option<String>,
     /// Time at which the kubelet decided to fail the pod.
     pub at: Timestamp,
     /// Time that the pod's containers get to stop, in seconds.
@@ -30,23 +33,33 @@ pub struct PodFailure {
 impl PodFailure {
     /// Creates the failure for a pod that did not pass admission.
     pub fn rejected(reason: &str, why: &str) -> Self {
-        Self { reason: reason.to_owned(), ..Self::evicted(format!("Pod was rejected: {why}")) }
+        Self {
+            reason: reason.to_owned(),
+            rejection: Some(why.to_owned()),
+            ..Self::evicted(format!("Pod was rejected: {why}"))
+        }
     }
 
     /// Creates the failure for an evicted pod.
     pub fn evicted(message: String) -> Self {
-        Self { reason: EVICTED.to_owned(), message, at: Timestamp::now(), grace_seconds: EVICTION_GRACE_SECONDS }
+        Self {
+            reason: EVICTED.to_owned(),
+            message,
+            rejection: None,
+            at: Timestamp::now(),
+            grace_seconds: EVICTION_GRACE_SECONDS,
+        }
     }
 
     /// Creates the failure for a pod that is terminated by a graceful node shutdown.
     pub fn shut_down(grace_seconds: i64) -> Self {
         let message = "Pod was terminated in response to imminent node shutdown.".to_owned();
-        Self { reason: TERMINATED.to_owned(), message, at: Timestamp::now(), grace_seconds }
+        Self { reason: TERMINATED.to_owned(), message, rejection: None, at: Timestamp::now(), grace_seconds }
     }
 
     /// Returns the message for the Event about this failure.
     pub fn event_message(&self) -> &str {
-        self.message.strip_prefix("Pod was rejected: ").unwrap_or(&self.message)
+        self.rejection.as_deref().unwrap_or(&self.message)
     }
 
     /// Returns the status with phase `Failed` and this failure's reason and message. Adds `DisruptionTarget` for an
