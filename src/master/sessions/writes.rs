@@ -426,7 +426,7 @@ fn event(state: &State, node: &str, json: &[u8], cx: &mut ReconcileContext) -> N
     event["metadata"] = json!({"name": key.name, "namespace": key.namespace, "uid": uid, "creationTimestamp": created});
     event["source"] = json!({"component": "kubelet", "host": node});
     if let Some(Value::String(message)) = event.get_mut("message") {
-        message.truncate(message.floor_char_boundary(MAX_EVENT_MESSAGE_BYTES));
+        *message = problem::truncate(std::mem::take(message), MAX_EVENT_MESSAGE_BYTES);
     }
     for field in ["firstTimestamp", "lastTimestamp"] {
         // Correct the timestamp, so that a node with a wrong clock can still record Events.

@@ -56,7 +56,7 @@ impl tracing::Subscriber for DataplaneLogBuffer {
                 name => write!(text, " {name}={value:?}"),
             };
         });
-        text.truncate(text.floor_char_boundary(MAX_LINE_BYTES));
+        let text = problem::truncate(text, MAX_LINE_BYTES);
         let mut lines = self.lines.lock();
         if lines.len() == MAX_LINES {
             lines.pop_front();
