@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use control::auth::authorizer::{AuthorizationAttributes, UserIdentity};
-use control::diagnosis::{self, Entry, RequestRate, WORKLOAD_RESOURCES};
+use control::diagnosis::{self, Entry, FirstSeen, RequestRate, WORKLOAD_RESOURCES};
 use control::network::gateway;
 use control::what_if::WhatIfReport;
 use problem::{Problem, Severity};
@@ -127,18 +127,24 @@ pub(super) fn document(
         && REVEALED.iter().all(|(resource, _)| visibility.shows(namespace, resource));
     let mut document = Document { complete, age_seconds: age.as_secs(), ..Document::default() };
 
-    let on_demand;
+    let mut on_demand;
     let mut selected = Vec::from_iter(entries.iter().filter(|entry| {
         let filters = [(namespace, &entry.namespace), (resource, &entry.resource), (name, &entry.name)];
         filters.iter().all(|(wanted, actual)| wanted.is_empty() || wanted == actual)
     }));
     if let Some(key) = single_object(namespace, resource, name) {
         let state = server.config.replica.local_state();
+        let mut first_seen = FirstSeen::from_entries(entries, (server.config.now)().as_second());
         if selected.is_empty() && resource != "nodes" && visibility.shows(namespace, resource) {
             on_demand = diagnosis::diagnose_object(&state, &key, (server.config.now)().as_millisecond());
+            first_seen.stamp_entries(std::slice::from_mut(&mut on_demand));
             selected.push(&on_demand);
         }
-        document.problems = Some(why::problems(&mut visibility, &state, &key, selected.first().copied(), entries));
+        let mut problems = why::problems(&mut visibility, &state, &key, selected.first().copied(), entries);
+        if visibility.shows(namespace, resource) {
+            first_seen.stamp(&mut problems);
+        }
+        document.problems = Some(problems);
     }
 
     for entry in selected {

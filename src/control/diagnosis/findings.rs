@@ -52,21 +52,3 @@ pub fn problems(entries: &[Entry]) -> Vec<Finding> {
     findings.sort_by_key(|finding| Reverse(finding.problem.severity));
     findings
 }
-
-/// Gives each problem the earliest time at which it is known to have existed: its own, that in the `previous`
-/// diagnosis, or `now_s`, in Unix seconds. A selector records no time, and a crash loop only that of its last run.
-pub fn track_since(entries: &mut [Entry], previous: &[Entry], now_s: i64) {
-    let mut known = BTreeMap::new();
-    for cause in previous.iter().filter_map(|entry| entry.cause.as_ref()) {
-        for problem in cause.upstream.iter().chain([&cause.problem]) {
-            known.insert((problem.subject.clone(), problem.code), problem.since);
-        }
-    }
-
-    for cause in entries.iter_mut().filter_map(|entry| entry.cause.as_mut()) {
-        for problem in cause.upstream.iter_mut().chain([&mut cause.problem]) {
-            let earlier = known.get(&(problem.subject.clone(), problem.code)).copied().flatten();
-            problem.since = [earlier, problem.since, Some(now_s)].into_iter().flatten().min();
-        }
-    }
-}

@@ -10,6 +10,7 @@
 mod budget;
 mod certificates;
 mod findings;
+mod first_seen;
 mod gateways;
 mod kinds;
 mod nodes;
@@ -33,7 +34,8 @@ use state::{Key, Record, State};
 
 use self::budget::Budget;
 pub use self::certificates::Certificate;
-pub use self::findings::{Finding, problems, track_since};
+pub use self::findings::{Finding, problems};
+pub use self::first_seen::FirstSeen;
 pub use self::kinds::{group_of, resource_of, subject_of};
 pub use self::report::{Cause, Entry, Link, LogSource, RequestRate, Target};
 pub use self::workloads::RESOURCES as WORKLOAD_RESOURCES;

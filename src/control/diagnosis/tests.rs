@@ -621,9 +621,9 @@ fn a_route_is_a_consequence_of_its_gateway_and_keeps_its_first_time() {
     world.create(gateway::GROUP, "httproutes", named("web", json!({"parentRefs": [{"name": "public"}]})));
 
     let mut first = entries(&world, 0);
-    track_since(&mut first, &[], 100);
+    FirstSeen::from_entries(&[], 100).stamp_entries(&mut first);
     let mut second = entries(&world, 30);
-    track_since(&mut second, &first, 130);
+    FirstSeen::from_entries(&first, 130).stamp_entries(&mut second);
     let findings = problems(&second);
     assert_eq!(findings.len(), 1);
     let expected = ["Outage MissingClass gateway default/public", "Outage MissingClass httproute default/web"];

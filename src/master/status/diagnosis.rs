@@ -9,7 +9,7 @@ use std::time::Duration;
 use apiserver::ResourceUsageSource;
 use base::task;
 use control::Services;
-use control::diagnosis::{self, Certificate, Entry, Observations, RequestRates};
+use control::diagnosis::{self, Certificate, Entry, FirstSeen, Observations, RequestRates};
 use control::network::traffic::{self, PodTrafficRate};
 use control::network::{self, gateway};
 use jiff::Timestamp;
@@ -27,8 +27,6 @@ const TTL_FACTOR: u32 = 10;
 const MAX_TTL: Duration = Duration::from_secs(30);
 /// Request rates are averaged over this time. One report covers 3 s, in which a quiet site has no request.
 const RATE_WINDOW: Duration = Duration::from_secs(30);
-/// A problem that two diagnoses find within this time is taken to have lasted between them.
-const MAX_GAP: Duration = Duration::from_secs(120);
 /// Time for which a diagnosis waits for the feed's compiler. If that lags, its last results are good enough.
 const FEED_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that one diagnosis may spend on new private keys. The next one continues.
@@ -50,6 +48,7 @@ struct Cached {
     expires: Option<Instant>,
     samples: VecDeque<(Instant, RequestRates)>,
     secrets: SecretChecks,
+    first_seen: FirstSeen,
 }
 
 impl DiagnosisCache {
@@ -89,9 +88,8 @@ impl DiagnosisCache {
             let certificates = cached.certificates(&state, &compiled, &settings);
             let now = Timestamp::now();
             let mut entries = diagnosis::diagnose(&state, &Observations { rates, certificates }, now.as_millisecond());
-            let is_recent = cached.started.is_some_and(|previous| started - previous < MAX_GAP);
-            let previous = if is_recent { &cached.entries[..] } else { &[] };
-            diagnosis::track_since(&mut entries, previous, now.as_second());
+            cached.first_seen.begin_round(now.as_second());
+            cached.first_seen.stamp_entries(&mut entries);
 
             cached.entries = entries.into();
             cached.expires = Some(Instant::now() + (started.elapsed() * TTL_FACTOR).clamp(MIN_TTL, MAX_TTL));

@@ -9,7 +9,6 @@
 mod address_problems;
 pub(crate) mod cluster_api;
 pub(crate) mod diagnosis;
-mod first_seen;
 pub(crate) mod gauges;
 mod grouping;
 mod history;
@@ -32,12 +31,13 @@ use std::time::Duration;
 use base::health::Registry;
 use base::task;
 use consensus::RaftMemberHandle;
-use control::diagnosis::Entry;
+use control::diagnosis::{Entry, FirstSeen};
+use parking_lot::Mutex;
 use problem::{Code, Problem, Severity, Subject};
 use replica::Replica;
 use rpc::pb;
 use rpc::pki::unix_now;
-use rpc::problem::decode;
+use rpc::problem::{decode, encode};
 
 use self::grouping::Effect;
 use self::masters::{Survey, has_reachable_quorum};
@@ -70,7 +70,7 @@ base::thread_safe! {
         pub webhooks: Arc<AdmissionWebhookTracker>,
         pub write_probe: write_probe::WriteProbe,
         pub redundancy: redundancy::RedundancyCheck,
-        pub first_seen: first_seen::FirstSeen,
+        pub first_seen: Mutex<FirstSeen>,
         pub oidc: Option<Arc<Authenticator>>,
         pub health: Registry<Check>,
     }
@@ -125,8 +125,19 @@ impl Reporter {
         crate::status::upgrade::add_to_cluster_status(&mut status, &state);
 
         let mut status = task::blocking(move || conclude(status, problems, effects, &applications)).await;
-        self.first_seen.stamp(&mut status.problems, unix_now());
+        self.stamp(&mut status);
         status
+    }
+
+    /// Sets `since` in the problems and notices that lack it.
+    fn stamp(&self, status: &mut pb::ClusterStatusResponse) {
+        let mut first_seen = self.first_seen.lock();
+        first_seen.begin_round(unix_now());
+        for list in [&mut status.problems, &mut status.notices] {
+            let mut problems = decode(list);
+            first_seen.stamp(&mut problems);
+            *list = encode(problems);
+        }
     }
 
     /// Asks all masters, and finds out why those that run do not answer.

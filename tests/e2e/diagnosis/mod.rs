@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use self::faults::{FULL_NAMESPACE, Fault, NAMESPACE, POD_PORT, VICTIM};
 use crate::fixtures::pods::KubectlRunner;
+use crate::support::status::Status;
 use crate::support::tools::TestToolsImage;
 use crate::support::{HACTL, KUBECTL_ENV, LocalTestCluster, eventually, kubectl_default, text};
 
@@ -81,28 +82,21 @@ fn check_all(table: &[Fault], mut check: impl FnMut(&Fault) -> Result<()>) -> Re
     Ok(())
 }
 
-#[derive(Deserialize)]
-struct Status {
-    problems: Vec<Problem>,
-    verdict: String,
+fn read_status(local: &LocalTestCluster) -> Result<Status> {
+    hactl_json(local, &["cluster", "status", "-o", "json"])
 }
 
-impl Status {
-    fn read(local: &LocalTestCluster) -> Result<Self> {
-        hactl_json(local, &["cluster", "status", "-o", "json"])
+/// Returns the entry of a fault, if it has the expected cause and consequences.
+fn entry_of<'a>(status: &'a Status, fault: &Fault) -> Result<&'a Problem> {
+    let related = Vec::from_iter(status.problems.iter().filter(|entry| fault.subjects.contains(&entry.subject)));
+    let [entry] = related[..] else { bail!("expected one entry, found {related:#?}") };
+    let is_cause = entry.subject == fault.subjects[0] && entry.code == fault.code;
+    ensure!(is_cause && entry.message.contains(fault.detail), "expected {:?} in {entry:#?}", fault.detail);
+    for subject in &fault.subjects[1..] {
+        ensure!(entry.consequences.iter().any(|one| one.subject == *subject), "{subject} is not in {entry:#?}");
     }
-
-    /// Returns the entry of a fault, if it has the expected cause and consequences.
-    fn entry(&self, fault: &Fault) -> Result<&Problem> {
-        let related = Vec::from_iter(self.problems.iter().filter(|entry| fault.subjects.contains(&entry.subject)));
-        let [entry] = related[..] else { bail!("expected one entry, found {related:#?}") };
-        let is_cause = entry.subject == fault.subjects[0] && entry.code == fault.code;
-        ensure!(is_cause && entry.message.contains(fault.detail), "expected {:?} in {entry:#?}", fault.detail);
-        for subject in &fault.subjects[1..] {
-            ensure!(entry.consequences.iter().any(|one| one.subject == *subject), "{subject} is not in {entry:#?}");
-        }
-        Ok(entry)
-    }
+    ensure!(entry.flatten().all(|problem| problem.since.is_some()), "a time is missing in {entry:#?}");
+    Ok(entry)
 }
 
 /// The failures on the console's first page.
@@ -127,10 +121,10 @@ fn content(problem: &Problem) -> (Code, &Subject, &str, &str) {
 fn wait_for_causes(local: &LocalTestCluster, table: &[Fault]) -> BTreeMap<Subject, String> {
     let mut remedies = BTreeMap::new();
     eventually("all views give the expected causes", || {
-        let status = Status::read(local)?;
+        let status = read_status(local)?;
         let console: Status = kubectl_json(local, "get --raw /hactl/v1/status")?;
         let applications: Applications = kubectl_json(local, "get --raw /hactl/v1/applications")?;
-        for Status { problems, verdict } in [&status, &console] {
+        for Status { problems, verdict, .. } in [&status, &console] {
             assert!(problems.is_empty() || !verdict.contains(ALL_CLEAR), "{verdict} {problems:#?}");
         }
 
@@ -138,8 +132,8 @@ fn wait_for_causes(local: &LocalTestCluster, table: &[Fault]) -> BTreeMap<Subjec
             if remedies.contains_key(&fault.subjects[0]) {
                 return Ok(());
             }
-            let entry = status.entry(fault).context("cluster status")?;
-            let shown = console.entry(fault).context("/hactl/v1/status")?;
+            let entry = entry_of(&status, fault).context("cluster status")?;
+            let shown = entry_of(&console, fault).context("/hactl/v1/status")?;
             ensure!(content(shown) == content(entry), "/hactl/v1/status has {shown:#?}, not {entry:#?}");
             check_applications(&applications, fault, entry)?;
             check_commands(local, fault, entry)?;
@@ -165,6 +159,7 @@ fn check_applications(applications: &Applications, fault: &Fault, entry: &Proble
 fn check_commands(local: &LocalTestCluster, fault: &Fault, entry: &Problem) -> Result<()> {
     for subject in &fault.subjects {
         let problems = why(local, subject)?;
+        ensure!(problems.iter().all(|problem| problem.since.is_some()), "why {subject} lacks a time: {problems:#?}");
         let root_cause = problems.first().map(content);
         ensure!(root_cause == Some(content(entry)), "why {subject} has {problems:#?}, not {entry:#?}");
 
@@ -183,8 +178,8 @@ fn check_commands(local: &LocalTestCluster, fault: &Fault, entry: &Problem) -> R
 
 /// Checks that the status lists all faults at once, and no other application. A loaded host may add other problems.
 fn check_status(local: &LocalTestCluster, table: &[Fault]) -> Result<()> {
-    let status = Status::read(local)?;
-    check_all(table, |fault| status.entry(fault).map(drop))?;
+    let status = read_status(local)?;
+    check_all(table, |fault| entry_of(&status, fault).map(drop))?;
 
     let applications = status.problems.iter().filter(|entry| entry.subject.is_application());
     let others = Vec::from_iter(applications.filter(|entry| table.iter().all(|row| row.subjects[0] != entry.subject)));
