@@ -44,7 +44,7 @@ mod workers;
 use std::sync::Arc;
 
 pub use aggregation::transport::{AggregatedApiTransport, ProxiedClientRequest, get_aggregated, read_response};
-pub use cluster_api::backend::{ClusterApiBackend, ClusterDocumentStream, WhatIfError};
+pub use cluster_api::backend::{ClusterApiBackend, ClusterDocumentStream, SubjectFilter, WhatIfError};
 pub use config::{
     AuditBackend, Config, HealthCheckResult, HealthChecker, OidcAuthenticator, OidcLoginError, OidcLoginRequest,
     OidcTokens, PodLogOptions, PodLogStream, PodRef, StreamOpener, TokenSigner,

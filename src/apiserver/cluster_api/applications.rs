@@ -2,17 +2,19 @@
 //!
 //! **Invariant:** an entry is shown or counted only if the user may list the objects from which it was derived.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use control::auth::authorizer::{AuthorizationAttributes, UserIdentity};
 use control::diagnosis::{self, Entry, FirstSeen, RequestRate, WORKLOAD_RESOURCES};
 use control::network::gateway;
 use control::what_if::WhatIfReport;
-use problem::{Problem, Severity};
+use problem::{Problem, Severity, Subject};
 use serde::Serialize;
 use state::Key;
 
+use super::backend::SubjectFilter;
 use super::why;
 use crate::context::ApiServer;
 use crate::request::query::QueryParams;
@@ -94,6 +96,15 @@ impl Visibility<'_> {
             None => false,
         }
     }
+}
+
+/// Returns the filter that gives the status the same permissions as this document.
+pub(super) fn subject_filter(server: Arc<ApiServer>, user: UserIdentity) -> SubjectFilter {
+    Box::new(move |subjects: &mut BTreeSet<Subject>| {
+        let mut visibility = Visibility { server: &server, user: &user, decisions: BTreeMap::new() };
+        // A kind that is not diagnosed needs only the permissions that all kinds need.
+        subjects.retain(|one| visibility.shows(&one.namespace, diagnosis::resource_of(one).unwrap_or("pods")));
+    })
 }
 
 /// Removes the sites whose Ingress, route or Service the user may not list.

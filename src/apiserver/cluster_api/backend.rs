@@ -1,5 +1,6 @@
 //! The trait through which a master provides the documents of the cluster API.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,9 +8,13 @@ use bytes::Bytes;
 use control::diagnosis::Entry;
 use control::what_if::{FailureTarget, WhatIfReport};
 use futures::stream::BoxStream;
+use problem::Subject;
 
 /// Successive versions of a JSON document. Each is one line and ends with a line feed.
 pub type ClusterDocumentStream = BoxStream<'static, Bytes>;
+
+/// Removes from a set of namespaced objects those whose problems a user may not see at the time of the call.
+pub type SubjectFilter = Box<dyn Fn(&mut BTreeSet<Subject>) + Send + Sync>;
 
 /// The reason why the effects of a failure were not predicted.
 #[derive(Debug, thiserror::Error)]
@@ -29,9 +34,9 @@ pub enum WhatIfError {
 #[async_trait::async_trait]
 pub trait ClusterApiBackend: Send + Sync + 'static {
     /// Returns the status of the cluster, once all members have responded or timed out.
-    async fn status(&self) -> Bytes;
+    async fn status(&self, filter: SubjectFilter) -> Bytes;
     /// Streams the status of the cluster. Neither the first document nor a change of leader waits for other members.
-    fn watch_status(&self) -> ClusterDocumentStream;
+    fn watch_status(&self, filter: SubjectFilter) -> ClusterDocumentStream;
     /// Returns the recent write rates, latencies and events that this master has seen.
     fn history(&self) -> Bytes;
     /// Streams the summary of all nodes: the current one, and then each that differs from the one before.

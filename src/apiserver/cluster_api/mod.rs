@@ -10,6 +10,7 @@ pub(crate) mod backend;
 mod why;
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -40,7 +41,7 @@ const MAX_STREAM_DURATION: Duration = Duration::from_secs(5 * 60);
 /// 401 for an anonymous user, 403 if the user may not list the objects that the document reveals, 404 for an unknown
 /// path or target, and 400 for wrong parameters.
 pub(crate) async fn serve(
-    server: &ApiServer,
+    server: &Arc<ApiServer>,
     method: &Method,
     path: &str,
     query: &QueryParams,
@@ -60,9 +61,10 @@ pub(crate) async fn serve(
     for permission in &permissions {
         server.check_permission(user, permission)?;
     }
+    let filter = || applications::subject_filter(server.clone(), user.clone());
     let body = match (name, query.flag("watch")) {
-        ("status", false) => backend.status().await.into(),
-        ("status", true) => stream_body(server, backend.watch_status()).await?,
+        ("status", false) => backend.status(filter()).await.into(),
+        ("status", true) => stream_body(server, backend.watch_status(filter())).await?,
         ("nodes", false) => first_document(&mut backend.watch_nodes()).await?.into(),
         ("nodes", true) => stream_body(server, backend.watch_nodes()).await?,
         (_, true) => return Err(StatusError::bad_request(format!("watch: not supported for {path}"))),

@@ -12,7 +12,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::{ClusterApiBackend, ClusterDocumentStream, ResourceUsageQuery, ResourceUsageSource, WhatIfError};
+use apiserver::{
+    ClusterApiBackend, ClusterDocumentStream, ResourceUsageQuery, ResourceUsageSource, SubjectFilter, WhatIfError,
+};
 use base::task;
 use bytes::Bytes;
 use consensus::RaftMemberHandle;
@@ -237,15 +239,15 @@ impl MasterClusterApi {
 
 #[async_trait::async_trait]
 impl ClusterApiBackend for MasterClusterApi {
-    async fn status(&self) -> Bytes {
+    async fn status(&self, filter: SubjectFilter) -> Bytes {
         let collected = self.collected_status().await;
-        self.local.status_document(Some(&collected), self.local.leader())
+        self.local.status_document(Some(&collected), self.local.leader(), &filter)
     }
 
-    fn watch_status(&self) -> ClusterDocumentStream {
+    fn watch_status(&self, filter: SubjectFilter) -> ClusterDocumentStream {
         let collections = self.status.subscribe();
         let leadership = self.local.replica.leadership();
-        let viewer = StatusViewer { local: self.local.clone(), collections, leadership, sent: None };
+        let viewer = StatusViewer { local: self.local.clone(), collections, leadership, filter, sent: None };
         futures::stream::unfold(viewer, |mut viewer| async move { Some((viewer.next().await, viewer)) }).boxed()
     }
 
@@ -306,6 +308,7 @@ struct StatusViewer {
     local: LocalView,
     collections: watch::Receiver<Option<Arc<CollectedStatus>>>,
     leadership: watch::Receiver<Leadership>,
+    filter: SubjectFilter,
     /// The leader in the previous document, and the time of that document.
     sent: Option<(CurrentLeader, Instant)>,
 }
@@ -328,7 +331,7 @@ impl StatusViewer {
         let collected = self.collections.borrow_and_update().clone();
         let leader = self.local.leader();
         self.sent = Some((leader, Instant::now()));
-        self.local.status_document(collected.as_deref(), leader)
+        self.local.status_document(collected.as_deref(), leader, &self.filter)
     }
 }
 
@@ -350,7 +353,12 @@ impl LocalView {
     }
 
     /// Returns the status document. Without a collection, it has only what this master knows by itself.
-    fn status_document(&self, collected: Option<&CollectedStatus>, leader: CurrentLeader) -> Bytes {
+    fn status_document(
+        &self,
+        collected: Option<&CollectedStatus>,
+        leader: CurrentLeader,
+        filter: &SubjectFilter,
+    ) -> Bytes {
         let mut status = collected.map(|collected| collected.status.clone()).unwrap_or_default();
         (status.cluster_id, status.epoch) = (self.config.cluster_id.clone(), self.config.epoch);
         // The leader may have joined after the collection began.
@@ -372,6 +380,7 @@ impl LocalView {
             let message = "no recent write is confirmed: the masters are being checked";
             status.problems.push(Problem::new(Code::StatusIncomplete, message, "Wait a few seconds").into());
         }
+        super::summary::redact(&mut status, filter);
         let mut document = super::json::to_json(&status);
         objects::meta::remove(&mut document, &["nodes"]);
         document["servedBy"] = self.config.name.as_str().into();

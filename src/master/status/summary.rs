@@ -2,9 +2,10 @@
 //!
 //! **Invariant:** the counts and the verdict include the problems that are not listed.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use problem::{Code, Problem, Severity};
+use problem::{Code, Problem, Severity, Subject};
 use rpc::pb;
 use rpc::problem::{decode, encode};
 
@@ -31,6 +32,51 @@ pub(super) fn fill(status: &mut pb::ClusterStatusResponse, all: Vec<Problem>) {
     });
     status.counts = counts.collect();
     status.problems = encode(entries);
+    status.notices = encode(notices);
+}
+
+/// Removes the problems of the applications that `filter` removes. They stay in the counts and in the verdict, and one
+/// entry with their worst severity replaces the removed entries.
+pub(super) fn redact(status: &mut pb::ClusterStatusResponse, filter: impl Fn(&mut BTreeSet<Subject>)) {
+    let entries = decode(&status.problems);
+    let mut notices = decode(&status.notices);
+    let reports = status.members.iter().filter_map(|member| member.status.as_ref());
+    let reported = Vec::from_iter(reports.flat_map(|own| decode(&own.problems)));
+    let all = entries.iter().chain(&notices).chain(&reported).flat_map(Problem::flatten);
+    let mut visible = BTreeSet::from_iter(all.map(|problem| problem.subject.clone()).filter(Subject::is_application));
+    filter(&mut visible);
+    let is_visible = |problem: &Problem| !problem.subject.is_application() || visible.contains(&problem.subject);
+
+    notices.retain(is_visible);
+    for own in status.members.iter_mut().filter_map(|member| member.status.as_mut()) {
+        own.problems.retain(|problem| is_visible(&Problem::from(problem)));
+    }
+
+    let mut kept = Vec::new();
+    let mut hidden = Vec::new();
+    for entry in &entries {
+        let mut parts = entry.flatten().filter(|&part| is_visible(part)).cloned();
+        match parts.next() {
+            Some(first) => kept.push(Problem { severity: entry.severity, consequences: parts.collect(), ..first }),
+            None => hidden.push(entry),
+        }
+    }
+
+    let listed = count(kept.iter().chain(&notices));
+    for counted in &mut status.counts {
+        let severity = Severity::ALL.into_iter().find(|severity| severity.as_str() == counted.severity);
+        let shown = severity.and_then(|severity| listed.get(&(Code::from_name(&counted.code), severity)));
+        counted.omitted = counted.total.saturating_sub(shown.copied().unwrap_or(0));
+    }
+
+    if let Some(worst) = hidden.iter().max_by_key(|entry| entry.severity) {
+        let message = "Applications that you may not see have problems";
+        let problem = Problem::new(Code::NotDiagnosed, message, "Ask for the ClusterRole hactl:cluster-viewer");
+        kept.push(Problem { severity: worst.severity, since: worst.since, ..problem });
+        kept.sort_by_key(|entry| Reverse(entry.severity));
+        status.omitted_problems += hidden.len() as u64 - 1;
+    }
+    status.problems = encode(kept);
     status.notices = encode(notices);
 }
 
@@ -72,7 +118,7 @@ fn describe_health(status: &pb::ClusterStatusResponse) -> String {
     match (failures, starting) {
         (Some(failures), Some(starting)) => format!("{failures}. {starting}"),
         (Some(only), None) | (None, Some(only)) => only,
-        (None, None) if status.notices.is_empty() => "Nothing is wrong".to_owned(),
+        (None, None) if status.notices.is_empty() && status.counts.is_empty() => "Nothing is wrong".to_owned(),
         // A notice may say that a workload has lost its redundancy.
         (None, None) => "Nothing is wrong with the masters or the nodes".to_owned(),
     }
@@ -96,7 +142,7 @@ fn describe_harm(problems: &[Problem], objects_down: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use problem::{MAX_TEXT_BYTES, Subject};
+    use problem::MAX_TEXT_BYTES;
     use prost::Message as _;
 
     use super::*;
@@ -152,5 +198,26 @@ mod tests {
         }
         let entries = all.iter().map(|entry| Problem { consequences: all.clone(), ..entry.clone() });
         assert!(status(entries.collect()).encoded_len() < 3 << 20);
+    }
+
+    #[test]
+    fn hidden_applications_are_counted_but_not_named() {
+        let entry = |cause: &str, effect: &str| Problem { consequences: vec![parse(effect)], ..parse(cause) };
+        let mut status = status(vec![
+            entry("ErrImagePull Deployment/secret/a", "NoReadyPod Service/secret/a"),
+            parse("OOMKilled Deployment/secret/b"),
+            entry("NodeUnreachable Node//n", "ReplacementBlocked Deployment/secret/c"),
+            entry("CertificateExpiring Gateway/secret/d", "CertificateExpiring HTTPRoute/own/d"),
+            parse("Starting Deployment/secret/e"),
+        ]);
+        let complete = status.clone();
+        redact(&mut status, |_| {});
+        assert_eq!(status, complete);
+
+        redact(&mut status, |subjects| subjects.retain(|subject| subject.namespace == "own"));
+        let document = crate::status::json::to_json(&status).to_string();
+        assert!(!document.contains("secret") && document.contains("HTTPRoute/own/d"), "{document}");
+        assert_eq!(verdict(&status), "a is the leader. 4 problems: there is an outage. 1 workload is still starting.");
+        assert_eq!(status.counts.iter().map(|count| count.omitted).sum::<u64>(), 6);
     }
 }

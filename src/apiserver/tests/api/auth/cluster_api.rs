@@ -1,9 +1,10 @@
 //! Tests the authorization of the paths below `/hactl/v1/`, and the termination of their streams.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::{ApiServerLimits, ClusterApiBackend, ClusterDocumentStream, WhatIfError};
+use apiserver::{ApiServerLimits, ClusterApiBackend, ClusterDocumentStream, SubjectFilter, WhatIfError};
 use bytes::Bytes;
 use control::auth::authorizer::UserIdentity;
 use control::diagnosis::{Cause, Entry};
@@ -21,12 +22,14 @@ const STREAM: &str = "/hactl/v1/status?watch=true";
 
 #[async_trait::async_trait]
 impl ClusterApiBackend for FakeDependencies {
-    async fn status(&self) -> Bytes {
-        self.history()
+    async fn status(&self, filter: SubjectFilter) -> Bytes {
+        let mut subjects = BTreeSet::from([Subject::object("Deployment", "own", "web")]);
+        filter(&mut subjects);
+        json!({"visible": subjects.len()}).to_string().into()
     }
 
-    fn watch_status(&self) -> ClusterDocumentStream {
-        stream::iter([self.history()]).chain(stream::pending()).boxed()
+    fn watch_status(&self, _filter: SubjectFilter) -> ClusterDocumentStream {
+        self.watch_nodes()
     }
 
     fn history(&self) -> Bytes {
@@ -34,7 +37,7 @@ impl ClusterApiBackend for FakeDependencies {
     }
 
     fn watch_nodes(&self) -> ClusterDocumentStream {
-        self.watch_status()
+        stream::iter([self.history()]).chain(stream::pending()).boxed()
     }
 
     async fn diagnosis(&self) -> (Arc<[Entry]>, Duration) {
@@ -134,6 +137,7 @@ async fn the_cluster_api_is_authorized_and_served_without_a_leader() {
         assert_eq!(report["omittedClaims"], 1 - listed, "{user}");
         assert_eq!(report["sites"].as_array().map(Vec::len), Some(1 + listed), "{user}");
         assert_eq!(report["omittedSites"], 1 - listed, "{user}");
+        assert_eq!(api.get("/hactl/v1/status").await.body["visible"], listed, "{user}");
     }
 }
 
