@@ -295,7 +295,7 @@ codes! {
         UpstreamDNSFailing: Warning,
         /// The pods of a node do not reach the API through the `kubernetes` Service.
         APIUnreachable: Degraded,
-        /// A node cannot connect to a master that is alive.
+        /// A node, or the master on its machine, cannot connect to a master that is alive.
         MasterConnectionBlocked: Warning,
         /// Something else has the HTTP port of the built-in Ingress, so a node serves no Ingress.
         HTTPPortInUse: Warning,

@@ -73,7 +73,7 @@ const ROWS: &[Row] = &[
     row("clock-ahead", Fault::ShiftClock(24 * HOUR_MS), Code::ClockSkew, "clock", Visitors::Unaffected),
     row("clock-behind", Fault::ShiftClock(-24 * HOUR_MS), Code::ClockSkew, "clock", Visitors::Unaffected),
     row("6443-in", Fault::BlockPort(Inbound, 6443), Code::MasterPortClosed, "6443", Visitors::Unaffected),
-    row("6443-out", Fault::BlockPort(Outbound, 6443), Code::MasterPortClosed, "6443", Visitors::Unaffected),
+    row("6443-out", Fault::BlockPort(Outbound, 6443), Code::MasterConnectionBlocked, "6443", Visitors::Unaffected),
     row("6444-in", Fault::BlockPort(Inbound, 6444), Code::MasterPortClosed, "6444", Visitors::Unaffected),
     row("6444-out", Fault::BlockPort(Outbound, 6444), Code::MasterCutOff, "6444", Visitors::Unaffected),
     row("8472-in", Fault::BlockPort(Inbound, 8472), Code::TunnelBlocked, "8472", Visitors::Recover(2)),

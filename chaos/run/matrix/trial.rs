@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lab::{Direction, Fault, Machine};
+use lab::{Fault, Machine};
 use parking_lot::Mutex;
 use problem::{Code, Problem};
 
@@ -96,11 +96,10 @@ async fn check_status(cluster: &Cluster, cell: Cell, victim: &str, last_codes: &
         status.problems.append(&mut status.notices);
     }
 
-    // A probe cannot tell which end drops its packets, so the subject is the master that the victim cannot reach.
-    let is_sender = cell.victim != Victim::Node && cell.row.fault == Fault::BlockPort(Direction::Outbound, 6443);
-    let machine = if is_sender { OBSERVER } else { victim };
-    let problem = status.find(cell.code(), machine, cell.row.fact)?;
-    ensure!(names(problem, victim), "{victim} is not named: {problem:#?}");
+    let problem = status.find(cell.code(), victim, cell.row.fact)?;
+    if cell.code() == Code::MasterConnectionBlocked {
+        ensure!(status.find(Code::MasterPortClosed, OBSERVER, "").is_err(), "the target is blamed: {status:#?}");
+    }
     if cell.row.fault == Fault::Freeze {
         check_one_entry(&status, cell, victim)?;
     }

@@ -300,8 +300,9 @@ impl Peer for PeerService {
         request: Request<pb::CheckApiPortRequest>,
     ) -> Result<Response<pb::CheckApiPortResponse>, Status> {
         let caller = self.require_member(&request)?;
-        let member = self.reporter.members.current().into_iter().find(|member| member.id == caller);
-        let member = member.ok_or_else(|| Status::not_found("the caller's address is not known yet"))?;
+        let target = request.get_ref().member.unwrap_or(caller);
+        let member = self.reporter.members.current().into_iter().find(|member| member.id == target);
+        let member = member.ok_or_else(|| Status::not_found("the member's address is not known yet"))?;
         let open = self.reporter.is_open(&member.api_address).await;
         Ok(Response::new(pb::CheckApiPortResponse { open }))
     }

@@ -101,7 +101,7 @@ impl Reporter {
         let (nodes, mut problems) = self.check_objects(survey.members.len()).await;
         problems.extend(survey.problems(&blocked_peers));
         problems.extend(self.trust.clocks.skewed_nodes(&nodes));
-        problems.extend(closed_ports);
+        ports::merge(&mut problems, closed_ports);
         // Another problem may explain it, and the sessions of a master that does not respond are unknown.
         if write_committed && problems.iter().all(|problem| problem.severity == Severity::Notice) {
             problems.extend(nodes::disconnected(&survey.members, &nodes));

@@ -203,7 +203,10 @@ pub async fn check_connections(channels: &Channels) {
                      cannot fail over to it",
                     Vec::from_iter(blocked.iter().map(ToString::to_string)).join(", "),
                 );
-                let remedy = format!("Open TCP port {} on that master and on the network in between", first.port());
+                let remedy = format!(
+                    "Open TCP port {} on that master, on the network in between, and outgoing on this node",
+                    first.port()
+                );
                 let problem = Problem::new(Code::MasterConnectionBlocked, message, remedy);
                 channels.link.problems.raise(NodeCheck::MasterConnection, problem);
             }
