@@ -1,12 +1,12 @@
 //! Makes one entry of all problems that have one cause, and limits the size of the list. Pure.
 //!
-//! **Invariants:** grouping loses no problem. The problems of applications never displace those of the cluster.
+//! **Invariants:** grouping drops only duplicates. The problems of applications never displace those of the cluster.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use control::diagnosis::Finding;
-use problem::{Code, Problem, Subject};
+use problem::{Code, Problem, Severity, Subject};
 
 /// Maximum number of entries about the cluster, and again about applications.
 pub const MAX_ENTRIES: usize = 30;
@@ -35,8 +35,8 @@ impl From<Finding> for Effect {
 
 /// Returns one entry for each cause, with the worst severity of its consequences.
 ///
-/// The order of `problems` decides: an effect goes below the first problem of its cause, and the first of two equally
-/// severe problems of a machine heads their entry.
+/// The order of `problems` decides: an effect goes below the first problem of its cause that can explain it, and the
+/// first of two equally severe problems of a machine heads their entry.
 pub fn group(problems: Vec<Problem>, effects: Vec<Effect>) -> Vec<Problem> {
     let mut entries = merge_roles(problems);
     attach(&mut entries, effects);
@@ -103,7 +103,7 @@ fn family(code: Code) -> Code {
 fn attach(entries: &mut Vec<Problem>, effects: Vec<Effect>) {
     let mut positions = BTreeMap::new();
     for (position, entry) in entries.iter().enumerate() {
-        for problem in entry.flatten() {
+        for problem in entry.flatten().filter(|problem| can_explain_failure(problem)) {
             positions.entry(problem.subject.clone()).or_insert(position);
         }
     }
@@ -111,9 +111,23 @@ fn attach(entries: &mut Vec<Problem>, effects: Vec<Effect>) {
     for Effect { mut problem, causes } in effects {
         problem.severity = problem.consequences.iter().map(|one| one.severity).fold(problem.severity, Ord::max);
         match causes.iter().find_map(|cause| positions.get(cause)) {
-            Some(&position) => add_consequence(&mut entries[position], problem),
+            Some(&position) => {
+                let entry = &mut entries[position];
+                // The diagnosis of a workload is what `hactl why` and the console show for it.
+                entry.consequences.retain(|one| one.code != Code::ReplacementBlocked || one.subject != problem.subject);
+                add_consequence(entry, problem);
+            }
             None => entries.push(problem),
         }
+    }
+}
+
+/// Returns whether `problem` can be the reason why its subject has stopped working.
+fn can_explain_failure(problem: &Problem) -> bool {
+    match problem.code {
+        Code::NodeRestarting => true,
+        Code::MasterConnectionBlocked => false,
+        _ => problem.severity >= Severity::Degraded,
     }
 }
 
@@ -254,8 +268,8 @@ pub(super) mod tests {
         ];
         assert_eq!(
             outline(vec![node, parse("MasterUnreachable Master//a")], effects),
-            "Outage NodeUnreachable NodeFailure NoReadyPod QuotaExceeded MasterUnreachable QuorumAtRisk \
-             ReplacementBlocked; Outage Unschedulable"
+            "Outage NodeUnreachable NodeFailure NoReadyPod QuotaExceeded MasterUnreachable QuorumAtRisk; \
+             Outage Unschedulable"
         );
     }
 
@@ -300,5 +314,16 @@ pub(super) mod tests {
         let entries = group(vec![report("from a", "x"), report("from a", "y"), report("from b", "x")], Vec::new());
         let merged = Problem { consequences: vec![report("from b", "x")], ..report("from a", "x") };
         assert_eq!(entries, [merged, report("from a", "y")]);
+    }
+
+    #[test]
+    fn an_unrelated_warning_explains_no_effect() {
+        for (problems, expected) in [
+            ("ClockSkew Master//a, DiskFull Master//a", "Degraded DiskFull QuorumAtRisk; Warning ClockSkew"),
+            ("ClockSkew Master//a", "Degraded QuorumAtRisk; Warning ClockSkew"),
+        ] {
+            let effect = Effect { problem: parse("QuorumAtRisk Cluster//"), causes: vec![Subject::master("a")] };
+            assert_eq!(outline(problems.split(", ").map(parse).collect(), vec![effect]), expected);
+        }
     }
 }
