@@ -1,15 +1,16 @@
 //! Exports the health of the members and the nodes as gauges, for the alert rules in `deploy/monitoring`.
 //!
-//! **Invariant:** the series are a fixed set, and those that only the leader knows are 0 on the other masters. The
+//! **Invariant:** the series are bounded, and those that only the leader knows are 0 on the other masters. The
 //! recorder never forgets a series, so a removed machine or a former leader would otherwise be reported forever.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::task;
 use consensus::{MemberProgress, RaftMemberHandle};
 use control::object::header::NodeHeader;
-use problem::{Code, Severity};
+use problem::Severity;
 use replica::Replica;
 use rpc::pb;
 use state::State;
@@ -49,10 +50,16 @@ impl Exporter {
 
 /// Keeps the gauges of the cluster's status up to date. Runs until the future is dropped.
 pub async fn export_status(reporter: Arc<Reporter>) {
+    let mut series = BTreeMap::new();
     loop {
         let is_leader = reporter.replica.leadership().borrow().leading.is_some();
         let counts = if is_leader { reporter.cluster_status().await.counts } else { Vec::new() };
-        export_problems(&counts);
+        update_series(&mut series, counts);
+        for ((code, severity), total) in &series {
+            let gauge =
+                metrics::gauge!("hactl_status_problems", "code" => code.clone(), "severity" => severity.clone());
+            gauge.set(*total as f64);
+        }
         let expiry = if is_leader { reporter.diagnosis.earliest_expiry() } else { None };
         metrics::gauge!("hactl_site_certificate_end_seconds").set(expiry.unwrap_or(0) as f64);
 
@@ -60,14 +67,11 @@ pub async fn export_status(reporter: Arc<Reporter>) {
     }
 }
 
-/// Exports the number of problems of every code and severity, which is 0 for those that `counts` lacks.
-fn export_problems(counts: &[pb::ProblemCount]) {
-    for code in Code::ALL.iter().copied().map(Code::as_str) {
-        for severity in [Severity::Warning, Severity::Degraded, Severity::Outage].map(Severity::as_str) {
-            let count = counts.iter().find(|count| count.code == code && count.severity == severity);
-            let total = count.map_or(0, |count| count.total);
-            metrics::gauge!("hactl_status_problems", "code" => code, "severity" => severity).set(total as f64);
-        }
+/// Updates the numbers of problems by code and severity. A series begins with its first problem, and is 0 without one.
+fn update_series(series: &mut BTreeMap<(String, String), u64>, counts: Vec<pb::ProblemCount>) {
+    series.values_mut().for_each(|total| *total = 0);
+    for count in counts.into_iter().filter(|count| count.severity != Severity::Notice.as_str()) {
+        series.insert((count.code, count.severity), count.total);
     }
 }
 
@@ -95,5 +99,27 @@ fn export_nodes(state: Option<&State>) {
     }
     for (ready, count) in readiness {
         metrics::gauge!("hactl_nodes", "ready" => ready).set(count);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_series_begins_with_its_problem_and_returns_to_zero() {
+        let count = |severity: &str| pb::ProblemCount {
+            code: "DiskFull".into(),
+            severity: severity.into(),
+            total: 2,
+            omitted: 0,
+        };
+        let mut series = BTreeMap::new();
+        for (counts, expected) in
+            [(vec![count("Notice")], vec![]), (vec![count("Degraded")], vec![2]), (vec![], vec![0_u64])]
+        {
+            update_series(&mut series, counts);
+            assert_eq!(Vec::from_iter(series.values().copied()), expected);
+        }
     }
 }

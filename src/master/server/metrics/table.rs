@@ -262,7 +262,7 @@ pub const ALL: &[MetricDescription] = &[
         "hactl_status_problems",
         Gauge,
         "code, severity",
-        "Problems and consequences in `hactl cluster status`, listed or not, on the leader; 0 on other masters",
+        "Problems and consequences in `hactl cluster status`, listed or not, on the leader; otherwise 0 or absent",
     ),
     describe(
         "hactl_health_conditions",
