@@ -110,7 +110,8 @@ pub struct Problem {
     pub severity: Severity,
     /// When it began or was first observed, in Unix seconds; `None` if that is unknown.
     pub since: Option<i64>,
-    /// What is wrong: a sentence without a final period, which need not name the subject.
+    /// What is wrong: a sentence without a final period, which need not name the subject. It may begin in lower case,
+    /// as an error does; the command line and the console capitalize it where it begins a line.
     pub message: String,
     /// What to do: an imperative sentence without a final period, with commands in backticks. Only a notice may have
     /// an empty one.

@@ -13,11 +13,24 @@ pub fn render(problem: &Problem, now: i64) -> String {
     for (position, part) in problem.flatten().enumerate() {
         let indent = if position == 0 { "" } else { "    " };
         text.push_str(&format!("{indent}{}\n", heading(part, now)));
-        text.push_str(&format!("{indent}  {}.\n", printable(&part.message)));
+        text.push_str(&format!("{indent}  {}.\n", printable(&capitalize(&part.message))));
         if !part.remedy.is_empty() && !remedies.contains(&part.remedy.as_str()) {
             text.push_str(&format!("{indent}  Remedy: {}.\n", printable(&part.remedy)));
             remedies.push(part.remedy.as_str());
         }
+    }
+    text
+}
+
+/// Capitalizes the first word, unless it is `hactl` or looks like a name or a path.
+fn capitalize(message: &str) -> String {
+    let mut text = message.to_owned();
+    if let Some((word, _)) = message.split_once(' ')
+        && word != "hactl"
+        && word.bytes().all(|byte| byte.is_ascii_lowercase())
+        && let Some(first) = text.get_mut(..1)
+    {
+        first.make_ascii_uppercase();
     }
     text
 }
@@ -45,7 +58,7 @@ mod tests {
     #[test]
     fn consequences_are_indented_and_repeat_no_remedy() {
         let mut node = Problem::new(Code::NodeUnreachable, "It is off", "Start it").about(Subject::node("a")).since(10);
-        let master = Problem::new(Code::MasterUnreachable, "It is silent", "Start it").about(Subject::master("a"));
+        let master = Problem::new(Code::MasterUnreachable, "it is silent", "Start it").about(Subject::master("a"));
         node.consequences.push(master);
         let expected = [
             "[Degraded] NodeUnreachable: node a, for 30s",
@@ -55,5 +68,12 @@ mod tests {
             "      It is silent.",
         ];
         assert_eq!(Vec::from_iter(render(&node, 40).lines()), expected);
+    }
+
+    #[test]
+    fn a_name_is_not_capitalized() {
+        for message in ["hactl hangs", "pods/shop/web is quarantined", "node-1 is off", "€ 1", ""] {
+            assert_eq!(capitalize(message), message);
+        }
     }
 }

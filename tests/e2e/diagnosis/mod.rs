@@ -167,7 +167,9 @@ fn check_commands(local: &LocalTestCluster, fault: &Fault, entry: &Problem) -> R
         for verb in ["why", "describe"] {
             let output = local.hactl(&[verb, &object, "-n", namespace]);
             let page = text(&output.stdout);
-            let parts = [entry.code.as_str(), entry.message.as_str(), entry.remedy.as_str()];
+            // The page capitalizes the first letter.
+            let message = entry.message.strip_prefix(char::is_lowercase).unwrap_or(&entry.message);
+            let parts = [entry.code.as_str(), message, entry.remedy.as_str()];
             for part in parts.into_iter().chain(fault.log) {
                 ensure!(page.contains(part), "{verb} {subject} lacks {part:?}:\n{page}{}", text(&output.stderr));
             }

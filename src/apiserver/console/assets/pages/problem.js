@@ -1,7 +1,7 @@
 // Shows problems as the masters report them. Every page uses these components.
 
 import { Age, Badge } from "../components.js";
-import { printable, sentence } from "../format.js";
+import { capitalize, printable, sentence } from "../format.js";
 import { href, workloadHref } from "../router.js";
 import { problemStatus } from "../severity.js";
 import { Pager } from "../table.js";
@@ -10,6 +10,8 @@ import { resourceOfKind } from "./workload-kinds.js";
 
 /** Each problem may read a log. */
 const PAGE_SIZE = 12;
+/** The first word of a message, unless it is `hactl` or looks like a name or a path. */
+const FIRST_WORD = /^(?!hactl )[a-z]+ /;
 
 /** Returns a string that identifies the code and the subject of a problem. */
 export function problemKey({ code, subject: { kind, namespace, name } }) {
@@ -29,7 +31,7 @@ export function Problem({ problem, children }) {
         <${Subject} ...${subject} />
         ${since > 0 && html`<span class="muted">for <${Age} time=${since * 1000} /></span>`}
       </p>
-      <p>${sentence(message)}</p>
+      <p>${sentence(message).replace(FIRST_WORD, capitalize)}</p>
       ${children} ${remedy && html`<p><span class="muted">Remedy:</span> ${withCommands(remedy)}</p>`}
       ${
         consequences.length > 0 &&
