@@ -67,6 +67,7 @@ impl Operations {
             write_probe: Default::default(),
             redundancy: Default::default(),
             first_seen: Default::default(),
+            problem_series: Default::default(),
             oidc: extensions.oidc.clone(),
             health: health.clone(),
         });

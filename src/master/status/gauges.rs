@@ -24,6 +24,9 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(30);
 /// A member counts as reachable if it has responded to the leader within this time.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The exported numbers of problems, by code and severity.
+pub type ProblemSeries = BTreeMap<(String, String), u64>;
+
 /// Exports the gauges of the members and the nodes.
 #[derive(Clone)]
 pub struct Exporter {
@@ -50,16 +53,10 @@ impl Exporter {
 
 /// Keeps the gauges of the cluster's status up to date. Runs until the future is dropped.
 pub async fn export_status(reporter: Arc<Reporter>) {
-    let mut series = BTreeMap::new();
     loop {
         let is_leader = reporter.replica.leadership().borrow().leading.is_some();
         let counts = if is_leader { reporter.cluster_status().await.counts } else { Vec::new() };
-        update_series(&mut series, counts);
-        for ((code, severity), total) in &series {
-            let gauge =
-                metrics::gauge!("hactl_status_problems", "code" => code.clone(), "severity" => severity.clone());
-            gauge.set(*total as f64);
-        }
+        export_problems(&mut reporter.problem_series.lock(), counts);
         let expiry = if is_leader { reporter.diagnosis.earliest_expiry() } else { None };
         metrics::gauge!("hactl_site_certificate_end_seconds").set(expiry.unwrap_or(0) as f64);
 
@@ -67,11 +64,15 @@ pub async fn export_status(reporter: Arc<Reporter>) {
     }
 }
 
-/// Updates the numbers of problems by code and severity. A series begins with its first problem, and is 0 without one.
-fn update_series(series: &mut BTreeMap<(String, String), u64>, counts: Vec<pb::ProblemCount>) {
+/// Exports the numbers of problems by code and severity. A series begins with its first problem, and is 0 without one.
+fn export_problems(series: &mut ProblemSeries, counts: Vec<pb::ProblemCount>) {
     series.values_mut().for_each(|total| *total = 0);
     for count in counts.into_iter().filter(|count| count.severity != Severity::Notice.as_str()) {
         series.insert((count.code, count.severity), count.total);
+    }
+    for ((code, severity), total) in series.iter() {
+        let gauge = metrics::gauge!("hactl_status_problems", "code" => code.clone(), "severity" => severity.clone());
+        gauge.set(*total as f64);
     }
 }
 
@@ -118,7 +119,7 @@ mod tests {
         for (counts, expected) in
             [(vec![count("Notice")], vec![]), (vec![count("Degraded")], vec![2]), (vec![], vec![0_u64])]
         {
-            update_series(&mut series, counts);
+            export_problems(&mut series, counts);
             assert_eq!(Vec::from_iter(series.values().copied()), expected);
         }
     }

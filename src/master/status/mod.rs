@@ -71,6 +71,7 @@ base::thread_safe! {
         pub write_probe: write_probe::WriteProbe,
         pub redundancy: redundancy::RedundancyCheck,
         pub first_seen: Mutex<FirstSeen>,
+        pub problem_series: Mutex<gauges::ProblemSeries>,
         pub oidc: Option<Arc<Authenticator>>,
         pub health: Registry<Check>,
     }
