@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** all clients share one diagnosis, which is made only on request and reused for longer if it is slow.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,7 +48,38 @@ struct Cached {
     expires: Option<Instant>,
     samples: VecDeque<(Instant, RequestRates)>,
     secrets: SecretChecks,
+    scan: SecretScan,
     first_seen: FirstSeen,
+}
+
+/// Checks Secrets in turn, so that some that keep changing cannot starve the others.
+#[derive(Default)]
+struct SecretScan {
+    /// The Secrets that have failed their latest check.
+    invalid: BTreeSet<Key>,
+    last_checked: Option<Key>,
+}
+
+impl SecretScan {
+    /// Checks at least one of `keys`, and more until `deadline`. The others keep their results.
+    fn advance(&mut self, keys: BTreeSet<&Key>, deadline: Instant, is_valid: impl Fn(&Key) -> bool) {
+        self.invalid.retain(|key| keys.contains(key));
+        let mut keys = Vec::from_iter(keys);
+        let checked = keys.partition_point(|key| Some(*key) <= self.last_checked.as_ref());
+        keys.rotate_left(checked);
+
+        for key in keys {
+            if is_valid(key) {
+                self.invalid.remove(key);
+            } else {
+                self.invalid.insert(key.clone());
+            }
+            if Instant::now() >= deadline {
+                self.last_checked = Some(key.clone());
+                return;
+            }
+        }
+    }
 }
 
 impl DiagnosisCache {
@@ -131,11 +162,8 @@ impl Cached {
         self.secrets.prune(state);
         let deadline = Instant::now() + MAX_KEY_CHECK_TIME;
         let secrets = compiled.certificates.values().flat_map(|user| user.secrets.keys());
-        for key in secrets.take_while(|_| Instant::now() < deadline) {
-            if !self.secrets.is_valid(state, key, settings) {
-                certificates.insert(key.clone(), Certificate::Invalid);
-            }
-        }
+        self.scan.advance(secrets.collect(), deadline, |key| self.secrets.is_valid(state, key, settings));
+        certificates.extend(self.scan.invalid.iter().map(|key| (key.clone(), Certificate::Invalid)));
         certificates
     }
 
@@ -162,5 +190,22 @@ impl Cached {
             mean.errors += rate.errors / count;
         }
         means
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scan_without_time_reaches_every_secret_and_keeps_its_results() {
+        let keys = ["a", "b", "c"].map(|name| Key::new("", "secrets", "shop", name));
+        let mut scan = SecretScan::default();
+        for (is_valid, expected) in [(false, 1), (false, 2), (false, 3), (true, 2)] {
+            scan.advance(keys.iter().collect(), Instant::now(), |_| is_valid);
+            assert_eq!(scan.invalid.len(), expected);
+        }
+        scan.advance(BTreeSet::new(), Instant::now(), |_| false);
+        assert!(scan.invalid.is_empty());
     }
 }
