@@ -23,6 +23,8 @@ const MAX_LOG_LINES: usize = 10;
 const MAX_LOG_BYTES: usize = 16 * 1024;
 /// A node that hangs must not hold back the diagnosis.
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
+/// The age of an older diagnosis is printed. A large cluster reuses one for longer.
+const MAX_FRESH_AGE_S: u64 = 2;
 
 /// Explain why a workload, pod, Service, route, claim or node does not work
 #[derive(Debug, clap::Args)]
@@ -75,7 +77,9 @@ impl WhyArgs {
 
 /// The fields that are read from `/hactl/v1/applications` for one object.
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct Document {
+    age_seconds: u64,
     problems: Vec<Problem>,
     items: Vec<Item>,
 }
@@ -112,7 +116,11 @@ impl Explanation {
         let namespace = if resource.namespaced { percent_encode(namespace) } else { String::new() };
         let query = format!("namespace={namespace}&resource={}&name={}", resource.plural, percent_encode(name));
         let document = read(client, &format!("/hactl/v1/applications?{query}")).await?;
-        let Document { problems, items } = serde_json::from_value(document).context("cannot read the diagnosis")?;
+        let Document { age_seconds, problems, items } =
+            serde_json::from_value(document).context("cannot read the diagnosis")?;
+        if age_seconds > MAX_FRESH_AGE_S {
+            output::note(format!("The diagnosis is {age_seconds} s old, and does not include later changes."));
+        }
         let cause = items.into_iter().find_map(|item| item.cause);
 
         let is_pod = resource.plural == "pods";
@@ -127,7 +135,7 @@ impl Explanation {
         if let Some(source) = cause.and_then(|cause| cause.log) {
             match read_log(client, &path, &source).await {
                 Ok(lines) => explanation.log = lines,
-                Err(error) => output::print_warning(format!("cannot read the log of pod {pod}: {error:#}")),
+                Err(error) => output::print_warning(printable(&format!("cannot read the log of pod {pod}: {error:#}"))),
             }
         } else if is_pod || explanation.problems.iter().any(may_await_node) {
             explanation.scheduling = read_scheduling(client, &path).await?;
@@ -195,7 +203,7 @@ fn render_scheduling(explanation: &SchedulingExplanation) -> String {
         let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
         let verdict = if failures.is_empty() { ": it fits" } else { "" };
         text.push_str(&format!("\n{}{others}{verdict}\n", named.join(", ")));
-        let rows = failures.iter().map(|failure| vec![format!("  {}", failure.filter), failure.advice.clone()]);
+        let rows = failures.iter().map(|failure| vec![format!("  {}", failure.filter), printable(&failure.advice)]);
         text.push_str(&output::compact_table(&rows.collect::<Vec<_>>()));
     }
     text
