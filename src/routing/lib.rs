@@ -18,6 +18,9 @@ use serde::{Deserialize, Serialize};
 
 use template::Template;
 
+/// The reason of an Event about an Ingress or route whose request failed because a pod refused the connection.
+pub const BACKEND_REFUSED: &str = "BackendRefused";
+
 /// Rules, and what applies to all of them: an Ingress, or one of the `spec.rules` of a [`gateway::RouteSet`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

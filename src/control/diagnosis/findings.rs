@@ -52,3 +52,11 @@ pub fn problems(entries: &[Entry]) -> Vec<Finding> {
     findings.sort_by_key(|finding| Reverse(finding.problem.severity));
     findings
 }
+
+/// Returns the notices of the sites that may not answer, although nothing proves a fault.
+pub fn site_notices(entries: &[Entry]) -> Vec<Problem> {
+    let causes = entries.iter().filter(|entry| !entry.targets.is_empty()).filter_map(|entry| entry.cause.as_ref());
+    let notices = causes.map(|cause| &cause.problem).filter(|problem| problem.severity == Severity::Notice);
+    let codes = [Code::ScaledToZero, Code::WrongTargetPort, Code::ServerErrors];
+    notices.filter(|problem| codes.contains(&problem.code)).cloned().collect()
+}

@@ -18,7 +18,7 @@ use serde_json::Value;
 use state::{Key, Record};
 
 use super::report::truncated;
-use super::routes::{Backends, CHAIN_COST, Sender, causes, entry_of, total_traffic};
+use super::routes::{Backends, CHAIN_COST, Sender, are_equal, causes, entry_of, total_traffic};
 use super::{CONTROLLER_GRACE_MS, Cause, Cluster, Entry, Link, Target, certificates, kinds, or_unreadable, worst};
 use crate::network::ACME_ANNOTATION;
 use crate::network::gateway::cache::Cache;
@@ -77,17 +77,17 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, services: &Backends<'_>) -> Vec<En
 /// Adds the claims of hactl's Gateways and routes, to which an Ingress can lose a host.
 pub(super) fn add_claims(cluster: &Cluster<'_>, hosts: &mut HostClaims) {
     let resources = RouteKind::ALL.into_iter().map(|kind| kind.resource()).chain([GATEWAYS]);
+    let cache = Cache::default();
     for (key, stored) in resources.flat_map(|resource| cluster.list(GROUP, resource)) {
-        hosts.set(key, read_claimant(cluster, key, stored));
+        hosts.set(key, read_claimant(cluster, &cache, key, stored));
     }
 }
 
 /// An object that is unreadable or over the budget claims nothing. Its own entry reports that.
-fn read_claimant(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Claimant> {
+fn read_claimant(cluster: &Cluster<'_>, cache: &Cache, key: &Key, stored: &Record) -> Option<Claimant> {
     let object = record::parse(stored).ok()?;
-    let cache = Cache::default();
     let Some(kind) = RouteKind::from_resource(&key.resource) else {
-        return Claimant::of_gateway_api(cluster.state, &cache, key, &object);
+        return Claimant::of_gateway_api(cluster.state, cache, key, &object);
     };
 
     let parents = route::parents(&object);
@@ -95,8 +95,8 @@ fn read_claimant(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cl
     if !cluster.budget.spend(key, cost) {
         return None;
     }
-    let mut claimant = Claimant::of_gateway_api(cluster.state, &cache, key, &object)?;
-    claimant.attach(cluster.state, &cache, &route::attachments(cluster.state, kind, &object));
+    let mut claimant = Claimant::of_gateway_api(cluster.state, cache, key, &object)?;
+    claimant.attach(cluster.state, cache, &route::attachments(cluster.state, kind, &object));
     Some(claimant)
 }
 
@@ -196,8 +196,10 @@ impl Inspection<'_> {
         }
         let hosts = names.join(", ");
         let parents = self.parents_link(faults);
-        let events = self.cluster.events(self.key, self.stored, &["BackendFailed"]);
-        let sender = Sender { cluster: self.cluster, key: self.key, events: &events };
+        let events = self.cluster.events(self.key, self.stored, &[routing::BACKEND_REFUSED]);
+        let references = items(&self.object, "spec.rules").iter().flat_map(|rule| items(rule, "backendRefs"));
+        let has_one_backend = are_equal(references);
+        let sender = Sender { cluster: self.cluster, key: self.key, refusal: events.first(), has_one_backend };
         let is_affordable = || self.cluster.budget.spend(self.key, CHAIN_COST + hosts.len());
 
         let mut chains = Vec::new();

@@ -30,11 +30,11 @@ use objects::kinds::event_fields;
 use objects::typed::{self, DecodeError, items, text};
 use problem::Code;
 use problem::Severity::{Degraded, Notice, Warning};
-use state::{Key, Record, State};
+use state::{Key, Record, Revision, State};
 
 use self::budget::Budget;
 pub use self::certificates::Certificate;
-pub use self::findings::{Finding, problems};
+pub use self::findings::{Finding, problems, site_notices};
 pub use self::first_seen::FirstSeen;
 pub use self::kinds::{group_of, resource_of, subject_of};
 pub use self::report::{Cause, Entry, Link, LogSource, RequestRate, Target};
@@ -64,6 +64,7 @@ pub struct Observations {
 
 /// Returns an entry for each workload, pod without a workload, Ingress, Gateway, route, Service, claim and autoscaler
 /// that is not being deleted, the most severe first. `now_ms` is Unix time.
+/// Pods and Jobs that failed long ago have none.
 ///
 /// The cost is proportional to the size of the cluster.
 /// Once a namespace has used up its budget, its remaining objects get the warning `NotDiagnosed`.
@@ -89,7 +90,7 @@ pub fn diagnose(state: &State, observations: &Observations, now_ms: i64) -> Vec<
     entries
 }
 
-/// Diagnoses an object for which [`diagnose`] had no entry: one that a workload owns, is being deleted, or is newer.
+/// Diagnoses an object for which [`diagnose`] had no entry: one that is owned, deleted, long failed, or newer.
 ///
 /// The cost is proportional to the object's pods, the Events of its namespace and the number of nodes.
 pub fn diagnose_object(state: &State, key: &Key, now_ms: i64) -> Entry {
@@ -133,7 +134,7 @@ fn deletion_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<C
 struct Cluster<'a> {
     state: &'a State,
     observations: &'a Observations,
-    failed_nodes: Vec<(&'a Key, &'a Record)>,
+    failed_nodes: Vec<nodes::FailedNode<'a>>,
     now_ms: i64,
     budget: Budget,
     /// The Events that can explain a failure, newest first, by their namespace and the UID of their object.
@@ -145,6 +146,7 @@ struct Evidence {
     message: String,
     field_path: String,
     last_seen_ms: i64,
+    revision: Revision,
 }
 
 impl<'a> Cluster<'a> {
@@ -180,6 +182,7 @@ impl<'a> Cluster<'a> {
                 message: event.message?.chars().take(MAX_EVENT_CHARS).collect(),
                 field_path: event.involved_object.field_path.unwrap_or_default(),
                 last_seen_ms: stored.header.fields.get(event_fields::LAST_SEEN)?.parse().ok()?,
+                revision: stored.revision,
             })
         };
         let all = self.events.get(&(key.namespace.as_str(), object.header.uid.as_str())).into_iter().flatten();

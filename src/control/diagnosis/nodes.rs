@@ -1,6 +1,9 @@
 //! Finds the nodes that would take an unschedulable pod if they were Ready.
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::api::core::v1::{Node, PodSpec};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::quantity;
 use state::{Key, Record, State};
 
@@ -13,16 +16,28 @@ use crate::object::record;
 /// Maximum number of nodes against which a pod is checked.
 const MAX_FAILED_NODES: usize = 16;
 
+/// A node that is not Ready.
+pub(super) struct FailedNode<'a> {
+    key: &'a Key,
+    node: &'a Record,
+    /// `None` if the node is unreadable.
+    allocatable: Option<BTreeMap<String, Quantity>>,
+}
+
 /// Returns the first nodes that are not Ready.
-pub(super) fn failed(state: &State) -> Vec<(&Key, &Record)> {
+pub(super) fn failed(state: &State) -> Vec<FailedNode<'_>> {
     let all = state.list("", "nodes", None).map(|(key, node)| (key, &**node));
-    all.filter(|(_, node)| !NodeHeader::new(node).is_ready()).take(MAX_FAILED_NODES).collect()
+    let failed = all.filter(|(_, node)| !NodeHeader::new(node).is_ready()).take(MAX_FAILED_NODES);
+    let allocatable = |node: &Record| record::decode::<Node>(node).ok()?.status?.allocatable;
+    failed.map(|(key, node)| FailedNode { key, node, allocatable: allocatable(node) }).collect()
 }
 
 /// Returns the names of the failed nodes that hold the pod's volume, or else of those that suit the pod.
 pub(super) fn awaited_by(cluster: &Cluster<'_>, key: &Key, pod: &Record, spec: &PodSpec) -> Vec<String> {
     let mut names = Vec::new();
-    for &(Key { name, .. }, node) in &cluster.failed_nodes {
+    for failed in &cluster.failed_nodes {
+        let name = &failed.key.name;
+        let node = failed.node;
         if !cluster.budget.spend(key, pod.body.len()) {
             break;
         }
@@ -33,7 +48,7 @@ pub(super) fn awaited_by(cluster: &Cluster<'_>, key: &Key, pod: &Record, spec: &
         let mut taints = NodeHeader::new(node).taints();
         taints.retain(|taint| ![NOT_READY, UNREACHABLE, OUT_OF_SERVICE].contains(&taint.key.as_str()));
         let is_tolerated = placement::untolerated(spec, &taints, &["NoSchedule", "NoExecute"]).next().is_none();
-        if is_tolerated && placement::matches_node(spec, name, &node.header.labels) && is_large_enough(node, pod) {
+        if is_tolerated && placement::matches_node(spec, name, &node.header.labels) && is_large_enough(failed, pod) {
             names.push(name.clone());
         }
     }
@@ -41,10 +56,8 @@ pub(super) fn awaited_by(cluster: &Cluster<'_>, key: &Key, pod: &Record, spec: &
 }
 
 /// Returns whether the pod's requests would fit on the empty node. An unreadable node takes no pod.
-fn is_large_enough(node: &Record, pod: &Record) -> bool {
-    let Some(allocatable) = record::decode::<Node>(node).ok().and_then(|node| node.status?.allocatable) else {
-        return false;
-    };
+fn is_large_enough(node: &FailedNode<'_>, pod: &Record) -> bool {
+    let Some(allocatable) = &node.allocatable else { return false };
     let amount = |resource: &str| allocatable.get(resource).map_or("0", |amount| amount.0.as_str());
 
     let pod = PodHeader::new(pod);

@@ -90,10 +90,27 @@ impl Inspection<'_> {
             return Some(cause);
         }
 
-        if self.cluster.elapsed_ms(self.readiness_changed_ms()) < SLOW_MS {
+        if self.cluster.elapsed_ms(self.readiness_changed_ms()) < SLOW_MS.saturating_add(self.startup_allowance_ms()) {
             return Some(Cause::new(Code::Starting, "A pod is starting", ""));
         }
         self.slow_start()
+    }
+
+    /// Returns the longest time that a startup probe allows, while a running container has not passed its own.
+    fn startup_allowance_ms(&self) -> i64 {
+        let mut statuses =
+            items(&self.status.container_statuses).iter().chain(items(&self.status.init_container_statuses));
+        if !statuses.any(|status| status.started == Some(false) && running_since_ms(status).is_some()) {
+            return 0;
+        }
+
+        let containers = self.spec.containers.iter().chain(items(&self.spec.init_containers));
+        let allowances_s = containers.filter_map(|container| {
+            let probe = container.startup_probe.as_ref()?;
+            let probing_s = i64::from(probe.period_seconds?) * i64::from(probe.failure_threshold?);
+            Some(i64::from(probe.initial_delay_seconds.unwrap_or(0)) + probing_s)
+        });
+        allowances_s.max().unwrap_or(0).saturating_mul(1000)
     }
 
     fn readiness_changed_ms(&self) -> i64 {
@@ -205,7 +222,7 @@ impl Inspection<'_> {
         let event = newest(&["FailedCreatePodSandBox", "NetworkNotReady", "Failed"])?;
         let remedy = format!(
             "Check the node with `hactl why node/{}`, or correct the pod: {}",
-            self.stored.header.node,
+            kinds::word(&self.stored.header.node),
             self.change("edit", "")
         );
         Some(Cause::new(Code::CannotStart, event.message, remedy))
@@ -255,6 +272,9 @@ impl Inspection<'_> {
             && self.spec.containers.iter().any(|container| container.name == spec.name);
 
         if let Some(run) = &state.terminated {
+            if must_keep_running && self.was_stopped(spec, run) {
+                return None;
+            }
             let is_stopped_sidecar =
                 text(&spec.restart_policy) == "Always" && PodHeader::new(self.stored).is_finished();
             return (must_keep_running || (run.exit_code != 0 && !is_stopped_sidecar)).then(|| ended(run, false));

@@ -44,6 +44,10 @@ const MAX_LISTED_PORTS: usize = 8;
 /// The share of failed requests from which a Service is degraded, and from which it is down.
 const DEGRADED_ERROR_SHARE: f64 = 0.05;
 const OUTAGE_ERROR_SHARE: f64 = 0.5;
+/// Fewer errors per second are only a notice. One failed request in a report of 3 s is below it.
+const MIN_ERROR_RATE: f64 = 0.5;
+/// Time for which the request rates still include the errors of a Service that had no Ready pod.
+const RECOVERY_MS: i64 = 40_000;
 /// Time for which a refused connection counts if no request follows it.
 const REFUSAL_TTL_MS: i64 = 300_000;
 /// Maximum number of hosts and paths that a message names.
@@ -93,7 +97,7 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>) -> Vec<
             let remedy = format!("Correct or remove what the message names: {}", kinds::edit(key));
             rejection = errors.first().map(|error| Cause::new(Code::NotAccepted, error, remedy));
         }
-        let events = cluster.events(key, stored, &["BackendFailed"]);
+        let events = cluster.events(key, stored, &[routing::BACKEND_REFUSED]);
         let uses_acme = typed::annotation(&ingress.metadata, network::ACME_ANNOTATION) == Some("true");
         let class = class_link(cluster, key, &ingress);
         sites.push(Site { cluster, key, stored, class, route, rejection, events, uses_acme });
@@ -225,13 +229,31 @@ fn affected_hosts(chains: &[Vec<Link>], cause: &Cause) -> String {
     }
 }
 
+/// Returns whether no two of `values` differ.
+pub(super) fn are_equal<T: PartialEq>(mut values: impl Iterator<Item = T>) -> bool {
+    values.next().is_none_or(|first| values.all(|value| value == first))
+}
+
+/// What is known about refused connections. An Event names the Ingress or route, but not the backend.
+#[derive(Clone, Copy, PartialEq)]
+enum Refusal {
+    Absent,
+    /// One of several backends has refused a connection.
+    OfRoute,
+    /// This backend has.
+    OfBackend,
+}
+
 /// A Service with its pods.
 pub(super) struct Backend<'a> {
     budget: &'a Budget,
     pub key: &'a Key,
     service: Service,
     pods: Link,
-    ready_addresses: BTreeSet<&'a str>,
+    /// When the first of the Ready pods became so, in Unix time. `None` if no pod is Ready.
+    ready_since_ms: Option<i64>,
+    /// Whether `traffic` may include requests from before that.
+    is_recovering: bool,
     /// The ports that the Ready pods declare.
     declared: Vec<Rc<[ContainerPort]>>,
     pub traffic: Option<RequestRate>,
@@ -248,8 +270,16 @@ impl<'a> Backend<'a> {
         let traffic = cluster.observations.rates.get(key).copied();
         let pods = Link::new("Pods", "no selector", None);
         let budget = &cluster.budget;
-        let mut backend =
-            Self { budget, key, service, pods, ready_addresses: BTreeSet::new(), declared: Vec::new(), traffic };
+        let mut backend = Self {
+            budget,
+            key,
+            service,
+            pods,
+            ready_since_ms: None,
+            is_recovering: false,
+            declared: Vec::new(),
+            traffic,
+        };
         let Some(selector) = backends::selector_of(&backend.service) else {
             let selector = LabelSelector::from_map([(&endpointslice::SERVICE_NAME.to_owned(), &key.name)]);
             let slices = (endpointslice::GROUP, "endpointslices");
@@ -270,7 +300,9 @@ impl<'a> Backend<'a> {
         let cause = cause.map(|cause| cause.about(key));
 
         backend.pods = Link::new("Pods", format!("{} of {} Ready", ready.len(), selected.len()), cause);
-        backend.ready_addresses = ready.iter().flat_map(|pod| PodHeader::new(pod).addresses()).collect();
+        backend.ready_since_ms = ready.iter().map(|pod| PodHeader::new(pod).ready_since_ms().unwrap_or(0)).min();
+        backend.is_recovering =
+            backend.ready_since_ms.is_some_and(|since_ms| cluster.elapsed_ms(since_ms) < RECOVERY_MS);
         backend.declared = declared_ports(budget, ports, key, &ready);
         backend
     }
@@ -288,8 +320,8 @@ impl<'a> Backend<'a> {
         Some(Cause::new(Code::NoEndpoints, message, remedy))
     }
 
-    /// Returns the links from one port of the Service on. `refusals` are Events about refused connections.
-    fn chain(&self, port: &ServicePort, refusals: &[&Evidence]) -> Vec<Link> {
+    /// Returns the links from one port of the Service on.
+    fn chain(&self, port: &ServicePort, refusal: Refusal) -> Vec<Link> {
         let declared_count = self.declared.iter().map(|ports| ports.len()).sum::<usize>();
         if !self.budget.spend(self.key, CHAIN_COST + declared_count) {
             return Vec::new();
@@ -303,15 +335,15 @@ impl<'a> Backend<'a> {
                 Some(IntOrString::Int(number)) => number.to_string(),
                 None => port.port.to_string(),
             };
-            let cause = self.check_target(port.port, &target, refusals).or_else(|| self.check_errors());
+            let cause = self.check_target(port.port, &target, refusal).or_else(|| self.check_errors());
             chain.push(Link::new("Port", target, cause.map(|cause| cause.about(self.key))));
         }
         chain
     }
 
     /// `target` is the number or the name of a port of the pods, to which `service_port` leads.
-    fn check_target(&self, service_port: i32, target: &str, refusals: &[&Evidence]) -> Option<Cause> {
-        if self.ready_addresses.is_empty() {
+    fn check_target(&self, service_port: i32, target: &str, refusal: Refusal) -> Option<Cause> {
+        if self.declared.is_empty() {
             return None;
         }
 
@@ -346,25 +378,32 @@ impl<'a> Backend<'a> {
             return None;
         }
 
-        let suffix = format!(":{number}: Connection refused");
-        let mut refused = refusals.iter().filter_map(|event| event.message.split_once(&suffix)?.0.rsplit(' ').next());
-        let is_refused = refused.any(|address| self.ready_addresses.contains(address.trim_matches(['[', ']'])));
         if declared.is_none() && all().next().is_some() {
             // A program may listen on a port that its pod does not declare.
-            if !is_refused && self.traffic.is_none() {
-                let mut cause = wrong_port(mismatch).with_severity(Warning);
+            if refusal == Refusal::Absent && !self.has_many_errors() {
+                let mut cause = wrong_port(mismatch).with_severity(Notice);
                 cause.problem.remedy += &format!(". If they do listen on {number}, declare it as a containerPort");
                 return Some(cause);
             }
             return Some(wrong_port(mismatch));
         }
-        is_refused.then(|| wrong_port(format!("{sends}, on which its pods refuse connections")))
+        (refusal == Refusal::OfBackend).then(|| wrong_port(format!("{sends}, on which its pods refuse connections")))
+    }
+
+    fn has_many_errors(&self) -> bool {
+        !self.is_recovering && self.traffic.is_some_and(|rate| rate.errors >= MIN_ERROR_RATE)
     }
 
     fn check_errors(&self) -> Option<Cause> {
         let share =
             self.traffic.map(|rate| rate.errors / rate.requests).filter(|share| *share >= DEGRADED_ERROR_SHARE)?;
-        let severity = if share >= OUTAGE_ERROR_SHARE { Outage } else { Degraded };
+        let severity = if !self.has_many_errors() {
+            Notice
+        } else if share >= OUTAGE_ERROR_SHARE {
+            Outage
+        } else {
+            Degraded
+        };
         let message = format!("{:.0}% of the requests to Service {} get a 5xx status", share * 100.0, self.key.name);
         let remedy = format!("Find the error in `kubectl logs {} --all-containers`", kinds::arguments(self.key));
         Some(Cause::new(Code::ServerErrors, message, remedy).with_severity(severity))
@@ -374,7 +413,7 @@ impl<'a> Backend<'a> {
         let ports = backends::ports_of(&self.service);
         // Something other than pods may serve a Service without a selector.
         let ports = if backends::selector_of(&self.service).is_some() { ports } else { &[] };
-        let chains = Vec::from_iter(ports.iter().take(MAX_CHAINS).map(|port| self.chain(port, &[])));
+        let chains = Vec::from_iter(ports.iter().take(MAX_CHAINS).map(|port| self.chain(port, Refusal::Absent)));
 
         // Charts often add a port for an optional feature, so one port that works is enough.
         let per_port = chains.iter().map(|chain| worst(causes(chain)));
@@ -550,6 +589,7 @@ impl Site<'_> {
             }
         }
 
+        let sender = self.sender();
         let mut chains = Vec::new();
         let mut targets = Vec::new();
         let mut rates = BTreeMap::new();
@@ -577,7 +617,7 @@ impl Site<'_> {
                 backend.and_then(|backend| backend.service.spec.as_ref()?.external_name.as_ref()).is_some();
             let is_action = matches!(&target.port, Port::Name(name) if name == "use-annotation");
             if resolved.is_some() || !(is_external || is_action || target.service.is_empty()) {
-                chain.extend(self.sender().backend_links(target, backend));
+                chain.extend(sender.backend_links(target, backend));
             }
             rates.extend(backend.and_then(|backend| Some((backend.key, backend.traffic?))));
             chains.push(chain);
@@ -590,7 +630,13 @@ impl Site<'_> {
     }
 
     fn sender(&self) -> Sender<'_> {
-        Sender { cluster: self.cluster, key: self.key, events: &self.events }
+        let backends = self.route.rules.iter().filter_map(|rule| rule.backend.as_ref());
+        Sender {
+            cluster: self.cluster,
+            key: self.key,
+            refusal: self.events.first(),
+            has_one_backend: are_equal(backends),
+        }
     }
 
     fn check_secret(&self, name: &str) -> Option<Cause> {
@@ -610,17 +656,27 @@ impl Site<'_> {
     }
 }
 
-/// An Ingress or route, with the Events that the proxies have recorded about it.
+/// An Ingress or route, with what the proxies have recorded about it.
 pub(super) struct Sender<'a> {
     pub cluster: &'a Cluster<'a>,
     pub key: &'a Key,
-    pub events: &'a [Evidence],
+    /// The newest Event about a refused connection.
+    pub refusal: Option<&'a Evidence>,
+    pub has_one_backend: bool,
 }
 
 impl Sender<'_> {
-    /// Iterates over the Events, and charges for a search of each.
-    fn search_events(&self) -> impl Iterator<Item = &Evidence> {
-        self.events.iter().take_while(|event| self.cluster.budget.spend(self.key, event.message.len()))
+    /// A refusal counts only if it is newer than the Service's last change and than one of its Ready pods.
+    fn refusal_of(&self, backend: &Backend<'_>) -> Refusal {
+        let Some(event) = self.refusal else { return Refusal::Absent };
+        let has_traffic = backend.traffic.is_some();
+        let is_current = self.cluster.state.get(backend.key).is_some_and(|service| service.revision < event.revision)
+            && backend.ready_since_ms.is_some_and(|since_ms| since_ms / 1000 <= event.last_seen_ms / 1000)
+            && (has_traffic || self.cluster.elapsed_ms(event.last_seen_ms) < REFUSAL_TTL_MS);
+        if !is_current {
+            return Refusal::Absent;
+        }
+        if self.has_one_backend || has_traffic { Refusal::OfBackend } else { Refusal::OfRoute }
     }
 
     /// Returns the links from `target` on. `backend` is its Service, if that exists.
@@ -660,9 +716,7 @@ impl Sender<'_> {
             return broken(message, format!("Correct the port of the backend: {edit}"));
         };
 
-        let is_recent = |event: &Evidence| self.cluster.elapsed_ms(event.last_seen_ms) < REFUSAL_TTL_MS;
-        let refusals = self.search_events().filter(|event| backend.traffic.is_some() || is_recent(event));
-        backend.chain(found, &Vec::from_iter(refusals))
+        backend.chain(found, self.refusal_of(backend))
     }
 }
 

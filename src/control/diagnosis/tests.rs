@@ -66,6 +66,7 @@ fn a_pod_explains_its_workload_although_others_are_ready() {
         (after(&waiting("ContainerCreating"), 1, "Error"), None, 0, "Degraded ContainerCrashed"),
         (waiting("RunContainerError"), None, 0, "Degraded CannotStart"),
         (after(&back_off, 128, "StartError"), None, 0, "Degraded CannotStart"),
+        (json!({"state": rebooted["lastState"]}), None, 2, "Notice Starting"),
         (rebooted.clone(), None, 2, ""),
         (rebooted, Some(("BackOff", "Back-off restarting failed container")), 2, "Degraded ContainerCrashed"),
         (running.clone(), unready, 5, "Notice Starting"),
@@ -234,11 +235,11 @@ fn the_broken_link_of_a_route_is_found() {
 
     let service = Key::new("", "services", "default", "web");
     let rates = RequestRates::from([(service.clone(), RequestRate { requests: 2.0, errors: 2.0 })]);
-    assert_eq!(describe(&entry(&world, &key, &rates, 0)), "Outage ServerErrors");
-    assert_eq!(entry(&world, &service, &rates, 0).covered_by, Some("httproutes"));
+    assert_eq!(describe(&entry(&world, &key, &rates, 60)), "Outage ServerErrors");
+    assert_eq!(entry(&world, &service, &rates, 60).covered_by, Some("httproutes"));
     // The requests may come from a route of another namespace, whose entry does not show them.
     world.remove(&key);
-    assert_eq!(entry(&world, &service, &rates, 0).covered_by, None);
+    assert_eq!(entry(&world, &service, &rates, 60).covered_by, None);
 }
 
 #[test]
@@ -277,7 +278,7 @@ fn the_broken_link_of_an_ingress_is_found() {
         ("deployments.spec.replicas", json!(0), "Pods", "Notice ScaledToZero"),
         ("deployments.spec.template.spec.nodeSelector", json!({"a": "b"}), "Pods", "Outage NoReadyPod"),
         ("services.spec.ports", json!([{"port": 80, "targetPort": "http"}]), "Port", "Outage WrongTargetPort"),
-        ("services.spec.ports", json!([{"port": 80}]), "Port", "Warning WrongTargetPort"),
+        ("services.spec.ports", json!([{"port": 80}]), "Port", "Notice WrongTargetPort"),
     ] {
         let (world, ingress) = create_site(with(site(), path, value));
         let entry = entry(&world, &ingress, &RequestRates::new(), 60);
@@ -359,9 +360,9 @@ fn a_missing_automatic_certificate_is_reported_but_not_the_service_of_a_gateway(
 #[test]
 fn requests_confirm_or_refute_a_refused_connection() {
     let (mut world, ingress) = create_site(site());
-    let pod = world.object(&world.pods()[0].0);
-    let message = format!("cannot connect to {}:8080: Connection refused", json::text(&pod, "status.podIP"));
-    warn(&mut world, &ingress, "BackendFailed", &message);
+    warn(&mut world, &ingress, "BackendFailed", "Connection refused");
+    assert_eq!(verdict(&world, &ingress, 0), "");
+    warn(&mut world, &ingress, routing::BACKEND_REFUSED, "any text");
     assert_eq!(verdict(&world, &ingress, 0), "Outage WrongTargetPort");
     assert_eq!(verdict(&world, &ingress, 600), "");
 
@@ -369,6 +370,10 @@ fn requests_confirm_or_refute_a_refused_connection() {
         let rates = [(Key::new("", "services", "default", "web"), RequestRate { requests: 100.0, errors })];
         assert_eq!(describe(&entry(&world, &ingress, &rates.into(), 600)), expected);
     }
+
+    let service = Key::new("", "services", "default", "web");
+    world.change(&service, "spec.ports", json!([{"port": 80, "targetPort": 9090}]));
+    assert_eq!(verdict(&world, &ingress, 0), "Notice WrongTargetPort");
 }
 
 #[test]
@@ -412,23 +417,17 @@ fn an_exhausted_budget_is_reported_and_spares_other_namespaces() {
     let paths = &mut large["ingresses"]["spec"]["rules"][0]["http"]["paths"];
     let path = paths[0].take();
     *paths = (0..500).map(|index| with(path.clone(), "path", json!(format!("/{index}")))).collect();
-    let (mut world, ingress) = create_site(large);
+    let (mut world, ingress) = create_site(large.clone());
     let copy = with(site()["ingresses"].take(), "metadata.namespace", json!("kube-public"));
     let other = world.create(GROUP, "ingresses", copy);
 
-    for (events, repeats, expected) in [(0..2, 100_000, ""), (2..MAX_EVENTS, MAX_EVENT_CHARS, "Warning NotDiagnosed")] {
-        for index in events {
-            let event = json!({
-                "apiVersion": "v1", "kind": "Event",
-                "metadata": {"name": format!("e{index}"), "namespace": "default"},
-                "type": "Warning", "reason": "BackendFailed", "message": "; ".repeat(repeats),
-                "lastTimestamp": world.cx().time(),
-                "involvedObject": {"namespace": "default", "uid": world.object(&ingress)["metadata"]["uid"]},
-            });
-            world.create("", "events", event);
-        }
-        assert_eq!(verdict(&world, &ingress, 0), expected);
+    assert_eq!(verdict(&world, &ingress, 0), "");
+    for index in 0..17 {
+        let mut copy = with(large["ingresses"].clone(), "metadata.name", json!(format!("a{index}")));
+        copy["spec"]["rules"][0]["host"] = json!(format!("a{index}.example"));
+        world.create(GROUP, "ingresses", copy);
     }
+    assert_eq!(verdict(&world, &ingress, 0), "Warning NotDiagnosed");
     assert_eq!(verdict(&world, &Key::new("apps", "deployments", "default", "web"), 0), "");
     assert_eq!(verdict(&world, &other, 0), "Outage HostConflict");
 }
@@ -519,7 +518,11 @@ fn a_remedy_names_the_object_to_change() {
 
     for (path, value, command) in [
         ("services.spec.selector.app", json!("wbe"), "`kubectl set selector service/web -n default KEY=VALUE`"),
-        ("services.spec.ports", json!([{"port": 80}]), r#"-p '{"spec":{"ports":[{"port":80,"targetPort":8080}]}}'`"#),
+        (
+            "services.spec.ports",
+            json!([{"port": 80, "targetPort": "http"}]),
+            r#"-p '{"spec":{"ports":[{"port":80,"targetPort":8080}]}}'`"#,
+        ),
         ("ingresses.spec.ingressClassName", json!("nginx"), r#"-p '{"spec":{"ingressClassName":"hactl"}}'`"#),
     ] {
         let (world, _) = create_site(with(site(), path, value));
@@ -629,4 +632,72 @@ fn a_route_is_a_consequence_of_its_gateway_and_keeps_its_first_time() {
     let expected = ["Outage MissingClass gateway default/public", "Outage MissingClass httproute default/web"];
     assert_eq!(headings(findings[0].problem.flatten()), expected);
     assert!(findings[0].problem.flatten().all(|problem| problem.since == Some(100)));
+}
+
+#[test]
+fn a_site_that_may_not_answer_is_a_notice() {
+    for (path, value, expected) in [
+        ("services.spec.ports", json!([{"port": 80}]), "Notice WrongTargetPort ingress default/web"),
+        ("deployments.spec.replicas", json!(0), "Notice ScaledToZero ingress default/web"),
+    ] {
+        let (world, _) = create_site(with(site(), path, value));
+        let all = entries(&world, 600);
+        assert_eq!(problems(&all), []);
+        assert_eq!(headings(&site_notices(&all)), [expected]);
+    }
+}
+
+#[test]
+fn a_single_error_and_those_before_a_recovery_are_a_notice() {
+    let (world, ingress) = create_site(site());
+    for (errors, later_s, severity) in [(0.34, 600, "Notice"), (9.0, 0, "Notice"), (9.0, 600, "Outage")] {
+        let rates = [(Key::new("", "services", "default", "web"), RequestRate { requests: errors, errors })];
+        assert_eq!(describe(&entry(&world, &ingress, &rates.into(), later_s)), format!("{severity} ServerErrors"));
+    }
+}
+
+#[test]
+fn a_start_may_take_as_long_as_its_probe_allows() {
+    let mut slow = site();
+    let probe = json!({"tcpSocket": {"port": 8080}, "periodSeconds": 10, "failureThreshold": 90});
+    slow["deployments"]["spec"]["template"]["spec"]["containers"][0]["startupProbe"] = probe;
+    let (mut world, _) = create_site(slow);
+    let now = world.cx().time();
+    set_container(&mut world, json!({"state": {"running": {"startedAt": now}}, "started": false}));
+
+    let web = Key::new("apps", "deployments", "default", "web");
+    assert_eq!(verdict(&world, &web, 800), "Notice Starting");
+    assert_eq!(verdict(&world, &web, 1300), "Outage SlowStart");
+}
+
+#[test]
+fn an_old_workload_with_an_evicted_pod_scales_up_without_a_finding() {
+    let (mut world, _) = create_site(site());
+    let (pod, _) = world.pods().remove(0);
+    world.put(&with(world.object(&pod), "status", json!({"phase": "Failed", "reason": "Evicted"})), &pod);
+    world.settle();
+
+    let web = Key::new("apps", "deployments", "default", "web");
+    world.edit(&web, |web| json::set(web, "spec.replicas", json!(2)));
+    assert_eq!(verdict(&world, &web, 3600), "Notice Starting");
+}
+
+#[test]
+fn an_old_failure_is_explained_only_on_request() {
+    let mut world = World::with_nodes(1);
+    let single = world.create("", "pods", pod("debug", json!({"restartPolicy": "Never"})));
+    let job = world.create("batch", "jobs", named("once", job_spec(json!({"backoffLimit": 0}))));
+    world.settle();
+    for (key, _) in world.pods() {
+        world.exit(&key, 1);
+    }
+    world.settle();
+
+    let later_s = 25 * 3600;
+    assert_eq!(problems(&entries(&world, 600)).len(), 2);
+    assert_eq!(problems(&entries(&world, later_s)), []);
+    for key in [single, job] {
+        let entry = diagnose_object(&world.state, &key, world.now.as_millisecond() + later_s * 1000);
+        assert_eq!(entry.severity(), Some(Warning), "{key}");
+    }
 }

@@ -30,6 +30,8 @@ pub const RESOURCES: [(&str, &str); 7] = [
 const MAX_INSPECTED_PODS: usize = 16;
 /// Maximum number of objects that are searched for a replica of an operator's pod.
 const MAX_INSPECTED_DEPENDENTS: usize = 64;
+/// A pod or Job that failed longer ago than this is diagnosed only on request.
+const FAILURE_TTL_MS: i64 = 24 * 3_600_000;
 
 /// The diagnosis of all workloads, and what that of other objects needs from it.
 #[derive(Default)]
@@ -87,6 +89,7 @@ struct PartialTemplate {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Status {
+    observed_generation: Option<i64>,
     desired_number_scheduled: usize,
     last_successful_time: Option<Time>,
     conditions: Vec<Condition>,
@@ -111,6 +114,11 @@ impl Condition {
 }
 
 impl Workload {
+    /// Returns whether its controller has yet to see the latest change.
+    fn has_new_spec(&self, stored: &Record) -> bool {
+        self.status.observed_generation.is_some_and(|observed| observed < stored.header.generation)
+    }
+
     /// Returns a condition, if it has this status.
     fn condition(&self, kind: &str, status: &str) -> Option<&Condition> {
         self.status.conditions.iter().find(|one| one.r#type == kind && one.status == status)
@@ -145,18 +153,26 @@ pub(super) fn diagnose<'a>(cluster: &Cluster<'a>) -> Workloads<'a> {
                 continue;
             }
 
-            let entry = cluster.budget.entry(key, 0, || entry_of(cluster, key, stored, &workload));
+            let failed_ms =
+                workload.condition("Failed", "True").and_then(|one| typed::time_ms(&one.last_transition_time));
+            if !is_history(cluster, failed_ms) {
+                all.add(key, cluster.budget.entry(key, 0, || entry_of(cluster, key, stored, &workload)));
+            }
             let labels = workload.spec.template.metadata.labels.unwrap_or_default();
             all.templates.entry(&key.namespace).or_default().push(Template { labels, workload: key });
-            all.add(key, entry);
         }
     }
 
     for (key, pod) in cluster.list("", "pods") {
         // Another controller, such as that of a pipeline, keeps finished pods as its history.
         let is_covered = |owner| owners.contains(owner) || PodHeader::new(pod).is_finished();
-        if !query::controller_of(pod).is_some_and(is_covered) {
-            all.add(key, cluster.budget.entry(key, 0, || Entry::new(key, "", single_pod_cause(cluster, key, pod))));
+        if query::controller_of(pod).is_some_and(is_covered) {
+            continue;
+        }
+        let entry = cluster.budget.entry(key, 0, || Entry::new(key, "", single_pod_cause(cluster, key, pod)));
+        let since_ms = entry.cause.as_ref().and_then(|cause| cause.problem.since).map(|since_s| since_s * 1000);
+        if !PodHeader::new(pod).is_finished() || !is_history(cluster, since_ms) {
+            all.add(key, entry);
         }
     }
 
@@ -170,6 +186,10 @@ pub(super) fn diagnose<'a>(cluster: &Cluster<'a>) -> Workloads<'a> {
         }
     }
     all
+}
+
+fn is_history(cluster: &Cluster<'_>, failed_ms: Option<i64>) -> bool {
+    failed_ms.is_some_and(|failed_ms| cluster.elapsed_ms(failed_ms) > FAILURE_TTL_MS)
 }
 
 /// Diagnoses one workload, even if another owns it.
@@ -310,13 +330,22 @@ fn missing_pods(cluster: &Cluster<'_>, key: &Key, stored: &Record, workload: &Wo
     let transitions = workload.status.conditions.iter().filter_map(|one| typed::time_ms(&one.last_transition_time));
     let changed_ms = changes.chain(transitions).fold(stored.header.creation_ms, i64::max);
 
-    let code = if cluster.elapsed_ms(changed_ms) > pods::SLOW_MS { Code::SlowStart } else { Code::Starting };
+    let is_late = cluster.elapsed_ms(changed_ms) > pods::SLOW_MS;
+    let code = if is_late && !is_changing(cluster, key, stored, workload) { Code::SlowStart } else { Code::Starting };
     let remedy = if workload.spec.paused {
         format!("Resume it: `kubectl rollout resume {}`", kinds::arguments(key))
     } else {
         kinds::read_events(key)
     };
     Cause::new(code, "Its controller has not created all pods yet", remedy).since_ms(changed_ms)
+}
+
+/// Returns whether the workload or one of its ReplicaSets has a new spec. Scaling records no time.
+fn is_changing(cluster: &Cluster<'_>, key: &Key, stored: &Record, workload: &Workload) -> bool {
+    let sets = replica_sets(cluster, key, stored).into_iter();
+    let mut affordable = sets.take_while(|(_, set)| cluster.budget.spend(key, set.body.len()));
+    workload.has_new_spec(stored)
+        || affordable.any(|(_, set)| record::typed::<Workload>(set).is_some_and(|parsed| parsed.has_new_spec(set)))
 }
 
 /// Diagnoses a workload that keeps a number of pods running.
@@ -343,7 +372,9 @@ fn diagnose_replicas(
     let unexplained = (ready < desired).then(|| missing_pods(cluster, key, stored, workload, &pods));
 
     // A pod that was evicted or deleted matters until it has a replacement, and a lost one until that is Ready.
-    let is_stopped = |pod: &Record| pod.header.deletion_ms != 0 && PodHeader::new(pod).is_finished();
+    let newest = pods.iter().filter(|(_, pod)| is_active(pod)).map(|(_, pod)| pod.created).max();
+    let is_stopped =
+        |pod: &Record| PodHeader::new(pod).is_finished() && (pod.header.deletion_ms != 0 || Some(pod.created) < newest);
     let is_missed = |pod: &Record| ready < desired && PodHeader::new(pod).is_active();
     let has_steady_pod = pods.iter().any(|(_, pod)| is_active(pod) && pods::is_steady(cluster, pod));
     pods.retain(|(_, pod)| is_active(pod) || is_missed(pod) || (active < desired && !is_stopped(pod)));

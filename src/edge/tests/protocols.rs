@@ -165,6 +165,7 @@ async fn a_bad_gateway_is_counted_and_logged_and_explained_once() {
     edge.worker.counter.take().add_to(&mut report);
     let [problem] = &report.problems[..] else { panic!("{report:?}") };
     assert!(problem.about == "ingress/a/site" && problem.message.contains("127.0.0.1:1: Connection refused"));
+    assert_eq!(problem.reason, routing::BACKEND_REFUSED);
     assert_eq!((report.responses[0].status, report.responses[0].count, report.flows[0].requests), (502, 3, 3));
     assert_eq!(report.access_log.matches(r#""status":502"#).count(), 3);
     assert!(!report.access_log.contains("secret"));

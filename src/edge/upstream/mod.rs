@@ -219,25 +219,43 @@ fn no_endpoints() -> LocalReply {
     reply.because("NoEndpoints", "the Service has no ready pod")
 }
 
-fn no_response(cause: String) -> LocalReply {
-    LocalReply::new(StatusCode::BAD_GATEWAY, "no pod responded").because("BackendFailed", cause)
+/// Why a pod has not responded.
+#[derive(Default)]
+struct PodError {
+    message: String,
+    /// Whether it has refused the connection.
+    is_refusal: bool,
+}
+
+impl PodError {
+    fn other(message: impl Into<String>) -> Self {
+        Self { message: message.into(), is_refusal: false }
+    }
+}
+
+fn no_response(cause: PodError) -> LocalReply {
+    let reason = if cause.is_refusal { routing::BACKEND_REFUSED } else { "BackendFailed" };
+    LocalReply::new(StatusCode::BAD_GATEWAY, "no pod responded").because(reason, cause.message)
 }
 
 /// Waits for a connection to `endpoint`, and records the outcome there.
-async fn observe<T>(endpoint: &Endpoint, connecting: impl Future<Output = io::Result<T>>) -> Result<T, String> {
+async fn observe<T>(endpoint: &Endpoint, connecting: impl Future<Output = io::Result<T>>) -> Result<T, PodError> {
     let started = Instant::now();
     let outcome = connecting.await;
     match outcome {
         Ok(_) => endpoint.record_connected(started.elapsed()),
         Err(_) => endpoint.record_failure(),
     }
-    outcome.map_err(|error| format!("failed to connect to {endpoint}: {error}"))
+    outcome.map_err(|error| PodError {
+        message: format!("failed to connect to {endpoint}: {error}"),
+        is_refusal: error.kind() == io::ErrorKind::ConnectionRefused,
+    })
 }
 
 /// The reason why an attempt has returned no response.
 enum AttemptError<'a> {
     /// It has failed for this cause.
-    Failed(String),
+    Failed(PodError),
     /// The pod's node is suspected, but the response may still arrive.
     Suspected(BoxFuture<'a, Option<Reply>>),
 }
@@ -257,7 +275,7 @@ const UNREACHABLE: &str = "the pod's node is unreachable";
 impl<'a> Attempts<'a> {
     async fn retry(&mut self, mut error: AttemptError<'a>) -> Result<Reply, LocalReply> {
         let mut suspected = FuturesUnordered::new();
-        let mut cause = UNREACHABLE.to_owned();
+        let mut cause = PodError::other(UNREACHABLE);
         let reply = loop {
             match error {
                 AttemptError::Failed(last) => cause = last,
@@ -293,7 +311,7 @@ impl<'a> Attempts<'a> {
         self.remaining -= 1;
         call.record(Some(&lease.endpoint));
 
-        let request = call.request().map_err(|error| AttemptError::Failed(error.to_string()))?;
+        let request = call.request().map_err(|error| AttemptError::Failed(PodError::other(error.to_string())))?;
         let mut response = Box::pin(lease.send(request));
         let suspicion = async {
             sleep(SLOW_RESPONSE_DELAY).await;
@@ -310,14 +328,14 @@ impl<'a> Attempts<'a> {
                 if error.take_message().is_none() && !call.is_repeatable() {
                     self.remaining = 0;
                 }
-                return Err(AttemptError::Failed(base::error::chain(&error.into_error())));
+                return Err(AttemptError::Failed(PodError::other(base::error::chain(&error.into_error()))));
             }
             should_repeat = suspicion => should_repeat,
         };
 
         if !should_repeat {
             self.remaining = 0;
-            return Err(AttemptError::Failed(UNREACHABLE.into()));
+            return Err(AttemptError::Failed(PodError::other(UNREACHABLE)));
         }
         self.tried.push(lease.endpoint.address);
         Err(AttemptError::Suspected(Box::pin(async move {
@@ -347,7 +365,7 @@ impl<'a> Attempts<'a> {
         outcome.map(|(_, lease)| lease).map_err(|mut causes| AttemptError::Failed(causes.pop().unwrap_or_default()))
     }
 
-    async fn connect(&self, endpoint: &Arc<Endpoint>) -> Result<Lease, String> {
+    async fn connect(&self, endpoint: &Arc<Endpoint>) -> Result<Lease, PodError> {
         let Call { pool, transport, connect_timeout_s, .. } = self.call;
         // If one pooled connection has failed, the pod may have closed the others too.
         if !self.tried.contains(&endpoint.address)

@@ -270,6 +270,7 @@ fn conclude(
     let mut all = grouping::group(problems, effects);
     all.extend(notices);
     all.extend(applications.iter().filter_map(starting));
+    all.extend(control::diagnosis::site_notices(applications));
     summary::fill(&mut status, all);
     status
 }

@@ -74,7 +74,7 @@ pub fn prerequisites() -> Vec<Value> {
         secret,
         object(GATEWAY_API, "Gateway", "public", json!({"gatewayClassName": "hactl", "listeners": listeners})),
         workload("web", IDLE, json!({}), json!({})),
-        service("web", "web", POD_PORT),
+        service("web", "web"),
         workload("pinned", IDLE, json!({}), json!({"nodeSelector": {"kubernetes.io/hostname": VICTIM}})),
     ]
 }
@@ -98,7 +98,7 @@ pub fn of_workloads() -> Vec<Fault> {
     let image = with_container("image", json!({"image": WRONG_IMAGE, "command": null}));
     let script = format!("test $MODE = production || {{ echo unknown mode $MODE; exit 3; }}; {IDLE}");
     let crash = workload("crash", &script, json!({"env": [{"name": "MODE", "value": "prodution"}]}), json!({}));
-    let site = [crash, service("crash", "crash", POD_PORT), ingress("crash", "hactl", "crash")];
+    let site = [crash, service("crash", "crash"), ingress("crash", "hactl", "crash")];
     let script = "sleep 1; exec perl -e '$a .= 1 x 1e6 for 1..64; sleep'";
     let memory = workload("memory", script, json!({"resources": {"limits": {"memory": "32Mi"}}}), json!({}));
     let probe = json!({"httpGet": {"path": "/healthz", "port": 8099}, "periodSeconds": 2});
@@ -136,16 +136,17 @@ pub fn of_workloads() -> Vec<Fault> {
 pub fn of_routes() -> Vec<Fault> {
     let mut expired = ingress("expired", "hactl", "web");
     expired["spec"]["tls"] = json!([{"hosts": ["expired.example"], "secretName": "site"}]);
+    let mut port = service("port", "web");
+    port["spec"]["ports"][0]["targetPort"] = json!("http");
     let route = json!({
         "parentRefs": [{"name": "pubilc"}], "hostnames": ["route.example"],
         "rules": [{"backendRefs": [{"name": "web", "port": 80}]}],
     });
 
     vec![
-        Fault::new(Code::NoMatchingPod, "app=wbe", &[service("selector", "wbe", POD_PORT)])
+        Fault::new(Code::NoMatchingPod, "app=wbe", &[service("selector", "wbe")])
             .run(&["kubectl get", "kubectl set selector"], &[("KEY", "app"), ("VALUE", "web")]),
-        Fault::new(Code::WrongTargetPort, "targetPort 8000", &[service("port", "web", 8000)])
-            .run(&["kubectl patch"], &[]),
+        Fault::new(Code::WrongTargetPort, "targetPort http", &[port]).run(&["kubectl patch"], &[]),
         Fault::new(Code::MissingService, "Service absent", &[ingress("backend", "hactl", "absent")])
             .run(&["kubectl expose"], &[("NAME", "web"), ("PORT", "8080")]),
         Fault::new(Code::MissingClass, "IngressClass other", &[ingress("class", "other", "web")])
@@ -186,8 +187,8 @@ fn workload(name: &str, script: &str, mut container: Value, mut spec: Value) -> 
     workload
 }
 
-fn service(name: &str, app: &str, target_port: u16) -> Value {
-    object("v1", "Service", name, json!({"selector": {"app": app}, "ports": [{"port": 80, "targetPort": target_port}]}))
+fn service(name: &str, app: &str) -> Value {
+    object("v1", "Service", name, json!({"selector": {"app": app}, "ports": [{"port": 80, "targetPort": POD_PORT}]}))
 }
 
 fn ingress(name: &str, class: &str, service: &str) -> Value {
