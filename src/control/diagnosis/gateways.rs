@@ -55,13 +55,14 @@ impl Fault {
 
 pub(super) fn diagnose(cluster: &Cluster<'_>, services: &Backends<'_>) -> Vec<Entry> {
     let mut entries = Vec::new();
+    let cache = Cache::default();
     let mut faults = Faults::new();
     let resources = [GATEWAYS].into_iter().chain(RouteKind::ALL.into_iter().map(|kind| kind.resource()));
     for (key, stored) in resources.flat_map(|resource| cluster.list(GROUP, resource)) {
         let diagnose = |object| {
             let inspection = Inspection { cluster, key, stored, object };
             if key.resource != GATEWAYS {
-                return inspection.route_entry(services, &faults);
+                return inspection.route_entry(services, &faults, &cache);
             }
             let found = inspection.faults();
             let entry = inspection.gateway_entry(&found);
@@ -188,7 +189,7 @@ impl Inspection<'_> {
         is_used.get()
     }
 
-    fn route_entry(&self, services: &Backends<'_>, faults: &Faults<'_>) -> Entry {
+    fn route_entry(&self, services: &Backends<'_>, faults: &Faults<'_>, cache: &Cache) -> Entry {
         let names = items(&self.object, "spec.hostnames").iter().filter_map(Value::as_str);
         let mut names = Vec::from_iter(names.map(str::to_owned));
         if names.is_empty() {
@@ -226,7 +227,8 @@ impl Inspection<'_> {
                     chain.extend(sender.backend_links(&target, backend));
                     rates.extend(backend.and_then(|backend| Some((backend.key, backend.traffic?))));
                 } else {
-                    chain.push(Link::new("Backend", self.display_name(reference), None));
+                    let cause = self.foreign_service_cause(reference, services, cache);
+                    chain.push(Link::new("Backend", self.display_name(reference), cause));
                 }
                 chains.push(chain);
             }
@@ -236,6 +238,26 @@ impl Inspection<'_> {
         // The link of a missing Service has a better remedy than the condition that reports it.
         found.sort_by_key(|cause| cause.problem.code == Code::MissingService && Some(cause) == parents.cause.as_ref());
         Entry { traffic: total_traffic(rates), targets, ..entry_of(self.key, hosts, chains, found) }
+    }
+
+    /// Returns a cause if a `backendRef` names a Service of another namespace that is granted, but has no ready
+    /// endpoint. The route's conditions report a missing grant, Service or port.
+    fn foreign_service_cause(&self, reference: &Value, services: &Backends<'_>, cache: &Cache) -> Option<Cause> {
+        if !is_service(reference) || self.is_local(reference) {
+            return None;
+        }
+        let service = Key::new("", "services", self.namespace_of(reference), text(reference, "name"));
+        let origin = services.get(&service)?.endpoints_cause()?;
+        let kind = RouteKind::from_resource(&self.key.resource)?;
+        if !route::may_use(self.cluster.state, cache, kind, &self.object, &service) {
+            return None;
+        }
+
+        // The origin's code, time, pod and log would reveal more of the other namespace.
+        let message = format!("Service {} has no ready endpoint", self.display_name(reference));
+        let remedy = format!("Have its owner repair it, as `hactl why {}` advises", kinds::arguments(&service));
+        let cause = Cause::new(Code::NoEndpoints, message, remedy).with_severity(origin.problem.severity);
+        Some(Cause { upstream: origin.problems(), nodes: origin.nodes.clone(), ..cause })
     }
 
     /// Returns one link for all parents of the route, with the worst of their causes.

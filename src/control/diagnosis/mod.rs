@@ -3,6 +3,7 @@
 //! It reads only objects, Events and [`Observations`]. It probes nothing, and names logs without reading them.
 //!
 //! **Invariants:** the JSON of an entry reveals nothing of another namespace, and of a Secret only what visitors see.
+//! The exception is that a Service which is granted to a route has no ready endpoint.
 //! An Event only explains a failure that the current objects confirm, because it outlives its cause. The body of a
 //! steady pod is not parsed, except for a few of each Service. Work that can grow faster than the stored objects is
 //! charged to a budget.

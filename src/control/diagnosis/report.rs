@@ -88,7 +88,7 @@ pub struct LogSource {
 /// One step on the way of a request.
 #[derive(Clone, Debug, Serialize)]
 pub struct Link {
-    /// `Host`, `Class`, `Gateway`, `Secret`, `Service`, `Pods` or `Port`; or `Backend` for one that is not followed.
+    /// `Host`, `Class`, `Gateway`, `Secret`, `Service`, `Pods` or `Port`; or `Backend` for another kind or namespace.
     pub kind: &'static str,
     /// The name of the object, or a short description.
     pub text: String,

@@ -140,7 +140,9 @@ impl Reported {
                 let Some(cause) = entry.cause.as_ref().filter(|cause| cause.problem.severity != Notice) else {
                     continue;
                 };
-                reported.causes.extend(cause.upstream.iter().map(|one| ((one.subject.clone(), one.code), resource)));
+                // The reader of a Service may not see the routes of other namespaces.
+                let local = cause.upstream.iter().filter(|one| one.subject.namespace == entry.namespace);
+                reported.causes.extend(local.map(|one| ((one.subject.clone(), one.code), resource)));
 
                 let services = entry.chains.iter().flatten().filter(|link| link.kind == "Service");
                 for (name, _) in services.filter_map(|link| link.text.split_once(':')) {
@@ -305,6 +307,11 @@ impl<'a> Backend<'a> {
             backend.ready_since_ms.is_some_and(|since_ms| cluster.elapsed_ms(since_ms) < RECOVERY_MS);
         backend.declared = declared_ports(budget, ports, key, &ready);
         backend
+    }
+
+    /// Returns why the Service has no ready endpoint. That is unknown once its namespace has used up its budget.
+    pub fn endpoints_cause(&self) -> Option<&Cause> {
+        if self.budget.spend(self.key, 0) { self.pods.cause.as_ref() } else { None }
     }
 
     /// Returns a cause if all Ready pods have addresses only outside the Service's primary family.

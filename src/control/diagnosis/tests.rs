@@ -243,6 +243,47 @@ fn the_broken_link_of_a_route_is_found() {
 }
 
 #[test]
+fn a_granted_backend_of_another_namespace_is_explained_only_upstream() {
+    for (path, root, covered_by) in [
+        ("deployments.spec.template.spec.nodeSelector", Code::Unschedulable, Some("pods")),
+        ("services.spec.selector", Code::NoMatchingPod, None),
+    ] {
+        let (mut world, ingress) = create_site(with(site(), path, json!({"private": "label"})));
+        world.remove(&ingress);
+        world.enable_gateway_api();
+        let backend = json!({"namespace": "default", "name": "web", "port": 80});
+        let spec = json!({"parentRefs": [{"name": "public"}], "rules": [{"backendRefs": [backend]}]});
+        let route = with(named("site", spec), "metadata.namespace", json!("kube-public"));
+        let key = world.create(gateway::GROUP, "httproutes", route);
+        let parent = json!({"parentRef": {"name": "public"}, "conditions": [{"type": "Accepted", "status": "True"}]});
+        world.put(&with(world.object(&key), "status", json!({"parents": [parent]})), &key);
+
+        for (name, expected) in [("other", ""), ("web", "Outage NoEndpoints")] {
+            let from = json!({"group": gateway::GROUP, "kind": "HTTPRoute", "namespace": "kube-public"});
+            let grant = json!({"from": [from], "to": [{"group": "", "kind": "Service", "name": name}]});
+            world.create(gateway::GROUP, gateway::GRANTS, named(name, grant));
+            assert_eq!(verdict(&world, &key, 120), expected, "{path}");
+        }
+
+        let route = entry(&world, &key, &RequestRates::new(), 120);
+        let document = serde_json::to_string(&route).unwrap();
+        assert!(document.contains("Service default/web has no ready endpoint"), "{document}");
+        for hidden in ["private", "web-", root.as_str()] {
+            assert!(!document.contains(hidden), "{document}");
+        }
+
+        // Neither namespace relies on an entry of the other.
+        let service = Key::new("", "services", "default", "web");
+        assert_eq!(route.covered_by, None);
+        assert_eq!(entry(&world, &service, &RequestRates::new(), 120).covered_by, covered_by);
+
+        let found = problems(&diagnose(&world.state, &Observations::default(), world.now.as_millisecond() + 120_000));
+        assert_eq!(Vec::from_iter(found.iter().map(|one| one.problem.code)), [root]);
+        assert!(found[0].problem.consequences.iter().any(|one| one.subject == subject_of(&key)), "{found:?}");
+    }
+}
+
+#[test]
 fn a_gateway_is_explained_by_its_class_and_its_conditions() {
     let mut world = World::with_nodes(1);
     world.enable_gateway_api();

@@ -79,6 +79,11 @@ pub fn backends(route: &Value) -> BTreeSet<Key> {
     all.filter_map(|reference| references::target(reference, "", "Service", namespace)).collect()
 }
 
+/// Returns whether `service` is in the namespace of a route, or a ReferenceGrant lets the route use it.
+pub fn may_use(state: &State, cache: &Cache, kind: RouteKind, route: &Value, service: &Key) -> bool {
+    Resolver::new(state, kind.kind(), route).with_cache(cache).check_grant("Service", service, "").is_ok()
+}
+
 /// Returns whether a route names a Gateway of hactl, whether or not that admits it.
 pub fn is_builtin(state: &State, cache: &Cache, route: &Value) -> bool {
     let mut resolver = Resolver::new(state, "", route).with_cache(cache);
