@@ -26,11 +26,16 @@ impl From<Finding> for Effect {
     fn from(Finding { problem, nodes }: Finding) -> Self {
         let mut causes = Vec::from_iter(nodes.iter().map(|node| Subject::node(node)));
         // The pod that is rejected may be a replacement, whose workload is then listed below the failed node.
-        if matches!(problem.code, Code::Unschedulable | Code::QuotaExceeded | Code::FailedCreate) {
+        if blocks_new_pods(problem.code) {
             causes.push(problem.subject.clone());
         }
         Self { problem, causes }
     }
+}
+
+/// Returns whether `code` says why a pod is not created or not scheduled.
+fn blocks_new_pods(code: Code) -> bool {
+    matches!(code, Code::Unschedulable | Code::QuotaExceeded | Code::FailedCreate)
 }
 
 /// Returns one entry for each cause, with the worst severity of its consequences.
@@ -113,8 +118,12 @@ fn attach(entries: &mut Vec<Problem>, effects: Vec<Effect>) {
         match causes.iter().find_map(|cause| positions.get(cause)) {
             Some(&position) => {
                 let entry = &mut entries[position];
-                // The diagnosis of a workload is what `hactl why` and the console show for it.
-                entry.consequences.retain(|one| one.code != Code::ReplacementBlocked || one.subject != problem.subject);
+                // The diagnosis of a workload is what `hactl why` and the console show for it. It supersedes a blocked
+                // replacement only if it too says why that is blocked.
+                if blocks_new_pods(problem.code) {
+                    let subject = &problem.subject;
+                    entry.consequences.retain(|one| one.code != Code::ReplacementBlocked || one.subject != *subject);
+                }
                 add_consequence(entry, problem);
             }
             None => entries.push(problem),
@@ -271,6 +280,23 @@ pub(super) mod tests {
             "Outage NodeUnreachable NodeFailure NoReadyPod QuotaExceeded MasterUnreachable QuorumAtRisk; \
              Outage Unschedulable"
         );
+    }
+
+    #[test]
+    fn a_workload_below_a_dead_node_says_why_it_is_not_replaced() {
+        let blocked = parse("ReplacementBlocked Deployment/shop/web");
+        let lost = parse("NodeFailure Deployment/shop/web");
+        let rejected = parse("QuotaExceeded Deployment/shop/web");
+        let other = parse("QuotaExceeded Deployment/shop/other");
+        for (problem, expected) in [
+            (lost.clone(), vec![blocked.clone(), lost]),
+            (rejected.clone(), vec![rejected]),
+            (other.clone(), vec![blocked.clone(), other]),
+        ] {
+            let node = Problem { consequences: vec![blocked.clone()], ..parse("NodeUnreachable Node//a") };
+            let entries = group(vec![node], vec![Finding { problem, nodes: vec!["a".into()] }.into()]);
+            assert_eq!(entries[0].consequences, expected);
+        }
     }
 
     #[test]
