@@ -202,7 +202,7 @@ fn render_scheduling(explanation: &SchedulingExplanation) -> String {
         let (named, others) = nodes.split_at(nodes.len().min(MAX_LISTED_NODES));
         let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
         let verdict = if failures.is_empty() { ": it fits" } else { "" };
-        text.push_str(&format!("\n{}{others}{verdict}\n", named.join(", ")));
+        text.push_str(&format!("\n{}{others}{verdict}\n", printable(&named.join(", "))));
         let rows = failures.iter().map(|failure| vec![format!("  {}", failure.filter), printable(&failure.advice)]);
         text.push_str(&output::compact_table(&rows.collect::<Vec<_>>()));
     }
@@ -221,5 +221,26 @@ mod tests {
 
         assert!(text.find("ContainerCrashed").unwrap() < text.find("NoReadyPod").unwrap(), "{text}");
         assert!(text.ends_with("Last log lines of pod web:\n  no [2Jdatabase\n"), "{text}");
+    }
+
+    #[test]
+    fn no_part_of_an_explanation_can_control_the_terminal() {
+        let hostile = |part: &str| format!("<{part}>\x1b]0;title\x07\u{9b}2J\r\x08end");
+        let root = Problem::new(Code::Unschedulable, hostile("message"), hostile("remedy"));
+        let effect = Problem::new(Code::NoReadyPod, hostile("effect") + "\nforged", "Repair it");
+        let failure = serde_json::json!({"filter": hostile("filter"), "cure": hostile("advice") + "\nforged"});
+        let nodes = BTreeMap::from([(hostile("node"), vec![serde_json::from_value(failure).unwrap()])]);
+        let explanation = Explanation {
+            problems: vec![root.about(problem::Subject::node(&hostile("subject"))), effect],
+            pod: Some(hostile("pod")),
+            log: vec![hostile("log")],
+            scheduling: Some(SchedulingExplanation { summary: hostile("summary"), nodes }),
+        };
+
+        let text = explanation.render();
+        for part in ["subject", "message", "remedy", "effect", "pod", "log", "summary", "node", "filter", "advice"] {
+            assert!(text.contains(&format!("<{part}> ]0;title  2J  end")), "{part}: {text:?}");
+        }
+        assert_eq!(text.matches("end forged").count(), 2, "{text:?}");
     }
 }
