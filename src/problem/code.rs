@@ -65,6 +65,8 @@ codes! {
         Starting: Notice,
         /// The workload behind a route wants no pods.
         ScaledToZero: Notice,
+        /// A Deployment is paused, so changes to its pod template are not rolled out.
+        DeploymentPaused: Notice,
         /// A pod has not been created or become Ready for a long time, and nothing has failed.
         SlowStart: Warning,
         /// A workload waits for another, which `hactl.io/start-after` names.

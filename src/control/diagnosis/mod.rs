@@ -86,7 +86,7 @@ pub fn diagnose(state: &State, observations: &Observations, now_ms: i64) -> Vec<
         entries.push(cluster.budget.entry(key, autoscaler.body.len(), diagnose));
     }
 
-    entries.extend(workloads.entries);
+    entries.extend(workloads.into_entries());
     entries.sort_by_cached_key(|entry| (Reverse(entry.severity()), entry.namespace.clone(), entry.name.clone()));
     entries
 }

@@ -429,9 +429,31 @@ fn no_workload_is_starting_forever() {
     for (key, early, late) in [
         (web, "Notice StartOrder", "Outage StartOrder"),
         (job, "Notice StartOrder", "Warning StartOrder"),
-        (paused, "Notice Starting", "Outage SlowStart"),
+        (paused, "Notice DeploymentPaused", "Outage SlowStart"),
     ] {
         assert_eq!([verdict(&world, &key, 0), verdict(&world, &key, 400)], [early, late], "{key}");
+    }
+}
+
+#[test]
+fn a_pause_is_a_notice_that_hides_no_failure() {
+    let (mut world, ingress) = create_site(site());
+    let web = Key::new("apps", "deployments", "default", "web");
+    let notice = "Notice DeploymentPaused";
+
+    for (path, value, expected) in [
+        ("spec.paused", json!(true), [notice, ""]),
+        ("spec.replicas", json!(0), [notice, "Notice ScaledToZero"]),
+        ("spec.replicas", json!(1), [notice, ""]),
+        ("spec.paused", json!(false), ["", ""]),
+        ("spec.paused", json!(true), [notice, ""]),
+        ("spec.template.spec.nodeSelector", json!({"disk": "none"}), [notice, ""]),
+        ("spec.paused", json!(false), ["Warning Unschedulable", ""]),
+        ("spec.paused", json!(true), ["Warning Unschedulable", ""]),
+    ] {
+        world.change(&web, path, value.clone());
+        world.settle();
+        assert_eq!([verdict(&world, &web, 400), verdict(&world, &ingress, 400)], expected, "{path}: {value}");
     }
 }
 

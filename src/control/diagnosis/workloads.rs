@@ -36,7 +36,9 @@ const FAILURE_TTL_MS: i64 = 24 * 3_600_000;
 /// The diagnosis of all workloads, and what that of other objects needs from it.
 #[derive(Default)]
 pub(super) struct Workloads<'a> {
-    pub entries: Vec<Entry>,
+    entries: Vec<Entry>,
+    /// The paused Deployments.
+    paused: Vec<&'a Key>,
     /// The indexes in `entries`.
     indexes: BTreeMap<&'a Key, usize>,
     /// The pod templates of each namespace.
@@ -49,6 +51,16 @@ impl<'a> Workloads<'a> {
     fn add(&mut self, key: &'a Key, entry: Entry) {
         self.indexes.insert(key, self.entries.len());
         self.entries.push(entry);
+    }
+
+    /// Returns the entries. Pauses are added only now, so that routes and autoscalers do not take one for a cause.
+    pub fn into_entries(mut self) -> Vec<Entry> {
+        for key in &self.paused {
+            if let Some(&index) = self.indexes.get(key) {
+                report_pause(key, &mut self.entries[index]);
+            }
+        }
+        self.entries
     }
 
     /// Returns the cause in the entry of a workload, or of a pod without one.
@@ -158,6 +170,9 @@ pub(super) fn diagnose<'a>(cluster: &Cluster<'a>) -> Workloads<'a> {
             if !is_history(cluster, failed_ms) {
                 all.add(key, cluster.budget.entry(key, 0, || entry_of(cluster, key, stored, &workload)));
             }
+            if workload.spec.paused {
+                all.paused.push(key);
+            }
             let labels = workload.spec.template.metadata.labels.unwrap_or_default();
             all.templates.entry(&key.namespace).or_default().push(Template { labels, workload: key });
         }
@@ -194,10 +209,26 @@ fn is_history(cluster: &Cluster<'_>, failed_ms: Option<i64>) -> bool {
 
 /// Diagnoses one workload, even if another owns it.
 pub(super) fn diagnose_one(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Entry {
-    match record::typed::<Workload>(stored) {
-        Some(workload) => entry_of(cluster, key, stored, &workload),
-        None => Entry::new(key, "", Some(unreadable(key))),
+    let Some(workload) = record::typed::<Workload>(stored) else { return Entry::new(key, "", Some(unreadable(key))) };
+    let mut entry = entry_of(cluster, key, stored, &workload);
+    if workload.spec.paused {
+        report_pause(key, &mut entry);
     }
+    entry
+}
+
+/// Makes the pause the cause in the entry of a paused Deployment, unless something has failed.
+fn report_pause(key: &Key, entry: &mut Entry) {
+    if entry.severity() > Some(Notice) {
+        return;
+    }
+
+    let message = "The Deployment is paused, so changes to its pod template are not rolled out";
+    entry.cause = Some(Cause::new(Code::DeploymentPaused, message, resume(key)).about(key));
+}
+
+fn resume(key: &Key) -> String {
+    format!("Resume it: `kubectl rollout resume {}`", kinds::arguments(key))
 }
 
 fn entry_of(cluster: &Cluster<'_>, key: &Key, stored: &Record, workload: &Workload) -> Entry {
@@ -332,11 +363,7 @@ fn missing_pods(cluster: &Cluster<'_>, key: &Key, stored: &Record, workload: &Wo
 
     let is_late = cluster.elapsed_ms(changed_ms) > pods::SLOW_MS;
     let code = if is_late && !is_changing(cluster, key, stored, workload) { Code::SlowStart } else { Code::Starting };
-    let remedy = if workload.spec.paused {
-        format!("Resume it: `kubectl rollout resume {}`", kinds::arguments(key))
-    } else {
-        kinds::read_events(key)
-    };
+    let remedy = if workload.spec.paused { resume(key) } else { kinds::read_events(key) };
     Cause::new(code, "Its controller has not created all pods yet", remedy).since_ms(changed_ms)
 }
 

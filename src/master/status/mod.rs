@@ -278,11 +278,26 @@ fn conclude(
 /// Returns the notice of a workload that waits for pods although nothing has failed.
 fn starting(entry: &Entry) -> Option<Problem> {
     let problem = &entry.cause.as_ref()?.problem;
-    let is_waiting = problem.severity == Severity::Notice && problem.code != Code::ScaledToZero;
+    let is_deliberate = matches!(problem.code, Code::ScaledToZero | Code::DeploymentPaused);
+    let is_waiting = problem.severity == Severity::Notice && !is_deliberate;
     (entry.is_workload() && is_waiting).then(|| Problem { code: Code::Starting, ..problem.clone() })
 }
 
 fn check_failed(what: &str, error: &dyn Display) -> Problem {
     let message = format!("failed to check {what}: {error}");
     Problem::new(Code::StatusIncomplete, message, "Try again. If this lasts, see `journalctl -u hactl` on the masters")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_paused_deployment_is_not_starting() {
+        for (code, expected) in [(Code::Starting, true), (Code::DeploymentPaused, false)] {
+            let cause = Some(Problem::new(code, "message", "remedy").into());
+            let entry = Entry { resource: "deployments".into(), cause, ..Entry::default() };
+            assert_eq!(starting(&entry).is_some(), expected, "{code}");
+        }
+    }
 }
