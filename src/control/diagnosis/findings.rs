@@ -15,7 +15,7 @@ const MAX_CONSEQUENCES: usize = 32;
 pub struct Finding {
     /// The cause, with the objects that it breaks as consequences. It is as severe as the worst of them.
     pub problem: Problem,
-    /// The names of the nodes that cause it by not being Ready, if any.
+    /// The names of the nodes that cause it by not being Ready or in service, if any.
     pub nodes: Vec<String>,
 }
 

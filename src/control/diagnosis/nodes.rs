@@ -1,4 +1,4 @@
-//! Finds the nodes that would take an unschedulable pod if they were Ready.
+//! Finds the nodes that would take an unschedulable pod if they were Ready and in service.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::object::record;
 /// Maximum number of nodes against which a pod is checked.
 const MAX_FAILED_NODES: usize = 16;
 
-/// A node that is not Ready.
+/// A node that is not Ready, or is marked out of service.
 pub(super) struct FailedNode<'a> {
     key: &'a Key,
     node: &'a Record,
@@ -24,10 +24,12 @@ pub(super) struct FailedNode<'a> {
     allocatable: Option<BTreeMap<String, Quantity>>,
 }
 
-/// Returns the first nodes that are not Ready.
+/// Returns the first failed nodes.
 pub(super) fn failed(state: &State) -> Vec<FailedNode<'_>> {
     let all = state.list("", "nodes", None).map(|(key, node)| (key, &**node));
-    let failed = all.filter(|(_, node)| !NodeHeader::new(node).is_ready()).take(MAX_FAILED_NODES);
+    let is_failed =
+        |node: &Record| !NodeHeader::new(node).is_ready() || NodeHeader::new(node).has_taint(OUT_OF_SERVICE);
+    let failed = all.filter(|(_, node)| is_failed(node)).take(MAX_FAILED_NODES);
     let allocatable = |node: &Record| record::decode::<Node>(node).ok()?.status?.allocatable;
     failed.map(|(key, node)| FailedNode { key, node, allocatable: allocatable(node) }).collect()
 }

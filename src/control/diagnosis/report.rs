@@ -19,7 +19,7 @@ pub struct Cause {
     /// The problems of other objects that lead to this one, the root cause first. Each needs its own permission.
     #[serde(skip)]
     pub upstream: Vec<Problem>,
-    /// The names of the nodes that cause it by not being Ready. They need the permission to list nodes.
+    /// The names of the failed nodes that cause it. They need the permission to list nodes.
     #[serde(skip)]
     pub nodes: Vec<String>,
 }

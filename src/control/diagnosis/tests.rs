@@ -641,6 +641,19 @@ fn a_dead_node_is_named_only_by_the_pods_that_it_could_run() {
 }
 
 #[test]
+fn a_ready_node_that_is_out_of_service_explains_a_pending_pod() {
+    let mut world = World::with_nodes(2);
+    let taints = json!([{"key": crate::node::taints::OUT_OF_SERVICE, "effect": "NoExecute"}]);
+    world.change(&Key::node("node-1"), "spec.taints", taints);
+    let waiting = world.create("", "pods", pod("db", json!({"nodeSelector": {"kubernetes.io/hostname": "node-1"}})));
+    world.settle();
+
+    let cause = entry(&world, &waiting, &RequestRates::new(), 60).cause.expect("a cause");
+    assert_eq!(cause.problem.code, Code::Unschedulable);
+    assert_eq!(cause.nodes, ["node-1"]);
+}
+
+#[test]
 fn the_certificate_of_an_ingress_or_gateway_is_checked() {
     let tls = json!([{"hosts": ["web.example"], "secretName": "a"}]);
     let (mut world, ingress) = create_site(with(site(), "ingresses.spec.tls", tls));
