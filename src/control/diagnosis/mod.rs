@@ -41,7 +41,7 @@ pub use self::kinds::{group_of, resource_of, subject_of};
 pub use self::report::{Cause, Entry, Link, LogSource, RequestRate, Target};
 pub use self::workloads::RESOURCES as WORKLOAD_RESOURCES;
 use self::workloads::Workloads;
-use crate::object::header::{ClaimHeader, EventHeader};
+use crate::object::header::{ClaimHeader, EventHeader, PodHeader};
 use crate::object::record;
 
 /// Maximum number of Events that are read about one object.
@@ -237,12 +237,7 @@ fn claim_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Caus
     let created_ms = stored.header.creation_ms;
     let class = claim.storage_class();
     if !class.is_empty() && cluster.state.get(&Key::new("storage.k8s.io", "storageclasses", "", class)).is_none() {
-        let remedy = format!(
-            "Create that StorageClass. Or, while the claim is Pending, give its manifest a class from \
-             `kubectl get storageclasses`, and run `kubectl delete {}` and `kubectl apply -n {} -f FILE`",
-            kinds::arguments(key),
-            key.namespace
-        );
+        let remedy = missing_class_remedy(cluster, key);
         return Some(cause(&format!("StorageClass {class} does not exist"), remedy).since_ms(created_ms));
     }
 
@@ -258,6 +253,35 @@ fn claim_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Caus
     let requested = cluster.events(key, stored, &["ExternalProvisioning"]).pop()?;
     let is_late = cluster.elapsed_ms(created_ms) > CONTROLLER_GRACE_MS;
     Some(cause(&requested.message, remedy).since_ms(created_ms).with_severity(if is_late { Warning } else { Notice }))
+}
+
+/// A StatefulSet would create a deleted claim again from its template, which is immutable.
+fn missing_class_remedy(cluster: &Cluster<'_>, claim: &Key) -> String {
+    let mut source = "its manifest";
+    let mut deletion = format!("`kubectl delete {}`", kinds::arguments(claim));
+    if let Some((set, pod)) = stateful_user(cluster, claim) {
+        source = "volumeClaimTemplates in the StatefulSet's manifest";
+        deletion = format!(
+            "`kubectl delete {} --cascade=orphan`, `kubectl delete {}`, {deletion}",
+            kinds::arguments(set),
+            kinds::arguments(&pod)
+        );
+    }
+    format!(
+        "Create that StorageClass. Or, while the claim is Pending, give {source} a class from \
+         `kubectl get storageclasses`, and run {deletion} and `kubectl apply -n {} -f FILE`",
+        claim.namespace
+    )
+}
+
+/// Returns the StatefulSet and its pod for which a claim was created. Such a claim is named `TEMPLATE-POD`.
+fn stateful_user<'a>(cluster: &Cluster<'a>, claim: &Key) -> Option<(&'a Key, Key)> {
+    claim.name.match_indices('-').find_map(|(position, _)| {
+        let pod = Key::new("", "pods", &claim.namespace, &claim.name[position + 1..]);
+        let owner = workloads::owner(cluster, &pod)?;
+        let is_used = PodHeader::new(cluster.state.get(&pod)?).claim_names().any(|name| name == claim.name);
+        (is_used && owner.resource == "statefulsets").then_some((owner, pod))
+    })
 }
 
 fn diagnose_autoscaler(

@@ -177,6 +177,25 @@ fn a_claim_explains_its_pod_and_is_reported_once() {
     assert_eq!(entry(&world, &claim, &RequestRates::new(), 60).covered_by, Some("pods"));
 }
 
+#[test]
+fn the_class_of_a_generated_claim_is_corrected_in_its_stateful_set() {
+    let mut world = World::with_nodes(1);
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let template = named("main-data", with(claim, "storageClassName", json!("ssd")));
+    let spec = with(deployment("db", 1)["spec"].clone(), "volumeClaimTemplates", json!([template]));
+    let db = world.create("apps", "statefulsets", named("db", spec));
+    world.settle();
+
+    let remedy = entry(&world, &db, &RequestRates::new(), 60).cause.expect("a cause").problem.remedy;
+    let deletions = Vec::from_iter(remedy.split('`').filter_map(|part| part.strip_prefix("kubectl delete ")));
+    let expected = [
+        "statefulset/db -n default --cascade=orphan",
+        "pod/db-0 -n default",
+        "persistentvolumeclaim/main-data-db-0 -n default",
+    ];
+    assert_eq!(deletions, expected);
+}
+
 /// Returns a Deployment, its Service and its Ingress, by resource.
 fn site() -> Value {
     let mut web = deployment("web", 1);
