@@ -29,8 +29,9 @@ pub(super) fn problems(
     if key.resource == "nodes" {
         chain.extend(outage::problems_of(state, &key.name));
         let causes = entries.iter().filter_map(|entry| entry.cause.as_ref());
-        let effects = causes.filter(|cause| cause.nodes.contains(&key.name));
-        chain.extend(effects.take(MAX_APPLICATIONS).map(|cause| cause.problem.clone()));
+        let mut effects = Vec::from_iter(causes.filter(|cause| cause.nodes.contains(&key.name)).take(MAX_APPLICATIONS));
+        effects.sort_by_key(|cause| cause.upstream.len());
+        chain.extend(effects.into_iter().map(|cause| cause.problem.clone()));
     } else if let Some(cause) = entry.and_then(|entry| entry.cause.as_ref()) {
         if let Some(node) = cause.nodes.first()
             && visibility.shows("", "nodes")

@@ -1,7 +1,7 @@
 //! The text form of a problem, which all commands share.
 
 use objects::kinds::human_duration;
-use problem::{Problem, Severity};
+use problem::{Code, Problem, Severity};
 
 use super::{failure, printable, warning};
 
@@ -10,6 +10,12 @@ use super::{failure, printable, warning};
 pub fn render(problem: &Problem, now: i64) -> String {
     let mut text = String::new();
     let mut remedies = Vec::new();
+    if problem.subject.machine().is_some() {
+        // These remedies only refer to that of the machine.
+        let lost = problem.consequences.iter().filter(|one| one.code == Code::NodeFailure);
+        remedies.extend(lost.map(|one| one.remedy.as_str()).filter(|remedy| *remedy != problem.remedy));
+    }
+
     for (position, part) in problem.flatten().enumerate() {
         let indent = if position == 0 { "" } else { "    " };
         text.push_str(&format!("{indent}{}\n", heading(part, now)));
@@ -51,7 +57,7 @@ fn heading(problem: &Problem, now: i64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use problem::{Code, Subject};
+    use problem::Subject;
 
     use super::*;
 
@@ -68,6 +74,17 @@ mod tests {
             "      It is silent.",
         ];
         assert_eq!(Vec::from_iter(render(&node, 40).lines()), expected);
+    }
+
+    #[test]
+    fn a_lost_workload_refers_to_its_node_only_if_that_is_not_shown() {
+        let lost = Problem::new(Code::NodeFailure, "Its node is not Ready", "See the node");
+        assert!(render(&lost, 0).contains("See the node"));
+
+        let mut node = Problem::new(Code::NodeUnreachable, "It is off", "Start it").about(Subject::node("a"));
+        node.consequences = vec![Problem::new(Code::NoReadyPod, "No pod is Ready", "See the node"), lost];
+        let text = render(&node, 0);
+        assert!(text.contains("Start it") && !text.contains("See the node"), "{text}");
     }
 
     #[test]

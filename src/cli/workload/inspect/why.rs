@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** nothing is diagnosed here, and every part is read with the caller's own permissions.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -90,7 +91,7 @@ struct Item {
 }
 
 /// What `hactl why` and `hactl describe` print. It is also the JSON output.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub(super) struct Explanation {
     /// The root cause first. Empty if the object works.
     pub problems: Vec<Problem>,
@@ -149,6 +150,8 @@ impl Explanation {
         if let Some((root, effects)) = self.problems.split_first() {
             let mut root = root.clone();
             root.consequences.extend(effects.iter().flat_map(Problem::flatten).cloned());
+            root.consequences.sort_by_key(|one| Reverse(one.severity));
+            root.severity = root.consequences.iter().map(|one| one.severity).fold(root.severity, Ord::max);
             text.push_str(&output::problem::render(&root, jiff::Timestamp::now().as_second()));
         }
 
@@ -221,6 +224,16 @@ mod tests {
 
         assert!(text.find("ContainerCrashed").unwrap() < text.find("NoReadyPod").unwrap(), "{text}");
         assert!(text.ends_with("Last log lines of pod web:\n  no [2Jdatabase\n"), "{text}");
+    }
+
+    #[test]
+    fn a_cause_is_as_severe_as_its_worst_consequence_which_comes_first() {
+        let codes = [Code::NodeUnreachable, Code::FailoverBlocked, Code::NodeFailure];
+        let problems = Vec::from(codes.map(|code| Problem::new(code, "Down", "Repair it")));
+        let text = Explanation { problems, ..Explanation::default() }.render();
+
+        assert!(text.starts_with("[Outage] NodeUnreachable"), "{text}");
+        assert!(text.find("NodeFailure").unwrap() < text.find("FailoverBlocked").unwrap(), "{text}");
     }
 
     #[test]
