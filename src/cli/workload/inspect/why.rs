@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use control::diagnosis::{self, Cause, LogSource};
 use control::scheduler::SchedulingExplanation;
 use futures::AsyncReadExt;
-use problem::{Code, Problem};
+use problem::{Code, Problem, Severity};
 use serde::{Deserialize, Serialize};
 
 use crate::cli::output::{self, printable};
@@ -88,6 +88,32 @@ struct Document {
 #[derive(Deserialize)]
 struct Item {
     cause: Option<Cause>,
+    chains: Vec<Vec<Link>>,
+}
+
+#[derive(Deserialize)]
+struct Link {
+    kind: String,
+    text: String,
+    cause: Option<Cause>,
+}
+
+impl Item {
+    /// Returns the problems of a route's rules that need another remedy than its cause, each with its first host.
+    fn other_problems(&self) -> Vec<Problem> {
+        let Some(main) = &self.cause else { return Vec::new() };
+        let mut others = Vec::<Problem>::new();
+        for chain in &self.chains {
+            let Some(host) = chain.iter().find(|link| link.kind == "Host") else { continue };
+            for Cause { problem, .. } in chain.iter().filter_map(|link| link.cause.as_ref()) {
+                let is_same = |other: &Problem| other.code == problem.code && other.remedy == problem.remedy;
+                if problem.severity > Severity::Notice && !others.iter().chain([&main.problem]).any(is_same) {
+                    others.push(Problem { message: format!("{}: {}", host.text, problem.message), ..problem.clone() });
+                }
+            }
+        }
+        others
+    }
 }
 
 /// What `hactl why` and `hactl describe` print. It is also the JSON output.
@@ -95,6 +121,8 @@ struct Item {
 pub(super) struct Explanation {
     /// The root cause first. Empty if the object works.
     pub problems: Vec<Problem>,
+    /// The independent problems of the rules of an Ingress or route.
+    others: Vec<Problem>,
     /// The pod to which `log` and `scheduling` belong.
     pod: Option<String>,
     /// The last lines of the failed container.
@@ -122,11 +150,12 @@ impl Explanation {
         if age_seconds > MAX_FRESH_AGE_S {
             output::note(format!("The diagnosis is {age_seconds} s old, and does not include later changes."));
         }
+        let others = Vec::from_iter(items.iter().flat_map(Item::other_problems));
         let cause = items.into_iter().find_map(|item| item.cause);
 
         let is_pod = resource.plural == "pods";
         let pod = if is_pod { Some(name.to_owned()) } else { cause.as_ref().and_then(|cause| cause.pod.clone()) };
-        let mut explanation = Self { problems, pod: pod.clone(), log: Vec::new(), scheduling: None };
+        let mut explanation = Self { problems, others, pod: pod.clone(), ..Self::default() };
         let Some(pod) = pod else { return Ok(Some(explanation)) };
 
         let path = format!("/api/v1/namespaces/{namespace}/pods/{}", percent_encode(&pod));
@@ -144,15 +173,23 @@ impl Explanation {
         Ok(Some(explanation))
     }
 
-    /// Formats the root cause with what follows from it, and then the details of the pod.
+    /// Formats the main cause, and then the independent problems.
     pub fn render(&self) -> String {
+        let now = jiff::Timestamp::now().as_second();
+        let mut sections = vec![self.render_cause(now)];
+        sections.extend(self.others.iter().map(|other| output::problem::render(other, now)));
+        sections.join("\n")
+    }
+
+    /// Formats the root cause with what follows from it, and then the details of the pod.
+    fn render_cause(&self, now: i64) -> String {
         let mut text = String::new();
         if let Some((root, effects)) = self.problems.split_first() {
             let mut root = root.clone();
             root.consequences.extend(effects.iter().flat_map(Problem::flatten).cloned());
             root.consequences.sort_by_key(|one| Reverse(one.severity));
             root.severity = root.consequences.iter().map(|one| one.severity).fold(root.severity, Ord::max);
-            text.push_str(&output::problem::render(&root, jiff::Timestamp::now().as_second()));
+            text.push_str(&output::problem::render(&root, now));
         }
 
         let Some(pod) = self.pod.as_deref().map(printable) else { return text };
@@ -220,7 +257,8 @@ mod tests {
     fn the_root_cause_comes_first_and_a_log_cannot_control_the_terminal() {
         let problems = [Code::ContainerCrashed, Code::NoReadyPod].map(|code| Problem::new(code, "Down", "Repair it"));
         let log = vec!["no\x1b[2Jdatabase".to_owned()];
-        let text = Explanation { problems: problems.into(), pod: Some("web".into()), log, scheduling: None }.render();
+        let text =
+            Explanation { problems: problems.into(), pod: Some("web".into()), log, ..Default::default() }.render();
 
         assert!(text.find("ContainerCrashed").unwrap() < text.find("NoReadyPod").unwrap(), "{text}");
         assert!(text.ends_with("Last log lines of pod web:\n  no [2Jdatabase\n"), "{text}");
@@ -237,6 +275,25 @@ mod tests {
     }
 
     #[test]
+    fn each_further_fault_of_a_route_is_printed_once() {
+        let cause = |code: Code| Some(Cause::from(Problem::new(code, "Down", "Repair it")));
+        let chain = |(host, code): (&str, Code)| {
+            vec![
+                Link { kind: "Host".into(), text: host.into(), cause: None },
+                Link { kind: "Service".into(), text: "web".into(), cause: cause(code) },
+            ]
+        };
+        let rules =
+            [("a/", Code::MissingService), ("b/", Code::NoReadyPod), ("c/", Code::NoReadyPod), ("d/", Code::Starting)];
+        let item = Item { cause: cause(Code::MissingService), chains: rules.map(chain).into() };
+
+        let others = item.other_problems();
+        assert_eq!(others, [Problem::new(Code::NoReadyPod, "b/: Down", "Repair it")]);
+        let text = Explanation { others, ..Explanation::default() }.render();
+        assert!(text.contains("b/: Down"), "{text}");
+    }
+
+    #[test]
     fn no_part_of_an_explanation_can_control_the_terminal() {
         let hostile = |part: &str| format!("<{part}>\x1b]0;title\x07\u{9b}2J\r\x08end");
         let root = Problem::new(Code::Unschedulable, hostile("message"), hostile("remedy"));
@@ -245,6 +302,7 @@ mod tests {
         let nodes = BTreeMap::from([(hostile("node"), vec![serde_json::from_value(failure).unwrap()])]);
         let explanation = Explanation {
             problems: vec![root.about(problem::Subject::node(&hostile("subject"))), effect],
+            others: Vec::new(),
             pod: Some(hostile("pod")),
             log: vec![hostile("log")],
             scheduling: Some(SchedulingExplanation { summary: hostile("summary"), nodes }),
