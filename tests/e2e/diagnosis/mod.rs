@@ -32,6 +32,9 @@ fn every_view_names_the_same_cause_and_its_remedy_works() {
     let kubectl = KubectlRunner(local.kubeconfig());
     kubectl.create(&faults::prerequisites());
 
+    let error = text(&local.hactl(&["why", "deployment/"]).stderr);
+    assert!(error.contains("the name is empty"), "{error}");
+
     let table = Vec::from_iter(faults::of_workloads().into_iter().chain(faults::of_routes()));
     kubectl.create(&Vec::from_iter(table.iter().flat_map(|fault| fault.objects.clone())));
     diagnose_and_repair(&local, &table);

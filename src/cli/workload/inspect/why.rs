@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use control::diagnosis::{self, Cause, LogSource};
 use control::scheduler::SchedulingExplanation;
 use futures::AsyncReadExt;
@@ -59,11 +59,12 @@ impl WhyArgs {
             [pod] if !pod.contains('/') => (catalog.find("pods")?, pod.as_str()),
             words => catalog.resolve_object(words)?,
         };
+        ensure!(!name.is_empty(), "the name is empty; write KIND/NAME, such as `deployment/web`");
         let object = resource.display_name(name);
         read(&client, &resource.object_path(namespace, &percent_encode(name))).await?;
 
         let explanation = Explanation::fetch(&client, resource, namespace, name).await?.with_context(|| {
-            format!("a {} is not diagnosed; `hactl describe {object}` shows its conditions and Events", resource.kind)
+            format!("{} are not diagnosed; `hactl describe {object}` shows conditions and Events", resource.plural)
         })?;
         let text = if self.output.is_some() {
             format!("{}\n", serde_json::to_string_pretty(&explanation)?)
