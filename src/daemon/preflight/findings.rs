@@ -144,7 +144,13 @@ impl PreflightFindings {
         if self.items.iter().any(|finding| finding.problem.as_ref() == Some(&problem)) {
             return;
         }
-        let lines = Vec::from_iter(problem.flatten().map(|one| format!("{} {}: {one}", one.code, one.subject)));
+
+        let mut lines = Vec::new();
+        for (position, part) in problem.flatten().enumerate() {
+            let repeats_remedy = problem.flatten().take(position).any(|earlier| earlier.remedy == part.remedy);
+            let text = if repeats_remedy { part.message.clone() } else { part.to_string() };
+            lines.push(format!("{} {}: {text}", part.code, part.subject));
+        }
         let message = lines.join("\n");
         self.items.push(PreflightFinding { check, status, message, problem: Some(problem), is_ignorable: true });
     }
@@ -207,6 +213,15 @@ mod tests {
         findings.otherwise_passed(PreflightCheck::Clock, "on time");
         assert_eq!(findings.all().len(), 3);
         findings.messages(FindingStatus::Failed)
+    }
+
+    #[test]
+    fn a_shared_remedy_is_printed_once() {
+        let mut cause = Problem::new(problem::Code::OOMKilled, "Killed", "Add memory");
+        cause.consequences.push(Problem::new(problem::Code::NoReadyPod, "Down", "Add memory"));
+        let mut findings = PreflightFindings::new(Vec::new());
+        findings.add_problem(PreflightCheck::Cluster, FindingStatus::Warning, cause);
+        assert_eq!(findings.items[0].message, "OOMKilled cluster: Killed. Add memory\nNoReadyPod cluster: Down");
     }
 
     #[test]
