@@ -40,7 +40,7 @@ pub use version::warn_if_unoptimized;
   # Or create a real one; this prints the command for the other machines
   sudo hactl cluster init --node
 
-  # Check the cluster
+  # Show what is wrong with the cluster and its applications
   sudo hactl cluster status
 
   # Run an application

@@ -37,7 +37,10 @@ const MAX_FRESH_AGE_S: u64 = 2;
   hactl why deploy/web
 
   # Show why no node takes a pod
-  hactl why web-0")]
+  hactl why web-0
+
+  # List everything that is wrong, to find the object to ask about
+  hactl cluster status")]
 pub struct WhyArgs {
     /// The object: `deployment/web`, `service web`, or the name of a pod
     #[arg(required = true, value_name = "RESOURCE NAME")]
