@@ -9,6 +9,8 @@ use super::Entry;
 
 /// Maximum number of consequences of one finding. The most severe are kept.
 const MAX_CONSEQUENCES: usize = 32;
+/// The codes of [`site_notices`].
+pub const SITE_NOTICES: [Code; 3] = [Code::ScaledToZero, Code::WrongTargetPort, Code::ServerErrors];
 
 /// One root cause.
 #[derive(Clone, Debug, PartialEq)]
@@ -57,6 +59,5 @@ pub fn problems(entries: &[Entry]) -> Vec<Finding> {
 pub fn site_notices(entries: &[Entry]) -> Vec<Problem> {
     let causes = entries.iter().filter(|entry| !entry.targets.is_empty()).filter_map(|entry| entry.cause.as_ref());
     let notices = causes.map(|cause| &cause.problem).filter(|problem| problem.severity == Severity::Notice);
-    let codes = [Code::ScaledToZero, Code::WrongTargetPort, Code::ServerErrors];
-    notices.filter(|problem| codes.contains(&problem.code)).cloned().collect()
+    notices.filter(|problem| SITE_NOTICES.contains(&problem.code)).cloned().collect()
 }

@@ -36,6 +36,11 @@ pub fn resource_of(subject: &Subject) -> Option<&'static str> {
     KINDS.iter().find(|(_, _, kind)| *kind == subject.kind).map(|(_, plural, _)| *plural)
 }
 
+/// Returns whether the objects of a plural resource name are pods or create pods.
+pub fn runs_pods(resource: &str) -> bool {
+    resource == "pods" || super::WORKLOAD_RESOURCES.iter().any(|(_, plural)| *plural == resource)
+}
+
 /// Returns an object as the subject of a problem. The resource stands in for a kind that is not diagnosed.
 pub fn subject_of(key: &Key) -> Subject {
     let found = KINDS.iter().find(|(_, plural, _)| *plural == key.resource);

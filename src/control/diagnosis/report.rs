@@ -159,7 +159,7 @@ impl Entry {
 
     /// Returns whether the object is a pod or creates pods.
     pub fn is_workload(&self) -> bool {
-        self.resource == "pods" || super::workloads::RESOURCES.iter().any(|(_, resource)| *resource == self.resource)
+        kinds::runs_pods(&self.resource)
     }
 }
 

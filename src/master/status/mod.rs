@@ -278,8 +278,8 @@ fn conclude(
 /// Returns the notice of a workload that waits for pods although nothing has failed.
 fn starting(entry: &Entry) -> Option<Problem> {
     let problem = &entry.cause.as_ref()?.problem;
-    let is_deliberate = matches!(problem.code, Code::ScaledToZero | Code::DeploymentPaused);
-    let is_waiting = problem.severity == Severity::Notice && !is_deliberate;
+    let delays_start = matches!(problem.code, Code::Starting | Code::StartOrder | Code::UnboundClaim);
+    let is_waiting = problem.severity == Severity::Notice && delays_start;
     (entry.is_workload() && is_waiting).then(|| Problem { code: Code::Starting, ..problem.clone() })
 }
 
@@ -293,9 +293,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_paused_deployment_is_not_starting() {
-        for (code, expected) in [(Code::Starting, true), (Code::DeploymentPaused, false)] {
-            let cause = Some(Problem::new(code, "message", "remedy").into());
+    fn only_a_notice_that_delays_pods_is_a_start() {
+        for (code, expected) in [
+            (Code::Starting, true),
+            (Code::StartOrder, true),
+            (Code::UnboundClaim, true),
+            (Code::DeploymentPaused, false),
+            (Code::Unknown, false),
+        ] {
+            let cause = Some(Problem::new(code, "message", "remedy").with_severity(Severity::Notice).into());
             let entry = Entry { resource: "deployments".into(), cause, ..Entry::default() };
             assert_eq!(starting(&entry).is_some(), expected, "{code}");
         }

@@ -5,6 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use control::diagnosis;
 use problem::{Code, Problem, Severity, Subject};
 use rpc::pb;
 use rpc::problem::{decode, encode};
@@ -14,8 +15,7 @@ use super::grouping::{self, MAX_DETAILS, MAX_ENTRIES};
 /// Sets the problems, the notices and the counts of `status`, given all grouped entries and notices.
 pub(super) fn fill(status: &mut pb::ClusterStatusResponse, all: Vec<Problem>) {
     let totals = count(all.iter());
-    let down = all.iter().flat_map(Problem::flatten).filter(|problem| is_down(problem));
-    status.objects_down = BTreeSet::from_iter(down.map(|problem| &problem.subject)).len() as u64;
+    status.objects_down = BTreeSet::from_iter(all.iter().flat_map(applications_down)).len() as u64;
 
     let (notices, entries): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| one.severity == Severity::Notice);
     let entry_count = entries.len();
@@ -88,8 +88,14 @@ fn count<'a>(entries: impl Iterator<Item = &'a Problem>) -> BTreeMap<(Code, Seve
     counts
 }
 
-fn is_down(problem: &Problem) -> bool {
-    problem.subject.is_application() && problem.severity == Severity::Outage
+/// Returns one object for each application that is down in `entry`: the workloads, or else the first other object.
+fn applications_down(entry: &Problem) -> Vec<&Subject> {
+    let down = entry.flatten().filter(|one| one.subject.is_application() && one.severity == Severity::Outage);
+    let (workloads, mut others): (Vec<&Subject>, Vec<&Subject>) = down
+        .map(|one| &one.subject)
+        .partition(|subject| diagnosis::resource_of(subject).is_some_and(diagnosis::runs_pods));
+    others.truncate(1);
+    if workloads.is_empty() { others } else { workloads }
 }
 
 /// Returns the last line of the status, without a line break: who leads, and how much harm the problems do.
@@ -118,14 +124,23 @@ fn describe_health(status: &pb::ClusterStatusResponse) -> String {
     match (failures, starting) {
         (Some(failures), Some(starting)) => format!("{failures}. {starting}"),
         (Some(only), None) | (None, Some(only)) => only,
-        (None, None) if status.notices.is_empty() && status.counts.is_empty() => "Nothing is wrong".to_owned(),
-        // A notice may say that a workload has lost its redundancy.
-        (None, None) => "Nothing is wrong with the masters or the nodes".to_owned(),
+        (None, None) => describe_notices(status).to_owned(),
+    }
+}
+
+fn describe_notices(status: &pb::ClusterStatusResponse) -> &'static str {
+    if status.counts.iter().any(|count| diagnosis::SITE_NOTICES.contains(&Code::from_name(&count.code))) {
+        return "Nothing is wrong with the masters or the nodes";
+    }
+    match status.notices.len() {
+        0 => "Nothing is wrong",
+        1 => "Nothing is wrong, but see the note",
+        _ => "Nothing is wrong, but see the notes",
     }
 }
 
 fn describe_harm(problems: &[Problem], objects_down: u64) -> String {
-    if let Some(Problem { subject, .. }) = problems.iter().flat_map(Problem::flatten).find(|problem| is_down(problem)) {
+    if let Some(subject) = problems.iter().flat_map(applications_down).next() {
         return match objects_down.saturating_sub(1) {
             0 => format!("{subject} is down"),
             more => format!("{subject} and {more} more are down"),
@@ -160,7 +175,8 @@ mod tests {
     fn the_verdict_reassures_only_if_everything_runs() {
         for (problems, expected) in [
             ("", "Nothing is wrong"),
-            ("ReplicasNotSpread Cluster//", "Nothing is wrong with the masters or the nodes"),
+            ("ReplicasNotSpread Cluster//", "Nothing is wrong, but see the note"),
+            ("ScaledToZero Ingress/shop/site", "Nothing is wrong with the masters or the nodes"),
             ("Starting Deployment/shop/web", "1 workload is still starting"),
             ("ClockSkew Node//a, Starting Pod/shop/p", "1 problem: attention is needed. 1 workload is still starting"),
             ("ClockSkew Node//a, DiskFull Node//a", "2 problems: redundancy or capacity is lost"),
@@ -176,13 +192,26 @@ mod tests {
     }
 
     #[test]
+    fn an_application_is_counted_once() {
+        for (cause, effects, expected) in [
+            ("NoEndpoints Service/a/web", "Ingress/a/web", "service a/web is down."),
+            ("UnboundClaim PersistentVolumeClaim/a/data", "Deployment/a/db Service/a/db", "deployment a/db is down."),
+            ("NodeUnreachable Node//n", "Pod/a/db Service/a/db Deployment/a/web", "pod a/db and 1 more are down."),
+        ] {
+            let consequences = effects.split(' ').map(|subject| parse(&format!("NoReadyPod {subject}"))).collect();
+            let status = status(vec![Problem { consequences, severity: Severity::Outage, ..parse(cause) }]);
+            assert_eq!(verdict(&status), format!("a is the leader. 1 problem: {expected}"));
+        }
+    }
+
+    #[test]
     fn what_is_not_listed_is_counted() {
         let broken = |at: usize| Problem {
             consequences: vec![parse(&format!("NoReadyPod Service/shop/s{at}"))],
             ..parse(&format!("ErrImagePull Deployment/shop/d{at}"))
         };
         let status = status((0..5000).map(broken).collect());
-        assert_eq!(verdict(&status), "a is the leader. 5000 problems: deployment shop/d0 and 9999 more are down.");
+        assert_eq!(verdict(&status), "a is the leader. 5000 problems: deployment shop/d0 and 4999 more are down.");
 
         let counts = status.counts.iter().map(|count| (count.code.as_str(), count.total, count.omitted));
         assert_eq!(Vec::from_iter(counts), [("ErrImagePull", 5000, 4970), ("NoReadyPod", 5000, 4970)]);

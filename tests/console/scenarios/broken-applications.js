@@ -42,7 +42,7 @@ scenario("the cause of each broken application is within two clicks of the first
   }
   const site = problem(problem(page, "NoMatchingPod", "Service/www"), "NoMatchingPod", "Ingress/www");
   await shows(site, "www.example");
-  await shows(page.getByTestId("verdict"), /is the leader\. \d+ problems: .* and 7 more are down/);
+  await shows(page.getByTestId("verdict"), /is the leader\. \d+ problems: .* and 6 more are down/);
   const shown = await page
     .locator("[data-code]", { hasText: shop })
     .evaluateAll((all) => all.map(({ dataset }) => dataset.subject));
