@@ -3,7 +3,7 @@
 //! **Invariant:** each problem of the chain is authorized by its own subject. The response to a user without
 //! permission does not depend on the object.
 
-use control::diagnosis::{self, Entry};
+use control::diagnosis::{self, Cause, Entry, supersedes};
 use control::node::outage;
 use problem::{Code, Problem};
 use state::{Key, State};
@@ -25,32 +25,57 @@ pub(super) fn problems(
         return vec![forbidden(key)];
     }
 
-    let mut chain = Vec::new();
-    if key.resource == "nodes" {
-        chain.extend(outage::problems_of(state, &key.name));
-        let causes = entries.iter().filter_map(|entry| entry.cause.as_ref());
-        let mut effects = Vec::from_iter(causes.filter(|cause| cause.nodes.contains(&key.name)).take(MAX_APPLICATIONS));
-        effects.sort_by_key(|cause| cause.upstream.len());
-        chain.extend(effects.into_iter().map(|cause| cause.problem.clone()));
-    } else if let Some(cause) = entry.and_then(|entry| entry.cause.as_ref()) {
-        if let Some(node) = cause.nodes.first()
-            && visibility.shows("", "nodes")
-        {
-            // Its consequences concern other applications.
-            let failure = outage::problems_of(state, node).into_iter().next();
-            chain.extend(failure.map(|problem| Problem { consequences: Vec::new(), ..problem }));
-        }
-        chain.extend(cause.problems());
-    }
-
     let mut is_visible = |Problem { subject, .. }: &Problem| {
         diagnosis::resource_of(subject).is_some_and(|resource| visibility.shows(&subject.namespace, resource))
     };
-    chain.retain(&mut is_visible);
-    for problem in &mut chain {
-        problem.consequences.retain(&mut is_visible);
+    if key.resource == "nodes" {
+        return of_node(&key.name, outage::problems_of(state, &key.name), entries, is_visible);
+    }
+
+    let Some(cause) = entry.and_then(|entry| entry.cause.as_ref()) else { return Vec::new() };
+    let mut chain = cause.chain(&mut is_visible);
+    if let Some(node) = cause.nodes.first()
+        && visibility.shows("", "nodes")
+        && let Some(failure) = outage::problems_of(state, node).into_iter().next()
+    {
+        let severity = failure.severity.max(cause.problem.severity);
+        // Its consequences concern other applications.
+        chain.insert(0, Problem { severity, consequences: Vec::new(), ..failure });
     }
     chain
+}
+
+/// Returns the `own` problems of a node, and then those of the applications that it breaks. As in the status, the
+/// first is as severe as the worst that follows from it.
+fn of_node(
+    name: &str,
+    mut own: Vec<Problem>,
+    entries: &[Entry],
+    mut is_visible: impl FnMut(&Problem) -> bool,
+) -> Vec<Problem> {
+    own.retain(&mut is_visible);
+    for problem in &mut own {
+        problem.consequences.retain(&mut is_visible);
+    }
+
+    let is_effect = |cause: &&Cause| {
+        let root = cause.upstream.first().unwrap_or(&cause.problem);
+        cause.nodes.iter().any(|node| node == name)
+            || own.iter().flat_map(Problem::flatten).any(|one| supersedes(root, one))
+    };
+    let causes = entries.iter().filter_map(|entry| entry.cause.as_ref());
+    let mut causes = Vec::from_iter(causes.filter(is_effect).take(MAX_APPLICATIONS));
+    causes.retain(|cause| is_visible(&cause.problem));
+    causes.sort_by_key(|cause| cause.upstream.len());
+    let effects = Vec::from_iter(causes.into_iter().filter_map(|cause| cause.chain(&mut is_visible).pop()));
+
+    if let Some(failure) = own.first_mut() {
+        let severities = failure.consequences.iter().chain(&effects).map(|one| one.severity);
+        failure.severity = severities.fold(failure.severity, Ord::max);
+        failure.consequences.retain(|one| !effects.iter().any(|effect| supersedes(effect, one)));
+    }
+    own.extend(effects);
+    own
 }
 
 fn forbidden(key: &Key) -> Problem {
@@ -58,4 +83,23 @@ fn forbidden(key: &Key) -> Problem {
     let scope = if key.namespace.is_empty() { "all namespaces" } else { "its namespace" };
     let remedy = format!("Ask for the permission to list {resources} in {scope}");
     Problem::new(Code::NotDiagnosed, "You may not see its diagnosis", remedy).about(diagnosis::subject_of(key))
+}
+
+#[cfg(test)]
+mod tests {
+    use problem::{Severity, Subject};
+
+    use super::*;
+
+    #[test]
+    fn a_node_lists_a_workload_once_and_has_its_severity() {
+        let web = |code: Code| Problem::new(code, "Down", "Act").about(Subject::object("Deployment", "shop", "web"));
+        let node = Problem::new(Code::NodeUnreachable, "Off", "Act").about(Subject::node("a"));
+        let own = vec![Problem { consequences: vec![web(Code::ReplacementBlocked)], ..node.clone() }];
+        let entries = [Entry { cause: Some(web(Code::Unschedulable).into()), ..Entry::default() }];
+
+        let expected = [node.clone().with_severity(Severity::Outage), web(Code::Unschedulable)];
+        assert_eq!(of_node("a", own.clone(), &entries, |_| true), expected);
+        assert_eq!(of_node("a", own, &entries, |one| !one.subject.is_application()), [node]);
+    }
 }

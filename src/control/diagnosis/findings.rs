@@ -32,7 +32,7 @@ pub fn problems(entries: &[Entry]) -> Vec<Finding> {
             continue;
         }
 
-        let mut chain = cause.problems().into_iter();
+        let mut chain = cause.chain(|_| true).into_iter();
         let Some(root) = chain.next() else { continue };
         // An exhausted budget concerns thousands of objects.
         let scope = match root.code {
@@ -53,6 +53,29 @@ pub fn problems(entries: &[Entry]) -> Vec<Finding> {
     let mut findings = Vec::from_iter(findings.into_values());
     findings.sort_by_key(|finding| Reverse(finding.problem.severity));
     findings
+}
+
+/// Messages by the subject and the code of their problem.
+pub type FullMessages = BTreeMap<(Subject, Code), String>;
+
+/// Returns the messages that [`problems`] shortens, for a reader who may not see their causes.
+pub fn full_messages(entries: &[Entry]) -> FullMessages {
+    let mut messages = FullMessages::new();
+    for cause in entries.iter().filter_map(|entry| entry.cause.as_ref()) {
+        let shortened = cause.problems().into_iter().filter(|one| cause.short_messages.contains_key(&one.subject));
+        messages.extend(shortened.map(|one| ((one.subject, one.code), one.message)));
+    }
+    messages
+}
+
+/// Returns whether `code` says why a pod is not created or not scheduled.
+pub fn blocks_new_pods(code: Code) -> bool {
+    matches!(code, Code::Unschedulable | Code::QuotaExceeded | Code::FailedCreate)
+}
+
+/// Returns whether `other` is a blocked replacement that the `diagnosed` problem of the same workload explains.
+pub fn supersedes(diagnosed: &Problem, other: &Problem) -> bool {
+    blocks_new_pods(diagnosed.code) && other.code == Code::ReplacementBlocked && other.subject == diagnosed.subject
 }
 
 /// Returns the notices of the sites that may not answer, although nothing proves a fault.

@@ -257,7 +257,8 @@ impl Inspection<'_> {
         let message = format!("Service {} has no ready endpoint", self.display_name(reference));
         let remedy = format!("Have its owner repair it, as `hactl why {}` advises", kinds::arguments(&service));
         let cause = Cause::new(Code::NoEndpoints, message, remedy).with_severity(origin.problem.severity);
-        Some(Cause { upstream: origin.problems(), nodes: origin.nodes.clone(), ..cause })
+        let short_messages = origin.short_messages.clone();
+        Some(Cause { upstream: origin.problems(), short_messages, nodes: origin.nodes.clone(), ..cause })
     }
 
     /// Returns one link for all parents of the route, with the worst of their causes.

@@ -35,7 +35,9 @@ use state::{Key, Record, Revision, State};
 
 use self::budget::Budget;
 pub use self::certificates::Certificate;
-pub use self::findings::{Finding, SITE_NOTICES, problems, site_notices};
+pub use self::findings::{
+    Finding, FullMessages, SITE_NOTICES, blocks_new_pods, full_messages, problems, site_notices, supersedes,
+};
 pub use self::first_seen::FirstSeen;
 pub use self::kinds::{group_of, resource_of, runs_pods, subject_of};
 pub use self::report::{Cause, Entry, Link, LogSource, RequestRate, Target};

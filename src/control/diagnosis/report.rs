@@ -1,5 +1,7 @@
 //! The result of a diagnosis. It is the content of `/hactl/v1/applications`, so fields are only ever added.
 
+use std::collections::BTreeMap;
+
 use problem::{Code, MAX_TEXT_BYTES, Problem, Severity, Subject};
 use serde::{Deserialize, Serialize};
 use state::Key;
@@ -19,6 +21,9 @@ pub struct Cause {
     /// The problems of other objects that lead to this one, the root cause first. Each needs its own permission.
     #[serde(skip)]
     pub upstream: Vec<Problem>,
+    /// The messages that this object and those upstream have below their cause, if the full ones repeat it.
+    #[serde(skip)]
+    pub short_messages: BTreeMap<Subject, String>,
     /// The names of the failed nodes that cause it. They need the permission to list nodes.
     #[serde(skip)]
     pub nodes: Vec<String>,
@@ -26,7 +31,7 @@ pub struct Cause {
 
 impl From<Problem> for Cause {
     fn from(problem: Problem) -> Self {
-        Self { problem, pod: None, log: None, upstream: Vec::new(), nodes: Vec::new() }
+        Self { problem, pod: None, log: None, upstream: Vec::new(), short_messages: BTreeMap::new(), nodes: Vec::new() }
     }
 }
 
@@ -71,6 +76,22 @@ impl Cause {
     pub fn problems(&self) -> Vec<Problem> {
         let all = self.upstream.iter().chain([&self.problem]);
         all.map(|one| one.clone().with_severity(one.severity.max(self.problem.severity))).collect()
+    }
+
+    /// Returns the visible ones of [`Self::problems`]. One whose direct cause is visible does not repeat it.
+    pub fn chain(&self, mut is_visible: impl FnMut(&Problem) -> bool) -> Vec<Problem> {
+        let mut chain = Vec::new();
+        let mut follows_cause = false;
+        for mut problem in self.problems() {
+            if follows_cause && let Some(message) = self.short_messages.get(&problem.subject) {
+                problem.message.clone_from(message);
+            }
+            follows_cause = is_visible(&problem);
+            if follows_cause {
+                chain.push(problem);
+            }
+        }
+        chain
     }
 }
 

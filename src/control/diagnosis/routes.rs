@@ -202,8 +202,12 @@ pub(super) fn causes(chain: &[Link]) -> impl Iterator<Item = Cause> {
 pub(super) fn entry_of(key: &Key, summary: String, mut chains: Vec<Vec<Link>>, mut found: Vec<Cause>) -> Entry {
     let is_inherited = |cause: &Cause| cause.problem.code == Code::NoReadyPod;
     found.sort_by_key(is_inherited);
-    let cause = worst(found).map(|cause| {
+    let cause = worst(found).map(|mut cause| {
         let hosts = affected_hosts(&chains, &cause);
+        if !hosts.is_empty() && cause.problem.subject.kind == "Service" {
+            let message = format!("Requests for {hosts} go to Service {}", cause.problem.subject.name);
+            cause.short_messages.insert(kinds::subject_of(key), truncated(&message));
+        }
         let mut cause = cause.about(key);
         if !hosts.is_empty() {
             cause.problem.message = truncated(&format!("{hosts}: {}", cause.problem.message));
@@ -510,10 +514,11 @@ fn no_ready_pod(service: &Key, origin: &Cause) -> Cause {
         None => ("Its workload lacks pods", events),
     };
 
-    let mut cause =
-        Cause::new(Code::NoReadyPod, format!("Service {} has no Ready pod. {detail}", service.name), remedy);
+    let message = format!("Service {} has no Ready pod", service.name);
+    let mut cause = Cause::new(Code::NoReadyPod, format!("{message}. {detail}"), remedy).caused_by(origin);
+    cause.short_messages.insert(kinds::subject_of(service), message);
     cause.problem.since = origin.problem.since;
-    cause.with_severity(if origin.problem.severity == Notice { Notice } else { Outage }).caused_by(origin)
+    cause.with_severity(if origin.problem.severity == Notice { Notice } else { Outage })
 }
 
 fn set_selector(service: &Key) -> String {

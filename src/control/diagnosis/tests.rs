@@ -585,6 +585,11 @@ fn a_crash_loop_is_one_finding_in_each_of_its_phases() {
         let cause = entry(&world, &ingress, &RequestRates::new(), 1).cause.unwrap();
         assert_eq!(headings(&cause.problems()), expected);
         assert_eq!(cause.problem.message, "web.example/: Service web has no Ready pod. Container c exited with code 3");
+        let messages = Vec::from_iter(findings[0].problem.consequences.iter().map(|one| one.message.as_str()));
+        assert_eq!(messages, ["Service web has no Ready pod", "Requests for web.example/ go to Service web"]);
+        let service = cause.chain(|one| one.subject.kind != "Deployment").remove(0);
+        assert_eq!(service.message, "Service web has no Ready pod. Container c exited with code 3");
+        assert_eq!(full_messages(&entries(&world, 1))[&(service.subject, service.code)], service.message);
         assert_eq!(cause.log.unwrap().previous, ready);
         let owned = diagnose_object(&world.state, &pod, world.now.as_millisecond());
         assert_eq!(describe(&owned), "Outage ContainerCrashed");

@@ -19,6 +19,7 @@ use base::task;
 use bytes::Bytes;
 use consensus::RaftMemberHandle;
 use control::Services;
+use control::diagnosis::FullMessages;
 use control::object::header::NodeReadiness;
 use control::what_if::{self, FailureTarget, MasterPlacement};
 use futures::StreamExt;
@@ -88,6 +89,7 @@ impl<T> SharedCollection<T> {
 #[derive(Default)]
 struct CollectedStatus {
     status: pb::ClusterStatusResponse,
+    full_messages: FullMessages,
     nodes: usize,
     ready_nodes: usize,
     expires: Option<Instant>,
@@ -101,7 +103,7 @@ impl CollectedStatus {
         }
         let ready_nodes = nodes.iter().filter(|node| node.ready == NodeReadiness::Ready.as_str()).count();
         let expires = Some(Instant::now() + MAX_STATUS_AGE + pause_for(nodes.len()));
-        Self { status, nodes: nodes.len(), ready_nodes, expires }
+        Self { status, full_messages: FullMessages::new(), nodes: nodes.len(), ready_nodes, expires }
     }
 
     /// Returns whether this collection shows that writes work, given the ID of the current leader or 0.
@@ -197,7 +199,8 @@ impl MasterClusterApi {
         loop {
             self.status.wait_for_viewer().await;
             leadership.mark_unchanged();
-            let collected = CollectedStatus::new(self.reporter.cluster_status().await);
+            let (status, full_messages) = self.reporter.collect_status().await;
+            let collected = CollectedStatus { full_messages, ..CollectedStatus::new(status) };
             let pause = pause_for(collected.nodes);
             self.status.latest.send_replace(Some(Arc::new(collected)));
             sleep(pause).await;
@@ -360,7 +363,10 @@ impl LocalView {
         filter: &SubjectFilter,
     ) -> Bytes {
         let mut status = collected.map(|collected| collected.status.clone()).unwrap_or_default();
-        (status.cluster_id, status.epoch) = (self.config.cluster_id.clone(), self.config.epoch);
+        let no_messages = FullMessages::new();
+        let full_messages = collected.map_or(&no_messages, |collected| &collected.full_messages);
+        status.cluster_id.clone_from(&self.config.cluster_id);
+        status.epoch = self.config.epoch;
         // The leader may have joined after the collection began.
         let is_listed =
             |id| status.members.iter().any(|member| member.member.as_ref().is_some_and(|info| info.id == id));
@@ -380,7 +386,7 @@ impl LocalView {
             let message = "no recent write is confirmed: the masters are being checked";
             status.problems.push(Problem::new(Code::StatusIncomplete, message, "Wait a few seconds").into());
         }
-        super::summary::redact(&mut status, filter);
+        super::summary::redact(&mut status, full_messages, filter);
         let mut document = super::json::to_json(&status);
         objects::meta::remove(&mut document, &["nodes"]);
         document["servedBy"] = self.config.name.as_str().into();

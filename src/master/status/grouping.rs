@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use control::diagnosis::Finding;
+use control::diagnosis::{Finding, blocks_new_pods, supersedes};
 use problem::{Code, Problem, Severity, Subject};
 
 /// Maximum number of entries about the cluster, and again about applications.
@@ -31,11 +31,6 @@ impl From<Finding> for Effect {
         }
         Self { problem, causes }
     }
-}
-
-/// Returns whether `code` says why a pod is not created or not scheduled.
-fn blocks_new_pods(code: Code) -> bool {
-    matches!(code, Code::Unschedulable | Code::QuotaExceeded | Code::FailedCreate)
 }
 
 /// Returns one entry for each cause, with the worst severity of its consequences.
@@ -118,12 +113,7 @@ fn attach(entries: &mut Vec<Problem>, effects: Vec<Effect>) {
         match causes.iter().find_map(|cause| positions.get(cause)) {
             Some(&position) => {
                 let entry = &mut entries[position];
-                // The diagnosis of a workload is what `hactl why` and the console show for it. It supersedes a blocked
-                // replacement only if it too says why that is blocked.
-                if blocks_new_pods(problem.code) {
-                    let subject = &problem.subject;
-                    entry.consequences.retain(|one| one.code != Code::ReplacementBlocked || one.subject != *subject);
-                }
+                entry.consequences.retain(|one| !supersedes(&problem, one));
                 add_consequence(entry, problem);
             }
             None => entries.push(problem),

@@ -31,7 +31,7 @@ use std::time::Duration;
 use base::health::Registry;
 use base::task;
 use consensus::RaftMemberHandle;
-use control::diagnosis::{Entry, FirstSeen};
+use control::diagnosis::{Entry, FirstSeen, FullMessages, full_messages};
 use parking_lot::Mutex;
 use problem::{Code, Problem, Severity, Subject};
 use replica::Replica;
@@ -90,6 +90,11 @@ impl Reporter {
     ///
     /// Its list of problems is empty only if a write was just committed. Every wait for a disk or a peer has a timeout.
     pub async fn cluster_status(&self) -> pb::ClusterStatusResponse {
+        self.collect_status().await.0
+    }
+
+    /// Returns the status, and the messages that its redaction needs.
+    async fn collect_status(&self) -> (pb::ClusterStatusResponse, FullMessages) {
         let survey = self.survey().await;
         let has_leader = survey.leader.is_some();
         let checks = async { if has_leader { self.leader_checks().await } else { LeaderChecks::default() } };
@@ -125,9 +130,10 @@ impl Reporter {
         };
         crate::status::upgrade::add_to_cluster_status(&mut status, &state);
 
-        let mut status = task::blocking(move || conclude(status, problems, effects, &applications)).await;
+        let finish = move || (conclude(status, problems, effects, &applications), full_messages(&applications));
+        let (mut status, messages) = task::blocking(finish).await;
         self.stamp(&mut status);
-        status
+        (status, messages)
     }
 
     /// Sets `since` in the problems and notices that lack it.

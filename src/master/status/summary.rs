@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use control::diagnosis;
+use control::diagnosis::{self, FullMessages};
 use problem::{Code, Problem, Severity, Subject};
 use rpc::pb;
 use rpc::problem::{decode, encode};
@@ -36,8 +36,13 @@ pub(super) fn fill(status: &mut pb::ClusterStatusResponse, all: Vec<Problem>) {
 }
 
 /// Removes the problems of the applications that `filter` removes. They stay in the counts and in the verdict, and one
-/// entry with their worst severity replaces the removed entries.
-pub(super) fn redact(status: &mut pb::ClusterStatusResponse, filter: impl Fn(&mut BTreeSet<Subject>)) {
+/// entry with their worst severity replaces the removed entries. The rest of a partly removed entry gets its full
+/// messages.
+pub(super) fn redact(
+    status: &mut pb::ClusterStatusResponse,
+    full_messages: &FullMessages,
+    filter: impl Fn(&mut BTreeSet<Subject>),
+) {
     let entries = decode(&status.problems);
     let mut notices = decode(&status.notices);
     let reports = status.members.iter().filter_map(|member| member.status.as_ref());
@@ -55,7 +60,13 @@ pub(super) fn redact(status: &mut pb::ClusterStatusResponse, filter: impl Fn(&mu
     let mut kept = Vec::new();
     let mut hidden = Vec::new();
     for entry in &entries {
-        let mut parts = entry.flatten().filter(|&part| is_visible(part)).cloned();
+        let is_partial = !entry.flatten().all(is_visible);
+        let mut parts = entry.flatten().filter(|&part| is_visible(part)).cloned().map(|mut part| {
+            if is_partial && let Some(message) = full_messages.get(&(part.subject.clone(), part.code)) {
+                part.message.clone_from(message);
+            }
+            part
+        });
         match parts.next() {
             Some(first) => kept.push(Problem { severity: entry.severity, consequences: parts.collect(), ..first }),
             None => hidden.push(entry),
@@ -240,12 +251,14 @@ mod tests {
             parse("Starting Deployment/secret/e"),
         ]);
         let complete = status.clone();
-        redact(&mut status, |_| {});
+        let route = Subject::object("HTTPRoute", "own", "d");
+        let messages = FullMessages::from([((route, Code::CertificateExpiring), "HTTPRoute/own/d in full".to_owned())]);
+        redact(&mut status, &messages, |_| {});
         assert_eq!(status, complete);
 
-        redact(&mut status, |subjects| subjects.retain(|subject| subject.namespace == "own"));
+        redact(&mut status, &messages, |subjects| subjects.retain(|subject| subject.namespace == "own"));
         let document = crate::status::json::to_json(&status).to_string();
-        assert!(!document.contains("secret") && document.contains("HTTPRoute/own/d"), "{document}");
+        assert!(!document.contains("secret") && document.contains("HTTPRoute/own/d in full"), "{document}");
         assert_eq!(verdict(&status), "a is the leader. 4 problems: there is an outage. 1 workload is still starting.");
         assert_eq!(status.counts.iter().map(|count| count.omitted).sum::<u64>(), 6);
     }
