@@ -41,6 +41,9 @@ const MAX_CHAINS: usize = 50;
 const MAX_SAMPLED_PODS: usize = 4;
 /// Maximum number of ports that a message lists.
 const MAX_LISTED_PORTS: usize = 8;
+/// Maximum number of pods that are searched for labels like those of a selector, and of labels that a remedy lists.
+const MAX_COMPARED_PODS: usize = 256;
+const MAX_LISTED_LABELS: usize = 3;
 /// The share of failed requests from which a Service is degraded, and from which it is down.
 const DEGRADED_ERROR_SHARE: f64 = 0.05;
 const OUTAGE_ERROR_SHARE: f64 = 0.5;
@@ -59,7 +62,7 @@ pub(super) const CHAIN_COST: usize = 2048;
 const PATTERN_COST: usize = 16_384;
 /// What the budget is charged for a pod of a Service, in addition to its labels.
 const SELECTION_COST: usize = 64;
-/// What the budget is charged for comparing one label of a pod template.
+/// What the budget is charged for comparing one label of a pod or its template.
 const COMPARISON_COST: usize = 8;
 
 /// The ports that pods declare, by the pod's UID. All Services that select a pod share them.
@@ -299,7 +302,7 @@ impl<'a> Backend<'a> {
         let selected = selected_pods(cluster, key, &selector);
         let ready = Vec::from_iter(selected.iter().map(|(_, pod)| *pod).filter(|pod| PodHeader::new(pod).is_ready()));
         let cause = if selected.is_empty() {
-            Some(explain_empty_selection(budget, workloads, key, &selector))
+            Some(explain_empty_selection(cluster, workloads, key, &selector))
         } else {
             check_pods(cluster, workloads, key, &selected).or_else(|| backend.check_family(&ready))
         };
@@ -529,17 +532,39 @@ fn set_selector(service: &Key) -> String {
     )
 }
 
+/// Lists the labels that pods have in place of the first one of `selector` that none has, the most similar first.
+/// The reader of a Service's entry may list these pods.
+fn similar_labels(cluster: &Cluster<'_>, service: &Key, selector: &LabelSelector) -> Option<String> {
+    selector.required_labels().into_iter().find_map(|(label, wanted)| {
+        let pods = cluster.state.list("", "pods", Some(service.namespace.as_str())).take(MAX_COMPARED_PODS);
+        let affordable = pods.take_while(|_| cluster.budget.spend(service, COMPARISON_COST));
+        let values = BTreeSet::from_iter(affordable.filter_map(|(_, pod)| pod.header.labels.get(label)));
+        if values.is_empty() || values.contains(wanted) {
+            return None;
+        }
+
+        let mut values = Vec::from_iter(values);
+        values.sort_by_key(|value| Reverse(value.bytes().zip(wanted.bytes()).filter(|(a, b)| a == b).count()));
+        Some(Vec::from_iter(values.iter().take(MAX_LISTED_LABELS).map(|value| format!("{label}={value}"))).join(", "))
+    })
+}
+
 fn explain_empty_selection(
-    budget: &Budget,
+    cluster: &Cluster<'_>,
     workloads: &Workloads<'_>,
     service: &Key,
     selector: &LabelSelector,
 ) -> Cause {
     let templates = workloads.templates.get(service.namespace.as_str()).into_iter().flatten();
-    let mut templates = templates.take_while(|_| budget.spend(service, selector.requirements.len() * COMPARISON_COST));
+    let mut templates =
+        templates.take_while(|_| cluster.budget.spend(service, selector.requirements.len() * COMPARISON_COST));
     let Some(template) = templates.find(|template| selector.matches(&template.labels)) else {
         let message = format!("The selector {selector} of Service {} matches no pod", service.name);
-        return Cause::new(Code::NoMatchingPod, message, set_selector(service));
+        let remedy = match similar_labels(cluster, service, selector) {
+            Some(labels) => format!("{}, such as {labels}", set_selector(service)),
+            None => set_selector(service),
+        };
+        return Cause::new(Code::NoMatchingPod, message, remedy);
     };
 
     match workloads.cause_of(template.workload) {

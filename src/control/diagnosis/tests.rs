@@ -605,6 +605,7 @@ fn a_remedy_names_the_object_to_change() {
 
     for (path, value, command) in [
         ("services.spec.selector.app", json!("wbe"), "`kubectl set selector service/web -n default KEY=VALUE`"),
+        ("services.spec.selector.app", json!("wbe"), "lists the labels, such as app=web"),
         (
             "services.spec.ports",
             json!([{"port": 80, "targetPort": "http"}]),
