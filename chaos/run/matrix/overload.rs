@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lab::Fault;
-use problem::Code;
+use problem::{Code, Problem};
 
 use super::load::Load;
 use crate::run::trials::cluster::{Cluster, MASTERS, OBSERVER, VICTIM_NODE};
@@ -31,7 +31,7 @@ pub async fn run(cluster: &Cluster) -> Result<()> {
     let began = Instant::now();
     while began.elapsed() < DURATION {
         let mut problems = cluster.status().await?.problems;
-        problems.retain(|entry| entry.flatten().any(|problem| problem.code != Code::DiskSlow));
+        problems.retain(|entry| !entry.flatten().all(is_expected));
         ensure!(problems.is_empty(), "false alarm after {:.0?}: {problems:#?}", began.elapsed());
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -41,6 +41,11 @@ pub async fn run(cluster: &Cluster) -> Result<()> {
     ensure!(load.last_failure(began).is_none(), "a visitor's request failed");
     println!("{NAME}: no false alarm in {DURATION:?}; the longest write pause was {:.1?}", load.longest_pause(began));
     cluster.check_stored(&load.acknowledged()).await
+}
+
+/// Returns whether `problem` reports the mildest level of a slow disk. A worse level would be a false alarm.
+fn is_expected(problem: &Problem) -> bool {
+    problem.code == Code::DiskSlow && problem.message.contains("has a slow disk")
 }
 
 /// Returns values that change with every election, restart of hactl and transition of a node's readiness.
