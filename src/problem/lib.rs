@@ -4,6 +4,7 @@
 //! **Invariant:** programs decide by the code, the subject and the severity. The message and the remedy are for people.
 
 mod code;
+pub mod damping;
 pub mod node;
 
 use std::fmt;
