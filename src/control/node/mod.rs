@@ -4,6 +4,7 @@
 pub mod evidence;
 pub(crate) mod failover;
 pub mod fencing_lease;
+pub mod health;
 pub mod node_health;
 pub mod node_lease;
 pub mod outage;
