@@ -16,7 +16,7 @@ use crate::autoscaler::{AUTOSCALERS, ContainerResourceUsage, HpaController, HpaM
 use crate::controllers::ALL;
 use crate::harness::ControllerTestHarness;
 use crate::item_budget::within_budget;
-use crate::node::{node_health, outage};
+use crate::node::{health, outage};
 use crate::object::record;
 use crate::scheduler::{AutoscalerSchedulingSimulator, Scheduler, explain};
 use crate::{ReconcileContext, WriteBatch, eviction};
@@ -151,13 +151,12 @@ impl TestCluster {
     }
 
     fn lose_node(&mut self, node: &str) {
-        let observations = node_health::NodeLivenessObservations {
+        let observations = health::NodeLivenessObservations {
             silence_ms: [(node.to_owned(), 600_000)].into(),
             pods_reachable: [(node.to_owned(), false)].into(),
             ..Default::default()
         };
-        let writes =
-            self.run("the node lifecycle", |state, context| node_health::reconcile(state, &observations, context));
+        let writes = self.run("the node lifecycle", |state, context| health::reconcile(state, &observations, context));
         self.write("the node lifecycle", writes);
     }
 }

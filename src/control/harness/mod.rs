@@ -20,8 +20,8 @@ use crate::admission::{
 };
 use crate::controllers::ALL;
 use crate::index_cache::PodIndexCache;
-use crate::node::evidence::Evidence;
-use crate::node::node_health;
+use crate::node::health;
+use crate::node::health::evidence::Evidence;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{json as read, record, write};
@@ -469,7 +469,7 @@ impl ControllerTestHarness {
     pub fn report_silence(&mut self, silent: &[(&str, u64)]) -> usize {
         let overdue =
             silent.iter().filter(|(_, ms)| u128::from(*ms) > self.settings.node_monitor_grace_period.as_millis());
-        self.sync_nodes(&node_health::NodeLivenessObservations {
+        self.sync_nodes(&health::NodeLivenessObservations {
             silence_ms: silent.iter().map(|(node, ms)| ((*node).to_owned(), *ms)).collect(),
             pods_reachable: overdue.map(|(node, _)| ((*node).to_owned(), false)).collect(),
             ..Default::default()
@@ -490,7 +490,7 @@ impl ControllerTestHarness {
         pods_reachable: Option<bool>,
         evidence: Option<Evidence>,
     ) {
-        self.sync_nodes(&node_health::NodeLivenessObservations {
+        self.sync_nodes(&health::NodeLivenessObservations {
             silence_ms: [(node.to_owned(), silence_ms)].into(),
             pods_reachable: pods_reachable.map(|reachable| (node.to_owned(), reachable)).into_iter().collect(),
             evidence: evidence.map(|evidence| (node.to_owned(), evidence)).into_iter().collect(),
@@ -503,15 +503,15 @@ impl ControllerTestHarness {
     pub fn announce_restart(&mut self, node: &str, instance: Option<&str>) {
         let key = Key::node(node);
         let cx = self.cx();
-        let command = node_health::record_restart(&key, self.state.get(&key).expect("the node exists"), instance, &cx);
+        let command = health::record_restart(&key, self.state.get(&key).expect("the node exists"), instance, &cx);
         self.write(command.expect("a valid Node").expect("a change"));
         self.settle();
     }
 
     /// Reports observations of nodes, and returns the number of resulting writes.
-    pub fn sync_nodes(&mut self, observed: &node_health::NodeLivenessObservations) -> usize {
+    pub fn sync_nodes(&mut self, observed: &health::NodeLivenessObservations) -> usize {
         let mut cx = self.cx();
-        let writes = node_health::reconcile(&self.state, observed, &mut cx);
+        let writes = health::reconcile(&self.state, observed, &mut cx);
         let count = writes.len();
         for intent in writes {
             assert_eq!(self.write(intent).rejection, None);

@@ -23,7 +23,7 @@ use objects::kinds::annotations::AT_MOST_ONCE;
 use objects::typed::{self, DecodeError};
 use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
 
-use crate::node::node_health;
+use crate::node::health;
 use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
@@ -66,7 +66,7 @@ enum EligiblePods {
 impl EligiblePods {
     fn from_node(node: Option<&Record>) -> Self {
         match node.map(|node| (node, NodeHeader::new(node).readiness())) {
-            Some((node, NodeReadiness::NotReady)) if node_health::is_stalled(node) => Self::NotTerminating,
+            Some((node, NodeReadiness::NotReady)) if health::is_stalled(node) => Self::NotTerminating,
             Some((_, NodeReadiness::Ready | NodeReadiness::NotReady)) => Self::All,
             Some((_, NodeReadiness::Unknown)) | None => Self::None,
         }
@@ -99,7 +99,7 @@ pub fn assume_extended(state: &State, cx: &ReconcileContext) -> Result<Vec<Write
     let has_fenced_pod =
         |node: &str| state.on_node(node).filter_map(|key| state.get(key)).any(|pod| duration(pod).is_some());
     let nodes = state.list("", "nodes", None).filter(|(key, _)| has_fenced_pod(&key.name));
-    nodes.filter_map(|(key, node)| node_health::record_restart(key, node, Some("unknown"), cx).transpose()).collect()
+    nodes.filter_map(|(key, node)| health::record_restart(key, node, Some("unknown"), cx).transpose()).collect()
 }
 
 /// Tracks since when each pod's fencing lease has been withheld, and removes the pod once the lease has expired. A new
@@ -133,8 +133,7 @@ impl LeaseExpiryTracker {
                 Some(node) => NodeHeader::new(node).restarting_instance().is_some(),
                 None => !self.deleted_without_restart.contains(&pod.header.node),
             };
-            let lease_duration =
-                duration(pod)? + if may_be_extended { node_health::RESTART_GRACE } else { Duration::ZERO };
+            let lease_duration = duration(pod)? + if may_be_extended { health::RESTART_GRACE } else { Duration::ZERO };
             let wait = if state::mutants::is_chosen("hasty-fence") {
                 Duration::ZERO
             } else {

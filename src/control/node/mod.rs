@@ -1,11 +1,9 @@
 //! Node logic shared by controllers, the scheduler and the leader loop: health, Leases, fencing, outage reports, node
 //! matching, taints and the deletion of a failed node's pods. It imports no controller.
 
-pub mod evidence;
 pub(crate) mod failover;
 pub mod fencing_lease;
 pub mod health;
-pub mod node_health;
 pub mod node_lease;
 pub mod outage;
 pub mod placement;

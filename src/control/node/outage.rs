@@ -12,7 +12,7 @@ use problem::{Code, Problem, Subject};
 use serde_json::Value;
 use state::{Key, Record, State};
 
-use crate::node::evidence::Evidence;
+use crate::node::health::evidence::Evidence;
 use crate::node::problems::reported;
 use crate::node::taints::OUT_OF_SERVICE;
 use crate::node::{failover, fencing_lease};

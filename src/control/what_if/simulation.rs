@@ -20,7 +20,7 @@ use crate::controllers::core::resource_quota;
 use crate::controllers::node::{eviction_limiter, node_lifecycle};
 use crate::controllers::storage::{ephemeral, persistent_volume};
 use crate::node::fencing_lease::{self, LeaseExpiryTracker};
-use crate::node::node_health::{self, NodeLivenessObservations};
+use crate::node::health::{self, NodeLivenessObservations};
 use crate::node::pod_deletion;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{LeaseHeader, NodeHeader, PodHeader};
@@ -234,7 +234,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
             observed.pods_reachable.insert((*node).to_owned(), false);
         }
         let mut cx = self.context();
-        for intent in node_health::reconcile(&self.state, &observed, &mut cx) {
+        for intent in health::reconcile(&self.state, &observed, &mut cx) {
             self.write(intent, &cx, false);
         }
         // A node that has failed already causes no event.

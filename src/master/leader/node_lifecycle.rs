@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use control::node::node_health::{self, NodeLivenessObservations};
+use control::node::health::{self, NodeLivenessObservations};
 use control::node::node_lease;
 use control::object::header::NodeHeader;
 use control::{ReconcileContext, Services, WriteBatch};
@@ -223,7 +223,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         let writes = block_in_place(|| {
             let observed = monitor.observe(&state, &leader.heartbeats, &context.settings);
             let writes = catch_panic("leader", "node lifecycle", || {
-                let mut writes = node_health::sync_nodes(&state, &observed, &mut context);
+                let mut writes = health::sync_nodes(&state, &observed, &mut context);
                 writes.extend(monitor.renew_leases(&state, &leader.heartbeats, &mut context));
                 writes
             });
@@ -400,7 +400,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_reply_to_a_ping_is_no_evidence_that_pods_serve() {
-        use control::node::evidence::Evidence::{Frozen, Missing, Serving};
+        use control::node::health::evidence::Evidence::{Frozen, Missing, Serving};
 
         for (serving, expected) in [(None, Missing), (Some(true), Serving), (Some(false), Frozen)] {
             let state = cluster(2);

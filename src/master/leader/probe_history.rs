@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use control::node::evidence::Evidence;
+use control::node::health::evidence::Evidence;
 use tokio::time::Instant;
 
 /// Time without a heartbeat or response after which evidence is missing. Kubernetes' `node-monitor-grace-period`.

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! A failed ping shows that the pods are down, but a reply shows only that a kernel runs. A silent node that replies is
-//! therefore also probed, by the same route: see `control::node::evidence`.
+//! therefore also probed, by the same route: see `control::node::health::evidence`.
 //!
 //! **Invariant:** pods count as unreachable only if some node tried and failed, and no node succeeded for a whole grace
 //! period. A lack of results is never evidence, so trouble in the control plane cannot make a healthy node look dead.
@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::Services;
-use control::node::evidence::{self, Evidence, Protocol, RemoteProbe};
-use control::node::node_health;
+use control::node::health;
+use control::node::health::evidence::{self, Evidence, Protocol, RemoteProbe};
 use control::object::header::NodeHeader;
 use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
@@ -141,7 +141,7 @@ impl PodReachabilityTracker {
             if NodeHeader::new(node).is_ready() && heartbeat_age <= settings.node_monitor_grace_period / 2 {
                 continue;
             }
-            let pods = node_health::pod_addresses(state, name);
+            let pods = health::pod_addresses(state, name);
             let mut suspect = previous.remove(name).unwrap_or_else(|| SuspectedDownNode::new(name, now));
             suspect.target.allow_default_route =
                 pods.is_host_network || ["none", "cloud"].contains(&settings.network.mode.as_str());

@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use control::node::node_health;
+use control::node::health;
 use control::object::header::{NodeHeader, PodHeader};
 use control::object::{event, json, quarantine, record, write};
 use parking_lot::{Mutex, MutexGuard};
@@ -184,7 +184,7 @@ fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: OwnerLivenes
 /// Returns how long a Node must be Unknown before an unrelated machine gets it. An Unknown Node gets no leases.
 fn takeover_delay(state: &State, name: &str, node: &Record) -> Duration {
     let pods = || state.on_node(name).filter_map(|key| state.get(key));
-    let extension = NodeHeader::new(node).restarting_instance().map_or(Duration::ZERO, |_| node_health::RESTART_GRACE);
+    let extension = NodeHeader::new(node).restarting_instance().map_or(Duration::ZERO, |_| health::RESTART_GRACE);
     let lease =
         pods().filter_map(|pod| control::node::fencing_lease::duration(pod)).max().map(|lease| lease + extension);
     let lease = lease.map_or(Duration::ZERO, |lease| lease + lease / 100 + LEASE_MARGIN);
@@ -255,7 +255,7 @@ impl SessionManager {
             let may_be_rebooting = is_recent && hello.revision != 0;
             let is_restarting = unknown_for.is_none()
                 && NodeHeader::new(current).restarting_instance().is_some()
-                && !node_health::pod_addresses(state, name).addresses.is_empty()
+                && !health::pod_addresses(state, name).addresses.is_empty()
                 && is_other_boot(&node, &hello.node_json);
             let extra_seconds = match silence.silent_ms {
                 Some(_) => silence.extra_interval_seconds.min(rpc::MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base::task;
 use bytes::Bytes;
-use control::node::node_health;
+use control::node::health;
 use control::object::header::NodeHeader;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
@@ -188,7 +188,7 @@ impl Session {
         };
 
         let cx = self.sessions.context();
-        Ok(node_health::record_restart(&key, node, instance, &cx).unwrap_or_else(|error| {
+        Ok(health::record_restart(&key, node, instance, &cx).unwrap_or_else(|error| {
             tracing::warn!(node = self.name, %error, "failed to record the node's restart");
             None
         }))
@@ -220,7 +220,7 @@ impl Session {
                 .iter()
                 .map(|(uid, duration)| pb::PodGrant { uid: (*uid).to_owned(), seconds: duration.as_secs() })
                 .collect(),
-            extension_seconds: if is_extended { node_health::RESTART_GRACE.as_secs() } else { 0 },
+            extension_seconds: if is_extended { health::RESTART_GRACE.as_secs() } else { 0 },
         })
     }
 

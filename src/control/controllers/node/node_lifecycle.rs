@@ -11,7 +11,7 @@
 //! no Node object ─▶ its pods removed                                  (after a wait, if the Node may yet join)
 //! ```
 //!
-//! Only the `node_health` module sees heartbeats. It sets the conditions of a node without heartbeats to Unknown.
+//! Only the `health` module sees heartbeats. It sets the conditions of a node without heartbeats to Unknown.
 //!
 //! **Invariant:** no pod is evicted for its node's failure before the zone eviction limiter has released that node, nor
 //! within `REACHABLE_TOLERATION` while it may still serve (see `pod_health`), nor ever if nothing could replace it.
@@ -25,7 +25,7 @@ use state::{ChangeEvent, Key, Record, State};
 use super::deadlines::{DeadlinePolicy, TaintedPod};
 use super::pod_health::ReadinessPolicy;
 use crate::controllers::keys_of;
-use crate::node::node_health::{self, STATUS_UNKNOWN_REASON};
+use crate::node::health::{self, STATUS_UNKNOWN_REASON};
 use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
 use crate::node::taints::{NOT_READY, UNREACHABLE, is_out_of_service, sync_taints, taints_of};
 use crate::node::timers::Timers;
@@ -128,7 +128,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let header = NodeHeader::new(current);
     sync_taints(node.edit(), cx);
     if conditions::status_on_node(&node, "Ready") != "Unknown" {
-        node_health::clear_saved_conditions(node.edit());
+        health::clear_saved_conditions(node.edit());
     }
     if header.is_ready() {
         typed::remove_annotation(&mut node.edit().metadata, EVICTABLE_SINCE);

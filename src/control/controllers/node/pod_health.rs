@@ -21,9 +21,9 @@ use serde_json::Value;
 use state::{Key, Record, State};
 
 use crate::network::backends;
-use crate::node::evidence::{Evidence, RemoteProbe};
+use crate::node::health::evidence::{Evidence, RemoteProbe};
 use crate::node::timers::Timers;
-use crate::node::{fencing_lease, node_health};
+use crate::node::{fencing_lease, health};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{conditions, query, record};
 
@@ -110,7 +110,7 @@ impl<'a> EvictionPolicy<'a> {
         let stored_ms = NodeHeader::new(node).pods_unreachable_since_ms();
         Self {
             node,
-            is_stalled: node_health::is_stalled(node),
+            is_stalled: health::is_stalled(node),
             unreachable_ms: stored_ms.map(|stored_ms| timers.corrected_ms(&node.header.uid, stored_ms)),
         }
     }
@@ -130,7 +130,7 @@ impl<'a> EvictionPolicy<'a> {
             return Some(since_ms);
         }
 
-        let long_wait_ms = node_health::REACHABLE_TOLERATION.as_secs() as i64 * 1000;
+        let long_wait_ms = health::REACHABLE_TOLERATION.as_secs() as i64 * 1000;
         let at_the_latest = (!self.is_stalled).then_some(since_ms.saturating_add(long_wait_ms));
         let when_unreachable = self.unreachable_ms.map(|unreachable_ms| unreachable_ms.saturating_add(wait_ms));
         let when_not_serving = self.wait_while_not_serving_ms(pod, object, wait_ms).map(|wait_ms| {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use state::Key;
 
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
-use crate::node::node_health::NodeLivenessObservations;
+use crate::node::health::NodeLivenessObservations;
 use crate::node::outage;
 use crate::object::header::PodHeader;
 use crate::replacement::{self, Reason};

@@ -7,7 +7,7 @@ use serde_json::json;
 use state::Key;
 
 use crate::harness::{ControllerTestHarness, deployment, with};
-use crate::node::evidence::Evidence;
+use crate::node::health::evidence::Evidence;
 use crate::object::header::PodHeader;
 
 /// Returns two nodes, each with a pod of `web`, which has an HTTP readiness probe, and one of `plain`, which has none.

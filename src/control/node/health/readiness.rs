@@ -22,7 +22,7 @@ use objects::kinds::{AWAITING_BOOT, EVIDENCE, PODS_UNREACHABLE, RESTARTING};
 use objects::typed::{self, DecodeError, TypedApiObject};
 use state::{Key, Record, State};
 
-use crate::node::evidence::Evidence;
+use crate::node::health::evidence::Evidence;
 use crate::node::node_lease;
 use crate::node::taints::{UNREACHABLE, sync_taints};
 use crate::object::conditions::{self, StatusConditionFields};
