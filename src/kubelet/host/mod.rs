@@ -75,6 +75,10 @@ pub trait Host: Send + Sync + 'static {
     fn has_apparmor(&self) -> bool {
         false
     }
+    /// Returns what the node's probe mesh sees now, or `None` if none runs. Every heartbeat carries the result.
+    fn paths(&self) -> Option<pb::PathReport> {
+        None
+    }
     /// Reports within a second whether the pods of other nodes respond. Omits targets that this machine could not try.
     async fn ping(&self, _targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
         Vec::new()

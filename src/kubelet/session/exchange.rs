@@ -219,6 +219,7 @@ impl<'a> Exchange<'a> {
             holds_extended_lease: leases.any_extended(),
             round_trip_us: self.in_flight.round_trip_us,
             extra_interval_seconds: self.ticks_to_skip,
+            paths: self.session.host.paths(),
         };
         self.in_flight.timed_heartbeat.get_or_insert((self.sequence, Instant::now()));
         if heartbeat.wants_grant {

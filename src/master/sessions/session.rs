@@ -385,7 +385,7 @@ impl<'a> MessageLoop<'a> {
         let mut ack = self.session.record_heartbeat(&heartbeat, &mut self.shortest_round_trip_us);
 
         if heartbeat.wants_grant && self.lease_renewals.len() < MAX_PENDING_LEASE_RENEWALS {
-            self.lease_renewals.push(Box::pin(self.session.renew_fencing_leases(heartbeat)));
+            self.lease_renewals.push(Box::pin(self.session.renew_fencing_leases(heartbeat.clone())));
         }
 
         // Only a heartbeat proves liveness: the session of a machine that lost power stays open until it times out.
