@@ -51,6 +51,8 @@ struct SimNetworkState {
     blocked_calls: BTreeSet<(u64, u64)>,
     /// Maximum extra delay of each slow link.
     slow: BTreeMap<(u64, u64), Duration>,
+    /// The size of the largest message that each narrow direction carries, in bytes.
+    size_limits: BTreeMap<(u64, u64), usize>,
     lost_per_mille: u64,
     twice_per_mille: u64,
     /// Number of times that a message found each direction blocked.
@@ -83,6 +85,7 @@ impl SimNetwork {
             blocked: BTreeMap::new(),
             blocked_calls: BTreeSet::new(),
             slow: BTreeMap::new(),
+            size_limits: BTreeMap::new(),
             lost_per_mille: 0,
             twice_per_mille: 0,
             blocked_counts: BTreeMap::new(),
@@ -175,6 +178,25 @@ impl SimNetwork {
         self.lock().slow.insert((from, to), most);
     }
 
+    /// Makes the given directions drop messages of more than `limit` bytes, or with `None` carry all again. The call or
+    /// stream of such a message stalls as on a blocked link, while the others go on.
+    pub fn set_size_limit(&self, directions: &[(u64, u64)], limit: Option<usize>) {
+        let mut inner = self.lock();
+        for direction in directions {
+            match limit {
+                Some(limit) => inner.size_limits.insert(*direction, limit),
+                None => inner.size_limits.remove(direction),
+            };
+        }
+        drop(inner);
+        self.changed.notify_waiters();
+    }
+
+    /// Returns whether a message of `bytes` is currently too large for the way from `from` to `to`.
+    pub fn is_too_large(&self, from: u64, to: u64, bytes: usize) -> bool {
+        self.lock().size_limits.get(&(from, to)).is_some_and(|limit| bytes > *limit)
+    }
+
     /// Sets the packet loss on all links, per thousand packets.
     pub fn set_loss_rate(&self, per_mille: u64) {
         self.lock().lost_per_mille = per_mille;
@@ -191,6 +213,7 @@ impl SimNetwork {
         inner.blocked.clear();
         inner.blocked_calls.clear();
         inner.slow.clear();
+        inner.size_limits.clear();
         inner.lost_per_mille = 0;
         inner.twice_per_mille = 0;
         drop(inner);
@@ -215,10 +238,11 @@ impl SimNetwork {
         twice
     }
 
-    /// Returns the delay of a message sent now, or `None` if the direction is blocked.
-    fn delay(&self, from: u64, to: u64) -> Option<Duration> {
+    /// Returns the delay of a message sent now, or `None` if the direction is blocked for its size.
+    fn delay(&self, from: u64, to: u64, bytes: usize) -> Option<Duration> {
+        let is_dropped = self.is_blocked(from, to) || self.is_too_large(from, to, bytes);
         let mut inner = self.lock();
-        if inner.blocked.get(&(from, to)).is_some_and(|count| *count > 0) {
+        if is_dropped {
             *inner.blocked_counts.entry((from, to)).or_default() += 1;
             return None;
         }
@@ -240,13 +264,13 @@ impl SimNetwork {
     }
 
     /// Waits until the direction is open and returns the message's delay. Fails after the connection timeout.
-    async fn wait_until_open(&self, from: u64, to: u64) -> Result<Duration, Status> {
+    async fn wait_until_open(&self, from: u64, to: u64, bytes: usize) -> Result<Duration, Status> {
         let given_up = Instant::now() + CONNECTION_TIMEOUT;
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if let Some(delay) = self.delay(from, to) {
+            if let Some(delay) = self.delay(from, to, bytes) {
                 return Ok(delay);
             }
             if tokio::time::timeout_at(given_up, changed).await.is_err() {
@@ -258,9 +282,9 @@ impl SimNetwork {
     /// Simulates sending one message, and returns when it has arrived.
     pub async fn deliver(&self, from: u64, to: u64, kind: &str, bytes: usize) -> Result<(), Status> {
         self.trace.message(from, to, kind, bytes);
-        let delay = match self.delay(from, to) {
+        let delay = match self.delay(from, to, bytes) {
             Some(delay) => delay,
-            None => self.wait_until_open(from, to).await?,
+            None => self.wait_until_open(from, to, bytes).await?,
         };
         if delay.is_zero() {
             tokio::task::yield_now().await;
@@ -271,12 +295,14 @@ impl SimNetwork {
     }
 
     /// Returns the stream as the other end receives it over the network. It fails when either end shuts down.
+    /// `size` returns the size of an item in bytes.
     pub fn deliver_stream<T: Send + 'static>(
         self: &Arc<Self>,
         (from, to): (u64, u64),
         kind: &'static str,
         stream: impl Stream<Item = T> + Send + Unpin + 'static,
         ends: [CancellationToken; 2],
+        size: fn(&T) -> usize,
     ) -> BoxStream<'static, Result<T, Status>> {
         let state = Some((stream, self.clone(), ends));
         futures::stream::unfold(state, move |state| async move {
@@ -287,7 +313,8 @@ impl SimNetwork {
                 () = ends[1].cancelled() => return Some((Err(reset()), None)),
                 item = stream.next() => item?,
             };
-            match net.deliver(from, to, kind, 0).await {
+            let bytes = size(&item);
+            match net.deliver(from, to, kind, bytes).await {
                 Ok(()) => Some((Ok(item), Some((stream, net, ends)))),
                 Err(status) => Some((Err(status), None)),
             }
@@ -421,16 +448,21 @@ impl PeerTransport for SimTransport {
             async move { net.wait_for_port(direction.0, direction.1).await.is_ok() }
         });
         let ends = [self.shutdown.clone(), host.shutdown.clone()];
-        let responses = host.peers.append(self.net.deliver_stream(direction, "entries", requests.boxed(), ends));
+        let responses =
+            host.peers.append(self.net.deliver_stream(direction, "entries", requests.boxed(), ends, Bytes::len));
 
         let ends = [self.shutdown.clone(), CancellationToken::new()];
         let responses = spawn_stream(responses, host.shutdown);
-        Ok(self.net.deliver_stream((to.id, self.from), "matched", responses, ends).map(|response| response?).boxed())
+        Ok(self
+            .net
+            .deliver_stream((to.id, self.from), "matched", responses, ends, |_| 0)
+            .map(|response| response?)
+            .boxed())
     }
 
     async fn snapshot(&self, to: &RaftMember, chunks: BoxStream<'static, RaftSnapshotChunk>) -> Result<Bytes, Status> {
         let ends = [self.shutdown.clone(), CancellationToken::new()];
-        let chunks = self.net.deliver_stream((self.from, to.id), "chunk", chunks, ends);
+        let chunks = self.net.deliver_stream((self.from, to.id), "chunk", chunks, ends, |chunk| chunk.data.len());
         // A stream can be consumed only once, so this call is never duplicated.
         let chunks = Mutex::new(Some(chunks));
         self.call(to, "snapshot", 0, move |peers| {
@@ -455,7 +487,8 @@ impl PeerTransport for SimTransport {
             async move { peers.fetch_snapshot(body).await }
         });
         let ends = [self.shutdown.clone(), CancellationToken::new()];
-        Ok(self.net.deliver_stream((to.id, self.from), "chunk", chunks.await?, ends).map(|chunk| chunk?).boxed())
+        let size = |chunk: &Result<RaftSnapshotChunk, Status>| chunk.as_ref().map_or(0, |chunk| chunk.data.len());
+        Ok(self.net.deliver_stream((to.id, self.from), "chunk", chunks.await?, ends, size).map(|chunk| chunk?).boxed())
     }
 
     async fn transfer_leader(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {

@@ -456,13 +456,22 @@ impl MasterConnector for SimConnector {
                 continue;
             };
             let ends = [self.shutdown.clone(), process.shutdown.clone()];
-            let up = net.deliver_stream((self.node, id), "up", ReceiverStream::new(up), ends.clone());
+            let up = net.deliver_stream(
+                (self.node, id),
+                "up",
+                ReceiverStream::new(up),
+                ends.clone(),
+                prost::Message::encoded_len,
+            );
             let opened = tokio::select! {
                 () = process.shutdown.cancelled() => Err(closed()),
                 opened = process.control_plane.sessions.open(name(self.node), uid(self.node), up) => opened,
             };
             let down = opened.map_err(|status| ConnectError::rejected(address, &status))?;
-            let down = net.deliver_stream((id, self.node), "down", down, ends).map(|message| message?);
+            let down = net.deliver_stream((id, self.node), "down", down, ends, |message| {
+                message.as_ref().map_or(0, prost::Message::encoded_len)
+            });
+            let down = down.map(|message| message?);
             return Ok((address.clone(), down.boxed()));
         }
         Err(rpc::client::MastersUnreachable(addresses).into())
