@@ -4,6 +4,7 @@
 //! **Invariant:** a failing run prints its seed, and the seed alone determines the faults of a run.
 
 mod controllers;
+pub mod generator;
 mod probes;
 mod random;
 pub mod run;

@@ -1,0 +1,178 @@
+//! The applications of a plan, and their manifests.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+/// The namespace of all applications. Their pods have the label `app`, with the application's name.
+pub const NAMESPACE: &str = "default";
+/// The name of each pod's only container.
+pub const CONTAINER: &str = "app";
+/// Where an application's volume is mounted.
+pub const DATA_PATH: &str = "/data";
+
+/// A Deployment or StatefulSet.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Application {
+    /// Has no hyphen, so it is the part of a pod's name before the first one.
+    pub name: String,
+    /// Number of pods.
+    pub replicas: usize,
+    /// Seconds from the start of a container until it serves.
+    pub start_seconds: u64,
+    /// Whether it has a readiness probe. Without one, it is Ready before it serves.
+    pub has_probe: bool,
+    /// The volume at [`DATA_PATH`].
+    pub storage: Storage,
+    /// How its pods are replaced.
+    pub strategy: Strategy,
+    /// The value of its own PriorityClass, or 0 for none.
+    pub priority: u64,
+    /// Whether a PodDisruptionBudget allows only one unavailable pod.
+    pub has_budget: bool,
+    /// Each pod's CPU request, as a percentage of a node's allocatable CPU.
+    pub cpu_percent: u64,
+    /// The node that its pods prefer.
+    pub prefers: Option<String>,
+    /// What each of its pods exhausts, from its start. A hog of the disk fills its volume.
+    pub hog: Option<Resource>,
+}
+
+/// Where an application keeps data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub enum Storage {
+    /// It has no volume.
+    #[default]
+    Stateless,
+    /// An `emptyDir`.
+    EmptyDir,
+    /// The `hostPath` `/var/tmp/chaos/NAME`.
+    HostPath,
+    /// A ReadWriteOnce claim of the default class, which is local to a node.
+    Claim,
+}
+
+/// How an application's pods are replaced.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub enum Strategy {
+    /// A Deployment with the default rolling update.
+    #[default]
+    Surge,
+    /// A Deployment with `maxSurge: 0`.
+    NoSurge,
+    /// A Deployment with the strategy `Recreate`.
+    Recreate,
+    /// A StatefulSet.
+    Stateful,
+}
+
+/// A resource of a node that a hog exhausts.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Resource {
+    /// Disk space.
+    Disk,
+    /// Process IDs.
+    Pids,
+    /// The kernel's connection table.
+    Connections,
+}
+
+impl Application {
+    /// Returns the API path of the collection that holds its Deployment or StatefulSet.
+    pub fn collection(&self) -> String {
+        let resource = if self.strategy == Strategy::Stateful { "statefulsets" } else { "deployments" };
+        format!("/apis/apps/v1/namespaces/{NAMESPACE}/{resource}")
+    }
+
+    /// Returns its objects in the order of their creation, each after the API path of its collection. All have the
+    /// application's name. `container` is that of [`super::Runner::container`].
+    pub fn manifests(&self, container: Value, node_cpu_millis: u64) -> Vec<(String, Value)> {
+        let object = |version: &str, kind: &str, mut fields: Value| {
+            fields["apiVersion"] = json!(version);
+            fields["kind"] = json!(kind);
+            fields["metadata"] = json!({"name": self.name});
+            fields
+        };
+        let selector = json!({"matchLabels": {"app": self.name}});
+
+        let mut manifests = Vec::new();
+        if self.priority > 0 {
+            let class = object("scheduling.k8s.io/v1", "PriorityClass", json!({"value": self.priority}));
+            manifests.push(("/apis/scheduling.k8s.io/v1/priorityclasses".to_owned(), class));
+        }
+        if self.storage == Storage::Claim {
+            let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}}});
+            let claim = object("v1", "PersistentVolumeClaim", json!({"spec": spec}));
+            manifests.push((format!("/api/v1/namespaces/{NAMESPACE}/persistentvolumeclaims"), claim));
+        }
+        if self.has_budget {
+            let spec = json!({"maxUnavailable": 1, "selector": selector});
+            let budget = object("policy/v1", "PodDisruptionBudget", json!({"spec": spec}));
+            manifests.push((format!("/apis/policy/v1/namespaces/{NAMESPACE}/poddisruptionbudgets"), budget));
+        }
+
+        let pod = self.pod_spec(container, node_cpu_millis);
+        let template = json!({"metadata": {"labels": {"app": self.name}}, "spec": pod});
+        let mut spec = json!({"replicas": self.replicas, "selector": selector, "template": template});
+        match self.strategy {
+            Strategy::Surge => {}
+            Strategy::NoSurge => spec["strategy"] = json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}),
+            Strategy::Recreate => spec["strategy"] = json!({"type": "Recreate"}),
+            Strategy::Stateful => spec["serviceName"] = json!(self.name),
+        }
+        let kind = if self.strategy == Strategy::Stateful { "StatefulSet" } else { "Deployment" };
+        manifests.push((self.collection(), object("apps/v1", kind, json!({"spec": spec}))));
+        manifests
+    }
+
+    fn pod_spec(&self, mut container: Value, node_cpu_millis: u64) -> Value {
+        let mut spec = json!({"terminationGracePeriodSeconds": 2});
+        container["name"] = json!(CONTAINER);
+        if self.cpu_percent > 0 {
+            container["resources"]["requests"]["cpu"] = json!(format!("{}m", node_cpu_millis * self.cpu_percent / 100));
+        }
+        if let Some(volume) = self.volume() {
+            container["volumeMounts"] = json!([{"name": "data", "mountPath": DATA_PATH}]);
+            spec["volumes"] = json!([volume]);
+        }
+        if self.priority > 0 {
+            spec["priorityClassName"] = json!(self.name);
+        }
+        if let Some(node) = &self.prefers {
+            let term = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [node]});
+            let terms = json!([{"weight": 100, "preference": {"matchExpressions": [term]}}]);
+            spec["affinity"] = json!({"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}});
+        }
+        spec["containers"] = json!([container]);
+        spec
+    }
+
+    fn volume(&self) -> Option<Value> {
+        match self.storage {
+            Storage::Stateless => None,
+            Storage::EmptyDir => Some(json!({"name": "data", "emptyDir": {}})),
+            Storage::HostPath => {
+                let path = format!("/var/tmp/chaos/{}", self.name);
+                Some(json!({"name": "data", "hostPath": {"path": path, "type": "DirectoryOrCreate"}}))
+            }
+            Storage::Claim => Some(json!({"name": "data", "persistentVolumeClaim": {"claimName": self.name}})),
+        }
+    }
+}
+
+impl fmt::Display for Application {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}: {} × {:?}, {:?}", self.name, self.replicas, self.storage, self.strategy)?;
+        let properties = [
+            (self.start_seconds > 0).then(|| format!("starts in {} s", self.start_seconds)),
+            (!self.has_probe).then(|| "no probe".to_owned()),
+            (self.priority > 0).then(|| format!("priority {}", self.priority)),
+            self.has_budget.then(|| "disruption budget".to_owned()),
+            (self.cpu_percent > 0).then(|| format!("{} % of a node", self.cpu_percent)),
+            self.prefers.as_ref().map(|node| format!("prefers {node}")),
+            self.hog.map(|resource| format!("exhausts {resource:?}")),
+        ];
+        properties.iter().flatten().try_for_each(|property| write!(out, ", {property}"))
+    }
+}

@@ -1,0 +1,193 @@
+//! A plan: a cluster, its applications, and what happens to them. All times are in seconds.
+
+use std::fmt;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use serde::{Deserialize, Serialize};
+
+use super::Application;
+
+/// One failover test.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Plan {
+    /// The masters `m1`, `m2` and so on, and then the workers `n1`, `n2` and so on.
+    pub machines: Vec<Machine>,
+    /// All but the hogs serve before the first step.
+    pub applications: Vec<Application>,
+    /// Steps may overlap, but not two faults of the same machine.
+    pub steps: Vec<Step>,
+}
+
+/// A machine of the cluster.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Machine {
+    /// Also the name of its Node.
+    pub name: String,
+    /// Whether it is a voting master.
+    pub is_master: bool,
+    /// Whether it runs pods.
+    pub is_node: bool,
+    /// The value of its Node's label `topology.kubernetes.io/zone`.
+    pub zone: Option<String>,
+}
+
+/// An action and its time.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Step {
+    /// Seconds from the moment at which all applications serve.
+    pub at: u64,
+    /// Seconds until the action is undone. A rollout and an upgrade take as long as they need.
+    pub seconds: u64,
+    /// What happens.
+    pub action: Action,
+}
+
+/// What a step does.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Action {
+    /// A machine has a fault, which flaps if it occurs several times.
+    Fault {
+        /// The victim.
+        machine: String,
+        /// What happens to it.
+        fault: Fault,
+        /// Number of occurrences, each of which lasts for the step's seconds.
+        times: u64,
+        /// Seconds between two occurrences.
+        pause: u64,
+    },
+    /// The switch is off, so no machine reaches another. Runners see a [`Fault::Cut`] of each.
+    SwitchOff,
+    /// The pod template of this application changes.
+    Rollout(String),
+    /// This node is cordoned and its pods are evicted. It is uncordoned at the end.
+    Drain(String),
+    /// hactl restarts gracefully on one machine after another.
+    Upgrade,
+    /// This application, which is a hog, is created. It is deleted at the end.
+    Exhaust(String),
+}
+
+/// A fault of one machine.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Fault {
+    /// No frame passes to or from it.
+    Cut,
+    /// No frame reaches it.
+    CutInbound,
+    /// No frame leaves it.
+    CutOutbound,
+    /// No frame passes between it and this other machine.
+    CutPair(String),
+    /// Its link drops full-sized frames.
+    DropLargeFrames,
+    /// Its link loses this percentage of the frames.
+    Loss(u64),
+    /// All its processes stand still, while its kernel responds.
+    Freeze,
+    /// It loses power, and boots at the end.
+    PowerLoss,
+    /// It shuts down in good order, and boots at the end.
+    Reboot,
+    /// hactl's disk completes no write.
+    HungDisk,
+    /// hactl is killed and stays down, while the containers keep running.
+    Kill,
+}
+
+impl Step {
+    /// Returns the second at which the step is over.
+    pub fn end(&self) -> u64 {
+        match self.action {
+            Action::Fault { times, pause, .. } => self.at + times * self.seconds + times.saturating_sub(1) * pause,
+            _ => self.at + self.seconds,
+        }
+    }
+}
+
+impl Plan {
+    /// Reads a plan from a JSON file.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or no valid plan.
+    pub fn read(path: &Path) -> Result<Self> {
+        let text = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let plan: Self = serde_json::from_slice(&text).with_context(|| format!("{} is no plan", path.display()))?;
+        ensure!(plan.is_valid(), "{} lacks a master, a node, or something that a step names", path.display());
+        Ok(plan)
+    }
+
+    /// Writes the plan as a JSON file.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn write(&self, path: &Path) -> Result<()> {
+        let text = serde_json::to_vec_pretty(self)?;
+        std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Returns the machines that run pods.
+    pub fn nodes(&self) -> impl Iterator<Item = &Machine> {
+        self.machines.iter().filter(|machine| machine.is_node)
+    }
+
+    /// Returns the masters.
+    pub fn masters(&self) -> impl Iterator<Item = &Machine> {
+        self.machines.iter().filter(|machine| machine.is_master)
+    }
+
+    /// Returns the application with this name.
+    pub fn application(&self, name: &str) -> Option<&Application> {
+        self.applications.iter().find(|application| application.name == name)
+    }
+
+    /// Returns whether the plan has a master, a node, and everything that its steps name.
+    pub(super) fn is_valid(&self) -> bool {
+        let exists = |name: &str| self.machines.iter().any(|machine| machine.name == name);
+        let is_valid = |step: &Step| match &step.action {
+            Action::Fault { machine, fault: Fault::CutPair(other), .. } => exists(machine) && exists(other),
+            Action::Fault { machine, .. } | Action::Drain(machine) => exists(machine),
+            Action::Rollout(name) | Action::Exhaust(name) => self.application(name).is_some(),
+            Action::SwitchOff | Action::Upgrade => true,
+        };
+        self.masters().next().is_some() && self.nodes().next().is_some() && self.steps.iter().all(is_valid)
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "machines:")?;
+        for machine in &self.machines {
+            write!(out, " {}", machine.name)?;
+            if !machine.is_node {
+                write!(out, " (no node)")?;
+            }
+            if let Some(zone) = &machine.zone {
+                write!(out, " (zone {zone})")?;
+            }
+        }
+        for application in &self.applications {
+            write!(out, "\n{application}")?;
+        }
+        self.steps.iter().try_for_each(|step| write!(out, "\n{step}"))
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "at {} s: ", self.at)?;
+        let seconds = self.seconds;
+        match &self.action {
+            Action::Fault { machine, fault, times: 1, .. } => write!(out, "{fault:?} of {machine} for {seconds} s"),
+            Action::Fault { machine, fault, times, pause } => {
+                write!(out, "{fault:?} of {machine} for {seconds} s, {times} times, {pause} s apart")
+            }
+            Action::SwitchOff => write!(out, "the switch is off for {seconds} s"),
+            Action::Rollout(application) => write!(out, "rollout of {application}"),
+            Action::Drain(node) => write!(out, "drain of {node} for {seconds} s"),
+            Action::Upgrade => write!(out, "upgrade"),
+            Action::Exhaust(application) => write!(out, "{application} runs for {seconds} s"),
+        }
+    }
+}
