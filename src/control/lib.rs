@@ -41,6 +41,7 @@ pub mod budget;
 pub mod cloud;
 pub mod controllers;
 pub mod diagnosis;
+pub mod disruption;
 pub mod eviction;
 #[cfg(test)]
 mod harness;

@@ -5,6 +5,7 @@
 
 mod code;
 pub mod damping;
+pub mod disruption;
 pub mod node;
 
 use std::fmt;
