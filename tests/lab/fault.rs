@@ -11,6 +11,7 @@ use crate::{Backend, Disk, Machine, ProcessSignal, shell_quote, systemd};
 /// Number of checks after which a machine removes the rules of [`drop_rules`] by itself.
 const WATCHDOG_CHECKS: u32 = 120;
 const WATCHDOG_INTERVAL: &str = "5s";
+const MAX_SMALL_PACKET_BYTES: u16 = 1400;
 
 /// Which of a machine's packets a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +34,10 @@ pub enum Fault {
     CutFrom(Ipv4Addr),
     /// No frame passes between the machine and this one on the same link, nor between their pods.
     Sever(Ipv4Addr),
+    /// No frame passes in this direction between the machine and the other machines of its link.
+    DropFrames(Direction),
+    /// Like [`Self::DropFrames`], only for packets of more than 1,400 bytes. The sender gets no ICMP error.
+    DropLargeFrames(Direction),
     /// This percentage, below 100, of the frames from the other machines of its link is lost.
     Loss(u8),
     /// The frames from the other machines of its link arrive this many milliseconds late. Heal it before a power cycle.
@@ -41,6 +46,14 @@ pub enum Fault {
     /// The machine drops TCP and UDP packets with this destination port on its link, also those of established
     /// connections and of its pods. A power cycle heals it.
     BlockPort(Direction, u16),
+    /// The machine drops new connections while this many that began after the injection are open, as if its connection
+    /// table were full. The table's real limit belongs to the host. A power cycle heals it.
+    LimitConnections(u32),
+    /// The machine and its containers can have only this many threads. A power cycle heals it. Needs
+    /// [`Backend::Systemd`].
+    LimitThreads(u32),
+    /// The machine shuts down in good order for a reboot. Healing boots it. Needs [`Backend::Systemd`].
+    Reboot,
     /// All processes and containers end at once, and no peer gets a packet. Unsynced data is not lost. Healing boots the
     /// machine. With [`Backend::Processes`] it is a [`Self::Crash`].
     PowerOff,
@@ -91,10 +104,13 @@ impl Machine {
 
     fn supports(&self, fault: Fault) -> bool {
         match fault {
-            Fault::StallRuntime => self.host.backend == Backend::Systemd,
+            Fault::StallRuntime | Fault::LimitThreads(_) | Fault::Reboot => self.host.backend == Backend::Systemd,
             Fault::Unplug
             | Fault::CutFrom(_)
             | Fault::Sever(_)
+            | Fault::DropFrames(_)
+            | Fault::DropLargeFrames(_)
+            | Fault::LimitConnections(_)
             | Fault::Loss(_)
             | Fault::Delay(_)
             | Fault::BlockPort(..) => self.host.backend != Backend::Processes,
@@ -109,7 +125,7 @@ impl Machine {
 
     fn set_fault(&self, fault: Fault, is_active: bool) -> Result<()> {
         ensure!(self.supports(fault), "the machine's backend or spec does not support it");
-        ensure!(fault == Fault::PowerOff || self.state().is_on, "the machine is off");
+        ensure!(matches!(fault, Fault::PowerOff | Fault::Reboot) || self.state().is_on, "the machine is off");
         let name = self.name();
         match fault {
             Fault::Unplug => self.set_plugged_in(!is_active),
@@ -119,6 +135,14 @@ impl Machine {
                 self.sh(if is_active { &inject } else { &heal }).map(drop)
             }
             Fault::Sever(peer) => self.set_severed(peer, is_active),
+            Fault::DropFrames(direction) => self.set_frames_dropped(direction, 0, is_active),
+            Fault::DropLargeFrames(direction) => {
+                self.host.call(&["disable_segmentation_offload"])?;
+                self.set_frames_dropped(direction, MAX_SMALL_PACKET_BYTES, is_active)
+            }
+            Fault::LimitConnections(limit) => self.set_connection_limit(limit, is_active),
+            Fault::LimitThreads(limit) if is_active => self.host.call(&["limit_threads", name, &limit.to_string()]),
+            Fault::LimitThreads(_) => self.host.call(&["limit_threads", name, "max"]),
             Fault::Loss(percent) => self.set_loss(percent, is_active),
             Fault::Delay(ms) => self.set_delay(Duration::from_millis(ms), is_active),
             Fault::BlockPort(direction, port) => self.set_port_blocked(direction, port, is_active),
@@ -128,7 +152,8 @@ impl Machine {
             }
             Fault::PowerOff if is_active => self.power_off(),
             Fault::Crash if is_active => self.crash(),
-            Fault::PowerOff | Fault::Crash => self.power_on(),
+            Fault::Reboot if is_active => self.shut_down(),
+            Fault::PowerOff | Fault::Crash | Fault::Reboot => self.power_on(),
             Fault::Freeze if self.host.backend == Backend::Processes => {
                 self.signal(if is_active { ProcessSignal::Stop } else { ProcessSignal::Continue })
             }
@@ -165,6 +190,22 @@ impl Machine {
         let rule = format!("{interface} eth0 meta l4proto {{ tcp, udp }} th dport {port} drop");
         self.sh(&format!("nft '{table} {{ chain block {{ type filter hook {hook} priority -300; {rule}; }}; }}'"))
             .map(drop)
+    }
+
+    fn set_connection_limit(&self, limit: u32, is_active: bool) -> Result<()> {
+        let table = "table inet lab_connections";
+        if !is_active {
+            return self.sh(&format!("nft delete {table}")).map(drop);
+        }
+
+        let script = format!(
+            "nft '{table} {{
+                chain admit {{ ct status & confirmed == 0 ct count over {limit} drop; }}
+                chain in {{ type filter hook prerouting priority -190; jump admit; }}
+                chain out {{ type filter hook output priority -190; jump admit; }}
+            }}'"
+        );
+        self.sh(&script).map(drop)
     }
 
     /// Replaces a file that `shim.c` reads.

@@ -5,6 +5,8 @@ shopt -s nullglob
 export PATH=$PATH:/usr/sbin:/sbin
 dir=${1:?} id=${2:?} status=0
 unified=$(findmnt -nft cgroup2 -o TARGET)
+# The lab's cgroup for the pids controller, if the host has that on cgroup v1.
+legacy_pids=$(sed -n "s|^[0-9]*:pids:\(.*\)|/sys/fs/cgroup/pids\1/$id|p" /proc/self/cgroup)
 
 # Runs a step. After a failure the remaining steps still run, and the script fails at its end.
 step() { "$@" || { echo "failed: $*" >&2; status=1; }; }
@@ -57,6 +59,27 @@ set_frozen() {
     local group
     step await freeze_group "$unified/$id/$1" "$2"
     for group in $(container_groups "$1"); do step await freeze_group "$group" "$2"; done
+}
+
+# MACHINE NUMBER|max
+limit_threads() {
+    local pid
+    if [ -z "$legacy_pids" ]; then
+        echo +pids >"$unified/$id/cgroup.subtree_control" && echo "$2" >"$unified/$id/$1/pids.max"
+        return
+    fi
+    mkdir -p "$legacy_pids/$1" || return
+    # The second pass finds the processes that were forked during the first. Others may have ended.
+    for _ in 1 2; do
+        for pid in $(find "$unified/$id/$1" -name cgroup.procs -exec cat {} +); do echo "$pid" >"$legacy_pids/$1/cgroup.procs"; done
+    done 2>/dev/null
+    grep -qxFf "$dir/$1/pid" "$legacy_pids/$1/cgroup.procs" && echo "$2" >"$legacy_pids/$1/pids.max"
+}
+
+# Makes frames as large as on a wire. The router and the machines that are off have no such link.
+disable_segmentation_offload() {
+    local namespace
+    for namespace in "$dir"/*/net; do nsenter --net="$namespace" ip link set eth0 gso_max_segs 1 2>/dev/null || true; done
 }
 
 # MACHINE: sets $device and $point, and fails unless the machine's own disk is mounted. Every disk fault begins here, so that
@@ -144,11 +167,13 @@ clean_up() {
     [ ! -e "$dir/local.json" ] || step stop_local_cluster "$1"
     for path in "$unified/$id"/*/; do power_off "$(basename "$path")"; done
     step await remove_group "$unified/$id"
+    [ -z "$legacy_pids" ] || step await remove_group "$legacy_pids"
 
     [ ! -e "/sys/class/net/$id" ] || step ip link delete "$id"
     # The router's namespace may serve another lab of the same process.
     if mountpoint -q "$dir/router/net"; then
         step nsenter --net="$dir/router/net" ip link delete group 1
+        step nsenter --net="$dir/router/net" nft flush ruleset bridge
     fi
     unmount_below "$dir"
 

@@ -1,4 +1,4 @@
-//! Loses and delays the frames that a machine gets from the other machines of its link.
+//! Loses and delays the frames between a machine and the other machines of its link.
 //!
 //! The rules are in the router, where hactl cannot see them. They never affect the router's own frames, so a test
 //! reaches every machine as usual. Many kernels lack netem, so delayed frames take a detour through a TAP device.
@@ -14,8 +14,8 @@ use anyhow::{Context, Result};
 use nix::errno::Errno;
 use nix::libc;
 
-use crate::Machine;
 use crate::network::{enter, hardware_address};
+use crate::{Direction, Machine};
 
 const MAX_FRAME_BYTES: usize = 2048;
 const MAX_DELAYED_FRAMES: usize = 16_384;
@@ -30,6 +30,16 @@ impl Machine {
     pub(crate) fn set_loss(&self, percent: u8, is_active: bool) -> Result<()> {
         let frames = format!(r#"oifname "{}" numgen random mod 100 < {percent}"#, self.name());
         self.set_dropped("loss", &frames, is_active)
+    }
+
+    /// Drops the frames whose payload has more than `max_bytes`.
+    pub(crate) fn set_frames_dropped(&self, direction: Direction, max_bytes: u16, is_active: bool) -> Result<()> {
+        let port = match direction {
+            Direction::Inbound => "oifname",
+            Direction::Outbound => "iifname",
+        };
+        let frames = format!(r#"{port} "{}" meta length gt {max_bytes}"#, self.name());
+        self.set_dropped(&format!("drop_{port}_{max_bytes}"), &frames, is_active)
     }
 
     fn set_dropped(&self, name: &str, frames: &str, is_active: bool) -> Result<()> {

@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nix::libc::{EACCES, ENODEV, ENOENT, ESRCH};
 
 use crate::command::run_within;
 use crate::network::{on_host, with_prefix};
@@ -21,6 +22,7 @@ const SHIM: &str = "/usr/local/lib/lab-shim.so";
 const IMAGE_SCRIPT: &str = include_str!("../systemd-lab-image");
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(1800);
 const BOOT_TIMEOUT: Duration = Duration::from_secs(100);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Returns the directory of the images that `tests/systemd-lab-image` describes, and builds `flavour` on first use.
 ///
@@ -39,6 +41,19 @@ fn prepare(root: &Path, path: &str) -> Result<PathBuf> {
     let file = root.join(path.trim_start_matches('/'));
     run(Command::new("sh").args(["-ec", r#"umask 022; mkdir -p "${0%/*}""#]).arg(&file))?;
     Ok(file)
+}
+
+/// Turns the error of a file that does not exist, or whose process or cgroup has ended, into `None`.
+///
+/// # Errors
+/// Every other error of `result`.
+pub fn unless_gone<T>(result: std::io::Result<T>) -> Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        // A link below /proc gives EACCES if its process ends during the lookup.
+        Err(error) if matches!(error.raw_os_error(), Some(ENOENT | ENODEV | ESRCH | EACCES)) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
 }
 
 impl Lab {
@@ -110,6 +125,36 @@ impl Machine {
 
         let check = "systemctl is-system-running | grep -xE 'running|degraded' || { systemctl list-jobs; exit 1; }";
         wait_for("systemd boots", BOOT_TIMEOUT, || self.sh(check).map(drop)).with_context(|| self.log_tail("console"))
+    }
+
+    /// Begins a reboot, which ends a container, and leaves the machine off.
+    pub(crate) fn shut_down(&self) -> Result<()> {
+        self.sh("systemctl reboot")?;
+        wait_for("the machine shuts down", SHUTDOWN_TIMEOUT, || {
+            ensure!(self.daemon_pid("console").is_none(), "systemd still runs");
+            Ok(())
+        })?;
+        self.power_off()
+    }
+
+    /// Returns the path by which the host reaches the root directory of each running container of a systemd machine.
+    /// Starts no process, and works during every fault. A path vanishes when its container ends.
+    ///
+    /// # Errors
+    /// When the machine's cgroups cannot be read.
+    pub fn container_roots(&self) -> Result<Vec<PathBuf>> {
+        let slice = self.host.cgroup(self.name())?.join("system.slice");
+        let mut roots = Vec::new();
+        for entry in unless_gone(std::fs::read_dir(slice))?.into_iter().flatten() {
+            let Some(group) = unless_gone(entry)? else { break };
+            if !group.file_name().to_string_lossy().starts_with("docker-") {
+                continue;
+            }
+            let Some(pids) = unless_gone(std::fs::read_to_string(group.path().join("cgroup.procs")))? else { continue };
+            // cgroup v2 lists processes in the order in which they joined, so the container's main process is first.
+            roots.extend(pids.lines().next().map(|pid| PathBuf::from(format!("/proc/{pid}/root"))));
+        }
+        Ok(roots)
     }
 
     /// Returns the host's ID of the machine's process 1.

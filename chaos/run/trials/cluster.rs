@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use control::object::json::text;
 use http::Method;
 use lab::{Backend, Disk, Fault, Lab, Role, Spec, Topology};
+use problem::Code;
 use serde_json::{Value, json};
 
 use crate::run::clients::{ApiClient, ApiClients};
@@ -34,10 +35,10 @@ pub enum Placement<'a> {
     Required(&'a str),
 }
 
-/// Three masters that are also nodes, and any further nodes, installed as documented.
+/// Masters and nodes, installed as documented.
 pub struct Cluster {
     pub lab: Arc<Lab>,
-    /// The clients of [`MASTERS`], in that order.
+    /// The clients of the masters, in the order of the topology.
     pub clients: ApiClients,
 }
 
@@ -62,9 +63,10 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Installs an empty cluster whose first machines are [`MASTERS`]. `provide` runs before they boot.
+    /// Installs an empty cluster whose first machine is [`OBSERVER`]. `provide` runs before the machines boot.
     pub async fn start(program: &Path, topology: Topology, provide: fn(&Lab) -> Result<()>) -> Result<Self> {
-        let masters = Vec::from_iter(topology.machines[..MASTERS.len()].iter().map(TargetMachine::from));
+        let masters = topology.machines.iter().filter(|spec| spec.role.is_master());
+        let masters = Vec::from_iter(masters.map(TargetMachine::from));
 
         let dir = tempfile::Builder::new().prefix("lab").tempdir()?.keep();
         let lab = create_lab(Backend::Systemd, program, &dir).await?;
@@ -179,10 +181,12 @@ impl Cluster {
 
     /// Fails unless the status has no problem, not even of an application, and all masters vote and accept a write.
     pub async fn check_healthy(&self) -> Result<()> {
-        let status = self.status().await?;
+        let mut status = self.status().await?;
+        // The topology decides the number of masters.
+        status.problems.retain(|problem| problem.code != Code::EvenMasterCount);
         ensure!(status.problems.is_empty(), "{:#?}", status.problems);
         let voters = status.members.iter().filter(|member| member["voter"] == true).count();
-        ensure!(voters == MASTERS.len(), "{voters} masters vote");
+        ensure!(voters == self.clients.0.len(), "{voters} masters vote");
 
         for client in self.clients.0.iter() {
             write(client, 0).await?;

@@ -45,6 +45,14 @@ fn send_to(from: &Machine, to: &Machine, receiver: &UdpSocket) -> Result<()> {
     Ok(())
 }
 
+fn send_large(from: &Machine, to: &Machine) -> Result<()> {
+    let receiver = socket(to)?;
+    receiver.set_read_timeout(Some(SILENCE))?;
+    socket(from)?.send_to(&[0; 1450], (to.address(), receiver.local_addr()?.port()))?;
+    receiver.recv(&mut [0])?;
+    Ok(())
+}
+
 fn check_network_fault(victim: &Machine, peer: &Machine, fault: Fault) -> Result<()> {
     let is_connected = || send(victim, peer).and_then(|()| send(peer, victim));
     wait_for("the machines are connected", TIMEOUT, is_connected)?;
@@ -99,6 +107,50 @@ fn a_link_is_severed_lossy_or_slow_until_it_is_healed() {
         assert!(wait_for("a delayed packet arrives", TIMEOUT, is_slow)?);
         victim.heal(Fault::Delay(100))?;
         wait_for("a packet is fast", TIMEOUT, || (!is_slow()?).then_some(()).context("it is slow"))
+    });
+}
+
+#[test]
+fn all_frames_or_the_large_ones_are_dropped_in_one_direction() {
+    with_lab(Backend::Namespaces, |lab| {
+        let victim = lab.add(Spec::new("a", 2, Role::Master))?;
+        let peer = lab.add(Spec::new("b", 3, Role::Master))?;
+        for (direction, from, to) in [(Direction::Inbound, &peer, &victim), (Direction::Outbound, &victim, &peer)] {
+            victim.inject(Fault::DropLargeFrames(direction))?;
+            wait_for("a small packet arrives", TIMEOUT, || send(from, to))?;
+            wait_for("the other direction works", TIMEOUT, || send_large(to, from))?;
+            assert!(send_large(from, to).is_err());
+            victim.heal(Fault::DropLargeFrames(direction))?;
+
+            victim.inject(Fault::DropFrames(direction))?;
+            send(to, from)?;
+            assert!(send(from, to).is_err());
+            victim.heal(Fault::DropFrames(direction))?;
+            wait_for("a large packet arrives", TIMEOUT, || send_large(from, to))?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_machine_runs_out_of_connections_and_threads_and_reboots() {
+    with_lab(Backend::Systemd, |lab| {
+        let machine = lab.add(Spec::new("a", 2, Role::Node))?;
+        let connect = "bash -ec 'for port in {1..50}; do echo >/dev/udp/127.0.0.1/$port; done'";
+        let fork = "systemd-run --wait true";
+        for (fault, script) in [(Fault::LimitConnections(10), connect), (Fault::LimitThreads(1), fork)] {
+            machine.inject(fault)?;
+            assert!(machine.sh(script).is_err(), "{fault:?}");
+            machine.heal(fault)?;
+            machine.sh(script)?;
+        }
+
+        machine.sh("systemd-run --remain-after-exit --property 'ExecStop=touch /root/stopped' true")?;
+        machine.inject(Fault::Reboot)?;
+        assert!(machine.sh("true").is_err());
+        assert!(machine.container_roots()?.is_empty());
+        machine.heal(Fault::Reboot)?;
+        machine.sh("test -e /root/stopped").map(drop)
     });
 }
 
