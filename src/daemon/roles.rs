@@ -59,7 +59,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     raise_open_file_limit()?;
 
     let _lock = lock_data_dir(data_dir)?;
-    crash_log::start(data_dir)?;
+    crash_log::start(data_dir, commit)?;
     reject_interrupted_restore(data_dir)?;
     if master::membership::epoch::is_recovery_interrupted(data_dir) {
         return Err(DataDirError::RecoveryInterrupted(data_dir.to_owned()).into());
@@ -135,6 +135,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     let result = tokio::select! {
         () = signalled.cancelled() => Ok(()),
         () = tasks.run_restarting("address-watcher", || addresses.clone().run()) => Ok(()),
+        () = crash_log::wait_for_release(data_dir) => Err(Error::QuarantineEnded),
         Some(ended) = roles.join_next() => ended_early(ended),
         Some(ended) = kubelet.join_next() => ended_early(ended),
     };

@@ -21,6 +21,8 @@ pub enum Check {
     AuthenticationConfig,
     /// The clock disagrees with the majority of the masters. The master serves, but does not lead.
     Clock,
+    /// This master avoids an object that the others process. It neither serves nor leads.
+    Quarantine,
 }
 
 impl base::health::Kind for Check {

@@ -36,7 +36,7 @@ mod network;
 mod oidc;
 mod operations;
 mod peers;
-pub mod quarantine;
+mod quarantine;
 mod run;
 pub mod sessions;
 pub mod snapshot;

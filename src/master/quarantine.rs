@@ -2,59 +2,148 @@
 //!
 //! The log travels in both directions of every member status call, which a master makes when it starts and then
 //! periodically. It is not replicated through Raft, because masters that crash may have no quorum. Each master shares
-//! only its own file, so removing the files ends a quarantine at the next restart.
+//! only its own crashes, so that none counts twice or outlives its machine's membership.
 
-use std::io;
-use std::path::Path;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use base::health::Registry;
 use base::task;
-use control::object::{quarantine::list, query};
+use control::object::quarantine::{list, suspect, suspect_at};
+use control::object::query;
+use jiff::Timestamp;
 use objects::ServedKindSet;
-use objects::quarantine::{self, Quarantine};
+use objects::quarantine::{self, Findings, LEDGER, Quarantine, Role, Suspect, Witness};
 use problem::{Code, Problem, Subject};
+use replica::Replica;
 use state::{Key, State};
+
+use crate::check::Check;
+use crate::peers::members::Members;
 
 /// Maximum number of quarantined objects that the status names. The rest are counted.
 const MAX_NAMED_OBJECTS: usize = 20;
-/// Timeout for reading the crash log for another master.
-const CRASH_LOG_TIMEOUT: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const SUSPECT_MACHINE: &str = "Suspect that machine before the object: check its memory and its kernel log (`dmesg`)";
 const GUIDE: &str = "docs/troubleshooting.md#an-object-is-quarantined";
 
-/// Reads the latest lines of the crash log in a data directory. The result is empty if there is no log. Blocks.
-///
-/// # Errors
-/// Fails if the log exists but cannot be read.
-pub fn read_crash_log(data_dir: &Path) -> io::Result<String> {
-    match std::fs::read(data_dir.join(quarantine::CRASH_LOG)) {
-        Ok(bytes) => Ok(quarantine::tail(&String::from_utf8_lossy(&bytes)).to_owned()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        Err(error) => Err(error),
+/// Returns the crash log to send to another master.
+pub(crate) fn crash_log_for_peer() -> String {
+    LEDGER.lock().local_log()
+}
+
+/// Records the crash log of the member `sender`, and quarantines what two masters have crashed on.
+pub(crate) fn record_peer_log(own_id: u64, sender: u64, crash_log: &str) {
+    // A master also calls itself, and must not be its own second witness.
+    if sender == own_id {
+        return;
+    }
+    let now = Timestamp::now().as_second();
+    let mut ledger = LEDGER.lock();
+    ledger.set_log(Witness::Master(sender), crash_log, now);
+    quarantine::enforce(ledger.findings(now));
+}
+
+/// Keeps the ledger's masters and objects current, and raises [`Check::Quarantine`].
+#[derive(Clone)]
+pub(crate) struct Monitor {
+    pub replica: Replica,
+    pub members: Members,
+    pub health: Registry<Check>,
+}
+
+impl Monitor {
+    /// Runs until the future is dropped.
+    pub async fn run(self) {
+        loop {
+            self.record_masters();
+            if quarantine::is_active() {
+                let monitor = self.clone();
+                task::blocking(move || monitor.check_objects()).await;
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    fn record_masters(&self) {
+        let witness = |id: u64| if id == self.members.own_id() { Witness::Local } else { Witness::Master(id) };
+        let masters = Vec::from_iter(self.members.cached().into_iter().map(|member| (witness(member.id), member.name)));
+        if !masters.is_empty() {
+            LEDGER.lock().set_masters(masters);
+        }
+    }
+
+    fn check_objects(&self) {
+        let is_current = self.replica.leadership().borrow().serving;
+        let state = self.replica.local_state();
+        let keys = list(&state);
+        // Replaying the log after a start changes no object.
+        if is_current {
+            let records = keys.iter().filter_map(|key| state.get(key));
+            let revisions = BTreeMap::from_iter(records.map(|record| (suspect(record), record.revision)));
+            LEDGER.lock().observe(Role::Master, revisions);
+        }
+
+        let evidence = Evidence::current();
+        let has_withdrawn = self.health.current().get(Check::Quarantine).is_some();
+        match keys.iter().find(|key| evidence.must_withdraw(&suspect_at(&state, key), has_withdrawn)) {
+            Some(key) => {
+                let message = format!(
+                    "is the only one that has crashed on {key}, and leaves leadership and clients to the others"
+                );
+                self.health.raise(Check::Quarantine, Problem::new(Code::ObjectQuarantined, message, SUSPECT_MACHINE));
+            }
+            None => self.health.clear(Check::Quarantine),
+        }
     }
 }
 
-/// Returns the crash log to send to another master. The disk is read only if something is quarantined.
-pub(crate) async fn crash_log_for_peer(data_dir: &Path) -> String {
-    if !quarantine::is_active() {
-        return String::new();
+/// Which masters have crashed on which objects.
+struct Evidence {
+    findings: Findings,
+    masters: Vec<(Witness, String)>,
+}
+
+impl Evidence {
+    fn current() -> Self {
+        let ledger = LEDGER.lock();
+        Self { findings: ledger.findings(Timestamp::now().as_second()), masters: ledger.masters().to_vec() }
     }
 
-    let data_dir = data_dir.to_owned();
-    let read = task::blocking(move || read_crash_log(&data_dir));
-    // The status must not wait for a disk that hangs. The next exchange sends the log.
-    let read = tokio::time::timeout(CRASH_LOG_TIMEOUT, task::catch_panic("status", "crash log", read)).await;
-    let read = read.unwrap_or_else(|elapsed| Ok(Err(elapsed.into())));
-    read.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
-        tracing::warn!(%error, "failed to read the crash log");
-        String::new()
-    })
+    /// Returns whether only this master avoids a quarantined object, and another master would serve better.
+    fn must_withdraw(&self, object: &Suspect, has_withdrawn: bool) -> bool {
+        let is_alone = match self.findings.witnesses(object).len() {
+            // The quarantine has ended, but the object is avoided until the restart.
+            0 => has_withdrawn,
+            count => count == 1,
+        };
+        is_alone && self.masters.iter().any(|(master, _)| *master != Witness::Local && !self.findings.is_alone(*master))
+    }
+
+    /// Adds to the problem of an object which masters have crashed on it.
+    fn attribute(&self, mut problem: Problem, object: &Suspect) -> Problem {
+        let witnesses = self.findings.witnesses(object);
+        let crashed = self.masters.iter().filter(|(master, _)| witnesses.contains(master));
+        let names = Vec::from_iter(crashed.map(|(_, name)| name.as_str()));
+        match names.as_slice() {
+            [] => problem.remedy = "Wait: the masters restart one at a time, and try the object again".to_owned(),
+            [name] if self.masters.len() > 1 => {
+                problem.message += &format!(" on {name} only; the other masters process it");
+                problem.remedy = SUSPECT_MACHINE.to_owned();
+            }
+            _ => problem.message += &format!(" on {}", names.join(", ")),
+        }
+        problem
+    }
 }
 
 /// Describes the quarantined objects that exist in `state`, one problem each.
 pub(crate) fn problems(state: &State) -> Vec<Problem> {
     let keys = list(state);
     let quarantine = quarantine::snapshot();
-    let mut problems = Vec::from_iter(keys.iter().take(MAX_NAMED_OBJECTS).map(|key| describe(state, key, &quarantine)));
+    let evidence = Evidence::current();
+    let problem_of = |key: &Key| evidence.attribute(describe(state, key, &quarantine), &suspect_at(state, key));
+    let mut problems = Vec::from_iter(keys.iter().take(MAX_NAMED_OBJECTS).map(problem_of));
     if let Some(next) = keys.iter().nth(MAX_NAMED_OBJECTS) {
         let message = format!("{} more objects are quarantined, beginning with {next}", keys.len() - MAX_NAMED_OBJECTS);
         let remedy = "Resolve the others, and the status names these";
@@ -123,6 +212,38 @@ mod tests {
     use state::{Command, RaftEntryId, StoreTransactionOp};
 
     use super::*;
+
+    /// Returns the evidence of masters `m0`, which is this one, `m1` and so on. Each has crashed twice on its UID, if any.
+    fn evidence(uids: &[&str]) -> Evidence {
+        let mut ledger = quarantine::Ledger::new(String::new());
+        let mut masters = Vec::new();
+        for (id, uid) in (0_u64..).zip(uids) {
+            let witness = if id == 0 { Witness::Local } else { Witness::Master(id) };
+            ledger.set_log(witness, &format!("{uid}  \n").repeat(2), 0);
+            masters.push((witness, format!("m{id}")));
+        }
+        Evidence { findings: ledger.findings(0), masters }
+    }
+
+    #[test]
+    fn a_master_withdraws_only_if_another_would_serve_better() {
+        let object = Suspect::new("a", "", "");
+        assert!(evidence(&["a", "", ""]).must_withdraw(&object, false));
+        assert!(!evidence(&["a"]).must_withdraw(&object, false));
+        assert!(!evidence(&["a", "a", ""]).must_withdraw(&object, true));
+        assert!(!evidence(&["a", "b", "c"]).must_withdraw(&object, true));
+        for has_withdrawn in [false, true] {
+            assert_eq!(evidence(&["", "", ""]).must_withdraw(&object, has_withdrawn), has_withdrawn);
+        }
+    }
+
+    #[test]
+    fn the_status_names_only_the_masters_that_crashed() {
+        let object = Suspect::new("a", "", "");
+        let problem = || Problem::new(Code::ObjectQuarantined, "crashed", "Delete it");
+        assert_eq!(evidence(&["", "a", "a"]).attribute(problem(), &object).message, "crashed on m1, m2");
+        assert_eq!(evidence(&["a", "", ""]).attribute(problem(), &object).remedy, SUSPECT_MACHINE);
+    }
 
     #[test]
     fn pods_whose_replacements_would_not_start_are_not_to_be_deleted_first() {

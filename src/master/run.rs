@@ -332,6 +332,13 @@ fn spawn_storage_checks(
         serving: serving.clone(),
     };
     tasks.restarting("hash-check", move || checker.clone().run());
+
+    let monitor = crate::quarantine::Monitor {
+        replica: store.replica.clone(),
+        members: store.members.clone(),
+        health: health.clone(),
+    };
+    tasks.restarting("quarantine", move || monitor.clone().run());
 }
 
 fn spawn_snapshots(

@@ -5,6 +5,7 @@
 //! cut, `kill` with any signal, systemd's watchdog and the OOM killer therefore blame no object.
 
 use std::ffi::{CStr, CString, c_int, c_void};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -12,8 +13,9 @@ use std::time::Duration;
 
 use base::health::{Kind, Registry};
 use base::task;
+use jiff::Timestamp;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
-use objects::quarantine::{self, Suspect};
+use objects::quarantine::{self, LEDGER, Ledger, Suspect, Witness};
 use problem::{Code, Problem};
 
 use crate::error::{Error, ErrorContextExt, Result};
@@ -27,6 +29,10 @@ const REPORT_TIME: Duration = Duration::from_secs(10 * 60);
 const WATCHDOG_REPORT_TIME: Duration = Duration::from_secs(15);
 /// A hung disk must not prevent the restart.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
+const RELEASE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of checks between the restarts of two masters. If the object still crashes the first, the others learn of
+/// that in time and keep their quarantine.
+const CHECKS_PER_TURN: usize = 6;
 
 /// The content of [`LAST_FAILURE`] after an abort by the watchdog.
 const WATCHDOG_MARKER: &[u8] = b"WatchdogAbort";
@@ -45,15 +51,24 @@ struct Handler {
 }
 
 /// Quarantines the objects that have crashed this machine's hactl repeatedly, and starts to record crashes. Call it
-/// once, before any role starts.
+/// once, before any role starts. Only crashes of this version and git `commit` count.
 ///
 /// # Errors
 /// Fails if the log exists but cannot be read, or if a signal handler cannot be installed.
-pub(crate) fn start(data_dir: &Path) -> Result<()> {
+pub(crate) fn start(data_dir: &Path, commit: &str) -> Result<()> {
     let path = data_dir.join(quarantine::CRASH_LOG);
-    let log =
-        master::quarantine::read_crash_log(data_dir).with_context(|| format!("cannot read {}", path.display()))?;
-    quarantine::load(&log);
+    let log = read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    let now = Timestamp::now().as_second();
+    let build = format!("{}+{commit}", env!("CARGO_PKG_VERSION")).replace(char::is_whitespace, "-");
+    let mut ledger = Ledger::new(build);
+    ledger.set_log(Witness::Local, &log, now);
+    quarantine::enforce(ledger.findings(now));
+    *LEDGER.lock() = ledger;
+
+    // A full disk must not prevent the start.
+    if let Err(error) = save(&path, &log) {
+        tracing::warn!(%error, "failed to update the crash log");
+    }
     if quarantine::is_active() {
         tracing::warn!(
             crash_log = %path.display(),
@@ -76,6 +91,55 @@ pub(crate) fn start(data_dir: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Reads the crash log. The result is empty if there is none. Blocks.
+fn read(path: &Path) -> io::Result<String> {
+    match std::fs::read(path) {
+        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Writes the ledger's log unless it equals `stored`. Blocks.
+fn save(path: &Path, stored: &str) -> io::Result<()> {
+    let log = LEDGER.lock().local_log();
+    if log == stored { Ok(()) } else { base::fs::replace(path, log, 0o600) }
+}
+
+/// Forgets this machine's crashes if the operator has removed the log, and otherwise saves their changes. Blocks.
+fn synchronize(path: &Path) -> io::Result<()> {
+    let known = LEDGER.lock().local_log().lines().count();
+    if known == 0 {
+        return Ok(());
+    }
+    let stored = read(path)?;
+    if stored.is_empty() {
+        LEDGER.lock().set_log(Witness::Local, "", Timestamp::now().as_second());
+    }
+    // A further line is from a crash that is ending this process.
+    if stored.lines().count() == known { save(path, &stored) } else { Ok(()) }
+}
+
+/// Returns when the quarantine of an existing object has ended, and it is this machine's turn to restart.
+pub(crate) async fn wait_for_release(data_dir: &Path) {
+    let mut due_checks = 0;
+    loop {
+        tokio::time::sleep(RELEASE_CHECK_INTERVAL).await;
+        let path = data_dir.join(quarantine::CRASH_LOG);
+        if let Err(error) = task::blocking(move || synchronize(&path)).await {
+            tracing::warn!(%error, "failed to update the crash log");
+            continue;
+        }
+
+        let is_due = LEDGER.lock().needs_restart(Timestamp::now().as_second());
+        let earlier = LEDGER.lock().masters().iter().take_while(|(master, _)| *master != Witness::Local).count();
+        due_checks = if is_due { due_checks + 1 } else { 0 };
+        if due_checks > (earlier + 1) * CHECKS_PER_TURN {
+            return;
+        }
+    }
+}
+
 /// Saves the error that ends this process, for [`report_restart`].
 pub(crate) async fn record_failure(data_dir: &Path, error: &Error) {
     let path = data_dir.join(LAST_FAILURE);
@@ -94,7 +158,7 @@ pub(crate) async fn record_failure(data_dir: &Path, error: &Error) {
 pub(crate) async fn report_restart<K: Kind>(data_dir: PathBuf, health: Registry<K>) -> Result<()> {
     let path = data_dir.join(LAST_FAILURE);
     let cause = match tokio::fs::read_to_string(&path).await {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
     tokio::fs::remove_file(&path).await.with_context(|| format!("cannot remove {}", path.display()))?;
@@ -165,7 +229,7 @@ mod tests {
     const END_VARIABLE: &str = "CRASH_LOG_TEST_END";
 
     fn end_while_processing(end: &str) {
-        start(Path::new(".")).expect("a handler");
+        start(Path::new("."), "commit").expect("a handler");
         let _scope = Suspect::new("uid", "owner", "tenant").enter();
         match end {
             "abort" => std::process::abort(),
@@ -228,7 +292,7 @@ mod tests {
             let output = child.output().expect("a child");
 
             assert_eq!(output.status.signal(), Some(signal), "{end}: {output:?}");
-            assert_eq!(master::quarantine::read_crash_log(dir.path()).expect("readable"), expected, "{end}");
+            assert_eq!(read(&dir.path().join(quarantine::CRASH_LOG)).expect("readable"), expected, "{end}");
         }
     }
 }

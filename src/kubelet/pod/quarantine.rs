@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use objects::quarantine::{self, Quarantined, Suspect, planted};
+use jiff::Timestamp;
+use objects::quarantine::{self, LEDGER, Quarantined, Role, Suspect, Witness, planted};
 use objects::typed::{DecodeError, TypedJson};
 use problem::{Code, Problem};
 use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
@@ -100,7 +101,8 @@ pub fn find_pod(store: &Store, uid: &str) -> Option<CachedObject> {
     store.objects_of("pods").into_iter().find(|pod| pod.uid == uid && pod.is_quarantined())
 }
 
-/// Names the quarantined objects in a condition of the Node for as long as they are assigned. Never returns.
+/// Names the assigned objects on which this machine has crashed in a condition of the Node, and tells the ledger which
+/// quarantined objects the node holds. Never returns.
 pub async fn report(store: Arc<Store>, problems: NodeProblemRegistry) {
     let mut changes = store.objects_changed.subscribe();
     loop {
@@ -114,13 +116,19 @@ pub async fn report(store: Arc<Store>, problems: NodeProblemRegistry) {
 
 fn update_condition(store: &Store, problems: &NodeProblemRegistry) {
     let objects = RESOURCES.iter().flat_map(|resource| store.objects_of(resource));
-    let quarantined = objects.filter(CachedObject::is_quarantined);
-    let names = Vec::from_iter(quarantined.take(MAX_NAMED_OBJECTS).map(|object| object.path()));
+    let quarantined = Vec::from_iter(objects.filter(CachedObject::is_quarantined));
+    let revisions = quarantined.iter().map(|object| (object.suspect(), object.revision)).collect();
+    LEDGER.lock().observe(Role::Node, revisions);
+
+    let findings = LEDGER.lock().findings(Timestamp::now().as_second());
+    let crashed = quarantined.iter().filter(|object| findings.witnesses(&object.suspect()).contains(&Witness::Local));
+    let names = Vec::from_iter(crashed.take(MAX_NAMED_OBJECTS).map(|object| object.path()));
     if names.is_empty() {
         return problems.clear(NodeCheck::Quarantine);
     }
 
-    let message = format!("hactl has crashed on {}, now quarantined", names.join(", "));
-    let remedy = "Save the object and then delete it, but read docs/troubleshooting.md#objectquarantined first";
+    let message = format!("hactl has crashed on {}, now quarantined on this machine", names.join(", "));
+    let remedy =
+        "If no other machine has crashed, check this one's memory; see docs/troubleshooting.md#objectquarantined";
     problems.raise(NodeCheck::Quarantine, Problem::new(Code::ObjectQuarantined, message, remedy));
 }

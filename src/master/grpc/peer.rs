@@ -278,13 +278,14 @@ impl Peer for PeerService {
             return Ok(Response::new(pb::MemberStatusResponse { time_ms: rpc::clock::now_ms(), ..Default::default() }));
         }
 
-        self.require_member(&request)?;
+        let sender = self.require_member(&request)?;
+        let id = self.config.member_id;
         let at = request.get_ref().hash_at_revision;
-        objects::quarantine::load(&request.get_ref().crash_log);
-        let crash_log = crate::quarantine::crash_log_for_peer(&self.config.data_dir).await;
+        crate::quarantine::record_peer_log(id, sender, &request.get_ref().crash_log);
+        let crash_log = crate::quarantine::crash_log_for_peer();
         if request.get_ref().fencing_only {
             let incarnation = self.reporter.incarnation;
-            return Ok(Response::new(pb::MemberStatusResponse { incarnation, crash_log, ..Default::default() }));
+            return Ok(Response::new(pb::MemberStatusResponse { id, incarnation, crash_log, ..Default::default() }));
         }
 
         let mut response = self.reporter.local_status().await;

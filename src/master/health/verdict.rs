@@ -44,7 +44,7 @@ impl Verdict {
         let loops = if disk.is_some() { None } else { conditions.get(Check::Loop).cloned() };
         let peers = if disk.is_some() || member.rolled_back.is_some() { None } else { peer_problem(&member) };
         let slow_disk = (member.is_disk_slow && disk.is_none()).then(very_slow_disk_problem);
-        let state = member.quarantined.or(member.rolled_back);
+        let state = member.quarantined.or(member.rolled_back).or_else(|| conditions.get(Check::Quarantine).cloned());
 
         let liveness = vec![check("loops", loops.as_ref())];
         let readiness = vec![
@@ -126,6 +126,7 @@ mod tests {
         expect(healthy(), &[], "live serve lead", None);
         expect(healthy(), &[(Check::Snapshots, Code::SnapshotsFailing)], "live serve lead", None);
         expect(healthy(), &[(Check::Clock, Code::ClockSkew)], "live serve", Some(Code::ClockSkew));
+        expect(healthy(), &[(Check::Quarantine, Code::ObjectQuarantined)], "live", Some(Code::ObjectQuarantined));
         expect(healthy(), &[wedged], "", Some(Code::LoopStalled));
         expect(healthy(), &[hung], "live", Some(Code::DiskStalled));
         expect(MemberHealth { cut_off: address(), ..healthy() }, &[hung, wedged], "live", Some(Code::DiskStalled));

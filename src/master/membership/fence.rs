@@ -40,17 +40,15 @@ const EPOCH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a TCP connection, after which a machine counts as down. It is short because it delays a master's start.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Requests the part of a member's status that fencing needs: its `incarnation` and its `crash_log`.
+/// Requests the part of a member's status that fencing needs: its `id`, `incarnation` and `crash_log`.
 async fn request_status(mut client: PeerRpcClient, address: &str) -> Result<pb::MemberStatusResponse, Option<Status>> {
-    let request = pb::MemberStatusRequest { fencing_only: true, ..Default::default() };
-    let response = tokio::select! {
+    let crash_log = crate::quarantine::crash_log_for_peer();
+    let request = pb::MemberStatusRequest { fencing_only: true, crash_log, ..Default::default() };
+    tokio::select! {
         biased;
-        response = client.member_status(request) => response.map_err(Some)?.into_inner(),
-        () = response_timeout(address) => return Err(None),
-    };
-    // A master that starts learns of quarantined objects here, before it processes any.
-    objects::quarantine::load(&response.crash_log);
-    Ok(response)
+        response = client.member_status(request) => Ok(response.map_err(Some)?.into_inner()),
+        () = response_timeout(address) => Err(None),
+    }
 }
 
 /// Waits for `STATUS_TIMEOUT`, and then for the round trips that TCP, TLS and a call take. The kernel accepts a
@@ -119,6 +117,10 @@ pub async fn check_with_peers(consensus: &RaftMemberHandle, peers: &PeerPool, co
                         epoch,
                     )));
                 }
+            }
+            // A master that starts learns of quarantined objects here, before it processes any.
+            Ok(status) if status.id != 0 => {
+                crate::quarantine::record_peer_log(config.member_id, status.id, &status.crash_log);
             }
             Ok(_) | Err(None) => {}
         }

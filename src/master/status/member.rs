@@ -204,7 +204,7 @@ fn raised_task_problems(raised: &Conditions<Check>) -> Vec<Problem> {
     let mut problems = Vec::<Problem>::new();
     for (check, problem) in raised.iter() {
         match check {
-            Check::StateHash | Check::Disk | Check::Loop | Check::Clock => {}
+            Check::StateHash | Check::Disk | Check::Loop | Check::Clock | Check::Quarantine => {}
             Check::Task if raised.of(Check::Loop).any(|stall| stall.code == problem.code) => {}
             Check::Task => {
                 problems.push(Problem { message: format!("reports that {}", problem.message), ..problem.clone() });

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Suspect::enter ─▶ the thread aborts ─▶ the signal handler appends Suspect::line to the crash log
-//!                                                       ─▶ restart ─▶ load ─▶ Suspect::is_quarantined
+//!                                                       ─▶ restart ─▶ Ledger ─▶ enforce ─▶ Suspect::is_quarantined
 //! ```
 //!
 //! A stack overflow or a failed allocation ends the process, so it cannot be contained like a panic. The quarantine is
@@ -10,24 +10,23 @@
 //! empty unless hactl has crashed.
 //!
 //! **Invariant:** the quarantine only grows while a process runs, so no cache outlives the exclusion that it was built
-//! with.
+//! with. When a quarantine ends, the process restarts.
 
+mod ledger;
 pub mod planted;
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
-/// Name of the crash log in the data directory. It has one [`Suspect::line`] for each crash.
+use self::ledger::Target;
+pub use self::ledger::{Findings, Ledger, Role, Witness};
+
+/// Name of the crash log in the data directory. It has one line for each crash.
 pub const CRASH_LOG: &str = "crashes";
-/// An object is quarantined after this many crashes. One crash may be a coincidence, such as a lack of memory.
-const MAX_CRASHES: usize = 2;
-/// All dependents of a controller are quarantined once this many of them have caused a crash. Otherwise each replica of
-/// a bad template would cost crashes of its own.
-const MAX_CRASHED_DEPENDENTS: usize = 2;
 /// Only this many of a crash log's latest lines count.
 const MAX_LOG_LINES: usize = 4096;
 /// Maximum length of a UID or a namespace in a suspect, in bytes.
@@ -38,6 +37,8 @@ thread_local! {
     static CURRENT: Cell<Suspect> = const { Cell::new(Suspect::NONE) };
 }
 
+/// What this process knows about crashes. Call [`enforce`] after adding a log.
+pub static LEDGER: Mutex<Ledger> = Mutex::new(Ledger::new(String::new()));
 static QUARANTINE: RwLock<Quarantine> =
     RwLock::new(Quarantine { objects: BTreeSet::new(), controllers: BTreeSet::new() });
 /// Whether `QUARANTINE` has any entry. It spares readers the lock.
@@ -61,7 +62,7 @@ pub struct Quarantined(
 );
 
 /// The identity of an object that is being processed, formatted in advance because a signal handler cannot allocate.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Suspect {
     bytes: [u8; 3 * (MAX_FIELD_BYTES + 1)],
     len: usize,
@@ -102,6 +103,12 @@ impl Suspect {
         &self.bytes[..self.len]
     }
 
+    /// Returns the UID, the controller and the namespace, or `None` for [`Self::NONE`].
+    fn fields(&self) -> Option<[&str; 3]> {
+        let mut fields = str::from_utf8(self.line()).ok()?.strip_suffix('\n')?.split(' ');
+        Some([fields.next()?, fields.next()?, fields.next()?])
+    }
+
     /// Attributes a crash of this thread to the object until the scope is dropped. The innermost scope counts.
     pub fn enter(self) -> Scope {
         Scope { outer: CURRENT.replace(self), _not_send: PhantomData }
@@ -121,12 +128,11 @@ impl Suspect {
         if !is_active() {
             return false;
         }
-        let Some(crash) = str::from_utf8(self.line()).ok().and_then(Crash::parse) else { return false };
+        let Some([uid, controller, namespace]) = self.fields() else { return false };
 
         let quarantine = QUARANTINE.read();
-        let is_dependent =
-            |(uid, namespace): &(String, String)| uid == crash.controller && namespace == crash.namespace;
-        quarantine.objects.contains(crash.uid) || quarantine.controllers.iter().any(is_dependent)
+        let is_dependent = |(owner, scope): &(String, String)| owner == controller && scope == namespace;
+        quarantine.objects.contains(uid) || quarantine.controllers.iter().any(is_dependent)
     }
 }
 
@@ -143,48 +149,29 @@ impl Drop for Scope {
     }
 }
 
-/// One line of a crash log.
-struct Crash<'a> {
-    uid: &'a str,
-    controller: &'a str,
-    namespace: &'a str,
-}
-
-impl<'a> Crash<'a> {
-    /// Returns `None` for a line that was written only in part.
-    fn parse(line: &'a str) -> Option<Self> {
-        let (uid, rest) = line.strip_suffix('\n')?.split_once(' ')?;
-        let (controller, namespace) = rest.split_once(' ')?;
-        Some(Self { uid, controller, namespace })
-    }
-}
-
 /// Returns the part of a crash log that counts.
 pub fn tail(crash_log: &str) -> &str {
     let start = crash_log.rmatch_indices('\n').nth(MAX_LOG_LINES).map_or(0, |(at, _)| at + 1);
     &crash_log[start..]
 }
 
-/// Quarantines the objects that have caused repeated crashes according to one machine's crash log. It is idempotent.
-pub fn load(crash_log: &str) {
-    let mut counts = BTreeMap::<&str, usize>::new();
-    let mut dependents = BTreeMap::<(&str, &str), BTreeSet<&str>>::new();
-    for crash in tail(crash_log).split_inclusive('\n').filter_map(Crash::parse) {
-        *counts.entry(crash.uid).or_default() += 1;
-        if !crash.controller.is_empty() {
-            dependents.entry((crash.controller, crash.namespace)).or_default().insert(crash.uid);
-        }
+/// Adds to the quarantine what binds this machine. It is idempotent.
+pub fn enforce(findings: Findings) {
+    for target in findings.into_binding() {
+        let mut quarantine = QUARANTINE.write();
+        match target {
+            Target::Object { uid } => quarantine.objects.insert(uid),
+            Target::Dependents { controller, namespace } => quarantine.controllers.insert((controller, namespace)),
+        };
+        IS_ACTIVE.store(true, Ordering::Release);
     }
-    counts.retain(|_, count| *count >= MAX_CRASHES);
-    dependents.retain(|_, uids| uids.len() >= MAX_CRASHED_DEPENDENTS);
-    if counts.is_empty() && dependents.is_empty() {
-        return;
-    }
+}
 
-    let mut quarantine = QUARANTINE.write();
-    quarantine.objects.extend(counts.into_keys().map(String::from));
-    quarantine.controllers.extend(dependents.into_keys().map(|(uid, namespace)| (uid.into(), namespace.into())));
-    IS_ACTIVE.store(true, Ordering::Release);
+/// For tests: enforces a log of [`Suspect::line`]s as this machine's, without changing the [`LEDGER`] that they share.
+pub fn load(crash_log: &str) {
+    let mut ledger = Ledger::new(String::new());
+    ledger.set_log(Witness::Local, crash_log, 0);
+    enforce(ledger.findings(0));
 }
 
 /// Returns whether any object is quarantined, or was until it was deleted.

@@ -66,13 +66,13 @@ fn quarantine_running_pod(
         status(cluster)?.find(Code::ObjectQuarantined, subject, &[&format!("pods/default/{name}")])
     });
     assert!(marked_at.elapsed() < RECOVERY_LIMIT, "{name}: recovered after {:?}", marked_at.elapsed());
-    let crashes = crash_logs(cluster);
+    let crashes = crash_counts(cluster);
     start_pod(kubectl, &format!("after-{name}"));
     assert!(is_running(&container), "{name} was stopped");
 
     kubectl.run("delete pod --timeout=60s", &[name]);
     eventually("its container stops", || if is_running(&container) { Err("it runs") } else { Ok(()) });
-    assert_eq!(crash_logs(cluster), crashes);
+    assert_eq!(crash_counts(cluster), crashes);
 }
 
 /// Restarts a process whenever it has ended, as systemd does, until the sender of `stopped` is dropped.
@@ -104,7 +104,7 @@ fn status(cluster: &LocalTestCluster) -> Result<Status, String> {
     Status::parse(&[text(&output.stdout), text(&output.stderr)].concat())
 }
 
-fn crash_logs(cluster: &LocalTestCluster) -> Vec<Option<String>> {
+fn crash_counts(cluster: &LocalTestCluster) -> Vec<Option<usize>> {
     let paths = MASTERS.into_iter().chain([NODE]).map(|name| cluster.dir().join(name).join(CRASH_LOG));
-    paths.map(|path| std::fs::read_to_string(path).ok()).collect()
+    paths.map(|path| std::fs::read_to_string(path).ok().map(|log| log.lines().count())).collect()
 }
