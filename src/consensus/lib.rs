@@ -39,4 +39,3 @@ pub use raft::timers::MeasuredRaftTiming;
 pub use raft::transport::{PeerTransport, RaftSnapshotChunk};
 pub use raft::types::RaftMember;
 pub use runtime::NAME as THREAD_NAME;
-pub use storage::disk_space::FsyncLatencyStats;

@@ -92,6 +92,8 @@ pub struct Config {
     /// Free space on the file system of `data_dir`, in bytes, below which this member rejects writes. Zero disables the
     /// check.
     pub disk_reserve: u64,
+    /// The monitor of the file system of `data_dir`, which the roles of one machine share.
+    pub disk: base::disk_latency::SyncMonitor,
 }
 
 impl Config {
@@ -111,6 +113,7 @@ impl Config {
             seed,
             newest_version: state::VERSION,
             disk_reserve: 0,
+            disk: Default::default(),
         }
     }
 
@@ -241,7 +244,7 @@ fn member_context(
     transport: Arc<dyn PeerTransport>,
     storage: Arc<dyn StorageBackend>,
 ) -> RaftMemberContext {
-    let disk = DiskMonitor::new(storage.clone(), &config.data_dir, config.disk_reserve);
+    let disk = DiskMonitor::new(storage.clone(), &config.data_dir, config.disk_reserve, config.disk.clone());
     let leadership = Arc::new(watch::Sender::new(Leadership::default()));
     let random = Arc::new(Mutex::new(StdRng::seed_from_u64(config.seed)));
     RaftMemberContext { config, transport, storage, disk, leadership, random }

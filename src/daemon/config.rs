@@ -256,6 +256,7 @@ pub(crate) fn node_config(
         shutdown_grace: Some(settings.shutdown_grace_period),
         interrupted: Default::default(),
         restart: Default::default(),
+        disk: Default::default(),
         metrics: Some(master::render_node_metrics),
     }
 }

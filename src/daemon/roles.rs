@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::disk_latency::SyncMonitor;
 use base::health::{Kind, Registry};
 use base::task::{Supervisor, Tasks};
 use futures::future::LocalBoxFuture;
@@ -92,6 +93,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         LocalMachineAgent::start(data_dir, &installation.cluster_id, &settings, commit, &link, &restart, &tasks);
     let agent: Arc<dyn rpc::machine::MachineAgent> = Arc::new(agent);
     let addresses = HostAddressWatcher::new(data_dir, installation, &settings);
+    let disk = SyncMonitor::default();
 
     let shutdown = CancellationToken::new();
     let mut roles = JoinSet::new();
@@ -102,6 +104,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         config.address = addresses.master.clone();
         config.health = master_health;
         config.ready = master_ready;
+        config.disk = disk.clone();
         let api = listen_addresses(&settings, &role.advertise_api).api;
         let virtual_ip = virtual_api(&settings).map(|address| VirtualIp { address, api });
         roles.spawn(run_master(config, virtual_ip, installation.node.is_some(), shutdown.clone()));
@@ -115,6 +118,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
             pinned_masters: addresses.pinned_masters.clone(),
             agent: Some(agent),
             restart: restart.clone(),
+            disk,
             ..node_config(data_dir, installation, role, &settings)
         };
         spawn_cloud_agent(&tasks, &settings, &config)?;

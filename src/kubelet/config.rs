@@ -63,6 +63,8 @@ pub struct Config {
     pub interrupted: std::sync::Arc<tokio::sync::Notify>,
     /// Lets the caller announce a restart before it stops the kubelet.
     pub restart: RestartNotifier,
+    /// The monitor of the file system of `data_dir`, which the roles of one machine share.
+    pub disk: base::disk_latency::SyncMonitor,
     /// Thresholds for the garbage collection of unused images.
     pub images: ImageGcPolicy,
     /// Thresholds at which the node reports pressure, rejects new pods and evicts running ones.

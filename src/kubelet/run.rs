@@ -441,6 +441,7 @@ impl Kubelet {
     fn spawn_health_checks(&self, tasks: &Supervisor) {
         let workers = &self.components.workers;
         let monitor = node::health::Monitor {
+            disk: self.config.disk.clone(),
             data_dir: self.config.data_dir.clone(),
             host: workers.host.clone(),
             runtime: workers.runtime.clone(),

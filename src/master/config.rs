@@ -139,6 +139,8 @@ pub struct Config {
     pub agent: Option<std::sync::Arc<dyn rpc::machine::MachineAgent>>,
     /// The conditions that this master shows in the status. The process that runs it may add its own.
     pub health: base::health::Registry<crate::Check>,
+    /// The monitor of the file system of `data_dir`, which the roles of one machine share.
+    pub disk: base::disk_latency::SyncMonitor,
 }
 
 impl Config {
@@ -177,6 +179,7 @@ impl Config {
             commit: String::new(),
             agent: None,
             health: Default::default(),
+            disk: Default::default(),
         }
     }
 

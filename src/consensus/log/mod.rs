@@ -12,7 +12,7 @@
 //! **Invariant:** an entry leaves the tail only after it was synced.
 
 pub mod offline;
-pub(crate) mod progress;
+mod progress;
 pub(crate) mod retention;
 mod tail;
 #[cfg(test)]

@@ -26,7 +26,7 @@ fn entry(index: u64) -> RaftLogEntry {
 async fn open(storage: Arc<dyn StorageBackend>, dir: &Path) -> Result<RaftLogStore, Error> {
     let dir = dir.to_path_buf();
     tokio::task::spawn_blocking(move || {
-        let disk = DiskMonitor::new(storage.clone(), &dir, 0);
+        let disk = DiskMonitor::new(storage.clone(), &dir, 0, Default::default());
         RaftLogStore::open(storage.as_ref(), disk, &dir, &owner())
     })
     .await

@@ -154,11 +154,11 @@ impl LogWriter {
             let has_vote = group.has_vote;
             let written = self.write(group);
             pause(sync_delay).await;
-            if is_synced {
-                self.disk.log.record_sync();
+            if is_synced && written.as_ref().is_some_and(|written| written.outcome.is_ok()) {
+                self.disk.log.record_sync(self.disk.log.writes.age());
             }
             if has_vote {
-                self.disk.log.record_vote();
+                self.disk.record_vote();
             }
             if let Some(written) = written {
                 written.notify();
@@ -201,9 +201,6 @@ impl LogWriter {
             let durability =
                 if state::mutants::is_chosen("unsynced-ack") { WriteDurability::Buffered } else { durability };
             let started = Instant::now();
-            if sync {
-                worker.disk.syncs.begin();
-            }
             if writes.is_empty() {
                 // A probe rewrites the watermark in place, so that no file grows.
                 let next = worker.watermark.next();
@@ -212,7 +209,6 @@ impl LogWriter {
                 worker.db.write(writes, durability)?;
             }
             if sync {
-                worker.disk.syncs.end();
                 metrics::histogram!("hactl_raft_fsync_seconds").record(started.elapsed().as_secs_f64());
             }
             if let Some(last) = last {

@@ -24,7 +24,7 @@ use crate::state_machine::PublishedState;
 use crate::storage::disk_space::DiskMonitor;
 
 /// A disk counts as hung when a write of the log has taken this long.
-pub const DISK_STALL_LIMIT: Duration = Duration::from_secs(4);
+pub const DISK_STALL_LIMIT: Duration = disk_latency::HUNG;
 /// A disk is too slow for a leader while `apply` has waited this long for the state database.
 const APPLY_LIMIT: Duration = Duration::from_secs(3);
 /// A successor's disk must be this many times as fast as the leader's.
@@ -164,7 +164,7 @@ impl Fitness {
     /// Returns whether the election in which this member last voted may still be waiting for disks. Another campaign
     /// would cancel it, and take as long itself.
     pub fn is_election_pending(&self) -> bool {
-        let Some(voted_at) = self.disk.log.voted_at() else { return false };
+        let Some(voted_at) = self.disk.voted_at() else { return false };
         let has_led = self.observed.lock().led_at > voted_at;
         let has_followed = self.contact.age().is_some_and(|age| age < voted_at.elapsed());
         !has_led && !has_followed && voted_at.elapsed() < self.election_step_timeout()

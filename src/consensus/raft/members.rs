@@ -16,7 +16,6 @@ use crate::Error;
 use crate::node::RaftInstance;
 use crate::raft::transport::MembershipChange;
 use crate::raft::types::{LogId, RaftHandle, RaftMember, RaftTypes};
-use crate::storage::disk_space::FsyncLatencyStats;
 use crate::supervisor::stopped_problem;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
@@ -109,7 +108,7 @@ pub struct RaftStatus {
     /// Set if this member rejects writes because its disk is full.
     pub disk_full: Option<Problem>,
     /// Latency of the recent fsync calls on the Raft log.
-    pub syncs: Option<FsyncLatencyStats>,
+    pub syncs: Option<base::disk_latency::SyncStats>,
     /// The reason why this member has stopped, or why it cannot commit writes as the leader.
     pub problem: Option<Problem>,
 }
@@ -195,7 +194,7 @@ impl RaftInstance {
             state_bytes,
             snapshot_bytes,
             disk_full: self.disk.full_problem(),
-            syncs: self.disk.syncs.stats(),
+            syncs: self.disk.log.stats(),
             problem: match &metrics.running_state {
                 Ok(()) => self.rollback.problem().or_else(|| self.insufficient_space_problem()),
                 Err(error) => Some(stopped_problem(error)),

@@ -12,17 +12,16 @@
 //! **Invariant:** a member with a full disk keeps responding to heartbeats and votes. It only rejects new entries, so
 //! its reads fall behind.
 
-use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use base::disk_latency::SyncMonitor;
+use parking_lot::Mutex;
 use problem::{Code, Problem};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::log::progress::LogProgress;
 use crate::storage::StorageBackend;
 
 /// Interval between checks of the free disk space.
@@ -33,9 +32,6 @@ const CHECKS_PER_USAGE_SCAN: u32 = 15;
 const HYSTERESIS_DIVISOR: u64 = 8;
 /// The size of the reserve file is the watermark divided by this number.
 const RESERVE_DIVISOR: u64 = 4;
-/// Time window of the fsync latency statistics.
-const SYNC_WINDOW: Duration = Duration::from_secs(60);
-const MAX_SYNC_SAMPLES: usize = 50;
 
 /// Tracks the free space, fsync latency and detected log corruption of a member's disk.
 pub struct DiskMonitor {
@@ -48,15 +44,14 @@ pub struct DiskMonitor {
     reserved: AtomicBool,
     /// Description of log corruption that was detected while the member was running.
     corruption: OnceLock<String>,
-    /// Latency of the recent fsync calls on the Raft log.
-    pub syncs: FsyncLatencyTracker,
-    /// Whether the writes of the Raft log complete.
-    pub log: LogProgress,
+    voted_at: Mutex<Option<Instant>>,
+    /// The monitor of the file system, which the writes of the Raft log feed.
+    pub log: SyncMonitor,
 }
 
 impl DiskMonitor {
     /// Creates a monitor for `data_dir` that reports a full disk when fewer than `watermark` bytes are free.
-    pub fn new(storage: Arc<dyn StorageBackend>, data_dir: &Path, watermark: u64) -> Arc<Self> {
+    pub fn new(storage: Arc<dyn StorageBackend>, data_dir: &Path, watermark: u64, log: SyncMonitor) -> Arc<Self> {
         Arc::new(Self {
             storage,
             data_dir: data_dir.to_path_buf(),
@@ -65,9 +60,19 @@ impl DiskMonitor {
             free: AtomicU64::new(u64::MAX),
             reserved: AtomicBool::new(false),
             corruption: OnceLock::new(),
-            syncs: FsyncLatencyTracker::default(),
-            log: LogProgress::default(),
+            voted_at: Mutex::new(None),
+            log,
         })
+    }
+
+    /// Records that a vote has been synced.
+    pub fn record_vote(&self) {
+        *self.voted_at.lock() = Some(Instant::now());
+    }
+
+    /// Returns when the last sync of a vote ended, or `None` if there was none since the start.
+    pub fn voted_at(&self) -> Option<Instant> {
+        *self.voted_at.lock()
     }
 
     /// Returns a problem if the disk is full.
@@ -151,7 +156,7 @@ impl DiskMonitor {
         }
         metrics::gauge!("hactl_disk_free_bytes").set(free as f64);
         metrics::gauge!("hactl_disk_full").set(f64::from(u8::from(full)));
-        let slowest = self.syncs.stats().map_or(0.0, |figures| figures.p50.as_secs_f64());
+        let slowest = self.log.stats().map_or(0.0, |figures| figures.p50.as_secs_f64());
         metrics::gauge!("hactl_disk_sync_median_seconds").set(slowest);
         let size = self.watermark / RESERVE_DIVISOR;
         if !self.reserved.load(Ordering::Relaxed) && free > enough + size {
@@ -204,70 +209,6 @@ impl DiskMonitor {
     }
 }
 
-/// Records the duration of recent fsync calls on the Raft log.
-#[derive(Default)]
-pub struct FsyncLatencyTracker(Mutex<FsyncLatencySamples>);
-
-#[derive(Default)]
-struct FsyncLatencySamples {
-    /// End time and duration of each completed fsync.
-    done: VecDeque<(Instant, Duration)>,
-    in_flight_since: Option<Instant>,
-}
-
-/// Latency statistics of the Raft log's fsync calls in the last minute.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FsyncLatencyStats {
-    /// Number of fsync calls in the sample.
-    pub count: u64,
-    /// Median fsync latency.
-    pub p50: Duration,
-    /// 99th percentile of the fsync latency.
-    pub p99: Duration,
-    /// Longest fsync latency.
-    pub max: Duration,
-}
-
-impl FsyncLatencyTracker {
-    fn lock(&self) -> MutexGuard<'_, FsyncLatencySamples> {
-        self.0.lock()
-    }
-
-    /// Records the start of an fsync.
-    pub fn begin(&self) {
-        self.lock().in_flight_since = Some(Instant::now());
-    }
-
-    /// Records the end of the fsync in flight.
-    pub fn end(&self) {
-        let mut times = self.lock();
-        let now = Instant::now();
-        let Some(began) = times.in_flight_since.take() else { return };
-        if times.done.len() >= MAX_SYNC_SAMPLES {
-            times.done.pop_front();
-        }
-        times.done.push_back((now, now - began));
-    }
-
-    /// Returns the latency statistics, or `None` if there was no recent fsync. A hanging fsync counts with its duration
-    /// so far.
-    pub fn stats(&self) -> Option<FsyncLatencyStats> {
-        let mut all: Vec<Duration> = {
-            let mut times = self.lock();
-            let now = Instant::now();
-            while times.done.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) > SYNC_WINDOW) {
-                times.done.pop_front();
-            }
-            let longest = times.done.iter().map(|(_, took)| *took).max().unwrap_or_default();
-            let hangs = times.in_flight_since.map(|began| now - began).filter(|took| *took > longest);
-            times.done.iter().map(|(_, took)| *took).chain(hangs).collect()
-        };
-        all.sort_unstable();
-        let at = |part: usize| all.get(all.len() * part / 100).copied();
-        Some(FsyncLatencyStats { count: all.len() as u64, p50: at(50)?, p99: at(99)?, max: *all.last()? })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -276,7 +217,7 @@ mod tests {
     #[test]
     fn disk_is_full_below_the_watermark_and_recovers_with_hysteresis() {
         let sim = SimulatedDisk::new();
-        let disk = DiskMonitor::new(Arc::new(sim.clone()), Path::new("/d"), 80 << 20);
+        let disk = DiskMonitor::new(Arc::new(sim.clone()), Path::new("/d"), 80 << 20, SyncMonitor::default());
         let cases = [(81, false), (79, true), (81, true), (89, true), (90, false), (81, false), (0, true)];
         for (free, full) in cases {
             sim.set_free(free << 20);
@@ -288,26 +229,5 @@ mod tests {
             reason.contains("0 MiB are free") && reason.contains("90 MiB") && reason.contains("disk-reserve"),
             "{reason}"
         );
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn sync_stats_cover_the_last_minute_and_a_hanging_sync() {
-        let syncs = FsyncLatencyTracker::default();
-        assert_eq!(syncs.stats(), None);
-        for ms in [1, 2, 3, 500] {
-            syncs.begin();
-            tokio::time::advance(Duration::from_millis(ms)).await;
-            syncs.end();
-        }
-        let figures = syncs.stats().expect("four");
-        assert_eq!(
-            (figures.count, figures.p50, figures.max),
-            (4, Duration::from_millis(3), Duration::from_millis(500))
-        );
-        tokio::time::advance(SYNC_WINDOW * 2).await;
-        assert_eq!(syncs.stats(), None);
-        syncs.begin();
-        tokio::time::advance(Duration::from_secs(7)).await;
-        assert_eq!(syncs.stats().expect("one").p50, Duration::from_secs(7));
     }
 }

@@ -22,9 +22,13 @@ impl StoreBuilder<RaftTypes, RaftLogStore, ClusterStateMachine, tempfile::TempDi
         let dir = tempfile::tempdir().expect("a temporary directory");
         let storage = self.0.clone();
         let owner = LogIdentity { cluster_id: "c".into(), member_id: 1 };
-        let log =
-            RaftLogStore::open(storage.as_ref(), DiskMonitor::new(storage.clone(), dir.path(), 0), dir.path(), &owner)
-                .expect("log");
+        let log = RaftLogStore::open(
+            storage.as_ref(),
+            DiskMonitor::new(storage.clone(), dir.path(), 0, Default::default()),
+            dir.path(),
+            &owner,
+        )
+        .expect("log");
         let snapshots = Arc::new(RaftSnapshotStore::open(storage.clone(), dir.path()).expect("snapshots"));
         let rebuild = RebuildSources { log_is_complete: true, purged: None, snapshots: &snapshots };
         let (store, loaded) = StateWriterHandle::open(storage, dir.path(), &rebuild, state::VERSION).expect("state");

@@ -5,7 +5,7 @@ pub mod interfaces;
 
 use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -67,9 +67,14 @@ pub trait Host: Send + Sync + 'static {
     async fn interfaces(&self) -> Option<io::Result<interfaces::InterfaceAddresses>> {
         None
     }
-    /// Writes and syncs a small file in `dir`, and leaves nothing behind. It takes as long as the disk does.
-    async fn check_disk(&self, _dir: &Path) -> io::Result<()> {
+    /// Writes a small file in `dir`, syncs it if `sync` is set, and leaves nothing behind. It takes as long as the disk
+    /// does.
+    async fn check_disk(&self, _dir: &Path, _sync: bool) -> io::Result<()> {
         Ok(())
+    }
+    /// Returns whether two directories are known to be on one file system. It may wait for their disks.
+    async fn is_same_file_system(&self, _dirs: [PathBuf; 2]) -> bool {
+        false
     }
     /// Whether the kernel confines programs by AppArmor profiles.
     fn has_apparmor(&self) -> bool {
@@ -107,12 +112,18 @@ pub fn max_threads() -> u64 {
 
 #[async_trait]
 impl Host for LinuxHost {
-    async fn check_disk(&self, dir: &Path) -> io::Result<()> {
+    async fn is_same_file_system(&self, dirs: [PathBuf; 2]) -> bool {
+        let devices = crate::util::blocking::call(move || dirs.map(|dir| dir.metadata().map(|found| found.dev())));
+        // `check_disk` reports a directory that cannot be read.
+        matches!(devices.await, Ok([Ok(first), Ok(second)]) if first == second)
+    }
+
+    async fn check_disk(&self, dir: &Path, sync: bool) -> io::Result<()> {
         let dir = dir.to_owned();
         let written = crate::util::blocking::call(move || {
             let mut file = tempfile::tempfile_in(dir)?;
             file.write_all(&[1; DISK_CHECK_BYTES])?;
-            file.sync_data()
+            if sync { file.sync_data() } else { Ok(()) }
         });
         written.await.map_err(std::io::Error::other)?
     }

@@ -1,4 +1,5 @@
-//! Writes to the data directory and to the container runtime's directories, which may be on different disks.
+//! Reports the disks of the data directory and of the container runtime's directories. A file is created in each,
+//! which reveals a full or read-only one. It is synced only if the file system's [`SyncMonitor`] has no recent sync.
 //!
 //! **Invariant:** one write is in flight at a time and has no timeout, so a disk that hangs blocks only one thread.
 
@@ -7,6 +8,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base::disk_latency::SyncMonitor;
 use base::health::{Progress, Stall};
 use problem::{Code, Problem};
 use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
@@ -30,7 +32,7 @@ pub(super) async fn run(
     runtime_dirs: watch::Receiver<Vec<PathBuf>>,
     latency: watch::Sender<Duration>,
 ) {
-    let mut disks = BTreeMap::new();
+    let mut disks = BTreeMap::<PathBuf, Disk>::new();
     loop {
         let mut dirs = runtime_dirs.borrow().clone();
         dirs.insert(0, monitor.data_dir.clone());
@@ -38,14 +40,24 @@ pub(super) async fn run(
 
         let mut slowest = Duration::ZERO;
         let mut delay = CHECK_INTERVAL;
+        let mut checked = Vec::new();
         for dir in &dirs {
             let disk = disks.entry(dir.clone()).or_insert_with(|| Disk::new(&monitor.problems, dir));
-            slowest = slowest.max(disk.check(monitor, dir).await);
+            let syncs = disk.find_syncs(monitor, dir, &checked).await;
+            slowest = slowest.max(disk.check(monitor, dir, &syncs).await);
+            // The interval begins at the sync, so that relying on an earlier one delays no detection.
+            if syncs.has_synced_within(SLOW_WRITE) {
+                delay = delay.min(CHECK_INTERVAL.saturating_sub(syncs.since_sync()));
+            }
             // The directories usually share a disk, which needs only one report.
             if disk.bad_since.is_some() {
                 delay = RETRY_INTERVAL;
                 break;
             }
+            if syncs.is_on_probation() {
+                delay = RETRY_INTERVAL;
+            }
+            checked.push((dir.clone(), syncs));
         }
 
         latency.send_replace(slowest);
@@ -57,6 +69,8 @@ pub(super) async fn run(
 struct Disk {
     problems: NodeProblemRegistry,
     writes: Progress,
+    /// Used if no earlier directory is on the same file system.
+    own_syncs: SyncMonitor,
     /// The start of the current series of writes that failed or were slow.
     bad_since: Option<Instant>,
 }
@@ -71,16 +85,34 @@ impl Disk {
 
         let writes = Progress::default();
         problems.watch(&format!("writes to {dir}"), &writes, stall);
-        Self { problems: problems.about(&dir.to_string()), writes, bad_since: None }
+        Self { problems: problems.about(&dir.to_string()), writes, own_syncs: SyncMonitor::default(), bad_since: None }
     }
 
-    /// Writes to `dir` and updates its condition. Returns the duration of the write.
-    async fn check(&mut self, monitor: &Monitor, dir: &Path) -> Duration {
+    /// Returns the monitor of the file system of `dir`, given those of the directories before it.
+    async fn find_syncs(&self, monitor: &Monitor, dir: &Path, checked: &[(PathBuf, SyncMonitor)]) -> SyncMonitor {
+        if dir == monitor.data_dir {
+            return monitor.disk.clone();
+        }
+        let _pending = self.writes.begin();
+        for (other, syncs) in checked {
+            if monitor.host.is_same_file_system([dir.to_owned(), other.clone()]).await {
+                return syncs.clone();
+            }
+        }
+        self.own_syncs.clone()
+    }
+
+    /// Writes to `dir` and updates its condition. Returns the duration of a synced write.
+    async fn check(&mut self, monitor: &Monitor, dir: &Path, syncs: &SyncMonitor) -> Duration {
         // A stall ends with a write that is in time, so that a very slow disk does not make the node's readiness flap.
         let pending = self.writes.begin();
         let (result, started) = loop {
             let started = Instant::now();
-            let result = monitor.host.check_disk(dir).await;
+            let needs_sync = !syncs.has_synced_within(SLOW_WRITE);
+            let result = monitor.host.check_disk(dir, needs_sync).await;
+            if needs_sync && result.is_ok() {
+                syncs.record_sync(started.elapsed());
+            }
             if started.elapsed() <= STALL_LIMIT {
                 break (result, started);
             }
@@ -91,12 +123,17 @@ impl Disk {
         let is_hidden = |error: &io::Error| {
             dir != monitor.data_dir && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied)
         };
+        let latency = if result.is_ok() { started.elapsed().max(syncs.last_sync()) } else { started.elapsed() };
         let error = result.err().filter(|error| !is_hidden(error));
-        let latency = started.elapsed();
 
         if error.is_none() && latency < SLOW_WRITE {
             self.bad_since = None;
-            self.problems.clear(NodeCheck::Disk);
+            if syncs.is_on_probation() {
+                let message = format!("the disk of {} hangs repeatedly", dir.display());
+                self.problems.raise(NodeCheck::Disk, Problem::new(Code::DiskSlow, message, CHECK_DEVICE));
+            } else {
+                self.problems.clear(NodeCheck::Disk);
+            }
         } else if self.bad_since.is_some_and(|since| since.elapsed() >= REPORT_DELAY) {
             self.problems.raise(NodeCheck::Disk, describe(dir, error));
         } else {

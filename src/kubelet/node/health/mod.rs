@@ -11,6 +11,7 @@ mod tests;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use base::disk_latency::SyncMonitor;
 use base::health::Conditions;
 use problem::Code;
 use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
@@ -77,6 +78,8 @@ pub fn verdict(health: &NodeHealth) -> Option<NotReady> {
 pub struct Monitor {
     /// The node's data directory.
     pub data_dir: PathBuf,
+    /// The monitor of its file system, which a master on this machine feeds too.
+    pub disk: SyncMonitor,
     /// Writes to the disks.
     pub host: Arc<dyn Host>,
     /// The runtime to check.

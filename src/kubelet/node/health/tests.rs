@@ -2,6 +2,7 @@
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -26,7 +27,11 @@ struct DiskFault {
 }
 
 #[derive(Default)]
-struct FaultyHost(Mutex<DiskFault>);
+struct FaultyHost {
+    fault: Mutex<DiskFault>,
+    is_one_file_system: AtomicBool,
+    syncs: AtomicU32,
+}
 
 #[async_trait]
 impl Host for FaultyHost {
@@ -38,8 +43,13 @@ impl Host for FaultyHost {
         HostSystemIdentifiers::default()
     }
 
-    async fn check_disk(&self, dir: &Path) -> io::Result<()> {
-        let fault = *self.0.lock();
+    async fn is_same_file_system(&self, _dirs: [PathBuf; 2]) -> bool {
+        self.is_one_file_system.load(Ordering::Relaxed)
+    }
+
+    async fn check_disk(&self, dir: &Path, sync: bool) -> io::Result<()> {
+        self.syncs.fetch_add(u32::from(sync), Ordering::Relaxed);
+        let fault = *self.fault.lock();
         if dir != Path::new(fault.dir) {
             return Ok(());
         }
@@ -60,6 +70,7 @@ impl Node {
         let runtime = Arc::new(HollowRuntime::new("c", "n"));
         let monitor = Monitor {
             data_dir: DATA_DIR.into(),
+            disk: SyncMonitor::default(),
             host: host.clone(),
             runtime: runtime.clone(),
             starts: Arc::default(),
@@ -96,12 +107,41 @@ async fn a_sick_disk_is_reported_until_it_recovers() {
         (DATA_DIR, 3000, None, None, "is slow"),
         (DATA_DIR, 500, None, None, ""),
     ] {
-        *node.host.0.lock() = DiskFault { dir, millis, error };
+        *node.host.fault.lock() = DiskFault { dir, millis, error };
         node.settles(reason, text).await;
 
-        *node.host.0.lock() = DiskFault::default();
+        *node.host.fault.lock() = DiskFault::default();
         node.settles(None, "").await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_system_is_synced_once_per_round_and_only_without_real_work() {
+    let node = Node::start().await;
+    node.host.is_one_file_system.store(true, Ordering::Relaxed);
+    node.host.syncs.store(0, Ordering::Relaxed);
+    sleep(Duration::from_secs(30)).await;
+    assert_eq!(node.host.syncs.swap(0, Ordering::Relaxed), 3);
+
+    // The log's syncs succeed on a file system that has no inodes left.
+    *node.host.fault.lock() = DiskFault { dir: RUNTIME_DIR, millis: 0, error: Some(ErrorKind::StorageFull) };
+    for _ in 0..15 {
+        node.monitor.disk.record_sync(Duration::from_millis(1));
+        sleep(Duration::from_secs(2)).await;
+    }
+    assert_eq!(node.host.syncs.load(Ordering::Relaxed), 0);
+    assert_eq!(node.monitor.problems.current().get(NodeCheck::Disk).map(|problem| problem.code), Some(Code::DiskFull));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disk_that_hangs_repeatedly_is_reported_between_its_hangs() {
+    let node = Node::start().await;
+    for millis in [5000, 1].repeat(5) {
+        node.monitor.disk.record_sync(Duration::from_millis(millis));
+    }
+    sleep(Duration::from_secs(20)).await;
+    assert_eq!(node.monitor.problems.current().get(NodeCheck::Disk).map(|problem| problem.code), Some(Code::DiskSlow));
+    node.settles(None, "").await;
 }
 
 #[tokio::test(start_paused = true)]
