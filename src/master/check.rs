@@ -21,7 +21,7 @@ pub enum Check {
     AuthenticationConfig,
     /// The clock disagrees with the majority of the masters. The master serves, but does not lead.
     Clock,
-    /// This master avoids an object that the others process. It neither serves nor leads.
+    /// This master avoids an object that the others process. It is not ready, and does not lead.
     Quarantine,
 }
 

@@ -1,8 +1,4 @@
-//! Shares this master's crash log with the other masters, and describes the quarantined objects in the status.
-//!
-//! The log travels in both directions of every member status call, which a master makes when it starts and then
-//! periodically. It is not replicated through Raft, because masters that crash may have no quorum. Each master shares
-//! only its own crashes, so that none counts twice or outlives its machine's membership.
+//! Withdraws a master that alone avoids an object, and describes the quarantined objects in the status.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,23 +22,6 @@ const MAX_NAMED_OBJECTS: usize = 20;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SUSPECT_MACHINE: &str = "Suspect that machine before the object: check its memory and its kernel log (`dmesg`)";
 const GUIDE: &str = "docs/troubleshooting.md#an-object-is-quarantined";
-
-/// Returns the crash log to send to another master.
-pub(crate) fn crash_log_for_peer() -> String {
-    LEDGER.lock().local_log()
-}
-
-/// Records the crash log of the member `sender`, and quarantines what two masters have crashed on.
-pub(crate) fn record_peer_log(own_id: u64, sender: u64, crash_log: &str) {
-    // A master also calls itself, and must not be its own second witness.
-    if sender == own_id {
-        return;
-    }
-    let now = Timestamp::now().as_second();
-    let mut ledger = LEDGER.lock();
-    ledger.set_log(Witness::Master(sender), crash_log, now);
-    quarantine::enforce(ledger.findings(now));
-}
 
 /// Keeps the ledger's masters and objects current, and raises [`Check::Quarantine`].
 #[derive(Clone)]
@@ -213,7 +192,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the evidence of masters `m0`, which is this one, `m1` and so on. Each has crashed twice on its UID, if any.
+    /// Returns the evidence of masters `m0` (this one), `m1` and so on. Each has crashed twice on its UID, if any.
     fn evidence(uids: &[&str]) -> Evidence {
         let mut ledger = quarantine::Ledger::new(String::new());
         let mut masters = Vec::new();

@@ -6,9 +6,9 @@ use crate::source::{MAY_IMPORT, root};
 /// The modules of `master`, from the bottom. Each may use only those before it.
 const MASTER: &[&[&str]] = &[
     // Types, formats and settings.
-    &["error", "check", "clock", "quarantine", "snapshot", "storage", "config"],
+    &["error", "check", "clock", "snapshot", "storage", "config"],
     // This master's connections, keys and health.
-    &["peers", "pki", "oidc", "health"],
+    &["peers", "pki", "oidc", "health", "quarantine"],
     // The core.
     &["leader", "aggregation", "sessions", "machines", "server", "membership", "network", "controllers", "status"],
     // The operations, which the core does not know.

@@ -281,8 +281,8 @@ impl Peer for PeerService {
         let sender = self.require_member(&request)?;
         let id = self.config.member_id;
         let at = request.get_ref().hash_at_revision;
-        crate::quarantine::record_peer_log(id, sender, &request.get_ref().crash_log);
-        let crash_log = crate::quarantine::crash_log_for_peer();
+        crate::peers::crash_logs::record(id, sender, &request.get_ref().crash_log);
+        let crash_log = crate::peers::crash_logs::local();
         if request.get_ref().fencing_only {
             let incarnation = self.reporter.incarnation;
             return Ok(Response::new(pb::MemberStatusResponse { id, incarnation, crash_log, ..Default::default() }));

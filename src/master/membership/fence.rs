@@ -42,7 +42,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Requests the part of a member's status that fencing needs: its `id`, `incarnation` and `crash_log`.
 async fn request_status(mut client: PeerRpcClient, address: &str) -> Result<pb::MemberStatusResponse, Option<Status>> {
-    let crash_log = crate::quarantine::crash_log_for_peer();
+    let crash_log = crate::peers::crash_logs::local();
     let request = pb::MemberStatusRequest { fencing_only: true, crash_log, ..Default::default() };
     tokio::select! {
         biased;
@@ -120,7 +120,7 @@ pub async fn check_with_peers(consensus: &RaftMemberHandle, peers: &PeerPool, co
             }
             // A master that starts learns of quarantined objects here, before it processes any.
             Ok(status) if status.id != 0 => {
-                crate::quarantine::record_peer_log(config.member_id, status.id, &status.crash_log);
+                crate::peers::crash_logs::record(config.member_id, status.id, &status.crash_log);
             }
             Ok(_) | Err(None) => {}
         }

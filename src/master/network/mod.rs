@@ -114,6 +114,9 @@ impl pb::network_server::Network for FeedService {
         let disconnect = feed.sessions.disconnect_token();
         let state = feed.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         crate::sessions::check_node(&state, &node, &uid)?;
+        if feed.config.health.current().get(crate::check::Check::Quarantine).is_some() {
+            return Err(Status::unavailable("this master's network feed may lack an object that it has quarantined"));
+        }
         feed.is_needed.send_replace(true);
         let (down, updates) = mpsc::channel(1);
         let (min_revision, requested) = watch::channel(state.revision());

@@ -86,7 +86,7 @@ impl Members {
         member: &pb::MemberInfo,
         hash_at_revision: u64,
     ) -> Result<pb::MemberStatusResponse, Option<String>> {
-        let crash_log = crate::quarantine::crash_log_for_peer();
+        let crash_log = crate::peers::crash_logs::local();
         let mut request = Request::new(pb::MemberStatusRequest { hash_at_revision, crash_log, ..Default::default() });
         let limit = self.status_timeout();
         request.set_timeout(limit);
@@ -95,7 +95,7 @@ impl Members {
         match response {
             Ok(Ok(response)) => {
                 let mut response = response.into_inner();
-                crate::quarantine::record_peer_log(self.own_id(), member.id, &std::mem::take(&mut response.crash_log));
+                crate::peers::crash_logs::record(self.own_id(), member.id, &std::mem::take(&mut response.crash_log));
                 Ok(response)
             }
             Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied => Err(Some(status.message().to_owned())),

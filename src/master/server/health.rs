@@ -32,7 +32,13 @@ impl HealthChecker for HealthChecks {
 
     fn shedding_reason(&self) -> Option<String> {
         let is_shedding = *self.shedding.is_shedding.borrow();
-        if is_shedding { self.unready_reason() } else { None }
+        if !is_shedding {
+            return None;
+        }
+        // A master that only avoids an object still answers the clients that know no other master.
+        let problems = Verdict::current(&self.consensus, &self.config.health).problems;
+        let only_avoids_object = matches!(problems.as_slice(), [only] if only.code == problem::Code::ObjectQuarantined);
+        if only_avoids_object { None } else { self.unready_reason() }
     }
 
     fn readiness(&self) -> Vec<HealthCheckResult> {

@@ -83,7 +83,7 @@ fn targets(suspect: &Suspect) -> Vec<Target> {
 pub struct Findings(BTreeMap<Target, BTreeSet<Witness>>);
 
 impl Findings {
-    /// Returns the machines whose crashes make this machine avoid the object. It is empty if the object may be processed.
+    /// Returns the machines whose crashes make this machine avoid the object. It is empty if it need not.
     pub fn witnesses(&self, suspect: &Suspect) -> BTreeSet<Witness> {
         let found = targets(suspect).into_iter().filter_map(|target| self.0.get(&target));
         found.filter(|witnesses| is_binding(witnesses)).flatten().copied().collect()
