@@ -108,6 +108,8 @@ pub const ALL: &[Drill] = &[
     sick_master("frozen", "a master neither sends, receives nor writes", LastingFault::Frozen),
     sick_master("inbound-blocked", "the other masters cannot call a master's peer port", LastingFault::InboundBlocked),
     sick_master("outbound-blocked", "a master cannot call the others' peer ports", LastingFault::OutboundBlocked),
+    sick_master("inbound-narrow", "large messages to a master are dropped", LastingFault::InboundNarrow),
+    sick_master("outbound-narrow", "large messages from a master are dropped", LastingFault::OutboundNarrow),
     Drill {
         name: "rollback-election",
         about: "a rolled-back master elects no leader that lacks an acknowledged write, even after a restart",

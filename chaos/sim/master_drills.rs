@@ -68,7 +68,15 @@ async fn observe_fault(
             client.write("large", LARGE_WRITE_BYTES).await?;
         }
     }
+    let is_narrow = matches!(fault, LastingFault::InboundNarrow | LastingFault::OutboundNarrow);
+    if is_narrow {
+        client.write("large", LARGE_WRITE_BYTES).await?;
+    }
     sleep(FAULT_DURATION).await;
+
+    if is_narrow && cluster.process(victim).is_some_and(|process| !process.consensus.health().is_disconnected()) {
+        return Err(format!("m{victim} has not noticed that its link drops large messages"));
+    }
 
     // A rolled-back master has caught up by now, and may lead again.
     if fault != LastingFault::DiskRolledBack && cluster.leader() == Some(victim) {

@@ -512,6 +512,14 @@ impl PeerTransport for SimTransport {
         self.call(to, "read", 0, |peers| async move { peers.read_index().await }).await
     }
 
+    async fn echo(&self, to: &RaftMember, body: Bytes) -> Result<(), Status> {
+        self.call(to, "echo", body.len(), |_| async { Ok(()) }).await?;
+        if self.net.is_too_large(to.id, self.from, body.len()) {
+            self.net.deliver(to.id, self.from, "echo", body.len()).await?;
+        }
+        Ok(())
+    }
+
     async fn change_membership(&self, to: &RaftMember, change: MembershipChange) -> Result<(), Status> {
         self.call(to, "change", 0, move |peers| {
             let change = change.clone();

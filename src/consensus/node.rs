@@ -37,6 +37,7 @@ use crate::raft::members::{MemberProgress, RaftStatus};
 use crate::raft::network::ConnectionFactory;
 use crate::raft::peer_disks::FullDisks;
 use crate::raft::peers::RaftPeerService;
+use crate::raft::probes;
 use crate::raft::reads::ReadIndexBatcher;
 use crate::raft::tasks::InstanceTasks;
 use crate::raft::timers::{AdaptiveTimers, MeasuredRaftTiming};
@@ -360,7 +361,8 @@ pub(crate) async fn open(
     };
     tasks.essential("raft-leadership", watcher.run());
     tasks.essential("raft-handover", handover::run(raft.clone(), fitness.clone()));
-    tasks.essential("raft-leader-probe", handover::probe_leader(raft.clone(), fitness.clone(), transport.clone()));
+    tasks.essential("raft-leader-probe", probes::probe_leader(raft.clone(), fitness.clone(), transport.clone()));
+    tasks.essential("raft-voter-probe", probes::probe_voters(raft.clone(), fitness.clone(), transport.clone()));
     let rejoin =
         Rejoin { guard: guard.clone(), raft: raft.clone(), transport: transport.clone(), contact: contact.clone() };
     tasks.essential("raft-rollback", rejoin.run());

@@ -52,6 +52,8 @@ pub enum TrafficClass {
     Relay,
     /// Readings of the wall clock, which any delay makes less precise.
     Clock,
+    /// Full-sized probes, which stall their connection on a path that drops large packets.
+    Echo,
 }
 
 /// The identity of the local Raft member, as its certificate states it.

@@ -13,6 +13,8 @@ use crate::sim::cluster::SimCluster;
 const SLOW_SYNC: Duration = Duration::from_secs(3);
 /// The free space of a full disk, in bytes.
 const FULL_DISK_FREE_BYTES: u64 = 1 << 20;
+/// The size of the largest message on a narrow link, in bytes.
+const NARROW_LINK_BYTES: usize = 1400;
 /// The age of the image to which a disk is rolled back.
 const IMAGE_AGE: Duration = Duration::from_secs(2);
 /// A randomly scheduled fault lasts this many times its duration, so that it can exceed the limits for a stall.
@@ -39,6 +41,10 @@ pub enum LastingFault {
     InboundBlocked,
     /// It cannot call the peer ports of the other masters.
     OutboundBlocked,
+    /// Large messages from the other masters do not reach it.
+    InboundNarrow,
+    /// Its large messages do not reach the other masters.
+    OutboundNarrow,
 }
 
 impl LastingFault {
@@ -53,10 +59,12 @@ impl LastingFault {
 
         let links = if self == Self::Frozen { cluster.links_of(id) } else { Vec::new() };
         let calls = self.blocked_calls(cluster, id);
+        let narrow = self.narrow_directions(cluster, id);
         cluster.trace.log(format_args!("m{id}: {self:?} begins"));
         self.set_disk(&disk, true);
         cluster.net.block(&links);
         cluster.net.set_calls_blocked(&calls, true);
+        cluster.net.set_size_limit(&narrow, Some(NARROW_LINK_BYTES));
 
         let result = work.await;
 
@@ -64,6 +72,7 @@ impl LastingFault {
         self.set_disk(&disk, false);
         cluster.net.unblock(&links);
         cluster.net.set_calls_blocked(&calls, false);
+        cluster.net.set_size_limit(&narrow, None);
         result
     }
 
@@ -72,6 +81,14 @@ impl LastingFault {
         match self {
             Self::InboundBlocked => others.map(|other| (other, id)).collect(),
             Self::OutboundBlocked => others.map(|other| (id, other)).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    fn narrow_directions(self, cluster: &SimCluster, id: u64) -> Vec<(u64, u64)> {
+        match self {
+            Self::InboundNarrow => Self::InboundBlocked.blocked_calls(cluster, id),
+            Self::OutboundNarrow => Self::OutboundBlocked.blocked_calls(cluster, id),
             _ => Vec::new(),
         }
     }
@@ -87,7 +104,11 @@ impl LastingFault {
                 disk.set_out_of_space(is_active);
             }
             Self::DiskFull => disk.set_free(if is_active { FULL_DISK_FREE_BYTES } else { u64::MAX }),
-            Self::DiskRolledBack | Self::InboundBlocked | Self::OutboundBlocked => {}
+            Self::DiskRolledBack
+            | Self::InboundBlocked
+            | Self::OutboundBlocked
+            | Self::InboundNarrow
+            | Self::OutboundNarrow => {}
         }
     }
 }
@@ -102,6 +123,8 @@ const OVERLAPPING: &[LastingFault] = &[
     LastingFault::Frozen,
     LastingFault::InboundBlocked,
     LastingFault::OutboundBlocked,
+    LastingFault::InboundNarrow,
+    LastingFault::OutboundNarrow,
 ];
 
 /// Injects a random lasting fault on a random master.

@@ -17,9 +17,11 @@ use tokio::time::Instant;
 
 use crate::RaftMemberHandle;
 use crate::raft::leadership::LastLeaderContact;
+use crate::raft::probes::Paths;
+use crate::raft::standing::Standing;
 use crate::raft::starvation::TimerDelays;
 use crate::raft::timers::{AdaptiveTimers, RESPONSE_TIMEOUT};
-use crate::raft::wire::FitnessReport;
+use crate::raft::wire::{FitnessReport, LeaderReport};
 use crate::state_machine::PublishedState;
 use crate::storage::disk_space::DiskMonitor;
 
@@ -38,8 +40,8 @@ const SYNCS_PER_ELECTION_STEP: u32 = 4;
 const ISOLATION_LIMIT: Duration = Duration::from_secs(3);
 /// Time after a hand-over during which a member starts no other, and leaves elections to the other members.
 const HANDOVER_COOLDOWN: Duration = Duration::from_secs(5);
-/// Time for which a leader that was unreachable or starved does not succeed another such leader.
-const UNREACHABLE_COOLDOWN: Duration = Duration::from_secs(120);
+/// See [`Fitness::stall_limit`].
+const STALL_LIMIT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What consensus knows about the health of its member. The default is healthy.
@@ -57,8 +59,24 @@ pub struct MemberHealth {
     pub is_disk_slow: bool,
     /// The member's own peer address, if it has neither led nor heard from a leader for a few seconds.
     pub cut_off: Option<String>,
-    /// The peer address of a leader whose heartbeats arrive, but which completes no request of this member.
+    /// The peer address of a leader whose heartbeats arrive, but which completes no full-sized request of this member.
     pub unreachable_leader: Option<String>,
+    /// Whether the member has not applied an entry that the leader committed several seconds ago.
+    pub is_behind: bool,
+}
+
+impl MemberHealth {
+    /// Returns whether the member lacks a working path to a leader.
+    pub fn is_disconnected(&self) -> bool {
+        self.cut_off.is_some() || self.unreachable_leader.is_some()
+    }
+}
+
+impl FitnessReport {
+    /// Returns whether nothing speaks against this follower as the next leader.
+    pub fn is_steady(&self) -> bool {
+        !(self.is_unfit || self.is_behind || self.is_last_choice || self.cannot_reach_leader)
+    }
 }
 
 /// The unfinished disk work of a member. It stays valid when the storage is reopened.
@@ -89,13 +107,22 @@ pub struct Fitness {
 
 /// The mutable part of [`Fitness`].
 pub struct Observations {
+    /// The memory of this member's faults.
+    pub standing: Standing,
+    /// The results of this member's probes.
+    pub paths: Paths,
+    /// The latest report of the leader, which may be this member.
+    pub leader: LeaderReport,
+    /// The last term that this member gave up without waiting for its entries to reach the successor.
+    pub abandoned_term: Option<Term>,
+    /// See [`MemberHealth::is_behind`].
+    pub is_behind: bool,
     may_lead: bool,
     /// When this member last led, or else when it started.
     led_at: Instant,
     handed_over_at: Option<Instant>,
     /// When a transfer of leadership to another member last began.
     transfer_at: Option<Instant>,
-    unreachable_at: Option<Instant>,
     /// The term and the peer address of a leader that this member cannot reach.
     unreachable_leader: Option<(Term, String)>,
     timer_delays: TimerDelays,
@@ -105,11 +132,15 @@ pub struct Observations {
 impl Default for Observations {
     fn default() -> Self {
         Self {
+            standing: Standing::default(),
+            paths: Paths::default(),
+            leader: LeaderReport::default(),
+            abandoned_term: None,
+            is_behind: false,
             may_lead: true,
             led_at: Instant::now(),
             handed_over_at: None,
             transfer_at: None,
-            unreachable_at: None,
             unreachable_leader: None,
             timer_delays: TimerDelays::default(),
             followers: BTreeMap::new(),
@@ -159,6 +190,42 @@ impl Fitness {
     /// they may be unfit too, or lack entries that it has.
     pub fn abstains(&self) -> bool {
         (!self.is_fit() || self.has_just_handed_over()) && !self.is_cut_off()
+    }
+
+    /// Returns the head start that this member gives a steady one in an election. With the default timers it exceeds
+    /// the random part of the election timeout, and leaves time for a pre-vote.
+    pub fn campaign_delay(&self) -> Option<Duration> {
+        let delay = self.timers.election_timeout() / 5;
+        let observed = self.observed.lock();
+        (observed.standing.is_last_choice() && observed.leader.has_steady_follower).then_some(delay)
+    }
+
+    /// Returns how long a leader may take to commit an entry or to complete a probe.
+    pub fn stall_limit(&self) -> Duration {
+        STALL_LIMIT.max(self.timers.election_timeout())
+    }
+
+    /// Returns the wait after which the followers test their paths, to have the result by [`Self::stall_limit`].
+    pub fn doubt_limit(&self) -> Duration {
+        self.stall_limit() / 4
+    }
+
+    /// Returns whether the leader that this member follows may soon need a successor.
+    pub fn is_leader_in_doubt(&self) -> bool {
+        let hears_leader = self.hears_leader();
+        let observed = self.observed.lock();
+        hears_leader && (observed.leader.seeks_successor || observed.paths.is_leader_late)
+    }
+
+    /// Returns whether this member does not work now, for a reason that is not known to be the leader's.
+    pub fn has_symptom(&self) -> bool {
+        let report = self.report();
+        report.is_unfit || report.is_behind || (report.is_path_broken && !report.reaches_quorum) || self.is_cut_off()
+    }
+
+    /// Returns whether a transfer to another member began within the last few seconds.
+    pub fn has_just_transferred(&self) -> bool {
+        self.observed.lock().transfer_at.is_some_and(|at| at.elapsed() < HANDOVER_COOLDOWN)
     }
 
     /// Returns whether the election in which this member last voted may still be waiting for disks. Another campaign
@@ -214,12 +281,8 @@ impl Fitness {
     }
 
     /// Records that this member gives up leadership.
-    pub fn record_handover(&self, is_unreachable: bool) {
-        let mut observed = self.observed.lock();
-        observed.handed_over_at = Some(Instant::now());
-        if is_unreachable {
-            observed.unreachable_at = observed.handed_over_at;
-        }
+    pub fn record_handover(&self) {
+        self.observed.lock().handed_over_at = Some(Instant::now());
     }
 
     /// Returns whether this member gave up leadership within the last few seconds.
@@ -240,15 +303,20 @@ impl Fitness {
 
     /// Returns this member's report for a heartbeat response.
     pub fn report(&self) -> FitnessReport {
-        let unreachable_at = self.observed.lock().unreachable_at;
-        let is_responsive = self.observed.lock().timer_delays.is_responsive(self.timers.lease);
+        let is_unfit = !self.is_fit();
+        let cannot_reach_leader = self.unreachable_leader().is_some();
+        let observed = self.observed.lock();
         FitnessReport {
-            is_unfit: !self.is_fit(),
+            is_unfit,
             sync_ms: millis(self.disk_wait().max(self.disk.log.last_sync())),
             since_sync_ms: millis(self.disk.log.since_sync()),
-            cannot_reach_leader: self.unreachable_leader().is_some(),
-            was_unreachable: unreachable_at.is_some_and(|at| at.elapsed() < UNREACHABLE_COOLDOWN),
-            is_responsive,
+            cannot_reach_leader,
+            has_failed_as_leader: observed.standing.has_failed_as_leader(),
+            is_responsive: observed.timer_delays.is_responsive(self.timers.lease),
+            is_path_broken: cannot_reach_leader && observed.paths.awaits_echo,
+            reaches_quorum: observed.paths.reaches_quorum,
+            is_behind: observed.is_behind,
+            is_last_choice: observed.standing.is_last_choice(),
         }
     }
 
@@ -275,6 +343,7 @@ impl RaftMemberHandle {
     /// Returns what consensus knows about this member's health. Never waits for the disk.
     pub fn health(&self) -> MemberHealth {
         let inner = self.supervisor.current();
+        let is_behind = inner.fitness.observed.lock().is_behind;
         MemberHealth {
             quarantined: self.quarantined(),
             rolled_back: inner.rollback.problem(),
@@ -282,6 +351,7 @@ impl RaftMemberHandle {
             is_disk_slow: inner.disk.log.fastest_sync() > disk_latency::VERY_SLOW,
             cut_off: inner.fitness.is_cut_off().then(|| inner.member.peer_address.clone()),
             unreachable_leader: inner.fitness.unreachable_leader(),
+            is_behind,
         }
     }
 
@@ -290,6 +360,18 @@ impl RaftMemberHandle {
     pub fn set_may_lead(&self, may_lead: bool) {
         let inner = self.supervisor.current();
         inner.fitness.observed.lock().may_lead = may_lead;
+    }
+
+    /// Sets whether this member's machine is a last choice. If so, and if another member is steady, it campaigns later
+    /// and hands over leadership once. Reopening the storage resets it, so repeat the call regularly.
+    pub fn set_last_choice(&self, is_last_choice: bool) {
+        let inner = self.supervisor.current();
+        inner.fitness.observed.lock().standing.set_machine_last_choice(is_last_choice);
+    }
+
+    /// Returns the name of this member, which is also that of its machine's Node, if there is one.
+    pub fn name(&self) -> String {
+        self.supervisor.current().member.name.clone()
     }
 
     /// Returns the unfinished disk work, for a health registry to watch.

@@ -10,45 +10,51 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
-use replica::MemberId;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use replica::{MemberId, Term};
+use tokio::time::{Instant, sleep_until};
 
+use crate::raft::backlog::{Backlog, CHECK_INTERVAL};
 use crate::raft::fitness::Fitness;
-use crate::raft::leadership::wait_for_term;
-use crate::raft::timers::RESPONSE_TIMEOUT;
-use crate::raft::transport::PeerTransport;
-use crate::raft::types::{RaftHandle, RaftMember};
-use crate::raft::wire::FitnessReport;
+use crate::raft::types::RaftHandle;
+use crate::raft::wire::{FitnessReport, LeaderReport};
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of checks in a row at which the master's verdict must be against leading. Members notice the start and the
 /// end of a shared problem at slightly different times.
 const UNFIT_CHECKS: u32 = 5;
 /// A follower's sync proves for this long that its disk works. An older one may precede a stall that all share.
 const MAX_SYNC_AGE_MS: u64 = 1000;
-/// Interval at which a follower tries its way to the leader.
-const PROBE_INTERVAL: Duration = Duration::from_millis(1500);
-/// A leader is unreachable if it completes no probe for this long, or for the election timeout if that is longer.
-const UNREACHABLE_LIMIT: Duration = Duration::from_secs(2);
+/// A follower's sync of up to this long does not explain why nothing is committed.
+const PROMPT_SYNC_MS: u64 = 250;
+/// Number of checks in a row at which a leader that is a last choice must see a steady follower. It works, so it can
+/// wait for a verdict that all share to reach the others.
+const YIELD_CHECKS: u32 = 25;
 
 /// Why a leader gives up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
     /// A majority of the voters cannot reach it.
     Unreachable,
+    /// Its oldest uncommitted entry is too old, although a majority of the voters is ready to store it.
+    Stalled,
     /// Its disk hangs or is slow.
     Disk,
     /// The master's verdict forbids it to lead.
     Unhealthy,
     /// It gets too little CPU time.
     Starved,
+    /// It works, but is a last choice.
+    LastChoice,
 }
 
 /// What a leader knows about itself and its followers.
+#[derive(Default)]
 struct View {
+    term: Term,
     /// The number of voters, including the leader.
     voters: usize,
-    may_lead: bool,
+    is_unhealthy: bool,
+    is_stalled: bool,
+    should_yield: bool,
     is_starved: bool,
     /// See [`Fitness::better_sync`].
     better_sync: Option<Duration>,
@@ -59,8 +65,17 @@ struct View {
 impl View {
     /// Returns the member to which the leader should hand over, if any.
     fn successor(&self) -> Option<(MemberId, Cause)> {
+        // The load of leading may stall every leader, so each member gets only one try, unless a path is to blame.
+        let is_better = |report: &FitnessReport| {
+            report.reaches_quorum && !report.is_behind && (report.is_path_broken || !report.has_failed_as_leader)
+        };
         if self.is_majority(|report| report.cannot_reach_leader) {
-            return Some((self.first_fit(|report| !report.was_unreachable)?, Cause::Unreachable));
+            return Some((self.first_fit(is_better)?, Cause::Unreachable));
+        }
+        if self.is_stalled
+            && let Some(to) = self.first_fit(is_better)
+        {
+            return Some((to, Cause::Stalled));
         }
 
         if let Some(limit) = self.better_sync {
@@ -72,15 +87,21 @@ impl View {
             return self.is_majority(is_faster).then_some((to, Cause::Disk));
         }
 
-        if !self.may_lead {
+        if self.is_unhealthy {
             return Some((self.first_fit(|report| !report.cannot_reach_leader)?, Cause::Unhealthy));
+        }
+
+        if self.should_yield
+            && let Some(to) = self.first_fit(|report| report.is_steady() && report.reaches_quorum)
+        {
+            return Some((to, Cause::LastChoice));
         }
 
         if !self.is_starved || !self.is_majority(|report| report.is_responsive) {
             return None;
         }
         // The load of leading may starve every leader, so each member gets only one try.
-        Some((self.first_fit(|report| report.is_responsive && !report.was_unreachable)?, Cause::Starved))
+        Some((self.first_fit(|report| report.is_responsive && !report.has_failed_as_leader)?, Cause::Starved))
     }
 
     fn is_majority(&self, holds: impl Fn(&FitnessReport) -> bool) -> bool {
@@ -88,7 +109,8 @@ impl View {
     }
 
     fn first_fit(&self, holds: impl Fn(&FitnessReport) -> bool) -> Option<MemberId> {
-        self.followers.iter().find(|(_, report)| !report.is_unfit && holds(report)).map(|(id, _)| *id)
+        let fit = self.followers.iter().filter(|(_, report)| !report.is_unfit && holds(report));
+        fit.min_by_key(|(_, report)| (report.is_behind, report.is_last_choice)).map(|(id, _)| *id)
     }
 }
 
@@ -102,31 +124,101 @@ fn is_ignored_by_mutant(fitness: &Fitness, cause: Cause) -> bool {
         || (is_chosen("blocked-leader") && cause == Cause::Unreachable)
 }
 
-fn is_running(raft: &RaftHandle) -> bool {
+/// Returns whether openraft has not stopped.
+pub fn is_running(raft: &RaftHandle) -> bool {
     raft.metrics().borrow_watched().running_state.is_ok()
 }
 
-/// Returns the view of this member, or `None` if it is not the leader.
-fn observe(raft: &RaftHandle, fitness: &Fitness, may_lead: bool) -> Option<View> {
-    let metrics = raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let replication = metrics.replication.as_ref()?;
-
-    let mut voters: Vec<MemberId> = metrics.membership_config.voter_ids().collect();
-    voters.sort_by_key(|id| std::cmp::Reverse(replication.get(id).and_then(|matched| matched.map(|id| id.index))));
-    let followers = voters.iter().filter_map(|id| Some((*id, fitness.follower(*id)?))).collect();
-    Some(View {
-        voters: voters.len(),
-        may_lead,
-        is_starved: fitness.is_starved(),
-        better_sync: fitness.better_sync(),
-        followers,
-    })
+/// What a member carries from one check to the next.
+#[derive(Default)]
+struct Monitor {
+    uncommitted: Backlog,
+    unapplied: Backlog,
+    unfit_checks: u32,
+    yield_checks: u32,
+    was_leader: bool,
 }
 
-/// Hands over leadership whenever another member would do better, until openraft stops.
+impl Monitor {
+    /// Judges the progress of this member, and returns its view if it is the leader.
+    fn check(&mut self, raft: &RaftHandle, fitness: &Fitness) -> Option<View> {
+        let metrics = raft.metrics().borrow_watched().clone();
+        let is_leader = metrics.replication.is_some();
+        let committed = metrics.cluster_committed.map(|id| id.index);
+
+        // Twice the leader's limit, so that a stalled leader is replaced before its followers shed their clients.
+        let unapplied_age = self.unapplied.sample(committed, metrics.last_applied.map(|id| id.index));
+        let is_behind = !is_leader && unapplied_age >= 2 * fitness.stall_limit();
+        fitness.observed.lock().is_behind = is_behind;
+
+        let is_deposed = self.was_leader && !is_leader && !fitness.has_just_transferred();
+        self.was_leader = is_leader;
+        if is_deposed || fitness.has_symptom() {
+            fitness.observed.lock().standing.record_symptom();
+        }
+
+        // A slow disk is judged only by comparison with the followers' disks.
+        let is_unfit = !fitness.may_lead() && fitness.better_sync().is_none();
+        self.unfit_checks = if is_unfit { self.unfit_checks.saturating_add(1) } else { 0 };
+
+        let Some(replication) = &metrics.replication else {
+            self.uncommitted.clear();
+            self.yield_checks = 0;
+            return None;
+        };
+        let mut voters: Vec<MemberId> = metrics.membership_config.voter_ids().collect();
+        voters.sort_by_key(|id| std::cmp::Reverse(replication.get(id).and_then(|matched| matched.map(|id| id.index))));
+        let view = View {
+            term: metrics.current_term,
+            voters: voters.len(),
+            is_unhealthy: self.unfit_checks >= UNFIT_CHECKS,
+            is_starved: fitness.is_starved(),
+            better_sync: fitness.better_sync(),
+            followers: voters.iter().filter_map(|id| Some((*id, fitness.follower(*id)?))).collect(),
+            ..View::default()
+        };
+
+        // The time for which the followers are absent or busy does not count against the leader.
+        if !view.is_majority(|report| !report.is_unfit && report.sync_ms <= PROMPT_SYNC_MS) {
+            self.uncommitted.clear();
+        }
+        let uncommitted_age = self.uncommitted.sample(metrics.last_log_index, committed);
+
+        let has_steady_follower = view.followers.iter().any(|(_, report)| report.is_steady());
+        let can_yield = has_steady_follower && view.is_majority(|report| !report.is_unfit && !report.is_behind);
+        let is_yielding = can_yield && fitness.observed.lock().standing.should_yield();
+        self.yield_checks = if is_yielding { self.yield_checks.saturating_add(1) } else { 0 };
+
+        let seeks_successor = is_yielding || uncommitted_age >= fitness.doubt_limit();
+        fitness.observed.lock().leader = LeaderReport { seeks_successor, has_steady_follower };
+        Some(View {
+            is_stalled: uncommitted_age >= fitness.stall_limit(),
+            should_yield: self.yield_checks >= YIELD_CHECKS,
+            ..view
+        })
+    }
+}
+
+/// Records why this member gives up the leadership of `term`.
+fn record_cause(fitness: &Fitness, term: Term, cause: Cause) {
+    let mut observed = fitness.observed.lock();
+    if cause == Cause::LastChoice {
+        observed.standing.settle();
+        return;
+    }
+
+    observed.standing.record_symptom();
+    if matches!(cause, Cause::Unreachable | Cause::Stalled | Cause::Starved) {
+        observed.standing.record_failed_term();
+    }
+    if matches!(cause, Cause::Unreachable | Cause::Stalled) {
+        observed.abandoned_term = Some(term);
+    }
+}
+
+/// Judges this member's progress, and hands over leadership whenever another would do better, until openraft stops.
 pub async fn run(raft: RaftHandle, fitness: Arc<Fitness>) {
-    let mut unfit_checks = 0_u32;
+    let mut monitor = Monitor::default();
     while is_running(&raft) {
         let due = Instant::now() + CHECK_INTERVAL;
         sleep_until(due).await;
@@ -137,71 +229,18 @@ pub async fn run(raft: RaftHandle, fitness: Arc<Fitness>) {
             fitness.record_leading();
         }
 
-        // A slow disk is judged only by comparison with the followers' disks.
-        let is_unfit = !fitness.may_lead() && fitness.better_sync().is_none();
-        unfit_checks = if is_unfit { unfit_checks.saturating_add(1) } else { 0 };
-        if fitness.has_just_handed_over() {
-            continue;
-        }
-        let view = observe(&raft, &fitness, unfit_checks < UNFIT_CHECKS);
-        let Some((to, cause)) = view.and_then(|view| view.successor()) else { continue };
-        if is_ignored_by_mutant(&fitness, cause) {
+        let Some(view) = monitor.check(&raft, &fitness) else { continue };
+        let Some((to, cause)) = view.successor() else { continue };
+        if fitness.has_just_handed_over() || is_ignored_by_mutant(&fitness, cause) {
             continue;
         }
 
-        fitness.record_handover(matches!(cause, Cause::Unreachable | Cause::Starved));
+        fitness.record_handover();
+        record_cause(&fitness, view.term, cause);
         if raft.trigger().transfer_leader(to).await.is_err() {
             return;
         }
         tracing::warn!(to, ?cause, "transferring leadership to a healthier member");
-    }
-}
-
-/// Checks regularly that the leader completes this follower's requests, until openraft stops. Heartbeats cannot show
-/// that, because they use connections that the leader has opened.
-pub async fn probe_leader(raft: RaftHandle, fitness: Arc<Fitness>, transport: Arc<dyn PeerTransport>) {
-    while is_running(&raft) {
-        sleep(PROBE_INTERVAL).await;
-        let Some((term, leader)) = remote_leader(&raft) else { continue };
-
-        tokio::select! {
-            biased;
-            () = wait_for_term(&raft, term + 1) => {}
-            () = reach(&fitness, transport.as_ref(), &leader) => {}
-            () = report_when_overdue(&fitness, term, &leader) => {}
-        }
-        fitness.set_unreachable_leader(None);
-    }
-}
-
-/// Returns the current term and its leader, unless that is this member.
-fn remote_leader(raft: &RaftHandle) -> Option<(u64, RaftMember)> {
-    let metrics = raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let leader = metrics.current_leader.filter(|leader| *leader != metrics.id)?;
-    Some((metrics.current_term, metrics.membership_config.get_node(&leader)?.clone()))
-}
-
-/// Requests a read index until the leader returns one or its heartbeats stop.
-async fn reach(fitness: &Fitness, transport: &dyn PeerTransport, leader: &RaftMember) {
-    while fitness.hears_leader() {
-        if let Ok(Ok(_)) = timeout(RESPONSE_TIMEOUT, transport.read_index(leader)).await {
-            return;
-        }
-        sleep(CHECK_INTERVAL).await;
-    }
-}
-
-/// Reports the leader as unreachable once the limit has passed. Returns when its heartbeats stop.
-async fn report_when_overdue(fitness: &Fitness, term: u64, leader: &RaftMember) {
-    // The intervals are added up, so that a pause of this process counts as only one.
-    let mut waited = Duration::ZERO;
-    while fitness.hears_leader() {
-        if waited >= UNREACHABLE_LIMIT.max(fitness.timers.election_timeout()) {
-            fitness.set_unreachable_leader(Some((term, leader.peer_address.clone())));
-        }
-        sleep(CHECK_INTERVAL).await;
-        waited += CHECK_INTERVAL;
     }
 }
 
@@ -213,7 +252,7 @@ mod tests {
     fn a_starved_leader_hands_over_only_if_it_alone_is_starved() {
         let busy = FitnessReport::default();
         let responsive = FitnessReport { is_responsive: true, ..busy };
-        let tried = FitnessReport { was_unreachable: true, ..responsive };
+        let tried = FitnessReport { has_failed_as_leader: true, ..responsive };
 
         for (is_starved, reports, expected) in [
             (false, [responsive, responsive], None),
@@ -222,7 +261,7 @@ mod tests {
             (true, [tried, tried], None),
         ] {
             let followers = (2..).zip(reports).collect();
-            let view = View { voters: 3, may_lead: true, is_starved, better_sync: None, followers };
+            let view = View { voters: 3, is_starved, followers, ..View::default() };
             assert_eq!(view.successor(), expected, "{reports:?}");
         }
     }
@@ -233,8 +272,11 @@ mod tests {
         let unfit = FitnessReport { is_unfit: true, ..fit };
         let slow = FitnessReport { sync_ms: 600, ..fit };
         let idle = FitnessReport { since_sync_ms: 1500, ..fit };
-        let blocked = FitnessReport { cannot_reach_leader: true, ..fit };
-        let tried = FitnessReport { was_unreachable: true, ..blocked };
+        let blocked = FitnessReport { cannot_reach_leader: true, reaches_quorum: true, ..fit };
+        let tried = FitnessReport { has_failed_as_leader: true, ..blocked };
+        let narrow = FitnessReport { is_path_broken: true, ..tried };
+        let isolated = FitnessReport { reaches_quorum: false, ..narrow };
+        let unsteady = FitnessReport { is_last_choice: true, ..fit };
         let hung = Some(Duration::from_millis(400));
 
         for (case, may_lead, better_sync, reports, expected) in [
@@ -245,13 +287,17 @@ mod tests {
             ("the quorum needs the hung disk", false, hung, vec![fit], None),
             ("unhealthy", false, None, vec![unfit, idle], Some((3, Cause::Unhealthy))),
             ("all are unhealthy", false, None, vec![unfit, unfit], None),
+            ("a steady member comes first", false, None, vec![unsteady, fit], Some((3, Cause::Unhealthy))),
+            ("a last choice is a choice", false, None, vec![unfit, unsteady], Some((3, Cause::Unhealthy))),
+            ("the leader's link is narrow", true, None, vec![narrow, narrow], Some((2, Cause::Unreachable))),
+            ("all links are narrow", true, None, vec![isolated, isolated], None),
             ("alone", false, None, vec![], None),
             ("one follower is blocked", true, None, vec![blocked, fit], None),
             ("unreachable", true, None, vec![tried, blocked], Some((3, Cause::Unreachable))),
             ("every leader was unreachable", true, None, vec![tried, tried], None),
         ] {
             let followers = (2..).zip(reports).collect();
-            let view = View { voters: 3, may_lead, is_starved: false, better_sync, followers };
+            let view = View { voters: 3, is_unhealthy: !may_lead, better_sync, followers, ..View::default() };
             assert_eq!(view.successor(), expected, "{case}");
         }
     }

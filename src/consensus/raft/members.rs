@@ -512,7 +512,10 @@ impl RaftInstance {
         self.ensure_leader()?;
         let members = self.members();
         let others = members.iter().filter(|one| live.contains(&one.member.id) && one.member.id != self.id);
-        let best = others.max_by_key(|one| (is_fit(one.member.id), one.matched, std::cmp::Reverse(one.last_contact)));
+        let is_steady = |id: MemberId| self.fitness.follower(id).is_some_and(|report| report.is_steady());
+        let best = others.max_by_key(|one| {
+            (is_fit(one.member.id), is_steady(one.member.id), one.matched, std::cmp::Reverse(one.last_contact))
+        });
         let best = best.ok_or_else(|| Error::Invalid("no other voting master answers".into()))?;
         match self.transfer_and_wait(best.member.id).await {
             // A different member won the election, which is good enough.

@@ -2,6 +2,7 @@
 //! leadership and change membership.
 
 pub(crate) mod async_runtime;
+mod backlog;
 pub(crate) mod batcher;
 pub(crate) mod clock;
 pub(crate) mod commit_latency;
@@ -15,7 +16,9 @@ pub(crate) mod members;
 pub(crate) mod network;
 pub(crate) mod peer_disks;
 pub(crate) mod peers;
+pub(crate) mod probes;
 pub(crate) mod reads;
+mod standing;
 mod starvation;
 pub(crate) mod tasks;
 pub(crate) mod timers;

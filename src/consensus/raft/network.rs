@@ -201,6 +201,7 @@ impl RaftNetworkV2<RaftTypes> for PeerConnection {
         let term = request.vote.leader_id.term;
         let sent = tokio::time::Instant::now();
         let body = wire::encode_heartbeat(request, self.timers.round_trip());
+        let body = self.fitness.observed.lock().leader.attach(&body);
         let transport = self.transport.clone();
         let to = self.to.clone();
         let call = self.measure(async move { transport.heartbeat(&to, body).await });
@@ -275,6 +276,9 @@ impl RaftNetworkV2<RaftTypes> for PeerConnection {
         request: VoteRequest<RaftTypes>,
         option: RPCOption,
     ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
+        if let Some(delay) = self.fitness.campaign_delay() {
+            tokio::time::sleep(delay).await;
+        }
         if self.fitness.abstains() {
             return Err(unreachable("this member leaves the election to healthier members"));
         }
@@ -308,10 +312,14 @@ impl RaftNetworkV2<RaftTypes> for PeerConnection {
 
     async fn transfer_leader(
         &mut self,
-        request: TransferLeaderRequest<RaftTypes>,
+        mut request: TransferLeaderRequest<RaftTypes>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<RaftTypes>, RPCError<RaftTypes>> {
         self.fitness.record_transfer();
+        if self.fitness.observed.lock().abandoned_term == Some(request.from_leader().leader_id.term) {
+            // The successor must not wait for entries that cannot reach it. The election protects the committed ones.
+            request = TransferLeaderRequest::new(*request.from_leader(), *request.to_node_id(), None);
+        }
         let call = self.transport.transfer_leader(&self.to, wire::encode_transfer(&request));
         self.with_timeout(RESPONSE_TIMEOUT, call).await?;
         Ok(Ok(()))

@@ -78,6 +78,7 @@ impl RaftPeerService {
     /// renews the lease, provided that the leader's vote is already on disk.
     pub async fn heartbeat(&self, body: Bytes) -> Result<Bytes, Status> {
         let (request, round_trip) = wire::decode_heartbeat(body.clone()).map_err(malformed)?;
+        let report = wire::LeaderReport::from_heartbeat(&body).map_err(malformed)?;
         let vote = request.vote;
         let previous = request.prev_log_id;
         let inner = self.0.current();
@@ -110,6 +111,7 @@ impl RaftPeerService {
         };
         if response.is_ok() {
             inner.contact.record();
+            inner.fitness.observed.lock().leader = report;
         }
         let response = wire::encode_heartbeat_response(&wire::RaftHeartbeatResponse {
             result: response,
@@ -235,6 +237,9 @@ impl RaftPeerService {
             inner.fitness.record_transfer();
         } else if !inner.fitness.is_fit() {
             return Err(Status::failed_precondition(format!("member {} is not healthy enough to lead", inner.id)));
+        } else {
+            // An operator has chosen this member, or there was no better one.
+            inner.fitness.observed.lock().standing.settle();
         }
         let outcome =
             inner.timers.clock.clone().scope(inner.raft.handle_transfer_leader(request)).await.map_err(fatal)?;

@@ -76,6 +76,8 @@ pub trait PeerTransport: Send + Sync + 'static {
     async fn propose(&self, to: &RaftMember, commands: Vec<Bytes>) -> Result<ForwardedProposalOutcomes, Status>;
     /// Joins a ReadIndex round on the leader and returns the index that must be applied before reading.
     async fn read_index(&self, to: &RaftMember) -> Result<u64, Status>;
+    /// Sends `body` to a member and waits until it has come back, on a connection that carries nothing else.
+    async fn echo(&self, to: &RaftMember, body: Bytes) -> Result<(), Status>;
     /// Forwards a membership change to the leader.
     async fn change_membership(&self, to: &RaftMember, change: MembershipChange) -> Result<(), Status>;
 }

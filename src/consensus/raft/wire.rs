@@ -136,12 +136,47 @@ pub struct FitnessReport {
     /// Whether its requests to the leader do not complete.
     #[prost(bool, tag = "4")]
     pub cannot_reach_leader: bool,
-    /// Whether it has recently given up leadership because its followers could not reach it, or it was starved.
+    /// Whether it has recently given up leadership because it was unreachable, stalled or starved.
     #[prost(bool, tag = "5")]
-    pub was_unreachable: bool,
+    pub has_failed_as_leader: bool,
     /// Whether its consensus thread is known to get enough CPU time.
     #[prost(bool, tag = "6")]
     pub is_responsive: bool,
+    /// Whether it cannot even exchange full-sized packets with the leader.
+    #[prost(bool, tag = "7")]
+    pub is_path_broken: bool,
+    /// Whether it has just exchanged full-sized packets with a majority that does not include the leader.
+    #[prost(bool, tag = "8")]
+    pub reaches_quorum: bool,
+    /// Whether committed entries have waited too long for it to apply them.
+    #[prost(bool, tag = "9")]
+    pub is_behind: bool,
+    /// Whether it should lead only if no steady member can.
+    #[prost(bool, tag = "10")]
+    pub is_last_choice: bool,
+}
+
+/// What a leader tells its followers about its succession. These are further fields of a heartbeat.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct LeaderReport {
+    /// Whether it may soon hand over, so that the followers should test their paths to each other.
+    #[prost(bool, tag = "101")]
+    pub seeks_successor: bool,
+    /// Whether a follower could lead that is not a last choice.
+    #[prost(bool, tag = "102")]
+    pub has_steady_follower: bool,
+}
+
+impl LeaderReport {
+    /// Returns the encoded `heartbeat` with this report.
+    pub fn attach(self, heartbeat: &[u8]) -> Bytes {
+        [heartbeat, self.encode_to_vec().as_slice()].concat().into()
+    }
+
+    /// Reads the report in an encoded heartbeat.
+    pub fn from_heartbeat(heartbeat: &[u8]) -> Result<Self, WireError> {
+        Self::decode(heartbeat).map_err(|_| WireError("not a heartbeat"))
+    }
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]

@@ -91,6 +91,10 @@ impl PeerTransport for GuardedTransport {
         self.inner.read_index(to).await
     }
 
+    async fn echo(&self, to: &RaftMember, body: Bytes) -> Result<(), Status> {
+        self.inner.echo(to, body).await
+    }
+
     async fn change_membership(&self, to: &RaftMember, change: MembershipChange) -> Result<(), Status> {
         self.inner.change_membership(to, change).await
     }

@@ -32,6 +32,8 @@ pub struct TestNetwork {
     blocked: Mutex<BTreeSet<(u64, u64)>>,
     /// The round trip between two members, by their ids in ascending order.
     round_trips: Mutex<BTreeMap<(u64, u64), Duration>>,
+    /// The size of the largest message, in bytes, by sender and receiver.
+    size_limits: Mutex<BTreeMap<(u64, u64), usize>>,
     changed: tokio::sync::Notify,
 }
 
@@ -66,6 +68,23 @@ impl TestNetwork {
     pub fn set_blocked(&self, pairs: BTreeSet<(u64, u64)>) {
         *self.blocked.lock() = pairs;
         self.changed.notify_waiters();
+    }
+
+    pub fn set_size_limits(&self, limits: BTreeMap<(u64, u64), usize>) {
+        *self.size_limits.lock() = limits;
+        self.changed.notify_waiters();
+    }
+
+    /// Waits while a message of `bytes` is too large for the way from `from` to `to`.
+    async fn wait_until_fits(&self, from: u64, to: u64, bytes: usize) {
+        loop {
+            let changed = self.changed.notified();
+            let fits = self.size_limits.lock().get(&(from, to)).is_none_or(|limit| bytes <= *limit);
+            if fits {
+                return;
+            }
+            changed.await;
+        }
     }
 
     pub fn set_round_trip(&self, a: u64, b: u64, round_trip: Duration) {
@@ -180,8 +199,18 @@ impl PeerTransport for TestTransport {
         requests: BoxStream<'static, Bytes>,
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
         let (peers, handle) = self.net.reach(self.from, to.id)?;
+        let net = self.net.clone();
+        let from = self.from;
+        let receiver = to.id;
+        let requests = requests.then(move |request| {
+            let net = net.clone();
+            async move {
+                net.wait_until_fits(from, receiver, request.len()).await;
+                request
+            }
+        });
         let _guard = handle.enter();
-        let responses = peers.append(self.guard(to.id, requests));
+        let responses = peers.append(self.guard(to.id, requests.boxed()));
         Ok(self.guard(to.id, responses).map(|response| response?).boxed())
     }
 
@@ -204,11 +233,19 @@ impl PeerTransport for TestTransport {
     }
 
     async fn propose(&self, to: &RaftMember, commands: Vec<Bytes>) -> Result<ForwardedProposalOutcomes, Status> {
+        let bytes = commands.iter().map(Bytes::len).sum();
+        self.net.wait_until_fits(self.from, to.id, bytes).await;
         self.call(to, |peers| async move { peers.propose(commands).await }).await
     }
 
     async fn read_index(&self, to: &RaftMember) -> Result<u64, Status> {
         self.call(to, |peers| async move { peers.read_index().await }).await
+    }
+
+    async fn echo(&self, to: &RaftMember, body: Bytes) -> Result<(), Status> {
+        self.net.wait_until_fits(self.from, to.id, body.len()).await;
+        self.net.wait_until_fits(to.id, self.from, body.len()).await;
+        self.call(to, |_| async { Ok(()) }).await
     }
 
     async fn change_membership(&self, to: &RaftMember, change: MembershipChange) -> Result<(), Status> {

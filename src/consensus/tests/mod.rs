@@ -11,5 +11,6 @@ mod openraft_suite;
 mod progress;
 mod rollback;
 mod slow_links;
+mod succession;
 
 use cluster::{RaftTestCluster, TestDisk};

@@ -9,10 +9,10 @@ use super::{RaftTestCluster, TestDisk};
 use crate::Config;
 use crate::storage::RaftDatabaseKind;
 
-const MAX_PAUSE: Duration = Duration::from_secs(5);
+pub const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// Starts this many voters, of which member 1 leads.
-async fn voters(count: u64) -> RaftTestCluster {
+pub async fn voters(count: u64) -> RaftTestCluster {
     tuned_voters(count, use_default_timers).await
 }
 
@@ -36,7 +36,7 @@ async fn tuned_voters(count: u64, tune: fn(&mut Config)) -> RaftTestCluster {
 
 /// Writes through member 2 for at least 10 s, enough to fill the queue of a hung state database. Returns the duration
 /// of the slowest write.
-async fn load(cluster: &RaftTestCluster) -> Duration {
+pub async fn load(cluster: &RaftTestCluster) -> Duration {
     let value = "x".repeat(70_000);
     let mut slowest = Duration::ZERO;
     for round in 0..40 {
@@ -50,7 +50,7 @@ async fn load(cluster: &RaftTestCluster) -> Duration {
     slowest
 }
 
-fn term(cluster: &RaftTestCluster) -> u64 {
+pub fn term(cluster: &RaftTestCluster) -> u64 {
     cluster.replica(2).leadership().borrow().term
 }
 

@@ -157,6 +157,11 @@ impl Peer for PeerService {
         Ok(Response::new(pb::ProposeResponse { outcomes: proposed.outcomes, index: proposed.index }))
     }
 
+    async fn echo(&self, request: Request<pb::RaftMessage>) -> Result<Response<pb::RaftMessage>, Status> {
+        self.require_member(&request)?;
+        Ok(Response::new(request.into_inner()))
+    }
+
     async fn read_index(
         &self,
         request: Request<pb::ReadIndexRequest>,

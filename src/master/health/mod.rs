@@ -15,7 +15,9 @@ use std::time::Duration;
 use base::health::{Pending, Progress, Registry, Stall};
 use base::task::Supervisor;
 use consensus::{DISK_STALL_LIMIT, RaftMemberHandle};
+use control::node::health::{Health, Verdict as NodeVerdict};
 use problem::{Code, Problem};
+use state::{Key, State};
 
 pub(crate) use verdict::Verdict;
 
@@ -81,6 +83,7 @@ async fn publish_verdict(
     main_runtime: Progress,
 ) {
     let storage = health.about("storage");
+    let node = Key::node(consensus.name());
     let mut late_rounds = 0_u32;
     loop {
         let _pending = progress.begin();
@@ -98,8 +101,17 @@ async fn publish_verdict(
         late_rounds = if is_late { late_rounds.saturating_add(1) } else { 0 };
 
         consensus.set_may_lead(late_rounds < MAX_LATE_ROUNDS && Verdict::current(&consensus, &health).may_lead);
+        consensus.set_last_choice(is_last_choice(&consensus.replica().local_state(), &node));
         tokio::time::sleep(VERDICT_INTERVAL).await;
     }
+}
+
+/// Returns whether the Node of a master's machine speaks against it as the leader. A master need not have a Node, and a
+/// kubelet that is silent or not ready says nothing about it.
+fn is_last_choice(state: &State, node: &Key) -> bool {
+    let Some(node) = state.get(node) else { return false };
+    let verdict = NodeVerdict::of(node);
+    verdict.is_unsteady || verdict.health == Health::Degraded
 }
 
 /// Runs a loop with each poll, and each wait between two polls, as one piece of work in `progress`. It therefore stalls

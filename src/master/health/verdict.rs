@@ -44,12 +44,18 @@ impl Verdict {
         let loops = if disk.is_some() { None } else { conditions.get(Check::Loop).cloned() };
         let peers = if disk.is_some() || member.rolled_back.is_some() { None } else { peer_problem(&member) };
         let slow_disk = (member.is_disk_slow && disk.is_none()).then(very_slow_disk_problem);
+        let backlog = member.is_behind.then(backlog_problem);
         let state = member.quarantined.or(member.rolled_back).or_else(|| conditions.get(Check::Quarantine).cloned());
+
+        let mut caught_up = check("caught-up", backlog.as_ref());
+        if !leadership.serving {
+            caught_up.failure = Some(NOT_CAUGHT_UP.to_owned());
+        }
 
         let liveness = vec![check("loops", loops.as_ref())];
         let readiness = vec![
             HealthCheckResult { name: "leader", failure: leadership.leader.is_none().then(|| NO_LEADER.to_owned()) },
-            HealthCheckResult { name: "caught-up", failure: (!leadership.serving).then(|| NOT_CAUGHT_UP.to_owned()) },
+            caught_up,
             check("state", state.as_ref()),
             check("disk", disk.as_ref()),
             check("peers", peers.as_ref()),
@@ -62,6 +68,9 @@ impl Verdict {
 
         let mut problems = Vec::from_iter(own_faults.into_iter().flatten());
         problems.extend(peers);
+        if problems.is_empty() {
+            problems.extend(backlog);
+        }
         if !leadership.serving && problems.is_empty() {
             let remedy = "If this lasts, read its log with `journalctl -u hactl` on its machine";
             problems.push(Problem::new(Code::MasterNotServing, NOT_SERVING, remedy));
@@ -80,17 +89,25 @@ fn very_slow_disk_problem() -> Problem {
     Problem::new(Code::DiskSlow, message, "Check the device and its load")
 }
 
+fn backlog_problem() -> Problem {
+    let message = "does not keep up: it has not applied what the leader committed several seconds ago";
+    let remedy = "If this lasts, check its load, and the MTU and packet loss of its link";
+    Problem::new(Code::MasterNotServing, message, remedy)
+}
+
 fn peer_problem(member: &MemberHealth) -> Option<Problem> {
     if let Some(own_address) = &member.cut_off {
         let port = port_probe::port(own_address);
-        let remedy = format!("If the other masters are running, check that they can reach its TCP port {port}");
+        let remedy =
+            format!("If the other masters are running, check that they can reach its TCP port {port}, and its MTU");
         return Some(Problem::new(Code::MasterCutOff, "hears from no leader", remedy));
     }
 
     let address = member.unreachable_leader.as_ref()?;
     let port = port_probe::port(address);
     let message = format!("hears from the leader, but its requests to {address} fail");
-    Some(Problem::new(Code::MasterCutOff, message, format!("Check that it can reach TCP port {port} there")))
+    let remedy = format!("Check that it can reach TCP port {port} there, and the MTU and packet loss of the path");
+    Some(Problem::new(Code::MasterCutOff, message, remedy))
 }
 
 #[cfg(test)]
@@ -143,6 +160,7 @@ mod tests {
             Some(Code::MasterRolledBack),
         );
         expect(MemberHealth { is_disk_slow: true, ..healthy() }, &[], "live serve", Some(Code::DiskSlow));
+        expect(MemberHealth { is_behind: true, ..healthy() }, &[], "live lead", Some(Code::MasterNotServing));
         let cut_off = MemberHealth { cut_off: address(), ..healthy() };
         let unheard = MemberHealth { unreachable_leader: address(), ..healthy() };
         for member in [cut_off, unheard] {

@@ -173,6 +173,16 @@ impl PeerTransport for GrpcPeerTransport {
         Ok(self.client(to, TrafficClass::General).read_index(request).await.map_err(classify_error)?.into_inner().index)
     }
 
+    async fn echo(&self, to: &RaftMember, body: Bytes) -> Result<(), Status> {
+        let request = with_timeout(raft_message(body), CALL_TIMEOUT);
+        match self.client(to, TrafficClass::Echo).echo(request).await {
+            Ok(_) => Ok(()),
+            // A member that does not know the call gives no evidence against the path.
+            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(()),
+            Err(status) => Err(classify_error(status)),
+        }
+    }
+
     async fn change_membership(&self, to: &RaftMember, change: MembershipChange) -> Result<(), Status> {
         let request = with_timeout(change_request(change), CALL_TIMEOUT);
         self.client(to, TrafficClass::General).change_membership(request).await.map_err(classify_error)?;

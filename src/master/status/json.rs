@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use problem::Code;
 use rpc::pb;
 use rpc::problem::decode;
 use serde_json::json;
@@ -68,7 +69,16 @@ pub fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
 /// Returns how many more voters can fail before the quorum is lost. It is negative if the quorum is lost already.
 pub fn failures_tolerated(members: &[pb::MemberStatus]) -> i64 {
     let [_, _, required] = count_voters(members);
-    members.iter().filter(|member| member.voter && can_store_writes(member)).count() as i64 - required
+    let storing = members.iter().filter(|member| member.voter && can_store_writes(member));
+    let spare = storing.clone().count() as i64 - required;
+    // A voter that is cut off is no reserve. But it may only lack a leader, so it does not count as lost either.
+    let cut_off = storing.filter(|member| is_cut_off(member)).count() as i64;
+    spare - cut_off.min(spare.max(0))
+}
+
+fn is_cut_off(member: &pb::MemberStatus) -> bool {
+    let Some(own) = &member.status else { return false };
+    decode(&own.problems).iter().any(|problem| problem.code == Code::MasterCutOff)
 }
 
 /// Returns whether a member can acknowledge a write. One whose Raft has stopped or whose disk is sick still responds.
@@ -135,6 +145,13 @@ mod tests {
             let members = [member("leader", false), member("follower", false), member(role, full)];
             assert_eq!(failures_tolerated(&members), expected, "{role} {full}");
         }
+
+        let mut cut_off = member("follower", false);
+        let problem = problem::Problem::new(Code::MasterCutOff, "hears from no leader", "Check its MTU");
+        cut_off.status.as_mut().expect("a status").problems.push(problem.into());
+        assert_eq!(failures_tolerated(&[member("leader", false), member("follower", false), cut_off.clone()]), 0);
+        let dead = pb::MemberStatus { voter: true, ..Default::default() };
+        assert_eq!(failures_tolerated(&[cut_off, dead]), -1);
 
         let mut hung = member("follower", false);
         hung.status.as_mut().expect("a status").stores_no_writes = true;

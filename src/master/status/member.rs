@@ -45,6 +45,7 @@ impl Reporter {
             task::catch_panic("status", "certificates", own).await.ok().flatten().unwrap_or_default();
         let issuers = self.trust.signing_cas();
         let mut problems = Verdict::current(&self.consensus, &self.health).problems;
+        let health = self.consensus.health();
         let data_dir = self.config.data_dir.clone();
         let measure = task::blocking(move || free_disk_bytes(&data_dir));
         let measure = self.consensus.unless_disk_hangs(measure);
@@ -73,7 +74,7 @@ impl Reporter {
             certificates,
             task_problems: self.encode(self.task_problems()),
             notices: self.encode(self.consensus.rollback_notice()),
-            stores_no_writes: is_disk_broken || self.consensus.health().rolled_back.is_some(),
+            stores_no_writes: is_disk_broken || health.rolled_back.is_some() || health.is_behind,
             ..Default::default()
         };
         match self.consensus.status().await {
