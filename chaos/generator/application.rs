@@ -79,6 +79,16 @@ pub enum Resource {
 }
 
 impl Application {
+    /// Returns a stateless Deployment of one pod that starts at once and has a probe.
+    pub(super) fn new(name: &str) -> Self {
+        Self { name: name.to_owned(), replicas: 1, has_probe: true, ..Self::default() }
+    }
+
+    /// Returns whether the pod with this name belongs to the application.
+    pub fn owns(&self, pod: &str) -> bool {
+        pod.split('-').next() == Some(self.name.as_str())
+    }
+
     /// Returns the API path of the collection that holds its Deployment or StatefulSet.
     pub fn collection(&self) -> String {
         let resource = if self.strategy == Strategy::Stateful { "statefulsets" } else { "deployments" };

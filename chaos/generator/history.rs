@@ -1,6 +1,17 @@
 //! What runners observe, and the record of a run.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use control::object::json;
 use serde_json::Value;
+
+use super::Fault;
+
+/// The annotation that a rollout adds to a pod template.
+pub(super) const UPDATED: &str = "updated";
+/// Maximum number of lines in a timeline.
+const MAX_TIMELINE_LINES: usize = 250;
 
 /// The cluster at one moment.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -20,7 +31,7 @@ pub struct Instance {
     pub pod: String,
     /// The uid of the pod.
     pub uid: String,
-    /// Whether it has finished starting. The oracle itself accounts for faults that keep clients from it.
+    /// Whether it has finished starting. A fault that only keeps clients from it does not count.
     pub is_serving: bool,
     /// Identifies the data in its volume, such as a random token that it writes if it finds none. `None` if it has no
     /// volume or does not serve yet.
@@ -40,12 +51,52 @@ pub struct ApiView {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodView {
     pub(super) name: String,
+    pub(super) uid: String,
+    /// Empty while it is unbound.
+    pub(super) node: String,
+    pub(super) is_ready: bool,
+    pub(super) is_deleted: bool,
+    /// Whether it is marked for replacement.
+    pub(super) is_marked: bool,
+    /// Whether it has the template of a rollout.
+    pub(super) is_updated: bool,
+    /// The possibly empty reason of a pod that has failed or succeeded.
+    pub(super) end_reason: Option<String>,
+    /// The reason of its condition `DisruptionTarget`, or empty.
+    pub(super) disruption: String,
 }
 
 impl PodView {
     /// Reads a Pod.
     pub fn new(pod: &Value) -> Self {
-        Self { name: pod["metadata"]["name"].to_string() }
+        let has_ended = matches!(json::text(pod, "status.phase"), "Failed" | "Succeeded");
+        let disruption = json::condition(pod, "DisruptionTarget");
+        Self {
+            name: json::text(pod, "metadata.name").to_owned(),
+            uid: json::text(pod, "metadata.uid").to_owned(),
+            node: json::text(pod, "spec.nodeName").to_owned(),
+            is_ready: json::condition_status(pod, "Ready") == "True",
+            is_deleted: pod["metadata"]["deletionTimestamp"].is_string(),
+            is_marked: json::condition_status(pod, control::replacement::CONDITION) == "True",
+            is_updated: pod["metadata"]["annotations"][UPDATED].is_string(),
+            end_reason: has_ended.then(|| json::text(pod, "status.reason").to_owned()),
+            disruption: disruption.map_or("", |condition| json::text(condition, "reason")).to_owned(),
+        }
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let parts = [
+            (self.node.is_empty(), "unbound"),
+            (true, self.node.as_str()),
+            (true, if self.is_ready { "Ready" } else { "not Ready" }),
+            (self.is_marked, "marked"),
+            (self.is_deleted, "deleted"),
+            (self.end_reason.is_some(), "ended"),
+            (true, self.end_reason.as_deref().unwrap_or("")),
+            (true, self.disruption.as_str()),
+        ];
+        let shown = parts.into_iter().filter(|(is_shown, text)| *is_shown && !text.is_empty());
+        Vec::from_iter(shown.map(|(_, text)| text)).join(", ")
     }
 }
 
@@ -53,11 +104,126 @@ impl PodView {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeView {
     pub(super) name: String,
+    pub(super) is_ready: bool,
+    /// The keys of its taints.
+    pub(super) taints: BTreeSet<String>,
+    /// Its allocatable CPU, once it has reported that.
+    pub(super) cpu_millis: Option<u64>,
 }
 
 impl NodeView {
     /// Reads a Node.
     pub fn new(node: &Value) -> Self {
-        Self { name: node["metadata"]["name"].to_string() }
+        let cpu = json::text(node, "status.allocatable.cpu");
+        let cpu_millis = match cpu.strip_suffix('m') {
+            Some(millis) => millis.parse::<u64>().ok(),
+            None => cpu.parse::<u64>().ok().map(|cores| cores * 1000),
+        };
+        Self {
+            name: json::text(node, "metadata.name").to_owned(),
+            is_ready: json::condition_status(node, "Ready") == "True",
+            taints: json::items(node, "spec.taints").iter().map(|taint| json::text(taint, "key").to_owned()).collect(),
+            cpu_millis,
+        }
+    }
+
+    pub(super) fn describe(&self) -> String {
+        format!("{}, taints {:?}", if self.is_ready { "Ready" } else { "not Ready" }, self.taints)
+    }
+}
+
+/// The record of a run. Times count from the moment at which all applications served.
+#[derive(Clone, Debug, Default)]
+pub struct History {
+    /// The first observation, and each one that differs from its predecessor.
+    pub(super) samples: Vec<Sample>,
+    /// What was done to the cluster, in the order of the starts.
+    pub(super) spans: Vec<Span>,
+    /// The uids of the pods that a drain has or may have evicted.
+    pub(super) evicted: BTreeSet<String>,
+    /// The time of the last observation.
+    pub(super) end: Duration,
+    /// Whether a master served at that time.
+    pub(super) has_api: bool,
+}
+
+/// An observation, with the last known view of the API.
+#[derive(Clone, Debug)]
+pub(super) struct Sample {
+    pub at: Duration,
+    pub instances: Vec<Instance>,
+    pub api: ApiView,
+}
+
+/// An event, from before it took effect until after it was undone.
+#[derive(Clone, Debug)]
+pub(super) struct Span {
+    pub start: Duration,
+    pub end: Duration,
+    pub event: Event,
+}
+
+/// Something that was done to the named machine or application.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Event {
+    Fault(String, Fault),
+    Restart(String),
+    Drain(String),
+    Rollout(String),
+    Exhaust(String),
+}
+
+impl Sample {
+    /// Returns the state of each node, pod and container, by its name.
+    fn describe(&self) -> BTreeMap<String, String> {
+        let nodes = self.api.nodes.iter().map(|node| (format!("node {}", node.name), node.describe()));
+        let pods = self.api.pods.iter().map(|pod| (format!("pod {}", pod.name), pod.describe()));
+        let containers = self.instances.iter().map(|instance| {
+            let state = if instance.is_serving { "serves" } else { "starts" };
+            (format!("container of {} on {}", instance.pod, instance.machine), state.to_owned())
+        });
+        nodes.chain(pods).chain(containers).collect()
+    }
+}
+
+impl History {
+    pub(super) fn record(&mut self, at: Duration, observation: Observation) {
+        let Observation { mut instances, api } = observation;
+        self.end = at;
+        self.has_api = api.is_some();
+        instances.sort_by(|left, right| (&left.uid, &left.machine).cmp(&(&right.uid, &right.machine)));
+
+        let last = self.samples.last();
+        let Some(api) = api.or_else(|| last.map(|last| last.api.clone())) else { return };
+        if last.is_none_or(|last| last.instances != instances || last.api != api) {
+            self.samples.push(Sample { at, instances, api });
+        }
+    }
+
+    /// Returns a line for each step and for each change of a node, pod or container, up to 250.
+    pub fn timeline(&self) -> String {
+        let mut lines = Vec::new();
+        for span in &self.spans {
+            lines.push((span.start, format!("BEGIN {:?}", span.event)));
+            lines.push((span.end, format!("END {:?}", span.event)));
+        }
+
+        let mut before = BTreeMap::<String, String>::new();
+        for sample in &self.samples {
+            let now = sample.describe();
+            let changed = now.iter().filter(|(name, state)| before.get(*name) != Some(*state));
+            lines.extend(changed.map(|(name, state)| (sample.at, format!("{name}: {state}"))));
+            let gone = before.keys().filter(|name| !now.contains_key(*name));
+            lines.extend(gone.map(|name| (sample.at, format!("{name}: gone"))));
+            before = now;
+        }
+        lines.sort_by_key(|(at, _)| *at);
+
+        let omitted = lines.len().saturating_sub(MAX_TIMELINE_LINES);
+        lines.truncate(MAX_TIMELINE_LINES);
+        if omitted > 0 {
+            lines.push((self.end, format!("and {omitted} more changes")));
+        }
+        Vec::from_iter(lines.iter().map(|(at, text)| format!("{:>7.1} {text}", at.as_secs_f64()))).join("\n")
     }
 }

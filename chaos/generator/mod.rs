@@ -7,11 +7,21 @@
 //! **Invariant:** the oracle uses none of hactl's decisions. It judges by what runs and serves on the machines.
 
 mod application;
+mod draw;
+mod execute;
+mod fixed;
 mod history;
+mod oracle;
 mod plan;
 mod runner;
+mod shrink;
 
 pub use application::{Application, CONTAINER, DATA_PATH, NAMESPACE, Resource, Storage, Strategy};
-pub use history::{ApiView, Instance, NodeView, Observation, PodView};
+pub use execute::execute;
+pub use fixed::{FIXED_PLANS, FixedPlan};
+pub use history::{ApiView, History, Instance, NodeView, Observation, PodView};
+pub use oracle::{Violation, check};
 pub use plan::{Action, Fault, Machine, Plan, Step};
 pub use runner::Runner;
+pub(crate) use shrink::minimize;
+pub use shrink::shrink;

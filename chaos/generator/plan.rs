@@ -15,7 +15,7 @@ pub struct Plan {
     pub machines: Vec<Machine>,
     /// All but the hogs serve before the first step.
     pub applications: Vec<Application>,
-    /// Steps may overlap, but not two faults of the same machine.
+    /// Steps may overlap. A fault waits while its machine has another.
     pub steps: Vec<Step>,
 }
 
@@ -59,7 +59,7 @@ pub enum Action {
     },
     /// The switch is off, so no machine reaches another. Runners see a [`Fault::Cut`] of each.
     SwitchOff,
-    /// The pod template of this application changes.
+    /// The pod template of this application changes, unless it has changed already.
     Rollout(String),
     /// This node is cordoned and its pods are evicted. It is uncordoned at the end.
     Drain(String),
@@ -94,6 +94,16 @@ pub enum Fault {
     HungDisk,
     /// hactl is killed and stays down, while the containers keep running.
     Kill,
+}
+
+impl Machine {
+    /// Returns the machines of a cluster without zones.
+    pub(super) fn cluster(masters: u64, are_masters_nodes: bool, workers: u64) -> Vec<Self> {
+        let master =
+            |number: u64| Self { name: format!("m{number}"), is_master: true, is_node: are_masters_nodes, zone: None };
+        let worker = |number: u64| Self { name: format!("n{number}"), is_master: false, is_node: true, zone: None };
+        (1..=masters).map(master).chain((1..=workers).map(worker)).collect()
+    }
 }
 
 impl Step {

@@ -1,0 +1,162 @@
+//! Draws a plan from a seed.
+//!
+//! **Invariant:** on Kubernetes every plan would settle: all pods fit on the healed cluster, and every rollout can end.
+
+use super::{Action, Application, Fault, Machine, Plan, Resource, Step, Storage, Strategy};
+use crate::SeededRng;
+
+/// The CPU request of a pod that shares its node with no other such pod, as a percentage.
+pub(super) const LARGE_PERCENT: u64 = 60;
+/// All steps begin within this many seconds, so that most of them overlap.
+const START_WINDOW_SECONDS: u64 = 40;
+/// One in this many single faults lasts for minutes, on either side of Kubernetes' 300 s.
+const LONG_ONE_IN: u64 = 25;
+
+impl Plan {
+    /// Returns the plan of a seed. It has at most `max_machines` machines, of which three are always allowed.
+    pub fn draw(seed: u64, max_machines: usize) -> Self {
+        let random = &mut SeededRng::new(seed);
+        let machines = machines(random, max_machines.max(3) as u64);
+        let mut plan = Self { machines, applications: Vec::new(), steps: Vec::new() };
+        let nodes = Vec::from_iter(plan.nodes().map(|node| node.name.clone()));
+
+        let count = random.between(2, 5) as usize;
+        for name in ["web", "shop", "wiki", "mail"].into_iter().take(count) {
+            plan.applications.push(application(random, name, &nodes));
+        }
+        if one_in(random, 4) {
+            let large = |name: &str| Application { cpu_percent: LARGE_PERCENT, ..Application::new(name) };
+            plan.applications.push(Application { priority: 1000, start_seconds: 10, ..large("urgent") });
+            let has_budget = one_in(random, 2);
+            plan.applications.push(Application { replicas: nodes.len() - 1, has_budget, ..large("filler") });
+        }
+
+        for _ in 0..random.between(1, 4) {
+            plan.steps.push(fault(random, &plan.machines));
+        }
+        let mut actions = vec![
+            Action::Rollout(choose(random, &plan.applications[..count]).name),
+            Action::Drain(choose(random, &nodes)),
+            Action::Upgrade,
+        ];
+        actions.retain(|_| one_in(random, 5));
+        if one_in(random, 6) {
+            let hog = hog(random);
+            actions.push(Action::Exhaust(hog.name.clone()));
+            plan.applications.push(hog);
+        }
+        for action in actions {
+            let at = random.between(0, START_WINDOW_SECONDS);
+            let is_undone = matches!(action, Action::Drain(_) | Action::Exhaust(_));
+            plan.steps.push(Step { at, seconds: if is_undone { random.between(20, 60) } else { 0 }, action });
+        }
+        plan.steps.sort_by_key(|step| step.at);
+        plan
+    }
+}
+
+fn one_in(random: &mut SeededRng, count: u64) -> bool {
+    random.between(0, count) == 0
+}
+
+fn choose<T: Clone>(random: &mut SeededRng, choices: &[T]) -> T {
+    random.pick(choices).expect("there is a choice").clone()
+}
+
+/// Returns at most `most` machines, with at least two nodes.
+fn machines(random: &mut SeededRng, most: u64) -> Vec<Machine> {
+    let masters = choose::<u64>(random, &[1, 1, 1, 1, 2, 3, 3, 3, 3, 4, 5]).min(most);
+    let are_nodes = masters + 2 > most || !one_in(random, 4);
+    let fewest = if are_nodes { u64::from(masters == 1) } else { 2 };
+    let workers = random.between(fewest, fewest + 3).min(most - masters);
+
+    let mut machines = Machine::cluster(masters, are_nodes, workers);
+    if one_in(random, 3) {
+        for machine in machines.iter_mut().filter(|machine| machine.is_node) {
+            machine.zone = Some(choose(random, &["a", "b", "c"]).to_owned());
+        }
+    }
+    machines
+}
+
+fn application(random: &mut SeededRng, name: &str, nodes: &[String]) -> Application {
+    let mut application = Application::new(name);
+    if one_in(random, 2) {
+        application.storage = choose(random, &[Storage::EmptyDir, Storage::HostPath, Storage::Claim]);
+    }
+    if one_in(random, 3) {
+        application.strategy = choose(random, &[Strategy::NoSurge, Strategy::Recreate, Strategy::Stateful]);
+    }
+    // Replicas would share the other volumes.
+    if matches!(application.storage, Storage::Stateless | Storage::EmptyDir) {
+        application.replicas = random.between(1, 4) as usize;
+    }
+    if one_in(random, 4) {
+        application.prefers = Some(choose(random, nodes));
+    }
+    application.start_seconds = choose(random, &[0, 0, 0, 3, 3, 10, 10, 20, 20, 45]);
+    application.has_probe = !one_in(random, 3);
+    application.has_budget = one_in(random, 4);
+    application
+}
+
+fn hog(random: &mut SeededRng) -> Application {
+    let kinds = [
+        (Resource::Disk, Storage::EmptyDir),
+        (Resource::Disk, Storage::Claim),
+        (Resource::Pids, Storage::Stateless),
+        (Resource::Connections, Storage::Stateless),
+    ];
+    let (resource, storage) = choose(random, &kinds);
+    Application { hog: Some(resource), storage, priority: choose(random, &[0, 1000]), ..Application::new("hog") }
+}
+
+fn fault(random: &mut SeededRng, machines: &[Machine]) -> Step {
+    let at = random.between(0, START_WINDOW_SECONDS);
+    if one_in(random, 15) {
+        return Step { at, seconds: random.between(5, 60), action: Action::SwitchOff };
+    }
+
+    let machine = choose(random, machines).name;
+    let others = Vec::from_iter(machines.iter().filter(|other| other.name != machine));
+    let faults = [
+        Fault::Cut,
+        Fault::Cut,
+        Fault::Cut,
+        Fault::CutInbound,
+        Fault::CutOutbound,
+        Fault::CutPair(choose(random, &others).name.clone()),
+        Fault::DropLargeFrames,
+        Fault::Loss(choose(random, &[2, 10, 30])),
+        Fault::Freeze,
+        Fault::PowerLoss,
+        Fault::Reboot,
+        Fault::HungDisk,
+        Fault::Kill,
+    ];
+    let fault = choose(random, &faults);
+
+    if one_in(random, 4) {
+        let action = Action::Fault { machine, fault, times: random.between(2, 7), pause: random.between(3, 21) };
+        return Step { at, seconds: random.between(2, 21), action };
+    }
+    let seconds = if one_in(random, LONG_ONE_IN) { random.between(180, 360) } else { random.between(3, 60) };
+    Step { at, seconds, action: Action::Fault { machine, fault, times: 1, pause: 0 } }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plans_are_valid_repeatable_and_within_their_limit() {
+        for seed in 0..300 {
+            let most = 3 + seed as usize % 5;
+            let plan = Plan::draw(seed, most);
+            assert!(plan.is_valid() && plan.machines.len() <= most && plan.nodes().count() >= 2, "{plan}");
+
+            let text = serde_json::to_string(&plan).expect("serializable");
+            assert_eq!(serde_json::from_str::<Plan>(&text).expect("readable"), Plan::draw(seed, most));
+        }
+    }
+}

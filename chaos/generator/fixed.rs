@@ -1,0 +1,82 @@
+//! Short plans for known outages. They expose the injected bugs with every seed.
+
+use super::draw::LARGE_PERCENT;
+use super::{Action, Application, Fault, Machine, Plan, Resource, Step, Storage, Strategy};
+
+/// A plan with a name.
+pub struct FixedPlan {
+    /// The name by which it is selected.
+    pub name: &'static str,
+    /// A one-line description.
+    pub about: &'static str,
+    plan: fn() -> Plan,
+}
+
+/// All fixed plans.
+pub const FIXED_PLANS: &[FixedPlan] = &[
+    FixedPlan { name: "local-data", about: "a machine with local data is cut off, and then reboots", plan: local_data },
+    FixedPlan {
+        name: "full-cluster",
+        about: "a pod of high priority is cut off in a full cluster",
+        plan: full_cluster,
+    },
+    FixedPlan { name: "flapping-node", about: "a worker is cut off for 15 s in every 30", plan: flapping_node },
+    FixedPlan { name: "flapping-master", about: "the same happens to the only master", plan: flapping_master },
+    FixedPlan { name: "full-claim", about: "a claim fills the disk beside an innocent pod", plan: full_claim },
+];
+
+impl Plan {
+    /// Returns the entry of [`FIXED_PLANS`] with this name.
+    pub fn fixed(name: &str) -> Option<Self> {
+        FIXED_PLANS.iter().find(|fixed| fixed.name == name).map(|fixed| (fixed.plan)())
+    }
+}
+
+fn on(node: &str, name: &str) -> Application {
+    Application { prefers: Some(node.to_owned()), ..Application::new(name) }
+}
+
+fn step(machine: &str, fault: Fault, seconds: u64, times: u64) -> Step {
+    Step { at: 5, seconds, action: Action::Fault { machine: machine.to_owned(), fault, times, pause: seconds } }
+}
+
+fn on_three_nodes(applications: Vec<Application>, steps: Vec<Step>) -> Plan {
+    Plan { machines: Machine::cluster(1, true, 2), applications, steps }
+}
+
+fn local_data() -> Plan {
+    let applications = vec![
+        Application { storage: Storage::EmptyDir, ..on("n1", "cache") },
+        Application { storage: Storage::HostPath, ..on("n1", "files") },
+        Application { storage: Storage::Claim, ..on("n1", "database") },
+        Application { strategy: Strategy::NoSurge, ..on("n1", "single") },
+        Application { start_seconds: 30, has_probe: false, ..on("n1", "web") },
+    ];
+    let reboot = Step { at: 60, ..step("n1", Fault::Reboot, 20, 1) };
+    on_three_nodes(applications, vec![step("n1", Fault::Cut, 25, 1), reboot])
+}
+
+fn full_cluster() -> Plan {
+    let applications = vec![
+        Application { cpu_percent: LARGE_PERCENT, priority: 1000, ..on("n1", "urgent") },
+        Application { cpu_percent: LARGE_PERCENT, ..on("n2", "web") },
+        Application { cpu_percent: LARGE_PERCENT, ..on("m1", "shop") },
+    ];
+    on_three_nodes(applications, vec![step("n1", Fault::Cut, 25, 1)])
+}
+
+fn flapping_node() -> Plan {
+    let web = Application { start_seconds: 20, ..on("n1", "web") };
+    on_three_nodes(vec![web], vec![step("n1", Fault::Cut, 15, 6)])
+}
+
+fn flapping_master() -> Plan {
+    let slow = |node: &str, name: &str| Application { start_seconds: 45, has_probe: false, ..on(node, name) };
+    on_three_nodes(vec![slow("n1", "web"), slow("n2", "shop")], vec![step("m1", Fault::Cut, 15, 4)])
+}
+
+fn full_claim() -> Plan {
+    let hog = Application { hog: Some(Resource::Disk), storage: Storage::Claim, priority: 1000, ..on("n1", "hog") };
+    let exhaust = Step { at: 0, seconds: 45, action: Action::Exhaust(hog.name.clone()) };
+    on_three_nodes(vec![on("n1", "web"), hog], vec![exhaust])
+}

@@ -1,0 +1,231 @@
+//! Finds harm to an application that neither the fault itself nor Kubernetes would have done.
+//!
+//! A hog excuses nothing, so a pod that is evicted for one counts as stopped needlessly.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use control::node::health::UNSTEADY;
+
+use crate::generator::history::{Event, Sample, Span};
+use crate::generator::{Application, Fault, History, Instance, Plan, PodView, Storage, Strategy};
+
+/// Kubernetes' 300 s, less the time that a machine needs to report back.
+const LONG_ABSENCE: Duration = Duration::from_secs(285);
+/// Faults with less time between them may look like one absence.
+const RETURN_TIME: Duration = Duration::from_secs(10);
+/// The time for which the masters may still rely on a pod whose machine has failed.
+const DETECTION_TIME: Duration = Duration::from_secs(15);
+/// The parts of an observation may differ in age by this much.
+const OBSERVATION_SKEW: Duration = Duration::from_secs(2);
+/// From this many replicas on, the default rolling update may stop a pod before it starts one.
+const MIN_REPLICAS_WITH_UNAVAILABILITY: usize = 4;
+
+/// Judges one application. Each `find_` method describes the first violation of its invariant.
+pub(super) struct Judge<'a> {
+    pub plan: &'a Plan,
+    pub history: &'a History,
+    pub application: &'a Application,
+}
+
+impl Judge<'_> {
+    pub fn find_lost_data(&self) -> Option<String> {
+        let first = self.instances(self.history.samples.first()?);
+        let last = self.instances(self.history.samples.last()?);
+        // The data of a pod that does not serve is unknown, and that is a violation of its own.
+        if last.iter().filter(|instance| instance.is_serving).count() < self.application.replicas {
+            return None;
+        }
+
+        let lost = first.iter().find(|original| {
+            let is_owed = self.application.storage == Storage::Claim || !self.is_released(original, self.history.end);
+            original.data.is_some() && is_owed && last.iter().all(|instance| instance.data != original.data)
+        })?;
+        Some(format!("the data of {} is not with {}", names(&[*lost]), names(&last)))
+    }
+
+    pub fn find_overlap(&self) -> Option<String> {
+        let samples = &self.history.samples;
+        let ends = samples.iter().skip(1).map(|next| next.at).chain([self.history.end]);
+        let mut since = None;
+        for (sample, end) in samples.iter().zip(ends) {
+            if !self.overlaps(sample) {
+                since = None;
+                continue;
+            }
+            let start = *since.get_or_insert(sample.at);
+            if end > start + OBSERVATION_SKEW {
+                return Some(format!("{} run together at {:.1?}", names(&self.instances(sample)), sample.at));
+            }
+        }
+        None
+    }
+
+    pub fn find_needless_stop(&self) -> Option<String> {
+        let samples = &self.history.samples;
+        for (before, after) in samples.iter().zip(samples.iter().skip(1)) {
+            for instance in self.instances(before) {
+                if instance.is_serving && !serves(after, instance) && !self.may_stop(instance, after) {
+                    return Some(format!("{} was stopped at {:.1?}", names(&[instance]), after.at));
+                }
+            }
+        }
+        None
+    }
+
+    fn instances<'s>(&self, sample: &'s Sample) -> Vec<&'s Instance> {
+        sample.instances.iter().filter(|instance| self.application.owns(&instance.pod)).collect()
+    }
+
+    /// Returns the application's instances in every sample up to `at`.
+    fn instances_until(&self, at: Duration) -> Vec<&Instance> {
+        let samples = self.history.samples.iter().take_while(|sample| sample.at <= at);
+        samples.flat_map(|sample| self.instances(sample)).collect()
+    }
+
+    fn pods(&self) -> impl Iterator<Item = &PodView> {
+        self.history.samples.iter().flat_map(|sample| &sample.api.pods)
+    }
+
+    fn overlaps(&self, sample: &Sample) -> bool {
+        let Application { strategy, storage, replicas, .. } = *self.application;
+        let all = self.instances(sample);
+        if BTreeSet::from_iter(all.iter().map(|instance| &instance.pod)).len() < all.len() {
+            return true;
+        }
+        if strategy == Strategy::Recreate
+            && all.windows(2).any(|two| self.is_updated(two[0]) != self.is_updated(two[1]))
+        {
+            return true;
+        }
+
+        let is_exclusive = strategy != Strategy::Surge || matches!(storage, Storage::HostPath | Storage::Claim);
+        is_exclusive && all.iter().filter(|instance| !self.is_released(instance, sample.at)).count() > replicas
+    }
+
+    fn may_stop(&self, instance: &Instance, after: &Sample) -> bool {
+        let at = after.at;
+        if self.outages(instance).any(|span| span.start <= at && at <= span.end + OBSERVATION_SKEW)
+            || self.is_evictable(instance, at)
+            || (self.is_outdated(instance, at) && self.may_roll(at))
+        {
+            return true;
+        }
+
+        // Node pressure waits for no successor, even if a quick one serves by the next observation.
+        if self.pods().any(|pod| pod.uid == instance.uid && pod.end_reason.as_deref() == Some("Evicted")) {
+            return false;
+        }
+
+        // A machine that is cut off learns of a deletion long after the decision.
+        let is_deleted = |pod: &PodView| pod.uid == instance.uid && pod.is_deleted;
+        let decision =
+            self.history.samples.iter().find(|sample| sample.at < at && sample.api.pods.iter().any(is_deleted));
+        decision.into_iter().chain([after]).any(|sample| self.is_replaced(instance, sample))
+    }
+
+    /// Returns whether the application can do without an instance.
+    fn is_replaced(&self, stopped: &Instance, sample: &Sample) -> bool {
+        let Application { replicas, has_probe, .. } = *self.application;
+        let at = sample.at;
+        // A pod leaves an unsteady machine once its stand-in is Ready, which without a probe is as soon as that runs.
+        let is_unsteady =
+            sample.api.nodes.iter().any(|node| node.name == stopped.machine && node.taints.contains(UNSTEADY));
+        let mut others = self.instances(sample);
+        others.retain(|other| other.uid != stopped.uid && (other.is_serving || (is_unsteady && !has_probe)));
+
+        // Pods that a fault or the user has stopped would be missing on Kubernetes too.
+        let mut missing = self.instances_until(at);
+        missing.sort_by(|left, right| left.uid.cmp(&right.uid));
+        missing.dedup_by(|left, right| left.uid == right.uid);
+        missing.retain(|pod| pod.uid != stopped.uid && others.iter().all(|other| other.uid != pod.uid));
+        missing.retain(|pod| self.is_released(pod, at) || self.has_crashed(pod, at));
+        if others.len() + missing.len() < replicas {
+            return false;
+        }
+
+        // The last serving pod may go only if the masters cannot know that it is the last.
+        let is_recent = |span: &Span| span.start <= at && at <= span.start + DETECTION_TIME;
+        let is_unnoticed = missing.iter().any(|pod| self.outages(pod).any(is_recent));
+        !others.is_empty() || !has_probe || is_unnoticed
+    }
+
+    /// Returns the times for which an instance's machine was off.
+    fn outages(&self, instance: &Instance) -> impl Iterator<Item = &Span> {
+        self.history.spans.iter().filter(move |span| {
+            matches!(&span.event, Event::Fault(machine, Fault::PowerLoss | Fault::Reboot) if *machine == instance.machine)
+        })
+    }
+
+    /// Returns whether an instance ran when its machine went off, before `at`.
+    fn has_crashed(&self, instance: &Instance, at: Duration) -> bool {
+        self.outages(instance).filter(|span| span.start <= at).any(|span| {
+            let before = self.history.samples.iter().rfind(|sample| sample.at <= span.start);
+            before.is_some_and(|sample| sample.instances.iter().any(|one| one.uid == instance.uid))
+        })
+    }
+
+    /// Returns whether Kubernetes may have begun to replace a pod by `at`.
+    fn is_released(&self, instance: &Instance, at: Duration) -> bool {
+        self.is_outdated(instance, at) || self.is_evictable(instance, at)
+    }
+
+    fn is_updated(&self, instance: &Instance) -> bool {
+        self.pods().any(|pod| pod.uid == instance.uid && pod.is_updated)
+    }
+
+    fn is_outdated(&self, instance: &Instance, at: Duration) -> bool {
+        self.is_rolled_out(self.application, at) && !self.is_updated(instance)
+    }
+
+    fn is_rolled_out(&self, application: &Application, at: Duration) -> bool {
+        let rollout = Event::Rollout(application.name.clone());
+        self.history.spans.iter().any(|span| span.start <= at && span.event == rollout)
+    }
+
+    /// Returns whether a rollout may stop old pods. One that allows no unavailable pod waits for a new one to serve.
+    fn may_roll(&self, at: Duration) -> bool {
+        let Application { strategy, has_probe, replicas, .. } = *self.application;
+        let waits = strategy == Strategy::Surge && has_probe && replicas < MIN_REPLICAS_WITH_UNAVAILABILITY;
+        !waits || self.instances_until(at + OBSERVATION_SKEW).iter().any(|new| new.is_serving && self.is_updated(new))
+    }
+
+    fn is_evictable(&self, instance: &Instance, at: Duration) -> bool {
+        self.history.evicted.contains(&instance.uid) || self.is_preemptible(at) || self.had_long_absence(at)
+    }
+
+    /// Returns whether the user has made a pod of higher priority look for room.
+    fn is_preemptible(&self, at: Duration) -> bool {
+        let competes = |other: &&Application| other.cpu_percent > 0 && other.priority > self.application.priority;
+        let needs_room = |other: &Application| {
+            self.is_rolled_out(other, at)
+                || self.pods().any(|pod| other.owns(&pod.name) && self.history.evicted.contains(&pod.uid))
+        };
+        self.application.cpu_percent > 0 && self.plan.applications.iter().filter(competes).any(needs_room)
+    }
+
+    /// Returns whether faults have lasted long enough for an eviction. Those of any machine count, because a node also
+    /// seems absent while its masters are cut off.
+    fn had_long_absence(&self, at: Duration) -> bool {
+        let mut period: Option<(Duration, Duration)> = None;
+        for span in self.history.spans.iter().filter(|span| matches!(span.event, Event::Fault(..))) {
+            let (start, end) = match period {
+                Some((start, end)) if span.start < end + RETURN_TIME => (start, end.max(span.end)),
+                _ => (span.start, span.end),
+            };
+            if start + LONG_ABSENCE <= end.min(at) {
+                return true;
+            }
+            period = Some((start, end));
+        }
+        false
+    }
+}
+
+fn serves(sample: &Sample, instance: &Instance) -> bool {
+    sample.instances.iter().any(|one| one.uid == instance.uid && one.is_serving)
+}
+
+fn names(instances: &[&Instance]) -> String {
+    Vec::from_iter(instances.iter().map(|instance| format!("{} on {}", instance.pod, instance.machine))).join(" and ")
+}
