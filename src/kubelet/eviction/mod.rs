@@ -71,6 +71,7 @@ pub async fn kill_containers(runtime: &dyn RuntimeService, uid: &str) -> runtime
     Ok(())
 }
 
-fn is_running_app(container: &RuntimeContainer) -> bool {
+/// Returns whether a container runs and is not a sandbox.
+pub fn is_running_app(container: &RuntimeContainer) -> bool {
     container.state == RuntimeContainerState::Running && !container.is_sandbox()
 }

@@ -2,6 +2,9 @@
 //! as much of its grace period as time allows. Their volumes are unmounted before the next group stops, because it may
 //! hold their CSI driver, and a volume that stays in use is not detached (kubernetes/kubernetes#115148).
 //!
+//! If the machine may return, a pod is only suspended: it becomes not ready, its containers stop, and it keeps its
+//! volumes and runs again after the boot. Pods that must end in order to move fail, as in Kubernetes.
+//!
 //! systemd-logind announces a shutdown and waits while a delay inhibitor is held. SIGPWR or a cloud termination notice
 //! also start one. Stopping only the kubelet leaves pods running. Static pods are left to the container runtime and run
 //! again after the boot.
@@ -41,7 +44,9 @@ const STATUS_FLUSH_DELAY: Duration = Duration::from_secs(1);
 const SHUTDOWN_CANCEL_TIMEOUT: Duration = Duration::from_secs(120);
 /// A pod whose volumes may be attached leaves a third of its group's time for unmounting them, but no more than this.
 const MAX_UNMOUNT_RESERVE: Duration = Duration::from_secs(5);
-const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time after a suspended pod's grace period at which its containers are killed without its worker.
+const KILL_DELAY: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Waits for machine shutdowns and terminates the pods. `grace` is the total time for all pods.
 ///
@@ -58,17 +63,18 @@ pub async fn run(
     shutting_down.send_if_modified(std::mem::take);
 
     loop {
-        let (inhibitor, grace) = tokio::select! {
-            _ = power.recv() => (None, grace),
-            () = interrupted.notified() => (None, grace),
+        storage.store.suspended.send_if_modified(|pods| !std::mem::take(pods).is_empty());
+        let (inhibitor, grace, may_return) = tokio::select! {
+            _ = power.recv() => (None, grace, true),
+            () = interrupted.notified() => (None, grace, false),
             (inhibitor, delay) = wait_for_logind_shutdown() => {
-                (Some(inhibitor), grace.min(delay.saturating_sub(STATUS_FLUSH_DELAY)))
+                (Some(inhibitor), grace.min(delay.saturating_sub(STATUS_FLUSH_DELAY)), true)
             }
         };
 
         tracing::warn!(?grace, "the machine is shutting down; terminating pods");
         shutting_down.send_replace(true);
-        terminate_pods(&storage, Instant::now() + grace).await;
+        terminate_pods(&storage, Instant::now() + grace, may_return).await;
         tokio::time::sleep(STATUS_FLUSH_DELAY).await;
         drop(inhibitor);
         while tokio::time::timeout(SHUTDOWN_CANCEL_TIMEOUT, interrupted.notified()).await.is_ok() {}
@@ -84,6 +90,8 @@ struct ShutdownPod {
     grace_seconds: i64,
     /// Whether the pod is being deleted, with a grace period that its worker does not shorten.
     is_deleted: bool,
+    /// Whether the pod is suspended instead of failed.
+    resumes: bool,
     /// Whether the pod registers a CSI driver.
     is_driver: bool,
     /// The mounter of each volume that has a plugin.
@@ -91,7 +99,7 @@ struct ShutdownPod {
 }
 
 /// Lists the pods that may have running containers or mounted volumes, except static pods.
-fn list_pods(storage: &StorageLimitEnforcer) -> Vec<ShutdownPod> {
+fn list_pods(storage: &StorageLimitEnforcer, may_return: bool) -> Vec<ShutdownPod> {
     let store = &storage.store;
     let mut unassigned = store.read_checkpoint(|checkpoint| BTreeSet::from_iter(checkpoint.pods.keys().cloned()));
     for object in store.pods() {
@@ -121,11 +129,25 @@ fn list_pods(storage: &StorageLimitEnforcer) -> Vec<ShutdownPod> {
             priority: if is_finished { priority.min(0) } else { priority },
             grace_seconds: roles::grace_seconds(&pod),
             is_deleted: pod.metadata.deletion_timestamp.is_some(),
+            resumes: may_return && !is_finished && can_resume(&pod, &mounters),
             is_driver: host_paths.any(|host| Path::new(&host.path).ends_with(PLUGINS_REGISTRY)),
             mounters,
         });
     }
     pods
+}
+
+/// Returns whether a pod waits for the boot. An attached volume or a StatefulSet's identity moves only when its pod has
+/// ended, so such a pod fails, unless only its identity is at stake and it has data on this node.
+fn can_resume(pod: &core::Pod, mounters: &[Mounter]) -> bool {
+    let Some(spec) = &pod.spec else { return false };
+    let has_identity = pod.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "StatefulSet");
+    let mut volumes = spec.volumes.iter().flatten();
+    let has_data = volumes.any(|one| one.empty_dir.is_some() || one.host_path.is_some() || one.ephemeral.is_some());
+    matches!(spec.restart_policy.as_deref(), None | Some("Always"))
+        && pod.metadata.deletion_timestamp.is_none()
+        && mounters.iter().all(|mounter| *mounter == Mounter::Kubelet)
+        && (has_data || !has_identity)
 }
 
 /// Groups pods by rising priority. A driver follows all pods with CSI volumes, because many have no priority class.
@@ -143,9 +165,10 @@ fn group_pods(pods: Vec<ShutdownPod>) -> Vec<Vec<ShutdownPod>> {
 }
 
 /// Terminates the pods and unmounts their volumes, and returns by `deadline`. Each group of pods gets an equal share of
-/// the remaining time. What it has not finished by then continues beside the later groups.
-pub async fn terminate_pods(storage: &StorageLimitEnforcer, deadline: Instant) {
-    let groups = group_pods(list_pods(storage));
+/// the remaining time. What it has not finished by then continues beside the later groups. Unless the machine
+/// `may_return`, all pods fail.
+pub async fn terminate_pods(storage: &StorageLimitEnforcer, deadline: Instant, may_return: bool) {
+    let groups = group_pods(list_pods(storage, may_return));
     let mut pending = FuturesUnordered::new();
     for (index, group) in groups.iter().enumerate() {
         let share = || deadline.saturating_duration_since(Instant::now()).div_f64((groups.len() - index) as f64);
@@ -184,15 +207,34 @@ async fn terminate_pod(storage: &StorageLimitEnforcer, pod: &ShutdownPod, share:
         }
     } else {
         let seconds = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX).min(pod.grace_seconds);
-        eviction::fail_pod(&**runtime, store, &pod.uid, PodFailure::shut_down(seconds)).await
+        if pod.resumes {
+            suspend_pod(storage, &pod.uid, seconds).await
+        } else {
+            eviction::fail_pod(&**runtime, store, &pod.uid, PodFailure::shut_down(seconds)).await
+        }
     };
     if let Err(error) = stopped {
         tracing::warn!(pod = pod.uid, %error, "failed to stop a pod for the shutdown");
     }
 
-    if !pod.mounters.is_empty() {
+    if !pod.resumes && !pod.mounters.is_empty() {
         unmount_volumes(storage, &pod.uid).await;
     }
+}
+
+/// Asks a pod's worker to keep its containers stopped, and waits until they are.
+async fn suspend_pod(storage: &StorageLimitEnforcer, uid: &str, grace_seconds: i64) -> crate::runtime::Result<()> {
+    let deadline = Instant::now() + Duration::from_secs(grace_seconds.max(0).unsigned_abs()) + KILL_DELAY;
+    storage.store.suspended.send_modify(|pods| {
+        pods.insert(uid.to_owned(), (jiff::Timestamp::now(), grace_seconds));
+    });
+    while storage.runtime.list_containers(Some(uid)).await?.iter().any(eviction::is_running_app) {
+        if Instant::now() >= deadline {
+            return eviction::kill_containers(&*storage.runtime, uid).await;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Unmounts a pod's volumes once it has finished, or waits until its worker has removed it.
@@ -206,7 +248,7 @@ async fn unmount_volumes(storage: &StorageLimitEnforcer, uid: &str) {
                 Err(error) => tracing::warn!(pod = uid, %error, "failed to unmount a pod's volumes for the shutdown"),
             }
         }
-        tokio::time::sleep(UNMOUNT_POLL_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -96,6 +96,8 @@ pub struct PodWorkerState {
     pub finished: bool,
     /// The time and grace period in seconds, if the node has failed the pod, for example by eviction. Checkpointed.
     pub failed_by_node: Option<(Timestamp, i64)>,
+    /// The time and grace period in seconds, while a node shutdown keeps the pod's containers stopped.
+    pub suspended: Option<(Timestamp, i64)>,
     /// Resources applied to running containers by in-place resize, by container ID. Checkpointed.
     pub resized: BTreeMap<String, core::ResourceRequirements>,
     /// The insufficient resource that keeps a requested resize pending.
@@ -255,6 +257,10 @@ fn plan_running_pod(inputs: &PlanInputs<'_>, pod: &core::Pod, plan: &mut PodSync
         for unstarted in inputs.containers.iter().filter(|c| c.state == RuntimeContainerState::Created) {
             plan.push(PodSyncAction::Remove { id: unstarted.id.clone() });
         }
+        return;
+    }
+    if let Some((since, grace_seconds)) = inputs.worker_state.suspended {
+        termination::terminate_all(inputs, since, grace_seconds, plan);
         return;
     }
     remove_old(inputs, &newest, plan);

@@ -45,6 +45,9 @@ pub struct Store {
     pub objects_changed: watch::Sender<()>,
     /// The masters' time, by which the pods' tokens must be valid.
     pub master_clock: MasterClock,
+    /// The pods that a node shutdown keeps stopped, by UID, each with the start and seconds of its grace period. It is
+    /// not checkpointed, so they run again after the boot.
+    pub suspended: watch::Sender<BTreeMap<String, (jiff::Timestamp, i64)>>,
     /// The results of the pods' probes.
     pub probe_metrics: ProbeMetricsRegistry,
     state: Mutex<KubeletState>,
@@ -82,6 +85,7 @@ impl Store {
             volumes_changed: Notify::new(),
             objects_changed: watch::Sender::new(()),
             master_clock: MasterClock::default(),
+            suspended: watch::Sender::default(),
             probe_metrics: ProbeMetricsRegistry::default(),
             state: Mutex::new(KubeletState { checkpoint, objects, addresses, pending_failures: BTreeMap::new() }),
         }

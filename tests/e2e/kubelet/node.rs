@@ -65,7 +65,8 @@ fn static_pods_follow_their_files_and_a_shutdown_ends_the_others_by_priority() {
     }
     run("kill", &["-PWR", &std::fs::read_to_string(local.dir().join("node-1/lock")).expect("its pid")]);
     ends_with("plain ends\ncritical ends\n");
-    kubectl.wait_for("pods plain critical", "{.items[*].status.reason}", "Terminated Terminated");
+    kubectl.wait_for("pods plain critical", "{.items[*].status.containerStatuses[0].ready}", "false false");
+    assert_eq!(kubectl.get("pods plain critical", "{.items[*].status.phase}"), "Running Running");
     kubectl.wait_for_output("describe node node-1", "node is shutting down");
     std::fs::remove_file(&file).expect("removed");
     ends_with("two ends\n");

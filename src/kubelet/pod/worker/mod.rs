@@ -171,6 +171,7 @@ impl PodWorker {
     pub async fn run(&mut self) {
         let mut previous: Option<Arc<core::Pod>> = None;
         let mut master_clock_jumps = self.context.store.master_clock.jumps();
+        let mut suspensions = self.context.store.suspended.subscribe();
         loop {
             let desired = self.desired.borrow_and_update().clone();
             let pods = std::mem::replace(&mut previous, desired.pod.clone()).zip(desired.pod.as_ref());
@@ -209,6 +210,7 @@ impl PodWorker {
             tokio::select! {
                 () = sleep => {}
                 () = self.wake.notified() => {}
+                Ok(()) = suspensions.changed() => {}
                 () = self.context.leases.wait_for_lease(&self.uid, !has_lease), if self.guarded => {}
                 changed = self.desired.changed() => {
                     // The kubelet is stopping. Containers keep running.
@@ -264,7 +266,11 @@ impl PodWorker {
             let labels = pod.metadata.labels.clone().unwrap_or_default();
             self.checkpoint.policy_identity =
                 Some(PolicyIdentity { namespace: podspec::namespace(pod).into(), labels });
-            if desired.desired_state != PodGoal::Run && self.state.draining.is_none() {
+            self.state.suspended = self.context.store.suspended.borrow().get(&self.uid).copied();
+            if desired.desired_state == PodGoal::Run && self.state.suspended.is_none() {
+                self.state.draining = None;
+                self.state.last_routed = None;
+            } else if self.state.draining.is_none() {
                 self.state.draining = Some(self.context.proxy.is_behind_service(&self.context.store, pod));
             }
         }
@@ -291,7 +297,8 @@ impl PodWorker {
         self.prune_state(&containers);
         self.correct_timestamps(&mut containers, clock);
         if let Some(pod) = &desired.pod {
-            if pod.metadata.deletion_timestamp.is_some() && self.context.proxy.is_routed(&self.uid) {
+            let is_leaving = pod.metadata.deletion_timestamp.is_some() || self.state.suspended.is_some();
+            if is_leaving && self.context.proxy.is_routed(&self.uid) {
                 self.state.last_routed = Some(now);
             }
             self.adopt_network(&containers).await;

@@ -52,6 +52,12 @@ impl PodWorker {
         desired_state: PodGoal,
         now: Timestamp,
     ) {
+        if self.state.suspended.is_some() {
+            // The pod leaves its Services before its containers stop.
+            self.probes.clear();
+            self.state.ready.clear();
+            return;
+        }
         let running = |id: &str| containers.iter().any(|c| c.id == id && c.state == RuntimeContainerState::Running);
         let alive = desired_state == PodGoal::Run;
         self.probes.retain(|(id, kind), _| running(id) && (alive || *kind == ProbeKind::Readiness));

@@ -99,9 +99,31 @@ async fn shut_down(priorities: &[i32], delay: Duration, is_deleted: bool) -> usi
     }
 
     let deadline = Instant::now() + Duration::from_secs(30);
-    crate::node::shutdown::terminate_pods(&storage, deadline).await;
+    crate::node::shutdown::terminate_pods(&storage, deadline, false).await;
     assert!(Instant::now() <= deadline + Duration::from_millis(1));
     assert!(storage.store.pod_checkpoint("driver").is_terminated());
     node.stop().await;
     unmounted.lock().len()
+}
+
+#[tokio::test]
+async fn a_reboot_suspends_a_server_and_fails_a_pod_that_runs_once() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    for (uid, policy) in [("server", "Always"), ("once", "Never")] {
+        let mut spec = sample();
+        spec["restartPolicy"] = json!(policy);
+        node.assign(uid == "server", &[("pods", &pod(uid, spec))]).await;
+        node.ready(uid).await;
+    }
+
+    crate::node::shutdown::terminate_pods(&node.parts.storage, Instant::now() + Duration::from_secs(30), true).await;
+    let status = node.status("server", "an unready pod", |status| condition(status, "Ready") == "False").await;
+    assert_eq!(status["phase"], "Running");
+    assert!(!runtime.list_containers(None).await.expect("a list").iter().any(crate::eviction::is_running_app));
+    assert!(node.shared.store.pod_checkpoint("once").finished);
+
+    node.shared.store.suspended.send_modify(|pods| pods.clear());
+    assert_eq!(node.ready("server").await["containerStatuses"][0]["restartCount"], 1);
+    node.stop().await;
 }
