@@ -121,17 +121,20 @@ async fn wait_for_return(cluster: &SimCluster, kept: &BTreeSet<String>, total: u
         let ready = pod_uids(cluster, is_ready);
         ready.len() == total && ready.is_superset(kept) && ready == pod_uids(cluster, |_| true)
     };
-    cluster.wait_until(INVARIANT, READY_TIMEOUT, is_whole).await.map_err(|reason| {
-        let ready = pod_uids(cluster, is_ready);
-        let missing = kept.difference(&ready).count();
-        let all = pod_uids(cluster, |_| true).len();
-        format!("{reason}: {} of {all} pods are Ready, {total} were, and {missing} have not returned", ready.len())
-    })
+    // The stand-in of a rebooted pod without probes stays until that pod has warmed up.
+    cluster.wait_until(INVARIANT, READY_TIMEOUT + control::replacement::WARM_UP_TIME, is_whole).await.map_err(
+        |reason| {
+            let ready = pod_uids(cluster, is_ready);
+            let missing = kept.difference(&ready).count();
+            let all = pod_uids(cluster, |_| true).len();
+            format!("{reason}: {} of {all} pods are Ready, {total} were, and {missing} have not returned", ready.len())
+        },
+    )
 }
 
 fn is_ready(pod: &Record) -> bool {
     let header = PodHeader::new(pod);
-    header.is_active() && header.is_ready() && !header.is_lost()
+    header.is_active() && header.is_ready() && !header.is_awaited()
 }
 
 fn pod_uids(cluster: &SimCluster, is_selected: impl Fn(&Record) -> bool) -> BTreeSet<String> {

@@ -324,7 +324,8 @@ fn replicas_reached(state: &State) -> Vec<String> {
     check_each(state, ("apps", "replicasets"), |key, current, replica_set: ReplicaSet| {
         let desired = replica_set.spec.and_then(|spec| spec.replicas).unwrap_or(1);
         let pods = state.dependents(&current.header.uid).filter(|(key, _)| key.resource == "pods");
-        let active = pods.filter(|(_, pod)| PodHeader::new(pod).is_active()).count();
+        let active =
+            pods.map(|(_, pod)| PodHeader::new(pod)).filter(|pod| pod.is_active() && !pod.is_awaited()).count();
         (current.header.deletion_ms == 0 && i32::try_from(active) != Ok(desired))
             .then(|| format!("{key} has {active} of {desired}"))
     })

@@ -73,7 +73,11 @@ impl Inspection<'_> {
         if !pod.is_ready() && !header.node.is_empty() && !node.is_some_and(|node| NodeHeader::new(node).is_ready()) {
             let name = kinds::word(&header.node);
             let remedy = format!("Bring the node back. `hactl why node/{name}` says how, and what releases its pods");
-            let cause = Cause::new(Code::NodeFailure, format!("Its node {name} is not Ready"), remedy);
+            let message = match crate::replacement::check_overlap(self.cluster.state, self.key, self.stored) {
+                Ok(()) => format!("Its node {name} is not Ready"),
+                Err(cause) => format!("Its node {name} is not Ready. It gets no stand-in, because {cause}"),
+            };
+            let cause = Cause::new(Code::NodeFailure, message, remedy);
             return Some(Cause { nodes: vec![name.to_owned()], ..cause });
         }
         if let Some(cause) = deletion_cause(self.cluster, self.key, self.stored) {

@@ -18,6 +18,7 @@ use crate::node::taints::OUT_OF_SERVICE;
 use crate::node::{failover, fencing_lease};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{json, quarantine, query, record};
+use crate::replacement;
 use crate::storage::{self, SharingMode};
 
 /// Maximum number of nodes whose waiting pods are searched for.
@@ -254,10 +255,12 @@ pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
             let subject = match (is_bound, reason) {
                 (true, _) if pod.header.deletion_ms != 0 => "It is terminating on".to_owned(),
                 (true, _) if PodHeader::new(pod).is_lost() => {
-                    "It is being replaced, and stays if its node returns before the replacement is ready. It is on"
-                        .to_owned()
+                    "It gets a stand-in, and stays if its node returns in time and is steady. It is on".to_owned()
                 }
-                (true, _) => "It is on".to_owned(),
+                (true, _) => match replacement::check_overlap(state, key, pod) {
+                    Ok(()) => "It is on".to_owned(),
+                    Err(cause) => format!("It gets no stand-in, because {cause}. It is on"),
+                },
                 (false, None) => return None,
                 (false, Some(_)) => match claim_holder(state, key, pod, node) {
                     Some((holder, _)) => format!("Its claim is held by pod {} on", holder.name),

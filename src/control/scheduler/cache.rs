@@ -73,7 +73,7 @@ pub struct SchedulerCache {
     claims: BTreeMap<(Key, usize), i64>,
     /// The number of bound pods with each priority.
     pub priorities: BTreeMap<i64, i64>,
-    /// The number of lost pods that may still return, by the hash of their controller's UID and their node.
+    /// The number of pods that may take over from a stand-in, by the hash of their controller's UID and their node.
     pub lost_replicas: BTreeMap<(u32, usize), i64>,
     /// By the hash of a controller's UID: the number of its cached pods, and their latest distinct properties.
     replicas: BTreeMap<u32, (usize, Vec<Arc<PodSchedulingProperties>>)>,
@@ -254,7 +254,9 @@ impl SchedulerCache {
     /// what-if check, it must be undone before another pod is read.
     pub fn count(&mut self, node: usize, pod: &PodInfo, sign: i64) {
         self.nodes[node].requested.count(pod, sign);
-        if let Some(owner) = pod.owner.filter(|_| pod.may_return()) {
+        if let Some(owner) = pod.owner
+            && pod.awaited
+        {
             adjust_count(&mut self.lost_replicas, &(owner, node), sign);
         }
         pod.request.claims.iter().for_each(|claim| adjust_count(&mut self.claims, &(claim.clone(), node), sign));
@@ -292,12 +294,6 @@ impl SchedulerCache {
         self.claims
             .range((claim.clone(), 0)..=(claim.clone(), usize::MAX))
             .map(|((_, node), _)| self.nodes[*node].name.as_str())
-    }
-
-    /// Returns the nodes on which the pod's controller has lost pods that may still return.
-    pub fn nodes_with_lost_replicas(&self, pod: &PodInfo) -> Vec<usize> {
-        let Some(owner) = pod.owner else { return Vec::new() };
-        self.lost_replicas.range((owner, 0)..=(owner, usize::MAX)).map(|((_, node), _)| *node).collect()
     }
 
     /// Drops the shared results if there are too many. Call it only between pods, because it invalidates the indexes of

@@ -22,6 +22,7 @@ use crate::node::taints::{NOT_READY, UNREACHABLE};
 use crate::node::{outage, placement};
 use crate::object::header::PodHeader;
 use crate::object::record;
+use crate::replacement;
 use crate::storage::SharingMode;
 
 /// The response of the `pods/why` subresource, which explains why a pod is or is not scheduled.
@@ -87,6 +88,10 @@ pub fn explain(state: &State, key: &Key, current: &Record) -> SchedulingExplanat
         Some(outage) => outage,
         None => summary,
     };
+    let summary = match replacement::explain(state, key, current) {
+        Some(role) => format!("{summary}\n{role}"),
+        None => summary,
+    };
     SchedulingExplanation { summary, nodes }
 }
 
@@ -144,6 +149,11 @@ impl UnschedulableSummary {
             _ => list(of_preemption),
         };
         Self { filters: (!nodes.is_empty()).then(|| list(of_filters)), preemption }
+    }
+
+    /// Returns the summary for a pod that would preempt if it were not a stand-in.
+    pub fn for_stand_in(self) -> Self {
+        Self { preemption: "not eligible while the pod stands in for one that may return.".to_owned(), ..self }
     }
 
     /// Returns the message for the pod's PodScheduled condition and FailedScheduling Event. `has_victims` means that

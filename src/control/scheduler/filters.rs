@@ -84,8 +84,8 @@ pub fn all_failures<'a>(
         .chain(FILTERS.iter().filter_map(move |filter| filter(pod, cluster, node)))
 }
 
-/// Keeps a replacement off the node of the lost pod: it may tolerate the node's taints, and a node that returns is
-/// Ready before its pods are unmarked.
+/// Keeps a replacement off the node of the lost pod: it may tolerate the node's taints, and a stand-in is of no
+/// use beside an original that has returned.
 fn lost_replicas<'a>(
     pod: &'a PodBeingScheduled<'_>,
     cluster: &'a SchedulerCache,

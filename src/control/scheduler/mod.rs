@@ -155,6 +155,12 @@ impl SchedulerPanicTracker {
     }
 }
 
+/// Returns whether a pod must preempt nothing, because the pod for which it stands in may stay.
+fn is_stand_in(state: &State, pod: &PodBeingScheduled<'_>, current: &Record) -> bool {
+    crate::replacement::original_of(state, &pod.info.namespace, current).is_some()
+        && !state::mutants::is_chosen("stand-in-preempts")
+}
+
 /// An estimate of the work of one scheduling attempt, which grows with the bytes of the pod and its claims.
 fn attempt_cost(state: &State, key: &Key) -> u64 {
     let Some(pod) = state.get(key) else { return 0 };
@@ -337,7 +343,7 @@ impl Scheduler {
             let Ok(pod) = PodBeingScheduled::from_record(state, &mut self.cache, &key, current) else { continue };
             cost += std::mem::take(&mut self.cache.cost);
 
-            let preempts = self.may_preempt(&pod);
+            let preempts = self.may_preempt(&pod) && !is_stand_in(state, &pod, current);
             let cluster = &mut self.cache;
             let fits = |&node: &usize| {
                 filters::check_node(&pod.spec, &cluster.nodes[node]).is_none()
@@ -406,8 +412,8 @@ impl Scheduler {
             }
         }
 
-        // The replacement of such a pod may now have more victims to choose from.
-        let was_awaited = had.as_ref().is_some_and(|(_, pod)| pod.may_return() || pod.moving);
+        // The replacement of such a pod may now preempt.
+        let was_awaited = had.as_ref().is_some_and(|(_, pod)| pod.awaited || pod.moving);
         let released_claims = had.as_ref().is_some_and(|(_, pod)| !pod.request.claims.is_empty());
         if let Some((node, _)) = &had {
             let node = self.cache.node_index(node);
@@ -558,6 +564,10 @@ impl Scheduler {
         let why = UnschedulableSummary::new(&pod, &self.cache);
         if !self.may_preempt(&pod) || self.moving_replica(&pod).is_some() {
             return SchedulingAttemptResult::Unschedulable(why.message(false), pod.required_selectors(&self.cache));
+        }
+        if is_stand_in(state, &pod, current) {
+            let message = why.for_stand_in().message(false);
+            return SchedulingAttemptResult::Unschedulable(message, pod.required_selectors(&self.cache));
         }
         let nodes = self.with_candidates(&pod, |_, tiers| tiers.iter().flat_map(|tier| tier.nodes.clone()).collect());
         match preemptions.select_candidate(state, &mut self.cache, &pod, nodes) {

@@ -153,6 +153,8 @@ pub struct PodSchedulingProperties {
     /// Whether the pod is replaced because its node has failed. It keeps its resources there, but neither attracts
     /// nor repels a pod.
     pub lost: bool,
+    /// Whether the pod is lost or has returned, and may take over from its stand-in.
+    pub awaited: bool,
     /// Whether the pod has opted in to descheduling with `hactl.io/deschedule`.
     pub deschedule: bool,
     /// The pod's pod affinity and anti-affinity as JSON; empty if it has none or is lost.
@@ -182,6 +184,7 @@ impl PodInfo {
             priority: if header.is_mirror() { i64::MAX } else { header.priority() },
             terminating: pod.header.deletion_ms != 0,
             lost: header.is_lost(),
+            awaited: header.is_awaited(),
             deschedule: header.allows_descheduling(),
             moving: header.is_active() && header.replacement_reason() == Some(Reason::Rebalance),
             // A pod beyond the limit is not scheduled; if it names its node itself, its affinity binds no other pod.

@@ -150,7 +150,9 @@ pub fn equivalence_class(pod: &PodInfo, object: &Value) -> String {
     let labels = Vec::from_iter(pod.labels.iter().filter(|(name, _)| !ORDINAL_LABELS.contains(name)));
     let constraints = to_json(&placement::SCHEDULING_FIELDS.map(|field| &object["spec"][field]));
     let namespace = &pod.namespace;
-    cache_key(namespace, &format!("{namespace} {labels:?} {:?} {constraints}", pod.request))
+    // Whether a stand-in may preempt depends on its original.
+    let original = &object["metadata"]["annotations"][crate::replacement::STAND_IN_FOR];
+    cache_key(namespace, &format!("{namespace} {labels:?} {:?} {constraints} {original}", pod.request))
 }
 
 impl<'a> PodBeingScheduled<'a> {

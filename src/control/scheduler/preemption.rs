@@ -1,8 +1,7 @@
 //! Preemption: selects lower-priority pods to evict so that an unschedulable pod fits. As in Kubernetes,
 //! PodDisruptionBudgets are respected if any node allows it, and violated otherwise.
 //!
-//! A preemption cannot be undone. While a lost pod may still return, its replacement therefore preempts only replicas
-//! that could take its place.
+//! A preemption cannot be undone, so a stand-in preempts nothing until its move is final.
 //!
 //! **Invariant:** the set of victims is minimal: the pod would not fit if any one of them stayed.
 
@@ -12,18 +11,15 @@ use std::sync::Arc;
 
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use objects::selector::LabelSelector;
-use objects::typed::items;
 use state::{Key, State};
 
 use super::cache::SchedulerCache;
-use super::node::{NodeInfo, PodInfo};
+use super::filters;
+use super::node::PodInfo;
 use super::pod::PodBeingScheduled;
-use super::{filters, topology};
+use crate::budget;
 use crate::eviction::{self, BUDGETS, GROUP};
-use crate::node::placement;
-use crate::node::taints::{NOT_READY, UNREACHABLE};
 use crate::object::{query, record};
-use crate::{budget, replacement};
 
 /// Maximum number of preemption candidates that are compared, unless all of them violate a PodDisruptionBudget.
 const MAX_CANDIDATES: usize = 100;
@@ -118,11 +114,7 @@ impl PreemptionState {
         pod: &PodBeingScheduled<'_>,
         node: usize,
     ) -> Option<PreemptionCandidate> {
-        let failed = cluster.nodes_with_lost_replicas(&pod.info);
-        let is_preemptible = |other: &&Arc<PodInfo>| {
-            other.priority < pod.info.priority
-                && (other.terminating || failed.iter().all(|at| can_move_to(state, other, &cluster.nodes[*at])))
-        };
+        let is_preemptible = |other: &&Arc<PodInfo>| other.priority < pod.info.priority;
         let lower = Vec::from_iter(cluster.nodes[node].pods.iter().filter(is_preemptible).cloned());
         lower.iter().for_each(|other| cluster.count(node, other, -1));
         if filters::check_against_pods(pod, cluster, node).is_some() {
@@ -145,9 +137,6 @@ impl PreemptionState {
             }
         }
         leaving.iter().chain(&victims).for_each(|other| cluster.count(node, other, 1));
-        if !failed.iter().all(|at| has_room_on_return(&cluster.nodes[*at], &pod.info, &victims)) {
-            return None;
-        }
 
         Some(PreemptionCandidate {
             node,
@@ -155,43 +144,4 @@ impl PreemptionState {
             victims,
         })
     }
-}
-
-/// Returns whether a victim is created again, and its constraints admit a failed node once that has returned. Those
-/// that depend on volumes or on other pods cannot be predicted, and count as unmet.
-fn can_move_to(state: &State, victim: &PodInfo, node: &NodeInfo) -> bool {
-    let key = victim.key();
-    let Some(stored) = state.get(&key) else { return false };
-    let Ok(object) = record::parse(stored) else { return false };
-    let Ok(spec) = placement::scheduling_spec(&object["spec"]) else { return false };
-
-    let is_independent = victim.request.claims.is_empty()
-        && victim.request.ports.is_empty()
-        && topology::parse_terms(state, &victim.namespace, &victim.affinity).iter().all(|term| term.weight.is_some())
-        && items(&spec.topology_spread_constraints).iter().all(|one| one.when_unsatisfiable == "ScheduleAnyway");
-    let is_tolerated = placement::untolerated(&spec, &node.properties.taints, &["NoSchedule", "NoExecute"])
-        .all(|taint| matches!(taint.key.as_str(), UNREACHABLE | NOT_READY));
-    is_independent
-        && is_tolerated
-        && placement::matches_node(&spec, &node.name, &node.properties.labels)
-        && replacement::can_overlap(state, &key, stored)
-}
-
-/// Returns whether the victims fit on a failed node in place of the pod that `preemptor` replaces. The node's free
-/// resources are divided among all its lost pods whose replacements may preempt such victims too.
-fn has_room_on_return(node: &NodeInfo, preemptor: &PodInfo, victims: &[Arc<PodInfo>]) -> bool {
-    let Some(lowest) = victims.iter().map(|victim| victim.priority).min() else { return true };
-    let shares = node.pods.iter().filter(|pod| pod.lost && pod.priority > lowest).count().max(1);
-
-    let mut totals = node.requested.clone();
-    for _ in 0..shares {
-        totals.count(preemptor, -1);
-        for victim in victims {
-            if filters::insufficient_resources(&victim.request, &node.properties, &totals).next().is_some() {
-                return false;
-            }
-            totals.count(victim, 1);
-        }
-    }
-    true
 }

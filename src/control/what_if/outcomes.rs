@@ -16,7 +16,7 @@ use crate::node::{outage, placement};
 use crate::object::header::{AttachmentHeader, NodeHeader, PodHeader};
 use crate::object::{json, query, record};
 use crate::storage::csi::{self, CsiVolume};
-use crate::{scheduler, storage};
+use crate::{replacement, scheduler, storage};
 
 /// An outcome with its reason.
 type Verdict = (PodOutcome, &'static str);
@@ -127,19 +127,26 @@ impl<'a> OutcomeClassifier<'a> {
         let verdict = match &pod.replacement {
             ReplacementProgress::Bound { .. } if self.stays_attached(pod.key, pod.record) => Some(STILL_ATTACHED),
             ReplacementProgress::Bound { node, after_seconds } if !self.failed.contains(node.as_str()) => {
-                (to, after) = (Some(node.clone()), *after_seconds);
+                to = Some(node.clone());
+                after = *after_seconds;
                 Some((PodOutcome::Moves, "Its controller replaces it."))
             }
             _ if pod.is_preempted => None,
             _ => self.obstacle(pod.key, pod.record),
         };
+        let state = self.state;
         let workload = self.workload(pod.record);
         let (mut outcome, mut reason) = match verdict {
             Some((outcome, reason)) => (outcome, reason.to_owned()),
             None => explain_progress(&pod.replacement, workload.kind),
         };
         if pod.is_preempted {
-            (outcome, reason) = (PodOutcome::Preempted, format!("A pod with a higher priority evicts it. {reason}"));
+            outcome = PodOutcome::Preempted;
+            reason = format!("A pod with a higher priority evicts it. {reason}");
+        } else if after.is_some()
+            && let Err(cause) = replacement::check_overlap(state, pod.key, pod.record)
+        {
+            reason = format!("{reason} It gets no stand-in, because {cause}.");
         }
         PodPrediction {
             namespace: pod.key.namespace.clone(),

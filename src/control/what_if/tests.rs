@@ -169,6 +169,46 @@ fn each_kind_of_pod_gets_its_outcome_and_it_comes_true() {
 }
 
 #[test]
+fn only_pods_that_get_a_stand_in_move_early() {
+    let mounting = |name: &str, source: Value, read_only: bool| {
+        let mut spec = with(requesting("0"), "volumes", json!([with(source, "name", "v".into())]));
+        spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v", "readOnly": read_only}]);
+        workload(name, 1, spec)
+    };
+    let strategy = |name: &str, strategy: Value| with(deployment(name, 1), "spec.strategy", strategy);
+    let surging = |surge: Value| json!({"rollingUpdate": {"maxSurge": surge, "maxUnavailable": 1}});
+    let host = json!({"hostPath": {"path": "/srv"}});
+    let mut init = mounting("init", host.clone(), true);
+    init["spec"]["template"]["spec"]["initContainers"] =
+        json!([{"name": "i", "image": "i", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}]);
+    let cases = [
+        (mounting("scratch", json!({"emptyDir": {}}), false), 10, "replaces it."),
+        (mounting("reader", host.clone(), true), 10, "replaces it."),
+        (strategy("small", surging("1%".into())), 10, "replaces it."),
+        (mounting("writer", host, false), 305, "hostPath."),
+        (init, 305, "hostPath."),
+        (strategy("zero", surging(0.into())), 305, "maxSurge 0."),
+        (strategy("percent", surging("0%".into())), 305, "maxSurge 0."),
+        (strategy("recreate", json!({"type": "Recreate"})), 305, "Recreate."),
+    ];
+    let mut world = ControllerTestHarness::with_nodes(1);
+    for (object, ..) in &cases {
+        world.create("apps", "deployments", object.clone());
+    }
+    world.settle();
+    world.create("", "nodes", node("node-2"));
+    world.settle();
+
+    let report = predict(&world, FailureTarget::Node("node-1".into()));
+    for (object, seconds, ending) in &cases {
+        let name = json::text(object, "metadata.name");
+        let pod = report.pods.iter().find(|pod| pod.name.starts_with(name)).expect("a prediction");
+        assert!(pod.after_seconds == Some(*seconds) && pod.reason.ends_with(*ending), "{pod:?}");
+    }
+    assert_comes_true(&mut world, &report);
+}
+
+#[test]
 fn the_loss_of_a_zone_comes_true_with_ties_skew_and_the_eviction_limit() {
     let mut world = ControllerTestHarness::new();
     world.settings.eviction_nodes = 1;

@@ -10,6 +10,7 @@ pub(crate) mod kinds;
 pub(crate) mod replicaset;
 mod replicaset_pods;
 pub(crate) mod restart_on_change;
+mod stand_ins;
 pub(crate) mod start_order;
 pub(crate) mod statefulset;
 mod statefulset_pods;

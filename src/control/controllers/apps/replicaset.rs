@@ -3,7 +3,7 @@
 //!
 //! **Invariant:** a pod counts until it has finished, is terminating or is marked for [`crate::replacement`],
 //! and only then is it replaced. A key is reconciled again only after its last plan is applied, so no pod is created
-//! twice. An at-most-once pod is not replaced until it has stopped. One lost pod is kept for each unavailable replica.
+//! twice. An at-most-once pod is not replaced until it has stopped. A replica has at most one unmarked stand-in.
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::ReplicationController;
@@ -15,6 +15,7 @@ use super::kinds::PodTemplateWorkload;
 use super::replicaset_pods::{
     DeletionOrderInputs, ExclusivePodCounts, PodCounts, PodDeletionOrder, ReplicaSetPodIndex, ReplicaSetPodInputs,
 };
+use super::stand_ins::{self, Replica};
 use super::template_hash::HASH_LABEL;
 use super::workload::{self, CreateError, PODS, WorkloadReconciler};
 use crate::admission::{AdmissionError, WriteAdmissionError};
@@ -23,6 +24,7 @@ use crate::controllers::keys_of;
 use crate::object::conditions::{self, Condition as _, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::query;
+use crate::replacement::STAND_IN_FOR;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// API group and resource name of ReplicaSets.
@@ -99,10 +101,7 @@ fn reconcile<T: ReplicaOwner>(
 
     let desired = T::replicas(set.spec()).ok_or_else(|| DecodeError::missing::<T>("spec.replicas"))?;
     let desired = typed::size(Some(desired));
-    let Pods { counts, reported, replaced, has_pods } = claim_and_count_pods(&mut set, desired)?;
-    if set.is_alive() {
-        set.delete_all(replaced.into_iter());
-    }
+    let Pods { counts, reported, mut vacancies, has_pods } = claim_and_count_pods(&mut set, desired)?;
 
     let mut created = Ok(());
     if set.is_alive() && counts.active > desired {
@@ -114,9 +113,9 @@ fn reconcile<T: ReplicaOwner>(
             set.plan.requeue_after(PREDECESSOR_POLL_INTERVAL);
         }
 
-        let mut missing = counts.active + counts.stopping + others..desired;
+        let mut missing = counts.active + counts.stopping + vacancies.restored + others..desired;
         while created.is_ok() && set.has_budget() && missing.next().is_some() {
-            created = create_pod(&mut set);
+            created = create_pod(&mut set, vacancies.names.pop());
         }
     }
 
@@ -131,13 +130,22 @@ struct Pods {
     counts: PodCounts,
     /// The numbers for the status.
     reported: PodCounts,
-    /// The pods that are marked for replacement and no longer needed.
-    replaced: Vec<Key>,
+    vacancies: Vacancies,
     /// Whether any pod is active, with or without a mark.
     has_pods: bool,
 }
 
+/// The replicas that have only marked pods.
+#[derive(Default)]
+struct Vacancies {
+    /// The names of those that need a stand-in.
+    names: Vec<String>,
+    /// The number of those whose pod has returned, and is being unmarked.
+    restored: usize,
+}
+
 /// Adopts and releases pods, counts those of the ReplicaSet, and requeues it for the next one that becomes available.
+/// Also deletes or unmarks the marked pods whose fate is decided.
 fn claim_and_count_pods<T: PodTemplateWorkload>(
     set: &mut WorkloadReconciler<'_, T>,
     desired: usize,
@@ -151,13 +159,22 @@ fn claim_and_count_pods<T: PodTemplateWorkload>(
             set.plan.is_due(at_ms, set.cx);
         }
         let counts = index.counts(inputs.min_ready_ms, set.cx.now_ms());
-        let pods = Pods {
-            counts,
-            reported: add_moving_pods(set, index, inputs, counts, desired),
-            replaced: replaced_pods(index, &counts, desired),
-            has_pods: counts.active + index.lost.len() + index.moving.len() > 0,
-        };
-        set.claim_indexed(&index.claimed).map(|()| pods)
+        let displaced = index.displaced(set.state);
+        let reported = add_moving_pods(set, index, inputs, counts, desired);
+        let reported = add_returned_pods(set, &displaced, reported);
+        let has_pods = counts.active + displaced.len() + index.moving.len() > 0;
+        set.claim_indexed(&index.claimed)?;
+
+        let mut vacancies = Vacancies::default();
+        if set.is_alive() {
+            vacancies = sync_vacancies(set, &displaced, desired.saturating_sub(counts.available));
+            if counts.active <= desired && desired > 0 {
+                stand_ins::resolve(set, &displaced);
+            } else if counts.available >= desired {
+                set.delete_all(index.moving.iter().cloned());
+            }
+        }
+        Ok(Pods { counts, reported, vacancies, has_pods })
     })
 }
 
@@ -180,15 +197,45 @@ fn add_moving_pods(
     counts
 }
 
-/// Selects the marked pods to delete. A pod that is being rebalanced is among them only when scaling down.
-fn replaced_pods(index: &ReplicaSetPodIndex, counts: &PodCounts, desired: usize) -> Vec<Key> {
-    let unavailable = desired.saturating_sub(counts.available);
-    let spare = index.lost.len().saturating_sub(unavailable);
-    let lost = index.lost.iter().take(spare).map(|(_, key)| key);
+/// Counts a replica as ready or available if its returned pod is, although its stand-in is not.
+fn add_returned_pods(
+    set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
+    displaced: &[Replica<'_>],
+    mut counts: PodCounts,
+) -> PodCounts {
+    for replica in displaced {
+        let Some((at, (_, stand_in))) = replica.first_returned().zip(replica.stand_in) else { continue };
+        let (_, original) = replica.originals[at];
+        counts.ready += usize::from(PodHeader::new(original).is_ready() && !PodHeader::new(stand_in).is_ready());
+        counts.available += usize::from(set.is_available(original) && !set.is_available(stand_in));
+    }
+    PodCounts { ready: counts.ready.min(counts.active), available: counts.available.min(counts.active), ..counts }
+}
 
-    let is_scaling_down = counts.active > desired || desired == 0;
-    let moving = index.moving.iter().filter(|_| is_scaling_down && unavailable == 0);
-    lost.chain(moving).take(MAX_PLAN_COMMANDS).cloned().collect()
+/// Handles the replicas without a stand-in. A returned pod is unmarked, and lost pods are deleted if the ReplicaSet has
+/// been scaled down so far that they could fill none of its `unavailable` places.
+fn sync_vacancies(
+    set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
+    displaced: &[Replica<'_>],
+    unavailable: usize,
+) -> Vacancies {
+    let all = displaced.iter().filter_map(|replica| replica.stand_in);
+    let starting = all.filter(|(_, pod)| !set.is_available(pod)).count();
+
+    let mut vacancies = Vacancies::default();
+    for replica in displaced.iter().filter(|replica| replica.stand_in.is_none()) {
+        if let Some(at) = replica.first_returned() {
+            vacancies.restored += 1;
+            if set.has_budget() {
+                stand_ins::restore(set, replica, at, None);
+            }
+        } else if starting + vacancies.names.len() < unavailable {
+            vacancies.names.push(replica.name.to_owned());
+        } else {
+            replica.originals.iter().for_each(|original| set.delete(*original));
+        }
+    }
+    vacancies
 }
 
 /// For a ReplicaSet of at-most-once pods, counts the matching pods of deleted owners that may still be running.
@@ -211,8 +258,17 @@ fn count_predecessor_pods(set: &WorkloadReconciler<'_, impl PodTemplateWorkload>
     })
 }
 
-fn create_pod(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>) -> Result<(), CreateError> {
-    let pod = set.new_pod(None, &format!("{}-", set.key.name))?;
+/// Creates a pod, which is a stand-in if it is given the name of a replica.
+fn create_pod(
+    set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
+    replica: Option<String>,
+) -> Result<(), CreateError> {
+    let mut pod = set.new_pod(None, &format!("{}-", set.key.name))?;
+    if let Some(name) = replica {
+        typed::set_annotation(&mut pod.edit().metadata, STAND_IN_FOR, name);
+    } else if typed::annotation(&pod.metadata, STAND_IN_FOR).is_some() {
+        typed::remove_annotation(&mut pod.edit().metadata, STAND_IN_FOR);
+    }
     // If the ReplicaSet was scaled down concurrently, another one may already have replaced these pods.
     let unchanged =
         if set.is_at_most_once() { Some(Precondition::revision(set.key.clone(), set.current.revision)) } else { None };

@@ -9,12 +9,13 @@ use objects::selector::LabelSelector;
 use state::{Key, Record, Revision, State};
 
 use super::claimed_pods::{ClaimedPods, PodClaimRule};
+use super::stand_ins::Replica;
 use super::workload::{KeyedRecord, PODS};
 use crate::index_cache::{IndexChange, PodIndex};
 use crate::node::fencing_lease;
 use crate::object::header::{PodHeader, PodPhase};
 use crate::object::query;
-use crate::replacement::Reason;
+use crate::replacement::{self, Reason};
 use crate::timers;
 
 /// The numbers of a ReplicaSet's pods in each state.
@@ -50,9 +51,10 @@ pub struct ReplicaSetPodInputs {
 pub struct ReplicaSetPodIndex {
     /// The pods to adopt and to release.
     pub claimed: ClaimedPods,
-    /// The lost pods that are not terminating, with their creation revisions. The youngest comes first, because it may
-    /// be a replacement that has never served.
-    pub lost: BTreeSet<(Reverse<Revision>, Key)>,
+    /// The active pods that are marked because of a node failure, by replica name and creation revision.
+    originals: BTreeSet<(String, Revision, Key)>,
+    /// The active pods without a mark that were created as stand-ins, in the same order.
+    stand_ins: BTreeSet<(String, Revision, Key)>,
     /// The pods that are being replaced to rebalance the ReplicaSet, and are not terminating.
     pub moving: BTreeSet<Key>,
     /// The numbers of pods, as of the last call of [`Self::advance`].
@@ -63,6 +65,21 @@ pub struct ReplicaSetPodIndex {
 }
 
 impl ReplicaSetPodIndex {
+    /// Returns the replicas that have a pod that is marked because of a node failure.
+    pub fn displaced<'a>(&'a self, state: &'a State) -> Vec<Replica<'a>> {
+        let mut by_name = BTreeMap::<&str, Replica<'a>>::new();
+        for (name, created, key) in &self.originals {
+            let Some(pod) = state.get(key) else { continue };
+            let younger = (name.clone(), *created, Key::default())..(name.clone(), Revision::MAX, Key::default());
+            let stand_in = self.stand_ins.range(younger).next_back();
+
+            let replica = by_name.entry(name).or_insert(Replica { name, originals: Vec::new(), stand_in: None });
+            replica.originals.push((key, pod));
+            replica.stand_in = stand_in.and_then(|(_, _, key)| Some((key, state.get(key)?)));
+        }
+        by_name.into_values().collect()
+    }
+
     /// Counts the pods that have become available by `now_ms`, and returns the time at which the next one will.
     pub fn advance(&mut self, now_ms: i64) -> Option<i64> {
         self.now_ms = Some(now_ms);
@@ -102,14 +119,18 @@ impl PodIndex for ReplicaSetPodIndex {
             change.count_if(&mut counts.stopping, fencing_lease::is_exclusive(pod));
             return true;
         }
+        let entry = || (replacement::replica_name(key, pod).to_owned(), pod.created, key.clone());
         if let Some(reason) = header.replacement_reason() {
             match reason {
-                Reason::NodeFailure => change.update_set(&mut self.lost, (Reverse(pod.created), key.clone())),
+                Reason::NodeFailure | Reason::NodeReturned => change.update_set(&mut self.originals, entry()),
                 Reason::Rebalance => change.update_set(&mut self.moving, key.clone()),
             }
             return true;
         }
 
+        if header.stand_in_for().is_some() {
+            change.update_set(&mut self.stand_ins, entry());
+        }
         change.count_if(&mut counts.active, true);
         change.count_if(&mut counts.fully_labeled, query::is_selected(&inputs.template_labels, pod));
         if header.is_ready() {

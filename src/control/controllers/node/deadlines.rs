@@ -3,6 +3,7 @@
 //! | Pod that is down on a failed node | Marked for replacement | Evicted |
 //! |---|---|---|
 //! | can overlap with a replacement | after `pod-eviction-timeout` | after 300 s |
+//! | the same, on a machine that is shutting down | at once | after 300 s |
 //! | the same, with its own toleration | after that toleration | 45 s later, when Kubernetes would |
 //! | has a fencing lease, or the node is out of service | never | after `pod-eviction-timeout` or its own toleration |
 //! | nothing could replace it | never | never |
@@ -20,7 +21,7 @@ use crate::node::taints::{self, NOT_READY, UNREACHABLE, toleration_ms};
 use crate::node::timers::Timers;
 use crate::node::{fencing_lease, placement};
 use crate::object::header::PodHeader;
-use crate::object::{query, record};
+use crate::object::{json, query, record};
 use crate::{Settings, replacement, storage};
 
 /// Time in milliseconds after which Kubernetes taints a silent node: its default `--node-monitor-grace-period`.
@@ -47,6 +48,7 @@ pub(super) struct DeadlinePolicy<'a> {
     state: &'a State,
     health: EvictionPolicy<'a>,
     is_out_of_service: bool,
+    is_shutting_down: bool,
     /// The setting `pod-eviction-timeout`.
     timeout_ms: i64,
     /// The toleration that admission adds.
@@ -62,6 +64,7 @@ impl<'a> DeadlinePolicy<'a> {
             state,
             health: EvictionPolicy::new(node, timers),
             is_out_of_service: taints::is_out_of_service(node),
+            is_shutting_down: is_shutting_down(node),
             timeout_ms: settings.default_toleration_seconds.saturating_mul(1000),
             default_ms: taints::added_toleration_seconds(settings).saturating_mul(1000),
             upstream_delay_ms: (UPSTREAM_GRACE_PERIOD_MS - grace_period_ms).max(0),
@@ -105,7 +108,8 @@ impl<'a> DeadlinePolicy<'a> {
         let no_schedule = Taint { effect: "NoSchedule".into(), ..taint.clone() };
         let would_repeat = created_ms > since_ms && toleration_ms(&pod.spec, &no_schedule).is_none();
         let upstream_ms = own_ms.map_or(self.default_ms, |own_ms| own_ms.saturating_add(self.upstream_delay_ms));
-        Some(Deadlines { replace_ms: (!would_repeat).then(|| after(failover_ms)), evict_ms: after(upstream_ms) })
+        let replace_ms = if self.is_shutting_down { start_ms } else { after(failover_ms) };
+        Some(Deadlines { replace_ms: (!would_repeat).then_some(replace_ms), evict_ms: after(upstream_ms) })
     }
 
     /// Returns whether the pod's author chose its toleration of `stored_ms`. One that admission may have added is the
@@ -126,4 +130,10 @@ impl<'a> DeadlinePolicy<'a> {
             || meta::controller(&pod.object).is_some_and(|owner| owner.kind == "DaemonSet")
             || storage::is_pinned(self.state, pod.record, &pod.record.header.node)
     }
+}
+
+/// Returns whether the kubelet reports a graceful node shutdown, for which Kubernetes has a message but no reason.
+fn is_shutting_down(node: &Record) -> bool {
+    let Ok(node) = record::parse(node) else { return false };
+    json::condition(&node, "Ready").is_some_and(|ready| json::text(ready, "message").contains("node is shutting down"))
 }

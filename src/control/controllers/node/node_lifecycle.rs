@@ -3,9 +3,9 @@
 //! `pkg/controller/tainteviction`.
 //!
 //! ```text
-//! conditions ─▶ taints ─(pod-eviction-timeout)─▶ pods marked lost ─▶ ReplicaSets replace, then delete them
+//! conditions ─▶ taints ─(pod-eviction-timeout)─▶ pods marked lost ─▶ ReplicaSets create stand-ins
 //!                      ─(toleration expires)─▶ pods marked deleted
-//! node or pod Ready again ─▶ lost pods unmarked ─▶ ReplicaSets delete the unready replacements
+//! node or pod Ready again ─▶ lost pods marked returned ─▶ ReplicaSets keep them or their stand-ins
 //! pods unreachable ─▶ pods Ready=False ─▶ endpoints drop them         (restored from ContainersReady)
 //! not Ready and out-of-service ─▶ terminating pods removed ─▶ StatefulSets replace them
 //! no Node object ─▶ its pods removed                                  (after a wait, if the Node may yet join)
@@ -32,7 +32,7 @@ use crate::node::timers::Timers;
 use crate::node::{fencing_lease, placement};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
-use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::header::{NodeHeader, PodHeader, PodPhase};
 use crate::object::{quarantine, query, record, write};
 use crate::replacement::{self, Reason};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, eviction};
@@ -56,7 +56,8 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 
     let Some(pod) = event.new.as_ref().filter(|pod| !pod.header.node.is_empty()) else { return Vec::new() };
     let key = Key::node(&pod.header.node);
-    if PodHeader::new(pod).is_lost() {
+    let has_failed = |pod: &Record| PodHeader::new(pod).phase() == Some(PodPhase::Failed);
+    if PodHeader::new(pod).is_lost() || (has_failed(pod) && query::changes(event, has_failed)) {
         return vec![key];
     }
 
@@ -150,7 +151,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
             force_delete(pod_key, pod, cx)
         } else {
             sync_pod_readiness(pod_key, pod, readiness.is_down(pod_key, pod), cx)
-                .or_else(|| unmark_returned(pod_key, pod, header, cx))
+                .or_else(|| mark_returned(pod_key, pod, header, cx))
+                .or_else(|| delete_shut_down(state, pod_key, pod, cx))
         };
         if let Some(intent) = intent {
             plan.writes.push(intent);
@@ -192,11 +194,26 @@ fn sync_pod_readiness(key: &Key, pod: &Record, is_down: bool, cx: &ReconcileCont
     write::update_status(key, pod, &object, cx)
 }
 
-/// Unmarks a lost pod if it or its node is Ready again. Halted evictions and a new leader's timers keep the mark.
-fn unmark_returned(key: &Key, pod: &Record, node: NodeHeader<'_>, cx: &ReconcileContext) -> Option<WriteBatch> {
+/// Marks a lost pod as returned if it or its node is Ready again. Halted evictions and a new leader leave it lost.
+fn mark_returned(key: &Key, pod: &Record, node: NodeHeader<'_>, cx: &ReconcileContext) -> Option<WriteBatch> {
     let header = PodHeader::new(pod);
     let has_returned = header.is_lost() && (node.is_ready() || header.is_ready());
-    if has_returned { replacement::unmark(key, pod, cx) } else { None }
+    if has_returned { replacement::mark(key, pod, Reason::NodeReturned, cx) } else { None }
+}
+
+/// Deletes a replica that a shutdown of its node has ended. Other controllers delete or count their own failed pods.
+fn delete_shut_down(state: &State, key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
+    if !PodHeader::new(pod).is_finished() || pod.header.deletion_ms != 0 {
+        return None;
+    }
+    let owner = state.by_uid(query::controller_of(pod)?)?;
+    if !query::is_builtin(owner, "replicasets") && !query::is_builtin(owner, "replicationcontrollers") {
+        return None;
+    }
+
+    let object = record::parse(pod).ok()?;
+    let is_shut_down = matches!(object["status"]["reason"].as_str(), Some("Terminated" | "NodeShutdown"));
+    if is_shut_down { write::delete(key, pod, cx) } else { None }
 }
 
 /// Marks for replacement or evicts the pods whose deadline for a `NoExecute` taint has passed.
@@ -342,6 +359,8 @@ mod tests {
         assert_eq!(world.pods().len(), 6);
         assert!(on(&world, "node-1").iter().all(|(_, pod)| pod.header.deletion_ms == 0));
         world.advance(Duration::from_secs(2));
+        assert!(on(&world, "node-1").iter().all(|(_, pod)| PodHeader::new(pod).is_awaited()));
+        world.advance(Duration::from_secs(295));
         assert!(on(&world, "node-1").iter().all(|(_, pod)| pod.header.deletion_ms != 0), "marked, and still there");
         assert_eq!(world.pods().iter().filter(|(_, pod)| pod.header.node != "node-1").count(), 6);
         // The kubelet returns and reports that the pods are gone.
@@ -379,6 +398,7 @@ mod tests {
         let pod = match world.state.get(pod) {
             None => "gone",
             Some(pod) if pod.header.deletion_ms != 0 => "terminating",
+            Some(pod) if PodHeader::new(pod).is_lost() => "lost",
             Some(pod) if PodHeader::new(pod).is_ready() => "ready",
             Some(_) => "not ready",
         };
@@ -398,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_stop_responding_later_are_evicted_5_seconds_after_that_unless_they_respond_again() {
+    fn pods_that_stop_responding_later_are_lost_5_seconds_after_that_unless_they_respond_again() {
         let (mut world, pod) = with_stopped_kubelet();
         world.observe("node-1", 5_100, Some(true));
         world.advance(Duration::from_secs(60));
@@ -412,7 +432,7 @@ mod tests {
         assert_eq!(summary(&world, &pod).1, "ready");
         world.observe("node-1", 130_000, Some(false));
         world.advance(Duration::from_secs(6));
-        assert_eq!(summary(&world, &pod).1, "terminating");
+        assert_eq!(summary(&world, &pod).1, "lost");
     }
 
     #[test]
@@ -426,7 +446,7 @@ mod tests {
         assert_eq!(summary(&world, &pod), ("False".into(), "ready"));
         world.observe("node-1", 0, Some(false));
         world.advance(Duration::from_secs(6));
-        assert_eq!(summary(&world, &pod), ("False".into(), "terminating"));
+        assert_eq!(summary(&world, &pod), ("False".into(), "lost"));
     }
 
     #[test]
@@ -454,7 +474,7 @@ mod tests {
         world.observe("node-1", 20_000, Some(false));
         assert_eq!(summary(&world, &pod), ("Unknown".into(), "not ready"));
         world.advance(Duration::from_secs(6));
-        assert_eq!(summary(&world, &pod).1, "terminating");
+        assert_eq!(summary(&world, &pod).1, "lost");
     }
 
     #[test]
@@ -542,12 +562,12 @@ mod tests {
         world.report_silence(&[("node-1", 70_000), ("node-2", 0)]);
         world.settle();
         assert!(
-            on(&world, "node-1").iter().all(|(_, pod)| pod.header.deletion_ms == 0),
+            on(&world, "node-1").iter().all(|(_, pod)| pod.header.deletion_ms == 0 && !PodHeader::new(pod).is_lost()),
             "the first to be back does not make the others late"
         );
         world.advance(Duration::from_secs(6));
         assert!(
-            on(&world, "node-1").iter().all(|(_, pod)| pod.header.deletion_ms != 0),
+            on(&world, "node-1").iter().all(|(_, pod)| PodHeader::new(pod).is_lost()),
             "now there is somewhere to go"
         );
     }

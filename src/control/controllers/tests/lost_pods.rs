@@ -44,7 +44,7 @@ fn a_full_quota_blocks_neither_the_replacements_nor_the_return_of_the_node() {
         world.dead_nodes.clear();
         world.observe("node-1", 0, None);
         world.advance(Duration::from_secs(60));
-        assert_eq!(pods_on(&world, if fits_elsewhere { "node-2" } else { "node-1" }, "web"), 3);
+        assert_eq!(pods_on(&world, "node-1", "web"), 3);
         assert_eq!(world.pods().len(), 3);
     }
 }
@@ -150,28 +150,27 @@ fn the_domain_of_a_failed_node_does_not_block_a_required_spread() {
 }
 
 #[test]
-fn a_replacement_preempts_only_a_replica_that_could_take_the_place_of_the_lost_pod() {
-    let requesting =
-        |cpu: &str| json!({"containers": [{"name": "c", "image": "i", "resources": {"requests": {"cpu": cpu}}}]});
-    let pinned = with(requesting("3"), "nodeSelector", json!({"kubernetes.io/hostname": "node-2"}));
-    for (filler, replaced) in [(requesting("3"), 1), (requesting("4"), 0), (pinned, 0)] {
-        let mut world = ControllerTestHarness::with_nodes(1);
-        world.create("scheduling.k8s.io", "priorityclasses", json!({"metadata": {"name": "high"}, "value": 10}));
-        let urgent = with(requesting("2"), "priorityClassName", "high".into());
-        world.create("apps", "deployments", with(deployment("web", 1), "spec.template.spec", urgent));
-        world.create("", "pods", pod("bare", requesting("1")));
-        world.settle();
-        world.create("", "nodes", node("node-2"));
-        world.create("apps", "deployments", with(deployment("filler", 1), "spec.template.spec", filler));
+fn a_stand_in_preempts_only_when_its_original_is_deleted() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    world.create("scheduling.k8s.io", "priorityclasses", json!({"metadata": {"name": "high"}, "value": 10}));
+    let large = json!({"containers": [{"name": "c", "image": "i", "resources": {"requests": {"cpu": "3"}}}]});
+    let urgent = with(large.clone(), "priorityClassName", "high".into());
+    world.create("apps", "deployments", with(deployment("web", 1), "spec.template.spec", urgent));
+    world.settle();
+    let original = world.pods().remove(0).0;
+    world.create("", "nodes", node("node-2"));
+    world.create("apps", "deployments", with(deployment("filler", 1), "spec.template.spec", large));
 
-        fail_over(&mut world);
-        assert_eq!(pods_on(&world, "node-2", "web"), replaced);
-
+    for _ in 0..4 {
         world.dead_nodes.clear();
         world.observe("node-1", 0, None);
-        world.advance(Duration::from_secs(60));
-        assert_eq!(world.pods().iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count(), 3);
+        world.advance(Duration::from_secs(15));
+        fail_over(&mut world);
+        assert_eq!(["filler", "web"].map(|name| pods_on(&world, "node-2", name)), [1, 0]);
     }
+    world.delete(&original);
+    world.settle();
+    assert_eq!(["filler", "web"].map(|name| pods_on(&world, "node-2", name)), [0, 1]);
 }
 
 #[test]

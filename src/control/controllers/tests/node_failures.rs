@@ -36,6 +36,7 @@ fn after(world: &mut ControllerTestHarness, seconds: u64) -> [&'static str; 2] {
     world.advance(Duration::from_secs(seconds));
     ["web", "plain"].map(|app| match world.state.get(&pod_on(world, "node-1", app)).expect("a pod") {
         pod if pod.header.deletion_ms != 0 => "evicted",
+        pod if PodHeader::new(pod).is_lost() => "lost",
         pod if PodHeader::new(pod).is_ready() => "ready",
         _ => "not ready",
     })
@@ -44,13 +45,13 @@ fn after(world: &mut ControllerTestHarness, seconds: u64) -> [&'static str; 2] {
 #[test]
 fn a_step_of_the_wall_clock_does_not_move_an_eviction() {
     for hours in [-48, 48] {
-        for (is_dead, seconds, before) in [(false, 300, "ready"), (true, 5, "not ready")] {
+        for (is_dead, seconds, before, then) in [(false, 300, "ready", "evicted"), (true, 5, "not ready", "lost")] {
             let mut world = cluster();
             world.silence("node-1", is_dead);
             world.advance(Duration::from_secs(2));
             world.step_wall_clock(hours);
             assert_eq!(after(&mut world, seconds - 3), [before; 2], "{hours} h");
-            assert_eq!(after(&mut world, 2), ["evicted"; 2], "{hours} h");
+            assert_eq!(after(&mut world, 2), [then; 2], "{hours} h");
         }
     }
 }
@@ -60,7 +61,7 @@ fn a_creation_time_in_the_future_does_not_postpone_a_failover() {
     let mut world = cluster();
     world.step_wall_clock(-48);
     world.silence("node-1", true);
-    assert_eq!(after(&mut world, 6), ["evicted"; 2]);
+    assert_eq!(after(&mut world, 6), ["lost"; 2]);
 }
 
 fn observe(world: &mut ControllerTestHarness, node: &str, evidence: Evidence) {
@@ -85,9 +86,9 @@ fn a_frozen_node_loses_its_endpoints_and_only_the_pods_that_can_be_probed() {
         observe(&mut world, "node-1", Evidence::Frozen);
         assert_eq!(after(&mut world, 4), ["not ready"; 2]);
         observe(&mut world, "node-1", Evidence::Missing);
-        assert_eq!(after(&mut world, 2), ["evicted", "not ready"]);
+        assert_eq!(after(&mut world, 2), ["lost", "not ready"]);
         observe(&mut world, "node-1", Evidence::Serving);
-        assert_eq!(after(&mut world, 0), ["evicted", "ready"]);
+        assert_eq!(after(&mut world, 0), ["ready"; 2]);
     }
 }
 
@@ -126,7 +127,8 @@ fn a_node_with_a_disk_or_runtime_fault_loses_only_the_pods_that_do_not_serve() {
         let stuck = pod_on(&world, "node-1", "stuck");
         report_not_ready(&mut world, &Key::node("node-1"), reason);
         world.advance(Duration::from_secs(16));
-        assert!(world.pods().iter().all(|(key, pod)| *key != stuck && PodHeader::new(pod).is_ready()), "{reason}");
+        assert!(world.pods().iter().all(|(key, pod)| *key == stuck || PodHeader::new(pod).is_ready()), "{reason}");
+        assert!(world.state.get(&stuck).is_some_and(|pod| PodHeader::new(pod).is_lost()), "{reason}");
         assert_eq!(after(&mut world, 600), ["ready"; 2], "{reason}");
 
         let web = pod_on(&world, "node-1", "web");
@@ -146,7 +148,7 @@ fn a_replica_that_has_not_started_leaves_a_silent_node_whose_pods_serve() {
 
     for (seconds, stays) in [(28, true), (4, false)] {
         assert_eq!(after(&mut world, seconds), ["ready"; 2]);
-        assert_eq!(world.state.get(&stuck).is_some_and(|pod| PodHeader::new(pod).is_active()), stays);
+        assert_eq!(world.state.get(&stuck).is_some_and(|pod| !PodHeader::new(pod).is_lost()), stays);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests that a pod is deleted only after its replacement is available, or when Kubernetes would evict it.
+//! Tests when a lost pod gets a stand-in, and which of the two stays.
 
 use std::time::Duration;
 
@@ -6,8 +6,10 @@ use serde_json::{Value, json};
 use state::Key;
 
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
+use crate::node::health::UNSTEADY;
 use crate::node::taints::{NOT_READY, OUT_OF_SERVICE, UNREACHABLE};
 use crate::object::header::PodHeader;
+use crate::object::json;
 use crate::replacement::{self, Reason};
 
 /// A cluster with one workload on `node-1` and an empty `node-2`, in which new pods do not start.
@@ -50,6 +52,34 @@ impl Cluster {
         self.world.observe("node-1", 0, None);
     }
 
+    /// Returns a cluster in which the original, with these fields in its spec, is lost and has a Ready stand-in.
+    fn with_stand_in(spec: Value) -> Self {
+        let mut cluster = Self::with_field("spec.template.spec", pod("", spec)["spec"].take());
+        cluster.world.broken_images.clear();
+        assert_eq!(cluster.fail(), "lost");
+        cluster
+    }
+
+    fn reconnect_unsteady(&mut self) {
+        self.reconnect();
+        let taint = json!({"key": UNSTEADY, "effect": "PreferNoSchedule"});
+        self.world.edit(&Key::node("node-1"), |node| json::list(node, "spec.taints").push(taint));
+    }
+
+    /// Reports that the original's container has just started.
+    fn report_restart(&mut self, ready: &str) {
+        let original = self.original.clone();
+        let now = self.world.cx().time();
+        let statuses = json!([{"name": "c", "state": {"running": {"startedAt": now}}}]);
+        let mut object = with(self.world.object(&original), "status.containerStatuses", statuses);
+        for condition in json::list(&mut object, "status.conditions") {
+            if json::text(condition, "type").ends_with("Ready") {
+                condition["status"] = ready.into();
+            }
+        }
+        self.world.put(&object, &original);
+    }
+
     /// Lets time pass, and returns the state of the original pod.
     fn after(&mut self, seconds: u64) -> &'static str {
         self.world.settle();
@@ -58,6 +88,7 @@ impl Cluster {
         match pod.filter(|pod| pod.is_active()) {
             None => "deleted",
             Some(pod) if pod.is_lost() => "lost",
+            Some(pod) if pod.is_awaited() => "returned",
             Some(pod) if pod.is_ready() => "ready",
             Some(_) => "not ready",
         }
@@ -84,7 +115,7 @@ fn tolerations(seconds: u64) -> Value {
 }
 
 #[test]
-fn a_lost_pod_is_deleted_when_its_replacement_is_available() {
+fn a_lost_pod_stays_although_its_stand_in_is_available() {
     let mut cluster = Cluster::with_field("spec.minReadySeconds", 20.into());
     assert_eq!(cluster.fail(), "lost");
     assert_eq!(cluster.counts(), (1, 1));
@@ -92,8 +123,115 @@ fn a_lost_pod_is_deleted_when_its_replacement_is_available() {
     cluster.world.assert_converged();
 
     cluster.world.broken_images.clear();
-    assert_eq!(cluster.after(19), "lost");
+    assert_eq!(cluster.after(293), "lost");
     assert_eq!(cluster.after(2), "deleted");
+    assert_eq!(cluster.counts(), (0, 1));
+}
+
+fn scratch() -> Value {
+    json!({"volumes": [{"name": "v", "emptyDir": {"medium": "Memory"}}]})
+}
+
+#[test]
+fn only_the_stand_ins_are_drained_after_a_return_even_by_a_new_leader() {
+    let mut world = ControllerTestHarness::with_nodes(3);
+    world.create("apps", "deployments", deployment("web", 6));
+    let budget = json!({"maxUnavailable": 0, "selector": {"matchLabels": {"app": "web"}}});
+    world.create("policy", "poddisruptionbudgets", named("web", budget));
+    world.settle();
+    let keys = |world: &ControllerTestHarness| Vec::from_iter(world.pods().into_iter().map(|(key, _)| key));
+    let before = keys(&world);
+    world.silence("node-1", true);
+    world.advance(Duration::from_secs(200));
+
+    world.dead_nodes.clear();
+    world.observe("node-1", 0, None);
+    world.advance(Duration::from_secs(8));
+    assert_eq!(world.pods().len(), 8);
+    world.become_leader();
+    world.settle();
+    world.advance(Duration::from_secs(6));
+    assert_eq!(keys(&world), before);
+    world.settle_and_verify();
+}
+
+#[test]
+fn a_rebooted_pod_without_probes_gets_time_to_start() {
+    let mut cluster = Cluster::with_stand_in(json!({}));
+    cluster.reconnect();
+    assert_eq!(cluster.after(5), "returned");
+    cluster.report_restart("True");
+    assert_eq!([58, 3].map(|seconds| cluster.after(seconds)), ["returned", "ready"]);
+    assert_eq!(cluster.counts(), (0, 1));
+}
+
+#[test]
+fn an_original_that_is_never_ready_again_stays_only_for_its_data() {
+    for (spec, outcome) in [(json!({}), "deleted"), (scratch(), "not ready")] {
+        let mut cluster = Cluster::with_stand_in(spec);
+        cluster.reconnect();
+        assert_eq!(cluster.after(5), "returned");
+        cluster.report_restart("False");
+        assert_eq!([290, 10].map(|seconds| cluster.after(seconds)), ["returned", outcome]);
+        assert_eq!(cluster.counts(), (0, 1));
+    }
+}
+
+#[test]
+fn a_pod_without_data_leaves_an_unsteady_machine_once_its_stand_in_serves() {
+    let probed = json!({"containers": [{"name": "c", "image": "i", "readinessProbe": {"tcpSocket": {"port": 80}}}]});
+    for (spec, expected) in [(probed, ["deleted"; 2]), (json!({}), ["returned", "deleted"]), (scratch(), ["ready"; 2])]
+    {
+        let mut cluster = Cluster::with_stand_in(spec);
+        cluster.reconnect_unsteady();
+        assert_eq!([50, 15].map(|seconds| cluster.after(seconds)), expected);
+        assert_eq!(cluster.counts(), (0, 1));
+    }
+}
+
+#[test]
+fn a_slow_stand_in_keeps_starting_while_an_unsteady_machine_comes_and_goes() {
+    let mut cluster = Cluster::with_replicas(1);
+    cluster.fail();
+    let stand_in = cluster.replacement();
+    cluster.reconnect_unsteady();
+    assert_eq!(cluster.after(100), "returned");
+    assert_eq!(cluster.world.object(&cluster.workload)["status"]["availableReplicas"], 1);
+
+    assert_eq!(cluster.fail(), "lost");
+    assert_eq!(cluster.counts(), (1, 1));
+    assert_eq!(cluster.replacement(), stand_in);
+}
+
+#[test]
+fn deleting_the_original_makes_the_stand_in_ordinary() {
+    let mut cluster = Cluster::with_stand_in(json!({}));
+    let key = cluster.replacement();
+    let why = |world: &ControllerTestHarness| {
+        crate::scheduler::explain(&world.state, &key, world.state.get(&key).expect("the stand-in")).summary
+    };
+    assert!(why(&cluster.world).contains(&format!("stands in for pod {}", cluster.original.name)));
+
+    cluster.world.delete(&cluster.original);
+    cluster.reconnect();
+    assert_eq!(cluster.after(60), "deleted");
+    assert_eq!(why(&cluster.world), "It is on node node-2.");
+}
+
+#[test]
+fn a_shutdown_starts_stand_ins_at_once_and_leaves_no_failed_replica() {
+    let mut cluster = Cluster::with_replicas(2);
+    let ended = cluster.world.pods().remove(1).0;
+    let node = Key::node("node-1");
+    let ready =
+        json!({"type": "Ready", "status": "False", "reason": "KubeletNotReady", "message": "node is shutting down"});
+    cluster.world.put(&with(cluster.world.object(&node), "status.conditions", json!([ready])), &node);
+    cluster.report_restart("False");
+    cluster.edit_pod(&ended, "status", json!({"phase": "Failed", "reason": "Terminated"}));
+
+    assert_eq!(cluster.after(1), "lost");
+    assert_eq!(cluster.counts(), (1, 2));
+    assert!(cluster.world.state.get(&ended).is_none());
 }
 
 #[test]
@@ -136,18 +274,18 @@ fn a_pod_that_starts_again_after_a_reboot_outranks_an_unready_replacement() {
     cluster.edit_pod(&cluster.replacement(), "status.phase", "Running".into());
 
     cluster.reconnect();
-    assert_eq!(cluster.after(1), "not ready");
+    assert_eq!([1, 300].map(|seconds| cluster.after(seconds)), ["returned", "not ready"]);
     assert_eq!(cluster.counts(), (0, 1));
 }
 
 #[test]
-fn one_lost_pod_stays_for_each_unavailable_replica() {
+fn a_scale_down_deletes_lost_pods_with_their_stand_ins() {
     let mut cluster = Cluster::with_replicas(4);
     cluster.fail();
     assert_eq!(cluster.counts(), (4, 4));
 
     cluster.world.run_kubelet(&cluster.replacement());
-    for (replicas, expected) in [(4, (3, 4)), (2, (1, 2)), (0, (0, 0))] {
+    for (replicas, expected) in [(4, (4, 4)), (2, (2, 2)), (0, (0, 0))] {
         cluster.world.change(&cluster.workload, "spec.replicas", replicas.into());
         assert_eq!(cluster.counts(), expected);
     }
@@ -172,8 +310,12 @@ fn the_original_outlasts_a_replacement_whose_node_fails_too() {
     cluster.world.silence("node-2", true);
 
     assert_eq!(cluster.after(6), "lost");
-    assert_eq!(cluster.counts(), (1, 1));
+    assert_eq!(cluster.counts(), (2, 1));
     assert_eq!(cluster.world.state.on_node("node-3").count(), 1);
+
+    cluster.reconnect();
+    assert_eq!(cluster.after(11), "ready");
+    assert_eq!(cluster.counts(), (0, 1));
 }
 
 #[test]
@@ -279,7 +421,7 @@ fn a_pod_that_is_about_to_be_unmarked_is_not_joined_by_one_that_must_avoid_it() 
         cluster.world.dead_nodes.clear();
         cluster.world.report_silence(&[("node-1", 0)]);
         cluster.world.schedule();
-        assert_eq!(cluster.after(1), "ready");
+        assert_eq!(cluster.after(11), "ready");
         assert_eq!(cluster.world.state.on_node("node-1").count(), expected, "{avoided}");
     }
 }

@@ -77,7 +77,9 @@ impl<'a> PodHeader<'a> {
     /// Returns why the pod is being replaced, if it is. A terminating pod keeps its reason.
     pub fn replacement_reason(self) -> Option<Reason> {
         let stored = text(self.0, pod_fields::REPLACING);
-        [Reason::NodeFailure, Reason::Rebalance].into_iter().find(|reason| reason.as_str() == stored)
+        [Reason::NodeFailure, Reason::NodeReturned, Reason::Rebalance]
+            .into_iter()
+            .find(|reason| reason.as_str() == stored)
     }
 
     /// Returns whether the pod is marked for replacement because its node has failed. It may be terminating.
@@ -85,7 +87,17 @@ impl<'a> PodHeader<'a> {
         self.replacement_reason() == Some(Reason::NodeFailure)
     }
 
-    /// Returns whether the pod was lost, and its node has returned since.
+    /// Returns whether the pod is active and has left its place to a stand-in, in a move that is not final.
+    pub fn is_awaited(self) -> bool {
+        self.is_active() && matches!(self.replacement_reason(), Some(Reason::NodeFailure | Reason::NodeReturned))
+    }
+
+    /// Returns the name of the pod for which this one was created as a stand-in. That pod may be gone.
+    pub fn stand_in_for(self) -> Option<&'a str> {
+        non_empty(self.0, pod_fields::STAND_IN_FOR)
+    }
+
+    /// Returns whether the pod was lost, and counts as a replica again.
     pub fn has_returned(self) -> bool {
         self.0.header.fields.get(pod_fields::REPLACING) == Some("")
     }

@@ -104,7 +104,7 @@ impl<'a> Workload<'a> {
 
         let is_scaling = json::int(&self.object, "spec.replicas").is_some_and(|count| count != self.pods.len() as i64);
         let mut headers = self.pods.iter().map(|(_, pod)| PodHeader::new(pod));
-        if is_scaling || headers.any(|pod| !pod.is_ready() || pod.is_lost()) {
+        if is_scaling || headers.any(|pod| !pod.is_ready() || pod.is_lost() || pod.is_awaited()) {
             return Some("not all of its replicas are Ready");
         }
         None

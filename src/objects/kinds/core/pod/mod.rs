@@ -272,6 +272,8 @@ pub mod pod_fields {
     /// The reason of the pod condition of this type while it is true. It is empty if the condition has another status,
     /// and absent without the condition.
     pub const REPLACING: &str = "hactl.io/Replacing";
+    /// The annotation of this name, which names the pod for which this one was created as a stand-in.
+    pub const STAND_IN_FOR: &str = "hactl.io/stand-in-for";
 }
 
 fn fields(pod: &Value, fields: &mut HeaderFields) {
@@ -298,6 +300,11 @@ fn fields(pod: &Value, fields: &mut HeaderFields) {
         let is_true = meta::text(replacing, &["status"]) == "True";
         let reason = if is_true { meta::text(replacing, &["reason"]) } else { "" };
         fields.insert(pod_fields::REPLACING.into(), reason.into());
+    }
+    let original = meta::text(pod, &["metadata", "annotations", pod_fields::STAND_IN_FOR]);
+    // A longer value is not the name of a pod.
+    if (1..=253).contains(&original.len()) {
+        fields.insert(pod_fields::STAND_IN_FOR.into(), original.into());
     }
     let gates = meta::list(pod, &["spec", "schedulingGates"]).len();
     if gates > 0 {
