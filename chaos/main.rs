@@ -2,7 +2,7 @@
 //! `cargo run -p chaos -- sim --seeds 100`.
 
 use anyhow::Result;
-use chaos::run::{RunArgs, SuiteArgs, TourArgs, matrix, nemeses, plug, scenarios, stability, workloads};
+use chaos::run::{RunArgs, SuiteArgs, TourArgs, generated, matrix, nemeses, plug, scenarios, stability, workloads};
 use clap::Parser;
 
 /// The allocator of hactl. A simulation spends much of its time on small allocations.
@@ -22,6 +22,8 @@ enum ChaosCommand {
     Matrix(matrix::Args),
     /// Pull the plug on each machine, and measure what the visitors of an application notice
     Plug(plug::Args),
+    /// Run generated sequences of faults on systemd machines, and check that no failover is worse than doing nothing
+    Generated(generated::Args),
     /// Run the application of `chaos plug` inside a pod
     #[command(hide = true)]
     Serve,
@@ -47,9 +49,11 @@ fn main() -> Result<()> {
     }
     match &command {
         ChaosCommand::Run(run) => run.target_args.prepare_process()?,
-        ChaosCommand::Tour(_) | ChaosCommand::Suite(_) | ChaosCommand::Matrix(_) | ChaosCommand::Plug(_) => {
-            lab::isolate_process()?
-        }
+        ChaosCommand::Tour(_)
+        | ChaosCommand::Suite(_)
+        | ChaosCommand::Matrix(_)
+        | ChaosCommand::Plug(_)
+        | ChaosCommand::Generated(_) => lab::isolate_process()?,
         _ => {}
     }
     tokio::runtime::Runtime::new()?.block_on(run(command))
@@ -62,6 +66,7 @@ async fn run(command: ChaosCommand) -> Result<()> {
         ChaosCommand::Run(run) => run.run().await,
         ChaosCommand::Matrix(matrix) => matrix.run().await,
         ChaosCommand::Plug(plug) => plug.run().await,
+        ChaosCommand::Generated(generated) => generated.run().await,
         ChaosCommand::Serve => plug::serve().await,
         ChaosCommand::Probe(probe) => probe.run().await,
         ChaosCommand::Sim(sim) => sim.run().await,

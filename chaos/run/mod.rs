@@ -17,6 +17,7 @@ mod checkers;
 mod clients;
 mod command;
 mod context;
+pub mod generated;
 mod history;
 pub mod matrix;
 pub mod nemeses;

@@ -1,0 +1,47 @@
+# An application of a generated plan. runner.rs sets its variables and reads its files in /dev, which no disk fault reaches.
+trap 'exit 0' TERM
+echo "$POD_NAME $POD_UID" >/dev/instance
+
+# Leaves 200 MiB, and refuses any file system that is larger than a lab machine's own disk.
+exhaust_disk() {
+    mkdir -p "$DATA"
+    set -- $(stat -f -c '%S %b %a' "$DATA")
+    [ $(($1 * $2)) -le $((8 << 30)) ] || return 1
+    excess=$(($1 * $3 - (200 << 20)))
+    [ $excess -le 0 ] || fallocate -l $excess "$(mktemp -p "$DATA")"
+}
+
+# Leaves 100 process IDs, without which Docker could not stop the container.
+exhaust_pids() {
+    spare=
+    for _ in $(seq 100); do
+        sleep 600 &
+        spare="$spare $!"
+    done
+    sh -c 'for _ in $(seq "$LIMIT"); do sleep 600 & done' || true
+    kill $spare
+}
+
+# Each datagram to the lab's router takes an entry of the node's table for 30 s.
+exhaust_connections() {
+    for _ in $(seq 300); do
+        bash -c 'for ((i = 0; i < LIMIT; i++)); do echo >/dev/udp/192.0.2.254/9; done' || true
+        sleep 2
+    done
+}
+
+if [ -d "$DATA" ] && [ ! -e "$DATA/marker" ]; then
+    # Of the pods that share a volume, the first one decides.
+    cat /proc/sys/kernel/random/uuid >"$DATA/$POD_UID"
+    ln "$DATA/$POD_UID" "$DATA/marker" || [ -e "$DATA/marker" ]
+fi
+[ -z "$HOG" ] || "exhaust_$HOG" &
+
+sleep "$START_SECONDS" &
+wait $!
+mkdir /dev/www
+echo served >/dev/www/index.html
+httpd -p "$PORT" -h /dev/www
+: >/dev/serving
+sleep 86400 &
+wait $!
