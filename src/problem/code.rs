@@ -158,6 +158,10 @@ codes! {
         NodeDisconnected: Warning,
         /// A node has announced a restart of hactl, and is not back yet.
         NodeRestarting: Warning,
+        /// A machine has failed repeatedly, and is the last choice until its penalty has decayed.
+        NodeUnsteady: Warning,
+        /// Other nodes confirm that the network of a machine works badly.
+        NodeDegraded: Degraded,
         /// A node has the out-of-service taint.
         NodeOutOfService: Degraded,
         /// Stateful pods wait for a failed node.

@@ -13,6 +13,7 @@ use serde_json::Value;
 use state::{Key, Record, State};
 
 use crate::node::health::evidence::Evidence;
+use crate::node::health::status;
 use crate::node::problems::reported;
 use crate::node::taints::OUT_OF_SERVICE;
 use crate::node::{failover, fencing_lease};
@@ -281,7 +282,7 @@ pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
 /// The first problem of a node that is not Ready says why, and has its blocked failovers as consequences. What a
 /// silent node has reported is out of date, and is left out.
 pub fn problems(state: &State) -> Vec<Problem> {
-    problems_where(state, |_| true)
+    status::group_paths(state, problems_where(state, |_| true))
 }
 
 /// Like [`problems`], but for one node, which is the only one that is parsed.
@@ -296,6 +297,8 @@ fn problems_where(state: &State, is_wanted: impl Fn(&str) -> bool) -> Vec<Proble
     for (Key { name, .. }, stored) in state.list("", "nodes", None).filter(|(key, _)| is_wanted(&key.name)) {
         let node = quarantine::parse_or_placeholder(&builtin::NODE, stored);
         let mut reports = if NodeHeader::new(stored).is_unknown() { Vec::new() } else { reported(name, &node) };
+        let mut network = status::faulty_network(name, stored);
+        let mut unsteady = status::unsteady(name, stored);
         match OutageState::from_node(stored) {
             Some(outage) => {
                 let ready = json::condition(&node, "Ready").unwrap_or(&Value::Null);
@@ -304,12 +307,18 @@ fn problems_where(state: &State, is_wanted: impl Fn(&str) -> bool) -> Vec<Proble
                     Some(position) if outage == OutageState::NotReady => reports.remove(position),
                     _ => not_ready(state, name, outage, ready, any_ready),
                 };
+                if let Some(cause) = network.take_if(|cause| cause.code == problem.code) {
+                    problem = Problem { since: problem.since, ..cause };
+                }
                 problem.consequences = blocked.remove(name.as_str()).unwrap_or_default();
+                problem.consequences.extend(unsteady.take());
                 all.push(problem);
             }
             None => all.extend(takes_no_pods(name, stored)),
         }
         all.extend(reports);
+        all.extend(network);
+        all.extend(unsteady);
     }
     all
 }

@@ -595,13 +595,16 @@ impl Scheduler {
     }
 
     /// Returns feasible nodes for a pod, the most preferred first. The number is limited, unless the pod is bin-packed
-    /// or has a positive affinity that few nodes may satisfy.
+    /// or has a positive affinity that few nodes may satisfy. Last choices are returned only if no other node fits.
     fn find_feasible_nodes(&mut self, pod: &PodBeingScheduled<'_>) -> Vec<scores::FeasibleNode> {
         let searches_all =
             pod.profile.bin_packs || pod.inter_pod.preferred_affinity.iter().any(|(_, worth)| *worth > 0);
         self.with_candidates(pod, |cluster, tiers| {
-            let mut fits = Vec::with_capacity(MAX_NODES_TO_SCORE);
+            let mut fits = Vec::<scores::FeasibleNode>::with_capacity(MAX_NODES_TO_SCORE);
             for EquallyPreferredNodes { preference, nodes, next } in tiers {
+                if !preference.is_sound && fits.first().is_some_and(|(_, best)| best.is_sound) {
+                    break;
+                }
                 for at in (*next..nodes.len()).chain(0..*next) {
                     if fits.len() == MAX_NODES_TO_SCORE && !searches_all {
                         *next = at;

@@ -9,16 +9,22 @@ use super::cache::SchedulerCache;
 use super::node::NodeInfo;
 use super::pod::PodBeingScheduled;
 use super::topology::CountSelector;
+use crate::node::health::{DEGRADED, UNSTEADY};
 use crate::node::placement;
+use crate::node::taints::{NOT_READY, UNREACHABLE};
 use crate::object::header::PodHeader;
 
 /// The range of image bytes on a node over which the image locality score rises from 0 to 100, as in Kubernetes.
 const IMAGE_LOCALITY_BYTES: (i64, i64) = (23 << 20, 1000 << 20);
+/// The keys of the taints of a machine whose verdict makes it the last choice.
+const LAST_CHOICE_TAINTS: [&str; 4] = [UNSTEADY, DEGRADED, NOT_READY, UNREACHABLE];
 
 /// How much a pod prefers a node by `PreferNoSchedule` taints and preferred node affinity, regardless of other pods.
 /// Higher is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodePreferenceScore {
+    /// Whether the machine is not a last choice. It outranks everything, and no toleration changes it.
+    pub is_sound: bool,
     taints: i64,
     affinity: i64,
 }
@@ -32,7 +38,8 @@ impl NodePreferenceScore {
         let met =
             preferred.filter(|term| placement::term_selects(&term.preference, &node.name, &node.properties.labels));
         let taints = placement::untolerated(spec, &node.properties.taints, &["PreferNoSchedule"]).map(|_| -1).sum();
-        Self { taints, affinity: met.map(|term| i64::from(term.weight)).sum() }
+        let is_sound = !node.properties.taints.iter().any(|taint| LAST_CHOICE_TAINTS.contains(&taint.key.as_str()));
+        Self { is_sound, taints, affinity: met.map(|term| i64::from(term.weight)).sum() }
     }
 }
 

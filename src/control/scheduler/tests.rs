@@ -44,6 +44,20 @@ fn container(part: Value) -> Value {
 }
 
 #[test]
+fn a_last_choice_is_used_only_if_no_other_node_fits() {
+    let on_a = json!({"matchExpressions": [{"key": HOST, "operator": "In", "values": ["a"]}]});
+    let preferred = json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": on_a}]});
+    let spec = json!({"tolerations": [{"operator": "Exists"}], "affinity": {"nodeAffinity": preferred}});
+    for key in [crate::node::health::UNSTEADY, crate::node::health::DEGRADED] {
+        let marked = |name: &str| with(node(name), "spec.taints", json!([{"key": key, "effect": "PreferNoSchedule"}]));
+        let full = with(node("b"), "status.allocatable.pods", "0".into());
+        for (other, expected) in [(node("b"), "b"), (full, "a"), (marked("b"), "a")] {
+            assert_eq!(placed(vec![marked("a"), other], spec.clone()), expected, "{key}");
+        }
+    }
+}
+
+#[test]
 fn filters_and_their_reasons() {
     let tainted =
         |name: &str| with(node(name), "spec.taints", json!([{ "key": "k", "value": "v", "effect": "NoSchedule" }]));

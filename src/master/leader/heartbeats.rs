@@ -5,14 +5,15 @@ use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use control::node::health::{LATE_AFTER, MAX_GRACE_EXTENSION, NodeSilence};
 use control::node::timers::TimerStore;
 use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
 use state::State;
 use tokio::time::Instant;
 
-use super::overload::{LATE_AFTER, MAX_GRACE_EXTENSION, OverloadMonitor, extra_interval_seconds};
-use super::reachability::PodReachabilityTracker;
+use super::overload::{OverloadMonitor, extra_interval_seconds};
+use super::reachability::{ReachabilityExchange, encode_paths};
 
 /// A node that has been silent for this long, not counting its master's stalls, is not reported to the leader.
 const MAX_REPORTED_SILENCE: Duration = Duration::from_secs(10);
@@ -22,7 +23,7 @@ const MAX_REPORTED_SILENCE: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, Default)]
 pub struct NodeHeartbeats(
     Arc<Mutex<BTreeMap<String, LastNodeHeartbeat>>>,
-    PodReachabilityTracker,
+    ReachabilityExchange,
     OverloadMonitor,
     Arc<EvictionTimers>,
 );
@@ -64,20 +65,6 @@ impl LastNodeHeartbeat {
     }
 }
 
-/// The time for which a node has sent no heartbeat.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct NodeSilence {
-    /// The time since the last heartbeat, or since the start of the initial grace period.
-    pub age: Duration,
-    /// The part of `age` during which a master could not have seen a heartbeat.
-    pub stalled: Duration,
-    /// Whether no heartbeat has been received yet. If the initial grace period counted as one, a new leader would
-    /// consider every dead node alive.
-    pub assumed: bool,
-    /// Whether the node has sent no heartbeat since all masters started.
-    pub unseen: bool,
-}
-
 fn record_in(map: &mut BTreeMap<String, LastNodeHeartbeat>, node: &str, at: Instant, stalled: Duration) {
     match map.get_mut(node) {
         Some(known) if !known.assumed => {
@@ -103,15 +90,15 @@ impl NodeHeartbeats {
     /// Creates an empty table. Only a master whose machine `has_rebooted` gives other machines time to boot.
     pub fn new(has_rebooted: bool) -> Self {
         let timers = EvictionTimers { has_rebooted, ..EvictionTimers::default() };
-        Self(Arc::default(), PodReachabilityTracker::default(), OverloadMonitor::default(), Arc::new(timers))
+        Self(Arc::default(), ReachabilityExchange::default(), OverloadMonitor::default(), Arc::new(timers))
     }
 
     fn table(&self) -> MutexGuard<'_, BTreeMap<String, LastNodeHeartbeat>> {
         self.0.lock()
     }
 
-    /// Returns the ping results for the pods of unresponsive nodes. Only the leader uses them.
-    pub fn reachability(&self) -> &PodReachabilityTracker {
+    /// Returns what nodes see of each other, on its way to the health model.
+    pub fn reachability(&self) -> &ReachabilityExchange {
         &self.1
     }
 
@@ -141,6 +128,7 @@ impl NodeHeartbeats {
 
     /// Ends a period of measurement, and returns the report for the leader about the nodes that are `connected` here.
     pub(crate) fn report(&self, connected: Vec<String>) -> pb::NodesAliveRequest {
+        let mut reports = self.reachability().paths();
         let now = Instant::now();
         let map = self.table();
         let mut nodes = Vec::with_capacity(connected.len());
@@ -153,7 +141,8 @@ impl NodeHeartbeats {
                 let silent_ms = milliseconds(age);
                 let stalled_ms = milliseconds(stalled);
                 let extra_interval_ms = last.at.saturating_duration_since(now).as_millis() as u32;
-                nodes.push(pb::NodeAlive { name, uid: String::new(), silent_ms, stalled_ms, extra_interval_ms });
+                let paths = reports.remove(&name).map(encode_paths);
+                nodes.push(pb::NodeAlive { name, uid: String::new(), silent_ms, stalled_ms, extra_interval_ms, paths });
             }
         }
         drop(map);
@@ -164,6 +153,12 @@ impl NodeHeartbeats {
     /// Records another master's report.
     pub(crate) fn record_report(&self, report: &pb::NodesAliveRequest) {
         self.overload().observe_delay(Duration::from_millis(report.delay_ms));
+        for node in &report.nodes {
+            if let Some(paths) = &node.paths {
+                self.reachability().record_relayed_paths(&node.name, paths);
+            }
+        }
+
         let now = Instant::now();
         let mut map = self.table();
         let max_extra_interval = Duration::from_secs(rpc::MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS.into());

@@ -29,7 +29,6 @@ mod heartbeats;
 mod node_lifecycle;
 pub(crate) mod overload;
 mod panic_isolation;
-mod probe_history;
 mod queue;
 mod quota;
 mod reachability;
@@ -53,7 +52,7 @@ use tokio::sync::watch;
 pub(crate) use deferred_writes::DeferringWriter;
 pub use heartbeats::NodeHeartbeats;
 pub(crate) use panic_isolation::{catch_panic, poll_in_place};
-pub use reachability::PodReachabilityTracker;
+pub use reachability::ReachabilityExchange;
 pub use tasks::Task;
 
 use crate::StoreLimits;

@@ -13,16 +13,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use control::node::health::MIN_LATE_NODES;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-/// Time without a heartbeat after which a node counts as late. A healthy node's heartbeat is at most 2 s old on the
-/// leader: one interval of the kubelet and one of the master that reports it.
-pub const LATE_AFTER: Duration = Duration::from_secs(3);
-/// The most that overload adds to a node's grace period. With the default settings, the sum is Kubernetes' 50 s.
-pub const MAX_GRACE_EXTENSION: Duration = Duration::from_secs(45);
-/// Number of nodes that, if they are late at the same time, more likely share a cause than have all failed.
-pub const MIN_LATE_NODES: usize = 16;
 /// Minimum number of nodes on one master from which a delay is computed.
 pub const MIN_MEASURED_NODES: u32 = 32;
 /// The most that one sample counts, so that one node alone cannot raise the mean to [`OVERLOAD_DELAY`].
@@ -103,7 +97,7 @@ impl OverloadMonitor {
     }
 
     /// Ends a period of measurement and returns its delay. `late_nodes` is the number of this master's nodes whose last
-    /// heartbeat is older than [`LATE_AFTER`].
+    /// heartbeat is older than [`control::node::health::LATE_AFTER`].
     pub fn finish_period(&self, late_nodes: usize) -> Duration {
         let mut state = self.state();
         let round_trips = std::mem::take(&mut state.round_trips);

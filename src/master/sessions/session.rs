@@ -34,7 +34,7 @@ use super::{
     HEARTBEAT_TIMEOUT, SessionHandle, SessionManager, change_signals, check_node, is_unknown, node_fit, ownership,
     sleep_until_some,
 };
-use crate::leader::overload::{MAX_GRACE_EXTENSION, MIN_MEASURED_NODES, extra_interval_seconds};
+use crate::leader::overload::{MIN_MEASURED_NODES, extra_interval_seconds};
 
 /// Maximum number of in-flight writes of one node. Further writes get a 429 response, and the node retries them.
 const MAX_INFLIGHT_WRITES: usize = 64;
@@ -133,7 +133,12 @@ impl Session {
     fn record_heartbeat(&self, heartbeat: &pb::Heartbeat, shortest_round_trip_us: &mut u32) -> pb::HeartbeatAck {
         let previous = self.handle.last_heartbeat.send_replace(Instant::now());
         let extra_seconds = announced_seconds(heartbeat);
-        self.sessions.0.deps.heartbeats.record_extended(&self.name, Duration::from_secs(extra_seconds.into()));
+        let extra_interval = Duration::from_secs(extra_seconds.into());
+        let heartbeats = &self.sessions.0.deps.heartbeats;
+        heartbeats.record_extended(&self.name, extra_interval);
+        if let Some(paths) = heartbeat.paths.as_ref().filter(|paths| !paths.faults.is_empty()) {
+            heartbeats.reachability().record_paths(&self.name, paths, extra_interval, &self.sessions.state());
+        }
 
         let overload = self.sessions.overload();
         let round_trip_us = heartbeat.round_trip_us;
@@ -357,7 +362,7 @@ impl<'a> MessageLoop<'a> {
 
     fn on_heartbeat_timeout(&mut self) -> Result<(), CloseReason> {
         let silence = self.session.handle.last_heartbeat.borrow().elapsed();
-        if silence > MAX_GRACE_EXTENSION || !self.session.sessions.overload().is_overloaded() {
+        if silence > health::MAX_GRACE_EXTENSION || !self.session.sessions.overload().is_overloaded() {
             return Err(CloseReason::HeartbeatTimeout(silence));
         }
 

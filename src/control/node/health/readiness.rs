@@ -23,6 +23,7 @@ use objects::typed::{self, DecodeError, TypedApiObject};
 use state::{Key, Record, State};
 
 use crate::node::health::evidence::Evidence;
+use crate::node::health::marks::Marks;
 use crate::node::node_lease;
 use crate::node::taints::{UNREACHABLE, sync_taints};
 use crate::object::conditions::{self, StatusConditionFields};
@@ -37,6 +38,11 @@ pub const RESTART_GRACE: Duration = Duration::from_secs(120);
 pub const REACHABLE_TOLERATION: Duration = Duration::from_secs(300);
 /// The number of pods of one node that are pinged.
 const MAX_PING_ADDRESSES: usize = 4;
+/// Maximum number of Nodes whose marks change in one check.
+const MAX_MARK_WRITES: usize = 64;
+/// The reasons of a false Ready condition that mean that the disk or the container runtime completes no work.
+pub(super) const MACHINE_STALLS: [&str; 4] =
+    ["ContainerRuntimeNotReady", "RuntimeStalled", "DiskStalled", "DiskFailed"];
 
 /// The reason in the conditions of a Node without heartbeats, and in the Ready condition of its unreachable pods. Only
 /// conditions with this reason are reverted.
@@ -88,7 +94,7 @@ const PRESSURES: &[PressureConditionTemplates] = &[
     ),
 ];
 
-/// The leader's current observations of heartbeats and pod reachability, by node name.
+/// The model's findings about heartbeats and pod reachability, by node name.
 #[derive(Debug, Default)]
 pub struct NodeLivenessObservations {
     /// Milliseconds since the last heartbeat. A node that is absent is left as it is, which gives it a grace period
@@ -100,6 +106,8 @@ pub struct NodeLivenessObservations {
     pub evidence: BTreeMap<String, Evidence>,
     /// The nodes that have sent no heartbeat since all masters started, and so may still be booting.
     pub unseen: BTreeSet<String>,
+    /// The penalties and taints that change.
+    pub marks: BTreeMap<String, Marks>,
 }
 
 /// Returns the intents that update readiness and reachability, and renew the Leases of nodes with a recent heartbeat.
@@ -116,12 +124,20 @@ pub fn reconcile(state: &State, observed: &NodeLivenessObservations, cx: &mut Re
 /// Returns the intents that update the readiness and reachability of the observed nodes.
 pub fn sync_nodes(state: &State, observed: &NodeLivenessObservations, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
     let mut writes = Vec::new();
+    let mut written = BTreeSet::new();
     for (name, silent_ms) in &observed.silence_ms {
         let key = Key::node(name);
         let Some(current) = state.get(&key) else { continue };
         let silence = Duration::from_millis(*silent_ms);
-        writes.extend(sync_node(state, (&key, current), silence, observed, cx));
+        if let Some(update) = sync_node(state, (&key, current), silence, observed, cx) {
+            writes.push(update);
+            written.insert(name.as_str());
+        }
     }
+
+    // A second write of a Node would conflict, so its marks wait for the next check.
+    let changed = observed.marks.iter().filter(|(name, _)| !written.contains(name.as_str()));
+    writes.extend(changed.filter_map(|(name, marks)| marks.store(state, name, cx)).take(MAX_MARK_WRITES));
     writes
 }
 
@@ -204,10 +220,7 @@ pub(crate) fn ready_condition(node: &Record) -> Option<NodeCondition> {
 /// still serve, but it can neither start nor stop any.
 pub(crate) fn is_stalled(node: &Record) -> bool {
     let reason = ready_condition(node).filter(|ready| ready.status == "False").and_then(|ready| ready.reason);
-    matches!(
-        reason.as_deref(),
-        Some("ContainerRuntimeNotReady" | "RuntimeStalled" | "DiskStalled" | "DiskFailed" | "KubeletStalled")
-    )
+    reason.is_some_and(|reason| reason == "KubeletStalled" || MACHINE_STALLS.contains(&reason.as_str()))
 }
 
 /// Returns whether the leader, and not the kubelet, wrote this condition of the Node.

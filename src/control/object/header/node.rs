@@ -111,6 +111,16 @@ impl<'a> NodeHeader<'a> {
         text(self.0, node_fields::EVIDENCE)
     }
 
+    /// Returns the Node's penalty as its annotation has it. It is empty without recent faults.
+    pub fn penalty(self) -> &'a str {
+        text(self.0, node_fields::PENALTY)
+    }
+
+    /// Returns whether the Node's kubelet has last reported a slow disk.
+    pub fn has_slow_disk(self) -> bool {
+        is_true(self.0, node_fields::SLOW_DISK)
+    }
+
     /// Returns the kubelet instance that announced its restart, if the Node's kubelet is restarting.
     pub fn restarting_instance(self) -> Option<&'a str> {
         non_empty(self.0, node_fields::RESTARTING)

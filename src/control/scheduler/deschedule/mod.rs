@@ -269,7 +269,8 @@ impl Scheduler {
             let spreads = there.spread > here.spread && !pod.profile.bin_packs;
             must_leave || (there > here && (old.deschedule || spreads))
         };
-        let better = candidates.iter().copied().filter(|fit| is_gain(rank(*fit)) && fits(fit.0)).collect();
+        let better =
+            candidates.iter().copied().filter(|fit| fit.1.is_sound && is_gain(rank(*fit)) && fits(fit.0)).collect();
         self.cache.count(from, old, 1);
         better
     }

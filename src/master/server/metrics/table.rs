@@ -431,6 +431,13 @@ pub const ALL: &[MetricDescription] = &[
         "",
         "Silent nodes that the leader has not marked Unknown, because masters were stalled or overloaded",
     ),
+    describe(
+        "hactl_node_verdicts_in_doubt",
+        Gauge,
+        "",
+        "1 while the leader has lost most nodes and doubts its own view",
+    ),
+    describe("hactl_node_last_choices", Gauge, "reason", "Machines that the leader judges unsteady or degraded"),
     describe("hactl_kubelet_pods", Gauge, "", "Pods this node runs"),
     describe("hactl_kubelet_containers_started_total", Counter, "", "Containers started"),
     describe(

@@ -21,6 +21,8 @@ pub const PODS_UNREACHABLE: &str = "hactl.io/pods-unreachable";
 pub const AWAITING_BOOT: &str = "hactl.io/awaiting-boot";
 /// Node annotation: what other nodes' probes show about this silent node, `serving`, `frozen` or `missing`.
 pub const EVIDENCE: &str = "hactl.io/evidence";
+/// Node annotation: the decaying count of this machine's faults, such as `2.80 at 2026-01-01T00:00:00Z`.
+pub const PENALTY: &str = "hactl.io/penalty";
 /// Node annotation and `NoSchedule` taint: the kubelet announced a restart. The annotation's value identifies that
 /// kubelet process.
 pub const RESTARTING: &str = "hactl.io/restarting";
@@ -250,6 +252,10 @@ pub mod node_fields {
     pub const EVIDENCE: &str = "evidence";
     /// The kubelet instance that announced its restart.
     pub const RESTARTING: &str = "restarting";
+    /// The decaying count of the machine's faults.
+    pub const PENALTY: &str = "penalty";
+    /// `true` if the kubelet reports a slow disk, and otherwise absent.
+    pub const SLOW_DISK: &str = "slow-disk";
 }
 
 fn fields(object: &Value, fields: &mut HeaderFields) {
@@ -270,11 +276,19 @@ fn fields(object: &Value, fields: &mut HeaderFields) {
             fields.insert(field.into(), since.as_millisecond().to_string());
         }
     }
-    for (field, annotation) in [(node_fields::EVIDENCE, EVIDENCE), (node_fields::RESTARTING, RESTARTING)] {
+    for (field, annotation) in
+        [(node_fields::EVIDENCE, EVIDENCE), (node_fields::RESTARTING, RESTARTING), (node_fields::PENALTY, PENALTY)]
+    {
         let value = meta::annotation(object, annotation);
         if !value.is_empty() {
             fields.insert(field.into(), value.into());
         }
+    }
+    let is_slow_disk = |condition: &Value| {
+        meta::text(condition, &["status"]) == "True" && meta::text(condition, &["reason"]) == "DiskSlow"
+    };
+    if meta::list(object, &["status", "conditions"]).iter().any(is_slow_disk) {
+        fields.insert(node_fields::SLOW_DISK.into(), "true".into());
     }
     if let Some(id) = meta::at(object, &["spec", "providerID"]).and_then(Value::as_str) {
         fields.insert(node_fields::PROVIDER_ID.into(), id.into());

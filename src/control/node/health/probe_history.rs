@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use control::node::health::evidence::Evidence;
-use tokio::time::Instant;
+use super::evidence::Evidence;
 
 /// Time without a heartbeat or response after which evidence is missing. Kubernetes' `node-monitor-grace-period`.
 const MISSING_AFTER: Duration = Duration::from_secs(50);
@@ -12,19 +11,19 @@ const RESULT_LIFETIME: Duration = Duration::from_secs(15);
 /// Minimum time between the first and the latest timeout of a frozen node, so that they come from several rounds.
 const MIN_TIMEOUT_SPAN: Duration = Duration::from_secs(5);
 
-/// The results of probing one node.
+/// The results of probing one node. Times are on the model's monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct ProbeHistory {
     /// Since when there has been another node to send probes.
-    probed_since: Option<Instant>,
-    last_response: Option<Instant>,
+    probed_since: Option<Duration>,
+    last_response: Option<Duration>,
     /// The times of the first and the latest timeout since the last response.
-    timeouts: Option<(Instant, Instant)>,
+    timeouts: Option<(Duration, Duration)>,
 }
 
 impl ProbeHistory {
     /// Records that a process responded, or that all probed pods hang.
-    pub(super) fn record(&mut self, has_responded: bool, now: Instant) {
+    pub(super) fn record(&mut self, has_responded: bool, now: Duration) {
         if has_responded {
             self.last_response = Some(now);
             self.timeouts = None;
@@ -34,24 +33,24 @@ impl ProbeHistory {
         }
     }
 
-    fn current_timeouts(&self, now: Instant) -> Option<(Instant, Instant)> {
-        self.timeouts.filter(|(_, latest)| now - *latest <= RESULT_LIFETIME)
+    fn current_timeouts(&self, now: Duration) -> Option<(Duration, Duration)> {
+        self.timeouts.filter(|(_, latest)| now <= *latest + RESULT_LIFETIME)
     }
 
     /// Returns the evidence about a node that has sent no heartbeat for `silence`, or `None` while it is undecided.
     /// Evidence is missing only after another node has had the time to collect it.
-    pub(super) fn evaluate(&mut self, silence: Duration, has_prober: bool, now: Instant) -> Option<Evidence> {
+    pub(super) fn evaluate(&mut self, silence: Duration, has_prober: bool, now: Duration) -> Option<Evidence> {
         self.probed_since = has_prober.then_some(self.probed_since.unwrap_or(now));
 
-        let response_age = self.last_response.map_or(Duration::MAX, |response| now - response);
+        let response_age = self.last_response.map_or(Duration::MAX, |response| now.saturating_sub(response));
         if response_age <= RESULT_LIFETIME {
             return Some(Evidence::Serving);
         }
-        if self.current_timeouts(now).is_some_and(|(first, latest)| latest - first >= MIN_TIMEOUT_SPAN) {
+        if self.current_timeouts(now).is_some_and(|(first, latest)| latest >= first + MIN_TIMEOUT_SPAN) {
             return Some(Evidence::Frozen);
         }
 
-        let was_probed = self.probed_since.is_some_and(|since| now - since >= RESULT_LIFETIME);
+        let was_probed = self.probed_since.is_some_and(|since| now >= since + RESULT_LIFETIME);
         (was_probed && silence.min(response_age) >= MISSING_AFTER).then_some(Evidence::Missing)
     }
 }
@@ -62,15 +61,14 @@ mod tests {
 
     /// Returns the evidence after `end` seconds of silence. Each result has its second, as has the first prober.
     fn evidence_at(results: &[(u64, bool)], prober_from: u64, end: u64) -> Option<Evidence> {
-        let start = Instant::now();
         let mut history = ProbeHistory::default();
         let mut evidence = None;
         for second in 0..=end {
             let silence = Duration::from_secs(second);
             for (_, has_responded) in results.iter().filter(|(at, _)| *at == second) {
-                history.record(*has_responded, start + silence);
+                history.record(*has_responded, silence);
             }
-            evidence = history.evaluate(silence, second >= prober_from, start + silence);
+            evidence = history.evaluate(silence, second >= prober_from, silence);
         }
         evidence
     }

@@ -1,0 +1,300 @@
+//! Tests of the health model, from observations to the verdicts that the Nodes record.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use jiff::SignedDuration;
+use problem::Code;
+use serde_json::{Value, json};
+use state::Key;
+
+use super::*;
+use crate::harness::{ControllerTestHarness, pod};
+use crate::node::outage;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn name(number: u32) -> String {
+    format!("node-{number}")
+}
+
+/// What is wrong during a period. Nodes are numbered from 1.
+#[derive(Clone, Default)]
+struct Faults {
+    /// The nodes whose heartbeats do not arrive.
+    silent: Vec<u32>,
+    /// The nodes whose pods answer no ping.
+    unreachable: Vec<u32>,
+    /// The faulty paths, which both ends report.
+    paths: Vec<(u32, u32, PathFault)>,
+}
+
+fn silent(nodes: &[u32]) -> Faults {
+    Faults { silent: nodes.to_vec(), ..Faults::default() }
+}
+
+fn dead(nodes: &[u32]) -> Faults {
+    Faults { unreachable: nodes.to_vec(), ..silent(nodes) }
+}
+
+/// Returns the fault of all paths between the two groups.
+fn between(left: &[u32], right: &[u32], fault: PathFault) -> Faults {
+    let pairs = left.iter().flat_map(|from| right.iter().map(move |to| (*from, *to, fault)));
+    Faults { paths: pairs.filter(|(from, to, _)| from != to).collect(), ..Faults::default() }
+}
+
+/// A leader with nodes that run one pod each.
+struct Cluster {
+    world: ControllerTestHarness,
+    model: Model,
+    now: Now,
+    silences: BTreeMap<u32, Duration>,
+    /// The nodes that have been down at any time.
+    condemned: BTreeSet<u32>,
+    writes: usize,
+}
+
+impl Cluster {
+    fn new(size: u32) -> Self {
+        let mut world = ControllerTestHarness::with_nodes(size as usize);
+        for number in 1..=size {
+            world.create("", "pods", pod(&format!("pod-{number}"), json!({"nodeName": name(number)})));
+        }
+        world.settle();
+        let now = Now { monotonic: Duration::ZERO, wall: world.cx().now };
+        let silences = (1..=size).map(|number| (number, Duration::ZERO)).collect();
+        let mut cluster = Self { world, model: Model::default(), now, silences, condemned: BTreeSet::new(), writes: 0 };
+        cluster.rest(1);
+        cluster
+    }
+
+    fn collect(&mut self, faults: &Faults) -> Observations {
+        let mut observed = Observations::default();
+        for (number, age) in &mut self.silences {
+            *age = if faults.silent.contains(number) { *age + SECOND } else { Duration::ZERO };
+            observed.silences.insert(name(*number), NodeSilence { age: *age, ..NodeSilence::default() });
+            let reachable = !faults.unreachable.contains(number);
+            let result = |serving| ProbeResult { node: name(*number), at: self.now.monotonic, reachable, serving };
+            observed.results.push(result(None));
+            if reachable {
+                observed.results.push(result(Some(true)));
+            }
+        }
+
+        let directed = faults.paths.iter().flat_map(|&(from, to, fault)| [(from, to, fault), (to, from, fault)]);
+        for (from, to, fault) in directed.filter(|(from, ..)| !faults.silent.contains(from)) {
+            let report = observed.paths.entry(name(from)).or_default();
+            report.faults.insert(name(to), fault);
+            report.peers = self.silences.len() as u32 - 1;
+            report.faulty_peers = report.faults.len() as u32;
+        }
+        observed
+    }
+
+    fn run(&mut self, faults: &Faults, seconds: u32) {
+        for _ in 0..seconds {
+            self.now.monotonic += SECOND;
+            self.now.wall += SECOND;
+            let observed = self.collect(faults);
+            let mut cx = self.world.cx();
+            self.model.sync(&self.world.state, self.now);
+            let findings = self.model.check(&self.world.state, &observed, &cx.settings, self.now);
+            for intent in sync_nodes(&self.world.state, &findings, &mut cx) {
+                assert_eq!(self.world.write(intent).rejection, None);
+                self.writes += 1;
+            }
+            let down = self.with_health(Health::Down);
+            self.condemned.extend(down);
+        }
+    }
+
+    fn rest(&mut self, seconds: u32) {
+        self.run(&Faults::default(), seconds);
+    }
+
+    fn flap(&mut self, faults: &Faults, seconds: u32, times: u32) {
+        for _ in 0..times {
+            self.run(faults, seconds);
+            self.rest(15);
+        }
+    }
+
+    fn select(&self, is_wanted: impl Fn(Verdict) -> bool) -> Vec<u32> {
+        let verdict = |number: u32| Verdict::of(self.world.state.get(&Key::node(name(number))).expect("a Node"));
+        self.silences.keys().copied().filter(|number| is_wanted(verdict(*number))).collect()
+    }
+
+    fn with_health(&self, health: Health) -> Vec<u32> {
+        self.select(|verdict| verdict.health == health)
+    }
+
+    fn unsteady(&self) -> Vec<u32> {
+        self.select(|verdict| verdict.is_unsteady)
+    }
+
+    /// Sets the conditions of these nodes, as their kubelets would.
+    fn report(&mut self, nodes: &[u32], conditions: Value) {
+        for number in nodes {
+            let key = Key::node(name(*number));
+            let mut node = self.world.object(&key);
+            node["status"]["conditions"] = conditions.clone();
+            self.world.put(&node, &key);
+        }
+    }
+
+    fn codes(&self) -> Vec<Code> {
+        outage::problems(&self.world.state).iter().map(|problem| problem.code).collect()
+    }
+}
+
+#[test]
+fn only_repeated_faults_of_the_machine_itself_make_it_unsteady() {
+    let cut = Faults { silent: vec![3], ..between(&[3], &[1, 2], PathFault::Unreachable) };
+    let frozen_hactl = Faults { silent: vec![3], ..between(&[3], &[1, 2], PathFault::Frozen) };
+    for (case, faults, seconds, times, expected) in [
+        ("three cuts", dead(&[3]), 15, 3, vec![3_u32]),
+        ("two long cuts", dead(&[3]), 60, 2, vec![]),
+        ("cuts within the grace period", cut, 2, 3, vec![3]),
+        ("a silent kubelet", silent(&[3]), 15, 3, vec![]),
+        ("only hactl is frozen", frozen_hactl, 15, 3, vec![]),
+        ("the leader's cable", dead(&[2, 3]), 60, 3, vec![]),
+        ("one path", between(&[2], &[3], PathFault::Unreachable), 15, 3, vec![]),
+        ("all paths", between(&[1, 2], &[2, 3], PathFault::Loss), 15, 3, vec![]),
+    ] {
+        let mut cluster = Cluster::new(3);
+        cluster.flap(&faults, seconds, times);
+        assert_eq!(cluster.unsteady(), expected, "{case}");
+    }
+}
+
+#[test]
+fn stalls_count_unless_they_are_shared_planned_or_hactls_own() {
+    for (nodes, reason, message, faults, expected) in [
+        (vec![3], "DiskStalled", "", Faults::default(), vec![3_u32]),
+        (vec![2, 3], "DiskStalled", "", Faults::default(), vec![]),
+        (vec![3], "KubeletStalled", "", Faults::default(), vec![]),
+        (vec![3], "KubeletNotReady", "node is shutting down", dead(&[3]), vec![]),
+    ] {
+        let mut cluster = Cluster::new(3);
+        for _ in 0..3 {
+            cluster.report(&nodes, json!([{"type": "Ready", "status": "False", "reason": reason, "message": message}]));
+            cluster.run(&faults, 15);
+            cluster.report(&nodes, json!([{"type": "Ready", "status": "True"}]));
+            cluster.rest(15);
+        }
+        assert_eq!(cluster.unsteady(), expected, "{nodes:?} {reason}");
+    }
+}
+
+#[test]
+fn a_penalty_survives_new_leaders_and_decays_after_the_clock_steps_back() {
+    let mut cluster = Cluster::new(3);
+    for _ in 0..3 {
+        assert!(cluster.unsteady().is_empty(), "a new leader does not count an episode again");
+        cluster.run(&dead(&[3]), 15);
+        cluster.model = Model::default();
+        cluster.flap(&dead(&[3]), 15, 1);
+    }
+    assert_eq!(cluster.codes(), [Code::NodeUnsteady]);
+    assert!(cluster.world.has_event("node-3", "NodeUnsteady"));
+
+    cluster.now.wall -= SignedDuration::from_hours(24);
+    cluster.writes = 0;
+    for _ in 0..6 {
+        assert_eq!(cluster.unsteady(), [3]);
+        cluster.model = Model::default();
+        cluster.rest(100);
+    }
+    assert!(cluster.unsteady().is_empty());
+    assert_eq!(cluster.writes, 2, "the corrected time, and the end of the taint");
+}
+
+#[test]
+fn an_operator_clears_a_penalty() {
+    let mut cluster = Cluster::new(3);
+    cluster.flap(&dead(&[3]), 15, 3);
+    cluster.world.edit(&Key::node("node-3"), |node| {
+        objects::meta::remove(node, &["metadata", "annotations", objects::kinds::PENALTY]);
+    });
+    cluster.flap(&dead(&[3]), 15, 1);
+    assert!(cluster.unsteady().is_empty());
+}
+
+#[test]
+fn a_leader_that_has_lost_most_nodes_waits_as_long_as_kubernetes() {
+    for (size, lost, second) in
+        [(2, vec![2_u32], 6), (3, vec![3], 6), (3, vec![2, 3], 51), (5, vec![4, 5], 6), (5, vec![3, 4, 5], 51)]
+    {
+        let mut cluster = Cluster::new(size);
+        cluster.run(&dead(&lost), second - 1);
+        assert!(cluster.condemned.is_empty(), "{lost:?} of {size}");
+        cluster.run(&dead(&lost), 1);
+        assert_eq!(cluster.with_health(Health::Down), lost, "of {size}");
+    }
+}
+
+#[test]
+fn a_machine_that_is_already_down_causes_no_doubt() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(&dead(&[3]), 20);
+    cluster.run(&dead(&[2, 3]), 6);
+    assert_eq!(cluster.with_health(Health::Down), [2, 3]);
+}
+
+#[test]
+fn nodes_that_return_one_by_one_after_a_doubt_are_not_condemned() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(&dead(&[2, 3]), 25);
+    cluster.run(&dead(&[3]), 4);
+    cluster.run(&silent(&[3]), 15);
+    cluster.rest(1);
+    assert!(cluster.condemned.is_empty());
+    assert_eq!(cluster.with_health(Health::Healthy), [1, 2, 3]);
+}
+
+#[test]
+fn faulty_paths_degrade_only_the_machine_that_they_have_in_common() {
+    for (case, size, faults, expected) in [
+        ("large packets", 3, between(&[3], &[1, 2], PathFault::LargePackets), vec![3_u32]),
+        ("a blocked tunnel", 3, between(&[3], &[1, 2], PathFault::Unreachable), vec![3]),
+        ("two witnesses of many", 6, between(&[3], &[1, 2], PathFault::Loss), vec![3]),
+        ("the smaller zone", 5, between(&[4, 5], &[1, 2, 3], PathFault::Loss), vec![4, 5]),
+        ("equal zones", 4, between(&[1, 2], &[3, 4], PathFault::Loss), vec![]),
+        ("one path", 3, between(&[2], &[3], PathFault::Unreachable), vec![]),
+        ("two machines", 2, between(&[1], &[2], PathFault::Loss), vec![]),
+        ("all paths", 3, between(&[1, 2], &[2, 3], PathFault::LargePackets), vec![]),
+    ] {
+        let mut cluster = Cluster::new(size);
+        cluster.run(&faults, 9);
+        assert_eq!(cluster.with_health(Health::Degraded).len(), 0, "{case}");
+        cluster.flap(&faults, 6, 1);
+        assert_eq!(cluster.with_health(Health::Degraded), expected, "{case}");
+        cluster.rest(16);
+        assert!(cluster.select(Verdict::is_last_choice).is_empty(), "{case}");
+    }
+}
+
+#[test]
+fn a_silent_machine_without_full_sized_packets_is_down_although_pings_pass() {
+    for (size, witnesses, expected) in
+        [(3, vec![1, 3], Health::Down), (2, vec![1], Health::Down), (3, vec![1], Health::Silent)]
+    {
+        let mut cluster = Cluster::new(size);
+        cluster.run(&Faults { silent: vec![2], ..between(&[2], &witnesses, PathFault::LargePackets) }, 20);
+        assert_eq!(cluster.with_health(expected), [2], "{witnesses:?} of {size}");
+        let problems = outage::problems(&cluster.world.state);
+        assert_eq!(problems[0].remedy.contains("MTU"), expected == Health::Down, "{problems:?}");
+    }
+}
+
+#[test]
+fn the_reports_of_a_faulty_path_are_one_entry_about_the_machine_at_fault() {
+    let mut cluster = Cluster::new(3);
+    let blocked = json!({"type": "PodNetworkProblem", "status": "True", "reason": "TunnelBlocked"});
+    cluster.report(&[1, 2, 3], json!([{"type": "Ready", "status": "True"}, blocked]));
+    assert_eq!(cluster.codes(), [Code::TunnelBlocked]);
+
+    cluster.run(&between(&[2], &[1, 3], PathFault::Unreachable), 15);
+    assert_eq!(cluster.codes(), [Code::TunnelBlocked]);
+    assert_eq!(outage::problems(&cluster.world.state)[0].subject.machine(), Some("node-2"));
+}
