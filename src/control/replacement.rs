@@ -29,6 +29,8 @@ use crate::{ReconcileContext, WriteBatch};
 pub const CONDITION: &str = pod_fields::REPLACING;
 /// The annotation of a stand-in, whose value is the [`replica_name`] of its original.
 pub const STAND_IN_FOR: &str = pod_fields::STAND_IN_FOR;
+/// The reason of [`CONDITION`] on a stand-in that gets no traffic. Such a pod still counts as a replica.
+pub const STANDBY: &str = "Standby";
 /// Time for which a pod must be Ready after its node's return. At first, its status may date from before a reboot.
 pub const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Time after which a container without a readiness or startup probe is taken to serve.
@@ -86,6 +88,20 @@ pub fn unmark(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBat
     let mut object = record::parse(pod).ok()?;
     if reason != Reason::Rebalance {
         let condition = StatusConditionFields { kind: CONDITION, status: "False", reason: "NodeReturned", message: "" };
+        conditions::set_on_pod(&mut object, &condition, cx.now);
+    } else {
+        remove_mark(&mut object);
+    }
+    write::update_status(key, pod, &object, cx)
+}
+
+/// Returns the write that takes an unmarked pod out of its Services or back, or `None` if it changes nothing or the
+/// pod is unreadable.
+pub(crate) fn set_standby(key: &Key, pod: &Record, is_on_standby: bool, cx: &ReconcileContext) -> Option<WriteBatch> {
+    let mut object = record::parse(pod).ok()?;
+    if is_on_standby {
+        let message = "The pod has no probe and may still be starting, so its original gets the traffic";
+        let condition = StatusConditionFields { kind: CONDITION, status: "True", reason: STANDBY, message };
         conditions::set_on_pod(&mut object, &condition, cx.now);
     } else {
         remove_mark(&mut object);

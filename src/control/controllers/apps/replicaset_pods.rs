@@ -55,6 +55,8 @@ pub struct ReplicaSetPodIndex {
     originals: BTreeSet<(String, Revision, Key)>,
     /// The active pods without a mark that were created as stand-ins, in the same order.
     stand_ins: BTreeSet<(String, Revision, Key)>,
+    /// The active pods that are on standby.
+    pub standby: BTreeSet<Key>,
     /// The pods that are being replaced to rebalance the ReplicaSet, and are not terminating.
     pub moving: BTreeSet<Key>,
     /// The numbers of pods, as of the last call of [`Self::advance`].
@@ -128,6 +130,9 @@ impl PodIndex for ReplicaSetPodIndex {
             return true;
         }
 
+        if header.is_on_standby() {
+            change.update_set(&mut self.standby, key.clone());
+        }
         if header.stand_in_for().is_some() {
             change.update_set(&mut self.stand_ins, entry());
         }

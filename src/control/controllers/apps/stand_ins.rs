@@ -11,6 +11,7 @@
 //! **Invariant:** one command deletes a stand-in and unmarks its original, so the ReplicaSet never sees a surplus for
 //! which it could delete another pod.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -54,6 +55,36 @@ enum Survivor {
     /// The original, even if a PodDisruptionBudget still needs the stand-in.
     OverdueOriginal,
     StandIn,
+}
+
+/// Keeps a stand-in without probes out of its Services until it has warmed up, while its original serves. `current` has
+/// the pods that are on standby now. Returns whether a write was added.
+pub fn sync_standby(
+    set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
+    replicas: &[Replica<'_>],
+    current: &BTreeSet<Key>,
+) -> bool {
+    let start_ms = |pod: &Record| unprobed_start_ms(pod, &record::parse(pod).ok()?);
+    let mut desired = BTreeSet::new();
+    for replica in replicas {
+        let Some((at, (key, stand_in))) = replica.first_returned().zip(replica.stand_in) else { continue };
+        let (_, original) = replica.originals[at];
+        if !stand_in.header.node.is_empty()
+            && PodHeader::new(original).is_ready()
+            && start_ms(original).is_some_and(|at_ms| at_ms < stand_in.header.creation_ms)
+            && start_ms(stand_in).is_some_and(|at_ms| !has_passed(set, at_ms, WARM_UP_TIME))
+        {
+            desired.insert(key.clone());
+        }
+    }
+
+    let state = set.state;
+    let before = set.plan.writes.len();
+    let changed = desired.symmetric_difference(current);
+    let writes =
+        changed.filter_map(|key| replacement::set_standby(key, state.get(key)?, desired.contains(key), set.cx));
+    set.plan.writes.extend(writes);
+    set.plan.writes.len() > before
 }
 
 /// Adds the writes that end the overlaps that are decided.

@@ -156,6 +156,35 @@ fn only_the_stand_ins_are_drained_after_a_return_even_by_a_new_leader() {
 }
 
 #[test]
+fn a_new_stand_in_without_probes_gets_no_traffic_while_its_original_serves() {
+    let serving = |cluster: &mut Cluster| {
+        cluster.world.settle();
+        cluster.world.advance(Duration::from_secs(2));
+        let mut slices = cluster.world.list("discovery.k8s.io", "endpointslices", "default");
+        slices.retain(|(key, _)| key.name.starts_with("web"));
+        let endpoints = slices.iter().flat_map(|(_, slice)| json::items(slice, "endpoints"));
+        let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] == true);
+        Vec::from_iter(ready.map(|endpoint| json::text(endpoint, "nodeName").to_owned()))
+    };
+    let endings: [fn(&mut Cluster); 3] = [
+        |cluster| cluster.report_restart("False"),
+        |cluster| cluster.world.delete(&cluster.original),
+        |cluster| cluster.world.advance(replacement::WARM_UP_TIME),
+    ];
+    for end_standby in endings {
+        let mut cluster = Cluster::with_stand_in(json!({}));
+        let service = named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]}));
+        cluster.world.create("", "services", service);
+        assert_eq!(serving(&mut cluster), ["node-2"]);
+
+        cluster.reconnect_unsteady();
+        assert_eq!(serving(&mut cluster), ["node-1"]);
+        end_standby(&mut cluster);
+        assert_eq!(serving(&mut cluster), ["node-2"]);
+    }
+}
+
+#[test]
 fn a_rebooted_pod_without_probes_gets_time_to_start() {
     let mut cluster = Cluster::with_stand_in(json!({}));
     cluster.reconnect();

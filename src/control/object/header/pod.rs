@@ -8,7 +8,7 @@ use objects::{meta, quantity};
 
 use super::{is_true, non_empty, parsed, text};
 use crate::object::record;
-use crate::replacement::Reason;
+use crate::replacement::{Reason, STANDBY};
 
 /// The finalizer that keeps a pod until its Job has counted it.
 pub const JOB_TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
@@ -90,6 +90,11 @@ impl<'a> PodHeader<'a> {
     /// Returns whether the pod is active and has left its place to a stand-in, in a move that is not final.
     pub fn is_awaited(self) -> bool {
         self.is_active() && matches!(self.replacement_reason(), Some(Reason::NodeFailure | Reason::NodeReturned))
+    }
+
+    /// Returns whether the pod is a stand-in that gets no traffic, because it may be starting and its original serves.
+    pub fn is_on_standby(self) -> bool {
+        text(self.0, pod_fields::REPLACING) == STANDBY
     }
 
     /// Returns the name of the pod for which this one was created as a stand-in. That pod may be gone.
