@@ -3,7 +3,7 @@
 //! A pod is *protected* once it runs and is Ready. From then on its containers must keep running, it must stay Ready,
 //! and it must not be evicted before its node has been not Ready for 300 s. Protection ends when a workload deletes the
 //! pod, or a fault hits the pod or its machine. Such a fault declares itself with [`StaticStabilityChecker::exempt`];
-//! every other fault must be harmless.
+//! every other fault must be harmless. Of a pod and its stand-in, one may be deleted while the other is Ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use control::node::fencing_lease;
 use control::object::header::{NodeHeader, PodHeader};
 use control::object::{json, record};
+use control::replacement;
 use kubelet::runtime::{RuntimeContainer, label};
 use parking_lot::{Mutex, MutexGuard};
 use state::{ChangeEvent, Key, Record, State};
@@ -206,10 +207,23 @@ impl CheckerState {
             }
             Some(new) if is_evicted(new) && self.may_evict(&pod.node) => None,
             Some(new) if is_evicted(new) => pod.violation("was evicted"),
+            _ if self.is_relieved(&event.key, old) => None,
             _ if steady::owns(old) => pod.violation("was deleted"),
             // The other workloads scale down and roll out all the time.
             _ => None,
         }
+    }
+
+    /// Returns whether the original or the stand-in of a deleted pod is Ready in its place.
+    fn is_relieved(&self, key: &Key, pod: &Record) -> bool {
+        let replica = replacement::replica_name(key, pod);
+        self.state.list("", "pods", Some(key.namespace.as_str())).any(|(other_key, other)| {
+            let header = PodHeader::new(other);
+            other_key != key
+                && replacement::replica_name(other_key, other) == replica
+                && header.is_active()
+                && header.is_ready()
+        })
     }
 
     fn may_evict(&self, node: &str) -> bool {

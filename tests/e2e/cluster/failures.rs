@@ -90,7 +90,7 @@ fn containers_outlive_everything_but_their_node() {
     wait_for_node_ready_status(&local, "node-2", "True");
     assert_eq!(containers(&local), before, "no pod was rescheduled because a leader is new");
 
-    // The machine of node-1 dies. Its pods are rescheduled, and after it returns no pod has two sandboxes.
+    // The machine of node-1 dies. Its pods get stand-ins, and after it returns no pod has two sandboxes.
     local.ok(&["local", "kill", "node-1", "--with-pods"]);
     eventually("its pods run elsewhere", || {
         let all = running(&local);
@@ -99,10 +99,11 @@ fn containers_outlive_everything_but_their_node() {
     });
     local.ok(&["local", "start", "node-1"]);
     wait_for_node_ready_status(&local, "node-1", "True");
-    eventually("the evicted pods are deleted", || {
+    eventually("the stand-ins are deleted", || {
         let count = pods(&local).len();
         if count == 4 { Ok(()) } else { Err(format!("{count} pods")) }
     });
+    assert!(containers(&local).keys().eq(before.keys()), "the originals stay");
     for pod in running(&local) {
         let uid = pod["metadata"]["uid"].as_str().expect("a uid");
         let short: String = uid.chars().filter(|letter| *letter != '-').take(12).collect();

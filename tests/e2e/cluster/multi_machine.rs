@@ -15,10 +15,10 @@ fn pods(on: &TestMachine) -> Result<Vec<Value>, String> {
 }
 
 fn ready(pod: &Value) -> bool {
-    let all = pod["status"]["containerStatuses"].as_array();
+    let all = pod["status"]["conditions"].as_array();
     pod["metadata"]["deletionTimestamp"].is_null()
         && pod["status"]["phase"] == "Running"
-        && all.is_some_and(|all| all.iter().all(|one| one["ready"] == true))
+        && all.is_some_and(|all| all.iter().any(|one| one["type"] == "Ready" && one["status"] == "True"))
 }
 
 /// Waits until exactly the given number of pods is ready on each machine, and none elsewhere.
