@@ -106,7 +106,8 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         config.ready = master_ready;
         config.disk = disk.clone();
         let api = listen_addresses(&settings, &role.advertise_api).api;
-        let virtual_ip = virtual_api(&settings).map(|address| VirtualIp { address, api });
+        let virtual_ip =
+            virtual_api(&settings).map(|address| VirtualIp { address, api, standing: link.standing.subscribe() });
         roles.spawn(run_master(config, virtual_ip, installation.node.is_some(), shutdown.clone()));
     }
 
@@ -252,6 +253,7 @@ struct VirtualIp {
     address: SocketAddr,
     /// The address on which this master's API listens.
     api: SocketAddr,
+    standing: tokio::sync::watch::Receiver<rpc::link::Standing>,
 }
 
 /// Runs the master, and holds `virtual_ip` for as long as it runs.
@@ -269,9 +271,9 @@ async fn run_master(
     let ready = config.ready.subscribe();
 
     let virtual_ip_holder = async {
-        let Some(VirtualIp { address, api }) = virtual_ip else { return Ok(()) };
+        let Some(VirtualIp { address, api, standing }) = virtual_ip else { return Ok(()) };
         let _stop_master = stop.clone().drop_guard();
-        proxy::hold_virtual_ip(&cluster, address, api, ready, stop.clone()).await
+        proxy::hold_virtual_ip(&cluster, address, api, ready, standing, stop.clone()).await
     };
     let master_role = async {
         let _release_virtual_ip = stop.clone().drop_guard();

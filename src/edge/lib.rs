@@ -23,6 +23,7 @@ mod exchange;
 mod filters;
 mod handler;
 mod headers;
+pub mod last_choices;
 mod passthrough;
 mod process;
 pub mod protocol;

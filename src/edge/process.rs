@@ -134,6 +134,7 @@ impl Server {
             if update.drain {
                 self.drain.cancel();
             }
+            self.shared.upstream.set_last_choices(update.last_choices);
             self.shared.upstream.set_suspects(update.suspects.into_iter().collect());
             self.pending.lock().extend(update.entries.into_iter().map(|entry| (entry.key, entry.item)));
             self.changed.notify_one();

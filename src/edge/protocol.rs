@@ -52,6 +52,9 @@ pub struct Update {
     /// Whether the edge must stop accepting connections, and exit after the last one.
     #[prost(bool, tag = "3")]
     pub drain: bool,
+    /// All nodes that are a last choice.
+    #[prost(message, required, tag = "4")]
+    pub last_choices: crate::last_choices::LastChoices,
 }
 
 /// The activity of the edge since its previous report. It also proves that all of its threads make progress.

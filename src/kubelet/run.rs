@@ -55,7 +55,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
     let services = runtime::select::connect(&config.runtime_endpoint, &config.cluster_id, &config.node_uid);
     let services = runtime::instrumented::instrument(services);
-    let host = Arc::new(LinuxHost);
+    let host = Arc::new(LinuxHost { proxy: config.proxy.clone() });
     let guard = Arc::new(guard::GuardProcess::for_node(&config.cluster_id, &config.node_uid));
 
     let dependencies = move |uplink| KubeletDependencies { services, uplink, host, guard, options: Options::default() };

@@ -134,7 +134,7 @@ impl Channels {
     fn masters(&self, recently_failed: &RecentlyFailedServers) -> (Vec<SocketAddr>, usize) {
         let view = self.view.borrow().clone();
         let suspects = self.suspects.borrow().clone();
-        let nodes = suspects.iter().filter_map(|name| view.node(name));
+        let nodes = suspects.iter().chain(suspects.last_choices().impaired()).filter_map(|name| view.node(name));
         let addresses = nodes.flat_map(|node| [&node.address, &node.secondary_address]);
         let suspected: BTreeSet<IpAddr> = addresses.filter_map(|address| address.parse().ok()).collect();
 

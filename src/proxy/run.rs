@@ -20,6 +20,7 @@ use crate::dns::DnsCounters;
 use crate::feed::checkpoint::FeedCheckpoint;
 use crate::host::HostNetwork;
 use crate::problems::ProxyProblemReporter;
+use crate::reachability::Observations;
 use crate::traffic::IngressTrafficCounters;
 use crate::{Config, Error, feed, health, routes, sync, traffic};
 
@@ -87,6 +88,7 @@ impl Components {
         let (node_ports_sender, node_ports) = watch::channel(state.node_ports);
         let (floating_sender, floating) = watch::channel(state.floating);
         let (suspects_sender, suspects) = watch::channel(state.suspects);
+        let (observations_sender, observations) = watch::channel(Observations::default());
         let (is_current_sender, feed_is_current) = watch::channel(false);
         let (listening_sender, listening) = watch::channel(PerFamily::default());
         let (wireguard_key_sender, wireguard_key) = watch::channel(String::new());
@@ -117,6 +119,7 @@ impl Components {
             node_ports,
             floating: floating_sender,
             suspects: suspects_sender,
+            observations: observations_sender,
             listening: listening_sender,
             requests: requests.clone(),
             dns: dns.clone(),
@@ -134,7 +137,7 @@ impl Components {
                 view: view.clone(),
                 floating,
                 counts_bytes,
-                suspects: suspects.clone(),
+                suspects,
                 node_ports: node_ports_sender,
                 problems: problems.clone(),
             },
@@ -152,7 +155,7 @@ impl Components {
                 counts_bytes: counts_bytes_sender,
                 traffic: traffic_sender,
             },
-            health: health::Channels { link: link.clone(), view, suspects, dns },
+            health: health::Channels { link: link.clone(), view, observations, dns },
         };
 
         Self { feed, dataplane, host }

@@ -55,16 +55,39 @@ pub struct ProxyLink {
     pub metrics_read: Sender<()>,
     /// The state of the proxy's network probe, for other nodes; `None` while it does not run.
     pub probe_report: Sender<Option<crate::pb::ProbeReport>>,
+    /// What the probe mesh sees of the other nodes; `None` while it does not run. Written by the proxy.
+    pub paths: Sender<Option<crate::pb::PathReport>>,
+    /// How fit the machine is to hold a floating address. Written by the proxy.
+    pub standing: Sender<Standing>,
     /// The state of the dataplane process. Written by the proxy, and read by the machine's agent.
     pub dataplane: Sender<DataplaneHealth>,
     /// The Node's problem conditions. Both sides write here, each its own types.
     pub problems: crate::node_problems::NodeProblemRegistry,
 }
 
+impl ProxyLink {
+    /// Returns the MTU of new pods in bytes, if it is known.
+    pub fn pod_mtu(&self) -> Option<u32> {
+        self.pod_network.borrow().as_ref()?.as_ref().ok()?.mtu
+    }
+}
+
 impl std::fmt::Debug for ProxyLink {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Link")
     }
+}
+
+/// How fit a machine is to hold a floating address, from worst to best.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Standing {
+    /// Most of its paths to other nodes are faulty.
+    Faulty,
+    /// It has failed repeatedly, or the leader finds it degraded.
+    LastChoice,
+    /// Nothing is known against it.
+    #[default]
+    Sound,
 }
 
 /// The state of a node's dataplane process, which decides whether a new binary may be confirmed.

@@ -310,7 +310,7 @@ async fn route_changes(cluster: &Cluster) -> Result<usize> {
     let mut changes = 0;
     for machine in MASTERS {
         let log = cluster.sh(machine, "journalctl --unit hactl --output cat").await?;
-        changes += log.matches("routing around an unreachable node").count();
+        changes += log.matches("routing around a").count();
         changes += log.matches("routing to a node again").count();
     }
     Ok(changes)

@@ -33,6 +33,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::body::RequestBody;
 use crate::exchange::Exchange;
+use crate::last_choices::{LastChoices, Rank};
 use crate::reply::LocalReply;
 use crate::table::{Endpoint, Endpoints};
 use crate::telemetry::Telemetry;
@@ -119,13 +120,19 @@ pub struct Client {
     connector: Connector,
     /// The names of the nodes to route around.
     suspects: watch::Sender<BTreeSet<String>>,
+    last_choices: watch::Sender<LastChoices>,
     telemetry: Arc<Telemetry>,
 }
 
 impl Client {
     /// Creates a client that connects to pods from the node's `gateways`, one for each family. Blocks.
     pub fn new(gateways: Vec<IpAddr>, telemetry: Arc<Telemetry>) -> io::Result<Self> {
-        Ok(Self { connector: Connector::new(gateways)?, suspects: watch::Sender::default(), telemetry })
+        Ok(Self {
+            connector: Connector::new(gateways)?,
+            suspects: watch::Sender::default(),
+            last_choices: watch::Sender::default(),
+            telemetry,
+        })
     }
 
     /// Returns the machine's root certificates, which cannot be read in the sandbox.
@@ -136,6 +143,11 @@ impl Client {
     /// Replaces the names of the nodes to route around.
     pub fn set_suspects(&self, nodes: BTreeSet<String>) {
         self.suspects.send_if_modified(|current| std::mem::replace(current, nodes) != *current);
+    }
+
+    /// Replaces the nodes whose pods are tried after the others.
+    pub fn set_last_choices(&self, choices: LastChoices) {
+        self.last_choices.send_replace(choices);
     }
 
     /// Sends a request to one of its servers.
@@ -182,9 +194,12 @@ impl Client {
         let best = all.iter().map(tier).min();
 
         let mut candidates = Vec::from_iter(all.iter().filter(|endpoint| Some(tier(endpoint)) == best));
+        let choices = self.last_choices.borrow();
+        let cutoff = choices.cutoff(candidates.iter().map(|one| one.node.as_str()));
         candidates.shuffle(&mut rand::rng());
         candidates.sort_by_cached_key(|one| {
-            (tried.contains(&one.address), one.has_recently_failed(), !Arc::ptr_eq(one, first))
+            let is_last_choice = choices.rank(&one.node) > cutoff;
+            (tried.contains(&one.address), one.has_recently_failed(), is_last_choice, !Arc::ptr_eq(one, first))
         });
         dial::spread(&mut candidates, count, |one, other| one.node == other.node);
         candidates.truncate(count);
@@ -199,8 +214,9 @@ impl Client {
         }
     }
 
-    fn is_suspect(&self, endpoint: &Endpoint) -> bool {
+    fn may_avoid(&self, endpoint: &Endpoint) -> bool {
         self.suspects.borrow().contains(&endpoint.node)
+            || self.last_choices.borrow().rank(&endpoint.node) != Rank::Healthy
     }
 
     /// Returns when `node` has been suspected for [`SUSPECT_TIMEOUT`] without a break.
@@ -302,7 +318,7 @@ impl<'a> Attempts<'a> {
     async fn attempt(&mut self) -> Result<Reply, AttemptError<'a>> {
         let Self { client, call, first, .. } = *self;
         let is_first_usable =
-            self.tried.is_empty() && first.is_ready && !first.has_recently_failed() && !client.is_suspect(first);
+            self.tried.is_empty() && first.is_ready && !first.has_recently_failed() && !client.may_avoid(first);
         let pooled = if is_first_usable { call.pool.take(first, &call.transport) } else { None };
         let mut lease = match pooled {
             Some(lease) => lease,

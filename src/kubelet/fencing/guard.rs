@@ -117,7 +117,8 @@ pub struct GuardProcess {
 
 impl GuardProcess {
     pub(crate) fn for_node(cluster_id: &str, node_uid: &str) -> Self {
-        let name = format!("{}-{}", crate::runtime::short_hash(cluster_id, node_uid), LinuxHost.identity().boot_id);
+        let name =
+            format!("{}-{}", crate::runtime::short_hash(cluster_id, node_uid), LinuxHost::default().identity().boot_id);
         Self { dir: Path::new(RUNTIME_DIR).join(name) }
     }
 

@@ -95,7 +95,11 @@ pub trait Host: Send + Sync + 'static {
 }
 
 /// The real machine, whose statistics are read from `/proc` and `/sys`.
-pub struct LinuxHost;
+#[derive(Default)]
+pub struct LinuxHost {
+    /// The channels to the node's proxy, if it has one.
+    pub proxy: Option<std::sync::Arc<rpc::link::ProxyLink>>,
+}
 
 const DEFAULT_PID_MAX: u64 = 32_768;
 /// One block. A smaller file may fit into its inode even on a full disk.
@@ -112,6 +116,10 @@ pub fn max_threads() -> u64 {
 
 #[async_trait]
 impl Host for LinuxHost {
+    fn paths(&self) -> Option<pb::PathReport> {
+        self.proxy.as_ref()?.paths.borrow().clone()
+    }
+
     async fn is_same_file_system(&self, dirs: [PathBuf; 2]) -> bool {
         let devices = crate::util::blocking::call(move || dirs.map(|dir| dir.metadata().map(|found| found.dev())));
         // `check_disk` reports a directory that cannot be read.

@@ -219,7 +219,7 @@ fn config(dir: &Path, issuers: &CertificateAuthorities, masters: Vec<String>) ->
 }
 
 async fn run_on(config: Config, runtime: Arc<HollowRuntime>, stop: CancellationToken) -> Result<(), crate::Error> {
-    let host = Arc::new(crate::host::LinuxHost);
+    let host = Arc::new(crate::host::LinuxHost::default());
     let guard = Arc::new(crate::fencing::guard::HollowGuard::start(runtime.clone()));
     crate::run::run_with_certificates(
         config,

@@ -7,6 +7,7 @@ use control::admission::node_restriction::{HOLLOW, WIREGUARD_KEY};
 use control::controllers::network::load_balancer;
 use control::network::dns_records::DnsRecords;
 use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE, api_endpoints};
+use control::node::health::Verdict;
 use control::object::json::{entry, int, items, text};
 use k8s_openapi::api::core::v1::Service;
 use objects::meta;
@@ -59,7 +60,7 @@ pub fn cluster(settings: &control::Services, records: DnsRecords) -> pb::Cluster
 }
 
 /// Converts a Node to its feed item: addresses, pod CIDRs, readiness, zone and WireGuard key.
-pub fn node(node: &Value) -> pb::NodeNetwork {
+pub fn node(node: &Value, verdict: Verdict) -> pb::NodeNetwork {
     let label = |name| entry(node, "metadata.labels", name);
     let address = network::internal_ip(node);
     let family = network::address_family(address);
@@ -74,6 +75,7 @@ pub fn node(node: &Value) -> pb::NodeNetwork {
         wireguard_key: meta::annotation(node, WIREGUARD_KEY).into(),
         excluded: label("node.kubernetes.io/exclude-from-external-load-balancers").is_some(),
         hollow: label(HOLLOW).is_some(),
+        last_choice: verdict.is_last_choice(),
     }
 }
 

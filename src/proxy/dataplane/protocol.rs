@@ -12,6 +12,7 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::sync::Arc;
 
 use base::task::blocking;
+use edge::last_choices::LastChoices;
 use imbl::ordmap::DiffItem;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use objects::ip::IpFamily;
@@ -25,7 +26,7 @@ use super::listeners::DataplaneListeners;
 use crate::feed::network_state::NetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::{NodePorts, ServiceHostPort};
-use crate::reachability::Suspects;
+use crate::reachability::{Observations, Suspects};
 
 const HANDSHAKE_VERSION: u8 = 1;
 /// Asks the supervisor to fetch a report now. No valid length begins with this byte.
@@ -76,6 +77,8 @@ struct DataplaneStateMessage {
 pub struct SuspectsMessage {
     #[prost(string, repeated, tag = "1")]
     nodes: Vec<String>,
+    #[prost(message, required, tag = "2")]
+    last_choices: LastChoices,
 }
 
 /// All node ports of one Service; none when it has lost them.
@@ -141,6 +144,9 @@ pub struct SupervisorMessage {
     /// Whether the node can forward IPv6 traffic; absent if the supervisor does not know.
     #[prost(bool, optional, tag = "8")]
     pub has_ipv6: Option<bool>,
+    /// The pods' MTU in bytes; absent if the supervisor does not know it.
+    #[prost(uint32, optional, tag = "9")]
+    pub mtu: Option<u32>,
 }
 
 /// A message from the dataplane to its supervisor with its activity since the previous report.
@@ -176,6 +182,9 @@ pub struct DataplaneActivityReport {
     /// Why the edge process keeps failing, if it does.
     #[prost(string, optional, tag = "10")]
     pub edge_failure: Option<String>,
+    /// The current findings of the probe mesh.
+    #[prost(message, required, tag = "11")]
+    pub observations: Observations,
 }
 
 /// One line for the supervisor's log.
@@ -248,13 +257,13 @@ impl From<FloatingIpMessage> for FloatingIpState {
 
 impl From<&Suspects> for SuspectsMessage {
     fn from(suspects: &Suspects) -> Self {
-        Self { nodes: suspects.iter().map(str::to_owned).collect() }
+        Self { nodes: suspects.iter().map(str::to_owned).collect(), last_choices: suspects.last_choices().clone() }
     }
 }
 
 impl From<SuspectsMessage> for Suspects {
     fn from(message: SuspectsMessage) -> Self {
-        Self::from_iter(message.nodes)
+        Self::from_iter(message.nodes).with_last_choices(message.last_choices)
     }
 }
 

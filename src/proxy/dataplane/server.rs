@@ -29,7 +29,7 @@ use crate::feed::network_state::NetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::{self, NodePortServers, NodePorts};
 use crate::problems::ProxyProblemReporter;
-use crate::reachability::{self, Hints, Suspects, passive};
+use crate::reachability::{self, Hints, Observations, Suspects, passive};
 use crate::sockets::Drain;
 use crate::traffic::IngressTrafficCounters;
 use crate::{Error, child, dns, floating, forward, ingress, traffic};
@@ -171,6 +171,8 @@ struct DataplaneControlServer {
     edge: watch::Sender<ingress::Status>,
     floating: watch::Sender<FloatingIpState>,
     suspects: watch::Sender<Suspects>,
+    observations: watch::Sender<Observations>,
+    mtu: watch::Sender<u32>,
     hints: Hints,
     requests: Arc<IngressTrafficCounters>,
     dns: Arc<DnsCounters>,
@@ -218,6 +220,8 @@ impl DataplaneControlServer {
             edge,
             floating: watch::Sender::new(state.floating),
             suspects,
+            observations: watch::Sender::default(),
+            mtu: watch::Sender::new(reachability::MIN_MTU),
             hints,
             requests: Arc::default(),
             dns: Arc::default(),
@@ -287,9 +291,13 @@ impl DataplaneControlServer {
             hints,
             is_starting: self.is_starting.subscribe(),
             suspects: self.suspects.clone(),
+            observations: self.observations.clone(),
+            mtu: self.mtu.subscribe(),
             problems: self.problems.clone(),
         };
-        let detector = reachability::run(channels, self.node.node_name.clone(), self.listeners.primary.gateway);
+        let secondary = self.listeners.secondary.as_ref().map(|family| family.gateway);
+        let detector =
+            reachability::run(channels, self.node.node_name.clone(), self.listeners.primary.gateway, secondary);
         tasks.essential("dataplane-reachability", detector);
     }
 
@@ -304,6 +312,7 @@ impl DataplaneControlServer {
             edge: self.edge.subscribe(),
             is_starting: self.is_starting.subscribe(),
             suspects: self.suspects.subscribe(),
+            observations: self.observations.subscribe(),
             state: self.floating.clone(),
             problems: self.problems.clone(),
             drain: drain.clone(),
@@ -391,6 +400,9 @@ impl DataplaneControlServer {
             if let Some(has_ipv6) = update.has_ipv6 {
                 publish(&self.has_ipv6, has_ipv6);
             }
+            if let Some(mtu) = update.mtu {
+                publish(&self.mtu, mtu);
+            }
             publish(&self.is_starting, update.is_starting);
             if update.feed_is_current {
                 self.feed_confirmations.send_replace(());
@@ -405,6 +417,7 @@ impl DataplaneControlServer {
                 log: self.log.take(update.debug_log),
                 requests: requests.into_iter().map(traffic::to_wire).collect(),
                 responses,
+                observations: self.observations.borrow().clone(),
                 edge_is_ready: edge == ingress::Status::Ready,
                 edge_failure: if let ingress::Status::Failing(cause) = edge { Some(cause) } else { None },
                 dns_queries: self.dns.queries.swap(0, Ordering::Relaxed),

@@ -1,6 +1,7 @@
 //! The dataplane's supervisor in `hactl run`: it adopts, starts and replaces the dataplane process, and keeps its state
 //! current.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use base::backoff::Backoff;
 use base::task::{self, blocking};
+use edge::last_choices::Rank;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use objects::ip::{IpFamily, PerFamily};
@@ -36,7 +38,7 @@ use crate::feed::network_state::NetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::NodePorts;
 use crate::problems::ProxyProblemReporter;
-use crate::reachability::Suspects;
+use crate::reachability::{Observations, Suspects};
 use crate::tables::{DataplanePorts, gateway, table_name};
 use crate::traffic::IngressTrafficCounters;
 use crate::{Config, Error};
@@ -76,6 +78,8 @@ pub struct Channels {
     pub floating: watch::Sender<FloatingIpState>,
     /// The nodes to route around, which the dataplane decides.
     pub suspects: watch::Sender<Suspects>,
+    /// The other findings of the probe mesh.
+    pub observations: watch::Sender<Observations>,
     /// Where the dataplane listens.
     pub listening: watch::Sender<DataplaneListenStatus>,
     /// The Ingress proxy's request counters.
@@ -354,6 +358,14 @@ fn publish_edge(channels: &Channels, report: &DataplaneActivityReport) {
     }
 }
 
+/// Passes the findings of the mesh on to the heartbeats, the API's virtual IP and the health checks.
+fn publish_observations(channels: &Channels, observations: Observations) {
+    let standing = observations.standing(channels.view.borrow().node(&channels.node));
+    publish(&channels.link.standing, standing);
+    publish(&channels.link.paths, observations.report.clone());
+    publish(&channels.observations, observations);
+}
+
 /// Passes the suspects on to the rules, and reports their changes to the operator.
 fn publish_suspects(channels: &Channels, new: Suspects) {
     let old = channels.suspects.borrow().clone();
@@ -367,6 +379,15 @@ fn publish_suspects(channels: &Channels, new: Suspects) {
     for node in old.difference(&new) {
         tracing::info!(node, "routing to a node again");
         changes.increment(1);
+    }
+    for node in BTreeSet::from_iter(new.last_choices().changes(old.last_choices())) {
+        let rank = new.last_choices().rank(node);
+        if rank >= Rank::Lossy {
+            tracing::warn!(node, ?rank, "routing around a node whose path loses packets");
+            changes.increment(1);
+        } else {
+            tracing::info!(node, ?rank, "the rank of a node for new connections changed");
+        }
     }
     metrics::gauge!("hactl_proxy_unreachable_nodes").set(new.iter().count() as f64);
 
@@ -388,6 +409,7 @@ pub(super) fn reporters<'a>(view: &'a NetworkState, suspects: &Suspects, suspect
 
 /// Tells the machine's agent that the dataplane has failed, so that it does not confirm a new binary.
 fn record_failure(channels: &Channels) {
+    publish_observations(channels, Observations::default());
     channels.link.dataplane.send_modify(|health| {
         health.is_pending = true;
         health.failures = health.failures.saturating_add(1);
@@ -467,6 +489,7 @@ impl DataplaneConnection {
             rules_are_pending: !matches!(*channels.link.pod_network.borrow(), Some(Ok(_))),
             is_starting: !channels.link.starting_pods.borrow().is_empty(),
             has_ipv6: has_ipv6(&channels.link),
+            mtu: channels.link.pod_mtu(),
             collect_requests,
             debug_log: tracing::enabled!(tracing::Level::DEBUG),
         };
@@ -479,6 +502,7 @@ impl DataplaneConnection {
         protocol::send(&mut self.stream, update).await?;
         let report: DataplaneActivityReport = protocol::receive(&mut self.stream).await?;
         publish_edge(channels, &report);
+        publish_observations(channels, report.observations);
         if let Some(suspects) = report.suspects {
             publish_suspects(channels, suspects.into());
         }

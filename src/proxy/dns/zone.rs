@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use edge::last_choices::Rank;
 use hickory_proto::rr::rdata::{CNAME, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use ipnet::IpNet;
@@ -132,6 +133,7 @@ fn service_records(
             let mut ready = Vec::from_iter(ready.iter().copied().filter(|(ip, _)| IpFamily::of(*ip) == family));
             if service.hides_unreachable {
                 suspects.avoid(&mut ready, |(_, endpoint)| endpoint.node.as_str());
+                suspects.prefer(&mut ready, Rank::Unsteady, |(_, endpoint)| endpoint.node.as_str());
             }
             addresses.extend(ready.into_iter().map(|(address, _)| address));
         }
@@ -175,6 +177,7 @@ fn srv_records(
     let mut ready = Vec::from_iter(targets.filter(|(_, endpoint)| endpoint.ready));
     if service.hides_unreachable {
         suspects.avoid(&mut ready, |(_, endpoint)| endpoint.node.as_str());
+        suspects.prefer(&mut ready, Rank::Unsteady, |(_, endpoint)| endpoint.node.as_str());
     }
     // A pod with a hostname has the same record in both families.
     let mut seen = BTreeSet::new();

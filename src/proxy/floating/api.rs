@@ -7,6 +7,7 @@ use std::time::Duration;
 use base::health::Registry;
 use base::task::Tasks;
 use futures::future::BoxFuture;
+use rpc::link::Standing;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -24,7 +25,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes part in the election for the virtual IP `address` until `shutdown`, and forwards it to `api`, where this
 /// master listens. A master that is not `ready` holds the address only if no master is ready, so that clients get its
-/// explanation. A master that does not listen in the family of `address` never holds it.
+/// explanation. A master that does not listen in the family of `address` never holds it. Among ready masters, one of
+/// a better `standing` takes the address.
 ///
 /// # Errors
 /// Fails if nftables rejects the forwarding rule, or a task ends.
@@ -33,6 +35,7 @@ pub fn hold(
     address: SocketAddr,
     api: SocketAddr,
     ready: watch::Receiver<bool>,
+    standing: watch::Receiver<Standing>,
     shutdown: CancellationToken,
 ) -> BoxFuture<'_, Result<(), Error>> {
     Box::pin(async move {
@@ -48,7 +51,7 @@ pub fn hold(
 
         let (desired, candidacies) = watch::channel(DesiredFloatingIps::new());
         let (state, results) = watch::channel(FloatingIpState::default());
-        let holder = Holder { address, table, ready, desired, results };
+        let holder = Holder { address, table, ready, standing, desired, results };
 
         // The caller reports a failure.
         let mut tasks = Tasks::new(&shutdown, &Registry::<()>::default());
@@ -70,6 +73,7 @@ struct Holder {
     address: SocketAddr,
     table: Table,
     ready: watch::Receiver<bool>,
+    standing: watch::Receiver<Standing>,
     desired: watch::Sender<DesiredFloatingIps>,
     results: watch::Receiver<FloatingIpState>,
 }
@@ -84,12 +88,14 @@ impl Holder {
             }
 
             let priority = 1 + u8::from(*self.ready.borrow_and_update());
-            let candidate = Candidate { priority, backends_digest: 0 };
+            let candidate =
+                Candidate { priority, backends_digest: 0 }.with_standing(*self.standing.borrow_and_update());
             publish(&self.desired, [(self.address.ip(), candidate)].into());
 
             tokio::select! {
                 () = stop.cancelled() => break,
                 Ok(()) = self.ready.changed() => {}
+                Ok(()) = self.standing.changed() => {}
                 Ok(()) = self.results.changed() => log_state(&self.results.borrow()),
                 // `Child::wait` would close the owner's input, and so end it.
                 () = tokio::time::sleep(OWNER_CHECK_INTERVAL) => {}

@@ -51,6 +51,11 @@ const NEW_HOLDER_PERIOD: Duration = Duration::from_secs(2);
 const RETURN_DELAY: Duration = Duration::from_secs(3);
 /// A machine whose priority has risen does not preempt for this long, because the holder's often rises too.
 const PROMOTION_DELAY: Duration = Duration::from_secs(1);
+/// A machine whose standing has improved does not use that against the holder for this long, because machines that
+/// shared a fault do not notice its end at the same time.
+const RECOVERY_DELAY: Duration = Duration::from_secs(30);
+/// A holder's standing must be worse for this long, because this machine may be about to notice the same fault.
+const DEMOTION_DELAY: Duration = Duration::from_secs(3);
 /// Delay before probing again for an address that a machine outside the cluster uses.
 const CONFLICT_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_KNOWN_MEMBERS: usize = 1024;
@@ -113,6 +118,8 @@ pub struct Election {
     tentative_until: Instant,
     new_until: Instant,
     preempts_from: Instant,
+    /// The time from which a better standing than the holder's counts.
+    outranks_from: Instant,
     replies_from: Instant,
     /// The other machines that have sent announcements of this cluster.
     members: BTreeSet<MacAddress>,
@@ -139,6 +146,7 @@ impl Election {
             tentative_until: now,
             new_until: now,
             preempts_from: now,
+            outranks_from: now,
             replies_from: now,
             members: BTreeSet::new(),
             conflict: None,
@@ -167,6 +175,9 @@ impl Election {
     pub fn set_candidate(&mut self, candidate: Candidate, now: Instant) {
         if candidate.priority > self.candidate.priority {
             self.preempts_from = self.preempts_from.max(now + PROMOTION_DELAY);
+        }
+        if candidate.standing() > self.candidate.standing() {
+            self.outranks_from = now + RECOVERY_DELAY;
         }
         self.candidate = candidate;
     }
@@ -357,6 +368,9 @@ impl Election {
         self.conflict = None;
         self.holder_interval = announcement.interval;
         let stays_tentative = self.is_holder_tentative && announcement.is_tentative;
+        if announcement.candidate.standing() >= self.candidate.standing() {
+            self.outranks_from = self.outranks_from.max(now + DEMOTION_DELAY);
+        }
         let should_replace = self.should_replace(announcement.candidate, now);
         self.is_holder_tentative = announcement.is_tentative;
         self.is_released = announcement.candidate.priority == 0;
@@ -384,10 +398,12 @@ impl Election {
     }
 
     /// Moving an address breaks its connections, so a holder that sends the traffic where this machine would keeps it,
-    /// even when it has lost its `hactl run` or the masters.
+    /// even when it has lost its `hactl run` or the masters. It does yield to a machine of a better standing.
     fn should_replace(&self, holder: Candidate, now: Instant) -> bool {
         let is_equivalent = holder.backends_digest != 0 && holder.backends_digest == self.candidate.backends_digest;
-        let is_worse = holder.priority < self.candidate.priority && !is_equivalent;
+        let is_gain =
+            if holder.standing() < self.candidate.standing() { self.outranks_from <= now } else { !is_equivalent };
+        let is_worse = holder.priority < self.candidate.priority && is_gain;
         holder.priority == 0 || (is_worse && self.preempts_from <= now)
     }
 }

@@ -25,6 +25,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use base::task::blocking;
+use rpc::link::Standing;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -43,13 +44,40 @@ pub struct Candidate {
     /// Election priority, at least 1. A higher priority preempts the holder; an equal one does not.
     pub priority: u8,
     /// Digest of the backends to which this machine would send the traffic. A holder with the same digest is not
-    /// preempted, unless the digest is 0.
+    /// preempted, unless the digest is 0 or its standing is worse.
     pub backends_digest: u64,
 }
 
 impl Candidate {
     /// The entry of a machine that probably cannot serve the address, and holds it only if no other can.
     const LAST_RESORT: Self = Self { priority: 1, backends_digest: 0 };
+    /// The first priority of the machines whose paths are faulty.
+    const FAULTY: u8 = 8;
+    /// The first priority of the other machines. The lowest bit is set for a sound one.
+    const WORKING: u8 = 16;
+
+    /// Adds the machine's standing to a priority below 8. Faulty paths weigh more than that priority, and being a last
+    /// choice less, because such a machine still serves better than one with outdated backends.
+    fn with_standing(self, standing: Standing) -> Self {
+        if self == Self::LAST_RESORT {
+            return self;
+        }
+        let priority = match standing {
+            Standing::Faulty => Self::FAULTY + self.priority,
+            Standing::LastChoice => Self::WORKING + 2 * self.priority,
+            Standing::Sound => Self::WORKING + 2 * self.priority + 1,
+        };
+        Self { priority, ..self }
+    }
+
+    /// Returns the standing in the priority. One that has none counts as sound.
+    fn standing(self) -> Standing {
+        match self.priority {
+            Self::FAULTY..Self::WORKING => Standing::Faulty,
+            Self::WORKING.. if self.priority.is_multiple_of(2) => Standing::LastChoice,
+            _ => Standing::Sound,
+        }
+    }
 }
 
 /// The floating addresses for which this machine is a candidate.

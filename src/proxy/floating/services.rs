@@ -17,7 +17,7 @@ use crate::channels::publish;
 use crate::feed::network_state::{ChangedKeys, NetworkState, parse_in_family, parse_valid};
 use crate::ingress;
 use crate::problems::ProxyProblemReporter;
-use crate::reachability::Suspects;
+use crate::reachability::{Observations, Suspects};
 use crate::sockets::Drain;
 
 /// A holder ignores a suspicion for this long, because a move breaks connections. A false one lasts just over a second.
@@ -218,6 +218,8 @@ pub struct Channels {
     pub edge: watch::Receiver<ingress::Status>,
     /// The nodes that this node cannot reach.
     pub suspects: watch::Receiver<Suspects>,
+    /// What the probe mesh has found about this node itself.
+    pub observations: watch::Receiver<Observations>,
     /// The results of the elections. It starts with those of the previous process.
     pub state: watch::Sender<FloatingIpState>,
     /// Reports problems to the log and as Events.
@@ -237,6 +239,7 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
         mut is_starting,
         mut edge,
         mut suspects,
+        mut observations,
         state,
         problems,
         drain,
@@ -275,6 +278,7 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
             let edge_fails = matches!(*edge.borrow_and_update(), ingress::Status::Failing(_));
             let current = suspects.borrow_and_update().clone();
             let (lasting, due) = timers.update(&current, Instant::now());
+            let standing = observations.borrow_and_update().standing(view.node(&node));
             let groups = by_address(&view, &services);
             let all = groups.iter().filter_map(|(address, names)| {
                 let unreachable = if results.borrow().held.contains(address) { &lasting } else { &current };
@@ -282,7 +286,7 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
                     candidacy(&view, &node, names, IpFamily::of(*address), is_informed, unreachable, &mut digests)?;
                 let can_serve =
                     can_serve && (address.is_ipv4() || serves_ipv6) && !(edge_fails && needs_edge(&view, names));
-                Some((*address, if can_serve { candidate } else { Candidate::LAST_RESORT }))
+                Some((*address, if can_serve { candidate.with_standing(standing) } else { Candidate::LAST_RESORT }))
             });
             publish(&desired, all.collect());
             if std::mem::take(&mut is_first) {
@@ -309,6 +313,7 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
                 Ok(()) = has_ipv6.changed() => {}
                 Ok(()) = edge.changed() => {}
                 Ok(()) = suspects.changed() => {}
+                Ok(()) = observations.changed() => {}
                 Ok(()) = results.changed() => {}
                 () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }

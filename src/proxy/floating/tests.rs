@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use rpc::link::Standing;
 use tokio::time::Instant;
 
 use super::Candidate;
@@ -451,4 +452,63 @@ fn truncated_damaged_and_routed_neighbour_discovery_is_ignored() {
         damaged[offset] ^= 1;
         assert!(decode(&damaged).is_none() && decode(&frame[..offset]).is_none(), "byte {offset}");
     }
+}
+
+/// Returns a link whose three machines are sound, and have the entry `candidate`.
+fn sound_link(candidate: Candidate) -> Simulation {
+    let mut link = Simulation::new(3);
+    for index in 0..3 {
+        link.set_candidate(index, candidate.with_standing(Standing::Sound));
+    }
+    link.run(2000);
+    link
+}
+
+#[test]
+fn a_holder_of_a_worse_standing_yields_and_does_not_take_the_address_back() {
+    let without_quorum = Candidate { priority: 3, ..HEALTHY };
+    let api = Candidate { priority: 2, backends_digest: 0 };
+    for candidate in [HEALTHY, without_quorum, api] {
+        for standing in [Standing::Faulty, Standing::LastChoice] {
+            let mut link = sound_link(candidate);
+            link.set_candidate(0, candidate.with_standing(standing));
+            link.set_candidate(1, candidate.with_standing(standing));
+            link.run(4000);
+            assert_eq!(link.holders(), [2], "{candidate:?}, {standing:?}");
+
+            link.set_candidate(0, candidate.with_standing(Standing::Sound));
+            link.run(35_000);
+            assert_eq!(link.history, [0, 2], "{candidate:?}, {standing:?}");
+        }
+    }
+}
+
+#[test]
+fn a_fault_that_all_machines_share_moves_no_address() {
+    for standing in [Standing::Faulty, Standing::LastChoice] {
+        let mut link = sound_link(HEALTHY);
+        for index in 0..3 {
+            link.set_candidate(index, HEALTHY.with_standing(standing));
+            link.run(1000);
+        }
+        link.run(10_000);
+        assert_eq!(link.holders(), [0]);
+
+        for index in (0..3).rev() {
+            link.set_candidate(index, HEALTHY.with_standing(Standing::Sound));
+            link.run(10_000);
+        }
+        assert_eq!(link.history, [0]);
+    }
+}
+
+#[test]
+fn a_faulty_machine_takes_the_address_of_a_dead_one() {
+    let mut link = sound_link(HEALTHY);
+    for index in 1..3 {
+        link.set_candidate(index, HEALTHY.with_standing(Standing::Faulty));
+    }
+    link.machines[0].fault = Some(Fault::Frozen);
+    link.run(600);
+    assert_eq!(link.history, [0, 1]);
 }

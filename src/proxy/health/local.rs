@@ -194,7 +194,7 @@ async fn attempt(checker: &NetworkHealthChecker<'_>, check: CheckKind) -> Option
         CheckKind::Api => probe.run(probes::connect(builtin_address(channels, API_SERVICE, Builtin::Api)?)).await,
         CheckKind::Service => {
             let service = SocketAddr::new(network.services.network(), PROBE_PORT);
-            probe.run(probes::echo(service, probes::SMALL_PACKET_BYTES)).await
+            probe.run(probes::echo(service)).await
         }
     }
 }

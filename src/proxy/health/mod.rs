@@ -3,25 +3,25 @@
 //!
 //! ```text
 //!   probe namespace ── veth ── pod bridge ─┬─ INPUT ───▶ DNS, the API                     local
-//!                                          ├─ FORWARD ─▶ a ClusterIP, back to the probe   local
-//!                                          └─ FORWARD ─▶ tunnel ─▶ another node's probe   peers
+//!                                          └─ FORWARD ─▶ a ClusterIP, back to the probe   local
+//!   the faults that the probe mesh has found between nodes                                diagnosis
 //!   host ─▶ the masters' API ports and clocks                                             masters
 //! ```
 //!
 //! The probe is attached like a pod, so its packets pass the same rules. They are UDP and TCP, because firewalls that
 //! drop those usually let ICMP pass. Each pod family has its own probe.
 //!
-//! **Invariant:** a check that involves another machine raises a problem only after a master has confirmed that this
-//! machine is alive. The work per node does not depend on the size of the cluster.
+//! **Invariant:** a check that involves another machine raises a problem only after a response or a master has shown
+//! that this machine is alive. The work per node does not depend on the size of the cluster.
 
+mod diagnosis;
 mod local;
 mod masters;
 mod namespace;
-mod peers;
 mod probes;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use objects::ip::IpFamily;
@@ -35,7 +35,7 @@ use tokio::time::Instant;
 use crate::dns::DnsCounters;
 use crate::feed::network_state::NetworkState;
 use crate::kernel::links::RtnetlinkConnection;
-use crate::reachability::Suspects;
+use crate::reachability::Observations;
 use crate::tables::NodeNetworkConfig;
 use namespace::{ConnectivityProbeNetns, PodBridge};
 
@@ -47,8 +47,6 @@ const FAILING_INTERVAL: Duration = Duration::from_secs(2);
 const FAILURE_THRESHOLD: u32 = 5;
 /// A check clears its problem after this many consecutive successes.
 const SUCCESS_THRESHOLD: u32 = 2;
-/// The packet size while the MTU of pods is unknown. Every IPv4 path carries it.
-const FALLBACK_MTU: u32 = 576;
 /// How often the report for other nodes is renewed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -59,8 +57,8 @@ pub struct Channels {
     pub link: Arc<ProxyLink>,
     /// The current network state.
     pub view: watch::Receiver<NetworkState>,
-    /// The nodes that this node routes around.
-    pub suspects: watch::Receiver<Suspects>,
+    /// The findings of the probe mesh.
+    pub observations: watch::Receiver<Observations>,
     /// The DNS server's query and failure counters.
     pub dns: Arc<DnsCounters>,
 }
@@ -126,24 +124,12 @@ impl NetworkHealthChecker<'_> {
         self.channels.link.problems.about(self.network.family().name()).clear(kind);
     }
 
-    /// Returns the MTU of this node's pods, or the one that its first pod will get.
-    async fn pod_mtu(&self) -> u32 {
-        let bridge = PodBridge::find(self.netlink, self.network).await;
-        let offered = || self.channels.link.pod_network.borrow().as_ref()?.as_ref().ok()?.mtu;
-        bridge.ok().and_then(|bridge| bridge.pod_mtu).or_else(offered).unwrap_or(FALLBACK_MTU)
-    }
-
     /// Publishes what other nodes need to interpret their failed probes. Never returns.
     async fn publish_reports(&self) {
         let started = Instant::now();
         let guard = ReportGuard { link: &self.channels.link, family: self.network.family() };
         loop {
-            guard.set(Some(pb::ProbeReport {
-                uptime_seconds: started.elapsed().as_secs(),
-                recent_senders: self.probe.senders.recent(),
-                forwarding_fails: self.forwarding_fails.load(Ordering::Relaxed),
-                secondary: None,
-            }));
+            guard.set(Some(pb::ProbeReport { attached_seconds: started.elapsed().as_secs(), secondary: None }));
             tokio::time::sleep(REPORT_INTERVAL).await;
         }
     }
@@ -233,7 +219,7 @@ async fn probe_until_detached(channels: &Channels, network: &NodeNetworkConfig) 
         netlink: &netlink,
         forwarding_fails: AtomicBool::new(false),
     };
-    let checks = async { tokio::join!(checker.publish_reports(), local::run(&checker), peers::run(&checker)) };
+    let checks = async { tokio::join!(checker.publish_reports(), local::run(&checker), diagnosis::run(&checker)) };
     let detached = async {
         while !is_unavailable() && probe.is_attached(&netlink, network).await {
             tokio::time::sleep(FAILING_INTERVAL).await;
@@ -273,7 +259,7 @@ mod tests {
     #[test]
     fn the_ipv6_report_comes_and_goes_without_changing_that_of_ipv4() {
         let link = ProxyLink::default();
-        let report = |uptime_seconds| pb::ProbeReport { uptime_seconds, ..Default::default() };
+        let report = |attached_seconds| pb::ProbeReport { attached_seconds, ..Default::default() };
         let [primary, secondary] = IpFamily::ALL.map(|family| ReportGuard { link: &link, family });
         primary.set(Some(report(1)));
         secondary.set(Some(report(6)));

@@ -18,13 +18,13 @@ use objects::ip::IpFamily;
 use rpc::node_problems::NodeProblemRegistry;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::{LinkBridgePort, LinkUnspec, LinkVeth, RouteMessageBuilder};
-use tokio::net::{TcpListener, UdpSocket};
+use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::probes::{self, RecentPingSenders};
+use super::probes;
 use crate::Error;
 use crate::kernel::links::RtnetlinkConnection;
 use crate::tables::{NodeNetworkConfig, PROBE_PORT, gateway, probe_address};
@@ -39,8 +39,6 @@ const MAX_MTU: u32 = 65_535;
 #[derive(Clone, Copy, Debug)]
 pub struct PodBridge {
     index: u32,
-    /// The MTU of this node's pods; `None` if the bridge follows its ports and has no pod.
-    pub pod_mtu: Option<u32>,
 }
 
 impl PodBridge {
@@ -50,11 +48,7 @@ impl PodBridge {
     /// When it does not exist.
     pub async fn find(netlink: &RtnetlinkConnection, network: &NodeNetworkConfig) -> Result<Self, Error> {
         let link = netlink.link(&network.bridge).await?;
-        let mtu = link.attributes.iter().find_map(|attribute| match attribute {
-            LinkAttribute::Mtu(mtu) => Some(*mtu),
-            _ => None,
-        });
-        Ok(Self { index: link.header.index, pod_mtu: mtu.filter(|mtu| *mtu < MAX_MTU) })
+        Ok(Self { index: link.header.index })
     }
 }
 
@@ -65,11 +59,9 @@ fn port_name(network: &NodeNetworkConfig) -> String {
     format!("{}{kind}{suffix}", network.prefix)
 }
 
-/// An attached probe that responds to other nodes. Dropping it removes it from the machine.
+/// An attached probe. Dropping it removes it from the machine.
 pub struct ConnectivityProbeNetns {
     bridge: PodBridge,
-    /// The probes of other nodes that have reached this one.
-    pub senders: RecentPingSenders,
     runtime: Handle,
     responders: Tasks,
     _stop_on_drop: oneshot::Sender<()>,
@@ -90,10 +82,10 @@ impl ConnectivityProbeNetns {
         let (runtime, namespace) =
             spawn_thread(stopped).await.map_err(Error::context("failed to create a network namespace"))?;
         let responders = Tasks::new(&CancellationToken::new(), conditions);
-        let probe = Self { bridge, senders: RecentPingSenders::default(), runtime, responders, _stop_on_drop: stop };
+        let probe = Self { bridge, runtime, responders, _stop_on_drop: stop };
 
         add_veth(netlink, network, bridge, &namespace).await?;
-        let configured = configure(network.clone(), probe.senders.clone(), probe.responders.on(&probe.runtime));
+        let configured = configure(network.clone(), probe.responders.on(&probe.runtime));
         probe.run(configured).await.ok_or(Error::ProbeStopped)??;
         Ok(probe)
     }
@@ -160,7 +152,7 @@ async fn add_veth(
 }
 
 /// Gives the probe its address and route, and starts its responder. Must run inside the namespace.
-async fn configure(network: NodeNetworkConfig, senders: RecentPingSenders, tasks: Supervisor) -> Result<(), Error> {
+async fn configure(network: NodeNetworkConfig, tasks: Supervisor) -> Result<(), Error> {
     let unspecified = network.family().unspecified();
     let netlink = RtnetlinkConnection::open()?;
     let handle = &netlink.handle;
@@ -176,11 +168,8 @@ async fn configure(network: NodeNetworkConfig, senders: RecentPingSenders, tasks
 
     let local = (unspecified, PROBE_PORT);
     let udp = UdpSocket::bind(local).await.map_err(Error::context("failed to open the probe's UDP port"))?;
-    let tcp = TcpListener::bind(local).await.map_err(Error::context("failed to open the probe's TCP port"))?;
 
     let udp = Arc::new(udp);
-    let tcp = Arc::new(tcp);
-    tasks.restarting("proxy-probe-udp", move || probes::respond_udp(udp.clone(), senders.clone()));
-    tasks.restarting("proxy-probe-tcp", move || probes::respond_tcp(tcp.clone()));
+    tasks.restarting("proxy-probe-udp", move || probes::respond_udp(udp.clone()));
     Ok(())
 }

@@ -144,9 +144,11 @@ impl Supervisor {
             let mut entries = blocking(move || view.update_since(&old)).await.unwrap_or_default().entries;
             entries.retain(|entry| !entry.key.starts_with("policy/") && !entry.key.starts_with("pod/"));
 
-            let nodes = suspects.borrow_and_update().iter().map(str::to_owned).collect();
+            let current = suspects.borrow_and_update().clone();
+            let last_choices = current.last_choices().clone();
+            let nodes = current.iter().map(str::to_owned).collect();
             let drain = shutdown.is_cancelled();
-            protocol::send(&mut stream, &Update { entries, suspects: nodes, drain }).await?;
+            protocol::send(&mut stream, &Update { entries, suspects: nodes, drain, last_choices }).await?;
             if drain {
                 return std::future::pending().await;
             }

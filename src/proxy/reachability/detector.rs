@@ -7,8 +7,16 @@ use std::net::IpAddr;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
+use edge::last_choices::{LastChoices, Rank};
+use objects::ip::IpFamily;
+use rpc::pb;
+use rpc::pb::path_fault::{Direction, Kind};
+
 use super::Suspects;
+use super::doubt::{SelfDoubt, is_most};
+use super::observations::{MAX_REPORTED_FAULTS, Observations};
 use super::peer::{INTERVAL, Node, NodeId, Peer, Probe, Response, Verdict};
+use super::sampler::{Faults, IDLE_ROUNDS, Part, Sample, Sampler};
 use crate::tables::gateway;
 
 /// The maximum number of nodes that one alert names.
@@ -19,6 +27,8 @@ const MAX_CHECKS: usize = 32;
 /// The maximum number of running checks of nodes that are down.
 const MAX_DOWN_CHECKS: usize = 8;
 const MIN_ALERT_INTERVAL: Duration = Duration::from_secs(1);
+/// A node that gets no response at all for this long has lost all others, even those that it has yet to check.
+const ISOLATION_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// The nodes on other machines.
 pub type Nodes = BTreeMap<NodeId, Node>;
@@ -30,6 +40,8 @@ pub enum Output {
     Probe { to: IpAddr, id: NodeId, probe: Probe },
     /// A request to check these nodes.
     Alert { to: IpAddr, nodes: Vec<NodeId> },
+    /// The two requests of a sample.
+    Sample { to: IpAddr, sample: Sample },
 }
 
 /// Something that another node has sent.
@@ -39,6 +51,10 @@ pub enum Input {
     Response { id: NodeId, response: Response, rtt: Duration },
     /// A request to check these nodes.
     Alert(Vec<NodeId>),
+    /// A probe from this address, which has been responded to.
+    Request(IpAddr),
+    /// One of the responses to a sample.
+    Sample { sequence: u64, family: IpFamily, part: Part },
 }
 
 /// The nodes that wait for a check, each at most once.
@@ -83,6 +99,19 @@ pub struct Detector {
     unannounced: Vec<NodeId>,
     next_round: Instant,
     next_alert: Instant,
+    started: Instant,
+    /// Starts at a different number on each node, so that they take different turns.
+    round: u64,
+    last_response: Instant,
+    sampler: Sampler,
+    sample_cursor: NodeId,
+    /// The paths that lose packets in either family.
+    impaired: Faults,
+    /// The nodes whose past faults may still lower their rank.
+    penalized: BTreeSet<NodeId>,
+    last_choices: LastChoices,
+    doubt: SelfDoubt,
+    observations: Option<Observations>,
 }
 
 /// Returns all keys, beginning after `start` and wrapping around.
@@ -109,6 +138,16 @@ impl Detector {
             unannounced: Vec::new(),
             next_round: now,
             next_alert: now,
+            started: now,
+            round: own % 1024,
+            last_response: now,
+            sampler: Sampler::default(),
+            sample_cursor: own,
+            impaired: Faults::new(),
+            penalized: BTreeSet::new(),
+            last_choices: LastChoices::default(),
+            doubt: SelfDoubt::default(),
+            observations: None,
         }
     }
 
@@ -116,6 +155,9 @@ impl Detector {
     pub fn set_nodes(&mut self, nodes: &Nodes, suspects: &Suspects, now: Instant) {
         self.peers.retain(|id, peer| nodes.get(id) == Some(&peer.node));
         self.running.retain(|id| self.peers.contains_key(id));
+        self.penalized.retain(|id| self.peers.contains_key(id));
+        self.impaired.retain(|id, _| self.peers.contains_key(id));
+        self.sampler.retain(|id| self.peers.contains_key(&id));
         for (id, node) in nodes {
             self.peers.entry(*id).or_insert_with(|| Peer::new(node.clone(), suspects.contains(&node.name), now));
         }
@@ -132,39 +174,59 @@ impl Detector {
             return None;
         }
 
-        // Envoy's panic threshold: the cause is probably overload, which would get worse on the remaining nodes.
+        // The cause is probably overload, which would get worse on the remaining nodes.
         let frozen = self.verdicts.values().filter(|verdict| **verdict == Verdict::Frozen).count();
-        let cluster_size = self.peers.len() + 1;
-        let ignores_frozen = 2 * frozen > cluster_size;
+        let ignores_frozen = is_most(frozen, self.peers.len());
 
         let counted = self.verdicts.iter().filter(|(_, verdict)| !ignores_frozen || **verdict != Verdict::Frozen);
-        Some(counted.map(|(id, _)| self.peers[id].node.name.as_str()).collect())
+        let suspects = Suspects::from_iter(counted.map(|(id, _)| self.peers[id].node.name.as_str()));
+        Some(suspects.with_last_choices(self.last_choices.clone()))
+    }
+
+    /// Returns the findings, once for each round.
+    pub fn take_observations(&mut self) -> Option<Observations> {
+        self.observations.take()
+    }
+
+    /// Returns the node that has `address`, as its own or in its subnet.
+    fn owner(&self, address: IpAddr) -> Option<NodeId> {
+        let &(_, id) = self.addresses.range(..=(address, NodeId::MAX)).next_back()?;
+        self.peers[&id].node.ranges.iter().any(|range| range.contains(&address)).then_some(id)
     }
 
     /// Requests a check of the node that has `address`, as its own or in its subnet.
     pub fn hint(&mut self, address: IpAddr, now: Instant) {
-        let Some(&(_, id)) = self.addresses.range(..=(address, NodeId::MAX)).next_back() else { return };
+        let Some(id) = self.owner(address) else { return };
         let peer = &self.peers[&id];
-        let is_owner = peer.node.ranges.iter().any(|range| range.contains(&address));
         let is_useful = peer.verdict().is_none() && peer.due().is_none() && !peer.has_just_passed(now);
-        if is_owner && is_useful {
+        if is_useful {
             self.hinted.push(id);
         }
     }
 
-    /// Processes a response or an alert. Unknown nodes are ignored.
+    /// Processes a message. Unknown nodes are ignored.
     pub fn receive(&mut self, input: Input, now: Instant) {
         match input {
             Input::Response { id, response, rtt } => {
                 if let Some(peer) = self.peers.get_mut(&id) {
                     peer.record(response, rtt, now);
-                    self.update_indexes(id);
+                    self.last_response = now;
+                    self.update_indexes(id, now);
                 }
             }
+            Input::Request(address) => {
+                if let Some(id) = self.owner(address)
+                    && let Some(peer) = self.peers.get_mut(&id)
+                {
+                    peer.record_request(now);
+                }
+            }
+            Input::Sample { sequence, family, part } => self.sampler.record(sequence, family, part),
             Input::Alert(nodes) => {
                 for id in nodes {
                     if let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.verdict().is_none()) {
                         peer.expect_echo();
+                        self.sampler.watch(id);
                         self.enqueue(id);
                     }
                 }
@@ -179,8 +241,12 @@ impl Detector {
 
     /// Returns what must be sent now. Call it after every input, and at [`Self::due`].
     pub fn poll(&mut self, now: Instant) -> Vec<Output> {
+        let mut outputs = Vec::new();
         if now >= self.next_round {
             self.start_round(now);
+            outputs = self.sample();
+            self.update_impaired(now);
+            self.assess(now);
         }
         while self.budget > 0
             && self.running.len() < MAX_CHECKS
@@ -190,12 +256,11 @@ impl Detector {
             self.start_check(id, now);
         }
 
-        let mut outputs = Vec::new();
         for id in self.running.clone() {
             let Some(peer) = self.peers.get_mut(&id) else { continue };
             match peer.poll(now) {
                 Some(probe) => outputs.push(Output::Probe { to: gateway(peer.node.subnet), id, probe }),
-                None if peer.due().is_none() => self.update_indexes(id),
+                None if peer.due().is_none() => self.update_indexes(id, now),
                 None => {}
             }
         }
@@ -218,6 +283,8 @@ impl Detector {
         let successors = ring(&self.peers, self.own).filter(is_healthy).take(NEIGHBOURS_PER_SIDE);
         let predecessors = ring(&self.peers, self.own).rev().filter(is_healthy).take(NEIGHBOURS_PER_SIDE);
         self.neighbours = successors.chain(predecessors).collect();
+        self.neighbours.sort_unstable();
+        self.neighbours.dedup();
 
         let rotating = ring(&self.peers, self.rotation_cursor).find(is_healthy);
         self.rotation_cursor = rotating.unwrap_or(self.rotation_cursor);
@@ -236,6 +303,116 @@ impl Detector {
         }
     }
 
+    /// Returns the samples of a new round.
+    fn sample(&mut self) -> Vec<Output> {
+        self.round += 1;
+        let rotates = self.round.is_multiple_of(IDLE_ROUNDS);
+        let rotating = if rotates { ring(&self.peers, self.sample_cursor).next() } else { None };
+        self.sample_cursor = rotating.unwrap_or(self.sample_cursor);
+
+        let mut outputs = Vec::new();
+        for sample in self.sampler.start_round(self.round, &self.neighbours, rotating, self.peers.len()) {
+            let peer = &self.peers[&sample.id];
+            // Full-sized packets would displace the probes that wait for a dead machine's ARP response.
+            if !peer.is_down() {
+                let subnets = std::iter::once(peer.node.subnet).chain(peer.node.secondary_subnet);
+                outputs.extend(subnets.map(|subnet| Output::Sample { to: gateway(subnet), sample }));
+            }
+        }
+        outputs
+    }
+
+    /// Announces the paths that have begun to lose packets, and penalizes those that have recovered.
+    fn update_impaired(&mut self, now: Instant) {
+        let mut impaired = self.sampler.faults(IpFamily::V6);
+        impaired.extend(self.sampler.faults(IpFamily::V4));
+        let previous = std::mem::take(&mut self.impaired);
+        for id in impaired.keys().filter(|id| !previous.contains_key(id)) {
+            self.announce(*id);
+        }
+        for id in previous.keys().filter(|id| !impaired.contains_key(id)) {
+            if let Some(peer) = self.peers.get_mut(id).filter(|peer| peer.verdict().is_none()) {
+                peer.end_fault(now);
+                self.penalized.insert(*id);
+            }
+        }
+        self.impaired = impaired;
+    }
+
+    /// Decides who is to blame for the current faults, and renews the last choices and the observations.
+    fn assess(&mut self, now: Instant) {
+        let down = Faults::from_iter(self.verdicts.keys().filter_map(|id| Some((*id, self.peers[id].fault(now)?))));
+        // The kernel of a frozen node responds, so the path to it works.
+        let unreachable = down.iter().filter(|(_, (kind, _))| *kind == Kind::Unreachable).map(|(id, _)| *id);
+        let lost = BTreeSet::from_iter(unreachable.chain(self.impaired.keys().copied()));
+
+        // Only the neighbours are sampled all the time, so they stand for all nodes.
+        let impaired_neighbours = self.neighbours.iter().filter(|id| self.impaired.contains_key(id)).count();
+        let is_loss_shared = is_most(impaired_neighbours, self.neighbours.len());
+        let is_isolated = lost.len() >= 2 && now >= self.last_response + ISOLATION_TIMEOUT;
+        let has_lost_most = is_loss_shared || is_isolated || is_most(lost.len(), self.peers.len());
+        let just_failed = lost.iter().filter(|id| self.peers[*id].has_just_failed(now)).count();
+        if self.doubt.update(has_lost_most, is_loss_shared || just_failed >= 2, now - self.started) {
+            for id in &lost {
+                if let Some(peer) = self.peers.get_mut(id) {
+                    peer.excuse();
+                }
+            }
+        }
+
+        self.rank_peers(is_loss_shared, now);
+        self.observations = Some(self.observe(&down, now));
+    }
+
+    fn rank_peers(&mut self, is_loss_shared: bool, now: Instant) {
+        let mut choices = LastChoices::default();
+        self.penalized.retain(|id| {
+            let peer = &self.peers[id];
+            let rank = peer.rank(now);
+            choices.demote(&peer.node.name, rank);
+            rank != Rank::Healthy
+        });
+        for (id, (kind, _)) in &self.impaired {
+            // A black hole serves nothing, whoever is to blame.
+            if *kind == Kind::LargePackets {
+                choices.demote(&self.peers[id].node.name, Rank::BlackHole);
+            } else if !is_loss_shared {
+                choices.demote(&self.peers[id].node.name, Rank::Lossy);
+            }
+        }
+        self.has_changed |= choices != self.last_choices;
+        self.last_choices = choices;
+    }
+
+    fn observe(&self, down: &Faults, now: Instant) -> Observations {
+        let mut all = self.impaired.clone();
+        all.extend(down);
+        let mut primary = self.sampler.faults(IpFamily::V4);
+        primary.extend(down);
+        let mut secondary = self.sampler.faults(IpFamily::V6);
+        let silent = self.sampler.without_ipv6().filter(|id| self.peers[id].node.secondary_subnet.is_some());
+        secondary.extend(silent.map(|id| (id, (Kind::Unreachable, Direction::Both))));
+
+        let report =
+            pb::PathReport { peers: self.peers.len() as u32, faulty_peers: all.len() as u32, faults: self.list(&all) };
+        Observations {
+            report: Some(report),
+            primary: self.list(&primary),
+            secondary: self.list(&secondary),
+            doubts_itself: self.doubt.is_lasting(now - self.started),
+            is_unsteady: self.doubt.is_unsteady(now - self.started),
+        }
+    }
+
+    /// Lists the faults that follow this node on the ring, so that the lists of all nodes together cover many.
+    fn list(&self, faults: &Faults) -> Vec<pb::PathFault> {
+        let listed = ring(faults, self.own).take(MAX_REPORTED_FAULTS).map(|id| {
+            let (kind, direction) = faults[&id];
+            pb::PathFault { node: self.peers[&id].node.name.clone(), kind: kind.into(), direction: direction.into() }
+        });
+        listed.collect()
+    }
+
     fn enqueue(&mut self, id: NodeId) {
         if !self.running.contains(&id) {
             self.queue.push(id);
@@ -250,7 +427,7 @@ impl Detector {
     }
 
     /// Follows a change of a peer's check or verdict.
-    fn update_indexes(&mut self, id: NodeId) {
+    fn update_indexes(&mut self, id: NodeId, now: Instant) {
         let peer = &self.peers[&id];
         if peer.due().is_none() {
             self.running.remove(&id);
@@ -262,9 +439,19 @@ impl Detector {
         };
         self.has_changed |= previous != peer.verdict();
 
-        // Only neighbours send alerts, so that an alert does not cause one from every node.
-        let has_failed = previous.is_none() && peer.verdict().is_some();
-        if has_failed && self.neighbours.contains(&id) && self.unannounced.len() < MAX_ALERTED_NODES {
+        match (previous, peer.verdict()) {
+            (None, Some(_)) => self.announce(id),
+            (Some(_), None) => {
+                self.last_choices.demote(&peer.node.name, peer.rank(now));
+                self.penalized.insert(id);
+            }
+            _ => {}
+        }
+    }
+
+    /// Only neighbours send alerts, so that an alert does not cause one from every node.
+    fn announce(&mut self, id: NodeId) {
+        if self.neighbours.contains(&id) && self.unannounced.len() < MAX_ALERTED_NODES {
             self.unannounced.push(id);
         }
     }

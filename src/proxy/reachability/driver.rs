@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 use super::detector::{Detector, Nodes};
 use super::peer::{INTERVAL, Node, NodeId};
 use super::transport::Transport;
-use super::{PORT, Suspects};
+use super::{Observations, PORT, Suspects};
 use crate::channels::publish;
 use crate::digest::digest;
 use crate::feed::network_state::{NetworkState, node_address, node_subnet};
@@ -33,17 +33,21 @@ pub struct Channels {
     pub is_starting: watch::Receiver<bool>,
     /// The result. The detector continues from its current value.
     pub suspects: watch::Sender<Suspects>,
+    /// The other findings.
+    pub observations: watch::Sender<Observations>,
+    /// The pods' MTU, in bytes.
+    pub mtu: watch::Receiver<u32>,
     /// Reports problems to the log and as Events.
     pub problems: ProxyProblemReporter,
 }
 
-/// Keeps the suspects of the node `name` current, and responds to other nodes at `gateway`. While its sockets cannot be
-/// opened, no node is suspected. Returns only if its thread cannot start.
-pub async fn run(channels: Channels, name: String, gateway: IpAddr) {
+/// Keeps the suspects of the node `name` current, and responds to other nodes at `gateway` and its IPv6 counterpart
+/// `secondary`. While its sockets cannot be opened, no node is suspected. Returns only if its thread cannot start.
+pub async fn run(channels: Channels, name: String, gateway: IpAddr, secondary: Option<IpAddr>) {
     let views = channels.view.clone();
     let view = views.borrow().clone();
     let (sender, nodes) = watch::channel(other_nodes(&view, &name));
-    let driver = Driver { channels, nodes, own: node_id(&name), local: SocketAddr::new(gateway, PORT) };
+    let driver = Driver { channels, nodes, own: node_id(&name), local: SocketAddr::new(gateway, PORT), secondary };
 
     // Comparing large views takes time, in which the detector's thread must keep responding.
     tokio::select! {
@@ -83,7 +87,12 @@ fn other_nodes(view: &NetworkState, own: &str) -> Nodes {
             return None;
         }
         ranges.extend(IpFamily::ALL.into_iter().filter_map(|family| node_subnet(node, family)));
-        Some(Node { name: name.to_owned(), ranges, subnet: node.subnet.parse().ok()? })
+        Some(Node {
+            name: name.to_owned(),
+            ranges,
+            subnet: node.subnet.parse().ok()?,
+            secondary_subnet: node_subnet(node, IpFamily::V6),
+        })
     });
     parsed.map(|node| (node_id(&node.name), node)).collect()
 }
@@ -93,6 +102,7 @@ struct Driver {
     nodes: watch::Receiver<Nodes>,
     own: NodeId,
     local: SocketAddr,
+    secondary: Option<IpAddr>,
 }
 
 impl Driver {
@@ -107,6 +117,7 @@ impl Driver {
 
         let started = Instant::now();
         while let Err(error) = self.serve().await {
+            publish(&self.channels.observations, Observations::default());
             if started.elapsed() >= HANDOVER_TIMEOUT {
                 publish(&self.channels.suspects, Suspects::default());
                 // The pod bridge, which has the address, may not exist on a node without pods.
@@ -141,6 +152,13 @@ impl Driver {
             }
             if let Some(suspects) = detector.take_suspects() {
                 publish(&self.channels.suspects, suspects);
+            }
+            if let Some(observations) = detector.take_observations() {
+                publish(&self.channels.observations, observations);
+                transport.mtu = *self.channels.mtu.borrow();
+                if let Some(gateway) = self.secondary {
+                    transport.bind_secondary(gateway);
+                }
             }
 
             tokio::select! {

@@ -1,15 +1,18 @@
 //! Detects the machines that this node cannot reach, without the masters. See `docs/internals/reachability.md`.
 //!
-//! `peer` judges one node and `detector` decides which nodes to check; both are pure. `transport` has the sockets, and
-//! `driver` connects the two.
+//! `peer` judges whether a node responds, `sampler` what its path loses, and `doubt` this node itself. `detector`
+//! decides which nodes to check. These are pure. `transport` has the sockets, and `driver` connects the two sides.
 //!
 //! **Invariant:** only this node's own probes make another node a suspect. Alerts and hints just start a check.
 
 mod detector;
+mod doubt;
 mod driver;
 mod hints;
+mod observations;
 pub mod passive;
 mod peer;
+mod sampler;
 mod suspects;
 #[cfg(test)]
 mod tests;
@@ -17,7 +20,9 @@ mod transport;
 
 pub use driver::{Channels, run};
 pub use hints::Hints;
+pub use observations::Observations;
 pub use suspects::Suspects;
+pub use transport::MIN_MTU;
 
 /// The UDP and TCP port of the failure detector, on each node's gateway address.
 pub const PORT: u16 = 6445;

@@ -4,7 +4,10 @@
 
 use std::time::{Duration, Instant};
 
+use edge::last_choices::Rank;
 use ipnet::IpNet;
+use problem::damping::Penalty;
+use rpc::pb::path_fault::{Direction, Kind};
 
 /// The time between two checks of a neighbour, and between two probes of a suspect.
 pub const INTERVAL: Duration = Duration::from_millis(200);
@@ -19,10 +22,10 @@ const PROBES_IF_KERNEL_RESPONDS: u32 = 12;
 const INITIAL_RTT_ALLOWANCE: Duration = Duration::from_millis(300);
 /// A timer that fires later than this shows that this node was stalled itself.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(50);
-/// A suspect must respond for this time. It doubles with each failure within `FLAP_WINDOW` of a recovery.
-const MIN_HOLD_DOWN: Duration = Duration::from_secs(1);
-const MAX_HOLD_DOWN: Duration = Duration::from_secs(8);
-const FLAP_WINDOW: Duration = Duration::from_secs(30);
+/// A suspect must respond for this time. After repeated faults, a longer probation as a last choice follows.
+const HOLD_DOWN: Duration = Duration::from_secs(1);
+/// Failures within this time probably have one cause, and a request shows for as long that the way here works.
+const RECENT: Duration = Duration::from_secs(3);
 
 /// The hash of a node's name. It is the node's position on the ring, and identifies it in messages.
 pub type NodeId = u64;
@@ -36,6 +39,8 @@ pub struct Node {
     pub ranges: Vec<IpNet>,
     /// The node's IPv4 pod CIDR, whose gateway is probed.
     pub subnet: IpNet,
+    /// The node's IPv6 pod CIDR, whose gateway is sampled too.
+    pub secondary_subnet: Option<IpNet>,
 }
 
 /// The packets of one probe.
@@ -101,8 +106,14 @@ pub struct Peer {
     added_at: Instant,
     passed_at: Option<Instant>,
     recovering_since: Option<Instant>,
-    recovered_at: Option<Instant>,
-    hold_down: Duration,
+    failed_at: Option<Instant>,
+    /// When the node's last request arrived.
+    heard_at: Option<Instant>,
+    /// Whether this node has taken the blame for the current fault.
+    is_excused: bool,
+    /// Its times count from `added_at`.
+    penalty: Penalty,
+    probation_until: Instant,
 }
 
 impl Peer {
@@ -118,8 +129,11 @@ impl Peer {
             added_at: now,
             passed_at: None,
             recovering_since: None,
-            recovered_at: None,
-            hold_down: MIN_HOLD_DOWN,
+            failed_at: None,
+            heard_at: None,
+            is_excused: false,
+            penalty: Penalty::default(),
+            probation_until: now,
         }
     }
 
@@ -131,6 +145,55 @@ impl Peer {
     /// Returns whether the node is suspected and has not begun to recover.
     pub fn is_down(&self) -> bool {
         self.verdict.is_some() && self.recovering_since.is_none()
+    }
+
+    /// Returns the fault of a node that does not respond. If its own requests still arrive, only the way there fails.
+    pub fn fault(&self, now: Instant) -> Option<(Kind, Direction)> {
+        if !self.is_down() {
+            return None;
+        }
+        let is_heard = self.heard_at.is_some_and(|at| now < at + RECENT);
+        match self.verdict? {
+            Verdict::Unreachable if is_heard => Some((Kind::Unreachable, Direction::Outbound)),
+            Verdict::Unreachable => Some((Kind::Unreachable, Direction::Both)),
+            Verdict::Frozen => Some((Kind::Frozen, Direction::Both)),
+            Verdict::Starting => None,
+        }
+    }
+
+    /// Returns whether the node has become a suspect in the last few seconds.
+    pub fn has_just_failed(&self, now: Instant) -> bool {
+        self.failed_at.is_some_and(|at| now < at + RECENT)
+    }
+
+    /// Returns the rank that the node's past faults give it.
+    pub fn rank(&self, now: Instant) -> Rank {
+        if now < self.probation_until {
+            Rank::Probation
+        } else if self.penalty.is_unsteady(now - self.added_at) {
+            Rank::Unsteady
+        } else {
+            Rank::Healthy
+        }
+    }
+
+    /// Records that a request of the node has arrived.
+    pub fn record_request(&mut self, now: Instant) {
+        self.heard_at = Some(now);
+    }
+
+    /// Waives the penalty and most of the hold-down for the current fault.
+    pub fn excuse(&mut self) {
+        self.is_excused = true;
+    }
+
+    /// Penalizes a fault that ended at `ended`, unless it was excused. Only then is it known who was to blame.
+    pub fn end_fault(&mut self, ended: Instant) {
+        if !std::mem::take(&mut self.is_excused) {
+            let age = ended - self.added_at;
+            self.penalty.record_fault(age);
+            self.probation_until = ended + self.penalty.probation(HOLD_DOWN, age);
+        }
     }
 
     /// Returns whether the node passed a check so recently that another would add nothing.
@@ -194,12 +257,12 @@ impl Peer {
         }
 
         // A returning node responds to queued probes first. Their delay must not stay in the estimate.
-        self.rtt = Some(match self.rtt.filter(|_| self.verdict.is_none()) {
-            Some(old) => Rtt {
+        self.rtt = Some(match self.rtt {
+            Some(old) if self.verdict.is_none() => Rtt {
                 smoothed: (7 * old.smoothed + rtt) / 8,
                 variation: (3 * old.variation + old.smoothed.abs_diff(rtt)) / 4,
             },
-            None => Rtt { smoothed: rtt, variation: rtt / 2 },
+            _ => Rtt { smoothed: rtt, variation: rtt / 2 },
         });
 
         if response == Response::Starting {
@@ -239,8 +302,8 @@ impl Peer {
 
     fn fail(&mut self, verdict: Verdict, now: Instant) {
         if self.verdict.is_none() {
-            let is_flapping = self.recovered_at.is_some_and(|at| now < at + FLAP_WINDOW);
-            self.hold_down = if is_flapping { MAX_HOLD_DOWN.min(2 * self.hold_down) } else { MIN_HOLD_DOWN };
+            self.failed_at = Some(now);
+            self.heard_at = None;
         }
         self.verdict = Some(verdict);
         self.recovering_since = None;
@@ -255,11 +318,21 @@ impl Peer {
         }
 
         let since = *self.recovering_since.get_or_insert(now);
-        let hold_down = if self.is_booting() { STARTUP_GRACE } else { self.hold_down };
+        // A node that has rebooted was really down.
+        if self.is_booting() || self.verdict == Some(Verdict::Starting) {
+            self.is_excused = false;
+        }
+        let hold_down = if self.is_booting() {
+            STARTUP_GRACE
+        } else if self.is_excused {
+            RETRY_INTERVAL
+        } else {
+            HOLD_DOWN
+        };
         if now >= since + hold_down {
             self.verdict = None;
             self.recovering_since = None;
-            self.recovered_at = Some(now);
+            self.end_fault(since);
         }
     }
 }

@@ -4,13 +4,18 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use edge::last_choices::Rank;
 use ipnet::IpNet;
+use objects::ip::IpFamily;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use rpc::link::Standing;
+use rpc::pb::path_fault::{Direction, Kind};
 
-use super::Suspects;
 use super::detector::{Detector, Input, Nodes, Output};
 use super::peer::{Node, NodeId, Probe, Response, STARTUP_GRACE};
+use super::sampler::Part;
+use super::{Observations, Suspects};
 
 const STEP: u64 = 5;
 
@@ -40,6 +45,7 @@ fn peers_of(own: usize, size: usize) -> Nodes {
             IpNet::new(pod_address(index), 24).unwrap().trunc(),
         ],
         subnet: IpNet::new(pod_address(index), 24).unwrap().trunc(),
+        secondary_subnet: None,
     };
     (0..size).filter(|index| *index != own).map(|index| (index as NodeId, node(index))).collect()
 }
@@ -50,6 +56,9 @@ struct Machine {
     due: Instant,
     suspects: Suspects,
     probes: usize,
+    samples: usize,
+    observations: Observations,
+    ignores_samples: bool,
 }
 
 struct Cluster {
@@ -58,9 +67,14 @@ struct Cluster {
     in_flight: BTreeMap<Instant, Vec<(usize, Input)>>,
     /// The senders and receivers between which all packets are lost.
     cuts: Vec<(usize, usize)>,
+    /// Those between which all full-sized packets are lost.
+    black_holes: Vec<(usize, usize)>,
+    /// Those between which a tenth of the packets is lost.
+    lossy: Vec<(usize, usize)>,
     loss: f64,
     rtt: u64,
     rng: StdRng,
+    sample_rng: StdRng,
     route_changes: usize,
 }
 
@@ -72,16 +86,28 @@ impl Cluster {
         let machines = (0..size).map(|index| {
             let mut detector = Detector::new(index as NodeId, start);
             detector.set_nodes(&peers_of(index, size), &Suspects::default(), start);
-            Machine { detector, behaviour: HEALTHY, due: now, suspects: Suspects::default(), probes: 0 }
+            Machine {
+                detector,
+                behaviour: HEALTHY,
+                due: now,
+                suspects: Suspects::default(),
+                probes: 0,
+                samples: 0,
+                observations: Observations::default(),
+                ignores_samples: false,
+            }
         });
         Self {
             machines: machines.collect(),
             now,
             in_flight: BTreeMap::new(),
             cuts: Vec::new(),
+            black_holes: Vec::new(),
+            lossy: Vec::new(),
             loss: 0.0,
             rtt: STEP,
             rng: StdRng::seed_from_u64(1),
+            sample_rng: StdRng::seed_from_u64(2),
             route_changes: 0,
         }
     }
@@ -128,6 +154,9 @@ impl Cluster {
             self.route_changes += usize::from(suspects != machine.suspects);
             machine.suspects = suspects;
         }
+        if let Some(observations) = machine.detector.take_observations() {
+            machine.observations = observations;
+        }
         for output in outputs {
             self.send(index, output);
         }
@@ -142,10 +171,14 @@ impl Cluster {
                     self.in_flight.entry(self.now + rtt).or_default().push((to, Input::Alert(nodes)));
                 }
             }
+            Output::Sample { to, sample } => self.send_sample(from, index_of(to), sample.sequence),
             Output::Probe { to, id, probe } => {
                 let to = index_of(to);
                 let behaviour = self.machines[to].behaviour;
                 self.machines[from].probes += 1;
+                if behaviour == HEALTHY && !self.cuts.contains(&(from, to)) {
+                    self.machines[to].detector.receive(Input::Request(pod_address(from)), self.now);
+                }
                 for &response in behaviour {
                     let is_requested = probe == Probe::Full || matches!(response, Response::Echo | Response::Starting);
                     if is_requested && self.passes(from, to) && self.passes(to, from) {
@@ -157,8 +190,47 @@ impl Cluster {
         }
     }
 
+    fn send_sample(&mut self, from: usize, to: usize, sequence: u64) {
+        self.machines[from].samples += 1;
+        if self.machines[to].behaviour != HEALTHY || self.machines[to].ignores_samples {
+            return;
+        }
+        let small = self.sample_passes(from, to, false);
+        let large = self.sample_passes(from, to, true);
+        for (part, is_sent) in [(Part::Small, small), (Part::Receipt, large), (Part::Large, large)] {
+            if is_sent && self.sample_passes(to, from, part == Part::Large) {
+                let input = Input::Sample { sequence, family: IpFamily::V4, part };
+                self.in_flight.entry(self.now + Duration::from_millis(self.rtt)).or_default().push((from, input));
+            }
+        }
+    }
+
+    fn sample_passes(&mut self, from: usize, to: usize, is_large: bool) -> bool {
+        let is_dropped = self.cuts.contains(&(from, to)) || (is_large && self.black_holes.contains(&(from, to)));
+        let loss = self.loss_between(from, to);
+        !is_dropped && !self.sample_rng.random_bool(loss)
+    }
+
+    fn loss_between(&self, from: usize, to: usize) -> f64 {
+        if self.lossy.contains(&(from, to)) { 0.1 } else { self.loss }
+    }
+
+    fn rank(&self, observer: usize, index: usize) -> Rank {
+        self.machines[observer].suspects.last_choices().rank(&index.to_string())
+    }
+
+    fn standings(&self) -> Vec<Standing> {
+        self.machines.iter().map(|machine| machine.observations.standing(None)).collect()
+    }
+
+    fn faults(&self, observer: usize) -> Vec<(&str, Kind, Direction)> {
+        let report = self.machines[observer].observations.report.as_ref().unwrap();
+        report.faults.iter().map(|fault| (fault.node.as_str(), fault.kind(), fault.direction())).collect()
+    }
+
     fn passes(&mut self, from: usize, to: usize) -> bool {
-        !self.cuts.contains(&(from, to)) && !self.rng.random_bool(self.loss)
+        let loss = self.loss_between(from, to);
+        !self.cuts.contains(&(from, to)) && !self.rng.random_bool(loss)
     }
 
     /// Changes a machine's behaviour, and returns how many nodes suspect it after `duration`.
@@ -279,13 +351,115 @@ fn a_stalled_node_probes_again_before_a_verdict() {
 }
 
 #[test]
-fn flapping_delays_recovery_up_to_a_limit() {
+fn a_flapping_node_gets_a_growing_probation_and_is_preferred_to_a_dead_one() {
     let mut cluster = Cluster::running(3);
-    for hold_down in [1000, 2000, 4000, 8000, 8000] {
-        cluster.change(2, DEAD, 1000);
-        assert_eq!(cluster.change(2, HEALTHY, hold_down), 2);
-        assert_eq!(cluster.change(2, HEALTHY, 700), 0);
+    for rank in [Rank::Healthy, Rank::Healthy, Rank::Probation, Rank::Probation] {
+        assert_eq!(cluster.change(2, DEAD, 460), 2);
+        assert_eq!(cluster.change(2, HEALTHY, 3000), 0);
+        assert_eq!(cluster.rank(0, 2), rank);
     }
+    assert!(cluster.faults(0).is_empty());
+
+    cluster.change(1, DEAD, 460);
+    let mut endpoints = vec!["1", "2"];
+    cluster.machines[0].suspects.avoid(&mut endpoints, |node| node);
+    cluster.machines[0].suspects.prefer(&mut endpoints, Rank::Healthy, |node| node);
+    assert_eq!(endpoints, ["2"]);
+
+    cluster.change(1, HEALTHY, 10_000);
+    assert_eq!(cluster.rank(0, 2), Rank::Unsteady);
+    cluster.now += Duration::from_secs(900);
+    cluster.run(1000);
+    assert_eq!(cluster.rank(0, 2), Rank::Healthy);
+}
+
+#[test]
+fn a_node_that_is_cut_off_repeatedly_penalizes_only_itself() {
+    let mut cluster = Cluster::running(3);
+    for _ in 0..3 {
+        cluster.cuts = vec![(0, 1), (0, 2), (1, 0), (2, 0)];
+        cluster.run(5000);
+        assert_eq!(cluster.standings(), [Standing::Faulty, Standing::Sound, Standing::Sound]);
+        cluster.cuts.clear();
+        cluster.run(900);
+        assert_eq!(cluster.machines[0].suspects, Suspects::default());
+        cluster.run(10_000);
+    }
+    assert_eq!(cluster.standings(), [Standing::LastChoice, Standing::Sound, Standing::Sound]);
+    assert_eq!(cluster.rank(1, 0), Rank::Unsteady);
+}
+
+#[test]
+fn a_dead_node_does_not_excuse_a_flapping_one() {
+    let mut cluster = Cluster::running(3);
+    cluster.change(1, DEAD, 10_000);
+    for _ in 0..3 {
+        cluster.change(2, DEAD, 1000);
+        cluster.change(2, HEALTHY, 6000);
+    }
+    assert_eq!(cluster.rank(0, 2), Rank::Unsteady);
+    assert_eq!(cluster.standings()[0], Standing::Sound);
+}
+
+#[test]
+fn a_port_that_loses_packets_in_either_direction_is_found_at_both_ends() {
+    for (kind, rank, limit) in [(Kind::LargePackets, Rank::BlackHole, 8000), (Kind::Loss, Rank::Lossy, 150_000)] {
+        for (paths, direction) in [([(0, 2), (1, 2)], Direction::Outbound), ([(2, 0), (2, 1)], Direction::Inbound)] {
+            let mut cluster = Cluster::running(3);
+            let faulty = if kind == Kind::Loss { &mut cluster.lossy } else { &mut cluster.black_holes };
+            faulty.extend(paths);
+            cluster.run(limit);
+            assert_eq!(cluster.faults(0), [("2", kind, direction)]);
+            assert_eq!([cluster.rank(0, 1), cluster.rank(0, 2)], [Rank::Healthy, rank]);
+            assert_eq!(cluster.standings(), [Standing::Sound, Standing::Sound, Standing::Faulty]);
+
+            cluster.lossy.clear();
+            cluster.black_holes.clear();
+            cluster.run(35_000);
+            assert!(cluster.machines.iter().all(|machine| machine.suspects == Suspects::default()));
+            assert_eq!(cluster.standings(), [Standing::Sound; 3]);
+        }
+    }
+}
+
+#[test]
+fn loss_that_all_share_makes_no_node_a_last_choice() {
+    let mut cluster = Cluster::running(3);
+    cluster.loss = 0.12;
+    cluster.run(120_000);
+    assert_eq!(cluster.faults(0).len(), 2);
+    assert_eq!([cluster.rank(0, 1), cluster.rank(0, 2)], [Rank::Healthy; 2]);
+}
+
+#[test]
+fn a_node_that_ignores_samples_has_no_fault() {
+    let mut cluster = Cluster::running(3);
+    cluster.machines[2].ignores_samples = true;
+    cluster.run(30_000);
+    assert!(cluster.faults(0).is_empty());
+    assert_eq!(cluster.route_changes, 0);
+}
+
+#[test]
+fn the_sender_learns_the_direction_of_a_cut() {
+    let mut cluster = Cluster::running(3);
+    cluster.cuts = vec![(0, 1)];
+    cluster.run(2000);
+    assert_eq!(cluster.faults(0), [("1", Kind::Unreachable, Direction::Outbound)]);
+    assert_eq!(cluster.faults(1), [("0", Kind::Unreachable, Direction::Both)]);
+}
+
+#[test]
+fn all_nodes_of_a_larger_cluster_find_a_black_hole_at_a_bounded_cost() {
+    let mut cluster = Cluster::new(40);
+    cluster.black_holes = (1..40).map(|other| (other, 0)).collect();
+    cluster.run(15_000);
+    assert!((1..40).all(|other| cluster.rank(other, 0) == Rank::BlackHole));
+    assert_eq!(cluster.standings()[0], Standing::Faulty);
+    assert_eq!(cluster.standings()[1..], [Standing::Sound; 39]);
+    // The faulty node's alerts add a few seconds of samples to each of its neighbours.
+    assert!(cluster.machines[1..].iter().all(|machine| machine.samples <= 15 * 50));
+    assert!(cluster.machines[0].samples <= 15 * 165);
 }
 
 #[test]

@@ -2,6 +2,8 @@
 //!
 //! A message is a sequence of big-endian 64-bit words, of which the first is its type. A request, a response and a ping
 //! continue with the probed node's id and a nonce, and an alert with the ids of nodes. Unknown types are ignored.
+//! The messages of a sample continue with its sequence number plus a secret offset, and with zeros if full-sized. No
+//! response is larger than its request.
 //!
 //! The nonce is the time of sending plus a secret offset, so a response needs no record of its request.
 
@@ -12,12 +14,14 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use nix::sys::socket::{setsockopt, sockopt};
+use objects::ip::IpFamily;
 use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::sync::watch;
 
 use super::detector::{Input, MAX_ALERTED_NODES, Output};
 use super::peer::{MAX_RTT, NodeId, Probe, Response};
+use super::sampler::{Part, Sample};
 use super::{PORT, TRANSLATED_PORT};
 
 const REQUEST: u64 = 1;
@@ -25,6 +29,18 @@ const RESPONSE: u64 = 2;
 const ALERT: u64 = 3;
 /// The response of a node whose pods are starting after a reboot.
 const STARTING: u64 = 4;
+const SMALL_REQUEST: u64 = 5;
+const SMALL_RESPONSE: u64 = 6;
+const LARGE_REQUEST: u64 = 7;
+const LARGE_RECEIPT: u64 = 8;
+const LARGE_RESPONSE: u64 = 9;
+/// The size of a full-sized packet until the pods' MTU is known. Every path carries it.
+pub const MIN_MTU: u32 = 576;
+const MAX_PACKET_BYTES: usize = 65_535;
+/// The IPv4 and UDP headers.
+const IPV4_OVERHEAD_BYTES: usize = 28;
+/// The IPv6 and UDP headers.
+const IPV6_OVERHEAD_BYTES: usize = 48;
 /// A pod that never becomes Ready must not keep traffic from the node's other pods for longer.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(120);
 /// The ICMP header of an echo request, without its checksum. The identifier is arbitrary.
@@ -41,6 +57,11 @@ const BUFFER_BYTES: usize = 4 << 20;
 pub struct Transport {
     local: SocketAddr,
     udp: UdpSocket,
+    /// The socket for samples over IPv6.
+    secondary: Option<UdpSocket>,
+    buffers: [Vec<u8>; 2],
+    /// The size of a full-sized IP packet, in bytes.
+    pub mtu: u32,
     /// A raw socket, which has the same system calls.
     icmp: UdpSocket,
     connections: FuturesUnordered<BoxFuture<'static, Option<Input>>>,
@@ -70,12 +91,25 @@ impl Transport {
         Ok(Self {
             local,
             udp,
+            secondary: None,
+            buffers: [vec![0; MAX_PACKET_BYTES], vec![0; MAX_PACKET_BYTES]],
+            mtu: MIN_MTU,
             icmp,
             connections: FuturesUnordered::new(),
             started: Instant::now(),
             secret: rand::random(),
             is_starting,
         })
+    }
+
+    /// Binds to the IPv6 address `gateway`, unless that has succeeded before. The address may appear late.
+    pub fn bind_secondary(&mut self, gateway: IpAddr) {
+        if self.secondary.is_none() {
+            match open(SocketAddr::new(gateway, PORT), Type::DGRAM, Protocol::UDP) {
+                Ok(socket) => self.secondary = Some(socket),
+                Err(error) => tracing::trace!(%error, %gateway, "failed to listen for samples"),
+            }
+        }
     }
 
     /// Sends without waiting. A packet that cannot be sent, for example without a route, counts as lost.
@@ -85,6 +119,7 @@ impl Transport {
     pub fn send(&mut self, output: Output) -> io::Result<()> {
         let is_sent = match output {
             Output::Probe { to, id, probe } => self.probe(to, id, probe),
+            Output::Sample { to, sample } => self.sample(to, sample),
             Output::Alert { to, mut nodes } => {
                 nodes.insert(0, ALERT);
                 send_words(&self.udp, &nodes, SocketAddr::new(to, TRANSLATED_PORT));
@@ -105,12 +140,16 @@ impl Transport {
     /// # Errors
     /// If a socket fails.
     pub async fn receive(&mut self) -> io::Result<Option<Input>> {
-        let mut datagram = [0; MAX_MESSAGE_BYTES];
+        let [datagram, secondary_datagram] = &mut self.buffers;
         let mut packet = [0; MAX_MESSAGE_BYTES];
         tokio::select! {
-            received = self.udp.recv_from(&mut datagram) => {
+            received = self.udp.recv_from(datagram) => {
                 let (length, sender) = received?;
-                Ok(self.handle_datagram(&datagram[..length], sender))
+                Ok(self.handle_datagram(&self.buffers[0][..length], sender))
+            }
+            Some(received) = receive_from(self.secondary.as_ref(), secondary_datagram) => {
+                let (length, sender) = received?;
+                Ok(self.handle_sample(&self.buffers[1][..length], sender))
             }
             received = self.icmp.recv_from(&mut packet) => {
                 let (length, _) = received?;
@@ -133,18 +172,55 @@ impl Transport {
         send_words(&self.udp, &[REQUEST, id, nonce], SocketAddr::new(to, PORT))
     }
 
+    fn socket_for(&self, address: IpAddr) -> Option<&UdpSocket> {
+        if address.is_ipv4() { Some(&self.udp) } else { self.secondary.as_ref() }
+    }
+
+    /// Linux sets "don't fragment" and follows ICMP "fragmentation needed", as it does for a pod. A narrow path
+    /// therefore passes if path MTU discovery works, and keeps failing if it is a black hole.
+    fn sample(&self, to: IpAddr, sample: Sample) -> bool {
+        let Some(socket) = self.socket_for(to) else { return false };
+        let target = SocketAddr::new(to, if sample.is_translated { TRANSLATED_PORT } else { PORT });
+        let overhead = if to.is_ipv4() { IPV4_OVERHEAD_BYTES } else { IPV6_OVERHEAD_BYTES };
+        let length = MAX_PACKET_BYTES.min(self.mtu as usize).saturating_sub(overhead);
+        let token = self.secret.wrapping_add(sample.sequence);
+        send_padded(socket, &[LARGE_REQUEST, token], length, target);
+        send_words(socket, &[SMALL_REQUEST, token], target)
+    }
+
+    fn handle_sample(&self, bytes: &[u8], sender: SocketAddr) -> Option<Input> {
+        let socket = self.socket_for(sender.ip())?;
+        let [kind, token] = *decode(bytes).first_chunk::<2>()?;
+        let part = match kind {
+            SMALL_REQUEST => {
+                send_words(socket, &[SMALL_RESPONSE, token], sender);
+                return None;
+            }
+            LARGE_REQUEST if bytes.len() >= MAX_MESSAGE_BYTES => {
+                send_padded(socket, &[LARGE_RESPONSE, token], bytes.len(), sender);
+                send_words(socket, &[LARGE_RECEIPT, token], sender);
+                return None;
+            }
+            SMALL_RESPONSE => Part::Small,
+            LARGE_RECEIPT => Part::Receipt,
+            LARGE_RESPONSE => Part::Large,
+            _ => return None,
+        };
+        Some(Input::Sample { sequence: token.wrapping_sub(self.secret), family: IpFamily::of(sender.ip()), part })
+    }
+
     fn handle_datagram(&self, bytes: &[u8], sender: SocketAddr) -> Option<Input> {
         match decode(bytes).as_slice() {
             [REQUEST, id, nonce, ..] => {
                 let is_starting = *self.is_starting.borrow() && self.started.elapsed() < STARTING_TIMEOUT;
                 let kind = if is_starting { STARTING } else { RESPONSE };
                 send_words(&self.udp, &[kind, *id, *nonce], sender);
-                None
+                Some(Input::Request(sender.ip()))
             }
             [RESPONSE, id, nonce, ..] => Some(self.response(*id, Response::Echo, *nonce)),
             [STARTING, id, nonce, ..] => Some(self.response(*id, Response::Starting, *nonce)),
             [ALERT, nodes @ ..] => Some(Input::Alert(nodes.to_vec())),
-            _ => None,
+            _ => self.handle_sample(bytes, sender),
         }
     }
 
@@ -166,7 +242,7 @@ impl Transport {
 }
 
 fn open(local: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<UdpSocket> {
-    let socket = Socket::new(Domain::IPV4, kind.nonblocking(), Some(protocol))?;
+    let socket = Socket::new(Domain::for_address(local), kind.nonblocking(), Some(protocol))?;
     socket.bind(&local.into())?;
 
     // A process in a user namespace cannot exceed the system's limits.
@@ -179,15 +255,26 @@ fn open(local: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<UdpSock
     UdpSocket::from_std(socket.into())
 }
 
+async fn receive_from(socket: Option<&UdpSocket>, buffer: &mut [u8]) -> Option<io::Result<(usize, SocketAddr)>> {
+    Some(socket?.recv_from(buffer).await)
+}
+
 /// Returns whether the kernel took the message.
 fn send_words(socket: &UdpSocket, words: &[u64], target: SocketAddr) -> bool {
-    let bytes = Vec::from_iter(words.iter().flat_map(|word| word.to_be_bytes()));
+    send_padded(socket, words, 0, target)
+}
+
+/// Like [`send_words`], with zeros up to `length` bytes.
+fn send_padded(socket: &UdpSocket, words: &[u64], length: usize, target: SocketAddr) -> bool {
+    let header = Vec::from_iter(words.iter().flat_map(|word| word.to_be_bytes()));
+    let mut bytes = vec![0; length.max(header.len())];
+    bytes[..header.len()].copy_from_slice(&header);
     let sent = SockRef::from(socket).send_to(&bytes, &target.into());
     sent.inspect_err(|error| tracing::trace!(%error, %target, "failed to send a reachability message")).is_ok()
 }
 
 fn decode(bytes: &[u8]) -> Vec<u64> {
-    bytes.as_chunks::<8>().0.iter().copied().map(u64::from_be_bytes).collect()
+    bytes.as_chunks::<8>().0.iter().take(MAX_MESSAGE_BYTES / 8).copied().map(u64::from_be_bytes).collect()
 }
 
 /// Returns an ICMP echo request. The one's complement sum of RFC 1071 equals the sum modulo 0xffff.
@@ -250,6 +337,17 @@ mod tests {
 
             let _listener = crate::sockets::tcp(SocketAddr::new(transport.local.ip(), TRANSLATED_PORT))?;
             expect(&mut transport, vec![Response::Accepted]).await;
+
+            transport.mtu = 1450;
+            let sample = Sample { id: 7, sequence: 9, is_translated: false };
+            transport.send(Output::Sample { to: transport.local.ip(), sample })?;
+            let mut missing = vec![Part::Small, Part::Receipt, Part::Large];
+            while !missing.is_empty() {
+                let input = tokio::time::timeout(Duration::from_secs(60), transport.receive()).await.unwrap()?;
+                if let Some(Input::Sample { sequence: 9, part, .. }) = input {
+                    missing.retain(|other| *other != part);
+                }
+            }
 
             assert_eq!(transport.handle_datagram(&RESPONSE.to_be_bytes(), transport.local), None);
             assert!(matches!(transport.response(7, Response::Echo, 0), Input::Response { rtt, .. } if rtt > MAX_RTT));

@@ -38,7 +38,7 @@ pub use base::{MASQUERADE, SERVICE};
 use services::{HostConflicts, ServiceFrontend};
 use table::DesiredNftablesTable;
 
-/// The UDP and TCP port on which every node's probe responds. It is open only inside the probe's namespace.
+/// The UDP port of a node's own check of a Service. It is open only inside the probe's namespace.
 pub const PROBE_PORT: u16 = 8473;
 /// The number of addresses at the start of a node's range that can be in use. A pod has the same offset in both
 /// families, and the IPv4 range is at most a /24.
@@ -296,7 +296,8 @@ impl NftablesRuleSet {
         }
         let has_builtin_changed = changed.contains("default/kubernetes") || changed.contains(dns_fallback::DNS_SERVICE);
         self.update_policies(inputs, &old, &changes, has_builtin_changed);
-        for node in inputs.suspects.difference(&old.suspects).chain(old.suspects.difference(&inputs.suspects)) {
+        let rerouted = inputs.suspects.difference(&old.suspects).chain(old.suspects.difference(&inputs.suspects));
+        for node in rerouted.chain(inputs.suspects.last_choices().changes(old.suspects.last_choices())) {
             changed.extend(view.lookup(ServiceIndexKey::for_node(node)).map(|(name, _)| name));
         }
         for (name, _) in &self.deferred {

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use edge::last_choices::Rank;
 use rpc::pb::{self, Builtin, Protocol};
 use rpc::service_cost::ServiceCost;
 
@@ -39,7 +40,7 @@ pub struct ServiceFrontend {
     pub port: u16,
     /// The addresses and target ports of the endpoints that get new connections.
     pub backends: BTreeSet<SocketAddr>,
-    /// The addresses of the endpoints on suspected nodes. Those that are no backends keep their idle sticky clients.
+    /// The addresses of the endpoints on avoided nodes. Those that are no backends keep their idle sticky clients.
     pub suspected: BTreeSet<IpAddr>,
     /// Whether the traffic policy is `Local`, so that only this node's endpoints are backends.
     pub local: bool,
@@ -138,14 +139,15 @@ pub fn frontends(
                 let mut targets = Vec::from_iter(targets.iter().filter(|(_, endpoint)| among(&endpoint.node)).copied());
                 // This comes first: a draining or distant endpoint is better than an unreachable one.
                 suspects.avoid(&mut targets, |(_, endpoint)| endpoint.node.as_str());
-                let targets = usable_targets(targets);
+                let mut targets = usable_targets(targets);
+                suspects.prefer(&mut targets, Rank::Healthy, |(_, endpoint)| endpoint.node.as_str());
                 preferred(view, &network.node, &service.distribution, targets)
                     .into_iter()
                     .map(|(target, _)| target)
                     .collect()
             }
         };
-        let suspected = targets.iter().filter(|(_, endpoint)| suspects.contains(&endpoint.node));
+        let suspected = targets.iter().filter(|(_, endpoint)| suspects.may_avoid(&endpoint.node));
         let anywhere = ServiceFrontend {
             outside: false,
             address: None,

@@ -16,7 +16,7 @@ pub fn sources() -> Arc<StatsSources> {
         store: Arc::new(Store::new(Default::default(), "n", Default::default(), 110)),
         proxy: Default::default(),
         streams: Arc::default(),
-        host: Arc::new(LinuxHost),
+        host: Arc::new(LinuxHost::default()),
         data_dir: PathBuf::new(),
         pod_logs_dir: None,
         usage: watch::channel(None).1,

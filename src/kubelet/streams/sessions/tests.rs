@@ -36,7 +36,7 @@ async fn node() -> (Arc<HollowRuntime>, Arc<StreamingServer>) {
         store: store.clone(),
         proxy: Default::default(),
         streams: streams.clone(),
-        host: Arc::new(LinuxHost),
+        host: Arc::new(LinuxHost::default()),
         data_dir: std::path::PathBuf::new(),
         pod_logs_dir: None,
         certificate: watch::channel(Default::default()).1,

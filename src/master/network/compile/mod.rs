@@ -20,6 +20,7 @@ use control::network::dns_records::{self, DnsRecords};
 use control::network::gateway::cache::Cache;
 use control::network::hosts::HostClaims;
 use control::network::{GROUP, SYSTEM_NAMESPACE, gateway};
+use control::node::health::Verdict;
 use control::object::header::PodHeader;
 use control::object::{quarantine, query, record};
 use rpc::pb::{self, feed_item::Item};
@@ -279,7 +280,8 @@ impl FeedCompiler {
         match key.resource.as_str() {
             _ if key.group == gateway::GROUP => self.compile_gateway_api(state, key, current),
             "nodes" => {
-                let node = current.and_then(|node| Some(Item::Node(items::node(&record::parse(node).ok()?))));
+                let node = current
+                    .and_then(|node| Some(Item::Node(items::node(&record::parse(node).ok()?, Verdict::of(node)))));
                 self.items.set(&format!("node/{}", key.name), node);
             }
             "configmaps" => self.compile_cluster(state, key, current),

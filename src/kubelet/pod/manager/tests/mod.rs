@@ -68,7 +68,7 @@ fn components(
     let dependencies = crate::KubeletDependencies {
         services: ContainerRuntimeServices::new(runtime),
         uplink: Arc::new(crate::client::uplink::tests::NoMasters::default()),
-        host: Arc::new(LinuxHost),
+        host: Arc::new(LinuxHost::default()),
         guard,
         options: crate::Options::default(),
     };
