@@ -3,7 +3,7 @@
 //!
 //! | Reason | Marked by | Deleted or unmarked by |
 //! |---|---|---|
-//! | `NodeFailure` | the node lifecycle controller | that controller when Kubernetes would evict it, or its ReplicaSet |
+//! | `NodeFailure` | the node lifecycle controller | the same when Kubernetes would evict it, or its ReplicaSet |
 //! | `NodeReturned` | the node lifecycle controller | its ReplicaSet, which keeps either it or its stand-in |
 //! | `Rebalance` | the descheduler | the descheduler, within the PodDisruptionBudget |
 //!
