@@ -110,6 +110,8 @@ impl Components {
             storage: storage.clone(),
             garbage_collector: garbage_collector.clone(),
             pressures: pressures.clone(),
+            problems: problems.clone(),
+            claims: Default::default(),
         });
 
         let workers = Arc::new(PodWorkerContext {

@@ -53,3 +53,6 @@ impl fmt::Display for Refusal {
         })
     }
 }
+
+/// The start of `status.message` of a pod that its node has evicted to relieve a pressure, as in Kubernetes.
+pub const PRESSURE_MESSAGE: &str = "The node was low on resource";

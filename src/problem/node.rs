@@ -5,6 +5,9 @@ pub const ANNOTATION: &str = "hactl.io/problems";
 /// Maximum length of the annotation's value, in bytes.
 pub const MAX_ANNOTATION_BYTES: usize = 16 << 10;
 
+/// Precedes the address that fills the connection table in the message of `ConntrackFull`. The masters add its pod.
+pub const CLIENT_PREFIX: &str = "the busiest client is ";
+
 /// The traffic of pods does not pass, or may not.
 pub const POD_NETWORK: &str = "PodNetworkProblem";
 /// Pods cannot resolve names.

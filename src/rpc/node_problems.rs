@@ -58,6 +58,12 @@ pub enum NodeCheck {
     Quarantine,
     /// A background task has failed.
     Task,
+    /// Memory is short.
+    MemoryPressure,
+    /// Disk space or inodes are short.
+    DiskPressure,
+    /// Process IDs are short.
+    PidPressure,
 }
 
 impl NodeCheck {
@@ -79,6 +85,9 @@ impl NodeCheck {
             Self::Disk | Self::Volume => node::DISK,
             Self::Runtime | Self::RuntimeConfiguration => node::RUNTIME,
             Self::Loop | Self::Quarantine | Self::Task => node::TASK,
+            Self::MemoryPressure => "MemoryPressure",
+            Self::DiskPressure => "DiskPressure",
+            Self::PidPressure => "PIDPressure",
         }
     }
 }

@@ -299,6 +299,9 @@ fn problems_where(state: &State, is_wanted: impl Fn(&str) -> bool) -> Vec<Proble
         let mut reports = if NodeHeader::new(stored).is_unknown() { Vec::new() } else { reported(name, &node) };
         let mut network = status::faulty_network(name, stored);
         let mut unsteady = status::unsteady(name, stored);
+        for report in reports.iter_mut().filter(|report| report.code == Code::ConntrackFull) {
+            super::problems::name_client(state, name, report);
+        }
         match OutageState::from_node(stored) {
             Some(outage) => {
                 let ready = json::condition(&node, "Ready").unwrap_or(&Value::Null);

@@ -3,9 +3,12 @@
 //! **Invariant:** a node is not trusted. It speaks only about itself, in bounded texts, and cannot declare an outage.
 
 use objects::meta;
-use problem::node::{ANNOTATION, CONDITIONS, MAX_ANNOTATION_BYTES};
+use problem::node::{ANNOTATION, CLIENT_PREFIX, CONDITIONS, MAX_ANNOTATION_BYTES};
 use problem::{Code, Problem, Severity, Subject};
 use serde_json::Value;
+use state::State;
+
+use crate::object::header::PodHeader;
 
 /// Maximum number of problems of one node.
 const MAX_PROBLEMS: usize = 32;
@@ -25,6 +28,20 @@ pub fn reported(name: &str, node: &Value) -> Vec<Problem> {
         problems.extend(from_condition(name, condition).filter(is_new));
     }
     problems.into_iter().take(MAX_PROBLEMS).map(|problem| restrict(problem, name)).collect()
+}
+
+/// Adds the pod's name to a report that one of the node's addresses fills the connection table. The proxy, which finds
+/// the address, does not know all pods.
+pub(super) fn name_client(state: &State, node: &str, problem: &mut Problem) {
+    let Some((_, address)) = problem.message.rsplit_once(CLIENT_PREFIX) else { return };
+    let has_address = |pod: PodHeader<'_>| {
+        !pod.is_finished() && !pod.uses_host_network() && pod.addresses().any(|own| own == address)
+    };
+    let client = state.on_node(node).find(|key| state.get(key).is_some_and(|pod| has_address(PodHeader::new(pod))));
+    if let Some(key) = client {
+        let message = format!("{} (pod {}/{})", problem.message, key.namespace, key.name);
+        problem.message = problem::truncate(message, problem::MAX_TEXT_BYTES);
+    }
 }
 
 /// Returns `None` if the annotation is absent, too long or damaged. The conditions then stand in for it.
@@ -57,17 +74,17 @@ fn from_condition(name: &str, condition: &Value) -> Option<Problem> {
         }
         "MemoryPressure" => Problem::new(
             Code::MemoryPressure,
-            "it is short of memory, and evicts pods",
+            "it is short of memory",
             "Give its largest pods memory requests and limits, or add memory or nodes",
         ),
         "DiskPressure" => Problem::new(
             Code::DiskPressure,
-            "it is short of disk space or inodes, evicts pods and accepts no new ones",
+            "it is short of disk space or inodes, and accepts no new ones",
             format!("Enlarge the disk or free space; `hactl doctor` on {name} names the disk"),
         ),
         "PIDPressure" => Problem::new(
             Code::PIDPressure,
-            "it is short of process IDs, evicts pods and accepts no new ones",
+            "it is short of process IDs, and accepts no new ones",
             format!("Stop the program that leaks processes or threads; `ps -eLf` on {name} lists them"),
         ),
         _ if CONDITIONS.contains(&kind) => Problem::new(reason, message, describe),

@@ -3,7 +3,9 @@
 //! `pressure` and `limits` decide which pods to evict.
 
 pub(crate) mod limits;
+mod persistent;
 pub(crate) mod pressure;
+pub(crate) mod relief;
 
 use std::time::Duration;
 

@@ -2,13 +2,15 @@
 //! condition, rejects new pods, and evicts pods before the OOM killer or a full disk harms them.
 //!
 //! ```text
-//! below a threshold ─► set the condition ─► (disk: remove unused images) ─► evict the first pod by `rank`
+//! below a threshold ─► set the condition ─► (disk: remove unused images) ─► measure twice ─► evict if it helps
 //! ```
-//! As in Kubernetes, pods that exceed their requests are evicted first, then those of lower priority, then those that
-//! exceed their requests the most. **Invariant:** pods are evicted one at a time, and critical pods never.
+//! `relief` selects the pods whose stop helps. Among them, the order is that of Kubernetes.
+//! Pods that exceed their requests are evicted first, then those of lower priority, then those that
+//! exceed their requests the most. **Invariant:** one pod at a time is evicted per condition, and no critical one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +18,9 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::quantity::{self, Quantity};
+use objects::typed;
+use problem::disruption::PRESSURE_MESSAGE;
+use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -23,6 +28,8 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::config::EvictionThresholds;
 use crate::eviction;
 use crate::eviction::limits::StorageLimitEnforcer;
+use crate::eviction::persistent;
+use crate::eviction::relief::{Consumer, GROWTH_WINDOW, INODES, MEMORY, PIDS, STORAGE, Sample, Shortage};
 use crate::host::{Host, HostStats, NodePressure};
 use crate::image::gc::ImageGarbageCollector;
 use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
@@ -30,17 +37,22 @@ use crate::spec::{podspec, security};
 use crate::stats::disk_usage::{
     ChargeTarget, DiskUsage, DiskUsageMeter, DiskUsageScope, EphemeralStorageError, PendingScan, PodDiskUsage, Result,
 };
+use crate::stats::volumes::ClaimUsageMeter;
 use crate::store::Store;
+use crate::util::blocking;
 
 /// Interval between pressure checks. It is short because a check is cheap and memory can run out quickly.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after an eviction, so that the freed resources show in the next check.
 const POST_EVICTION_DELAY: Duration = Duration::from_secs(2);
-/// Delay after an attempt to free disk space, which is expensive.
-const POST_DISK_RECLAIM_DELAY: Duration = Duration::from_secs(10);
-const STORAGE: &str = "ephemeral-storage";
-const PIDS: &str = "pids";
-const INODES: &str = "inodes";
+/// Minimum interval between removals of images, which are expensive.
+const DISK_RECLAIM_INTERVAL: Duration = Duration::from_secs(10);
+/// While no eviction helps, the pause after a measurement is this many times its duration, up to `REPORT_INTERVAL`.
+const PAUSE_FACTOR: u32 = 10;
+/// Time after which the relief of a lasting pressure is restarted.
+const RELIEF_PERIOD: Duration = Duration::from_secs(300);
+/// Interval at which the sizes in the node's problem are updated.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// The name under which a pod's usage outside its containers is reported.
 const VOLUMES: &str = "volumes";
 /// A pod that cannot be measured in this time ranks as the largest user of the disk.
@@ -54,25 +66,29 @@ const INODES_FREE_PERCENT: u64 = 5;
 /// Pods of this priority or higher are critical and are never evicted (`system-cluster-critical`).
 const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
-/// Returns each resource that is below its threshold, with the threshold and the available amount.
-fn thresholds_met(stats: &[HostStats], thresholds: EvictionThresholds) -> BTreeMap<NodePressure, (u64, u64)> {
-    let mut pressure = BTreeMap::new();
-    for now in stats {
-        let free = now.memory_free_bytes.unwrap_or(u64::MAX);
-        if free < thresholds.memory_bytes {
-            pressure.insert(NodePressure::Memory, (thresholds.memory_bytes, free));
-        }
-        let desired = thresholds.disk_bytes(now.disk_bytes);
-        let no_inodes = now.inodes_free < now.inodes / 100 * INODES_FREE_PERCENT && thresholds.disk_percent != Some(0);
-        if now.disk_free_bytes < desired || no_inodes {
-            pressure.insert(NodePressure::Disk, (desired, now.disk_free_bytes));
-        }
-        let left = now.max_processes.saturating_sub(now.processes);
-        if left * 100 < now.max_processes * thresholds.pids_percent {
-            pressure.insert(NodePressure::Processes, (now.max_processes * thresholds.pids_percent / 100, left));
-        }
+/// Returns each resource that is below its threshold, with its condition.
+fn shortages(stats: HostStats, thresholds: EvictionThresholds) -> impl Iterator<Item = (NodePressure, Shortage)> {
+    let of = |resource, threshold, available, capacity| Shortage { resource, threshold, available, capacity };
+    let free_memory = stats.memory_free_bytes.unwrap_or(u64::MAX);
+    let min_bytes = thresholds.disk_bytes(stats.disk_bytes);
+    let min_inodes = if thresholds.disk_percent == Some(0) { 0 } else { stats.inodes / 100 * INODES_FREE_PERCENT };
+    let min_pids = stats.max_processes * thresholds.pids_percent / 100;
+    let free_pids = stats.max_processes.saturating_sub(stats.processes);
+    let all = [
+        (NodePressure::Memory, of(MEMORY, thresholds.memory_bytes, free_memory, stats.memory_bytes)),
+        (NodePressure::Disk, of(STORAGE, min_bytes, stats.disk_free_bytes, stats.disk_bytes)),
+        (NodePressure::Disk, of(INODES, min_inodes, stats.inodes_free, stats.inodes)),
+        (NodePressure::Processes, of(PIDS, min_pids, free_pids, stats.max_processes)),
+    ];
+    all.into_iter().filter(|(_, shortage)| shortage.available < shortage.threshold)
+}
+
+fn check_of(pressure: NodePressure) -> NodeCheck {
+    match pressure {
+        NodePressure::Memory => NodeCheck::MemoryPressure,
+        NodePressure::Disk => NodeCheck::DiskPressure,
+        NodePressure::Processes => NodeCheck::PidPressure,
     }
-    pressure
 }
 
 /// The pressure conditions for which the node rejects a new pod.
@@ -108,6 +124,8 @@ pub fn admit(pod: &core::Pod, pressures: &BTreeSet<NodePressure>) -> std::result
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct EvictionCandidate {
     uid: String,
+    /// The namespace and name of the pod.
+    name: String,
     priority: i32,
     /// Name, usage and request of each container.
     containers: Vec<(String, u64, u64)>,
@@ -116,6 +134,17 @@ struct EvictionCandidate {
 impl EvictionCandidate {
     fn usage_above_requests(&self) -> i128 {
         self.containers.iter().map(|(_, used, requested)| i128::from(*used) - i128::from(*requested)).sum()
+    }
+
+    fn into_consumer(self, resource: &str) -> Consumer {
+        Consumer {
+            name: format!("pod {}", self.name),
+            used: self.containers.iter().map(|(_, used, _)| *used).fold(0, u64::saturating_add),
+            excess: u64::try_from(self.usage_above_requests().max(0)).unwrap_or(u64::MAX),
+            is_persistent: false,
+            details: describe_usage(resource, &self),
+            pod: (self.priority < SYSTEM_CRITICAL_PRIORITY).then_some(self.uid),
+        }
     }
 }
 
@@ -131,19 +160,26 @@ fn rank(ranking: &mut [EvictionCandidate]) {
     });
 }
 
-fn eviction_message(resource: &str, (desired, free): (u64, u64), pod_usage: &EvictionCandidate) -> String {
-    let bytes = |amount: u64| {
-        if [PIDS, INODES].contains(&resource) {
-            amount.to_string()
-        } else {
-            Quantity::from_bytes(amount.into()).to_string()
-        }
-    };
-    let mut text = format!(
-        "The node was low on resource: {resource}. Threshold quantity: {}, available: {}. ",
-        bytes(desired),
-        bytes(free)
-    );
+fn format_amount(resource: &str, amount: u64) -> String {
+    if [PIDS, INODES].contains(&resource) {
+        amount.to_string()
+    } else {
+        Quantity::from_bytes(amount.into()).to_string()
+    }
+}
+
+fn eviction_message(shortage: Shortage, consumer: &Consumer) -> String {
+    let resource = shortage.resource;
+    format!(
+        "{PRESSURE_MESSAGE}: {resource}. Threshold quantity: {}, available: {}. {}",
+        format_amount(resource, shortage.threshold),
+        format_amount(resource, shortage.available),
+        consumer.details
+    )
+}
+
+fn describe_usage(resource: &str, pod_usage: &EvictionCandidate) -> String {
+    let mut text = String::new();
     for (name, used, requested) in pod_usage.containers.iter().filter(|(_, used, requested)| used > requested) {
         if *used == u64::MAX {
             text.push_str("The pod has too many files or too deeply nested directories to be measured. ");
@@ -151,8 +187,8 @@ fn eviction_message(resource: &str, (desired, free): (u64, u64), pod_usage: &Evi
         }
         text.push_str(&format!(
             "Container {name} was using {}, request is {}, has larger consumption of {resource}. ",
-            bytes(*used),
-            bytes(*requested)
+            format_amount(resource, *used),
+            format_amount(resource, *requested)
         ));
     }
     text
@@ -172,6 +208,10 @@ pub struct EvictionManager {
     pub garbage_collector: Arc<ImageGarbageCollector>,
     /// Publishes the node's current pressure conditions.
     pub pressures: watch::Sender<BTreeSet<NodePressure>>,
+    /// Receives the problem that names the consumer of each scarce resource.
+    pub problems: NodeProblemRegistry,
+    /// Finds the file systems of claims and host paths.
+    pub claims: ClaimUsageMeter,
 }
 
 impl EvictionManager {
@@ -180,7 +220,7 @@ impl EvictionManager {
         let mut last_observed: BTreeMap<NodePressure, Instant> = BTreeMap::new();
         let mut disks = vec![self.storage.volumes.data_dir.clone()];
         // Work on the disk takes as long as pods have files, and must not delay an eviction for memory.
-        let mut disk_relief: Option<AbortOnDropHandle<()>> = None;
+        let mut reliefs: BTreeMap<NodePressure, AbortOnDropHandle<()>> = BTreeMap::new();
         let mut ticker = tokio::time::interval(MONITOR_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -192,8 +232,8 @@ impl EvictionManager {
                 disks.push(info.root_dir.into());
                 disks.extend(info.data_dir.map(Into::into));
             }
-            let pressure = self.observe_pressure(&disks, thresholds);
-            last_observed.extend(pressure.keys().map(|pressure| (*pressure, Instant::now())));
+            let short = Vec::from_iter(self.observe(&disks, thresholds).into_iter().map(|(pressure, _)| pressure));
+            last_observed.extend(short.iter().map(|pressure| (*pressure, Instant::now())));
             last_observed.retain(|_, at| at.elapsed() < thresholds.transition_period);
             let now: BTreeSet<NodePressure> = last_observed.keys().copied().collect();
             self.pressures.send_if_modified(|known| {
@@ -201,55 +241,150 @@ impl EvictionManager {
                 known.clone_from(&now);
                 changed
             });
-            let relieved = match (pressure.get(&NodePressure::Memory), pressure.get(&NodePressure::Processes)) {
-                (Some(amounts), _) => self.evict_one("memory", *amounts).await,
-                (_, Some(amounts)) => self.evict_one(PIDS, *amounts).await,
-                _ => {
-                    if !pressure.is_empty() && disk_relief.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
-                        let relief = self.clone().relieve_disk(disks.clone(), thresholds);
-                        disk_relief = Some(AbortOnDropHandle::new(base::task::spawn("disk-relief", relief)));
-                    }
-                    continue;
+
+            reliefs.retain(|pressure, task| {
+                let is_over = !now.contains(pressure) && task.is_finished();
+                if is_over {
+                    self.problems.clear(check_of(*pressure));
                 }
-            };
-            ticker.reset_after(POST_EVICTION_DELAY);
-            if let Err(error) = relieved {
-                tracing::warn!(%error, "failed to evict a pod under node pressure");
+                !is_over
+            });
+            for pressure in short {
+                if reliefs.get(&pressure).is_none_or(AbortOnDropHandle::is_finished) {
+                    let relief = self.clone().relieve(pressure, disks.clone(), thresholds);
+                    reliefs.insert(pressure, AbortOnDropHandle::new(base::task::spawn("pressure-relief", relief)));
+                }
             }
         }
     }
 
-    fn observe_pressure(
-        &self,
-        disks: &[PathBuf],
-        thresholds: EvictionThresholds,
-    ) -> BTreeMap<NodePressure, (u64, u64)> {
-        let stats: Vec<HostStats> = disks.iter().map(|disk| self.host.stats(disk)).collect();
-        thresholds_met(&stats, thresholds)
+    fn observe(&self, disks: &[PathBuf], thresholds: EvictionThresholds) -> Vec<(NodePressure, Shortage)> {
+        disks.iter().flat_map(|disk| shortages(self.host.stats(disk), thresholds)).collect()
     }
 
-    /// Removes dead containers and unused images, and evicts one pod if that was not enough.
-    async fn relieve_disk(self: Arc<Self>, disks: Vec<PathBuf>, thresholds: EvictionThresholds) {
+    /// Returns the worst shortage of a resource on any of the disks.
+    fn shortage(&self, resource: &str, disks: &[PathBuf], thresholds: EvictionThresholds) -> Option<Shortage> {
+        let all = self.observe(disks, thresholds).into_iter().map(|(_, shortage)| shortage);
+        all.filter(|shortage| shortage.resource == resource).min_by_key(|shortage| shortage.available)
+    }
+
+    /// Measures and reports the consumers until the pressure ends, or one pod was evicted.
+    async fn relieve(self: Arc<Self>, pressure: NodePressure, disks: Vec<PathBuf>, thresholds: EvictionThresholds) {
+        let resources = match pressure {
+            NodePressure::Memory => vec![MEMORY],
+            NodePressure::Disk => vec![STORAGE, INODES],
+            NodePressure::Processes => vec![PIDS],
+        };
+        let mut previous: BTreeMap<&'static str, Sample> = BTreeMap::new();
+        let mut next_reclaim = Instant::now();
+        let mut next_report = Instant::now();
+        // The runtime's file systems may be missing from `disks`, so the work begins anew from time to time.
+        let end = Instant::now() + RELIEF_PERIOD;
+        while Instant::now() < end && self.has_pressure(pressure, &disks, thresholds) {
+            if pressure == NodePressure::Disk && Instant::now() >= next_reclaim {
+                self.remove_garbage().await;
+                next_reclaim = Instant::now() + DISK_RECLAIM_INTERVAL;
+            }
+
+            let started = Instant::now();
+            let pause_factor = if previous.is_empty() { 1 } else { PAUSE_FACTOR };
+            for resource in resources.clone() {
+                let earlier = previous.remove(resource);
+                let Some(sample) = self.sample(resource, &disks, thresholds).await else { continue };
+                let choice = sample.choose(earlier.as_ref());
+                if choice.is_ok() || (earlier.is_some() && Instant::now() >= next_report) {
+                    self.problems.raise(check_of(pressure), sample.problem(choice));
+                    next_report = Instant::now() + REPORT_INTERVAL;
+                }
+                if let Ok(consumer) = choice {
+                    if let Err(error) = self.evict(sample.shortage, consumer).await {
+                        tracing::warn!(resource, %error, "failed to evict a pod under node pressure");
+                    }
+                    tokio::time::sleep(POST_EVICTION_DELAY).await;
+                    return;
+                }
+                let baseline = earlier.filter(|earlier| sample.at.duration_since(earlier.at) < GROWTH_WINDOW);
+                previous.insert(resource, baseline.unwrap_or(sample));
+            }
+            tokio::time::sleep((started.elapsed() * pause_factor).clamp(MONITOR_INTERVAL, REPORT_INTERVAL)).await;
+        }
+    }
+
+    fn has_pressure(&self, pressure: NodePressure, disks: &[PathBuf], thresholds: EvictionThresholds) -> bool {
+        self.observe(disks, thresholds).iter().any(|(observed, _)| *observed == pressure)
+    }
+
+    /// Removes dead containers and unused images.
+    async fn remove_garbage(&self) {
         let collector = self.garbage_collector.clone();
         wait_for_removal(async move {
             let removed = collector.remove_dead_containers().await;
             Ok(collector.free_space(u64::MAX, MIN_IMAGE_AGE).await.and(removed)?)
         })
         .await;
-        let stats: Vec<HostStats> = disks.iter().map(|disk| self.host.stats(disk)).collect();
-        if let Some((resource, amounts)) = scarce_disk_resource(&stats, thresholds)
-            && let Err(error) = self.evict_one(resource, amounts).await
-        {
-            tracing::warn!(%error, "failed to evict a pod under disk pressure");
-        }
-        tokio::time::sleep(POST_DISK_RECLAIM_DELAY).await;
     }
 
-    /// Evicts the highest-ranked pod for `resource`. `amounts` are the threshold and the available amount.
-    pub async fn evict_one(&self, resource: &'static str, amounts: (u64, u64)) -> Result<()> {
-        let mut ranking = self.measure_candidates(resource).await?;
+    /// Measures a resource. Returns `None` if it is not short both before and afterwards, or the measurement fails.
+    async fn sample(&self, resource: &str, disks: &[PathBuf], thresholds: EvictionThresholds) -> Option<Sample> {
+        let (short, others): (Vec<PathBuf>, Vec<PathBuf>) = disks
+            .iter()
+            .cloned()
+            .partition(|disk| self.shortage(resource, std::slice::from_ref(disk), thresholds).is_some());
+        if short.is_empty() {
+            return None;
+        }
+
+        let measured = self.consumers(resource, &short, &others).await;
+        let consumers =
+            measured.inspect_err(|error| tracing::warn!(resource, %error, "failed to measure pods")).ok()?;
+        Some(Sample { at: Instant::now(), shortage: self.shortage(resource, disks, thresholds)?, consumers })
+    }
+
+    /// Measures the consumers of a resource, with the pods in the order of eviction. `short` and `others` are the
+    /// directories of hactl and the runtime whose file systems do and do not lack it.
+    ///
+    /// # Errors
+    /// Fails if a call to the container runtime fails, or the node's volumes cannot be listed.
+    pub async fn consumers(&self, resource: &str, short: &[PathBuf], others: &[PathBuf]) -> Result<Vec<Consumer>> {
+        let containers = self.runtime.list_containers(None).await?;
+        let mut volumes = Vec::new();
+        let mut excluded = BTreeSet::new();
+        if is_disk(resource) {
+            let devices = devices_of(short.to_vec()).await?;
+            // A pod's own files count unless they are known to be elsewhere: a Btrfs subvolume has its own device.
+            excluded = &devices_of(others.to_vec()).await? - &devices;
+            let mut directories = self.persistent_directories(containers.clone()).await?;
+            // An agent that mounts the root directory is not the writer of all that is below it.
+            directories.retain(|path, _| !short.iter().chain(others).any(|disk| disk.starts_with(path)));
+            volumes = persistent::measure(directories, resource, &devices, &self.claims).await;
+        }
+
+        let mut ranking = self.measure_candidates(containers, resource, &excluded).await?;
         rank(&mut ranking);
-        let Some(first) = ranking.first() else { return Ok(()) };
+        Ok(ranking.into_iter().map(|pod| pod.into_consumer(resource)).chain(volumes).collect())
+    }
+
+    async fn persistent_directories(&self, containers: Vec<RuntimeContainer>) -> Result<persistent::Directories> {
+        let pods = self.candidates(containers);
+        let store = self.store.clone();
+        let data_dir = self.storage.volumes.data_dir.clone();
+        let find = move || -> Result<persistent::Directories> {
+            let mut found = persistent::provisioned(&store, &data_dir).map_err(EphemeralStorageError::Measurement)?;
+            for one in pods {
+                persistent::add_writable(&mut found, &one.pod, one.priority < SYSTEM_CRITICAL_PRIORITY, &data_dir);
+            }
+            Ok(found)
+        };
+        blocking::call(find).await?
+    }
+
+    /// Evicts the pod of a consumer. The data of claims and host paths stays.
+    ///
+    /// # Errors
+    /// Fails if a call to the container runtime fails.
+    pub async fn evict(&self, shortage: Shortage, consumer: &Consumer) -> Result<()> {
+        let Some(uid) = &consumer.pod else { return Ok(()) };
+        let resource = shortage.resource;
         let signal = match resource {
             STORAGE => "nodefs.available",
             INODES => "nodefs.inodesFree",
@@ -257,12 +392,12 @@ impl EvictionManager {
             _ => "memory.available",
         };
         eviction::count(signal);
-        eviction::evict(&*self.runtime, &self.store, &first.uid, eviction_message(resource, amounts, first)).await?;
+        eviction::evict(&*self.runtime, &self.store, uid, eviction_message(shortage, consumer)).await?;
         if is_disk(resource) {
             // Free the space before the next check, or another pod is evicted. Writable layers are freed only by
             // removing their containers.
             let storage = self.storage.clone();
-            let uid = first.uid.clone();
+            let uid = uid.clone();
             wait_for_removal(async move {
                 let mut removed = Ok(());
                 for container in storage.runtime.list_containers(Some(&uid)).await? {
@@ -276,7 +411,7 @@ impl EvictionManager {
         Ok(())
     }
 
-    fn candidates(&self, containers: Vec<RuntimeContainer>) -> Vec<EvictablePod> {
+    fn candidates(&self, containers: Vec<RuntimeContainer>) -> Vec<ActivePod> {
         let mut by_pod: BTreeMap<String, Vec<RuntimeContainer>> = BTreeMap::new();
         for container in containers {
             by_pod.entry(container.label(label::POD_UID).to_owned()).or_default().push(container);
@@ -297,23 +432,23 @@ impl EvictionManager {
                 _ => return None,
             };
             let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
-            (!record.finished && priority < SYSTEM_CRITICAL_PRIORITY).then_some(EvictablePod {
-                pod,
-                priority,
-                containers,
-            })
+            (!record.finished).then_some(ActivePod { pod, priority, containers })
         };
         by_pod.into_iter().filter_map(candidate).collect()
     }
 
-    async fn measure_candidates(&self, resource: &str) -> Result<Vec<EvictionCandidate>> {
-        let mut containers = self.runtime.list_containers(None).await?;
+    async fn measure_candidates(
+        &self,
+        mut containers: Vec<RuntimeContainer>,
+        resource: &str,
+        excluded: &BTreeSet<u64>,
+    ) -> Result<Vec<EvictionCandidate>> {
         let mut ranking = Vec::new();
         if is_disk(resource) {
             let candidates = self.candidates(containers);
             let mut measurements = Vec::new();
             for candidate in &candidates {
-                measurements.push(candidate.measure_disk(&self.storage.meter, resource));
+                measurements.push(candidate.measure_disk(&self.storage.meter, resource, excluded));
             }
             for (candidate, pod_usage) in candidates.iter().zip(futures::future::join_all(measurements).await) {
                 match pod_usage {
@@ -344,13 +479,10 @@ impl EvictionManager {
     }
 }
 
-/// Returns whether bytes or inodes are scarce, with the amount that should be free and the amount that is.
-fn scarce_disk_resource(stats: &[HostStats], thresholds: EvictionThresholds) -> Option<(&'static str, (u64, u64))> {
-    stats.iter().find_map(|disk| {
-        let (desired, free) = *thresholds_met(std::slice::from_ref(disk), thresholds).get(&NodePressure::Disk)?;
-        let inodes = (disk.inodes / 100 * INODES_FREE_PERCENT, disk.inodes_free);
-        Some(if free < desired { (STORAGE, (desired, free)) } else { (INODES, inodes) })
-    })
+/// Returns the devices of those directories that exist on this machine.
+async fn devices_of(paths: Vec<PathBuf>) -> Result<BTreeSet<u64>> {
+    let find = move || BTreeSet::from_iter(paths.iter().filter_map(|path| Some(path.metadata().ok()?.dev())));
+    Ok(blocking::call(find).await?)
 }
 
 /// Starts a removal and waits a limited time for it. Neither its failure nor its duration may prevent an eviction.
@@ -369,16 +501,22 @@ fn is_disk(resource: &str) -> bool {
     [STORAGE, INODES].contains(&resource)
 }
 
-/// A pod that may be evicted, and its containers.
-struct EvictablePod {
+/// A pod that has not finished, and its containers.
+struct ActivePod {
     pod: core::Pod,
     priority: i32,
     containers: Vec<RuntimeContainer>,
 }
 
-impl EvictablePod {
-    async fn measure_disk(&self, meter: &DiskUsageMeter, resource: &str) -> Result<EvictionCandidate> {
+impl ActivePod {
+    async fn measure_disk(
+        &self,
+        meter: &DiskUsageMeter,
+        resource: &str,
+        excluded: &BTreeSet<u64>,
+    ) -> Result<EvictionCandidate> {
         let measurement = PendingScan::prepare(meter, &self.pod, &self.containers, DiskUsageScope::Everything).await?;
+        let measurement = measurement.excluding(excluded.clone());
         let usage = match tokio::time::timeout(MEASUREMENT_TIMEOUT, measurement.run(meter, |_| false)).await {
             Ok(usage) => usage?,
             Err(_) => PodDiskUsage { is_incomplete: true, ..PodDiskUsage::default() },
@@ -405,8 +543,12 @@ impl EvictablePod {
             u64::try_from(quantity::value(&container.resources.as_ref()?.requests.as_ref()?.get(resource)?.0)).ok()
         };
         let containers = sums.into_iter().map(|(name, sum)| (name.to_owned(), sum, requested(name).unwrap_or(0)));
+        let uid = podspec::uid(&self.pod);
+        let metadata = &self.pod.metadata;
+        let name = metadata.name.as_ref().map(|name| format!("{}/{name}", typed::text(&metadata.namespace)));
         EvictionCandidate {
-            uid: podspec::uid(&self.pod).to_owned(),
+            uid: uid.to_owned(),
+            name: name.unwrap_or_else(|| uid.to_owned()),
             priority: self.priority,
             containers: containers.collect(),
         }
@@ -432,6 +574,11 @@ mod tests {
         cpu_busy: Duration::ZERO,
     };
 
+    fn thresholds_met(stats: &[HostStats], thresholds: EvictionThresholds) -> BTreeMap<NodePressure, (u64, u64)> {
+        let all = stats.iter().flat_map(|stats| shortages(*stats, thresholds));
+        all.map(|(pressure, shortage)| (pressure, (shortage.threshold, shortage.available))).collect()
+    }
+
     #[test]
     fn resources_below_their_threshold_are_detected() {
         for (stats, expected) in [
@@ -439,7 +586,7 @@ mod tests {
             (HostStats { memory_free_bytes: Some(5), ..PLENTY }, Some((NodePressure::Memory, (100 << 20, 5)))),
             (HostStats { memory_free_bytes: None, ..PLENTY }, None),
             (HostStats { disk_free_bytes: 99, ..PLENTY }, Some((NodePressure::Disk, (100, 99)))),
-            (HostStats { inodes: 1000, inodes_free: 49, ..PLENTY }, Some((NodePressure::Disk, (100, 500)))),
+            (HostStats { inodes: 1000, inodes_free: 49, ..PLENTY }, Some((NodePressure::Disk, (50, 49)))),
             (HostStats { processes: 91, ..PLENTY }, Some((NodePressure::Processes, (10, 9)))),
         ] {
             let pressure = thresholds_met(&[PLENTY, stats], EvictionThresholds::default());
@@ -464,7 +611,11 @@ mod tests {
 
     #[test]
     fn inode_pressure_is_distinguished_from_space_pressure() {
-        let scarce = |stats| scarce_disk_resource(&[PLENTY, stats], EvictionThresholds::default());
+        let scarce = |stats| {
+            shortages(stats, EvictionThresholds::default())
+                .next()
+                .map(|(_, one)| (one.resource, (one.threshold, one.available)))
+        };
         assert_eq!(scarce(PLENTY), None);
         assert_eq!(scarce(HostStats { disk_free_bytes: 99, ..PLENTY }), Some((STORAGE, (100, 99))));
         assert_eq!(scarce(HostStats { inodes: 1000, inodes_free: 49, ..PLENTY }), Some((INODES, (50, 49))));
@@ -474,6 +625,7 @@ mod tests {
     fn pods_are_ranked_by_excess_usage_and_priority() {
         let pod_usage = |uid: &str, priority, used, requested| EvictionCandidate {
             uid: uid.to_owned(),
+            name: uid.to_owned(),
             priority,
             containers: vec![("c".to_owned(), used, requested)],
         };
@@ -487,7 +639,8 @@ mod tests {
         rank(&mut ranking);
         let order: Vec<&str> = ranking.iter().map(|pod_usage| pod_usage.uid.as_str()).collect();
         assert_eq!(order, ["greediest", "greedy", "important", "exact", "modest"]);
-        let text = eviction_message("memory", (100 << 20, 85_432 << 10), &pod_usage("x", 0, 3 << 20, 1 << 20));
+        let shortage = Shortage { resource: MEMORY, threshold: 100 << 20, available: 85_432 << 10, capacity: 1 << 30 };
+        let text = eviction_message(shortage, &pod_usage("x", 0, 3 << 20, 1 << 20).into_consumer(MEMORY));
         assert_eq!(
             text,
             "The node was low on resource: memory. Threshold quantity: 100Mi, available: 85432Ki. Container c was using 3Mi, request is 1Mi, has larger consumption of memory. "

@@ -152,6 +152,8 @@ pub struct PendingScan {
     usage: PodDiskUsage,
     linked: BTreeSet<(u64, u64)>,
     entries: u64,
+    /// The devices whose files do not count.
+    excluded: BTreeSet<u64>,
 }
 
 impl PendingScan {
@@ -200,7 +202,12 @@ impl PendingScan {
             let paths = storage.layer.into_iter().chain(storage.volumes).chain(storage.files);
             pending.extend(paths.map(|path| tree(account.clone(), path)));
         }
-        Ok(Self { pending, usage, linked: BTreeSet::new(), entries: 0 })
+        Ok(Self { pending, usage, linked: BTreeSet::new(), entries: 0, excluded: BTreeSet::new() })
+    }
+
+    /// Leaves out the files on these devices.
+    pub fn excluding(self, excluded: BTreeSet<u64>) -> Self {
+        Self { excluded, ..self }
     }
 
     /// Measures until everything is counted or `is_enough` accepts the amounts so far. Dropping the future ends the
@@ -246,6 +253,10 @@ impl PendingScan {
     }
 
     fn count(&mut self, file: FileDiskUsage) {
+        if self.excluded.contains(&file.identity.0) {
+            return;
+        }
+
         let mut bytes = file.bytes;
         if !file.is_directory && file.links != 1 {
             if self.linked.contains(&file.identity) {
@@ -270,7 +281,13 @@ impl PendingScan {
 /// Fails if a file cannot be read.
 pub async fn measure_tree(root: PathBuf, slices: &Semaphore) -> Result<Option<DiskUsage>> {
     let pending = vec![tree(ChargeTarget::PodFiles, root)];
-    let scan = PendingScan { pending, usage: PodDiskUsage::default(), linked: BTreeSet::new(), entries: 0 };
+    let scan = PendingScan {
+        pending,
+        usage: PodDiskUsage::default(),
+        linked: BTreeSet::new(),
+        entries: 0,
+        excluded: BTreeSet::new(),
+    };
     Ok(scan.run_in_turns(slices, |_| false).await?.accounts.into_values().next())
 }
 
@@ -391,7 +408,13 @@ mod tests {
     use super::*;
 
     fn measurement(pending: Vec<DiskScanSteps>) -> PendingScan {
-        PendingScan { pending, usage: PodDiskUsage::default(), linked: BTreeSet::new(), entries: 0 }
+        PendingScan {
+            pending,
+            usage: PodDiskUsage::default(),
+            linked: BTreeSet::new(),
+            entries: 0,
+            excluded: BTreeSet::new(),
+        }
     }
 
     #[test]

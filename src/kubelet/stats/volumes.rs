@@ -68,7 +68,7 @@ pub struct FileSystemUsage {
     /// Number of unused inodes.
     pub inodes_free: u64,
     /// Device number, which identifies the file system.
-    device: u64,
+    pub device: u64,
 }
 
 impl FileSystemUsage {
@@ -284,7 +284,8 @@ impl ClaimUsageMeter {
         while running.next().await.is_some() {}
     }
 
-    async fn measure_one(&self, path: PathBuf) -> Option<FileSystemUsage> {
+    /// Measures the file system of a directory. Returns `None` if there is none, or it does not respond in time.
+    pub async fn measure_one(&self, path: PathBuf) -> Option<FileSystemUsage> {
         let pending = self.pending.clone();
         let (sender, receiver) = tokio::sync::oneshot::channel();
         {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use objects::ip::IpFamily;
+use problem::node::CLIENT_PREFIX;
 use problem::{Code, Problem};
 use rpc::node_problems::NodeCheck;
 use rpc::pb::Builtin;
@@ -17,6 +18,7 @@ use super::{
 };
 use crate::feed::network_state::parse_valid;
 use crate::firewall::{self, HostFirewall};
+use crate::kernel::conntrack;
 use crate::tables::dns_fallback::DNS_SERVICE;
 use crate::tables::{NodeNetworkConfig, PROBE_PORT, family_keyword};
 
@@ -27,6 +29,8 @@ const UPSTREAM_WINDOW: Duration = Duration::from_secs(120);
 /// The conntrack table counts as full from this percentage on, until it falls below the next.
 const CONNTRACK_FULL_PERCENT: u64 = 95;
 const CONNTRACK_RECOVERED_PERCENT: u64 = 80;
+/// Minimum interval between searches for the busiest client, each of which reads the whole conntrack table.
+const CLIENT_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CheckKind {
@@ -209,6 +213,12 @@ fn builtin_address(channels: &Channels, name: &str, builtin: Builtin) -> Option<
     Some(SocketAddr::new(address, port))
 }
 
+/// Returns the address that fills the conntrack table, if one stands out.
+async fn busiest_client() -> Option<IpAddr> {
+    let found = base::task::blocking(conntrack::busiest_client).await;
+    found.inspect_err(|error| tracing::warn!(%error, "failed to read the conntrack table")).ok()?
+}
+
 /// Reports a full conntrack table, with which the kernel drops new connections. Never returns.
 pub async fn check_conntrack(channels: &Channels) {
     let read = |name: &'static str| async move {
@@ -219,6 +229,8 @@ pub async fn check_conntrack(channels: &Channels) {
             .parse::<u64>()
             .ok()
     };
+    let mut client = None;
+    let mut next_search = Instant::now();
     loop {
         // A limit of 0 means that there is none.
         if let (Some(count), Some(limit @ 1..)) = (read("count").await, read("max").await) {
@@ -230,7 +242,18 @@ pub async fn check_conntrack(channels: &Channels) {
                         "Raise its limit of {limit} with `sysctl -w net.netfilter.nf_conntrack_max={}`",
                         limit.saturating_mul(2)
                     );
-                    let problem = Problem::new(Code::ConntrackFull, message, remedy);
+                    if Instant::now() >= next_search {
+                        client = busiest_client().await;
+                        next_search = Instant::now() + CLIENT_SEARCH_INTERVAL;
+                    }
+                    let problem = match client {
+                        Some(client) => Problem::new(
+                            Code::ConntrackFull,
+                            format!("{message}; {CLIENT_PREFIX}{client}"),
+                            format!("{remedy}, or repair that client"),
+                        ),
+                        None => Problem::new(Code::ConntrackFull, message, remedy),
+                    };
                     channels.link.problems.raise(NodeCheck::Conntrack, problem);
                 }
                 ..CONNTRACK_RECOVERED_PERCENT => channels.link.problems.clear(NodeCheck::Conntrack),

@@ -2,8 +2,9 @@
 //!
 //! The attribute numbers are those of linux/netfilter/nfnetlink_conntrack.h.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage};
 use objects::ip::IpFamily;
@@ -30,6 +31,8 @@ const STATUS_SEEN_REPLY: u32 = 1 << 1;
 const ENTRIES_PER_CORE: usize = 32_768;
 const MIN_ENTRIES: usize = 131_072;
 const MAX_ENTRIES: usize = 1_048_576;
+/// Maximum number of addresses whose entries are counted. A busy one is among the first, as the table is a hash table.
+const MAX_COUNTED_ADDRESSES: usize = 4096;
 
 /// Raises the conntrack sysctls to kube-proxy's values; higher ones stay. A failure is only logged, because the table's
 /// size is read-only in a container. Blocks.
@@ -81,6 +84,25 @@ fn parse(entry: &[u8]) -> Option<ConntrackFlow> {
         mark: number(MARK).unwrap_or(0),
         replied: number(STATUS)? & STATUS_SEEN_REPLY != 0,
     })
+}
+
+/// Returns the address that has opened most connections in the table, if it has more than a quarter of them. Blocks.
+pub fn busiest_client() -> io::Result<Option<IpAddr>> {
+    let mut counts = BTreeMap::<IpAddr, usize>::new();
+    let mut total = 0_usize;
+    for family in [IpFamily::V4, IpFamily::V6] {
+        let limit = counts.len() + MAX_COUNTED_ADDRESSES;
+        dump(family, ConntrackMessage::Get(Vec::new()), |message| {
+            total += 1;
+            if let Some(flow) = message.payload().get(4..).and_then(parse)
+                && (counts.len() < limit || counts.contains_key(&flow.client))
+            {
+                *counts.entry(flow.client).or_default() += 1;
+            }
+        })?;
+    }
+    let busiest = counts.into_iter().max_by_key(|(_, count)| *count);
+    Ok(busiest.filter(|(_, count)| *count > total / 4).map(|(address, _)| address))
 }
 
 /// Deletes a family's entries that `is_stale` selects, so that their next packet is translated anew. Returns their

@@ -76,13 +76,12 @@ fn pods_are_limited_to_allocatable_resources_and_resized_in_place() {
 }
 
 #[test]
-fn a_node_under_pressure_evicts_pods_in_order() {
+fn a_node_under_pressure_keeps_pods_whose_eviction_would_not_help() {
     let _tools = TestToolsImage::load();
     // No machine can meet these thresholds.
-    for (setting, value, taint, order) in [
-        ("eviction-hard-memory", "1000000GiB", "memory-pressure", "effort\nforks\n"),
-        ("eviction-hard-pids", "100%", "pid-pressure", "forks\neffort\n"),
-    ] {
+    for (setting, value, taint) in
+        [("eviction-hard-memory", "1000000GiB", "memory-pressure"), ("eviction-hard-pids", "100%", "pid-pressure")]
+    {
         let local = LocalTestCluster::up(1, 1);
         let kubectl = KubectlRunner(local.kubeconfig());
         let forks = format!("for _ in 1 2 3 4; do sleep 1000 & done; {IDLE}");
@@ -107,8 +106,7 @@ fn a_node_under_pressure_evicts_pods_in_order() {
             ],
         );
         kubectl.wait_for_output("describe node node-1", &format!("node.kubernetes.io/{taint}:NoSchedule"));
-        let evicted = "events --field-selector=reason=Evicted --sort-by=.firstTimestamp";
-        kubectl.wait_for(evicted, r#"{range .items[*]}{.involvedObject.name}{"\n"}{end}"#, order);
-        kubectl.wait_for("pods", "{.items[*].status.phase}", "Running Failed Failed");
+        kubectl.wait_for_output("get node node-1 -o json", "are used outside of pods. No pod is evicted");
+        kubectl.wait_for("pods", "{.items[*].status.phase}", "Running Running Running");
     }
 }

@@ -68,6 +68,12 @@ impl PodWorker {
         } else {
             self.allocate(pod, self.checkpoint.allocation.is_none());
         }
+        if is_new
+            && rejection.is_none()
+            && let Err(reason) = pressure::admit(pod, &self.context.pressures.borrow())
+        {
+            rejection = Some(PodFailure::rejected("Evicted", &reason.to_string()));
+        }
         if let Some(failure) = &rejection {
             let now = tokio::time::Instant::now();
             let delay = self.context.admissions.lock().delay(pod, self.created, now);
@@ -84,7 +90,7 @@ impl PodWorker {
             .store
             .take_pod_failure(&self.uid)
             .or(rejection)
-            .or_else(|| is_new.then(|| self.node_condition_rejection(pod)).flatten());
+            .or_else(|| is_new.then(|| self.shutdown_rejection()).flatten());
         if let Some(failure) = failure {
             self.mark_failed(pod, failure);
         }
@@ -107,13 +113,9 @@ impl PodWorker {
         self.checkpoint.failure = Some(failure);
     }
 
-    fn node_condition_rejection(&self, pod: &core::Pod) -> Option<PodFailure> {
-        if *self.context.shutting_down.borrow() {
-            return Some(PodFailure::rejected("NodeShutdown", "the node is shutting down."));
-        }
-        pressure::admit(pod, &self.context.pressures.borrow())
-            .err()
-            .map(|reason| PodFailure::rejected("Evicted", &reason.to_string()))
+    fn shutdown_rejection(&self) -> Option<PodFailure> {
+        let is_shutting_down = *self.context.shutting_down.borrow();
+        is_shutting_down.then(|| PodFailure::rejected("NodeShutdown", "the node is shutting down."))
     }
 
     /// Allocates the resources in the pod's spec if they fit on the node, or regardless of that if `force` is true.

@@ -3,7 +3,7 @@
 pub(crate) mod cloud_disk;
 mod host_path;
 mod interface;
-mod local;
+pub(crate) mod local;
 pub(crate) mod nfs;
 mod runtime_volume;
 

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use super::*;
+use crate::eviction::relief::{Sample, Shortage};
 use crate::volumes::PodDir;
 
 /// Returns a pod with a limit of `ephemeral-storage`. Each container of the hollow runtime uses 1 MiB.
@@ -112,7 +113,15 @@ async fn disk_pressure_evicts_the_pod_that_uses_the_scarce_resource() {
         for number in 0..100 {
             fs::write(dir.pod_dir("files").volume("v").join(number.to_string()), "").expect("written");
         }
-        node.parts.eviction.evict_one(resource, (2, 1)).await.expect("evicted");
+        let disks = [dir.0.path().to_owned()];
+        let consumers = node.parts.eviction.consumers(resource, &disks, &[]).await.expect("measured");
+        let elsewhere = node.parts.eviction.consumers(resource, &[], &disks).await.expect("measured");
+        assert!(elsewhere[0].used < consumers[0].used, "files on another file system do not count");
+
+        let shortage = Shortage { resource, threshold: 2, available: 1, capacity: 1 << 30 };
+        let measured = Sample { at: tokio::time::Instant::now(), shortage, consumers };
+        let chosen = measured.choose(Some(&measured)).expect("a consumer");
+        node.parts.eviction.evict(shortage, chosen).await.expect("evicted");
         assert_eq!(
             [offender, bystander].map(|uid| node.shared.store.pod_checkpoint(uid).finished),
             [true, false],
