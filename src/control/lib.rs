@@ -76,7 +76,7 @@ pub struct Settings {
     /// The setting `pod-eviction-timeout`: for how many seconds a pod without its own toleration may be down on a
     /// failed node before its replacement is created.
     pub default_toleration_seconds: i64,
-    /// Maximum number of failed nodes per zone whose pods are evicted within ten seconds.
+    /// Maximum number of failed nodes whose pods are evicted within ten seconds.
     pub eviction_nodes: usize,
     /// The ranges of pod addresses. Each node is allocated one subnet of each.
     pub cluster_cidr: DualCidr,

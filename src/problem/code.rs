@@ -168,7 +168,7 @@ codes! {
         FailoverBlocked: Degraded,
         /// The replacement of a failed node's pod is rejected, or fits on no node.
         ReplacementBlocked: Degraded,
-        /// Failed nodes keep their pods, because too many have failed.
+        /// Failed nodes keep their pods, because too many have failed or nothing could replace pods that serve.
         EvictionsHalted: Degraded,
         /// The quorum would not survive the loss of another master.
         QuorumAtRisk: Degraded,

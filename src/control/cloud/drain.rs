@@ -24,7 +24,7 @@ use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{event, query, record, write};
 use crate::scheduler::AutoscalerSchedulingSimulator;
-use crate::{ReconcileContext, WriteBatch, eviction, storage, timers};
+use crate::{ReconcileContext, WriteBatch, disruption, eviction, storage, timers};
 
 /// The Cluster Autoscaler's scale-down taint. This and the next two keys are reused because Helm charts know them.
 const TAINT: &str = "ToBeDeletedByClusterAutoscaler";
@@ -347,6 +347,7 @@ impl ScaleDownPlanner<'_> {
         let mut writes = Vec::new();
         let mut budget = MAX_IDLE_CANDIDATES;
         let mut evicts = false;
+        let gate = disruption::check_optimization(self.state, cx.now_ms());
         for (node, group, percent) in nodes {
             let spare = spare.entry(node.group()).or_default();
             let may_go = *spare > 0
@@ -369,7 +370,12 @@ impl ScaleDownPlanner<'_> {
                 None => node.edit(cx, |node| set_annotation(&mut node.metadata, IDLE_SINCE, cx.time())),
                 Some(idle_ms) if idle_ms < i64::from(group.idle_seconds) * 1000 => None,
                 Some(_) if node.evictable_pods().next().is_some() && std::mem::replace(&mut evicts, true) => None,
-                Some(_) => node.start_drain("it is idle", cx),
+                Some(_) => match gate {
+                    Err(refusal) if node.evictable_pods().next().is_some() => {
+                        node.warn_blocked(&refusal.to_string(), cx)
+                    }
+                    _ => node.start_drain("it is idle", cx),
+                },
             });
         }
         writes

@@ -1,12 +1,27 @@
 //! The gate for everything that stops a healthy pod of hactl's own accord. It asks for a second witness and a real
 //! gain, and limits the disruption of the whole cluster. The rule itself is `problem::disruption`.
 //!
+//! | Disruption | Check |
+//! |---|---|
+//! | the release of a failed node for replacement and eviction | `Census::check_release` |
+//! | the eviction of a pod that still serves there | `EvictionGate::check` |
+//! | the end of a move, to a stand-in or for rebalancing | [`check_move`] |
+//! | descheduling without overlap, and the drain of an idle cloud machine | `check_optimization` |
+//! | the next node for a pod that has exhausted one | `back_off` |
+//!
 //! What users order does not pass it: a drain, their own `NoExecute` taints, preemption and a pod's own limits.
+
+pub(crate) mod back_off;
+mod census;
+pub(crate) mod serving;
+#[cfg(test)]
+mod tests;
 
 use problem::disruption::Proposal;
 pub use problem::disruption::Refusal;
 use state::{Key, Record, State};
 
+pub(crate) use self::census::{Census, FAILURE_RETENTION_MS, check_optimization};
 use crate::node::health::{Health, Verdict};
 use crate::object::header::PodHeader;
 
@@ -23,6 +38,11 @@ pub fn check_move(state: &State, original: &Record, successor: &Record) -> Resul
         helps: is_no_worse(target, verdict(state, &original.header.node)),
         is_within_limit: true,
     })
+}
+
+/// Returns whether a pod could gain by a move between the named nodes, as far as their health is concerned.
+pub(crate) fn may_gain(state: &State, from: &str, to: &str) -> bool {
+    is_no_worse(verdict(state, to), verdict(state, from))
 }
 
 fn decide(proposal: Proposal) -> Result<(), Refusal> {

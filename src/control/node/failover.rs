@@ -1,17 +1,17 @@
 //! Finds, for `hactl cluster status`, the failovers that cannot finish: halted evictions, and replacements that are
 //! rejected or fit on no node. `outage` describes the stateful pods that wait for their node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use problem::{Code, Problem, Subject};
 use state::{Key, Record, State};
 
-use crate::node::placement::ZONE;
+use crate::disruption::{Census, Refusal, serving};
 use crate::node::taints::is_out_of_service;
 use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{conditions, json, query, record};
+use crate::object::{conditions, event, json, query, record};
 
-/// Maximum number of nodes of a zone that are named.
+/// Maximum number of nodes or pods that are named.
 const MAX_NAMED: usize = 5;
 /// Maximum number of workloads whose replacements are checked.
 const MAX_WORKLOADS: usize = 500;
@@ -34,42 +34,51 @@ pub(super) fn is_in_boot_grace(state: &State, node: &str) -> bool {
     is_awaited && state.on_node(node).next().is_some()
 }
 
-/// Returns whether evictions are halted in a zone with these numbers of nodes. `any_ready` is about all zones.
-pub(crate) fn is_halted(any_ready: bool, ready: usize, failed: usize) -> bool {
-    !any_ready || (ready > 0 && failed >= 3 && failed * 100 >= (ready + failed) * 55)
+/// Returns a problem for each refusal of the gate, with the first of the nodes that keep their pods.
+pub(super) fn halted_evictions(state: &State) -> Vec<(&str, Problem)> {
+    let census = Census::take(state, |_, _| false);
+    let (cause, remedy) = match census.check_release(true) {
+        Ok(()) => return kept_pods(state),
+        Err(Refusal::NoGain) => {
+            ("no node is ready to take their pods", "Bring one back, or add one with `hactl cluster join`")
+        }
+        Err(_) => (
+            "most nodes are not ready, which suggests a network failure",
+            "Bring them back, or run `kubectl delete node NAME` for each machine that is gone for good",
+        ),
+    };
+    let Some(&(first, _)) = census.failed.first() else { return Vec::new() };
+    let held = Vec::from_iter(census.failed.iter().map(|(key, _)| key.name.clone()));
+    let message = format!("evictions are halted on {}: {cause}", name_some(&held));
+    vec![(first.name.as_str(), Problem::new(Code::EvictionsHalted, message, remedy))]
 }
 
-/// Returns a problem for each zone in which evictions are halted, with the first of the nodes that keep their pods.
-pub(super) fn halted_evictions(state: &State) -> Vec<(&str, Problem)> {
-    let mut zones = BTreeMap::<&str, (usize, Vec<&str>)>::new();
-    for (key, node) in state.list("", "nodes", None) {
-        let (ready, held) = zones.entry(node.header.labels.get(ZONE).unwrap_or("")).or_default();
-        let header = NodeHeader::new(node);
-        if header.is_ready() {
-            *ready += 1;
-        } else if header.evictable_since_ms().is_none() && state.on_node(&key.name).next().is_some() {
-            held.push(key.name.as_str());
+/// Returns a problem for each failed node with serving pods whose eviction the gate has rejected.
+fn kept_pods(state: &State) -> Vec<(&str, Problem)> {
+    let mut problems = Vec::new();
+    for (key, node) in state.list("", "nodes", None).filter(|(_, node)| !NodeHeader::new(node).is_ready()) {
+        let kept = state.on_node(&key.name).filter(|pod| {
+            state.get(pod).is_some_and(|pod| serving::is_serving(node, pod))
+                && event::exists(state, pod, serving::KEPT_MESSAGE)
+        });
+        let kept = Vec::from_iter(kept.map(|pod| format!("{}/{}", pod.namespace, pod.name)));
+        if !kept.is_empty() {
+            let message = format!(
+                "node {} keeps pods that still serve, because nothing could take their place: {}",
+                key.name,
+                name_some(&kept)
+            );
+            let remedy = "Repair the node, or add one that fits them with `hactl cluster join`";
+            problems.push((key.name.as_str(), Problem::new(Code::EvictionsHalted, message, remedy)));
         }
     }
+    problems
+}
 
-    let any_ready = zones.values().any(|(ready, _)| *ready > 0);
-    let (cause, remedy) = if any_ready {
-        (
-            "most nodes of their zone are not ready, which suggests a network failure",
-            "Bring them back, or run `kubectl delete node NAME` for each machine that is gone for good",
-        )
-    } else {
-        ("no node is ready to take their pods", "Bring one back, or add one with `hactl cluster join`")
-    };
-    let halted =
-        zones.into_values().filter(|(ready, held)| !held.is_empty() && is_halted(any_ready, *ready, held.len()));
-    let problems = halted.map(|(_, held)| {
-        let (named, rest) = held.split_at(held.len().min(MAX_NAMED));
-        let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
-        let message = format!("evictions are halted on {}{more}: {cause}", named.join(", "));
-        (held[0], Problem::new(Code::EvictionsHalted, message, remedy))
-    });
-    problems.collect()
+fn name_some(names: &[String]) -> String {
+    let (named, rest) = names.split_at(names.len().min(MAX_NAMED));
+    let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
+    format!("{}{more}", named.join(", "))
 }
 
 /// Returns a problem for each workload that cannot replace a lost or evicted pod, with the failed node of that pod.

@@ -13,6 +13,10 @@ use crate::{ReconcileContext, WriteBatch, admission};
 
 /// An Event larger than this many bytes was not written by a controller, and its count is not incremented.
 const MAX_EVENT_BYTES: u64 = 64 << 10;
+/// Maximum number of characters of its object's name in the name of an Event.
+const MAX_BASE_CHARS: usize = 200;
+/// Maximum number of an object's Events that are searched.
+const MAX_SEARCHED: usize = 64;
 
 /// The source, type, reason and message of an Event to record.
 pub struct EventSpec<'a> {
@@ -90,6 +94,17 @@ pub fn record_action(
     build(state, object, spec, Some(action), cx)
 }
 
+/// Returns whether a controller has recorded an Event with this message about a namespaced object of this name.
+pub(crate) fn exists(state: &State, object: &Key, message: &str) -> bool {
+    let base: String = object.name.chars().take(MAX_BASE_CHARS).collect();
+    let start = record::key(&builtin::EVENT, &object.namespace, &format!("{base}.0"));
+    let suffix = format!("{:08x}", json::fnv32(message.as_bytes()));
+
+    let events = state.list_after(&start.group, &start.resource, Some(&start.namespace), Some(&start));
+    let mut own = events.take(MAX_SEARCHED).take_while(|(key, _)| key.name.starts_with(&start.name));
+    own.any(|(key, _)| key.name.ends_with(&suffix))
+}
+
 fn build(
     state: &State,
     object: &Value,
@@ -113,7 +128,7 @@ fn build(
         _ => meta::name(object),
     };
     let identity = format!("{uid}/{}/{}/{}/{}", spec.component, spec.event_type, spec.reason, spec.message);
-    let base: String = meta::name(object).chars().take(200).collect();
+    let base: String = meta::name(object).chars().take(MAX_BASE_CHARS).collect();
     // kubectl sorts the Events of one second by name. The leading 0 puts `Scheduled` before the kubelet's Events, which
     // are named by time.
     let all = json::fnv32(identity.as_bytes()) >> 4;

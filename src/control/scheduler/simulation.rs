@@ -9,11 +9,12 @@ use objects::{Kind, meta};
 use serde_json::Value;
 use state::{Key, Record, State};
 
-use super::cache::SchedulerCache;
+use super::cache::{SchedulerCache, occupies};
 use super::node::PodInfo;
 use super::pod::PodBeingScheduled;
 use super::{Scheduler, filters};
 use crate::node::placement;
+use crate::object::header::NodeHeader;
 use crate::object::record;
 
 /// A private copy of the scheduler's cache on which the node autoscaler tries adding and removing nodes.
@@ -56,6 +57,22 @@ impl<'a> AutoscalerSchedulingSimulator<'a> {
         });
         let scheduler = Scheduler { cache: SchedulerCache::from_state(state), ..Scheduler::default() };
         Self { state, scheduler, daemons: daemons.collect(), receiving_nodes: BTreeSet::new() }
+    }
+
+    /// Starts a simulation of only those of `nodes` that are Ready. The cost is proportional to their pods.
+    pub(crate) fn from_ready_nodes(state: &'a State, nodes: impl Iterator<Item = (&'a Key, &'a Arc<Record>)>) -> Self {
+        let mut cache = SchedulerCache::default();
+        for (key, node) in nodes.filter(|(_, node)| NodeHeader::new(node).is_ready()) {
+            cache.set_node(&key.name, Some(node));
+            let at = cache.node_index(&key.name);
+            for key in state.on_node(&key.name) {
+                if let Some(pod) = state.get(key).filter(|pod| occupies(pod)) {
+                    cache.add(state, at, PodInfo::from_record(key, pod).into());
+                }
+            }
+        }
+        let scheduler = Scheduler { cache, ..Scheduler::default() };
+        Self { state, scheduler, daemons: Vec::new(), receiving_nodes: BTreeSet::new() }
     }
 
     /// Adds a simulated node with the DaemonSet pods that it would run, and returns its generated name.

@@ -145,7 +145,7 @@ pub fn simulate(
         let estimated = estimate(&after, scheduler, &mut affected, &mut classifier);
         describe_limits(state, settings, &affected, estimated, &mut notes);
         if classifier.are_evictions_halted {
-            notes.push("No pod is evicted, because too few nodes of the zone or the cluster remain Ready.".to_owned());
+            notes.push("No pod is evicted, because too few nodes of the cluster remain Ready.".to_owned());
         } else {
             notes.extend(describe_eviction_rate(state, &failed, settings));
         }

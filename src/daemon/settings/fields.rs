@@ -107,8 +107,7 @@ pub struct Settings {
     /// How long a stateless or at-most-once pod may be down on a failed node before it is replaced.
     #[arg(long, default_value = "5s", value_parser = units::duration, group = INHERITED)]
     pub pod_eviction_timeout: Duration,
-    /// Maximum failed nodes per zone whose pods are evicted within ten seconds; none while most of the zone is not
-    /// ready.
+    /// Maximum failed nodes whose pods are evicted within ten seconds; none while most nodes are not ready.
     #[arg(long, default_value = "5", value_parser = units::count::<usize>, group = INHERITED)]
     pub node_eviction_limit: usize,
     /// `off` removes the StorageClass `local-path` (`disk` in a cloud), so that another provisioner can take its name.

@@ -7,6 +7,7 @@ use objects::selector::LabelSelector;
 use state::{Key, Record, State};
 
 use super::workload::{KeyedRecord, PODS};
+use crate::disruption::back_off;
 use crate::index_cache::IndexChange;
 use crate::object::header::PodHeader;
 use crate::object::query;
@@ -61,6 +62,8 @@ pub struct ClaimedPods {
     pub to_adopt: BTreeSet<Key>,
     /// The total stored size of the claimed pods that are Pending and not terminating, in bytes.
     pub pending_bytes: u64,
+    /// The claimed pods that were evicted to relieve a pressure, by the time of that in Unix milliseconds.
+    pub evicted: BTreeSet<(i64, Key)>,
 }
 
 impl ClaimedPods {
@@ -77,6 +80,9 @@ impl ClaimedPods {
                 IndexChange::Add => self.pending_bytes += pod.stored_bytes(),
                 IndexChange::Remove => self.pending_bytes -= pod.stored_bytes(),
             }
+        }
+        if is_claimed && let Some(at_ms) = back_off::evicted_at_ms(pod) {
+            change.update_set(&mut self.evicted, (at_ms, key.clone()));
         }
         is_claimed
     }

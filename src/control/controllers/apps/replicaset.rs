@@ -113,9 +113,16 @@ fn reconcile<T: ReplicaOwner>(
             set.plan.requeue_after(PREDECESSOR_POLL_INTERVAL);
         }
 
-        let mut missing = counts.active + counts.stopping + vacancies.restored + others..desired;
+        let present = counts.active + counts.stopping + vacancies.restored + others;
+        let mut missing = present + set.delayed.len()..desired;
         while created.is_ok() && set.has_budget() && missing.next().is_some() {
             created = create_pod(&mut set, vacancies.names.pop());
+        }
+        if created.is_ok()
+            && present < desired
+            && let Some(eviction) = set.delayed.last()
+        {
+            created = Err(CreateError::BackOff(eviction.message()));
         }
     }
 

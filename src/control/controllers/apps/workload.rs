@@ -20,7 +20,9 @@ use state::{ChangeEvent, Key, Precondition, Record, State};
 
 use super::claimed_pods::{ClaimedPods, PodClaimRule};
 use super::kinds::{PodTemplateWorkload, WorkloadApiObject};
+use super::template_hash;
 use crate::admission::{AdmissionError, WriteAdmissionError};
+use crate::disruption::back_off::{self, Eviction, History};
 use crate::index_cache::PodIndexReader;
 use crate::node::fencing_lease;
 use crate::object::header::PodHeader;
@@ -103,6 +105,9 @@ pub enum CreateError {
     /// The workload must wait until some of its Pending pods have started.
     #[error("its Pending pods have reached the limit of {MAX_PENDING_BYTES} bytes; more are created as they start")]
     TooManyPendingPods,
+    /// The pod would replace one that has put its node under pressure. Contains the explanation.
+    #[error("{0}")]
+    BackOff(String),
     /// Another Job has the name of the Job for this scheduled time.
     #[error("job {name} already exists")]
     JobExists {
@@ -129,6 +134,8 @@ pub struct WorkloadReconciler<'a, T: WorkloadApiObject> {
     pub cx: &'a mut ReconcileContext,
     /// The controller name that appears as the source of the workload's Events.
     pub component: &'static str,
+    /// The evictions whose replacements must wait. It is known once the pods are claimed.
+    pub delayed: Vec<Eviction>,
     selector: OnceCell<LabelSelector>,
     generated_names: BTreeSet<String>,
     /// Total size in bytes of the workload's Pending pods, including those that this plan creates.
@@ -158,6 +165,7 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
             plan: ReconcilePlan::default(),
             cx,
             component,
+            delayed: Vec::new(),
             selector: OnceCell::new(),
             generated_names: BTreeSet::new(),
             pending_bytes: 0,
@@ -367,7 +375,25 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         let releases = pods.to_release.iter().filter_map(|key| write::remove_owner(key, state.get(key)?, uid, self.cx));
         self.plan.writes.extend(releases);
         self.pending_bytes += pods.pending_bytes;
+        self.record_evictions(pods);
         self.adopt(pods.to_adopt.iter().filter_map(|key| Some((key, state.get(key)?))))
+    }
+
+    /// Notes on the workload which pods have put their nodes under pressure, and finds the replacements that wait.
+    fn record_evictions(&mut self, pods: &ClaimedPods) {
+        let stored = self.object.raw()["metadata"]["annotations"][back_off::ANNOTATION].as_str();
+        // The pod of a DaemonSet cannot go on to another node.
+        if (stored.is_none() && pods.evicted.is_empty()) || self.key.resource == "daemonsets" {
+            return;
+        }
+
+        let mut history = History::parse(stored);
+        let template = template_hash::hash(self.raw_template(), None);
+        if history.record(self.state, &pods.evicted, &template, self.cx.now_ms()) {
+            let metadata = k8s_openapi::Metadata::metadata_mut(self.object.edit());
+            typed::set_annotation(metadata, back_off::ANNOTATION, serde_json::json!(history).to_string());
+        }
+        self.delayed = history.into_waiting(&template, self.cx.now_ms());
     }
 
     /// Returns the orphans of a resource that match the selector, and adopts as many as the plan can take.
@@ -461,6 +487,10 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         let created = self.new_pod(template, name_prefix).and_then(|mut pod| {
             customize(pod.edit());
             name = typed::text(&pod.metadata.name).to_owned();
+            // The pods of a Job have no lasting identity, so all of them wait.
+            if let Some(eviction) = self.delayed.iter().find(|one| one.pod == name || self.key.resource == "jobs") {
+                return Err(CreateError::BackOff(eviction.message()));
+            }
             self.push_pod(pod, None)
         });
         let Err(error) = created else { return true };

@@ -13,7 +13,7 @@
 //!
 //! Only the `health` module sees heartbeats. It sets the conditions of a node without heartbeats to Unknown.
 //!
-//! **Invariant:** no pod is evicted for its node's failure before the zone eviction limiter has released that node, nor
+//! **Invariant:** no pod is evicted for its node's failure before the eviction limiter has released that node, nor
 //! within `REACHABLE_TOLERATION` while it may still serve (see `pod_health`), nor ever if nothing could replace it.
 
 use k8s_openapi::api::core::v1::{Node, Taint};
@@ -25,6 +25,7 @@ use state::{ChangeEvent, Key, Record, State};
 use super::deadlines::{DeadlinePolicy, TaintedPod};
 use super::pod_health::ReadinessPolicy;
 use crate::controllers::keys_of;
+use crate::disruption::serving::{self, EvictionGate};
 use crate::node::health::{self, STATUS_UNKNOWN_REASON};
 use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
 use crate::node::taints::{NOT_READY, UNREACHABLE, is_out_of_service, sync_taints, taints_of};
@@ -235,6 +236,7 @@ fn evict(
         return;
     }
     let policy = DeadlinePolicy::new(state, current, &cx.settings, timers);
+    let mut gate = EvictionGate::new(state, current);
 
     for (pod_key, pod) in small_pods_first(state, &key.name) {
         let header = PodHeader::new(pod);
@@ -253,9 +255,12 @@ fn evict(
         let may_mark = !header.is_lost() && !header.is_ready();
         let mut must_evict = false;
         let mut must_mark = false;
-        for deadlines in taints.iter().filter_map(|&(taint, since_ms)| policy.deadlines(&pod, taint, since_ms, timers))
-        {
-            must_evict |= plan.is_due(deadlines.evict_ms, cx);
+        let mut is_ordered = false;
+        for &(taint, since_ms) in &taints {
+            let Some(deadlines) = policy.deadlines(&pod, taint, since_ms, timers) else { continue };
+            let is_due = plan.is_due(deadlines.evict_ms, cx);
+            must_evict |= is_due;
+            is_ordered |= is_due && !matches!(taint.key.as_str(), UNREACHABLE | NOT_READY);
             must_mark |= may_mark && deadlines.replace_ms.is_some_and(|at_ms| plan.is_due(at_ms, cx));
         }
         if !must_evict && !must_mark {
@@ -264,6 +269,13 @@ fn evict(
         if plan.writes.is_full() {
             timers.keep_all();
             break;
+        }
+
+        if must_evict && !is_ordered && gate.check(pod_key, pod.record, cx).is_err() {
+            let source = ("node-controller", "EvictionsStopped");
+            plan.writes.extend(event::warn_once(state, &pod.object, source, serving::KEPT_MESSAGE, cx));
+            plan.requeue_after(serving::RETRY_INTERVAL);
+            continue;
         }
 
         let intent = if must_evict { evict_pod(state, &pod, cx) } else { mark_lost(state, &pod, cx) };

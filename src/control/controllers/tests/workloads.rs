@@ -1,4 +1,4 @@
-//! Tests of StatefulSets, DaemonSets, CronJobs, workload annotations and zone eviction limits, with all controllers
+//! Tests of StatefulSets, DaemonSets, CronJobs, workload annotations and eviction limits, with all controllers
 //! running.
 
 use std::time::Duration;
@@ -462,7 +462,7 @@ fn workloads_start_in_order_and_a_cycle_is_reported() {
 }
 
 #[test]
-fn evictions_stop_while_most_of_a_zone_is_silent_and_then_go_node_by_node() {
+fn evictions_stop_while_most_of_the_cluster_is_silent_and_then_go_node_by_node() {
     let mut world = ControllerTestHarness::new();
     world.settings.eviction_nodes = 1;
     for name in ["a1", "a2", "a3", "a4", "b1"] {
@@ -471,15 +471,15 @@ fn evictions_stop_while_most_of_a_zone_is_silent_and_then_go_node_by_node() {
         world.create("", "pods", pod(name, json!({"nodeName": name, "tolerations": tolerations})));
     }
     world.settle();
-    world.report_silence(&["a1", "a2", "a3", "b1"].map(|name| (name, 60_000)));
+    world.report_silence(&["a1", "a2", "a3"].map(|name| (name, 60_000)));
     world.settle();
     world.advance(MINUTE * 10);
-    assert_eq!(names(&world, "", "pods"), "a1 a2 a3 a4", "only the fully failed zone is evicted");
+    assert_eq!(names(&world, "", "pods"), "a1 a2 a3 a4 b1");
     assert!(world.has_event("a1", "EvictionsStopped"));
     let back = Key::node("a3");
     world.put(&with(world.object(&back), "status", node("a3")["status"].take()), &back);
     world.settle();
-    for left in ["a2 a3 a4", "a3 a4"] {
+    for left in ["a2 a3 a4 b1", "a3 a4 b1"] {
         world.advance(Duration::from_secs(11));
         assert_eq!(names(&world, "", "pods"), left);
     }

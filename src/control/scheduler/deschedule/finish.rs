@@ -4,6 +4,7 @@ use state::{Key, Record, State};
 
 use super::workload::{Failure, Workload, is_on_ready_node};
 use super::{FAILED_REBALANCE, MAX_MOVES, NODE_FAILED, evict, has_elapsed, warn_of_failure};
+use crate::disruption::{self, Refusal};
 use crate::object::header::PodHeader;
 use crate::object::{json, quarantine, query, record, write};
 use crate::scheduler::node::PodInfo;
@@ -111,6 +112,11 @@ impl Scheduler {
         let min_ready_ms = min_ready_ms(workload);
         if !replicas.iter().all(|(_, pod)| has_been_ready(pod, min_ready_ms, cx)) {
             return Step::Wait;
+        }
+        match disruption::check_move(state, current, new) {
+            Ok(()) => {}
+            Err(refusal @ Refusal::NoGain) => return Step::GiveUp(refusal.to_string()),
+            Err(_) => return Step::Wait,
         }
         match evict(state, key, current, &new.header.node, cx) {
             Some(evicted) => Step::Evict(evicted.if_unchanged(new_key, new)),

@@ -36,7 +36,7 @@ use super::{MAX_PASS_COST, Scheduler, attempt_cost, filters};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{event, json, quarantine, query, record, write};
 use crate::replacement::{self, Reason};
-use crate::{ReconcileContext, WriteBatch, eviction, timers};
+use crate::{ReconcileContext, WriteBatch, disruption, eviction, timers};
 
 /// The source of the descheduler's Events.
 const COMPONENT: &str = "default-scheduler";
@@ -125,6 +125,9 @@ impl Scheduler {
         if !planned.info.deschedule {
             return None;
         }
+        if let Err(refusal) = disruption::check_optimization(state, cx.now_ms()) {
+            return warn_of_failure(state, &workload, &format!("pod {} stays: {refusal}", planned.key.name), cx);
+        }
         let evicted = evict(state, planned.key, planned.current, &self.cache.nodes[planned.to].name, cx)?;
         self.cache.assume(state, planned.to, planned.info);
         Some(evicted)
@@ -175,7 +178,9 @@ impl Scheduler {
             self.cache.cost += attempt_cost(state, key);
             let Some(pod) = self.read_movable(state, key, current) else { continue };
             let can_overlap = replacement::can_overlap(state, key, current);
-            if let Some(to) = self.find_better_node(&pod, from, can_overlap) {
+            if let Some(to) = self.find_better_node(&pod, from, can_overlap)
+                && disruption::may_gain(state, &current.header.node, &self.cache.nodes[to].name)
+            {
                 return Some(Move { key, current, info: pod.info, from, to, can_overlap });
             }
             // Replicas on one node differ only in their claims.

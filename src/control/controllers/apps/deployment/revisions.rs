@@ -23,7 +23,8 @@ pub const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 /// ReplicaSet annotation with the Deployment's replicas plus `maxSurge` when the ReplicaSet was last sized.
 pub const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 /// Annotations of a Deployment that are not copied to its ReplicaSets.
-const NOT_COPIED: [&str; 10] = [
+const NOT_COPIED: [&str; 11] = [
+    crate::disruption::back_off::ANNOTATION,
     OBSERVED_DIGESTS,
     private::UNDONE,
     private::KEPT,

@@ -1,0 +1,120 @@
+//! Tests the gate with all controllers running.
+
+use std::time::Duration;
+
+use problem::{Code, Problem};
+use serde_json::json;
+
+use super::*;
+use crate::harness::{ControllerTestHarness, deployment, node, pod, with};
+use crate::node::outage;
+use crate::node::placement::ZONE;
+use crate::object::header::NodeHeader;
+
+fn is_reported(world: &ControllerTestHarness) -> bool {
+    outage::problems(&world.state).iter().flat_map(Problem::flatten).any(|one| one.code == Code::EvictionsHalted)
+}
+
+fn active(world: &ControllerTestHarness) -> Vec<Key> {
+    world.pods().into_iter().filter(|(_, pod)| PodHeader::new(pod).is_active()).map(|(key, _)| key).collect()
+}
+
+#[test]
+fn the_limits_are_those_of_the_whole_cluster() {
+    // Each letter is a node in that zone, and the first nodes fail.
+    for (zones, failures, expected) in [
+        ("aaaaa", 4, 0),
+        ("abcde", 4, 0),
+        ("aabbccdd", 6, 0),
+        ("aaabbbccc", 3, 3),
+        ("aaabc", 3, 3),
+        ("abcdefghijklmn", 7, 5),
+    ] {
+        let mut world = ControllerTestHarness::new();
+        let names = Vec::from_iter((0..zones.len()).map(|at| format!("n{at}")));
+        for (name, zone) in names.iter().zip(zones.chars()) {
+            world.create("", "nodes", with(node(name), "metadata.labels", json!({ZONE: zone})));
+            world.create("", "pods", pod(name, json!({"nodeName": name})));
+        }
+        world.settle();
+        assert_eq!(check_optimization(&world.state, 0), Ok(()));
+        world.report_silence(&Vec::from_iter(names.iter().take(failures).map(|name| (name.as_str(), 60_000))));
+        world.settle();
+
+        let now_ms = world.cx().now_ms();
+        let nodes = world.state.list("", "nodes", None);
+        let released = nodes.filter(|(_, node)| NodeHeader::new(node).evictable_since_ms().is_some());
+        assert_eq!(released.count(), expected, "{zones}");
+        assert_eq!(is_reported(&world), expected == 0, "{zones}");
+        assert_eq!(check_optimization(&world.state, now_ms), Err(Refusal::OverLimit));
+    }
+}
+
+#[test]
+fn only_as_many_serving_pods_are_evicted_as_other_nodes_can_take() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    let mut web = deployment("web", 2);
+    web["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "2"}});
+    world.create("apps", "deployments", web);
+    world.settle();
+    let originals = active(&world);
+    let kept = |world: &ControllerTestHarness| active(world).iter().filter(|key| originals.contains(key)).count();
+
+    world.create("", "nodes", with(node("small"), "status.allocatable.cpu", json!("3")));
+    world.silence("node-1", false);
+    world.advance(Duration::from_secs(400));
+    assert_eq!(kept(&world), 1);
+    assert!(is_reported(&world));
+
+    world.create("", "nodes", node("large"));
+    world.settle();
+    world.advance(Duration::from_secs(60));
+    assert_eq!(kept(&world), 0);
+    assert!(!is_reported(&world));
+}
+
+#[test]
+fn a_move_needs_a_successor_on_a_node_that_is_no_worse() {
+    let mut world = ControllerTestHarness::with_nodes(2);
+    let keys = ["node-1", "node-2"].map(|name| world.create("", "pods", pod(name, json!({"nodeName": name}))));
+    let check = |world: &ControllerTestHarness| {
+        check_move(&world.state, world.state.get(&keys[0]).unwrap(), world.state.get(&keys[1]).unwrap())
+    };
+    assert_eq!(check(&world), Err(Refusal::Unconfirmed));
+    world.settle();
+    assert_eq!(check(&world), Ok(()));
+    world.silence("node-2", false);
+    assert_eq!(check(&world), Err(Refusal::NoGain));
+}
+
+fn evict_for_pressure(world: &mut ControllerTestHarness) {
+    let key = active(world).remove(0);
+    let target = json!({"type": "DisruptionTarget", "status": "True", "lastTransitionTime": world.cx().time()});
+    let message = "The node was low on resource: pids. ";
+    let status = json!({"phase": "Failed", "reason": "Evicted", "message": message, "conditions": [target]});
+    world.put(&with(world.object(&key), "status", status), &key);
+    world.settle();
+}
+
+#[test]
+fn replacements_back_off_after_pressure_until_the_template_changes() {
+    for (resource, kind) in [("deployments", "Deployment"), ("statefulsets", "StatefulSet")] {
+        let mut world = ControllerTestHarness::with_nodes(3);
+        let key = world.create("apps", resource, with(deployment("hog", 1), "kind", json!(kind)));
+        world.settle();
+        for seconds in [30, 360] {
+            evict_for_pressure(&mut world);
+            world.become_leader();
+            world.settle();
+            world.advance(Duration::from_secs(seconds - 1));
+            assert!(active(&world).is_empty(), "{kind} {seconds}");
+            world.advance(Duration::from_secs(12));
+            assert_eq!(active(&world).len(), 1, "{kind} {seconds}");
+        }
+
+        evict_for_pressure(&mut world);
+        world.change(&key, "spec.template.metadata.annotations", json!({"repaired": "true"}));
+        world.advance(Duration::from_secs(12));
+        assert_eq!(active(&world).len(), 1, "{kind}");
+    }
+}
