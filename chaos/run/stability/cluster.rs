@@ -59,6 +59,8 @@ impl StabilityTestCluster {
                 // Pressure on the host's disk or memory is not the cluster's doing.
                 let mut taints = node.spec.and_then(|spec| spec.taints).unwrap_or_default();
                 taints.retain(|taint| !taint.key.ends_with("-pressure") && taint.key != SPARE_TAINT);
+                // The disruptions follow each other faster than a penalty decays.
+                taints.retain(|taint| taint.key != control::node::health::UNSTEADY);
                 ensure!(taints.is_empty(), "{name} has {taints:?}");
             }
             Ok(())

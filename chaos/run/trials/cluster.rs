@@ -5,9 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use control::node::health::{DEGRADED, UNSTEADY};
 use control::object::json::text;
 use http::Method;
 use lab::{Backend, Disk, Fault, Lab, Role, Spec, Topology};
+use objects::kinds::PENALTY;
 use problem::Code;
 use serde_json::{Value, json};
 
@@ -156,7 +158,7 @@ impl Cluster {
             }
             let pods = list(self.api(), &format!("{PODS}?{of_cell}")).await?;
             ensure!(pods.is_empty(), "{} pods remain", pods.len());
-            Ok(())
+            self.clear_penalties().await
         })
         .await
     }
@@ -194,9 +196,28 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until [`Self::check_healthy`] succeeds.
+    /// Clears the machines' penalties, as an operator does after a repair, so that one trial does not affect the next.
+    /// Fails while a machine is still a last choice.
+    async fn clear_penalties(&self) -> Result<()> {
+        let patch = json!([{"op": "remove", "path": format!("/metadata/annotations/{}", PENALTY.replace('/', "~1"))}]);
+        for node in list(self.api(), "/api/v1/nodes").await? {
+            let name = text(&node, "metadata.name");
+            if node["metadata"]["annotations"][PENALTY].is_string() {
+                self.api().request(Method::PATCH, &format!("/api/v1/nodes/{name}"), Some(&patch)).await?;
+            }
+            let taints = node["spec"]["taints"].to_string();
+            ensure!(!taints.contains(UNSTEADY) && !taints.contains(DEGRADED), "{name} has the taints {taints}");
+        }
+        Ok(())
+    }
+
+    /// Clears the penalties of past faults, and waits until [`Self::check_healthy`] succeeds.
     pub async fn await_healthy(&self) -> Result<()> {
-        eventually("the cluster is healthy", async || self.check_healthy().await).await
+        eventually("the cluster is healthy", async || {
+            self.clear_penalties().await?;
+            self.check_healthy().await
+        })
+        .await
     }
 
     /// Makes `master` the leader of a healthy cluster.
