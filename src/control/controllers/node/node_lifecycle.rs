@@ -6,6 +6,7 @@
 //! conditions ─▶ taints ─(pod-eviction-timeout)─▶ pods marked lost ─▶ ReplicaSets create stand-ins
 //!                      ─(toleration expires)─▶ pods marked deleted
 //! node or pod Ready again ─▶ lost pods marked returned ─▶ ReplicaSets keep them or their stand-ins
+//! Ready, but isolated from other nodes ─▶ pods marked lost            (never evicted for that)
 //! pods unreachable ─▶ pods Ready=False ─▶ endpoints drop them         (restored from ContainersReady)
 //! not Ready and out-of-service ─▶ terminating pods removed ─▶ StatefulSets replace them
 //! no Node object ─▶ its pods removed                                  (after a wait, if the Node may yet join)
@@ -26,7 +27,7 @@ use super::deadlines::{DeadlinePolicy, TaintedPod};
 use super::pod_health::ReadinessPolicy;
 use crate::controllers::keys_of;
 use crate::disruption::serving::{self, EvictionGate};
-use crate::node::health::{self, STATUS_UNKNOWN_REASON};
+use crate::node::health::{self, Degradation, STATUS_UNKNOWN_REASON};
 use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
 use crate::node::taints::{NOT_READY, UNREACHABLE, is_out_of_service, sync_taints, taints_of};
 use crate::node::timers::Timers;
@@ -143,6 +144,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     }
 
     let out_of_service = is_out_of_service(current);
+    let is_isolated = Degradation::of(current).is_some_and(Degradation::isolates_pods);
     let mut readiness = ReadinessPolicy::new(state, current);
     for (pod_key, pod) in small_pods_first(state, &key.name) {
         if plan.writes.is_full() {
@@ -152,7 +154,13 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
             force_delete(pod_key, pod, cx)
         } else {
             sync_pod_readiness(pod_key, pod, readiness.is_down(pod_key, pod), cx)
-                .or_else(|| mark_returned(pod_key, pod, header, cx))
+                .or_else(|| {
+                    if is_isolated {
+                        mark_isolated(state, pod_key, pod, cx)
+                    } else {
+                        mark_returned(pod_key, pod, header, cx)
+                    }
+                })
                 .or_else(|| delete_shut_down(state, pod_key, pod, cx))
         };
         if let Some(intent) = intent {
@@ -193,6 +201,17 @@ fn sync_pod_readiness(key: &Key, pod: &Record, is_down: bool, cx: &ReconcileCont
 
     conditions::set_on_pod(&mut object, &StatusConditionFields { kind: "Ready", status, reason, message: "" }, cx.now);
     write::update_status(key, pod, &object, cx)
+}
+
+/// Marks a pod that other nodes cannot reach as lost. A stand-in gets none of its own: it may be on this last choice
+/// because no other node fits, and so would the next one.
+fn mark_isolated(state: &State, key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
+    let header = PodHeader::new(pod);
+    let needs_stand_in = header.is_active()
+        && !header.is_lost()
+        && replacement::original_of(state, &key.namespace, pod).is_none()
+        && replacement::can_overlap(state, key, pod);
+    if needs_stand_in { replacement::mark(key, pod, Reason::NodeFailure, cx) } else { None }
 }
 
 /// Marks a lost pod as returned if it or its node is Ready again. Halted evictions and a new leader leave it lost.

@@ -50,6 +50,29 @@ fn a_full_quota_blocks_neither_the_replacements_nor_the_return_of_the_node() {
 }
 
 #[test]
+fn the_pods_of_an_isolated_ready_node_have_one_stand_in_until_its_repair() {
+    for (cause, has_other_node, expected) in
+        [("unreachable", true, [1, 1]), ("large-packets", false, [2, 0]), ("packet-loss", true, [1, 0])]
+    {
+        let mut world = ControllerTestHarness::with_nodes(1);
+        world.create("apps", "deployments", deployment("web", 1));
+        world.settle();
+        let original = world.pods()[0].0.clone();
+        if has_other_node {
+            world.create("", "nodes", node("node-2"));
+        }
+        let taint = json!({"key": crate::node::health::DEGRADED, "value": cause, "effect": "PreferNoSchedule"});
+        world.change(&Key::node("node-1"), "spec.taints", json!([taint]));
+        world.advance(Duration::from_secs(600));
+        assert_eq!(["node-1", "node-2"].map(|name| pods_on(&world, name, "web")), expected, "{cause}");
+
+        world.change(&Key::node("node-1"), "spec.taints", json!([]));
+        world.advance(Duration::from_secs(120));
+        assert_eq!(Vec::from_iter(world.pods().into_iter().map(|(key, _)| key)), [original], "{cause}");
+    }
+}
+
+#[test]
 fn an_evicted_pod_frees_its_quota_after_its_grace_period() {
     let mut world = cluster_with_quota(json!({"pods": "1"}));
     world.create("batch", "jobs", named("job", job_spec(json!({}))));

@@ -42,6 +42,11 @@ impl Degradation {
         all.into_iter().find(|cause| cause.as_str() == value)
     }
 
+    /// Returns whether the machine's pods are of no use to other nodes, even if its Node is Ready.
+    pub(crate) fn isolates_pods(self) -> bool {
+        matches!(self, Self::Unreachable | Self::LargePackets)
+    }
+
     fn as_str(self) -> &'static str {
         match self {
             Self::Unreachable => "unreachable",
