@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -105,13 +106,21 @@ impl Lab {
         first.printed_join(Role::Node)?;
         self.use_kubeconfig_of(first)?;
         self.wait_until_joined(first)?;
-        for machine in others {
-            machine.join(first, machine.spec.role, &topology.settings)?;
-            self.wait_until_joined(machine)?;
-        }
+        self.join_in_order(others, first, &topology.settings)?;
 
         // The kubeconfig of the last master to join lists all masters.
         self.use_kubeconfig_of(others.iter().rfind(|machine| machine.spec.role.is_master()).unwrap_or(first))
+    }
+
+    /// Joins one machine after another. Their commands overlap, because each watches its node for 15 s after the join.
+    fn join_in_order(&self, machines: &[Arc<Machine>], first: &Machine, settings: &[String]) -> Result<()> {
+        let Some((machine, rest)) = machines.split_first() else { return Ok(()) };
+        std::thread::scope(|scope| -> Result<()> {
+            let command = scope.spawn(|| machine.join(first, machine.spec.role, settings));
+            let joined = self.wait_until_joined(machine).and_then(|()| self.join_in_order(rest, first, settings));
+            command.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            joined
+        })
     }
 
     /// Joins a machine without data to the running cluster of `topology`, through the master `via` and with a new token.
