@@ -93,6 +93,8 @@ async fn run(command: ChaosCommand) -> Result<()> {
             chaos::sim::faults::ALL.iter().for_each(|fault| line(fault.name, fault.about));
             println!("Drills (sim --drill):");
             chaos::sim::drills::ALL.iter().for_each(|drill| line(drill.name, drill.about));
+            line(chaos::sim::failover::DRILL, "the seed draws a cluster, its applications and overlapping faults");
+            chaos::generator::FIXED_PLANS.iter().for_each(|plan| line(plan.name, plan.about));
             println!("Injected bugs (mutants):");
             chaos::sim::mutants::ALL.iter().for_each(|mutant| line(mutant.name, mutant.about));
             Ok(())

@@ -23,6 +23,11 @@ pub const FIXED_PLANS: &[FixedPlan] = &[
     FixedPlan { name: "flapping-node", about: "a worker is cut off for 15 s in every 30", plan: flapping_node },
     FixedPlan { name: "flapping-master", about: "the same happens to the only master", plan: flapping_master },
     FixedPlan { name: "full-claim", about: "a claim fills the disk beside an innocent pod", plan: full_claim },
+    FixedPlan {
+        name: "no-successor",
+        about: "hactl is down for 340 s on a node of a full cluster",
+        plan: no_successor,
+    },
 ];
 
 impl Plan {
@@ -58,11 +63,15 @@ fn local_data() -> Plan {
 
 fn full_cluster() -> Plan {
     let applications = vec![
-        Application { cpu_percent: LARGE_PERCENT, priority: 1000, ..on("n1", "urgent") },
+        Application { cpu_percent: LARGE_PERCENT, priority: 1000, start_seconds: 5, ..on("n1", "urgent") },
         Application { cpu_percent: LARGE_PERCENT, ..on("n2", "web") },
         Application { cpu_percent: LARGE_PERCENT, ..on("m1", "shop") },
     ];
     on_three_nodes(applications, vec![step("n1", Fault::Cut, 25, 1)])
+}
+
+fn no_successor() -> Plan {
+    Plan { steps: vec![step("n1", Fault::Kill, 340, 1)], ..full_cluster() }
 }
 
 fn flapping_node() -> Plan {

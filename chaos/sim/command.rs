@@ -1,4 +1,4 @@
-//! The `chaos sim` command: runs each seed in its own process, and shrinks the faults of a failing seed.
+//! The `chaos sim` command: runs each seed in its own process, and shrinks the faults or the plan of a failing seed.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -9,7 +9,8 @@ use futures::StreamExt as _;
 use futures::stream;
 
 use super::mutants::MutationTestBug;
-use super::{SimulationOptions, SimulationReport};
+use super::{SimulationOptions, SimulationReport, failover};
+use crate::generator::{self, Plan};
 use crate::parse_duration;
 
 /// Wall-clock timeout for one simulation. Exceeding it means a busy loop in which virtual time does not advance.
@@ -39,12 +40,12 @@ fn parse_workload_name(name: &str) -> Result<String, String> {
 }
 
 fn parse_drill_name(name: &str) -> Result<String, String> {
-    let known = super::drills::ALL.iter().any(|drill| drill.name == name);
+    let known = super::drills::ALL.iter().any(|drill| drill.name == name) || failover::plan(name, 0).is_some();
     if known { Ok(name.to_owned()) } else { Err("there is no such drill; `chaos list` shows them".to_owned()) }
 }
 
 /// Arguments of `chaos sim`.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct SimulationArgs {
     /// The first seed [default: a new one, printed]
     #[arg(long, value_name = "NUMBER")]
@@ -78,6 +79,9 @@ pub struct SimulationArgs {
     /// Run this scripted failure instead of random faults and clients, as `chaos list` shows them
     #[arg(long, value_name = "NAME", value_parser = parse_drill_name, conflicts_with = "faults")]
     drill: Option<String>,
+    /// Run the failover plan in this JSON file
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["faults", "drill"])]
+    plan: Option<PathBuf>,
     /// Write the event trace to this file; `-` prints it
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
@@ -124,7 +128,7 @@ impl SimulationArgs {
             cpu_seconds += report.cpu_seconds;
             println!("{}", line(&report));
             if !report.violations.is_empty() {
-                report.violations.iter().for_each(|broken| println!("    {broken}"));
+                self.print_failure(&report)?;
                 failed.push(report);
             }
             done += 1;
@@ -134,9 +138,14 @@ impl SimulationArgs {
         }
         println!("{}", totals(done, virtual_seconds, cpu_seconds, failed.len()));
         if let Some(report) = failed.first() {
-            let only =
-                if self.no_shrink || self.drill.is_some() { self.only() } else { Some(self.shrink(report).await?) };
-            println!("again: cargo run -p chaos -- {}", self.arguments(report.seed, only.as_deref()).join(" "));
+            let arguments = match self.plan(report.seed)? {
+                Some(plan) if !self.no_shrink => self.shrink_plan(plan, report).await?.arguments(report.seed, None),
+                None if !self.no_shrink && self.drill.is_none() => {
+                    self.arguments(report.seed, Some(self.shrink(report).await?.as_slice()))
+                }
+                _ => self.arguments(report.seed, self.only().as_deref()),
+            };
+            println!("again: cargo run -p chaos -- {}", arguments.join(" "));
             bail!("{} of {} seeds violate an invariant, the first is {}", failed.len(), self.seeds, report.seed);
         }
         Ok(())
@@ -175,6 +184,7 @@ impl SimulationArgs {
             without: self.without.clone(),
             only: self.only(),
             drill: self.drill.clone(),
+            plan: self.plan(seed)?,
             trace: self.trace.is_some(),
         });
         if let Some(path) = &self.trace {
@@ -185,6 +195,21 @@ impl SimulationArgs {
             }
         }
         println!("{}", serde_json::to_string(&report)?);
+        Ok(())
+    }
+
+    fn plan(&self, seed: u64) -> Result<Option<Plan>> {
+        match &self.plan {
+            Some(path) => Plan::read(path).map(Some),
+            None => Ok(self.drill.as_deref().and_then(|drill| failover::plan(drill, seed))),
+        }
+    }
+
+    fn print_failure(&self, report: &SimulationReport) -> Result<()> {
+        report.violations.iter().for_each(|broken| println!("    {broken}"));
+        if let Some(plan) = self.plan(report.seed)? {
+            println!("{plan}");
+        }
         Ok(())
     }
 
@@ -205,6 +230,9 @@ impl SimulationArgs {
         }
         if let Some(drill) = &self.drill {
             arguments.extend(["--drill".to_owned(), drill.clone()]);
+        }
+        if let Some(path) = &self.plan {
+            arguments.extend(["--plan".to_owned(), path.display().to_string()]);
         }
         if let Some(pace) = self.pace {
             arguments.extend(["--pace".to_owned(), pace.to_string()]);
@@ -237,6 +265,7 @@ impl SimulationArgs {
             without: super::workloads::controllers::NAMES.map(str::to_owned).into(),
             only: None,
             drill: mutant.drill.map(str::to_owned),
+            plan: None,
             trace: None,
             jobs: 1,
             no_shrink: true,
@@ -268,28 +297,34 @@ impl SimulationArgs {
         serde_json::from_slice(&output.stdout).with_context(|| format!("seed {seed} reports something else"))
     }
 
-    /// Returns a minimal set of fault indexes with which a seed still fails. It removes halves first and single faults
-    /// last.
+    /// Writes a short plan that violates the same invariant to a file, and returns the arguments that run it.
+    async fn shrink_plan(&self, plan: Plan, report: &SimulationReport) -> Result<Self> {
+        let seed = report.seed;
+        let invariant =
+            report.violations.first().and_then(|broken| broken.split(':').next()).context("nothing failed")?;
+        let (_, path) = tempfile::Builder::new().prefix("hactl-plan-").suffix(".json").tempfile()?.keep()?;
+        let replay = Self { drill: None, plan: Some(path.clone()), trace: None, ..self.clone() };
+
+        let shrunk = generator::shrink(plan, async |candidate: Plan| {
+            candidate.write(&path)?;
+            let violations = replay.run_child(seed, None).await?.violations;
+            anyhow::Ok(violations.iter().any(|broken| broken.starts_with(invariant)))
+        });
+        shrunk.await?.write(&path)?;
+
+        println!("seed {seed} also fails with a shorter plan:");
+        replay.print_failure(&replay.run_child(seed, None).await?)?;
+        Ok(replay)
+    }
+
+    /// Returns a minimal set of fault indexes with which a seed still fails.
     async fn shrink(&self, report: &SimulationReport) -> Result<Vec<usize>> {
         let number = |name: &String| name.split(':').next().and_then(|number| number.parse().ok());
-        let mut left: Vec<usize> = report.faults.iter().filter_map(number).collect();
-        let mut size = left.len().div_ceil(2).max(1);
-        while !left.is_empty() {
-            let mut at = 0;
-            while at < left.len() {
-                let mut fewer = left.clone();
-                fewer.drain(at..(at + size).min(left.len()));
-                if self.run_child(report.seed, Some(fewer.clone())).await?.violations.is_empty() {
-                    at += size;
-                } else {
-                    left = fewer;
-                }
-            }
-            if size == 1 {
-                break;
-            }
-            size = size.div_ceil(2);
-        }
+        let all: Vec<usize> = report.faults.iter().filter_map(number).collect();
+        let fails = async |fewer: Vec<usize>| {
+            anyhow::Ok(!self.run_child(report.seed, Some(fewer)).await?.violations.is_empty())
+        };
+        let left = generator::minimize(all, fails).await?;
         let named: Vec<&str> = report
             .faults
             .iter()

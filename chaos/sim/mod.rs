@@ -19,6 +19,7 @@ pub mod command;
 mod control_plane;
 pub mod drills;
 pub mod entropy;
+pub mod failover;
 pub mod faults;
 mod liveness;
 mod master_drills;
@@ -40,6 +41,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::SeededRng;
+use crate::generator::Plan;
 use checkers::SimulationChecker;
 use cluster::SimCluster;
 use faults::SimFault;
@@ -87,6 +89,8 @@ pub struct SimulationOptions {
     pub only: Option<Vec<usize>>,
     /// The name of a drill that runs instead of the random faults and most client workloads.
     pub drill: Option<String>,
+    /// A plan that decides the machines, applications and faults. No client workloads run then.
+    pub plan: Option<Plan>,
     /// Whether to keep the text of the trace.
     pub trace: bool,
 }
@@ -249,6 +253,10 @@ async fn run_phases(
     options: &SimulationOptions,
     fault_log: &mut InjectedFaultLog,
 ) {
+    if let Some(plan) = &options.plan {
+        return run_plan(cluster, plan).await;
+    }
+
     let drill = drills::ALL.iter().find(|drill| options.drill.as_deref() == Some(drill.name));
     cluster.bootstrap(options.masters, drill.is_some()).await;
     cluster.add_nodes(options.nodes).await;
@@ -293,6 +301,19 @@ async fn run_phases(
     }
     if let Err(reason) = wait_until_quiescent(cluster).await {
         cluster.checker.report_violation("the cluster becomes what was asked for", reason);
+    }
+    if let Err(reason) = check_final_state(cluster).await {
+        cluster.checker.report_violation("replicas become equal", reason);
+    }
+}
+
+/// Runs a failover plan, and then checks the masters.
+async fn run_plan(cluster: &Arc<SimCluster>, plan: &Plan) {
+    if let Err(error) = failover::run(cluster, plan).await {
+        return cluster.checker.report_violation("a plan can be carried out", format!("{error:#}"));
+    }
+    if let Err(reason) = converge(cluster).await {
+        return cluster.checker.report_violation("a healed cluster converges", reason);
     }
     if let Err(reason) = check_final_state(cluster).await {
         cluster.checker.report_violation("replicas become equal", reason);
@@ -483,6 +504,7 @@ mod tests {
                 without: Vec::new(),
                 only: None,
                 drill: None,
+                plan: None,
                 trace: false,
             };
             let planned = schedule(&mut SeededRng::new(1), 1, &options);

@@ -135,6 +135,11 @@ pub const ALL: &[MutationTestBug] = &[
     exposed_by_drill("disk-full", "unfit-leader", "a leader ignores the verdict that it may not lead"),
     exposed_by_drill("inbound-blocked", "blocked-leader", "a leader ignores that its followers cannot reach it"),
     exposed_by_drill("rollback-election", "rolled-back-vote", "a rolled-back member votes again after a restart"),
+    exposed_by_drill("local-data", "stand-in-is-final", "a Ready stand-in replaces its original for good"),
+    exposed_by_drill("full-cluster", "stand-in-preempts", "a stand-in preempts other pods"),
+    exposed_by_drill("flapping-node", "health-forgets", "a machine's faults earn no penalty"),
+    exposed_by_drill("flapping-master", "observer-never-doubts", "a cut-off observer blames all other machines"),
+    exposed_by_drill("no-successor", "gate-is-open", "the gate allows every disruption"),
 ];
 
 /// Activates the named bug in this process.
@@ -214,7 +219,8 @@ async fn find_detecting_seed(mutant: &MutationTestBug, seeds: u64) -> Result<Opt
         if let Some(broken) = without.run_child(seed, None).await?.violations.into_iter().next() {
             bail!("seed {seed} proves nothing about {}: without it {broken}", mutant.name);
         }
-        return Ok(Some((seed, violation)));
+        // Further lines are a timeline.
+        return Ok(Some((seed, violation.lines().take(1).collect())));
     }
     Ok(None)
 }

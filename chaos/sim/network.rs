@@ -34,6 +34,8 @@ const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(200);
 /// Share of messages, per thousand, that are delayed by up to [`LATENCY_MS`] even without a fault.
 const LATE_PER_MILLE: u64 = 300;
 const LATENCY_MS: u64 = 4;
+/// The size of the largest message on a narrow link, in bytes.
+pub const NARROW_LINK_BYTES: usize = 1400;
 
 /// The simulated network between masters and nodes, with partitions, latency, loss and duplication.
 pub struct SimNetwork {
@@ -53,6 +55,8 @@ struct SimNetworkState {
     slow: BTreeMap<(u64, u64), Duration>,
     /// The size of the largest message that each narrow direction carries, in bytes.
     size_limits: BTreeMap<(u64, u64), usize>,
+    /// The packet loss of single directions, per thousand.
+    link_losses: BTreeMap<(u64, u64), u64>,
     lost_per_mille: u64,
     twice_per_mille: u64,
     /// Number of times that a message found each direction blocked.
@@ -86,6 +90,7 @@ impl SimNetwork {
             blocked_calls: BTreeSet::new(),
             slow: BTreeMap::new(),
             size_limits: BTreeMap::new(),
+            link_losses: BTreeMap::new(),
             lost_per_mille: 0,
             twice_per_mille: 0,
             blocked_counts: BTreeMap::new(),
@@ -202,6 +207,17 @@ impl SimNetwork {
         self.lock().lost_per_mille = per_mille;
     }
 
+    /// Sets the packet loss in the given directions, per thousand packets.
+    pub fn set_link_loss(&self, directions: &[(u64, u64)], per_mille: u64) {
+        self.lock().link_losses.extend(directions.iter().map(|direction| (*direction, per_mille)));
+    }
+
+    /// Returns the packet loss from `from` to `to`, per thousand packets.
+    pub fn loss_rate(&self, from: u64, to: u64) -> u64 {
+        let inner = self.lock();
+        inner.link_losses.get(&(from, to)).copied().unwrap_or(0).max(inner.lost_per_mille)
+    }
+
     /// Sets the share of calls that are delivered twice, per thousand.
     pub fn set_duplication_rate(&self, per_mille: u64) {
         self.lock().twice_per_mille = per_mille;
@@ -213,6 +229,7 @@ impl SimNetwork {
         inner.blocked.clear();
         inner.blocked_calls.clear();
         inner.slow.clear();
+        inner.link_losses.clear();
         inner.size_limits.clear();
         inner.lost_per_mille = 0;
         inner.twice_per_mille = 0;
@@ -222,7 +239,12 @@ impl SimNetwork {
 
     /// Returns whether messages from `from` to `to` are currently blocked.
     pub fn is_blocked(&self, from: u64, to: u64) -> bool {
-        self.lock().blocked.get(&(from, to)).is_some_and(|count| *count > 0)
+        self.blocks(from, to) > 0
+    }
+
+    /// Returns the number of faults that block messages from `from` to `to`.
+    pub fn blocks(&self, from: u64, to: u64) -> u32 {
+        self.lock().blocked.get(&(from, to)).copied().unwrap_or(0)
     }
 
     fn host(&self, id: u64) -> Option<PeerEndpoint> {
@@ -240,6 +262,7 @@ impl SimNetwork {
 
     /// Returns the delay of a message sent now, or `None` if the direction is blocked for its size.
     fn delay(&self, from: u64, to: u64, bytes: usize) -> Option<Duration> {
+        let lost_per_mille = self.loss_rate(from, to);
         let is_dropped = self.is_blocked(from, to) || self.is_too_large(from, to, bytes);
         let mut inner = self.lock();
         if is_dropped {
@@ -255,7 +278,7 @@ impl SimNetwork {
             delay += Duration::from_millis(inner.random.between(0, most.as_millis() as u64 + 1));
         }
         let mut again = RETRANSMISSION_TIMEOUT;
-        while inner.lost_per_mille > 0 && inner.random.between(0, 1000) < inner.lost_per_mille {
+        while lost_per_mille > 0 && inner.random.between(0, 1000) < lost_per_mille {
             delay += again;
             again *= 2;
             inner.fault_counts.lost += 1;

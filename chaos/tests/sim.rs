@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use chaos::generator::FIXED_PLANS;
 use chaos::sim::{SimulationReport, drills, faults, mutants};
 
 /// Number of simulations that run in parallel.
@@ -102,6 +103,18 @@ fn master_drills_pass_with_nodes_and_new_seeds() {
     }
 }
 
+#[test]
+fn fixed_plans_do_no_harm_and_settle() {
+    for plan in FIXED_PLANS {
+        assert_passes("--seed 1 --timings 16", &["--drill", plan.name]);
+    }
+}
+
+#[test]
+fn drawn_plans_do_no_harm_and_settle() {
+    assert_succeeds(&format!("sim --drill failover --seed 1 --seeds 5 --timings 16 --no-shrink --jobs {JOBS}"));
+}
+
 fn traced(run: &str, to: &Path) -> (Vec<u8>, SimulationReport) {
     let to = to.join("trace");
     let report = assert_passes(run, &["--trace", to.to_str().expect("text")]);
@@ -129,8 +142,8 @@ fn a_seed_gives_the_same_trace_byte_for_byte() {
 }
 
 #[test]
-fn a_hung_disk_and_a_rollback_are_deterministic() {
-    for drill in ["disk-hung", "rollback-election"] {
+fn a_hung_disk_a_rollback_and_a_plan_are_deterministic() {
+    for drill in ["disk-hung", "rollback-election", "local-data"] {
         let digest = || assert_passes(LIGHT_DRILL, &["--drill", drill]).digest;
         assert_eq!(digest(), digest(), "{drill}");
     }

@@ -109,6 +109,7 @@ impl HollowNodeThreads {
             writes_checkpoint: false,
             reclaims_resources: false,
             checks_health: false,
+            shutdown_notice: None,
         };
 
         let status = SessionStatus::default();

@@ -47,6 +47,8 @@ pub struct Options {
     pub reclaims_resources: bool,
     /// Whether the node's storage and container runtime are checked regularly.
     pub checks_health: bool,
+    /// Announces the machine's shutdown, in place of SIGPWR and systemd-logind.
+    pub shutdown_notice: Option<Arc<tokio::sync::Notify>>,
 }
 
 impl Default for Options {
@@ -61,6 +63,7 @@ impl Default for Options {
             writes_checkpoint: true,
             reclaims_resources: true,
             checks_health: true,
+            shutdown_notice: None,
         }
     }
 }

@@ -275,7 +275,7 @@ impl Kubelet {
             self.spawn_log_files(tasks, dir);
         }
         if let Some(grace) = self.config.shutdown_grace {
-            self.spawn_shutdown_manager(tasks, grace);
+            self.spawn_shutdown_manager(tasks, grace, options.shutdown_notice.clone());
         }
 
         let subscribers = NodeAddressSubscribers {
@@ -486,12 +486,12 @@ impl Kubelet {
         });
     }
 
-    fn spawn_shutdown_manager(&self, tasks: &Supervisor, grace: Duration) {
+    fn spawn_shutdown_manager(&self, tasks: &Supervisor, grace: Duration, notice: Option<Arc<tokio::sync::Notify>>) {
         let storage = self.components.storage.clone();
         let shutting_down = self.components.shutting_down.clone();
         let interrupted = self.config.interrupted.clone();
         tasks.restarting("node-shutdown", move || {
-            node::shutdown::run(storage.clone(), shutting_down.clone(), grace, interrupted.clone())
+            node::shutdown::run(storage.clone(), shutting_down.clone(), grace, interrupted.clone(), notice.clone())
         });
     }
 }

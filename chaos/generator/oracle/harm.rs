@@ -5,8 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use control::node::health::UNSTEADY;
-
+use crate::generator::draw::LARGE_PERCENT;
 use crate::generator::history::{Event, Sample, Span};
 use crate::generator::{Application, Fault, History, Instance, Plan, PodView, Storage, Strategy};
 
@@ -128,11 +127,8 @@ impl Judge<'_> {
     fn is_replaced(&self, stopped: &Instance, sample: &Sample) -> bool {
         let Application { replicas, has_probe, .. } = *self.application;
         let at = sample.at;
-        // A pod leaves an unsteady machine once its stand-in is Ready, which without a probe is as soon as that runs.
-        let is_unsteady =
-            sample.api.nodes.iter().any(|node| node.name == stopped.machine && node.taints.contains(UNSTEADY));
         let mut others = self.instances(sample);
-        others.retain(|other| other.uid != stopped.uid && (other.is_serving || (is_unsteady && !has_probe)));
+        others.retain(|other| other.uid != stopped.uid && other.is_serving);
 
         // Pods that a fault or the user has stopped would be missing on Kubernetes too.
         let mut missing = self.instances_until(at);
@@ -191,7 +187,21 @@ impl Judge<'_> {
     }
 
     fn is_evictable(&self, instance: &Instance, at: Duration) -> bool {
-        self.history.evicted.contains(&instance.uid) || self.is_preemptible(at) || self.had_long_absence(at)
+        self.history.evicted.contains(&instance.uid)
+            || self.is_preemptible(at)
+            || (self.had_long_absence(at) && !self.is_eviction_useless())
+    }
+
+    /// Returns whether the pods visibly serve throughout, because only one worker's hactl fails, and fit nowhere else.
+    fn is_eviction_useless(&self) -> bool {
+        let [Span { event: Event::Fault(victim, Fault::Kill), .. }] = self.history.spans.as_slice() else {
+            return false;
+        };
+        let large = self.plan.applications.iter().filter(|application| application.cpu_percent >= LARGE_PERCENT);
+        let is_full = large.map(|application| application.replicas).sum::<usize>() >= self.plan.nodes().count();
+        is_full
+            && self.application.cpu_percent >= LARGE_PERCENT
+            && self.plan.masters().all(|master| master.name != *victim)
     }
 
     /// Returns whether the user has made a pod of higher priority look for room.

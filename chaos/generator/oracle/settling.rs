@@ -17,7 +17,7 @@ const FLAP_SECONDS: std::ops::RangeInclusive<u64> = 12..=40;
 /// With fewer nodes, nobody can tell which side of a cut is at fault.
 const MIN_NODES_FOR_BLAME: usize = 3;
 /// A hog may get one new pod for each replica in this many seconds.
-const HOG_INTERVAL_SECONDS: u64 = 10;
+const HOG_INTERVAL_SECONDS: u64 = 20;
 
 /// Describes why the cluster has not settled at the end of the history.
 pub fn find_unrest(plan: &Plan, history: &History) -> Option<String> {

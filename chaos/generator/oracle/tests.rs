@@ -110,6 +110,18 @@ fn only_a_long_absence_or_a_drain_may_cost_data() {
 }
 
 #[test]
+fn a_long_silence_excuses_no_eviction_from_a_full_cluster() {
+    let broken = |fault: Fault| {
+        let samples = [(0, "a@n1 b@n2 c@m1"), (350, "b@n2 c@m1"), (360, "d@n1 b@n2 c@m1")];
+        let mut run = Run::new(Application { replicas: 3, cpu_percent: 60, ..web() }, &samples);
+        run.history.spans.clear();
+        run.with(Event::Fault("n1".into(), fault), 350).broken()
+    };
+    assert_eq!(broken(Fault::Kill), [SERVING]);
+    assert_eq!(broken(Fault::Cut), NONE);
+}
+
+#[test]
 fn an_exclusive_pod_gets_no_stand_in() {
     for strategy in [Strategy::NoSurge, Strategy::Recreate, Strategy::Stateful] {
         assert_eq!(Run::new(Application { strategy, ..web() }, RETURN).broken(), [ONCE]);

@@ -9,12 +9,11 @@ use tokio::time::sleep;
 
 use crate::SeededRng;
 use crate::sim::cluster::SimCluster;
+use crate::sim::network::NARROW_LINK_BYTES;
 
 const SLOW_SYNC: Duration = Duration::from_secs(3);
 /// The free space of a full disk, in bytes.
 const FULL_DISK_FREE_BYTES: u64 = 1 << 20;
-/// The size of the largest message on a narrow link, in bytes.
-const NARROW_LINK_BYTES: usize = 1400;
 /// The age of the image to which a disk is rolled back.
 const IMAGE_AGE: Duration = Duration::from_secs(2);
 /// A randomly scheduled fault lasts this many times its duration, so that it can exceed the limits for a stall.

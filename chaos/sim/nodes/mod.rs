@@ -1,6 +1,7 @@
 //! The nodes of a simulated cluster: real kubelets on in-memory container runtimes, which outlive the kubelets.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::Pod;
 use kubelet::fencing::guard;
 use kubelet::runtime::hollow::HollowRuntime;
 use kubelet::runtime::{ContainerRuntimeServices, RuntimeContainer, RuntimeContainerState, RuntimeService as _, label};
@@ -18,18 +20,22 @@ use kubelet::{
 use parking_lot::{Mutex, MutexGuard};
 use rpc::client::FailoverClient;
 use rpc::pb;
-use tokio::sync::mpsc;
+use rpc::pb::path_fault::{Direction, Kind};
+use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::cluster::SimCluster;
 use super::control_plane::{self, CLUSTER_ID};
+use super::network::NARROW_LINK_BYTES;
 use super::workloads::steady;
 use crate::controllers::STATEFUL_CONTAINER;
 
-/// Network id of the first node. Node ids are higher than those of all masters.
+/// Network id of the first worker. Node ids are higher than those of all masters.
 const FIRST_NODE_ID: u64 = 1001;
+/// The node on a master's machine has the master's id plus this.
+const MASTER_NODE_OFFSET: u64 = 900;
 /// The images that every simulated container runtime can pull.
 pub const IMAGES: [&str; 2] = ["app:1", "app:2"];
 /// The name of the container of which the whole cluster runs at most one.
@@ -39,6 +45,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const PING_ATTEMPTS: u32 = 3;
 const PING_TIMEOUT: Duration = Duration::from_millis(300);
 const PING_ROUND_TRIP: Duration = Duration::from_millis(1);
+/// The packet loss from which the probe mesh reports a path, per thousand.
+const REPORTED_LOSS: u64 = 100;
+const MAX_PATH_FAULTS: usize = 16;
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// All nodes of a simulated cluster, by network id.
 #[derive(Default)]
@@ -60,10 +70,12 @@ impl SimNode {
     }
 }
 
-/// The simulated machine of a node: its boot count and disk pressure.
+/// The simulated machine of a node: its power, boot count and disk pressure.
 #[derive(Default)]
 pub struct SimNodeMachine {
     boots: AtomicU64,
+    is_off: AtomicBool,
+    is_frozen: AtomicBool,
     full: AtomicBool,
     disk_pressure_reports: AtomicU64,
 }
@@ -71,6 +83,11 @@ pub struct SimNodeMachine {
 const DISK_BYTES: u64 = 100 << 30;
 
 impl SimNodeMachine {
+    /// Sets whether the machine is frozen. The caller blocks its links once, and its kernel responds in spite of that.
+    pub fn set_frozen(&self, is_frozen: bool) {
+        self.is_frozen.store(is_frozen, Ordering::Relaxed);
+    }
+
     /// Sets whether the machine's disk is nearly full.
     pub fn set_disk_full(&self, full: bool) {
         self.full.store(full, Ordering::Relaxed);
@@ -87,13 +104,40 @@ struct SimHost {
     world: Arc<SimCluster>,
     node: u64,
     machine: Arc<SimNodeMachine>,
+    runtime: Arc<HollowRuntime>,
 }
 
 impl SimHost {
+    /// Whether small packets pass in both directions between this node and the kernel of another.
+    fn reaches_kernel(&self, other: u64) -> bool {
+        let SimCluster { net, nodes, .. } = &*self.world;
+        let Some(machine) = nodes.machine(other) else { return false };
+        let blocks = net.blocks(self.node, other).max(net.blocks(other, self.node));
+        !machine.is_off.load(Ordering::Relaxed) && blocks <= u32::from(machine.is_frozen.load(Ordering::Relaxed))
+    }
+
+    /// Returns what a probe mesh would find wrong with the path to another node.
+    fn path_fault(&self, other: u64) -> Option<pb::PathFault> {
+        let net = &self.world.net;
+        let fault = |kind: Kind, is_faulty: &dyn Fn(u64, u64) -> bool| {
+            let direction = match (is_faulty(self.node, other), is_faulty(other, self.node)) {
+                (true, true) => Direction::Both,
+                (true, false) => Direction::Outbound,
+                (false, true) => Direction::Inbound,
+                (false, false) => return None,
+            };
+            Some(pb::PathFault { node: name(other), kind: kind.into(), direction: direction.into() })
+        };
+        fault(Kind::Unreachable, &|_, _| !self.reaches_kernel(other))
+            .or_else(|| fault(Kind::Frozen, &|from, to| net.is_blocked(from, to)))
+            .or_else(|| fault(Kind::LargePackets, &|from, to| net.is_too_large(from, to, NARROW_LINK_BYTES + 1)))
+            .or_else(|| fault(Kind::Loss, &|from, to| net.loss_rate(from, to) >= REPORTED_LOSS))
+    }
+
     /// Whether a sandbox runs at one of the target's addresses, on a node that this one reaches in both directions.
     fn reaches(&self, target: &pb::PingTarget) -> bool {
-        let SimCluster { net, nodes, .. } = &*self.world;
-        let is_linked = |other: &u64| !net.is_blocked(self.node, *other) && !net.is_blocked(*other, self.node);
+        let nodes = &self.world.nodes;
+        let is_linked = |other: &u64| self.reaches_kernel(*other);
         let mut running = nodes.ids().into_iter().filter(is_linked).flat_map(|other| nodes.running_on(other));
         running
             .any(|one| one.is_sandbox() && target.addresses.iter().any(|address| address == one.label(label::ADDRESS)))
@@ -102,6 +146,15 @@ impl SimHost {
 
 #[async_trait]
 impl Host for SimHost {
+    fn paths(&self) -> Option<pb::PathReport> {
+        let mut peers = self.world.nodes.ids();
+        peers.retain(|other| *other != self.node);
+        let mut faults = Vec::from_iter(peers.iter().filter_map(|other| self.path_fault(*other)));
+        let faulty_peers = faults.len() as u32;
+        faults.truncate(MAX_PATH_FAULTS);
+        Some(pb::PathReport { peers: peers.len() as u32, faulty_peers, faults })
+    }
+
     async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
         let failure =
             |target: &pb::PingTarget| pb::PingResult { node: target.node.clone(), reachable: false, serving: None };
@@ -140,15 +193,16 @@ impl Host for SimHost {
     fn stats(&self, _: &Path) -> HostStats {
         let full = self.machine.full.load(Ordering::Relaxed);
         self.machine.disk_pressure_reports.fetch_add(u64::from(full), Ordering::Relaxed);
+        let used = self.runtime.total_usage();
         HostStats {
             cores: 4,
             memory_bytes: 8 << 30,
             memory_free_bytes: Some(4 << 30),
             disk_bytes: DISK_BYTES,
-            disk_free_bytes: if full { DISK_BYTES / 100 } else { DISK_BYTES / 2 },
+            disk_free_bytes: if full { DISK_BYTES / 100 } else { (DISK_BYTES / 2).saturating_sub(used.disk_bytes) },
             inodes: 0,
             inodes_free: 0,
-            processes: 100,
+            processes: 100 + used.processes,
             max_processes: 32_768,
             cpu_busy: std::time::Duration::ZERO,
         }
@@ -163,17 +217,46 @@ impl Host for SimHost {
 struct SimKubeletProcess {
     uplink: Arc<SimConnector>,
     restart: RestartNotifier,
+    shutdown_notice: Arc<Notify>,
     shutdown: CancellationToken,
     task: tokio::task::JoinHandle<()>,
 }
 
+/// Returns the id of the node on the master or worker with this number, which counts from 1.
+pub fn id(number: u64, is_master: bool) -> u64 {
+    if is_master { MASTER_NODE_OFFSET + number } else { FIRST_NODE_ID + number - 1 }
+}
+
+/// Returns the master that shares a node's machine.
+fn own_master(id: u64) -> Option<u64> {
+    (id < FIRST_NODE_ID).then(|| id - MASTER_NODE_OFFSET)
+}
+
 /// Returns the name of the Node with this id.
 pub fn name(id: u64) -> String {
-    format!("n{}", id - FIRST_NODE_ID + 1)
+    match own_master(id) {
+        Some(master) => format!("m{master}"),
+        None => format!("n{}", id - FIRST_NODE_ID + 1),
+    }
 }
 
 fn uid(id: u64) -> String {
-    format!("uid-of-n{}", id - FIRST_NODE_ID + 1)
+    format!("uid-of-{}", name(id))
+}
+
+fn address(id: u64) -> Ipv4Addr {
+    match own_master(id) {
+        Some(master) => Ipv4Addr::new(192, 0, 2, master as u8),
+        None => Ipv4Addr::new(198, 51, 100, (id - FIRST_NODE_ID + 1) as u8),
+    }
+}
+
+/// Points each `hostPath` at a directory that exists, so that the kubelet creates none on the real machine.
+fn redirect_host_paths(pod: &mut Pod) {
+    let volumes = pod.spec.iter_mut().flat_map(|spec| spec.volumes.iter_mut().flatten());
+    for host_path in volumes.filter_map(|volume| volume.host_path.as_mut()) {
+        host_path.path = "/tmp".to_owned();
+    }
 }
 
 impl SimNodes {
@@ -241,25 +324,30 @@ impl SimNodes {
     }
 }
 
-/// Returns the parent of the kubelets' data directories: a memory file system if there is one.
-fn data_root() -> PathBuf {
+/// Returns the data directory of a node's kubelet, on a memory file system if there is one.
+pub fn data_dir(id: u64) -> PathBuf {
     let memory = PathBuf::from("/dev/shm");
-    if memory.is_dir() { memory } else { std::env::temp_dir() }
+    let root = if memory.is_dir() { memory } else { std::env::temp_dir() };
+    root.join(format!("hactl-sim-{}-{}", std::process::id(), name(id)))
 }
 
 impl SimCluster {
-    /// Creates `count` nodes and starts their kubelets.
+    /// Creates `count` workers and starts their kubelets.
     pub async fn add_nodes(self: &Arc<Self>, count: u64) {
         for id in FIRST_NODE_ID..FIRST_NODE_ID + count {
-            let node = master::sessions::new_node(&name(id), &uid(id), None, self.wall_clock(1)).expect("a good name");
-            let first = self.process(1).expect("the first master runs");
-            first.replica.propose(node).await.expect("a whole cluster takes a write");
-            let runtime = Arc::new(HollowRuntime::new(CLUSTER_ID, &uid(id)));
-            IMAGES.iter().for_each(|image| runtime.publish(image));
-            let data_dir = data_root().join(format!("hactl-sim-{}-{}", std::process::id(), name(id)));
-            self.nodes.lock().insert(id, SimNode::new(runtime, data_dir));
-            self.start_node(id);
+            self.add_node(id).await;
         }
+    }
+
+    /// Creates a node and starts its kubelet.
+    pub async fn add_node(self: &Arc<Self>, id: u64) {
+        let node = master::sessions::new_node(&name(id), &uid(id), None, self.wall_clock(1)).expect("a good name");
+        let first = self.process(1).expect("the first master runs");
+        first.replica.propose(node).await.expect("a whole cluster takes a write");
+        let runtime = Arc::new(HollowRuntime::new(CLUSTER_ID, &uid(id)));
+        IMAGES.iter().for_each(|image| runtime.publish(image));
+        self.nodes.lock().insert(id, SimNode::new(runtime, data_dir(id)));
+        self.start_node(id);
     }
 
     /// Starts a node's kubelet, unless it is running or held down by a fault.
@@ -267,6 +355,8 @@ impl SimCluster {
         let mut nodes = self.nodes.lock();
         let Some(node) = nodes.get_mut(&id).filter(|node| node.running.is_none() && node.holds == 0) else { return };
         self.trace.log(format_args!("{} runs", name(id)));
+        node.machine.is_off.store(false, Ordering::Relaxed);
+        let shutdown_notice = Arc::new(Notify::new());
         let shutdown = CancellationToken::new();
         let addresses = self.master_ids().into_iter().map(control_plane::address).collect::<Vec<_>>();
         let config = Config {
@@ -277,7 +367,8 @@ impl SimCluster {
             node_uid: uid(id),
 
             masters: addresses.clone(),
-            node_ips: vec![std::net::Ipv4Addr::new(198, 51, 100, (id - FIRST_NODE_ID + 1) as u8).into()],
+            node_ips: vec![address(id).into()],
+            shutdown_grace: Some(SHUTDOWN_GRACE),
             capacity: NodeCapacityOverrides { cpu_millis: Some(4000), memory_bytes: Some(8 << 30), pods: Some(110) },
             images: kubelet::ImageGcPolicy::default(),
             pressure: kubelet::EvictionThresholds {
@@ -291,15 +382,24 @@ impl SimCluster {
             world: self.clone(),
             node: id,
             shutdown: shutdown.clone(),
-            next: AtomicUsize::new(id as usize),
+            next: AtomicUsize::new(own_master(id).map_or(id, |master| master - 1) as usize),
             addresses: Mutex::new(addresses),
         });
         let ways = KubeletDependencies {
             services: ContainerRuntimeServices::new(node.runtime.clone()),
             uplink: uplink.clone(),
-            host: Arc::new(SimHost { world: self.clone(), node: id, machine: node.machine.clone() }),
+            host: Arc::new(SimHost {
+                world: self.clone(),
+                node: id,
+                machine: node.machine.clone(),
+                runtime: node.runtime.clone(),
+            }),
             guard: node.guard.clone(),
-            options: kubelet::Options::default(),
+            options: kubelet::Options {
+                adapt_pod: redirect_host_paths,
+                shutdown_notice: Some(shutdown_notice.clone()),
+                ..kubelet::Options::default()
+            },
         };
         let cluster = self.clone();
         let stop = shutdown.clone();
@@ -310,7 +410,7 @@ impl SimCluster {
                 cluster.checker.report_violation("a kubelet runs", format!("{}: {error}", name(id)));
             }
         });
-        node.running = Some(SimKubeletProcess { uplink, restart, shutdown, task });
+        node.running = Some(SimKubeletProcess { uplink, restart, shutdown_notice, shutdown, task });
     }
 
     /// Makes a running kubelet announce a restart, as on SIGTERM. Returns whether the masters acknowledged it.
@@ -321,6 +421,13 @@ impl SimCluster {
         let acknowledged = restart.announce().await;
         self.trace.log(format_args!("{}'s restart is acknowledged: {acknowledged}", name(id)));
         acknowledged
+    }
+
+    /// Tells a running kubelet that its machine shuts down.
+    pub fn announce_shutdown(&self, id: u64) {
+        if let Some(running) = self.nodes.lock().get(&id).and_then(|node| node.running.as_ref()) {
+            running.shutdown_notice.notify_one();
+        }
     }
 
     /// Returns both directions of the links from a node or master to all other masters and nodes.
@@ -349,6 +456,7 @@ impl SimCluster {
         let mut nodes = self.nodes.lock();
         let Some(node) = nodes.get_mut(&id) else { return false };
         self.trace.log(format_args!("{} loses power", name(id)));
+        node.machine.is_off.store(node.running.is_none(), Ordering::Relaxed);
         node.machine.boots.fetch_add(1, Ordering::Relaxed);
         for container in node.runtime.all_running() {
             node.runtime.exit_container(&container.id, 137);

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use base::command::Command;
 use futures::StreamExt;
+use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1 as core;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -48,7 +49,8 @@ const MAX_UNMOUNT_RESERVE: Duration = Duration::from_secs(5);
 const KILL_DELAY: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Waits for machine shutdowns and terminates the pods. `grace` is the total time for all pods.
+/// Waits for machine shutdowns and terminates the pods. `grace` is the total time for all pods. A `notice`
+/// replaces SIGPWR and systemd-logind.
 ///
 /// # Errors
 /// Fails if it cannot listen for SIGPWR, and otherwise never returns.
@@ -57,17 +59,19 @@ pub async fn run(
     shutting_down: watch::Sender<bool>,
     grace: Duration,
     interrupted: Arc<tokio::sync::Notify>,
+    notice: Option<Arc<tokio::sync::Notify>>,
 ) -> io::Result<()> {
-    let mut power = signal(SignalKind::from_raw(libc::SIGPWR))?;
+    let mut power = if notice.is_none() { Some(signal(SignalKind::from_raw(libc::SIGPWR))?) } else { None };
     // An earlier run of this task may have failed during a shutdown.
     shutting_down.send_if_modified(std::mem::take);
 
     loop {
         storage.store.suspended.send_if_modified(|pods| !std::mem::take(pods).is_empty());
         let (inhibitor, grace, may_return) = tokio::select! {
-            _ = power.recv() => (None, grace, true),
+            Some(_) = OptionFuture::from(power.as_mut().map(|power| power.recv())) => (None, grace, true),
+            Some(()) = OptionFuture::from(notice.as_ref().map(|notice| notice.notified())) => (None, grace, true),
             () = interrupted.notified() => (None, grace, false),
-            (inhibitor, delay) = wait_for_logind_shutdown() => {
+            (inhibitor, delay) = wait_for_logind_shutdown(), if notice.is_none() => {
                 (Some(inhibitor), grace.min(delay.saturating_sub(STATUS_FLUSH_DELAY)), true)
             }
         };

@@ -42,6 +42,15 @@ const ECHO_BUFFER_BYTES: usize = 64 * 1024;
 /// The port of a hollow pod that is reachable only on its loopback interface.
 pub const PRIVATE_PORT: u16 = 1;
 
+/// What containers use of their machine.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HollowUsage {
+    /// Number of processes, which end when a container stops.
+    pub processes: u64,
+    /// Size of the writable layer, which is freed when a container is removed.
+    pub disk_bytes: u64,
+}
+
 struct HollowContainer {
     container: RuntimeContainer,
     /// A copy of the label, which each listing of a pod compares for all containers.
@@ -80,6 +89,8 @@ struct HollowRuntimeState {
     registry: Vec<String>,
     /// Commands of the exec sessions that have not been waited for yet, by ID.
     execs: BTreeMap<String, Vec<String>>,
+    /// What the containers of each program use, if it is not one process and 1 MiB.
+    usages: BTreeMap<String, HollowUsage>,
     /// The error with which test containers fail.
     test_error: Option<Error>,
     /// The time that a test container takes.
@@ -90,6 +101,11 @@ struct HollowRuntimeState {
 }
 
 impl HollowRuntimeState {
+    fn usage(&self, entry: &HollowContainer) -> HollowUsage {
+        let usage = entry.command.first().and_then(|program| self.usages.get(program));
+        usage.copied().unwrap_or(HollowUsage { processes: 1, disk_bytes: 1 << 20 })
+    }
+
     /// Finds an image by name or id.
     fn image(&self, name: &str) -> Option<RuntimeImage> {
         self.images.get(name).or_else(|| self.images.values().find(|image| image.id == name)).cloned()
@@ -135,6 +151,25 @@ impl HollowRuntime {
     /// Adds an image to the simulated registry. `*` makes every image available.
     pub fn publish(&self, image: &str) {
         self.lock().registry.push(image.to_owned());
+    }
+
+    /// Sets what each container uses whose command begins with `program`.
+    pub fn set_usage(&self, program: &str, usage: HollowUsage) {
+        self.lock().usages.insert(program.to_owned(), usage);
+    }
+
+    /// Returns what all containers use together.
+    pub fn total_usage(&self) -> HollowUsage {
+        let state = self.lock();
+        let mut total = HollowUsage::default();
+        for entry in state.containers.values() {
+            let usage = state.usage(entry);
+            total.disk_bytes += usage.disk_bytes;
+            if entry.container.state == RuntimeContainerState::Running {
+                total.processes += usage.processes;
+            }
+        }
+        total
     }
 
     /// Makes listings, container starts and health checks block while `hangs` is true, like a runtime whose disk hangs.
@@ -402,12 +437,14 @@ impl RuntimeService for HollowRuntime {
     /// Reports a tenth of a core and 1 MiB of memory for every running container.
     async fn list_container_stats(&self, ids: &[String]) -> Result<BTreeMap<String, ContainerStats>> {
         self.wait_until_responsive().await;
-        let used = ContainerStats { cpu: self.created_at.elapsed() / 10, memory_bytes: 1 << 20, processes: 1 };
+        let cpu = self.created_at.elapsed() / 10;
         let state = self.lock();
-        let runs = |id: &&String| {
-            state.containers.get(*id).is_some_and(|entry| entry.container.state == RuntimeContainerState::Running)
+        let stats = |id: &String| {
+            let entry =
+                state.containers.get(id).filter(|entry| entry.container.state == RuntimeContainerState::Running)?;
+            Some((id.clone(), ContainerStats { cpu, memory_bytes: 1 << 20, processes: state.usage(entry).processes }))
         };
-        Ok(ids.iter().filter(runs).map(|id| (id.clone(), used)).collect())
+        Ok(ids.iter().filter_map(stats).collect())
     }
 
     async fn container_storage(&self, _id: &str) -> Result<super::ContainerStoragePaths> {
@@ -415,8 +452,9 @@ impl RuntimeService for HollowRuntime {
     }
 
     async fn writable_layer_size(&self, id: &str) -> Result<Option<u64>> {
-        let exists = self.lock().containers.contains_key(id);
-        if exists { Ok(Some(1 << 20)) } else { Err(Error::NotFound(format!("No such container: {id}"))) }
+        let state = self.lock();
+        let entry = state.containers.get(id).ok_or_else(|| Error::NotFound(format!("No such container: {id}")))?;
+        Ok(Some(state.usage(entry).disk_bytes))
     }
 
     async fn signal_container(&self, id: &str, signal: &str) -> Result<()> {
