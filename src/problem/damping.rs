@@ -14,6 +14,12 @@ const REUSE_THRESHOLD: f64 = 0.75;
 /// The highest penalty, which keeps its subject unsteady for 15 minutes.
 const MAX_PENALTY: f64 = 6.0;
 
+/// Returns whether `lost` machines are most of `others`, so that their observer must doubt itself first, as in
+/// Lifeguard. One faulty path does not show which end is to blame.
+pub fn is_most(lost: usize, others: usize) -> bool {
+    lost >= 2 && lost > others / 2
+}
+
 /// The decaying count of the recent faults of one machine or path.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Penalty {

@@ -160,13 +160,16 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
 
     /// Fails the nodes, and runs until nothing is left to do within `HORIZON_MS`, or `MAX_WORK` is used up.
     pub fn run(&mut self) {
-        self.fail_nodes();
+        let mut doubt_ends_ms = self.fail_nodes();
         let fenced = self.affected.iter().filter(|pod| {
             pod.replacement != ReplacementProgress::NotSimulated && fencing_lease::duration(pod.record).is_some()
         });
         let fenced = Vec::from_iter(fenced.map(|pod| pod.key));
         let mut tracker = LeaseExpiryTracker::default();
         loop {
+            if doubt_ends_ms.take_if(|ms| *ms <= self.elapsed_ms).is_some() {
+                self.report_silence(true);
+            }
             self.settle();
             if !fenced.is_empty() {
                 let now = Duration::from_millis(self.elapsed_ms.unsigned_abs());
@@ -179,7 +182,13 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
             }
             let mut pods = fenced.iter().filter_map(|key| self.state.get(key));
             let awaits_lease = pods.any(|pod| pod.header.deletion_ms != 0 && fencing_lease::duration(pod).is_some());
-            let next_ms = self.timers.values().copied().chain(awaits_lease.then_some(self.elapsed_ms + TICK_MS)).min();
+            let next_ms = self
+                .timers
+                .values()
+                .copied()
+                .chain(awaits_lease.then_some(self.elapsed_ms + TICK_MS))
+                .chain(doubt_ends_ms)
+                .min();
             let Some(next_ms) = next_ms.filter(|ms| *ms <= HORIZON_MS && self.work < MAX_WORK) else { return };
             self.elapsed_ms = next_ms;
             self.work += self.timers.len() as u64;
@@ -224,23 +233,37 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         self.state.get(&Key::node(node)).is_some_and(|node| NodeHeader::new(node).evictable_since_ms().is_some())
     }
 
-    /// Lets the grace period pass, and reports that neither the failed nodes nor their pods respond.
-    fn fail_nodes(&mut self) {
-        let grace_ms = self.settings.node_monitor_grace_period.as_millis() as u64;
-        self.elapsed_ms = grace_ms as i64;
+    /// Reports that the failed nodes are silent, and perhaps that their pods are down. It does not count as work.
+    fn report_silence(&mut self, are_pods_down: bool) {
+        let work = self.work;
         let mut observed = NodeLivenessObservations::default();
         for node in self.failed {
-            observed.silence_ms.insert((*node).to_owned(), grace_ms + 1);
-            observed.pods_reachable.insert((*node).to_owned(), false);
+            observed.silence_ms.insert((*node).to_owned(), self.elapsed_ms.unsigned_abs() + 1);
+            if are_pods_down {
+                observed.pods_reachable.insert((*node).to_owned(), false);
+            }
         }
         let mut cx = self.context();
         for intent in health::reconcile(&self.state, &observed, &mut cx) {
             self.write(intent, &cx, false);
         }
+        self.work = work;
+    }
+
+    /// Lets the grace period pass, and reports the failure. If the leader would doubt itself, returns the value of
+    /// `elapsed_ms` at which it believes that the pods are down.
+    fn fail_nodes(&mut self) -> Option<i64> {
+        self.elapsed_ms = self.settings.node_monitor_grace_period.as_millis() as i64;
+        let heard =
+            Vec::from_iter(self.before.list("", "nodes", None).filter(|(_, node)| !NodeHeader::new(node).is_unknown()));
+        let lost = heard.iter().filter(|(key, _)| self.failed.contains(key.name.as_str())).count();
+        let is_in_doubt = health::doubts_itself(lost, heard.len().saturating_sub(1));
+        self.report_silence(!is_in_doubt);
         // A node that has failed already causes no event.
         self.queue.insert((EVICTION_LIMITER, Key::default()));
         self.queue.extend(self.simulated_nodes.iter().map(|node| (NODE_LIFECYCLE, Key::node(*node))));
         self.work = 0;
+        is_in_doubt.then_some(health::DOUBT_PERIOD.as_millis() as i64)
     }
 
     /// Runs controllers, the scheduler and kubelets until none has anything to do at this time.

@@ -227,7 +227,7 @@ fn the_loss_of_a_zone_comes_true_with_ties_skew_and_the_eviction_limit() {
 }
 
 #[test]
-fn a_replacement_that_tolerates_the_failed_node_moves_once_that_is_full() {
+fn a_replacement_that_tolerates_and_prefers_the_failed_node_moves() {
     let mut world = ControllerTestHarness::with_nodes(2);
     let on_first = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["node-1"]});
     let mut spec = with(requesting("2"), "tolerations", json!([{"operator": "Exists", "effect": "NoSchedule"}]));
@@ -238,6 +238,19 @@ fn a_replacement_that_tolerates_the_failed_node_moves_once_that_is_full() {
     let report = predict(&world, FailureTarget::Node("node-1".into()));
     assert_eq!(report.counts, [(Moves, 1)].into(), "{:#?}", report.pods);
     assert_comes_true(&mut world, &report);
+}
+
+#[test]
+fn the_loss_of_most_nodes_waits_for_the_end_of_the_leaders_doubt() {
+    let mut world = ControllerTestHarness::new();
+    add_node(&mut world, "node-1", "a");
+    world.create("apps", "deployments", workload("web", 1, json!({})));
+    world.settle();
+    add_node(&mut world, "node-2", "a");
+    add_node(&mut world, "node-3", "b");
+    world.settle();
+    let report = predict(&world, FailureTarget::Zone("a".into()));
+    assert_eq!(report.pods[0].after_seconds, Some(55), "{:#?}", report.pods);
 }
 
 #[test]

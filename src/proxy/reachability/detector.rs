@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 
 use edge::last_choices::{LastChoices, Rank};
 use objects::ip::IpFamily;
+use problem::damping::is_most;
 use rpc::pb;
 use rpc::pb::path_fault::{Direction, Kind};
 
 use super::Suspects;
-use super::doubt::{SelfDoubt, is_most};
+use super::doubt::SelfDoubt;
 use super::observations::{MAX_REPORTED_FAULTS, Observations};
 use super::peer::{INTERVAL, Node, NodeId, Peer, Probe, Response, Verdict};
 use super::sampler::{Faults, IDLE_ROUNDS, Part, Sample, Sampler};

@@ -7,11 +7,6 @@ use problem::damping::Penalty;
 /// Doubt moves no floating address before it has lasted this long, because a move breaks connections.
 const DELAY: Duration = Duration::from_secs(2);
 
-/// Returns whether `lost` nodes are most of `others`. One faulty path does not show which end is to blame.
-pub fn is_most(lost: usize, others: usize) -> bool {
-    lost >= 2 && 2 * lost > others
-}
-
 /// What a node holds against itself. Times count from the start of the detector.
 #[derive(Default)]
 pub struct SelfDoubt {

@@ -11,5 +11,5 @@ pub fn doubts_itself(lost: usize, others: usize) -> bool {
     if state::mutants::is_chosen("observer-never-doubts") {
         return false;
     }
-    lost >= 2 && lost > others / 2
+    problem::damping::is_most(lost, others)
 }
