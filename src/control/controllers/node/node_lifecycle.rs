@@ -203,14 +203,10 @@ fn sync_pod_readiness(key: &Key, pod: &Record, is_down: bool, cx: &ReconcileCont
     write::update_status(key, pod, &object, cx)
 }
 
-/// Marks a pod that other nodes cannot reach as lost. A stand-in gets none of its own: it may be on this last choice
-/// because no other node fits, and so would the next one.
+/// Marks a pod that other nodes cannot reach as lost.
 fn mark_isolated(state: &State, key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
     let header = PodHeader::new(pod);
-    let needs_stand_in = header.is_active()
-        && !header.is_lost()
-        && replacement::original_of(state, &key.namespace, pod).is_none()
-        && replacement::can_overlap(state, key, pod);
+    let needs_stand_in = header.is_active() && !header.is_lost() && replacement::can_overlap(state, key, pod);
     if needs_stand_in { replacement::mark(key, pod, Reason::NodeFailure, cx) } else { None }
 }
 

@@ -52,7 +52,7 @@ fn a_full_quota_blocks_neither_the_replacements_nor_the_return_of_the_node() {
 #[test]
 fn the_pods_of_an_isolated_ready_node_have_one_stand_in_until_its_repair() {
     for (cause, has_other_node, expected) in
-        [("unreachable", true, [1, 1]), ("large-packets", false, [2, 0]), ("packet-loss", true, [1, 0])]
+        [("unreachable", true, [1, 1]), ("large-packets", false, [1, 0]), ("packet-loss", true, [1, 0])]
     {
         let mut world = ControllerTestHarness::with_nodes(1);
         world.create("apps", "deployments", deployment("web", 1));
