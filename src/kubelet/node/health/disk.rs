@@ -1,5 +1,6 @@
 //! Reports the disks of the data directory and of the container runtime's directories. A file is created in each,
-//! which reveals a full or read-only one. It is synced only if the file system's [`SyncMonitor`] has no recent sync.
+//! which reveals a full or read-only one. In the data directory, it is synced only if the [`SyncMonitor`] has no recent
+//! sync.
 //!
 //! **Invariant:** one write is in flight at a time and has no timeout, so a disk that hangs blocks only one thread.
 
@@ -108,9 +109,12 @@ impl Disk {
         let pending = self.writes.begin();
         let (result, started) = loop {
             let started = Instant::now();
-            let needs_sync = !syncs.has_synced_within(SLOW_WRITE);
+            let is_idle = !syncs.has_synced_within(SLOW_WRITE);
+            // The runtime's time limits grow with this latency. Its new files wait for the file system's journal, so
+            // on a busy disk they take far longer than a sync of the Raft log.
+            let needs_sync = is_idle || dir != monitor.data_dir;
             let result = monitor.host.check_disk(dir, needs_sync).await;
-            if needs_sync && result.is_ok() {
+            if is_idle && result.is_ok() {
                 syncs.record_sync(started.elapsed());
             }
             if started.elapsed() <= STALL_LIMIT {

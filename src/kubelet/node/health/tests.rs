@@ -30,6 +30,7 @@ struct DiskFault {
 struct FaultyHost {
     fault: Mutex<DiskFault>,
     is_one_file_system: AtomicBool,
+    /// The number of syncs in the data dir.
     syncs: AtomicU32,
 }
 
@@ -48,12 +49,14 @@ impl Host for FaultyHost {
     }
 
     async fn check_disk(&self, dir: &Path, sync: bool) -> io::Result<()> {
-        self.syncs.fetch_add(u32::from(sync), Ordering::Relaxed);
+        self.syncs.fetch_add(u32::from(sync && dir == Path::new(DATA_DIR)), Ordering::Relaxed);
         let fault = *self.fault.lock();
         if dir != Path::new(fault.dir) {
             return Ok(());
         }
-        sleep(Duration::from_millis(fault.millis)).await;
+        if sync {
+            sleep(Duration::from_millis(fault.millis)).await;
+        }
         fault.error.map_or(Ok(()), |kind| Err(kind.into()))
     }
 }
@@ -116,7 +119,24 @@ async fn a_sick_disk_is_reported_until_it_recovers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_system_is_synced_once_per_round_and_only_without_real_work() {
+async fn fast_syncs_of_the_log_do_not_shorten_the_time_that_a_slow_disk_gives_the_runtime() {
+    let node = Node::start().await;
+    node.host.is_one_file_system.store(true, Ordering::Relaxed);
+    *node.host.fault.lock() = DiskFault { dir: RUNTIME_DIR, millis: 400, error: None };
+
+    for second in 0..120 {
+        if second == 30 {
+            node.runtime.delay_test_containers(Duration::from_secs(60));
+            node.monitor.starts.record(false);
+        }
+        node.monitor.disk.record_sync(Duration::from_millis(1));
+        sleep(Duration::from_secs(1)).await;
+        assert!(!is_machine_sick(&node.monitor.problems.current()), "after {second} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_data_dir_is_synced_once_per_round_and_only_without_real_work() {
     let node = Node::start().await;
     node.host.is_one_file_system.store(true, Ordering::Relaxed);
     node.host.syncs.store(0, Ordering::Relaxed);
