@@ -37,9 +37,6 @@ pub enum Error {
     /// A role ended before shutdown without reporting an error.
     #[error("a role exited unexpectedly; see the log above")]
     RoleExited,
-    /// The process must be started again, which its service manager does.
-    #[error("the quarantine of an object has ended, and hactl must start again to process it")]
-    QuarantineEnded,
     /// A system call or a component failed. The operation can be retried once `source` is fixed.
     #[error("{operation}")]
     Failed {

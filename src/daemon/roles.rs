@@ -22,7 +22,7 @@ use crate::diagnostics::node_report;
 use crate::error::{DataDirError, Error, ErrorContextExt, Result};
 use crate::installation::{Installation, InstalledNodeConfig};
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
-use crate::process::{cancel_on_signal, crash_log, health, init_logging, raise_open_file_limit};
+use crate::process::{cancel_on_signal, crash_log, health, init_logging, raise_open_file_limit, reexec};
 use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::upgrade::LocalMachineAgent;
 use crate::{cleanup, docker_host, systemd};
@@ -34,7 +34,8 @@ const MUTANT_ENV: &str = "HACTL_MUTANT";
 /// Runs every role of the installation until a signal arrives. If one role exits, all others are stopped.
 ///
 /// Shutdown is ordered: the kubelet announces the restart, then the master and the proxy drain, and the heartbeat stops
-/// last. `commit` is the git commit that a master reports as its build.
+/// last. `commit` is the git commit that a master reports as its build. At the end of an object's quarantine, the
+/// process shuts down in the same way and then executes itself again.
 ///
 /// # Errors
 /// Fails if a setting is invalid, the data directory is locked or needs repair, or a role fails.
@@ -94,6 +95,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     let agent: Arc<dyn rpc::machine::MachineAgent> = Arc::new(agent);
     let addresses = HostAddressWatcher::new(data_dir, installation, &settings);
     let disk = SyncMonitor::default();
+    let retry = spawn_crash_log_upkeep(&tasks, data_dir.to_owned(), installation.master.is_some());
 
     let shutdown = CancellationToken::new();
     let mut roles = JoinSet::new();
@@ -105,6 +107,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         config.health = master_health;
         config.ready = master_ready;
         config.disk = disk.clone();
+        config.retry = retry.clone();
         let api = listen_addresses(&settings, &role.advertise_api).api;
         let virtual_ip =
             virtual_api(&settings).map(|address| VirtualIp { address, api, standing: link.standing.subscribe() });
@@ -140,7 +143,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     let result = tokio::select! {
         () = signalled.cancelled() => Ok(()),
         () = tasks.run_restarting("address-watcher", || addresses.clone().run()) => Ok(()),
-        () = crash_log::wait_for_release(data_dir) => Err(Error::QuarantineEnded),
+        () = retry.cancelled() => Ok(()),
         Some(ended) = roles.join_next() => ended_early(ended),
         Some(ended) = kubelet.join_next() => ended_early(ended),
     };
@@ -165,7 +168,23 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     {
         crash_log::record_failure(data_dir, error).await;
     }
+
+    if retry.is_cancelled() && !signalled.is_cancelled() {
+        if let Err(error) = &result {
+            tracing::warn!(error = base::error::chain(error), "a role failed before the restart");
+        }
+        tracing::info!("restarting to retry an object whose quarantine has ended");
+        return reexec(data_dir, flags);
+    }
     result
+}
+
+/// Returns the token that requests a restart at the end of a quarantine.
+fn spawn_crash_log_upkeep(tasks: &Supervisor, data_dir: PathBuf, is_master: bool) -> CancellationToken {
+    let retry = CancellationToken::new();
+    let request = retry.clone();
+    tasks.restarting("crash-log", move || crash_log::maintain(data_dir.clone(), is_master, request.clone()));
+    retry
 }
 
 /// Creates the group for the tasks that belong to no role. They run until the roles have stopped.

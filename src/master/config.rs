@@ -141,6 +141,8 @@ pub struct Config {
     pub health: base::health::Registry<crate::Check>,
     /// The monitor of the file system of `data_dir`, which the roles of one machine share.
     pub disk: base::disk_latency::SyncMonitor,
+    /// The master cancels it when the process should restart to retry an object whose quarantine has ended.
+    pub retry: tokio_util::sync::CancellationToken,
 }
 
 impl Config {
@@ -180,6 +182,7 @@ impl Config {
             agent: None,
             health: Default::default(),
             disk: Default::default(),
+            retry: Default::default(),
         }
     }
 

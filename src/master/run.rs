@@ -109,6 +109,7 @@ pub(crate) async fn run_with(
     spawn_membership_tasks(&tasks, &config, &identity, &store, &services, &fence);
     spawn_heartbeat_relay(&tasks, &store, &services);
     spawn_storage_checks(&tasks, &store, &services, &health, &serving);
+    spawn_quarantine_tasks(&tasks, &config, &store);
     spawn_snapshots(&tasks, &config, &store, &operations, &health);
     spawn_manifests(&tasks, &config, &store, http, &health, &serving);
     spawn_monitoring(&tasks, &config, &store, &operations, &extensions);
@@ -332,13 +333,22 @@ fn spawn_storage_checks(
         serving: serving.clone(),
     };
     tasks.restarting("hash-check", move || checker.clone().run());
+}
 
+fn spawn_quarantine_tasks(tasks: &Supervisor, config: &Config, store: &Store) {
     let monitor = crate::quarantine::Monitor {
         replica: store.replica.clone(),
         members: store.members.clone(),
-        health: health.clone(),
+        health: config.health.clone(),
     };
     tasks.restarting("quarantine", move || monitor.clone().run());
+
+    let retrier = crate::quarantine::retry::Retrier {
+        consensus: store.consensus.clone(),
+        members: store.members.clone(),
+        restart: config.retry.clone(),
+    };
+    tasks.restarting("quarantine-retry", move || retrier.clone().run());
 }
 
 fn spawn_snapshots(

@@ -17,6 +17,7 @@ use jiff::Timestamp;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 use objects::quarantine::{self, LEDGER, Ledger, Suspect, Witness};
 use problem::{Code, Problem};
+use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, ErrorContextExt, Result};
 use crate::systemd::watchdog;
@@ -30,9 +31,6 @@ const WATCHDOG_REPORT_TIME: Duration = Duration::from_secs(15);
 /// A hung disk must not prevent the restart.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 const RELEASE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of checks between the restarts of two masters. If the object still crashes the first, the others learn of
-/// that in time and keep their quarantine.
-const CHECKS_PER_TURN: usize = 6;
 
 /// The content of [`LAST_FAILURE`] after an abort by the watchdog.
 const WATCHDOG_MARKER: &[u8] = b"WatchdogAbort";
@@ -120,9 +118,9 @@ fn synchronize(path: &Path) -> io::Result<()> {
     if stored.lines().count() == known { save(path, &stored) } else { Ok(()) }
 }
 
-/// Returns when the quarantine of an existing object has ended, and it is this machine's turn to restart.
-pub(crate) async fn wait_for_release(data_dir: &Path) {
-    let mut due_checks = 0;
+/// Keeps the ledger and the crash log in step, and never returns. Cancels `retry` when the quarantine of an existing
+/// object has ended, unless the machine `is_master` and so has to wait for its turn.
+pub(crate) async fn maintain(data_dir: PathBuf, is_master: bool, retry: CancellationToken) {
     loop {
         tokio::time::sleep(RELEASE_CHECK_INTERVAL).await;
         let path = data_dir.join(quarantine::CRASH_LOG);
@@ -131,11 +129,8 @@ pub(crate) async fn wait_for_release(data_dir: &Path) {
             continue;
         }
 
-        let is_due = LEDGER.lock().needs_restart(Timestamp::now().as_second());
-        let earlier = LEDGER.lock().masters().iter().take_while(|(master, _)| *master != Witness::Local).count();
-        due_checks = if is_due { due_checks + 1 } else { 0 };
-        if due_checks > (earlier + 1) * CHECKS_PER_TURN {
-            return;
+        if !is_master && LEDGER.lock().needs_restart(Timestamp::now().as_second()) {
+            retry.cancel();
         }
     }
 }

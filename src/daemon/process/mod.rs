@@ -8,13 +8,15 @@ pub mod name_service;
 pub mod runtime;
 
 use std::io::IsTerminal;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{ErrorContextExt, Result};
-use crate::settings::Settings;
 use crate::settings::units::LoggingFormat;
+use crate::settings::{SettingFlags, Settings};
 
 /// Returns whether stderr is a terminal that supports ANSI escape sequences.
 pub fn stderr_supports_ansi() -> bool {
@@ -52,6 +54,24 @@ pub fn cancel_on_signal(shutdown: CancellationToken) -> Result<()> {
         std::process::exit(130);
     });
     Ok(())
+}
+
+/// Replaces this process with `hactl run`. The PID stays, so no service manager is needed. Returns only on failure.
+#[expect(clippy::disallowed_methods, reason = "no child is started")]
+pub(crate) fn reexec(data_dir: &Path, flags: &SettingFlags) -> Result<()> {
+    // The path gives the process its name. Only the link leads to a binary that has been replaced or removed.
+    let program = match std::env::current_exe() {
+        Ok(path) if path.exists() => path,
+        _ => PathBuf::from("/proc/self/exe"),
+    };
+    let mut command = std::process::Command::new(program);
+    // The original arguments may be those of `hactl cluster init`.
+    command.args(["run", "--data-dir"]).arg(data_dir).args(flags.arguments());
+    // The descriptors from systemd are closed now, and other files will get their numbers.
+    command.env_remove("LISTEN_PID");
+
+    log::flush();
+    Err(command.exec()).context("cannot restart hactl")
 }
 
 /// Sends log lines to stderr, filtered and formatted as the settings say.

@@ -2,6 +2,7 @@
 //! result.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::parser::ValueSource;
@@ -95,6 +96,17 @@ impl SettingFlags {
             (!is_recorded).then(|| flag.origin.clone())
         };
         definitions().iter().filter_map(unrecorded).collect()
+    }
+
+    /// Returns the arguments that give these settings to a process with the same environment.
+    pub(crate) fn arguments(&self) -> Vec<OsString> {
+        let flags = self.given.iter().filter(|(_, value)| value.origin.starts_with("--"));
+        let mut arguments =
+            Vec::from_iter(flags.map(|(name, value)| OsString::from(format!("--{name}={}", value.text))));
+        if let Some(file) = &self.config {
+            arguments.extend([OsString::from("--config"), OsString::from(file)]);
+        }
+        arguments
     }
 
     /// Returns whether a flag or an environment variable sets this setting.

@@ -295,6 +295,7 @@ impl Peer for PeerService {
 
         let mut response = self.reporter.local_status().await;
         response.crash_log = crash_log;
+        response.awaits_retry = objects::quarantine::LEDGER.lock().awaits_retry;
         response.state_hash_at = self.consensus.hash_at(at).map(hash_check::format_hash).unwrap_or_default();
         let members = self.consensus.members();
         response.members = members.iter().map(|known| member_to_proto(&known.member)).collect();

@@ -1,5 +1,7 @@
 //! Withdraws a master that alone avoids an object, and describes the quarantined objects in the status.
 
+pub(crate) mod retry;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -21,6 +23,8 @@ use crate::peers::members::Members;
 const MAX_NAMED_OBJECTS: usize = 20;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SUSPECT_MACHINE: &str = "Suspect that machine before the object: check its memory and its kernel log (`dmesg`)";
+const AWAIT_RETRY: &str = "Wait: each master retries it once the others form a quorum without that master. With two \
+                           masters, restart hactl on one at a time";
 const GUIDE: &str = "docs/troubleshooting.md#an-object-is-quarantined";
 
 /// Keeps the ledger's masters and objects current, and raises [`Check::Quarantine`].
@@ -105,7 +109,7 @@ impl Evidence {
         let crashed = self.masters.iter().filter(|(master, _)| witnesses.contains(master));
         let names = Vec::from_iter(crashed.map(|(_, name)| name.as_str()));
         match names.as_slice() {
-            [] => problem.remedy = "Wait: the masters restart one at a time, and try the object again".to_owned(),
+            [] => problem.remedy = AWAIT_RETRY.to_owned(),
             [name] if self.masters.len() > 1 => {
                 problem.message += &format!(" on {name} only; the other masters process it");
                 problem.remedy = SUSPECT_MACHINE.to_owned();

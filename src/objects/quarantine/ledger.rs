@@ -105,6 +105,8 @@ fn is_binding(witnesses: &BTreeSet<Witness>) -> bool {
 
 /// What one machine knows about crashes.
 pub struct Ledger {
+    /// Whether this master tells the others that it waits for its turn to retry an object.
+    pub awaits_retry: bool,
     build: String,
     /// Each log as it was received, and its crashes.
     logs: BTreeMap<Witness, (String, Vec<Crash>)>,
@@ -117,7 +119,7 @@ pub struct Ledger {
 impl Ledger {
     /// Creates a ledger in which only the crashes of `build` count. That name must not contain white space.
     pub const fn new(build: String) -> Self {
-        Self { build, logs: BTreeMap::new(), masters: Vec::new(), held: BTreeMap::new() }
+        Self { awaits_retry: false, build, logs: BTreeMap::new(), masters: Vec::new(), held: BTreeMap::new() }
     }
 
     /// Replaces the crash log of a machine.

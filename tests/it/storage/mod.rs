@@ -4,5 +4,6 @@ pub(crate) mod automatic_snapshots;
 mod disks;
 pub(crate) mod durability;
 mod formats;
+mod object_quarantine;
 pub(crate) mod snapshots;
 pub(crate) mod state_repair;
