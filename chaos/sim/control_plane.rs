@@ -242,6 +242,7 @@ impl SimControlPlane {
             }
             let now: Vec<String> = cluster.master_ids().into_iter().map(address).collect();
             masters.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
+            let report = self.heartbeats.report(self.sessions.nodes());
             let leader = replica.leadership().borrow().leader.filter(|leader| *leader != id);
             let Some(process) = leader.and_then(|leader| cluster.process(leader)) else { continue };
             if leader
@@ -249,11 +250,7 @@ impl SimControlPlane {
             {
                 continue;
             }
-            let connected = self.sessions.nodes();
-            for (node, silent_ms) in self.heartbeats.ages_ms().into_iter().filter(|(node, _)| connected.contains(node))
-            {
-                process.control_plane.heartbeats.record(&node, Duration::from_millis(silent_ms));
-            }
+            process.control_plane.heartbeats.record_report(&report);
         }
     }
 

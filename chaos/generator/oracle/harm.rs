@@ -148,8 +148,9 @@ impl Judge<'_> {
 
     /// Returns the times for which an instance's machine was off.
     fn outages(&self, instance: &Instance) -> impl Iterator<Item = &Span> {
-        self.history.spans.iter().filter(move |span| {
-            matches!(&span.event, Event::Fault(machine, Fault::PowerLoss | Fault::Reboot) if *machine == instance.machine)
+        self.history.spans.iter().filter(move |span| match &span.event {
+            Event::Fault(machine, Fault::PowerLoss | Fault::Reboot) => *machine == instance.machine,
+            _ => false,
         })
     }
 

@@ -251,11 +251,11 @@ fn address(id: u64) -> Ipv4Addr {
     }
 }
 
-/// Points each `hostPath` at a directory that exists, so that the kubelet creates none on the real machine.
+/// Points each `hostPath` at one temporary directory, which the kubelet creates and which stays empty.
 fn redirect_host_paths(pod: &mut Pod) {
     let volumes = pod.spec.iter_mut().flat_map(|spec| spec.volumes.iter_mut().flatten());
     for host_path in volumes.filter_map(|volume| volume.host_path.as_mut()) {
-        host_path.path = "/tmp".to_owned();
+        host_path.path = std::env::temp_dir().join("hactl-sim-host").display().to_string();
     }
 }
 

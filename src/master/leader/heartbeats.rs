@@ -127,7 +127,7 @@ impl NodeHeartbeats {
     }
 
     /// Ends a period of measurement, and returns the report for the leader about the nodes that are `connected` here.
-    pub(crate) fn report(&self, connected: Vec<String>) -> pb::NodesAliveRequest {
+    pub fn report(&self, connected: Vec<String>) -> pb::NodesAliveRequest {
         let mut reports = self.reachability().paths();
         let now = Instant::now();
         let map = self.table();
@@ -151,7 +151,7 @@ impl NodeHeartbeats {
     }
 
     /// Records another master's report.
-    pub(crate) fn record_report(&self, report: &pb::NodesAliveRequest) {
+    pub fn record_report(&self, report: &pb::NodesAliveRequest) {
         self.overload().observe_delay(Duration::from_millis(report.delay_ms));
         for node in &report.nodes {
             if let Some(paths) = &node.paths {
