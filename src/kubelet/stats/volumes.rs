@@ -293,6 +293,9 @@ impl ClaimUsageMeter {
             if paths.len() >= MAX_PENDING_MEASUREMENTS || paths.contains(&path) {
                 return None;
             }
+            if crate::util::blocking::is_inline() {
+                return FileSystemUsage::measure(&path);
+            }
             let directory = path.clone();
             // Not a thread of Tokio's pool, for which the process would wait when it exits.
             let started = std::thread::Builder::new().name("volume-stats".into()).spawn(move || {

@@ -14,6 +14,11 @@ pub fn call<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Box
     Box::pin(call_boxed(Call(Box::new(call))))
 }
 
+/// Returns whether blocking work must run on the caller's thread.
+pub(crate) fn is_inline() -> bool {
+    Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread
+}
+
 /// A boxed function, so that the code that runs it is compiled for each result type instead of each caller.
 struct Call<T>(Box<dyn FnOnce() -> T + Send>);
 
@@ -24,7 +29,7 @@ impl<T> Call<T> {
 }
 
 async fn call_boxed<T: Send + 'static>(call: Call<T>) -> Result<T, Panic> {
-    if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+    if is_inline() {
         return Ok(call.run());
     }
     let suspect = Suspect::current();
