@@ -26,7 +26,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Takes part in the election for the virtual IP `address` until `shutdown`, and forwards it to `api`, where this
 /// master listens. A master that is not `ready` holds the address only if no master is ready, so that clients get its
 /// explanation. A master that does not listen in the family of `address` never holds it. Among ready masters, one of
-/// a better `standing` takes the address.
+/// a better `standing` gets a vacant address, or that of a holder with faulty paths.
 ///
 /// # Errors
 /// Fails if nftables rejects the forwarding rule, or a task ends.

@@ -17,6 +17,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use rpc::link::Standing;
 use tokio::time::Instant;
 
 use super::Candidate;
@@ -51,11 +52,13 @@ const NEW_HOLDER_PERIOD: Duration = Duration::from_secs(2);
 const RETURN_DELAY: Duration = Duration::from_secs(3);
 /// A machine whose priority has risen does not preempt for this long, because the holder's often rises too.
 const PROMOTION_DELAY: Duration = Duration::from_secs(1);
-/// A machine whose standing has improved does not use that against the holder for this long, because machines that
-/// shared a fault do not notice its end at the same time.
+/// A machine that has started, or whose standing has improved, leaves a faulty holder alone for this long, because
+/// machines that share a fault do not notice its start or its end at the same time.
 const RECOVERY_DELAY: Duration = Duration::from_secs(30);
-/// A holder's standing must be worse for this long, because this machine may be about to notice the same fault.
-const DEMOTION_DELAY: Duration = Duration::from_secs(3);
+/// A sound machine replaces a holder that has been faulty for this long.
+const SOUND_TAKEOVER_DELAY: Duration = Duration::from_secs(3);
+/// A last choice waits longer, because it may be about to find the same fault on its own paths.
+const LAST_CHOICE_TAKEOVER_DELAY: Duration = Duration::from_secs(45);
 /// Delay before probing again for an address that a machine outside the cluster uses.
 const CONFLICT_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_KNOWN_MEMBERS: usize = 1024;
@@ -120,6 +123,8 @@ pub struct Election {
     preempts_from: Instant,
     /// The time from which a better standing than the holder's counts.
     outranks_from: Instant,
+    /// Since when all announcements have had the standing [`Standing::Faulty`].
+    holder_faulty_since: Option<Instant>,
     replies_from: Instant,
     /// The other machines that have sent announcements of this cluster.
     members: BTreeSet<MacAddress>,
@@ -146,7 +151,8 @@ impl Election {
             tentative_until: now,
             new_until: now,
             preempts_from: now,
-            outranks_from: now,
+            outranks_from: now + RECOVERY_DELAY,
+            holder_faulty_since: None,
             replies_from: now,
             members: BTreeSet::new(),
             conflict: None,
@@ -368,8 +374,10 @@ impl Election {
         self.conflict = None;
         self.holder_interval = announcement.interval;
         let stays_tentative = self.is_holder_tentative && announcement.is_tentative;
-        if announcement.candidate.standing() >= self.candidate.standing() {
-            self.outranks_from = self.outranks_from.max(now + DEMOTION_DELAY);
+        if announcement.candidate.standing() == Standing::Faulty {
+            self.holder_faulty_since.get_or_insert(now);
+        } else {
+            self.holder_faulty_since = None;
         }
         let should_replace = self.should_replace(announcement.candidate, now);
         self.is_holder_tentative = announcement.is_tentative;
@@ -397,12 +405,22 @@ impl Election {
         }
     }
 
+    /// Returns whether the holder has a lasting fault that this machine does not share.
+    fn has_better_paths(&self, now: Instant) -> bool {
+        let delay = match self.candidate.standing() {
+            Standing::Sound => SOUND_TAKEOVER_DELAY,
+            Standing::LastChoice => LAST_CHOICE_TAKEOVER_DELAY,
+            Standing::Faulty => return false,
+        };
+        self.outranks_from <= now && self.holder_faulty_since.is_some_and(|since| since + delay <= now)
+    }
+
     /// Moving an address breaks its connections, so a holder that sends the traffic where this machine would keeps it,
-    /// even when it has lost its `hactl run` or the masters. It does yield to a machine of a better standing.
+    /// even when it has lost its `hactl run` or the masters. So does a last choice, as long as its paths work.
     fn should_replace(&self, holder: Candidate, now: Instant) -> bool {
         let is_equivalent = holder.backends_digest != 0 && holder.backends_digest == self.candidate.backends_digest;
-        let is_gain =
-            if holder.standing() < self.candidate.standing() { self.outranks_from <= now } else { !is_equivalent };
+        let serves_better = holder.base_priority() < self.candidate.base_priority() && !is_equivalent;
+        let is_gain = serves_better || self.has_better_paths(now);
         let is_worse = holder.priority < self.candidate.priority && is_gain;
         holder.priority == 0 || (is_worse && self.preempts_from <= now)
     }

@@ -41,10 +41,10 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// This machine's entry in the election for one floating address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Election priority, at least 1. A higher priority preempts the holder; an equal one does not.
+    /// Election priority, at least 1. The highest gets a vacant address, and only a higher one can preempt the holder.
     pub priority: u8,
     /// Digest of the backends to which this machine would send the traffic. A holder with the same digest is not
-    /// preempted, unless the digest is 0 or its standing is worse.
+    /// preempted, unless the digest is 0 or its paths are faulty.
     pub backends_digest: u64,
 }
 
@@ -68,6 +68,15 @@ impl Candidate {
             Standing::Sound => Self::WORKING + 2 * self.priority + 1,
         };
         Self { priority, ..self }
+    }
+
+    /// Returns the priority without the standing.
+    fn base_priority(self) -> u8 {
+        match self.priority {
+            Self::FAULTY..Self::WORKING => self.priority - Self::FAULTY,
+            Self::WORKING.. => (self.priority - Self::WORKING) / 2,
+            _ => self.priority,
+        }
     }
 
     /// Returns the standing in the priority. One that has none counts as sound.

@@ -16,6 +16,7 @@ const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 9));
 const IPV6_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 9));
 const TAG: Tag = [2, 1, 2, 3, 4];
 const HEALTHY: Candidate = Candidate { priority: 6, backends_digest: 7 };
+const API: Candidate = Candidate { priority: 2, backends_digest: 0 };
 const STEP_MS: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -460,27 +461,75 @@ fn sound_link(candidate: Candidate) -> Simulation {
     for index in 0..3 {
         link.set_candidate(index, candidate.with_standing(Standing::Sound));
     }
-    link.run(2000);
+    link.run(30_000);
     link
 }
 
 #[test]
-fn a_holder_of_a_worse_standing_yields_and_does_not_take_the_address_back() {
+fn a_faulty_holder_yields_and_does_not_take_the_address_back() {
     let without_quorum = Candidate { priority: 3, ..HEALTHY };
-    let api = Candidate { priority: 2, backends_digest: 0 };
-    for candidate in [HEALTHY, without_quorum, api] {
-        for standing in [Standing::Faulty, Standing::LastChoice] {
+    for candidate in [HEALTHY, without_quorum, API] {
+        for (successor, limit_ms) in [(Standing::Sound, 4000), (Standing::LastChoice, 46_000)] {
             let mut link = sound_link(candidate);
-            link.set_candidate(0, candidate.with_standing(standing));
-            link.set_candidate(1, candidate.with_standing(standing));
-            link.run(4000);
-            assert_eq!(link.holders(), [2], "{candidate:?}, {standing:?}");
+            link.set_candidate(0, candidate.with_standing(Standing::Faulty));
+            link.set_candidate(1, candidate.with_standing(Standing::Faulty));
+            link.set_candidate(2, candidate.with_standing(successor));
+            link.run(limit_ms);
+            assert_eq!(link.holders(), [2], "{candidate:?}, {successor:?}");
 
             link.set_candidate(0, candidate.with_standing(Standing::Sound));
             link.run(35_000);
-            assert_eq!(link.history, [0, 2], "{candidate:?}, {standing:?}");
+            assert_eq!(link.history, [0, 2], "{candidate:?}, {successor:?}");
         }
     }
+}
+
+#[test]
+fn a_last_choice_keeps_its_address_but_gets_no_vacant_one() {
+    for candidate in [HEALTHY, API] {
+        let mut link = sound_link(candidate);
+        for index in 0..3 {
+            link.set_candidate(index, candidate.with_standing(Standing::LastChoice));
+        }
+        link.run(1000);
+        link.set_candidate(2, candidate.with_standing(Standing::Sound));
+        link.run(60_000);
+        assert_eq!(link.history, [0], "{candidate:?}");
+
+        link.machines[0].fault = Some(Fault::Cut);
+        link.run(600);
+        assert_eq!(link.history, [0, 2], "{candidate:?}");
+    }
+}
+
+#[test]
+fn a_last_choice_with_outdated_backends_is_replaced_at_once() {
+    let mut link = sound_link(HEALTHY);
+    link.set_candidate(0, Candidate { priority: 3, backends_digest: 8 }.with_standing(Standing::LastChoice));
+    link.run(600);
+    assert_eq!(link.history, [0, 1]);
+}
+
+#[test]
+fn a_holder_that_announces_no_standing_keeps_its_address() {
+    let mut link = sound_link(API);
+    link.set_candidate(0, API);
+    link.run(5000);
+    assert_eq!(link.history, [0]);
+}
+
+#[test]
+fn machines_that_may_share_the_holders_fault_get_time_to_find_it() {
+    let mut link = sound_link(HEALTHY);
+    link.set_candidate(0, HEALTHY.with_standing(Standing::Faulty));
+    link.set_candidate(1, HEALTHY.with_standing(Standing::LastChoice));
+    link.machines[2].election = Election::new(mac(2), HEALTHY.with_standing(Standing::Sound), 0, link.now);
+    link.run(25_000);
+    for index in 1..3 {
+        link.set_candidate(index, HEALTHY.with_standing(Standing::Faulty));
+    }
+    link.run(60_000);
+    assert_eq!(link.history, [0]);
 }
 
 #[test]

@@ -402,7 +402,15 @@ impl Detector {
             secondary: self.list(&secondary),
             doubts_itself: self.doubt.is_lasting(now - self.started),
             is_unsteady: self.doubt.is_unsteady(now - self.started),
+            may_be_faulty: self.may_be_faulty(&all),
         }
+    }
+
+    /// Returns whether this node would doubt itself if the paths with a warning were added to `faults`.
+    fn may_be_faulty(&self, faults: &Faults) -> bool {
+        let doubtful = BTreeSet::from_iter(self.sampler.warnings().chain(faults.keys().copied()));
+        let neighbours = self.neighbours.iter().filter(|id| doubtful.contains(*id)).count();
+        is_most(neighbours, self.neighbours.len()) || is_most(doubtful.len(), self.peers.len())
     }
 
     /// Lists the faults that follow this node on the ring, so that the lists of all nodes together cover many.

@@ -33,9 +33,9 @@ impl SelfDoubt {
         failed_together
     }
 
-    /// Returns whether the doubt has lasted long enough to act on it.
+    /// Returns whether the doubt has lasted long enough to act on it. Repeated doubt counts at once.
     pub fn is_lasting(&self, now: Duration) -> bool {
-        self.since.is_some_and(|since| now >= since + DELAY)
+        self.since.is_some_and(|since| now >= since + DELAY || self.is_unsteady(now))
     }
 
     /// Returns whether this node has taken the blame repeatedly.

@@ -24,17 +24,20 @@ pub struct Observations {
     /// Whether that has happened repeatedly.
     #[prost(bool, tag = "5")]
     pub is_unsteady: bool,
+    /// Whether most paths show at least the first signs of a fault.
+    #[prost(bool, tag = "6")]
+    pub may_be_faulty: bool,
 }
 
 impl Observations {
     /// Combines the findings with the leader's verdict in `own`, this node's item of the feed.
     ///
-    /// The verdict on a node that is not Ready is left out: its hactl, disk or runtime fails, which is no reason to
-    /// break the connections that it forwards.
+    /// The verdict on a node that is not Ready is left out: its hactl, disk or runtime fails, which does not affect
+    /// the connections that it forwards.
     pub fn standing(&self, own: Option<&pb::NodeNetwork>) -> Standing {
         if self.doubts_itself {
             Standing::Faulty
-        } else if self.is_unsteady || own.is_some_and(|node| node.ready && node.last_choice) {
+        } else if self.is_unsteady || self.may_be_faulty || own.is_some_and(|node| node.ready && node.last_choice) {
             Standing::LastChoice
         } else {
             Standing::Sound

@@ -23,6 +23,8 @@ const MAX_PATHS: usize = 16;
 const WATCHERS_PER_ROUND: u64 = 32;
 /// A lost packet adds this to the score and a delivered one subtracts 1, so the score grows above 6 % loss.
 const LOSS_WEIGHT: u32 = 16;
+/// A path with this score may be about to become faulty.
+const WARNING_SCORE: u32 = 3 * LOSS_WEIGHT;
 const FAULT_SCORE: u32 = 12 * LOSS_WEIGHT;
 const MAX_SCORE: u32 = 16 * LOSS_WEIGHT;
 /// An alert keeps a path watched for this many samples.
@@ -128,6 +130,10 @@ impl Quality {
         self.outbound.score > 0 || self.inbound.score > 0
     }
 
+    fn has_warning(&self) -> bool {
+        self.outbound.score.max(self.inbound.score) >= WARNING_SCORE
+    }
+
     fn fault(&self) -> Option<(Kind, Direction)> {
         [Kind::LargePackets, Kind::Loss].into_iter().find_map(|kind| {
             match (self.outbound.fault == Some(kind), self.inbound.fault == Some(kind)) {
@@ -218,6 +224,12 @@ impl Sampler {
     pub fn faults(&self, family: IpFamily) -> Faults {
         let fault = |path: &Path| if family == IpFamily::V4 { path.primary.fault() } else { path.secondary.fault() };
         self.paths.iter().filter_map(|(id, path)| Some((*id, fault(path)?))).collect()
+    }
+
+    /// Returns the nodes whose paths have lost several packets lately, which need not amount to a fault.
+    pub fn warnings(&self) -> impl Iterator<Item = NodeId> {
+        let paths = self.paths.iter().filter(|(_, path)| path.primary.has_warning() || path.secondary.has_warning());
+        paths.map(|(id, _)| *id)
     }
 
     /// Returns the nodes that respond to samples over IPv4 only.

@@ -18,6 +18,7 @@ use super::sampler::Part;
 use super::{Observations, Suspects};
 
 const STEP: u64 = 5;
+const ALL_PARTS: &[Part] = &[Part::Small, Part::Receipt, Part::Large];
 
 /// The responses that a machine gives. Its detector runs if they include the echo.
 type Behaviour = &'static [Response];
@@ -71,6 +72,8 @@ struct Cluster {
     black_holes: Vec<(usize, usize)>,
     /// Those between which a tenth of the packets is lost.
     lossy: Vec<(usize, usize)>,
+    /// The responses that get through to a sample over IPv6, if node 0 is at either end.
+    ipv6_parts: &'static [Part],
     loss: f64,
     rtt: u64,
     rng: StdRng,
@@ -104,6 +107,7 @@ impl Cluster {
             cuts: Vec::new(),
             black_holes: Vec::new(),
             lossy: Vec::new(),
+            ipv6_parts: ALL_PARTS,
             loss: 0.0,
             rtt: STEP,
             rng: StdRng::seed_from_u64(1),
@@ -114,6 +118,19 @@ impl Cluster {
 
     fn running(size: usize) -> Self {
         let mut cluster = Self::new(size);
+        cluster.run(2000);
+        cluster
+    }
+
+    fn dual_stack(size: usize) -> Self {
+        let mut cluster = Self::new(size);
+        for (index, machine) in cluster.machines.iter_mut().enumerate() {
+            let mut nodes = peers_of(index, size);
+            for (id, node) in &mut nodes {
+                node.secondary_subnet = Some(format!("fd00:{id:x}::/64").parse().unwrap());
+            }
+            machine.detector.set_nodes(&nodes, &Suspects::default(), cluster.now);
+        }
         cluster.run(2000);
         cluster
     }
@@ -169,6 +186,13 @@ impl Cluster {
                 let to = index_of(to);
                 if self.machines[to].behaviour == HEALTHY && self.passes(from, to) {
                     self.in_flight.entry(self.now + rtt).or_default().push((to, Input::Alert(nodes)));
+                }
+            }
+            Output::Sample { to: IpAddr::V6(to), sample } => {
+                let parts = if from == 0 || to.segments()[1] == 0 { self.ipv6_parts } else { ALL_PARTS };
+                for &part in parts {
+                    let input = Input::Sample { sequence: sample.sequence, family: IpFamily::V6, part };
+                    self.in_flight.entry(self.now + rtt).or_default().push((from, input));
                 }
             }
             Output::Sample { to, sample } => self.send_sample(from, index_of(to), sample.sequence),
@@ -429,6 +453,72 @@ fn loss_that_all_share_makes_no_node_a_last_choice() {
     cluster.run(120_000);
     assert_eq!(cluster.faults(0).len(), 2);
     assert_eq!([cluster.rank(0, 1), cluster.rank(0, 2)], [Rank::Healthy; 2]);
+}
+
+#[test]
+fn a_node_is_a_last_choice_from_the_first_signs_of_a_fault_on_most_paths() {
+    let mut cluster = Cluster::running(3);
+    cluster.black_holes = vec![(0, 2), (1, 2)];
+    let mut standings = Vec::new();
+    for _ in 0..80 {
+        cluster.run(100);
+        assert_eq!(cluster.standings()[..2], [Standing::Sound; 2]);
+        standings.push((cluster.standings()[2], cluster.faults(2).len()));
+    }
+    assert!(standings.contains(&(Standing::LastChoice, 0)));
+    assert_eq!(standings.last(), Some(&(Standing::Faulty, 2)));
+}
+
+#[test]
+fn an_unsteady_node_is_faulty_without_a_delay() {
+    let mut cluster = Cluster::running(3);
+    for standing in [Standing::LastChoice, Standing::LastChoice, Standing::Faulty] {
+        cluster.cuts = vec![(0, 1), (0, 2)];
+        cluster.run(1500);
+        assert_eq!(cluster.standings()[0], standing);
+        cluster.cuts.clear();
+        cluster.run(10_000);
+    }
+}
+
+#[test]
+fn two_nodes_avoid_a_black_hole_between_them_and_blame_neither() {
+    let mut cluster = Cluster::running(2);
+    cluster.black_holes = vec![(0, 1)];
+    cluster.run(8000);
+    assert_eq!([cluster.rank(0, 1), cluster.rank(1, 0)], [Rank::BlackHole; 2]);
+    assert_eq!(cluster.standings(), [Standing::Sound; 2]);
+}
+
+#[test]
+fn a_black_hole_for_ipv6_alone_is_found_and_reported_in_that_family() {
+    let mut cluster = Cluster::dual_stack(3);
+    cluster.ipv6_parts = &[Part::Small];
+    cluster.run(8000);
+    assert_eq!(cluster.faults(1), [("0", Kind::LargePackets, Direction::Outbound)]);
+    assert!(cluster.machines[1].observations.primary.is_empty());
+    assert_eq!(cluster.machines[1].observations.secondary.len(), 1);
+    assert_eq!(cluster.rank(1, 0), Rank::BlackHole);
+    assert_eq!(cluster.standings(), [Standing::Faulty, Standing::Sound, Standing::Sound]);
+
+    cluster.ipv6_parts = ALL_PARTS;
+    cluster.run(10_000);
+    assert!(cluster.machines.iter().all(|machine| machine.suspects == Suspects::default()));
+}
+
+#[test]
+fn a_path_without_ipv6_is_reported_and_changes_no_route() {
+    let mut cluster = Cluster::dual_stack(3);
+    cluster.ipv6_parts = &[];
+    cluster.run(20_000);
+    let faults = cluster.machines[1].observations.secondary.iter().map(|fault| (fault.node.as_str(), fault.kind()));
+    assert_eq!(Vec::from_iter(faults), [("0", Kind::Unreachable)]);
+    assert_eq!(cluster.standings(), [Standing::Sound; 3]);
+
+    cluster.ipv6_parts = ALL_PARTS;
+    cluster.run(3000);
+    assert!(cluster.machines[1].observations.secondary.is_empty());
+    assert_eq!(cluster.route_changes, 0);
 }
 
 #[test]

@@ -340,12 +340,17 @@ mod tests {
 
             transport.mtu = 1450;
             let sample = Sample { id: 7, sequence: 9, is_translated: false };
-            transport.send(Output::Sample { to: transport.local.ip(), sample })?;
-            let mut missing = vec![Part::Small, Part::Receipt, Part::Large];
-            while !missing.is_empty() {
-                let input = tokio::time::timeout(Duration::from_secs(60), transport.receive()).await.unwrap()?;
-                if let Some(Input::Sample { sequence: 9, part, .. }) = input {
-                    missing.retain(|other| *other != part);
+            let secondary = IpAddr::from(std::net::Ipv6Addr::LOCALHOST);
+            transport.bind_secondary(secondary);
+            for to in [transport.local.ip(), secondary] {
+                transport.send(Output::Sample { to, sample })?;
+                let mut missing = vec![Part::Small, Part::Receipt, Part::Large];
+                while !missing.is_empty() {
+                    let input = tokio::time::timeout(Duration::from_secs(60), transport.receive()).await.unwrap()?;
+                    if let Some(Input::Sample { sequence: 9, family, part }) = input {
+                        assert_eq!(family, IpFamily::of(to));
+                        missing.retain(|other| *other != part);
+                    }
                 }
             }
 
