@@ -314,6 +314,7 @@ pub(crate) async fn open(
         timers: timers.clone(),
         contact: contact.clone(),
         leadership: out.subscribe(),
+        forwarded: base::health::Progress::default(),
         observed: Mutex::default(),
     });
     let network = ConnectionFactory {
@@ -376,6 +377,7 @@ pub(crate) async fn open(
         published: published.clone(),
         disk: disk.clone(),
         peer_disks: peer_disks.clone(),
+        forwarded: fitness.forwarded.clone(),
         batch_bytes: config.batch_bytes,
     };
     let inner = Arc::new(RaftInstance {

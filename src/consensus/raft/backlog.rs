@@ -22,6 +22,11 @@ impl Backlog {
             self.0.pop_front();
         }
         self.0.push_back(due);
+        self.age(due, done)
+    }
+
+    /// Like [`Self::sample`], but the time since the last call does not count.
+    pub fn age(&mut self, due: Option<u64>, done: Option<u64>) -> Duration {
         // An index above `due` was truncated.
         self.0.retain(|index| done < *index && *index <= due);
         CHECK_INTERVAL * self.0.len().saturating_sub(1) as u32

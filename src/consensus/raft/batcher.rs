@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
+use base::health::Progress;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -118,6 +119,8 @@ pub struct ProposalBatcherContext {
     pub raft: RaftHandle,
     /// Transport for forwarding batches to the leader.
     pub transport: Arc<dyn PeerTransport>,
+    /// Records the batches that were forwarded and are not applied yet.
+    pub forwarded: Progress,
     /// The applied state, used to wait until a forwarded batch has been applied locally.
     pub published: Arc<PublishedState>,
     /// Monitor of the free space on this member's disk.
@@ -326,6 +329,7 @@ impl ProposalBatcherContext {
     }
 
     async fn forward_to_leader(&self, leader: RaftMember, items: Vec<QueuedRaftProposal>) {
+        let _pending = self.forwarded.begin();
         let commands = items.iter().flat_map(|item| item.commands.iter().cloned()).collect();
         let call = async {
             // A call to a dead leader may hang for a long time. The retry goes to the next leader, which deduplicates

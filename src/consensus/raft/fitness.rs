@@ -101,6 +101,8 @@ pub struct Fitness {
     pub contact: Arc<LastLeaderContact>,
     /// The published leadership.
     pub leadership: watch::Receiver<Leadership>,
+    /// The writes that this member has forwarded to the leader and still waits for.
+    pub forwarded: Progress,
     /// What the methods have recorded.
     pub observed: Mutex<Observations>,
 }
@@ -197,7 +199,8 @@ impl Fitness {
     pub fn campaign_delay(&self) -> Option<Duration> {
         let delay = self.timers.election_timeout() / 5;
         let observed = self.observed.lock();
-        (observed.standing.is_last_choice() && observed.leader.has_steady_follower).then_some(delay)
+        let is_poor_choice = observed.standing.is_last_choice() || observed.standing.is_faulty();
+        (is_poor_choice && observed.leader.has_steady_follower).then_some(delay)
     }
 
     /// Returns how long a leader may take to commit an entry or to complete a probe.
@@ -215,6 +218,17 @@ impl Fitness {
         let hears_leader = self.hears_leader();
         let observed = self.observed.lock();
         hears_leader && (observed.leader.seeks_successor || observed.paths.is_leader_late)
+    }
+
+    /// Returns whether there is a reason to test the path to the leader soon.
+    pub fn is_path_in_doubt(&self) -> bool {
+        let is_write_late = self.is_write_late();
+        let observed = self.observed.lock();
+        is_write_late || observed.is_behind || observed.paths.awaits_echo || observed.leader.requests_echoes
+    }
+
+    fn is_write_late(&self) -> bool {
+        self.forwarded.age() >= self.doubt_limit()
     }
 
     /// Returns whether this member does not work now, for a reason that is not known to be the leader's.
@@ -305,6 +319,7 @@ impl Fitness {
     pub fn report(&self) -> FitnessReport {
         let is_unfit = !self.is_fit();
         let cannot_reach_leader = self.unreachable_leader().is_some();
+        let is_write_late = self.is_write_late();
         let observed = self.observed.lock();
         FitnessReport {
             is_unfit,
@@ -317,6 +332,7 @@ impl Fitness {
             reaches_quorum: observed.paths.reaches_quorum,
             is_behind: observed.is_behind,
             is_last_choice: observed.standing.is_last_choice(),
+            is_waiting: is_write_late || observed.paths.is_leader_late,
         }
     }
 

@@ -104,6 +104,13 @@ impl View {
         Some((self.first_fit(|report| report.is_responsive && !report.has_failed_as_leader)?, Cause::Starved))
     }
 
+    /// Returns whether the followers could commit without the leader, and no commit must wait for one to catch up.
+    fn are_followers_ready(&self) -> bool {
+        let is_ready = |report: &FitnessReport| !report.is_unfit && report.sync_ms <= PROMPT_SYNC_MS;
+        let caught_up = self.followers.iter().filter(|(_, report)| is_ready(report) && !report.is_behind).count();
+        self.is_majority(is_ready) && caught_up >= self.voters / 2
+    }
+
     fn is_majority(&self, holds: impl Fn(&FitnessReport) -> bool) -> bool {
         self.followers.iter().filter(|(_, report)| holds(report)).count() > self.voters / 2
     }
@@ -178,21 +185,26 @@ impl Monitor {
             ..View::default()
         };
 
-        // The time for which the followers are absent or busy does not count against the leader.
-        if !view.is_majority(|report| !report.is_unfit && report.sync_ms <= PROMPT_SYNC_MS) {
-            self.uncommitted.clear();
-        }
-        let uncommitted_age = self.uncommitted.sample(metrics.last_log_index, committed);
+        // The time for which the followers are absent or busy does not count against the leader. Nor does it reset the
+        // age, because a lossy link loses their reports too.
+        let are_followers_ready = view.are_followers_ready();
+        let uncommitted_age = if are_followers_ready {
+            self.uncommitted.sample(metrics.last_log_index, committed)
+        } else {
+            self.uncommitted.age(metrics.last_log_index, committed)
+        };
 
         let has_steady_follower = view.followers.iter().any(|(_, report)| report.is_steady());
         let can_yield = has_steady_follower && view.is_majority(|report| !report.is_unfit && !report.is_behind);
         let is_yielding = can_yield && fitness.observed.lock().standing.should_yield();
         self.yield_checks = if is_yielding { self.yield_checks.saturating_add(1) } else { 0 };
 
-        let seeks_successor = is_yielding || uncommitted_age >= fitness.doubt_limit();
-        fitness.observed.lock().leader = LeaderReport { seeks_successor, has_steady_follower };
+        let is_commit_late = uncommitted_age >= fitness.doubt_limit();
+        let seeks_successor = is_yielding || is_commit_late;
+        let requests_echoes = is_commit_late || view.followers.iter().any(|(_, report)| report.is_waiting);
+        fitness.observed.lock().leader = LeaderReport { seeks_successor, has_steady_follower, requests_echoes };
         Some(View {
-            is_stalled: uncommitted_age >= fitness.stall_limit(),
+            is_stalled: are_followers_ready && uncommitted_age >= fitness.stall_limit(),
             should_yield: self.yield_checks >= YIELD_CHECKS,
             ..view
         })
@@ -202,12 +214,11 @@ impl Monitor {
 /// Records why this member gives up the leadership of `term`.
 fn record_cause(fitness: &Fitness, term: Term, cause: Cause) {
     let mut observed = fitness.observed.lock();
+    // Yielding counts too, or leadership would circle forever among machines that the load of leading degrades.
+    observed.standing.record_symptom();
     if cause == Cause::LastChoice {
         observed.standing.settle();
-        return;
     }
-
-    observed.standing.record_symptom();
     if matches!(cause, Cause::Unreachable | Cause::Stalled | Cause::Starved) {
         observed.standing.record_failed_term();
     }
@@ -247,6 +258,16 @@ pub async fn run(raft: RaftHandle, fitness: Arc<Fitness>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_leader_is_not_to_blame_while_the_quorum_needs_a_follower_that_catches_up() {
+        let fit = FitnessReport::default();
+        let behind = FitnessReport { is_behind: true, ..fit };
+        for (reports, expected) in [([fit, fit, behind], true), ([fit, behind, behind], false)] {
+            let view = View { voters: 5, followers: (2..).zip(reports).collect(), ..View::default() };
+            assert_eq!(view.are_followers_ready(), expected);
+        }
+    }
 
     #[test]
     fn a_starved_leader_hands_over_only_if_it_alone_is_starved() {

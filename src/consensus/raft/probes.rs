@@ -1,8 +1,8 @@
 //! A follower's tests of its paths, with full-sized packets in both directions. Heartbeats prove little: they are
 //! small, and use connections that the leader has opened.
 //!
-//! The path to the leader is tested regularly. Those to the other voters are tested only while the leader is in doubt,
-//! and tell a fault of the leader from one that all members share.
+//! The path to the leader is tested rarely, and at once when the work of any voter waits. Those to the other voters are
+//! tested only while the leader is in doubt, and tell a fault of the leader from one that all members share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,11 @@ use crate::raft::timers::RESPONSE_TIMEOUT;
 use crate::raft::transport::PeerTransport;
 use crate::raft::types::{RaftHandle, RaftMember};
 
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval between requests for a read index, and between echoes while work waits.
 const LEADER_INTERVAL: Duration = Duration::from_millis(1500);
+/// The interval between echoes while no work waits.
+const IDLE_ECHO_INTERVAL: Duration = Duration::from_millis(7500);
 const VOTERS_INTERVAL: Duration = Duration::from_millis(500);
 /// Fills a packet even on a link with jumbo frames.
 static PAYLOAD: [u8; 9000] = [0; 9000];
@@ -31,7 +35,7 @@ static PAYLOAD: [u8; 9000] = [0; 9000];
 pub struct Paths {
     /// Whether the current probe of the leader is taking unusually long.
     pub is_leader_late: bool,
-    /// Whether the leader has yet to return the payload of the current probe.
+    /// Whether the leader has yet to return the latest payload.
     pub awaits_echo: bool,
     /// Whether this member and the voters that it reaches are a majority without the leader. False unless tested.
     pub reaches_quorum: bool,
@@ -39,18 +43,33 @@ pub struct Paths {
 
 /// Checks regularly that the leader completes this follower's requests, until openraft stops.
 pub async fn probe_leader(raft: RaftHandle, fitness: Arc<Fitness>, transport: Arc<dyn PeerTransport>) {
+    let mut probed_at = Instant::now();
+    let mut echoed_at = probed_at;
+    let mut echoed_term = None;
     while is_running(&raft) {
-        sleep(LEADER_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
+        let echo_interval = if fitness.is_path_in_doubt() { LEADER_INTERVAL } else { IDLE_ECHO_INTERVAL };
+        let is_echo_due = echoed_at.elapsed() >= echo_interval;
+        if !is_echo_due && probed_at.elapsed() < LEADER_INTERVAL {
+            continue;
+        }
         let Some((term, leader)) = remote_leader(&raft) else { continue };
+        let needs_echo = is_echo_due || echoed_term != Some(term);
 
         tokio::select! {
             biased;
             () = wait_for_term(&raft, term + 1) => {}
-            () = reach(&fitness, transport.as_ref(), &leader) => {}
+            () = reach(&fitness, transport.as_ref(), &leader, needs_echo) => {}
             () = report_when_overdue(&fitness, term, &leader) => {}
         }
         fitness.set_unreachable_leader(None);
         fitness.observed.lock().paths.is_leader_late = false;
+
+        probed_at = Instant::now();
+        if needs_echo {
+            echoed_at = probed_at;
+            echoed_term = Some(term);
+        }
     }
 }
 
@@ -62,17 +81,31 @@ fn remote_leader(raft: &RaftHandle) -> Option<(u64, RaftMember)> {
     Some((metrics.current_term, metrics.membership_config.get_node(&leader)?.clone()))
 }
 
-/// Returns when the leader has returned the payload and a read index, or when its heartbeats stop.
-async fn reach(fitness: &Fitness, transport: &dyn PeerTransport, leader: &RaftMember) {
+/// Returns when the leader has returned a read index and, if needed, the payload, or when its heartbeats stop.
+async fn reach(fitness: &Fitness, transport: &dyn PeerTransport, leader: &RaftMember, needs_echo: bool) {
+    if needs_echo {
+        exchange_payload(fitness, transport, leader).await;
+    }
+
+    let mut read = std::pin::pin!(request_read_index(fitness, transport, leader));
+    if timeout(fitness.doubt_limit(), &mut read).await.is_err() {
+        // The echo tells a broken path from a busy leader.
+        tokio::join!(read, exchange_payload(fitness, transport, leader));
+    }
+}
+
+async fn exchange_payload(fitness: &Fitness, transport: &dyn PeerTransport, leader: &RaftMember) {
     fitness.observed.lock().paths.awaits_echo = true;
     while fitness.hears_leader() {
         if let Ok(Ok(())) = timeout(RESPONSE_TIMEOUT, transport.echo(leader, Bytes::from_static(&PAYLOAD))).await {
-            break;
+            fitness.observed.lock().paths.awaits_echo = false;
+            return;
         }
         sleep(CHECK_INTERVAL).await;
     }
-    fitness.observed.lock().paths.awaits_echo = false;
+}
 
+async fn request_read_index(fitness: &Fitness, transport: &dyn PeerTransport, leader: &RaftMember) {
     while fitness.hears_leader() {
         if let Ok(Ok(_)) = timeout(RESPONSE_TIMEOUT, transport.read_index(leader)).await {
             return;

@@ -38,11 +38,16 @@ impl Default for Standing {
 impl Standing {
     /// Records that the member does not work now.
     pub fn record_symptom(&mut self) {
-        if self.symptom_at.is_none_or(|at| at.elapsed() > FAULT_GAP) {
+        if !self.is_faulty() {
             self.faults.record_fault(self.origin.elapsed());
             self.is_settled = false;
         }
         self.symptom_at = Some(Instant::now());
+    }
+
+    /// Returns whether the latest fault may still last.
+    pub fn is_faulty(&self) -> bool {
+        self.symptom_at.is_some_and(|at| at.elapsed() <= FAULT_GAP)
     }
 
     /// Records that the member gives up leadership for a reason that does not show in a follower.

@@ -154,6 +154,9 @@ pub struct FitnessReport {
     /// Whether it should lead only if no steady member can.
     #[prost(bool, tag = "10")]
     pub is_last_choice: bool,
+    /// Whether a forwarded write or a probe has waited unusually long for the leader.
+    #[prost(bool, tag = "11")]
+    pub is_waiting: bool,
 }
 
 /// What a leader tells its followers about its succession. These are further fields of a heartbeat.
@@ -165,6 +168,9 @@ pub struct LeaderReport {
     /// Whether a follower could lead that is not a last choice.
     #[prost(bool, tag = "102")]
     pub has_steady_follower: bool,
+    /// Whether the work of any voter waits, so that all followers should test their paths to the leader.
+    #[prost(bool, tag = "103")]
+    pub requests_echoes: bool,
 }
 
 impl LeaderReport {

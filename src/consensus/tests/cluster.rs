@@ -34,6 +34,8 @@ pub struct TestNetwork {
     round_trips: Mutex<BTreeMap<(u64, u64), Duration>>,
     /// The size of the largest message, in bytes, by sender and receiver.
     size_limits: Mutex<BTreeMap<(u64, u64), usize>>,
+    /// The payload of all echoes so far, in bytes and in both directions.
+    pub echoed_bytes: Mutex<usize>,
     changed: tokio::sync::Notify,
 }
 
@@ -245,6 +247,7 @@ impl PeerTransport for TestTransport {
     async fn echo(&self, to: &RaftMember, body: Bytes) -> Result<(), Status> {
         self.net.wait_until_fits(self.from, to.id, body.len()).await;
         self.net.wait_until_fits(to.id, self.from, body.len()).await;
+        *self.net.echoed_bytes.lock() += 2 * body.len();
         self.call(to, |_| async { Ok(()) }).await
     }
 

@@ -1,6 +1,6 @@
 //! Tests of links that drop large messages and of the choice of a leader, in virtual time and with the default timers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -52,6 +52,70 @@ async fn the_age_of_entries_reveals_what_probes_miss() {
     cluster.net.set_size_limits(limits(ABOVE_PROBES, |_, to| to == 1));
     load(&cluster).await;
     assert_eq!(cluster.members[&1].health(), MemberHealth { is_behind: true, ..MemberHealth::default() });
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lossy_leader_hands_over_although_the_reports_of_its_followers_have_gaps() {
+    const PERIOD: Duration = Duration::from_secs(2);
+    for lost_percent in [20, 30, 40] {
+        let cluster = voters(3).await;
+        // Under heavy loss, TCP's bulk transfers stall, and its other connections pause until a retransmission arrives.
+        cluster.net.set_size_limits(limits(ABOVE_PROBES, |from, _| from == 1));
+        let gap = PERIOD * lost_percent / 100;
+        let lose_heartbeats = async {
+            for _ in 0..5 {
+                cluster.net.set_blocked(BTreeSet::from([(1, 3)]));
+                sleep(gap).await;
+                cluster.net.set_blocked(BTreeSet::new());
+                sleep(PERIOD - gap).await;
+            }
+        };
+
+        let (pause, ()) = tokio::join!(load(&cluster), lose_heartbeats);
+        assert!(pause < MAX_PAUSE, "{lost_percent}%: {pause:?}");
+        assert_ne!(cluster.leader().await, 1, "{lost_percent}%");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn echoes_are_rare_until_a_write_waits() {
+    for idle_seconds in [0, 2, 4, 6] {
+        let cluster = voters(3).await;
+        *cluster.net.echoed_bytes.lock() = 0;
+        sleep(Duration::from_secs(30)).await;
+        let bytes_per_follower = *cluster.net.echoed_bytes.lock() / 2;
+        assert!(bytes_per_follower <= 30 * 2400, "{bytes_per_follower}");
+
+        // Only member 2 has work that waits, at any time between two echoes.
+        sleep(Duration::from_secs(idle_seconds)).await;
+        cluster.net.set_size_limits(limits(SMALL_MTU, |_, to| to == 1));
+        assert!(load(&cluster).await < MAX_PAUSE, "after {idle_seconds} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_with_a_broken_link_does_not_win_the_election() {
+    for sick in 2..=5 {
+        crate::seed_thread(sick);
+        let mut cluster = voters(5).await;
+        cluster.net.set_size_limits(limits(SMALL_MTU, |from, _| from == sick));
+        sleep(3 * MAX_PAUSE).await;
+        cluster.kill(1).await;
+        assert_ne!(cluster.leader().await, sick);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leadership_stops_circling_among_machines_that_leading_degrades() {
+    let cluster = voters(3).await;
+    for _ in 0..12 {
+        let leader = cluster.leader().await;
+        for (id, member) in &cluster.members {
+            member.set_last_choice(*id == leader);
+        }
+        sleep(2 * MAX_PAUSE).await;
+    }
+    assert!(term(&cluster) <= 1 + 3 * 3, "each member yields at most three times");
 }
 
 #[tokio::test(start_paused = true)]
