@@ -112,6 +112,7 @@ impl Components {
             pressures: pressures.clone(),
             problems: problems.clone(),
             claims: Default::default(),
+            host_paths: Default::default(),
         });
 
         let workers = Arc::new(PodWorkerContext {

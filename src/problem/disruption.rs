@@ -56,3 +56,5 @@ impl fmt::Display for Refusal {
 
 /// The start of `status.message` of a pod that its node has evicted to relieve a pressure, as in Kubernetes.
 pub const PRESSURE_MESSAGE: &str = "The node was low on resource";
+/// The end of that message if the pod only had to make room. Its replacement does not wait.
+pub const BYSTANDER_MESSAGE: &str = "The pod did not cause the shortage.";

@@ -569,3 +569,23 @@ fn a_service_cannot_send_unbounded_or_unprintable_text_to_the_provider() {
         assert!(why.contains(words) && why.len() < 300, "{why}");
     }
 }
+
+#[test]
+fn an_idle_node_with_pods_is_not_drained_during_a_failover() {
+    let mut cluster = FakeCloudCluster::new(json!({"g": {"types": ["4"], "min": 2, "max": 2, "idleSeconds": 100}}));
+    cluster.deploy("web", 2, "100m");
+    cluster.run_rounds(1);
+    let machines = cluster.names();
+    let remaining = |cluster: &FakeCloudCluster| cluster.names().iter().filter(|name| machines.contains(name)).count();
+    cluster.world.create("", "nodes", node("own"));
+    cluster.world.create("", "pods", pod("other", json!({"nodeName": "own"})));
+    cluster.world.settle();
+    cluster.world.silence("own", true);
+
+    cluster.update_spec("groups.g.min", json!(1));
+    cluster.run_rounds(10);
+    assert!(cluster.has_event("too much of the cluster is disrupted"));
+    assert_eq!(remaining(&cluster), 2);
+    cluster.run_rounds(30);
+    assert_eq!(remaining(&cluster), 1);
+}

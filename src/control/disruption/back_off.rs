@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use objects::meta;
-use problem::disruption::PRESSURE_MESSAGE;
+use problem::disruption::{BYSTANDER_MESSAGE, PRESSURE_MESSAGE};
 use serde::{Deserialize, Serialize};
 use state::{Key, Record, State};
 
@@ -25,13 +25,14 @@ const WINDOW_MS: u64 = 3_600_000;
 /// Maximum number of evictions that are recorded.
 const MAX_EVICTIONS: usize = 64;
 
-/// Returns when a pod was evicted to relieve a pressure, in Unix milliseconds by its node's clock.
+/// Returns when a pod was evicted for a pressure that it caused, in Unix milliseconds by its node's clock.
 pub(crate) fn evicted_at_ms(pod: &Record) -> Option<i64> {
     if PodHeader::new(pod).phase() != Some(PodPhase::Failed) {
         return None;
     }
     let pod = record::parse(pod).ok()?;
-    if !json::text(&pod, "status.message").starts_with(PRESSURE_MESSAGE) {
+    let message = json::text(&pod, "status.message");
+    if !message.starts_with(PRESSURE_MESSAGE) || message.ends_with(BYSTANDER_MESSAGE) {
         return None;
     }
     json::time_ms(json::condition(&pod, "DisruptionTarget")?, "lastTransitionTime")
@@ -89,9 +90,11 @@ impl History {
         let known = self.0.len();
         let is_recent = |at_ms: i64| at_ms.abs_diff(now_ms) < WINDOW_MS;
 
+        let mut present = BTreeSet::new();
         for (_, key) in evicted.iter().rev().take(MAX_EVICTIONS).filter(|(at_ms, _)| is_recent(*at_ms)) {
             let Some(pod) = state.get(key) else { continue };
-            if self.0.len() == MAX_EVICTIONS || self.0.iter().any(|one| one.uid == pod.header.uid) {
+            present.insert(pod.header.uid.as_str());
+            if self.0.iter().any(|one| one.uid == pod.header.uid) {
                 continue;
             }
             let level = match self.0.iter().rfind(|one| one.template == template && is_recent(one.at_ms)) {
@@ -109,7 +112,15 @@ impl History {
                 level,
             });
         }
-        self.0.len() > known
+        let has_grown = self.0.len() > known;
+
+        // The oldest entries make room, except those whose pods would count as new again.
+        while self.0.len() > MAX_EVICTIONS
+            && let Some(oldest) = self.0.iter().position(|one| !present.contains(one.uid.as_str()))
+        {
+            self.0.remove(oldest);
+        }
+        has_grown
     }
 
     /// Returns the evictions whose replacements must still wait.

@@ -87,10 +87,10 @@ fn a_move_needs_a_successor_on_a_node_that_is_no_worse() {
     assert_eq!(check(&world), Err(Refusal::NoGain));
 }
 
-fn evict_for_pressure(world: &mut ControllerTestHarness) {
+fn evict_for_pressure(world: &mut ControllerTestHarness, details: &str) {
     let key = active(world).remove(0);
     let target = json!({"type": "DisruptionTarget", "status": "True", "lastTransitionTime": world.cx().time()});
-    let message = "The node was low on resource: pids. ";
+    let message = format!("The node was low on resource: pids. {details}");
     let status = json!({"phase": "Failed", "reason": "Evicted", "message": message, "conditions": [target]});
     world.put(&with(world.object(&key), "status", status), &key);
     world.settle();
@@ -103,7 +103,7 @@ fn replacements_back_off_after_pressure_until_the_template_changes() {
         let key = world.create("apps", resource, with(deployment("hog", 1), "kind", json!(kind)));
         world.settle();
         for seconds in [30, 360] {
-            evict_for_pressure(&mut world);
+            evict_for_pressure(&mut world, "");
             world.become_leader();
             world.settle();
             world.advance(Duration::from_secs(seconds - 1));
@@ -112,9 +112,32 @@ fn replacements_back_off_after_pressure_until_the_template_changes() {
             assert_eq!(active(&world).len(), 1, "{kind} {seconds}");
         }
 
-        evict_for_pressure(&mut world);
+        evict_for_pressure(&mut world, "");
         world.change(&key, "spec.template.metadata.annotations", json!({"repaired": "true"}));
         world.advance(Duration::from_secs(12));
         assert_eq!(active(&world).len(), 1, "{kind}");
     }
+}
+
+#[test]
+fn a_pod_that_only_made_room_is_replaced_without_back_off() {
+    let mut world = ControllerTestHarness::with_nodes(2);
+    world.create("apps", "deployments", deployment("web", 1));
+    world.settle();
+    evict_for_pressure(&mut world, problem::disruption::BYSTANDER_MESSAGE);
+    world.advance(Duration::from_secs(12));
+    assert_eq!(active(&world).len(), 1);
+}
+
+#[test]
+fn a_full_history_still_records_evictions() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    let mut history = back_off::History::default();
+    let mut evicted = std::collections::BTreeSet::new();
+    for at_ms in 0..70_i64 {
+        evicted.insert((at_ms, world.create("", "pods", pod(&format!("p{at_ms}"), json!({})))));
+        assert!(history.record(&world.state, &evicted, "t", at_ms));
+        assert!(!history.record(&world.state, &evicted, "t", at_ms));
+    }
+    assert_eq!(history.into_waiting("t", 70).len(), 64);
 }

@@ -79,12 +79,12 @@ fn from_condition(name: &str, condition: &Value) -> Option<Problem> {
         ),
         "DiskPressure" => Problem::new(
             Code::DiskPressure,
-            "it is short of disk space or inodes, and accepts no new ones",
+            "it is short of disk space or inodes, and accepts no new pods",
             format!("Enlarge the disk or free space; `hactl doctor` on {name} names the disk"),
         ),
         "PIDPressure" => Problem::new(
             Code::PIDPressure,
-            "it is short of process IDs, and accepts no new ones",
+            "it is short of process IDs, and accepts no new pods",
             format!("Stop the program that leaks processes or threads; `ps -eLf` on {name} lists them"),
         ),
         _ if CONDITIONS.contains(&kind) => Problem::new(reason, message, describe),
@@ -112,6 +112,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::harness::{ControllerTestHarness, pod};
 
     fn node(annotation: &str, conditions: &[[&str; 3]]) -> Value {
         let to_json = |[kind, status, reason]: &[&str; 3]| json!({"type": kind, "status": status, "reason": reason});
@@ -154,5 +155,20 @@ mod tests {
 
         let problems = reported("a", &node(&json!(sent).to_string(), &[]));
         assert_eq!(problems, vec![plain.about(Subject::node("a")); MAX_PROBLEMS]);
+    }
+
+    #[test]
+    fn a_node_can_name_only_its_own_pod_as_the_client_that_fills_the_connection_table() {
+        let mut world = ControllerTestHarness::with_nodes(2);
+        let key = world.create("", "pods", pod("hog", json!({"nodeName": "node-1"})));
+        world.settle();
+        let hog = world.object(&key);
+        let own = hog["status"]["podIP"].as_str().unwrap();
+        for (name, address, is_named) in [("node-1", own, true), ("node-2", own, false), ("node-1", "192.0.2.1", false)]
+        {
+            let mut report = Problem::new(Code::ConntrackFull, format!("full; {CLIENT_PREFIX}{address}"), "Raise it");
+            name_client(&world.state, name, &mut report);
+            assert_eq!(report.message.ends_with("(pod default/hog)"), is_named, "{report}");
+        }
     }
 }

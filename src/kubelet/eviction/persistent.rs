@@ -9,6 +9,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use objects::typed::text;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use super::relief::{Consumer, INODES};
 use crate::spec::{podspec, security};
@@ -20,12 +21,55 @@ use crate::volumes::plugins::local;
 
 /// A directory that cannot be measured in this time counts as being outside of pods.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a host path is remembered after an eviction, or after it last grew without a pod.
+const HISTORY_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Maximum number of host paths that are remembered.
+const MAX_HISTORY: usize = 256;
 
 /// Consumers without their usage, by directory.
 pub(super) type Directories = BTreeMap<PathBuf, Consumer>;
 
 fn consumer(name: String) -> Consumer {
     Consumer { name, is_persistent: true, ..Consumer::default() }
+}
+
+struct HostPathRecord {
+    at: Instant,
+    is_foreign: bool,
+}
+
+/// The host paths for whose growth a pod was evicted. They are still measured, which shows whether it was the writer.
+#[derive(Default)]
+pub struct HostPathHistory(BTreeMap<PathBuf, HostPathRecord>);
+
+impl HostPathHistory {
+    /// Notes that a pod was evicted for the growth of this path.
+    pub(super) fn record_eviction(&mut self, path: &Path) {
+        if self.0.len() < MAX_HISTORY {
+            self.0.insert(path.to_owned(), HostPathRecord { at: Instant::now(), is_foreign: false });
+        }
+    }
+
+    /// Notes that a path has grown without its pods.
+    pub(super) fn record_foreign(&mut self, path: &Path) {
+        if let Some(record) = self.0.get_mut(path) {
+            *record = HostPathRecord { at: Instant::now(), is_foreign: true };
+        }
+    }
+
+    /// Adds the remembered paths, and charges no pod for those that another program writes.
+    pub(super) fn apply(&mut self, found: &mut Directories) {
+        self.0.retain(|_, record| record.at.elapsed() < HISTORY_RETENTION);
+        for (path, record) in &self.0 {
+            let name = format!("hostPath {}", path.display());
+            if !found.contains_key(path) {
+                found.insert(path.clone(), Consumer { host_path: Some(path.clone()), ..consumer(name) });
+            } else if record.is_foreign {
+                // Growth while a pod mounts it proves nothing, so it does not renew the record.
+                found.insert(path.clone(), consumer(name));
+            }
+        }
+    }
 }
 
 /// Returns the volumes that the node has provisioned, whether or not a pod uses them. Blocks.
@@ -77,7 +121,8 @@ pub(super) fn add_writable(found: &mut Directories, pod: &core::Pod, is_evictabl
             _ => continue,
         };
         if found.get(&path).is_none_or(|known| known.pod.is_none()) {
-            found.insert(path, Consumer { pod: is_evictable.then(|| uid.to_owned()), ..consumer(name) });
+            let host_path = volume.host_path.is_some().then(|| path.clone());
+            found.insert(path, Consumer { pod: is_evictable.then(|| uid.to_owned()), host_path, ..consumer(name) });
         }
     }
 }
@@ -153,5 +198,27 @@ mod tests {
         assert_eq!(measured[0].name, "claim shop/data");
         assert_eq!(measured[1].pod.as_deref(), Some("u"));
         assert!(measure(found, INODES, &BTreeSet::new(), &meter).await.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_pod_is_charged_for_a_host_path_that_grew_after_an_eviction() {
+        let path = Path::new("/var/log");
+        let is_charged = |history: &mut HostPathHistory| {
+            let mounted = Consumer { pod: Some("u".into()), ..Consumer::default() };
+            let mut found = Directories::from([(path.to_owned(), mounted)]);
+            history.apply(&mut found);
+            found[path].pod.is_some()
+        };
+        let mut history = HostPathHistory::default();
+        history.record_eviction(path);
+        let mut found = Directories::new();
+        history.apply(&mut found);
+        assert_eq!(found[path].name, "hostPath /var/log");
+        assert!(is_charged(&mut history));
+
+        history.record_foreign(path);
+        assert!(!is_charged(&mut history));
+        tokio::time::advance(HISTORY_RETENTION).await;
+        assert!(is_charged(&mut history));
     }
 }

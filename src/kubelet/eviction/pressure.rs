@@ -19,7 +19,8 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::quantity::{self, Quantity};
 use objects::typed;
-use problem::disruption::PRESSURE_MESSAGE;
+use parking_lot::Mutex;
+use problem::disruption::{BYSTANDER_MESSAGE, PRESSURE_MESSAGE};
 use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -142,6 +143,7 @@ impl EvictionCandidate {
             used: self.containers.iter().map(|(_, used, _)| *used).fold(0, u64::saturating_add),
             excess: u64::try_from(self.usage_above_requests().max(0)).unwrap_or(u64::MAX),
             is_persistent: false,
+            host_path: None,
             details: describe_usage(resource, &self),
             pod: (self.priority < SYSTEM_CRITICAL_PRIORITY).then_some(self.uid),
         }
@@ -212,6 +214,8 @@ pub struct EvictionManager {
     pub problems: NodeProblemRegistry,
     /// Finds the file systems of claims and host paths.
     pub claims: ClaimUsageMeter,
+    /// Remembers the host paths for which pods were evicted.
+    pub host_paths: Mutex<persistent::HostPathHistory>,
 }
 
 impl EvictionManager {
@@ -291,13 +295,21 @@ impl EvictionManager {
             for resource in resources.clone() {
                 let earlier = previous.remove(resource);
                 let Some(sample) = self.sample(resource, &disks, thresholds).await else { continue };
+                let first = earlier.as_ref().unwrap_or(&sample);
+                for path in sample.foreign_paths(first) {
+                    self.host_paths.lock().record_foreign(&path);
+                }
+
                 let choice = sample.choose(earlier.as_ref());
                 if choice.is_ok() || (earlier.is_some() && Instant::now() >= next_report) {
                     self.problems.raise(check_of(pressure), sample.problem(choice));
                     next_report = Instant::now() + REPORT_INTERVAL;
                 }
-                if let Ok(consumer) = choice {
-                    if let Err(error) = self.evict(sample.shortage, consumer).await {
+                if let Ok(mut consumer) = choice.cloned() {
+                    if sample.is_bystander(first, &consumer) {
+                        consumer.details.push_str(BYSTANDER_MESSAGE);
+                    }
+                    if let Err(error) = self.evict(sample.shortage, &consumer).await {
                         tracing::warn!(resource, %error, "failed to evict a pod under node pressure");
                     }
                     tokio::time::sleep(POST_EVICTION_DELAY).await;
@@ -354,6 +366,7 @@ impl EvictionManager {
             // A pod's own files count unless they are known to be elsewhere: a Btrfs subvolume has its own device.
             excluded = &devices_of(others.to_vec()).await? - &devices;
             let mut directories = self.persistent_directories(containers.clone()).await?;
+            self.host_paths.lock().apply(&mut directories);
             // An agent that mounts the root directory is not the writer of all that is below it.
             directories.retain(|path, _| !short.iter().chain(others).any(|disk| disk.starts_with(path)));
             volumes = persistent::measure(directories, resource, &devices, &self.claims).await;
@@ -391,6 +404,9 @@ impl EvictionManager {
             PIDS => "pid.available",
             _ => "memory.available",
         };
+        if let Some(path) = &consumer.host_path {
+            self.host_paths.lock().record_eviction(path);
+        }
         eviction::count(signal);
         eviction::evict(&*self.runtime, &self.store, uid, eviction_message(shortage, consumer)).await?;
         if is_disk(resource) {

@@ -6,6 +6,7 @@
 //! | the same, or a claim or host path, whose data stays | it grows so fast that nothing would be left |
 //! | anything outside of pods | never |
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use problem::disruption::{Proposal, Refusal};
@@ -49,6 +50,8 @@ pub struct Consumer {
     pub excess: u64,
     /// Whether the usage outlasts the pod.
     pub is_persistent: bool,
+    /// Its directory if it is a host path, to which programs other than the pod may write.
+    pub host_path: Option<PathBuf>,
     /// The end of the message of an eviction.
     pub details: String,
 }
@@ -82,6 +85,22 @@ impl Sample {
         chosen.ok_or(Refusal::NoGain)
     }
 
+    /// Returns whether a pod only makes room: it keeps to its requests, or another exceeds them twice as much.
+    pub(super) fn is_bystander(&self, previous: &Self, chosen: &Consumer) -> bool {
+        let is_modest = chosen.excess == 0 || self.consumers.iter().any(|one| one.excess / 2 > chosen.excess);
+        is_modest && self.runaway(previous) != Some(chosen)
+    }
+
+    /// Returns the host paths that grow quickly although no pod that could be evicted can write to them.
+    pub(super) fn foreign_paths(&self, previous: &Self) -> Vec<PathBuf> {
+        let is_foreign = |one: &&Consumer| {
+            one.pod.is_none()
+                && previous.consumers.iter().any(|earlier| earlier.name == one.name && earlier.pod.is_none())
+                && self.extrapolate(previous, previous.growth(one)) > self.shortage.available / 2
+        };
+        self.consumers.iter().filter(is_foreign).filter_map(|one| one.host_path.clone()).collect()
+    }
+
     fn used(&self) -> u64 {
         self.shortage.capacity.saturating_sub(self.shortage.available)
     }
@@ -107,13 +126,20 @@ impl Sample {
         let largest_excess = pods.iter().map(|pod| pod.excess).max()?;
         // Many small pods can fill a node together.
         let pods_dominate = sum(pods.iter().map(|pod| pod.used)) > self.used() / 2;
-        pods.retain(|pod| pod.used > largest_excess / NEGLIGIBLE_FACTOR && (pods_dominate || self.is_substantial(pod)));
+        let own_growth = sum(pods.iter().map(|pod| previous.growth(pod)));
+        pods.retain(|pod| pods_dominate || self.is_substantial(pod));
 
-        let Shortage { threshold, available, .. } = self.shortage;
+        let Shortage { resource, threshold, available, .. } = self.shortage;
         let volumes = self.consumers.iter().filter(|one| one.is_persistent);
-        let refilled = self.extrapolate(previous, sum(volumes.map(|volume| previous.growth(volume))));
+        let lost = previous.shortage.available.saturating_sub(available);
+        // Whoever takes the memory, the OOM killer would stop pods, and without moving them.
+        let other_growth = if resource == MEMORY { 0 } else { lost.saturating_sub(own_growth) };
+        let refilled = self.extrapolate(previous, sum(volumes.map(|volume| previous.growth(volume))).max(other_growth));
         let needed = threshold.saturating_sub(available).saturating_add(refilled.max(threshold / 2));
-        if sum(pods.iter().map(|pod| pod.used)) >= needed { pods.first().copied() } else { None }
+        if sum(pods.iter().map(|pod| pod.used)) < needed {
+            return None;
+        }
+        pods.into_iter().find(|pod| pod.used > largest_excess / NEGLIGIBLE_FACTOR)
     }
 
     /// Returns the fastest growing consumer if it would use up the rest, and the node's own figure confirms that.
@@ -122,7 +148,9 @@ impl Sample {
         let lost = previous.shortage.available.saturating_sub(self.shortage.available);
         let growth = sum(stoppable().map(|one| previous.growth(one))).min(lost);
         let saves_node = growth > lost / 2 && self.extrapolate(previous, growth) >= self.shortage.available;
-        if saves_node { stoppable().max_by_key(|one| previous.growth(one)) } else { None }
+        // A host path may contain the files of another consumer, such as its logs.
+        let blame = |one: &&Consumer| previous.growth(one) / if one.host_path.is_some() { 2 } else { 1 };
+        if saves_node { stoppable().max_by_key(blame) } else { None }
     }
 
     fn format(&self, amount: u64) -> String {
@@ -156,7 +184,7 @@ impl Sample {
             }
         };
         let action = match choice {
-            Ok(one) if one.is_persistent => "The pod that kept writing there was evicted, and the data stays",
+            Ok(one) if one.is_persistent => "It kept growing, so its pod was evicted. The data stays",
             Ok(_) => "That pod was evicted",
             Err(Refusal::NoGain) => "No pod is evicted, because that would not help",
             Err(_) => "A pod is evicted if a second measurement agrees",
@@ -175,10 +203,11 @@ mod tests {
         [0_usize, 1].map(|round| {
             let consumers = consumers.iter().map(|&(name, used)| Consumer {
                 name: name.to_owned(),
-                pod: (name != "critical").then(|| name.to_owned()),
+                pod: (!name.ends_with("critical")).then(|| name.to_owned()),
                 used: used[round] << 20,
                 excess: if name == "guaranteed" { 0 } else { used[round] << 20 },
-                is_persistent: name.starts_with("claim"),
+                is_persistent: name.starts_with("claim") || name.starts_with('/'),
+                host_path: name.starts_with('/').then(|| name.into()),
                 details: String::new(),
             });
             let available = available[round] << 20;
@@ -206,6 +235,10 @@ mod tests {
             ([600; 2], vec![("leak", [300; 2]), ("guaranteed", [7000; 2])], Some("leak")),
             ([300, 200], vec![("web", [1; 2]), ("hog", [100, 200])], Some("hog")),
             ([600; 2], vec![("small", [70; 2]); 100], Some("small")),
+            ([100; 2], [vec![("large", [900; 2])], vec![("small", [70; 2]); 90]].concat(), Some("large")),
+            ([700, 600], vec![("web", [900; 2])], None),
+            ([700, 600], vec![("logger", [900, 1000]), ("/logs", [900, 1001])], Some("logger")),
+            ([700, 600], vec![("web", [900, 901]), ("/data", [900, 999])], Some("/data")),
         ] {
             let [first, second] = samples(available, &consumers);
             let chosen = second.choose(Some(&first)).ok().map(|one| one.name.as_str());
@@ -225,5 +258,25 @@ mod tests {
             let problem = second.problem(second.choose(Some(&first)));
             assert!(problem.message.contains(expected), "{problem}");
         }
+    }
+
+    #[test]
+    fn a_pod_that_only_makes_room_is_not_blamed() {
+        for (available, consumers, expected) in [
+            ([600; 2], vec![("web", [900; 2]), ("hog", [6000; 2])], true),
+            ([600; 2], vec![("guaranteed", [900; 2])], true),
+            ([600; 2], vec![("hog", [900; 2]), ("guaranteed", [6000; 2])], false),
+            ([700, 600], vec![("hog", [900, 1000]), ("cache", [6000; 2])], false),
+        ] {
+            let [first, second] = samples(available, &consumers);
+            assert_eq!(second.is_bystander(&first, second.choose(Some(&first)).unwrap()), expected, "{consumers:?}");
+        }
+    }
+
+    #[test]
+    fn a_host_path_is_foreign_if_it_grows_without_an_evictable_pod() {
+        let paths = [("/critical", [100, 200]), ("/idle/critical", [100; 2]), ("/mounted", [100, 200])];
+        let [first, second] = samples([700, 500], &paths);
+        assert_eq!(second.foreign_paths(&first), [PathBuf::from("/critical")]);
     }
 }

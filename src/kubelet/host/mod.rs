@@ -33,7 +33,7 @@ pub struct HostStats {
     pub inodes_free: u64,
     /// Number of processes and threads on the machine.
     pub processes: u64,
-    /// Maximum number of process IDs (`kernel.pid_max`).
+    /// Maximum number of process IDs (the lower of `kernel.pid_max` and `kernel.threads-max`).
     pub max_processes: u64,
     /// Total non-idle time of all CPUs since the machine booted.
     pub cpu_busy: Duration,
@@ -107,11 +107,13 @@ const DISK_CHECK_BYTES: usize = 4096;
 
 /// Returns how many threads the kernel allows on this machine. The value is read once.
 pub fn max_threads() -> u64 {
-    static THREADS_MAX: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| {
-        let limit = |name| std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse().ok();
-        ["pid_max", "threads-max"].into_iter().filter_map(limit).min().unwrap_or(DEFAULT_PID_MAX)
-    });
+    static THREADS_MAX: std::sync::LazyLock<u64> = std::sync::LazyLock::new(read_max_threads);
     *THREADS_MAX
+}
+
+fn read_max_threads() -> u64 {
+    let limit = |name| std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse().ok();
+    ["pid_max", "threads-max"].into_iter().filter_map(limit).min().unwrap_or(DEFAULT_PID_MAX)
 }
 
 #[async_trait]
@@ -181,7 +183,7 @@ impl Host for LinuxHost {
             inodes: disk.inodes,
             inodes_free: disk.inodes_free,
             processes: read("/proc/loadavg").split(['/', ' ']).nth(4).and_then(|n| n.parse().ok()).unwrap_or(0),
-            max_processes: read("/proc/sys/kernel/pid_max").parse().unwrap_or(DEFAULT_PID_MAX),
+            max_processes: read_max_threads(),
             cpu_busy: busy_time(&read("/proc/stat")),
         }
     }

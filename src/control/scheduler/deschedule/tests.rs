@@ -343,3 +343,18 @@ fn moves_take_turns_in_a_quota_with_room_for_one_extra_pod() {
     }
     assert_eq!(placement(&world), "aabb");
 }
+
+#[test]
+fn no_pod_is_stopped_for_its_placement_during_a_failover() {
+    let mut world = crowded(annotated(recreated(deployment("web", 3)), "true"));
+    world.create("", "pods", pod("other", json!({"nodeName": "c"})));
+    world.settle();
+    world.silence("c", true);
+    run(&mut world, round);
+    assert!(placement(&world).starts_with("aaa"));
+    assert!(world.has_event("web", "FailedRebalance"));
+
+    world.advance(Duration::from_secs(3600));
+    run(&mut world, round);
+    assert!(placement(&world).starts_with("aab"));
+}

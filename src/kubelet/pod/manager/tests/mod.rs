@@ -25,6 +25,7 @@ mod dual_stack;
 mod history;
 mod lifecycle;
 mod power_cut;
+mod pressure;
 mod secrets;
 mod shutdown;
 mod storage;
