@@ -61,7 +61,9 @@ impl Reason {
     pub(crate) fn message(self) -> &'static str {
         match self {
             Self::NodeFailure => "The pod's node has failed. A stand-in runs until the pod returns or is evicted",
-            Self::NodeReturned => "The pod's node has returned. The pod stays if it serves and the node is steady",
+            Self::NodeReturned => {
+                "The pod's node has returned. It stays if it has local data, or serves on a steady node"
+            }
             Self::Rebalance => "Another node fits the pod better. The pod is evicted when a replacement is available",
         }
     }
@@ -100,7 +102,7 @@ pub fn unmark(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBat
 pub(crate) fn set_standby(key: &Key, pod: &Record, is_on_standby: bool, cx: &ReconcileContext) -> Option<WriteBatch> {
     let mut object = record::parse(pod).ok()?;
     if is_on_standby {
-        let message = "The pod has no probe and may still be starting, so its original gets the traffic";
+        let message = "The pod's original gets the traffic, because it has local data or this pod may be starting";
         let condition = StatusConditionFields { kind: CONDITION, status: "True", reason: STANDBY, message };
         conditions::set_on_pod(&mut object, &condition, cx.now);
     } else {

@@ -95,6 +95,20 @@ fn a_stand_in_waits_for_a_rebooted_original() {
 }
 
 #[test]
+fn a_stand_in_may_stay_on_standby_only_for_an_unsteady_machine() {
+    let mut run = Run::new(Application { storage: Storage::EmptyDir, ..web() }, &RETURN[..2]);
+    let pods = &mut run.last_api().pods;
+    pods[0].node = "n1".into();
+    pods[0].is_marked = true;
+    pods[1].is_marked = true;
+    pods[1].is_on_standby = true;
+    assert!(settling::find_unrest(&run.plan, &run.history).is_some());
+
+    run.last_api().nodes[1].taints.insert(UNSTEADY.into());
+    assert_eq!(run.broken(), NONE);
+}
+
+#[test]
 fn only_a_long_absence_or_a_drain_may_cost_data() {
     let cache = || Application { storage: Storage::EmptyDir, ..web() };
     let cut = || Event::Fault("n1".into(), Fault::Cut);

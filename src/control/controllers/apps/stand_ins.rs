@@ -4,6 +4,7 @@
 //! |---|---|
 //! | the machine is unsteady, the pod keeps no data there, and the stand-in serves | the original is deleted |
 //! | the machine is away | both stay, until the node lifecycle controller evicts the original |
+//! | it is unsteady, the pod keeps data there, and the stand-in has a node | both stay |
 //! | it returned 300 s ago | the stand-in is deleted, unless it alone serves and the original keeps no data |
 //! | it is unsteady, and the pod keeps no data there | both stay; a stand-in without a node only for 30 s |
 //! | the original serves, or the stand-in has no node | the stand-in is deleted |
@@ -57,23 +58,18 @@ enum Survivor {
     StandIn,
 }
 
-/// Keeps a stand-in without probes out of its Services until it has warmed up, while its original serves. `current` has
-/// the pods that are on standby now. Returns whether a write was added.
+/// Keeps a stand-in out of its Services while its original serves, if it lacks the original's data or may still be
+/// starting. `current` has the pods that are on standby now. Returns whether a write was added.
 pub fn sync_standby(
     set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
     replicas: &[Replica<'_>],
     current: &BTreeSet<Key>,
 ) -> bool {
-    let start_ms = |pod: &Record| unprobed_start_ms(pod, &record::parse(pod).ok()?);
     let mut desired = BTreeSet::new();
     for replica in replicas {
         let Some((at, (key, stand_in))) = replica.first_returned().zip(replica.stand_in) else { continue };
         let (_, original) = replica.originals[at];
-        if !stand_in.header.node.is_empty()
-            && PodHeader::new(original).is_ready()
-            && start_ms(original).is_some_and(|at_ms| at_ms < stand_in.header.creation_ms)
-            && start_ms(stand_in).is_some_and(|at_ms| !has_passed(set, at_ms, WARM_UP_TIME))
-        {
+        if needs_standby(set, original, stand_in) {
             desired.insert(key.clone());
         }
     }
@@ -87,6 +83,25 @@ pub fn sync_standby(
     set.plan.writes.len() > before
 }
 
+fn needs_standby(
+    set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
+    original: &Record,
+    stand_in: &Record,
+) -> bool {
+    if stand_in.header.node.is_empty() || !PodHeader::new(original).is_ready() {
+        return false;
+    }
+    let Ok(object) = record::parse(original) else { return false };
+    let start_ms = unprobed_start_ms(original, &object);
+    let is_ahead = start_ms.is_some_and(|at_ms| at_ms < stand_in.header.creation_ms);
+    if replacement::keeps_local_data(&object) {
+        return is_ahead || start_ms.is_none_or(|at_ms| has_passed(set, at_ms, WARM_UP_TIME));
+    }
+
+    let Ok(object) = record::parse(stand_in) else { return false };
+    is_ahead && unprobed_start_ms(stand_in, &object).is_some_and(|at_ms| !has_passed(set, at_ms, WARM_UP_TIME))
+}
+
 /// Adds the writes that end the overlaps that are decided.
 pub fn resolve(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>, replicas: &[Replica<'_>]) {
     for replica in replicas {
@@ -96,7 +111,10 @@ pub fn resolve(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>, repli
         }
 
         let mut originals = replica.originals.iter().enumerate();
-        let decided = originals.find_map(|(at, (_, original))| Some((at, choose_survivor(set, original, stand_in)?)));
+        let decided = originals.find_map(|(at, (_, original))| {
+            let is_first = replica.first_returned() == Some(at);
+            Some((at, choose_survivor(set, original, stand_in, is_first)?))
+        });
         let Some((at, survivor)) = decided else { continue };
         match survivor {
             Survivor::StandIn => {
@@ -135,11 +153,12 @@ pub fn restore(
     set.push(batch.and(charge), "PodReturned", &format!("Pod {} has returned, and needs no stand-in", key.name));
 }
 
-/// Returns which pod remains, or `None` while both do.
+/// Returns which pod remains, or `None` while both do. `is_first` says that no older pod of the replica has returned.
 fn choose_survivor(
     set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
     original: &Record,
     stand_in: &Record,
+    is_first: bool,
 ) -> Option<Survivor> {
     if state::mutants::is_chosen("stand-in-is-final") && set.is_available(stand_in) {
         return Some(Survivor::StandIn);
@@ -161,6 +180,10 @@ fn choose_survivor(
     }
     if header.is_lost() || !(is_home_ready || header.is_ready()) {
         return (should_move && can_succeed(set, original, stand_in)).then_some(Survivor::StandIn);
+    }
+    // The next absence is likely, and a new stand-in might not start in time.
+    if home.is_unsteady && !is_disposable && is_first && !stand_in.header.node.is_empty() {
+        return None;
     }
 
     let mark = json::condition(&object, replacement::CONDITION)?;

@@ -63,7 +63,11 @@ impl Cluster {
     fn reconnect_unsteady(&mut self) {
         self.reconnect();
         let taint = json!({"key": UNSTEADY, "effect": "PreferNoSchedule"});
-        self.world.edit(&Key::node("node-1"), |node| json::list(node, "spec.taints").push(taint));
+        self.world.edit(&Key::node("node-1"), |node| {
+            let taints = json::list(node, "spec.taints");
+            taints.retain(|other| other["key"] != UNSTEADY);
+            taints.push(taint);
+        });
     }
 
     /// Reports that the original's container has just started.
@@ -155,17 +159,42 @@ fn only_the_stand_ins_are_drained_after_a_return_even_by_a_new_leader() {
     world.settle_and_verify();
 }
 
+/// Returns the nodes of the ready endpoints of the Service `web`.
+fn serving(cluster: &mut Cluster) -> Vec<String> {
+    cluster.world.settle();
+    cluster.world.advance(Duration::from_secs(2));
+    let mut slices = cluster.world.list("discovery.k8s.io", "endpointslices", "default");
+    slices.retain(|(key, _)| key.name.starts_with("web"));
+    let endpoints = slices.iter().flat_map(|(_, slice)| json::items(slice, "endpoints"));
+    let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] == true);
+    Vec::from_iter(ready.map(|endpoint| json::text(endpoint, "nodeName").to_owned()))
+}
+
+#[test]
+fn a_pod_with_data_keeps_one_stand_in_on_standby_until_its_machine_is_steady() {
+    let mut cluster = Cluster::with_stand_in(scratch());
+    let service = named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]}));
+    cluster.world.create("", "services", service);
+    let stand_in = cluster.replacement();
+    for seconds in [15, 310] {
+        cluster.reconnect_unsteady();
+        assert_eq!(cluster.after(seconds), "returned");
+        assert_eq!(serving(&mut cluster), ["node-1"]);
+
+        assert_eq!(cluster.fail(), "lost");
+        assert_eq!(serving(&mut cluster), ["node-2"]);
+        assert_eq!(cluster.replacement(), stand_in);
+    }
+
+    cluster.reconnect_unsteady();
+    assert_eq!(cluster.after(15), "returned");
+    cluster.world.edit(&Key::node("node-1"), |node| json::remove(node, "spec.taints"));
+    assert_eq!(cluster.after(3), "ready");
+    assert_eq!(cluster.counts(), (0, 1));
+}
+
 #[test]
 fn a_new_stand_in_without_probes_gets_no_traffic_while_its_original_serves() {
-    let serving = |cluster: &mut Cluster| {
-        cluster.world.settle();
-        cluster.world.advance(Duration::from_secs(2));
-        let mut slices = cluster.world.list("discovery.k8s.io", "endpointslices", "default");
-        slices.retain(|(key, _)| key.name.starts_with("web"));
-        let endpoints = slices.iter().flat_map(|(_, slice)| json::items(slice, "endpoints"));
-        let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] == true);
-        Vec::from_iter(ready.map(|endpoint| json::text(endpoint, "nodeName").to_owned()))
-    };
     let endings: [fn(&mut Cluster); 3] = [
         |cluster| cluster.report_restart("False"),
         |cluster| cluster.world.delete(&cluster.original),
@@ -209,8 +238,7 @@ fn an_original_that_is_never_ready_again_stays_only_for_its_data() {
 #[test]
 fn a_pod_without_data_leaves_an_unsteady_machine_once_its_stand_in_serves() {
     let probed = json!({"containers": [{"name": "c", "image": "i", "readinessProbe": {"tcpSocket": {"port": 80}}}]});
-    for (spec, expected) in [(probed, ["deleted"; 2]), (json!({}), ["returned", "deleted"]), (scratch(), ["ready"; 2])]
-    {
+    for (spec, expected) in [(probed, ["deleted"; 2]), (json!({}), ["returned", "deleted"])] {
         let mut cluster = Cluster::with_stand_in(spec);
         cluster.reconnect_unsteady();
         assert_eq!([50, 15].map(|seconds| cluster.after(seconds)), expected);

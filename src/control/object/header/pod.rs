@@ -92,7 +92,7 @@ impl<'a> PodHeader<'a> {
         self.is_active() && matches!(self.replacement_reason(), Some(Reason::NodeFailure | Reason::NodeReturned))
     }
 
-    /// Returns whether the pod is a stand-in that gets no traffic, because it may be starting and its original serves.
+    /// Returns whether the pod is a stand-in that gets no traffic, because its original serves.
     pub fn is_on_standby(self) -> bool {
         text(self.0, pod_fields::REPLACING) == STANDBY
     }
