@@ -109,6 +109,9 @@ impl Scheduler {
             workload.pods.retain(|(_, pod)| PodHeader::new(pod).allows_descheduling());
         }
         let planned = self.find_move(state, &workload)?;
+        if !planned.info.deschedule && replacement::keeps_local_data(&record::parse(planned.current).ok()?) {
+            return None;
+        }
         let target = record::parse(state.get(&Key::node(&self.cache.nodes[planned.to].name))?).ok()?;
         let ready_since_ms = json::time_ms(json::condition(&target, "Ready")?, "lastTransitionTime");
         if !has_elapsed(ready_since_ms.unwrap_or(0), MIN_NODE_READY_MS, cx) {

@@ -113,6 +113,8 @@ fn the_annotation_and_the_setting_decide_what_moves_automatically() {
         (annotated(web(), "false"), true, "aaa"),
         (recreated(web()), true, "aaa"),
         (annotated(recreated(web()), "true"), false, "abc"),
+        (pinned("volumes", json!([{"name": "v", "emptyDir": {}}])), true, "aaa"),
+        (annotated(pinned("volumes", json!([{"name": "v", "emptyDir": {}}])), "true"), false, "abc"),
         (pinned("nodeName", json!("a")), true, "aaa"),
         (pinned("nodeSelector", json!({"kubernetes.io/hostname": "a"})), true, "aaa"),
         (pinned("schedulerName", json!("hactl-pack")), true, "aaa"),
