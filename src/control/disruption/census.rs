@@ -83,6 +83,19 @@ impl<'a> Census<'a> {
             is_within_limit: is_within_rate,
         })
     }
+
+    /// Decides whether the replicas of a failed node get stand-ins while evictions are halted. Stand-ins displace
+    /// nothing, so the number of failures does not matter.
+    ///
+    /// # Errors
+    /// Fails until the health model believes that the node's pods are down, if no node is Ready, or beyond the rate.
+    pub fn check_stand_ins(&self, node: &Record, is_within_rate: bool) -> Result<(), Refusal> {
+        decide(Proposal {
+            is_confirmed: NodeHeader::new(node).pods_unreachable_since_ms().is_some(),
+            helps: self.ready > 0,
+            is_within_limit: is_within_rate,
+        })
+    }
 }
 
 /// Decides whether pods may be stopped before their replacements exist, only to improve their placement or the cost.

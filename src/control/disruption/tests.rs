@@ -51,6 +51,37 @@ fn the_limits_are_those_of_the_whole_cluster() {
 }
 
 #[test]
+fn stand_ins_start_node_by_node_while_evictions_are_halted() {
+    let mut world = ControllerTestHarness::with_nodes(4);
+    world.settings.eviction_nodes = 1;
+    world.create("apps", "deployments", deployment("web", 4));
+    world.settle();
+    let originals = active(&world);
+    let failed = ["node-1", "node-2", "node-3"];
+    for name in failed {
+        world.silence(name, false);
+    }
+    world.advance(Duration::from_secs(45));
+    assert_eq!(active(&world), originals);
+
+    for name in failed {
+        world.observe(name, 51_000, Some(false));
+    }
+    for (seconds, pods) in [(7, 5), (10, 6), (10, 7), (600, 7)] {
+        world.advance(Duration::from_secs(seconds));
+        assert_eq!(active(&world).len(), pods);
+    }
+    assert!(is_reported(&world));
+
+    world.dead_nodes.clear();
+    world.report_silence(&failed.map(|name| (name, 0)));
+    world.settle();
+    world.advance(Duration::from_secs(15));
+    assert_eq!(active(&world), originals);
+    assert!(world.state.list("", "nodes", None).all(|(_, node)| NodeHeader::new(node).taints().is_empty()));
+}
+
+#[test]
 fn only_as_many_serving_pods_are_evicted_as_other_nodes_can_take() {
     let mut world = ControllerTestHarness::with_nodes(1);
     let mut web = deployment("web", 2);

@@ -20,6 +20,8 @@ pub const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// The taint by which an operator asserts that a machine is off, so that its stateful pods and volumes may move.
 /// See "Non-graceful node shutdown" in the Kubernetes documentation.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+/// Key of the taint for a failed Node whose replicas get stand-ins although evictions are halted.
+pub const REPLACEABLE: &str = "hactl.io/replaceable";
 
 /// A taint that a Node condition implies.
 struct NodeConditionTaint {
@@ -70,6 +72,13 @@ pub fn is_out_of_service(node: &Record) -> bool {
     !node.is_ready() && node.has_taint(OUT_OF_SERVICE)
 }
 
+/// Returns since when a Node has the taint [`REPLACEABLE`], in Unix milliseconds.
+pub(crate) fn replaceable_since_ms(node: &Record) -> Option<i64> {
+    let taints = NodeHeader::new(node).taints();
+    let taint = taints.iter().find(|taint| taint.key == REPLACEABLE)?;
+    typed::time_ms(&taint.time_added)
+}
+
 /// Updates a Node's system taints to match its conditions, its `spec.unschedulable` field and any announced restart.
 pub fn sync_taints(node: &mut Node, cx: &ReconcileContext) {
     let mut desired: Vec<(&str, &str)> = Vec::new();
@@ -91,6 +100,9 @@ pub fn sync_taints(node: &mut Node, cx: &ReconcileContext) {
     let now = typed::time(cx.now);
     let mut taints = taints_of(node).to_vec();
     taints.retain(|taint| !is_managed(&taint.key) || desired.iter().any(|desired| is(taint, *desired)));
+    if conditions::status_on_node(node, "Ready") == "True" {
+        taints.retain(|taint| taint.key != REPLACEABLE);
+    }
     for (key, effect) in desired {
         if !taints.iter().any(|taint| is(taint, (key, effect))) {
             taints.push(Taint { key: key.into(), effect: effect.into(), time_added: Some(now.clone()), value: None });

@@ -141,6 +141,7 @@ pub fn simulate(
         simulation.run();
         notes.extend(simulation.webhooks.notes());
         classifier.are_evictions_halted = simulation.are_evictions_halted();
+        classifier.are_stand_ins_halted = simulation.are_stand_ins_halted();
         let (after, scheduler) = simulation.finish();
         let estimated = estimate(&after, scheduler, &mut affected, &mut classifier);
         describe_limits(state, settings, &affected, estimated, &mut notes);

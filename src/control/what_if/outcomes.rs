@@ -15,6 +15,7 @@ use crate::node::taints::{self, UNREACHABLE};
 use crate::node::{outage, placement};
 use crate::object::header::{AttachmentHeader, NodeHeader, PodHeader};
 use crate::object::{json, query, record};
+use crate::replacement::can_overlap;
 use crate::storage::csi::{self, CsiVolume};
 use crate::{replacement, scheduler, storage};
 
@@ -101,6 +102,8 @@ pub struct OutcomeClassifier<'a> {
     has_quorum: bool,
     /// Whether the eviction limiter releases none of the failed nodes.
     pub are_evictions_halted: bool,
+    /// Whether no pod gets a stand-in either.
+    pub are_stand_ins_halted: bool,
     /// The properties of each workload, by the UID of the controller or else of the pod.
     workloads: BTreeMap<&'a str, WorkloadProperties>,
     /// Whether a surviving node can access a volume, by the volume's node affinity and labels.
@@ -112,7 +115,15 @@ impl<'a> OutcomeClassifier<'a> {
     pub fn new(state: &'a State, failed: &'a BTreeSet<&'a str>, has_quorum: bool) -> Self {
         let workloads = BTreeMap::new();
         let accessible = BTreeMap::new();
-        Self { state, failed, has_quorum, are_evictions_halted: false, workloads, accessible }
+        Self {
+            state,
+            failed,
+            has_quorum,
+            are_evictions_halted: false,
+            are_stand_ins_halted: false,
+            workloads,
+            accessible,
+        }
     }
 
     /// Returns whether nothing but the scheduler stands between a pod and its replacement.
@@ -184,7 +195,7 @@ impl<'a> OutcomeClassifier<'a> {
             (PinnedByVolume, "Its volume is on the failed node. It resumes when the node returns.")
         } else if tolerates_failure {
             (WaitsForNode, "It tolerates an unreachable node for an hour or longer, so it is not evicted.")
-        } else if self.are_evictions_halted {
+        } else if self.are_stand_ins_halted || (self.are_evictions_halted && !can_overlap(state, key, pod)) {
             (WaitsForNode, "It is not evicted, because too few nodes remain Ready.")
         } else if kind == ControllerKind::None {
             (Lost, "It is evicted, and it has no controller that would replace it.")

@@ -21,7 +21,7 @@ use crate::controllers::node::{eviction_limiter, node_lifecycle};
 use crate::controllers::storage::{ephemeral, persistent_volume};
 use crate::node::fencing_lease::{self, LeaseExpiryTracker};
 use crate::node::health::{self, NodeLivenessObservations};
-use crate::node::pod_deletion;
+use crate::node::{pod_deletion, taints};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{LeaseHeader, NodeHeader, PodHeader};
 use crate::object::{json, query, record, write};
@@ -199,8 +199,14 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         }
     }
 
-    /// Returns whether the eviction limiter has released none of the failed nodes.
+    /// Returns whether the eviction limiter has released none of the failed nodes for eviction.
     pub fn are_evictions_halted(&self) -> bool {
+        let mut nodes = self.failed.iter().filter_map(|node| self.state.get(&Key::node(*node)));
+        nodes.all(|node| NodeHeader::new(node).evictable_since_ms().is_none())
+    }
+
+    /// Returns whether the eviction limiter has released none of the failed nodes, even for stand-ins.
+    pub fn are_stand_ins_halted(&self) -> bool {
         !self.failed.iter().any(|node| self.is_released(node))
     }
 
@@ -230,7 +236,9 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
     }
 
     fn is_released(&self, node: &str) -> bool {
-        self.state.get(&Key::node(node)).is_some_and(|node| NodeHeader::new(node).evictable_since_ms().is_some())
+        self.state.get(&Key::node(node)).is_some_and(|node| {
+            NodeHeader::new(node).evictable_since_ms().is_some() || taints::replaceable_since_ms(node).is_some()
+        })
     }
 
     /// Reports that the failed nodes are silent, and perhaps that their pods are down. It does not count as work.

@@ -1,18 +1,19 @@
 //! Releases failed nodes for the replacement and eviction of their pods, as far as [`crate::disruption`] allows:
 //! `node-eviction-limit` nodes of the cluster every ten seconds. A node that has not been seen since all masters
-//! started first gets 300 s to boot.
+//! started first gets 300 s to boot. While evictions are halted, nodes are released only for stand-ins.
 //!
 //! **Invariant:** tolerations are counted from the time a node is released for eviction, so after evictions resume,
 //! pods have their full toleration period for the node to return.
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, Taint};
 use objects::kinds::EVICTABLE_SINCE;
 use objects::typed::{self, DecodeError};
 use state::{ChangeEvent, Key, Record, State};
 
 use crate::disruption::{Census, FAILURE_RETENTION_MS};
+use crate::node::taints::{self, REPLACEABLE};
 use crate::node::timers::Timers;
 use crate::node::{failover, placement};
 use crate::object::header::NodeHeader;
@@ -44,7 +45,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
             let header = NodeHeader::new(node);
             let times =
                 [header.evictable_since_ms(), header.pods_unreachable_since_ms(), failover::awaited_since_ms(node)];
-            (header.is_ready(), zone(node), times)
+            (header.is_ready(), zone(node), times, header.has_taint(REPLACEABLE))
         }),
         (_, Some(pod)) if !pod.header.node.is_empty() && query::changes(event, |pod| &pod.header.node) => {
             state.get(&Key::node(&pod.header.node)).is_some_and(|node| {
@@ -88,15 +89,19 @@ fn reconcile(state: &State, own_key: &Key, cx: &mut ReconcileContext) -> Result<
     let class = |node: &Record| usize::from(NodeHeader::new(node).pods_unreachable_since_ms().is_some());
     let mut recent = [0_usize; 2];
     for &(_, node) in &census.failed {
-        let since_ms = NodeHeader::new(node).evictable_since_ms();
+        let since_ms = NodeHeader::new(node).evictable_since_ms().or_else(|| taints::replaceable_since_ms(node));
         recent[class(node)] += usize::from(since_ms.is_some_and(|since_ms| is_within(node, since_ms, RATE_WINDOW_MS)));
     }
 
+    let is_halted = census.check_release(true).is_err();
     let has_pods = |(key, _): &&KeyedNode<'_>| state.on_node(&key.name).next().is_some();
     for &(key, current) in census.failed.iter().filter(has_pods).filter(|(key, _)| !booting.contains(key)) {
         let is_released = NodeHeader::new(current).evictable_since_ms().is_some();
         let is_within_rate = is_released || recent[class(current)] < cx.settings.eviction_nodes;
-        if census.check_release(is_within_rate).is_ok() == is_released {
+        let needs_stand_ins = is_halted
+            && !NodeHeader::new(current).has_taint(REPLACEABLE)
+            && census.check_stand_ins(current, is_within_rate).is_ok();
+        if census.check_release(is_within_rate).is_ok() == is_released && !needs_stand_ins {
             continue;
         }
 
@@ -104,6 +109,11 @@ fn reconcile(state: &State, own_key: &Key, cx: &mut ReconcileContext) -> Result<
         let Ok(mut node) = record::read::<Node>(current) else { continue };
         if is_released {
             typed::remove_annotation(&mut node.edit().metadata, EVICTABLE_SINCE);
+        } else if needs_stand_ins {
+            let time_added = Some(typed::time(cx.now));
+            let taint = Taint { key: REPLACEABLE.into(), effect: "PreferNoSchedule".into(), time_added, value: None };
+            node.edit().spec.get_or_insert_default().taints.get_or_insert_default().push(taint);
+            recent[class(current)] += 1;
         } else {
             typed::set_annotation(&mut node.edit().metadata, EVICTABLE_SINCE, cx.time());
             recent[class(current)] += 1;
@@ -111,7 +121,7 @@ fn reconcile(state: &State, own_key: &Key, cx: &mut ReconcileContext) -> Result<
         plan.update(key, current, &node.to_json(), cx);
     }
 
-    if census.check_release(true).is_err()
+    if is_halted
         && let Some((key, node)) = census.failed.iter().find(has_pods)
         && let Some(node) = event::subject(key, node, cx)
     {

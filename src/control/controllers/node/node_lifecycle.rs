@@ -29,7 +29,7 @@ use crate::controllers::keys_of;
 use crate::disruption::serving::{self, EvictionGate};
 use crate::node::health::{self, Degradation, STATUS_UNKNOWN_REASON};
 use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
-use crate::node::taints::{NOT_READY, UNREACHABLE, is_out_of_service, sync_taints, taints_of};
+use crate::node::taints::{NOT_READY, UNREACHABLE, is_out_of_service, replaceable_since_ms, sync_taints, taints_of};
 use crate::node::timers::Timers;
 use crate::node::{fencing_lease, placement};
 use crate::object::conditions::{self, StatusConditionFields};
@@ -71,7 +71,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
             return false;
         }
         header.is_ready()
-            || !(is_out_of_service(node) || PodHeader::new(pod).is_ready() || header.evictable_since_ms().is_some())
+            || !(is_out_of_service(node) || PodHeader::new(pod).is_ready() || released_since_ms(node).is_some())
     });
     if is_unaffected { Vec::new() } else { vec![key] }
 }
@@ -86,12 +86,17 @@ fn resync(state: &State) -> Vec<Key> {
     keys
 }
 
+/// Returns when the eviction limiter released a Node for eviction, or else for stand-ins, in Unix milliseconds.
+fn released_since_ms(node: &Record) -> Option<i64> {
+    NodeHeader::new(node).evictable_since_ms().or_else(|| replaceable_since_ms(node))
+}
+
 /// Returns the earliest time, in Unix milliseconds, from which tolerations of this taint are counted, or `None` while
-/// the taint evicts no pods.
+/// the taint neither replaces nor evicts pods.
 fn eviction_start_ms(node: &Record, taint: &Taint) -> Option<i64> {
     match taint.key.as_str() {
         _ if taint.effect != "NoExecute" => None,
-        UNREACHABLE | NOT_READY => NodeHeader::new(node).evictable_since_ms(),
+        UNREACHABLE | NOT_READY => released_since_ms(node),
         _ => Some(i64::MIN),
     }
 }
@@ -251,6 +256,7 @@ fn evict(
         return;
     }
     let policy = DeadlinePolicy::new(state, current, &cx.settings, timers);
+    let is_evictable = NodeHeader::new(current).evictable_since_ms().is_some();
     let mut gate = EvictionGate::new(state, current);
 
     for (pod_key, pod) in small_pods_first(state, &key.name) {
@@ -273,9 +279,10 @@ fn evict(
         let mut is_ordered = false;
         for &(taint, since_ms) in &taints {
             let Some(deadlines) = policy.deadlines(&pod, taint, since_ms, timers) else { continue };
-            let is_due = plan.is_due(deadlines.evict_ms, cx);
+            let is_failure = matches!(taint.key.as_str(), UNREACHABLE | NOT_READY);
+            let is_due = (is_evictable || !is_failure) && plan.is_due(deadlines.evict_ms, cx);
             must_evict |= is_due;
-            is_ordered |= is_due && !matches!(taint.key.as_str(), UNREACHABLE | NOT_READY);
+            is_ordered |= is_due && !is_failure;
             must_mark |= may_mark && deadlines.replace_ms.is_some_and(|at_ms| plan.is_due(at_ms, cx));
         }
         if !must_evict && !must_mark {
