@@ -25,7 +25,7 @@ pub const FIXED_PLANS: &[FixedPlan] = &[
     FixedPlan { name: "full-claim", about: "a claim fills the disk beside an innocent pod", plan: full_claim },
     FixedPlan {
         name: "no-successor",
-        about: "hactl is down for 340 s on a node of a full cluster",
+        about: "hactl is down for 385 s on a node of a full cluster",
         plan: no_successor,
     },
 ];
@@ -71,7 +71,7 @@ fn full_cluster() -> Plan {
 }
 
 fn no_successor() -> Plan {
-    Plan { steps: vec![step("n1", Fault::Kill, 340, 1)], ..full_cluster() }
+    Plan { steps: vec![step("n1", Fault::Kill, 385, 1)], ..full_cluster() }
 }
 
 fn flapping_node() -> Plan {

@@ -185,11 +185,11 @@ fn only_pods_that_get_a_stand_in_move_early() {
         (mounting("scratch", json!({"emptyDir": {}}), false), 10, "replaces it."),
         (mounting("reader", host.clone(), true), 10, "replaces it."),
         (strategy("small", surging("1%".into())), 10, "replaces it."),
-        (mounting("writer", host, false), 305, "hostPath."),
-        (init, 305, "hostPath."),
-        (strategy("zero", surging(0.into())), 305, "maxSurge 0."),
-        (strategy("percent", surging("0%".into())), 305, "maxSurge 0."),
-        (strategy("recreate", json!({"type": "Recreate"})), 305, "Recreate."),
+        (mounting("writer", host, false), 350, "hostPath."),
+        (init, 350, "hostPath."),
+        (strategy("zero", surging(0.into())), 350, "maxSurge 0."),
+        (strategy("percent", surging("0%".into())), 350, "maxSurge 0."),
+        (strategy("recreate", json!({"type": "Recreate"})), 350, "Recreate."),
     ];
     let mut world = ControllerTestHarness::with_nodes(1);
     for (object, ..) in &cases {

@@ -9,10 +9,11 @@
 //! | nothing could replace it | never | never |
 //! | any other | never | after 300 s or its own toleration |
 //!
-//! `pod_health` postpones both times for a pod that may still serve.
+//! `pod_health` postpones both times for a pod that may still serve. On a silent node, the 300 s begin when Kubernetes
+//! would have tainted it, and end only after this leader has had time to hear from it.
 
 use k8s_openapi::api::core::v1::{PodSpec, Taint};
-use objects::meta;
+use objects::{meta, typed};
 use serde_json::Value;
 use state::{Key, Record, State};
 
@@ -100,8 +101,17 @@ impl<'a> DeadlinePolicy<'a> {
         if is_hasty || self.is_out_of_service || fencing_lease::duration(pod.record).is_some() {
             return Some(Deadlines { replace_ms: None, evict_ms: after(failover_ms) });
         }
+
+        let mut evict_ms = after(stored_ms);
+        if taint.key == UNREACHABLE && stored_ms >= self.default_ms {
+            let upstream_ms = since_ms.saturating_add(self.upstream_delay_ms).saturating_add(stored_ms);
+            // The node may have returned while there was no leader to record that.
+            let added_ms = typed::time_ms(&taint.time_added).unwrap_or(pod.record.header.creation_ms);
+            let seen_ms = timers.first_seen_ms(&format!("term-{}", self.state.applied().term), added_ms);
+            evict_ms = evict_ms.max(upstream_ms).max(seen_ms.saturating_add(UPSTREAM_GRACE_PERIOD_MS));
+        }
         if !PodHeader::new(pod.record).is_lost() && !replacement::can_overlap(self.state, pod.key, pod.record) {
-            return Some(Deadlines { replace_ms: None, evict_ms: after(own_ms.unwrap_or(self.default_ms)) });
+            return Some(Deadlines { replace_ms: None, evict_ms });
         }
 
         // The scheduler chose the failed node for this pod, and would choose it for every replacement.
@@ -109,7 +119,10 @@ impl<'a> DeadlinePolicy<'a> {
         let would_repeat = created_ms > since_ms && toleration_ms(&pod.spec, &no_schedule).is_none();
         let upstream_ms = own_ms.map_or(self.default_ms, |own_ms| own_ms.saturating_add(self.upstream_delay_ms));
         let replace_ms = if self.is_shutting_down { start_ms } else { after(failover_ms) };
-        Some(Deadlines { replace_ms: (!would_repeat).then_some(replace_ms), evict_ms: after(upstream_ms) })
+        Some(Deadlines {
+            replace_ms: (!would_repeat).then_some(replace_ms),
+            evict_ms: evict_ms.max(after(upstream_ms)),
+        })
     }
 
     /// Returns whether the pod's author chose its toleration of `stored_ms`. One that admission may have added is the

@@ -394,7 +394,7 @@ mod tests {
         assert!(on(&world, "node-1").iter().all(|(_, pod)| pod.header.deletion_ms == 0));
         world.advance(Duration::from_secs(2));
         assert!(on(&world, "node-1").iter().all(|(_, pod)| PodHeader::new(pod).is_awaited()));
-        world.advance(Duration::from_secs(295));
+        world.advance(Duration::from_secs(340));
         assert!(on(&world, "node-1").iter().all(|(_, pod)| pod.header.deletion_ms != 0), "marked, and still there");
         assert_eq!(world.pods().iter().filter(|(_, pod)| pod.header.node != "node-1").count(), 6);
         // The kubelet returns and reports that the pods are gone.
@@ -440,11 +440,11 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_respond_or_cannot_be_checked_stay_ready_and_are_evicted_after_300_seconds() {
+    fn pods_that_respond_or_cannot_be_checked_stay_ready_and_are_evicted_as_late_as_on_kubernetes() {
         for pods_reachable in [Some(true), None] {
             let (mut world, pod) = with_stopped_kubelet();
             world.observe("node-1", 5_100, pods_reachable);
-            world.advance(Duration::from_secs(299));
+            world.advance(Duration::from_secs(344));
             assert_eq!(summary(&world, &pod), ("Unknown".into(), "ready"));
             world.advance(Duration::from_secs(2));
             assert_eq!(summary(&world, &pod), ("Unknown".into(), "terminating"));

@@ -117,7 +117,7 @@ fn a_replacement_preempts_a_pod_without_a_controller_only_when_the_lost_pod_is_e
 
     fail_over(&mut world);
     assert_eq!(["bare", "web"].map(|name| pods_on(&world, "node-2", name)), [1, 0]);
-    world.advance(Duration::from_secs(300));
+    world.advance(Duration::from_secs(345));
     assert_eq!(["bare", "web"].map(|name| pods_on(&world, "node-2", name)), [0, 1]);
 }
 

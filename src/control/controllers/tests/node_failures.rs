@@ -45,7 +45,7 @@ fn after(world: &mut ControllerTestHarness, seconds: u64) -> [&'static str; 2] {
 #[test]
 fn a_step_of_the_wall_clock_does_not_move_an_eviction() {
     for hours in [-48, 48] {
-        for (is_dead, seconds, before, then) in [(false, 300, "ready", "evicted"), (true, 5, "not ready", "lost")] {
+        for (is_dead, seconds, before, then) in [(false, 345, "ready", "evicted"), (true, 5, "not ready", "lost")] {
             let mut world = cluster();
             world.silence("node-1", is_dead);
             world.advance(Duration::from_secs(2));

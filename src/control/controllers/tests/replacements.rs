@@ -127,7 +127,7 @@ fn a_lost_pod_stays_although_its_stand_in_is_available() {
     cluster.world.assert_converged();
 
     cluster.world.broken_images.clear();
-    assert_eq!(cluster.after(293), "lost");
+    assert_eq!(cluster.after(338), "lost");
     assert_eq!(cluster.after(2), "deleted");
     assert_eq!(cluster.counts(), (0, 1));
 }
@@ -261,6 +261,16 @@ fn a_slow_stand_in_keeps_starting_while_an_unsteady_machine_comes_and_goes() {
 }
 
 #[test]
+fn short_absences_do_not_add_up_to_an_eviction() {
+    let mut cluster = Cluster::with_stand_in(scratch());
+    for _ in 0..3 {
+        assert_eq!(cluster.after(290), "lost");
+        cluster.reconnect();
+        assert_eq!(cluster.fail(), "lost");
+    }
+}
+
+#[test]
 fn deleting_the_original_makes_the_stand_in_ordinary() {
     let mut cluster = Cluster::with_stand_in(json!({}));
     let key = cluster.replacement();
@@ -295,7 +305,7 @@ fn a_shutdown_starts_stand_ins_at_once_and_leaves_no_failed_replica() {
 fn a_lost_pod_without_a_ready_replacement_stays_as_long_as_on_kubernetes() {
     let mut cluster = Cluster::with_replicas(1);
     cluster.fail();
-    assert_eq!(cluster.after(293), "lost");
+    assert_eq!(cluster.after(338), "lost");
     assert_eq!(cluster.after(2), "deleted");
 
     for seconds in [5, 60, 300, 600] {
@@ -404,7 +414,7 @@ fn pods_that_cannot_overlap_get_300_seconds() {
         let original = cluster.original.clone();
         cluster.fail();
 
-        assert_eq!(cluster.after(293), "not ready", "{original}");
+        assert_eq!(cluster.after(338), "not ready", "{original}");
         assert_eq!(cluster.counts(), (0, 1), "{original}");
         assert_eq!(cluster.after(2), "deleted", "{original}");
     }
