@@ -18,6 +18,12 @@ pub(crate) const FAILURE_RETENTION_MS: i64 = 300_000;
 /// `--unhealthy-zone-threshold`.
 const MASS_FAILURES: usize = 3;
 const MASS_FAILURE_PERCENT: usize = 55;
+
+/// Returns whether so many nodes have `failed`, beside the `ready` ones, that the network is more likely at fault.
+/// Among the `causes`, a whole zone counts once.
+pub(crate) fn is_mass_failure(causes: usize, failed: usize, ready: usize) -> bool {
+    causes >= MASS_FAILURES && failed * 100 >= (failed + ready) * MASS_FAILURE_PERCENT
+}
 /// Disruptions that can wait do so while more than this share of the nodes is failing over.
 const CALM_PERCENT: usize = 10;
 
@@ -78,7 +84,7 @@ impl<'a> Census<'a> {
     /// Fails if no node is Ready, if so many have failed that the observer may be at fault, or beyond the rate.
     pub fn check_release(&self, is_within_rate: bool) -> Result<(), Refusal> {
         decide(Proposal {
-            is_confirmed: self.causes < MASS_FAILURES || self.failed_percent() < MASS_FAILURE_PERCENT,
+            is_confirmed: !is_mass_failure(self.causes, self.failed.len(), self.ready),
             helps: self.ready > 0,
             is_within_limit: is_within_rate,
         })

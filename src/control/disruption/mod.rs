@@ -21,7 +21,7 @@ use problem::disruption::Proposal;
 pub use problem::disruption::Refusal;
 use state::{Key, Record, State};
 
-pub(crate) use self::census::{Census, FAILURE_RETENTION_MS, check_optimization};
+pub(crate) use self::census::{Census, FAILURE_RETENTION_MS, check_optimization, is_mass_failure};
 use crate::node::health::{Health, Verdict};
 use crate::object::header::PodHeader;
 

@@ -138,7 +138,7 @@ pub fn simulate(
     let mut classifier = OutcomeClassifier::new(state, &failed, quorum.holds);
     if quorum.holds && !affected.is_empty() {
         let mut simulation = FailureSimulation::new(state, &failed, &mut affected, settings);
-        simulation.run();
+        simulation.run(quorum.remaining > 1 || masters.iter().all(|master| master.node.is_none()));
         notes.extend(simulation.webhooks.notes());
         classifier.are_evictions_halted = simulation.are_evictions_halted();
         classifier.are_stand_ins_halted = simulation.are_stand_ins_halted();

@@ -159,8 +159,9 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
     }
 
     /// Fails the nodes, and runs until nothing is left to do within `HORIZON_MS`, or `MAX_WORK` is used up.
-    pub fn run(&mut self) {
-        let mut doubt_ends_ms = self.fail_nodes();
+    /// `has_remote_master` tells whether several masters remain, or one that is no node.
+    pub fn run(&mut self, has_remote_master: bool) {
+        let mut doubt_ends_ms = self.fail_nodes(has_remote_master);
         let fenced = self.affected.iter().filter(|pod| {
             pod.replacement != ReplacementProgress::NotSimulated && fencing_lease::duration(pod.record).is_some()
         });
@@ -260,12 +261,14 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
 
     /// Lets the grace period pass, and reports the failure. If the leader would doubt itself, returns the value of
     /// `elapsed_ms` at which it believes that the pods are down.
-    fn fail_nodes(&mut self) -> Option<i64> {
+    fn fail_nodes(&mut self, has_remote_master: bool) -> Option<i64> {
         self.elapsed_ms = self.settings.node_monitor_grace_period.as_millis() as i64;
         let heard =
             Vec::from_iter(self.before.list("", "nodes", None).filter(|(_, node)| !NodeHeader::new(node).is_unknown()));
-        let lost = heard.iter().filter(|(key, _)| self.failed.contains(key.name.as_str())).count();
-        let is_in_doubt = health::doubts_itself(lost, heard.len().saturating_sub(1));
+        let names = heard.iter().map(|(key, _)| key.name.as_str());
+        let lost = BTreeSet::from_iter(names.filter(|name| self.failed.contains(*name)));
+        let witnesses = heard.len() - lost.len();
+        let is_in_doubt = health::Loss { lost, witnesses, has_remote_master }.is_doubtful(self.before);
         self.report_silence(!is_in_doubt);
         // A node that has failed already causes no event.
         self.queue.insert((EVICTION_LIMITER, Key::default()));

@@ -241,7 +241,7 @@ fn a_replacement_that_tolerates_and_prefers_the_failed_node_moves() {
 }
 
 #[test]
-fn the_loss_of_most_nodes_waits_for_the_end_of_the_leaders_doubt() {
+fn the_loss_of_most_nodes_waits_only_if_one_machine_remains() {
     let mut world = ControllerTestHarness::new();
     add_node(&mut world, "node-1", "a");
     world.create("apps", "deployments", workload("web", 1, json!({})));
@@ -250,6 +250,10 @@ fn the_loss_of_most_nodes_waits_for_the_end_of_the_leaders_doubt() {
     add_node(&mut world, "node-3", "b");
     world.settle();
     let report = predict(&world, FailureTarget::Zone("a".into()));
+    assert_eq!(report.pods[0].after_seconds, Some(10), "{:#?}", report.pods);
+
+    let masters = [master("node-3", Some("node-3"))];
+    let report = simulate(&world.state, &FailureTarget::Zone("a".into()), &masters, &world.settings).expect("a zone");
     assert_eq!(report.pods[0].after_seconds, Some(55), "{:#?}", report.pods);
 }
 

@@ -18,7 +18,8 @@ mod suspects;
 mod tests;
 mod verdict;
 
-pub use self::doubt::{DOUBT_PERIOD, doubts_itself};
+pub use self::doubt::DOUBT_PERIOD;
+pub(crate) use self::doubt::Loss;
 pub use self::marks::{Degradation, Marks};
 pub use self::memory::Now;
 pub use self::model::{

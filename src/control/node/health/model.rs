@@ -13,7 +13,7 @@ use std::time::Duration;
 use objects::typed::text;
 use state::{Key, Record, Revision, State, WatchTopic};
 
-use super::doubt::{DOUBT_PERIOD, doubts_itself};
+use super::doubt::{DOUBT_PERIOD, Loss, doubts_itself, has_remote_master};
 use super::evidence::Evidence;
 use super::marks::{Degradation, Marks};
 use super::memory::{Memory, Now, Symptoms};
@@ -144,8 +144,8 @@ pub struct Model {
     machines: BTreeMap<String, Machine>,
     suspects: Suspects,
     doubted_at: Option<Duration>,
-    /// When most nodes last shared a fault of their paths.
-    shared_at: Option<Duration>,
+    /// Until when faults earn no penalty, because they are shared or may be the observer's own.
+    excused_until: Option<Duration>,
     /// The highest number of silent nodes since `nodes_returned_at`.
     most_silent_nodes: usize,
     nodes_returned_at: Option<Duration>,
@@ -241,7 +241,7 @@ impl Model {
         let late = observed.silences.iter().filter(|(_, silence)| silence.age > Self::suspect_after(grace));
         let late = BTreeSet::from_iter(late.map(|(name, _)| name.as_str()));
         let accused = if paths::is_shared(&observed.paths, self.nodes.len()) {
-            self.shared_at = Some(time);
+            self.excused_until = Some(time + DOUBT_EXTENSION);
             BTreeMap::new()
         } else {
             paths::attribute(&observed.paths, &late, self.nodes.len())
@@ -255,7 +255,7 @@ impl Model {
         self.suspects.select(state, suspects, settings, time);
         let evidence = self.suspects.probe(state, time, grace);
 
-        let is_in_doubt = self.update_doubt(&observed.silences, time, grace);
+        let is_in_doubt = self.update_doubt(state, &observed.silences, settings, time);
         self.summary = Summary { is_in_doubt, ..Summary::default() };
         let mut findings = NodeLivenessObservations { evidence, ..Default::default() };
         self.remember(observed, &accused, now, grace, &mut findings);
@@ -286,28 +286,55 @@ impl Model {
         suspects
     }
 
-    /// Returns whether the leader, with the witnesses that it still hears, may be the one that is cut off.
-    fn update_doubt(&mut self, silences: &BTreeMap<String, NodeSilence>, now: Duration, grace: Duration) -> bool {
-        let mut lost = 0;
-        // One node is the witness.
-        let mut others = self.nodes.len().saturating_sub(1);
+    fn measure_loss<'a>(
+        &self,
+        state: &State,
+        silences: &'a BTreeMap<String, NodeSilence>,
+        settings: &Settings,
+        now: Duration,
+    ) -> Loss<'a> {
+        let grace = settings.node_monitor_grace_period;
+        let mut missing = BTreeSet::<&str>::new();
+        let mut lost = BTreeSet::new();
         for (name, silence) in silences.iter().filter(|(_, silence)| silence.age > Self::suspect_after(grace)) {
             let trouble = self.trouble(name);
             let is_explained = trouble.has_unreachable_pods || trouble.is_restarting || silence.unseen;
             if self.suspects.is_reachable(name, now, grace) == Some(true) {
                 continue;
             }
-            if is_explained || silence.age > DOUBT_PERIOD {
-                others = others.saturating_sub(1);
-            } else {
-                lost += 1;
+            missing.insert(name.as_str());
+            if !is_explained && silence.age <= DOUBT_PERIOD {
+                lost.insert(name.as_str());
             }
         }
+
+        let witnesses = self.nodes.len().saturating_sub(missing.len());
+        let mut remaining = self.nodes.iter().filter(|name| !missing.contains(name.as_str()));
+        let is_remote = witnesses == 1
+            && !lost.is_empty()
+            && remaining.any(|name| has_remote_master(state, name, &settings.masters));
+        Loss { lost, witnesses, has_remote_master: is_remote }
+    }
+
+    /// Returns whether the leader, with the witnesses that it still hears, may be the one that is cut off.
+    fn update_doubt(
+        &mut self,
+        state: &State,
+        silences: &BTreeMap<String, NodeSilence>,
+        settings: &Settings,
+        now: Duration,
+    ) -> bool {
+        let grace = settings.node_monitor_grace_period;
+        let loss = self.measure_loss(state, silences, settings, now);
 
         // Many nodes are late for a moment when their master fails. That delays no verdict afterwards.
         let has_overdue =
             silences.iter().any(|(name, silence)| silence.age > grace && !self.trouble(name).has_unreachable_pods);
-        let is_in_doubt = doubts_itself(lost, others);
+        if loss.is_excused() {
+            let until = if has_overdue { now + DOUBT_EXTENSION } else { now };
+            self.excused_until = self.excused_until.max(Some(until));
+        }
+        let is_in_doubt = loss.is_doubtful(state);
         if is_in_doubt && has_overdue {
             self.doubted_at = Some(now);
         }
@@ -325,9 +352,8 @@ impl Model {
     ) {
         let time = now.monotonic;
         let new_faults = self.machines.values().filter(|machine| machine.memory.has_new_fault(time)).count();
-        let is_shared = self.summary.is_in_doubt
-            || self.shared_at.is_some_and(|at| time <= at + DOUBT_EXTENSION)
-            || doubts_itself(new_faults, self.nodes.len());
+        let is_shared =
+            self.excused_until.is_some_and(|until| time <= until) || doubts_itself(new_faults, self.nodes.len());
         for (name, Machine { trouble, memory }) in &mut self.machines {
             let silence = observed.silences.get(name).copied().unwrap_or_default();
             let is_silent = silence.age > grace;

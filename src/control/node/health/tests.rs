@@ -1,6 +1,7 @@
 //! Tests of the health model, from observations to the verdicts that the Nodes record.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use jiff::SignedDuration;
@@ -11,6 +12,7 @@ use state::Key;
 use super::*;
 use crate::harness::{ControllerTestHarness, pod};
 use crate::node::outage;
+use crate::node::placement::ZONE;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -138,6 +140,17 @@ impl Cluster {
             let key = Key::node(name(*number));
             let mut node = self.world.object(&key);
             node["status"]["conditions"] = conditions.clone();
+            self.world.put(&node, &key);
+        }
+    }
+
+    /// Puts masters on these machines. Those beyond the last node are no nodes.
+    fn place_masters(&mut self, machines: &[u8]) {
+        self.world.settings.masters = machines.iter().map(|last| SocketAddr::from(([10, 0, 0, *last], 6443))).collect();
+        for number in self.silences.keys() {
+            let key = Key::node(name(*number));
+            let mut node = self.world.object(&key);
+            node["status"]["addresses"] = json!([{"type": "InternalIP", "address": format!("10.0.0.{number}")}]);
             self.world.put(&node, &key);
         }
     }
@@ -297,4 +310,34 @@ fn the_reports_of_a_faulty_path_are_one_entry_about_the_machine_at_fault() {
     cluster.run(&between(&[2], &[1, 3], PathFault::Unreachable), 15);
     assert_eq!(cluster.codes(), [Code::TunnelBlocked]);
     assert_eq!(outage::problems(&cluster.world.state)[0].subject.machine(), Some("node-2"));
+}
+
+#[test]
+fn a_second_machine_confirms_a_loss_and_only_a_confirmed_minority_is_blamed() {
+    for (case, size, masters, lost, is_quick, is_blamed) in [
+        ("the only master's cable", 3, vec![1_u8], vec![2_u32, 3], false, false),
+        ("the cable of a master that is no node", 2, vec![9], vec![1, 2], false, false),
+        ("masters without a witness", 2, vec![7, 8, 9], vec![1, 2], false, false),
+        ("a master and a witness", 3, vec![9], vec![2, 3], true, false),
+        ("a quorum", 3, vec![1, 8, 9], vec![2, 3], true, false),
+        ("two witnesses", 4, vec![1], vec![3, 4], true, false),
+        ("two machines", 2, vec![1], vec![2], true, false),
+        ("two workers", 2, vec![9], vec![2], true, true),
+    ] {
+        let mut cluster = Cluster::new(size);
+        cluster.place_masters(&masters);
+        cluster.flap(&dead(&lost), 8, 3);
+        assert_eq!(cluster.condemned.len(), if is_quick { lost.len() } else { 0 }, "{case}");
+        assert_eq!(cluster.unsteady(), if is_blamed { lost } else { Vec::new() }, "{case}");
+    }
+}
+
+#[test]
+fn the_loss_of_the_larger_zone_causes_no_doubt() {
+    let mut cluster = Cluster::new(5);
+    for number in 3..=5 {
+        cluster.world.edit(&Key::node(name(number)), |node| node["metadata"]["labels"][ZONE] = json!("b"));
+    }
+    cluster.run(&dead(&[3, 4, 5]), 6);
+    assert_eq!(cluster.with_health(Health::Down), [3, 4, 5]);
 }
