@@ -36,6 +36,8 @@ pub struct Now {
 pub(super) struct Symptoms {
     /// Whether it is late, not Ready or restarting, for whatever reason.
     pub has_trouble: bool,
+    /// Whether it has sent no heartbeat for the grace period.
+    pub is_silent: bool,
     /// Whether the machine, and not only hactl, is known to fail.
     pub has_fault: bool,
     /// Whether neither its kubelet nor its dataplane responds, although its kernel does.
@@ -53,6 +55,9 @@ struct Episode {
     first_fault: Option<Duration>,
     has_looked_frozen: bool,
     has_served: bool,
+    has_been_silent: bool,
+    /// Whether a heartbeat has ended its silence.
+    has_returned: bool,
     /// Whether it has been counted or excused.
     is_judged: bool,
 }
@@ -105,6 +110,8 @@ impl Memory {
 
     /// Begins, continues, judges or ends an episode.
     pub(super) fn observe(&mut self, symptoms: &Symptoms, now: Duration) {
+        // Reports outlast their fault, so a short return leaves no gap between two absences.
+        self.episode.take_if(|episode| episode.is_judged && episode.has_returned && symptoms.is_silent);
         if symptoms.has_trouble || symptoms.has_fault {
             self.episode.get_or_insert_default().last_trouble = now;
         }
@@ -112,6 +119,8 @@ impl Memory {
         if symptoms.has_fault {
             episode.first_fault.get_or_insert(now);
         }
+        episode.has_returned |= episode.has_been_silent && !symptoms.is_silent;
+        episode.has_been_silent |= symptoms.is_silent;
         episode.has_looked_frozen |= symptoms.looks_frozen;
         episode.has_served |= symptoms.is_serving;
         episode.is_judged |= symptoms.is_excused;

@@ -363,6 +363,7 @@ impl Model {
             let has_path_fault = path.is_some_and(|fault| fault != PathFault::Frozen);
             let symptoms = Symptoms {
                 has_trouble: trouble.is_not_ready || trouble.is_restarting || silence.age > Self::suspect_after(grace),
+                is_silent,
                 has_fault: trouble.is_stalled
                     || has_path_fault
                     || have_pings_failed

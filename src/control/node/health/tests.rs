@@ -341,3 +341,18 @@ fn the_loss_of_the_larger_zone_causes_no_doubt() {
     cluster.run(&dead(&[3, 4, 5]), 6);
     assert_eq!(cluster.with_health(Health::Down), [3, 4, 5]);
 }
+
+#[test]
+fn each_absence_counts_however_short_the_returns_are() {
+    let cut = Faults { paths: between(&[3], &[1, 2], PathFault::Unreachable).paths, ..dead(&[3]) };
+    for seconds in [8, 60] {
+        let mut cluster = Cluster::new(3);
+        for _ in 0..3 {
+            assert!(cluster.unsteady().is_empty(), "cuts of {seconds} s");
+            cluster.run(&cut, seconds);
+            cluster.rest(2);
+        }
+        cluster.rest(5);
+        assert_eq!(cluster.unsteady(), [3], "cuts of {seconds} s");
+    }
+}
