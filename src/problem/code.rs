@@ -281,6 +281,8 @@ codes! {
         ForwardingBlocked: Degraded,
         /// Small packets pass between pods, but full-size ones do not.
         MTUBlackHole: Degraded,
+        /// Many packets are lost between the pods of two nodes.
+        PacketLoss: Degraded,
         /// The pods of a node do not reach other pods through a ClusterIP.
         ServiceUnreachable: Degraded,
         /// IPv6 does not work on a node of a dual-stack cluster.

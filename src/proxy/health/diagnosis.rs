@@ -108,7 +108,7 @@ fn current_faults(checker: &NetworkHealthChecker<'_>) -> Vec<(pb::PathFault, IpN
     let view = checker.channels.view.borrow().clone();
 
     let mut selected = Vec::new();
-    for kind in [Kind::Unreachable, Kind::LargePackets] {
+    for kind in [Kind::Unreachable, Kind::LargePackets, Kind::Loss] {
         let relevant = faults.iter().filter(|fault| fault.kind() == kind).filter_map(|fault| {
             let node = view.node(&fault.node).filter(|node| node.ready || kind == Kind::LargePackets)?;
             Some((fault.clone(), node_subnet(node, family)?))
@@ -128,7 +128,7 @@ async fn inquire(
     count_failure(if kind == Kind::LargePackets { "mtu" } else { "pod-network" });
     if inquiry.advance() {
         let finding = Finding { kind, direction: fault.direction(), route: route_to(checker, subnet).await };
-        let is_alive = if kind == Kind::LargePackets { Some(true) } else { is_attached(checker, &fault.node).await };
+        let is_alive = if kind == Kind::Unreachable { is_attached(checker, &fault.node).await } else { Some(true) };
         inquiry.record(is_alive.map_or(inquiry.finding, |is_alive| is_alive.then_some(finding)));
     }
     (fault.node, inquiry)
@@ -226,6 +226,15 @@ fn describe(
             );
             Problem::new(Code::MTUBlackHole, message, remedy)
         }
+        (Kind::Loss, _) => {
+            let way = match direction {
+                Direction::Outbound => "to",
+                Direction::Inbound => "from",
+                Direction::Both => "to and from",
+            };
+            let remedy = "Check the cables, the switches and the load of the links between these machines";
+            Problem::new(Code::PacketLoss, format!("many packets are lost on the way {way} {peers}"), remedy)
+        }
         (_, RouteKind::Missing) => {
             let remedy = "Find the cause with `kubectl get events -A --field-selector reason=PodNetworkIncomplete`";
             blocked(Code::RouteMissing, "it has no route to them", remedy)
@@ -294,6 +303,7 @@ mod tests {
             (Finding { direction: Direction::Both, ..TUNNEL }, Code::TunnelBlocked, "ufw allow 8472/udp"),
             (Finding { route: RouteKind::Direct, ..TUNNEL }, Code::RouteBlocked, "pod-network: vxlan"),
             (Finding { kind: Kind::LargePackets, ..TUNNEL }, Code::MTUBlackHole, "an MTU of at least 1500"),
+            (Finding { kind: Kind::Loss, ..TUNNEL }, Code::PacketLoss, "on the way to nodes a, b"),
         ] {
             let found = describe(finding, &["a", "b"], &config, 1450, Some(&HostFirewall::Ufw));
             assert_eq!(found.code, code);

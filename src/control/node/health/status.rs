@@ -53,6 +53,7 @@ fn reported_fault(code: Code) -> Option<Degradation> {
     match code {
         Code::TunnelBlocked | Code::RouteBlocked | Code::ForwardingBlocked => Some(Degradation::Unreachable),
         Code::MTUBlackHole => Some(Degradation::LargePackets),
+        Code::PacketLoss => Some(Degradation::Loss),
         _ => None,
     }
 }

@@ -356,3 +356,13 @@ fn each_absence_counts_however_short_the_returns_are() {
         assert_eq!(cluster.unsteady(), [3], "cuts of {seconds} s");
     }
 }
+
+#[test]
+fn packet_loss_that_all_share_is_one_entry_and_blames_nobody() {
+    let mut cluster = Cluster::new(3);
+    let loss = json!({"type": "PodNetworkProblem", "status": "True", "reason": "PacketLoss"});
+    cluster.report(&[1, 2, 3], json!([{"type": "Ready", "status": "True"}, loss]));
+    cluster.run(&between(&[1, 2], &[2, 3], PathFault::Loss), 15);
+    assert_eq!(cluster.codes(), [Code::PacketLoss]);
+    assert!(cluster.select(Verdict::is_last_choice).is_empty());
+}
