@@ -9,10 +9,12 @@ use serde_json::{Value, json};
 pub const NAMESPACE: &str = "default";
 /// The name of each pod's only container.
 pub const CONTAINER: &str = "app";
+/// The port of each application and of its Service.
+pub const PORT: u16 = 8080;
 /// Where an application's volume is mounted.
 pub const DATA_PATH: &str = "/data";
 
-/// A Deployment or StatefulSet.
+/// A Deployment or StatefulSet, with a Service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Application {
     /// Has no hyphen, so it is the part of a pod's name before the first one.
@@ -106,7 +108,9 @@ impl Application {
         };
         let selector = json!({"matchLabels": {"app": self.name}});
 
-        let mut manifests = Vec::new();
+        let spec = json!({"selector": {"app": self.name}, "ports": [{"port": PORT}]});
+        let service = object("v1", "Service", json!({"spec": spec}));
+        let mut manifests = vec![(format!("/api/v1/namespaces/{NAMESPACE}/services"), service)];
         if self.priority > 0 {
             let class = object("scheduling.k8s.io/v1", "PriorityClass", json!({"value": self.priority}));
             manifests.push(("/apis/scheduling.k8s.io/v1/priorityclasses".to_owned(), class));

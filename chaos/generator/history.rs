@@ -11,7 +11,7 @@ use super::Fault;
 /// The annotation that a rollout adds to a pod template.
 pub(super) const UPDATED: &str = "updated";
 /// Maximum number of lines in a timeline.
-const MAX_TIMELINE_LINES: usize = 250;
+const MAX_TIMELINE_LINES: usize = 350;
 
 /// The cluster at one moment.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -45,6 +45,27 @@ pub struct ApiView {
     pub pods: Vec<PodView>,
     /// All Nodes.
     pub nodes: Vec<NodeView>,
+    /// The names of the pods that are ready endpoints, by uid.
+    pub endpoints: BTreeMap<String, String>,
+}
+
+impl ApiView {
+    /// Reads Pods, Nodes and EndpointSlices.
+    pub fn new(pods: &[Value], nodes: &[Value], slices: &[Value]) -> Self {
+        let mut endpoints = BTreeMap::new();
+        for endpoint in slices.iter().flat_map(|slice| json::items(slice, "endpoints")) {
+            let target = &endpoint["targetRef"];
+            // An absent condition means ready.
+            if target["kind"] == "Pod" && endpoint["conditions"]["ready"] != false {
+                endpoints.insert(json::text(target, "uid").to_owned(), json::text(target, "name").to_owned());
+            }
+        }
+        Self {
+            pods: pods.iter().map(PodView::new).collect(),
+            nodes: nodes.iter().map(NodeView::new).collect(),
+            endpoints,
+        }
+    }
 }
 
 /// The relevant parts of a Pod.
@@ -149,6 +170,8 @@ pub struct History {
     pub(super) end: Duration,
     /// Whether a master served at that time.
     pub(super) has_api: bool,
+    /// The times of the observations at which no master served.
+    pub(super) api_gaps: Vec<Duration>,
 }
 
 /// An observation, with the last known view of the API.
@@ -178,7 +201,7 @@ pub(super) enum Event {
 }
 
 impl Sample {
-    /// Returns the state of each node, pod and container, by its name.
+    /// Returns the state of each node, pod, endpoint and container, by its name.
     fn describe(&self) -> BTreeMap<String, String> {
         let nodes = self.api.nodes.iter().map(|node| (format!("node {}", node.name), node.describe()));
         let pods = self.api.pods.iter().map(|pod| (format!("pod {}", pod.name), pod.describe()));
@@ -186,7 +209,8 @@ impl Sample {
             let state = if instance.is_serving { "serves" } else { "starts" };
             (format!("container of {} on {}", instance.pod, instance.machine), state.to_owned())
         });
-        nodes.chain(pods).chain(containers).collect()
+        let endpoints = self.api.endpoints.values().map(|pod| (format!("endpoint {pod}"), "ready".to_owned()));
+        nodes.chain(pods).chain(endpoints).chain(containers).collect()
     }
 }
 
@@ -195,6 +219,9 @@ impl History {
         let Observation { mut instances, api } = observation;
         self.end = at;
         self.has_api = api.is_some();
+        if api.is_none() {
+            self.api_gaps.push(at);
+        }
         instances.sort_by(|left, right| (&left.uid, &left.machine).cmp(&(&right.uid, &right.machine)));
 
         let last = self.samples.last();
@@ -204,7 +231,7 @@ impl History {
         }
     }
 
-    /// Returns a line for each step and for each change of a node, pod or container, up to 250.
+    /// Returns a line for each step and for each change of a node, pod, endpoint or container, up to 350.
     pub fn timeline(&self) -> String {
         let mut lines = Vec::new();
         for span in &self.spans {

@@ -16,11 +16,11 @@ mod plan;
 mod runner;
 mod shrink;
 
-pub use application::{Application, CONTAINER, DATA_PATH, NAMESPACE, Resource, Storage, Strategy};
+pub use application::{Application, CONTAINER, DATA_PATH, NAMESPACE, PORT, Resource, Storage, Strategy};
 pub use execute::execute;
 pub use fixed::{FIXED_PLANS, FixedPlan};
 pub use history::{ApiView, History, Instance, NodeView, Observation, PodView};
-pub use oracle::{Violation, check};
+pub use oracle::{Margins, Violation, check};
 pub use plan::{Action, Fault, Machine, Plan, Step};
 pub use runner::Runner;
 pub(crate) use shrink::minimize;

@@ -137,6 +137,12 @@ impl Plan {
         std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
     }
 
+    /// Returns its size, such as `3 machines, 2 applications, 4 steps`.
+    pub fn summary(&self) -> String {
+        let Self { machines, applications, steps } = self;
+        format!("{} machines, {} applications, {} steps", machines.len(), applications.len(), steps.len())
+    }
+
     /// Returns the machines that run pods.
     pub fn nodes(&self) -> impl Iterator<Item = &Machine> {
         self.machines.iter().filter(|machine| machine.is_node)

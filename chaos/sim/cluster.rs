@@ -67,7 +67,7 @@ pub struct SimCluster {
     /// Factor by which all pauses are multiplied.
     pace: u64,
     /// Factor by which the heartbeat interval and the election timeouts are multiplied.
-    timings: u64,
+    pub timings: u64,
     /// The store quota in bytes if it is small enough to be reached, and 0 otherwise.
     quota: u64,
     /// Number of writes rejected because of the quota.

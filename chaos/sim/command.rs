@@ -337,17 +337,23 @@ impl SimulationArgs {
 }
 
 fn line(report: &SimulationReport) -> String {
+    let work = match &report.plan {
+        Some(plan) => plan.clone(),
+        None => format!(
+            "{} faults of {} took effect, {} calls answered, {} unknown",
+            report.effective.len(),
+            report.faults.len(),
+            report.answered,
+            report.unknown
+        ),
+    };
     format!(
-        "seed {}: {}, {:.0} s in {:.2} s ({:.0} ×), {} faults of {} took effect, {} calls answered, {} unknown, {} messages, digest {}",
+        "seed {}: {}, {:.0} s in {:.2} s ({:.0} ×), {work}, {} messages, digest {}",
         report.seed,
         if report.violations.is_empty() { "all invariants hold" } else { "BROKEN" },
         report.virtual_seconds,
         report.cpu_seconds,
         report.virtual_seconds / report.cpu_seconds.max(f64::EPSILON),
-        report.effective.len(),
-        report.faults.len(),
-        report.answered,
-        report.unknown,
         report.messages,
         report.digest
     )

@@ -21,8 +21,8 @@ use super::cluster::SimCluster;
 use super::network::NARROW_LINK_BYTES;
 use super::nodes::{self, IMAGES};
 use crate::generator::{
-    self, ApiView, Application, CONTAINER, Fault, Instance, NAMESPACE, NodeView, Observation, Plan, PodView, Resource,
-    Runner, Storage,
+    self, ApiView, Application, CONTAINER, Fault, Instance, Margins, NAMESPACE, Observation, Plan, Resource, Runner,
+    Storage,
 };
 
 /// The name of the drill that draws a plan from its seed.
@@ -33,6 +33,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const SHUTDOWN_DURATION: Duration = Duration::from_secs(6);
 /// The time for which hactl is down in a graceful restart.
 const RESTART_DURATION: Duration = Duration::from_secs(2);
+/// The time for a change of the leader with default timers: its lease, and three rounds of an election.
+const ELECTION_DURATION: Duration = Duration::from_millis(800);
 const DISK_HOG: &str = "fill-disk";
 const PID_HOG: &str = "fork";
 
@@ -52,7 +54,8 @@ pub(super) async fn run(cluster: &Arc<SimCluster>, plan: &Plan) -> Result<()> {
     let timeline = history.timeline();
     cluster.trace.log(format_args!("timeline:\n{timeline}"));
 
-    let mut violations = generator::check(plan, &history);
+    let election = ELECTION_DURATION * u32::try_from(cluster.timings)?;
+    let mut violations = generator::check(plan, &history, Margins { load: Duration::ZERO, election });
     if let Some(last) = violations.last_mut() {
         last.details = format!("{}\n{timeline}", last.details);
     }
@@ -213,13 +216,15 @@ impl<'a> SimRunner<'a> {
     fn api_view(&self, state: &State) -> ApiView {
         let pods = || state.list("", "pods", Some(NAMESPACE));
         let nodes = || state.list("", "nodes", None);
-        let revisions = Vec::from_iter(pods().chain(nodes()).map(|(_, object)| object.revision));
+        let slices = || state.list("discovery.k8s.io", "endpointslices", Some(NAMESPACE));
+        let revisions = Vec::from_iter(pods().chain(nodes()).chain(slices()).map(|(_, object)| object.revision));
 
         let mut view = self.view.lock();
         if view.0 != revisions {
-            let pods = pods().map(|(_, pod)| PodView::new(&record::parse(pod).expect("readable"))).collect();
-            let nodes = nodes().map(|(_, node)| NodeView::new(&record::parse(node).expect("readable"))).collect();
-            *view = (revisions, ApiView { pods, nodes });
+            let pods = Vec::from_iter(pods().map(|(_, pod)| record::parse(pod).expect("readable")));
+            let nodes = Vec::from_iter(nodes().map(|(_, node)| record::parse(node).expect("readable")));
+            let slices = Vec::from_iter(slices().map(|(_, slice)| record::parse(slice).expect("readable")));
+            *view = (revisions, ApiView::new(&pods, &nodes, &slices));
         }
         view.1.clone()
     }

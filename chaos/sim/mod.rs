@@ -104,6 +104,8 @@ pub struct SimulationReport {
     pub virtual_seconds: f64,
     /// CPU time that the simulation used, in seconds.
     pub cpu_seconds: f64,
+    /// The size of the failover plan, if one ran instead of faults and clients.
+    pub plan: Option<String>,
     /// The injected faults, each as its index and name, such as `3:kill`.
     pub faults: Vec<String>,
     /// The injected faults that had an effect.
@@ -226,6 +228,7 @@ async fn simulate(options: &SimulationOptions) -> SimulationReport {
         seed: options.seed,
         virtual_seconds,
         cpu_seconds: entropy::cpu_seconds() - began,
+        plan: options.plan.as_ref().map(Plan::summary),
         faults: fault_log.all,
         effective: fault_log.effective,
         over_quota: cluster.over_quota(),

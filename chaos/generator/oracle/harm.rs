@@ -5,27 +5,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::Judge;
+use super::faults::REACTION_TIME;
 use crate::generator::draw::LARGE_PERCENT;
 use crate::generator::history::{Event, Sample, Span};
-use crate::generator::{Application, Fault, History, Instance, Plan, PodView, Storage, Strategy};
+use crate::generator::{Application, Fault, Instance, PodView, Storage, Strategy};
 
-/// Kubernetes' 300 s, less the time that a machine needs to report back.
-const LONG_ABSENCE: Duration = Duration::from_secs(285);
-/// Faults with less time between them may look like one absence.
-const RETURN_TIME: Duration = Duration::from_secs(10);
-/// The time for which the masters may still rely on a pod whose machine has failed.
-const DETECTION_TIME: Duration = Duration::from_secs(15);
 /// The parts of an observation may differ in age by this much.
 const OBSERVATION_SKEW: Duration = Duration::from_secs(2);
 /// From this many replicas on, the default rolling update may stop a pod before it starts one.
 const MIN_REPLICAS_WITH_UNAVAILABILITY: usize = 4;
-
-/// Judges one application. Each `find_` method describes the first violation of its invariant.
-pub(super) struct Judge<'a> {
-    pub plan: &'a Plan,
-    pub history: &'a History,
-    pub application: &'a Application,
-}
 
 impl Judge<'_> {
     pub fn find_lost_data(&self) -> Option<String> {
@@ -72,7 +61,7 @@ impl Judge<'_> {
         None
     }
 
-    fn instances<'s>(&self, sample: &'s Sample) -> Vec<&'s Instance> {
+    pub(super) fn instances<'s>(&self, sample: &'s Sample) -> Vec<&'s Instance> {
         sample.instances.iter().filter(|instance| self.application.owns(&instance.pod)).collect()
     }
 
@@ -130,6 +119,12 @@ impl Judge<'_> {
         let mut others = self.instances(sample);
         others.retain(|other| other.uid != stopped.uid && other.is_serving);
 
+        // A pod that clients reach must not give way to pods that they do not reach.
+        let is_unreachable = |other: &&Instance| self.is_known_unreachable(&other.machine, at);
+        if !others.is_empty() && others.iter().all(is_unreachable) && self.is_sound(&stopped.machine, at, at) {
+            return false;
+        }
+
         // Pods that a fault or the user has stopped would be missing on Kubernetes too.
         let mut missing = self.instances_until(at);
         missing.sort_by(|left, right| left.uid.cmp(&right.uid));
@@ -141,13 +136,13 @@ impl Judge<'_> {
         }
 
         // The last serving pod may go only if the masters cannot know that it is the last.
-        let is_recent = |span: &Span| span.start <= at && at <= span.start + DETECTION_TIME;
+        let is_recent = |span: &Span| span.start <= at && at <= span.start + REACTION_TIME;
         let is_unnoticed = missing.iter().any(|pod| self.outages(pod).any(is_recent));
         !others.is_empty() || !has_probe || is_unnoticed
     }
 
     /// Returns the times for which an instance's machine was off.
-    fn outages(&self, instance: &Instance) -> impl Iterator<Item = &Span> {
+    pub(super) fn outages(&self, instance: &Instance) -> impl Iterator<Item = &Span> {
         self.history.spans.iter().filter(move |span| match &span.event {
             Event::Fault(machine, Fault::PowerLoss | Fault::Reboot) => *machine == instance.machine,
             _ => false,
@@ -175,7 +170,7 @@ impl Judge<'_> {
         self.is_rolled_out(self.application, at) && !self.is_updated(instance)
     }
 
-    fn is_rolled_out(&self, application: &Application, at: Duration) -> bool {
+    pub(super) fn is_rolled_out(&self, application: &Application, at: Duration) -> bool {
         let rollout = Event::Rollout(application.name.clone());
         self.history.spans.iter().any(|span| span.start <= at && span.event == rollout)
     }
@@ -190,7 +185,7 @@ impl Judge<'_> {
     fn is_evictable(&self, instance: &Instance, at: Duration) -> bool {
         self.history.evicted.contains(&instance.uid)
             || self.is_preemptible(at)
-            || (self.had_long_absence(at) && !self.is_eviction_useless())
+            || (self.had_long_absence(&instance.machine, at) && !self.is_eviction_useless())
     }
 
     /// Returns whether the pods visibly serve throughout, because only one worker's hactl fails, and fit nowhere else.
@@ -200,36 +195,20 @@ impl Judge<'_> {
         };
         let large = self.plan.applications.iter().filter(|application| application.cpu_percent >= LARGE_PERCENT);
         let is_full = large.map(|application| application.replicas).sum::<usize>() >= self.plan.nodes().count();
-        is_full
-            && self.application.cpu_percent >= LARGE_PERCENT
-            && self.plan.masters().all(|master| master.name != *victim)
+        is_full && self.application.cpu_percent >= LARGE_PERCENT && !self.is_master(victim)
     }
 
-    /// Returns whether the user has made a pod of higher priority look for room.
+    /// Returns whether the user or a long absence has made a pod of higher priority look for room.
     fn is_preemptible(&self, at: Duration) -> bool {
         let competes = |other: &&Application| other.cpu_percent > 0 && other.priority > self.application.priority;
         let needs_room = |other: &Application| {
+            let mut absent = self.plan.nodes().filter(|node| self.had_long_absence(&node.name, at));
+            let was_absent = absent.any(|node| self.pods().any(|pod| pod.node == node.name && other.owns(&pod.name)));
             self.is_rolled_out(other, at)
+                || (was_absent && !self.is_eviction_useless())
                 || self.pods().any(|pod| other.owns(&pod.name) && self.history.evicted.contains(&pod.uid))
         };
         self.application.cpu_percent > 0 && self.plan.applications.iter().filter(competes).any(needs_room)
-    }
-
-    /// Returns whether faults have lasted long enough for an eviction. Those of any machine count, because a node also
-    /// seems absent while its masters are cut off.
-    fn had_long_absence(&self, at: Duration) -> bool {
-        let mut period: Option<(Duration, Duration)> = None;
-        for span in self.history.spans.iter().filter(|span| matches!(span.event, Event::Fault(..))) {
-            let (start, end) = match period {
-                Some((start, end)) if span.start < end + RETURN_TIME => (start, end.max(span.end)),
-                _ => (span.start, span.end),
-            };
-            if start + LONG_ABSENCE <= end.min(at) {
-                return true;
-            }
-            period = Some((start, end));
-        }
-        false
     }
 }
 

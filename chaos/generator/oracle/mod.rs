@@ -1,21 +1,45 @@
-//! Judges a run: a failover is no worse than doing nothing ([`harm`]), and the cluster settles ([`settling`]).
+//! Judges a run: a failover is no worse than doing nothing ([`harm`]), it is quick and moves the traffic
+//! ([`traffic`]), and the cluster settles ([`settling`]).
 
+mod faults;
 mod harm;
 pub(super) mod settling;
 #[cfg(test)]
 mod tests;
+mod traffic;
 
 use std::fmt;
+use std::time::Duration;
 
-use super::{History, Plan};
+use super::{Application, History, Plan};
 
 const DATA: &str = "a pod keeps its local data";
 const ONCE: &str = "nothing runs twice that must not";
 const SERVING: &str = "a serving pod is stopped only when another serves in its place";
+const TRAFFIC: &str = "an application that serves gets traffic";
+const EMPTY: &str = "an empty stand-in gets no traffic beside its original";
+const FAILOVER: &str = "pods leave a dead machine in time";
 const CHURN: &str = "the number of new pods is bounded";
 const MEMORY: &str = "a flapping machine is judged unsteady";
 const BLAME: &str = "a sound machine is not judged unsteady";
 const SETTLES: &str = "the cluster settles";
+
+/// What a runner adds to the time limits, which are those of idle machines with default settings.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Margins {
+    /// For busy cores and slow observations. It is always added.
+    pub load: Duration,
+    /// For elections. It is added wherever the leader may have changed.
+    pub election: Duration,
+}
+
+/// Judges one application. Each `find_` method describes the first violation of its invariant.
+struct Judge<'a> {
+    plan: &'a Plan,
+    history: &'a History,
+    application: &'a Application,
+    margins: Margins,
+}
 
 /// A broken invariant.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,14 +57,17 @@ impl fmt::Display for Violation {
 }
 
 /// Returns the violations in a run of the plan: the first of each invariant and application.
-pub fn check(plan: &Plan, history: &History) -> Vec<Violation> {
+pub fn check(plan: &Plan, history: &History, margins: Margins) -> Vec<Violation> {
     let mut found = Vec::new();
     for application in &plan.applications {
         if application.hog.is_none() {
-            let judge = harm::Judge { plan, history, application };
+            let judge = Judge { plan, history, application, margins };
             found.push((DATA, judge.find_lost_data()));
             found.push((ONCE, judge.find_overlap()));
             found.push((SERVING, judge.find_needless_stop()));
+            found.push((TRAFFIC, judge.find_missing_traffic()));
+            found.push((EMPTY, judge.find_empty_endpoint()));
+            found.push((FAILOVER, judge.find_late_failover()));
         }
         found.push((CHURN, settling::find_churn(plan, history, application)));
     }

@@ -65,6 +65,12 @@ fn find_wrong_pods(history: &History, last: &Sample, application: &Application) 
         }
     }
 
+    let endpoints = BTreeSet::from_iter(last.api.endpoints.values().filter(|pod| application.owns(pod)));
+    let expected = BTreeSet::from_iter(pods.iter().filter(|pod| !pod.is_on_standby).map(|pod| &pod.name));
+    if endpoints != expected {
+        return Some(format!("{name} has the ready endpoints {endpoints:?} instead of {expected:?}"));
+    }
+
     let desired = if application.hog.is_some() { 0 } else { application.replicas + spares };
     let running = last.instances.iter().filter(|instance| application.owns(&instance.pod)).count();
     let listed = pods.len();

@@ -28,15 +28,19 @@ fn web() -> Application {
 }
 
 /// Reads pods such as `a@n1 b@n2?`. One with a question mark still starts, and the pod `new` has a new template.
+/// One with an exclamation mark serves, but is no ready endpoint.
 fn observation(application: &Application, pods: &str) -> Observation {
     let node = |name: &str| NodeView { name: name.to_owned(), is_ready: true, ..NodeView::default() };
-    let mut api = ApiView { pods: Vec::new(), nodes: ["m1", "n1", "n2"].map(node).into() };
+    let mut api = ApiView { nodes: ["m1", "n1", "n2"].map(node).into(), ..ApiView::default() };
     let mut instances = Vec::new();
     for word in pods.split_whitespace() {
-        let (uid, machine) = word.trim_end_matches('?').split_once('@').expect("a pod and its machine");
+        let (uid, machine) = word.trim_end_matches(['?', '!']).split_once('@').expect("a pod and its machine");
         let pod = format!("web-{uid}");
         let is_serving = !word.ends_with('?');
         let data = (application.storage != Storage::Stateless).then(|| uid.to_owned());
+        if !word.ends_with(['?', '!']) {
+            api.endpoints.insert(uid.to_owned(), pod.clone());
+        }
         let view = PodView { name: pod.clone(), uid: uid.to_owned(), ..PodView::default() };
         api.pods.push(PodView { is_ready: is_serving, is_updated: uid == "new", ..view });
         instances.push(Instance { machine: machine.to_owned(), pod, uid: uid.to_owned(), is_serving, data });
@@ -68,8 +72,23 @@ impl Run {
         &mut self.history.samples.last_mut().expect("there is a sample").api
     }
 
+    /// Replaces all events by one fault from second 10 to second `end`.
+    fn only(mut self, machine: &str, fault: Fault, end: u64) -> Self {
+        self.history.spans.clear();
+        self.with(Event::Fault(machine.into(), fault), end)
+    }
+
+    /// Judges with a margin that is longer than the usual cut.
     fn broken(&self) -> Vec<&'static str> {
-        check(&self.plan, &self.history).iter().map(|violation| violation.invariant).collect()
+        self.broken_with(Margins { load: Duration::from_secs(30), ..Margins::default() })
+    }
+
+    fn broken_strictly(&self) -> Vec<&'static str> {
+        self.broken_with(Margins::default())
+    }
+
+    fn broken_with(&self, margins: Margins) -> Vec<&'static str> {
+        check(&self.plan, &self.history, margins).iter().map(|violation| violation.invariant).collect()
     }
 }
 
@@ -96,7 +115,7 @@ fn a_stand_in_waits_for_a_rebooted_original() {
 
 #[test]
 fn a_stand_in_may_stay_on_standby_only_for_an_unsteady_machine() {
-    let mut run = Run::new(Application { storage: Storage::EmptyDir, ..web() }, &RETURN[..2]);
+    let mut run = Run::new(Application { storage: Storage::EmptyDir, ..web() }, &[(0, "a@n1"), (20, "a@n1 b@n2!")]);
     let pods = &mut run.last_api().pods;
     pods[0].node = "n1".into();
     pods[0].is_marked = true;
@@ -127,9 +146,8 @@ fn only_a_long_absence_or_a_drain_may_cost_data() {
 fn a_long_silence_excuses_no_eviction_from_a_full_cluster() {
     let broken = |fault: Fault| {
         let samples = [(0, "a@n1 b@n2 c@m1"), (350, "b@n2 c@m1"), (360, "d@n1 b@n2 c@m1")];
-        let mut run = Run::new(Application { replicas: 3, cpu_percent: 60, ..web() }, &samples);
-        run.history.spans.clear();
-        run.with(Event::Fault("n1".into(), fault), 350).broken()
+        let run = Run::new(Application { replicas: 3, cpu_percent: 60, ..web() }, &samples);
+        run.only("n1", fault, 350).broken()
     };
     assert_eq!(broken(Fault::Kill), [SERVING]);
     assert_eq!(broken(Fault::Cut), NONE);
@@ -184,4 +202,70 @@ fn flapping_is_remembered_of_the_right_machine_and_creates_few_pods() {
     assert_eq!(run.broken(), [CHURN]);
     run.last_api().nodes[2].taints.insert(UNSTEADY.into());
     assert_eq!(run.broken(), [CHURN, BLAME]);
+}
+
+#[test]
+fn a_serving_pod_becomes_an_endpoint() {
+    let returns = |at: u64| Run::new(web(), &[(0, "a@n1"), (15, "a@n1!"), (at, "a@n1")]).only("n1", Fault::Freeze, 35);
+    assert_eq!(returns(48).broken_strictly(), NONE);
+    assert_eq!(returns(55).broken_strictly(), [TRAFFIC]);
+
+    let mut unobserved = returns(55);
+    unobserved.history.api_gaps.push(Duration::from_secs(45));
+    assert_eq!(unobserved.broken_strictly(), NONE);
+
+    let unused = Run::new(web(), &[(0, "a@n1"), (20, "a@n1! b@n2!"), (60, "a@n1")]);
+    assert_eq!(unused.only("n1", Fault::Cut, 55).broken_strictly(), [TRAFFIC]);
+    assert_eq!(Run::new(Application { replicas: 2, ..web() }, &[(0, "a@n2 b@n2!")]).broken_strictly(), [SETTLES]);
+}
+
+#[test]
+fn an_empty_stand_in_loses_its_traffic_to_the_original() {
+    let broken = |storage: Storage, pods: &str| {
+        let samples = [(0, "a@n1"), (20, "a@n1! b@n2"), (36, pods), (46, "a@n1")];
+        Run::new(Application { storage, ..web() }, &samples).broken_strictly()
+    };
+    assert_eq!(broken(Storage::EmptyDir, "a@n1 b@n2!"), NONE);
+    assert_eq!(broken(Storage::EmptyDir, "a@n1 b@n2"), [EMPTY]);
+    assert_eq!(broken(Storage::Stateless, "a@n1 b@n2"), NONE);
+}
+
+#[test]
+fn pods_and_traffic_leave_a_machine_that_alone_is_dead() {
+    let run = |at: u64, pods: &str| Run::new(web(), &[(0, "a@n1"), (at, pods), (40, "a@n1")]);
+    assert_eq!(run(24, "a@n1! b@n2?").broken_strictly(), NONE);
+    assert_eq!(run(24, "a@n1 b@n2?").broken_strictly(), [FAILOVER]);
+
+    let late = || run(27, "a@n1! b@n2?");
+    assert_eq!(late().broken_strictly(), [FAILOVER]);
+    assert_eq!(late().broken_with(Margins { election: Duration::from_secs(9), ..Margins::default() }), [FAILOVER]);
+    assert_eq!(late().with(Event::Fault("n2".into(), Fault::Cut), 20).broken_strictly(), NONE);
+    assert_eq!(late().only("n1", Fault::Kill, 35).broken_strictly(), NONE);
+    assert_eq!(Run::new(web(), &[(0, "a@m1")]).only("m1", Fault::Cut, 100).broken_strictly(), NONE);
+}
+
+#[test]
+fn a_successor_on_a_cut_off_machine_does_not_serve() {
+    let broken = |at: u64| {
+        let run = Run::new(web(), &[(0, "a@n1"), (5, "a@n1 b@n2"), (at, "b@n2")]);
+        run.only("n2", Fault::CutInbound, 60).broken_strictly()
+    };
+    assert_eq!(broken(12), NONE);
+    assert_eq!(broken(40), [SERVING]);
+    assert_eq!(broken(70), NONE);
+}
+
+#[test]
+fn only_a_fault_that_can_silence_its_node_excuses_an_eviction() {
+    let broken = |masters: u64, machine: &str, fault: Fault| {
+        let mut run = Run::new(web(), &[(0, "a@n1"), (350, ""), (360, "b@n1")]).only(machine, fault, 350);
+        run.plan.machines = Machine::cluster(masters, true, 2);
+        run.broken_strictly()
+    };
+    assert_eq!(broken(1, "n1", Fault::Freeze), NONE);
+    assert_eq!(broken(1, "m1", Fault::Cut), NONE);
+    assert_eq!(broken(3, "m1", Fault::Cut), [SERVING]);
+    assert_eq!(broken(1, "n2", Fault::Cut), [SERVING]);
+    assert_eq!(broken(1, "n1", Fault::Loss(2)), [SERVING]);
+    assert_eq!(broken(1, "n1", Fault::CutPair("n2".into())), [SERVING]);
 }

@@ -105,7 +105,7 @@ impl Args {
         let dir = self.output.join(format!("{name}-{}", std::process::id()));
         let began = Instant::now();
         let result = attempt(program, &plan, &dir).await;
-        let size = format!("{} machines, {} steps, {:.0?}", plan.machines.len(), plan.steps.len(), began.elapsed());
+        let size = format!("{}, {:.0?}", plan.summary(), began.elapsed());
 
         let violation = match result.as_deref() {
             Ok([]) => {
@@ -148,7 +148,7 @@ async fn attempt(program: &Path, plan: &Plan, dir: &Path) -> Result<Vec<Violatio
             return Err(error);
         }
     };
-    let violations = check(plan, &history);
+    let violations = check(plan, &history, runner::MARGINS);
     if !violations.is_empty() {
         let lines = Vec::from_iter(violations.iter().map(Violation::to_string));
         let findings = format!("{}\n\n{}", lines.join("\n"), history.timeline());

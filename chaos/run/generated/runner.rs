@@ -14,15 +14,16 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::generator::{
-    Action, ApiView, Application, DATA_PATH, Fault, Instance, NAMESPACE, NodeView, Observation, Plan, PodView,
-    Resource, Runner, Storage,
+    Action, ApiView, Application, DATA_PATH, Fault, Instance, Margins, NAMESPACE, Observation, PORT, Plan, Resource,
+    Runner, Storage,
 };
 use crate::run::targets::blocking;
 use crate::run::targets::systemd::{POSTGRES_ARCHIVE, provide_files};
 use crate::run::trials::cluster::{Cluster, OBSERVER, list};
 
+/// The machines share a few busy cores, and a fault takes seconds to inject and to end.
+pub const MARGINS: Margins = Margins { load: Duration::from_secs(30), election: Duration::ZERO };
 const IMAGE: &str = "hactl.local/shell:1";
-const PORT: u16 = 8080;
 /// The number of threads or connections that a node can have if an application exhausts them.
 const RESOURCE_LIMIT: u32 = 1500;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,10 +96,12 @@ impl LabRunner {
         }
         let client = &self.cluster.clients.0[master];
         let path = format!("/api/v1/namespaces/{NAMESPACE}/pods");
-        let (pods, nodes) = tokio::try_join!(list(client, &path), list(client, "/api/v1/nodes"))?;
+        let slices_path = format!("/apis/discovery.k8s.io/v1/namespaces/{NAMESPACE}/endpointslices");
+        let (pods, nodes, slices) =
+            tokio::try_join!(list(client, &path), list(client, "/api/v1/nodes"), list(client, &slices_path))?;
 
         self.serving_master.store(master, Ordering::Relaxed);
-        Ok(ApiView { pods: pods.iter().map(PodView::new).collect(), nodes: nodes.iter().map(NodeView::new).collect() })
+        Ok(ApiView::new(&pods, &nodes, &slices))
     }
 }
 
