@@ -31,6 +31,10 @@ pub const CONDITION: &str = pod_fields::REPLACING;
 pub const STAND_IN_FOR: &str = pod_fields::STAND_IN_FOR;
 /// The reason of [`CONDITION`] on a stand-in that gets no traffic. Such a pod still counts as a replica.
 pub const STANDBY: &str = "Standby";
+/// The reason of [`CONDITION`] on an earlier stand-in that gets no traffic. It counts as [`Reason::NodeReturned`].
+pub const RETURNED_STANDBY: &str = "ReturnedStandby";
+const STANDBY_MESSAGE: &str =
+    "The pod's original gets the traffic, because it has local data or this pod may be starting";
 /// Time for which a pod must be Ready after its node's return. At first, its status may date from before a reboot.
 pub const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Time after which a container without a readiness or startup probe is taken to serve.
@@ -76,19 +80,20 @@ pub fn mark(key: &Key, pod: &Record, reason: Reason, cx: &ReconcileContext) -> O
         // The transition time is that of the reason.
         remove_mark(&mut object);
     }
-    let condition =
-        StatusConditionFields { kind: CONDITION, status: "True", reason: reason.as_str(), message: reason.message() };
-    conditions::set_on_pod(&mut object, &condition, cx.now);
+    set_mark(&mut object, reason.as_str(), reason.message(), cx);
     write::update_status(key, pod, &object, cx)
 }
 
 /// Returns the write after which a pod counts as a replica again, or `None` if it has no mark or is unreadable.
 ///
 /// A lost pod keeps the condition with the status `False`, so that its ReplicaSet prefers it to an unready replacement.
+/// A pod on standby stays on standby.
 pub fn unmark(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
     let reason = PodHeader::new(pod).replacement_reason()?;
     let mut object = record::parse(pod).ok()?;
-    if reason != Reason::Rebalance {
+    if PodHeader::new(pod).is_on_standby() {
+        set_mark(&mut object, STANDBY, STANDBY_MESSAGE, cx);
+    } else if reason != Reason::Rebalance {
         let condition = StatusConditionFields { kind: CONDITION, status: "False", reason: "NodeReturned", message: "" };
         conditions::set_on_pod(&mut object, &condition, cx.now);
     } else {
@@ -97,18 +102,23 @@ pub fn unmark(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBat
     write::update_status(key, pod, &object, cx)
 }
 
-/// Returns the write that takes an unmarked pod out of its Services or back, or `None` if it changes nothing or the
-/// pod is unreadable.
+/// Returns the write that takes an unmarked or returned pod out of its Services or back, or `None` if it changes
+/// nothing or the pod is unreadable.
 pub(crate) fn set_standby(key: &Key, pod: &Record, is_on_standby: bool, cx: &ReconcileContext) -> Option<WriteBatch> {
     let mut object = record::parse(pod).ok()?;
-    if is_on_standby {
-        let message = "The pod's original gets the traffic, because it has local data or this pod may be starting";
-        let condition = StatusConditionFields { kind: CONDITION, status: "True", reason: STANDBY, message };
-        conditions::set_on_pod(&mut object, &condition, cx.now);
-    } else {
-        remove_mark(&mut object);
+    let returned = Reason::NodeReturned;
+    let has_returned = PodHeader::new(pod).replacement_reason() == Some(returned);
+    match (is_on_standby, has_returned) {
+        (true, true) => set_mark(&mut object, RETURNED_STANDBY, STANDBY_MESSAGE, cx),
+        (true, false) => set_mark(&mut object, STANDBY, STANDBY_MESSAGE, cx),
+        (false, true) => set_mark(&mut object, returned.as_str(), returned.message(), cx),
+        (false, false) => remove_mark(&mut object),
     }
     write::update_status(key, pod, &object, cx)
+}
+
+fn set_mark(pod: &mut Value, reason: &str, message: &str, cx: &ReconcileContext) {
+    conditions::set_on_pod(pod, &StatusConditionFields { kind: CONDITION, status: "True", reason, message }, cx.now);
 }
 
 fn remove_mark(pod: &mut Value) {

@@ -121,6 +121,9 @@ impl PodIndex for ReplicaSetPodIndex {
             change.count_if(&mut counts.stopping, fencing_lease::is_exclusive(pod));
             return true;
         }
+        if header.is_on_standby() {
+            change.update_set(&mut self.standby, key.clone());
+        }
         let entry = || (replacement::replica_name(key, pod).to_owned(), pod.created, key.clone());
         if let Some(reason) = header.replacement_reason() {
             match reason {
@@ -130,9 +133,6 @@ impl PodIndex for ReplicaSetPodIndex {
             return true;
         }
 
-        if header.is_on_standby() {
-            change.update_set(&mut self.standby, key.clone());
-        }
         if header.stand_in_for().is_some() {
             change.update_set(&mut self.stand_ins, entry());
         }

@@ -58,7 +58,7 @@ enum Survivor {
     StandIn,
 }
 
-/// Keeps a stand-in out of its Services while its original serves, if it lacks the original's data or may still be
+/// Keeps each stand-in out of its Services while a predecessor serves, if it lacks that pod's data or may still be
 /// starting. `current` has the pods that are on standby now. Returns whether a write was added.
 pub fn sync_standby(
     set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
@@ -67,10 +67,19 @@ pub fn sync_standby(
 ) -> bool {
     let mut desired = BTreeSet::new();
     for replica in replicas {
-        let Some((at, (key, stand_in))) = replica.first_returned().zip(replica.stand_in) else { continue };
-        let (_, original) = replica.originals[at];
-        if needs_standby(set, original, stand_in) {
-            desired.insert(key.clone());
+        let mut pods = replica.originals.clone();
+        pods.retain(|(_, pod)| !PodHeader::new(pod).is_lost());
+        let Some(newest) = replica.stand_in else {
+            // This plan already restores or deletes these pods.
+            desired.extend(pods.iter().filter_map(|&(key, _)| current.get(key)).cloned());
+            continue;
+        };
+
+        pods.push(newest);
+        for (at, &(key, stand_in)) in pods.iter().enumerate() {
+            if pods[..at].iter().any(|&(_, older)| needs_standby(set, older, stand_in)) {
+                desired.insert(key.clone());
+            }
         }
     }
 

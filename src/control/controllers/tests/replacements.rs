@@ -214,6 +214,33 @@ fn a_new_stand_in_without_probes_gets_no_traffic_while_its_original_serves() {
 }
 
 #[test]
+fn an_earlier_stand_in_that_returns_gets_traffic_only_while_the_original_does_not_serve() {
+    for (crashes, expected) in [(false, "node-1"), (true, "node-2")] {
+        let mut cluster = Cluster::with_stand_in(scratch());
+        let service = named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]}));
+        cluster.world.create("", "services", service);
+        cluster.world.create("", "nodes", node("node-3"));
+        cluster.world.silence("node-2", true);
+        assert_eq!(cluster.after(6), "lost");
+        assert_eq!(serving(&mut cluster), ["node-3"]);
+
+        cluster.reconnect_unsteady();
+        cluster.world.dead_nodes.remove("node-2");
+        cluster.world.observe("node-2", 0, None);
+        assert_eq!(serving(&mut cluster), ["node-1"]);
+        assert_eq!(cluster.counts(), (0, 3));
+
+        if crashes {
+            cluster.report_restart("False");
+        }
+        for _ in 0..8 {
+            assert_eq!(serving(&mut cluster), [expected]);
+        }
+        assert_eq!(cluster.counts(), (0, 2));
+    }
+}
+
+#[test]
 fn a_rebooted_pod_without_probes_gets_time_to_start() {
     let mut cluster = Cluster::with_stand_in(json!({}));
     cluster.reconnect();

@@ -8,7 +8,7 @@ use objects::{meta, quantity};
 
 use super::{is_true, non_empty, parsed, text};
 use crate::object::record;
-use crate::replacement::{Reason, STANDBY};
+use crate::replacement::{RETURNED_STANDBY, Reason, STANDBY};
 
 /// The finalizer that keeps a pod until its Job has counted it.
 pub const JOB_TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
@@ -77,6 +77,9 @@ impl<'a> PodHeader<'a> {
     /// Returns why the pod is being replaced, if it is. A terminating pod keeps its reason.
     pub fn replacement_reason(self) -> Option<Reason> {
         let stored = text(self.0, pod_fields::REPLACING);
+        if stored == RETURNED_STANDBY {
+            return Some(Reason::NodeReturned);
+        }
         [Reason::NodeFailure, Reason::NodeReturned, Reason::Rebalance]
             .into_iter()
             .find(|reason| reason.as_str() == stored)
@@ -94,7 +97,7 @@ impl<'a> PodHeader<'a> {
 
     /// Returns whether the pod is a stand-in that gets no traffic, because its original serves.
     pub fn is_on_standby(self) -> bool {
-        text(self.0, pod_fields::REPLACING) == STANDBY
+        matches!(text(self.0, pod_fields::REPLACING), STANDBY | RETURNED_STANDBY)
     }
 
     /// Returns the name of the pod for which this one was created as a stand-in. That pod may be gone.
