@@ -152,10 +152,16 @@ pub fn original_of<'a>(state: &'a State, namespace: &str, pod: &'a Record) -> Op
 /// Describes a pod's part in a move that is not final, for `hactl why`.
 pub(crate) fn explain(state: &State, key: &Key, pod: &Record) -> Option<String> {
     let header = PodHeader::new(pod);
-    if header.is_awaited() && !header.is_lost() {
+    if header.is_awaited() && !header.is_lost() && !header.is_on_standby() {
         return Some(format!("{}.", Reason::NodeReturned.message()));
     }
     let original = original_of(state, &key.namespace, pod)?;
+    if header.is_on_standby() {
+        return Some(format!(
+            "It is on standby for pod {original}. {STANDBY_MESSAGE}. Give `kubectl exec` and `kubectl logs` the name \
+             of a pod, because they may choose this one for the workload."
+        ));
+    }
     Some(format!(
         "It stands in for pod {original}, whose node failed, and preempts nothing while that pod may stay. To make \
          the move final and give up that pod's local data, run `kubectl delete pod {original} -n {} --wait=false`.",

@@ -180,6 +180,9 @@ fn a_pod_with_data_keeps_one_stand_in_on_standby_until_its_machine_is_steady() {
         cluster.reconnect_unsteady();
         assert_eq!(cluster.after(seconds), "returned");
         assert_eq!(serving(&mut cluster), ["node-1"]);
+        let state = &cluster.world.state;
+        let why = crate::scheduler::explain(state, &stand_in, state.get(&stand_in).expect("the stand-in")).summary;
+        assert!(why.contains(&format!("on standby for pod {}", cluster.original.name)), "{why}");
 
         assert_eq!(cluster.fail(), "lost");
         assert_eq!(serving(&mut cluster), ["node-2"]);
