@@ -48,6 +48,8 @@ pub struct ControllerTestHarness {
     pub now: Timestamp,
     pub settings: Services,
     index: u64,
+    /// The Raft term of the next commands.
+    pub term: u64,
     seed: u64,
     scheduler: Scheduler,
     index_cache: Arc<PodIndexCache>,
@@ -112,6 +114,7 @@ impl ControllerTestHarness {
                 ..Services::default()
             },
             index: 0,
+            term: 1,
             seed: 1,
             scheduler: Scheduler::default(),
             index_cache: Arc::new(PodIndexCache::with_min_objects(0)),
@@ -163,7 +166,7 @@ impl ControllerTestHarness {
     pub fn apply(&mut self, command: &Command) -> CommandOutcome {
         self.index += 1;
         let before = self.state.revision();
-        let applied = self.state.apply(RaftEntryId { term: 1, index: self.index }, command);
+        let applied = self.state.apply(RaftEntryId { term: self.term, index: self.index }, command);
         assert_eq!(invariants::check_history(&self.state, before), []);
         for event in &applied.events {
             assert_eq!(invariants::check_event(event), []);

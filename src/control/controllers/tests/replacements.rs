@@ -291,6 +291,17 @@ fn a_slow_stand_in_keeps_starting_while_an_unsteady_machine_comes_and_goes() {
 }
 
 #[test]
+fn a_new_leader_waits_50_seconds_before_it_evicts() {
+    let mut cluster = Cluster::with_stand_in(scratch());
+    assert_eq!(cluster.after(330), "lost");
+
+    cluster.world.term += 1;
+    cluster.world.create("", "configmaps", json!({"metadata": {"name": "first-of-term", "namespace": "default"}}));
+    cluster.world.become_leader();
+    assert_eq!([49, 2].map(|seconds| cluster.after(seconds)), ["lost", "deleted"]);
+}
+
+#[test]
 fn short_absences_do_not_add_up_to_an_eviction() {
     let mut cluster = Cluster::with_stand_in(scratch());
     for _ in 0..3 {
