@@ -2,15 +2,19 @@
 //!
 //! **Invariant:** on Kubernetes every plan would settle: all pods fit on the healed cluster, and every rollout can end.
 
+use std::ops::Range;
+
 use super::{Action, Application, Fault, Machine, Plan, Resource, Step, Storage, Strategy};
 use crate::SeededRng;
 
 /// The CPU request of a pod that shares its node with no other such pod, as a percentage.
 pub(super) const LARGE_PERCENT: u64 = 60;
-/// All steps begin within this many seconds, so that most of them overlap.
+/// Independent steps begin within this many seconds, so that most of them overlap.
 const START_WINDOW_SECONDS: u64 = 40;
 /// One in this many single faults lasts for minutes, on either side of Kubernetes' 300 s.
 const LONG_ONE_IN: u64 = 25;
+/// The lengths of the plans that have room for a chain of faults, and no long fault that it could displace.
+const CHAIN_PLAN_SECONDS: Range<u64> = 45..180;
 
 impl Plan {
     /// Returns the plan of a seed. It has at most `max_machines` machines, of which three are always allowed.
@@ -49,6 +53,10 @@ impl Plan {
             let at = random.between(0, START_WINDOW_SECONDS);
             let is_undone = matches!(action, Action::Drain(_) | Action::Exhaust(_));
             plan.steps.push(Step { at, seconds: if is_undone { random.between(20, 60) } else { 0 }, action });
+        }
+        // Four in five plans have such a length, so a third of all get a chain.
+        if CHAIN_PLAN_SECONDS.contains(&length(&plan)) && random.between(0, 5) < 2 {
+            add_chain(random, &mut plan);
         }
         plan.steps.sort_by_key(|step| step.at);
         plan
@@ -144,9 +152,77 @@ fn fault(random: &mut SeededRng, machines: &[Machine]) -> Step {
     Step { at, seconds, action: Action::Fault { machine, fault, times: 1, pause: 0 } }
 }
 
+/// Returns the second at which the last step is over.
+fn length(plan: &Plan) -> u64 {
+    plan.steps.iter().map(Step::end).max().unwrap_or(0)
+}
+
+/// Adds faults of several machines, each aimed at the handover that the previous one causes. They end within the plan's
+/// length, which must be in [`CHAIN_PLAN_SECONDS`], and displace the faults that they would delay.
+fn add_chain(random: &mut SeededRng, plan: &mut Plan) {
+    let end = length(plan);
+    let mut spared = plan.machines.clone();
+    for (position, span) in chain_spans(random, spared.len() as u64, end).into_iter().enumerate() {
+        // The first victim has pods to hand over. A later one may have their stand-ins, or be the leader.
+        let candidates = Vec::from_iter(spared.iter().filter(|machine| machine.is_node || position > 0));
+        let victim = choose(random, &candidates).name.clone();
+        spared.retain(|machine| machine.name != victim);
+
+        plan.steps.retain(|step| {
+            let is_apart = step.end() < span.start || span.end < step.at;
+            match &step.action {
+                Action::Fault { machine, .. } => is_apart || *machine != victim,
+                Action::SwitchOff => is_apart,
+                _ => true,
+            }
+        });
+        let fault = choose(random, &[Fault::Cut, Fault::Cut, Fault::Freeze, Fault::PowerLoss, Fault::Reboot]);
+        let action = Action::Fault { machine: victim, fault, times: 1, pause: 0 };
+        plan.steps.push(Step { at: span.start, seconds: span.end - span.start, action });
+    }
+}
+
+/// Returns the times of two to `machines` faults, in seconds up to `end`.
+fn chain_spans(random: &mut SeededRng, machines: u64, end: u64) -> Vec<Range<u64>> {
+    let seconds = random.between(12, 31);
+    let span_from = |at: u64| at..(at + seconds).min(end);
+    match random.between(0, 3) {
+        // While the stand-ins start.
+        0 => {
+            let at = random.between(10, 26);
+            vec![0..at + random.between(3, 20), span_from(at)]
+        }
+        // While the originals take over again.
+        1 => {
+            let returned = random.between(15, 27);
+            vec![0..returned, span_from(returned + random.between(1, 13))]
+        }
+        // Each machine fails at about the time at which the previous one returns.
+        _ => {
+            let period = (end / machines).min(25);
+            let absence = period + random.between(0, 7) - 3;
+            Vec::from_iter((0..machines).map(|turn| turn * period..(turn * period + absence).min(end)))
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_chain_hits_several_machines_and_makes_no_plan_longer() {
+        for seed in 0..300 {
+            let end = CHAIN_PLAN_SECONDS.start + seed % 60;
+            let last = Step { at: end, seconds: 0, action: Action::Upgrade };
+            let mut plan = Plan { steps: vec![last], ..Plan::draw(seed, 9) };
+            add_chain(&mut SeededRng::new(seed), &mut plan);
+
+            let chain = &plan.steps[1..];
+            assert!(chain.len() >= 2 && chain.iter().all(|step| step.seconds > 0), "{plan}");
+            assert!(plan.is_valid() && length(&plan) == end, "{plan}");
+        }
+    }
 
     #[test]
     fn plans_are_valid_repeatable_and_within_their_limit() {
