@@ -156,8 +156,11 @@ impl Host for SimHost {
     }
 
     async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
-        let failure =
-            |target: &pb::PingTarget| pb::PingResult { node: target.node.clone(), reachable: false, serving: None };
+        let failure = |target: &pb::PingTarget| pb::PingResult {
+            node: target.node.clone(),
+            reachable: false,
+            ..Default::default()
+        };
         let mut results = Vec::from_iter(targets.iter().map(failure));
         for _ in 0..PING_ATTEMPTS {
             for (target, result) in targets.iter().zip(&mut results) {
@@ -184,7 +187,7 @@ impl Host for SimHost {
             let node = name(other);
             let is_linked = !net.is_blocked(self.node, other) && !net.is_blocked(other, self.node);
             if is_linked && targets.iter().any(|target| target.node == node) && !nodes.running_on(other).is_empty() {
-                results.push(pb::PingResult { node, reachable: true, serving: Some(true) });
+                results.push(pb::PingResult { node, reachable: true, serving: Some(true), gateway_responds: false });
             }
         }
         results

@@ -49,7 +49,11 @@ pub async fn ping(targets: &[pb::PingTarget]) -> io::Result<Vec<pb::PingResult>>
     let routes = Routes::read().await?;
     let primary = ping_family(IpFamily::V4, targets, &routes);
     let secondary = ping_family(IpFamily::V6, targets, &routes);
-    let (primary, secondary) = tokio::join!(primary, secondary);
+    let gateway = async {
+        if targets.iter().any(|target| target.check_gateway) { ping_gateway(&routes).await } else { Ok(false) }
+    };
+    let (primary, secondary, gateway) = tokio::join!(primary, secondary, gateway);
+    let gateway_responds = gateway?;
     let mut reachable = primary?;
     // The kernel may lack IPv6.
     let secondary = secondary.inspect_err(|error| tracing::warn!(%error, "failed to send ICMPv6 echo requests"));
@@ -57,7 +61,17 @@ pub async fn ping(targets: &[pb::PingTarget]) -> io::Result<Vec<pb::PingResult>>
         *reachable.entry(node).or_default() |= has_responded;
     }
     let results = reachable.into_iter();
-    Ok(results.map(|(node, reachable)| pb::PingResult { node: node.to_owned(), reachable, serving: None }).collect())
+    Ok(results
+        .map(|(node, reachable)| pb::PingResult { node: node.to_owned(), reachable, serving: None, gateway_responds })
+        .collect())
+}
+
+/// Returns whether a default gateway responds, which shows that this machine's own link works.
+async fn ping_gateway(routes: &Routes) -> io::Result<bool> {
+    let addresses = routes.gateways.iter().map(ToString::to_string).collect();
+    let targets = [pb::PingTarget { addresses, allow_default_route: true, ..Default::default() }];
+    let results = ping_family(IpFamily::V4, &targets, routes).await?;
+    Ok(results.values().any(|has_responded| *has_responded))
 }
 
 /// Pings the targets' addresses of one family. Returns, by node name, whether one has responded.
@@ -106,8 +120,13 @@ async fn ping_family<'a>(
     Ok(reachable)
 }
 
-/// The networks to which this machine has a route other than the default one.
-pub struct Routes(Vec<IpNet>);
+/// This machine's routing table.
+pub struct Routes {
+    /// The destinations of all routes other than the default ones.
+    networks: Vec<IpNet>,
+    /// The next hops of the IPv4 default routes.
+    gateways: Vec<Ipv4Addr>,
+}
 
 impl Routes {
     /// Reads the kernel's routing table.
@@ -121,21 +140,34 @@ impl Routes {
             table => table?,
         };
         let networks = ipv4.lines().filter_map(parse_ipv4_route).chain(ipv6.lines().filter_map(parse_ipv6_route));
-        Ok(Self(networks.filter(|network| network.prefix_len() > 0).collect()))
+        Ok(Self {
+            networks: networks.filter(|network| network.prefix_len() > 0).collect(),
+            gateways: ipv4.lines().filter_map(parse_default_gateway).collect(),
+        })
     }
 
     /// Returns whether a packet for this address of the target can be expected to arrive there.
     pub fn lead_to(&self, target: &pb::PingTarget, address: IpAddr) -> bool {
-        target.allow_default_route || self.0.iter().any(|network| network.contains(&address))
+        target.allow_default_route || self.networks.iter().any(|network| network.contains(&address))
     }
 }
 
 /// Returns the destination of a line of `/proc/net/route`.
 fn parse_ipv4_route(line: &str) -> Option<IpNet> {
-    let column = |index| u32::from_str_radix(line.split_whitespace().nth(index)?, 16).ok();
-    let network = Ipv4Addr::from(column(1)?.to_ne_bytes());
-    let mask = Ipv4Addr::from(column(7)?.to_ne_bytes());
+    let network = parse_ipv4_column(line, 1)?;
+    let mask = parse_ipv4_column(line, 7)?;
     IpNet::with_netmask(network.into(), mask.into()).ok()
+}
+
+/// Returns the next hop of a line of `/proc/net/route`, if it is a default route and has one.
+fn parse_default_gateway(line: &str) -> Option<Ipv4Addr> {
+    let gateway = parse_ipv4_column(line, 2)?;
+    (parse_ipv4_route(line)?.prefix_len() == 0 && !gateway.is_unspecified()).then_some(gateway)
+}
+
+fn parse_ipv4_column(line: &str, index: usize) -> Option<Ipv4Addr> {
+    let value = u32::from_str_radix(line.split_whitespace().nth(index)?, 16).ok()?;
+    Some(Ipv4Addr::from(value.to_ne_bytes()))
 }
 
 /// Returns the destination of a line of `/proc/net/ipv6_route`.
@@ -170,6 +202,30 @@ fn is_reply(family: IpFamily, packet: &[u8], request: &[u8; 8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_next_hop_of_a_default_route_is_a_witness() {
+        for (change, expected) in [
+            ("ip route add default via 192.0.2.254; ip address add 192.0.2.254/32 dev lo", true),
+            ("ip route add default via 192.0.2.254", false),
+            ("ip route add 198.51.100.0/24 via 192.0.2.254; ip address add 192.0.2.254/32 dev lo", false),
+        ] {
+            let test = move || {
+                nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("tests run as root");
+                let script = format!(
+                    "ip link set lo up; ip link add eth0 up type veth peer name eth1; ip link set eth1 up
+                     ip address add 192.0.2.1/24 dev eth0; {change}"
+                );
+                assert!(std::process::Command::new("sh").arg("-ec").arg(script).status().expect("sh").success());
+                let addresses = vec!["192.0.2.1".to_owned()];
+                let targets = [pb::PingTarget { addresses, check_gateway: true, ..Default::default() }];
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+                runtime.block_on(ping(&targets)).expect("a raw socket")
+            };
+            let results = std::thread::spawn(test).join().expect("no panic");
+            assert_eq!(results[0].gateway_responds, expected, "{change}");
+        }
+    }
 
     #[test]
     fn targets_are_reachable_unreachable_or_not_tried() {

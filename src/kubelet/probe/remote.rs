@@ -57,7 +57,12 @@ async fn probe_node(target: &pb::PingTarget, routes: &Routes) -> Option<pb::Ping
     }
 
     let serving = is_serving(SocketAddr::from((dataplane, DNS_PORT)), &target.probes).await;
-    serving.is_some().then(|| pb::PingResult { node: target.node.clone(), reachable: true, serving })
+    serving.is_some().then(|| pb::PingResult {
+        node: target.node.clone(),
+        reachable: true,
+        serving,
+        gateway_responds: false,
+    })
 }
 
 /// Returns `Some(true)` at the first response, and `Some(false)` if there are pods and all of them hang.

@@ -233,7 +233,7 @@ mod tests {
                 leader.reachability().exchange(&[rpc::pb::PingResult {
                     node: "0".into(),
                     reachable: false,
-                    serving: None,
+                    ..Default::default()
                 }]);
             }
             for (name, silence_ms) in monitor.observe(&state, &leader, &settings, Timestamp::UNIX_EPOCH).silence_ms {
@@ -356,8 +356,12 @@ mod tests {
             let settings = Services::default();
             let heartbeats = NodeHeartbeats::default();
             let mut monitor = NodeMonitor::new();
-            let results =
-                [None, serving].map(|serving| rpc::pb::PingResult { node: "0".into(), reachable: true, serving });
+            let results = [None, serving].map(|serving| rpc::pb::PingResult {
+                node: "0".into(),
+                reachable: true,
+                serving,
+                gateway_responds: false,
+            });
             heartbeats.start_grace_period(&state);
             for _ in 0..50 {
                 monitor.observe(&state, &heartbeats, &settings, Timestamp::UNIX_EPOCH);

@@ -48,11 +48,12 @@ impl ReachabilityExchange {
     /// Removes and returns the results, with their times since `origin`.
     pub(super) fn take_results(&self, origin: Instant) -> Vec<ProbeResult> {
         let results = std::mem::take(&mut self.0.lock().results);
-        let decoded = results.into_iter().map(|(pb::PingResult { node, reachable, serving }, at)| ProbeResult {
-            node,
+        let decoded = results.into_iter().map(|(result, at)| ProbeResult {
+            node: result.node,
             at: at.saturating_duration_since(origin),
-            reachable,
-            serving,
+            reachable: result.reachable,
+            serving: result.serving,
+            gateway_responds: result.gateway_responds,
         });
         decoded.collect()
     }
@@ -62,6 +63,7 @@ impl ReachabilityExchange {
             node: node.to_owned(),
             addresses: order.addresses.clone(),
             allow_default_route: order.allow_default_route,
+            check_gateway: order.check_gateway,
             dataplane: order.dataplane.clone(),
             probes: order.probes.iter().map(encode_probe).collect(),
         }));

@@ -35,8 +35,8 @@ pub(crate) struct Loss<'a> {
 }
 
 impl Loss<'_> {
-    /// Returns whether a witness has lost most of the other nodes.
-    fn is_most(&self) -> bool {
+    /// Returns whether a witness has lost most of the other nodes. They may be sound, so they earn no penalty.
+    pub(super) fn is_most(&self) -> bool {
         doubts_itself(self.lost.len(), (self.lost.len() + self.witnesses).saturating_sub(1))
     }
 
@@ -45,9 +45,9 @@ impl Loss<'_> {
         self.witnesses + usize::from(self.has_remote_master) >= 2
     }
 
-    /// Returns whether the lost machines may be sound. They then earn no penalty, which can make a move final.
-    pub(super) fn is_excused(&self) -> bool {
-        self.is_most() || (self.lost.len() == 1 && !self.is_confirmed())
+    /// Returns the only lost node, if the observer's own cable would explain its loss just as well.
+    pub(super) fn unconfirmed(&self) -> Option<&str> {
+        if self.lost.len() == 1 && !self.is_confirmed() { self.lost.first().copied() } else { None }
     }
 
     /// Returns whether even reversible steps wait for [`DOUBT_PERIOD`]. Reads all Nodes only if most are lost.

@@ -46,6 +46,8 @@ pub(super) struct Symptoms {
     pub is_serving: bool,
     /// Whether its trouble is planned, shared by most machines, or perhaps the observer's own.
     pub is_excused: bool,
+    /// While only one machine observes its loss: whether that machine's own link is known to work.
+    pub is_witnessed: Option<bool>,
 }
 
 /// A period of uninterrupted trouble, which counts at most once.
@@ -58,6 +60,8 @@ struct Episode {
     has_been_silent: bool,
     /// Whether a heartbeat has ended its silence.
     has_returned: bool,
+    /// Whether the only observer may have been cut off itself.
+    lacks_witness: bool,
     /// Whether it has been counted or excused.
     is_judged: bool,
 }
@@ -124,6 +128,9 @@ impl Memory {
         episode.has_looked_frozen |= symptoms.looks_frozen;
         episode.has_served |= symptoms.is_serving;
         episode.is_judged |= symptoms.is_excused;
+        if let Some(is_witnessed) = symptoms.is_witnessed {
+            episode.lacks_witness = !is_witnessed;
+        }
 
         let is_over = now >= episode.last_trouble + EPISODE_GAP;
         let counts = match episode.first_fault {
@@ -134,7 +141,7 @@ impl Memory {
         };
         if counts && !episode.is_judged {
             episode.is_judged = true;
-            self.has_unstored_fault = !state::mutants::is_chosen("health-forgets");
+            self.has_unstored_fault = !episode.lacks_witness && !state::mutants::is_chosen("health-forgets");
         }
         if is_over {
             self.episode = None;

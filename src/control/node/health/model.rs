@@ -146,6 +146,8 @@ pub struct Model {
     doubted_at: Option<Duration>,
     /// Until when faults earn no penalty, because they are shared or may be the observer's own.
     excused_until: Option<Duration>,
+    /// The node whose recent loss no second machine can confirm.
+    unconfirmed: Option<String>,
     /// The highest number of silent nodes since `nodes_returned_at`.
     most_silent_nodes: usize,
     nodes_returned_at: Option<Duration>,
@@ -327,10 +329,21 @@ impl Model {
         let grace = settings.node_monitor_grace_period;
         let loss = self.measure_loss(state, silences, settings, now);
 
+        // The mesh can show that a node is down before the pings show whose fault that is.
+        let is_recent = |silence: &NodeSilence| silence.age > grace && silence.age <= DOUBT_PERIOD;
+        let previous = self.unconfirmed.take().filter(|name| silences.get(name).is_some_and(is_recent));
+        self.unconfirmed = loss.unconfirmed().map(str::to_owned).or(previous);
+        // No link is between the nodes of a master that listens only on the loopback interface.
+        if let Some(name) = &self.unconfirmed
+            && settings.masters.iter().any(|master| !master.ip().is_loopback())
+        {
+            self.suspects.check_gateway(name);
+        }
+
         // Many nodes are late for a moment when their master fails. That delays no verdict afterwards.
         let has_overdue =
             silences.iter().any(|(name, silence)| silence.age > grace && !self.trouble(name).has_unreachable_pods);
-        if loss.is_excused() {
+        if loss.is_most() {
             let until = if has_overdue { now + DOUBT_EXTENSION } else { now };
             self.excused_until = self.excused_until.max(Some(until));
         }
@@ -361,6 +374,7 @@ impl Model {
             let evidence = findings.evidence.get(name).copied();
             let have_pings_failed = is_silent && self.suspects.is_reachable(name, time, grace) == Some(false);
             let has_path_fault = path.is_some_and(|fault| fault != PathFault::Frozen);
+            let is_unconfirmed = self.unconfirmed.as_ref() == Some(name);
             let symptoms = Symptoms {
                 has_trouble: trouble.is_not_ready || trouble.is_restarting || silence.age > Self::suspect_after(grace),
                 is_silent,
@@ -371,6 +385,7 @@ impl Model {
                 looks_frozen: is_silent && path == Some(PathFault::Frozen),
                 is_serving: evidence == Some(Evidence::Serving),
                 is_excused: is_shared || trouble.is_restarting || trouble.is_shutting_down || silence.unseen,
+                is_witnessed: is_unconfirmed.then(|| self.suspects.is_loss_witnessed(name, time, grace)),
             };
             memory.observe(&symptoms, time);
 

@@ -37,6 +37,8 @@ pub struct ProbeOrder {
     pub addresses: Vec<String>,
     /// Whether the default route may lead to these addresses.
     pub allow_default_route: bool,
+    /// Whether the sender also pings its own default gateway.
+    pub check_gateway: bool,
     /// The IP address of the node's dataplane. It is empty while the node is only pinged.
     pub dataplane: String,
     /// The readiness probes of some of its pods.
@@ -54,6 +56,8 @@ pub struct ProbeResult {
     pub reachable: bool,
     /// Whether a process responded to a probe, or `None` for pings.
     pub serving: Option<bool>,
+    /// Whether the sender's default gateway was pinged too, and responded.
+    pub gateway_responds: bool,
 }
 
 #[derive(Debug, Default)]
@@ -64,6 +68,8 @@ struct Suspect {
     last_success: Option<Duration>,
     /// The times of the first and the latest failed ping since the last success.
     failures: Option<(Duration, Duration)>,
+    /// Whether any ping has failed without a response from its sender's gateway.
+    has_unwitnessed_failure: bool,
     /// When the probes of `order` were selected.
     selected_at: Option<Duration>,
     history: ProbeHistory,
@@ -104,7 +110,10 @@ impl Suspects {
         let Some(suspect) = self.0.get_mut(&result.node) else { return };
         match result.serving {
             Some(serving) => suspect.history.record(serving, result.at),
-            None => suspect.record_ping(result.reachable, result.at),
+            None => {
+                suspect.record_ping(result.reachable, result.at);
+                suspect.has_unwitnessed_failure |= !result.reachable && !result.gateway_responds;
+            }
         }
     }
 
@@ -117,6 +126,7 @@ impl Suspects {
             suspect.silence = silence;
             suspect.order.allow_default_route =
                 pods.is_host_network || ["none", "cloud"].contains(&settings.network.mode.as_str());
+            suspect.order.check_gateway = false;
             suspect.order.addresses = pods.addresses;
             self.0.insert(name.to_owned(), suspect);
         }
@@ -159,6 +169,19 @@ impl Suspects {
     /// Returns whether the pods of `node` answer pings, or `None` if the results are inconclusive.
     pub(super) fn is_reachable(&self, node: &str, now: Duration, grace: Duration) -> Option<bool> {
         self.0.get(node)?.is_reachable(now, grace)
+    }
+
+    /// Has the senders of pings to `node` check their own link too, until the next [`Self::select`].
+    pub(super) fn check_gateway(&mut self, node: &str) {
+        if let Some(suspect) = self.0.get_mut(node) {
+            suspect.order.check_gateway = true;
+        }
+    }
+
+    /// Returns whether the pods of `node` answer no pings, although the senders reached their gateway each time.
+    pub(super) fn is_loss_witnessed(&self, node: &str, now: Duration, grace: Duration) -> bool {
+        let Some(suspect) = self.0.get(node) else { return false };
+        !suspect.has_unwitnessed_failure && suspect.is_reachable(now, grace) == Some(false)
     }
 
     /// Returns whether `node` is suspected, and has no pod with an address.

@@ -29,6 +29,8 @@ struct Faults {
     unreachable: Vec<u32>,
     /// The faulty paths, which both ends report.
     paths: Vec<(u32, u32, PathFault)>,
+    /// Whether the senders of pings reach their default gateway.
+    reaches_gateway: bool,
 }
 
 fn silent(nodes: &[u32]) -> Faults {
@@ -72,11 +74,18 @@ impl Cluster {
 
     fn collect(&mut self, faults: &Faults) -> Observations {
         let mut observed = Observations::default();
+        let gateway_responds = faults.reaches_gateway && self.model.orders().any(|(_, order)| order.check_gateway);
         for (number, age) in &mut self.silences {
             *age = if faults.silent.contains(number) { *age + SECOND } else { Duration::ZERO };
             observed.silences.insert(name(*number), NodeSilence { age: *age, ..NodeSilence::default() });
             let reachable = !faults.unreachable.contains(number);
-            let result = |serving| ProbeResult { node: name(*number), at: self.now.monotonic, reachable, serving };
+            let result = |serving| ProbeResult {
+                node: name(*number),
+                at: self.now.monotonic,
+                reachable,
+                serving,
+                gateway_responds,
+            };
             observed.results.push(result(None));
             if reachable {
                 observed.results.push(result(Some(true)));
@@ -329,6 +338,26 @@ fn a_second_machine_confirms_a_loss_and_only_a_confirmed_minority_is_blamed() {
         cluster.flap(&dead(&lost), 8, 3);
         assert_eq!(cluster.condemned.len(), if is_quick { lost.len() } else { 0 }, "{case}");
         assert_eq!(cluster.unsteady(), if is_blamed { lost } else { Vec::new() }, "{case}");
+    }
+}
+
+#[test]
+fn of_two_machines_the_worker_is_blamed_only_if_the_master_reached_its_gateway_throughout() {
+    let masters_cable = Faults { paths: vec![(1, 2, PathFault::Unreachable)], ..dead(&[2]) };
+    let workers_cable = Faults { reaches_gateway: true, ..masters_cable.clone() };
+    for (case, start, end, seconds, expected) in [
+        ("the worker's cable", &workers_cable, &workers_cable, 11, vec![2_u32]),
+        ("the master's cable", &masters_cable, &masters_cable, 11, vec![]),
+        ("short cuts of the master", &masters_cable, &masters_cable, 0, vec![]),
+        ("the gateway returns first", &masters_cable, &workers_cable, 11, vec![]),
+    ] {
+        let mut cluster = Cluster::new(2);
+        cluster.place_masters(&[1]);
+        for _ in 0..3 {
+            cluster.run(start, 4);
+            cluster.flap(end, seconds, 1);
+        }
+        assert_eq!(cluster.unsteady(), expected, "{case}");
     }
 }
 
