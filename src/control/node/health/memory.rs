@@ -114,8 +114,11 @@ impl Memory {
 
     /// Begins, continues, judges or ends an episode.
     pub(super) fn observe(&mut self, symptoms: &Symptoms, now: Duration) {
-        // Reports outlast their fault, so a short return leaves no gap between two absences.
-        self.episode.take_if(|episode| episode.is_judged && episode.has_returned && symptoms.is_silent);
+        // Reports outlast their fault, so a short return leaves no gap between two absences. Without full-sized
+        // packets, however, each new session lasts only until its first large message, and that is a single fault.
+        if self.stored.degradation != Some(Degradation::LargePackets) {
+            self.episode.take_if(|episode| episode.is_judged && episode.has_returned && symptoms.is_silent);
+        }
         if symptoms.has_trouble || symptoms.has_fault {
             self.episode.get_or_insert_default().last_trouble = now;
         }

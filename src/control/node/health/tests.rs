@@ -387,6 +387,19 @@ fn each_absence_counts_however_short_the_returns_are() {
 }
 
 #[test]
+fn sessions_that_keep_breaking_without_full_sized_packets_are_one_fault() {
+    let connected = between(&[3], &[1, 2], PathFault::LargePackets);
+    let disconnected = Faults { silent: vec![3], ..connected.clone() };
+    let mut cluster = Cluster::new(3);
+    for _ in 0..4 {
+        cluster.run(&disconnected, 12);
+        cluster.run(&connected, 5);
+    }
+    cluster.rest(35);
+    assert!(cluster.select(Verdict::is_last_choice).is_empty());
+}
+
+#[test]
 fn packet_loss_that_all_share_is_one_entry_and_blames_nobody() {
     let mut cluster = Cluster::new(3);
     let loss = json!({"type": "PodNetworkProblem", "status": "True", "reason": "PacketLoss"});
