@@ -39,6 +39,7 @@ impl From<Finding> for Effect {
 /// first of two equally severe problems of a machine heads their entry.
 pub fn group(problems: Vec<Problem>, effects: Vec<Effect>) -> Vec<Problem> {
     let mut entries = merge_roles(problems);
+    merge_cut_off_masters(&mut entries);
     attach(&mut entries, effects);
     merge_leader_loss(&mut entries);
     entries
@@ -82,6 +83,24 @@ fn merge_roles(problems: Vec<Problem>) -> Vec<Problem> {
         }
     }
     entries
+}
+
+/// Puts each master that is cut off below the entry that finds fault with the network of its machine.
+fn merge_cut_off_masters(entries: &mut Vec<Problem>) {
+    for position in (0..entries.len()).rev() {
+        if entries[position].code != Code::MasterCutOff {
+            continue;
+        }
+
+        let master = entries.remove(position);
+        let node = Subject::node(&master.subject.name);
+        let is_cause =
+            |one: &Problem| one.subject == node && matches!(one.code, Code::NodeDegraded | Code::NodeUnreachable);
+        match entries.iter().position(|entry| entry.flatten().any(is_cause)) {
+            Some(cause) => add_consequence(&mut entries[cause], master),
+            None => entries.insert(position, master),
+        }
+    }
 }
 
 /// Returns whether several masters report one cause with this code, each under its own name.
@@ -229,6 +248,9 @@ pub(super) mod tests {
         for (problems, expected) in [
             ("NodeUnreachable Node//a, MasterUnreachable Master//a", "Degraded NodeUnreachable MasterUnreachable"),
             ("NodeRestarting Node//a, MasterUnreachable Master//a", "Degraded MasterUnreachable NodeRestarting"),
+            ("NodeUnreachable Node//a, MasterCutOff Master//a", "Degraded NodeUnreachable MasterCutOff"),
+            ("NodeDegraded Node//a, MasterCutOff Master//a", "Degraded NodeDegraded MasterCutOff"),
+            ("NodeDegraded Node//a, MasterCutOff Master//b", "Degraded NodeDegraded; Degraded MasterCutOff"),
             ("ClockSkew Node//a, ClockSkew Master//a", "Warning ClockSkew ClockSkew"),
             ("ClockSkew Node//a, ClockSkew Master//b", "Warning ClockSkew; Warning ClockSkew"),
             ("DiskSlow Node//a, DiskStalled Master//a", "Degraded DiskStalled DiskSlow"),

@@ -4,10 +4,12 @@
 
 use std::collections::BTreeMap;
 
+use control::node::health::Degradation;
 use futures::future::join_all;
 use problem::{Code, Problem, Severity, Subject};
 use rpc::pb;
 use rpc::peer::TrafficClass;
+use state::Key;
 use tokio::time::timeout;
 
 use super::{Reporter, check_failed, has_reachable_quorum};
@@ -37,6 +39,7 @@ impl Reporter {
         let own = self.config.member();
         let mut masters = self.masters_to_check(members, true);
         masters.push(&own);
+        masters.retain(|master| !self.loses_packets(&master.name));
 
         let mut probes = Vec::new();
         for sender in &masters {
@@ -47,6 +50,13 @@ impl Reporter {
             }
         }
         describe(&join_all(probes).await)
+    }
+
+    /// Returns whether the machine `name` is known to lose packets. A failed connection then shows no firewall.
+    fn loses_packets(&self, name: &str) -> bool {
+        let state = self.replica.local_state();
+        let cause = state.get(&Key::node(name)).and_then(|node| Degradation::of(node));
+        matches!(cause, Some(Degradation::Loss | Degradation::LargePackets))
     }
 
     /// Returns the IDs of the masters that run behind a closed peer port. It takes at most one status timeout.
