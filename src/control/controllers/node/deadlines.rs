@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | can overlap with a replacement | after `pod-eviction-timeout` | after 300 s |
 //! | the same, on a machine that is shutting down | at once | after 300 s |
+//! | the same, on an unsteady machine that is down | 5 s sooner, by default at once | after 300 s |
 //! | the same, with its own toleration | after that toleration | 45 s later, when Kubernetes would |
 //! | has a fencing lease, or the node is out of service | never | after `pod-eviction-timeout` or its own toleration |
 //! | nothing could replace it | never | never |
@@ -18,6 +19,7 @@ use serde_json::Value;
 use state::{Key, Record, State};
 
 use super::pod_health::EvictionPolicy;
+use crate::node::health::{Health, Verdict};
 use crate::node::taints::{self, NOT_READY, UNREACHABLE, toleration_ms};
 use crate::node::timers::Timers;
 use crate::node::{fencing_lease, placement};
@@ -27,6 +29,9 @@ use crate::{Settings, replacement, storage};
 
 /// Time in milliseconds after which Kubernetes taints a silent node: its default `--node-monitor-grace-period`.
 const UPSTREAM_GRACE_PERIOD_MS: i64 = 50_000;
+/// Time in milliseconds by which stand-ins start sooner on an unsteady machine. Its pods would otherwise never leave it
+/// if each absence ends within the default `pod-eviction-timeout`.
+const UNSTEADY_ADVANCE_MS: i64 = 5_000;
 
 /// An active pod on a node with `NoExecute` taints.
 pub(super) struct TaintedPod<'a> {
@@ -50,6 +55,7 @@ pub(super) struct DeadlinePolicy<'a> {
     health: EvictionPolicy<'a>,
     is_out_of_service: bool,
     is_shutting_down: bool,
+    verdict: Verdict,
     /// The setting `pod-eviction-timeout`.
     timeout_ms: i64,
     /// The toleration that admission adds.
@@ -66,6 +72,7 @@ impl<'a> DeadlinePolicy<'a> {
             health: EvictionPolicy::new(node, timers),
             is_out_of_service: taints::is_out_of_service(node),
             is_shutting_down: is_shutting_down(node),
+            verdict: Verdict::of(node),
             timeout_ms: settings.default_toleration_seconds.saturating_mul(1000),
             default_ms: taints::added_toleration_seconds(settings).saturating_mul(1000),
             upstream_delay_ms: (UPSTREAM_GRACE_PERIOD_MS - grace_period_ms).max(0),
@@ -118,7 +125,13 @@ impl<'a> DeadlinePolicy<'a> {
         let no_schedule = Taint { effect: "NoSchedule".into(), ..taint.clone() };
         let would_repeat = created_ms > since_ms && toleration_ms(&pod.spec, &no_schedule).is_none();
         let upstream_ms = own_ms.map_or(self.default_ms, |own_ms| own_ms.saturating_add(self.upstream_delay_ms));
-        let replace_ms = if self.is_shutting_down { start_ms } else { after(failover_ms) };
+        let replace_ms = if self.is_shutting_down {
+            start_ms
+        } else if self.verdict.is_unsteady && self.verdict.health == Health::Down && own_ms.is_none() {
+            after(failover_ms).saturating_sub(UNSTEADY_ADVANCE_MS)
+        } else {
+            after(failover_ms)
+        };
         Some(Deadlines {
             replace_ms: (!would_repeat).then_some(replace_ms),
             evict_ms: evict_ms.max(after(upstream_ms)),

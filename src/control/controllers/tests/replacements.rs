@@ -277,6 +277,18 @@ fn a_pod_without_data_leaves_an_unsteady_machine_once_its_stand_in_serves() {
 }
 
 #[test]
+fn a_pod_that_is_down_on_an_unsteady_machine_gets_its_stand_in_at_once() {
+    for (own, is_unreachable, expected) in
+        [(json!([]), true, "lost"), (json!([]), false, "ready"), (tolerations(4), true, "not ready")]
+    {
+        let mut cluster = Cluster::with_field("spec.template.spec.tolerations", own);
+        cluster.reconnect_unsteady();
+        cluster.world.silence("node-1", is_unreachable);
+        assert_eq!(cluster.after(1), expected);
+    }
+}
+
+#[test]
 fn a_slow_stand_in_keeps_starting_while_an_unsteady_machine_comes_and_goes() {
     let mut cluster = Cluster::with_replicas(1);
     cluster.fail();
