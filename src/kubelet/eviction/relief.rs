@@ -183,6 +183,7 @@ impl Sample {
                 format!("Free {resource} on that machine, or add more; `{command}` there shows the users")
             }
         };
+        let remedy = format!("{remedy}. Once enough is free, this report and the taint stay, by default for 5 minutes");
         let action = match choice {
             Ok(one) if one.is_persistent => "It kept growing, so its pod was evicted. The data stays",
             Ok(_) => "That pod was evicted",
