@@ -79,8 +79,6 @@ pub struct PodView {
     pub(super) is_deleted: bool,
     /// Whether it is marked for replacement.
     pub(super) is_marked: bool,
-    /// Whether its mark is that of a stand-in that gets no traffic.
-    pub(super) is_on_standby: bool,
     /// Whether it has the template of a rollout.
     pub(super) is_updated: bool,
     /// The possibly empty reason of a pod that has failed or succeeded.
@@ -101,8 +99,6 @@ impl PodView {
             is_ready: json::condition_status(pod, "Ready") == "True",
             is_deleted: pod["metadata"]["deletionTimestamp"].is_string(),
             is_marked: json::condition_status(pod, control::replacement::CONDITION) == "True",
-            is_on_standby: json::condition(pod, control::replacement::CONDITION)
-                .is_some_and(|mark| mark["reason"] == control::replacement::STANDBY),
             is_updated: pod["metadata"]["annotations"][UPDATED].is_string(),
             end_reason: has_ended.then(|| json::text(pod, "status.reason").to_owned()),
             disruption: disruption.map_or("", |condition| json::text(condition, "reason")).to_owned(),

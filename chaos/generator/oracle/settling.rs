@@ -6,7 +6,7 @@ use std::time::Duration;
 use control::node::health::UNSTEADY;
 
 use crate::generator::history::{Event, Sample};
-use crate::generator::{Action, Application, Fault, History, Plan, PodView, Step, Storage};
+use crate::generator::{Action, Application, Fault, History, Plan, Step, Storage};
 
 /// The time without any change after which a cluster is at rest.
 const QUIET_PERIOD: Duration = Duration::from_secs(20);
@@ -50,11 +50,10 @@ fn find_wrong_pods(history: &History, last: &Sample, application: &Application) 
         pods.retain(|pod| pod.end_reason.as_deref() != Some("Evicted"));
     }
 
-    let spares = count_spares(last, application, &pods);
     let rollout = Event::Rollout(name.clone());
     let is_rolled_out = history.spans.iter().any(|span| span.event == rollout);
     for pod in &pods {
-        if !pod.is_ready || (pod.is_marked && spares == 0) || pod.is_deleted || pod.end_reason.is_some() {
+        if !pod.is_ready || pod.is_marked || pod.is_deleted || pod.end_reason.is_some() {
             return Some(format!("pod {}: {}", pod.name, pod.describe()));
         }
         if is_rolled_out && !pod.is_updated {
@@ -66,28 +65,16 @@ fn find_wrong_pods(history: &History, last: &Sample, application: &Application) 
     }
 
     let endpoints = BTreeSet::from_iter(last.api.endpoints.values().filter(|pod| application.owns(pod)));
-    let expected = BTreeSet::from_iter(pods.iter().filter(|pod| !pod.is_on_standby).map(|pod| &pod.name));
+    let expected = BTreeSet::from_iter(pods.iter().map(|pod| &pod.name));
     if endpoints != expected {
         return Some(format!("{name} has the ready endpoints {endpoints:?} instead of {expected:?}"));
     }
 
-    let desired = if application.hog.is_some() { 0 } else { application.replicas + spares };
+    let desired = if application.hog.is_some() { 0 } else { application.replicas };
     let running = last.instances.iter().filter(|instance| application.owns(&instance.pod)).count();
     let listed = pods.len();
     (listed != desired || running != desired)
         .then(|| format!("{name} has {listed} pods and {running} containers instead of {desired}"))
-}
-
-/// Returns the number of stand-ins on standby for pods with data on unsteady machines, or 0 if any other pod is marked.
-fn count_spares(last: &Sample, application: &Application, pods: &[&PodView]) -> usize {
-    let is_unsteady =
-        |name: &str| last.api.nodes.iter().any(|node| node.name == name && node.taints.contains(UNSTEADY));
-    let originals = Vec::from_iter(pods.iter().filter(|pod| pod.is_marked && !pod.is_on_standby));
-    let spares = pods.iter().filter(|pod| pod.is_on_standby).count();
-    let is_justified = application.storage == Storage::EmptyDir
-        && originals.len() == spares
-        && originals.iter().all(|pod| is_unsteady(&pod.node));
-    if is_justified { spares } else { 0 }
 }
 
 /// Describes an application that got more pods than the steps explain.

@@ -114,17 +114,14 @@ fn a_stand_in_waits_for_a_rebooted_original() {
 }
 
 #[test]
-fn a_stand_in_may_stay_on_standby_only_for_an_unsteady_machine() {
+fn a_remaining_stand_in_is_a_defect_even_for_an_unsteady_machine() {
     let mut run = Run::new(Application { storage: Storage::EmptyDir, ..web() }, &[(0, "a@n1"), (20, "a@n1 b@n2!")]);
     let pods = &mut run.last_api().pods;
     pods[0].node = "n1".into();
     pods[0].is_marked = true;
     pods[1].is_marked = true;
-    pods[1].is_on_standby = true;
-    assert!(settling::find_unrest(&run.plan, &run.history).is_some());
-
     run.last_api().nodes[1].taints.insert(UNSTEADY.into());
-    assert_eq!(run.broken(), NONE);
+    assert!(settling::find_defect(&run.plan, &run.history).is_some());
 }
 
 #[test]

@@ -4,10 +4,9 @@
 //! |---|---|
 //! | the machine is unsteady, the pod keeps no data there, and the stand-in serves | the original is deleted |
 //! | the machine is away | both stay, until the node lifecycle controller evicts the original |
-//! | it is unsteady, the pod keeps data there, and the stand-in has a node | both stay |
 //! | it returned 300 s ago | the stand-in is deleted, unless it alone serves and the original keeps no data |
 //! | it is unsteady, and the pod keeps no data there | both stay; a stand-in without a node only for 30 s |
-//! | the original serves, or the stand-in has no node | the stand-in is deleted |
+//! | the original has served for 10 s (30 s if unsteady), or the stand-in has no node | the stand-in is deleted |
 //!
 //! **Invariant:** one command deletes a stand-in and unmarks its original, so the ReplicaSet never sees a surplus for
 //! which it could delete another pod.
@@ -28,8 +27,8 @@ use crate::{WriteBatch, disruption, eviction};
 
 /// Time after a machine's return at which only one of the two pods is kept, whatever their state.
 const MAX_OVERLAP: Duration = Duration::from_secs(300);
-/// Time after an unsteady machine's return for which a stand-in may wait for a node.
-const MAX_UNSCHEDULED: Duration = Duration::from_secs(30);
+/// Time after which an unsteady machine's return counts as lasting, so that quick flapping reuses one stand-in.
+const UNSTEADY_SETTLE_TIME: Duration = Duration::from_secs(30);
 /// Interval for reading Nodes and PodDisruptionBudgets again, whose changes do not trigger a ReplicaSet.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -120,10 +119,7 @@ pub fn resolve(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>, repli
         }
 
         let mut originals = replica.originals.iter().enumerate();
-        let decided = originals.find_map(|(at, (_, original))| {
-            let is_first = replica.first_returned() == Some(at);
-            Some((at, choose_survivor(set, original, stand_in, is_first)?))
-        });
+        let decided = originals.find_map(|(at, (_, original))| Some((at, choose_survivor(set, original, stand_in)?)));
         let Some((at, survivor)) = decided else { continue };
         match survivor {
             Survivor::StandIn => {
@@ -162,12 +158,11 @@ pub fn restore(
     set.push(batch.and(charge), "PodReturned", &format!("Pod {} has returned, and needs no stand-in", key.name));
 }
 
-/// Returns which pod remains, or `None` while both do. `is_first` says that no older pod of the replica has returned.
+/// Returns which pod remains, or `None` while both do.
 fn choose_survivor(
     set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
     original: &Record,
     stand_in: &Record,
-    is_first: bool,
 ) -> Option<Survivor> {
     if state::mutants::is_chosen("stand-in-is-final") && set.is_available(stand_in) {
         return Some(Survivor::StandIn);
@@ -190,10 +185,6 @@ fn choose_survivor(
     if header.is_lost() || !(is_home_ready || header.is_ready()) {
         return (should_move && can_succeed(set, original, stand_in)).then_some(Survivor::StandIn);
     }
-    // The next absence is likely, and a new stand-in might not start in time.
-    if home.is_unsteady && !is_disposable && is_first && !stand_in.header.node.is_empty() {
-        return None;
-    }
 
     let mark = json::condition(&object, replacement::CONDITION)?;
     let returned_ms = json::time_ms(mark, "lastTransitionTime").unwrap_or(original.header.creation_ms);
@@ -202,16 +193,17 @@ fn choose_survivor(
         return Some(if is_superseded { Survivor::StandIn } else { Survivor::OverdueOriginal });
     }
     if stand_in.header.node.is_empty() {
-        return (!should_move || has_passed(set, returned_ms, MAX_UNSCHEDULED)).then_some(Survivor::Original);
+        return (!should_move || has_passed(set, returned_ms, UNSTEADY_SETTLE_TIME)).then_some(Survivor::Original);
     }
     if should_move {
         return can_succeed(set, original, stand_in).then_some(Survivor::StandIn);
     }
 
+    let settle_time = if home.is_unsteady { UNSTEADY_SETTLE_TIME } else { SETTLE_TIME };
     let is_confirmed = is_home_ready
         && set.is_available(original)
-        && has_passed(set, returned_ms, SETTLE_TIME)
-        && has_passed(set, header.ready_since_ms().unwrap_or(returned_ms), SETTLE_TIME);
+        && has_passed(set, returned_ms, settle_time)
+        && has_passed(set, header.ready_since_ms().unwrap_or(returned_ms), settle_time);
     let is_ahead = unprobed_start_ms(original, &object).is_none_or(|start_ms| {
         start_ms < stand_in.header.creation_ms
             || !PodHeader::new(stand_in).is_ready()

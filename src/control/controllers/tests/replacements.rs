@@ -171,12 +171,12 @@ fn serving(cluster: &mut Cluster) -> Vec<String> {
 }
 
 #[test]
-fn a_pod_with_data_keeps_one_stand_in_on_standby_until_its_machine_is_steady() {
+fn a_pod_with_data_keeps_one_stand_in_on_standby_until_it_has_served_for_30_seconds() {
     let mut cluster = Cluster::with_stand_in(scratch());
     let service = named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]}));
     cluster.world.create("", "services", service);
     let stand_in = cluster.replacement();
-    for seconds in [15, 310] {
+    for seconds in [15, 22] {
         cluster.reconnect_unsteady();
         assert_eq!(cluster.after(seconds), "returned");
         assert_eq!(serving(&mut cluster), ["node-1"]);
@@ -190,9 +190,8 @@ fn a_pod_with_data_keeps_one_stand_in_on_standby_until_its_machine_is_steady() {
     }
 
     cluster.reconnect_unsteady();
-    assert_eq!(cluster.after(15), "returned");
-    cluster.world.edit(&Key::node("node-1"), |node| json::remove(node, "spec.taints"));
-    assert_eq!(cluster.after(3), "ready");
+    assert_eq!(cluster.after(27), "returned");
+    assert_eq!(cluster.after(7), "ready");
     assert_eq!(cluster.counts(), (0, 1));
 }
 
