@@ -176,6 +176,12 @@ fn is_lost(pod: &Pod<'_>) -> bool {
         .is_some_and(|mark| mark.status.as_str() == "True" && mark.reason.as_str() == "NodeFailure")
 }
 
+fn is_on_standby(pod: &Pod<'_>) -> bool {
+    condition(pod, pod_fields::REPLACING).is_some_and(|mark| {
+        mark.status.as_str() == "True" && matches!(mark.reason.as_str(), "Standby" | "ReturnedStandby")
+    })
+}
+
 fn summarize(pod: &Pod<'_>) -> PodStatusSummary {
     let phase = pod.status.phase.as_str();
     let status_reason = pod.status.reason.as_str();
@@ -211,6 +217,8 @@ fn summarize(pod: &Pod<'_>) -> PodStatusSummary {
         }
     } else if is_lost(pod) && !matches!(phase, "Succeeded" | "Failed") {
         summary.reason = "NodeLost".to_owned();
+    } else if is_on_standby(pod) && summary.reason == "Running" {
+        summary.reason = "Standby".to_owned();
     }
     summary
 }
