@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use state::Key;
 
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
-use crate::node::health::UNSTEADY;
+use crate::node::health::{DEGRADED, UNSTEADY};
 use crate::node::taints::{NOT_READY, OUT_OF_SERVICE, UNREACHABLE};
 use crate::object::header::PodHeader;
 use crate::object::json;
@@ -193,6 +193,23 @@ fn a_pod_with_data_keeps_one_stand_in_on_standby_until_it_has_served_for_30_seco
     assert_eq!(cluster.after(27), "returned");
     assert_eq!(cluster.after(7), "ready");
     assert_eq!(cluster.counts(), (0, 1));
+}
+
+#[test]
+fn an_isolated_pod_with_data_takes_the_traffic_back_while_its_machine_is_still_degraded() {
+    let mut cluster = Cluster::with_field("spec.template.spec", pod("", scratch())["spec"].take());
+    cluster.world.broken_images.clear();
+    let service = named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]}));
+    cluster.world.create("", "services", service);
+    assert_eq!(cluster.after(5), "ready");
+
+    let taints = |cause: &str| json!([{"key": DEGRADED, "value": cause, "effect": "PreferNoSchedule"}]);
+    for _ in 0..2 {
+        cluster.world.change(&Key::node("node-1"), "spec.taints", taints("unreachable"));
+        assert!(serving(&mut cluster).contains(&"node-2".to_owned()));
+        cluster.world.change(&Key::node("node-1"), "spec.taints", taints("recovering"));
+        assert_eq!(serving(&mut cluster), ["node-1"]);
+    }
 }
 
 #[test]

@@ -28,6 +28,8 @@ pub enum Degradation {
     Loss,
     /// Its kubelet reports a slow disk.
     SlowDisk,
+    /// Its pods were isolated a moment ago, and are reachable again.
+    Recovering,
 }
 
 impl Degradation {
@@ -38,7 +40,7 @@ impl Degradation {
             return None;
         }
         let value = header.taints().into_iter().find(|taint| taint.key == DEGRADED)?.value?;
-        let all = [Self::Unreachable, Self::LargePackets, Self::Loss, Self::SlowDisk];
+        let all = [Self::Unreachable, Self::LargePackets, Self::Loss, Self::SlowDisk, Self::Recovering];
         all.into_iter().find(|cause| cause.as_str() == value)
     }
 
@@ -53,6 +55,7 @@ impl Degradation {
             Self::LargePackets => "large-packets",
             Self::Loss => "packet-loss",
             Self::SlowDisk => "slow-disk",
+            Self::Recovering => "recovering",
         }
     }
 
@@ -63,6 +66,7 @@ impl Degradation {
             Self::LargePackets => "small packets pass between it and other nodes, but full-sized ones do not",
             Self::Loss => "many packets are lost between it and other nodes",
             Self::SlowDisk => "its disk is slow",
+            Self::Recovering => "its network has only just recovered",
         }
     }
 }

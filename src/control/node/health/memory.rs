@@ -76,6 +76,8 @@ pub(super) struct Memory {
     worked_badly: Option<(Duration, Duration)>,
     /// When the stored degradation was last confirmed.
     confirmed_at: Duration,
+    /// When the machine last had trouble or a fault.
+    troubled_at: Duration,
 }
 
 impl Memory {
@@ -88,7 +90,8 @@ impl Memory {
                 Penalty::restore(penalty.value(age), penalty.is_unsteady(age), now.monotonic)
             });
         }
-        if stored.degradation != self.stored.degradation {
+        let continues = self.stored.degradation.is_some() && stored.degradation == Some(Degradation::Recovering);
+        if stored.degradation != self.stored.degradation && !continues {
             self.confirmed_at = now.monotonic;
         }
         self.stored = stored;
@@ -121,6 +124,7 @@ impl Memory {
         }
         if symptoms.has_trouble || symptoms.has_fault {
             self.episode.get_or_insert_default().last_trouble = now;
+            self.troubled_at = now;
         }
         let Some(episode) = &mut self.episode else { return };
         if symptoms.has_fault {
@@ -181,8 +185,15 @@ impl Memory {
             self.confirmed_at = now;
         }
 
-        if self.stored.degradation.is_some() && now < self.confirmed_at + RECOVERED_AFTER {
-            return self.stored.degradation;
+        if self.stored.degradation == Some(Degradation::Recovering) && cause.is_some_and(Degradation::isolates_pods) {
+            return cause;
+        }
+        if let Some(stored) = self.stored.degradation
+            && now < self.confirmed_at + RECOVERED_AFTER
+        {
+            // The machine stays the last choice, but its pods get traffic again and so must not count as lost.
+            let is_calm = now >= self.confirmed_at.max(self.troubled_at) + EPISODE_GAP;
+            return Some(if stored.isolates_pods() && is_calm { Degradation::Recovering } else { stored });
         }
         let has_lasted = self.worked_badly.is_some_and(|(first, _)| now >= first + DEGRADED_AFTER);
         if has_lasted { cause } else { None }

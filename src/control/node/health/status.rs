@@ -34,7 +34,8 @@ pub(crate) fn faulty_network(name: &str, node: &Record) -> Option<Problem> {
     let is_silent = NodeHeader::new(node).is_unknown();
     let remedy = match cause {
         Degradation::SlowDisk => return None,
-        Degradation::Unreachable if is_silent => return None,
+        Degradation::Unreachable | Degradation::Recovering if is_silent => return None,
+        Degradation::Recovering => "Wait: this ends after 30 s without a fault".to_owned(),
         Degradation::Unreachable => format!("Check the firewall and the routes of {name}; run `hactl doctor` there"),
         Degradation::LargePackets => format!("Give the switch port and the interface of {name} the network's MTU"),
         Degradation::Loss => format!("Check the cable, the switch port and the load of the link of {name}"),

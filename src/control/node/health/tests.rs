@@ -297,6 +297,28 @@ fn faulty_paths_degrade_only_the_machine_that_they_have_in_common() {
 }
 
 #[test]
+fn a_degraded_machine_isolates_its_pods_only_until_it_is_seen_to_work() {
+    let cause = |cluster: &Cluster| Degradation::of(cluster.world.state.get(&Key::node(name(3))).expect("a Node"));
+    for fault in [PathFault::Unreachable, PathFault::LargePackets] {
+        let faults = between(&[3], &[1, 2], fault);
+        let mut cluster = Cluster::new(3);
+        cluster.run(&faults, 15);
+        cluster.rest(2);
+        assert!(cause(&cluster).is_some_and(Degradation::isolates_pods), "{fault:?}");
+        cluster.rest(1);
+        assert_eq!(cause(&cluster), Some(Degradation::Recovering), "{fault:?}");
+
+        cluster.run(&faults, 1);
+        assert!(cause(&cluster).is_some_and(Degradation::isolates_pods), "a relapse counts at once: {fault:?}");
+        cluster.run(&Faults { silent: vec![3], ..faults }, 6);
+        cluster.run(&dead(&[3]), 8);
+        assert!(cause(&cluster).is_some_and(Degradation::isolates_pods), "silence is no recovery: {fault:?}");
+        cluster.rest(5);
+        assert_eq!(cause(&cluster), Some(Degradation::Recovering), "{fault:?}");
+    }
+}
+
+#[test]
 fn a_silent_machine_without_full_sized_packets_is_down_although_pings_pass() {
     for (size, witnesses, expected) in
         [(3, vec![1, 3], Health::Down), (2, vec![1], Health::Down), (3, vec![1], Health::Silent)]
