@@ -210,6 +210,8 @@ pub struct ReconcileContext {
     pub index_cache: Option<Arc<index_cache::PodIndexCache>>,
     /// The monotonic timers of the node lifecycle. With `None`, its deadlines follow the wall clock.
     pub timers: Option<node::timers::TimerStore>,
+    /// The leader's record of heartbeats. With `None`, only its Node says whether a machine is alive.
+    pub heartbeats: Option<Arc<dyn node::health::HeartbeatAges>>,
 }
 
 impl ReconcileContext {
@@ -224,6 +226,7 @@ impl ReconcileContext {
             rejection: None,
             index_cache: None,
             timers: None,
+            heartbeats: None,
         }
     }
 

@@ -62,11 +62,19 @@ pub struct ControllerTestHarness {
     clock_steps_ms: i64,
     /// Nodes whose kubelet is dead.
     pub dead_nodes: BTreeSet<String>,
+    /// The age of the last heartbeat by node. It is zero for the other nodes.
+    pub heartbeat_ages: BTreeMap<String, Duration>,
     /// Pods with these images never become ready.
     pub broken_images: BTreeSet<String>,
     next_ip: u32,
     /// The last applied entry and the revision of the state whose invariants were last checked.
     checked: Option<(u64, Revision)>,
+}
+
+impl health::HeartbeatAges for BTreeMap<String, Duration> {
+    fn heartbeat_age(&self, node: &str) -> Option<Duration> {
+        Some(self.get(node).copied().unwrap_or_default())
+    }
 }
 
 /// The fields of a harness that bootstrap changes, other than caches. Bootstrap is deterministic, so it runs only once.
@@ -124,6 +132,7 @@ impl ControllerTestHarness {
             eviction_timers: Default::default(),
             clock_steps_ms: 0,
             dead_nodes: BTreeSet::new(),
+            heartbeat_ages: BTreeMap::new(),
             broken_images: BTreeSet::new(),
             next_ip: 1,
             checked: None,
@@ -311,6 +320,7 @@ impl ControllerTestHarness {
     ) -> AdmittedPlan {
         let controller = &ALL[*controller];
         let mut cx = ReconcileContext { rejection, ..self.cx() };
+        cx.heartbeats = Some(Arc::new(self.heartbeat_ages.clone()));
         let uncached = INDEXED_CONTROLLERS
             .contains(&controller.name)
             .then(|| controller.reconcile_within_budget(&self.state, key, &mut cx.clone()));

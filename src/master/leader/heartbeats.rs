@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use control::node::health::{LATE_AFTER, MAX_GRACE_EXTENSION, NodeSilence};
+use control::node::health::{HeartbeatAges, LATE_AFTER, MAX_GRACE_EXTENSION, NodeSilence};
 use control::node::timers::TimerStore;
 use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
@@ -84,6 +84,12 @@ fn record_in(map: &mut BTreeMap<String, LastNodeHeartbeat>, node: &str, at: Inst
 
 fn milliseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl HeartbeatAges for NodeHeartbeats {
+    fn heartbeat_age(&self, node: &str) -> Option<Duration> {
+        self.age(node)
+    }
 }
 
 impl NodeHeartbeats {

@@ -88,7 +88,7 @@ impl LeaderContext {
         let timers = Some(self.heartbeats.timers());
         let context =
             ReconcileContext::new(&state, (self.now)(), self.seeds.next_seed(), self.settings.borrow().clone());
-        ReconcileContext { timers, ..context }
+        ReconcileContext { timers, heartbeats: Some(Arc::new(self.heartbeats.clone())), ..context }
     }
 
     /// Passes the intents of the loop `component` through the write path, and logs those that are rejected.

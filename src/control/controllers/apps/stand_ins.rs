@@ -8,6 +8,8 @@
 //! | it is unsteady, and the pod keeps no data there | both stay; a stand-in without a node only for 30 s |
 //! | the original has served for 10 s (30 s if unsteady), or the stand-in has no node | the stand-in is deleted |
 //!
+//! A pod that has a node is deleted only just after a heartbeat from the node of the pod that stays.
+//!
 //! **Invariant:** one command deletes a stand-in and unmarks its original, so the ReplicaSet never sees a surplus for
 //! which it could delete another pod.
 
@@ -19,7 +21,7 @@ use state::{Key, Record, State};
 
 use super::kinds::PodTemplateWorkload;
 use super::workload::{KeyedRecord, WorkloadReconciler};
-use crate::node::health::{Health, Verdict};
+use crate::node::health::{Health, Verdict, confirm_alive};
 use crate::object::header::PodHeader;
 use crate::object::{json, record, write};
 use crate::replacement::{self, SETTLE_TIME, WARM_UP_TIME};
@@ -121,6 +123,11 @@ pub fn resolve(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>, repli
         let mut originals = replica.originals.iter().enumerate();
         let decided = originals.find_map(|(at, (_, original))| Some((at, choose_survivor(set, original, stand_in)?)));
         let Some((at, survivor)) = decided else { continue };
+        let kept: &Record = if matches!(survivor, Survivor::StandIn) { stand_in } else { replica.originals[at].1 };
+        if !stand_in.header.node.is_empty() && !confirm_alive(&kept.header.node, &mut set.plan, set.cx) {
+            continue;
+        }
+
         match survivor {
             Survivor::StandIn => {
                 let (original_key, original) = replica.originals[at];

@@ -589,3 +589,28 @@ fn a_recreate_rollout_waits_until_a_lost_pod_has_stopped() {
     cluster.reconnect();
     assert_eq!(cluster.counts(), (0, 1));
 }
+
+#[test]
+fn a_stand_in_stays_if_the_machine_of_its_original_is_cut_off_again_but_still_ready() {
+    let mut cluster = Cluster::with_stand_in(scratch());
+    let stand_in = cluster.replacement();
+    cluster.reconnect();
+    assert_eq!(cluster.after(8), "returned");
+
+    cluster.world.heartbeat_ages.insert("node-1".into(), Duration::from_secs(2));
+    assert_eq!(cluster.after(5), "returned");
+    assert_eq!(cluster.fail(), "lost");
+    assert_eq!(cluster.replacement(), stand_in);
+}
+
+#[test]
+fn a_move_is_final_only_after_a_heartbeat_from_the_machine_of_the_stand_in() {
+    let mut cluster = Cluster::with_stand_in(json!({}));
+    cluster.reconnect_unsteady();
+    assert_eq!(cluster.after(50), "returned");
+
+    cluster.world.heartbeat_ages.insert("node-2".into(), Duration::from_secs(2));
+    assert_eq!(cluster.after(15), "returned");
+    cluster.world.heartbeat_ages.clear();
+    assert_eq!(cluster.after(1), "deleted");
+}

@@ -6,6 +6,7 @@
 
 mod doubt;
 pub mod evidence;
+mod liveness;
 mod marks;
 mod memory;
 mod model;
@@ -20,6 +21,8 @@ mod verdict;
 
 pub use self::doubt::DOUBT_PERIOD;
 pub(crate) use self::doubt::Loss;
+pub use self::liveness::HeartbeatAges;
+pub(crate) use self::liveness::confirm_alive;
 pub use self::marks::{Degradation, Marks};
 pub use self::memory::Now;
 pub use self::model::{
