@@ -8,6 +8,8 @@ use crate::generator::history::{Event, Span};
 
 /// The time in which the masters must act on the failure or return of a machine, without margins.
 pub(super) const REACTION_TIME: Duration = Duration::from_secs(15);
+/// The time after which a machine without heartbeats must no longer be relied on for a deletion, without margins.
+const PROOF_TIME: Duration = Duration::from_secs(2);
 /// Kubernetes' 300 s, less the time that a machine needs to report back.
 const LONG_ABSENCE: Duration = Duration::from_secs(285);
 /// Faults with less time between them may look like one absence.
@@ -52,12 +54,22 @@ impl Judge<'_> {
 
     /// Returns whether no client reaches a machine, and a quorum has had the time to notice that.
     pub(super) fn is_known_unreachable(&self, machine: &str, at: Duration) -> bool {
-        let Some(since) = at.checked_sub(self.reaction_time()) else { return false };
         let isolates = |span: &Span| {
             matches!(span.event, Event::Fault(_, Fault::Cut | Fault::CutInbound | Fault::CutOutbound | Fault::Freeze))
         };
-        let mut lasting = self.history.spans.iter().filter(|span| span.start <= since && at < span.end);
-        lasting.any(|span| span.hits(machine) && isolates(span)) && self.has_quorum(since, at)
+        let mut lasting = self.history.spans.iter().filter(|span| span.hits(machine) && at < span.end);
+        lasting.any(|span| isolates(span) && span.start + self.notice_time(span) <= at)
+            && self.has_quorum(at.saturating_sub(self.reaction_time()), at)
+    }
+
+    /// Returns for how long after the start of a fault the masters may delete a pod in favour of one on its machine.
+    pub(super) fn notice_time(&self, span: &Span) -> Duration {
+        let Event::Fault(machine, Fault::Cut | Fault::CutOutbound | Fault::Freeze | Fault::PowerLoss) = &span.event
+        else {
+            return self.reaction_time();
+        };
+        let election = if self.is_master(machine) { self.margins.election } else { Duration::ZERO };
+        PROOF_TIME + self.margins.load + election
     }
 
     /// Returns the machine that is dead in this span, if the others have a quorum and are undisturbed until `end`.

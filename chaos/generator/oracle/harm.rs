@@ -136,7 +136,7 @@ impl Judge<'_> {
         }
 
         // The last serving pod may go only if the masters cannot know that it is the last.
-        let is_recent = |span: &Span| span.start <= at && at <= span.start + REACTION_TIME;
+        let is_recent = |span: &Span| span.start <= at && at <= span.start + self.notice_time(span).min(REACTION_TIME);
         let is_unnoticed = missing.iter().any(|pod| self.outages(pod).any(is_recent));
         !others.is_empty() || !has_probe || is_unnoticed
     }

@@ -266,3 +266,14 @@ fn only_a_fault_that_can_silence_its_node_excuses_an_eviction() {
     assert_eq!(broken(1, "n1", Fault::Loss(2)), [SERVING]);
     assert_eq!(broken(1, "n1", Fault::CutPair("n2".into())), [SERVING]);
 }
+
+#[test]
+fn a_pod_does_not_give_way_to_one_whose_heartbeats_have_just_stopped() {
+    for (fault, remaining) in [(Fault::Cut, "a@n1"), (Fault::PowerLoss, "")] {
+        for (at, is_needless) in [(11, false), (13, true)] {
+            let samples = [(0, "a@n1"), (5, "a@n1 b@n2"), (at, remaining), (22, "a@n1")];
+            let broken = Run::new(web(), &samples).only("n1", fault.clone(), 20).broken_strictly();
+            assert_eq!(broken.contains(&SERVING), is_needless, "{fault:?} at {at} s");
+        }
+    }
+}
