@@ -11,6 +11,7 @@ mod marks;
 mod memory;
 mod model;
 mod paths;
+mod probation;
 mod probe_history;
 mod readiness;
 pub(crate) mod status;

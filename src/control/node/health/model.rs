@@ -18,6 +18,7 @@ use super::evidence::Evidence;
 use super::marks::{Degradation, Marks};
 use super::memory::{Memory, Now, Symptoms};
 use super::paths::{self, PathFault, PathReport};
+use super::probation::Probation;
 use super::readiness::{MACHINE_STALLS, NodeLivenessObservations, ready_condition};
 use super::suspects::{ProbeOrder, ProbeResult, Suspects};
 use crate::Settings;
@@ -126,11 +127,12 @@ impl Trouble {
 struct Machine {
     trouble: Trouble,
     memory: Memory,
+    probation: Probation,
 }
 
 impl Machine {
     fn needs_watching(&self) -> bool {
-        self.trouble != Trouble::default() || !self.memory.is_empty()
+        self.trouble != Trouble::default() || !self.memory.is_empty() || self.probation.is_running()
     }
 }
 
@@ -367,7 +369,7 @@ impl Model {
         let new_faults = self.machines.values().filter(|machine| machine.memory.has_new_fault(time)).count();
         let is_shared =
             self.excused_until.is_some_and(|until| time <= until) || doubts_itself(new_faults, self.nodes.len());
-        for (name, Machine { trouble, memory }) in &mut self.machines {
+        for (name, Machine { trouble, memory, probation }) in &mut self.machines {
             let silence = observed.silences.get(name).copied().unwrap_or_default();
             let is_silent = silence.age > grace;
             let path = accused.get(name.as_str()).copied();
@@ -388,6 +390,9 @@ impl Model {
                 is_witnessed: is_unconfirmed.then(|| self.suspects.is_loss_witnessed(name, time, grace)),
             };
             memory.observe(&symptoms, time);
+            if !silence.assumed && (trouble.is_unknown || probation.is_running()) {
+                probation.observe(silence.age > Self::suspect_after(grace), time, grace);
+            }
 
             let cause = match path {
                 Some(PathFault::LargePackets) => Some(Degradation::LargePackets),
@@ -417,7 +422,7 @@ impl Model {
         let silent_nodes = observed.silences.values().filter(|silence| silence.age > LATE_AFTER).count();
         let max_extension = self.max_extension(silent_nodes, now);
         for (name, silence) in &observed.silences {
-            let Some(Machine { trouble, memory }) = self.machines.get(name) else { continue };
+            let Some(Machine { trouble, memory, probation }) = self.machines.get(name) else { continue };
             let is_silent = silence.age > grace;
             let drops_large_packets = memory.stored().degradation == Some(Degradation::LargePackets);
             let is_cut_off = is_silent && accused.get(name.as_str()) == Some(&PathFault::Unreachable);
@@ -442,8 +447,13 @@ impl Model {
             let is_conclusive =
                 silence.age > grace + silence.stalled && (!observed.is_overloaded || witnessed == Some(false));
             let is_due = is_conclusive || silence.age > grace + max_extension || trouble.is_unknown;
+            let is_unproven =
+                trouble.is_unknown && probation.has_relapsed() && witnessed != Some(true) && !observed.is_overloaded;
             if is_silent && !is_due {
                 self.summary.postponed += 1;
+            } else if !is_silent && is_unproven {
+                // The node still counts as silent.
+                findings.silence_ms.insert(name.clone(), grace.as_millis() as u64 + 1);
             } else if is_silent || !silence.assumed {
                 findings.silence_ms.insert(name.clone(), silence.age.as_millis() as u64);
                 findings.unseen.extend(silence.unseen.then(|| name.clone()));

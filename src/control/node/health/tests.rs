@@ -430,3 +430,23 @@ fn packet_loss_that_all_share_is_one_entry_and_blames_nobody() {
     assert_eq!(cluster.codes(), [Code::PacketLoss]);
     assert!(cluster.select(Verdict::is_last_choice).is_empty());
 }
+
+#[test]
+fn after_a_relapse_only_lasting_heartbeats_make_an_unreachable_node_ready() {
+    let heard = Faults { unreachable: vec![3], ..Faults::default() };
+    for seconds in [4, 6, 20] {
+        let mut cluster = Cluster::new(3);
+        cluster.run(&dead(&[3]), 8);
+        cluster.run(&heard, 1);
+        assert_eq!(cluster.with_health(Health::Healthy), [1, 2, 3], "the first return counts at once");
+
+        cluster.run(&dead(&[3]), 8);
+        for _ in 0..4 {
+            cluster.run(&heard, 1);
+            assert_eq!(cluster.with_health(Health::Down), [3], "pauses of {seconds} s");
+            cluster.run(&dead(&[3]), seconds);
+        }
+        cluster.run(&heard, 6);
+        assert_eq!(cluster.with_health(Health::Healthy), [1, 2, 3]);
+    }
+}
