@@ -149,6 +149,22 @@ pub fn original_of<'a>(state: &'a State, namespace: &str, pod: &'a Record) -> Op
     found.map(|(key, _)| key.name.as_str())
 }
 
+/// Returns the pod that counts as the replica in place of this one, or `None` if there is none or the move is final.
+pub(crate) fn stand_in_of<'a>(state: &'a State, key: &Key, pod: &'a Record) -> Option<(&'a Key, &'a Record)> {
+    if !PodHeader::new(pod).is_awaited() {
+        return None;
+    }
+    let name = replica_name(key, pod);
+    for (other_key, other) in query::controlled_by(state, query::controller_of(pod)?, ("", "pods")) {
+        let header = PodHeader::new(other);
+        let is_replica = other_key.namespace == key.namespace && header.is_active() && !header.is_awaited();
+        if is_replica && header.stand_in_for() == Some(name) {
+            return Some((other_key, other));
+        }
+    }
+    None
+}
+
 /// Describes a pod's part in a move that is not final, for `hactl why`.
 pub(crate) fn explain(state: &State, key: &Key, pod: &Record) -> Option<String> {
     let header = PodHeader::new(pod);

@@ -26,11 +26,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use state::{Key, Record, State};
 
-use crate::Services;
 use crate::controllers::node::eviction_limiter::RATE_WINDOW_MS;
 use crate::node::placement::ZONE;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::query;
+use crate::{Services, replacement};
 use outcomes::OutcomeClassifier;
 pub use report::{
     LostClaim, PodOutcome, PodPrediction, QuorumPrediction, ServicePrediction, SitePrediction, WhatIfReport,
@@ -116,6 +116,28 @@ fn counts_as_replica(pod: &Record) -> bool {
     header.is_active() && header.replacement_reason().is_none()
 }
 
+/// Adds the pods on failed nodes that have returned and still have a stand-in, which is their replacement. The
+/// simulation does not follow them, because no pod is created for them.
+fn add_returned<'a>(
+    state: &'a State,
+    failed: &BTreeSet<&'a str>,
+    has_quorum: bool,
+    affected: &mut Vec<AffectedPod<'a>>,
+) {
+    for key in failed.iter().copied().flat_map(|node| state.on_node(node)) {
+        let Some(record) = state.get(key).filter(|pod| !PodHeader::new(pod).is_lost()) else { continue };
+        let Some((stand_in_key, stand_in)) = replacement::stand_in_of(state, key, record) else { continue };
+        let node = &stand_in.header.node;
+        let replacement = match affected.iter().find(|pod| pod.key == stand_in_key) {
+            Some(pod) => pod.replacement.clone(),
+            None if !has_quorum => ReplacementProgress::NotSimulated,
+            None if node.is_empty() => ReplacementProgress::Unschedulable("no node has taken it so far.".to_owned()),
+            None => ReplacementProgress::Bound { node: node.clone(), after_seconds: Some(0) },
+        };
+        affected.push(AffectedPod { key, record, is_preempted: false, replacement });
+    }
+}
+
 /// Predicts the effects of a failure in which the target's machines stop at once and do not return. `masters` lists all
 /// masters. This takes up to several seconds in a large cluster, so it must not run on an async thread.
 ///
@@ -151,6 +173,7 @@ pub fn simulate(
             notes.extend(describe_eviction_rate(state, &failed, settings));
         }
     }
+    add_returned(state, &failed, quorum.holds, &mut affected);
     let mut pods = Vec::from_iter(affected.iter().map(|pod| classifier.predict(pod)));
     let mut services = services::without_endpoints(state, &failed, &pods);
     let mut sites = sites::affected(state, &services, &mut notes);

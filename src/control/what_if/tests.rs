@@ -514,3 +514,23 @@ fn a_pod_moves_only_to_a_node_with_a_free_device() {
     assert_eq!(Vec::from_iter(report.pods.iter().filter_map(|pod| pod.to.as_deref())), ["small"]);
     assert_comes_true(&mut world, &report);
 }
+
+#[test]
+fn a_returned_pod_moves_to_its_stand_in_and_its_service_recovers() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    world.create("apps", "deployments", workload("web", 1, json!({"volumes": [{"name": "v", "emptyDir": {}}]})));
+    expose(&mut world, "web");
+    world.settle();
+    world.create("", "nodes", node("node-2"));
+    world.settle();
+    world.silence("node-1", true);
+    world.advance(Duration::from_secs(6));
+    world.dead_nodes.clear();
+    world.observe("node-1", 0, None);
+    world.advance(Duration::from_secs(3));
+
+    let report = predict(&world, FailureTarget::Node("node-1".into()));
+    let pods = Vec::from_iter(report.pods.iter().map(|pod| (pod.outcome, pod.to.as_deref())));
+    assert_eq!(pods, [(Moves, Some("node-2"))]);
+    assert_eq!(Vec::from_iter(report.services.iter().map(|service| service.recovers)), [true]);
+}
