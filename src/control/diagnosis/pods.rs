@@ -9,8 +9,10 @@ use state::{Key, Record};
 use super::{
     Cause, Cluster, Evidence, LogSource, claim_cause, deletion_cause, kinds, nodes, unreadable, workloads, worst,
 };
+use crate::node::outlook;
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
 use crate::object::{conditions, record};
+use crate::replacement;
 
 /// A container that has run this long is not in a crash loop. The kubelet resets its back-off after the same time.
 const STABLE_RUN_MS: i64 = 600_000;
@@ -73,11 +75,15 @@ impl Inspection<'_> {
         if !pod.is_ready() && !header.node.is_empty() && !node.is_some_and(|node| NodeHeader::new(node).is_ready()) {
             let name = kinds::word(&header.node);
             let remedy = format!("Bring the node back. `hactl why node/{name}` says how, and what releases its pods");
-            let message = match crate::replacement::check_overlap(self.cluster.state, self.key, self.stored) {
-                Ok(()) => format!("Its node {name} is not Ready"),
-                Err(cause) => format!("Its node {name} is not Ready. It gets no stand-in, because {cause}"),
+            let message = match outlook::describe(self.cluster.state, self.key, self.stored) {
+                None => format!("Its node {name} is not Ready"),
+                Some(outlook) => format!("Its node {name} is not Ready. {outlook}"),
             };
-            let cause = Cause::new(Code::NodeFailure, message, remedy);
+            let mut cause = Cause::new(Code::NodeFailure, message, remedy);
+            let stand_in = replacement::stand_in_of(self.cluster.state, self.key, self.stored);
+            if stand_in.is_some_and(|(_, stand_in)| PodHeader::new(stand_in).is_ready()) {
+                cause = cause.at_most(Warning);
+            }
             return Some(Cause { nodes: vec![name.to_owned()], ..cause });
         }
         if let Some(cause) = deletion_cause(self.cluster, self.key, self.stored) {

@@ -6,6 +6,7 @@ pub mod fencing_lease;
 pub mod health;
 pub mod node_lease;
 pub mod outage;
+pub(crate) mod outlook;
 pub mod placement;
 pub mod pod_deletion;
 pub mod problems;

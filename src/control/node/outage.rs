@@ -16,10 +16,9 @@ use crate::node::health::evidence::Evidence;
 use crate::node::health::status;
 use crate::node::problems::reported;
 use crate::node::taints::OUT_OF_SERVICE;
-use crate::node::{failover, fencing_lease};
+use crate::node::{failover, fencing_lease, outlook};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{json, quarantine, query, record};
-use crate::replacement;
 use crate::storage::{self, SharingMode};
 
 /// Maximum number of nodes whose waiting pods are searched for.
@@ -225,6 +224,11 @@ pub(crate) fn needs_confirmed_stop(state: &State, key: &Key, pod: &Record) -> bo
     WaitReason::for_pod(state, key, pod, &pod.header.node) == Some(WaitReason::Unconfirmed)
 }
 
+/// Returns whether an eviction alone would not move a bound pod.
+pub(super) fn is_stateful(state: &State, key: &Key, pod: &Record) -> bool {
+    WaitReason::for_pod(state, key, pod, &pod.header.node).is_some()
+}
+
 /// Whether the access modes of a claim keep pods on different nodes from sharing it.
 fn is_exclusive(state: &State, claim: &Key) -> bool {
     let claim = state.get(claim).map(|claim| record::decode::<PersistentVolumeClaim>(claim));
@@ -255,12 +259,9 @@ pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
             let reason = WaitReason::for_pod(state, key, pod, node);
             let subject = match (is_bound, reason) {
                 (true, _) if pod.header.deletion_ms != 0 => "It is terminating on".to_owned(),
-                (true, _) if PodHeader::new(pod).is_lost() => {
-                    "It gets a stand-in, and stays if its node returns in time and is steady. It is on".to_owned()
-                }
-                (true, _) => match replacement::check_overlap(state, key, pod) {
-                    Ok(()) => "It is on".to_owned(),
-                    Err(cause) => format!("It gets no stand-in, because {cause}. It is on"),
+                (true, _) => match outlook::describe(state, key, pod) {
+                    Some(outlook) => format!("{outlook}. It is on"),
+                    None => "It is on".to_owned(),
                 },
                 (false, None) => return None,
                 (false, Some(_)) => match claim_holder(state, key, pod, node) {
@@ -272,7 +273,8 @@ pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
                 if outage.holds_up(pod) { reason.and_then(|reason| reason.advice(node, outage)) } else { None };
             let advice = advice.map(|advice| format!("\n{advice}.")).unwrap_or_default();
             let description = outage.describe(state, node, has_ready_node(state));
-            Some(format!("{subject} node {node}, which {description}. {}.{advice}", outage.remedy(state, node)))
+            let remedy = outage.remedy(state, node);
+            Some(format!("{subject} node {node}. Node {node} {description}. {remedy}.{advice}"))
         },
     )
 }

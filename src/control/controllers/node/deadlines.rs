@@ -23,7 +23,7 @@ use crate::node::health::{Health, Verdict};
 use crate::node::taints::{self, NOT_READY, UNREACHABLE, toleration_ms};
 use crate::node::timers::Timers;
 use crate::node::{fencing_lease, placement};
-use crate::object::header::PodHeader;
+use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, query, record};
 use crate::{Settings, replacement, storage};
 
@@ -66,7 +66,6 @@ pub(super) struct DeadlinePolicy<'a> {
 
 impl<'a> DeadlinePolicy<'a> {
     pub(super) fn new(state: &'a State, node: &'a Record, settings: &Settings, timers: &mut Timers) -> Self {
-        let grace_period_ms = i64::try_from(settings.node_monitor_grace_period.as_millis()).unwrap_or(i64::MAX);
         Self {
             state,
             health: EvictionPolicy::new(node, timers),
@@ -75,7 +74,7 @@ impl<'a> DeadlinePolicy<'a> {
             verdict: Verdict::of(node),
             timeout_ms: settings.default_toleration_seconds.saturating_mul(1000),
             default_ms: taints::added_toleration_seconds(settings).saturating_mul(1000),
-            upstream_delay_ms: (UPSTREAM_GRACE_PERIOD_MS - grace_period_ms).max(0),
+            upstream_delay_ms: upstream_delay_ms(settings),
         }
     }
 
@@ -94,7 +93,7 @@ impl<'a> DeadlinePolicy<'a> {
         if !matches!(taint.key.as_str(), UNREACHABLE | NOT_READY) {
             return Some(Deadlines { replace_ms: None, evict_ms: start_ms.saturating_add(stored_ms) });
         }
-        if self.is_irreplaceable(pod) {
+        if is_irreplaceable(self.state, pod) {
             return None;
         }
 
@@ -149,13 +148,41 @@ impl<'a> DeadlinePolicy<'a> {
         };
         stored_ms != self.default_ms || template_ms() == Some(stored_ms)
     }
+}
 
-    /// Whether no other node could take over for this pod, so that evicting it would only destroy it.
-    fn is_irreplaceable(&self, pod: &TaintedPod<'_>) -> bool {
-        PodHeader::new(pod.record).is_mirror()
-            || meta::controller(&pod.object).is_some_and(|owner| owner.kind == "DaemonSet")
-            || storage::is_pinned(self.state, pod.record, &pod.record.header.node)
+/// Whether no other node could take over for this pod, so that evicting it would only destroy it.
+fn is_irreplaceable(state: &State, pod: &TaintedPod<'_>) -> bool {
+    PodHeader::new(pod.record).is_mirror()
+        || meta::controller(&pod.object).is_some_and(|owner| owner.kind == "DaemonSet")
+        || storage::is_pinned(state, pod.record, &pod.record.header.node)
+}
+
+/// Estimates when a pod that is down and gets no stand-in is evicted, in Unix milliseconds, from its toleration and
+/// the default grace period. `None` if it stays or is unreadable, or its node is out of service or not yet released.
+pub(crate) fn estimate_eviction_ms(state: &State, key: &Key, stored: &Record) -> Option<i64> {
+    let node = state.get(&Key::node(&stored.header.node))?;
+    let header = NodeHeader::new(node);
+    let since_ms = header.evictable_since_ms()?;
+    let object = record::parse(stored).ok()?;
+    let spec = placement::scheduling_spec(&object["spec"]).ok()?;
+    let pod = TaintedPod { key, record: stored, object, spec };
+    if is_irreplaceable(state, &pod) || taints::is_out_of_service(node) {
+        return None;
     }
+
+    let taint_key = if header.is_unknown() { UNREACHABLE } else { NOT_READY };
+    let taint = Taint { key: taint_key.into(), effect: "NoExecute".into(), ..Taint::default() };
+    let tolerated_ms = toleration_ms(&pod.spec, &taint)?;
+    let settings = Settings::default();
+    let is_delayed = header.is_unknown() && tolerated_ms >= taints::added_toleration_seconds(&settings) * 1000;
+    let delay_ms = if is_delayed { upstream_delay_ms(&settings) } else { 0 };
+    Some(since_ms.saturating_add(delay_ms).max(stored.header.creation_ms).saturating_add(tolerated_ms))
+}
+
+/// Returns how much later Kubernetes would taint a silent node, in milliseconds.
+fn upstream_delay_ms(settings: &Settings) -> i64 {
+    let grace_period_ms = i64::try_from(settings.node_monitor_grace_period.as_millis()).unwrap_or(i64::MAX);
+    (UPSTREAM_GRACE_PERIOD_MS - grace_period_ms).max(0)
 }
 
 /// Returns whether the kubelet reports a graceful node shutdown, for which Kubernetes has a message but no reason.

@@ -1,6 +1,6 @@
 //! Controllers for node lifecycle, eviction rate limits, pod CIDRs and fencing leases.
 
-mod deadlines;
+pub(crate) mod deadlines;
 pub(crate) mod eviction_limiter;
 pub(crate) mod fencing;
 pub(crate) mod node_ipam;

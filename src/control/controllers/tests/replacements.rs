@@ -109,6 +109,11 @@ impl Cluster {
         self.world.state.on_node("node-2").next().expect("a replacement").clone()
     }
 
+    fn explain_original(&self) -> String {
+        let state = &self.world.state;
+        crate::scheduler::explain(state, &self.original, state.get(&self.original).expect("the original")).summary
+    }
+
     fn edit_pod(&mut self, key: &Key, path: &str, value: Value) {
         self.world.put(&with(self.world.object(key), path, value), key);
     }
@@ -613,4 +618,30 @@ fn a_move_is_final_only_after_a_heartbeat_from_the_machine_of_the_stand_in() {
     assert_eq!(cluster.after(15), "returned");
     cluster.world.heartbeat_ages.clear();
     assert_eq!(cluster.after(1), "deleted");
+}
+
+#[test]
+fn the_explanation_of_a_lost_pod_names_its_stand_in_and_says_when_the_pod_stays() {
+    for (spec, needs_steady_node) in [(json!({}), true), (scratch(), false)] {
+        let cluster = Cluster::with_stand_in(spec);
+        let why = cluster.explain_original();
+        assert!(why.contains(&format!("{} is Ready on node node-2", cluster.replacement().name)), "{why}");
+        assert_eq!(why.contains("and is steady"), needs_steady_node, "{why}");
+    }
+}
+
+#[test]
+fn a_pod_without_a_stand_in_is_evicted_when_its_explanation_says() {
+    let impatient = with(job_spec(json!({})), "template.spec.tolerations", tolerations(60));
+    for (mut cluster, seconds, advice) in [
+        (Cluster::new("", "pods", pod("bare", json!({}))), 345, "nothing replaces it"),
+        (Cluster::new("batch", "jobs", named("job", impatient)), 60, "kubectl delete pod"),
+        (Cluster::with_field("spec.strategy", json!({"type": "Recreate"})), 345, "kubectl delete pod"),
+    ] {
+        let time = cluster.world.cx().now + Duration::from_secs(seconds);
+        cluster.fail();
+        let why = cluster.explain_original();
+        assert!(why.contains(&format!("evicted at about {time}")) && why.contains(advice), "{why}");
+        assert_eq!([seconds - 7, 2].map(|step| cluster.after(step)), ["not ready", "deleted"]);
+    }
 }
