@@ -202,7 +202,10 @@ impl Explanation {
             text.extend(self.log.iter().map(|line| format!("  {}\n", printable(line))));
         }
         if let Some(scheduling) = &self.scheduling {
-            text.push_str(&format!("\nPod {pod}: {}", render_scheduling(scheduling)));
+            let details = render_scheduling(scheduling, &text);
+            if !details.is_empty() {
+                text.push_str(&format!("\nPod {pod}: {details}"));
+            }
         }
         text
     }
@@ -234,14 +237,28 @@ async fn read_scheduling(client: &kube::Client, pod_path: &str) -> Result<Option
     }
 }
 
-/// Groups the nodes by their filter failures.
-fn render_scheduling(explanation: &SchedulingExplanation) -> String {
+/// Returns the lines of `summary` without the sentences that `printed` contains.
+fn render_summary(summary: &str, printed: &str) -> String {
+    let printed = Vec::from_iter(printed.split_whitespace()).join(" ");
+    let mut text = String::new();
+    for line in summary.lines() {
+        let new = String::from_iter(line.split_inclusive(". ").filter(|sentence| !printed.contains(sentence.trim())));
+        if !new.is_empty() {
+            text.push_str(&printable(new.trim_end()));
+            text.push('\n');
+        }
+    }
+    text
+}
+
+/// Formats what the summary adds to the text already `printed`, and groups the nodes by their filter failures.
+fn render_scheduling(explanation: &SchedulingExplanation, printed: &str) -> String {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for (node, failures) in &explanation.nodes {
         groups.entry((failures.len(), failures)).or_default().push(node.as_str());
     }
 
-    let mut text = String::from_iter(explanation.summary.lines().map(|line| printable(line) + "\n"));
+    let mut text = render_summary(&explanation.summary, printed);
     for ((_, failures), nodes) in groups {
         let (named, others) = nodes.split_at(nodes.len().min(MAX_LISTED_NODES));
         let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
@@ -317,5 +334,15 @@ mod tests {
             assert!(text.contains(&format!("<{part}> ]0;title  2J  end")), "{part}: {text:?}");
         }
         assert_eq!(text.matches("end forged").count(), 2, "{text:?}");
+    }
+
+    #[test]
+    fn the_details_of_a_pod_repeat_neither_cause_nor_remedy() {
+        let problems = vec![Problem::new(Code::NodeUnreachable, "node a is not ready", "Start it")];
+        let summary = "It is on node a. Node a is not ready. Start it.\nIts data is there.".to_owned();
+        let scheduling = Some(SchedulingExplanation { summary, nodes: BTreeMap::new() });
+        let text = Explanation { problems, pod: Some("web".into()), scheduling, ..Explanation::default() }.render();
+
+        assert!(text.ends_with("Pod web: It is on node a.\nIts data is there.\n"), "{text}");
     }
 }
