@@ -375,4 +375,23 @@ mod tests {
             assert_eq!(json!(borrowed.format(now)), json!(cells));
         }
     }
+
+    #[test]
+    fn only_a_running_pod_with_a_true_mark_is_on_standby() {
+        for (phase, status, reason, expected) in [
+            ("Running", "True", "Standby", "Standby"),
+            ("Running", "True", "ReturnedStandby", "Standby"),
+            ("Running", "False", "Standby", "Running"),
+            ("Running", "True", "NodeReturned", "Running"),
+            ("Running", "True", "NodeFailure", "NodeLost"),
+            ("Pending", "True", "Standby", "Pending"),
+        ] {
+            let mark = json!({"type": pod_fields::REPLACING, "status": status, "reason": reason});
+            let mut pod = json!({"metadata": {}, "spec": {}, "status": {"phase": phase, "conditions": [mark]}});
+            assert_eq!(row(&pod, Timestamp::UNIX_EPOCH)[2], expected, "{pod}");
+
+            pod["metadata"]["deletionTimestamp"] = "1970-01-01T00:00:00Z".into();
+            assert_eq!(row(&pod, Timestamp::UNIX_EPOCH)[2], "Terminating", "{pod}");
+        }
+    }
 }
