@@ -260,7 +260,7 @@ struct MessageLoop<'a> {
     node_json: Bytes,
     /// When the registration is repeated.
     register_at: Option<Instant>,
-    /// A node that has resumed is registered at its first heartbeat after this time.
+    /// A node that has resumed or may be cut off is registered at its first heartbeat after this time.
     deferred_until: Option<Instant>,
     /// The last rejection of a registration that was logged.
     registration_error: String,
@@ -328,7 +328,7 @@ impl<'a> MessageLoop<'a> {
 
     /// Registers the node, and handles events until one of them ends the session.
     async fn run(&mut self, mut up: NodeMessages) -> Result<Infallible, CloseReason> {
-        if self.session.registration_delay.is_zero() {
+        if self.session.registration_delay.is_zero() && !self.may_be_cut_off() {
             self.register();
         } else {
             self.deferred_until = Some(Instant::now() + self.session.registration_delay);
@@ -350,6 +350,15 @@ impl<'a> MessageLoop<'a> {
                 changed = self.masters.changed() => self.on_masters_change(changed).await?,
             }
         }
+    }
+
+    /// Returns whether the node's Hello is no proof of its return. A machine that receives nothing can send a Hello,
+    /// but no heartbeat.
+    fn may_be_cut_off(&self) -> bool {
+        let state = self.session.sessions.state();
+        let Some(node) = state.get(&Key::node(&self.session.name)) else { return false };
+        let verdict = health::Verdict::of(node);
+        NodeHeader::new(node).is_unknown() && (verdict.health == health::Health::Down || verdict.is_unsteady)
     }
 
     /// Starts to write the node's latest report of its Node.
