@@ -645,3 +645,16 @@ fn a_pod_without_a_stand_in_is_evicted_when_its_explanation_says() {
         assert_eq!([seconds - 7, 2].map(|step| cluster.after(step)), ["not ready", "deleted"]);
     }
 }
+
+#[test]
+fn a_lost_pod_is_an_outage_only_until_its_stand_in_is_ready() {
+    let mut cluster = Cluster::with_replicas(1);
+    cluster.fail();
+    for expected in [problem::Severity::Outage, problem::Severity::Warning] {
+        assert_eq!(cluster.after(1), "lost");
+        let now_ms = cluster.world.cx().now_ms();
+        let entry = crate::diagnosis::diagnose_object(&cluster.world.state, &cluster.original, now_ms);
+        assert_eq!(entry.cause.expect("a cause").problem.severity, expected);
+        cluster.world.broken_images.clear();
+    }
+}
