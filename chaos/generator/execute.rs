@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::history::{Event, Span, UPDATED};
 use super::oracle::settling;
-use super::{Action, Application, Fault, History, NAMESPACE, Plan, PodView, Runner, Step};
+use super::{Action, Application, Fault, History, NAMESPACE, Plan, PodView, Resource, Runner, Step};
 
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -200,8 +200,23 @@ impl Execution<'_> {
         let manifests = hog.manifests(self.runner.container(hog), self.node_cpu_millis);
         create(self.runner, &manifests).await?;
         sleep(duration).await;
+        if hog.hog == Some(Resource::Disk) && self.plan.masters().count() < 3 {
+            self.restore_writes().await?;
+        }
         for (collection, _) in manifests.iter().rev() {
             send(self.runner, Method::DELETE, &format!("{collection}/{name}"), None).await?;
+        }
+        Ok(())
+    }
+
+    /// Follows the advice for `DiskFull`. With fewer than three masters, one full disk stops all writes.
+    async fn restore_writes(&self) -> Result<()> {
+        for master in self.plan.masters() {
+            let name = &master.name;
+            let _turn = self.turns[name].lock().await;
+            if self.runner.lower_disk_reserve(name).await? {
+                self.record(Event::Restart(name.clone()), self.runner.restart(name)).await?;
+            }
         }
         Ok(())
     }

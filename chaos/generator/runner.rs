@@ -31,6 +31,9 @@ pub trait Runner: Sync {
     /// Restarts hactl gracefully, as an upgrade does, on a machine that has no fault meanwhile.
     async fn restart(&self, machine: &str) -> Result<()>;
 
+    /// Lowers `disk-reserve` for the next start if the master's disk is full, and returns whether it was.
+    async fn lower_disk_reserve(&self, master: &str) -> Result<bool>;
+
     /// Returns what is the case now. It is called twice a second, and should take at most a second during any fault.
     async fn observe(&self) -> Result<Observation>;
 }

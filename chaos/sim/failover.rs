@@ -306,6 +306,11 @@ impl Runner for SimRunner<'_> {
         Ok(())
     }
 
+    /// A simulated store has a disk of its own, which no pod fills.
+    async fn lower_disk_reserve(&self, _master: &str) -> Result<bool> {
+        Ok(false)
+    }
+
     async fn restart(&self, machine: &str) -> Result<()> {
         let roles = self.roles(machine)?;
         if let Some(node) = roles.node {

@@ -26,6 +26,8 @@ pub const MARGINS: Margins = Margins { load: Duration::from_secs(30), election: 
 const IMAGE: &str = "hactl.local/shell:1";
 /// The number of threads or connections that a node can have if an application exhausts them.
 const RESOURCE_LIMIT: u32 = 1500;
+/// The default of the setting `disk-reserve`.
+const DISK_RESERVE_MIB: u64 = 256;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const VIEW_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The other masters are asked too if the one that responded last takes longer than this.
@@ -168,6 +170,15 @@ impl Runner for LabRunner {
 
     async fn restart(&self, machine: &str) -> Result<()> {
         self.cluster.sh(machine, "systemctl restart hactl").await.map(drop)
+    }
+
+    async fn lower_disk_reserve(&self, master: &str) -> Result<bool> {
+        let free = self.cluster.sh(master, "df -B 1048576 --output=avail /var/lib/hactl | tail -n 1").await?;
+        let is_full = free.trim().parse::<u64>()? < DISK_RESERVE_MIB;
+        if is_full {
+            self.cluster.sh(master, "echo 'disk-reserve: 32MiB' >>/etc/hactl/hactl.yaml").await?;
+        }
+        Ok(is_full)
     }
 
     async fn observe(&self) -> Result<Observation> {

@@ -87,7 +87,9 @@ impl DiskMonitor {
             self.data_dir.display(),
             (self.watermark + self.watermark / HYSTERESIS_DIVISOR) >> 20
         );
-        Some(Problem::new(Code::DiskFull, message, "Remove what does not belong there, or make the file system larger"))
+        let remedy = "Free space or enlarge the file system. To delete a claim that has filled it, first restart that \
+                      master with a lower disk-reserve";
+        Some(Problem::new(Code::DiskFull, message, remedy))
     }
 
     /// Returns [`Self::full_problem`] as the text of an error.
