@@ -183,6 +183,12 @@ pub fn is_pinned(state: &State, pod: &Record, node: &str) -> bool {
     volumes.any(|volume| record::decode(volume).map_or(true, is_local))
 }
 
+/// Returns whether the node has reported that it can discard pending NFS writes. Parses the Node.
+pub fn node_can_fence(node: &Record) -> bool {
+    let path = ["metadata", "annotations", objects::kinds::annotations::NFS_FENCE];
+    record::parse(node).is_ok_and(|node| meta::text(&node, &path) == "true")
+}
+
 /// Returns the bound, unfinished pods that reference a claim.
 pub(crate) fn pods_using<'a>(state: &'a State, claim: &'a Key) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
     state.pods_with_claim(claim).filter(|(_, pod)| !pod.header.node.is_empty() && !PodHeader::new(pod).is_finished())

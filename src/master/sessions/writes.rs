@@ -520,6 +520,7 @@ fn node_status(
         }
     }
     meta::copy(&mut node, &metadata, &["metadata", "annotations", CERTIFICATE_ANNOTATION]);
+    meta::copy(&mut node, &metadata, &["metadata", "annotations", objects::kinds::annotations::NFS_FENCE]);
     meta::copy(&mut node, &metadata, &["metadata", "annotations", problem::node::ANNOTATION]);
 
     let mut status = decode_status(kind, &old, &reported)?;

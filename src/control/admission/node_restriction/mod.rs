@@ -13,7 +13,7 @@ use ipnet::{IpNet, Ipv4Net};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Event, NodeSpec, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use objects::kinds::annotations::MIRROR;
+use objects::kinds::annotations::{MIRROR, NFS_FENCE};
 use objects::typed::{PartialObjectMetadata, TypedJson, items, text};
 use objects::{meta, names};
 use serde_json::Value;
@@ -25,8 +25,8 @@ use crate::network;
 use crate::object::header::NodeHeader;
 use crate::object::record;
 
-/// Node annotation: the kubelet's report on its certificate. Of the `hactl.io/` annotations, a node sets only this one
-/// and [`problem::node::ANNOTATION`] itself.
+/// Node annotation: the kubelet's report on its certificate. Of the `hactl.io/` annotations, a node sets only this one,
+/// [`NFS_FENCE`] and [`problem::node::ANNOTATION`] itself.
 pub const CERTIFICATE_ANNOTATION: &str = "hactl.io/certificate";
 /// Node annotation: the node's public WireGuard key.
 pub const WIREGUARD_KEY: &str = "hactl.io/wireguard-key";
@@ -288,7 +288,7 @@ fn check_node(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Resu
     }
 
     let is_free = |key: &str, value: Option<&str>| {
-        let is_report = key == CERTIFICATE_ANNOTATION || key == problem::node::ANNOTATION;
+        let is_report = key == CERTIFICATE_ANNOTATION || key == NFS_FENCE || key == problem::node::ANNOTATION;
         !key.starts_with("hactl.io/") || is_report || (key == WIREGUARD_KEY && value.is_none())
     };
     let annotations = forbidden_changes(entries(&before.annotations), entries(&after.annotations), is_free);

@@ -23,6 +23,8 @@ pub const FENCING_LEASE_SECONDS: &str = "hactl.io/grant-seconds";
 /// Allowed fencing lease durations, in seconds. The minimum gives a node time to fail over from a dead master to
 /// another.
 pub const FENCING_LEASE_SECONDS_RANGE: RangeInclusive<u64> = 5..=86_400;
+/// Node annotation that the kubelet sets to `"true"` if its kernel can discard the pending writes of an NFS mount.
+pub const NFS_FENCE: &str = "hactl.io/nfs-fence";
 /// Annotation of a mirror pod. Its value is the UID that the kubelet uses for the corresponding static pod.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
 /// Pod annotations that clients cannot change after the pod is created.
