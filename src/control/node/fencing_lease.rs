@@ -40,6 +40,13 @@ pub fn duration(pod: &Record) -> Option<Duration> {
     (!pod.header.node.is_empty() && !PodHeader::new(pod).is_finished()).then(|| Duration::from_secs(seconds))
 }
 
+/// Returns whether the pod's lease has expired for good. Its processes have ended, so its volumes may be detached
+/// although its node still reports them as in use. The pod exists until they are.
+pub fn is_fenced(pod: &Record) -> bool {
+    let header = PodHeader::new(pod);
+    header.has_fenced_mark() && header.fencing_lease_seconds().is_some()
+}
+
 /// Whether the pod opted in to running at most once and may still run, so that its replacement must wait. Unlike
 /// [`duration`], this includes pods that need no lease because they are pinned to their node.
 pub(crate) fn is_exclusive(pod: &Record) -> bool {

@@ -243,6 +243,11 @@ impl<'a> PodHeader<'a> {
         parsed(self.0, pod_fields::FENCING_LEASE_SECONDS)
     }
 
+    /// Returns whether the pod has the annotation with which the leader marks it as fenced.
+    pub fn has_fenced_mark(self) -> bool {
+        is_true(self.0, pod_fields::FENCED)
+    }
+
     /// Returns whether the pod is the mirror pod of a static pod.
     pub fn is_mirror(self) -> bool {
         non_empty(self.0, pod_fields::MIRROR).is_some()

@@ -1,7 +1,7 @@
 //! Pod annotations that control how a pod is run: fencing leases (at most once) and mirror pods.
 //!
-//! **Invariant:** no client changes them after the pod was created. The only later change is that the leader removes a
-//! fencing lease that the pod does not need (`control::controllers::node::fencing`).
+//! **Invariant:** no client changes them after the pod was created. The control plane adds a fencing lease at the
+//! latest when it binds the pod. Afterwards it only removes a lease that is of no use, or marks the pod as fenced.
 
 use std::ops::RangeInclusive;
 
@@ -25,10 +25,15 @@ pub const FENCING_LEASE_SECONDS: &str = "hactl.io/grant-seconds";
 pub const FENCING_LEASE_SECONDS_RANGE: RangeInclusive<u64> = 5..=86_400;
 /// Node annotation that the kubelet sets to `"true"` if its kernel can discard the pending writes of an NFS mount.
 pub const NFS_FENCE: &str = "hactl.io/nfs-fence";
+/// Pod annotation that only the leader writes. If `"true"`, the pod's fencing lease has expired and is never granted
+/// again, and the pod is removed when its volumes are detached.
+pub const FENCED: &str = "hactl.io/fenced";
+/// CSIDriver annotation that states what keeps a failed node from writing: `detach`, `node` or `none`.
+pub const IO_FENCE: &str = "hactl.io/io-fence";
 /// Annotation of a mirror pod. Its value is the UID that the kubelet uses for the corresponding static pod.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
 /// Pod annotations that clients cannot change after the pod is created.
-pub const IMMUTABLE: [&str; 3] = [AT_MOST_ONCE, FENCING_LEASE_SECONDS, MIRROR];
+pub const IMMUTABLE: [&str; 4] = [AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCED, MIRROR];
 
 /// Pod annotation. If `"true"`, the pod is evicted when another node fits it better. It may be changed at any time.
 pub const DESCHEDULE: &str = "hactl.io/deschedule";
@@ -39,6 +44,7 @@ pub(super) fn add_header_fields(pod: &Value, fields: &mut HeaderFields) {
     for (field, annotation) in [
         (pod_fields::AT_MOST_ONCE, AT_MOST_ONCE),
         (pod_fields::FENCING_LEASE_SECONDS, FENCING_LEASE_SECONDS),
+        (pod_fields::FENCED, FENCED),
         (pod_fields::MIRROR, MIRROR),
         (pod_fields::DESCHEDULE, DESCHEDULE),
         (pod_fields::DELETION_COST, DELETION_COST),
@@ -52,10 +58,10 @@ pub(super) fn add_header_fields(pod: &Value, fields: &mut HeaderFields) {
 
 pub(super) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
     let all = new.fields(&["metadata", "annotations"]);
-    let [once, seconds, mirror] = IMMUTABLE.map(|name| all.key(name));
+    let [once, seconds, fenced, mirror] = IMMUTABLE.map(|name| all.key(name));
     if let Some(old) = old {
         let before = old.fields(&["metadata", "annotations"]);
-        for name in [AT_MOST_ONCE, FENCING_LEASE_SECONDS] {
+        for name in [AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCED] {
             all.key(name).immutable(&before.key(name), errors);
         }
         if mirror.value != before.key(MIRROR).value {
@@ -66,6 +72,9 @@ pub(super) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &
             errors.push(new.field("spec").forbidden("a static pod can only be changed in its manifest on the node"));
         }
         return;
+    }
+    if fenced.is_set() {
+        errors.push(fenced.forbidden("only the control plane marks a pod as fenced"));
     }
     once.one_of(&["false", "true"], false, errors);
     all.key(DESCHEDULE).one_of(&["false", "true"], false, errors);
@@ -132,6 +141,8 @@ mod tests {
         check(json!({AT_MOST_ONCE: "true", FENCING_LEASE_SECONDS: "1"}), json!({}), None, "from 5 to 86400");
         check(json!({FENCING_LEASE_SECONDS: "60"}), json!({}), None, "only for a pod with");
         check(json!({}), json!({}), Some(json!({FENCING_LEASE_SECONDS: "5"})), "immutable");
+        check(json!({FENCED: "true"}), json!({}), None, "only the control plane");
+        check(json!({FENCED: "true"}), json!({}), Some(json!({})), "immutable");
         check(json!({MIRROR: "a"}), json!({"nodeName": "n"}), None, "");
         check(json!({MIRROR: "a"}), json!({"nodeName": "n"}), Some(json!({})), "may not add");
         let secret = json!({"nodeName": "n", "volumes": [{"secret": {"secretName": "s"}}]});

@@ -263,6 +263,8 @@ pub mod pod_fields {
     pub const AT_MOST_ONCE: &str = "at-most-once";
     /// The duration of the pod's fencing lease in seconds.
     pub const FENCING_LEASE_SECONDS: &str = "grant-seconds";
+    /// The value of the annotation with which the leader marks a pod as fenced.
+    pub const FENCED: &str = "fenced";
     /// The UID of the static pod that a mirror pod represents.
     pub const MIRROR: &str = "mirror";
     /// The value of the annotation with which a pod opts in to descheduling.
