@@ -2,7 +2,9 @@
 //! `cargo run -p chaos -- sim --seeds 100`.
 
 use anyhow::Result;
-use chaos::run::{RunArgs, SuiteArgs, TourArgs, generated, matrix, nemeses, plug, scenarios, stability, workloads};
+use chaos::run::{
+    RunArgs, SuiteArgs, TourArgs, generated, kernel, matrix, nemeses, plug, scenarios, stability, workloads,
+};
 use clap::Parser;
 
 /// The allocator of hactl. A simulation spends much of its time on small allocations.
@@ -24,6 +26,8 @@ enum ChaosCommand {
     Plug(plug::Args),
     /// Run generated sequences of faults on systemd machines, and check that no failover is worse than doing nothing
     Generated(generated::Args),
+    /// Test NFS, WireGuard, AppArmor, the OOM killer and a power cut on a virtual machine with Debian's kernel
+    Kernel(kernel::Args),
     /// Run the application of `chaos plug` inside a pod
     #[command(hide = true)]
     Serve,
@@ -51,6 +55,7 @@ fn main() -> Result<()> {
         ChaosCommand::Run(run) => run.target_args.prepare_process()?,
         ChaosCommand::Tour(_)
         | ChaosCommand::Suite(_)
+        | ChaosCommand::Kernel(_)
         | ChaosCommand::Matrix(_)
         | ChaosCommand::Plug(_)
         | ChaosCommand::Generated(_) => lab::isolate_process()?,
@@ -67,6 +72,7 @@ async fn run(command: ChaosCommand) -> Result<()> {
         ChaosCommand::Matrix(matrix) => matrix.run().await,
         ChaosCommand::Plug(plug) => plug.run().await,
         ChaosCommand::Generated(generated) => generated.run().await,
+        ChaosCommand::Kernel(kernel) => kernel.run().await,
         ChaosCommand::Serve => plug::serve().await,
         ChaosCommand::Probe(probe) => probe.run().await,
         ChaosCommand::Sim(sim) => sim.run().await,
@@ -87,6 +93,8 @@ async fn run(command: ChaosCommand) -> Result<()> {
             matrix::cells::all().iter().for_each(|cell| println!("{cell}"));
             println!("Trials (plug):");
             plug::names().for_each(|name| println!("{name}"));
+            println!("Trials (kernel):");
+            kernel::TRIALS.iter().for_each(|name| println!("{name}"));
             println!("Workloads (sim):");
             chaos::sim::workloads::ALL.iter().for_each(|workload| line(workload.name, workload.about));
             println!("Faults (sim):");

@@ -19,6 +19,7 @@ mod command;
 mod context;
 pub mod generated;
 mod history;
+pub mod kernel;
 pub mod matrix;
 pub mod nemeses;
 mod observe;

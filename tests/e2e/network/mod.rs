@@ -106,28 +106,13 @@ fn assert_bulk_transfer(from: &NetworkNamespace, to: &NetworkNamespace) {
     assert_eq!(server.read_to_end(&mut Vec::new()).expect("read"), 1 << 20);
 }
 
-fn start_with_wireguard() -> NetworkTestLab {
-    NetworkTestLab::up(1, 2, &["--pod-network", "wireguard", "--external-ips", "203.0.113.1"])
-}
-
 fn has_wireguard(lab: &NetworkTestLab) -> bool {
     lab.sh("router", "ip link add probe type wireguard || echo missing").is_empty()
 }
 
 #[test]
-#[ignore = "needs WireGuard in the kernel; run by `make test-long SUITE=wireguard`"]
-fn wireguard_carries_pod_traffic() {
-    let lab = start_with_wireguard();
-    assert!(has_wireguard(&lab), "this kernel has no WireGuard; `make test-long SKIP=wireguard` runs the rest");
-
-    lab.kubectl.apply(OBJECTS);
-    assert_bulk_transfer(&lab.pod("default", "a"), &lab.pod("default", "b"));
-    assert_eq!(lab.sh("w1", "ip route show proto 104 dev eth0"), "");
-}
-
-#[test]
 fn a_node_reports_why_it_has_no_pod_network_and_sends_nothing_in_clear() {
-    let lab = start_with_wireguard();
+    let lab = NetworkTestLab::up(1, 2, &["--pod-network", "wireguard", "--external-ips", "203.0.113.1"]);
     if has_wireguard(&lab) {
         lab.kubectl.wait_for("node/w1", READY, "True");
     } else {

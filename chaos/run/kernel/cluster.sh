@@ -1,0 +1,63 @@
+# The clusters and pods of the trials.
+IMAGE=lab.local/busybox:1
+
+k() { kubectl --kubeconfig "$lab/admin.kubeconfig" --cache-dir "$lab/cache" --request-timeout 120s "$@"; }
+create() { quietly k create --validate=false -f -; }
+
+# OBJECT JSONPATH
+field() { k get "$1" -o "jsonpath={$2}"; }
+
+# OBJECT JSONPATH VALUE
+has() { field "$1" "$2" | grep -xF -- "$3"; }
+is_ready() { has "$1" '.status.conditions[?(@.type=="Ready")].status' True; }
+
+# MACHINE
+import_image() {
+    "$1" "[ ! -e /run/image ] || exit 0
+        install -D /usr/bin/busybox /run/image/bin/busybox
+        chroot /run/image /bin/busybox --install -s /bin
+        tar -C /run/image -c . | docker import - $IMAGE >/dev/null"
+}
+
+# MACHINE OPTION...: replaces the cluster with one that has only this master.
+init() {
+    local machine
+    for machine in vm m1; do
+        quietly $machine '[ ! -e /var/lib/hactl/hactl.json ] || hactl cluster leave --force --delete-last-copy'
+    done
+    "$1" "mkdir -p /etc/hactl; echo 'node-monitor-grace-period: 45s' >/etc/hactl/hactl.yaml"
+    quietly "$1" hactl cluster init "${@:2}"
+    grep -m 1 -o 'hactl cluster join .* --node .*' "$lab/output" >"$lab/join"
+    "$1" cat /var/lib/hactl/admin.kubeconfig >"$lab/admin.kubeconfig"
+    say "$1 is the master of a new cluster"
+}
+
+join_vm() {
+    import_image vm
+    quietly vm "$(<"$lab/join")"
+    await "the node vm is Ready" is_ready node/vm
+}
+
+# Installs the master m1 and the nodes m1 and vm, unless an earlier trial has.
+shared_cluster() {
+    [ ! -e "$lab/admin.kubeconfig" ] || return 0
+    import_image m1
+    init m1 --node
+    join_vm
+}
+
+# NAME NODE SCRIPT [FIELDS OF THE SPEC] [FIELDS OF THE CONTAINER]: creates a pod that stays on its node during a fault.
+pod() {
+    create <<END
+apiVersion: v1
+kind: Pod
+metadata: {name: $1}
+spec: {nodeName: $2, terminationGracePeriodSeconds: 1, tolerations: [{operator: Exists}], automountServiceAccountToken: false,
+  containers: [{name: main, image: "$IMAGE", command: [sh, -c, '$3'], ${5:-}}], ${4:-}}
+END
+}
+
+# POD PATTERN
+has_logged() { k logs "$1" | grep -- "$2"; }
+restarts() { field "pod/$1" '.status.containerStatuses[0].restartCount'; }
+delete_pods() { quietly k delete statefulsets,pods --all --timeout ${TIMEOUT}s; }

@@ -1,0 +1,23 @@
+# Runs one trial of `chaos kernel`, in the network of the lab's router. Usage: bash run.sh LAB_DIR TRIAL
+#
+#   m1   192.0.2.11   a systemd machine of the lab
+#   vm   192.0.2.12   a virtual machine with the same image and Debian's kernel
+#
+# The first trial boots the VM, and the later ones reuse it. A trial fails at its first failed command.
+set -eEuo pipefail
+lab=$1 trial=$2 scripts=$(dirname "$0")
+. "$scripts/machines.sh"
+. "$scripts/cluster.sh"
+
+report_failure() {
+    set +e
+    k get nodes,pods -o wide
+    k get events --field-selector type=Warning
+    vm journalctl --output short-iso-precise >"$lab/vm.log"
+    rm -f "$vm_dir/disk"
+} >&2
+trap '[ $BASH_SUBSHELL != 0 ] || say "${BASH_SOURCE[0]##*/}:$LINENO failed: $BASH_COMMAND" >&2' ERR
+trap '[ $? = 0 ] || report_failure' EXIT
+
+[ -e /proc/sys/net/ipv4/conf/vm ] || create_vm
+. "$scripts/$trial.sh"
