@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 use chaos::run::{
-    RunArgs, SuiteArgs, TourArgs, generated, kernel, matrix, nemeses, plug, scenarios, stability, workloads,
+    RunArgs, SuiteArgs, TourArgs, ceph, generated, kernel, matrix, nemeses, plug, scenarios, stability, workloads,
 };
 use clap::Parser;
 
@@ -24,6 +24,8 @@ enum ChaosCommand {
     Matrix(matrix::Args),
     /// Pull the plug on each machine, and measure what the visitors of an application notice
     Plug(plug::Args),
+    /// Fail the machine of a writer on Ceph, and check that its volume moves and keeps every acknowledged write
+    Ceph(ceph::Args),
     /// Run generated sequences of faults on systemd machines, and check that no failover is worse than doing nothing
     Generated(generated::Args),
     /// Test NFS, WireGuard, AppArmor, the OOM killer and a power cut on a virtual machine with Debian's kernel
@@ -58,6 +60,7 @@ fn main() -> Result<()> {
         | ChaosCommand::Kernel(_)
         | ChaosCommand::Matrix(_)
         | ChaosCommand::Plug(_)
+        | ChaosCommand::Ceph(_)
         | ChaosCommand::Generated(_) => lab::isolate_process()?,
         _ => {}
     }
@@ -71,6 +74,7 @@ async fn run(command: ChaosCommand) -> Result<()> {
         ChaosCommand::Run(run) => run.run().await,
         ChaosCommand::Matrix(matrix) => matrix.run().await,
         ChaosCommand::Plug(plug) => plug.run().await,
+        ChaosCommand::Ceph(ceph) => ceph.run().await,
         ChaosCommand::Generated(generated) => generated.run().await,
         ChaosCommand::Kernel(kernel) => kernel.run().await,
         ChaosCommand::Serve => plug::serve().await,

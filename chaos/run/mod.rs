@@ -13,6 +13,7 @@
 //! **Invariant:** a run uses only what users have: the API, the hactl commands and administrative access to the
 //! machines. The checkers see only the history.
 
+pub mod ceph;
 mod checkers;
 mod clients;
 mod command;

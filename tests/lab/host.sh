@@ -52,7 +52,14 @@ kill_processes() {
 }
 
 # GROUP 0|1
-freeze_group() { [ ! -e "$1/cgroup.freeze" ] || { echo "$2" >"$1/cgroup.freeze" && grep -qx "frozen $2" "$1/cgroup.events"; }; }
+freeze_group() {
+    [ -e "$1/cgroup.freeze" ] || return 0
+    echo "$2" >"$1/cgroup.freeze" || return
+    grep -qx "frozen $2" "$1/cgroup.events" && return
+
+    # A thread that waits for a frozen FUSE server never counts as frozen, but cannot return to user space either.
+    [ "$2" = 1 ] && find "$1" -name cgroup.threads -exec sed 's|.*|/proc/&/wchan|' {} + | xargs -r grep -qs request_wait_answer
+}
 
 # MACHINE 0|1
 set_frozen() {
