@@ -191,7 +191,8 @@ pub fn keeps_local_data(pod: &Value) -> bool {
     json::items(pod, "spec.volumes").iter().any(is_own) || writes_to_host(pod)
 }
 
-fn writes_to_host(pod: &Value) -> bool {
+/// Returns whether a container of a parsed pod mounts a `hostPath` volume for writing.
+pub(crate) fn writes_to_host(pod: &Value) -> bool {
     let volumes = json::items(pod, "spec.volumes").iter().filter(|volume| volume["hostPath"].is_object());
     let names = BTreeSet::from_iter(volumes.map(|volume| json::text(volume, "name")));
     let containers = json::items(pod, "spec.initContainers").iter().chain(json::items(pod, "spec.containers"));

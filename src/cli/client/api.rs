@@ -98,6 +98,5 @@ pub fn untyped_api<K: kube::Resource<DynamicType = ()>>(client: kube::Client) ->
 
 /// Returns whether a Node's Ready condition is true.
 pub fn is_node_ready(node: &DynamicObject) -> bool {
-    let mut conditions = node.data["status"]["conditions"].as_array().into_iter().flatten();
-    conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+    objects::kinds::node_ready_status(&node.data) == "True"
 }

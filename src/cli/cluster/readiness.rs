@@ -60,7 +60,7 @@ async fn wait_until_ready(reader: &NodeReader) -> Result<Value> {
     let mut unchanged_since = Instant::now();
     loop {
         let (reason, is_reported) = match reader.get().await {
-            Ok(node) if json::condition_status(&node, "Ready") == "True" => {
+            Ok(node) if objects::kinds::node_ready_status(&node) == "True" => {
                 progress.done("done");
                 return Ok(node);
             }

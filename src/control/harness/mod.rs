@@ -546,6 +546,15 @@ impl ControllerTestHarness {
         self.observe(name, 130_000, Some(!pods_unreachable));
     }
 
+    /// Turns a pod into a deleted at-most-once pod whose fencing lease has expired.
+    pub fn mark_fenced(&mut self, key: &Key) {
+        use objects::kinds::annotations::{AT_MOST_ONCE, FENCED, FENCING_LEASE_SECONDS};
+
+        self.delete(key);
+        let marks = json!({AT_MOST_ONCE: "true", FENCING_LEASE_SECONDS: "15", FENCED: "true"});
+        self.put(&with(self.object(key), "metadata.annotations", marks), key);
+    }
+
     /// Runs everything until nothing is left to do at this time.
     pub fn settle(&mut self) {
         for _ in 0..MAX_RECONCILES {

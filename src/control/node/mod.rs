@@ -10,5 +10,6 @@ pub(crate) mod outlook;
 pub mod placement;
 pub mod pod_deletion;
 pub mod problems;
+pub(crate) mod storage_grace;
 pub mod taints;
 pub mod timers;

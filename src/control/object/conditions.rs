@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use k8s_openapi::api::{apps, autoscaling, batch, certificates, core};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{self as metav1, Time};
+use objects::kinds::STATUS_LATE_REASON;
 use objects::meta;
 use objects::typed::{self, TypedJson};
 use serde_json::Value;
@@ -172,6 +173,11 @@ pub(crate) fn find_on_node<'a>(node: &'a core::v1::Node, kind: &str) -> Option<&
 }
 
 /// Returns the status of a Node's condition, or an empty string if the Node has no condition of that type.
+/// It is `Unknown` with [`STATUS_LATE_REASON`].
 pub(crate) fn status_on_node<'a>(node: &'a core::v1::Node, kind: &str) -> &'a str {
-    find_on_node(node, kind).map_or("", |condition| condition.status.as_str())
+    match find_on_node(node, kind) {
+        Some(condition) if condition.reason.as_deref() == Some(STATUS_LATE_REASON) => "Unknown",
+        Some(condition) => condition.status.as_str(),
+        None => "",
+    }
 }

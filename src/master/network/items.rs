@@ -70,7 +70,7 @@ pub fn node(node: &Value, verdict: Verdict) -> pb::NodeNetwork {
         secondary_address: secondary_address.unwrap_or_default().into(),
         subnet: text(node, "spec.podCIDR").into(),
         secondary_subnet: node["spec"]["podCIDRs"][1].as_str().unwrap_or_default().into(),
-        ready: control::object::json::condition_status(node, "Ready") == "True",
+        ready: objects::kinds::node_ready_status(node) == "True",
         zone: label("topology.kubernetes.io/zone").unwrap_or_default().into(),
         wireguard_key: meta::annotation(node, WIREGUARD_KEY).into(),
         excluded: label("node.kubernetes.io/exclude-from-external-load-balancers").is_some(),

@@ -12,7 +12,8 @@ pub(super) fn correct_transition_times(status: &mut Value, old: &Value, now: jif
         let Some(stored) = json::condition(old, json::text(reported, "type")) else { continue };
         let Some(stored_ms) = json::time_ms(stored, TIME).filter(|ms| *ms <= now.as_millisecond()) else { continue };
         if json::time_ms(reported, TIME).is_some_and(|reported_ms| reported_ms < stored_ms) {
-            let has_changed = reported["status"] != stored["status"];
+            let has_changed =
+                reported["status"] != stored["status"] || stored["reason"] == objects::kinds::STATUS_LATE_REASON;
             reported[TIME] = if has_changed { meta::format_time(now).into() } else { stored[TIME].clone() };
         }
     }

@@ -28,7 +28,7 @@ fn find_address_problems(nodes: impl Iterator<Item = Value>, only_master: Option
         let (name, Some(ready)) = (json::text(&node, "metadata.name"), json::condition(&node, "Ready")) else {
             continue;
         };
-        if json::text(ready, "status") == "Unknown" {
+        if objects::kinds::node_ready_status(&node) == "Unknown" {
             let since = json::time_ms(ready, "lastTransitionTime").unwrap_or(i64::MAX) / 1000;
             if only_master.is_some_and(|(_, changed_at)| since <= changed_at.saturating_add(LOST_WITHIN_SECONDS)) {
                 lost.push(name.to_owned());

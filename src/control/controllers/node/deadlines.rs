@@ -20,6 +20,7 @@ use state::{Key, Record, State};
 
 use super::pod_health::EvictionPolicy;
 use crate::node::health::{Health, Verdict};
+use crate::node::storage_grace::{self, UPSTREAM_GRACE_PERIOD_MS};
 use crate::node::taints::{self, NOT_READY, UNREACHABLE, toleration_ms};
 use crate::node::timers::Timers;
 use crate::node::{fencing_lease, placement};
@@ -27,8 +28,6 @@ use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, query, record};
 use crate::{Settings, replacement, storage};
 
-/// Time in milliseconds after which Kubernetes taints a silent node: its default `--node-monitor-grace-period`.
-const UPSTREAM_GRACE_PERIOD_MS: i64 = 50_000;
 /// Time in milliseconds by which stand-ins start sooner on an unsteady machine. Its pods would otherwise never leave it
 /// if each absence ends within the default `pod-eviction-timeout`.
 const UNSTEADY_ADVANCE_MS: i64 = 5_000;
@@ -109,7 +108,7 @@ impl<'a> DeadlinePolicy<'a> {
         }
 
         let mut evict_ms = after(stored_ms);
-        if taint.key == UNREACHABLE && stored_ms >= self.default_ms {
+        if taint.key == UNREACHABLE && (stored_ms >= self.default_ms || has_storage_grace(self.state, pod)) {
             let upstream_ms = since_ms.saturating_add(self.upstream_delay_ms).saturating_add(stored_ms);
             // The node may have returned while there was no leader to record that.
             let added_ms = typed::time_ms(&taint.time_added).unwrap_or(pod.record.header.creation_ms);
@@ -150,6 +149,11 @@ impl<'a> DeadlinePolicy<'a> {
     }
 }
 
+/// Returns whether even a short toleration of the pod counts only from when Kubernetes would have tainted its node.
+fn has_storage_grace(state: &State, pod: &TaintedPod<'_>) -> bool {
+    storage_grace::has_driver(state, &pod.record.header.node) && storage_grace::covers(state, pod.key, pod.record)
+}
+
 /// Whether no other node could take over for this pod, so that evicting it would only destroy it.
 fn is_irreplaceable(state: &State, pod: &TaintedPod<'_>) -> bool {
     PodHeader::new(pod.record).is_mirror()
@@ -174,7 +178,8 @@ pub(crate) fn estimate_eviction_ms(state: &State, key: &Key, stored: &Record) ->
     let taint = Taint { key: taint_key.into(), effect: "NoExecute".into(), ..Taint::default() };
     let tolerated_ms = toleration_ms(&pod.spec, &taint)?;
     let settings = Settings::default();
-    let is_delayed = header.is_unknown() && tolerated_ms >= taints::added_toleration_seconds(&settings) * 1000;
+    let is_long = tolerated_ms >= taints::added_toleration_seconds(&settings) * 1000;
+    let is_delayed = header.is_unknown() && (is_long || has_storage_grace(state, &pod));
     let delay_ms = if is_delayed { upstream_delay_ms(&settings) } else { 0 };
     Some(since_ms.saturating_add(delay_ms).max(stored.header.creation_ms).saturating_add(tolerated_ms))
 }

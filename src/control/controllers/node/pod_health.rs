@@ -3,6 +3,7 @@
 //!
 //! | Node | Endpoints | At the earliest |
 //! |---|---|---|
+//! | `storage_grace` lasts, for a pod that holds data | stay | when Kubernetes would |
 //! | its pods are unreachable | removed | after `pod-eviction-timeout` |
 //! | frozen, for a pod that can be probed | removed | after `pod-eviction-timeout` |
 //! | frozen, for other pods | removed, unless they are a Service's last | after 300 s |
@@ -23,7 +24,7 @@ use state::{Key, Record, State};
 use crate::network::backends;
 use crate::node::health::evidence::{Evidence, RemoteProbe};
 use crate::node::timers::Timers;
-use crate::node::{fencing_lease, health};
+use crate::node::{fencing_lease, health, storage_grace};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{conditions, query, record};
 
@@ -52,6 +53,10 @@ impl<'a> ReadinessPolicy<'a> {
     /// Returns whether a pod of the node must get no traffic, whatever its kubelet has last reported.
     pub(super) fn is_down(&mut self, key: &Key, pod: &Record) -> bool {
         let header = NodeHeader::new(self.node);
+        if header.is_status_late() && storage_grace::covers(self.state, key, pod) {
+            return false;
+        }
+
         let is_unreachable = !header.is_ready() && header.pods_unreachable_since_ms().is_some();
         // The guard stops a pod that has lost its fencing lease, whatever the node's other pods do.
         let is_fenced_off = fencing_lease::duration(pod).is_some() && header.is_unknown();

@@ -1,9 +1,13 @@
 //! Tests of the control plane's part in CSI volumes, with the test acting as provisioner, attacher and kubelet.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use state::Key;
 
-use crate::harness::{ControllerTestHarness, named, pod, with};
+use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
+use crate::node::taints::{OUT_OF_SERVICE, UNREACHABLE};
+use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::json;
 use crate::storage::{self, CLAIMS, CLASSES, SELECTED_NODE, VOLUMES, csi};
 
@@ -128,6 +132,75 @@ fn a_volume_moves_only_after_its_node_has_unmounted_it_or_is_deleted() {
             assert!(json::items(&world.object(&node), "status.volumesAttached").is_empty());
         }
         assert_eq!(attached_nodes(&mut world), ["node-2"]);
+    }
+}
+
+/// Returns a cluster whose `node-1` has mounted the volume `data`, with the keys of the pod and the attachment.
+fn with_mounted_volume(spec: Value) -> (ControllerTestHarness, [Key; 2]) {
+    let mut world = cluster();
+    create(&mut world, csi::NODES, "node-1", json!({"spec": {"drivers": [{"name": DRIVER, "nodeID": "1"}]}}));
+    let [claim, writer] = claim_and_pod(&mut world, "data", with(spec, "nodeSelector", json!({HOST: "node-1"})));
+    provision(&mut world, &claim);
+    let attachment = csi::attachments_of_node(&world.state, "node-1")[0].0.clone();
+    set(&mut world, &attachment, "metadata.finalizers", json!(["example.com/attacher"]));
+    set(&mut world, &attachment, "status.attached", true.into());
+    set(&mut world, &Key::node("node-1"), "status.volumesInUse", json!([UNIQUE_NAME]));
+    (world, [writer, attachment])
+}
+
+fn is_deleted(world: &mut ControllerTestHarness, key: &Key) -> bool {
+    world.settle();
+    world.state.get(key).expect("the object").header.deletion_ms != 0
+}
+
+fn mark_out_of_service(world: &mut ControllerTestHarness) {
+    let taint = json!({"key": OUT_OF_SERVICE, "effect": "NoExecute"});
+    world.edit(&Key::node("node-1"), |node| json::list(node, "spec.taints").push(taint));
+}
+
+#[test]
+fn a_short_absence_is_hidden_from_storage_systems_but_stateless_pods_move() {
+    let toleration = json!({"key": UNREACHABLE, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5});
+    let (mut world, [writer, _]) = with_mounted_volume(json!({"tolerations": [toleration]}));
+    let node = Key::node("node-1");
+    world.create("apps", "deployments", deployment("web", 4));
+    world.settle();
+    world.dead_nodes.insert("node-1".into());
+    world.observe("node-1", 5_100, Some(false));
+    world.advance(Duration::from_secs(6));
+    assert!(world.pods().iter().any(|(_, pod)| PodHeader::new(pod).is_lost()));
+    assert_eq!(world.state.on_node("node-2").count(), 4);
+
+    world.advance(Duration::from_secs(38));
+    world.observe("node-1", 49_100, Some(false));
+    assert_eq!(world.condition(&node, "Ready"), "True: NodeStatusLate");
+    assert!(NodeHeader::new(world.state.get(&node).expect("the Node")).is_unknown());
+    assert_eq!(json::condition_status(&world.object(&writer), "Ready"), "True");
+    assert!(!is_deleted(&mut world, &writer));
+
+    world.observe("node-1", 50_100, Some(false));
+    assert_eq!(world.condition(&node, "Ready"), "Unknown: NodeStatusUnknown");
+    assert_eq!(json::condition_status(&world.object(&writer), "Ready"), "False");
+    world.advance(Duration::from_secs(8));
+    assert!(is_deleted(&mut world, &writer));
+}
+
+#[test]
+fn the_storage_grace_ends_when_the_node_returns_or_a_volume_fails_over() {
+    let unknown = "Unknown: NodeStatusUnknown";
+    for (case, silence_ms, expected) in
+        [("back", 0, "True: KubeletReady"), ("off", 9_000, unknown), ("fenced", 9_000, unknown)]
+    {
+        let (mut world, [writer, _]) = with_mounted_volume(json!({}));
+        world.dead_nodes.insert("node-1".into());
+        world.observe("node-1", 5_100, Some(false));
+        match case {
+            "off" => mark_out_of_service(&mut world),
+            "fenced" => world.mark_fenced(&writer),
+            _ => {}
+        }
+        world.observe("node-1", silence_ms, None);
+        assert_eq!(world.condition(&Key::node("node-1"), "Ready"), expected, "{case}");
     }
 }
 

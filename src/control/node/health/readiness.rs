@@ -5,6 +5,7 @@
 //! |---|---|
 //! | silent after announcing a restart, pods respond | stays Ready for [`RESTART_GRACE`] |
 //! | silent for longer than the grace period | all kubelet conditions are Unknown, as in Kubernetes |
+//! | the same, while `storage_grace` lasts | Ready stays `True` for others, with [`STATUS_LATE_REASON`] |
 //! | not Ready, and its pods do not respond | also gets the annotation [`PODS_UNREACHABLE`] |
 //! | Unknown, and its pods are not unreachable | also gets the annotation [`EVIDENCE`], once probes have a result |
 //! | Unknown, and not seen since all masters started | also gets the annotation [`AWAITING_BOOT`] |
@@ -18,14 +19,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
-use objects::kinds::{AWAITING_BOOT, EVIDENCE, PODS_UNREACHABLE, RESTARTING};
+use objects::kinds::{AWAITING_BOOT, EVIDENCE, PODS_UNREACHABLE, RESTARTING, STATUS_LATE_REASON};
 use objects::typed::{self, DecodeError, TypedApiObject};
 use state::{Key, Record, State};
 
 use crate::node::health::evidence::Evidence;
 use crate::node::health::marks::Marks;
-use crate::node::node_lease;
 use crate::node::taints::{UNREACHABLE, sync_taints};
+use crate::node::{node_lease, storage_grace};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader};
@@ -170,16 +171,31 @@ fn sync_node(
         (Some(Evidence::Frozen), Some(Evidence::Missing)) => recorded,
         _ => evidence.or(recorded),
     };
-    if readiness_is_current && is_unreachable(header.is_ready()) == was_unreachable && evidence == recorded {
+    let ends_storage_grace =
+        header.is_status_late() && (!is_silent || storage_grace::has_ended(state, (key, current), silence));
+    if !ends_storage_grace
+        && readiness_is_current
+        && is_unreachable(header.is_ready()) == was_unreachable
+        && evidence == recorded
+    {
         return None;
     }
     // A damaged Node cannot be updated. The node lifecycle controller reports it.
     let Ok(mut typed_node) = record::read::<Node>(current) else { return None };
     let node = typed_node.edit();
     let status = conditions::status_on_node(node, "Ready").to_owned();
+    if ends_storage_grace {
+        show_ready_as(node, "Unknown", STATUS_UNKNOWN_REASON);
+    }
     let mut reason = None;
     if is_overdue && status != "Unknown" {
         mark_conditions_unknown(node, &status, cx);
+        if status == "True"
+            && storage_grace::has_driver(state, &key.name)
+            && !storage_grace::has_ended(state, (key, current), silence)
+        {
+            show_ready_as(node, "True", STATUS_LATE_REASON);
+        }
         if observed.unseen.contains(&key.name) {
             typed::set_annotation(&mut node.metadata, AWAITING_BOOT, cx.time());
         }
@@ -191,7 +207,7 @@ fn sync_node(
     match (was_unreachable, is_unreachable(conditions::status_on_node(node, "Ready") == "True")) {
         (false, true) => typed::set_annotation(&mut node.metadata, PODS_UNREACHABLE, cx.time()),
         (true, false) => typed::remove_annotation(&mut node.metadata, PODS_UNREACHABLE),
-        _ if reason.is_none() && evidence == recorded => return None,
+        _ if reason.is_none() && !ends_storage_grace && evidence == recorded => return None,
         _ => {}
     }
     match evidence {
@@ -299,6 +315,15 @@ fn mark_conditions_unknown(node: &mut Node, ready_status: &str, cx: &ReconcileCo
             message: STATUS_UNKNOWN_MESSAGE,
         };
         set_condition(node, &unknown, cx);
+    }
+}
+
+/// Changes what clients read in the Ready condition of a silent Node, and keeps the time of its transition.
+fn show_ready_as(node: &mut Node, status: &str, reason: &str) {
+    let conditions = node.status.get_or_insert_default().conditions.get_or_insert_default();
+    if let Some(ready) = conditions.iter_mut().find(|condition| condition.type_ == "Ready") {
+        ready.status = status.into();
+        ready.reason = Some(reason.into());
     }
 }
 

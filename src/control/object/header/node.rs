@@ -54,6 +54,11 @@ impl<'a> NodeHeader<'a> {
         self.readiness() == NodeReadiness::Unknown
     }
 
+    /// Returns whether the Node counts as Unknown although other clients still read `Ready=True`.
+    pub fn is_status_late(self) -> bool {
+        is_true(self.0, node_fields::STATUS_LATE)
+    }
+
     /// Returns whether the Node is cordoned.
     pub fn is_unschedulable(self) -> bool {
         is_true(self.0, node_fields::UNSCHEDULABLE)

@@ -26,6 +26,8 @@ pub const PENALTY: &str = "hactl.io/penalty";
 /// Node annotation and `NoSchedule` taint: the kubelet announced a restart. The annotation's value identifies that
 /// kubelet process.
 pub const RESTARTING: &str = "hactl.io/restarting";
+/// The reason of a Ready condition that is Unknown to hactl, but still has the status `True` for other clients.
+pub const STATUS_LATE_REASON: &str = "NodeStatusLate";
 const TAINTS_ANNOTATION: &str = "scheduler.alpha.kubernetes.io/taints";
 const AVOID_PODS_ANNOTATION: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
 /// Fields of dynamic kubelet configuration, a feature that Kubernetes has removed.
@@ -223,9 +225,15 @@ fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
 }
 
 /// Returns the status of the node condition of type `kind`, or `""` if the node lacks it.
-fn condition_status<'a>(object: &'a Value, kind: &str) -> &'a str {
-    let conditions = meta::list(object, &["status", "conditions"]);
-    conditions.iter().find(|c| meta::text(c, &["type"]) == kind).map_or("", |c| meta::text(c, &["status"]))
+fn ready_field<'a>(node: &'a Value, field: &str) -> &'a str {
+    let conditions = meta::list(node, &["status", "conditions"]);
+    conditions.iter().find(|c| meta::text(c, &["type"]) == "Ready").map_or("", |c| meta::text(c, &[field]))
+}
+
+/// Returns the status of a Node's Ready condition on which hactl acts, or an empty string if it has none. It is
+/// `Unknown` with [`STATUS_LATE_REASON`].
+pub fn node_ready_status(node: &Value) -> &str {
+    if ready_field(node, "reason") == STATUS_LATE_REASON { "Unknown" } else { ready_field(node, "status") }
 }
 
 /// Keys of the header fields of a Node. They are stored, so they never change.
@@ -256,16 +264,21 @@ pub mod node_fields {
     pub const PENALTY: &str = "penalty";
     /// `true` if the kubelet reports a slow disk, and otherwise absent.
     pub const SLOW_DISK: &str = "slow-disk";
+    /// `true` if the Node is silent but its Ready condition is still `True`, and otherwise absent.
+    pub const STATUS_LATE: &str = "status-late";
 }
 
 fn fields(object: &Value, fields: &mut HeaderFields) {
     fields.insert(node_fields::UNSCHEDULABLE.into(), meta::flag(object, &["spec", "unschedulable"]).to_string());
-    let ready = match condition_status(object, "Ready") {
+    let ready = match node_ready_status(object) {
         "True" => "true",
         "False" => "false",
         _ => "unknown",
     };
     fields.insert(node_fields::READY.into(), ready.into());
+    if ready_field(object, "reason") == STATUS_LATE_REASON {
+        fields.insert(node_fields::STATUS_LATE.into(), "true".into());
+    }
     fields.insert(node_fields::TAINTS.into(), meta::canonical(meta::list(object, &["spec", "taints"]).into()));
     for (field, annotation) in [
         (node_fields::EVICTABLE_SINCE, EVICTABLE_SINCE),
@@ -309,7 +322,7 @@ fn pod_cidr_allocations(object: &Value) -> Vec<String> {
 }
 
 fn row(object: &Value, now: Timestamp) -> Vec<Value> {
-    let mut status = vec![match condition_status(object, "Ready") {
+    let mut status = vec![match node_ready_status(object) {
         "" => "Unknown",
         "True" => "Ready",
         _ => "NotReady",

@@ -1,0 +1,47 @@
+//! Gives storage systems Kubernetes' grace period for a silent node. They rebuild replicas or promote another one when
+//! a Node or one of their pods is not Ready, which costs more than a short absence does.
+//!
+//! On a node with a CSI driver, the Ready condition first keeps the status `True`, with the reason `NodeStatusLate`.
+//! Meanwhile the pods that hold data stay Ready, and their tolerations do not count.
+//!
+//! **Invariant:** hactl treats such a Node as Unknown, so stand-ins and fencing leases are not delayed.
+
+use std::time::Duration;
+
+use state::{Key, Record, State};
+
+use crate::node::fencing_lease;
+use crate::node::taints::OUT_OF_SERVICE;
+use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::{json, record};
+use crate::replacement;
+use crate::storage::csi;
+
+/// Time in milliseconds after which Kubernetes taints a silent node: its default `--node-monitor-grace-period`.
+pub(crate) const UPSTREAM_GRACE_PERIOD_MS: i64 = 50_000;
+
+/// Returns whether an external CSI driver has registered on a node. A damaged CSINode lists none.
+pub(crate) fn has_driver(state: &State, node: &str) -> bool {
+    let Some(Ok(node)) = state.get(&csi::key(csi::NODES, node)).map(|node| record::parse(node)) else { return false };
+    json::items(&node, "spec.drivers").iter().any(|driver| csi::is_external(json::text(driver, "name")))
+}
+
+/// Returns whether storage systems must learn of a node's silence: it has lasted as long as Kubernetes waits, or a
+/// volume is failing over, which some allow only from a Node that is not Ready.
+pub(super) fn has_ended(state: &State, (key, node): (&Key, &Record), silence: Duration) -> bool {
+    let is_failing_over =
+        |pod: &Record| pod.header.deletion_ms != 0 && fencing_lease::duration(pod).is_some() && has_claim(pod);
+    silence > Duration::from_millis(UPSTREAM_GRACE_PERIOD_MS.unsigned_abs())
+        || NodeHeader::new(node).has_taint(OUT_OF_SERVICE)
+        || state.on_node(&key.name).filter_map(|pod| state.get(pod)).any(|pod| is_failing_over(pod))
+}
+
+/// Returns whether a pod holds data, in a claim or on its host, and gets neither a stand-in nor a fencing lease.
+pub(crate) fn covers(state: &State, key: &Key, pod: &Record) -> bool {
+    let holds_data = has_claim(pod) || record::parse(pod).is_ok_and(|pod| replacement::writes_to_host(&pod));
+    holds_data && fencing_lease::duration(pod).is_none() && !replacement::can_overlap(state, key, pod)
+}
+
+fn has_claim(pod: &Record) -> bool {
+    PodHeader::new(pod).claim_names().next().is_some()
+}
