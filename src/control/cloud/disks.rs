@@ -5,9 +5,9 @@
 //! PVC ─▶ disk ─▶ PV ─▶ attached, and the PV names the device ─▶ the kubelet mounts it … no pod left ─▶ detached
 //! ```
 //!
-//! **Invariant:** a disk is detached from a machine only when its node reports that it is not mounted, or when the
-//! cloud or the operator (with the out-of-service taint) confirms that the machine has stopped. A volume names a device
-//! only while the disk is attached.
+//! **Invariant:** a disk is detached from a machine only when its node reports that it is not mounted, when its pods
+//! there are fenced, or when the cloud or the operator (with the out-of-service taint) confirms that the machine has
+//! stopped. A volume names a device only while the disk is attached.
 
 use std::collections::BTreeMap;
 
@@ -27,11 +27,11 @@ use super::model::{CloudDisk, CloudError, CloudErrorKind, DesiredCloudResource};
 use super::spec::NamespaceCloudResourceLimits;
 use super::{ObservedCloudState, has_finalizer, nodes, read_or_warn, warn};
 use crate::controllers::storage::provision;
-use crate::node::placement;
 use crate::node::taints::is_out_of_service;
-use crate::object::header::{ClaimHeader, NodeHeader, PodHeader};
+use crate::node::{fencing_lease, placement};
+use crate::object::header::{ClaimHeader, NodeHeader};
 use crate::object::write;
-use crate::storage::{self, CLAIMS, SharingMode};
+use crate::storage::{self, CLAIMS, SharingMode, csi};
 use crate::{ReconcileContext, WriteBatch};
 
 const FINALIZER: &str = "hactl.io/disk-cleanup";
@@ -139,9 +139,7 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
 
 /// Returns the node that uses each PersistentVolumeClaim.
 fn claim_nodes(state: &State) -> BTreeMap<Key, &str> {
-    let placed = state
-        .list("", "pods", None)
-        .filter(|(_, pod)| !pod.header.node.is_empty() && !PodHeader::new(pod).is_finished());
+    let placed = state.list("", "pods", None).filter(|(_, pod)| !pod.header.node.is_empty() && csi::holds_volumes(pod));
     placed
         .flat_map(|(key, pod)| storage::claims_of(&key.namespace, pod).map(|claim| (claim, pod.header.node.as_str())))
         .collect()
@@ -261,12 +259,13 @@ impl DiskVolume<'_> {
             return Some(warning);
         }
         let node = state.by_uid(bound_to).and_then(|claim| users.get(claim).copied()).unwrap_or_default();
-        if let Some(holder) = self.mounted_on().filter(|holder| *holder != node) {
+        let is_fenced = state.by_uid(bound_to).is_some_and(|claim| self.has_fenced_pod(claim));
+        if !is_fenced && let Some(holder) = self.mounted_on().filter(|holder| *holder != node) {
             let waiting =
                 CloudErrorKind::Pending.with_message(format!("waiting for node {holder} to unmount the disk"));
             return warn(state, claim.as_ref().filter(|_| !node.is_empty())?.raw(), &waiting, cx);
         }
-        let mut disk = match self.moved_to(node) {
+        let mut disk = match self.moved_to(node, is_fenced) {
             Ok(disk) => disk,
             Err(problem) => return warn(state, subject, &problem, cx),
         };
@@ -316,6 +315,15 @@ impl DiskVolume<'_> {
         write::update(key, current, &volume.changed()?, cx)
     }
 
+    /// Returns whether a fenced pod uses `claim` on the machine that the disk is attached to.
+    fn has_fenced_pod(&self, claim: &Key) -> bool {
+        let is_holder = |name: &str| match self.state.get(&Key::node(name)) {
+            Some(node) => nodes::instance_id(node) == self.disk.instance,
+            None => self.observed.instance(name).is_some_and(|instance| instance.id == self.disk.instance),
+        };
+        self.state.pods_with_claim(claim).any(|(_, pod)| fencing_lease::is_fenced(pod) && is_holder(&pod.header.node))
+    }
+
     /// Returns the Node that the disk is attached to, and whether that Node's status is up to date.
     fn attached_node(&self) -> Option<(&Key, &Record, bool)> {
         let mut nodes = self.state.list("", "nodes", None).take_while(|_| !self.disk.instance.is_empty());
@@ -339,13 +347,17 @@ impl DiskVolume<'_> {
     ///
     /// # Errors
     /// Fails if the disk must stay on an unresponsive machine that may still write to it.
-    fn moved_to(&self, node: &str) -> Result<CloudDisk, CloudError> {
+    fn moved_to(&self, node: &str, is_fenced: bool) -> Result<CloudDisk, CloudError> {
         let Self { state, observed, disk, .. } = *self;
         let instance = state.get(&Key::node(node)).map_or("", |node| nodes::instance_id(node));
         if instance == disk.instance || disk.instance.is_empty() {
             let force = disk.force && self.effect.phase != CloudResourcePhase::Done;
             return Ok(CloudDisk { instance: instance.into(), force, ..disk.clone() });
         }
+        if is_fenced {
+            return Ok(CloudDisk { instance: instance.into(), force: true, ..disk.clone() });
+        }
+
         let listed = observed.instances.values().map(|(one, _)| one).find(|one| one.id == disk.instance);
         let holder = self.attached_node();
         let is_responsive = holder.is_some_and(|(.., is_responsive)| is_responsive);

@@ -450,6 +450,18 @@ fn an_unresponsive_machine_is_not_terminated_while_its_pods_serve() {
 }
 
 #[test]
+fn the_disk_of_a_fenced_pod_is_detached_by_force() {
+    let mut cluster = FakeCloudCluster::with_nodes(2);
+    let [_, user] = cluster.create_claim_and_pod("data");
+    let home = cluster.disk().unwrap().instance;
+    cluster.silence(&home, 60);
+    cluster.world.silence(&home, true);
+    cluster.world.mark_fenced(&user);
+    cluster.run_rounds(1);
+    assert!(cluster.disk().is_some_and(|disk| disk.force && disk.instance.is_empty()));
+}
+
+#[test]
 fn a_disk_stays_until_its_node_has_unmounted_it() {
     let mut cluster = FakeCloudCluster::with_nodes(1);
     let [_, user] = cluster.create_claim_and_pod("data");

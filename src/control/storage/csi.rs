@@ -11,6 +11,7 @@ use objects::typed::{DecodeError, items, text};
 use serde_json::Value;
 use state::{Key, Record, State};
 
+use crate::node::fencing_lease;
 use crate::object::header::{CsiDriverHeader, PodHeader, VolumeHeader};
 use crate::object::{json, record};
 
@@ -113,16 +114,25 @@ pub(crate) fn attachments_of_volume<'a>(state: &'a State, volume: &str) -> Vec<(
     state.allocation_holders(&volume_attachments_prefix(volume))
 }
 
-/// Returns the claims that the unfinished pods of a node use.
-pub(crate) fn claims_on_node(state: &State, node: &str) -> BTreeSet<Key> {
+fn volumes_of_pods(state: &State, node: &str, is_selected: fn(&Record) -> bool) -> BTreeSet<Key> {
     let pods = state.on_node(node).filter_map(|key| Some((key, state.get(key)?)));
-    let unfinished = pods.filter(|(_, pod)| !PodHeader::new(pod).is_finished());
-    unfinished.flat_map(|(key, pod)| super::claims_of(&key.namespace, pod)).collect()
+    let claims = pods.filter(|(_, pod)| is_selected(pod)).flat_map(|(key, pod)| super::claims_of(&key.namespace, pod));
+    claims.filter_map(|claim| super::volume_of(state.get(&claim)?)).collect()
 }
 
-/// Returns the PersistentVolumes that the unfinished pods of a node use.
+/// Returns whether a pod keeps its volumes attached, which it does until it has finished or is fenced.
+pub(crate) fn holds_volumes(pod: &Record) -> bool {
+    !PodHeader::new(pod).is_finished() && !fencing_lease::is_fenced(pod)
+}
+
+/// Returns the PersistentVolumes that the pods of a node keep attached.
 pub(crate) fn volumes_on_node(state: &State, node: &str) -> BTreeSet<Key> {
-    claims_on_node(state, node).iter().filter_map(|claim| super::volume_of(state.get(claim)?)).collect()
+    volumes_of_pods(state, node, holds_volumes)
+}
+
+/// Returns the PersistentVolumes of the fenced pods of a node.
+pub(crate) fn fenced_volumes(state: &State, node: &str) -> BTreeSet<Key> {
+    volumes_of_pods(state, node, fencing_lease::is_fenced)
 }
 
 /// Returns the `status.volumesInUse` of a parsed Node.

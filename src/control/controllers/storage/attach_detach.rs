@@ -7,9 +7,10 @@
 //! Node:             its attached volumes ─▶ status.volumesAttached
 //! ```
 //!
-//! **Invariant:** a volume that a Node lists in `status.volumesInUse` stays attached unless that Node is out of service
-//! or deleted. No timeout ends this, because a silent node may still write to the volume. A node learns of an
-//! attachment only after it has listed the volume.
+//! **Invariant:** a volume stays attached while a pod on its node may run. After that, one that the Node lists in
+//! `status.volumesInUse` is detached only if its pod is fenced, if the Node is out of service or deleted, or if the
+//! Node is not Ready and this leader has waited for six minutes. A node learns of an attachment only after it has
+//! listed the volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,9 +21,11 @@ use serde_json::{Value, json};
 use state::{ChangeEvent, Key, Precondition, Record, State};
 
 use crate::controllers::keys_of;
-use crate::node::taints::is_out_of_service;
+use crate::node::fencing_lease::is_fenced;
+use crate::node::taints::{OUT_OF_SERVICE, is_out_of_service};
+use crate::node::timers::Timers;
 use crate::object::event::{self, EventSpec};
-use crate::object::header::{AttachmentHeader, PodHeader, VolumeHeader};
+use crate::object::header::{AttachmentHeader, NodeHeader, PodHeader, VolumeHeader};
 use crate::object::{json, query, record, write};
 use crate::storage::csi::{self, ATTACHMENTS, CONTROLLER_MANAGED, CsiVolume, DRIVERS};
 use crate::storage::{self, CLAIMS, VOLUMES};
@@ -33,6 +36,9 @@ const FAILED: (&str, &str) = ("Warning", "FailedAttachVolume");
 /// Interval at which a volume is checked while it waits for a detachment, which may be that of another
 /// PersistentVolume with the same handle.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Time in milliseconds after which an unused volume is detached from a node that is not Ready and has not unmounted
+/// it. Upstream: `ReconcilerMaxWaitForUnmountDuration`.
+const MAX_UNMOUNT_WAIT_MS: i64 = 360_000;
 /// Maximum number of pods per volume and node that get an Event about the attachment.
 const MAX_NOTIFIED_PODS: usize = 16;
 
@@ -65,7 +71,9 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let mut found = Vec::new();
     let mut volumes = BTreeSet::new();
     match key.resource.as_str() {
-        "pods" if query::changes(event, |pod| (&pod.header.node, PodHeader::new(pod).is_finished())) => {
+        "pods"
+            if query::changes(event, |pod| (&pod.header.node, PodHeader::new(pod).is_finished(), is_fenced(pod))) =>
+        {
             let claims = records.flat_map(|pod| storage::claims_of(&key.namespace, pod));
             volumes.extend(claims.filter_map(|claim| storage::volume_of(state.get(&claim)?)));
         }
@@ -117,11 +125,17 @@ fn read_volume(state: &State, key: &Key) -> Result<Option<CsiVolume>, DecodeErro
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
-    let Some(current) = state.get(key) else { return Ok(plan) };
-    match key.resource.as_str() {
-        VOLUMES => attach(state, key, current, &mut plan, cx)?,
-        "nodes" => report_attached(state, key, current, &mut plan, cx)?,
-        _ => detach(state, key, current, &mut plan, cx)?,
+    match (key.resource.as_str(), state.get(key)) {
+        (VOLUMES, Some(current)) => attach(state, key, current, &mut plan, cx)?,
+        ("nodes", Some(current)) => report_attached(state, key, current, &mut plan, cx)?,
+        (VOLUMES | "nodes", None) => {}
+        (_, current) => {
+            let mut timers = Timers::load(key, cx);
+            if let Some(current) = current {
+                detach(state, key, current, &mut timers, &mut plan, cx)?;
+            }
+            timers.save(key);
+        }
     }
     Ok(plan)
 }
@@ -143,7 +157,10 @@ fn attach(
     }
     let attachments = csi::attachments_of_volume(state, &key.name);
     let mut holder = attachments.first().map(|(_, attachment)| AttachmentHeader::new(attachment).node());
-    for (&node, users) in &pods {
+    // A volume whose attachment was deleted returns to the node that has mounted it.
+    let mut nodes = Vec::from_iter(&pods);
+    nodes.sort_by_key(|(_, users)| users.iter().all(|(_, pod)| PodHeader::new(pod).is_pending()));
+    for (&node, users) in nodes {
         let attachment_key = volume.attachment_key(node);
         let subject = format!("for volume {:?}", key.name);
         let mut since = u64::MAX;
@@ -164,6 +181,8 @@ fn attach(
                     error => (FAILED, format!("AttachVolume.Attach failed {subject} : {error}")),
                 }
             }
+            // Storage systems release the volume of a terminating pod by deleting its attachment.
+            (None, _) if users.iter().all(|(_, pod)| pod.header.deletion_ms != 0 || is_fenced(pod)) => continue,
             (None, _) if !accepts_attachments(state, node)? => continue,
             (None, Some(holder)) if !volume.allows_multi_attach => {
                 let blocking = pods.get(holder).into_iter().flatten().take(MAX_NOTIFIED_PODS);
@@ -201,20 +220,27 @@ fn detach(
     state: &State,
     key: &Key,
     current: &Record,
+    timers: &mut Timers,
     plan: &mut ReconcilePlan,
     cx: &mut ReconcileContext,
 ) -> Result<(), DecodeError> {
     let node_key = Key::node(AttachmentHeader::new(current).node());
     let volume = read_volume(state, &volume_of(current))?;
     let Some(volume) = volume.filter(|volume| volume.attachment_key(&node_key.name) == *key) else { return Ok(()) };
+    // This also holds without a Node, which an at-most-once pod outlives until it is fenced.
+    if includes(state, &csi::volumes_on_node(state, &node_key.name), current, &volume)? {
+        return Ok(());
+    }
+
     let precondition = match state.get(&node_key) {
-        // An at-most-once pod outlives its Node until its fencing lease has expired.
-        None if is_needed(state, current, &volume)? => return Ok(()),
         None => Precondition::absent(node_key),
         Some(node) => {
-            let is_mounted =
-                || record::parse(node).map(|node| csi::volumes_in_use(&node).any(|name| name == volume.unique_name()));
-            if is_needed(state, current, &volume)? || (!is_out_of_service(node) && is_mounted()?) {
+            let header = NodeHeader::new(node);
+            let is_released = header.has_taint(OUT_OF_SERVICE)
+                || includes(state, &csi::fenced_volumes(state, &node_key.name), current, &volume)?
+                || !csi::volumes_in_use(&record::parse(node)?).any(|name| name == volume.unique_name());
+            let is_healthy = header.is_ready() || header.is_status_late();
+            if !is_released && (!is_unmount_overdue(state, current, timers, plan, cx) || is_healthy) {
                 return Ok(());
             }
             Precondition::revision(node_key, node.revision)
@@ -227,13 +253,30 @@ fn detach(
     Ok(())
 }
 
-/// Returns whether a pod on an attachment's node uses its volume, through any PersistentVolume with that handle.
-fn is_needed(state: &State, attachment: &Record, volume: &CsiVolume) -> Result<bool, DecodeError> {
-    let used = csi::volumes_on_node(state, AttachmentHeader::new(attachment).node());
+/// Runs the timer of an unused attachment, and returns whether it has expired. Each term starts it again, because a
+/// pod may have used the volume in between.
+fn is_unmount_overdue(
+    state: &State,
+    attachment: &Record,
+    timers: &mut Timers,
+    plan: &mut ReconcilePlan,
+    cx: &ReconcileContext,
+) -> bool {
+    // No object records when the last pod left, so only a monotonic timer can tell.
+    if cx.timers.is_none() {
+        return false;
+    }
+    let name = format!("{}/term-{}", attachment.header.uid, state.applied().term);
+    let since_ms = timers.first_seen_ms(&name, attachment.header.creation_ms);
+    plan.is_due(since_ms.saturating_add(MAX_UNMOUNT_WAIT_MS), cx)
+}
+
+/// Returns whether the PersistentVolumes `used` include that of an attachment, or another with the same handle.
+fn includes(state: &State, used: &BTreeSet<Key>, attachment: &Record, volume: &CsiVolume) -> Result<bool, DecodeError> {
     if used.contains(&volume_of(attachment)) {
         return Ok(true);
     }
-    for other in &used {
+    for other in used {
         if read_volume(state, other)?.is_some_and(|other| other.unique_name() == volume.unique_name()) {
             return Ok(true);
         }

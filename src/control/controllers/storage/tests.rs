@@ -205,6 +205,72 @@ fn the_storage_grace_ends_when_the_node_returns_or_a_volume_fails_over() {
 }
 
 #[test]
+fn a_mounted_volume_is_detached_six_minutes_after_its_pod_has_left_a_failed_node() {
+    for has_new_leader in [false, true] {
+        let (mut world, [writer, attachment]) = with_mounted_volume(json!({}));
+        world.silence("node-1", true);
+        world.advance(Duration::from_secs(800));
+        assert!(is_deleted(&mut world, &writer) && !is_deleted(&mut world, &attachment));
+        world.remove(&writer);
+        world.settle();
+        if has_new_leader {
+            world.advance(Duration::from_secs(300));
+            world.term += 1;
+            world.create("", "pods", pod("first-write", json!({})));
+            world.become_leader();
+            world.settle();
+        }
+
+        world.step_wall_clock(1);
+        world.advance(Duration::from_secs(359));
+        assert!(!is_deleted(&mut world, &attachment));
+        world.advance(Duration::from_secs(2));
+        assert!(is_deleted(&mut world, &attachment));
+        assert!(json::items(&world.object(&Key::node("node-1")), "status.volumesAttached").is_empty());
+    }
+}
+
+#[test]
+fn no_timeout_takes_a_mounted_volume_from_a_healthy_or_briefly_absent_node() {
+    let (mut world, [writer, attachment]) = with_mounted_volume(json!({}));
+    world.remove(&writer);
+    world.settle();
+    world.advance(Duration::from_secs(400));
+    world.observe("node-1", 5_100, Some(false));
+    assert!(!is_deleted(&mut world, &attachment));
+    world.observe("node-1", 50_100, Some(false));
+    assert!(is_deleted(&mut world, &attachment));
+}
+
+#[test]
+fn a_deleted_attachment_is_created_again_unless_its_pod_is_terminating() {
+    for is_terminating in [false, true] {
+        let (mut world, [writer, attachment]) = with_mounted_volume(json!({}));
+        world.silence("node-1", true);
+        if is_terminating {
+            world.delete(&writer);
+        }
+        world.remove(&attachment);
+        world.settle();
+        assert_eq!(world.state.get(&attachment).is_none(), is_terminating);
+    }
+}
+
+#[test]
+fn the_volume_of_a_fenced_pod_is_detached_at_once_unless_another_pod_uses_it() {
+    for is_shared in [false, true] {
+        let (mut world, [writer, attachment]) = with_mounted_volume(json!({}));
+        if is_shared {
+            user(&mut world, "other", "data", on("node-1"));
+            world.settle();
+        }
+        world.silence("node-1", true);
+        world.mark_fenced(&writer);
+        assert_eq!(is_deleted(&mut world, &attachment), !is_shared);
+    }
+}
+
+#[test]
 fn attachments_have_the_names_that_kubernetes_gives_them() {
     let driver = "a.b".to_owned();
     let handle = "h".to_owned();
