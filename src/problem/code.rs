@@ -99,6 +99,10 @@ codes! {
         JobFailed: Warning,
         /// A volume cannot be attached or mounted.
         FailedMount: Outage,
+        /// A pod waits for a volume that another node has not released.
+        VolumeInUse: Outage,
+        /// A CSI driver has not carried out a request to attach or detach a volume.
+        AttachmentPending: Outage,
         /// A pod refers to a PersistentVolumeClaim that does not exist.
         MissingClaim: Outage,
         /// A PersistentVolumeClaim has no volume.

@@ -20,6 +20,7 @@ mod report;
 mod routes;
 #[cfg(test)]
 mod tests;
+mod volumes;
 mod workloads;
 
 use std::cmp::Reverse;

@@ -7,9 +7,10 @@ use problem::Severity::{Notice, Outage, Warning};
 use state::{Key, Record};
 
 use super::{
-    Cause, Cluster, Evidence, LogSource, claim_cause, deletion_cause, kinds, nodes, unreadable, workloads, worst,
+    Cause, Cluster, Evidence, LogSource, claim_cause, deletion_cause, kinds, nodes, unreadable, volumes, workloads,
+    worst,
 };
-use crate::node::outlook;
+use crate::node::{fencing_lease, outlook};
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
 use crate::object::{conditions, record};
 use crate::replacement;
@@ -69,6 +70,13 @@ impl Inspection<'_> {
         let header = &self.stored.header;
         if pod.is_finished() {
             return Some(self.failure().at_most(Warning));
+        }
+
+        if fencing_lease::is_fenced(self.stored)
+            && let Some(cause) = volumes::cause(self.cluster, self.key, self.stored)
+            && cause.problem.severity != Notice
+        {
+            return Some(cause);
         }
 
         let node = self.cluster.state.get(&Key::node(&header.node));
@@ -221,6 +229,10 @@ impl Inspection<'_> {
         }
         if conditions::is_true(&self.status.conditions, "PodReadyToStartContainers") {
             return None;
+        }
+
+        if let Some(cause) = volumes::cause(self.cluster, self.key, self.stored) {
+            return Some(cause);
         }
 
         let newest = |reasons: &[&str]| self.cluster.events(self.key, self.stored, reasons).into_iter().next();

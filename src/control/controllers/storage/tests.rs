@@ -271,6 +271,31 @@ fn the_volume_of_a_fenced_pod_is_detached_at_once_unless_another_pod_uses_it() {
 }
 
 #[test]
+fn the_diagnosis_names_what_a_volume_waits_for() {
+    let (mut world, [writer, attachment]) = with_mounted_volume(json!({}));
+    world.remove(&writer);
+    world.broken_images.insert("image:1".into());
+    let second = user(&mut world, "second", "data", on("node-2"));
+    let check = |world: &mut ControllerTestHarness, later_s: i64, expected: &str, command: &str| {
+        world.settle();
+        let now_ms = world.now.as_millisecond() + later_s * 1000;
+        let problem = crate::diagnosis::diagnose_object(&world.state, &second, now_ms).cause.expect("a cause").problem;
+        assert_eq!(format!("{:?} {}", problem.severity, problem.code), expected);
+        assert!(problem.remedy.contains(command), "{}", problem.remedy);
+    };
+
+    check(&mut world, 20, "Notice VolumeInUse", "describe node node-1");
+    check(&mut world, 90, "Outage VolumeInUse", "describe node node-1");
+    world.silence("node-1", true);
+    check(&mut world, 20, "Outage VolumeInUse", "taint node node-1");
+    mark_out_of_service(&mut world);
+    check(&mut world, 20, "Notice AttachmentPending", &attachment.name);
+    check(&mut world, 90, "Outage AttachmentPending", &attachment.name);
+    world.remove(&attachment);
+    check(&mut world, 90, "Outage AttachmentPending", "describe volumeattachment");
+}
+
+#[test]
 fn attachments_have_the_names_that_kubernetes_gives_them() {
     let driver = "a.b".to_owned();
     let handle = "h".to_owned();
