@@ -41,7 +41,7 @@ export function NodeDetail({ name }) {
   }
 
   const ready = node.status?.conditions?.find((condition) => condition.type === "Ready");
-  const isReady = ready?.status === "True";
+  const isReady = ready?.status === "True" && ready.reason !== "NodeStatusLate";
   const badges = html`
     <${Badge} tone=${isReady ? "ok" : "bad"}>${isReady ? "Ready" : "Not ready"}<//>
     ${node.spec?.unschedulable && html`<${Badge}>Cordoned<//>`}
