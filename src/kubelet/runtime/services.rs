@@ -70,6 +70,8 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn remove_pod_sandbox(&self, id: &str) -> Result<()>;
 
     /// Lists all sandboxes and containers of this node, or only those of one pod.
+    ///
+    /// In a listing of the whole node, a container that hangs may lack the details of its start and its exit.
     async fn list_containers(&self, pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>>;
     /// Creates a container and returns its ID. Fails with `NameInUse` if the name is taken.
     async fn create_container(&self, spec: &ContainerConfig) -> Result<String>;

@@ -1,6 +1,7 @@
 //! Creates and starts a pod's sandbox and containers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 
@@ -9,8 +10,11 @@ use super::error::{ContainerStartFailure, reported_as};
 use crate::devices::{self, Devices};
 use crate::runtime::{Error, RunSandboxError, SandboxNetwork, SandboxStartHook};
 use crate::spec::{container, podspec};
+use crate::util::limiter;
 
 const SANDBOX_FAILED: &str = "FailedCreatePodSandBox";
+/// Maximum time for which a start occupies a slot of the concurrent runtime operations. It may wait for a hung volume.
+const MAX_START_SLOT_TIME: Duration = Duration::from_secs(30);
 
 /// The sandbox, target container and restart state with which a container is started.
 pub struct ContainerStartParams<'a> {
@@ -50,7 +54,7 @@ impl PodWorker {
         let mut config = container::sandbox_config(&context.name_prefix, pod, network, attempt, &source)
             .map_err(reported_as(SANDBOX_FAILED))?;
         config.volumes = volumes;
-        let _slot = context.operations.acquire(podspec::namespace(pod)).await;
+        let _slot = limiter::acquire_for(&context.operations, podspec::namespace(pod), MAX_START_SLOT_TIME).await;
         let _pending = context.starts.calls.begin();
         let started = context.runtime.run_pod_sandbox(&config, self.guard_registration()).await;
         context.starts.record(started.is_ok());
@@ -148,7 +152,7 @@ impl PodWorker {
 
         let context = self.context.clone();
         let runtime = &context.runtime;
-        let _slot = context.operations.acquire(podspec::namespace(pod)).await;
+        let _slot = limiter::acquire_for(&context.operations, podspec::namespace(pod), MAX_START_SLOT_TIME).await;
         let _pending = context.starts.calls.begin();
         let id = match runtime.create_container(&spec).await {
             Ok(id) => id,

@@ -42,6 +42,7 @@ use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::env::DownwardApiValues;
 use crate::spec::podspec;
 use crate::store::checkpoint::{FitResult, PodCheckpoint, PolicyIdentity};
+use crate::util::limiter;
 use crate::util::message::truncated;
 use crate::util::redact::Redactor;
 pub use context::PodWorkerContext;
@@ -598,13 +599,9 @@ fn image_names(pod: &core::Pod) -> impl Iterator<Item = Option<&str>> {
 /// Removes a container. A removal takes as long as the container has files, so a slow one frees its slot for other
 /// pods.
 async fn remove_container(context: &PodWorkerContext, container: &RuntimeContainer) -> Result<(), Error> {
-    let slot = context.operations.acquire(container.label(label::POD_NAMESPACE)).await;
-    let mut removal = std::pin::pin!(context.runtime.remove(container));
-    if let Ok(result) = tokio::time::timeout(MAX_REMOVAL_SLOT_TIME, &mut removal).await {
-        return result;
-    }
-    drop(slot);
-    removal.await
+    let namespace = container.label(label::POD_NAMESPACE);
+    let _slot = limiter::acquire_for(&context.operations, namespace, MAX_REMOVAL_SLOT_TIME).await;
+    context.runtime.remove(container).await
 }
 
 /// Returns the ID of the running container that an ephemeral container targets, if it names one.

@@ -14,13 +14,14 @@ mod exits;
 mod health;
 mod images;
 mod inspect_cache;
+mod listing;
 mod logs;
 mod pause;
 mod preflight;
 mod pulls;
 mod storage;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -104,6 +105,8 @@ pub struct DockerRuntime {
     node_uid: String,
     client: OnceCell<Client>,
     inspect_cache: Arc<InspectCache>,
+    /// The IDs of the containers whose last inspection timed out.
+    locked: parking_lot::Mutex<BTreeSet<String>>,
     downloads: pulls::ImageDownloadTracker,
     /// `None` until [`RuntimeService::write_log_files`] has found Docker's files.
     log_exporter: tokio::sync::watch::Sender<Option<Arc<logs::CriLogExporter>>>,
@@ -119,6 +122,7 @@ impl DockerRuntime {
             node_uid: node_uid.to_owned(),
             client: OnceCell::new(),
             inspect_cache: Arc::default(),
+            locked: Default::default(),
             downloads: pulls::ImageDownloadTracker::default(),
             log_exporter: Default::default(),
         }
@@ -405,37 +409,7 @@ impl RuntimeService for DockerRuntime {
     }
 
     async fn list_containers(&self, pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> {
-        let client = self.client().await?;
-        let options = query::ListContainersOptions {
-            all: true,
-            filters: Some(self.own_filter(pod_uid.map(|uid| (label::POD_UID, uid)))),
-            ..Default::default()
-        };
-        let summaries = client.list_containers(Some(options)).await.map_err(|e| self.error(e))?;
-        let mut containers = Vec::with_capacity(summaries.len());
-        if pod_uid.is_none() {
-            let ids: Vec<String> = summaries.iter().filter_map(|summary| summary.id.clone()).collect();
-            self.inspect_cache.retain(&ids);
-        }
-        for summary in summaries {
-            let Some(id) = summary.id else { continue };
-            let state = summary.state.map(|state| state.to_string()).unwrap_or_default();
-            if let Some(inspected) = self.inspect_cache.get(&id, &state) {
-                containers.push(inspected);
-                continue;
-            }
-            let generation = self.inspect_cache.generation();
-            match client.inspect_container(&id, None).await {
-                Ok(inspect) => {
-                    let container = to_container(inspect);
-                    self.inspect_cache.insert(generation, &state, &container);
-                    containers.push(container);
-                }
-                Err(bollard::errors::Error::DockerResponseServerError { status_code: 404, .. }) => {}
-                Err(error) => return Err(self.error(error)),
-            }
-        }
-        Ok(containers)
+        self.list_inspected(pod_uid).await
     }
 
     async fn create_container(&self, spec: &ContainerConfig) -> Result<String> {
@@ -512,6 +486,7 @@ impl RuntimeService for DockerRuntime {
     }
 
     async fn container_storage(&self, id: &str) -> Result<super::ContainerStoragePaths> {
+        self.require_unlocked(id)?;
         storage::locate(self.client_for(id).await?, id).await.map_err(|e| self.error(e))
     }
 
