@@ -456,6 +456,16 @@ impl Kubelet {
         tasks.restarting("volume-monitor", move || {
             crate::volumes::monitor::run(volumes.clone(), outbox.clone(), problems.clone())
         });
+
+        // Simulated and hollow nodes have no storage that could hang.
+        if workers.options.prepares_mounts && !crate::util::blocking::is_inline() {
+            let volumes = workers.volumes.clone();
+            let recorder = workers.recorder.clone();
+            let problems = self.problems.clone();
+            tasks.restarting("volume-stalls", move || {
+                crate::volumes::stalls::run(volumes.clone(), recorder.clone(), problems.clone())
+            });
+        }
     }
 
     fn spawn_resource_tasks(&self, tasks: &Supervisor) {

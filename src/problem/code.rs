@@ -273,6 +273,8 @@ codes! {
         PIDPressure: Degraded,
         /// The data of a volume that was provisioned on a node is missing.
         VolumeDataMissing: Degraded,
+        /// The storage or the driver of a volume does not respond.
+        VolumeStalled: Warning,
         /// A node cannot set up its pod network.
         NetworkNotReady: Degraded,
         /// The tunnel between two nodes carries no packets.

@@ -18,7 +18,7 @@ pub const MASTER_CONNECTION: &str = "MasterConnectionProblem";
 pub const INGRESS: &str = "IngressProblem";
 /// The node's clock differs from the masters'.
 pub const CLOCK: &str = "ClockProblem";
-/// A disk is slow or broken, or the data of a volume is missing.
+/// A disk is slow or broken, or a volume hangs or has lost its data.
 pub const DISK: &str = "DiskProblem";
 /// The container runtime is slow, broken or unsupported.
 pub const RUNTIME: &str = "RuntimeProblem";

@@ -54,6 +54,8 @@ pub enum NodeCheck {
     Loop,
     /// The data of a volume that was provisioned on this node is missing.
     Volume,
+    /// The storage or the driver of a volume does not respond.
+    Storage,
     /// An assigned object is not processed, because it has crashed hactl.
     Quarantine,
     /// A background task has failed.
@@ -82,7 +84,7 @@ impl NodeCheck {
             Self::Api | Self::MasterConnection => node::MASTER_CONNECTION,
             Self::IngressPort | Self::Ingress => node::INGRESS,
             Self::Clock => node::CLOCK,
-            Self::Disk | Self::Volume => node::DISK,
+            Self::Disk | Self::Volume | Self::Storage => node::DISK,
             Self::Runtime | Self::RuntimeConfiguration => node::RUNTIME,
             Self::Loop | Self::Quarantine | Self::Task => node::TASK,
             Self::MemoryPressure => "MemoryPressure",

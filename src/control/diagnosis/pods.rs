@@ -10,7 +10,7 @@ use super::{
     Cause, Cluster, Evidence, LogSource, claim_cause, deletion_cause, kinds, nodes, unreadable, volumes, workloads,
     worst,
 };
-use crate::node::{fencing_lease, outlook};
+use crate::node::{fencing_lease, outlook, problems};
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
 use crate::object::{conditions, record};
 use crate::replacement;
@@ -37,8 +37,34 @@ pub(super) fn is_steady(cluster: &Cluster<'_>, stored: &Record) -> bool {
     (pod.is_ready() && (pod.restarts() == 0 || is_stable())) || pod.phase() == Some(PodPhase::Succeeded)
 }
 
+/// Returns the stalled volume that an Event of the pod names, as long as the pod's node reports it.
+pub(super) fn stalled_volume(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cause> {
+    let events = cluster.events(key, stored, &[Code::VolumeStalled.as_str()]);
+    let pod = PodHeader::new(stored);
+    if events.is_empty() || (pod.is_finished() && stored.header.deletion_ms == 0) {
+        return None;
+    }
+    let name = &stored.header.node;
+    let node = cluster.state.get(&Key::node(name))?;
+    if !NodeHeader::new(node).is_ready() || !cluster.budget.spend(key, node.body.len()) {
+        return None;
+    }
+
+    let mut reported = problems::reported(name, &record::parse(node).ok()?);
+    reported.retain(|problem| problem.code == Code::VolumeStalled);
+    let problem = reported.into_iter().find(|one| events.iter().any(|event| event.message == one.to_string()))?;
+    let message = format!("On node {}, {}", kinds::word(name), problem.message);
+    let mut cause = Cause::new(Code::VolumeStalled, message, problem.remedy);
+    cause.problem.since = problem.since;
+    cause.pod = Some(key.name.clone());
+    Some(cause.with_severity(if pod.is_active() && !pod.is_ready() { Outage } else { Warning }))
+}
+
 /// Returns why the pod does not work, or `None` if it does. The severity is the harm to this pod alone.
 pub(super) fn cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cause> {
+    if let Some(cause) = stalled_volume(cluster, key, stored) {
+        return Some(cause);
+    }
     if is_steady(cluster, stored) || !cluster.budget.spend(key, stored.body.len()) {
         return None;
     }

@@ -94,6 +94,24 @@ fn a_pod_explains_its_workload_although_others_are_ready() {
 }
 
 #[test]
+fn a_stalled_volume_explains_a_ready_pod_while_its_node_reports_it() {
+    let mut world = World::with_nodes(1);
+    let web = world.create("apps", "deployments", deployment("web", 1));
+    world.settle();
+    let stall = |claim: &str| problem::Problem::new(Code::VolumeStalled, format!("{claim} hangs"), "Repair it");
+    let (key, _) = world.pods().remove(0);
+    warn(&mut world, &key, "VolumeStalled", &stall("data").to_string());
+
+    let node = Key::node(&world.state.get(&key).expect("a pod").header.node);
+    for (claim, expected) in [("data", "Warning VolumeStalled"), ("other", "")] {
+        let mut object = world.object(&node);
+        object["metadata"]["annotations"][problem::node::ANNOTATION] = json!([stall(claim)]).to_string().into();
+        world.put(&object, &node);
+        assert_eq!(verdict(&world, &web, 0), expected);
+    }
+}
+
+#[test]
 fn a_rollout_fails_only_if_it_is_stuck() {
     let mut world = World::with_nodes(2);
     let web = world.create("apps", "deployments", deployment("web", 3));

@@ -136,8 +136,10 @@ pub(super) async fn measure(
 ) -> Vec<Consumer> {
     let slices = Semaphore::new(1);
     let mut scans = Vec::new();
-    for (path, consumer) in directories {
-        let disk = meter.measure_one(path.clone()).await;
+    // All at once, so that the timeouts of hung volumes do not add up.
+    let measurements = Vec::from_iter(directories.keys().map(|path| meter.measure_one(path.clone())));
+    let disks = futures::future::join_all(measurements).await;
+    for ((path, consumer), disk) in directories.into_iter().zip(disks) {
         if disk.is_some_and(|disk| devices.contains(&disk.device)) {
             scans.push(scan(path, consumer, resource, &slices));
         }

@@ -3,8 +3,8 @@
 //! A claim with a file system of its own reports that. The files of one that is only a directory on the node's disk are
 //! counted in the background, and only while somebody asks for the result.
 //!
-//! **Invariant:** a file system that does not respond, such as that of a lost NFS server, holds one thread and loses
-//! only its own series.
+//! **Invariant:** a file system that does not respond, such as that of a lost NFS server, loses only its own
+//! series. It holds a thread only if it stops between its probe and its measurement, and then at most one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -26,8 +26,8 @@ use super::disk_usage::{DiskUsage, measure_tree};
 use crate::spec::env::ObjectSource as _;
 use crate::store::Store;
 use crate::telemetry::exposition::{GAUGE, PrometheusTextBuilder, labels};
-use crate::volumes::PodDir;
 use crate::volumes::plugins::plugin_name;
+use crate::volumes::{PodDir, stalls};
 
 /// Time that a scrape waits for one file system.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -286,6 +286,8 @@ impl ClaimUsageMeter {
 
     /// Measures the file system of a directory. Returns `None` if there is none, or it does not respond in time.
     pub async fn measure_one(&self, path: PathBuf) -> Option<FileSystemUsage> {
+        tokio::time::timeout(MEASUREMENT_TIMEOUT, stalls::require_response(vec![path.clone()])).await.ok()?.ok()?;
+
         let pending = self.pending.clone();
         let (sender, receiver) = tokio::sync::oneshot::channel();
         {

@@ -110,6 +110,9 @@ pub enum VolumeError {
     /// A mount cannot be changed or removed.
     #[error("{action} {path}: {cause}")]
     MountChange { action: &'static str, path: PathBuf, cause: Errno },
+    /// The server or the daemon of a mount does not respond.
+    #[error("the file system at {0} does not respond")]
+    Stalled(PathBuf),
     /// The mount table cannot be read.
     #[error("reading the mounts: {0}")]
     MountTable(io::Error),

@@ -22,8 +22,8 @@ use crate::volumes::aliases::{Alias, MAX_ALIASES, PodAliases};
 use crate::volumes::csi::CsiError;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason};
 use crate::volumes::plugins::{BoundVolume, Mounter, VolumePlugin, VolumePublishTarget, plugin_name};
-use crate::volumes::sources::is_kubelet_managed;
-use crate::volumes::{self, PodDir, monitor};
+use crate::volumes::sources::{is_kubelet_managed, is_linked};
+use crate::volumes::{self, PodDir, monitor, stalls};
 
 /// Interval at which a volume's removal is repeated until the masters drop the volume from the assignment.
 const RECLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -44,8 +44,12 @@ pub struct VolumeManager {
     pub runtime: &'static ContainerRuntimeConventions,
 }
 
-fn pod_volumes(pod: &core::Pod) -> &[core::Volume] {
+pub(super) fn pod_volumes(pod: &core::Pod) -> &[core::Volume] {
     pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default()
+}
+
+fn host_path(volume: &core::Volume) -> Option<PathBuf> {
+    volume.host_path.as_ref().map(|host| PathBuf::from(&host.path))
 }
 
 impl VolumeManager {
@@ -62,6 +66,8 @@ impl VolumeManager {
         for plugin in &self.plugins {
             plugin.prepare_host_paths(pod).await?;
         }
+        let host_paths = pod_volumes(pod).iter().filter_map(host_path).collect();
+        stalls::require_response(host_paths).await?;
         let prepared = self.run_blocking(pod, volumes::prepare).await;
         let failed = match &prepared {
             Ok(()) => None,
@@ -108,6 +114,18 @@ impl VolumeManager {
             read_only.extend(bound.read_only.then(|| name.clone()));
         }
         Ok(read_only)
+    }
+
+    /// Returns the paths of the host paths and published volumes that a container mounts.
+    pub fn external_paths(&self, pod: &core::Pod, container: &core::Container) -> Vec<PathBuf> {
+        let pod_dir = self.pod_dir(podspec::uid(pod));
+        let mut paths = Vec::new();
+        for volume in pod_volumes(pod) {
+            if container.volume_mounts.iter().flatten().any(|mount| mount.name == volume.name) {
+                paths.extend(if is_linked(volume) { Some(pod_dir.volume(&volume.name)) } else { host_path(volume) });
+            }
+        }
+        paths
     }
 
     /// Gives a pod whose sandbox is running its directory in the root directory, with the aliases of its volumes.

@@ -42,6 +42,7 @@ pub(crate) mod plugins;
 mod pod_dir;
 pub(crate) mod projected;
 mod sources;
+pub(crate) mod stalls;
 pub(crate) mod subpath;
 
 use budget::SizeBudget;

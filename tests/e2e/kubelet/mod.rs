@@ -5,6 +5,7 @@ pub(crate) mod devices;
 pub(crate) mod docker;
 pub(crate) mod faults;
 pub(crate) mod fencing;
+pub(crate) mod hung_storage;
 pub(crate) mod lifecycle;
 pub(crate) mod node;
 pub(crate) mod persistent_volumes;

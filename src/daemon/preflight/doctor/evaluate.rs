@@ -333,9 +333,12 @@ fn check_of(code: Code) -> PreflightCheck {
     match code {
         Code::DNSUnreachable | Code::UpstreamDNSFailing => PreflightCheck::Dns,
         Code::ClockSkew => PreflightCheck::Clock,
-        Code::DiskSlow | Code::DiskStalled | Code::DiskFailed | Code::DiskFull | Code::VolumeDataMissing => {
-            PreflightCheck::Disk
-        }
+        Code::DiskSlow
+        | Code::DiskStalled
+        | Code::DiskFailed
+        | Code::DiskFull
+        | Code::VolumeDataMissing
+        | Code::VolumeStalled => PreflightCheck::Disk,
         Code::RuntimeSlow | Code::RuntimeStalled | Code::RuntimeUnsupported | Code::ContainerRuntimeNotReady => {
             PreflightCheck::Docker
         }

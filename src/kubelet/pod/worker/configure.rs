@@ -102,6 +102,9 @@ impl PodWorker {
             self.digests.insert(image.id.clone(), digest.clone());
         }
         let read_only = self.context.volumes.publish(pod).await.map_err(reported_as(CONFIG_ERROR))?;
+        // Not all volumes of the pod: this container may be the FUSE daemon of another one.
+        let paths = self.context.volumes.external_paths(pod, desired);
+        self.while_probing(volumes::stalls::require_response(paths)).await.map_err(reported_as(CONFIG_ERROR))?;
         self.mount_aliases(pod).await;
         let downward_api = self.downward_api_values(pod);
         let environment = Arc::new(self.environment(pod, desired, &downward_api, devices).await?);

@@ -1,8 +1,10 @@
 //! Calls CSI drivers over their Unix sockets. Each call has its own connection, so a driver may restart at any time.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rpc::csi::node_client::NodeClient;
 use rpc::csi::node_service_capability::rpc::Type as NodeCapability;
 use rpc::{csi, pb};
@@ -37,6 +39,8 @@ pub struct RegisteredCsiDriver {
     pub socket: PathBuf,
     /// The driver's response to `NodeGetCapabilities`.
     pub capabilities: Vec<NodeCapability>,
+    /// The time of the first call since the last final result, by volume ID. Unmounting a volume ends with one.
+    pub unfinished: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl RegisteredCsiDriver {
@@ -49,12 +53,17 @@ impl RegisteredCsiDriver {
     async fn call<Q, R, F: Future<Output = Result<Response<R>, Status>>>(
         &self,
         method: &'static str,
+        volume_id: String,
         secrets: Redactor,
         message: Q,
         send: impl FnOnce(Channel, Request<Q>) -> F,
     ) -> Result<(), CsiError> {
         let started = Instant::now();
+        self.unfinished.lock().entry(volume_id.clone()).or_insert(started);
         let result = call(&self.socket, VOLUME_CALL_TIMEOUT, message, send).await.map_err(CsiError::from);
+        if !result.as_ref().is_err_and(CsiError::is_uncertain) {
+            self.unfinished.lock().remove(&volume_id);
+        }
         let code = if let Err(CsiError::Call { code, .. }) = &result { *code } else { Code::Ok };
         operations::csi(&self.info.name, method, code, started.elapsed());
         match result {
@@ -68,7 +77,8 @@ impl RegisteredCsiDriver {
     /// Calls `NodeStageVolume`.
     pub async fn stage(&self, message: csi::NodeStageVolumeRequest) -> Result<(), CsiError> {
         let secrets = message.secrets.values().cloned().collect();
-        self.call("/csi.v1.Node/NodeStageVolume", secrets, message, |channel, request| async move {
+        let id = message.volume_id.clone();
+        self.call("/csi.v1.Node/NodeStageVolume", id, secrets, message, |channel, request| async move {
             NodeClient::new(channel).node_stage_volume(request).await
         })
         .await
@@ -77,7 +87,8 @@ impl RegisteredCsiDriver {
     /// Calls `NodePublishVolume`.
     pub async fn publish(&self, message: csi::NodePublishVolumeRequest) -> Result<(), CsiError> {
         let secrets = message.secrets.values().cloned().chain(tokens(&message)).collect();
-        self.call("/csi.v1.Node/NodePublishVolume", secrets, message, |channel, request| async move {
+        let id = message.volume_id.clone();
+        self.call("/csi.v1.Node/NodePublishVolume", id, secrets, message, |channel, request| async move {
             NodeClient::new(channel).node_publish_volume(request).await
         })
         .await
@@ -86,7 +97,8 @@ impl RegisteredCsiDriver {
     /// Calls `NodeExpandVolume`.
     pub async fn expand(&self, message: csi::NodeExpandVolumeRequest) -> Result<(), CsiError> {
         let secrets = message.secrets.values().cloned().collect();
-        self.call("/csi.v1.Node/NodeExpandVolume", secrets, message, |channel, request| async move {
+        let id = message.volume_id.clone();
+        self.call("/csi.v1.Node/NodeExpandVolume", id, secrets, message, |channel, request| async move {
             NodeClient::new(channel).node_expand_volume(request).await
         })
         .await
@@ -94,7 +106,8 @@ impl RegisteredCsiDriver {
 
     /// Calls `NodeUnpublishVolume`.
     pub async fn unpublish(&self, message: csi::NodeUnpublishVolumeRequest) -> Result<(), CsiError> {
-        self.call("/csi.v1.Node/NodeUnpublishVolume", Redactor::default(), message, |channel, request| async move {
+        let id = message.volume_id.clone();
+        self.call("/csi.v1.Node/NodeUnpublishVolume", id, Redactor::default(), message, |channel, request| async move {
             NodeClient::new(channel).node_unpublish_volume(request).await
         })
         .await
@@ -102,7 +115,8 @@ impl RegisteredCsiDriver {
 
     /// Calls `NodeUnstageVolume`.
     pub async fn unstage(&self, message: csi::NodeUnstageVolumeRequest) -> Result<(), CsiError> {
-        self.call("/csi.v1.Node/NodeUnstageVolume", Redactor::default(), message, |channel, request| async move {
+        let id = message.volume_id.clone();
+        self.call("/csi.v1.Node/NodeUnstageVolume", id, Redactor::default(), message, |channel, request| async move {
             NodeClient::new(channel).node_unstage_volume(request).await
         })
         .await

@@ -396,6 +396,12 @@ impl VolumePlugin for Arc<CsiPlugin> {
         true
     }
 
+    fn driver_wait(&self, spec: &core::PersistentVolumeSpec) -> Option<Duration> {
+        let source = spec.csi.as_ref()?;
+        let driver = self.registry.find(&source.driver)?;
+        driver.unfinished.lock().get(&source.volume_handle).map(Instant::elapsed)
+    }
+
     /// Prepares the root directory for a driver's pod, which may be the first pod of the node.
     async fn prepare_host_paths(&self, pod: &core::Pod) -> Result<(), VolumeError> {
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());

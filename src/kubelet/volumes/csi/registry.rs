@@ -42,6 +42,11 @@ impl CsiDriverRegistry {
         Self { drivers: watch::Sender::new((!is_scanned).then(BTreeMap::new)), described: Mutex::default(), outbox }
     }
 
+    /// Returns the driver with this name if it is registered now.
+    pub fn find(&self, name: &str) -> Option<Arc<RegisteredCsiDriver>> {
+        self.drivers.borrow().as_ref()?.get(name).cloned()
+    }
+
     /// Returns the driver with this name.
     ///
     /// # Errors
@@ -125,5 +130,5 @@ async fn describe(socket: PathBuf, plugin: PluginInfo) -> Result<RegisteredCsiDr
         max_volumes: node.max_volumes_per_node.max(0),
     };
     let capabilities = capabilities.map(|CapabilityType::Rpc(call)| call.r#type()).collect();
-    Ok(RegisteredCsiDriver { info, socket, capabilities })
+    Ok(RegisteredCsiDriver { info, socket, capabilities, unfinished: Mutex::default() })
 }

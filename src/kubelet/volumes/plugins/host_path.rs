@@ -8,6 +8,7 @@ use crate::runtime::RuntimeNamedVolume;
 use crate::util::blocking;
 use crate::volumes::error::VolumeError;
 use crate::volumes::host_files::prepare_host_path;
+use crate::volumes::stalls;
 
 /// Provides the paths on the node that an administrator has declared as PersistentVolumes.
 pub struct HostPathPlugin;
@@ -28,6 +29,7 @@ impl VolumePlugin for HostPathPlugin {
 
     async fn stage(&self, volume: &BoundVolume) -> Result<Option<RuntimeNamedVolume>, VolumeError> {
         let path = host_path(&volume.spec);
+        stalls::require_response(vec![path.path.clone().into()]).await?;
         blocking::call(move || prepare_host_path(&path)).await?.map(|()| None)
     }
 

@@ -9,6 +9,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
@@ -77,6 +78,11 @@ pub trait VolumePlugin: Send + Sync {
     /// Returns whether the volume's storage exists, or `None` unless the plugin creates it on this node on first use.
     async fn exists(&self, _spec: &core::PersistentVolumeSpec) -> Result<Option<bool>, VolumeError> {
         Ok(None)
+    }
+
+    /// Returns for how long calls to the volume's driver have had no final result, or `None` if the last one had.
+    fn driver_wait(&self, _spec: &core::PersistentVolumeSpec) -> Option<Duration> {
+        None
     }
 
     /// Deletes the data of a volume that was provisioned on this node, like CSI's `DeleteVolume`.
