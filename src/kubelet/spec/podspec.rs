@@ -91,6 +91,7 @@ pub fn as_container(ephemeral: &core::EphemeralContainer) -> core::Container {
         working_dir: ephemeral.working_dir,
         env: ephemeral.env,
         env_from: ephemeral.env_from,
+        volume_devices: ephemeral.volume_devices,
         volume_mounts: ephemeral.volume_mounts,
         security_context: ephemeral.security_context,
         stdin: ephemeral.stdin,

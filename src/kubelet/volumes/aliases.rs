@@ -66,9 +66,9 @@ impl Alias {
     }
 
     /// Returns the alias of a plugin's volume. As in Kubernetes, a `hostPath` has none. A CSI driver's volume is at its
-    /// place already.
+    /// place already, and a block volume has no files.
     pub fn for_plugin_volume(volume: &BoundVolume, mounter: Mounter) -> Option<Self> {
-        if volume.spec.host_path.is_some() || mounter == Mounter::Driver {
+        if volume.spec.host_path.is_some() || volume.is_block() || mounter == Mounter::Driver {
             return None;
         }
 

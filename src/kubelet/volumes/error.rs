@@ -44,6 +44,12 @@ pub enum VolumeError {
     /// The claim of a generic ephemeral volume belongs to something else. Both names include their namespace.
     #[error("PVC {claim} was not created for pod {pod} (pod is not owner)")]
     NotOwner { claim: String, pod: String },
+    /// A container mounts a block volume, or lists a file system as a device.
+    #[error("volume {volume} has volumeMode {mode}, but is specified in {field}")]
+    ModeMismatch { volume: String, mode: &'static str, field: &'static str },
+    /// A block volume was published as something else.
+    #[error("{0} is not a block device")]
+    NotBlockDevice(PathBuf),
     /// A plugin, such as CSI or NFS, failed with an error of its own.
     #[error(transparent)]
     Plugin(BoxError),
@@ -145,8 +151,8 @@ pub enum VolumeUnmountableReason {
     /// The cloud disk is attached elsewhere, or its device has not appeared yet.
     #[error("is not attached to this node yet")]
     NotAttached,
-    /// The volume is a raw block device.
-    #[error("has volumeMode Block, which cannot be mounted")]
+    /// The volume's plugin provides no raw block devices.
+    #[error("has volumeMode Block, which only local volumes and those of an installed CSI driver support")]
     BlockMode,
     /// The volume has `mountOptions`. Holds the product name of the container runtime.
     #[error("has mountOptions, which only CSI drivers and nfs take; put a {0} volume's in csi.volumeAttributes")]

@@ -14,7 +14,7 @@ use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
 use crate::runtime::{ContainerRuntimeConventions, RuntimeNamedVolume};
 use crate::spec::env::ObjectSource;
-use crate::spec::podspec;
+use crate::spec::{podspec, security};
 use crate::store::{Store, withheld};
 use crate::telemetry::operations::storage;
 use crate::util::blocking;
@@ -23,7 +23,7 @@ use crate::volumes::csi::CsiError;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason};
 use crate::volumes::plugins::{BoundVolume, Mounter, VolumePlugin, VolumePublishTarget, plugin_name};
 use crate::volumes::sources::{is_kubelet_managed, is_linked};
-use crate::volumes::{self, PodDir, monitor, stalls};
+use crate::volumes::{self, PodDir, block, monitor, stalls};
 
 /// Interval at which a volume's removal is repeated until the masters drop the volume from the assignment.
 const RECLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -179,6 +179,20 @@ impl VolumeManager {
         }
     }
 
+    /// Checks that a container uses each claim as its `volumeMode` requires. [`Self::set_up`] leaves out ephemeral
+    /// containers, whose mistakes must not keep the others from starting.
+    ///
+    /// # Errors
+    /// Fails with `ModeMismatch`, or if a claim is not bound.
+    pub fn check_modes(&self, pod: &Arc<core::Pod>, container: &core::Container) -> Result<(), VolumeError> {
+        for volume in pod_volumes(pod) {
+            if let Some(bound) = BoundVolume::resolve(&self.store, pod, volume)? {
+                block::check_mode(&bound, container)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Updates the pod's ConfigMap, Secret, downward API and projected volumes.
     ///
     /// # Errors
@@ -271,9 +285,7 @@ impl VolumeManager {
         volume: &core::Volume,
     ) -> Result<Option<(&dyn VolumePlugin, BoundVolume)>, VolumeError> {
         let Some(bound) = BoundVolume::resolve(&self.store, pod, volume)? else { return Ok(None) };
-        if bound.spec.volume_mode.as_deref() == Some("Block") {
-            return Err(bound.unusable(VolumeUnmountableReason::BlockMode));
-        }
+        security::containers(pod).try_for_each(|container| block::check_mode(&bound, container))?;
         let plugin = self.plugin(&bound.spec);
         if let Some(source) = &volume.csi
             && !plugin.is_some_and(|plugin| plugin.supports_inline_volumes())
@@ -282,6 +294,9 @@ impl VolumeManager {
             return Err(CsiError::LifecycleMode { mode: "Ephemeral", driver: source.driver.clone() }.into());
         }
         let plugin = plugin.ok_or_else(|| bound.unusable(VolumeUnmountableReason::NoPlugin(bound.source_name())))?;
+        if bound.is_block() && !plugin.supports_block_mode(&bound.spec) {
+            return Err(bound.unusable(VolumeUnmountableReason::BlockMode));
+        }
         if bound.spec.mount_options.as_ref().is_some_and(|all| !all.is_empty()) && !plugin.supports_mount_options() {
             return Err(bound.unusable(VolumeUnmountableReason::MountOptions(self.runtime.product)));
         }
@@ -471,6 +486,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_volume_is_used_only_in_its_own_mode() {
+        let dir = tempfile::tempdir().expect("a directory");
+        for (mode, field, path) in
+            [("Block", "volumeMounts", "mountPath"), ("Filesystem", "volumeDevices", "devicePath")]
+        {
+            let (manager, mut pod) = fixture(&dir, json!({"local": {"path": dir.path()}, "volumeMode": mode}), &[]);
+            let container = json!({"name": "c", field: [{"name": "v", path: "/v"}]});
+            let container: core::Container = serde_json::from_value(container).expect("a container");
+            let expected = format!("volume v has volumeMode {mode}, but is specified in {field}");
+            assert_eq!(manager.check_modes(&pod, &container).expect_err(mode).to_string(), expected);
+
+            Arc::make_mut(&mut pod).spec.as_mut().expect("a spec").init_containers = Some(vec![container]);
+            assert!(manager.set_up(&pod).await.expect_err(mode).to_string().ends_with(&expected));
+        }
+    }
+
+    #[tokio::test]
     async fn a_runtime_volume_is_passed_to_the_sandbox() {
         let dir = tempfile::tempdir().expect("a directory");
         let attributes = json!({"driver": "nfs", "share": "a"});
@@ -494,6 +526,7 @@ mod tests {
             (json!({"fc": {"lun": 1}}), "has a source that nodes cannot mount (fc)"),
             (json!({"hostPath": {"path": "/"}, "mountOptions": ["ro"]}), "has mountOptions"),
             (json!({"hostPath": {"path": "/"}, "volumeMode": "Block"}), "has volumeMode Block"),
+            (json!({"local": {"path": "/dev"}, "volumeMode": "Block"}), "/dev is not a block device"),
             (json!({"hostPath": {"path": "/"}}), "volume \"map\" : configmap \"none\" not found"),
         ] {
             let (manager, pod) = fixture(&dir, source, &[json!({"name": "map", "configMap": {"name": "none"}})]);

@@ -31,6 +31,7 @@ use crate::volumes::projected::{ProjectedFiles, validate_relative_path};
 
 pub(crate) mod aliases;
 mod atomic_writer;
+pub(crate) mod block;
 mod budget;
 pub(crate) mod csi;
 mod error;

@@ -1,12 +1,13 @@
 //! Tests of PersistentVolumeClaims whose data outlives pods: on a local directory of one node, and on a Docker volume
-//! driver. A backup agent finds them where Velero looks.
+//! driver. A backup agent finds them where Velero looks. A loop device serves as a raw block volume.
 
 use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::Path;
 
 use serde_json::{Value, json};
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, pod};
-use crate::support::tools::TestToolsImage;
+use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{LocalTestCluster, eventually, run};
 
 fn volume_and_claim(name: &str, mut spec: Value) -> [Value; 2] {
@@ -50,6 +51,48 @@ fn check_backup_and_usage(kubectl: &KubectlRunner, node: &str, claim: &str) {
         let mebibytes = ["usedBytes", "capacityBytes"].map(|field| volume[field].as_u64().map(|bytes| bytes >> 20));
         if mebibytes == [Some(2), Some(1024)] { Ok(()) } else { Err(volume.to_string()) }
     });
+}
+
+/// A loop device, by its path, that is detached when the test ends.
+struct LoopDevice(String);
+
+impl LoopDevice {
+    fn new(file: &Path) -> Self {
+        std::fs::write(file, [b'\n'; 4096]).expect("written");
+        Self(run("losetup", &["--find", "--show", file.to_str().expect("a path")]).trim().to_owned())
+    }
+}
+
+impl Drop for LoopDevice {
+    fn drop(&mut self) {
+        run("losetup", &["--detach", &self.0]);
+    }
+}
+
+/// Checks a `local` block volume in an init container, a privileged container and a read-only pod.
+fn check_block_volume(local: &LocalTestCluster, kubectl: &KubectlRunner, node_term: &Value) {
+    let disk = LoopDevice::new(&local.dir().join("block"));
+    let other = LoopDevice::new(&local.dir().join("other-block"));
+    let source = json!({"local": {"path": disk.0}, "nodeAffinity": {"required": {"nodeSelectorTerms": [node_term]}}});
+    let mut objects = volume_and_claim("block", source);
+    for object in &mut objects {
+        object["spec"]["volumeMode"] = json!("Block");
+    }
+    kubectl.create(&objects);
+
+    let at = |path: &str| json!([{"name": "v", "devicePath": path}]);
+    let volumes = |read_only: bool| json!([{"name": "v", "persistentVolumeClaim": {"claimName": "block", "readOnly": read_only}}]);
+    let command = ["sh", "-c", "test -b /osd && echo kept > /osd"];
+    let init = json!({"name": "init", "image": IMAGE, "command": command, "volumeDevices": at("/osd")});
+    // The volume must win over the node's device with the same path.
+    let privileged = json!({"volumeDevices": at(&other.0), "securityContext": {"privileged": true}});
+    kubectl.create(&[
+        pod("osd", IDLE, privileged, json!({"initContainers": [init], "volumes": volumes(false)})),
+        pod("viewer", IDLE, json!({"volumeDevices": at("/dev/xvda")}), json!({"volumes": volumes(true)})),
+    ]);
+    assert_eq!(kubectl.sh("osd", &format!("cat {}", other.0)), "kept");
+    assert_eq!(kubectl.sh("viewer", "echo lost > /dev/xvda || echo refused; cat /dev/xvda"), "refused\nkept");
+    kubectl.run("delete pod osd viewer", &[]);
 }
 
 #[test]
@@ -100,6 +143,7 @@ fn data_in_a_claim_outlives_its_pod() {
         kubectl.wait_for(&format!("pv/{claim}"), "{.status.phase}", "Released");
         assert_eq!(dir.join("part/file").metadata().expect("the data stays").gid(), 2000);
     }
+    check_block_volume(&local, &kubectl, &term);
     nodes.into_iter().for_each(check_no_other_pod);
     assert_ne!(outside.metadata().expect("a directory").gid(), 2000, "no link is followed");
     run("docker", &["volume", "rm", &handle]);

@@ -13,7 +13,7 @@ use super::PodWorker;
 use super::create::ContainerStartParams;
 use super::error::{ContainerStartFailure, reported_as};
 use crate::devices::Devices;
-use crate::runtime::{ContainerConfig, ContainerMount, RuntimeImage};
+use crate::runtime::{ContainerConfig, ContainerDevice, ContainerMount, RuntimeImage};
 use crate::spec::container::{self, ContainerCreateContext};
 use crate::spec::security::{self, SecurityContextInputs};
 use crate::spec::{dns, env, podspec};
@@ -28,6 +28,7 @@ pub const CONFIG_ERROR: &str = "CreateContainerConfigError";
 #[derive(Default)]
 struct HostFiles {
     mounts: Vec<ContainerMount>,
+    block_devices: Vec<ContainerDevice>,
     seccomp: Option<String>,
     /// Warning about DNS settings that were omitted from `resolv.conf`.
     dns_warning: Option<String>,
@@ -106,6 +107,7 @@ impl PodWorker {
         let paths = self.context.volumes.external_paths(pod, desired);
         self.while_probing(volumes::stalls::require_response(paths)).await.map_err(reported_as(CONFIG_ERROR))?;
         self.mount_aliases(pod).await;
+        self.context.volumes.check_modes(pod, desired).map_err(reported_as(CONFIG_ERROR))?;
         let downward_api = self.downward_api_values(pod);
         let environment = Arc::new(self.environment(pod, desired, &downward_api, devices).await?);
         self.secrets.insert(desired.name.clone(), environment.secrets.clone());
@@ -148,6 +150,8 @@ impl PodWorker {
                 .map_err(reported_as(CONFIG_ERROR))?;
             let mounts = nested_mounts::prepare(&pod_in, &wanted_in, &pod_dir, attempt, &image_volumes, mounts)
                 .map_err(reported_as(CONFIG_ERROR))?;
+            let block_devices =
+                volumes::block::devices(&wanted_in, &pod_dir, &read_only).map_err(reported_as(CONFIG_ERROR))?;
             let seccomp = security::local_seccomp(&pod_in, &wanted_in).map(|name| {
                 crate::volumes::projected::validate_relative_path(Path::new(&name)).map_err(|_| {
                     ContainerStartFailure::new(
@@ -162,9 +166,15 @@ impl PodWorker {
                 std::fs::read_to_string(&path)
                     .map_err(|error| ContainerStartFailure::new("CreateContainerError", failed(error)))
             });
-            Ok::<_, ContainerStartFailure>(HostFiles { mounts, seccomp: seccomp.transpose()?, dns_warning })
+            Ok::<_, ContainerStartFailure>(HostFiles {
+                mounts,
+                block_devices,
+                seccomp: seccomp.transpose()?,
+                dns_warning,
+            })
         });
-        let HostFiles { mounts, seccomp, dns_warning } = read.await.map_err(reported_as(CONFIG_ERROR))??;
+        let HostFiles { mounts, block_devices, seccomp, dns_warning } =
+            read.await.map_err(reported_as(CONFIG_ERROR))??;
         if let Some(dns_warning) = dns_warning {
             self.context.recorder.record_pod_event(pod, None, "Warning", "DNSConfigForming", &dns_warning);
         }
@@ -189,6 +199,7 @@ impl PodWorker {
         let source = self.context.store.source(podspec::namespace(pod));
         let mut spec = container::container_config(pod, desired, inputs, &environment, &source)
             .map_err(reported_as(CONFIG_ERROR))?;
+        volumes::block::apply(block_devices, &mut spec);
         devices.apply(&mut spec);
         let pids_limit = Some(podspec::pids_limit(pod, crate::host::max_threads()));
         Ok(ContainerConfig { image_id: Some(image.id), pids_limit, ..spec })

@@ -210,14 +210,16 @@ impl CsiPlugin {
             pod_name: podspec::name(&volume.pod).to_owned(),
             volume_name: volume.name.clone(),
             is_attachable: requests.is_attachable(),
-            staging_path: requests.is_staged().then(|| root_dir::staging_path(root, &driver, &handle)),
-            target_path: root_dir::target_path(root, &pod_uid, &spec_name),
+            is_block: volume.is_block(),
             pod_uid,
             spec_name,
             driver,
             handle,
             ..CsiVolumeRecord::default()
         };
+        record.staging_path = requests.is_staged().then(|| root_dir::staging_path(root, &record));
+        record.target_path = root_dir::target_path(root, &record);
+
         let all = self.records.select(|_| true).await?;
         if all.len() >= MAX_RECORDS {
             return Err(CsiError::TooManyVolumes(MAX_RECORDS).into());
@@ -261,10 +263,11 @@ impl CsiPlugin {
     ) -> Result<(), VolumeError> {
         let root = self.config.root_dir.clone();
         let path = path.to_owned();
-        let description = requests.description();
+        // The paths of a block volume have no directory of their own for a description.
+        let description = if requests.volume.is_block() { None } else { Some(requests.description()) };
         blocking::call(move || {
             root.as_deref().map_or(Ok(()), root_dir::prepare)?;
-            root_dir::create_mount_dir(&path, &description, creates_path)
+            root_dir::create_mount_dir(&path, description.as_deref(), creates_path)
         })
         .await?
     }
@@ -389,6 +392,10 @@ impl VolumePlugin for Arc<CsiPlugin> {
     }
 
     fn supports_mount_options(&self) -> bool {
+        true
+    }
+
+    fn supports_block_mode(&self, _spec: &core::PersistentVolumeSpec) -> bool {
         true
     }
 

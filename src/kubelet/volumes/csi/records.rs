@@ -50,6 +50,9 @@ pub struct CsiVolumeRecord {
     pub handle: String,
     /// Whether the volume needs a VolumeAttachment.
     pub is_attachable: bool,
+    /// Whether the volume is a raw block device.
+    #[serde(default)]
+    pub is_block: bool,
     /// The path of `NodeStageVolume`, which all pods of the volume share, or `None` if the volume is not staged.
     pub staging_path: Option<PathBuf>,
     /// The state of the staging path. Any record of the volume that is not `Unmounted` keeps it staged.

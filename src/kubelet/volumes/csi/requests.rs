@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1 as core;
 use rpc::csi;
 use rpc::csi::node_service_capability::rpc::Type as NodeCapability;
 use rpc::csi::volume_capability::access_mode::Mode;
-use rpc::csi::volume_capability::{AccessMode, AccessType, MountVolume};
+use rpc::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -117,7 +117,7 @@ impl<'a> CsiRequestBuilder<'a> {
 
     /// Returns whether the kubelet gives the volume's files to the pod's `fsGroup`.
     pub fn applies_fs_group(&self) -> bool {
-        if self.volume.read_only || self.driver.has(NodeCapability::VolumeMountGroup) {
+        if self.volume.read_only || self.volume.is_block() || self.driver.has(NodeCapability::VolumeMountGroup) {
             return false;
         }
         match self.spec.fs_group_policy.as_deref() {
@@ -171,13 +171,18 @@ impl<'a> CsiRequestBuilder<'a> {
             _ if counts_writers => Mode::SingleNodeMultiWriter,
             _ => Mode::SingleNodeWriter,
         };
-        let group = security::fs_group(&self.volume.pod).filter(|_| self.driver.has(NodeCapability::VolumeMountGroup));
+        let access_mode = Some(AccessMode { mode: mode.into() });
+        if self.volume.is_block() {
+            return Some(csi::VolumeCapability { access_mode, access_type: Some(AccessType::Block(BlockVolume {})) });
+        }
+
+        let takes_group = self.driver.has(NodeCapability::VolumeMountGroup);
+        let group = if takes_group { security::fs_group(&self.volume.pod) } else { None };
         let mount = MountVolume {
             fs_type: self.source.fs_type.clone().unwrap_or_default(),
             mount_flags: self.volume.spec.mount_options.clone().unwrap_or_default(),
             volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
         };
-        let access_mode = Some(AccessMode { mode: mode.into() });
         Some(csi::VolumeCapability { access_mode, access_type: Some(AccessType::Mount(mount)) })
     }
 

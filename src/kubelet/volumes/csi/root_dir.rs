@@ -4,6 +4,8 @@
 //! <root-dir>/plugins_registry/<driver>-reg.sock                                  made by a driver
 //!            plugins/kubernetes.io/csi/<driver>/<SHA-256 of the handle>/globalmount    staging path
 //!            pods/<pod UID>/volumes/kubernetes.io~csi/<PersistentVolume>/mount         target path
+//!            plugins/kubernetes.io/csi/volumeDevices/staging/<PersistentVolume>        the same for a block volume
+//!                                                    publish/<PersistentVolume>/<pod UID>
 //! ```
 //! **Invariant:** nothing here is removed recursively, so no file of a volume can be deleted.
 
@@ -24,6 +26,8 @@ use crate::volumes::subpath;
 pub const PLUGINS_REGISTRY: &str = "plugins_registry";
 /// The file next to a staging or target path that describes the volume. Some drivers and backup tools read it.
 const VOLUME_DATA: &str = "vol_data.json";
+/// The directory of the staging and target paths of block volumes.
+const VOLUME_DEVICES: &str = "plugins/kubernetes.io/csi/volumeDevices";
 /// The number of directories from a target path up to its pod's directory.
 const TARGET_PARENTS: usize = 4;
 /// Serializes [`prepare`], so that the directory is not mounted twice.
@@ -35,14 +39,22 @@ pub fn private_root_dir(data_dir: &Path) -> PathBuf {
 }
 
 /// Returns the staging path of a volume.
-pub fn staging_path(root: &Path, driver: &str, handle: &str) -> PathBuf {
-    root.join("plugins/kubernetes.io/csi").join(file_name(driver)).join(sha256(handle)).join("globalmount")
+pub fn staging_path(root: &Path, record: &CsiVolumeRecord) -> PathBuf {
+    if record.is_block {
+        return root.join(VOLUME_DEVICES).join("staging").join(file_name(&record.spec_name));
+    }
+    let driver = root.join("plugins/kubernetes.io/csi").join(file_name(&record.driver));
+    driver.join(sha256(&record.handle)).join("globalmount")
 }
 
 /// Returns the target path of a volume in a pod.
-pub fn target_path(root: &Path, pod_uid: &str, spec_name: &str) -> PathBuf {
-    let volumes = root.join("pods").join(file_name(pod_uid)).join("volumes/kubernetes.io~csi");
-    volumes.join(file_name(spec_name)).join("mount")
+pub fn target_path(root: &Path, record: &CsiVolumeRecord) -> PathBuf {
+    let pod = file_name(&record.pod_uid);
+    let volume = file_name(&record.spec_name);
+    if record.is_block {
+        return root.join(VOLUME_DEVICES).join("publish").join(volume).join(pod);
+    }
+    root.join("pods").join(pod).join("volumes/kubernetes.io~csi").join(volume).join("mount")
 }
 
 fn create(path: &Path) -> Result<(), VolumeError> {
@@ -59,16 +71,18 @@ pub fn prepare(root: &Path) -> Result<(), VolumeError> {
     subpath::ensure_shared(root)
 }
 
-/// Creates the parent of a staging or target path with its description. The path itself is created only if
+/// Creates the parent of a staging or target path with its description, if any. The path itself is created only if
 /// `creates_path`, which the specification asks for a staging path and forbids for a target path.
 ///
 /// # Errors
 /// Fails if a directory or the file cannot be written.
 #[expect(clippy::disallowed_methods, reason = "the file is written again when the volume is mounted after a boot")]
-pub fn create_mount_dir(path: &Path, description: &str, creates_path: bool) -> Result<(), VolumeError> {
+pub fn create_mount_dir(path: &Path, description: Option<&str>, creates_path: bool) -> Result<(), VolumeError> {
     path.parent().map_or(Ok(()), create)?;
-    let file = path.with_file_name(VOLUME_DATA);
-    fs::write(&file, description).map_err(io_context("writing", &file))?;
+    if let Some(description) = description {
+        let file = path.with_file_name(VOLUME_DATA);
+        fs::write(&file, description).map_err(io_context("writing", &file))?;
+    }
     if creates_path && !subpath::has_mounts(path)? { create(path) } else { Ok(()) }
 }
 
@@ -101,8 +115,12 @@ fn remove_mount_dir(path: &Path, parents: usize) -> Result<(), VolumeError> {
 /// # Errors
 /// Fails if something is still mounted there.
 pub fn remove_directories(record: &CsiVolumeRecord, is_last: bool) -> Result<(), VolumeError> {
-    remove_mount_dir(&record.target_path, TARGET_PARENTS)?;
-    record.staging_path.as_deref().filter(|_| is_last).map_or(Ok(()), |path| remove_mount_dir(path, 1))
+    // Block volumes share the higher directories, in which another one may be creating its own.
+    remove_mount_dir(&record.target_path, if record.is_block { 1 } else { TARGET_PARENTS })?;
+    match &record.staging_path {
+        Some(path) if is_last => remove_mount_dir(path, usize::from(!record.is_block)),
+        _ => Ok(()),
+    }
 }
 
 /// Unmounts all CSI volumes of a node whose containers, and therefore drivers, are gone.

@@ -1,6 +1,6 @@
 //! The interface of a volume plugin, which follows the node service of CSI.
 //!
-//! Every claim reaches the pod's containers as a host directory, so `subPath` and `fsGroup` work the same way for all.
+//! Every file system reaches the containers as a host directory, so `subPath` and `fsGroup` work the same way for all.
 //! **Invariant:** the pod's directory contains only a symlink to the volume, so removing a pod removes no data.
 
 use std::fs;
@@ -47,6 +47,11 @@ pub trait VolumePlugin: Send + Sync {
 
     /// Returns whether the plugin passes a PersistentVolume's `mountOptions` on.
     fn supports_mount_options(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the plugin can publish this volume as a raw block device.
+    fn supports_block_mode(&self, _spec: &core::PersistentVolumeSpec) -> bool {
         false
     }
 
@@ -142,6 +147,11 @@ impl BoundVolume {
         let name = volume.name.clone();
         let node_name = store.node_name.clone();
         Ok(Some(Self { pod, name, claim, node_name, metadata, spec, read_only }))
+    }
+
+    /// Returns whether the volume is a raw block device.
+    pub fn is_block(&self) -> bool {
+        self.spec.volume_mode.as_deref() == Some("Block")
     }
 
     /// Returns the name of the field that holds the volume's source, such as `iscsi`.

@@ -7,9 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::mount::{MsFlags, mount, umount};
+use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use parking_lot::{Mutex, MutexGuard};
 use rpc::csi::node_server::{Node, NodeServer};
 use rpc::csi::node_service_capability::rpc::Type as NodeCapability;
+use rpc::csi::volume_capability::AccessType;
 use rpc::csi::{self, node_service_capability};
 use rpc::plugin_registration::registration_server::{Registration, RegistrationServer};
 use rpc::plugin_registration::{InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse};
@@ -51,6 +53,10 @@ type CallResult<T> = Result<Response<T>, Status>;
 
 fn require(is_met: bool, rule: &'static str) -> Result<(), &'static str> {
     if is_met { Ok(()) } else { Err(rule) }
+}
+
+fn is_block(request: &csi::NodePublishVolumeRequest) -> bool {
+    matches!(request.volume_capability, Some(csi::VolumeCapability { access_type: Some(AccessType::Block(_)), .. }))
 }
 
 fn bind(source: &Path, target: &str) {
@@ -156,8 +162,13 @@ impl Node for StrictCsiDriver {
                 let is_same = earlier.volume_id == request.volume_id && earlier.readonly == request.readonly;
                 return require(is_same, "a repeated call has the same arguments");
             }
-            require(fs::create_dir(&request.target_path).is_ok(), "only the parent of the target path exists")?;
-            bind(&self.storage.join(&request.volume_id), &request.target_path);
+            if is_block(&request) {
+                let created = mknod(request.target_path.as_str(), SFlag::S_IFBLK, Mode::S_IRUSR, makedev(7, 0));
+                require(created.is_ok(), "only the parent of the target path exists")?;
+            } else {
+                require(fs::create_dir(&request.target_path).is_ok(), "only the parent of the target path exists")?;
+                bind(&self.storage.join(&request.volume_id), &request.target_path);
+            }
             state.published.insert(request.target_path.clone(), request);
             Ok(())
         })
@@ -182,6 +193,9 @@ impl Node for StrictCsiDriver {
         self.call("unpublish", |state| {
             let Some(published) = state.published.remove(&request.target_path) else { return Ok(()) };
             require(published.volume_id == request.volume_id, "the target path belongs to the volume")?;
+            if is_block(&published) {
+                return require(fs::remove_file(&request.target_path).is_ok(), "the device file exists");
+            }
             require(umount(request.target_path.as_str()).is_ok(), "the target path is mounted and unused")?;
             require(fs::remove_dir(&request.target_path).is_ok(), "the target path is empty")
         })

@@ -4,7 +4,7 @@ mod driver;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
 use driver::{CallInterceptor, DRIVER, StrictCsiDriver, TOPOLOGY_KEY};
 use rpc::pb::claim_expansion::Phase;
@@ -135,6 +135,12 @@ impl CsiNodeFixture {
         let spec = json!({"csi": csi, "claimRef": {"uid": "c"}, "capacity": {"storage": size},
             "accessModes": ["ReadWriteOnce"], "mountOptions": ["noatime"]});
         self.assign("persistentvolumes", "", "pv", json!({"metadata": {"name": "pv"}, "spec": spec}));
+    }
+
+    fn edit_volume(&self, field: &str, value: Value) {
+        let mut volume: Value = self.store.parse("persistentvolumes", "", "pv").expect("a volume");
+        volume["spec"][field] = value;
+        self.assign("persistentvolumes", "", "pv", volume);
     }
 
     fn set_driver(&self, spec: Value) {
@@ -378,6 +384,34 @@ async fn a_published_volume_is_expanded_and_published_again() {
         let report = kubelet.writes().into_iter().find_map(report).expect("reported");
         assert_eq!((report.phase(), report.size_bytes, report.uid.as_str()), (expected, 2 << 30, "c"));
     }
+}
+
+#[tokio::test]
+async fn a_block_volume_is_published_and_expanded_at_the_paths_of_kubernetes() {
+    let node = CsiNodeFixture::reliable();
+    node.edit_volume("volumeMode", json!("Block"));
+    let devices = private_root_dir(node.dir.path()).join("plugins/kubernetes.io/csi/volumeDevices");
+    let kubelet = node.start_kubelet("1");
+    for uid in ["a", "b"] {
+        kubelet.start_pod(&node.pod(uid, claim_source())).await.expect("published");
+        let target = fs::read_link(kubelet.volumes.pod_dir(uid).volume("v")).expect("a link");
+        assert_eq!(target, devices.join("publish/pv").join(uid));
+        let metadata = target.metadata().expect("a device");
+        assert!(metadata.file_type().is_block_device());
+        assert_ne!(metadata.gid(), 2000, "the fsGroup does not apply");
+    }
+    assert_eq!(PathBuf::from(&node.driver.state().staged["h"].staging_target_path), devices.join("staging/pv"));
+
+    node.edit_volume("capacity", json!({"storage": "2Gi"}));
+    kubelet.check_volumes().await;
+    drop(kubelet);
+    let kubelet = node.start_kubelet("1");
+    for uid in ["a", "b"] {
+        kubelet.volumes.release(uid).await.expect("unpublished");
+    }
+    assert_eq!(node.take_calls(), "stage publish publish expand unpublish unpublish unstage");
+    assert!(!devices.join("publish/pv").exists() && !devices.join("staging/pv").exists());
+    node.assert_clean();
 }
 
 #[tokio::test]

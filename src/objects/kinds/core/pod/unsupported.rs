@@ -51,7 +51,6 @@ static UNSUPPORTED_FIELDS: &[UnsupportedPodField] = &[
         Not(&["Restart"]),
         "restarting all containers of a pod is not supported yet",
     ),
-    ("containers[].volumeDevices", Set, "block devices are not supported yet"),
     // Volumes.
     ("volumes[].awsElasticBlockStore", Present, OTHER_VOLUME),
     ("volumes[].azureDisk", Present, OTHER_VOLUME),
@@ -284,6 +283,7 @@ mod tests {
                 "terminationMessagePath",
                 "terminationMessagePolicy",
                 "tty",
+                "volumeDevices",
                 "volumeMounts",
                 "workingDir",
             ],
@@ -406,14 +406,14 @@ mod tests {
         };
         for (spec, expected) in [
             (
-                json!({"initContainers": [{"volumeDevices": [{"name": "a"}]}]}),
-                Some("spec.initContainers[0].volumeDevices"),
+                json!({"initContainers": [{"resources": {"claims": [{"name": "a"}]}}]}),
+                Some("spec.initContainers[0].resources.claims"),
             ),
             (json!({"initContainers": [], "hostNetwork": false, "affinity": {}, "securityContext": {}}), None),
             (json!({"hostNetwork": true, "hostPID": true, "hostIPC": true}), None),
             (
-                json!({"ephemeralContainers": [{"volumeDevices": [{"name": "a"}]}]}),
-                Some("spec.ephemeralContainers[0].volumeDevices"),
+                json!({"ephemeralContainers": [{"resources": {"claims": [{"name": "a"}]}}]}),
+                Some("spec.ephemeralContainers[0].resources.claims"),
             ),
             (json!({"hostUsers": true}), None),
             (json!({"hostUsers": false}), Some("spec.hostUsers")),
@@ -444,7 +444,7 @@ mod tests {
                 Some("spec.containers[0].resources.limits"),
             ),
             (container(json!({"resources": {"limits": {"cpu": "1"}}})), None),
-            (container(json!({"volumeDevices": [{"name": "a"}]})), Some("spec.containers[0].volumeDevices")),
+            (container(json!({"volumeDevices": [{"name": "a"}]})), None),
         ] {
             let mut errors = FieldErrors::default();
             validate(&FieldRef::new("spec", &spec), &mut errors);
