@@ -405,7 +405,8 @@ pub struct ContainerConfig {
     pub host_uts: bool,
     /// The container's CPU and memory settings.
     pub resources: CgroupResources,
-    /// Adjustment of the container's OOM score. Higher values are killed first.
+    /// Adjustment of the container's OOM score. Higher values are killed first. A runtime that may not set a negative
+    /// one uses 0.
     pub oom_score_adj: Option<i64>,
     /// Maximum number of processes and threads. `None` sets no limit.
     pub pids_limit: Option<i64>,

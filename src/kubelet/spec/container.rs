@@ -6,18 +6,15 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use objects::quantity;
 
 use crate::runtime::{
     ContainerConfig, ContainerMount, ExportRequest, PidNamespaceMode, PodSandboxConfig, SandboxNetwork, label,
 };
 use crate::spec::dns::{self, HostnameTooLong};
 use crate::spec::env::{DownwardApiValues, ExpandedProcess, ObjectSource};
-use crate::spec::podspec::{
-    amount, flag, host_network, host_ports, name, named_port, namespace, qos_class, resources, spec_hash, uid,
-};
-use crate::spec::roles;
+use crate::spec::podspec::{flag, host_network, host_ports, name, named_port, namespace, resources, spec_hash, uid};
 use crate::spec::security::{self, SecurityContextError, SecurityContextInputs};
+use crate::spec::{oom_score, roles};
 
 /// The reason why a sandbox or container cannot be configured from its pod spec.
 #[derive(Debug, thiserror::Error)]
@@ -140,7 +137,6 @@ pub fn container_config(
         label::RESOURCES.to_owned(),
         serde_json::json!(desired.resources.clone().unwrap_or_default()).to_string(),
     );
-    let memory_request = amount(desired, "requests", "memory").map_or(0, quantity::value);
     let mut spec = ContainerConfig {
         name: container_name(context.hash, pod, &desired.name, context.attempt),
         image: desired.image.clone().unwrap_or_default(),
@@ -162,7 +158,7 @@ pub fn container_config(
         host_ipc: flag(pod, |spec| spec.host_ipc),
         host_uts: host_network(pod),
         resources: resources(desired),
-        oom_score_adj: Some(oom_score(qos_class(pod), memory_request, context.downward_api.node.memory_bytes)),
+        oom_score_adj: Some(oom_score::adjustment(pod, desired, context.downward_api.node.memory_bytes)),
         tty: desired.tty.unwrap_or(false),
         stdin: desired.stdin.unwrap_or(false),
         stdin_once: desired.stdin_once.unwrap_or(false),
@@ -176,17 +172,6 @@ pub fn container_config(
     }
     security::apply(pod, desired, context.security, &mut spec)?;
     Ok(spec)
-}
-
-/// Returns the container's `oom_score_adj`, ordered by QoS class as in Kubernetes. It is never negative, because a
-/// runtime without `CAP_SYS_RESOURCE` could not start such a container.
-fn oom_score(class: &str, request: i64, capacity: i64) -> i64 {
-    match class {
-        "Guaranteed" => 0,
-        "BestEffort" => 1000,
-        _ if capacity <= 0 => 999,
-        _ => (1000 - (1000 * i128::from(request) / i128::from(capacity)) as i64).clamp(3, 999),
-    }
 }
 
 /// Returns the labels that store a container's lifecycle hooks, with named ports resolved to numbers.

@@ -3,6 +3,7 @@
 pub(crate) mod container;
 pub(crate) mod dns;
 pub(crate) mod env;
+mod oom_score;
 pub(crate) mod podspec;
 pub(crate) mod roles;
 pub(crate) mod security;

@@ -90,7 +90,10 @@ fn a_node_under_pressure_keeps_pods_whose_eviction_would_not_help() {
             limited("forks", &forks, json!({"cpu": "200m", "memory": "64Mi"}), json!({})),
             pod("critical", IDLE, json!({}), json!({"priorityClassName": "system-node-critical"})),
         ]);
-        assert_eq!(["effort", "forks"].map(|pod| kubectl.sh(pod, "cat /proc/1/oom_score_adj")), ["1000", "0"]);
+        // A machine without CAP_SYS_RESOURCE refuses negative scores.
+        let lowest = run("sh", &["-c", "echo -997 > /proc/self/oom_score_adj && echo -997 || echo 0"]);
+        let scores = ["effort", "forks", "critical"].map(|pod| kubectl.sh(pod, "cat /proc/1/oom_score_adj"));
+        assert_eq!(scores, ["1000", lowest.trim(), lowest.trim()]);
         local.ok(&["local", "kill", "node-1"]);
         let variable = format!("HACTL_{}={value}", setting.to_uppercase().replace('-', "_"));
         run(

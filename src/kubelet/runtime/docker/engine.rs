@@ -10,7 +10,7 @@ use crate::runtime::processes::is_in_container;
 
 /// The soft and hard limit of open files in a container, as with containerd 1.x on Kubernetes nodes.
 const OPEN_FILES: i64 = 1 << 20;
-/// The bit of `CAP_SYS_RESOURCE`, which allows a process to raise a hard limit.
+/// The bit of `CAP_SYS_RESOURCE`, which allows a process to raise a hard limit and to lower its OOM score.
 const CAP_SYS_RESOURCE: u64 = 1 << 24;
 const CONTAINERD_CONFIG: &str = "/etc/containerd/config.toml";
 const CONTAINERD_ROOT: &str = "/var/lib/containerd";
@@ -62,12 +62,21 @@ fn containerd_root(config: &str) -> &str {
     values.next().and_then(|value| value.split(['"', '\'']).nth(1)).unwrap_or(CONTAINERD_ROOT)
 }
 
-/// Returns the limit of open files for new containers, given the main process of a running one. Blocking.
+/// What the runtime is allowed to give a container. The default is safe for any runtime.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RuntimeLimits {
+    /// The limit of open files. `None` keeps Docker's default.
+    pub open_files: Option<i64>,
+    /// The lowest `oom_score_adj`.
+    pub min_oom_score: i64,
+}
+
+/// Returns the limits for new containers, given the main process of a running one. Blocking.
 ///
 /// A container does not start with a higher limit than the runtime may set. The runtime inherits its own limit and
 /// capabilities from the same source as the shim, which is the parent of that process. `None` means that the kubelet
 /// cannot see the shim.
-pub fn open_files_limit(pid: i32, container_id: &str) -> Option<i64> {
+pub fn runtime_limits(pid: i32, container_id: &str) -> Option<RuntimeLimits> {
     if !is_in_container(pid, container_id) {
         return None;
     }
@@ -77,15 +86,16 @@ pub fn open_files_limit(pid: i32, container_id: &str) -> Option<i64> {
     let kernel_max = fs::read_to_string("/proc/sys/fs/nr_open").ok()?.trim().parse().ok()?;
     // A kernel without user namespaces has no such file.
     let uid_map = read("uid_map");
-    allowed_open_files(&read("status")?, &read("limits")?, uid_map.as_deref(), kernel_max)
+    parse_limits(&read("status")?, &read("limits")?, uid_map.as_deref(), kernel_max)
 }
 
-fn allowed_open_files(status: &str, limits: &str, uid_map: Option<&str>, kernel_max: i64) -> Option<i64> {
+fn parse_limits(status: &str, limits: &str, uid_map: Option<&str>, kernel_max: i64) -> Option<RuntimeLimits> {
     let capabilities = u64::from_str_radix(field(status, "CapEff:", 0)?, 16).ok()?;
     let in_initial_namespace = uid_map.is_none_or(|map| map.split_whitespace().eq(["0", "0", "4294967295"]));
     let may_raise = capabilities & CAP_SYS_RESOURCE != 0 && in_initial_namespace;
     let allowed = if may_raise { kernel_max } else { field(limits, "Max open files", 1)?.parse().ok()? };
-    Some(OPEN_FILES.min(allowed).min(kernel_max))
+    let open_files = Some(OPEN_FILES.min(allowed).min(kernel_max));
+    Some(RuntimeLimits { open_files, min_oom_score: if may_raise { -1000 } else { 0 } })
 }
 
 /// Returns a word of the line that starts with `name`.
@@ -104,22 +114,22 @@ mod tests {
     }
 
     #[test]
-    fn the_open_files_limit_is_fixed_unless_the_runtime_cannot_set_it() {
+    fn a_container_gets_only_the_limits_that_the_runtime_can_set() {
         let all = "000001ffffffffff";
         let without = "000001fffeffffff";
         let host = "  0  0 4294967295\n";
-        for (capabilities, hard, uid_map, expected) in [
-            (all, 524_288, host, OPEN_FILES),
-            (all, 1_073_741_816, host, OPEN_FILES),
-            (without, 1_073_741_816, host, OPEN_FILES),
-            (without, 20_000, host, 20_000),
-            (all, 524_288, "0 100000 65536\n", 524_288),
+        for (capabilities, hard, uid_map, open_files, min_oom_score) in [
+            (all, 524_288, host, OPEN_FILES, -1000),
+            (all, 1_073_741_816, host, OPEN_FILES, -1000),
+            (without, 1_073_741_816, host, OPEN_FILES, 0),
+            (without, 20_000, host, 20_000, 0),
+            (all, 524_288, "0 100000 65536\n", 524_288, 0),
         ] {
             let status = format!("CapEff:\t{capabilities}\n");
             let limits = format!("Max open files  1024  {hard}  files\n");
             assert_eq!(
-                allowed_open_files(&status, &limits, Some(uid_map), 1 << 30),
-                Some(expected),
+                parse_limits(&status, &limits, Some(uid_map), 1 << 30),
+                Some(RuntimeLimits { open_files: Some(open_files), min_oom_score }),
                 "{status}{limits}"
             );
         }

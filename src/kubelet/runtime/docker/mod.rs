@@ -16,6 +16,7 @@ mod images;
 mod inspect_cache;
 mod listing;
 mod logs;
+mod oom_score;
 mod pause;
 mod preflight;
 mod pulls;
@@ -190,17 +191,17 @@ impl DockerRuntime {
         }))
     }
 
-    /// Returns the limit of open files for the containers of a sandbox, or `None` if it cannot be determined.
-    async fn open_files_limit(&self, client: &Client, sandbox: &str) -> Result<Option<i64>> {
+    /// Returns the limits for the containers of a sandbox, or the default if they cannot be determined.
+    async fn runtime_limits(&self, client: &Client, sandbox: &str) -> Result<engine::RuntimeLimits> {
         let (pid, id) = self.main_process(client, sandbox).await?;
-        let limit = blocking::call(move || engine::open_files_limit(pid, &id)).await.ok().flatten();
-        if limit.is_none() && pid > 0 {
+        let limits = blocking::call(move || engine::runtime_limits(pid, &id)).await.ok().flatten();
+        if limits.is_none() && pid > 0 {
             tracing::warn!(
                 sandbox,
-                "cannot see the sandbox's process; the container gets Docker's limit of open files"
+                "cannot see the sandbox's process; using Docker's limit of open files and no negative OOM score"
             );
         }
-        Ok(limit)
+        Ok(limits.unwrap_or_default())
     }
 
     /// Returns the PID of a container's main process, which is 0 unless it runs, and the container's full ID.
@@ -221,10 +222,11 @@ impl DockerRuntime {
             let info = client.info().await.map_err(|e| self.error(e))?;
             devices::check_cdi(&mut spec, &info)?;
         }
-        let open_files = match &spec.sandbox_id {
-            Some(id) => self.open_files_limit(client, id).await?,
-            None => None,
+        let engine::RuntimeLimits { open_files, min_oom_score } = match &spec.sandbox_id {
+            Some(id) => self.runtime_limits(client, id).await?,
+            None => engine::RuntimeLimits::default(),
         };
+        spec.oom_score_adj = spec.oom_score_adj.map(|score| score.max(min_oom_score));
         let node = bodies::HostProperties { open_files, cgroup_v2: cgroup::is_unified(), ipv6: netns::has_ipv6() };
         let body = bodies::create(&spec, sandbox, node);
         let options = query::CreateContainerOptions { name: Some(spec.name.clone()), ..Default::default() };
