@@ -394,9 +394,9 @@ pub(crate) enum NotProvisionable {
     HasAttributesClass,
     #[error("spec.selector matches only existing volumes")]
     HasSelector,
-    #[error("spec.dataSource is not supported")]
+    #[error("the built-in provisioners cannot restore or clone spec.dataSource; use the class of a CSI driver")]
     HasDataSource,
-    #[error("spec.volumeMode Block is not supported")]
+    #[error("the built-in provisioners do not support volumeMode Block; use a CSI driver or a local PersistentVolume")]
     BlockMode,
     #[error("the class has mountOptions; give them to the driver as parameters")]
     HasMountOptions,
@@ -423,7 +423,9 @@ pub(crate) fn provisioning_class(
             Err(NotProvisionable::HasAttributesClass)
         }
         _ if spec.is_some_and(|spec| spec.selector.is_some()) => Err(NotProvisionable::HasSelector),
-        _ if spec.is_some_and(|spec| spec.data_source_ref.is_some()) => Err(NotProvisionable::HasDataSource),
+        _ if spec.is_some_and(|spec| spec.data_source.is_some() || spec.data_source_ref.is_some()) => {
+            Err(NotProvisionable::HasDataSource)
+        }
         _ if spec.is_some_and(|spec| text(&spec.volume_mode) == "Block") => Err(NotProvisionable::BlockMode),
         _ if !items(&class.mount_options).is_empty() => Err(NotProvisionable::HasMountOptions),
         LOCAL_DRIVER if has_parameters => Err(NotProvisionable::HasParameters),

@@ -11,7 +11,7 @@ use control::object::header::{AttachmentHeader, PodHeader};
 use control::object::{json, record, write};
 use control::storage::csi::{self, CsiVolume};
 use control::{ReconcileContext, WriteBatch, storage};
-use objects::kinds::{SELECTED_NODE, VOLUME_CREATED, builtin, disk_in_use};
+use objects::kinds::{NODE_EXPANSION_NOT_REQUIRED, SELECTED_NODE, VOLUME_CREATED, builtin, disk_in_use};
 use objects::{meta, names, quantity};
 use rpc::pb;
 use rpc::pb::claim_expansion::Phase;
@@ -102,6 +102,10 @@ pub(super) fn claim_for_node(key: &Key, claim: &Record) -> Value {
     });
     for map in ["capacity", "allocatedResources", "allocatedResourceStatuses"] {
         meta::copy(&mut reduced, &stored, &["status", map, "storage"]);
+    }
+    let not_required = ["metadata", "annotations", NODE_EXPANSION_NOT_REQUIRED];
+    if meta::at(&stored, &not_required).is_some() {
+        meta::set(&mut reduced, &not_required, "true".into());
     }
     reduced
 }

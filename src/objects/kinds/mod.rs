@@ -59,8 +59,8 @@ pub use reviews::VirtualKind;
 pub use scale::ScalePaths;
 pub use served_versions::NonStorageApiVersion;
 pub use storage::volume::{
-    ATTACHED, CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM, SELECTED_NODE, VOLUME_CREATED,
-    class as storage_class, disk_in_use,
+    ATTACHED, CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, NODE_EXPANSION_NOT_REQUIRED, RECLAIM, SELECTED_NODE,
+    VOLUME_CREATED, class as storage_class, disk_in_use,
 };
 pub use storage::volume::{csi_fields, volume_fields};
 pub use storage::volumeattachment::{node_attachments_prefix, volume_attachments_prefix};

@@ -59,7 +59,7 @@ struct LoopDevice(String);
 impl LoopDevice {
     fn new(file: &Path) -> Self {
         std::fs::write(file, [b'\n'; 4096]).expect("written");
-        Self(run("losetup", &["--find", "--show", file.to_str().expect("a path")]).trim().to_owned())
+        Self(run("losetup", &["--find", "--show", file.to_str().expect("a path")]))
     }
 }
 

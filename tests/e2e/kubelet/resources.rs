@@ -93,7 +93,7 @@ fn a_node_under_pressure_keeps_pods_whose_eviction_would_not_help() {
         // A machine without CAP_SYS_RESOURCE refuses negative scores.
         let lowest = run("sh", &["-c", "echo -997 > /proc/self/oom_score_adj && echo -997 || echo 0"]);
         let scores = ["effort", "forks", "critical"].map(|pod| kubectl.sh(pod, "cat /proc/1/oom_score_adj"));
-        assert_eq!(scores, ["1000", lowest.trim(), lowest.trim()]);
+        assert_eq!(scores, ["1000", lowest.as_str(), lowest.as_str()]);
         local.ok(&["local", "kill", "node-1"]);
         let variable = format!("HACTL_{}={value}", setting.to_uppercase().replace('-', "_"));
         run(

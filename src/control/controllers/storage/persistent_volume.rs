@@ -14,6 +14,7 @@
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, PersistentVolumeStatus,
 };
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::kinds::CLOUD_DRIVER;
 use objects::typed::{self, DecodeError, TypedApiObject, text};
 use state::{ChangeEvent, Key, Record, State};
@@ -29,6 +30,8 @@ use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 const COMPONENT: &str = "persistentvolume-controller";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+/// The annotation in which an external resizer keeps a volume's old size until a node has expanded its file system.
+const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 /// The annotations that ask an external provisioner for a volume.
 const PROVISIONER_ANNOTATIONS: [&str; 2] =
     ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
@@ -290,10 +293,16 @@ fn bind(
     typed::set_annotation(&mut edited.metadata, BIND_COMPLETED, "yes");
     edited.spec.get_or_insert_default().volume_name = Some(candidate.key.name.clone());
     let offered = candidate.volume.spec.as_ref();
+    let mut capacity = offered.and_then(|spec| spec.capacity.clone());
+    if let Some(size) = typed::annotation(&candidate.volume.metadata, PRE_RESIZE_CAPACITY)
+        && objects::quantity::value(size) > 0
+    {
+        capacity.get_or_insert_default().insert(storage::STORAGE.to_owned(), Quantity(size.to_owned()));
+    }
     edited.status = Some(PersistentVolumeClaimStatus {
         phase: Some("Bound".into()),
         access_modes: offered.and_then(|spec| spec.access_modes.clone()),
-        capacity: offered.and_then(|spec| spec.capacity.clone()),
+        capacity,
         current_volume_attributes_class_name: offered.and_then(|spec| spec.volume_attributes_class_name.clone()),
         ..PersistentVolumeClaimStatus::default()
     });

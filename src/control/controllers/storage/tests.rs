@@ -89,6 +89,39 @@ fn attached_nodes(world: &mut ControllerTestHarness) -> Vec<String> {
 }
 
 #[test]
+fn only_an_external_driver_provisions_block_volumes_clones_and_snapshots() {
+    let snapshot = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "old"});
+    for (field, value, refusal) in [
+        ("volumeMode", json!("Block"), "do not support volumeMode Block"),
+        ("dataSource", snapshot, "cannot restore or clone"),
+        ("dataSource", json!({"kind": "PersistentVolumeClaim", "name": "old"}), "cannot restore or clone"),
+        ("dataSourceRef", json!({"apiGroup": "a.example", "kind": "Backup", "name": "old"}), "cannot restore or clone"),
+    ] {
+        let mut world = cluster();
+        create(&mut world, CLASSES, "builtin", json!({"provisioner": objects::kinds::LOCAL_DRIVER}));
+        for class in ["builtin", "fast"] {
+            let spec = with(claim_spec(), field, value.clone());
+            world.create("", CLAIMS, named(class, with(spec, "storageClassName", class.into())));
+            user(&mut world, class, class, on("node-1"));
+        }
+        assert!(says(&mut world, "builtin", refusal), "{value}");
+        assert!(says(&mut world, "fast", "by the external provisioner"), "{value}");
+        assert_eq!(world.state.list("", VOLUMES, None).count(), 0, "{value}");
+    }
+}
+
+#[test]
+fn a_new_claim_of_a_half_expanded_volume_has_the_size_of_its_file_system() {
+    let mut world = cluster();
+    let metadata = json!({"annotations": {"volume.alpha.kubernetes.io/pre-resize-capacity": "1Gi"}});
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "2Gi"}, "storageClassName": "fast",
+        "csi": {"driver": DRIVER, "volumeHandle": "data"}});
+    create(&mut world, ("", VOLUMES), "data", json!({"metadata": metadata, "spec": spec}));
+    let claim = world.create("", CLAIMS, named("data", with(claim_spec(), "volumeName", "data".into())));
+    assert_eq!(at(&mut world, &claim, "status.capacity.storage"), "1Gi");
+}
+
+#[test]
 fn a_pod_keeps_its_capacity_but_is_not_bound_until_its_volume_exists() {
     let mut world = cluster();
     let large =

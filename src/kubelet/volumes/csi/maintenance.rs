@@ -9,6 +9,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use objects::kinds::NODE_EXPANSION_NOT_REQUIRED;
+use objects::typed::annotation;
 use rpc::csi::node_service_capability::rpc::Type as NodeCapability;
 use rpc::pb;
 use rpc::pb::claim_expansion::Phase;
@@ -43,7 +45,9 @@ pub struct CsiVolumeSchedule {
     /// The time of the next `NodePublishVolume` of each record. A record without one is due.
     republish_at: BTreeMap<CsiRecordKey, Instant>,
     /// The size in bytes of the last `NodeExpandVolume`, and the time before which it is not repeated.
-    expansion: Option<(i64, Instant)>,
+    pub(super) expansion: Option<(i64, Instant)>,
+    /// The volume's size on this node in bytes: its claim's capacity when it was first seen, or the last expansion.
+    node_bytes: Option<i64>,
 }
 
 impl CsiVolumeSchedule {
@@ -63,14 +67,23 @@ fn storage_bytes(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> {
     Some(objects::quantity::value(&amounts?.get("storage")?.0))
 }
 
-/// Returns the size in bytes to which the node must expand a claim's volume, if it must.
-fn pending_size(volume: &core::PersistentVolumeSpec, claim: &core::PersistentVolumeClaim) -> Option<i64> {
+/// Returns the size in bytes to which the node must expand a claim's volume, if it must. `node_bytes` is the
+/// size that the volume has on this node.
+fn pending_size(
+    volume: &core::PersistentVolumeSpec,
+    claim: &core::PersistentVolumeClaim,
+    node_bytes: i64,
+) -> Option<i64> {
     let status = claim.status.as_ref()?;
     let size = storage_bytes(volume.capacity.as_ref())?;
+    let is_shared = volume.access_modes.iter().flatten().any(|mode| mode == "ReadWriteMany");
+    let needs_every_node = is_shared && annotation(&claim.metadata, NODE_EXPANSION_NOT_REQUIRED).is_none();
     match status.allocated_resource_statuses.as_ref().and_then(|all| all.get("storage")).map(String::as_str) {
         // The resizer has yet to say whether the node has anything to do.
         Some("ControllerResizeInProgress") => None,
         Some("NodeResizePending" | "NodeResizeInProgress") => Some(size),
+        // The first node that finishes updates the claim's capacity.
+        None if needs_every_node && size > node_bytes => Some(size),
         _ => (size > storage_bytes(status.capacity.as_ref())?).then_some(size),
     }
 }
@@ -160,9 +173,17 @@ impl CsiPlugin {
         schedule: &mut CsiVolumeSchedule,
     ) {
         let volume = requests.volume;
-        let Some(name) = volume.claim.as_ref().filter(|_| !volume.read_only) else { return };
-        let Some(claim) = self.config.store.object("persistentvolumeclaims", &record.namespace, name) else { return };
-        let Some(size_bytes) = pending_size(&volume.spec, &claim) else { return };
+        if volume.read_only {
+            return;
+        }
+        let Some(name) = &volume.claim else { return };
+        let claim =
+            self.config.store.object::<core::PersistentVolumeClaim>("persistentvolumeclaims", &record.namespace, name);
+        let Some(claim) = claim else { return };
+        let capacity = claim.status.as_ref().and_then(|status| storage_bytes(status.capacity.as_ref()));
+        let Some(capacity) = capacity else { return };
+        let node_bytes = *schedule.node_bytes.get_or_insert(capacity);
+        let Some(size_bytes) = pending_size(&volume.spec, &claim, node_bytes) else { return };
         if schedule.expansion.is_some_and(|(size, retry_at)| size == size_bytes && Instant::now() < retry_at) {
             return;
         }
@@ -186,6 +207,7 @@ impl CsiPlugin {
         schedule.expansion = Some((size_bytes, Instant::now() + delay));
         let (kind, reason, outcome) = match result {
             Ok(()) => {
+                schedule.node_bytes = Some(size_bytes);
                 report(Phase::Finished, String::new());
                 let outcome = format!("succeeded for volume {:?} {}", record.spec_name, volume.node_name);
                 ("Normal", "FileSystemResizeSuccessful", outcome)

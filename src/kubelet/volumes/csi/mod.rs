@@ -191,6 +191,8 @@ impl CsiPlugin {
         self.stage_once(&requests, &mut record, context.clone()).await?;
         self.publish_for_pod(&requests, &mut record, context).await?;
         schedule.record_publication(&record);
+        // A driver that expands only unused volumes gets its chance before the pod starts, whatever the retry delay.
+        schedule.expansion = None;
         self.expand(&requests, &record, &mut schedule).await;
         Ok(record.target_path)
     }

@@ -197,8 +197,11 @@ fn validate_data_sources(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
 fn add_quota_usage(claim: &Value, uses: &mut ObjectQuotaUsage) {
     uses.is_exempt = quota::is_released(claim);
 
-    let storage = Quantity::parse(meta::text(claim, &["spec", "resources", "requests", "storage"]));
-    let bytes = storage.map_or(0, |storage| quota::amount("storage", &storage));
+    let size =
+        |path: &[&str]| Quantity::parse(meta::text(claim, path)).map_or(0, |size| quota::amount("storage", &size));
+    let requested = size(&["spec", "resources", "requests", "storage"]);
+    // Lowering the request does not stop an expansion that has begun.
+    let bytes = requested.max(size(&["status", "allocatedResources", "storage"]));
     uses.add("requests.storage", bytes);
     let class = volume::class(claim);
     if !class.is_empty() {
@@ -318,4 +321,20 @@ fn row(object: &Value, now: Timestamp) -> Vec<Value> {
         table::age(object, now),
         table::text_or(object, &["spec", "volumeMode"], "<unset>"),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quota_counts_the_larger_of_the_request_and_the_allocation() {
+        for (requested, allocated) in [("5", "9"), ("9", "5")] {
+            let claim = json!({"spec": {"resources": {"requests": {"storage": requested}}},
+                "status": {"allocatedResources": {"storage": allocated}}});
+            let mut usage = ObjectQuotaUsage::default();
+            add_quota_usage(&claim, &mut usage);
+            assert_eq!(usage.amounts["requests.storage"], 9);
+        }
+    }
 }

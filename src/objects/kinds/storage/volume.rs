@@ -16,6 +16,8 @@ pub const CLOUD_DRIVER: &str = "disk.hactl.io";
 pub const ATTACHED: &str = "hactl.io/attached";
 /// Annotation with the node that the scheduler selected, set on a claim and on the volume provisioned for it.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// Claim annotation by which an external resizer says that nodes have no part in the volume's expansion.
+pub const NODE_EXPANSION_NOT_REQUIRED: &str = "volume.kubernetes.io/node-expansion-not-required";
 /// PersistentVolume annotation that records that its node has created the volume, and must not create it again.
 pub const VOLUME_CREATED: &str = "hactl.io/created";
 /// PersistentVolume label whose value is the UID of the node that must delete the volume's data.

@@ -415,6 +415,46 @@ async fn a_block_volume_is_published_and_expanded_at_the_paths_of_kubernetes() {
 }
 
 #[tokio::test]
+async fn a_shared_volume_is_expanded_after_another_node_has_updated_the_claim() {
+    let not_required = json!({(objects::kinds::NODE_EXPANSION_NOT_REQUIRED): "true"});
+    for (mode, annotations, expected) in [
+        ("ReadWriteMany", json!({}), "stage publish expand publish"),
+        ("ReadWriteMany", not_required, "stage publish publish"),
+        ("ReadWriteOnce", json!({}), "stage publish publish"),
+    ] {
+        let node = CsiNodeFixture::reliable();
+        node.edit_volume("accessModes", json!([mode]));
+        let kubelet = node.start_kubelet("1");
+        kubelet.start_pod(&node.pod("a", claim_source())).await.expect("mounted");
+
+        node.edit_volume("capacity", json!({"storage": "2Gi"}));
+        let claim = json!({"metadata": {"uid": "c", "annotations": annotations}, "spec": {"volumeName": "pv"},
+            "status": {"capacity": {"storage": "2Gi"}}});
+        node.assign("persistentvolumeclaims", "default", "data", claim);
+        kubelet.check_volumes().await;
+        kubelet.start_pod(&node.pod("b", claim_source())).await.expect("mounted");
+        assert_eq!(node.take_calls(), expected, "{mode} {annotations}");
+    }
+}
+
+#[tokio::test]
+async fn an_expansion_that_was_refused_online_is_repeated_before_the_next_pod_starts() {
+    let mut is_in_use = true;
+    let node = CsiNodeFixture::new(Box::new(move |call, _| {
+        is_in_use &= call != "unstage";
+        if call == "expand" && is_in_use { Err(Status::failed_precondition("in use")) } else { Ok(()) }
+    }));
+    let kubelet = node.start_kubelet("1");
+    kubelet.start_pod(&node.pod("a", claim_source())).await.expect("mounted");
+    node.set_volume("2Gi");
+    kubelet.check_volumes().await;
+
+    kubelet.volumes.release("a").await.expect("unmounted");
+    kubelet.start_pod(&node.pod("b", claim_source())).await.expect("mounted");
+    assert_eq!(node.take_calls(), "stage publish unpublish unstage stage publish expand");
+}
+
+#[tokio::test]
 async fn inline_and_ephemeral_volumes_need_their_driver_or_their_own_claim() {
     let inline = |driver: &str| json!({"csi": {"driver": driver}});
     let allows_inline = json!({"volumeLifecycleModes": ["Ephemeral"], "podInfoOnMount": true});
