@@ -69,7 +69,7 @@ impl Drop for LoopDevice {
     }
 }
 
-/// Checks a `local` block volume in an init container, a privileged container and a read-only pod.
+/// Checks a `local` block volume in an init container and a read-only pod, and that it opens no other device.
 fn check_block_volume(local: &LocalTestCluster, kubectl: &KubectlRunner, node_term: &Value) {
     let disk = LoopDevice::new(&local.dir().join("block"));
     let other = LoopDevice::new(&local.dir().join("other-block"));
@@ -81,16 +81,18 @@ fn check_block_volume(local: &LocalTestCluster, kubectl: &KubectlRunner, node_te
     kubectl.create(&objects);
 
     let at = |path: &str| json!([{"name": "v", "devicePath": path}]);
-    let volumes = |read_only: bool| json!([{"name": "v", "persistentVolumeClaim": {"claimName": "block", "readOnly": read_only}}]);
+    let volumes = |read_only: bool| {
+        let claim = json!({"claimName": "block", "readOnly": read_only});
+        json!([{"name": "v", "persistentVolumeClaim": claim}, {"name": "other", "hostPath": {"path": other.0}}])
+    };
     let command = ["sh", "-c", "test -b /osd && echo kept > /osd"];
     let init = json!({"name": "init", "image": IMAGE, "command": command, "volumeDevices": at("/osd")});
-    // The volume must win over the node's device with the same path.
-    let privileged = json!({"volumeDevices": at(&other.0), "securityContext": {"privileged": true}});
+    let main = json!({"volumeDevices": at("/dev/xvda"), "volumeMounts": [{"name": "other", "mountPath": "/other"}]});
     kubectl.create(&[
-        pod("osd", IDLE, privileged, json!({"initContainers": [init], "volumes": volumes(false)})),
-        pod("viewer", IDLE, json!({"volumeDevices": at("/dev/xvda")}), json!({"volumes": volumes(true)})),
+        pod("osd", IDLE, main.clone(), json!({"initContainers": [init], "volumes": volumes(false)})),
+        pod("viewer", IDLE, main, json!({"volumes": volumes(true)})),
     ]);
-    assert_eq!(kubectl.sh("osd", &format!("cat {}", other.0)), "kept");
+    assert_eq!(kubectl.sh("osd", "cat /other || echo refused; cat /dev/xvda"), "refused\nkept");
     assert_eq!(kubectl.sh("viewer", "echo lost > /dev/xvda || echo refused; cat /dev/xvda"), "refused\nkept");
     kubectl.run("delete pod osd viewer", &[]);
 }
