@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, header};
-use objects::kinds::annotations::{AT_MOST_ONCE, DESCHEDULE, FENCING_LEASE_SECONDS, FENCING_OPT_IN};
+use objects::kinds::annotations::{AT_MOST_ONCE, DESCHEDULE, FENCING_LEASE_SECONDS, FENCING_OPT_IN, IO_FENCE};
 use objects::kinds::apps::workload::{AUTO_ROLLBACK, OBSERVED_DIGESTS, RESTART_ON_CHANGE, RESTARTED_FOR, START_AFTER};
 use objects::meta;
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ const MAX_WARNING_CHARS: usize = 1024;
 /// Maximum number of warnings per request. More would not fit in the headers.
 const MAX_WARNINGS: usize = 256;
 
-/// Returns a warning for each unknown `hactl.io/` annotation that a write adds to a workload, pod or pod template.
+/// Returns a warning for each unknown `hactl.io/` annotation that a write adds to an object that takes some.
 /// Without it, a user who mistypes an annotation would believe that the pod is protected.
 pub fn unknown_annotations(plural: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
     let template = ["spec", "template", "metadata", "annotations"];
@@ -26,6 +26,8 @@ pub fn unknown_annotations(plural: &str, new: &Value, old: Option<&Value>) -> Ve
         "deployments" => &workload_annotations,
         "statefulsets" | "daemonsets" => &workload_annotations[..2],
         "jobs" | "replicationcontrollers" => &workload_annotations[..1],
+        "storageclasses" => &[AT_MOST_ONCE],
+        "csidrivers" => &[IO_FENCE],
         _ => &[],
     };
     let mut warnings = Vec::new();

@@ -12,6 +12,7 @@ mod default_classes;
 mod device_claims;
 mod dns_records;
 pub mod dynamic;
+mod fencing;
 mod limit_ranger;
 mod namespace_lifecycle;
 pub mod node_restriction;
@@ -241,7 +242,7 @@ static PLUGINS: &[AdmissionPlugin] = &[
         name: "at most once",
         resources: &[PODS],
         operations: &[Create, Update],
-        handler: PluginFn::Mutate(pods::at_most_once),
+        handler: PluginFn::Mutate(fencing::at_most_once),
     },
     AdmissionPlugin {
         name: "last restart",
@@ -430,6 +431,7 @@ pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
     if request.subresource.is_empty() && request.operation != AdmissionOperation::Delete {
         diagnostics.warnings.extend(request.kind.warnings(request.object, request.old));
         diagnostics.warnings.extend(routes::warnings(request, state));
+        diagnostics.warnings.extend(fencing::warnings(request, state));
     }
     diagnostics
 }

@@ -1,12 +1,9 @@
-//! Pod admission: the ServiceAccount and its token volume, at-most-once fencing, and the default tolerations for failed
-//! nodes.
+//! Pod admission: the ServiceAccount and its token volume, and the default tolerations for failed nodes.
 
 use std::sync::LazyLock;
 
 use k8s_openapi::api::core::v1::ServiceAccount;
-use objects::kinds::annotations::{
-    AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCING_LEASE_SECONDS_RANGE, FENCING_OPT_IN, MIRROR,
-};
+use objects::kinds::annotations::MIRROR;
 use objects::typed::items;
 use objects::{meta, names};
 use serde_json::{Value, json};
@@ -113,43 +110,6 @@ fn token_volume(name: &str) -> Value {
     let mut volume = VOLUME.clone();
     meta::set(&mut volume, &["name"], name.into());
     volume
-}
-
-/// Gives a pod that opts in to fencing the default lease duration. An update that omits these annotations keeps them.
-pub(super) fn at_most_once(request: &mut AdmissionRequest<'_>, _state: &State) -> Result<(), AdmissionError> {
-    let pod = &mut *request.object;
-    let [once, seconds, opt_in] =
-        [AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCING_OPT_IN].map(|name| ["metadata", "annotations", name]);
-    if let Some(old) = request.old {
-        for (path, value) in [once, seconds, opt_in].iter().filter_map(|path| Some((path, meta::at(old, path)?))) {
-            meta::set_if_absent(pod, path, value.clone());
-        }
-        // The lease was removed because the pod is pinned to its node. Its original manifest must still apply.
-        if meta::text(old, &once) == "true" && meta::at(old, &seconds).is_none() {
-            meta::remove(pod, &seconds);
-        }
-        return Ok(());
-    }
-    // For a stateful pod, setting only the lease duration counts as opting in.
-    if meta::at(pod, &seconds).is_some() && is_stateful(pod) {
-        meta::set_if_absent(pod, &once, "true".into());
-    }
-    if meta::text(pod, &once) == "true" {
-        let (min, max) = FENCING_LEASE_SECONDS_RANGE.into_inner();
-        meta::set_if_absent(
-            pod,
-            &seconds,
-            request.settings.node_monitor_grace_period.as_secs().clamp(min, max).to_string().into(),
-        );
-        meta::set(pod, &opt_in, "true".into());
-    }
-    Ok(())
-}
-
-/// Returns whether a pod belongs to a StatefulSet or uses a PersistentVolumeClaim.
-fn is_stateful(pod: &Value) -> bool {
-    meta::controller(pod).is_some_and(|owner| owner.kind == "StatefulSet")
-        || !objects::kinds::pod_references(pod).claims.is_empty()
 }
 
 /// The `DefaultTolerationSeconds` plugin: sets how long a pod stays on a not-ready or unreachable node, unless the pod

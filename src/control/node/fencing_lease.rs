@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! node requests ─▶ read index ─▶ lease from that state ─▶ the guard kills the pod at request time + duration
-//! the state withholds the lease ─▶ the leader waits duration + margin ─▶ pod removed ─▶ replacement starts
+//! the state withholds the lease ─▶ the leader waits duration + margin ─▶ pod marked as fenced
+//! ─▶ its volumes are detached ─▶ pod removed ─▶ replacement starts
 //! ```
 //!
 //! Leases are derived from the state alone, so there is no lease table that a new leader could miss: it just restarts
@@ -18,15 +19,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::PodTemplateSpec;
-use objects::kinds::annotations::AT_MOST_ONCE;
-use objects::typed::{self, DecodeError};
+use objects::kinds::annotations::FENCED;
+use objects::typed::DecodeError;
 use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
 
 use crate::node::health;
 use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
+use crate::object::{json, record, write};
+use crate::storage::fence;
 use crate::{ReconcileContext, WriteBatch};
 
 /// Extra wait after a fencing lease expires, so that the node's guard process can notice and kill the pod.
@@ -47,17 +49,24 @@ pub fn is_fenced(pod: &Record) -> bool {
     header.has_fenced_mark() && header.fencing_lease_seconds().is_some()
 }
 
-/// Whether the pod opted in to running at most once and may still run, so that its replacement must wait. Unlike
-/// [`duration`], this includes pods that need no lease because they are pinned to their node.
-pub(crate) fn is_exclusive(pod: &Record) -> bool {
-    let is_running = !pod.header.node.is_empty() && !PodHeader::new(pod).is_finished();
-    duration(pod).is_some() || (is_running && PodHeader::new(pod).is_at_most_once())
+/// Returns whether a fenced pod is yet to be removed. A returning kubelet reports the pod as finished before it has
+/// dropped its mounts, so the phase alone does not end that.
+pub(crate) fn awaits_removal(pod: &Record) -> bool {
+    let has_grace_period =
+        || record::parse(pod).is_ok_and(|pod| json::count(&pod, "metadata.deletionGracePeriodSeconds") > 0);
+    is_fenced(pod) && (!PodHeader::new(pod).is_finished() || has_grace_period())
 }
 
-/// Returns whether a workload's pod template opts in to running at most once. Such a workload never exceeds its replica
-/// count, even during a rollout: each new pod waits until an old one has stopped.
-pub(crate) fn is_requested_by(template: &PodTemplateSpec) -> bool {
-    template.metadata.as_ref().and_then(|metadata| typed::annotation(metadata, AT_MOST_ONCE)) == Some("true")
+/// Returns the intent that removes a pod whose lease has expired, and which is terminating or has lost its Node.
+pub(crate) fn remove(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
+    if pod.header.deletion_ms == 0 { delete_orphaned_pod(key, pod, cx) } else { force_delete(key, pod, cx) }
+}
+
+/// Whether the pod opted in to running at most once and may still run, so that its replacement must wait. Unlike
+/// [`duration`], this includes pods that have no lease because they cannot fail over.
+pub(crate) fn is_exclusive(pod: &Record) -> bool {
+    let is_running = !pod.header.node.is_empty() && !PodHeader::new(pod).is_finished();
+    duration(pod).is_some() || awaits_removal(pod) || (is_running && PodHeader::new(pod).is_at_most_once())
 }
 
 /// The pods for which a node may obtain fencing leases.
@@ -93,7 +102,7 @@ impl EligiblePods {
 pub fn leases_for_node<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a str, Duration)> {
     let eligibility = EligiblePods::for_node_name(state, node);
     let pods = state.on_node(node).filter_map(|key| state.get(key)).filter(move |pod| eligibility.covers(pod));
-    pods.filter_map(|pod| Some((pod.header.uid.as_str(), duration(pod)?)))
+    pods.filter(|pod| !is_fenced(pod)).filter_map(|pod| Some((pod.header.uid.as_str(), duration(pod)?)))
 }
 
 /// Returns the intents that record a restart on every Node with a fenced pod. A restored or recovered state needs them,
@@ -109,7 +118,7 @@ pub fn assume_extended(state: &State, cx: &ReconcileContext) -> Result<Vec<Write
     nodes.filter_map(|(key, node)| health::record_restart(key, node, Some("unknown"), cx).transpose()).collect()
 }
 
-/// Tracks since when each pod's fencing lease has been withheld, and removes the pod once the lease has expired. A new
+/// Tracks since when each pod's fencing lease has been withheld, and fences the pod once the lease has expired. A new
 /// tracker makes the same decisions, only later.
 #[derive(Debug, Default)]
 pub struct LeaseExpiryTracker {
@@ -182,7 +191,7 @@ impl LeaseExpiryTracker {
     fn track_pod(&mut self, state: &State, key: &Key, now: Duration) {
         let is_withheld =
             |pod: &Record| duration(pod).is_some() && !EligiblePods::for_node_name(state, &pod.header.node).covers(pod);
-        if state.get(key).is_some_and(|pod| is_withheld(pod)) {
+        if state.get(key).is_some_and(|pod| is_withheld(pod) && !is_fenced(pod)) {
             self.withheld.entry(key.clone()).or_insert(now);
         } else {
             self.withheld.remove(key);
@@ -191,7 +200,8 @@ impl LeaseExpiryTracker {
 }
 
 /// Returns the intent that fences a pod, or `None` if the pod still tolerates its node's absence and will run there
-/// again when the node returns.
+/// again when the node returns, or if one of its volumes has no I/O fence. A pod with nothing to detach is removed at
+/// once; the fencing controller removes the others.
 fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) -> Option<WriteBatch> {
     let node = Key::node(&pod.header.node);
     let still_withheld = match state.get(&node) {
@@ -199,17 +209,28 @@ fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) 
         Some(current) => Precondition::revision(node, current.revision),
         None => Precondition::absent(node),
     };
-    let removal =
-        if pod.header.deletion_ms == 0 { delete_orphaned_pod(key, pod, cx)? } else { force_delete(key, pod, cx)? };
-    let message =
+    // The fencing controller reports the volume.
+    fence::check_pod(state, key, pod).ok()?;
+
+    let mut message =
         format!("Fencing lease on node {} has expired: the pod has stopped and can be replaced", pod.header.node);
+    let intent = if fence::claims_to_detach(state, key, pod).is_empty() {
+        remove(key, pod, cx)?
+    } else {
+        message.push_str(" when its volumes are detached");
+        let mut object = record::parse(pod).ok()?;
+        json::set_entry(&mut object, "metadata.annotations", FENCED, "true".into());
+        write::update_status(key, pod, &object, cx)?
+    };
     let spec = EventSpec { component: "node-controller", event_type: "Normal", reason: "Fenced", message: &message };
     let event = event::subject(key, pod, cx).and_then(|pod| event::record_event(state, &pod, &spec, cx));
-    Some(removal.require(still_withheld).and(event))
+    // The pod may lose its lease in the meantime.
+    Some(intent.require(still_withheld).if_unchanged(key, pod).and(event))
 }
 
 #[cfg(test)]
 mod tests {
+    use objects::kinds::annotations::AT_MOST_ONCE;
     use serde_json::json;
 
     use super::*;

@@ -3,6 +3,7 @@
 
 pub(crate) mod failover;
 pub mod fencing_lease;
+pub mod fencing_opt_in;
 pub mod health;
 pub mod node_lease;
 pub mod outage;

@@ -175,7 +175,8 @@ impl WaitReason {
             return Some(Self::FencingLease);
         }
         let controller = query::controller_of(pod).and_then(|uid| state.by_uid(uid));
-        let is_stateful = controller.is_some_and(|owner| owner.resource == "statefulsets")
+        let is_stateful = fencing_lease::is_exclusive(pod)
+            || controller.is_some_and(|owner| owner.resource == "statefulsets")
             || storage::claims_of(&key.namespace, pod)
                 .any(|claim| is_exclusive(state, &claim) && !storage::is_ephemeral(state, &claim, pod));
         is_stateful.then_some(Self::Unconfirmed)
@@ -271,7 +272,13 @@ pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
             };
             let advice =
                 if outage.holds_up(pod) { reason.and_then(|reason| reason.advice(node, outage)) } else { None };
-            let advice = advice.map(|advice| format!("\n{advice}.")).unwrap_or_default();
+            let mut advice = advice.map(|advice| format!("\n{advice}.")).unwrap_or_default();
+            if reason == Some(WaitReason::Unconfirmed)
+                && fencing_lease::is_exclusive(pod)
+                && let Err(volume) = storage::fence::check_pod(state, key, pod)
+            {
+                advice = format!("\nIt does not fail over automatically, because {volume}.{advice}");
+            }
             let description = outage.describe(state, node, has_ready_node(state));
             let remedy = outage.remedy(state, node);
             Some(format!("{subject} node {node}. Node {node} {description}. {remedy}.{advice}"))

@@ -35,7 +35,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
 
-use crate::node::placement;
+use crate::node::{fencing_opt_in, placement};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::PodHeader;
@@ -642,6 +642,7 @@ impl Scheduler {
                 let node = &self.cache.nodes[*node].name;
                 pod_edit::set_node_name(object, node);
                 pod_edit::copy_topology_labels(object, node, state);
+                fencing_opt_in::apply(object, state, &cx.settings);
                 pod_edit::set_nominated_node(object, PodHeader::new(current).nominated_node().filter(|at| at == node));
                 (
                     SchedulingDecision::Bind(node.clone()),

@@ -12,17 +12,20 @@ use state::{Key, Record, State};
 use super::simulation::HORIZON_MS;
 use super::{AffectedPod, PodOutcome, PodPrediction, ReplacementProgress};
 use crate::node::taints::{self, UNREACHABLE};
-use crate::node::{outage, placement};
+use crate::node::{fencing_lease, outage, placement};
 use crate::object::header::{AttachmentHeader, NodeHeader, PodHeader};
 use crate::object::{json, query, record};
 use crate::replacement::can_overlap;
 use crate::storage::csi::{self, CsiVolume};
+use crate::storage::fence;
 use crate::{replacement, scheduler, storage};
 
 /// An outcome with its reason.
 type Verdict = (PodOutcome, &'static str);
 
 const ON_FAILED_NODE: &str = "Its replacement is assigned to a failed node again, by spec.nodeName or by tolerations.";
+const UNFENCED: Verdict =
+    (PodOutcome::WaitsForNode, "It runs at most once, but moves only when the node is known to be off.");
 const STILL_ATTACHED: Verdict =
     (PodOutcome::WaitsForNode, "Its CSI volume stays attached to the node until that is known to be off.");
 
@@ -154,6 +157,10 @@ impl<'a> OutcomeClassifier<'a> {
         if pod.is_preempted {
             outcome = PodOutcome::Preempted;
             reason = format!("A pod with a higher priority evicts it. {reason}");
+        } else if verdict == Some(UNFENCED)
+            && let Err(volume) = fence::check_pod(state, pod.key, pod.record)
+        {
+            reason = format!("{reason} Its {volume}.");
         } else if after.is_some()
             && let Err(cause) = replacement::check_overlap(state, pod.key, pod.record)
         {
@@ -205,6 +212,12 @@ impl<'a> OutcomeClassifier<'a> {
             (WaitsForNode, "It is evicted and stays Terminating. Whether its controller replaces it is unknown.")
         } else if names_failed_node {
             (DoesNotFit, ON_FAILED_NODE)
+        } else if header.is_at_most_once()
+            && (fencing_lease::duration(pod).is_none() || fence::check_pod(state, key, pod).is_err())
+        {
+            UNFENCED
+        } else if header.is_at_most_once() && fence::is_detach_blocked(state, key, pod) {
+            (WaitsForNode, "A pod without a fencing lease keeps its volume attached to the failed node.")
         } else if (kind == ControllerKind::StatefulSet || header.has_claims())
             && outage::needs_confirmed_stop(state, key, pod)
         {
@@ -239,9 +252,12 @@ impl<'a> OutcomeClassifier<'a> {
         })
     }
 
-    /// Returns whether a volume of the pod can be attached to one node only, and is attached to a failed one. The
-    /// attach/detach controller does not end that, even if the pod's fencing lease has expired.
+    /// Returns whether a volume of the pod can be attached to one node only, and is attached to a failed one.
+    /// The volumes of a pod with a fencing lease are detached when that has expired.
     fn stays_attached(&self, key: &Key, pod: &Record) -> bool {
+        if fencing_lease::duration(pod).is_some() {
+            return false;
+        }
         inherited_volumes(self.state, key, pod).into_iter().any(|(key, volume)| {
             let mut attachments = csi::attachments_of_volume(self.state, &key.name).into_iter();
             attachments.any(|(_, attachment)| self.failed.contains(AttachmentHeader::new(attachment).node()))

@@ -26,6 +26,7 @@ use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{LeaseHeader, NodeHeader, PodHeader};
 use crate::object::{json, query, record, write};
 use crate::scheduler::{Scheduler, SchedulingDecision};
+use crate::storage::fence;
 use crate::{Controller, ReconcileContext, SeedGenerator, Services, WriteBatch, budget};
 
 /// The simulated time after the failure, in milliseconds.
@@ -179,10 +180,15 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
                 for intent in tracker.reconcile(&self.state, now, &mut cx) {
                     self.write(intent, &cx, false);
                 }
+                for key in &fenced {
+                    self.detach_volumes(key, &cx);
+                }
                 self.settle();
             }
             let mut pods = fenced.iter().filter_map(|key| self.state.get(key));
-            let awaits_lease = pods.any(|pod| pod.header.deletion_ms != 0 && fencing_lease::duration(pod).is_some());
+            let awaits_lease = pods.any(|pod| {
+                pod.header.deletion_ms != 0 && fencing_lease::duration(pod).is_some() && !fencing_lease::is_fenced(pod)
+            });
             let next_ms = self
                 .timers
                 .values()
@@ -367,6 +373,17 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
 
     fn bound_now(&self, node: String) -> ReplacementProgress {
         ReplacementProgress::Bound { node, after_seconds: Some(self.elapsed_ms.unsigned_abs().div_ceil(1000)) }
+    }
+
+    /// Removes a fenced pod as if its storage system had detached its volumes at once, unless another pod keeps one.
+    fn detach_volumes(&mut self, key: &Key, cx: &ReconcileContext) {
+        let Some(pod) = self.state.get(key).filter(|pod| fencing_lease::awaits_removal(pod)) else { return };
+        self.work += BASE_WORK;
+        if !fence::is_detach_blocked(&self.state, key, pod)
+            && let Some(removal) = fencing_lease::remove(key, pod, cx)
+        {
+            self.write(removal, cx, false);
+        }
     }
 
     fn run_kubelets(&mut self) {

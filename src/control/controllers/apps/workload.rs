@@ -24,7 +24,7 @@ use super::template_hash;
 use crate::admission::{AdmissionError, WriteAdmissionError};
 use crate::disruption::back_off::{self, Eviction, History};
 use crate::index_cache::PodIndexReader;
-use crate::node::fencing_lease;
+use crate::node::fencing_opt_in;
 use crate::object::header::PodHeader;
 use crate::object::{event, query, record, write};
 use crate::{ReconcileContext, ReconcilePlan, WriteBatch};
@@ -335,9 +335,10 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         raw_template(self.object.raw())
     }
 
-    /// Returns whether the workload's pod template opts in to running at most once.
+    /// Returns whether the workload's pods run at most once.
     pub fn is_at_most_once(&self) -> bool {
-        T::template(self.spec()).is_some_and(fencing_lease::is_requested_by)
+        T::template(self.spec())
+            .is_some_and(|template| fencing_opt_in::is_requested_by_workload(self.state, self.key, template))
     }
 
     /// Returns the workload's objects of a resource, after adopting matching orphans and releasing objects that no

@@ -1,57 +1,98 @@
-//! Removes the fencing lease from pods that are pinned to their node by a volume, so that losing the masters no longer
-//! stops them. No second instance of such a pod could start anyway.
+//! The fencing controller. It removes a fenced pod when its volumes are detached. It also removes the fencing lease
+//! from a pod that cannot fail over, because a volume pins it or has no I/O fence, so that losing the masters no longer
+//! stops it.
 //!
 //! **Invariant:** the leader stops relying on a lease in the same write that tells the kubelet to stop enforcing it.
 
-use k8s_openapi::api::core::v1::Pod;
+use std::time::Duration;
+
 use objects::kinds::annotations::FENCING_LEASE_SECONDS;
-use objects::typed::{self, DecodeError, TypedApiObject};
-use state::{Key, State};
+use objects::typed::DecodeError;
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::node::fencing_lease;
-use crate::object::record;
-use crate::{Controller, ReconcileContext, ReconcilePlan, storage};
+use crate::object::header::AttachmentHeader;
+use crate::object::{event, json, query, record, write};
+use crate::storage::csi::{ATTACHMENTS, DRIVERS};
+use crate::storage::{self, CLAIMS, VOLUMES, fence};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
-/// The controller that removes fencing leases from pods that do not need one.
+/// Interval at which a fenced pod is checked, for the changes that are not watched: of other pods and of cloud disks.
+const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The controller that removes fenced pods, and fencing leases that are of no use.
 pub const CONTROLLER: Controller = Controller {
     name: "fencing",
-    watches: &[("", "pods")],
-    keys: |_, event| Vec::from_iter(event.new.as_deref().and_then(fencing_lease::duration).map(|_| event.key.clone())),
+    watches: &[("", "pods"), ("", "nodes"), ("", CLAIMS), ("", VOLUMES), ATTACHMENTS, DRIVERS],
+    keys,
     reconcile,
-    resync: |state| {
-        let fenced = state.list("", "pods", None).filter(|(_, pod)| fencing_lease::duration(pod).is_some());
-        fenced.map(|(key, _)| key.clone()).collect()
-    },
+    resync,
 };
+
+fn is_managed(pod: &Record) -> bool {
+    fencing_lease::duration(pod).is_some() || fencing_lease::is_fenced(pod)
+}
+
+fn resync(state: &State) -> Vec<Key> {
+    state.list("", "pods", None).filter(|(_, pod)| is_managed(pod)).map(|(key, _)| key.clone()).collect()
+}
+
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+    let Some(changed) = event.new.as_deref().or(event.old.as_deref()) else { return Vec::new() };
+    let on_node = |node: &str| -> Vec<Key> {
+        state.on_node(node).filter(|key| state.get(key).is_some_and(|pod| is_managed(pod))).cloned().collect()
+    };
+    let using = |claim: &Key| -> Vec<Key> {
+        state.pods_with_claim(claim).filter(|(_, pod)| is_managed(pod)).map(|(key, _)| key.clone()).collect()
+    };
+    match event.key.resource.as_str() {
+        "pods" if is_managed(changed) => vec![event.key.clone()],
+        "nodes" if query::changes(event, storage::node_can_fence) => on_node(&event.key.name),
+        CLAIMS if query::changes(event, storage::volume_of) => using(&event.key),
+        VOLUMES => storage::claim_of(changed).as_ref().map(using).unwrap_or_default(),
+        "volumeattachments" => on_node(AttachmentHeader::new(changed).node()),
+        "csidrivers" => resync(state),
+        _ => Vec::new(),
+    }
+}
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
-    let Some(current) = state.get(key).filter(|pod| fencing_lease::duration(pod).is_some()) else { return Ok(plan) };
-    if !storage::is_pinned(state, current, &current.header.node) {
+    let Some(pod) = state.get(key) else { return Ok(plan) };
+    if fencing_lease::awaits_removal(pod) {
+        if fence::claims_to_detach(state, key, pod).is_empty() {
+            plan.writes.extend(fencing_lease::remove(key, pod, cx));
+        } else {
+            plan.requeue_after(DETACH_POLL_INTERVAL);
+        }
+        return Ok(plan);
+    }
+    if fencing_lease::duration(pod).is_none() {
         return Ok(plan);
     }
 
-    let mut pod: TypedApiObject<Pod> = record::read(current)?;
-    typed::remove_annotation(&mut pod.edit().metadata, FENCING_LEASE_SECONDS);
-    if let Some(object) = pod.changed() {
-        plan.update(key, current, &object, cx);
-    }
+    let warning = match fence::check_pod(state, key, pod) {
+        _ if storage::is_pinned(state, pod, &pod.header.node) => None,
+        Ok(()) => return Ok(plan),
+        Err(volume) => Some(format!("The pod will not fail over automatically, because {volume}")),
+    };
+    let mut object = record::parse(pod)?;
+    let source = ("node-controller", "NoIOFence");
+    let recorded = warning.and_then(|message| event::warn_once(state, &object, source, &message, cx));
+    json::remove_entry(&mut object, "metadata.annotations", FENCING_LEASE_SECONDS);
+    plan.writes.extend(write::update(key, pod, &object, cx).map(|update| update.and(recorded)));
     Ok(plan)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use objects::kinds::annotations::AT_MOST_ONCE;
     use serde_json::{Value, json};
-    use state::Record;
 
     use super::*;
     use crate::harness::{ControllerTestHarness, deployment, named, pod};
     use crate::node::taints::OUT_OF_SERVICE;
     use crate::object::header::PodHeader;
-    use crate::object::json;
 
     /// Creates the StatefulSet `db` with one pod, and returns that pod.
     fn stateful_pod(world: &mut ControllerTestHarness, annotations: Value, has_local_claim: bool) -> Key {
@@ -70,7 +111,7 @@ mod tests {
         world.state.get(key).expect("the pod exists").clone()
     }
 
-    fn is_fenced(world: &ControllerTestHarness, key: &Key) -> bool {
+    fn has_lease(world: &ControllerTestHarness, key: &Key) -> bool {
         fencing_lease::duration(&record(world, key)).is_some()
     }
 
@@ -94,7 +135,7 @@ mod tests {
         ] {
             let mut world = ControllerTestHarness::with_nodes(2);
             let key = stateful_pod(&mut world, annotations.clone(), has_local_claim);
-            let actual = (is_fenced(&world, &key), fencing_lease::is_exclusive(&record(&world, &key)));
+            let actual = (has_lease(&world, &key), fencing_lease::is_exclusive(&record(&world, &key)));
             assert_eq!(actual, (fenced, exclusive), "{annotations}, local claim: {has_local_claim}");
             world.settle_and_verify();
         }

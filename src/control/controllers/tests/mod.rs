@@ -15,6 +15,7 @@ mod replacements;
 #[cfg(test)]
 mod reports;
 mod user_objects;
+mod volume_failover;
 mod workloads;
 mod wrong_clocks;
 

@@ -7,6 +7,7 @@ use k8s_openapi::api::storage::v1::CSIDriver;
 use serde_json::{Value, json};
 
 use super::volume::csi_fields;
+use crate::kinds::annotations::IO_FENCE;
 use crate::kinds::{BuiltinKind, HeaderFields, KindCodec, KindStrategy, TableColumn, spec_changed, table};
 use crate::{FieldErrors, FieldRef, meta};
 
@@ -55,6 +56,7 @@ fn default(object: &mut Value) {
 }
 
 fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    new.fields(&["metadata", "annotations"]).key(IO_FENCE).one_of(&["detach", "node", "none"], false, errors);
     let spec = new.field("spec");
     spec.field("fsGroupPolicy").supported(&["File", "None", "ReadWriteOnceWithFSType"], errors);
     let period = spec.field("nodeAllocatableUpdatePeriodSeconds");

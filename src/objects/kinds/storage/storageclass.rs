@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
+use crate::kinds::annotations::AT_MOST_ONCE;
 use crate::kinds::core::pod::deprecated_node_label;
 use crate::kinds::{BuiltinKind, KindCodec, KindStrategy, TableColumn, table};
 use crate::{FieldErrors, FieldRef, meta, names};
@@ -61,6 +62,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 };
 
 fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    new.fields(&["metadata", "annotations"]).key(AT_MOST_ONCE).one_of(&["false", "true"], false, errors);
     validate_provisioner(&new.field("provisioner"), errors);
     validate_parameters(&new.field("parameters"), errors);
     new.field("reclaimPolicy").one_of(&["Delete", "Retain"], false, errors);

@@ -12,7 +12,7 @@ use super::{HeaderFields, pod_references};
 use crate::{FieldErrors, FieldRef, meta};
 
 /// Pod annotation. If `"true"`, the pod runs only under a fencing lease and is not replaced before that lease has
-/// expired. The default is `"false"`.
+/// expired. On a StorageClass, it is the default for the pods that use its claims. Otherwise that is `"false"`.
 pub const AT_MOST_ONCE: &str = "hactl.io/at-most-once";
 /// Pod annotation that admission writes together with [`AT_MOST_ONCE`]. The oldest supported build may remove the
 /// fencing lease from a stateful pod that lacks it.

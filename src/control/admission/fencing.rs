@@ -1,0 +1,147 @@
+//! Admission of at-most-once pods: gives them their fencing lease, protects its annotations, and warns of volumes that
+//! cannot fail over.
+
+use objects::kinds::annotations::{AT_MOST_ONCE, FENCED, FENCING_LEASE_SECONDS, FENCING_OPT_IN};
+use objects::kinds::storage_class;
+use objects::meta;
+use serde_json::Value;
+use state::State;
+
+use super::{AdmissionError, AdmissionRequest, default_storage_class};
+use crate::node::fencing_opt_in;
+use crate::object::header::ClaimHeader;
+use crate::object::{json, record};
+use crate::storage::fence::{self, Fence, NoFence, UnfencedVolume};
+use crate::storage::{self, CLASSES, csi};
+
+/// Maximum number of Nodes whose support for the NFS fence is checked for one request.
+const MAX_CHECKED_NODES: usize = 32;
+/// Maximum number of volumes, and of claim templates, that are checked for one request.
+const MAX_CHECKED_VOLUMES: usize = 32;
+
+/// Gives a new pod that opts in its fencing lease. An update that omits the lease's annotations keeps them.
+pub(super) fn at_most_once(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
+    let pod = &mut *request.object;
+    let Some(old) = request.old else {
+        fencing_opt_in::apply(pod, state, request.settings);
+        return Ok(());
+    };
+
+    let paths =
+        [AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCING_OPT_IN, FENCED].map(|name| ["metadata", "annotations", name]);
+    for (path, value) in paths.iter().filter_map(|path| Some((path, meta::at(old, path)?))) {
+        meta::set_if_absent(pod, path, value.clone());
+    }
+    // The lease was removed because the pod cannot fail over. Its original manifest must still apply.
+    if meta::annotation(old, AT_MOST_ONCE) == "true" && meta::annotation(old, FENCING_LEASE_SECONDS).is_empty() {
+        meta::remove(pod, &["metadata", "annotations", FENCING_LEASE_SECONDS]);
+    }
+    Ok(())
+}
+
+/// Returns the warnings for a pod, workload or StorageClass that opts in to a failover that would not happen.
+pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<String> {
+    let object = &*request.object;
+    let pod = match request.kind.resource() {
+        ("storage.k8s.io", "storageclasses") => return class_warnings(state, object, request.old),
+        ("", "pods") if request.old.is_none() => object,
+        ("apps", "deployments" | "replicasets" | "statefulsets")
+        | ("batch", "jobs")
+        | ("", "replicationcontrollers") => json::at(object, "spec.template"),
+        ("batch", "cronjobs") => json::at(object, "spec.jobTemplate.spec.template"),
+        _ => return Vec::new(),
+    };
+    Vec::from_iter(
+        unfenced_volume(state, object, pod)
+            .map(|volume| format!("{AT_MOST_ONCE}: the pod will not fail over automatically, because {volume}")),
+    )
+}
+
+/// Returns the first volume without a fence of an at-most-once pod, which is `object` or its template.
+fn unfenced_volume(state: &State, object: &Value, pod: &Value) -> Option<UnfencedVolume> {
+    let namespace = meta::namespace(object);
+    let mut templates =
+        Vec::from_iter(json::items(object, "spec.volumeClaimTemplates").iter().take(MAX_CHECKED_VOLUMES).cloned());
+    for claim in &mut templates {
+        default_storage_class(claim, state);
+    }
+    let opts_in = match meta::annotation(pod, AT_MOST_ONCE) {
+        "" => {
+            !meta::annotation(pod, FENCING_LEASE_SECONDS).is_empty()
+                || fencing_opt_in::is_requested_by_volumes(state, namespace, pod)
+                || templates.iter().any(|claim| fencing_opt_in::is_requested_by_class(state, storage_class(claim)))
+        }
+        value => value == "true",
+    };
+    if !opts_in {
+        return None;
+    }
+
+    let volumes = fence::writable_volumes(pod).into_iter().take(MAX_CHECKED_VOLUMES);
+    let volumes = volumes.map(|volume| (json::text(volume, "name"), predict_volume(state, namespace, volume)));
+    let claims = templates.iter().map(|claim| (meta::name(claim), predict_claim(state, claim)));
+    let mut first_nfs = None;
+    for (name, predicted) in volumes.chain(claims) {
+        match predicted {
+            Ok(Fence::Node) => first_nfs = first_nfs.or(Some(name)),
+            Ok(_) => {}
+            Err(cause) => return Some(UnfencedVolume { name: name.to_owned(), cause }),
+        }
+    }
+    Some(UnfencedVolume { name: first_nfs?.to_owned(), cause: unsupported_kernel(state)? })
+}
+
+fn predict_volume(state: &State, namespace: &str, volume: &Value) -> Result<Fence, NoFence> {
+    let claim = fence::claim_name(volume).and_then(|name| state.get(&storage::claim_key(namespace, name)));
+    match claim {
+        Some(claim) if ClaimHeader::new(claim).is_pending() => {
+            predict_claim(state, &record::parse(claim).or(Err(NoFence::Unreadable))?)
+        }
+        _ => fence::of_volume(state, namespace, volume),
+    }
+}
+
+/// Returns the fence of the volume that an unbound claim will get. Nothing is known if it names no volume or class.
+fn predict_claim(state: &State, claim: &Value) -> Result<Fence, NoFence> {
+    let named = storage::volume_key(json::text(claim, "spec.volumeName"));
+    if state.get(&named).is_some() {
+        return fence::of_persistent_volume(state, &named);
+    }
+    let Some(class) = state.get(&csi::key(CLASSES, storage_class(claim))) else { return Ok(Fence::Unneeded) };
+    let class = record::parse(class).or(Err(NoFence::Unreadable))?;
+    predict_class(state, &class, json::items(claim, "spec.accessModes"))
+}
+
+fn predict_class(state: &State, class: &Value, modes: &[Value]) -> Result<Fence, NoFence> {
+    fence::of_driver(state, json::text(class, "provisioner"), &class["parameters"], modes)
+}
+
+/// Returns the cause that names a node that cannot fence NFS, if there is one.
+fn unsupported_kernel(state: &State) -> Option<NoFence> {
+    let mut nodes = state.list("", "nodes", None).take(MAX_CHECKED_NODES);
+    nodes.find(|(_, node)| !storage::node_can_fence(node)).map(|(key, _)| NoFence::Kernel(key.name.clone()))
+}
+
+fn class_warnings(state: &State, class: &Value, old: Option<&Value>) -> Vec<String> {
+    let opts_in = |class: &Value| meta::annotation(class, AT_MOST_ONCE) == "true";
+    let field = format!("metadata.annotations[{AT_MOST_ONCE}]");
+    let mut warnings = Vec::new();
+    if old.is_some_and(|old| opts_in(old) != opts_in(class)) {
+        warnings.push(format!("{field}: running pods are not affected until they are recreated"));
+    }
+    if !opts_in(class) {
+        return warnings;
+    }
+
+    let unfenced = |cause: NoFence| format!("has no I/O fence: {cause}");
+    let obstacle = match predict_class(state, class, &[]) {
+        Ok(Fence::Detach | Fence::PresumedDetach) => None,
+        Ok(Fence::Unneeded) => Some("is local to its node".to_owned()),
+        Ok(Fence::Node) => unsupported_kernel(state).map(unfenced),
+        Err(cause) => Some(unfenced(cause)),
+    };
+    if let Some(obstacle) = obstacle {
+        warnings.push(format!("{field}: pods will not fail over automatically, because such a volume {obstacle}"));
+    }
+    warnings
+}

@@ -1,0 +1,262 @@
+//! I/O fences: what keeps the writes of a failed node away from a volume that another node has taken over. A killed
+//! process can still have writes in its kernel, so an expired fencing lease is not enough.
+//!
+//! This module only classifies. The attach/detach controller and the node's guard carry the fences out.
+//!
+//! **Invariant:** a volume that cannot be read has no fence.
+
+use std::collections::BTreeSet;
+
+use objects::kinds::annotations::IO_FENCE;
+use objects::kinds::{CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER};
+use objects::meta;
+use serde_json::Value;
+use state::{Key, Record, State};
+
+use super::csi::{self, CsiVolume};
+use crate::cloud::journal;
+use crate::cloud::model::DesiredCloudResource;
+use crate::controllers::storage::provision;
+use crate::node::fencing_lease;
+use crate::object::header::{AttachmentHeader, ClaimHeader, CsiDriverHeader, VolumeHeader};
+use crate::object::{json, record};
+
+/// What keeps a failed node from writing to a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fence {
+    /// The storage system refuses the node once the volume is detached from it.
+    Detach,
+    /// Like `Detach`, for a driver of which hactl knows only that it attaches. Its attachments may disprove that.
+    PresumedDetach,
+    /// The node's guard discards pending writes before the lease ends.
+    Node,
+    /// The volume is read-only, or no other node sees its data.
+    Unneeded,
+}
+
+/// The reason why a volume has no fence.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum NoFence {
+    #[error("its CSIDriver has the annotation {}: none", IO_FENCE)]
+    Declared,
+    #[error("driver {0} does not attach it, so it cannot be taken from a node")]
+    NotAttached(String),
+    #[error("its VolumeAttachment has no finalizer, so its driver takes no part in detaching it")]
+    NoAttacher,
+    #[error("Ceph RBD refuses a failed node only with exclusive-lock in imageFeatures and a single-node access mode")]
+    NoExclusiveLock,
+    #[error("driver {0} does not refuse a node from which it is detached")]
+    NotEnforced(String),
+    #[error("node {0} has not reported that its kernel can discard pending NFS writes")]
+    Kernel(String),
+    #[error("hactl knows of none for its type")]
+    UnknownType,
+    #[error("an object that describes it is missing or damaged")]
+    Unreadable,
+}
+
+/// A volume that keeps its pod from failing over by itself.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("volume {name:?} has no I/O fence: {cause}")]
+pub(crate) struct UnfencedVolume {
+    /// The name of the volume in the pod's spec.
+    pub name: String,
+    /// Why the volume has no fence.
+    pub cause: NoFence,
+}
+
+fn parse(stored: &Record) -> Result<Value, NoFence> {
+    record::parse(stored).or(Err(NoFence::Unreadable))
+}
+
+/// Returns the fence of a driver's volume. `attributes` are its `volumeAttributes` or the `parameters` of its class,
+/// and `modes` its access modes.
+///
+/// # Errors
+/// Returns why there is none.
+pub(crate) fn of_driver(state: &State, driver: &str, attributes: &Value, modes: &[Value]) -> Result<Fence, NoFence> {
+    let stored = state.get(&csi::key(csi::DRIVERS, driver));
+    if let Some(stored) = stored {
+        match meta::annotation(&parse(stored)?, IO_FENCE) {
+            "" => {}
+            "detach" => return Ok(Fence::Detach),
+            "node" => return Ok(Fence::Node),
+            _ => return Err(NoFence::Declared),
+        }
+    }
+
+    let is_multi_node = modes.iter().filter_map(Value::as_str).any(|mode| mode.ends_with("Many"));
+    match driver {
+        LOCAL_DRIVER => Ok(Fence::Unneeded),
+        CLOUD_DRIVER => Ok(Fence::Detach),
+        DOCKER_DRIVER => Err(NoFence::NotAttached(driver.into())),
+        "nfs.csi.k8s.io" => Ok(Fence::Node),
+        // Longhorn serves shared volumes over NFS, except for the block devices of migrating virtual machines.
+        "driver.longhorn.io" if attributes["migratable"] == "true" => Err(NoFence::NotEnforced(driver.into())),
+        "driver.longhorn.io" if is_multi_node || attributes["share"] == "true" => Ok(Fence::Node),
+        // Rook prefixes the names of ceph-csi, which blocklists a node on a detach only if it is out of service. But a
+        // client that breaks the exclusive lock of an image blocklists its holder.
+        _ if driver.ends_with("rbd.csi.ceph.com") => {
+            let has_lock = json::text(attributes, "imageFeatures").split(',').any(|name| name == "exclusive-lock");
+            if has_lock && !is_multi_node { Ok(Fence::Detach) } else { Err(NoFence::NoExclusiveLock) }
+        }
+        _ if driver.ends_with("nfs.csi.ceph.com") => Ok(Fence::Node),
+        _ if driver.ends_with(".csi.ceph.com") => Err(NoFence::NotEnforced(driver.into())),
+        _ if stored.is_none_or(|stored| CsiDriverHeader::new(stored).requires_attach()) => Ok(Fence::PresumedDetach),
+        _ => Err(NoFence::NotAttached(driver.into())),
+    }
+}
+
+/// Returns the fence of a PersistentVolume.
+///
+/// # Errors
+/// Returns why there is none.
+pub(crate) fn of_persistent_volume(state: &State, key: &Key) -> Result<Fence, NoFence> {
+    let volume = parse(state.get(key).ok_or(NoFence::Unreadable)?)?;
+    let spec = &volume["spec"];
+    if is_read_only(spec) || spec["local"].is_object() || spec["hostPath"].is_object() {
+        return Ok(Fence::Unneeded);
+    }
+    if spec["nfs"].is_object() {
+        return Ok(Fence::Node);
+    }
+    let driver = spec["csi"]["driver"].as_str().ok_or(NoFence::UnknownType)?;
+    let fence = of_driver(state, driver, &spec["csi"]["volumeAttributes"], json::items(spec, "accessModes"))?;
+
+    let mut attachments = csi::attachments_of_volume(state, &key.name).into_iter();
+    if fence == Fence::PresumedDetach && attachments.any(|(_, attachment)| lacks_attacher(attachment)) {
+        return Err(NoFence::NoAttacher);
+    }
+    Ok(fence)
+}
+
+/// Returns whether a VolumeAttachment would disappear without a call to its driver. An attacher that makes such calls
+/// adds its finalizer before it attaches.
+fn lacks_attacher(attachment: &Record) -> bool {
+    AttachmentHeader::new(attachment).is_usable() && attachment.header.finalizers.is_empty()
+}
+
+fn is_read_only(volume: &Value) -> bool {
+    ["persistentVolumeClaim", "nfs", "csi"].into_iter().any(|source| volume[source]["readOnly"] == true)
+}
+
+/// Returns the name of the claim of an entry of a pod's `spec.volumes`. The claim of a generic ephemeral volume is left
+/// out, because no successor inherits it.
+pub(crate) fn claim_name(volume: &Value) -> Option<&str> {
+    volume["persistentVolumeClaim"]["claimName"].as_str()
+}
+
+/// Returns the fence of an entry of a pod's `spec.volumes`. A claim needs none until it is bound.
+///
+/// # Errors
+/// Returns why there is none.
+pub(crate) fn of_volume(state: &State, namespace: &str, volume: &Value) -> Result<Fence, NoFence> {
+    if let Some(name) = claim_name(volume) {
+        return match state.get(&super::claim_key(namespace, name)).map(|claim| ClaimHeader::new(claim)) {
+            Some(claim) if !claim.is_pending() => of_persistent_volume(state, &super::volume_key(claim.volume_name())),
+            _ => Ok(Fence::Unneeded),
+        };
+    }
+    if let Some(driver) = volume["csi"]["driver"].as_str() {
+        return match of_driver(state, driver, &volume["csi"]["volumeAttributes"], &[])? {
+            // An inline volume is never attached.
+            Fence::Detach | Fence::PresumedDetach => Err(NoFence::NotAttached(driver.into())),
+            fence => Ok(fence),
+        };
+    }
+    Ok(if volume["nfs"].is_object() { Fence::Node } else { Fence::Unneeded })
+}
+
+/// Returns the volumes of a pod or pod template, except those whose source or whose every mount is read-only.
+pub(crate) fn writable_volumes(pod: &Value) -> Vec<&Value> {
+    let mut read = BTreeSet::new();
+    let mut written = BTreeSet::new();
+    for path in ["spec.initContainers", "spec.containers", "spec.ephemeralContainers"] {
+        for mount in json::items(pod, path).iter().flat_map(|container| json::items(container, "volumeMounts")) {
+            let names = if mount["readOnly"] == true { &mut read } else { &mut written };
+            names.insert(json::text(mount, "name"));
+        }
+    }
+
+    Vec::from_iter(json::items(pod, "spec.volumes").iter().filter(|volume| {
+        let name = json::text(volume, "name");
+        !is_read_only(volume) && (written.contains(name) || !read.contains(name))
+    }))
+}
+
+/// Checks that every volume to which both a bound pod and its successor could write has a fence. Parses the pod.
+///
+/// # Errors
+/// Returns the first volume without one. Its name is empty if the pod is unreadable.
+pub(crate) fn check_pod(state: &State, key: &Key, pod: &Record) -> Result<(), UnfencedVolume> {
+    let object = parse(pod).map_err(|cause| UnfencedVolume { name: String::new(), cause })?;
+    // On a deleted Node that could not fence, the pod has lost its lease before.
+    let can_fence = || state.get(&Key::node(&pod.header.node)).is_none_or(|node| super::node_can_fence(node));
+    for volume in writable_volumes(&object) {
+        let cause = match of_volume(state, &key.namespace, volume) {
+            Ok(Fence::Node) if !can_fence() => NoFence::Kernel(pod.header.node.to_string()),
+            Ok(_) => continue,
+            Err(cause) => cause,
+        };
+        return Err(UnfencedVolume { name: json::text(volume, "name").to_owned(), cause });
+    }
+    Ok(())
+}
+
+/// Returns the claims whose volumes must leave the node before a pod with an expired lease is removed.
+///
+/// A detach that is a fence must have ended. Any other must only have begun, because without the fenced pod it would
+/// wait for the node to unmount the volume.
+pub(crate) fn claims_to_detach(state: &State, key: &Key, pod: &Record) -> Vec<Key> {
+    let claims = super::claims_of(&key.namespace, pod);
+    let Ok(object) = parse(pod) else { return claims.collect() };
+    let written = BTreeSet::from_iter(writable_volumes(&object).into_iter().filter_map(claim_name));
+    let node = pod.header.node.as_str();
+
+    Vec::from_iter(claims.filter(|claim| {
+        let Some(volume) = state.get(claim).and_then(|claim| super::volume_of(claim)) else { return false };
+        let is_fence = written.contains(claim.name.as_str())
+            && !matches!(of_persistent_volume(state, &volume), Ok(Fence::Node | Fence::Unneeded));
+        match attachment(state, &volume, node) {
+            Attachment::Present => is_fence || !has_unleased_user(state, claim, node),
+            Attachment::Ending => is_fence,
+            Attachment::Absent => false,
+        }
+    }))
+}
+
+/// Returns whether a volume that must be detached for a pod's failover stays attached for another pod.
+pub(crate) fn is_detach_blocked(state: &State, key: &Key, pod: &Record) -> bool {
+    claims_to_detach(state, key, pod).iter().any(|claim| has_unleased_user(state, claim, &pod.header.node))
+}
+
+/// Returns whether a pod without a fencing lease uses a claim on a node, which keeps its volume attached there.
+fn has_unleased_user(state: &State, claim: &Key, node: &str) -> bool {
+    super::pods_using(state, claim).any(|(_, pod)| pod.header.node == node && fencing_lease::duration(pod).is_none())
+}
+
+/// The state of a volume's attachment to a node.
+enum Attachment {
+    Present,
+    Ending,
+    Absent,
+}
+
+fn attachment(state: &State, key: &Key, node: &str) -> Attachment {
+    let Some(volume) = state.get(key) else { return Attachment::Absent };
+    if VolumeHeader::new(volume).driver() == CLOUD_DRIVER {
+        // A cloud attaches a disk to one machine at a time, so the order to detach it is enough.
+        let is_assigned = journal::all(state, "disk").values().any(|entry| {
+            provision::volume_name(&entry.owner) == key.name
+                && matches!(&entry.resource, DesiredCloudResource::Disk(disk) if !disk.instance.is_empty())
+        });
+        return if is_assigned { Attachment::Present } else { Attachment::Absent };
+    }
+
+    let Ok(volume) = CsiVolume::from_record(volume) else { return Attachment::Present };
+    match volume.and_then(|volume| state.get(&volume.attachment_key(node))) {
+        Some(attachment) if attachment.header.deletion_ms == 0 => Attachment::Present,
+        Some(_) => Attachment::Ending,
+        None => Attachment::Absent,
+    }
+}
