@@ -194,7 +194,7 @@ pub(crate) fn check_pod(state: &State, key: &Key, pod: &Record) -> Result<(), Un
     let can_fence = || state.get(&Key::node(&pod.header.node)).is_none_or(|node| super::node_can_fence(node));
     for volume in writable_volumes(&object) {
         let cause = match of_volume(state, &key.namespace, volume) {
-            Ok(Fence::Node) if !can_fence() => NoFence::Kernel(pod.header.node.to_string()),
+            Ok(Fence::Node) if !can_fence() => NoFence::Kernel(pod.header.node.clone()),
             Ok(_) => continue,
             Err(cause) => cause,
         };

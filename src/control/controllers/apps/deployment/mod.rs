@@ -34,6 +34,7 @@ use super::workload::{CreateError, KeyedRecord, WorkloadReconciler, resolve_int_
 use crate::admission::WriteAdmissionError;
 use crate::controllers::keys_of;
 use crate::index_cache::{IndexChange, PodIndex, PodIndexReader};
+use crate::node::fencing_lease;
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, budget};
@@ -330,7 +331,8 @@ impl PodIndex for UnfinishedPodCount {
 
     fn apply(&mut self, uid: &Self::Inputs, _: &Key, pod: &Arc<Record>, change: IndexChange) -> bool {
         let is_owned = pod.header.owners.iter().any(|owner| owner.uid == *uid);
-        change.count_if(&mut self.0, is_owned && !PodHeader::new(pod).is_finished());
+        let is_unfinished = !PodHeader::new(pod).is_finished() || fencing_lease::awaits_removal(pod);
+        change.count_if(&mut self.0, is_owned && is_unfinished);
         is_owned
     }
 }
