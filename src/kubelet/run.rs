@@ -172,6 +172,7 @@ impl Kubelet {
         let identity = host.identity();
         let mut checkpoint = checkpoint_file.load();
         let has_rebooted = checkpoint.resume(config.epoch, &identity.boot_id);
+        checkpoint.awaits_assignment |= has_rebooted;
 
         let configured_masters = [config.masters.clone(), config.pinned_masters.borrow().clone()].concat();
         uplink.set_addresses(session::master_addresses(&checkpoint, &configured_masters));
@@ -180,9 +181,10 @@ impl Kubelet {
         address.start(checkpoint.is_dual_stack()).await;
 
         let ownership = NodeOwnership::new(host.machine_id(&config.data_dir), address.local(), &checkpoint);
-        let machine = MachineInfo::new(identity, &host.stats(&config.data_dir), &config);
+        let mut machine = MachineInfo::new(identity, &host.stats(&config.data_dir), &config);
         let store = Arc::new(Store::new(checkpoint, &config.node_name, machine.allocatable, machine.pods));
         let components = Components::new(&config, &dependencies, store, address.announced(), problems.clone());
+        machine.can_fence_nfs = components.workers.leases.can_fence_nfs();
 
         Ok(Self {
             config,
@@ -261,6 +263,10 @@ impl Kubelet {
         }
         tasks.essential("node-status", reporter.run());
 
+        if self.machine.can_fence_nfs {
+            let leases = workers.leases.clone();
+            tasks.restarting("nfs-fence", move || leases.clone().back_up_guard());
+        }
         self.spawn_volume_tasks(tasks);
         if let Some(root_dir) = &self.config.root_dir {
             self.spawn_plugin_tasks(tasks, &self.config.data_dir.join(root_dir));

@@ -1,6 +1,7 @@
 //! `hactl guard`: a separate process that stops a pod before its fencing lease expires, even if the kubelet and the
 //! container runtime are down.
 //! Containers get SIGTERM (or their own stop signal) shortly before the deadline, and SIGKILL at the deadline.
+//! A pod on NFS is killed earlier, so that its writes can be flushed. Those pending at the deadline are discarded.
 //!
 //! ```text
 //! kubelet ─ renames ─▶ /run/hactl/<node>-<boot>/deadlines ◀─ reads ─ guard ─ signals ─▶ the containers' processes
@@ -17,6 +18,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use nix::sys::signal::{SigHandler, Signal, signal};
@@ -25,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::fencing::nfs::{NfsFence, Superblock};
 use crate::host::{Host, LinuxHost};
 use crate::runtime::hollow::HollowRuntime;
 use crate::runtime::processes;
@@ -32,7 +35,10 @@ use crate::runtime::processes;
 /// Parent directory of the guards' files. It is on a tmpfs, so that a full or hanging disk cannot cause a lease to
 /// expire.
 const RUNTIME_DIR: &str = "/run/hactl";
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The file that a running guard keeps locked. Its number changes when the deadlines get a field that must be enforced,
+/// so that an upgraded kubelet starts its own guard beside the running one.
+const LOCK_FILE: &str = "lock-2";
 
 /// The fencing lease of one pod, as the guard enforces it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,12 +55,29 @@ pub struct FencingLeaseDeadline {
     pub termination_grace: Duration,
     /// Whether `until` includes the extension for a planned restart.
     pub extended: bool,
+    /// Whether the pod has NFS or CSI mounts.
+    pub has_mounts: bool,
+    /// Whether an earlier lease has expired while the pod had these mounts.
+    pub lapsed: bool,
+    /// The NFS file systems whose pending writes are discarded when the lease expires.
+    pub superblocks: BTreeSet<Superblock>,
 }
 
 impl FencingLeaseDeadline {
     /// When the containers get SIGTERM, by the guard's clock.
     pub fn terminate_at(&self) -> Duration {
         self.until.saturating_sub(self.termination_grace)
+    }
+
+    /// Returns whether the pod is in the second half of its termination grace, which is kept for its NFS writes.
+    fn must_flush(&self, now: Duration) -> bool {
+        let start = self.until.saturating_sub(self.termination_grace / 2);
+        !self.superblocks.is_empty() && (start..self.until).contains(&now)
+    }
+
+    /// Returns whether the pod's mounts have outlived a lease.
+    pub fn has_stale_mounts(&self, now: Duration) -> bool {
+        self.has_mounts && (self.lapsed || self.until <= now)
     }
 }
 
@@ -103,6 +126,10 @@ pub trait FencingGuard: Send + Sync + 'static {
     fn load_deadlines(&self) -> LeaseDeadlines;
     /// Returns whether the guard is able to kill this running container. May block.
     fn can_kill(&self, id: &str) -> bool;
+    /// Returns the fence for NFS mounts, if the kernel has one. May block.
+    fn nfs_fence(&self) -> Option<NfsFence> {
+        None
+    }
     /// Replaces the deadlines that the guard enforces. May block.
     ///
     /// # Errors
@@ -135,11 +162,41 @@ impl GuardProcess {
 
     /// Tries to take the guard's lock file. Returns `None` if a guard process is running.
     fn lock(&self) -> io::Result<Option<File>> {
-        let file = File::options().create(true).append(true).open(self.dir.join("lock"))?;
+        let file = File::options().create(true).append(true).open(self.dir.join(LOCK_FILE))?;
         match file.try_lock() {
             Ok(()) => Ok(Some(file)),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+
+    /// Kills a pod and flushes its NFS writes. Repeats that until it succeeds, or the lease is renewed or expires.
+    fn flush(&self, uid: &str, pod: &FencingLeaseDeadline) {
+        let nfs = NfsFence::new(self.dir.clone());
+        let ids = Vec::from_iter(&pod.containers);
+        while self.now() < pod.until && self.load_deadlines().get(uid).is_some_and(|held| held.until == pod.until) {
+            if processes::kill_containers(&ids) == 0 && nfs.settle(uid, pod).is_ok() {
+                return;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Starts the flushes that are due. Each has a thread, by pod UID, because it hangs if a server does.
+    fn start_flushes(&self, deadlines: &LeaseDeadlines, now: Duration, threads: &mut BTreeMap<String, JoinHandle<()>>) {
+        threads
+            .retain(|uid, thread| !thread.is_finished() || deadlines.get(uid).is_some_and(|pod| pod.must_flush(now)));
+        for (uid, pod) in deadlines {
+            if !pod.must_flush(now) || threads.contains_key(uid) {
+                continue;
+            }
+            let guard = Self { dir: self.dir.clone() };
+            let pod_uid = uid.clone();
+            let pod = pod.clone();
+            // After a failure, the next round tries again.
+            if let Ok(thread) = std::thread::Builder::new().spawn(move || guard.flush(&pod_uid, &pod)) {
+                threads.insert(uid.clone(), thread);
+            }
         }
     }
 
@@ -149,6 +206,8 @@ impl GuardProcess {
         // The deadlines whose containers were confirmed dead.
         let mut done = LeaseDeadlines::new();
         let mut terminations = PendingContainerKills::default();
+        let mut flushes = BTreeMap::new();
+        let nfs = NfsFence::new(self.dir.clone());
         loop {
             // Read the clock before the file, so that a lease that was renewed in time is never treated as expired.
             let now = self.now();
@@ -159,13 +218,17 @@ impl GuardProcess {
             let past: LeaseDeadlines = past.map(|(uid, pod)| (uid.clone(), pod.clone())).collect();
             let overdue = terminations.take_overdue(now);
             let ids: Vec<&String> = past.values().flat_map(|pod| &pod.containers).chain(&overdue).collect();
-            if ids.is_empty() || processes::kill_containers(&ids) == 0 {
+            // Before the kill, because a process that exits sends its dirty pages.
+            let is_discarded = nfs.discard(&past).is_ok();
+            let is_dead = ids.is_empty() || processes::kill_containers(&ids) == 0;
+            if is_discarded && is_dead {
                 done.extend(past);
             }
             let terminating = terminations.begin(&deadlines, now);
             if !terminating.is_empty() {
                 processes::terminate_containers(&terminating);
             }
+            self.start_flushes(&deadlines, now, &mut flushes);
             if done == deadlines && terminations.0.is_empty() {
                 return deadlines;
             }
@@ -175,6 +238,15 @@ impl GuardProcess {
 }
 
 impl FencingGuard for GuardProcess {
+    fn nfs_fence(&self) -> Option<NfsFence> {
+        let fence = NfsFence::new(self.dir.clone());
+        if let Err(reason) = fence.check_support() {
+            tracing::info!(%reason, "this node cannot fence NFS volumes");
+            return None;
+        }
+        Some(fence)
+    }
+
     fn can_kill(&self, id: &str) -> bool {
         processes::can_kill(id)
     }
@@ -292,7 +364,7 @@ mod tests {
                 containers: ["app".into(), "sandbox".into()].into(),
                 stop_signals: [("app".into(), "int".into())].into(),
                 termination_grace: seconds(2),
-                extended: false,
+                ..Default::default()
             };
             LeaseDeadlines::from([("pod".into(), pod)])
         };

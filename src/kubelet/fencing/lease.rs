@@ -2,8 +2,10 @@
 //!
 //! The masters decide which node gets a lease, and `guard` stops a pod when its lease expires. **Invariant:** a lease
 //! takes effect only after the guard has recorded it, and no container of such a pod starts before the guard has
-//! recorded its ID.
+//! recorded its ID and its NFS mounts.
 
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +14,8 @@ use objects::kinds::annotations::FENCING_LEASE_SECONDS;
 use rpc::pb;
 use tokio::sync::{Mutex, Notify, watch};
 
-use crate::fencing::guard::{FencingGuard, LeaseDeadlines};
+use crate::fencing::guard::{FencingGuard, LeaseDeadlines, POLL_INTERVAL};
+use crate::fencing::nfs::{Inspection, NfsFence};
 use crate::runtime::RuntimeContainer;
 use crate::util::blocking;
 
@@ -39,7 +42,13 @@ pub enum FencingLeaseError {
     OutOfReach,
     /// The guard's deadlines cannot be stored, or its process cannot be started.
     #[error("failed to update the fencing guard: {0}")]
-    Guard(std::io::Error),
+    Guard(io::Error),
+    /// The pod's NFS mounts cannot be inspected, flushed or shut down.
+    #[error("failed to fence the pod's NFS mounts: {0}")]
+    Nfs(io::Error),
+    /// The guard could not discard the writes to this mount.
+    #[error("the pod runs at most once, and its NFS mount {0} cannot be fenced: run its CSI driver with hostNetwork")]
+    UnreachableMount(PathBuf),
 }
 
 /// Returns whether the pod may run only under a fencing lease.
@@ -50,11 +59,14 @@ pub fn needs_lease(pod: &core::Pod) -> bool {
 /// Tracks the fencing leases of this node's at-most-once pods and passes every change to the guard.
 pub struct FencingLeaseManager {
     guard: Arc<dyn FencingGuard>,
+    nfs: Option<NfsFence>,
     /// The lease deadlines that the guard has recorded.
     deadlines: watch::Sender<LeaseDeadlines>,
     update_lock: Mutex<()>,
     /// Notified when a pod needs its first fencing lease.
     pub requested: Notify,
+    /// Notified when a fence may have broken the mounts of other pods.
+    pub fenced: Notify,
     /// Timeout for a lease renewal request to one master.
     pub timeout: crate::fencing::lease_timeout::RenewalTimeout,
 }
@@ -64,9 +76,11 @@ impl FencingLeaseManager {
     pub fn new(guard: Arc<dyn FencingGuard>) -> Self {
         Self {
             deadlines: watch::Sender::new(guard.load_deadlines()),
+            nfs: guard.nfs_fence(),
             guard,
             update_lock: Mutex::default(),
             requested: Notify::new(),
+            fenced: Notify::new(),
             timeout: Default::default(),
         }
     }
@@ -168,6 +182,131 @@ impl FencingLeaseManager {
         self.until_termination(uid).map(drop).ok_or(FencingLeaseError::NotGranted)
     }
 
+    /// Returns whether this node can discard pending NFS writes.
+    pub fn can_fence_nfs(&self) -> bool {
+        self.nfs.is_some()
+    }
+
+    /// Returns whether the pod's mounts have outlived a lease.
+    pub fn has_stale_mounts(&self, uid: &str) -> bool {
+        self.deadlines.borrow().get(uid).is_some_and(|pod| pod.has_stale_mounts(self.now()))
+    }
+
+    /// Describes the NFS mounts at or below these paths. Finds none on a node that cannot fence them.
+    ///
+    /// # Errors
+    /// Fails if the mount table or sysfs cannot be read.
+    pub async fn inspect(&self, points: Vec<PathBuf>) -> Result<Inspection, FencingLeaseError> {
+        self.with_nfs(move |nfs| nfs.inspect(&points)).await
+    }
+
+    /// Registers the mounts of a pod with the guard. Does nothing for a pod that needs no lease.
+    ///
+    /// # Errors
+    /// Fails if the pod has no valid lease, a mount cannot be fenced or the guard cannot be updated.
+    pub async fn register_mounts(&self, uid: &str, mounts: Inspection) -> Result<(), FencingLeaseError> {
+        if !self.is_guarded(uid) {
+            return Ok(());
+        }
+        self.until_termination(uid).ok_or(FencingLeaseError::NotGranted)?;
+        let Inspection { superblocks, unreachable, .. } = mounts;
+        self.change(|all| {
+            let pod = all.entry(uid.to_owned()).or_default();
+            pod.has_mounts = true;
+            // A file system that has left the mount table may still have pending writes.
+            pod.superblocks.extend(superblocks);
+        })
+        .await?;
+        unreachable.map_or(Ok(()), |point| Err(FencingLeaseError::UnreachableMount(point)))
+    }
+
+    /// Discards the pod's pending NFS writes if its lease has expired, unless the guard has done so.
+    ///
+    /// # Errors
+    /// Fails if writes may still be pending.
+    pub async fn discard_writes(&self, uid: &str) -> Result<(), FencingLeaseError> {
+        let now = self.now();
+        let pod = self.deadlines.borrow().get(uid).cloned();
+        let Some(pod) = pod.filter(|pod| pod.until <= now && !pod.superblocks.is_empty()) else { return Ok(()) };
+        let expired = LeaseDeadlines::from([(uid.to_owned(), pod)]);
+        self.with_nfs(move |nfs| nfs.discard(&expired)).await
+    }
+
+    /// Takes the mounts of a pod without running containers away from the guard. Waits until their pending writes are
+    /// completed, or discarded at the end of the lease.
+    ///
+    /// # Errors
+    /// Fails if writes may still be pending, or the guard cannot be updated.
+    pub async fn release_mounts(&self, uid: &str) -> Result<(), FencingLeaseError> {
+        let pod = self.deadlines.borrow().get(uid).cloned();
+        let Some(pod) = pod.filter(|pod| pod.has_mounts) else { return Ok(()) };
+        let was_fenced = pod.has_stale_mounts(self.now()) && !pod.superblocks.is_empty();
+        if self.until_expiry(uid).is_some() {
+            self.with_nfs(move |nfs| nfs.flush(&pod)).await?;
+        }
+        self.discard_writes(uid).await?;
+        if was_fenced {
+            self.fenced.notify_one();
+        }
+        self.change(|all| {
+            let pod = all.entry(uid.to_owned()).or_default();
+            pod.has_mounts = false;
+            pod.lapsed = false;
+            pod.superblocks.clear();
+        })
+        .await
+    }
+
+    /// Fences NFS mounts if the guard is dead or frozen. A pod's worker cannot, because it may be waiting for the same
+    /// server. Never returns.
+    pub async fn back_up_guard(self: Arc<Self>) {
+        let mut changes = self.deadlines.subscribe();
+        let mut was_failing = false;
+        loop {
+            let is_idle = changes.borrow_and_update().values().all(|pod| pod.superblocks.is_empty());
+            if is_idle {
+                // The sender lives as long as `self`.
+                let _ = changes.changed().await;
+                continue;
+            }
+            let result = self.enforce().await;
+            if !was_failing && let Err(error) = &result {
+                tracing::error!(%error, "failed to enforce a fencing lease");
+            }
+            was_failing = result.is_err();
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn enforce(&self) -> Result<(), FencingLeaseError> {
+        let now = self.now();
+        let mut expired = LeaseDeadlines::new();
+        let mut is_terminating = false;
+        for (uid, pod) in self.deadlines.borrow().iter().filter(|(_, pod)| !pod.superblocks.is_empty()) {
+            is_terminating |= (pod.terminate_at()..pod.until).contains(&now);
+            if pod.until <= now {
+                expired.insert(uid.clone(), pod.clone());
+            }
+        }
+        if !expired.is_empty() {
+            self.with_nfs(move |nfs| nfs.discard(&expired)).await?;
+        }
+        if is_terminating && let Ok(_turn) = self.update_lock.try_lock() {
+            // This replaces a dead guard in time for the flush.
+            let all = self.deadlines.borrow().clone();
+            self.store(all).await?;
+        }
+        Ok(())
+    }
+
+    async fn with_nfs<T: Default + Send + 'static>(
+        &self,
+        call: impl FnOnce(&NfsFence) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, FencingLeaseError> {
+        let Some(nfs) = self.nfs.clone() else { return Ok(T::default()) };
+        blocking::call(move || call(&nfs)).await.map_err(io::Error::other).flatten().map_err(FencingLeaseError::Nfs)
+    }
+
     /// Applies a renewal response. `requested_at` is the time of the request on the guard's clock. `extension` is added
     /// for a planned restart; the first renewal without one shortens an extended lease again.
     pub async fn renew(
@@ -181,6 +320,7 @@ impl FencingLeaseManager {
                 if let Some(held) = all.get_mut(&pod.uid) {
                     let duration = Duration::from_secs(pod.seconds);
                     let until = requested_at.saturating_add(duration).saturating_add(extension);
+                    held.lapsed = held.has_stale_mounts(self.now());
                     held.until = if held.extended { until } else { held.until.max(until) };
                     held.extended = !extension.is_zero();
                     held.termination_grace = (duration / TERMINATION_GRACE_DIVISOR).min(MAX_TERMINATION_GRACE);
@@ -192,7 +332,12 @@ impl FencingLeaseManager {
 
     /// Unregisters a pod that has no running containers and will not start any.
     pub async fn unregister_pod(&self, uid: &str) -> Result<(), FencingLeaseError> {
-        self.change(|all| drop(all.remove(uid))).await
+        if !self.is_guarded(uid) {
+            return Ok(());
+        }
+        self.change(|all| drop(all.remove(uid))).await?;
+        let uid = uid.to_owned();
+        self.with_nfs(move |nfs| nfs.forget(&uid)).await
     }
 
     async fn change(&self, change: impl FnOnce(&mut LeaseDeadlines)) -> Result<(), FencingLeaseError> {
@@ -200,13 +345,17 @@ impl FencingLeaseManager {
         let mut all = self.deadlines.borrow().clone();
         change(&mut all);
         if all != *self.deadlines.borrow() {
-            let guard = self.guard.clone();
-            let reported = blocking::call(move || guard.store_deadlines(&all).map(|()| all))
-                .await
-                .map_err(std::io::Error::other)
-                .flatten();
-            self.deadlines.send_replace(reported.map_err(FencingLeaseError::Guard)?);
+            self.store(all).await?;
         }
+        Ok(())
+    }
+
+    /// Passes the deadlines to the guard, and starts it if needed. The update lock must be held.
+    async fn store(&self, all: LeaseDeadlines) -> Result<(), FencingLeaseError> {
+        let guard = self.guard.clone();
+        let reported =
+            blocking::call(move || guard.store_deadlines(&all).map(|()| all)).await.map_err(io::Error::other).flatten();
+        self.deadlines.send_replace(reported.map_err(FencingLeaseError::Guard)?);
         Ok(())
     }
 }
@@ -216,6 +365,24 @@ mod tests {
     use super::*;
     use crate::fencing::guard::HollowGuard;
     use crate::runtime::hollow::HollowRuntime;
+
+    #[tokio::test(start_paused = true)]
+    async fn mounts_that_outlive_a_lease_stay_stale_over_a_renewal_and_a_restart() {
+        let guard = Arc::new(HollowGuard::start(Arc::new(HollowRuntime::new("c", "n"))));
+        let leases = FencingLeaseManager::new(guard.clone());
+        let grant = [pb::PodGrant { uid: "pod".into(), seconds: 10 }];
+        leases.register_pod("pod", &[]).await.expect("registered");
+        assert!(leases.register_mounts("pod", Inspection::default()).await.is_err());
+        for (seconds, is_stale) in [(0, false), (9, false), (11, true), (1, true)] {
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            leases.renew(leases.now(), &grant, Duration::ZERO).await.expect("renewed");
+            leases.register_mounts("pod", Inspection::default()).await.expect("registered");
+            assert_eq!(FencingLeaseManager::new(guard.clone()).has_stale_mounts("pod"), is_stale);
+        }
+        leases.release_mounts("pod").await.expect("released");
+        leases.register_mounts("pod", Inspection::default()).await.expect("registered");
+        assert!(!leases.has_stale_mounts("pod"));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn an_ordinary_renewal_shortens_an_extended_lease_only_until_the_extension_runs_out() {

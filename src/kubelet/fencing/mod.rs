@@ -3,3 +3,5 @@
 pub mod guard;
 pub(crate) mod lease;
 pub(crate) mod lease_timeout;
+pub mod nfs;
+mod sockets;

@@ -40,6 +40,8 @@ pub struct MachineInfo {
     pub allocatable: NodeResourceAmounts,
     /// Maximum number of pods on the node.
     pub pods: u32,
+    /// Whether the kernel can discard pending NFS writes.
+    pub can_fence_nfs: bool,
 }
 
 impl MachineInfo {
@@ -64,6 +66,7 @@ impl MachineInfo {
             capacity: amounts([0; 3]),
             allocatable: amounts(kept),
             pods: given.pods.unwrap_or(DEFAULT_MAX_PODS),
+            can_fence_nfs: false,
         }
     }
 
@@ -167,11 +170,14 @@ pub fn build_node(
     labels.insert("kubernetes.io/hostname".to_owned(), config.node_name.clone());
     let mut addresses = Vec::from_iter(host_ips.iter().map(|ip| json!({ "type": "InternalIP", "address": ip })));
     addresses.push(json!({ "type": "Hostname", "address": config.node_name }));
+    let mut annotations = json!({ CERTIFICATE_ANNOTATION: json!(certificate).to_string() });
+    if machine.can_fence_nfs {
+        annotations[objects::kinds::annotations::NFS_FENCE] = "true".into();
+    }
     json!({
         "apiVersion": "v1",
         "kind": "Node",
-        "metadata": { "name": config.node_name, "uid": config.node_uid, "labels": labels,
-            "annotations": { CERTIFICATE_ANNOTATION: json!(certificate).to_string() } },
+        "metadata": { "name": config.node_name, "uid": config.node_uid, "labels": labels, "annotations": annotations },
         "status": {
             "addresses": addresses,
             "capacity": machine.resources(machine.capacity),

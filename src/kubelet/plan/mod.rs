@@ -114,6 +114,8 @@ pub struct PodWorkerState {
     pub attempts: BTreeMap<String, u32>,
     /// Whether another program restarted the newest sandbox, which has cut the pod's containers off the network.
     pub sandbox_restarted: bool,
+    /// Whether the pod's volumes must be mounted again, which needs a new sandbox.
+    pub has_stale_mounts: bool,
 }
 
 impl PodWorkerState {
@@ -264,8 +266,9 @@ fn plan_running_pod(inputs: &PlanInputs<'_>, pod: &core::Pod, plan: &mut PodSync
         return;
     }
     remove_old(inputs, &newest, plan);
+    let needs_new_sandbox = inputs.worker_state.sandbox_restarted || inputs.worker_state.has_stale_mounts;
     match newest.get(label::SANDBOX) {
-        Some(sandbox) if sandbox.state == RuntimeContainerState::Running && !inputs.worker_state.sandbox_restarted => {
+        Some(sandbox) if sandbox.state == RuntimeContainerState::Running && !needs_new_sandbox => {
             for desired in podspec::ephemeral(pod) {
                 reconcile_ephemeral_container(inputs, &desired.name, newest.get(desired.name.as_str()).copied(), plan);
             }

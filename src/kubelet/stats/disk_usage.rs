@@ -22,8 +22,8 @@ use tokio::sync::Semaphore;
 use crate::runtime::{Error, RuntimeContainer, RuntimeService};
 use crate::spec::podspec;
 use crate::util::blocking;
+use crate::util::mountinfo::unescape_mount_path;
 use crate::util::tree::{DirWalkError, DirWalker};
-use crate::volumes::subpath;
 use crate::volumes::{self, PodDir, VolumeError};
 
 /// Maximum number of disk usage measurement slices that run concurrently on a node.
@@ -383,7 +383,7 @@ fn deleted_mount(line: &str, pid: i32, accounts: &BTreeMap<u64, ChargeTarget>) -
         return None;
     }
     // The pod may have moved the mount point to where no path reaches it.
-    let path = PathBuf::from(format!("/proc/{pid}/root{}", subpath::unescape_mount_path(target)));
+    let path = PathBuf::from(format!("/proc/{pid}/root{}", unescape_mount_path(target)));
     Some(deleted_file(&path, accounts).map(Some).ok_or(DirWalkError::Obstructed))
 }
 

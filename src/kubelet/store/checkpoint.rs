@@ -192,6 +192,9 @@ pub struct KubeletCheckpoint {
     pub secondary_pod_cidr: String,
     /// The machine's boot ID when the kubelet last started, used to detect a reboot.
     pub boot_id: String,
+    /// Whether no assignment has arrived since the machine rebooted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_assignment: bool,
     /// API addresses that the masters advertise.
     pub masters: Vec<String>,
     /// The addresses by which the node has last reached masters, the most recent first.

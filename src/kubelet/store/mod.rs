@@ -187,6 +187,12 @@ impl Store {
         serde_json::from_str(self.json(resource, namespace, name)?.get()).ok()
     }
 
+    /// Returns the UID of an assigned object that has no namespace.
+    pub fn uid(&self, resource: &str, name: &str) -> Option<String> {
+        let key = (resource.to_owned(), String::new(), name.to_owned());
+        self.state().objects.get(&key).map(|object| object.uid.clone())
+    }
+
     fn json(&self, resource: &str, namespace: &str, name: &str) -> Option<JsonText> {
         let key = (resource.to_owned(), namespace.to_owned(), name.to_owned());
         self.state().objects.get(&key).map(|object| object.json.clone())

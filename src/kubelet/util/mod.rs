@@ -6,6 +6,7 @@ pub(crate) mod go_json;
 pub(crate) mod json_text;
 pub(crate) mod limiter;
 pub(crate) mod message;
+pub(crate) mod mountinfo;
 pub(crate) mod redact;
 pub(crate) mod stream_limiter;
 pub mod tree;

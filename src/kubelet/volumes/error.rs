@@ -14,6 +14,9 @@ use crate::util::tree::DirWalkError;
 /// The reason why a volume cannot be set up, mounted or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
+    /// The machine has rebooted, and has only its saved assignment.
+    #[error("the node has rebooted, and waits for a master to confirm that the volume has not moved to another node")]
+    Unconfirmed,
     /// One volume of a pod cannot be set up.
     #[error("MountVolume.SetUp failed for volume {volume:?} : {cause}")]
     SetUp { volume: String, cause: Box<VolumeError> },

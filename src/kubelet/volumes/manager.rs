@@ -21,7 +21,7 @@ use crate::util::blocking;
 use crate::volumes::aliases::{Alias, MAX_ALIASES, PodAliases};
 use crate::volumes::csi::CsiError;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason};
-use crate::volumes::plugins::{BoundVolume, Mounter, VolumePlugin, VolumePublishTarget, plugin_name};
+use crate::volumes::plugins::{BoundVolume, Mounter, RemoteMount, VolumePlugin, VolumePublishTarget, plugin_name};
 use crate::volumes::sources::{is_kubelet_managed, is_linked};
 use crate::volumes::{self, PodDir, block, monitor, stalls};
 
@@ -82,6 +82,7 @@ impl VolumeManager {
             let staged = async {
                 match self.resolve(pod, volume)? {
                     Some((plugin, bound)) => {
+                        self.require_assignment(plugin, &bound)?;
                         monitor::require_data(plugin, &bound).await?;
                         storage(plugin_name(&bound.spec), "mount_device", plugin.stage(&bound)).await
                     }
@@ -92,6 +93,17 @@ impl VolumeManager {
             mounted.extend(staged.await.map_err(failed)?);
         }
         prepared.map(|()| mounted)
+    }
+
+    /// Fails for a volume with a single writer that may have moved while the machine was down.
+    fn require_assignment(&self, plugin: &dyn VolumePlugin, volume: &BoundVolume) -> Result<(), VolumeError> {
+        let is_shared = volume.spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteMany");
+        let is_exclusive = volume.claim.is_some() && !volume.read_only && !is_shared;
+        let is_unconfirmed = self.store.read_checkpoint(|checkpoint| checkpoint.awaits_assignment);
+        if is_exclusive && is_unconfirmed && plugin.can_move(&volume.spec) {
+            return Err(VolumeError::Unconfirmed);
+        }
+        Ok(())
     }
 
     /// Publishes the claims of a pod whose sandbox is running. Returns the names of the read-only volumes.
@@ -216,6 +228,26 @@ impl VolumeManager {
             Err(_) => Some(Mounter::Driver),
         };
         pod_volumes(pod).iter().filter_map(mounter).collect()
+    }
+
+    /// Returns the pod's NFS and CSI mounts, without accessing them.
+    ///
+    /// # Errors
+    /// Fails if a plugin cannot read its records.
+    pub async fn remote_mounts(&self, uid: &str) -> Result<Vec<RemoteMount>, VolumeError> {
+        let mut mounts = Vec::new();
+        for plugin in &self.plugins {
+            mounts.extend(plugin.remote_mounts(uid).await?);
+        }
+        Ok(mounts)
+    }
+
+    /// Unmounts what the plugins have mounted for a stopped pod. Its other volumes keep their contents.
+    ///
+    /// # Errors
+    /// Fails if a mount cannot be removed, or a plugin fails.
+    pub async fn unmount(&self, uid: &str) -> Result<(), VolumeError> {
+        self.tear_down(uid, |_| Ok(())).await
     }
 
     /// Frees the volumes of a finished pod. Its termination messages stay.

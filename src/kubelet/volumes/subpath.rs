@@ -18,6 +18,7 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, mkdirat};
 
+use crate::util::mountinfo::unescape_mount_path;
 use crate::volumes::error::{VolumeError, io_context};
 
 /// Bind-mounts `sub` of the volume at `base` to `target`. If `create` is true, a missing path is created as a
@@ -315,26 +316,6 @@ fn flags(options: &str) -> MsFlags {
     ];
     let named = options.split(',').filter_map(|option| known.iter().find(|(name, _)| *name == option));
     named.fold(MsFlags::empty(), |all, (_, flag)| all | *flag)
-}
-
-/// Decodes the octal escapes of a path in the mount table.
-pub fn unescape_mount_path(text: &str) -> String {
-    let mut rest = text;
-    let mut plain = String::new();
-    while let Some((before, after)) = rest.split_once('\\') {
-        plain.push_str(before);
-        match after.get(..3).and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(byte) => {
-                plain.push(char::from(byte));
-                rest = &after[3..];
-            }
-            None => {
-                plain.push('\\');
-                rest = after;
-            }
-        }
-    }
-    plain + rest
 }
 
 #[cfg(test)]

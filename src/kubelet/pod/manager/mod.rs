@@ -185,6 +185,7 @@ impl PodManager {
         if full {
             self.context.proxy.session_opened(assignment.revision);
         }
+        let was_awaited = self.context.store.read_checkpoint(|checkpoint| checkpoint.awaits_assignment);
         let (fresh, removed) = self.context.store.update_checkpoint(|checkpoint, objects| {
             // Only a restore from a snapshot can take the IPv6 range away.
             if !assignment.secondary_pod_cidr.is_empty() || checkpoint.epoch < assignment.epoch {
@@ -192,6 +193,7 @@ impl PodManager {
             }
             checkpoint.epoch = assignment.epoch;
             checkpoint.revision = assignment.revision;
+            checkpoint.awaits_assignment = false;
             if !assignment.pod_cidr.is_empty() {
                 checkpoint.pod_cidr.clone_from(&assignment.pod_cidr);
             }
@@ -219,7 +221,12 @@ impl PodManager {
         if !fresh.is_empty() || !removed.is_empty() {
             self.context.store.objects_changed.send_replace(());
         }
-        if !namespaces.is_empty() {
+        if fresh.iter().any(|object| object.resource == "volumeattachments") {
+            self.wake_all();
+        }
+        if was_awaited {
+            self.objects_changed(None);
+        } else if !namespaces.is_empty() {
             self.objects_changed(Some(&namespaces));
         }
         if full {

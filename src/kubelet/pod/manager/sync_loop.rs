@@ -103,6 +103,7 @@ impl SyncLoop {
                 health = finish(&mut self.health_check) => self.on_health_checked(health),
                 _ = self.resync_ticker.tick() => self.resync(),
                 () = self.manager.context.store.pod_failed.notified() => self.manager.wake_all(),
+                () = self.manager.context.leases.fenced.notified() => self.manager.wake_all(),
                 Ok(()) = self.static_pods.changed() => self.on_static_pods_change(),
                 Ok(()) = self.bridge.changed() => self.on_bridge_change(),
             }

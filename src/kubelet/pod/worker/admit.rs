@@ -188,7 +188,10 @@ impl PodWorker {
         if lease::needs_lease(pod) || !self.context.leases.is_guarded(&self.uid) {
             return;
         }
-        (self.guarded, self.state.lacks_lease, self.state.lease_grace_left) = (false, false, None);
+        self.state.has_stale_mounts |= self.context.leases.has_stale_mounts(&self.uid);
+        self.guarded = false;
+        self.state.lacks_lease = false;
+        self.state.lease_grace_left = None;
         if let Err(reason) = self.context.leases.unregister_pod(&self.uid).await {
             self.context.recorder.record_pod_event(pod, None, "Warning", "FailedGuard", &reason.to_string());
         }
@@ -206,7 +209,10 @@ impl PodWorker {
         let existing = Vec::from_iter(containers.iter().filter(|one| !crate::store::history::is_record(one)).cloned());
         let result = match self.guarded {
             true => leases.register_pod(&self.uid, &existing).await,
-            false => leases.unregister_pod(&self.uid).await,
+            false => match leases.release_mounts(&self.uid).await {
+                Ok(()) => leases.unregister_pod(&self.uid).await,
+                Err(error) => Err(error),
+            },
         };
         if let Err(reason) = result {
             self.context.recorder.record_pod_event(pod, None, "Warning", "FailedGuard", &reason.to_string());

@@ -37,8 +37,14 @@ impl PodWorker {
         if let Some(reason) = self.context.store.withheld_reason(pod).filter(|_| self.state.attempts.is_empty()) {
             return Err(ContainerStartFailure::new("FailedMount", reason));
         }
+        self.drop_stale_mounts().await.map_err(reported_as("FailedMount"))?;
         self.fetch_tokens(pod).await.map_err(reported_as("FailedMount"))?;
         let volumes = self.context.volumes.set_up(pod).await.map_err(reported_as("FailedMount"))?;
+        if let Err(error) = self.check_mounts(pod).await {
+            // A new mount that has joined a broken NFS client would keep that client alive.
+            self.drop_stale_mounts().await.map_err(reported_as("FailedMount"))?;
+            return Err(ContainerStartFailure::new("FailedMount", error));
+        }
         let network = if podspec::host_network(pod) { None } else { Some(self.allocate_network().await?) };
         let address = network.as_ref().map(|network| network.address);
         if self.checkpoint.address != address {
@@ -164,6 +170,7 @@ impl PodWorker {
             }
         };
         self.context.recorder.record_pod_event(pod, Some(&desired.name), "Normal", "Created", "Container created");
+        self.check_mounts(pod).await.map_err(reported_as("RunContainerError"))?;
         self.check_may_start(&id).await.map_err(reported_as("RunContainerError"))?;
 
         let started = runtime.start_container(&id).await;

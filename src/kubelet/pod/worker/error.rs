@@ -19,6 +19,12 @@ pub enum ActionError {
     /// The fencing guard cannot be updated.
     #[error(transparent)]
     Lease(#[from] FencingLeaseError),
+    /// A mount of the pod must not be used again.
+    #[error(
+        "a volume was fenced or detached, and must be mounted again; if this persists, unmount the node's other mounts \
+         of its NFS server"
+    )]
+    StaleMount,
     /// A ServiceAccount token was not issued.
     #[error(transparent)]
     Token(#[from] TokenFetchError),

@@ -12,6 +12,7 @@ mod create;
 mod error;
 mod hooks;
 mod images;
+mod mounts;
 mod network;
 mod redact;
 mod report;
@@ -310,6 +311,7 @@ impl PodWorker {
                 return Some(requeue_after);
             }
             self.sync_fencing_lease(pod, &containers).await;
+            Box::pin(self.sync_mounts(pod, &containers)).await;
         }
         let desired = &DesiredState { pod: desired.pod.as_ref().map(|pod| self.allocated(pod)), ..desired.clone() };
         let start_time = self.start_time(desired.pod.as_deref());
@@ -341,6 +343,16 @@ impl PodWorker {
             self.context.proxy.announce(pod, &self.checkpoint);
         }
         self.sync_aliases(desired.pod.as_ref(), &containers, &plan).await;
+        let is_stopped = containers.iter().all(|one| one.state != RuntimeContainerState::Running);
+        if self.state.lacks_lease
+            && is_stopped
+            && plan.actions.is_empty()
+            && let Err(error) = Box::pin(self.drop_stale_mounts()).await
+        {
+            tracing::warn!(pod = %self.uid, %error, "failed to unmount the pod's stale volumes; retrying");
+            self.save_checkpoint();
+            return Some(RETRY_DELAY);
+        }
         let deferred = self
             .state
             .pending_resize
@@ -564,7 +576,9 @@ impl PodWorker {
             // Wait until the next sync confirms that the containers are gone.
             return Ok(());
         }
+        self.context.leases.discard_writes(&self.uid).await?;
         self.context.volumes.release(&self.uid).await?;
+        self.context.leases.release_mounts(&self.uid).await?;
         self.context.leases.unregister_pod(&self.uid).await?;
         (self.released, self.guarded) = (true, false);
         // Cancel a token renewal, whose response would recreate the removed files.

@@ -26,6 +26,9 @@ pub enum CsiError {
     /// The masters have not confirmed that the volume is attached to this node.
     #[error("timed out waiting for VolumeAttachment {0} to attach the volume to this node")]
     NotAttached(String),
+    /// A pod has yet to drop its mount from an earlier attachment of the volume.
+    #[error("the volume was detached while pod {0} had it mounted, and must be unmounted first")]
+    StaleMount(String),
     /// A Secret for the driver is missing or cannot be passed to it.
     #[error("secret {namespace}/{name} {reason}")]
     Secret { namespace: String, name: String, reason: &'static str },

@@ -51,7 +51,7 @@ use crate::store::Store;
 use crate::telemetry::operations::storage;
 use crate::util::blocking;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason, io_context};
-use crate::volumes::plugins::{BoundVolume, Mounter, VolumePlugin, VolumePublishTarget, apply_fs_group};
+use crate::volumes::plugins::{BoundVolume, Mounter, RemoteMount, VolumePlugin, VolumePublishTarget, apply_fs_group};
 use crate::volumes::subpath;
 
 /// Time for which a pod waits for a VolumeAttachment before it gets a `FailedMount` Event and tries again.
@@ -162,6 +162,26 @@ impl CsiPlugin {
         Ok(CsiRequestBuilder::new(&self.config.store, driver, volume, source)?)
     }
 
+    fn attachment_uid(&self, name: &str) -> Option<String> {
+        self.config.store.uid("volumeattachments", name)
+    }
+
+    /// Returns whether the record's VolumeAttachment was replaced, so that another node may have written meanwhile.
+    fn is_stale(&self, record: &CsiVolumeRecord) -> bool {
+        let Some((name, uid)) = &record.attachment else { return false };
+        self.attachment_uid(name).is_some_and(|current| current != *uid)
+    }
+
+    /// Fails unless the VolumeAttachment of a published volume is still the one under which it was mounted.
+    fn check_attachment(&self, record: &CsiVolumeRecord) -> Result<(), CsiError> {
+        let Some((name, uid)) = &record.attachment else { return Ok(()) };
+        match self.attachment_uid(name) {
+            None => Err(CsiError::NotAttached(name.clone())),
+            Some(current) if current != *uid => Err(CsiError::StaleMount(record.pod_name.clone())),
+            Some(_) => Ok(()),
+        }
+    }
+
     /// Stages and publishes a volume for its pod, unless that is done. Returns the target path.
     async fn mount(&self, volume: &BoundVolume) -> Result<PathBuf, VolumeError> {
         let key = (podspec::uid(&volume.pod).to_owned(), volume.metadata.name.clone().unwrap_or_default());
@@ -173,6 +193,7 @@ impl CsiPlugin {
             }
             // If the mount has disappeared, the pod would write to the node's disk.
             if record.publication == Mounted && (!record.is_mount_point || has_mounts(&record.target_path).await?) {
+                self.check_attachment(record)?;
                 return Ok(record.target_path.clone());
             }
         }
@@ -188,6 +209,12 @@ impl CsiPlugin {
         }
         let context = self.wait_for_attachment(&requests, &record).await?;
         let mut schedule = self.lock(&record).await;
+        let users = self.records.select(|other| other.has_same_volume(&record)).await?;
+        if let Some(stale) = users.iter().find(|user| self.is_stale(user)) {
+            return Err(CsiError::StaleMount(stale.pod_name.clone()).into());
+        }
+        let name = requests.attachment_name();
+        record.attachment = self.attachment_uid(&name).map(|uid| (name, uid));
         self.stage_once(&requests, &mut record, context.clone()).await?;
         self.publish_for_pod(&requests, &mut record, context).await?;
         schedule.record_publication(&record);
@@ -429,6 +456,20 @@ impl VolumePlugin for Arc<CsiPlugin> {
     async fn publish(&self, volume: &BoundVolume, target: VolumePublishTarget) -> Result<(), VolumeError> {
         let path = self.mount(volume).await?;
         VolumePublishTarget { applies_fs_group: false, ..target }.link(path, |_| Ok(())).await
+    }
+
+    async fn remote_mounts(&self, pod_uid: &str) -> Result<Vec<RemoteMount>, VolumeError> {
+        let records = self.records.select(|record| record.pod_uid == pod_uid).await?;
+        let mount =
+            |record: CsiVolumeRecord| RemoteMount { is_stale: self.is_stale(&record), point: record.target_path };
+        Ok(records.into_iter().map(mount).collect())
+    }
+
+    /// A volume with a node affinity whose driver does not attach is taken to be on the node's own disks.
+    fn can_move(&self, spec: &core::PersistentVolumeSpec) -> bool {
+        let Some(source) = &spec.csi else { return false };
+        let driver = self.config.store.parse::<serde_json::Value>("csidrivers", "", &source.driver);
+        spec.node_affinity.is_none() || driver.is_none_or(|driver| driver["spec"]["attachRequired"] != false)
     }
 
     async fn unpublish(&self, pod_uid: &str) -> Result<(), VolumeError> {

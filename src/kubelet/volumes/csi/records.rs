@@ -65,6 +65,9 @@ pub struct CsiVolumeRecord {
     pub is_mount_point: bool,
     /// The boot of the machine in which the states were recorded.
     pub boot_id: String,
+    /// The name and UID of the VolumeAttachment under which the volume was mounted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attachment: Option<(String, String)>,
 }
 
 /// The UID of a record's pod and the record's `spec_name`.

@@ -180,7 +180,7 @@ impl<'a> CsiRequestBuilder<'a> {
         let group = if takes_group { security::fs_group(&self.volume.pod) } else { None };
         let mount = MountVolume {
             fs_type: self.source.fs_type.clone().unwrap_or_default(),
-            mount_flags: self.volume.spec.mount_options.clone().unwrap_or_default(),
+            mount_flags: crate::volumes::plugins::nfs::mount_options(self.volume),
             volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
         };
         Some(csi::VolumeCapability { access_mode, access_type: Some(AccessType::Mount(mount)) })

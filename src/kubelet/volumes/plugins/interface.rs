@@ -34,6 +34,14 @@ pub enum Mounter {
     Driver,
 }
 
+/// A pod's mount of storage that another node could use too.
+pub struct RemoteMount {
+    /// The mount point. Accessing it may hang.
+    pub point: PathBuf,
+    /// Whether the volume was detached and attached again since it was mounted.
+    pub is_stale: bool,
+}
+
 /// Provides one kind of PersistentVolume to the pods of this node. Every method may be called again at any time.
 #[async_trait]
 pub trait VolumePlugin: Send + Sync {
@@ -78,6 +86,16 @@ pub trait VolumePlugin: Send + Sync {
     /// plugin is called for every pod, because the pod's object may be gone.
     async fn unpublish(&self, _pod_uid: &str) -> Result<(), VolumeError> {
         Ok(())
+    }
+
+    /// Returns the pod's mounts of storage that another node could use too, without accessing them.
+    async fn remote_mounts(&self, _pod_uid: &str) -> Result<Vec<RemoteMount>, VolumeError> {
+        Ok(Vec::new())
+    }
+
+    /// Returns whether another node could mount the volume while this one is down.
+    fn can_move(&self, _spec: &core::PersistentVolumeSpec) -> bool {
+        false
     }
 
     /// Returns whether the volume's storage exists, or `None` unless the plugin creates it on this node on first use.

@@ -10,7 +10,9 @@ mod runtime_volume;
 use std::path::Path;
 
 use cloud_disk::{CloudDiskPlugin, MountedCloudDisks};
-pub use interface::{BoundVolume, Mounter, VolumePlugin, VolumePublishTarget, apply_fs_group, plugin_name};
+pub use interface::{
+    BoundVolume, Mounter, RemoteMount, VolumePlugin, VolumePublishTarget, apply_fs_group, plugin_name,
+};
 pub use local::provisioned;
 
 use crate::runtime::ContainerRuntimeServices;

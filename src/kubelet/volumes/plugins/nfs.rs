@@ -16,7 +16,8 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::process::Command;
 
-use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget};
+use super::interface::{BoundVolume, RemoteMount, VolumePlugin, VolumePublishTarget};
+use crate::fencing::lease::needs_lease;
 use crate::runtime::RuntimeNamedVolume;
 use crate::spec::podspec;
 use crate::util::blocking;
@@ -119,11 +120,25 @@ fn command(program: &str) -> Command {
     command
 }
 
+/// Returns a volume's mount options. An NFS mount that may be fenced gets a superblock of its own, which the mounts of
+/// one export would otherwise share.
+pub fn mount_options(volume: &BoundVolume) -> Vec<String> {
+    let mounts_nfs = |source: &core::CSIPersistentVolumeSource| {
+        source.driver == "nfs.csi.k8s.io" || matches!(source.fs_type.as_deref(), Some("nfs" | "nfs4"))
+    };
+    let is_nfs = volume.spec.nfs.is_some() || volume.spec.csi.as_ref().is_some_and(mounts_nfs);
+    let mut options = volume.spec.mount_options.clone().unwrap_or_default();
+    if is_nfs && !volume.read_only && needs_lease(&volume.pod) {
+        options.push("nosharecache".to_owned());
+    }
+    options
+}
+
 /// Returns the arguments of mount(8) that precede the mount point.
 fn arguments(volume: &BoundVolume) -> Vec<String> {
     let core::NFSVolumeSource { server, path, .. } = volume.spec.nfs.clone().unwrap_or_default();
     let server = if server.parse::<std::net::Ipv6Addr>().is_ok() { format!("[{server}]") } else { server };
-    let mut options = volume.spec.mount_options.clone().unwrap_or_default();
+    let mut options = mount_options(volume);
     options.extend(volume.read_only.then(|| "ro".to_owned()));
     let mut arguments = vec!["-t".to_owned(), "nfs".to_owned()];
     if !options.is_empty() {
@@ -170,6 +185,16 @@ impl VolumePlugin for NfsPlugin {
         self.run("stat", command("stat").args(["-f", "--"]).arg(&point)).await?;
         // As in Kubernetes, the files of an NFS volume keep their ownership.
         VolumePublishTarget { applies_fs_group: false, ..target }.link(point, |_| Ok(())).await
+    }
+
+    async fn remote_mounts(&self, pod_uid: &str) -> Result<Vec<RemoteMount>, VolumeError> {
+        let directory = self.root.join(file_name(pod_uid));
+        let points = blocking::call(move || children(&directory)).await??;
+        Ok(points.into_iter().map(|point| RemoteMount { point, is_stale: false }).collect())
+    }
+
+    fn can_move(&self, _spec: &core::PersistentVolumeSpec) -> bool {
+        true
     }
 
     async fn unpublish(&self, pod_uid: &str) -> Result<(), VolumeError> {
@@ -239,6 +264,14 @@ mod tests {
             let spec = json!({"nfs": {"server": server, "path": "/a"}, "mountOptions": options});
             assert_eq!(arguments(&volume(spec, read_only)).join(" "), expected);
         }
+    }
+
+    #[test]
+    fn a_pod_with_a_lease_gets_its_own_superblock() {
+        let mut volume = volume(json!({"nfs": {"server": "s", "path": "/"}}), false);
+        let annotations = [("hactl.io/grant-seconds".to_owned(), "10".to_owned())];
+        Arc::make_mut(&mut volume.pod).metadata.annotations = Some(annotations.into());
+        assert_eq!(arguments(&volume).join(" "), "-t nfs -o nosharecache -- s:/");
     }
 
     #[tokio::test]

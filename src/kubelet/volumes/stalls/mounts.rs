@@ -7,8 +7,8 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
+use crate::util::mountinfo::unescape_mount_path;
 use crate::volumes::error::VolumeError;
-use crate::volumes::subpath::unescape_mount_path;
 
 /// The beginnings of the types of file systems that wait for a server or a daemon.
 const REMOTE_TYPES: [&str; 13] =

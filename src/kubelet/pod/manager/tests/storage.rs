@@ -131,6 +131,32 @@ async fn disk_pressure_evicts_the_pod_that_uses_the_scarce_resource() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_expired_lease_drops_the_mounts_and_keeps_the_other_volumes() {
+    let dir = TempDataDir::new();
+    let (_, mut node) = hollow_node(&dir.0, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let mut leased = limited_pod("a", None, json!({}));
+    leased["metadata"]["annotations"] = json!({"hactl.io/grant-seconds": "5"});
+    node.assign(true, &[("pods", &leased)]).await;
+    node.status("a", "a pod that waits for its lease", |_| true).await;
+    let leases = node.shared.leases.clone();
+    let granted = [pb::PodGrant { uid: "a".into(), seconds: 5 }];
+    leases.renew(leases.now(), &granted, Duration::ZERO).await.expect("held");
+    node.ready("a").await;
+    let point = dir.0.path().join("kubelet/nfs/a/data");
+    let file = dir.pod_dir("a").volume("v").join("file");
+    fs::create_dir_all(&point).expect("created");
+    fs::write(&file, "").expect("written");
+    leases.register_mounts("a", Default::default()).await.expect("registered");
+
+    // The paused clock moves only when the worker has nothing left to do.
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert!(!point.exists() && file.exists());
+    leases.renew(leases.now(), &granted, Duration::ZERO).await.expect("held");
+    node.status("a", "a restart", |status| status["containerStatuses"][0]["restartCount"] == 1).await;
+    node.stop().await;
+}
+
 /// Several causes may wake a worker at once, and it picks one of them at random.
 #[tokio::test(start_paused = true)]
 async fn a_secret_reaches_its_volume_whatever_else_wakes_the_worker() {

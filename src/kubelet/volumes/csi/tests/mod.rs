@@ -339,6 +339,40 @@ async fn a_volume_that_stays_mounted_keeps_its_files_and_stays_in_use() {
 }
 
 #[tokio::test]
+async fn no_pod_reuses_a_mount_whose_attachment_was_lost_or_replaced() {
+    let node = CsiNodeFixture::reliable();
+    let kubelet = node.start_kubelet("1");
+    let first = node.pod("a", claim_source());
+    kubelet.start_pod(&first).await.expect("mounted");
+    node.unassign("volumeattachments");
+    kubelet.start_pod(&first).await.expect_err("detached");
+    assert!(!kubelet.volumes.remote_mounts("a").await.expect("listed")[0].is_stale);
+
+    node.attach();
+    let key = ("volumeattachments".to_owned(), String::new(), attachment_name());
+    node.store.update_checkpoint(|_, objects| objects.get_mut(&key).expect("assigned").uid = "new".into());
+    assert!(kubelet.volumes.remote_mounts("a").await.expect("listed")[0].is_stale);
+    kubelet.start_pod(&first).await.expect_err("stale");
+    kubelet.start_pod(&node.pod("b", claim_source())).await.expect_err("staged under the old attachment");
+
+    kubelet.volumes.unmount("a").await.expect("unmounted");
+    kubelet.start_pod(&first).await.expect("mounted");
+    assert_eq!(node.take_calls(), "stage publish unpublish unstage stage publish");
+}
+
+#[tokio::test]
+async fn a_rebooted_node_mounts_an_exclusive_volume_only_after_an_assignment() {
+    let node = CsiNodeFixture::reliable();
+    let kubelet = node.start_kubelet("1");
+    let pod = node.pod("a", claim_source());
+    for (awaits_assignment, calls) in [(true, ""), (false, "stage publish")] {
+        node.store.update_checkpoint(|checkpoint, _| checkpoint.awaits_assignment = awaits_assignment);
+        assert_eq!(kubelet.start_pod(&pod).await.is_err(), awaits_assignment);
+        assert_eq!(node.take_calls(), calls);
+    }
+}
+
+#[tokio::test]
 async fn a_restart_needs_no_driver_and_a_reboot_repeats_the_calls() {
     let mut node = CsiNodeFixture::reliable();
     let pod = node.pod("a", claim_source());

@@ -1,0 +1,78 @@
+//! Registers the pod's NFS and CSI mounts with the guard, and replaces them when they are stale: after the pod's lease
+//! has expired, a VolumeAttachment was replaced, or the fence of another pod has broken them.
+//!
+//! **Invariant:** no container starts on a stale mount.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1 as core;
+
+use super::error::ActionError;
+use super::{PodWorker, PodWorkerContext};
+use crate::runtime::RuntimeContainer;
+
+fn may_have_mounts(pod: &core::Pod) -> bool {
+    pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|volume| {
+        let has_claim = volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some();
+        has_claim || volume.nfs.is_some() || volume.csi.is_some()
+    })
+}
+
+async fn check(context: Arc<PodWorkerContext>, uid: String) -> Result<(), ActionError> {
+    let mounts = context.volumes.remote_mounts(&uid).await?;
+    if mounts.is_empty() {
+        return Ok(());
+    }
+    let is_detached = mounts.iter().any(|mount| mount.is_stale);
+    let points = Vec::from_iter(mounts.into_iter().map(|mount| mount.point));
+    let inspection = context.leases.inspect(points).await?;
+    if is_detached || inspection.is_broken || context.leases.has_stale_mounts(&uid) {
+        return Err(ActionError::StaleMount);
+    }
+    Ok(context.leases.register_mounts(&uid, inspection).await?)
+}
+
+impl PodWorker {
+    /// Checks the pod's mounts, and registers them with the guard if the pod has a lease.
+    ///
+    /// # Errors
+    /// Fails if no container may start on them.
+    pub(super) async fn check_mounts(&mut self, pod: &core::Pod) -> Result<(), ActionError> {
+        if !may_have_mounts(pod) {
+            return Ok(());
+        }
+        let checking = Box::pin(check(self.context.clone(), self.uid.clone()));
+        let result = self.while_probing(checking).await;
+        self.state.has_stale_mounts |= matches!(result, Err(ActionError::StaleMount));
+        result
+    }
+
+    /// Finds out whether the pod must stop because its mounts are stale.
+    pub(super) async fn sync_mounts(&mut self, pod: &core::Pod, containers: &[RuntimeContainer]) {
+        self.state.has_stale_mounts |= self.context.leases.has_stale_mounts(&self.uid);
+        // Fencing must not wait for a disk.
+        let is_stopping = self.state.has_stale_mounts || self.state.lacks_lease || self.state.finished;
+        if !is_stopping && let Err(error) = self.check_mounts(pod).await {
+            self.context.recorder.record_pod_event(pod, None, "Warning", "FailedMount", &error.to_string());
+        }
+        if self.state.has_stale_mounts {
+            self.state.fenced = containers.iter().map(|one| one.id.clone()).collect();
+        }
+    }
+
+    /// Unmounts the pod's volumes if they are stale. None of its containers may be running.
+    ///
+    /// # Errors
+    /// Fails if a volume stays mounted or has pending writes.
+    pub(super) async fn drop_stale_mounts(&mut self) -> Result<(), ActionError> {
+        if !self.state.has_stale_mounts {
+            return Ok(());
+        }
+        // An unmount would send the pending writes.
+        self.context.leases.discard_writes(&self.uid).await?;
+        self.context.volumes.unmount(&self.uid).await?;
+        self.context.leases.release_mounts(&self.uid).await?;
+        self.state.has_stale_mounts = false;
+        Ok(())
+    }
+}
