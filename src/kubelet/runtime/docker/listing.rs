@@ -1,20 +1,30 @@
 //! Lists containers. Docker's list takes no lock, but an inspection waits for the lock of its container, which a start
 //! or an exit holds for as long as a volume hangs (kubernetes/kubernetes#94829).
 //!
-//! **Invariant:** only the listing of one pod waits for such a container.
+//! **Invariants:** only the listing of one pod waits for such a container, and it always has all details. A late
+//! inspection continues, so a container of a Docker that was only busy is passed over no longer than that takes.
 
 use std::time::Duration;
 
-use bollard::models::ContainerSummary;
+use bollard::models::{ContainerInspectResponse, ContainerSummary};
 use bollard::query_parameters::ListContainersOptions;
 use jiff::Timestamp;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{DockerRuntime, LABEL_PREFIX, to_container};
 use crate::runtime::{Error, Result, RuntimeContainer, RuntimeContainerState, label};
 
 /// Time that a listing of the whole node spends on inspections.
 const INSPECTION_TIME: Duration = Duration::from_secs(5);
+/// A container hangs if its inspection takes this long. Disk eviction then ranks the pods without its pod.
+const HANG_LIMIT: Duration = Duration::from_secs(30);
+
+/// An inspection that has outlasted its listing. It ends with Docker's response or the client's timeout.
+pub(super) struct LateInspection {
+    started: Instant,
+    task: AbortOnDropHandle<std::result::Result<ContainerInspectResponse, bollard::errors::Error>>,
+}
 
 impl DockerRuntime {
     /// Lists the containers of a pod, or of the node.
@@ -25,7 +35,7 @@ impl DockerRuntime {
         if pod_uid.is_none() {
             let ids: Vec<String> = summaries.iter().filter_map(|summary| summary.id.clone()).collect();
             self.inspect_cache.retain(&ids);
-            self.locked.lock().retain(|id| ids.contains(id));
+            self.late_inspections.lock().retain(|id, late| !late.task.is_finished() && ids.contains(id));
         }
 
         let deadline = Instant::now() + INSPECTION_TIME;
@@ -33,46 +43,60 @@ impl DockerRuntime {
         for summary in summaries {
             let Some(id) = summary.id.clone() else { continue };
             let state = summary.state.as_ref().map(ToString::to_string).unwrap_or_default();
-            let time_left = deadline.saturating_duration_since(Instant::now());
             if let Some(inspected) = self.inspect_cache.get(&id, &state) {
-                self.locked.lock().remove(&id);
                 containers.push(inspected);
-            } else if pod_uid.is_some() {
-                containers.extend(self.inspect_listed(&id, &state).await?);
-            } else if time_left.is_zero() || self.require_unlocked(&id).is_err() {
-                containers.push(from_summary(summary, &state));
-            } else if let Ok(inspected) = timeout_at(deadline, self.inspect_listed(&id, &state)).await {
-                containers.extend(inspected?);
-            } else {
-                tracing::warn!(id, "Docker does not respond about a container; listing it without its details");
-                // With less time, Docker may only have been busy.
-                if time_left >= INSPECTION_TIME / 2 {
-                    self.locked.lock().insert(id);
+                continue;
+            }
+
+            let generation = self.inspect_cache.generation();
+            let response = match pod_uid {
+                Some(_) => self.client().await?.inspect_container(&id, None).await.map(Some).map_err(|e| self.error(e)),
+                None => self.inspect_until(&id, deadline).await,
+            };
+            match response {
+                Ok(Some(inspected)) => {
+                    let container = to_container(inspected);
+                    self.inspect_cache.insert(generation, &state, &container);
+                    containers.push(container);
                 }
-                containers.push(from_summary(summary, &state));
+                Ok(None) => containers.push(from_summary(summary, &state)),
+                Err(Error::NotFound(_)) => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(containers)
     }
 
-    /// Fails with `Conflict` if an inspection of the container has timed out, and none has succeeded since.
-    pub(super) fn require_unlocked(&self, id: &str) -> Result<()> {
-        if self.locked.lock().contains(id) {
-            return Err(Error::Conflict(format!("Docker does not respond about the container {id}")));
+    /// Inspects a container. Returns `None` at the deadline, or at once while an earlier inspection is late.
+    async fn inspect_until(&self, id: &str, deadline: Instant) -> Result<Option<ContainerInspectResponse>> {
+        let started = Instant::now();
+        if started >= deadline || self.late_since(id).is_some() {
+            return Ok(None);
         }
-        Ok(())
+
+        let client = self.client().await?.clone();
+        let name = id.to_owned();
+        let inspection = async move { client.inspect_container(&name, None).await };
+        let mut task = AbortOnDropHandle::new(base::task::spawn("container-inspection", inspection));
+        let Ok(joined) = timeout_at(deadline, &mut task).await else {
+            tracing::warn!(id, "Docker is slow to inspect a container; listing it without its details");
+            self.late_inspections.lock().insert(id.to_owned(), LateInspection { started, task });
+            return Ok(None);
+        };
+        let response = joined.map_err(|error| Error::Rejected(format!("inspecting the container {id}: {error}")))?;
+        response.map(Some).map_err(|e| self.error(e))
     }
 
-    /// Inspects a container that was listed in `state`, and caches the result. Returns `None` if it is gone.
-    async fn inspect_listed(&self, id: &str, state: &str) -> Result<Option<RuntimeContainer>> {
-        let generation = self.inspect_cache.generation();
-        let container = match self.client().await?.inspect_container(id, None).await.map_err(|e| self.error(e)) {
-            Err(Error::NotFound(_)) => return Ok(None),
-            inspected => to_container(inspected?),
-        };
-        self.inspect_cache.insert(generation, state, &container);
-        self.locked.lock().remove(id);
-        Ok(Some(container))
+    /// Returns the start of the container's late inspection, if that still runs.
+    fn late_since(&self, id: &str) -> Option<Instant> {
+        self.late_inspections.lock().get(id).filter(|late| !late.task.is_finished()).map(|late| late.started)
+    }
+
+    /// Waits for a call that takes a container's lock. Fails with `Conflict` once the container counts as hung.
+    pub(super) async fn unless_hung<T>(&self, id: &str, call: impl Future<Output = T>) -> Result<T> {
+        let deadline = self.late_since(id).unwrap_or_else(Instant::now) + HANG_LIMIT;
+        let result = timeout_at(deadline, call).await;
+        result.map_err(|_| Error::Conflict(format!("Docker does not respond about the container {id}")))
     }
 }
 
@@ -104,9 +128,66 @@ fn from_summary(summary: ContainerSummary, state: &str) -> RuntimeContainer {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{UnixListener, UnixStream};
 
     use super::*;
+
+    async fn next_request(engine: &UnixListener) -> UnixStream {
+        let (mut client, _) = engine.accept().await.expect("a client");
+        let mut request = Vec::new();
+        while !request.ends_with(b"\r\n\r\n") {
+            request.push(client.read_u8().await.expect("a request"));
+        }
+        client
+    }
+
+    async fn respond(mut client: UnixStream, body: Value) {
+        let body = body.to_string();
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        client.write_all(response.as_bytes()).await.expect("written");
+    }
+
+    #[tokio::test]
+    async fn a_container_lacks_its_details_only_while_its_inspection_is_late() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let socket = dir.path().join("socket");
+        let engine = UnixListener::bind(&socket).expect("a socket");
+        let docker = DockerRuntime::new(socket.to_str().expect("a path"), "c", "n");
+        let details = json!({"Id": "a", "State": {"Status": "exited", "ExitCode": 7}});
+        let serve_list = async || respond(next_request(&engine).await, json!([{"Id": "a", "State": "exited"}])).await;
+        let serve_all = async || {
+            serve_list().await;
+            respond(next_request(&engine).await, details.clone()).await;
+        };
+        let has_details = async |pod: Option<&str>| docker.list_inspected(pod).await.expect("a list")[0].exit_code == 7;
+
+        let stall = async {
+            respond(next_request(&engine).await, json!({"ApiVersion": "1.44"})).await;
+            serve_list().await;
+            let inspection = next_request(&engine).await;
+            tokio::time::pause();
+            tokio::time::advance(INSPECTION_TIME).await;
+            tokio::time::resume();
+            inspection
+        };
+        let (is_detailed, inspection) = tokio::join!(has_details(None), stall);
+        assert!(!is_detailed);
+        assert!(!tokio::join!(has_details(None), serve_list()).0);
+        assert!(tokio::join!(has_details(Some("pod")), serve_all()).0);
+
+        tokio::time::pause();
+        assert!(docker.unless_hung("a", tokio::time::sleep(INSPECTION_TIME)).await.is_ok());
+        assert!(docker.unless_hung("a", tokio::time::sleep(HANG_LIMIT - INSPECTION_TIME)).await.is_err());
+        tokio::time::resume();
+
+        respond(inspection, details.clone()).await;
+        while docker.late_since("a").is_some() {
+            tokio::task::yield_now().await;
+        }
+        assert!(tokio::join!(has_details(None), serve_all()).0);
+    }
 
     #[test]
     fn a_locked_container_keeps_its_pod_and_its_image() {

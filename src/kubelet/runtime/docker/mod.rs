@@ -22,7 +22,7 @@ mod preflight;
 mod pulls;
 mod storage;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -106,8 +106,8 @@ pub struct DockerRuntime {
     node_uid: String,
     client: OnceCell<Client>,
     inspect_cache: Arc<InspectCache>,
-    /// The IDs of the containers whose last inspection timed out.
-    locked: parking_lot::Mutex<BTreeSet<String>>,
+    /// The inspections for which listings no longer wait, by container ID.
+    late_inspections: parking_lot::Mutex<BTreeMap<String, listing::LateInspection>>,
     downloads: pulls::ImageDownloadTracker,
     /// `None` until [`RuntimeService::write_log_files`] has found Docker's files.
     log_exporter: tokio::sync::watch::Sender<Option<Arc<logs::CriLogExporter>>>,
@@ -123,7 +123,7 @@ impl DockerRuntime {
             node_uid: node_uid.to_owned(),
             client: OnceCell::new(),
             inspect_cache: Arc::default(),
-            locked: Default::default(),
+            late_inspections: Default::default(),
             downloads: pulls::ImageDownloadTracker::default(),
             log_exporter: Default::default(),
         }
@@ -488,8 +488,8 @@ impl RuntimeService for DockerRuntime {
     }
 
     async fn container_storage(&self, id: &str) -> Result<super::ContainerStoragePaths> {
-        self.require_unlocked(id)?;
-        storage::locate(self.client_for(id).await?, id).await.map_err(|e| self.error(e))
+        let client = self.client_for(id).await?;
+        self.unless_hung(id, storage::locate(client, id)).await?.map_err(|e| self.error(e))
     }
 
     async fn writable_layer_size(&self, id: &str) -> Result<Option<u64>> {
