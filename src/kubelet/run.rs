@@ -182,7 +182,9 @@ impl Kubelet {
 
         let ownership = NodeOwnership::new(host.machine_id(&config.data_dir), address.local(), &checkpoint);
         let mut machine = MachineInfo::new(identity, &host.stats(&config.data_dir), &config);
-        let store = Arc::new(Store::new(checkpoint, &config.node_name, machine.allocatable, machine.pods));
+        let mut store = Store::new(checkpoint, &config.node_name, machine.allocatable, machine.pods);
+        store.capacity = machine.capacity;
+        let store = Arc::new(store);
         let components = Components::new(&config, &dependencies, store, address.announced(), problems.clone());
         machine.can_fence_nfs = components.workers.leases.can_fence_nfs();
 

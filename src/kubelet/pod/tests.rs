@@ -53,7 +53,7 @@ fn specs(pod: &core::Pod, scene: &ExtremeObjects) -> Vec<ContainerConfig> {
             target_id: None,
             attempt: 0,
             back_off_step: 0,
-            downward_api: &facts,
+            node_memory_bytes: 1 << 30,
             mounts: Vec::new(),
             security: security::SecurityContextInputs { image_user: "1000", ..Default::default() },
         };

@@ -11,7 +11,7 @@ use crate::runtime::{
     ContainerConfig, ContainerMount, ExportRequest, PidNamespaceMode, PodSandboxConfig, SandboxNetwork, label,
 };
 use crate::spec::dns::{self, HostnameTooLong};
-use crate::spec::env::{DownwardApiValues, ExpandedProcess, ObjectSource};
+use crate::spec::env::{ExpandedProcess, ObjectSource};
 use crate::spec::podspec::{flag, host_network, host_ports, name, named_port, namespace, resources, spec_hash, uid};
 use crate::spec::security::{self, SecurityContextError, SecurityContextInputs};
 use crate::spec::{oom_score, roles};
@@ -108,8 +108,8 @@ pub struct ContainerCreateContext<'a> {
     pub attempt: u32,
     /// Position in the crash loop back-off sequence, stored in a container label.
     pub back_off_step: u32,
-    /// Downward API values, including the node's allocatable memory for the OOM score.
-    pub downward_api: &'a DownwardApiValues,
+    /// The node's memory capacity in bytes, for the OOM score.
+    pub node_memory_bytes: i64,
     /// The container's prepared volume and file mounts.
     pub mounts: Vec<ContainerMount>,
     /// Node-local inputs for the container's security context.
@@ -158,7 +158,7 @@ pub fn container_config(
         host_ipc: flag(pod, |spec| spec.host_ipc),
         host_uts: host_network(pod),
         resources: resources(desired),
-        oom_score_adj: Some(oom_score::adjustment(pod, desired, context.downward_api.node.memory_bytes)),
+        oom_score_adj: Some(oom_score::adjustment(pod, desired, context.node_memory_bytes)),
         tty: desired.tty.unwrap_or(false),
         stdin: desired.stdin.unwrap_or(false),
         stdin_once: desired.stdin_once.unwrap_or(false),
@@ -221,14 +221,14 @@ mod tests {
         assert_eq!(box_spec.name, "abcd_POD_web-1_shop_111122223333_2");
         assert_eq!(box_spec.ports.len(), 1);
         assert_eq!(box_spec.labels[label::ADDRESS], "10.1.0.5");
-        let facts = DownwardApiValues::default();
+        let facts = crate::spec::env::DownwardApiValues::default();
         let context = ContainerCreateContext {
             hash: "abcd",
             sandbox_id: "s",
             target_id: None,
             attempt: 1,
             back_off_step: 3,
-            downward_api: &facts,
+            node_memory_bytes: 1 << 30,
             mounts: Vec::new(),
             security: SecurityContextInputs::default(),
         };
@@ -253,14 +253,13 @@ mod tests {
             let spec = pod.spec.as_mut().expect("spec");
             (spec.host_pid, spec.share_process_namespace) = (None, None);
             change(spec);
-            let facts = DownwardApiValues::default();
             let context = ContainerCreateContext {
                 hash: "abcd",
                 sandbox_id: "s",
                 target_id,
                 attempt: 0,
                 back_off_step: 0,
-                downward_api: &facts,
+                node_memory_bytes: 1 << 30,
                 mounts: Vec::new(),
                 security: SecurityContextInputs::default(),
             };

@@ -31,6 +31,8 @@ use crate::util::json_text::JsonText;
 pub struct Store {
     /// Name of this node's Node object.
     pub node_name: String,
+    /// All resources of the node. A new store has no reserved ones.
+    pub capacity: NodeResourceAmounts,
     /// The node's resources that are available to pods.
     pub allocatable: NodeResourceAmounts,
     /// Maximum number of pods on the node.
@@ -78,6 +80,7 @@ impl Store {
         }
         Self {
             node_name: node_name.to_owned(),
+            capacity: allocatable,
             allocatable,
             max_pods,
             checkpoint_dirty: Notify::new(),

@@ -192,7 +192,7 @@ impl PodWorker {
             target_id,
             attempt,
             back_off_step: step,
-            downward_api: &downward_api,
+            node_memory_bytes: self.context.store.capacity.memory_bytes,
             mounts,
             security: security_inputs,
         };

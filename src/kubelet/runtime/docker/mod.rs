@@ -191,10 +191,19 @@ impl DockerRuntime {
         }))
     }
 
-    /// Returns the limits for the containers of a sandbox, or the default if they cannot be determined.
-    async fn runtime_limits(&self, client: &Client, sandbox: &str) -> Result<engine::RuntimeLimits> {
+    /// Returns the limits for the containers of a sandbox, or the default if they cannot be determined. If they
+    /// allow negative OOM scores, it first ranks the sandbox and the daemons below these.
+    async fn prepare_limits(&self, client: &Client, sandbox: &str) -> Result<engine::RuntimeLimits> {
         let (pid, id) = self.main_process(client, sandbox).await?;
-        let limits = blocking::call(move || engine::runtime_limits(pid, &id)).await.ok().flatten();
+        let host = self.host.clone();
+        let prepare = move || {
+            let limits = engine::runtime_limits(pid, &id)?;
+            if limits.min_oom_score < 0 {
+                oom_score::lower(pid, &host);
+            }
+            Some(limits)
+        };
+        let limits = blocking::call(prepare).await.ok().flatten();
         if limits.is_none() && pid > 0 {
             tracing::warn!(
                 sandbox,
@@ -223,7 +232,7 @@ impl DockerRuntime {
             devices::check_cdi(&mut spec, &info)?;
         }
         let engine::RuntimeLimits { open_files, min_oom_score } = match &spec.sandbox_id {
-            Some(id) => self.runtime_limits(client, id).await?,
+            Some(id) => self.prepare_limits(client, id).await?,
             None => engine::RuntimeLimits::default(),
         };
         spec.oom_score_adj = spec.oom_score_adj.map(|score| score.max(min_oom_score));

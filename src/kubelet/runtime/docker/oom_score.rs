@@ -7,12 +7,6 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use base::error::BoxError;
-
-use super::DockerRuntime;
-use crate::runtime::processes::is_in_container;
-use crate::util::blocking;
-
 const SANDBOX_SCORE: &str = "-998";
 /// The score of the kubelet and of Docker, whose own -500 would have it killed before a Guaranteed container.
 const DAEMON_SCORE: &str = "-999";
@@ -22,12 +16,8 @@ fn set_score(process: &str, score: &str) -> io::Result<()> {
 }
 
 /// Sets the scores of this process, a sandbox and the Docker daemon with this PID file. Blocks.
-fn set_scores(sandbox_pid: i32, sandbox_id: &str, pid_file: &Path) -> io::Result<()> {
+fn set_scores(sandbox_pid: i32, pid_file: &Path) -> io::Result<()> {
     set_score("self", DAEMON_SCORE)?;
-    // The kubelet may be in another PID namespace than Docker.
-    if !is_in_container(sandbox_pid, sandbox_id) {
-        return Ok(());
-    }
     set_score(&sandbox_pid.to_string(), SANDBOX_SCORE)?;
 
     let text = fs::read_to_string(pid_file)?;
@@ -38,18 +28,11 @@ fn set_scores(sandbox_pid: i32, sandbox_id: &str, pid_file: &Path) -> io::Result
     Ok(())
 }
 
-impl DockerRuntime {
-    /// Lowers the OOM scores of a running sandbox, of the kubelet and of Docker, as far as this machine allows it.
-    ///
-    /// # Errors
-    /// Fails if the sandbox cannot be inspected, or Docker has no PID file next to its socket.
-    pub(super) async fn lower_oom_scores(&self, sandbox: &str) -> Result<(), BoxError> {
-        let (pid, id) = self.main_process(self.client().await?, sandbox).await?;
-        let pid_file = Path::new(self.host.trim_start_matches("unix://")).with_file_name("docker.pid");
-        match blocking::call(move || set_scores(pid, &id, &pid_file)).await? {
-            // Without `CAP_SYS_RESOURCE`, the containers have no negative scores either.
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-            result => result.map_err(BoxError::from),
-        }
+/// Lowers the scores of a sandbox's process, of the kubelet and of the Docker at `host`. A failure is only logged,
+/// because the pod runs without them. Blocks.
+pub(super) fn lower(sandbox_pid: i32, host: &str) {
+    let pid_file = Path::new(host.trim_start_matches("unix://")).with_file_name("docker.pid");
+    if let Err(error) = set_scores(sandbox_pid, &pid_file) {
+        tracing::warn!(sandbox_pid, ?pid_file, %error, "failed to lower the OOM score of a sandbox or of Docker");
     }
 }

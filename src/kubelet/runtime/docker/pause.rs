@@ -60,9 +60,6 @@ impl DockerRuntime {
             let _ = self.remove_container(&id).await;
             return Err(RunSandboxError::Start(classify(error)));
         }
-        if let Err(error) = self.lower_oom_scores(&id).await {
-            tracing::warn!(sandbox = %id, %error, "failed to lower the OOM score of a sandbox or of Docker");
-        }
         Ok(id)
     }
 }
