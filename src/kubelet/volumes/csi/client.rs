@@ -39,7 +39,7 @@ pub struct RegisteredCsiDriver {
     pub socket: PathBuf,
     /// The driver's response to `NodeGetCapabilities`.
     pub capabilities: Vec<NodeCapability>,
-    /// The time of the first call since the last final result, by volume ID. Unmounting a volume ends with one.
+    /// The start of the oldest call without a result, by volume ID. An error is a result, but a timeout is not.
     pub unfinished: Mutex<BTreeMap<String, Instant>>,
 }
 
@@ -59,12 +59,15 @@ impl RegisteredCsiDriver {
         send: impl FnOnce(Channel, Request<Q>) -> F,
     ) -> Result<(), CsiError> {
         let started = Instant::now();
-        self.unfinished.lock().entry(volume_id.clone()).or_insert(started);
+        let since = *self.unfinished.lock().entry(volume_id.clone()).or_insert(started);
         let result = call(&self.socket, VOLUME_CALL_TIMEOUT, message, send).await.map_err(CsiError::from);
-        if !result.as_ref().is_err_and(CsiError::is_uncertain) {
+        let code = if let Err(CsiError::Call { code, .. }) = &result { *code } else { Code::Ok };
+        let is_timeout = result.is_err() && started.elapsed() >= VOLUME_CALL_TIMEOUT;
+        // A driver responds with `Aborted` while it still works on an earlier call.
+        let is_still_pending = code == Code::Aborted && since < started;
+        if !is_timeout && !is_still_pending {
             self.unfinished.lock().remove(&volume_id);
         }
-        let code = if let Err(CsiError::Call { code, .. }) = &result { *code } else { Code::Ok };
         operations::csi(&self.info.name, method, code, started.elapsed());
         match result {
             Err(CsiError::Call { code, message }) => {
@@ -120,5 +123,35 @@ impl RegisteredCsiDriver {
             NodeClient::new(channel).node_unstage_volume(request).await
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_timeout_leaves_a_call_unfinished() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let socket = dir.path().join("socket");
+        let _listener = tokio::net::UnixListener::bind(&socket).expect("a socket");
+        let info = pb::CsiDriver::default();
+        let driver = RegisteredCsiDriver { info, socket, capabilities: Vec::new(), unfinished: Mutex::default() };
+        for (code, duration, is_unfinished) in [
+            (Code::Unavailable, Duration::ZERO, false),
+            (Code::Aborted, Duration::ZERO, false),
+            (Code::DeadlineExceeded, VOLUME_CALL_TIMEOUT, true),
+            (Code::Aborted, Duration::ZERO, true),
+            (Code::ResourceExhausted, Duration::ZERO, false),
+        ] {
+            let send = |_: Channel, _: Request<()>| async move {
+                tokio::time::pause();
+                tokio::time::advance(duration).await;
+                Err::<Response<()>, _>(Status::new(code, "failed"))
+            };
+            assert!(driver.call("test", "h".to_owned(), Redactor::default(), (), send).await.is_err());
+            tokio::time::resume();
+            assert_eq!(driver.unfinished.lock().contains_key("h"), is_unfinished, "{code:?}");
+        }
     }
 }

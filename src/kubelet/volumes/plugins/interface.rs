@@ -103,7 +103,7 @@ pub trait VolumePlugin: Send + Sync {
         Ok(None)
     }
 
-    /// Returns for how long calls to the volume's driver have had no final result, or `None` if the last one had.
+    /// Returns for how long calls to the volume's driver have had no result, or `None` if the last one had.
     fn driver_wait(&self, _spec: &core::PersistentVolumeSpec) -> Option<Duration> {
         None
     }
