@@ -154,7 +154,14 @@ impl VolumeManager {
         let mut first = Ok(());
         for volume in volumes {
             match self.resolve(pod, volume) {
-                Ok(Some((plugin, bound))) => desired.extend(Alias::for_plugin_volume(&bound, plugin.mounter())),
+                Ok(Some((plugin, bound))) => {
+                    // Opening a mount point asks no server, but a local volume may lie below a remote one.
+                    let paths = Vec::from_iter(bound.spec.local.as_ref().map(|local| PathBuf::from(&local.path)));
+                    match stalls::require_response(paths).await {
+                        Ok(()) => desired.extend(Alias::for_plugin_volume(&bound, plugin.mounter())),
+                        Err(error) => first = first.and(Err(error)),
+                    }
+                }
                 Ok(None) => desired.extend(Alias::for_pod_volume(volume)),
                 Err(error) => first = first.and(Err(error)),
             }

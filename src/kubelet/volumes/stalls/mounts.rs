@@ -6,6 +6,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
 
 use crate::util::mountinfo::unescape_mount_path;
 use crate::volumes::error::VolumeError;
@@ -35,10 +39,23 @@ struct Mount {
 pub(super) struct MountTable(BTreeMap<PathBuf, Mount>);
 
 impl MountTable {
-    /// Reads the table. Blocks.
-    pub(super) fn read() -> Result<Self, VolumeError> {
+    /// Returns a table that was read after this call began. Concurrent callers share one read. Blocks.
+    pub(super) fn read() -> Result<Arc<Self>, VolumeError> {
+        static LATEST: Mutex<Option<(Instant, Arc<MountTable>)>> = Mutex::new(None);
+
+        let requested = Instant::now();
+        let mut latest = LATEST.lock();
+        if let Some((started, table)) = &*latest
+            && *started > requested
+        {
+            return Ok(table.clone());
+        }
+
+        let started = Instant::now();
         let text = fs::read("/proc/self/mountinfo").map_err(VolumeError::MountTable)?;
-        Ok(Self::parse(&String::from_utf8_lossy(&text)))
+        let table = Arc::new(Self::parse(&String::from_utf8_lossy(&text)));
+        *latest = Some((started, table.clone()));
+        Ok(table)
     }
 
     fn parse(mountinfo: &str) -> Self {
