@@ -27,7 +27,7 @@ use crate::volumes::host_files::children;
 use crate::volumes::pod_dir::file_name;
 use crate::volumes::subpath;
 
-/// Timeout for mounting a volume, and for checking that its server responds.
+/// Timeout for mounting a volume.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The places where mount(8) looks for its helper.
 const HELPER_PATHS: [&str; 3] = ["/sbin/mount.nfs", "/sbin/fs.d/mount.nfs", "/sbin/fs/mount.nfs"];
@@ -35,15 +35,15 @@ const HELPER_PATHS: [&str; 3] = ["/sbin/mount.nfs", "/sbin/fs.d/mount.nfs", "/sb
 /// The reason why an NFS volume cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum NfsError {
-    /// A program cannot be started.
-    #[error("cannot run {action}: {cause}")]
-    Spawn { action: &'static str, cause: io::Error },
-    /// A program has failed. `hint` names what the node lacks, if that is known.
-    #[error("{action} failed: {output}{hint}")]
-    Failed { action: &'static str, output: String, hint: &'static str },
-    /// A program was killed because it did not end in time.
-    #[error("{action} did not finish within {seconds} seconds: the NFS server does not respond")]
-    Timeout { action: &'static str, seconds: u64 },
+    /// mount(8) cannot be started.
+    #[error("cannot run mount: {cause}")]
+    Spawn { cause: io::Error },
+    /// mount(8) has failed. `hint` names what the node lacks, if that is known.
+    #[error("mount failed: {output}{hint}")]
+    Failed { output: String, hint: &'static str },
+    /// mount(8) was killed because it did not end in time.
+    #[error("mount did not finish within {seconds} seconds: the NFS server does not respond")]
+    Timeout { seconds: u64 },
 }
 
 impl From<NfsError> for VolumeError {
@@ -83,32 +83,32 @@ impl NfsPlugin {
             return Ok(point);
         }
         let (program, leading) = &self.mount_command;
-        let mounted = self.run("mount", command(program).args(leading).args(arguments(volume)).arg(&point)).await;
+        let mounted = self.run(command(program).args(leading).args(arguments(volume)).arg(&point)).await;
         match mounted {
-            Err(NfsError::Failed { action, output, .. }) => {
-                Err(NfsError::Failed { action, output, hint: blocking::call(missing_support).await? }.into())
+            Err(NfsError::Failed { output, .. }) => {
+                Err(NfsError::Failed { output, hint: blocking::call(missing_support).await? }.into())
             }
             other => Ok(other.map(|()| point)?),
         }
     }
 
-    async fn run(&self, action: &'static str, command: &mut Command) -> Result<(), NfsError> {
-        let child = command.spawn().map_err(|cause| NfsError::Spawn { action, cause })?;
+    async fn run(&self, command: &mut Command) -> Result<(), NfsError> {
+        let child = command.spawn().map_err(|cause| NfsError::Spawn { cause })?;
         let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
         let mut ended = std::pin::pin!(child.wait_with_output());
         let Ok(output) = tokio::time::timeout(self.timeout, &mut ended).await else {
             // The helper is a child of mount(8), and could otherwise mount the volume after its pod is gone.
             if let Some(Err(error)) = group.map(|group| killpg(group, Signal::SIGKILL)) {
-                tracing::warn!(action, %error, "failed to kill a program that waits for an NFS server");
+                tracing::warn!(%error, "failed to kill a program that waits for an NFS server");
             }
-            return Err(NfsError::Timeout { action, seconds: self.timeout.as_secs() });
+            return Err(NfsError::Timeout { seconds: self.timeout.as_secs() });
         };
-        let output = output.map_err(|cause| NfsError::Spawn { action, cause })?;
+        let output = output.map_err(|cause| NfsError::Spawn { cause })?;
         if output.status.success() {
             return Ok(());
         }
         let text = String::from_utf8_lossy(&output.stderr);
-        Err(NfsError::Failed { action, output: format!("{}: {}", output.status, truncated(text.trim())), hint: "" })
+        Err(NfsError::Failed { output: format!("{}: {}", output.status, truncated(text.trim())), hint: "" })
     }
 }
 
@@ -181,8 +181,6 @@ impl VolumePlugin for NfsPlugin {
 
     async fn publish(&self, volume: &BoundVolume, target: VolumePublishTarget) -> Result<(), VolumeError> {
         let point = self.mount(volume).await?;
-        // The kubelet and the container runtime are about to access the mount, and neither can be interrupted.
-        self.run("stat", command("stat").args(["-f", "--"]).arg(&point)).await?;
         // As in Kubernetes, the files of an NFS volume keep their ownership.
         VolumePublishTarget { applies_fs_group: false, ..target }.link(point, |_| Ok(())).await
     }
