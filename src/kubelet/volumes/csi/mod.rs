@@ -166,16 +166,21 @@ impl CsiPlugin {
         self.config.store.uid("volumeattachments", name)
     }
 
+    fn epoch(&self) -> u64 {
+        self.config.store.read_checkpoint(|checkpoint| checkpoint.epoch)
+    }
+
     /// Returns whether the record's VolumeAttachment was replaced, so that another node may have written meanwhile.
     fn is_stale(&self, record: &CsiVolumeRecord) -> bool {
-        let Some((name, uid)) = &record.attachment else { return false };
-        self.attachment_uid(name).is_some_and(|current| current != *uid)
+        matches!(self.check_attachment(record), Err(CsiError::StaleMount(_)))
     }
 
     /// Fails unless the VolumeAttachment of a published volume is still the one under which it was mounted.
     fn check_attachment(&self, record: &CsiVolumeRecord) -> Result<(), CsiError> {
         let Some((name, uid)) = &record.attachment else { return Ok(()) };
         match self.attachment_uid(name) {
+            // A restore from a snapshot loses and replaces VolumeAttachments without a detach.
+            _ if record.epoch != self.epoch() => Ok(()),
             None => Err(CsiError::NotAttached(name.clone())),
             Some(current) if current != *uid => Err(CsiError::StaleMount(record.pod_name.clone())),
             Some(_) => Ok(()),
@@ -214,6 +219,7 @@ impl CsiPlugin {
             return Err(CsiError::StaleMount(stale.pod_name.clone()).into());
         }
         let name = requests.attachment_name();
+        record.epoch = self.epoch();
         record.attachment = self.attachment_uid(&name).map(|uid| (name, uid));
         self.stage_once(&requests, &mut record, context.clone()).await?;
         self.publish_for_pod(&requests, &mut record, context).await?;

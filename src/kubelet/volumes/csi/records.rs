@@ -68,6 +68,9 @@ pub struct CsiVolumeRecord {
     /// The name and UID of the VolumeAttachment under which the volume was mounted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attachment: Option<(String, String)>,
+    /// The cluster's epoch when `attachment` was recorded.
+    #[serde(default)]
+    pub epoch: u64,
 }
 
 /// The UID of a record's pod and the record's `spec_name`.

@@ -361,6 +361,22 @@ async fn no_pod_reuses_a_mount_whose_attachment_was_lost_or_replaced() {
 }
 
 #[tokio::test]
+async fn an_attachment_that_a_restore_replaces_leaves_the_mount_usable() {
+    let node = CsiNodeFixture::reliable();
+    let kubelet = node.start_kubelet("1");
+    let pod = node.pod("a", claim_source());
+    kubelet.start_pod(&pod).await.expect("mounted");
+    let key = ("volumeattachments".to_owned(), String::new(), attachment_name());
+    node.store.update_checkpoint(|checkpoint, objects| {
+        checkpoint.epoch += 1;
+        objects.get_mut(&key).expect("assigned").uid = "restored".into();
+    });
+    assert!(!kubelet.volumes.remote_mounts("a").await.expect("listed")[0].is_stale);
+    kubelet.start_pod(&pod).await.expect("still mounted");
+    assert_eq!(node.take_calls(), "stage publish");
+}
+
+#[tokio::test]
 async fn a_rebooted_node_mounts_an_exclusive_volume_only_after_an_assignment() {
     let node = CsiNodeFixture::reliable();
     let kubelet = node.start_kubelet("1");
