@@ -59,6 +59,8 @@ pub struct FencingLeaseDeadline {
     pub has_mounts: bool,
     /// Whether an earlier lease has expired while the pod had these mounts.
     pub lapsed: bool,
+    /// Whether the pod has stopped and waits for its NFS writes. No renewal prolongs its lease, which bounds that wait.
+    pub is_releasing: bool,
     /// The NFS file systems whose pending writes are discarded when the lease expires.
     pub superblocks: BTreeSet<Superblock>,
 }

@@ -192,6 +192,11 @@ impl FencingLeaseManager {
         self.deadlines.borrow().get(uid).is_some_and(|pod| pod.has_stale_mounts(self.now()))
     }
 
+    /// Returns whether the guard watches NFS mounts of the pod, which may have pending writes.
+    pub fn has_nfs_mounts(&self, uid: &str) -> bool {
+        self.deadlines.borrow().get(uid).is_some_and(|pod| !pod.superblocks.is_empty())
+    }
+
     /// Describes the NFS mounts at or below these paths. Finds none on a node that cannot fence them.
     ///
     /// # Errors
@@ -213,6 +218,7 @@ impl FencingLeaseManager {
         self.change(|all| {
             let pod = all.entry(uid.to_owned()).or_default();
             pod.has_mounts = true;
+            pod.is_releasing = false;
             // A file system that has left the mount table may still have pending writes.
             pod.superblocks.extend(superblocks);
         })
@@ -233,25 +239,27 @@ impl FencingLeaseManager {
     }
 
     /// Takes the mounts of a pod without running containers away from the guard. Waits until their pending writes are
-    /// completed, or discarded at the end of the lease.
+    /// completed, or discarded at the end of the lease, which is not prolonged until a call has succeeded.
     ///
     /// # Errors
     /// Fails if writes may still be pending, or the guard cannot be updated.
     pub async fn release_mounts(&self, uid: &str) -> Result<(), FencingLeaseError> {
         let pod = self.deadlines.borrow().get(uid).cloned();
         let Some(pod) = pod.filter(|pod| pod.has_mounts) else { return Ok(()) };
-        let was_fenced = pod.has_stale_mounts(self.now()) && !pod.superblocks.is_empty();
-        if self.until_expiry(uid).is_some() {
+        let has_nfs_mounts = !pod.superblocks.is_empty();
+        if has_nfs_mounts && self.until_expiry(uid).is_some() {
+            self.change(|all| all.entry(uid.to_owned()).or_default().is_releasing = true).await?;
             self.with_nfs(move |nfs| nfs.flush(&pod)).await?;
         }
         self.discard_writes(uid).await?;
-        if was_fenced {
+        if has_nfs_mounts && self.has_stale_mounts(uid) {
             self.fenced.notify_one();
         }
         self.change(|all| {
             let pod = all.entry(uid.to_owned()).or_default();
             pod.has_mounts = false;
             pod.lapsed = false;
+            pod.is_releasing = false;
             pod.superblocks.clear();
         })
         .await
@@ -319,7 +327,10 @@ impl FencingLeaseManager {
             for pod in pods {
                 if let Some(held) = all.get_mut(&pod.uid) {
                     let duration = Duration::from_secs(pod.seconds);
-                    let until = requested_at.saturating_add(duration).saturating_add(extension);
+                    let mut until = requested_at.saturating_add(duration).saturating_add(extension);
+                    if held.is_releasing {
+                        until = until.min(held.until);
+                    }
                     held.lapsed = held.has_stale_mounts(self.now());
                     held.until = if held.extended { until } else { held.until.max(until) };
                     held.extended = !extension.is_zero();

@@ -345,8 +345,42 @@ fn disconnect(superblocks: &BTreeSet<Superblock>) -> io::Result<()> {
 mod tests {
     use std::net::{TcpListener, TcpStream};
     use std::os::unix::fs::symlink;
+    use std::sync::Arc;
+
+    use tokio::time::{Instant, advance, timeout};
 
     use super::*;
+    use crate::fencing::guard::FencingGuard;
+    use crate::fencing::lease::FencingLeaseManager;
+
+    /// A guard that enforces nothing.
+    struct FrozenGuard {
+        started_at: Instant,
+        fence: NfsFence,
+        deadlines: LeaseDeadlines,
+    }
+
+    impl FencingGuard for FrozenGuard {
+        fn now(&self) -> Duration {
+            self.started_at.elapsed()
+        }
+
+        fn load_deadlines(&self) -> LeaseDeadlines {
+            self.deadlines.clone()
+        }
+
+        fn can_kill(&self, _id: &str) -> bool {
+            true
+        }
+
+        fn nfs_fence(&self) -> Option<NfsFence> {
+            Some(self.fence.clone())
+        }
+
+        fn store_deadlines(&self, _deadlines: &LeaseDeadlines) -> io::Result<()> {
+            Ok(())
+        }
+    }
 
     /// A kernel's files for the mounts `a` and `b` of one server.
     struct Kernel {
@@ -387,6 +421,14 @@ mod tests {
             let superblocks = self.inspect("a").superblocks;
             let pod = FencingLeaseDeadline { superblocks, until: Duration::from_secs(seconds), ..Default::default() };
             LeaseDeadlines::from([("pod".into(), pod)])
+        }
+
+        /// Returns a kubelet's leases, of which that of `a` lasts 10 seconds.
+        fn manager(&self) -> Arc<FencingLeaseManager> {
+            let mut deadlines = self.lease(10);
+            deadlines.get_mut("pod").expect("a lease").has_mounts = true;
+            let guard = FrozenGuard { started_at: Instant::now(), fence: self.fence.clone(), deadlines };
+            Arc::new(FencingLeaseManager::new(Arc::new(guard)))
         }
 
         /// Discards, and returns whether that has aborted a connection to the server.
@@ -439,6 +481,53 @@ mod tests {
         kernel.fence.mark_settled("pod", &lease["pod"]).expect("marked");
         assert!(!kernel.discard(&lease) && !kernel.inspect("a").is_broken);
         assert!(kernel.discard(&kernel.lease(2)) && kernel.inspect("a").is_broken);
+    }
+
+    #[test]
+    fn a_flush_succeeds_only_without_pending_requests() {
+        let kernel = Kernel::new("7.0");
+        let lease = kernel.lease(1);
+        // The flush opens the mount and checks its device, so `/proc` stands in for it.
+        let number = fs::metadata("/proc").expect("mounted").dev();
+        let device = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
+        let directory = kernel.fence.sysfs.join(&device);
+        fs::remove_dir_all(kernel.fence.sysfs.join("0:51")).expect("removed");
+        fs::rename(&kernel.superblock, &directory).expect("renamed");
+        let process = kernel.fence.procfs.join("self");
+        fs::write(process.join("mountinfo"), format!("2 1 {device} / /proc rw - nfs4 s:/ rw\n")).expect("written");
+        symlink("/", process.join("root")).expect("linked");
+        let switch = directory.join("nfs_client/switch");
+        fs::create_dir_all(&switch).expect("created");
+
+        for requests in [1, 0] {
+            fs::write(switch.join("xprt_switch_info"), format!("queue_len={requests}\n")).expect("written");
+            assert_eq!(kernel.fence.settle("pod", &lease["pod"]).is_ok(), requests == 0);
+        }
+        assert!(!kernel.discard(&lease));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_kubelet_discards_at_the_deadline_if_the_guard_does_not() {
+        let kernel = Kernel::new("7.0");
+        let mut backup = std::pin::pin!(kernel.manager().back_up_guard());
+        for (milliseconds, is_broken) in [(9_900, false), (400, true)] {
+            timeout(Duration::from_millis(milliseconds), &mut backup).await.expect_err("never returns");
+            assert_eq!(kernel.inspect("a").is_broken, is_broken);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_release_that_cannot_flush_ends_with_the_lease_despite_renewals() {
+        let kernel = Kernel::new("7.0");
+        let leases = kernel.manager();
+        let grant = [rpc::pb::PodGrant { uid: "pod".into(), seconds: 10 }];
+        for is_released in [false, false, true] {
+            assert_eq!(leases.release_mounts("pod").await.is_ok(), is_released);
+            assert_eq!(kernel.inspect("a").is_broken, is_released);
+            advance(Duration::from_secs(6)).await;
+            leases.renew(leases.now(), &grant, Duration::ZERO).await.expect("renewed");
+        }
+        assert!(!leases.has_nfs_mounts("pod") && leases.until_termination("pod").is_some());
     }
 
     #[test]

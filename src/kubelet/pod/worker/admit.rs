@@ -197,8 +197,8 @@ impl PodWorker {
         }
     }
 
-    /// Keeps an at-most-once pod registered with the guard while any of its containers may run, and records whether it
-    /// holds a lease.
+    /// Keeps an at-most-once pod registered with the guard while any of its containers may run or its NFS writes may be
+    /// pending, and records whether it holds a lease.
     pub(super) async fn sync_fencing_lease(&mut self, pod: &core::Pod, containers: &[RuntimeContainer]) {
         if !lease::needs_lease(pod) {
             return;
@@ -206,13 +206,11 @@ impl PodWorker {
         let leases = &self.context.leases;
         let was_granted = self.guarded && !self.state.lacks_lease;
         self.guarded = !self.state.finished || containers.iter().any(|one| one.state == RuntimeContainerState::Running);
+        self.guarded |= leases.has_nfs_mounts(&self.uid);
         let existing = Vec::from_iter(containers.iter().filter(|one| !crate::store::history::is_record(one)).cloned());
         let result = match self.guarded {
             true => leases.register_pod(&self.uid, &existing).await,
-            false => match leases.release_mounts(&self.uid).await {
-                Ok(()) => leases.unregister_pod(&self.uid).await,
-                Err(error) => Err(error),
-            },
+            false => leases.unregister_pod(&self.uid).await,
         };
         if let Err(reason) = result {
             self.context.recorder.record_pod_event(pod, None, "Warning", "FailedGuard", &reason.to_string());

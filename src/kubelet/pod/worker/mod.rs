@@ -311,7 +311,7 @@ impl PodWorker {
                 return Some(requeue_after);
             }
             self.sync_fencing_lease(pod, &containers).await;
-            Box::pin(self.sync_mounts(pod, &containers)).await;
+            Box::pin(self.sync_mounts(pod, desired.desired_state, &containers)).await;
         }
         let desired = &DesiredState { pod: desired.pod.as_ref().map(|pod| self.allocated(pod)), ..desired.clone() };
         let start_time = self.start_time(desired.pod.as_deref());
@@ -330,6 +330,13 @@ impl PodWorker {
             self.state.deadline_exceeded = true;
             self.checkpoint.deadline_exceeded = true;
             self.context.recorder.record_pod_event(pod, None, "Normal", DEADLINE_EXCEEDED.0, DEADLINE_EXCEEDED.1);
+        }
+        if self.has_ended(desired.desired_state, &containers)
+            && let Err(error) = Box::pin(self.finish_writes()).await
+        {
+            tracing::warn!(pod = %self.uid, %error, "failed to complete the pod's NFS writes; retrying");
+            self.save_checkpoint();
+            return Some(RETRY_DELAY);
         }
         // After the containers of a terminating pod are removed, keep the last status, which shows how they exited.
         let is_status_final =
@@ -576,9 +583,7 @@ impl PodWorker {
             // Wait until the next sync confirms that the containers are gone.
             return Ok(());
         }
-        self.context.leases.discard_writes(&self.uid).await?;
         self.context.volumes.release(&self.uid).await?;
-        self.context.leases.release_mounts(&self.uid).await?;
         self.context.leases.unregister_pod(&self.uid).await?;
         (self.released, self.guarded) = (true, false);
         // Cancel a token renewal, whose response would recreate the removed files.

@@ -9,7 +9,8 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::error::ActionError;
 use super::{PodWorker, PodWorkerContext};
-use crate::runtime::RuntimeContainer;
+use crate::plan::PodGoal;
+use crate::runtime::{RuntimeContainer, RuntimeContainerState};
 
 fn may_have_mounts(pod: &core::Pod) -> bool {
     pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|volume| {
@@ -48,16 +49,40 @@ impl PodWorker {
     }
 
     /// Finds out whether the pod must stop because its mounts are stale.
-    pub(super) async fn sync_mounts(&mut self, pod: &core::Pod, containers: &[RuntimeContainer]) {
+    pub(super) async fn sync_mounts(&mut self, pod: &core::Pod, goal: PodGoal, containers: &[RuntimeContainer]) {
         self.state.has_stale_mounts |= self.context.leases.has_stale_mounts(&self.uid);
         // Fencing must not wait for a disk.
         let is_stopping = self.state.has_stale_mounts || self.state.lacks_lease || self.state.finished;
-        if !is_stopping && let Err(error) = self.check_mounts(pod).await {
+        if !is_stopping
+            && !self.has_ended(goal, containers)
+            && let Err(error) = self.check_mounts(pod).await
+        {
             self.context.recorder.record_pod_event(pod, None, "Warning", "FailedMount", &error.to_string());
         }
         if self.state.has_stale_mounts {
             self.state.fenced = containers.iter().map(|one| one.id.clone()).collect();
         }
+    }
+
+    /// Returns whether none of the pod's containers runs or will run again. Its sandbox may.
+    pub(super) fn has_ended(&self, goal: PodGoal, containers: &[RuntimeContainer]) -> bool {
+        let is_running = containers.iter().any(|one| one.state == RuntimeContainerState::Running && !one.is_sandbox());
+        !is_running && (self.state.finished || goal != PodGoal::Run)
+    }
+
+    /// Completes the NFS writes of a pod that has ended, or discards them when its lease ends.
+    ///
+    /// # Errors
+    /// Fails if writes may still be pending.
+    pub(super) async fn finish_writes(&mut self) -> Result<(), ActionError> {
+        if !self.context.leases.has_nfs_mounts(&self.uid) {
+            return Ok(());
+        }
+        let Err(error) = self.context.leases.release_mounts(&self.uid).await else { return Ok(()) };
+        tracing::debug!(pod = %self.uid, %error, "failed to flush the pod's NFS mounts; unmounting them");
+        // Other pods may keep the connection busy. A superblock that the kernel has freed has no pending writes.
+        self.state.has_stale_mounts = true;
+        self.drop_stale_mounts().await
     }
 
     /// Unmounts the pod's volumes if they are stale. None of its containers may be running.

@@ -192,6 +192,11 @@ impl PodWorker {
             None => status,
         };
         self.context.proxy.status_generated(&self.uid, &status);
+        // A final phase lets a successor start, whose data a pending write would overwrite.
+        let is_final = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+        if is_final && self.context.leases.has_nfs_mounts(&self.uid) {
+            return;
+        }
         let was_pending = previous.and_then(|status| status.phase.as_deref()).is_none_or(|phase| phase == "Pending");
         if was_pending && status.phase.as_deref() == Some("Running") {
             metrics::histogram!("kubelet_pod_start_duration_seconds").record(self.created.elapsed());
