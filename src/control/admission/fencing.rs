@@ -119,7 +119,7 @@ fn predict_class(state: &State, class: &Value, modes: &[Value]) -> Result<Fence,
 /// Returns the cause that names a node that cannot fence NFS, if there is one.
 fn unsupported_kernel(state: &State) -> Option<NoFence> {
     let mut nodes = state.list("", "nodes", None).take(MAX_CHECKED_NODES);
-    nodes.find(|(_, node)| !storage::node_can_fence(node)).map(|(key, _)| NoFence::Kernel(key.name.clone()))
+    nodes.find_map(|(key, node)| fence::check_kernel(&key.name, node).err())
 }
 
 fn class_warnings(state: &State, class: &Value, old: Option<&Value>) -> Vec<String> {

@@ -137,6 +137,16 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
     writes
 }
 
+/// Returns whether the disk of a PersistentVolume is to be attached to a node's machine, or to any machine if that Node
+/// is deleted.
+pub(crate) fn is_assigned(state: &State, volume: &str, node: &str) -> bool {
+    let Some(DesiredCloudResource::Disk(disk)) = journal::disk(state, volume).map(|entry| entry.resource) else {
+        return false;
+    };
+    !disk.instance.is_empty()
+        && state.get(&Key::node(node)).is_none_or(|node| nodes::instance_id(node) == disk.instance)
+}
+
 /// Returns the node that uses each PersistentVolumeClaim.
 fn claim_nodes(state: &State) -> BTreeMap<Key, &str> {
     let placed = state.list("", "pods", None).filter(|(_, pod)| !pod.header.node.is_empty() && csi::holds_volumes(pod));

@@ -124,6 +124,12 @@ pub fn get(state: &State, name: &str) -> Option<JournalEntry> {
     read(state.get(&key(name))?)
 }
 
+/// Returns the journal entry of a PersistentVolume's disk, and decodes no other.
+pub(super) fn disk(state: &State, volume: &str) -> Option<JournalEntry> {
+    let (_, stored) = state.list(GROUP, EFFECTS, None).find(|(key, _)| key.name.ends_with(volume))?;
+    read(stored)
+}
+
 /// Returns the journal entries of one resource kind by name, or all entries if `kind` is empty.
 pub fn all(state: &State, kind: &str) -> BTreeMap<String, JournalEntry> {
     let found = state

@@ -14,7 +14,7 @@
 
 pub mod annotations;
 pub mod boot;
-mod disks;
+pub(crate) mod disks;
 mod drain;
 pub mod journal;
 mod load_balancers;

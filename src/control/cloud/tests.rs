@@ -462,6 +462,18 @@ fn the_disk_of_a_fenced_pod_is_detached_by_force() {
 }
 
 #[test]
+fn a_disk_is_assigned_only_to_the_node_of_its_machine() {
+    let mut cluster = FakeCloudCluster::with_nodes(2);
+    let [claim, user] = cluster.create_claim_and_pod("data");
+    let state = &cluster.world.state;
+    let volume = crate::storage::volume_of(state.get(&claim).unwrap()).unwrap();
+    for (node, _) in state.list("", "nodes", None) {
+        let is_home = node.name == state.get(&user).unwrap().header.node;
+        assert_eq!(super::disks::is_assigned(state, &volume.name, &node.name), is_home);
+    }
+}
+
+#[test]
 fn a_disk_stays_until_its_node_has_unmounted_it() {
     let mut cluster = FakeCloudCluster::with_nodes(1);
     let [_, user] = cluster.create_claim_and_pod("data");

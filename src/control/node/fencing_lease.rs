@@ -49,12 +49,21 @@ pub fn is_fenced(pod: &Record) -> bool {
     header.has_fenced_mark() && header.fencing_lease_seconds().is_some()
 }
 
-/// Returns whether a fenced pod is yet to be removed. A returning kubelet reports the pod as finished before it has
-/// dropped its mounts, so the phase alone does not end that.
+/// Returns whether a pod with a lease may still have processes or mounts on its node. A kubelet reports a terminating
+/// pod as finished before it has dropped its mounts, so the phase alone does not end that.
+pub(crate) fn occupies_node(pod: &Record) -> bool {
+    let header = PodHeader::new(pod);
+    let has_grace_period = || {
+        pod.header.deletion_ms != 0
+            && record::parse(pod).is_ok_and(|pod| json::count(&pod, "metadata.deletionGracePeriodSeconds") > 0)
+    };
+    let is_leased = header.fencing_lease_seconds().is_some() && !pod.header.node.is_empty();
+    is_leased && (!header.is_finished() || has_grace_period())
+}
+
+/// Returns whether a fenced pod is yet to be removed.
 pub(crate) fn awaits_removal(pod: &Record) -> bool {
-    let has_grace_period =
-        || record::parse(pod).is_ok_and(|pod| json::count(&pod, "metadata.deletionGracePeriodSeconds") > 0);
-    is_fenced(pod) && (!PodHeader::new(pod).is_finished() || has_grace_period())
+    is_fenced(pod) && occupies_node(pod)
 }
 
 /// Returns the intent that removes a pod whose lease has expired, and which is terminating or has lost its Node.
@@ -66,7 +75,7 @@ pub(crate) fn remove(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<W
 /// [`duration`], this includes pods that have no lease because they cannot fail over.
 pub(crate) fn is_exclusive(pod: &Record) -> bool {
     let is_running = !pod.header.node.is_empty() && !PodHeader::new(pod).is_finished();
-    duration(pod).is_some() || awaits_removal(pod) || (is_running && PodHeader::new(pod).is_at_most_once())
+    occupies_node(pod) || (is_running && PodHeader::new(pod).is_at_most_once())
 }
 
 /// The pods for which a node may obtain fencing leases.
@@ -138,7 +147,7 @@ impl LeaseExpiryTracker {
             _ => {
                 self.withheld.clear();
                 self.deleted_without_restart.clear();
-                let fenced = state.list("", "pods", None).filter(|(_, pod)| duration(pod).is_some());
+                let fenced = state.list("", "pods", None).filter(|(_, pod)| occupies_node(pod));
                 fenced.for_each(|(key, _)| self.track_pod(state, key, now));
             }
         }
@@ -149,7 +158,8 @@ impl LeaseExpiryTracker {
                 Some(node) => NodeHeader::new(node).restarting_instance().is_some(),
                 None => !self.deleted_without_restart.contains(&pod.header.node),
             };
-            let lease_duration = duration(pod)? + if may_be_extended { health::RESTART_GRACE } else { Duration::ZERO };
+            let extension = if may_be_extended { health::RESTART_GRACE } else { Duration::ZERO };
+            let lease_duration = Duration::from_secs(PodHeader::new(pod).fencing_lease_seconds()?) + extension;
             let wait = if state::mutants::is_chosen("hasty-fence") {
                 Duration::ZERO
             } else {
@@ -190,7 +200,7 @@ impl LeaseExpiryTracker {
 
     fn track_pod(&mut self, state: &State, key: &Key, now: Duration) {
         let is_withheld =
-            |pod: &Record| duration(pod).is_some() && !EligiblePods::for_node_name(state, &pod.header.node).covers(pod);
+            |pod: &Record| occupies_node(pod) && !EligiblePods::for_node_name(state, &pod.header.node).covers(pod);
         if state.get(key).is_some_and(|pod| is_withheld(pod) && !is_fenced(pod)) {
             self.withheld.entry(key.clone()).or_insert(now);
         } else {
@@ -209,8 +219,10 @@ fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) 
         Some(current) => Precondition::revision(node, current.revision),
         None => Precondition::absent(node),
     };
-    // The fencing controller reports the volume.
-    fence::check_pod(state, key, pod).ok()?;
+    // Deleting a Node releases its pods, also those without a fence.
+    if state.get(&Key::node(&pod.header.node)).is_some() && fence::check_pod(state, key, pod).is_err() {
+        return None;
+    }
 
     let mut message =
         format!("Fencing lease on node {} has expired: the pod has stopped and can be replaced", pod.header.node);

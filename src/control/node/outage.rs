@@ -171,7 +171,7 @@ impl WaitReason {
             return claim_holder(state, key, pod, node)
                 .and_then(|(key, holder)| Self::for_pod(state, key, holder, node));
         }
-        if fencing_lease::duration(pod).is_some() {
+        if fencing_lease::occupies_node(pod) && storage::fence::check_pod(state, key, pod).is_ok() {
             return Some(Self::FencingLease);
         }
         let controller = query::controller_of(pod).and_then(|uid| state.by_uid(uid));

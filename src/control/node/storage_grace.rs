@@ -1,7 +1,7 @@
 //! Gives storage systems Kubernetes' grace period for a silent node. They rebuild replicas or promote another one when
 //! a Node or one of their pods is not Ready, which costs more than a short absence does.
 //!
-//! On a node with a CSI driver, the Ready condition first keeps the status `True`, with the reason `NodeStatusLate`.
+//! On a node with such a system, the Ready condition first keeps the status `True`, with the reason `NodeStatusLate`.
 //! Meanwhile the pods that hold data stay Ready, and their tolerations do not count.
 //!
 //! **Invariant:** hactl treats such a Node as Unknown, so stand-ins and fencing leases are not delayed.
@@ -13,15 +13,25 @@ use state::{Key, Record, State};
 use crate::node::fencing_lease;
 use crate::node::taints::OUT_OF_SERVICE;
 use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{json, record};
+use crate::object::{json, query, record};
 use crate::replacement;
 use crate::storage::csi;
 
 /// Time in milliseconds after which Kubernetes taints a silent node: its default `--node-monitor-grace-period`.
 pub(crate) const UPSTREAM_GRACE_PERIOD_MS: i64 = 50_000;
 
+/// Returns whether a node runs a storage system: a CSI driver, or an operator's pod with a claim, such as a database.
+pub(crate) fn applies_to(state: &State, node: &str) -> bool {
+    let has_operator = |pod: &Record| {
+        let controller = query::controller_of(pod).and_then(|uid| state.by_uid(uid));
+        controller.is_some_and(|owner| !matches!(owner.group.as_str(), "" | "apps" | "batch"))
+    };
+    has_driver(state, node)
+        || state.on_node(node).filter_map(|pod| state.get(pod)).any(|pod| has_claim(pod) && has_operator(pod))
+}
+
 /// Returns whether an external CSI driver has registered on a node. A damaged CSINode lists none.
-pub(crate) fn has_driver(state: &State, node: &str) -> bool {
+fn has_driver(state: &State, node: &str) -> bool {
     let Some(Ok(node)) = state.get(&csi::key(csi::NODES, node)).map(|node| record::parse(node)) else { return false };
     json::items(&node, "spec.drivers").iter().any(|driver| csi::is_external(json::text(driver, "name")))
 }
@@ -30,7 +40,7 @@ pub(crate) fn has_driver(state: &State, node: &str) -> bool {
 /// volume is failing over, which some allow only from a Node that is not Ready.
 pub(super) fn has_ended(state: &State, (key, node): (&Key, &Record), silence: Duration) -> bool {
     let is_failing_over =
-        |pod: &Record| pod.header.deletion_ms != 0 && fencing_lease::duration(pod).is_some() && has_claim(pod);
+        |pod: &Record| pod.header.deletion_ms != 0 && fencing_lease::occupies_node(pod) && has_claim(pod);
     silence > Duration::from_millis(UPSTREAM_GRACE_PERIOD_MS.unsigned_abs())
         || NodeHeader::new(node).has_taint(OUT_OF_SERVICE)
         || state.on_node(&key.name).filter_map(|pod| state.get(pod)).any(|pod| is_failing_over(pod))

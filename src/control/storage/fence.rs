@@ -14,9 +14,7 @@ use serde_json::Value;
 use state::{Key, Record, State};
 
 use super::csi::{self, CsiVolume};
-use crate::cloud::journal;
-use crate::cloud::model::DesiredCloudResource;
-use crate::controllers::storage::provision;
+use crate::cloud::disks;
 use crate::node::fencing_lease;
 use crate::object::header::{AttachmentHeader, ClaimHeader, CsiDriverHeader, VolumeHeader};
 use crate::object::{json, record};
@@ -47,12 +45,25 @@ pub(crate) enum NoFence {
     NoExclusiveLock,
     #[error("driver {0} does not refuse a node from which it is detached")]
     NotEnforced(String),
-    #[error("node {0} has not reported that its kernel can discard pending NFS writes")]
+    #[error("driver {0} is not known to refuse a node from which a ReadWriteMany volume is detached")]
+    Shared(String),
+    #[error("{0}, and its CSIDriver is missing")]
+    MissingDriver(Box<NoFence>),
+    #[error("node {0} reports that its kernel cannot discard pending NFS writes")]
     Kernel(String),
+    #[error("node {0} has not reported that its kernel can discard pending NFS writes")]
+    Unreported(String),
     #[error("hactl knows of none for its type")]
     UnknownType,
     #[error("an object that describes it is missing or damaged")]
     Unreadable,
+}
+
+impl NoFence {
+    /// Returns whether the cause is a lack of information, as during an installation, an upgrade or a restore.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self, Self::MissingDriver(_) | Self::Unreported(_) | Self::Unreadable)
+    }
 }
 
 /// A volume that keeps its pod from failing over by itself.
@@ -86,7 +97,7 @@ pub(crate) fn of_driver(state: &State, driver: &str, attributes: &Value, modes: 
     }
 
     let is_multi_node = modes.iter().filter_map(Value::as_str).any(|mode| mode.ends_with("Many"));
-    match driver {
+    let fence = match driver {
         LOCAL_DRIVER => Ok(Fence::Unneeded),
         CLOUD_DRIVER => Ok(Fence::Detach),
         DOCKER_DRIVER => Err(NoFence::NotAttached(driver.into())),
@@ -94,16 +105,36 @@ pub(crate) fn of_driver(state: &State, driver: &str, attributes: &Value, modes: 
         // Longhorn serves shared volumes over NFS, except for the block devices of migrating virtual machines.
         "driver.longhorn.io" if attributes["migratable"] == "true" => Err(NoFence::NotEnforced(driver.into())),
         "driver.longhorn.io" if is_multi_node || attributes["share"] == "true" => Ok(Fence::Node),
-        // Rook prefixes the names of ceph-csi, which blocklists a node on a detach only if it is out of service. But a
-        // client that breaks the exclusive lock of an image blocklists its holder.
+        // Rook prefixes the names of ceph-csi, which blocklists a node on a detach only if it is out of service. But it
+        // maps no image that a live client watches, and breaking the exclusive lock of a silent one blocklists it.
         _ if driver.ends_with("rbd.csi.ceph.com") => {
             let has_lock = json::text(attributes, "imageFeatures").split(',').any(|name| name == "exclusive-lock");
             if has_lock && !is_multi_node { Ok(Fence::Detach) } else { Err(NoFence::NoExclusiveLock) }
         }
         _ if driver.ends_with("nfs.csi.ceph.com") => Ok(Fence::Node),
         _ if driver.ends_with(".csi.ceph.com") => Err(NoFence::NotEnforced(driver.into())),
-        _ if stored.is_none_or(|stored| CsiDriverHeader::new(stored).requires_attach()) => Ok(Fence::PresumedDetach),
-        _ => Err(NoFence::NotAttached(driver.into())),
+        _ if stored.is_some_and(|stored| !CsiDriverHeader::new(stored).requires_attach()) => {
+            Err(NoFence::NotAttached(driver.into()))
+        }
+        // A file server usually keeps serving a node from which its volume is detached.
+        _ if modes.iter().any(|mode| mode == "ReadWriteMany") => Err(NoFence::Shared(driver.into())),
+        _ => Ok(Fence::PresumedDetach),
+    };
+    match fence {
+        Err(cause) if stored.is_none() && csi::is_external(driver) => Err(NoFence::MissingDriver(Box::new(cause))),
+        fence => fence,
+    }
+}
+
+/// Checks that a node can carry out a [`Fence::Node`].
+///
+/// # Errors
+/// Fails unless the node has reported that it can.
+pub(crate) fn check_kernel(name: &str, node: &Record) -> Result<(), NoFence> {
+    match super::node_can_fence(node) {
+        Some(true) => Ok(()),
+        Some(false) => Err(NoFence::Kernel(name.into())),
+        None => Err(NoFence::Unreported(name.into())),
     }
 }
 
@@ -190,15 +221,14 @@ pub(crate) fn writable_volumes(pod: &Value) -> Vec<&Value> {
 /// Returns the first volume without one. Its name is empty if the pod is unreadable.
 pub(crate) fn check_pod(state: &State, key: &Key, pod: &Record) -> Result<(), UnfencedVolume> {
     let object = parse(pod).map_err(|cause| UnfencedVolume { name: String::new(), cause })?;
-    // On a deleted Node that could not fence, the pod has lost its lease before.
-    let can_fence = || state.get(&Key::node(&pod.header.node)).is_none_or(|node| super::node_can_fence(node));
+    let node = state.get(&Key::node(&pod.header.node));
     for volume in writable_volumes(&object) {
-        let cause = match of_volume(state, &key.namespace, volume) {
-            Ok(Fence::Node) if !can_fence() => NoFence::Kernel(pod.header.node.clone()),
-            Ok(_) => continue,
-            Err(cause) => cause,
-        };
-        return Err(UnfencedVolume { name: json::text(volume, "name").to_owned(), cause });
+        let unfenced = |cause: NoFence| UnfencedVolume { name: json::text(volume, "name").to_owned(), cause };
+        if of_volume(state, &key.namespace, volume).map_err(unfenced)? == Fence::Node
+            && let Some(node) = node
+        {
+            check_kernel(&pod.header.node, node).map_err(unfenced)?;
+        }
     }
     Ok(())
 }
@@ -218,7 +248,7 @@ pub(crate) fn claims_to_detach(state: &State, key: &Key, pod: &Record) -> Vec<Ke
         let is_fence = written.contains(claim.name.as_str())
             && !matches!(of_persistent_volume(state, &volume), Ok(Fence::Node | Fence::Unneeded));
         match attachment(state, &volume, node) {
-            Attachment::Present => is_fence || !has_unleased_user(state, claim, node),
+            Attachment::Present => is_fence || !has_staying_user(state, claim, node),
             Attachment::Ending => is_fence,
             Attachment::Absent => false,
         }
@@ -235,6 +265,12 @@ fn has_unleased_user(state: &State, claim: &Key, node: &str) -> bool {
     super::pods_using(state, claim).any(|(_, pod)| pod.header.node == node && fencing_lease::duration(pod).is_none())
 }
 
+/// Returns whether a pod that is not about to be fenced uses a claim on a node.
+fn has_staying_user(state: &State, claim: &Key, node: &str) -> bool {
+    has_unleased_user(state, claim, node)
+        || super::pods_using(state, claim).any(|(_, pod)| pod.header.node == node && pod.header.deletion_ms == 0)
+}
+
 /// The state of a volume's attachment to a node.
 enum Attachment {
     Present,
@@ -246,11 +282,7 @@ fn attachment(state: &State, key: &Key, node: &str) -> Attachment {
     let Some(volume) = state.get(key) else { return Attachment::Absent };
     if VolumeHeader::new(volume).driver() == CLOUD_DRIVER {
         // A cloud attaches a disk to one machine at a time, so the order to detach it is enough.
-        let is_assigned = journal::all(state, "disk").values().any(|entry| {
-            provision::volume_name(&entry.owner) == key.name
-                && matches!(&entry.resource, DesiredCloudResource::Disk(disk) if !disk.instance.is_empty())
-        });
-        return if is_assigned { Attachment::Present } else { Attachment::Absent };
+        return if disks::is_assigned(state, &key.name, node) { Attachment::Present } else { Attachment::Absent };
     }
 
     let Ok(volume) = CsiVolume::from_record(volume) else { return Attachment::Present };

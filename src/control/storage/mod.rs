@@ -184,10 +184,11 @@ pub fn is_pinned(state: &State, pod: &Record, node: &str) -> bool {
     volumes.any(|volume| record::decode(volume).map_or(true, is_local))
 }
 
-/// Returns whether the node has reported that it can discard pending NFS writes. Parses the Node.
-pub fn node_can_fence(node: &Record) -> bool {
+/// Returns whether a node can discard pending NFS writes, or `None` without a readable report. Parses the Node.
+pub fn node_can_fence(node: &Record) -> Option<bool> {
     let path = ["metadata", "annotations", objects::kinds::annotations::NFS_FENCE];
-    record::parse(node).is_ok_and(|node| meta::text(&node, &path) == "true")
+    let node = record::parse(node).ok()?;
+    meta::text(&node, &path).parse().ok()
 }
 
 /// Returns the bound, unfinished pods that reference a claim.

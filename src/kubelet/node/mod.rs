@@ -171,9 +171,7 @@ pub fn build_node(
     let mut addresses = Vec::from_iter(host_ips.iter().map(|ip| json!({ "type": "InternalIP", "address": ip })));
     addresses.push(json!({ "type": "Hostname", "address": config.node_name }));
     let mut annotations = json!({ CERTIFICATE_ANNOTATION: json!(certificate).to_string() });
-    if machine.can_fence_nfs {
-        annotations[objects::kinds::annotations::NFS_FENCE] = "true".into();
-    }
+    annotations[objects::kinds::annotations::NFS_FENCE] = machine.can_fence_nfs.to_string().into();
     json!({
         "apiVersion": "v1",
         "kind": "Node",

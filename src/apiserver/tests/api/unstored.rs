@@ -9,6 +9,29 @@ use super::{PODS, TestApiServer};
 const TABLE: (&str, &str) = ("accept", "application/json;as=Table;v=v1;g=meta.k8s.io,application/json");
 
 #[tokio::test]
+async fn a_binding_gives_a_pod_the_fencing_lease_of_its_storage_class() {
+    let mut api = TestApiServer::new().await;
+    let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}],
+        "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}});
+    let class = json!({"metadata": {"name": "safe", "annotations": {"hactl.io/at-most-once": "true"}},
+        "provisioner": "csi.example.com"});
+    let claim = json!({"metadata": {"name": "data"}, "spec": {"storageClassName": "safe",
+        "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
+    for (path, body) in [
+        ("/api/v1/nodes", json!({"metadata": {"name": "n"}})),
+        (PODS, pod),
+        ("/apis/storage.k8s.io/v1/storageclasses", class),
+        ("/api/v1/namespaces/default/persistentvolumeclaims", claim),
+        ("/api/v1/namespaces/default/bindings", json!({"metadata": {"name": "a"}, "target": {"name": "n"}})),
+    ] {
+        let response = api.post(path, body).await;
+        assert_eq!(response.status, StatusCode::CREATED, "{}", response.text);
+    }
+    let bound = api.get(&format!("{PODS}/a")).await;
+    assert_eq!(bound.body["metadata"]["annotations"]["hactl.io/grant-seconds"], "5");
+}
+
+#[tokio::test]
 async fn external_schedulers_can_bind_pods() {
     const BINDINGS: &str = "/api/v1/namespaces/default/bindings";
     let mut api = TestApiServer::new().await;

@@ -151,7 +151,7 @@ impl<'a> DeadlinePolicy<'a> {
 
 /// Returns whether even a short toleration of the pod counts only from when Kubernetes would have tainted its node.
 fn has_storage_grace(state: &State, pod: &TaintedPod<'_>) -> bool {
-    storage_grace::has_driver(state, &pod.record.header.node) && storage_grace::covers(state, pod.key, pod.record)
+    storage_grace::applies_to(state, &pod.record.header.node) && storage_grace::covers(state, pod.key, pod.record)
 }
 
 /// Whether no other node could take over for this pod, so that evicting it would only destroy it.

@@ -74,6 +74,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let warning = match fence::check_pod(state, key, pod) {
         _ if storage::is_pinned(state, pod, &pod.header.node) => None,
         Ok(()) => return Ok(plan),
+        // A pod never gets its lease back.
+        Err(volume) if volume.cause.is_transient() => return Ok(plan),
         Err(volume) => Some(format!("The pod will not fail over automatically, because {volume}")),
     };
     let mut object = record::parse(pod)?;

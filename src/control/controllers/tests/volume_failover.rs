@@ -64,11 +64,19 @@ impl Cluster {
         }
         cluster.set(&Key::node(NEW), "spec.unschedulable", true.into());
         cluster.world.create(CLASSES.0, CLASSES.1, class("safe", DRIVER));
+        if mode == RWX {
+            cluster.declare_fence();
+        }
         source["accessModes"] = json!([mode]);
         source["capacity"] = json!({"storage": "1Gi"});
         source["storageClassName"] = "safe".into();
         cluster.world.create("", VOLUMES, json!({"metadata": {"name": "data"}, "spec": source}));
         cluster
+    }
+
+    fn declare_fence(&mut self) {
+        let driver = json!({"metadata": {"name": DRIVER, "annotations": {IO_FENCE: "detach"}}, "spec": {}});
+        self.world.create(csi::DRIVERS.0, csi::DRIVERS.1, driver);
     }
 
     /// Returns a cluster in which a workload of this resource uses the volume, and its pod.
@@ -81,7 +89,7 @@ impl Cluster {
 
     /// Starts a workload, attaches and mounts its volume, and returns its pod.
     fn start(&mut self, resource: &str, workload: Value) -> Key {
-        self.world.create("apps", resource, workload);
+        self.world.create(if resource == "jobs" { "batch" } else { "apps" }, resource, workload);
         self.world.settle();
         if let Some(attachment) = self.attachment(OLD) {
             self.set(&attachment, "metadata.finalizers", json!(["example.com/attacher"]));
@@ -184,6 +192,7 @@ fn drivers_have_the_fence_that_they_enforce_or_declare() {
     }
     for (driver, features, mode, expected) in [
         ("csi.hetzner.cloud", "", RWO, Some(Fence::PresumedDetach)),
+        ("files.example.com", "", RWX, None),
         ("driver.longhorn.io", "", RWO, Some(Fence::PresumedDetach)),
         ("driver.longhorn.io", "", RWX, Some(Fence::Node)),
         ("nfs.csi.k8s.io", "", RWX, Some(Fence::Node)),
@@ -245,6 +254,94 @@ fn a_node_that_returns_during_the_detach_gets_no_lease_and_starts_no_successor()
 }
 
 #[test]
+fn a_rollout_continues_if_the_node_fails_between_stopping_a_pod_and_unmounting_its_volume() {
+    for (resource, mode) in [("statefulsets", RWO), ("deployments", RWO), ("deployments", RWX)] {
+        let (mut cluster, writer) = Cluster::with_writer(resource, csi_source(DRIVER), mode);
+        cluster.world.dead_nodes.insert(OLD.into());
+        let key = Key::new("apps", resource, "default", "db");
+        cluster.world.edit(&key, |db| db["spec"]["template"]["spec"]["containers"][0]["image"] = json!("image:2"));
+        cluster.world.settle();
+        cluster.set(&writer, "status.phase", "Failed".into());
+        cluster.fail();
+        assert_eq!(cluster.pod_nodes(), [OLD], "{resource} {mode}");
+        cluster.finish_detach();
+        assert_eq!(cluster.pod_nodes(), [NEW], "{resource} {mode}");
+    }
+}
+
+#[test]
+fn a_job_replaces_its_pod_only_after_the_detach() {
+    let mut cluster = Cluster::new(csi_source(DRIVER), RWX);
+    cluster.world.create("", CLAIMS, claim(RWX));
+    let template = with(workload(claim_volumes())["spec"]["template"].take(), "spec.restartPolicy", "Never".into());
+    let writer = cluster.start("jobs", named("db", json!({"template": template})));
+    cluster.fail();
+    cluster.set(&writer, "status.phase", "Failed".into());
+    cluster.world.advance(Duration::from_secs(60));
+    assert_eq!(cluster.pod_nodes(), [OLD]);
+    cluster.finish_detach();
+    cluster.world.advance(Duration::from_secs(60));
+    assert_eq!(cluster.pod_nodes(), [NEW]);
+}
+
+#[test]
+fn a_pod_keeps_its_lease_but_stays_until_its_node_has_reported_a_fence() {
+    let (mut cluster, writer) = Cluster::with_writer("statefulsets", nfs_source(), RWO);
+    cluster.annotate(&Key::node(OLD), NFS_FENCE, "");
+    cluster.fail();
+    assert!(cluster.has_lease(&writer));
+    assert_eq!(cluster.pod_nodes(), [OLD]);
+    let explanation = outage::explain_pod(&cluster.world.state, &writer, &cluster.record(&writer));
+    assert!(explanation.expect("a failed node").contains("has not reported"));
+    cluster.annotate(&Key::node(OLD), NFS_FENCE, "true");
+    cluster.expire_leases();
+    assert_eq!(cluster.pod_nodes(), [NEW]);
+}
+
+#[test]
+fn a_pod_keeps_its_lease_while_its_driver_is_reinstalled() {
+    let (mut cluster, writer) = Cluster::with_writer("statefulsets", csi_source(DRIVER), RWX);
+    let driver = csi::key(csi::DRIVERS, DRIVER);
+    cluster.world.remove(&driver);
+    cluster.world.settle();
+    cluster.declare_fence();
+    assert!(cluster.has_lease(&writer));
+    cluster.annotate(&driver, IO_FENCE, "");
+    assert!(!cluster.has_lease(&writer));
+}
+
+#[test]
+fn a_pod_that_tolerates_the_failure_holds_up_no_other_user_of_its_nfs_volume() {
+    let (mut cluster, writer) = Cluster::with_writer("deployments", csi_source(DRIVER), RWX);
+    cluster.annotate(&csi::key(csi::DRIVERS, DRIVER), IO_FENCE, "node");
+    let spec = json!({"nodeName": OLD, "volumes": claim_volumes(), "tolerations": [{"operator": "Exists"}]});
+    let other = cluster.world.create("", "pods", pod("other", spec));
+    cluster.world.settle();
+    cluster.fail();
+    assert!(cluster.has_lease(&other) && cluster.world.state.get(&writer).is_none());
+}
+
+#[test]
+fn an_operator_does_not_see_a_short_absence_of_its_database_without_a_csi_driver() {
+    let mut cluster = Cluster::new(nfs_source(), RWO);
+    cluster.world.create("", CLAIMS, claim(RWO));
+    // Any controller that is no built-in workload counts as an operator.
+    let owner = csi::key(CLASSES, "safe");
+    cluster.annotate(&owner, AT_MOST_ONCE, "false");
+    let uid = cluster.record(&owner).header.uid.clone();
+    let owners = json!([{"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "name": "safe", "uid": uid,
+        "controller": true}]);
+    let primary = with(pod("primary", json!({"volumes": claim_volumes()})), "metadata.ownerReferences", owners);
+    let primary = cluster.world.create("", "pods", primary);
+    cluster.world.settle();
+    cluster.world.dead_nodes.insert(OLD.into());
+    for (silence_ms, expected) in [(5_100, "True"), (50_100, "False")] {
+        cluster.world.observe(OLD, silence_ms, Some(false));
+        assert_eq!(json::condition_status(&cluster.world.object(&primary), "Ready"), expected);
+    }
+}
+
+#[test]
 fn only_an_operator_ends_the_wait_for_a_detach_that_never_ends() {
     let (mut cluster, _) = Cluster::with_writer("deployments", csi_source(DRIVER), RWX);
     cluster.fail();
@@ -293,8 +390,8 @@ fn an_nfs_volume_moves_when_the_lease_has_expired() {
 
 #[test]
 fn a_pod_without_a_fence_loses_its_lease_and_is_not_replaced() {
-    for (source, cause) in [(nfs_source(), "its kernel"), (csi_source(DRIVER), "no finalizer")] {
-        let (mut cluster, writer) = Cluster::with_writer("deployments", source, RWX);
+    for (source, mode, cause) in [(nfs_source(), RWX, "its kernel"), (csi_source(DRIVER), RWO, "no finalizer")] {
+        let (mut cluster, writer) = Cluster::with_writer("deployments", source, mode);
         assert!(cluster.has_lease(&writer));
         match cluster.attachment(OLD) {
             Some(attachment) => cluster.set(&attachment, "metadata.finalizers", json!([])),

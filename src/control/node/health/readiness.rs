@@ -191,7 +191,7 @@ fn sync_node(
     if is_overdue && status != "Unknown" {
         mark_conditions_unknown(node, &status, cx);
         if status == "True"
-            && storage_grace::has_driver(state, &key.name)
+            && storage_grace::applies_to(state, &key.name)
             && !storage_grace::has_ended(state, (key, current), silence)
         {
             show_ready_as(node, "True", STATUS_LATE_REASON);

@@ -331,7 +331,7 @@ impl PodIndex for UnfinishedPodCount {
 
     fn apply(&mut self, uid: &Self::Inputs, _: &Key, pod: &Arc<Record>, change: IndexChange) -> bool {
         let is_owned = pod.header.owners.iter().any(|owner| owner.uid == *uid);
-        let is_unfinished = !PodHeader::new(pod).is_finished() || fencing_lease::awaits_removal(pod);
+        let is_unfinished = !PodHeader::new(pod).is_finished() || fencing_lease::occupies_node(pod);
         change.count_if(&mut self.0, is_owned && is_unfinished);
         is_owned
     }

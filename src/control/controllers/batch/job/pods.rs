@@ -154,7 +154,7 @@ impl PodIndex for JobPodIndex {
 
         // `may_run` parses the pod, so it is called only once for each version.
         let is_terminating = match change {
-            IndexChange::Add => header.may_run() || fencing_lease::awaits_removal(pod),
+            IndexChange::Add => header.may_run() || fencing_lease::occupies_node(pod),
             IndexChange::Remove => self.terminating.contains(key),
         };
         change.update_set_if(&mut self.terminating, key, is_terminating);
