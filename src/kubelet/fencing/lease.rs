@@ -323,6 +323,7 @@ impl FencingLeaseManager {
         pods: &[pb::PodGrant],
         extension: Duration,
     ) -> Result<(), FencingLeaseError> {
+        let mut stop_times = Vec::new();
         self.change(|all| {
             for pod in pods {
                 if let Some(held) = all.get_mut(&pod.uid) {
@@ -331,6 +332,9 @@ impl FencingLeaseManager {
                     if held.is_releasing {
                         until = until.min(held.until);
                     }
+                    if until > held.until && !held.until.is_zero() && !held.stop_signals.is_empty() {
+                        stop_times.push((pod.uid.clone(), held.terminate_at()));
+                    }
                     held.lapsed = held.has_stale_mounts(self.now());
                     held.until = if held.extended { until } else { held.until.max(until) };
                     held.extended = !extension.is_zero();
@@ -338,7 +342,15 @@ impl FencingLeaseManager {
                 }
             }
         })
-        .await
+        .await?;
+
+        // The guard has no log, and a busy pod worker can miss a short gap between two leases.
+        for (uid, stop_time) in stop_times {
+            if let Some(late_by) = self.now().checked_sub(stop_time) {
+                tracing::warn!(pod = %uid, ?late_by, "a fencing lease was renewed late; containers may restart");
+            }
+        }
+        Ok(())
     }
 
     /// Unregisters a pod that has no running containers and will not start any.
