@@ -16,7 +16,7 @@ from clients import ATTACHMENTS, DRIVER, command, connect, recorded_clients, req
 from volume import log
 
 FINALIZER = "external-attacher/" + DRIVER.replace(".", "-")
-BLOCKLIST_SECONDS = 86400.0
+EXPIRY_SECONDS = 86400.0
 RETRY_SECONDS = 0.2
 
 
@@ -27,7 +27,7 @@ def reconcile(attachment):
         if not os.path.exists("/etc/ceph/no-fence"):
             with connect() as ceph:
                 for address in recorded_clients(attachment):
-                    command(ceph.mon_command, "osd blocklist", blocklistop="add", addr=address, expire=BLOCKLIST_SECONDS)
+                    command(ceph.mon_command, "osd blocklist", blocklistop="add", addr=address, expire=EXPIRY_SECONDS)
         log("end", "detach")
         metadata["finalizers"] = [name for name in metadata["finalizers"] if name != FINALIZER]
         update(attachment)

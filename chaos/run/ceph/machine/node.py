@@ -65,7 +65,8 @@ def record_clients(volume, addresses):
     attachment = get(f"{ATTACHMENTS}/csi-{hashlib.sha256((volume + DRIVER + NODE).encode()).hexdigest()}")
     if not addresses or "deletionTimestamp" in attachment["metadata"]:
         raise OSError(f"{volume} is not attached to {NODE}")
-    attachment["metadata"].setdefault("annotations", {})[CLIENTS] = " ".join([*recorded_clients(attachment), *addresses])
+    annotations = attachment["metadata"].setdefault("annotations", {})
+    annotations[CLIENTS] = " ".join([*recorded_clients(attachment), *addresses])
     update(attachment)
 
 
