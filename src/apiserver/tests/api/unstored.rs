@@ -10,7 +10,7 @@ const TABLE: (&str, &str) = ("accept", "application/json;as=Table;v=v1;g=meta.k8
 
 #[tokio::test]
 async fn a_binding_gives_a_pod_the_fencing_lease_of_its_storage_class() {
-    let mut api = TestApiServer::new().await;
+    let api = TestApiServer::new().await;
     let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}],
         "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}});
     let class = json!({"metadata": {"name": "safe", "annotations": {"hactl.io/at-most-once": "true"}},
