@@ -38,11 +38,10 @@ join_vm() {
     await "the node vm is Ready" is_ready node/vm
 }
 
-# Installs the master m1 and the nodes m1 and vm, unless an earlier trial has.
+# Installs the master m1 and the node vm, unless an earlier trial has.
 shared_cluster() {
     [ ! -e "$lab/admin.kubeconfig" ] || return 0
-    import_image m1
-    init m1 --node
+    init m1
     join_vm
 }
 

@@ -20,7 +20,15 @@ END
 rm -r root/etc/systemd/system/*.wants root/usr/lib/systemd/system-generators root/etc/resolv.conf
 echo "nameserver $4" >root/etc/resolv.conf
 echo 'UsePAM no' >root/etc/ssh/sshd_config.d/lab.conf
+mount -t proc proc root/proc
 chroot root systemctl -q enable link ssh docker.socket
-chroot root systemctl -q mask systemd-udevd{,-control.socket,-kernel.socket} systemd-udev-trigger getty.target timers.target modprobe@
+chroot root systemctl -q mask getty.target timers.target dbus.socket dbus systemd-logind modprobe@
+find root/usr/lib/systemd/system/{sysinit,sockets}.target.wants -type l ! -name '*journald*' ! -name '*tmpfiles-setup.*' -delete
+umount root/proc
 
-mke2fs -q -t ext4 -E lazy_itable_init=0 -d root disk 12G
+# Compiling a seccomp filter takes seconds. With systemd's driver, a pod without requests starves beside the busy daemons.
+mkdir -p root/etc/docker
+echo '{"seccomp-profile": "unconfined", "exec-opts": ["native.cgroupdriver=cgroupfs"], "live-restore": true}' >root/etc/docker/daemon.json
+
+truncate -s 12G disk
+mke2fs -q -t ext4 -E lazy_itable_init=0 -d root disk

@@ -55,7 +55,7 @@ create_vm() {
 power_on() {
     local accelerator=tcg cpu=Nehalem,+aes,+pclmulqdq,+rdrand
     local options=(root=/dev/nvme0n1 rootwait rw console=ttyS0 quiet mitigations=off cryptomgr.notests nosoftlockup init_on_alloc=0
-        systemd.hostname=vm systemd.default_timeout_start_sec=$TIMEOUT systemd.service_watchdogs=0)
+        lsm=apparmor norandmaps highres=off hardened_usercopy=off systemd.hostname=vm systemd.default_timeout_start_sec=$TIMEOUT systemd.service_watchdogs=0)
     # Some hosts have a /dev/kvm without hardware support, on which Debian's kernel does not boot.
     if [ -w /dev/kvm ] && grep -qwE 'vmx|svm' /proc/cpuinfo; then
         accelerator=kvm cpu=host

@@ -21,7 +21,7 @@ END
 
 # Like a database's log, it continues at the end of the file. It prints a record once fsync has returned, and exits at an error.
 WRITER='set -e; exec 3<>/data/log; cat <&3 >/dev/null; run=$(cut -c-8 /proc/sys/kernel/random/uuid);
-    for i in $(seq 1000 9999); do echo $run-$i >&3; sync /data/log; echo $run-$i; sleep 2; done'
+    for i in $(seq 1000 9999); do echo $run-$i >&3; sync /data/log; echo $run-$i; sleep 3; done'
 MOUNT='volumeMounts: [{name: data, mountPath: /data}]'
 volume() { echo "volumes: [{name: data, nfs: {server: $M1, path: /export/$1}}]"; }
 
@@ -34,7 +34,6 @@ expect_no_loss() {
     expect "lost of $(sort -u "$lab/$1" | wc -l) acknowledged records of $1" "$(grep -cvxFf "$export_dir/$1/log" "$lab/$1")" 0
 }
 
-quietly k cordon m1
 pod bystander vm "$WRITER" "$(volume bystander)" "$MOUNT"
 create <<END
 apiVersion: apps/v1
@@ -48,17 +47,21 @@ spec:
       annotations: {hactl.io/at-most-once: "true"}
     spec:
       terminationGracePeriodSeconds: 1
+      automountServiceAccountToken: false
+      tolerations: [{key: node.kubernetes.io/not-ready, operator: Exists}]
       $(volume db)
       containers: [{name: main, image: "$IMAGE", command: [sh, -c, '${WRITER//$'\n'/}'], $MOUNT}]
 END
 await "db writes on vm" writes_on vm
 await "the bystander writes" has_records bystander 3
-quietly k uncordon m1
 old_uid=$(field pod/db-0 .metadata.uid)
 records db-0 >"$lab/db"
 
 set_partition on
 await "vm is cut off, and both pods wait in fsync" vm '[ $(pgrep -cx -r D sync) = 2 ]'
+# m1 becomes a node only now, because probing a peer takes a third of an emulated machine's time.
+import_image m1
+quietly m1 hactl cluster join $M1:6443 --node
 await "db writes on m1" writes_on m1
 records db-0 >>"$lab/db"
 expect_no_loss db

@@ -11,6 +11,7 @@ lab=$1 trial=$2 scripts=$(dirname "$0")
 
 report_failure() {
     set +e
+    trap - ERR
     k get nodes,pods -o wide
     k get events --field-selector type=Warning
     vm journalctl --output short-iso-precise >"$lab/vm.log"
