@@ -192,9 +192,11 @@ impl WaitReason {
                  the claim first: it stays Terminating, and the data is deleted with the pod even if the machine has \
                  returned"
             )),
-            (Self::FencingLease, OutageState::Unreachable) => {
-                Some("A pod that runs at most once moves by itself when its fencing lease has expired".to_owned())
-            }
+            (Self::FencingLease, OutageState::Unreachable) => Some(
+                "A pod that runs at most once moves by itself when its fencing lease has expired and its volumes \
+                 are detached"
+                    .to_owned(),
+            ),
             (Self::Unconfirmed, OutageState::Unreachable) => Some(format!(
                 "A StatefulSet pod or a ReadWriteOnce claim moves only when the old pod is known to have stopped. Only \
                  if the machine is really off (otherwise two pods may write the same data), run `kubectl taint node \
