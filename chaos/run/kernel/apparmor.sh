@@ -30,8 +30,8 @@ END
 state() { field pod/confined ".status.containerStatuses[?(@.name==\"$1\")].state"; }
 state_has() { state "$1" | grep -i "$2"; }
 for name in default local unconfined; do await "the container $name has completed" state_has $name Completed; done
-expect "no profile" "$(k logs confined -c default)" "docker-default (enforce), write allowed"
-expect "Localhost" "$(k logs confined -c local)" "lab (enforce), write denied"
-expect "Unconfined" "$(k logs confined -c unconfined)" "unconfined, write allowed"
+expect "no profile" "$(logs confined -c default)" "docker-default (enforce), write allowed"
+expect "Localhost" "$(logs confined -c local)" "lab (enforce), write denied"
+expect "Unconfined" "$(logs confined -c unconfined)" "unconfined, write allowed"
 await "a profile that is not loaded keeps its container from starting" state_has missing apparmor
 delete_pods

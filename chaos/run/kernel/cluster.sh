@@ -56,6 +56,12 @@ spec: {nodeName: $2, terminationGracePeriodSeconds: 1, tolerations: [{operator: 
 END
 }
 
+# POD [OPTION...]: a master does not reach a node while its heartbeat is late.
+logs() {
+    await "the log of $1 is available" k logs "$@" >/dev/null
+    cat "$lab/output"
+}
+
 # POD PATTERN
 has_logged() { k logs "$1" | grep -- "$2"; }
 restarts() { field "pod/$1" '.status.containerStatuses[0].restartCount'; }

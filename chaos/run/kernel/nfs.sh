@@ -25,9 +25,10 @@ WRITER='set -e; exec 3<>/data/log; cat <&3 >/dev/null; run=$(cut -c-8 /proc/sys/
 MOUNT='volumeMounts: [{name: data, mountPath: /data}]'
 volume() { echo "volumes: [{name: data, nfs: {server: $M1, path: /export/$1}}]"; }
 
-records() { k logs "$1" | grep -xE '[0-9a-f]{8}-[0-9]{4}'; }
+RECORD='[0-9a-f]{8}-[0-9]{4}'
+records() { logs "$1" | grep -xE "$RECORD"; }
 # POD COUNT
-has_records() { [ "$(records "$1" | wc -l)" -ge "$2" ]; }
+has_records() { [ "$(k logs "$1" | grep -cxE "$RECORD")" -ge "$2" ]; }
 writes_on() { has pod/db-0 .spec.nodeName "$1" && has_records db-0 3; }
 # VOLUME: compares it with the records in the file of that name.
 expect_no_loss() {
@@ -58,7 +59,7 @@ old_uid=$(field pod/db-0 .metadata.uid)
 records db-0 >"$lab/db"
 
 set_partition on
-await "vm is cut off, and both pods wait in fsync" vm '[ $(pgrep -cx -r D sync) = 2 ]'
+await "vm is cut off, and both pods wait for a write" vm '[ $(grep -ls "nfs_wb_all\|nfs_file_fsync" /proc/[0-9]*/stack | wc -l) -ge 2 ]'
 # m1 becomes a node only now, because probing a peer takes a third of an emulated machine's time.
 import_image m1
 quietly m1 hactl cluster join $M1:6443 --node
@@ -80,6 +81,7 @@ expect "restarts of the bystander" "$(restarts bystander)" 0
 
 quietly k cordon m1
 quietly k delete pod db-0 --timeout ${TIMEOUT}s
+quietly k delete node m1
 await "db writes on vm again" writes_on vm
 records db-0 >>"$lab/db"
 expect_no_loss db

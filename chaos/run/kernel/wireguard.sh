@@ -47,7 +47,8 @@ table netdev lab {
 END
 counted() { vm nft list counter netdev lab "$1" | sed -n 's/.* bytes //p'; }
 
-expect "bytes that the client has received" "$(k exec client -- sh -c "wget -qO - $server:8080/file | wc -c")" $BYTES
+download="nsenter --net --target \$(pgrep -nfx '(sh -c )?sleep 86400') curl -sS $server:8080/file"
+expect "bytes that the client has received" "$(vm "$download | wc -c")" $BYTES
 await "the server has seen the client's address" has_logged server "^$client:"
 encrypted=$(counted encrypted)
 [ "$encrypted" -gt $BYTES ] || fail "WireGuard has carried only $encrypted bytes"
