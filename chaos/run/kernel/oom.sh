@@ -32,7 +32,7 @@ os.kill(hactl, signal.SIGCONT)
 END
 kills=$(vm dmesg | grep -o 'Out of memory: Killed process.*')
 say "${kills%%$'\n'*}"
-expect "processes of critical that hold its memory" "$(vm pgrep -cf "'^dd .*bs=200M'")" 1
+expect "processes that still hold 200 MiB" "$(vm ps -o rss= -C dd | awk '$1 >= 200 * 1024' | wc -l)" 1
 
 await "ordinary is reported as OOMKilled" has pod/ordinary '.status.containerStatuses[0].state.terminated.reason' OOMKilled
 expect "restarts of critical" "$(restarts critical)" 0
