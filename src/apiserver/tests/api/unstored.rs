@@ -9,7 +9,7 @@ use super::{PODS, TestApiServer};
 const TABLE: (&str, &str) = ("accept", "application/json;as=Table;v=v1;g=meta.k8s.io,application/json");
 
 #[tokio::test]
-async fn a_binding_gives_a_pod_the_fencing_lease_of_its_storage_class() {
+async fn a_binding_opts_a_pod_in_by_its_storage_class() {
     let api = TestApiServer::new().await;
     let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}],
         "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}});
@@ -28,7 +28,7 @@ async fn a_binding_gives_a_pod_the_fencing_lease_of_its_storage_class() {
         assert_eq!(response.status, StatusCode::CREATED, "{}", response.text);
     }
     let bound = api.get(&format!("{PODS}/a")).await;
-    assert_eq!(bound.body["metadata"]["annotations"]["hactl.io/grant-seconds"], "5");
+    assert_eq!(bound.body["metadata"]["annotations"]["hactl.io/at-most-once"], "true");
 }
 
 #[tokio::test]
