@@ -113,7 +113,8 @@ fn predict_claim(state: &State, claim: &Value) -> Result<Fence, NoFence> {
 }
 
 fn predict_class(state: &State, class: &Value, modes: &[Value]) -> Result<Fence, NoFence> {
-    fence::of_driver(state, json::text(class, "provisioner"), &class["parameters"], modes)
+    let predicted = fence::of_driver(state, json::text(class, "provisioner"), &class["parameters"], modes)?;
+    fence::with_mount_options(predicted, json::items(class, "mountOptions"))
 }
 
 /// Returns the cause that names a node that cannot fence NFS, if there is one.

@@ -53,6 +53,8 @@ pub(crate) enum NoFence {
     Kernel(String),
     #[error("node {0} has not reported that its kernel can discard pending NFS writes")]
     Unreported(String),
+    #[error("fencing NFSv3 would break the node's locks on that server; mount it with nfsvers=4.1 or nolock")]
+    NfsLocks,
     #[error("hactl knows of none for its type")]
     UnknownType,
     #[error("an object that describes it is missing or damaged")]
@@ -138,6 +140,25 @@ pub(crate) fn check_kernel(name: &str, node: &Record) -> Result<(), NoFence> {
     }
 }
 
+/// Returns the fence of a volume with these `mountOptions`.
+///
+/// # Errors
+/// Fails for a [`Fence::Node`] that would shut down the lock client that a node's NFSv3 mounts of one server share.
+pub(crate) fn with_mount_options(fence: Fence, options: &[Value]) -> Result<Fence, NoFence> {
+    let mut is_v3 = false;
+    let mut has_remote_locks = true;
+    for option in options.iter().filter_map(Value::as_str).flat_map(|list| list.split(',')) {
+        match option.split_once('=').unwrap_or((option, "")) {
+            ("vers" | "nfsvers", version) => is_v3 = version == "3",
+            ("v3", _) => is_v3 = true,
+            ("nolock", _) | ("local_lock", "all") => has_remote_locks = false,
+            ("lock", _) => has_remote_locks = true,
+            _ => {}
+        }
+    }
+    if fence == Fence::Node && is_v3 && has_remote_locks { Err(NoFence::NfsLocks) } else { Ok(fence) }
+}
+
 /// Returns the fence of a PersistentVolume.
 ///
 /// # Errors
@@ -148,8 +169,9 @@ pub(crate) fn of_persistent_volume(state: &State, key: &Key) -> Result<Fence, No
     if is_read_only(spec) || spec["local"].is_object() || spec["hostPath"].is_object() {
         return Ok(Fence::Unneeded);
     }
+    let options = json::items(spec, "mountOptions");
     if spec["nfs"].is_object() {
-        return Ok(Fence::Node);
+        return with_mount_options(Fence::Node, options);
     }
     let driver = spec["csi"]["driver"].as_str().ok_or(NoFence::UnknownType)?;
     let fence = of_driver(state, driver, &spec["csi"]["volumeAttributes"], json::items(spec, "accessModes"))?;
@@ -158,7 +180,7 @@ pub(crate) fn of_persistent_volume(state: &State, key: &Key) -> Result<Fence, No
     if fence == Fence::PresumedDetach && attachments.any(|(_, attachment)| lacks_attacher(attachment)) {
         return Err(NoFence::NoAttacher);
     }
-    Ok(fence)
+    with_mount_options(fence, options)
 }
 
 /// Returns whether a VolumeAttachment would disappear without a call to its driver. An attacher that makes such calls

@@ -15,7 +15,7 @@ use rpc::pb;
 use tokio::sync::{Mutex, Notify, watch};
 
 use crate::fencing::guard::{FencingGuard, LeaseDeadlines, POLL_INTERVAL};
-use crate::fencing::nfs::{Inspection, NfsFence};
+use crate::fencing::nfs::{Inspection, NfsFence, UnfenceableMount};
 use crate::runtime::RuntimeContainer;
 use crate::util::blocking;
 
@@ -47,8 +47,8 @@ pub enum FencingLeaseError {
     #[error("failed to fence the pod's NFS mounts: {0}")]
     Nfs(io::Error),
     /// The guard could not discard the writes to this mount.
-    #[error("the pod runs at most once, and its NFS mount {0} cannot be fenced: run its CSI driver with hostNetwork")]
-    UnreachableMount(PathBuf),
+    #[error("the pod runs at most once, and {0}")]
+    Unfenceable(UnfenceableMount),
 }
 
 /// Returns whether the pod may run only under a fencing lease.
@@ -214,7 +214,7 @@ impl FencingLeaseManager {
             return Ok(());
         }
         self.until_termination(uid).ok_or(FencingLeaseError::NotGranted)?;
-        let Inspection { superblocks, unreachable, .. } = mounts;
+        let Inspection { superblocks, unfenceable, .. } = mounts;
         self.change(|all| {
             let pod = all.entry(uid.to_owned()).or_default();
             pod.has_mounts = true;
@@ -223,7 +223,7 @@ impl FencingLeaseManager {
             pod.superblocks.extend(superblocks);
         })
         .await?;
-        unreachable.map_or(Ok(()), |point| Err(FencingLeaseError::UnreachableMount(point)))
+        unfenceable.map_or(Ok(()), |mount| Err(FencingLeaseError::Unfenceable(mount)))
     }
 
     /// Discards the pod's pending NFS writes if its lease has expired, unless the guard has done so.

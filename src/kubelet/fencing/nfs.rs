@@ -27,9 +27,8 @@ const CANCEL_DELAY: Duration = Duration::from_millis(50);
 /// How often, and at which interval, a flush looks for a moment without requests to the server.
 const IDLE_CHECKS: usize = 100;
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(2);
-/// The links from a superblock to the RPC clients that all mounts of its server share.
+/// The link from a superblock to the RPC client that all NFSv4 mounts of its server share.
 const STATE_CLIENT: &str = "nfs_state_client";
-const LOCK_CLIENT: &str = "lockd_client";
 
 /// A mounted NFS file system.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -48,8 +47,22 @@ pub struct Inspection {
     pub superblocks: BTreeSet<Superblock>,
     /// Whether a fence has shut down a superblock, or an RPC client that one needs.
     pub is_broken: bool,
-    /// A writable NFS mount that cannot be fenced, because it was made in another network namespace.
-    pub unreachable: Option<PathBuf>,
+    /// A writable NFS mount that cannot be fenced. It is not among `superblocks`.
+    pub unfenceable: Option<UnfenceableMount>,
+}
+
+/// The reason why the guard cannot fence the NFS mount at a path.
+#[derive(Debug, thiserror::Error)]
+pub enum UnfenceableMount {
+    /// The mount was made in another network namespace.
+    #[error("its NFS mount {0} cannot be fenced: run its CSI driver with hostNetwork")]
+    Unreachable(PathBuf),
+    /// A shutdown would take the NFSv3 lock client with it, which new mounts do not replace.
+    #[error(
+        "fencing its NFSv3 mount {0} would break the node's locks on that server: enable NFSv4, or use a \
+         PersistentVolume with the mount option nolock, or with nfsvers=3 to run without automatic failover"
+    )]
+    SharedLocks(PathBuf),
 }
 
 /// An NFS entry of `/proc/<pid>/mountinfo`.
@@ -57,7 +70,7 @@ struct Mount {
     device: String,
     point: PathBuf,
     is_writable: bool,
-    is_v4: bool,
+    has_lock_client: bool,
     server: Option<SocketAddr>,
 }
 
@@ -66,12 +79,14 @@ impl Mount {
         let (mount, filesystem) = line.split_once(" - ")?;
         let kind = filesystem.split(' ').next().filter(|kind| matches!(*kind, "nfs" | "nfs4"))?;
         let fields = Vec::from_iter(mount.split(' '));
+        let options = filesystem.rsplit(' ').next()?;
+        let has_local_locks = options.split(',').any(|option| matches!(option, "nolock" | "local_lock=all"));
         Some(Self {
             device: (*fields.get(2)?).to_owned(),
             point: unescape_mount_path(fields.get(4)?).into(),
             is_writable: fields.get(5)?.starts_with("rw"),
-            is_v4: kind == "nfs4",
-            server: parse_server(filesystem.rsplit(' ').next()?),
+            has_lock_client: kind == "nfs" && !has_local_locks,
+            server: parse_server(options),
         })
     }
 }
@@ -178,16 +193,18 @@ impl NfsFence {
         let mut inspection = Inspection::default();
         for mount in own {
             let directory = self.sysfs.join(&mount.device);
-            let client = directory.join(if mount.is_v4 { STATE_CLIENT } else { LOCK_CLIENT });
+            let client = directory.join(STATE_CLIENT);
             inspection.is_broken |= is_shut_down(&directory)?;
             inspection.is_broken |= self.client_mark(&client)?.is_some_and(|mark| mark.exists());
             if !mount.is_writable {
                 continue;
             }
-            if let Some((metadata, server)) = existing(directory.metadata())?.zip(mount.server) {
+            if mount.has_lock_client {
+                inspection.unfenceable = Some(UnfenceableMount::SharedLocks(mount.point));
+            } else if let Some((metadata, server)) = existing(directory.metadata())?.zip(mount.server) {
                 inspection.superblocks.insert(Superblock { id: metadata.ino(), server });
             } else {
-                inspection.unreachable = Some(mount.point);
+                inspection.unfenceable = Some(UnfenceableMount::Unreachable(mount.point));
             }
         }
         Ok(inspection)
@@ -295,18 +312,19 @@ impl NfsFence {
         let Some(opened) = self.open(superblock)? else { return Ok(()) };
         let directory = path_of(&opened);
         // The directory may disappear right after the shutdown.
-        let marked = self.mark_clients(&directory);
+        let marked = self.mark_client(&directory);
         existing(base::fs::write_kernel(directory.join("shutdown"), "1"))?;
         marked
     }
 
-    /// Marks the shared RPC clients that the shutdown of a superblock takes with it.
-    fn mark_clients(&self, directory: &Path) -> io::Result<()> {
-        let mut marks = Vec::from_iter(self.client_mark(&directory.join(LOCK_CLIENT))?);
-        if !keeps_shared_state(&self.release()?) {
-            marks.extend(self.client_mark(&directory.join(STATE_CLIENT))?);
+    /// Marks the shared RPC client if the shutdown of a superblock takes it with it.
+    fn mark_client(&self, directory: &Path) -> io::Result<()> {
+        if !keeps_shared_state(&self.release()?)
+            && let Some(mark) = self.client_mark(&directory.join(STATE_CLIENT))?
+        {
+            File::create(mark)?;
         }
-        marks.iter().try_for_each(|mark| File::create(mark).map(drop))
+        Ok(())
     }
 
     /// Returns the file that holds the end of the pod's last lease that has left no pending writes.
@@ -534,6 +552,18 @@ mod tests {
     fn a_mount_that_sysfs_does_not_show_is_reported() {
         let kernel = Kernel::new("7.0");
         fs::remove_dir_all(&kernel.superblock).expect("removed");
-        assert_eq!(["a", "b"].map(|name| kernel.inspect(name).unreachable.is_some()), [true, false]);
+        assert_eq!(["a", "b"].map(|name| kernel.inspect(name).unfenceable.is_some()), [true, false]);
+    }
+
+    #[test]
+    fn a_mount_with_a_shared_lock_client_is_never_shut_down() {
+        for (options, is_fenced) in [("local_lock=none", false), ("nolock,local_lock=all", true)] {
+            let kernel = Kernel::new("7.0");
+            let path = kernel.fence.procfs.join("self/mountinfo");
+            let table = fs::read_to_string(&path).expect("read");
+            fs::write(path, table.replace("nfs4 s:/ rw", &format!("nfs s:/ rw,{options}"))).expect("written");
+            assert_eq!(kernel.inspect("a").unfenceable.is_none(), is_fenced);
+            assert_eq!(kernel.discard(&kernel.lease(1)), is_fenced);
+        }
     }
 }

@@ -491,3 +491,16 @@ fn no_client_adds_or_removes_the_mark_even_through_the_status() {
         }
     }
 }
+
+#[test]
+fn nfs_version_3_has_a_fence_only_without_locks_on_the_server() {
+    for (options, has_fence) in
+        [(json!(["hard,nfsvers=3"]), false), (json!(["vers=3", "nolock"]), true), (json!(["vers=4.1"]), true)]
+    {
+        let source = with(nfs_source(), "mountOptions", options.clone());
+        let (cluster, writer) = Cluster::with_writer("statefulsets", source, RWO);
+        assert_eq!(cluster.has_lease(&writer), has_fence, "{options}");
+        let class = with(class("files", "nfs.csi.k8s.io"), "mountOptions", options);
+        assert_eq!(cluster.warnings(CLASSES, class, None).is_empty(), has_fence);
+    }
+}

@@ -20,15 +20,20 @@ fn may_have_mounts(pod: &core::Pod) -> bool {
 }
 
 async fn check(context: Arc<PodWorkerContext>, uid: String) -> Result<(), ActionError> {
-    let mounts = context.volumes.remote_mounts(&uid).await?;
+    let mut mounts = context.volumes.remote_mounts(&uid).await?;
     if mounts.is_empty() {
         return Ok(());
     }
     let is_detached = mounts.iter().any(|mount| mount.is_stale);
-    let points = Vec::from_iter(mounts.into_iter().map(|mount| mount.point));
-    let inspection = context.leases.inspect(points).await?;
+    let points = Vec::from_iter(mounts.iter().map(|mount| mount.point.clone()));
+    let mut inspection = context.leases.inspect(points).await?;
     if is_detached || inspection.is_broken || context.leases.has_stale_mounts(&uid) {
         return Err(ActionError::StaleMount);
+    }
+    if inspection.unfenceable.is_some() {
+        mounts.retain(|mount| !mount.is_fenced_by_detach);
+        let points = Vec::from_iter(mounts.into_iter().map(|mount| mount.point));
+        inspection.unfenceable = context.leases.inspect(points).await?.unfenceable;
     }
     Ok(context.leases.register_mounts(&uid, inspection).await?)
 }

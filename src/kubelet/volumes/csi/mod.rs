@@ -26,6 +26,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use objects::kinds::annotations::IO_FENCE;
 use objects::kinds::{CLOUD_DRIVER, LOCAL_DRIVER};
 use parking_lot::Mutex;
 use rpc::csi::{NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest};
@@ -173,6 +174,11 @@ impl CsiPlugin {
     /// Returns whether the record's VolumeAttachment was replaced, so that another node may have written meanwhile.
     fn is_stale(&self, record: &CsiVolumeRecord) -> bool {
         matches!(self.check_attachment(record), Err(CsiError::StaleMount(_)))
+    }
+
+    fn is_fenced_by_detach(&self, record: &CsiVolumeRecord) -> bool {
+        let driver = self.config.store.parse::<serde_json::Value>("csidrivers", "", &record.driver);
+        record.is_attachable && driver.is_some_and(|driver| objects::meta::annotation(&driver, IO_FENCE) == "detach")
     }
 
     /// Fails unless the VolumeAttachment of a published volume is still the one under which it was mounted.
@@ -466,8 +472,11 @@ impl VolumePlugin for Arc<CsiPlugin> {
 
     async fn remote_mounts(&self, pod_uid: &str) -> Result<Vec<RemoteMount>, VolumeError> {
         let records = self.records.select(|record| record.pod_uid == pod_uid).await?;
-        let mount =
-            |record: CsiVolumeRecord| RemoteMount { is_stale: self.is_stale(&record), point: record.target_path };
+        let mount = |record: CsiVolumeRecord| RemoteMount {
+            is_stale: self.is_stale(&record),
+            is_fenced_by_detach: self.is_fenced_by_detach(&record),
+            point: record.target_path,
+        };
         Ok(records.into_iter().map(mount).collect())
     }
 

@@ -40,6 +40,8 @@ pub struct RemoteMount {
     pub point: PathBuf,
     /// Whether the volume was detached and attached again since it was mounted.
     pub is_stale: bool,
+    /// Whether its CSIDriver declares that a detach fences it, so that the guard need not be able to.
+    pub is_fenced_by_detach: bool,
 }
 
 /// Provides one kind of PersistentVolume to the pods of this node. Every method may be called again at any time.

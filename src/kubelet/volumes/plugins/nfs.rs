@@ -188,7 +188,7 @@ impl VolumePlugin for NfsPlugin {
     async fn remote_mounts(&self, pod_uid: &str) -> Result<Vec<RemoteMount>, VolumeError> {
         let directory = self.root.join(file_name(pod_uid));
         let points = blocking::call(move || children(&directory)).await??;
-        Ok(points.into_iter().map(|point| RemoteMount { point, is_stale: false }).collect())
+        Ok(points.into_iter().map(|point| RemoteMount { point, is_stale: false, is_fenced_by_detach: false }).collect())
     }
 
     fn can_move(&self, _spec: &core::PersistentVolumeSpec) -> bool {

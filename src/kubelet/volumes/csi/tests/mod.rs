@@ -361,6 +361,19 @@ async fn no_pod_reuses_a_mount_whose_attachment_was_lost_or_replaced() {
 }
 
 #[tokio::test]
+async fn a_mount_needs_no_guard_if_its_driver_declares_that_a_detach_fences_it() {
+    let node = CsiNodeFixture::reliable();
+    let kubelet = node.start_kubelet("1");
+    kubelet.start_pod(&node.pod("a", claim_source())).await.expect("mounted");
+    for fence in ["node", "detach"] {
+        let driver = json!({"metadata": {"annotations": {"hactl.io/io-fence": fence}}, "spec": {}});
+        node.assign("csidrivers", "", DRIVER, driver);
+        let mounts = kubelet.volumes.remote_mounts("a").await.expect("listed");
+        assert_eq!(mounts[0].is_fenced_by_detach, fence == "detach");
+    }
+}
+
+#[tokio::test]
 async fn an_attachment_that_a_restore_replaces_leaves_the_mount_usable() {
     let node = CsiNodeFixture::reliable();
     let kubelet = node.start_kubelet("1");
