@@ -4,6 +4,7 @@
 //! takes effect only after the guard has recorded it, and no container of such a pod starts before the guard has
 //! recorded its ID and its NFS mounts.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -63,6 +64,8 @@ pub struct FencingLeaseManager {
     /// The lease deadlines that the guard has recorded.
     deadlines: watch::Sender<LeaseDeadlines>,
     update_lock: Mutex<()>,
+    /// The UIDs of the pods with a late renewal that their workers have not seen yet.
+    late_renewals: parking_lot::Mutex<BTreeSet<String>>,
     /// Notified when a pod needs its first fencing lease.
     pub requested: Notify,
     /// Notified when a fence may have broken the mounts of other pods.
@@ -79,6 +82,7 @@ impl FencingLeaseManager {
             nfs: guard.nfs_fence(),
             guard,
             update_lock: Mutex::default(),
+            late_renewals: Default::default(),
             requested: Notify::new(),
             fenced: Notify::new(),
             timeout: Default::default(),
@@ -147,7 +151,8 @@ impl FencingLeaseManager {
         loop {
             match (self.until_termination(uid), granted) {
                 (Some(_), true) | (None, false) => return,
-                (Some(left), false) => tokio::time::sleep(left).await,
+                // A renewal may shorten an extended lease.
+                (Some(left), false) => drop(tokio::time::timeout(left, held.changed()).await),
                 // The sender lives as long as `self`.
                 (None, true) => drop(held.changed().await),
             }
@@ -348,9 +353,15 @@ impl FencingLeaseManager {
         for (uid, stop_time) in stop_times {
             if let Some(late_by) = self.now().checked_sub(stop_time) {
                 tracing::warn!(pod = %uid, ?late_by, "a fencing lease was renewed late; containers may restart");
+                self.late_renewals.lock().insert(uid);
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a renewal since the last call came too late to keep the guard from stopping the pod.
+    pub fn take_late_renewal(&self, uid: &str) -> bool {
+        self.late_renewals.lock().remove(uid)
     }
 
     /// Unregisters a pod that has no running containers and will not start any.
@@ -359,6 +370,7 @@ impl FencingLeaseManager {
             return Ok(());
         }
         self.change(|all| drop(all.remove(uid))).await?;
+        self.late_renewals.lock().remove(uid);
         let uid = uid.to_owned();
         self.with_nfs(move |nfs| nfs.forget(&uid)).await
     }
@@ -405,6 +417,31 @@ mod tests {
         leases.release_mounts("pod").await.expect("released");
         leases.register_mounts("pod", Inspection::default()).await.expect("registered");
         assert!(!leases.has_stale_mounts("pod"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_gap_between_two_leases_is_reported_once() {
+        let leases = FencingLeaseManager::new(Arc::new(HollowGuard::start(Arc::new(HollowRuntime::new("c", "n")))));
+        let grant = [pb::PodGrant { uid: "pod".into(), seconds: 10 }];
+        let signals = [("app".to_owned(), String::new())];
+        leases.change(|all| all.entry("pod".into()).or_default().stop_signals.extend(signals)).await.expect("stored");
+        for (seconds, is_late) in [(0, false), (7, false), (9, true), (1, false)] {
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            leases.renew(leases.now(), &grant, Duration::ZERO).await.expect("renewed");
+            assert_eq!(leases.take_late_renewal("pod"), is_late, "after {seconds} s");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_wait_for_the_end_of_a_lease_notices_that_it_was_shortened() {
+        let leases = FencingLeaseManager::new(Arc::new(HollowGuard::start(Arc::new(HollowRuntime::new("c", "n")))));
+        let grant = [pb::PodGrant { uid: "pod".into(), seconds: 10 }];
+        leases.register_pod("pod", &[]).await.expect("registered");
+        leases.renew(leases.now(), &grant, Duration::from_secs(120)).await.expect("extended");
+        let mut ended = std::pin::pin!(leases.wait_for_lease("pod", false));
+        tokio::time::timeout(Duration::from_secs(1), &mut ended).await.expect_err("held");
+        leases.renew(leases.now(), &grant, Duration::ZERO).await.expect("shortened");
+        tokio::time::timeout(Duration::from_secs(10), ended).await.expect("ended");
     }
 
     #[tokio::test(start_paused = true)]

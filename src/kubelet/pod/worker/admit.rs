@@ -216,11 +216,12 @@ impl PodWorker {
             self.context.recorder.record_pod_event(pod, None, "Warning", "FailedGuard", &reason.to_string());
         }
         self.state.lacks_lease = self.guarded && leases.until_termination(&self.uid).is_none();
-        self.state.lease_grace_left = leases.until_expiry(&self.uid).filter(|_| self.state.lacks_lease);
-        if self.state.lacks_lease {
+        self.state.lease_grace_left = if self.state.lacks_lease { leases.until_expiry(&self.uid) } else { None };
+        let is_interrupted = leases.take_late_renewal(&self.uid) || self.state.lacks_lease;
+        if is_interrupted {
             self.state.fenced = containers.iter().map(|one| one.id.clone()).collect();
         }
-        if was_granted && self.state.lacks_lease {
+        if was_granted && is_interrupted {
             let text =
                 "The masters did not renew the fencing lease of this at-most-once pod in time; stopping its containers";
             tracing::warn!(pod = podspec::name(pod), "{text}");
