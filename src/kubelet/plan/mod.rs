@@ -262,7 +262,12 @@ fn plan_running_pod(inputs: &PlanInputs<'_>, pod: &core::Pod, plan: &mut PodSync
         return;
     }
     if let Some((since, grace_seconds)) = inputs.worker_state.suspended {
-        termination::terminate_all(inputs, since, grace_seconds, plan);
+        if termination::terminate_all(inputs, since, grace_seconds, plan) && inputs.worker_state.has_stale_mounts {
+            // If the pod resumes, a new sandbox mounts its volumes again.
+            for sandbox in inputs.containers.iter().filter(|c| c.state == RuntimeContainerState::Running) {
+                plan.push(PodSyncAction::Kill { id: sandbox.id.clone() });
+            }
+        }
         return;
     }
     remove_old(inputs, &newest, plan);

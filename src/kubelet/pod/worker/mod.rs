@@ -351,7 +351,7 @@ impl PodWorker {
         }
         self.sync_aliases(desired.pod.as_ref(), &containers, &plan).await;
         let is_stopped = containers.iter().all(|one| one.state != RuntimeContainerState::Running);
-        if self.state.lacks_lease
+        if (self.state.lacks_lease || self.state.suspended.is_some())
             && is_stopped
             && plan.actions.is_empty()
             && let Err(error) = Box::pin(self.drop_stale_mounts()).await

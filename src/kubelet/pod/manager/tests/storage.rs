@@ -157,6 +157,33 @@ async fn an_expired_lease_drops_the_mounts_and_keeps_the_other_volumes() {
     node.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_suspended_pod_drops_its_stale_mounts_although_it_has_a_lease_again() {
+    let dir = TempDataDir::new();
+    let (_, mut node) = hollow_node(&dir.0, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let mut leased = pod("a", sample());
+    leased["metadata"]["annotations"] = json!({"hactl.io/grant-seconds": "5"});
+    node.assign(true, &[("pods", &leased)]).await;
+    node.status("a", "a pod that waits for its lease", |_| true).await;
+    let leases = node.shared.leases.clone();
+    let grant = |seconds| [pb::PodGrant { uid: "a".into(), seconds }];
+    leases.renew(leases.now(), &grant(5), Duration::ZERO).await.expect("held");
+    node.ready("a").await;
+    // The unmount fails while the mount point is not empty.
+    let point = dir.0.path().join("kubelet/nfs/a/data");
+    fs::create_dir_all(point.join("busy")).expect("created");
+    leases.register_mounts("a", Default::default()).await.expect("registered");
+
+    // The paused clock moves only when the worker has nothing left to do.
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    node.shared.store.suspended.send_modify(|pods| pods.extend([("a".to_owned(), (jiff::Timestamp::now(), 0))]));
+    leases.renew(leases.now(), &grant(600), Duration::ZERO).await.expect("held");
+    fs::remove_dir(point.join("busy")).expect("removed");
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    assert!(!point.exists());
+    node.stop().await;
+}
+
 /// Several causes may wake a worker at once, and it picks one of them at random.
 #[tokio::test(start_paused = true)]
 async fn a_secret_reaches_its_volume_whatever_else_wakes_the_worker() {
