@@ -16,7 +16,7 @@ use super::pod::{PodBeingScheduled, UnschedulablePodError};
 use super::scores;
 use super::topology::{CountSelector, DomainCounts};
 use super::volumes::VolumeNodeConflict::{
-    InUse, NoCapacity, NoVolume, NodeAffinityMismatch, TooManyDisks, ZoneMismatch,
+    InUse, NoCapacity, NoVolume, NodeAffinityMismatch, StaleMount, TooManyDisks, ZoneMismatch,
 };
 use crate::node::taints::{NOT_READY, UNREACHABLE};
 use crate::node::{outage, placement};
@@ -202,6 +202,7 @@ impl SchedulerFilterFailure<'_> {
             }
             Self::Volume(_, InUse(_)) => "cannot have a ReadWriteOnce claim that is in use on another node",
             Self::Volume(_, NodeAffinityMismatch) => "didn't match PersistentVolume's node affinity",
+            Self::Volume(_, StaleMount) => "had not unmounted a detached volume",
             Self::Volume(_, NoVolume) => "didn't find available persistent volumes to bind",
             Self::Volume(_, ZoneMismatch) => "had no available volume zone",
             Self::Volume(_, NoCapacity) => "did not have enough free storage",
@@ -247,6 +248,9 @@ impl SchedulerFilterFailure<'_> {
                      up its data for good"
                 ),
             ),
+            Self::Volume(claim, StaleMount) => {
+                ("VolumeRestrictions", format!("it has a stale mount of {claim}: wait, or repair its CSI driver"))
+            }
             Self::Volume(claim, NoVolume) => {
                 ("VolumeBinding", format!("no volume for {claim} is there or can be made: create one"))
             }

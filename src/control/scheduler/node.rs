@@ -74,6 +74,8 @@ pub struct NodeSchedulingProperties {
     pub pods: i64,
     /// The node's other allocatable resources by name, such as ephemeral storage and extended resources.
     pub other: BTreeMap<String, i64>,
+    /// The Node's `status.volumesInUse`.
+    pub volumes_in_use: Vec<String>,
 }
 
 /// The resources, claims and host ports that one pod needs on its node.
@@ -306,6 +308,8 @@ struct StatusJsonView<'a> {
     capacity: BTreeMap<&'a str, &'a str>,
     #[serde(borrow, default)]
     images: Vec<ImageJsonView<'a>>,
+    #[serde(borrow, default, rename = "volumesInUse")]
+    volumes_in_use: Vec<&'a str>,
 }
 
 #[derive(Deserialize, Hash)]
@@ -340,6 +344,7 @@ impl StatusJsonView<'_> {
             allocatable: Some(quantities(&self.allocatable)),
             capacity: Some(quantities(&self.capacity)),
             images: Some(images.collect()),
+            volumes_in_use: Some(self.volumes_in_use.iter().map(|&name| name.to_owned()).collect()),
             ..NodeStatus::default()
         }
     }
@@ -370,6 +375,7 @@ impl NodeSchedulingProperties {
         let amount = |name: &str, unit: fn(&str) -> i64| amounts.get(name).map(|amount| unit(amount).min(MAX_AMOUNT));
         let header = NodeHeader::new(node);
         Self {
+            volumes_in_use: status.and_then(|status| status.volumes_in_use.clone()).unwrap_or_default(),
             labels: node.header.labels.clone(),
             taints: header.taints(),
             unschedulable: header.is_unschedulable(),

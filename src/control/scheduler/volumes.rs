@@ -42,6 +42,8 @@ pub struct SchedulerVolumeClaim<'a> {
     /// The claim's bound volume, or the volumes that could be bound to it.
     candidates: Vec<CandidatePersistentVolume<'a>>,
     is_bound: bool,
+    /// The bound volume, if an external driver attaches it.
+    attachable: Option<csi::CsiVolume>,
     /// The StorageClass that would provision a volume for the claim, if any.
     provisioning_class: Option<StorageClass>,
     /// The topology segments with room for the claim, or `None` if capacity does not restrict it.
@@ -123,6 +125,8 @@ pub enum ClaimError {
 pub enum VolumeNodeConflict {
     /// Another pod uses the claim, and its access mode forbids sharing with this pod.
     InUse(SharingMode),
+    /// The volume was detached from the node, which has not unmounted it yet.
+    StaleMount,
     /// The node affinity of the claim's bound volume does not match the node.
     NodeAffinityMismatch,
     /// The zone or region labels of the claim's bound volume do not match the node.
@@ -167,6 +171,8 @@ impl<'a> SchedulerVolumeClaim<'a> {
             Some((state.by_uid(&record.header.uid)?, &**record))
         });
         let is_bound = bound.is_some();
+        let external = bound.map_or(Ok(None), |(_, volume)| csi::CsiVolume::from_record(volume)).map_err(malformed)?;
+        let attachable = external.filter(|volume| volume.requires_attach(state));
         let has_selected_node = !storage::selected_node(&object).is_empty();
         let candidates = match bound {
             Some((key, record)) => {
@@ -184,7 +190,26 @@ impl<'a> SchedulerVolumeClaim<'a> {
         // Once provisioning has begun, the reported capacity may already exclude this volume.
         let capacity = provisioning_class.as_ref().filter(|_| !has_selected_node);
         let capacity = capacity.and_then(|class| TopologySegments::with_room_for(state, &object, class));
-        Ok(Self { state, key: key.clone(), current, object, candidates, is_bound, provisioning_class, capacity })
+        Ok(Self {
+            state,
+            key: key.clone(),
+            current,
+            object,
+            candidates,
+            is_bound,
+            attachable,
+            provisioning_class,
+            capacity,
+        })
+    }
+
+    /// Returns whether the volume was taken from a node that has yet to unmount it. Attaching it again would let the
+    /// writes of that mount through. Once a pod is bound, the node lists the volume for that pod too.
+    fn has_stale_mount(&self, cluster: &SchedulerCache, node: &NodeInfo) -> bool {
+        let Some(volume) = &self.attachable else { return false };
+        node.properties.volumes_in_use.contains(&volume.unique_name())
+            && self.state.get(&volume.attachment_key(&node.name)).is_none_or(|one| one.header.deletion_ms != 0)
+            && cluster.nodes_using_claim(&self.key).all(|holder| holder != node.name)
     }
 
     /// Returns why no volume can be provisioned for the claim on a node, if that is so.
@@ -220,6 +245,9 @@ pub fn choose<'a>(
         let sharing = SharingMode::from_claim(&claim.object);
         if !cluster.nodes_using_claim(&claim.key).all(|holder| sharing.allows(holder, &node.name)) {
             return Err((&claim.key.name, VolumeNodeConflict::InUse(sharing)));
+        }
+        if claim.has_stale_mount(cluster, node) {
+            return Err((&claim.key.name, VolumeNodeConflict::StaleMount));
         }
         let mut free =
             claim.candidates.iter().filter(|candidate| chosen.iter().flatten().all(|other| other.key != candidate.key));

@@ -304,6 +304,18 @@ fn the_volume_of_a_fenced_pod_is_detached_at_once_unless_another_pod_uses_it() {
 }
 
 #[test]
+fn a_volume_returns_to_its_old_node_only_after_the_stale_mount_is_gone() {
+    let (mut world, [writer, attachment]) = with_mounted_volume(json!({}));
+    world.remove(&writer);
+    world.remove(&attachment);
+    user(&mut world, "second", "data", on("node-1"));
+    assert!(says(&mut world, "second", "had not unmounted a detached volume"));
+    assert!(attached_nodes(&mut world).is_empty());
+    set(&mut world, &Key::node("node-1"), "status.volumesInUse", json!([]));
+    assert_eq!(attached_nodes(&mut world), ["node-1"]);
+}
+
+#[test]
 fn the_diagnosis_names_what_a_volume_waits_for() {
     let (mut world, [writer, attachment]) = with_mounted_volume(json!({}));
     world.remove(&writer);
