@@ -211,7 +211,7 @@ pub struct VolumeClaimInUse {
 }
 
 /// Checks the access modes of the claims of a pod that is assigned to a node without the scheduler. A claim that is
-/// missing or damaged counts as ReadWriteOnce.
+/// missing or damaged counts as ReadWriteOnce. That mode is left to the attach/detach controller where it applies.
 ///
 /// # Errors
 /// Fails if another pod holds one of the claims exclusively.
@@ -222,6 +222,9 @@ pub fn check_access_modes(state: &State, pod: &Value, node: &str) -> Result<(), 
             Some(Ok(claim)) => SharingMode::from_claim(&claim),
             Some(Err(_)) | None => SharingMode::OneNode,
         };
+        if sharing == SharingMode::OneNode && attaches_to_one_node(state, &key) {
+            continue;
+        }
         if let Some((holder, pod)) = pods_using(state, &key).find(|(_, pod)| !sharing.allows(&pod.header.node, node)) {
             return Err(VolumeClaimInUse {
                 claim: key.name.clone(),
@@ -231,6 +234,13 @@ pub fn check_access_modes(state: &State, pod: &Value, node: &str) -> Result<(), 
         }
     }
     Ok(())
+}
+
+/// Returns whether a claim's volume is known to need a VolumeAttachment, of which it gets one at a time.
+fn attaches_to_one_node(state: &State, claim: &Key) -> bool {
+    let Some(volume) = state.get(claim).and_then(|claim| state.get(&volume_of(claim)?)) else { return false };
+    let Ok(Some(volume)) = csi::CsiVolume::from_record(volume) else { return false };
+    volume.requires_attach(state) && !volume.allows_multi_attach
 }
 
 /// Which pods may use a PersistentVolumeClaim at the same time, according to its access modes.

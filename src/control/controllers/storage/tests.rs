@@ -316,6 +316,20 @@ fn a_volume_returns_to_its_old_node_only_after_the_stale_mount_is_gone() {
 }
 
 #[test]
+fn a_pod_that_names_a_second_node_is_admitted_only_if_the_attachment_holds_it_back() {
+    let (mut world, _) = with_mounted_volume(json!({}));
+    world.broken_images.insert("image:1".into());
+    let second = user(&mut world, "second", "data", json!({"nodeName": "node-2"}));
+    assert!(says(&mut world, "second", "Volume is already used by pod(s) data"));
+    assert_eq!(attached_nodes(&mut world), ["node-1"]);
+
+    let second = world.object(&second);
+    assert!(storage::check_access_modes(&world.state, &second, "node-2").is_ok());
+    create(&mut world, csi::DRIVERS, DRIVER, json!({"spec": {"attachRequired": false}}));
+    assert!(storage::check_access_modes(&world.state, &second, "node-2").is_err());
+}
+
+#[test]
 fn the_diagnosis_names_what_a_volume_waits_for() {
     let (mut world, [writer, attachment]) = with_mounted_volume(json!({}));
     world.remove(&writer);
