@@ -9,15 +9,17 @@ use state::State;
 
 use super::{AdmissionError, AdmissionRequest, default_storage_class};
 use crate::node::fencing_opt_in;
-use crate::object::header::ClaimHeader;
+use crate::object::header::{ClaimHeader, VolumeHeader};
 use crate::object::{json, record};
-use crate::storage::fence::{self, Fence, NoFence, UnfencedVolume};
+use crate::storage::fence::{self, Fence, LONGHORN_DRIVER, NoFence, UnfencedVolume};
 use crate::storage::{self, CLASSES, csi};
 
 /// Maximum number of Nodes whose support for the NFS fence is checked for one request.
 const MAX_CHECKED_NODES: usize = 32;
 /// Maximum number of volumes, and of claim templates, that are checked for one request.
 const MAX_CHECKED_VOLUMES: usize = 32;
+/// The default of Longhorn's `engine-replica-timeout`, after which a node that is cut off writes to its replica alone.
+const LONGHORN_TIMEOUT_SECONDS: u64 = 8;
 
 /// Gives a new pod that opts in its fencing lease. An update that omits the lease's annotations keeps them.
 pub(super) fn at_most_once(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
@@ -39,11 +41,13 @@ pub(super) fn at_most_once(request: &mut AdmissionRequest<'_>, state: &State) ->
     Ok(())
 }
 
-/// Returns the warnings for a pod, workload or StorageClass that opts in to a failover that would not happen.
+/// Returns the warnings for a pod, workload or StorageClass that opts in to a failover that would not happen or
+/// could lose writes.
 pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<String> {
     let object = &*request.object;
+    let default_seconds = request.settings.node_monitor_grace_period.as_secs();
     let pod = match request.kind.resource() {
-        ("storage.k8s.io", "storageclasses") => return class_warnings(state, object, request.old),
+        ("storage.k8s.io", "storageclasses") => return class_warnings(state, object, request.old, default_seconds),
         ("", "pods") if request.old.is_none() => object,
         ("apps", "deployments" | "replicasets" | "statefulsets")
         | ("batch", "jobs")
@@ -51,14 +55,6 @@ pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<Str
         ("batch", "cronjobs") => json::at(object, "spec.jobTemplate.spec.template"),
         _ => return Vec::new(),
     };
-    Vec::from_iter(
-        unfenced_volume(state, object, pod)
-            .map(|volume| format!("{AT_MOST_ONCE}: the pod will not fail over automatically, because {volume}")),
-    )
-}
-
-/// Returns the first volume without a fence of an at-most-once pod, which is `object` or its template.
-fn unfenced_volume(state: &State, object: &Value, pod: &Value) -> Option<UnfencedVolume> {
     let namespace = meta::namespace(object);
     let mut templates =
         Vec::from_iter(json::items(object, "spec.volumeClaimTemplates").iter().take(MAX_CHECKED_VOLUMES).cloned());
@@ -74,9 +70,42 @@ fn unfenced_volume(state: &State, object: &Value, pod: &Value) -> Option<Unfence
         value => value == "true",
     };
     if !opts_in {
-        return None;
+        return Vec::new();
     }
 
+    if let Some(volume) = unfenced_volume(state, namespace, pod, &templates) {
+        return vec![format!("{AT_MOST_ONCE}: the pod will not fail over automatically, because {volume}")];
+    }
+    if !uses_longhorn(state, namespace, pod, &templates) {
+        return Vec::new();
+    }
+    // Validation rejects a duration that is no number.
+    Vec::from_iter(longhorn_warning(meta::annotation(pod, FENCING_LEASE_SECONDS).parse().unwrap_or(default_seconds)))
+}
+
+fn uses_longhorn(state: &State, namespace: &str, pod: &Value, templates: &[Value]) -> bool {
+    let is_longhorn = |class: &str| storage::class_of(state, class).is_ok_and(|one| one.provisioner == LONGHORN_DRIVER);
+    let names = fence::writable_volumes(pod).into_iter().take(MAX_CHECKED_VOLUMES).filter_map(fence::claim_name);
+    let mut claims = names.filter_map(|name| state.get(&storage::claim_key(namespace, name)));
+    templates.iter().any(|claim| is_longhorn(storage_class(claim)))
+        || claims.any(|claim| match storage::volume_of(claim).and_then(|volume| state.get(&volume)) {
+            Some(volume) => VolumeHeader::new(volume).driver() == LONGHORN_DRIVER,
+            None => is_longhorn(ClaimHeader::new(claim).storage_class()),
+        })
+}
+
+fn longhorn_warning(lease_seconds: u64) -> Option<String> {
+    (lease_seconds >= LONGHORN_TIMEOUT_SECONDS).then(|| {
+        format!(
+            "{AT_MOST_ONCE}: a failover can lose acknowledged writes unless the lease of {lease_seconds} s is shorter \
+             than Longhorn's engine-replica-timeout ({LONGHORN_TIMEOUT_SECONDS} s by default); set a lower \
+             {FENCING_LEASE_SECONDS} on the pod"
+        )
+    })
+}
+
+/// Returns the first volume without a fence of a pod or pod template with these claim templates.
+fn unfenced_volume(state: &State, namespace: &str, pod: &Value, templates: &[Value]) -> Option<UnfencedVolume> {
     let volumes = fence::writable_volumes(pod).into_iter().take(MAX_CHECKED_VOLUMES);
     let volumes = volumes.map(|volume| (json::text(volume, "name"), predict_volume(state, namespace, volume)));
     let claims = templates.iter().map(|claim| (meta::name(claim), predict_claim(state, claim)));
@@ -123,7 +152,7 @@ fn unsupported_kernel(state: &State) -> Option<NoFence> {
     nodes.find_map(|(key, node)| fence::check_kernel(&key.name, node).err())
 }
 
-fn class_warnings(state: &State, class: &Value, old: Option<&Value>) -> Vec<String> {
+fn class_warnings(state: &State, class: &Value, old: Option<&Value>, lease_seconds: u64) -> Vec<String> {
     let opts_in = |class: &Value| meta::annotation(class, AT_MOST_ONCE) == "true";
     let field = format!("metadata.annotations[{AT_MOST_ONCE}]");
     let mut warnings = Vec::new();
@@ -143,6 +172,8 @@ fn class_warnings(state: &State, class: &Value, old: Option<&Value>) -> Vec<Stri
     };
     if let Some(obstacle) = obstacle {
         warnings.push(format!("{field}: pods will not fail over automatically, because such a volume {obstacle}"));
+    } else if class["provisioner"] == LONGHORN_DRIVER {
+        warnings.extend(longhorn_warning(lease_seconds));
     }
     warnings
 }

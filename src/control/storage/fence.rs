@@ -19,6 +19,9 @@ use crate::node::fencing_lease;
 use crate::object::header::{AttachmentHeader, ClaimHeader, CsiDriverHeader, VolumeHeader};
 use crate::object::{json, record};
 
+/// The name of Longhorn's CSI driver.
+pub(crate) const LONGHORN_DRIVER: &str = "driver.longhorn.io";
+
 /// What keeps a failed node from writing to a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fence {
@@ -105,8 +108,8 @@ pub(crate) fn of_driver(state: &State, driver: &str, attributes: &Value, modes: 
         DOCKER_DRIVER => Err(NoFence::NotAttached(driver.into())),
         "nfs.csi.k8s.io" => Ok(Fence::Node),
         // Longhorn serves shared volumes over NFS, except for the block devices of migrating virtual machines.
-        "driver.longhorn.io" if attributes["migratable"] == "true" => Err(NoFence::NotEnforced(driver.into())),
-        "driver.longhorn.io" if is_multi_node || attributes["share"] == "true" => Ok(Fence::Node),
+        LONGHORN_DRIVER if attributes["migratable"] == "true" => Err(NoFence::NotEnforced(driver.into())),
+        LONGHORN_DRIVER if is_multi_node || attributes["share"] == "true" => Ok(Fence::Node),
         // Rook prefixes the names of ceph-csi, which blocklists a node on a detach only if it is out of service. But it
         // maps no image that a live client watches, and breaking the exclusive lock of a silent one blocklists it.
         _ if driver.ends_with("rbd.csi.ceph.com") => {

@@ -504,3 +504,16 @@ fn nfs_version_3_has_a_fence_only_without_locks_on_the_server() {
         assert_eq!(cluster.warnings(CLASSES, class, None).is_empty(), has_fence);
     }
 }
+
+#[test]
+fn a_lease_that_outlasts_the_replica_timeout_of_longhorn_is_warned_of() {
+    let longhorn = fence::LONGHORN_DRIVER;
+    for (driver, seconds, is_warned) in [(longhorn, 7, false), (longhorn, 8, true), (DRIVER, 8, false)] {
+        let (mut cluster, _) = Cluster::with_writer("statefulsets", csi_source(driver), RWO);
+        let annotations = json!({"hactl.io/grant-seconds": format!("{seconds}")});
+        let leased = with(workload(claim_volumes()), "spec.template.metadata.annotations", annotations);
+        assert_eq!(cluster.warnings(("apps", "statefulsets"), leased, None).contains("Longhorn"), is_warned);
+        cluster.world.settings.node_monitor_grace_period = Duration::from_secs(seconds);
+        assert_eq!(cluster.warnings(CLASSES, class("other", driver), None).contains("Longhorn"), is_warned);
+    }
+}
