@@ -19,7 +19,8 @@ use crate::runtime::{ImageService, Result, RuntimeContainer, RuntimeContainerSta
 use crate::store::Store;
 use crate::store::pull_records::ImagePullRecords;
 
-const IMAGE_GC_INTERVAL: Duration = Duration::from_secs(60);
+/// Upstream: `ImageGCPeriod`. Disk pressure does not wait for it.
+const IMAGE_GC_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Removes the unused images that this kubelet has pulled, and dead containers.
 pub struct ImageGarbageCollector {
