@@ -6,6 +6,8 @@ hold() { echo "dd if=/dev/zero bs=$1M count=1 | { head -c 1 >/dev/null; echo all
 pod critical vm "$(hold 200)" 'priorityClassName: system-node-critical'
 pod ordinary vm "$(hold 50)" 'restartPolicy: Never' 'resources: {requests: {memory: 64Mi}}'
 for name in critical ordinary; do await "$name holds its memory" has_logged $name allocated; done
+# A container runs before the kubelet has set its memory.oom.group, without which it would survive the kill of dd.
+await "ordinary is Ready" is_ready pod/ordinary
 processes=$(vm systemctl show --value -p MainPID hactl docker containerd | xargs)
 
 # A process that cannot be killed takes memory until the first kill. hactl is stopped meanwhile, because an emulated machine
@@ -32,6 +34,7 @@ os.kill(hactl, signal.SIGCONT)
 END
 kills=$(vm dmesg | grep -o 'Out of memory: Killed process.*')
 say "${kills%%$'\n'*}"
+vm dmesg | grep memory.oom.group >/dev/null || fail "the kernel has not killed the whole container"
 expect "processes that still hold 200 MiB" "$(vm ps -o rss= -C dd | awk '$1 >= 200 * 1024' | wc -l)" 1
 
 await "ordinary is reported as OOMKilled" has pod/ordinary '.status.containerStatuses[0].state.terminated.reason' OOMKilled

@@ -25,6 +25,10 @@ quietly vm "ip netns add second
     start -u second-hactl $(<"$lab/join") --foreground --node-name second --docker-host \$DOCKER_HOST \
         --data-dir /var/lib/second --root-dir /var/lib/second-kubelet"
 await "the node second is Ready" is_ready node/second
+# PREFIX: a command that enters the node's network.
+has_peer() { vm "$1 wg show all allowed-ips" | grep /; }
+await "vm has configured its peer" has_peer ''
+await "second has configured its peer" has_peer 'ip netns exec second'
 
 pod server second "head -c $BYTES /dev/zero >/file; exec httpd -f -vv -p 0.0.0.0:8080"
 pod client vm 'sleep 86400'
