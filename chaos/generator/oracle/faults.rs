@@ -23,7 +23,7 @@ impl Span {
     }
 
     /// Returns whether it is a fault or restart of this machine.
-    fn hits(&self, name: &str) -> bool {
+    pub(super) fn hits(&self, name: &str) -> bool {
         match &self.event {
             Event::Fault(machine, Fault::CutPair(other)) => machine == name || other == name,
             Event::Fault(machine, _) | Event::Restart(machine) => machine == name,

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use control::node::health::EPISODE_GAP;
+
 use super::Judge;
 use super::faults::REACTION_TIME;
 use crate::generator::history::{Event, Sample, Span};
-use crate::generator::{Application, Instance, PodView, Storage, Strategy};
+use crate::generator::{Application, Fault, Instance, PodView, Storage, Strategy};
 
 /// The interval at which a lasting condition is evaluated.
 const STEP: Duration = Duration::from_millis(500);
@@ -13,6 +15,8 @@ const STEP: Duration = Duration::from_millis(500);
 const STALE_TIME: Duration = Duration::from_secs(2);
 /// The time in which a stand-in must lose its traffic to a Ready original.
 const HANDOVER_TIME: Duration = Duration::from_secs(5);
+/// The time in which the mesh sees that a path works again.
+const PATH_RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// The time for which nobody can know whether a restarted container without a probe serves.
 const WARM_UP_TIME: Duration = Duration::from_secs(60);
 
@@ -43,6 +47,7 @@ impl Judge<'_> {
             let is_intact = |original: &Instance| {
                 sample.instances.contains(original)
                     && self.is_sound(&original.machine, at, at)
+                    && !self.is_path_recovering(&original.machine, at)
                     && active_pod(sample, original).is_some_and(|pod| pod.is_ready)
             };
             let mut others = self.instances(sample);
@@ -53,6 +58,15 @@ impl Judge<'_> {
         })?;
         let name = &self.application.name;
         Some(format!("{name} has an empty endpoint beside all its originals, for {limit:.1?} from {since:.1?}"))
+    }
+
+    /// Returns whether a machine may still count as degraded for a path fault that has ended.
+    fn is_path_recovering(&self, machine: &str, at: Duration) -> bool {
+        self.history.spans.iter().any(|span| {
+            matches!(span.event, Event::Fault(_, Fault::CutPair(_) | Fault::DropLargeFrames | Fault::Loss(_)))
+                && span.hits(machine)
+                && (span.end..=span.end + PATH_RECOVERY_TIME + EPISODE_GAP).contains(&at)
+        })
     }
 
     pub(super) fn find_late_failover(&self) -> Option<String> {

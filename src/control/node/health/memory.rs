@@ -11,7 +11,7 @@ use problem::damping::Penalty;
 use super::marks::{Degradation, Marks};
 
 /// Time without trouble that ends an episode.
-const EPISODE_GAP: Duration = Duration::from_secs(3);
+pub const EPISODE_GAP: Duration = Duration::from_secs(3);
 /// Time after which a fault counts. By then it is known whether it was announced, or most machines share it.
 const COUNT_AFTER: Duration = Duration::from_secs(5);
 /// Faults that begin within this time may have one cause.

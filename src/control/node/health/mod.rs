@@ -25,7 +25,7 @@ pub(crate) use self::doubt::Loss;
 pub use self::liveness::HeartbeatAges;
 pub(crate) use self::liveness::confirm_alive;
 pub use self::marks::{Degradation, Marks};
-pub use self::memory::Now;
+pub use self::memory::{EPISODE_GAP, Now};
 pub use self::model::{
     LATE_AFTER, MAX_GRACE_EXTENSION, MIN_LATE_NODES, Model, NodeChange, NodeSilence, Observations, Summary,
 };
