@@ -50,6 +50,11 @@ impl<K: Kind> Conditions<K> {
         self.iter().filter(move |(other, _)| *other == kind).map(|(_, problem)| problem)
     }
 
+    /// Returns the problems of `subject`, one for each kind.
+    pub fn about(&self, subject: &str) -> impl Iterator<Item = &Problem> {
+        self.0.iter().filter(move |((_, other), _)| &**other == subject).map(|(_, problem)| problem)
+    }
+
     /// Returns the first of the most severe problems of `kind`.
     pub fn get(&self, kind: K) -> Option<&Problem> {
         self.of(kind).min_by_key(|problem| Reverse(problem.severity))

@@ -276,6 +276,7 @@ impl AgentState {
             attempt: self.directory.load()?.attempt.as_ref().map(Into::into),
             program: binary.map(|binary| binary.path.display().to_string()).unwrap_or_default(),
             instance: self.instance,
+            settings: Vec::new(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         })
     }
