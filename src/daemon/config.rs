@@ -229,11 +229,25 @@ pub(crate) fn node_config(
         api_port: settings.kubelet_port,
         proxy: None,
         agent: None,
-        capacity: kubelet::NodeCapacityOverrides {
-            cpu_millis: settings.node_cpu,
-            memory_bytes: settings.node_memory,
-            pods: Some(settings.max_pods),
-        },
+        capacity: kubelet::NodeCapacityOverrides { cpu_millis: settings.node_cpu, memory_bytes: settings.node_memory },
+        policy: tokio::sync::watch::Sender::new(node_policy(settings)),
+        cluster_settings: Default::default(),
+        labels: node_labels(settings),
+        root_dir: Some(settings.root_dir.clone()),
+        static_pods: settings.pod_manifest_path.clone(),
+        pod_logs_dir: Some(settings.pod_logs_dir.clone()),
+        handles_shutdown: true,
+        interrupted: Default::default(),
+        restart: Default::default(),
+        disk: Default::default(),
+        metrics: Some(master::render_node_metrics),
+    }
+}
+
+/// Returns the part of the kubelet's configuration for which the cluster can have defaults.
+pub(crate) fn node_policy(settings: &Settings) -> kubelet::NodePolicy {
+    kubelet::NodePolicy {
+        max_pods: settings.max_pods,
         images: kubelet::ImageGcPolicy {
             high_threshold_percent: settings.image_gc_high_threshold,
             low_threshold_percent: settings.image_gc_low_threshold,
@@ -245,19 +259,11 @@ pub(crate) fn node_config(
             pids_percent: settings.eviction_hard_pids,
             transition_period: settings.eviction_pressure_transition_period,
         },
-        labels: node_labels(settings),
         reserved: kubelet::ReservedResources {
             cpu_millis: settings.system_reserved_cpu.unwrap_or_default(),
             memory_bytes: settings.system_reserved_memory.unwrap_or_default(),
         },
-        root_dir: Some(settings.root_dir.clone()),
-        static_pods: settings.pod_manifest_path.clone(),
-        pod_logs_dir: Some(settings.pod_logs_dir.clone()),
-        shutdown_grace: Some(settings.shutdown_grace_period),
-        interrupted: Default::default(),
-        restart: Default::default(),
-        disk: Default::default(),
-        metrics: Some(master::render_node_metrics),
+        shutdown_grace: settings.shutdown_grace_period,
     }
 }
 

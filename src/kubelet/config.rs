@@ -47,32 +47,57 @@ pub struct Config {
     pub proxy: Option<std::sync::Arc<rpc::link::ProxyLink>>,
     /// The agent of this machine, which masters call through the node's streams; `None` on a hollow node.
     pub agent: Option<std::sync::Arc<dyn rpc::machine::MachineAgent>>,
-    /// Overrides for the detected CPU, memory and pod capacity of the node.
+    /// Overrides for the detected CPU and memory capacity of the node.
     pub capacity: NodeCapacityOverrides,
-    /// Resources reserved for system processes and subtracted from the node's allocatable amounts.
-    pub reserved: ReservedResources,
+    /// The limits and thresholds, which the caller may change while the kubelet runs.
+    pub policy: tokio::sync::watch::Sender<NodePolicy>,
+    /// The cluster's settings as a master last sent them to this process. Written by the kubelet.
+    pub cluster_settings: tokio::sync::watch::Sender<Option<rpc::pb::ClusterSettings>>,
     /// Directory for plugins and the aliases of volumes (kubelet's `--root-dir`). `None` disables both.
     pub root_dir: Option<PathBuf>,
     /// Directory that contains the manifests of static pods.
     pub static_pods: Option<PathBuf>,
     /// Directory of the containers' log files for collectors (the kubelet's `podLogsDir`). `None` writes none.
     pub pod_logs_dir: Option<PathBuf>,
-    /// Total time that pods get to terminate when the machine shuts down. `None` disables graceful node shutdown.
-    pub shutdown_grace: Option<std::time::Duration>,
+    /// Whether the kubelet terminates its pods when the machine shuts down.
+    pub handles_shutdown: bool,
     /// Notified when the cloud provider is about to terminate this machine.
     pub interrupted: std::sync::Arc<tokio::sync::Notify>,
     /// Lets the caller announce a restart before it stops the kubelet.
     pub restart: RestartNotifier,
     /// The monitor of the file system of `data_dir`, which the roles of one machine share.
     pub disk: base::disk_latency::SyncMonitor,
-    /// Thresholds for the garbage collection of unused images.
-    pub images: ImageGcPolicy,
-    /// Thresholds at which the node reports pressure, rejects new pods and evicts running ones.
-    pub pressure: EvictionThresholds,
     /// Additional labels for the Node object.
     pub labels: BTreeMap<String, String>,
     /// Renders this process's metrics in the Prometheus text format, for the kubelet's `/metrics` endpoint.
     pub metrics: Option<fn() -> String>,
+}
+
+/// The part of the configuration that takes effect without a restart. Lower limits apply only to new pods.
+#[derive(Clone, Copy, Debug)]
+pub struct NodePolicy {
+    /// Maximum number of pods on the node.
+    pub max_pods: u32,
+    /// Resources reserved for system processes and subtracted from the node's allocatable amounts.
+    pub reserved: ReservedResources,
+    /// Thresholds for the garbage collection of unused images.
+    pub images: ImageGcPolicy,
+    /// Thresholds at which the node reports pressure, rejects new pods and evicts running ones.
+    pub pressure: EvictionThresholds,
+    /// Total time that pods get to terminate when the machine shuts down.
+    pub shutdown_grace: Duration,
+}
+
+impl Default for NodePolicy {
+    fn default() -> Self {
+        Self {
+            max_pods: 110,
+            reserved: ReservedResources::default(),
+            images: ImageGcPolicy::default(),
+            pressure: EvictionThresholds::default(),
+            shutdown_grace: Duration::from_secs(30),
+        }
+    }
 }
 
 /// Overrides for the detected capacity of a node. `hactl local` uses them to divide one machine between its nodes.
@@ -82,8 +107,6 @@ pub struct NodeCapacityOverrides {
     pub cpu_millis: Option<u64>,
     /// Memory capacity of the node, in bytes.
     pub memory_bytes: Option<u64>,
-    /// Maximum number of pods on the node.
-    pub pods: Option<u32>,
 }
 
 /// Resources reserved for system processes, which pods cannot request (kubelet's `--system-reserved`).

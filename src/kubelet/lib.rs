@@ -49,7 +49,7 @@ mod volumes;
 
 pub use client::restart_announcement::RestartNotifier;
 pub use client::uplink::{ConnectError, IncomingMasterMessages, MasterConnector};
-pub use config::{Config, EvictionThresholds, ImageGcPolicy, NodeCapacityOverrides, ReservedResources};
+pub use config::{Config, EvictionThresholds, ImageGcPolicy, NodeCapacityOverrides, NodePolicy, ReservedResources};
 pub use dependencies::{KubeletDependencies, Options};
 pub use error::Error;
 pub use host::{Host, HostStats, HostSystemIdentifiers, interfaces, machine_id};

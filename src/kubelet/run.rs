@@ -282,8 +282,8 @@ impl Kubelet {
         if let Some(dir) = &self.config.pod_logs_dir {
             self.spawn_log_files(tasks, dir);
         }
-        if let Some(grace) = self.config.shutdown_grace {
-            self.spawn_shutdown_manager(tasks, grace, options.shutdown_notice.clone());
+        if self.config.handles_shutdown {
+            self.spawn_shutdown_manager(tasks, options.shutdown_notice.clone());
         }
 
         let subscribers = NodeAddressSubscribers {
@@ -345,6 +345,7 @@ impl Kubelet {
             node,
             assignments,
             trust: tls.trust_updates.clone(),
+            cluster_settings: config.cluster_settings.clone(),
             usage: self.usage.subscribe(),
             instance: format!("{:016x}", rand::random::<u64>()),
             restart: config.restart.clone(),
@@ -479,12 +480,12 @@ impl Kubelet {
     fn spawn_resource_tasks(&self, tasks: &Supervisor) {
         let collector = self.components.garbage_collector.clone();
         let node_uid = self.config.node_uid.clone();
-        let policy = self.config.images;
-        tasks.restarting("image-gc", move || collector.clone().run(node_uid.clone(), policy));
+        let policy = self.config.policy.subscribe();
+        tasks.restarting("image-gc", move || collector.clone().run(node_uid.clone(), policy.clone()));
 
         let eviction = self.components.eviction.clone();
-        let thresholds = self.config.pressure;
-        tasks.restarting("eviction", move || eviction.clone().run(thresholds));
+        let policy = self.config.policy.subscribe();
+        tasks.restarting("eviction", move || eviction.clone().run(policy.clone()));
 
         let storage = self.components.storage.clone();
         tasks.restarting("storage-limits", move || storage.clone().run());
@@ -504,12 +505,19 @@ impl Kubelet {
         });
     }
 
-    fn spawn_shutdown_manager(&self, tasks: &Supervisor, grace: Duration, notice: Option<Arc<tokio::sync::Notify>>) {
+    fn spawn_shutdown_manager(&self, tasks: &Supervisor, notice: Option<Arc<tokio::sync::Notify>>) {
         let storage = self.components.storage.clone();
         let shutting_down = self.components.shutting_down.clone();
+        let policy = self.config.policy.subscribe();
         let interrupted = self.config.interrupted.clone();
         tasks.restarting("node-shutdown", move || {
-            node::shutdown::run(storage.clone(), shutting_down.clone(), grace, interrupted.clone(), notice.clone())
+            node::shutdown::run(
+                storage.clone(),
+                shutting_down.clone(),
+                policy.clone(),
+                interrupted.clone(),
+                notice.clone(),
+            )
         });
     }
 }

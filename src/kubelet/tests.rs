@@ -75,3 +75,36 @@ async fn a_task_runs_again_after_a_panic_and_is_a_node_condition_meanwhile() {
     stop.cancel();
     kubelet.await.expect("no panic").expect("a clean stop");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_policy_changes_the_node_without_a_restart() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = Config { data_dir: dir.path().to_owned(), node_ips: vec![[192, 0, 2, 1].into()], ..Config::default() };
+    let policy = config.policy.clone();
+    let runtime = Arc::new(HollowRuntime::new("c", "n"));
+    let uplink = Arc::new(NoMasters::default());
+    let mut hello = uplink.hello.subscribe();
+    let dependencies = KubeletDependencies {
+        services: ContainerRuntimeServices::new(runtime.clone()),
+        uplink,
+        host: Arc::new(FaultyHost::default()),
+        guard: Arc::new(HollowGuard::start(runtime)),
+        options: Options::default(),
+    };
+    let stop = CancellationToken::new();
+    let kubelet = tokio::spawn(run_with_dependencies(config, dependencies, stop.clone()));
+
+    for (max_pods, cpu_millis, cpu) in [(110, 0, "2"), (7, 500, "1500m")] {
+        let reserved = ReservedResources { cpu_millis, memory_bytes: 0 };
+        policy.send_replace(NodePolicy { max_pods, reserved, ..NodePolicy::default() });
+        let pods = max_pods.to_string();
+        let reported = hello.wait_for(|hello| {
+            let node: Value = serde_json::from_slice(&hello.node_json).unwrap_or_default();
+            node["status"]["allocatable"]["pods"] == pods && node["status"]["allocatable"]["cpu"] == cpu
+        });
+        tokio::time::timeout(Duration::from_secs(120), reported).await.expect(cpu).expect("the kubelet runs");
+    }
+
+    stop.cancel();
+    kubelet.await.expect("no panic").expect("a clean stop");
+}

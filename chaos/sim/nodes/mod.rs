@@ -371,13 +371,16 @@ impl SimCluster {
 
             masters: addresses.clone(),
             node_ips: vec![address(id).into()],
-            shutdown_grace: Some(SHUTDOWN_GRACE),
-            capacity: NodeCapacityOverrides { cpu_millis: Some(4000), memory_bytes: Some(8 << 30), pods: Some(110) },
-            images: kubelet::ImageGcPolicy::default(),
-            pressure: kubelet::EvictionThresholds {
-                transition_period: Duration::from_secs(20),
-                ..kubelet::EvictionThresholds::default()
-            },
+            handles_shutdown: true,
+            capacity: NodeCapacityOverrides { cpu_millis: Some(4000), memory_bytes: Some(8 << 30) },
+            policy: tokio::sync::watch::Sender::new(kubelet::NodePolicy {
+                shutdown_grace: SHUTDOWN_GRACE,
+                pressure: kubelet::EvictionThresholds {
+                    transition_period: Duration::from_secs(20),
+                    ..kubelet::EvictionThresholds::default()
+                },
+                ..kubelet::NodePolicy::default()
+            }),
             ..Config::default()
         };
         let restart = config.restart.clone();

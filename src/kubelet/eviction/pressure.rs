@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::EvictionThresholds;
+use crate::config::{EvictionThresholds, NodePolicy};
 use crate::eviction;
 use crate::eviction::limits::StorageLimitEnforcer;
 use crate::eviction::persistent;
@@ -220,7 +220,7 @@ pub struct EvictionManager {
 
 impl EvictionManager {
     /// Monitors node pressure, updates the conditions and evicts pods. Never returns.
-    pub async fn run(self: Arc<Self>, thresholds: EvictionThresholds) {
+    pub async fn run(self: Arc<Self>, policy: watch::Receiver<NodePolicy>) {
         let mut last_observed: BTreeMap<NodePressure, Instant> = BTreeMap::new();
         let mut disks = vec![self.storage.volumes.data_dir.clone()];
         // Work on the disk takes as long as pods have files, and must not delay an eviction for memory.
@@ -236,6 +236,7 @@ impl EvictionManager {
                 disks.push(info.root_dir.into());
                 disks.extend(info.data_dir.map(Into::into));
             }
+            let thresholds = policy.borrow().pressure;
             let short = Vec::from_iter(self.observe(&disks, thresholds).into_iter().map(|(pressure, _)| pressure));
             last_observed.extend(short.iter().map(|pressure| (*pressure, Instant::now())));
             last_observed.retain(|_, at| at.elapsed() < thresholds.transition_period);

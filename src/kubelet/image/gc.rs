@@ -12,7 +12,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::client::events::EventRecorder;
-use crate::config::ImageGcPolicy;
+use crate::config::{ImageGcPolicy, NodePolicy};
 use crate::host::Host;
 use crate::image::unpack::ImageUnpacker;
 use crate::runtime::{ImageService, Result, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
@@ -40,9 +40,10 @@ pub struct ImageGarbageCollector {
 
 impl ImageGarbageCollector {
     /// Runs image garbage collection periodically. Never returns.
-    pub async fn run(self: Arc<Self>, node_uid: String, policy: ImageGcPolicy) {
+    pub async fn run(self: Arc<Self>, node_uid: String, policy: tokio::sync::watch::Receiver<NodePolicy>) {
         loop {
             tokio::time::sleep(IMAGE_GC_INTERVAL).await;
+            let policy = policy.borrow().images;
             if let Err(error) = self.collect_garbage(&node_uid, policy).await {
                 tracing::warn!(%error, "image garbage collection failed");
             }

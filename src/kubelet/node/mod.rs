@@ -21,13 +21,11 @@ use rpc::node_problems::NodeCheck;
 use rpc::pki::NodeCertificateReport;
 use serde_json::{Value, json};
 
-use crate::config::{Config, KUBELET_VERSION};
+use crate::config::{Config, KUBELET_VERSION, NodePolicy};
 use crate::host::{ARCHITECTURE, HostStats, HostSystemIdentifiers};
 use crate::network::bridge_manager::PodBridgeError;
 use crate::runtime::{self, ContainerRuntimeInfo};
 use crate::spec::env::NodeResourceAmounts;
-
-const DEFAULT_MAX_PODS: u32 = 110;
 
 /// The identity, capacity and allocatable resources that a node reports in its status.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,27 +45,32 @@ pub struct MachineInfo {
 impl MachineInfo {
     /// Computes capacity and allocatable resources from the host's statistics and the kubelet's configuration.
     pub fn new(identity: HostSystemIdentifiers, stats: &HostStats, config: &Config) -> MachineInfo {
-        let Config { capacity: given, reserved, pressure, .. } = config;
-        let amounts = |kept: [u64; 3]| {
-            let rest = |all: u64, kept: u64| i64::try_from(all.saturating_sub(kept)).unwrap_or(i64::MAX);
-            NodeResourceAmounts {
-                cpu_millis: rest(given.cpu_millis.unwrap_or(stats.cores * 1000), kept[0]),
-                memory_bytes: rest(given.memory_bytes.unwrap_or(stats.memory_bytes), kept[1]),
-                disk_bytes: rest(stats.disk_bytes, kept[2]),
-            }
+        let signed = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
+        let capacity = NodeResourceAmounts {
+            cpu_millis: signed(config.capacity.cpu_millis.unwrap_or(stats.cores * 1000)),
+            memory_bytes: signed(config.capacity.memory_bytes.unwrap_or(stats.memory_bytes)),
+            disk_bytes: signed(stats.disk_bytes),
         };
+        let mut machine = MachineInfo { identity, capacity, allocatable: capacity, pods: 0, can_fence_nfs: false };
+        machine.apply_policy(config);
+        machine
+    }
+
+    /// Computes the allocatable resources and the pod capacity from the current policy.
+    fn apply_policy(&mut self, config: &Config) {
+        let NodePolicy { max_pods, reserved, pressure, .. } = *config.policy.borrow();
         // The memory eviction threshold applies to the whole machine, so it is not subtracted from an overridden
         // capacity.
-        let free = if given.memory_bytes.is_none() { pressure.memory_bytes } else { 0 };
-        let kept =
-            [reserved.cpu_millis, reserved.memory_bytes.saturating_add(free), pressure.disk_bytes(stats.disk_bytes)];
-        MachineInfo {
-            identity,
-            capacity: amounts([0; 3]),
-            allocatable: amounts(kept),
-            pods: given.pods.unwrap_or(DEFAULT_MAX_PODS),
-            can_fence_nfs: false,
-        }
+        let free = if config.capacity.memory_bytes.is_none() { pressure.memory_bytes } else { 0 };
+        let rest = |all: i64, kept: u64| all.saturating_sub_unsigned(kept).max(0);
+
+        let NodeResourceAmounts { cpu_millis, memory_bytes, disk_bytes } = self.capacity;
+        self.allocatable = NodeResourceAmounts {
+            cpu_millis: rest(cpu_millis, reserved.cpu_millis),
+            memory_bytes: rest(memory_bytes, reserved.memory_bytes.saturating_add(free)),
+            disk_bytes: rest(disk_bytes, pressure.disk_bytes(disk_bytes.unsigned_abs())),
+        };
+        self.pods = max_pods;
     }
 
     /// Limits the pod capacity to the addresses of the node's pod CIDR, once that is known.
@@ -204,9 +207,10 @@ mod tests {
 
     #[test]
     fn node_reports_resources_and_an_unavailable_runtime() {
+        let reserved = crate::ReservedResources { cpu_millis: 500, memory_bytes: 924 << 20 };
         let config = Config {
             node_name: "n1".into(),
-            reserved: crate::ReservedResources { cpu_millis: 500, memory_bytes: 924 << 20 },
+            policy: tokio::sync::watch::Sender::new(NodePolicy { reserved, ..NodePolicy::default() }),
             labels: BTreeMap::from([("zone".to_owned(), "a".to_owned())]),
             ..Config::default()
         };

@@ -27,6 +27,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::config::NodePolicy;
 use crate::eviction;
 use crate::eviction::limits::StorageLimitEnforcer;
 use crate::spec::roles;
@@ -49,15 +50,14 @@ const MAX_UNMOUNT_RESERVE: Duration = Duration::from_secs(5);
 const KILL_DELAY: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Waits for machine shutdowns and terminates the pods. `grace` is the total time for all pods. A `notice`
-/// replaces SIGPWR and systemd-logind.
+/// Waits for machine shutdowns and terminates the pods. A `notice` replaces SIGPWR and systemd-logind.
 ///
 /// # Errors
 /// Fails if it cannot listen for SIGPWR, and otherwise never returns.
 pub async fn run(
     storage: Arc<StorageLimitEnforcer>,
     shutting_down: watch::Sender<bool>,
-    grace: Duration,
+    policy: watch::Receiver<NodePolicy>,
     interrupted: Arc<tokio::sync::Notify>,
     notice: Option<Arc<tokio::sync::Notify>>,
 ) -> io::Result<()> {
@@ -67,15 +67,16 @@ pub async fn run(
 
     loop {
         storage.store.suspended.send_if_modified(|pods| !std::mem::take(pods).is_empty());
-        let (inhibitor, grace, may_return) = tokio::select! {
-            Some(_) = OptionFuture::from(power.as_mut().map(|power| power.recv())) => (None, grace, true),
-            Some(()) = OptionFuture::from(notice.as_ref().map(|notice| notice.notified())) => (None, grace, true),
-            () = interrupted.notified() => (None, grace, false),
+        let (inhibitor, limit, may_return) = tokio::select! {
+            Some(_) = OptionFuture::from(power.as_mut().map(|power| power.recv())) => (None, None, true),
+            Some(()) = OptionFuture::from(notice.as_ref().map(|notice| notice.notified())) => (None, None, true),
+            () = interrupted.notified() => (None, None, false),
             (inhibitor, delay) = wait_for_logind_shutdown(), if notice.is_none() => {
-                (Some(inhibitor), grace.min(delay.saturating_sub(STATUS_FLUSH_DELAY)), true)
+                (Some(inhibitor), Some(delay.saturating_sub(STATUS_FLUSH_DELAY)), true)
             }
         };
 
+        let grace = policy.borrow().shutdown_grace.min(limit.unwrap_or(Duration::MAX));
         tracing::warn!(?grace, "the machine is shutting down; terminating pods");
         shutting_down.send_replace(true);
         terminate_pods(&storage, Instant::now() + grace, may_return).await;

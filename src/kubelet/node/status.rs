@@ -134,6 +134,9 @@ impl Reporter {
         // Wait for the first network check, so that a restarting node is not reported as not ready.
         let _ = self.inputs.bridge.wait().await;
 
+        let mut policy = self.config.policy.subscribe();
+        self.apply_policy();
+
         let mut ticker = tokio::time::interval(STATUS_UPDATE_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let rounds = watch_loop(&self.inputs.problems, "node-status", STALL_LIMIT);
@@ -150,8 +153,19 @@ impl Reporter {
                 Ok(()) = self.inputs.disks.changed() => self.report_due = Instant::now(),
                 Ok(()) = self.inputs.devices.changed() => {}
                 Ok(()) = self.problems.changed() => {}
+                Ok(()) = policy.changed() => self.apply_policy(),
             }
             self.sync().await;
+        }
+    }
+
+    /// Gives the admission of pods and the Node the same limits.
+    fn apply_policy(&mut self) {
+        let previous = self.machine.clone();
+        self.machine.apply_policy(&self.config);
+        if self.machine != previous {
+            self.inputs.store.set_limits(self.machine.allocatable, self.machine.pods);
+            self.report_due = Instant::now();
         }
     }
 

@@ -70,7 +70,7 @@ pub fn admit(store: &Store, lock: &Mutex<RejectionBackoff>, pod: &core::Pod, fit
     let uid = podspec::uid(pod);
     let allocation = PodResourceAllocation::from_pod(pod);
     let mut capacity = fit.extended_resources.clone();
-    capacity.insert(EPHEMERAL_STORAGE.to_owned(), store.allocatable.disk_bytes);
+    capacity.insert(EPHEMERAL_STORAGE.to_owned(), store.allocatable().disk_bytes);
     let mut requested = requests(pod);
     // Like a kubelet, this ignores extended resources that the node does not list.
     requested.retain(|name, amount| *amount > 0 && capacity.contains_key(name));
@@ -91,7 +91,7 @@ pub fn admit(store: &Store, lock: &Mutex<RejectionBackoff>, pod: &core::Pod, fit
     staying.retain(|other| !other.is_terminating);
     let counted = staying.iter().filter(|other| !other.is_static);
     let used: Vec<ResourceAmounts> = counted.map(|other| other.allocated).collect();
-    match allocation.fits(ResourceAmounts::default(), &used, store.allocatable, store.max_pods) {
+    match allocation.fits(ResourceAmounts::default(), &used, store.allocatable(), store.max_pods()) {
         Err(lack) => PodAdmitResult::Reject(PodFailure::rejected(&format!("OutOf{}", lack.resource), &lack.message)),
         Ok(()) => conflict(&staying).map_or(PodAdmitResult::Wait, PodAdmitResult::Reject),
     }

@@ -80,6 +80,8 @@ pub struct KubeletSession {
     pub assignments: mpsc::Sender<pb::Assignment>,
     /// Passes the masters' trust updates to the certificate manager.
     pub trust: watch::Sender<Option<pb::Trust>>,
+    /// Passes the cluster's settings to the caller of the kubelet.
+    pub cluster_settings: watch::Sender<Option<pb::ClusterSettings>>,
     /// The latest resource usage sample of the node and its pods.
     pub usage: watch::Receiver<Option<Arc<pb::NodeUsage>>>,
     /// Identifies this kubelet process to the masters.

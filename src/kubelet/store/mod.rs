@@ -10,6 +10,7 @@ pub(crate) mod withheld;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::node::v1::RuntimeClass;
@@ -33,10 +34,8 @@ pub struct Store {
     pub node_name: String,
     /// All resources of the node. A new store has no reserved ones.
     pub capacity: NodeResourceAmounts,
-    /// The node's resources that are available to pods.
-    pub allocatable: NodeResourceAmounts,
-    /// Maximum number of pods on the node.
-    pub max_pods: u32,
+    allocatable: Mutex<NodeResourceAmounts>,
+    max_pods: AtomicU32,
     /// Notified when the checkpoint has changed and must be written.
     pub checkpoint_dirty: Notify,
     /// Notified when a pod failure, such as an eviction, is waiting for the pod's worker.
@@ -81,8 +80,8 @@ impl Store {
         Self {
             node_name: node_name.to_owned(),
             capacity: allocatable,
-            allocatable,
-            max_pods,
+            allocatable: Mutex::new(allocatable),
+            max_pods: AtomicU32::new(max_pods),
             checkpoint_dirty: Notify::new(),
             pod_failed: Notify::new(),
             volumes_changed: Notify::new(),
@@ -96,6 +95,22 @@ impl Store {
 
     fn state(&self) -> MutexGuard<'_, KubeletState> {
         self.state.lock()
+    }
+
+    /// Returns the node's resources that are available to pods.
+    pub fn allocatable(&self) -> NodeResourceAmounts {
+        *self.allocatable.lock()
+    }
+
+    /// Returns the maximum number of pods on the node.
+    pub fn max_pods(&self) -> u32 {
+        self.max_pods.load(Ordering::Relaxed)
+    }
+
+    /// Changes the limits for later allocations. Admitted pods keep their resources.
+    pub fn set_limits(&self, allocatable: NodeResourceAmounts, max_pods: u32) {
+        *self.allocatable.lock() = allocatable;
+        self.max_pods.store(max_pods, Ordering::Relaxed);
     }
 
     /// Returns a complete copy of the checkpoint, including the assigned objects, for writing to disk.
@@ -174,7 +189,7 @@ impl Store {
         let given = |uid: &str| state.checkpoint.pods.get(uid)?.allocated_resources();
         let others = state.objects.values().filter(|object| object.resource == "pods" && object.uid != uid);
         let others: Vec<_> = others.filter_map(|pod| given(&pod.uid)).collect();
-        requested.fits(given(uid).unwrap_or_default(), &others, self.allocatable, self.max_pods)?;
+        requested.fits(given(uid).unwrap_or_default(), &others, self.allocatable(), self.max_pods())?;
         state.checkpoint.pods.entry(uid.to_owned()).or_default().allocation = Some(requested.clone());
         self.checkpoint_dirty.notify_one();
         Ok(())
@@ -314,7 +329,7 @@ impl ObjectSource for NamespaceObjects<'_> {
         self.store.object::<RuntimeClass>("runtimeclasses", "", class).map(|class| class.handler)
     }
     fn allocatable(&self) -> NodeResourceAmounts {
-        self.store.allocatable
+        self.store.allocatable()
     }
     fn token(&self, uid: &str, desired: &ProjectedTokenSpec) -> Option<String> {
         self.store.state().checkpoint.pods.get(uid)?.tokens.get(&desired.key()).map(|held| held.token.clone())

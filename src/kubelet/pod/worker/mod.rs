@@ -465,7 +465,7 @@ impl PodWorker {
         DownwardApiValues {
             pod_ips: self.pod_ips(pod),
             host_ips: self.context.host_ips(),
-            node: self.context.store.allocatable,
+            node: self.context.store.allocatable(),
         }
     }
 

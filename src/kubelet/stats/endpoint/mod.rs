@@ -192,7 +192,7 @@ fn pods(sources: &StatsSources) -> String {
 /// Returns the subset of `KubeletConfiguration` that `/configz` reports.
 fn configuration(sources: &StatsSources) -> Value {
     let configuration = json!({
-        "maxPods": sources.store.max_pods,
+        "maxPods": sources.store.max_pods(),
         "serializeImagePulls": false,
         "maxParallelImagePulls": MAX_PARALLEL_PULLS,
     });

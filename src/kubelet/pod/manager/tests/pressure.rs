@@ -1,7 +1,7 @@
 //! Tests the relief of memory and process ID pressure, from the host's figures to the pod's status.
 
 use super::*;
-use crate::config::EvictionThresholds;
+use crate::config::{EvictionThresholds, NodePolicy};
 use crate::eviction::pressure::EvictionManager;
 use crate::host::{Host, HostStats, HostSystemIdentifiers};
 use crate::runtime::hollow::HollowUsage;
@@ -60,8 +60,9 @@ async fn pressure_evicts_one_pod_if_that_helps_and_names_the_consumer() {
         });
         let transition_period = Duration::from_secs(20);
         let thresholds = EvictionThresholds { memory_bytes, transition_period, ..EvictionThresholds::default() };
+        let policy = tokio::sync::watch::Sender::new(NodePolicy { pressure: thresholds, ..NodePolicy::default() });
         let mut problems = manager.problems.subscribe();
-        tokio::spawn(node.stop.clone().run_until_cancelled_owned(manager.clone().run(thresholds)));
+        tokio::spawn(node.stop.clone().run_until_cancelled_owned(manager.clone().run(policy.subscribe())));
 
         tokio::time::timeout(Duration::from_secs(5), problems.changed()).await.expect("a problem").expect("open");
         let reported = format!("{:?}", manager.problems.current());
