@@ -89,9 +89,8 @@ fn port(port: &Value) -> pb::Port {
     }
 }
 
-/// Converts a Service to its feed item, dropping external IPs that the settings do not allow. `is_gateway` says
-/// whether it belongs to a Gateway that hactl serves.
-pub fn service(service: &Value, settings: &network::ClusterNetworkSettings, is_gateway: bool) -> pb::Service {
+/// Converts a Service to its feed item. `is_gateway` says whether it belongs to a Gateway that hactl serves.
+pub fn service(service: &Value, is_gateway: bool) -> pb::Service {
     let spec = &service["spec"];
     let builtin = match (meta::namespace(service), meta::name(service)) {
         // A Service with a selector is served by its pods, such as CoreDNS, instead of the built-in implementation.
@@ -115,10 +114,7 @@ pub fn service(service: &Value, settings: &network::ClusterNetworkSettings, is_g
         cluster_ips: strings(spec, "clusterIPs").into_iter().filter(|ip| ip != "None").collect(),
         external_name: if spec["type"] == "ExternalName" { text(spec, "externalName").into() } else { String::new() },
         ports: items(spec, "ports").iter().map(port).collect(),
-        external_ips: strings(spec, "externalIPs")
-            .into_iter()
-            .filter(|ip| settings.external_ips.contains(ip))
-            .collect(),
+        external_ips: strings(spec, "externalIPs").into_iter().filter(|ip| ip.parse::<IpAddr>().is_ok()).collect(),
         floating_ips: if is_from_pool { balanced_ips.clone() } else { Vec::new() },
         balanced_ips,
         source_ranges,

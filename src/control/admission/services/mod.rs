@@ -17,6 +17,8 @@ use serde_json::{Value, json};
 use state::State;
 
 use super::{AdmissionError, AdmissionRequest};
+use crate::controllers::network::load_balancer;
+use crate::object::header::ServiceHeader;
 use crate::object::record;
 
 const FIRST_NODE_PORT: u16 = 30_000;
@@ -59,9 +61,11 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
         found.map_or(Ok(()), |(i, value)| Err(invalid(&format!("spec.externalIPs[{i}]"), value.clone(), reason)))
     };
     // These come first, so that an address which is not allowed causes no search of all Services.
+    let new_ports = &ports - &old_ports;
+    let is_new_use = |address: IpAddr| !old_addresses.contains(&address) || !new_ports.is_empty();
     reject_first(
-        &|address| !old_addresses.contains(&address) && !network.external_ips.overlaps(address.into()),
-        "is not among the addresses that the masters' setting external-ips allows",
+        &|address| is_new_use(address) && !network.external_ips.overlaps(address.into()),
+        "is not among the addresses that the setting external-ips allows",
     )?;
     let is_virtual = |address: IpAddr| network.virtual_ip == Some(address);
     reject_first(
@@ -69,12 +73,18 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
             !old_addresses.contains(&address)
                 && (is_virtual(address) || network.load_balancer_pool.overlaps(address.into()))
         },
-        "is reserved by the masters' setting load-balancer-pool or virtual-ip",
+        "is reserved by the setting load-balancer-pool or virtual-ip",
     )?;
-    let new_ports = &ports - &old_ports;
     let mut taken = BTreeSet::new();
+    // These may no longer be in the pool.
+    let mut assigned = BTreeSet::new();
     let others = state.list("", "services", None).filter(|(key, _)| key.namespace != meta::namespace(service));
     for (_, other) in others {
+        if ServiceHeader::new(other).is_load_balancer()
+            && let Ok(other) = record::decode(other)
+        {
+            assigned.extend(load_balancer::assigned_addresses(&other));
+        }
         if !std::str::from_utf8(&other.body).is_ok_and(|body| body.contains("\"externalIPs\":")) {
             continue;
         }
@@ -91,6 +101,7 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
         let collides = |address: &IpAddr| if old_addresses.contains(address) { shares_new } else { shares_any };
         taken.extend(external_addresses(&other).into_iter().filter(collides));
     }
+    reject_first(&|address| is_new_use(address) && assigned.contains(&address), "is reserved for a load balancer")?;
     reject_first(&|address| taken.contains(&address), "is used with the same port by a Service of another namespace")
 }
 

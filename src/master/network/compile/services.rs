@@ -45,7 +45,7 @@ impl FeedCompiler {
         self.services.remove(key);
         let is_gateway = gateway_of(state, key).is_some_and(|gateway| self.served.contains_key(gateway));
         let item = current.and_then(|current| {
-            let item = items::service(&record::parse(current).ok()?, &self.settings.network, is_gateway);
+            let item = items::service(&record::parse(current).ok()?, is_gateway);
             let rules = ServiceCost::estimate(&item);
             if rules.max_endpoints() == 0 {
                 let message = format!(

@@ -4,8 +4,8 @@
 //! All Services are reconciled under one key, because two separate reconciliations could pick the same address. An
 //! address written by another controller is left unchanged.
 //!
-//! **Invariant:** a Service never loses its address because another Service was created or edited. Each of its IP
-//! families gets an address independently, so a failure in one never affects the other.
+//! **Invariant:** a Service never loses its address because another Service was created or edited, or because the pool
+//! has changed. Each of its IP families gets an address independently, so a failure in one never affects the other.
 
 mod sharing;
 #[cfg(test)]
@@ -28,8 +28,7 @@ use sharing::{Conflict, Usage};
 
 /// The component and the reason of the Event about a request that cannot be met.
 const FAILED: (&str, &str) = ("service-controller", "AllocationFailed");
-/// Condition type that marks a Service's address as allocated from the pool, so that it is removed when the pool no
-/// longer contains it.
+/// Condition type that marks a Service's address as allocated from the pool, so that a node announces it.
 const ASSIGNED: &str = "hactl.io/AddressFromPool";
 
 /// The controller that allocates load balancer addresses on bare metal.
@@ -47,7 +46,7 @@ pub const CONTROLLER: Controller = Controller {
 /// The reason why a Service gets no address from the pool.
 #[derive(Debug, thiserror::Error)]
 enum AllocationError<'a> {
-    #[error("there is no pool of addresses: set load-balancer-pool on the masters")]
+    #[error("there is no pool of addresses: set load-balancer-pool with `hactl settings set`")]
     NoPool,
     #[error("load-balancer-pool has no {0} addresses")]
     NoFamily(IpFamily),
@@ -179,14 +178,12 @@ fn requested_by_annotation<'p>(
     }
 }
 
-fn wants_to_stay(service: &Service, current: IpAddr, pool: &IpRanges) -> bool {
+fn wants_to_stay(service: &Service, current: IpAddr) -> bool {
     let family = IpFamily::of(current);
-    // A leader whose pool lacks the whole family may not have been reconfigured yet.
-    let is_in_pool = pool.overlaps(current.into()) || !pool.has_family(family);
     // The annotation takes a working address away only when it can be met.
     let is_wanted =
         requested_by_spec(service, family).is_none_or(|requested| requested.parse::<IpAddr>() == Ok(current));
-    is_from_pool(service) && is_in_pool && is_wanted
+    is_from_pool(service) && is_wanted
 }
 
 /// The addresses that Services may keep, by Service and family.
@@ -240,7 +237,7 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Reconc
                 key,
                 address,
                 usage: if is_from_pool(&service) { Usage::of(&service) } else { Usage::default() },
-                wants_to_stay: wants_to_stay(&service, address, &pool),
+                wants_to_stay: wants_to_stay(&service, address),
             };
             holders.insert((is_sharing_unchecked(&service), current.created, key, address), holder);
         }
@@ -264,8 +261,8 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Reconc
         }
         let mut service = record::read::<Service>(current)?;
         let mut errors = Vec::new();
-        // A leader that has no pool does not remove addresses. Ingress traffic then uses the nodes' own ports.
-        if !pool.is_empty() {
+        // Without an address, Ingress traffic uses the nodes' own ports.
+        if !pool.is_empty() || is_from_pool(&service) {
             let mut addresses = Vec::new();
             for family in network::service_families(&service) {
                 let kept = staying.get(&(key, family)).copied();
@@ -310,6 +307,14 @@ fn publish(service: &mut Service, addresses: &[IpAddr], cx: &ReconcileContext) {
 pub fn is_from_pool(service: &Service) -> bool {
     network::uses_builtin_load_balancer(service)
         && service.status.as_ref().is_some_and(|status| conditions::find(&status.conditions, ASSIGNED).is_some())
+}
+
+/// Returns the addresses that a Service has received from the pool, which may have changed since.
+pub(crate) fn assigned_addresses(service: &Service) -> Vec<IpAddr> {
+    if !is_from_pool(service) {
+        return Vec::new();
+    }
+    network::load_balancer_ingress(service).iter().filter_map(|point| text(&point.ip).parse().ok()).collect()
 }
 
 /// Returns whether the Service's sharing key, ports or backends have changed since its address was confirmed.

@@ -120,3 +120,27 @@ fn an_unusable_annotation_leaves_a_service_its_address() {
     }
     assert!(world.has_event("tcp", "AllocationFailed"));
 }
+
+/// See MetalLB's issues 1591, 1929 and 2449.
+#[test]
+fn assigned_addresses_outlast_the_pool_and_go_to_nobody_else() {
+    let unshared = |name: &str| {
+        let spec = json!({"type": "LoadBalancer", "ports": [{"port": 80}]});
+        json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec})
+    };
+    let mut world = world();
+    let keys = [unshared("any"), dns("tcp", "TCP"), dns("udp", "UDP")].map(|one| world.create("", "services", one));
+    world.settle_and_verify();
+    for pool in ["192.0.2.11", "", "198.51.100.1-2"] {
+        world.settings.network.load_balancer_pool = pool.parse().expect("a pool");
+        world.become_leader();
+        world.settle_and_verify();
+        assert_eq!(keys.each_ref().map(|key| address_of(&world, key)), ["192.0.2.10", SHARED, SHARED], "{pool}");
+    }
+    assert!(!world.has_event("any", "AllocationFailed"));
+
+    world.change(&keys[0], "spec.loadBalancerIP", json!("198.51.100.2"));
+    let new = world.create("", "services", unshared("new"));
+    world.settle_and_verify();
+    assert_eq!([&keys[0], &new].map(|key| address_of(&world, key)), ["198.51.100.2", "198.51.100.1"]);
+}
