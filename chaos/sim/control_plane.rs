@@ -135,6 +135,7 @@ impl SimControlPlane {
             settings: ::control::Settings { masters: addresses.iter().map(socket).collect(), ..Default::default() },
             ..Services::default()
         });
+        let settings = watch::Sender::new(settings);
         let clock = cluster.clone();
         let now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync> = Arc::new(move || clock.wall_clock(id));
         // Every simulated start counts as a boot of the machine.
@@ -151,7 +152,7 @@ impl SimControlPlane {
             trust: trust.subscribe(),
             now: now.clone(),
             seeds: seeds.clone(),
-            settings: settings.clone(),
+            settings: settings.subscribe(),
             encryptor: Arc::new(SimPlaintextEncryption),
             epochs: None,
             other_masters: None,
@@ -159,7 +160,7 @@ impl SimControlPlane {
         });
         let api = apiserver::service(apiserver::Config {
             replica: replica.clone(),
-            settings: settings.clone(),
+            settings: settings.subscribe(),
             streams: Arc::new(StubDependencies),
             usages: Arc::new(()),
             aggregation: Arc::new(()),
@@ -176,7 +177,6 @@ impl SimControlPlane {
             commit: String::new(),
             shutdown: shutdown.clone(),
         });
-        let settings = watch::Sender::new(settings);
         let leader = LeaderContext {
             progress: Default::default(),
             usages: Arc::new(()),

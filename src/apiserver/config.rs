@@ -29,8 +29,8 @@ pub const KUBERNETES_MINOR: &str = "36";
 pub struct Config {
     /// The replicated store that serves all reads and writes.
     pub replica: Replica,
-    /// Cluster settings that admission needs, such as the service CIDR and the default tolerations.
-    pub settings: Arc<control::Services>,
+    /// The cluster settings in effect, and the services that admission calls. Only the settings may change.
+    pub settings: tokio::sync::watch::Receiver<Arc<control::Services>>,
     /// Opens streams to kubelets for logs, exec, attach and port forwarding.
     pub streams: Arc<dyn StreamOpener>,
     /// Sends requests to aggregated API servers.

@@ -44,6 +44,8 @@ use crate::workers::{WorkerHandle, WorkerPool};
 pub struct ApiServer {
     /// The dependencies and settings that the API server was started with.
     pub config: Config,
+    /// Encrypts Secrets at rest.
+    pub encryptor: Option<Arc<dyn SecretEncryptor>>,
     catalogs: CatalogCache,
     /// The parts of the OpenAPI documents that have been requested.
     pub openapi: OpenApiDocuments,
@@ -107,7 +109,9 @@ pub struct RequestContext {
 impl ApiServer {
     /// Creates an API server from its dependencies and settings.
     pub fn new(config: Config) -> Self {
+        let encryptor = config.settings.borrow().encryptor.clone();
         Self {
+            encryptor,
             catalogs: CatalogCache::default(),
             openapi: OpenApiDocuments::new(format!("{} {}", config.version, config.commit), config.aggregation.clone()),
             remote_discovery: remote_version_cache(),
@@ -126,15 +130,20 @@ impl ApiServer {
         }
     }
 
+    /// Returns the cluster settings that are in effect now.
+    pub fn settings(&self) -> Arc<control::Services> {
+        self.config.settings.borrow().clone()
+    }
+
     /// Returns a context with the current time and a fresh random seed, for one admission or write attempt.
     pub fn context(&self) -> control::ReconcileContext {
-        let Config { replica, now, settings, .. } = &self.config;
-        control::ReconcileContext::new(&replica.local_state(), now(), self.seeds.next_seed(), settings.clone())
+        let Config { replica, now, .. } = &self.config;
+        control::ReconcileContext::new(&replica.local_state(), now(), self.seeds.next_seed(), self.settings())
     }
 
     /// Returns the kinds, routes and discovery documents that are served in the current local state.
     pub fn catalog(&self) -> Arc<Catalog> {
-        self.catalogs.get(self.config.settings.kind_registry.kinds(&self.config.replica.local_state()))
+        self.catalogs.get(self.settings().kind_registry.kinds(&self.config.replica.local_state()))
     }
 
     /// Like [`Self::catalog`], but first catches up with the leader, so that the result includes every
@@ -233,7 +242,7 @@ impl RequestContext {
 
     /// Returns the encryptor for Secrets at rest, if one is configured.
     pub fn encryptor(&self) -> Option<&dyn SecretEncryptor> {
-        self.server.config.settings.encryptor.as_deref()
+        self.server.encryptor.as_deref()
     }
 
     /// Decrypts a record if it is encrypted at rest, as Secrets are.

@@ -68,7 +68,7 @@ pub mod what_if;
 extern crate self as control;
 
 /// The cluster-wide settings of controllers and admission. Plain data.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
     /// Time without a heartbeat after which a Node's Ready condition becomes Unknown, like
     /// `--node-monitor-grace-period`.

@@ -15,7 +15,7 @@ use base::task::{Supervisor, Tasks};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use tokio::runtime::Handle;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::aggregation::{availability, front_proxy};
@@ -142,7 +142,7 @@ fn spawn_controllers(
     services: &Services,
     operations: &Operations,
 ) -> LeaderContext {
-    let settings = watch::Sender::new(services.settings.clone());
+    let settings = services.settings.clone();
     let leader = LeaderContext {
         replica: store.replica.clone(),
         settings: settings.subscribe(),
@@ -200,11 +200,11 @@ fn spawn_leader_tasks(tasks: &Supervisor, leader: LeaderContext, operations: &Op
 }
 
 fn spawn_cloud_controller(tasks: &Supervisor, identity: &Identity, store: &Store, services: &Services) {
-    let Some(cloud) = services.settings.cloud.clone() else { return };
+    let Some(cloud) = services.settings.borrow().cloud.clone() else { return };
 
     let runner = cloud_controller::Runner {
         cloud,
-        settings: services.settings.clone(),
+        settings: services.settings.subscribe(),
         consensus: store.consensus.clone(),
         replica: store.replica.clone(),
         members: store.members.clone(),

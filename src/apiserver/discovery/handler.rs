@@ -69,7 +69,7 @@ pub async fn serve(
     let mut response = work.run(bytes, || catalog.discovery.serve(&path, headers, &remotes, &remote_versions)).await?;
     if path == "/api"
         && let Some(addresses) =
-            master_addresses::header_value(&server.config.replica.local_state(), &server.config.settings)
+            master_addresses::header_value(&server.config.replica.local_state(), &server.settings())
     {
         response.headers_mut().insert(MASTERS_HEADER, addresses);
     }

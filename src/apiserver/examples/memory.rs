@@ -57,7 +57,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let config = Config {
         replica,
-        settings: Arc::default(),
+        settings: tokio::sync::watch::channel(Arc::default()).1,
         streams: Arc::new(StubDependencies),
         usages: Arc::new(()),
         aggregation: Arc::new(()),

@@ -141,7 +141,7 @@ pub async fn verify_locally(
     let state = &server.config.replica.local_state();
     match bootstrap_tokens::parse_token(token) {
         Some(parts) => {
-            let encryptor = server.config.settings.encryptor.as_deref();
+            let encryptor = server.encryptor.as_deref();
             bootstrap_tokens::authenticate(parts, audiences, state, encryptor, now)
         }
         None => verify_service_account_token(&**keys, token, audiences, state, now),

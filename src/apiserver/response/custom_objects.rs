@@ -46,7 +46,7 @@ impl CustomObjectReader {
     /// Creates the reader for a request, or returns `None` if its kind is built in.
     pub fn new(call: &RequestContext) -> Option<Self> {
         let resource = call.custom_resource()?.clone();
-        let settings = call.server.config.settings.clone();
+        let settings = call.server.settings();
         Some(Self {
             settings,
             replica: call.replica().clone(),

@@ -279,7 +279,7 @@ impl RecordEncoder {
     }
 
     fn with_record<T>(&self, record: &Record, write: impl FnOnce(&Record) -> T) -> Result<T> {
-        self.renderer.with_record(record, self.encoding, self.server.config.settings.encryptor.as_deref(), write)
+        self.renderer.with_record(record, self.encoding, self.server.encryptor.as_deref(), write)
     }
 }
 

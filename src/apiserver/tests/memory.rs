@@ -57,7 +57,7 @@ impl TestServer {
         let replica = replica::memory::start();
         let config = Config {
             replica: replica.clone(),
-            settings: Arc::default(),
+            settings: tokio::sync::watch::channel(Arc::default()).1,
             streams: Arc::new(StubDependencies),
             usages: Arc::new(()),
             aggregation: Arc::new(()),

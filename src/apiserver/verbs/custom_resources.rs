@@ -49,7 +49,7 @@ pub async fn prepare_schemas(call: &RequestContext) {
 /// 404 if the definition is gone; 429, on which clients retry, if it has changed.
 pub fn check_definition(call: &RequestContext, state: &State) -> Result<()> {
     let Some(routed) = call.custom_resource() else { return Ok(()) };
-    let kinds = call.server.config.settings.kind_registry.kinds(state);
+    let kinds = call.server.settings().kind_registry.kinds(state);
     let current = kinds.custom_resource(&call.kind.group, &call.kind.plural).ok_or_else(StatusError::no_such_path)?;
     if current.fingerprint == routed.fingerprint {
         return Ok(());
@@ -119,7 +119,7 @@ pub async fn encode(
         return Ok(EncodedObject { put, definition: None });
     };
     check_definition(call, state)?;
-    let settings = &call.server.config.settings;
+    let settings = &call.server.settings();
     let key = registry::definition_key(&resource.definition.name);
     let definition = state.get(&key).ok_or_else(StatusError::no_such_path)?;
     let storage = resource.storage();

@@ -259,7 +259,7 @@ pub async fn admit_with_options(
 /// Admission webhooks and policies, conversion webhooks and the status update of a CustomResourceDefinition do.
 pub fn may_detach_fields(call: &RequestContext, operation: AdmissionOperation, state: &State) -> bool {
     let target = AdmissionTarget { kind: &call.kind, subresource: &call.resource.subresource, operation };
-    !call.kind.has_free_form_content() && !call.server.config.settings.dynamic_admission.may_match(&target, state)
+    !call.kind.has_free_form_content() && !call.server.settings().dynamic_admission.may_match(&target, state)
 }
 
 /// The field manager of a write, and the place where it is recorded.

@@ -39,7 +39,7 @@ pub const INGRESS_CONTROLLER: &str = "hactl.io/ingress";
 pub const ACME_ANNOTATION: &str = "hactl.io/acme";
 
 /// Cluster-wide settings for the pod network, load balancer addresses and DNS forwarding.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ClusterNetworkSettings {
     /// How pod traffic travels between machines: `auto`, `routes`, `vxlan`, `wireguard`, `cloud` or `none`.
     pub mode: String,

@@ -15,7 +15,7 @@ use control::{ReconcileContext, Services};
 use jiff::Timestamp;
 use replica::Replica;
 use rpc::token::JoinToken;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use crate::leader::NodeHeartbeats;
@@ -34,7 +34,7 @@ const TOKEN_TTL_SECONDS: i64 = 10 * 60;
 #[derive(Clone)]
 pub struct Runner {
     pub cloud: control::cloud::CloudSettings,
-    pub settings: Arc<Services>,
+    pub settings: watch::Receiver<Arc<Services>>,
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: Replica,
     pub members: Members,
@@ -122,7 +122,8 @@ impl cloud::CloudControllerDependencies for CloudAdapter {
     fn context(&self) -> ReconcileContext {
         let state = self.master.replica.local_state();
         let now = self.started.0 + self.started.1.elapsed();
-        ReconcileContext::new(&state, now, rand::random(), self.master.settings.clone())
+        let settings = self.master.settings.borrow().clone();
+        ReconcileContext::new(&state, now, rand::random(), settings)
     }
 
     fn unresponsive_nodes(&self) -> BTreeMap<String, Duration> {

@@ -169,12 +169,12 @@ pub async fn run(
     }
 }
 
-/// Returns the one item to reconcile if, of the settings that change at run time, only the masters' readiness has. The
-/// failure of a master must not cause a resync of all objects.
+/// Returns the one item to reconcile if only the masters' readiness has changed. The failure of a master must not
+/// cause a resync of all objects.
 fn readiness_item(controllers: &[Controller], old: &control::Services, new: &control::Services) -> Option<WorkItem> {
-    let is_only_change =
-        old.unready_masters != new.unready_masters && old.masters == new.masters && old.root_ca_pem == new.root_ca_pem;
-    api_endpoints_item(controllers).filter(|_| is_only_change)
+    let expected = control::Settings { unready_masters: new.unready_masters.clone(), ..old.settings.clone() };
+    let is_only_change = old.unready_masters != new.unready_masters && expected == new.settings;
+    if is_only_change { api_endpoints_item(controllers) } else { None }
 }
 
 /// Returns the item that publishes the masters as the endpoints of the Service `kubernetes`.

@@ -2,6 +2,7 @@
 //!
 //! It collects the observations for `control::node::health`, which decides, and writes the result.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use control::node::health::{self, Model, NodeChange, NodeLivenessObservations, Now, Observations};
@@ -32,6 +33,13 @@ const DELAYED_LEASE_PAUSE: Duration = Duration::from_secs(2);
 /// grace period late.
 fn monitor_period(grace: Duration) -> Duration {
     (grace / 4).clamp(MIN_MONITOR_PERIOD, MAX_MONITOR_PERIOD)
+}
+
+/// Returns the grace period for a check that comes `elapsed` after one with `previous`. It grows to a longer `setting`
+/// no faster than a node's silence does, so that a node that has failed does not count as alive again.
+fn next_grace_period(previous: Duration, setting: Duration, elapsed: Duration) -> Duration {
+    // A stall of this master does not count as silence.
+    previous.saturating_add(elapsed.min(MAX_MONITOR_PERIOD)).min(setting)
 }
 
 /// Feeds the health model, and selects the nodes whose Leases are renewed next.
@@ -132,8 +140,9 @@ fn publish_metrics(summary: health::Summary) {
 
 /// Updates node readiness, taints and Leases, and evicts and fences pods, until the term ends.
 pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToken) {
-    let period = monitor_period(leader.context().settings.node_monitor_grace_period);
-    let mut ticker = tokio::time::interval(period);
+    let mut grace = leader.context().settings.node_monitor_grace_period;
+    let mut checked = Instant::now();
+    let mut ticker = tokio::time::interval(MAX_MONITOR_PERIOD);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut fence = control::node::fencing_lease::LeaseExpiryTracker::default();
     let started = Instant::now();
@@ -149,6 +158,16 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         metrics::histogram!("hactl_node_heartbeat_wait_seconds", "stage" => "check").record(due.elapsed());
         let state = leader.replica.local_state();
         let mut context = leader.context();
+        grace = next_grace_period(grace, context.settings.node_monitor_grace_period, checked.elapsed());
+        checked = Instant::now();
+        if grace != context.settings.node_monitor_grace_period {
+            Arc::make_mut(&mut context.settings).node_monitor_grace_period = grace;
+        }
+        let period = monitor_period(grace);
+        if period < MAX_MONITOR_PERIOD {
+            ticker.reset_after(period);
+        }
+
         // The first check reads all Nodes and pods, and later ones can renew hundreds of Leases.
         let writes = block_in_place(|| {
             let observed = monitor.observe(&state, &leader.heartbeats, &context.settings, context.now);
@@ -243,6 +262,18 @@ mod tests {
             }
         }
         Vec::from_iter(verdicts)
+    }
+
+    #[test]
+    fn a_longer_grace_period_revives_no_failed_node_and_covers_all_others() {
+        let seconds = Duration::from_secs;
+        let mut grace = seconds(5);
+        for elapsed in 1..=60 {
+            grace = next_grace_period(grace, seconds(40), seconds(1));
+            assert!(seconds(6 + elapsed) > grace);
+            assert_eq!(seconds(4 + elapsed) > grace, 4 + elapsed > 40);
+        }
+        assert_eq!(next_grace_period(grace, seconds(5), Duration::ZERO), seconds(5));
     }
 
     #[tokio::test(start_paused = true)]

@@ -72,7 +72,7 @@ base::thread_safe! {
         config: Arc<Config>,
         replica: Replica,
         sessions: SessionManager,
-        settings: Arc<Services>,
+        settings: watch::Receiver<Arc<Services>>,
         /// Becomes true when a proxy or a task first needs the compiler.
         is_needed: watch::Sender<bool>,
         results: watch::Sender<FeedResults>,
@@ -141,7 +141,12 @@ impl pb::network_server::Network for FeedService {
 
 impl FeedPublisher {
     /// Creates the publisher, whose tasks [`Self::spawn`] starts.
-    pub fn new(config: Arc<Config>, replica: Replica, sessions: SessionManager, settings: Arc<Services>) -> Self {
+    pub fn new(
+        config: Arc<Config>,
+        replica: Replica,
+        sessions: SessionManager,
+        settings: watch::Receiver<Arc<Services>>,
+    ) -> Self {
         Self {
             config,
             replica,
@@ -209,17 +214,21 @@ impl FeedPublisher {
         }
 
         let mut applied = self.replica.applied_rate_limited();
-        let settings = self.settings.clone();
+        let mut changes = self.settings.clone();
         let mut cached_compiler: Option<FeedCompiler> = None;
         loop {
             let state = self.replica.local_state();
-            let settings = settings.clone();
+            let settings = changes.borrow_and_update().clone();
             match &mut cached_compiler {
-                Some(compiler) if !compiler.is_outdated(&state) => compiler.revision = state.revision(),
+                Some(compiler) if compiler.has_settings(&settings) && !compiler.is_outdated(&state) => {
+                    compiler.revision = state.revision();
+                }
                 _ => {
                     let work = task::blocking(move || {
-                        let mut compiler = cached_compiler.unwrap_or_else(|| FeedCompiler::new(&state, settings));
+                        let mut compiler =
+                            cached_compiler.unwrap_or_else(|| FeedCompiler::new(&state, settings.clone()));
                         compiler.update(&state);
+                        compiler.set_settings(&state, settings);
                         compiler
                     });
                     cached_compiler = task::catch_panic("network", "compile", work)
@@ -236,8 +245,13 @@ impl FeedPublisher {
                     }
                 }
             }
-            if applied.changed().await.is_err() {
-                return;
+            tokio::select! {
+                changed = applied.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                }
+                Ok(()) = changes.changed() => {}
             }
         }
     }

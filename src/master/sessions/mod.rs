@@ -111,7 +111,7 @@ pub struct SessionDependencies {
     /// The source of random seeds for generated names and UIDs.
     pub seeds: Arc<SeedGenerator>,
     /// The settings with which the nodes' writes are admitted.
-    pub settings: Arc<control::Services>,
+    pub settings: watch::Receiver<Arc<control::Services>>,
     /// Decrypts the Secrets that assignments carry.
     pub encryptor: Arc<dyn SecretEncryptor>,
     /// Creates and verifies epoch proofs. `None` in a simulation, which has no certificates.
@@ -260,7 +260,12 @@ impl SessionManager {
     }
 
     pub(crate) fn context(&self) -> ReconcileContext {
-        ReconcileContext::new(&self.state(), self.now(), self.0.deps.seeds.next_seed(), self.0.deps.settings.clone())
+        ReconcileContext::new(&self.state(), self.now(), self.0.deps.seeds.next_seed(), self.settings())
+    }
+
+    /// Returns the cluster settings that are in effect now.
+    pub(crate) fn settings(&self) -> Arc<control::Services> {
+        self.0.deps.settings.borrow().clone()
     }
 
     /// Opens a session for the node that the caller's certificate names.

@@ -156,7 +156,7 @@ impl SessionManager {
             NodeWrite::Event(_) => (&*builtin::EVENT, "", &[Create, Update]),
         };
         let state = self.state();
-        let dynamic = &self.0.deps.settings.dynamic_admission;
+        let dynamic = &self.settings().dynamic_admission;
         operations.iter().any(|&operation| dynamic.may_match(&AdmissionTarget { kind, subresource, operation }, &state))
     }
 

@@ -47,7 +47,7 @@ pub fn kubernetes_api(
     let clocks = services.signer.clocks.clone();
     apiserver::service(apiserver::Config {
         replica: store.replica.clone(),
-        settings: services.settings.clone(),
+        settings: services.settings.subscribe(),
         streams: services.streams.clone(),
         aggregation: services.backends.clone(),
         usages: services.usages.clone(),

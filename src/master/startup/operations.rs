@@ -62,7 +62,7 @@ impl Operations {
                 replica.clone(),
                 services.usages.clone(),
                 services.feed.clone(),
-                services.settings.clone(),
+                services.settings.subscribe(),
             ),
             write_probe: Default::default(),
             redundancy: Default::default(),
@@ -85,7 +85,7 @@ impl Operations {
             members: members.clone(),
         };
         let cluster_api =
-            MasterClusterApi::new(local, reporter.clone(), services.settings.clone(), services.usages.clone());
+            MasterClusterApi::new(local, reporter.clone(), services.settings.subscribe(), services.usages.clone());
 
         let machines = Machines {
             config: config.clone(),

@@ -7,6 +7,7 @@ use control::SeedGenerator;
 use jiff::Timestamp;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::boot;
@@ -53,7 +54,8 @@ impl Extensions {
 
 /// The components that the API server and the leader share.
 pub struct Services {
-    pub settings: Arc<control::Services>,
+    /// What controllers, admission and the network feed need of the settings in effect.
+    pub settings: watch::Sender<Arc<control::Services>>,
     pub webhooks: Arc<AdmissionWebhookTracker>,
     pub seeds: Arc<SeedGenerator>,
     pub heartbeats: NodeHeartbeats,
@@ -90,6 +92,7 @@ impl Services {
             webhook_client: Some(webhook_client.clone()),
             kind_registry: store.kinds.clone(),
         });
+        let settings = watch::Sender::new(settings);
 
         let heartbeats = NodeHeartbeats::new(boot::has_rebooted(&config.data_dir).await);
         let seeds = Arc::new(SeedGenerator::new(rand::random()));
@@ -103,7 +106,7 @@ impl Services {
             trust: trust.watch_node_trust(),
             now: Arc::new(move || clocks.now()),
             seeds: seeds.clone(),
-            settings: settings.clone(),
+            settings: settings.subscribe(),
             encryptor: keys.clone(),
             epochs: Some(EpochSigner {
                 trust: trust.clone(),
@@ -117,7 +120,8 @@ impl Services {
             }),
             shutdown: stop,
         });
-        let feed = Arc::new(FeedPublisher::new(config.clone(), replica.clone(), sessions.clone(), settings.clone()));
+        let feed =
+            Arc::new(FeedPublisher::new(config.clone(), replica.clone(), sessions.clone(), settings.subscribe()));
         let usages = Arc::new(UsageCollector {
             member_id,
             sessions: sessions.clone(),

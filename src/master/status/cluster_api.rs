@@ -159,7 +159,7 @@ impl CurrentLeader {
 pub struct MasterClusterApi {
     local: LocalView,
     reporter: Arc<Reporter>,
-    settings: Arc<Services>,
+    settings: watch::Receiver<Arc<Services>>,
     usages: Arc<dyn ResourceUsageSource>,
     status: SharedCollection<Arc<CollectedStatus>>,
     nodes: SharedCollection<Bytes>,
@@ -172,7 +172,7 @@ impl MasterClusterApi {
     pub fn new(
         local: LocalView,
         reporter: Arc<Reporter>,
-        settings: Arc<Services>,
+        settings: watch::Receiver<Arc<Services>>,
         usages: Arc<dyn ResourceUsageSource>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -280,7 +280,7 @@ impl ClusterApiBackend for MasterClusterApi {
         };
         self.local.leader().apply_to(&mut status);
         let replica = self.local.replica.clone();
-        let settings = self.settings.clone();
+        let settings = self.settings.borrow().clone();
         let simulate = move || {
             // The simulation continues if its client leaves, so it holds the permit itself.
             let _permit = permit;

@@ -15,7 +15,7 @@ use control::network::{self, gateway};
 use jiff::Timestamp;
 use replica::Replica;
 use state::{Key, State};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::network::{FeedPublisher, FeedResults, SecretChecks};
@@ -37,7 +37,7 @@ pub struct DiagnosisCache {
     replica: Replica,
     usages: Arc<dyn ResourceUsageSource>,
     feed: Arc<FeedPublisher>,
-    settings: Arc<Services>,
+    settings: watch::Receiver<Arc<Services>>,
     cached: Arc<Mutex<Cached>>,
 }
 
@@ -88,7 +88,7 @@ impl DiagnosisCache {
         replica: Replica,
         usages: Arc<dyn ResourceUsageSource>,
         feed: Arc<FeedPublisher>,
-        settings: Arc<Services>,
+        settings: watch::Receiver<Arc<Services>>,
     ) -> Arc<Self> {
         Arc::new(Self { replica, usages, feed, settings, cached: Arc::default() })
     }
@@ -111,7 +111,7 @@ impl DiagnosisCache {
         let flows = self.observe_routes().await;
         let compiled = self.feed.results();
         let state = self.replica.local_state();
-        let settings = self.settings.clone();
+        let settings = self.settings.borrow().clone();
         // The work continues if its client leaves, so it holds the lock itself.
         task::blocking(move || {
             let started = Instant::now();

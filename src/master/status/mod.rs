@@ -116,7 +116,7 @@ impl Reporter {
         let effects = survey.effects(failed_write);
 
         let state = self.replica.local_state();
-        let settings = &self.config.settings;
+        let settings = self.sessions.settings();
         let mut status = pb::ClusterStatusResponse {
             cluster_id: self.config.cluster_id.clone(),
             epoch: self.config.epoch,

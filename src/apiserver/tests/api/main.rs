@@ -116,7 +116,7 @@ impl TestApiServer {
         let lines = Arc::new(auth::audit::RecordingAuditBackend::default());
         let config = Config {
             replica: replica.clone(),
-            settings,
+            settings: tokio::sync::watch::channel(settings).1,
             streams: Arc::new(FakeDependencies),
             usages,
             aggregation: Arc::new(aggregation::FakeAggregatedServer),

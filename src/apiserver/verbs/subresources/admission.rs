@@ -51,7 +51,7 @@ async fn admit(
     describe: impl FnOnce() -> (Value, AdmissionRequestOptions),
 ) -> Result<Option<Value>> {
     let state = call.replica().local_state();
-    let settings = &*call.server.config.settings;
+    let settings = &*call.server.settings();
     let target = AdmissionTarget { kind: &call.kind, subresource: &call.resource.subresource, operation };
     if !settings.dynamic_admission.may_match(&target, &state) {
         return Ok(None);

@@ -201,6 +201,23 @@ impl FeedCompiler {
         self.revision = state.revision();
     }
 
+    /// Returns whether the items reflect these settings.
+    pub fn has_settings(&self, settings: &Services) -> bool {
+        self.settings.network == settings.network
+            && self.settings.cluster_cidr == settings.cluster_cidr
+            && self.settings.service_cidr == settings.service_cidr
+    }
+
+    /// Compiles the items that depend on the settings again, if those have changed. `state` is that of the last update.
+    pub fn set_settings(&mut self, state: &State, settings: Arc<Services>) {
+        if self.settings.service_cidr != settings.service_cidr {
+            *self = Self::new(state, settings);
+        } else if !self.has_settings(&settings) {
+            self.settings = settings;
+            self.compile(state, &dns_records_key());
+        }
+    }
+
     /// Returns whether [`Self::update`] has more to do than to advance the revision. It parses nothing.
     pub fn is_outdated(&self, state: &State) -> bool {
         let Ok(mut events) = state.events_after(self.revision) else { return true };

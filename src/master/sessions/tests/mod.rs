@@ -48,7 +48,7 @@ fn sessions_on(replica: Replica, settings: control::Services) -> (SessionManager
         trust: senders.1.subscribe(),
         now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
         seeds: Arc::new(SeedGenerator::new(1)),
-        settings: Arc::new(settings),
+        settings: watch::channel(Arc::new(settings)).1,
         encryptor: Arc::new(PlaintextTestEncryptor),
         epochs: None,
         other_masters: None,
