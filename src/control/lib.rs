@@ -45,6 +45,7 @@ pub mod disruption;
 pub mod eviction;
 #[cfg(test)]
 mod harness;
+pub mod images;
 pub mod index_cache;
 pub mod invariants;
 #[cfg(test)]

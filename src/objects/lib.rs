@@ -32,6 +32,7 @@ pub mod schemas;
 pub mod selector;
 pub mod size;
 pub mod typed;
+pub mod workload_images;
 pub mod yaml;
 
 pub use error::{FieldError, FieldErrorType, FieldErrors, aggregate};

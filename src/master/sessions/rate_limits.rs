@@ -62,6 +62,7 @@ impl<'a> WriteClass<'a> {
             Write::NodeStatus(_)
             | Write::VolumeGone(_)
             | Write::VolumeCreated(_)
+            | Write::SpareCopy(_)
             | Write::CsiDrivers(_)
             | Write::VolumesInUse(_) => {
                 return Self::Node;

@@ -153,6 +153,7 @@ impl SessionManager {
             NodeWrite::PodGone(_) | NodeWrite::Mirror(_) => (&*builtin::POD, "", &[Create, Update, Delete]),
             NodeWrite::VolumeGone(_) => (&*builtin::PERSISTENT_VOLUME, "", &[Update, Delete]),
             NodeWrite::VolumeCreated(_) => (&*builtin::PERSISTENT_VOLUME, "", &[Update]),
+            NodeWrite::SpareCopy(_) => return false,
             NodeWrite::Event(_) => (&*builtin::EVENT, "", &[Create, Update]),
         };
         let state = self.state();
@@ -382,6 +383,7 @@ async fn admit_request(
         NodeWrite::PodGone(gone) => pod_gone(state, node, gone, cx)?,
         NodeWrite::VolumeGone(uid) => control::storage::finish_reclaim(state, node, uid, cx),
         NodeWrite::VolumeCreated(volume) => volumes::volume_created(state, node, volume, cx)?,
+        NodeWrite::SpareCopy(copy) => control::images::report(state, node, (&copy.workload, copy.revision), copy.held),
         NodeWrite::CsiDrivers(drivers) => volumes::csi_drivers(state, (node, uid), drivers, rejected_part, cx)?,
         NodeWrite::VolumesInUse(names) => volumes::volumes_in_use(state, (node, uid), names)?,
         NodeWrite::ClaimExpansion(expansion) => volumes::claim_expansion(state, node, expansion, cx)?,
