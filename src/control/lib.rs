@@ -39,6 +39,7 @@ pub mod autoscaler;
 pub mod backend;
 pub mod budget;
 pub mod cloud;
+pub mod cluster_settings;
 pub mod controllers;
 pub mod diagnosis;
 pub mod disruption;

@@ -4,14 +4,12 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use crate::error::{Error, ErrorContextExt, Result};
 use crate::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig, InstalledNodeConfig};
-use crate::settings::{ResolvedSettings, SettingDefinition, Settings};
-use crate::{advertise, cleanup, routes, setting};
+use crate::settings::{ResolvedSettings, Settings};
+use crate::{advertise, cleanup, setting};
 
-const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(10);
 /// Default number of automatic snapshots in the data directory, where they share the disk with the database.
 const SNAPSHOTS_KEPT_IN_DATA_DIR: usize = 5;
 /// Default number of automatic snapshots in a `snapshot-dir`.
@@ -47,6 +45,7 @@ pub fn master_config(
     config.listen_peer = listen.peer.to_string();
     config.advertise_api = role.advertise_api.clone();
     config.advertise_peer = role.advertise_peer.clone();
+    config.cluster_settings = master::settings::Channel::new(settings.cluster()?);
     config.settings = control_settings(settings)?;
     config.automatic_snapshots = automatic_snapshots(data_dir, settings)?;
     config.manifests = manifests_dir(data_dir, settings)?.map(master::ManifestFolderConfig::new);
@@ -62,9 +61,9 @@ pub fn master_config(
     });
     config.oidc = oidc(settings);
     config.acme = acme(settings);
-    config.store_limits = store_limits(settings)?;
-    (config.api_limits, config.port_limits) = api_limits(settings)?;
-    config.lifetimes = lifetimes(settings)?;
+    config.store_limits = store_limits(settings);
+    (config.api_limits, config.port_limits) = api_limits(settings);
+    config.lifetimes = lifetimes(settings);
     config.certificate_grace = settings.certificate_grace_period;
     config.kubeconfig = Some(data_dir.join(ADMIN_KUBECONFIG));
     config.api_names = api_names();
@@ -89,7 +88,7 @@ fn oidc(settings: &ResolvedSettings) -> Option<master::OidcConfig> {
         client_secret_file: settings.console_oidc_client_secret_file.clone(),
         scopes: settings.console_oidc_scopes.clone(),
     });
-    Some(master::OidcConfig { path: settings.authentication_config.clone()?, console })
+    Some(master::OidcConfig { path: settings.own_value(setting!(authentication_config))?.0.into(), console })
 }
 
 /// Returns the schedule and the destination of automatic snapshots, or `None` if they are off.
@@ -135,73 +134,48 @@ pub(crate) fn check_master_settings(data_dir: &Path, settings: &ResolvedSettings
     check_snapshot_dir(data_dir, settings)?;
     control_settings(settings)?;
     automatic_snapshots(data_dir, settings)?;
-    store_limits(settings)?;
-    api_limits(settings)?;
-    lifetimes(settings).map(drop)
+    settings.cluster()?;
+    Ok(())
 }
 
 /// Returns the lifetimes of the certificates that a master signs.
-///
-/// # Errors
-/// Fails if a lifetime is too short, or a certificate would outlive its authority.
-pub fn lifetimes(settings: &ResolvedSettings) -> Result<rpc::pki::CertificateLifetimes> {
+pub fn lifetimes(settings: &Settings) -> rpc::pki::CertificateLifetimes {
     let ttl = settings.certificate_ttl;
-    let user = settings.kubeconfig_ttl;
-    let issuer = settings.ca_ttl;
-    let too_short = "must be at least 10s, or nothing could be renewed in time";
-    settings.require(ttl >= MIN_CERTIFICATE_TTL, setting!(certificate_ttl), too_short)?;
-    settings.require(user >= MIN_CERTIFICATE_TTL, setting!(kubeconfig_ttl), too_short)?;
-    settings.require(
-        issuer >= ttl.saturating_mul(2).max(user),
-        setting!(ca_ttl),
-        "must be at least twice certificate-ttl, and at least kubeconfig-ttl",
-    )?;
-    Ok(rpc::pki::CertificateLifetimes { issuer, peer: ttl, node: ttl, api: ttl, user })
+    rpc::pki::CertificateLifetimes {
+        issuer: settings.ca_ttl,
+        peer: ttl,
+        node: ttl,
+        api: ttl,
+        user: settings.kubeconfig_ttl,
+    }
 }
 
-/// Returns the validated size and retention limits of the replicated store.
-fn store_limits(settings: &ResolvedSettings) -> Result<master::StoreLimits> {
-    let limits = master::StoreLimits {
+/// Returns the size and retention limits of the replicated store.
+fn store_limits(settings: &Settings) -> master::StoreLimits {
+    master::StoreLimits {
         disk_reserve: settings.disk_reserve,
         log_entries: settings.raft_log_entries,
         history: settings.history_retention,
         history_bytes: settings.history_bytes,
         quota: settings.store_quota,
         ..master::StoreLimits::default()
-    };
-    settings.require(
-        limits.history >= Duration::from_secs(300),
-        setting!(history_retention),
-        "must be at least 5m: clients resume from resource versions of that age",
-    )?;
-    settings.require(
-        limits.log_entries >= 100,
-        setting!(raft_log_entries),
-        "must be at least 100, or slightly lagging members would need full snapshots",
-    )?;
-    Ok(limits)
+    }
 }
 
 /// Returns the API server's limits on concurrent requests and connections.
-fn api_limits(settings: &ResolvedSettings) -> Result<(master::ApiServerLimits, master::ListenerConnectionLimits)> {
-    const ZERO: &str = "= 0 would reject all clients; use at least 1";
-    let positive =
-        |count: usize, setting: &SettingDefinition| settings.require(count > 0, setting, ZERO).map(|()| count);
-    let streams = settings.http2_max_streams_per_connection;
-    settings.require(streams > 0, setting!(http2_max_streams_per_connection), ZERO)?;
-    let in_flight = positive(settings.max_requests_inflight, setting!(max_requests_inflight))?;
+fn api_limits(settings: &Settings) -> (master::ApiServerLimits, master::ListenerConnectionLimits) {
     let requests = master::ApiServerLimits {
-        requests: in_flight,
-        requests_per_user: in_flight.div_ceil(2),
+        requests: settings.max_requests_inflight,
+        requests_per_user: settings.max_requests_inflight.div_ceil(2),
         ..master::ApiServerLimits::default()
     };
     let port = master::ListenerConnectionLimits {
-        connections: positive(settings.api_connections, setting!(api_connections))?,
-        connections_per_address: positive(settings.api_connections_per_address, setting!(api_connections_per_address))?,
-        streams,
+        connections: settings.api_connections,
+        connections_per_address: settings.api_connections_per_address,
+        streams: settings.http2_max_streams_per_connection,
         ..master::ListenerConnectionLimits::default()
     };
-    Ok((requests, port))
+    (requests, port)
 }
 
 /// Builds the kubelet's configuration, without its links to the other roles.
@@ -282,53 +256,12 @@ pub fn virtual_api(settings: &Settings) -> Option<SocketAddr> {
     settings.virtual_ip.map(|address| SocketAddr::new(address, 6443))
 }
 
-fn network_settings(settings: &ResolvedSettings) -> Result<control::network::ClusterNetworkSettings> {
-    let pool = settings.load_balancer_pool.clone().unwrap_or_default();
-    for (other, range) in routes::cluster_ranges(settings) {
-        let rule = format!("and {other} {range} overlap: choose free addresses of the machines' own link");
-        settings.require(!pool.overlaps(range), setting!(load_balancer_pool), &rule)?;
-        settings.require(settings.virtual_ip.is_none_or(|ip| !range.contains(&ip)), setting!(virtual_ip), &rule)?;
-    }
-    if let Some(address) = settings.virtual_ip {
-        let rule = format!("{address} is in load-balancer-pool: remove it from the pool");
-        settings.require(!pool.overlaps(address.into()), setting!(virtual_ip), &rule)?;
-    }
-
-    let trusted_proxies = settings.ingress_trusted_proxies.clone().unwrap_or_default();
-    let proxy_protocol = settings.ingress_proxy_protocol == "on";
-    let rule = "needs ingress-trusted-proxies, the addresses of the load balancers that send the header";
-    settings.require(!proxy_protocol || !trusted_proxies.0.is_empty(), setting!(ingress_proxy_protocol), rule)?;
-
-    Ok(control::network::ClusterNetworkSettings {
-        mode: settings.pod_network.clone(),
-        load_balancer_pool: pool,
-        external_ips: settings.external_ips.clone().unwrap_or_default(),
-        virtual_ip: settings.virtual_ip,
-        dns_forwarders: settings.dns_forward.clone().unwrap_or_default(),
-        trusted_proxies,
-        proxy_protocol,
-        access_log: settings.ingress_access_log == "on",
-    })
-}
-
 /// Returns the settings of the cloud provider, or `None` if there is none.
 ///
 /// # Errors
-/// Fails if the provider lacks a setting that it needs, or another setting conflicts with it.
+/// Fails if the provider is unknown, or lacks a setting that it needs.
 pub fn cloud_settings(settings: &ResolvedSettings) -> Result<Option<control::cloud::CloudSettings>> {
-    if settings.cloud_provider == "none" {
-        settings.require(settings.pod_network != "cloud", setting!(pod_network), "cloud needs a cloud-provider")?;
-        return Ok(None);
-    }
-    let has_no_pool = settings.load_balancer_pool.is_none();
-    settings.require(has_no_pool, setting!(load_balancer_pool), "is for cloud-provider none")?;
-    let cloud = control::cloud::CloudSettings {
-        provider: settings.cloud_provider.clone(),
-        cluster: settings.cloud_cluster.clone().unwrap_or_default(),
-        region: settings.cloud_region.clone().unwrap_or_default(),
-        project: settings.cloud_project.clone().unwrap_or_default(),
-        endpoint: settings.cloud_endpoint.clone().unwrap_or_default(),
-    };
+    let Some(cloud) = control::cluster_settings::cloud(settings) else { return Ok(None) };
     cloud::from_config(&cloud, cloud::CloudApiClient::with_lease(|| false))
         .map_err(|error| Error::Cloud(error.into()))?;
     Ok(Some(cloud))
@@ -345,21 +278,10 @@ fn node_labels(settings: &Settings) -> BTreeMap<String, String> {
 /// Builds the settings for the controllers and the scheduler.
 ///
 /// # Errors
-/// Fails if the network or cloud settings conflict with each other.
+/// Fails like [`cloud_settings`].
 pub fn control_settings(settings: &ResolvedSettings) -> Result<control::Settings> {
-    Ok(control::Settings {
-        node_monitor_grace_period: settings.node_monitor_grace_period,
-        auto_rebalance: settings.auto_rebalance == "on",
-        event_ttl: settings.event_ttl,
-        builtin_storage_class: settings.builtin_storage_class == "on",
-        default_toleration_seconds: i64::try_from(settings.pod_eviction_timeout.as_secs()).unwrap_or(i64::MAX),
-        cluster_cidr: settings.cluster_cidr,
-        service_cidr: settings.service_cluster_ip_range,
-        eviction_nodes: settings.node_eviction_limit,
-        network: network_settings(settings)?,
-        cloud: cloud_settings(settings)?,
-        ..control::Settings::default()
-    })
+    cloud_settings(settings)?;
+    Ok(control::Settings::default().with_cluster(settings))
 }
 
 /// Returns the local names of this machine, which are added as SANs to the API server's certificate.

@@ -30,4 +30,5 @@ pub mod settings;
 pub mod systemd;
 pub mod upgrade;
 
+pub use ::settings::setting;
 pub use error::{AddressError, DataDirError, DockerHostError, Error, Result, SystemdError};

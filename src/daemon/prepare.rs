@@ -93,6 +93,7 @@ pub fn init(options: ClusterInitOptions) -> Result<Installation> {
 pub fn init_after_preflight(options: ClusterInitOptions) -> Result<Installation> {
     let settings = options.flags.resolve(&Default::default())?;
     config::check_snapshot_dir(&options.data_dir, &settings)?;
+    settings.cluster()?;
     let pending = SetupGuard::begin(&options.data_dir)?;
     let created = master::create(&master::CreateClusterOptions {
         data_dir: options.data_dir.clone(),
@@ -101,7 +102,7 @@ pub fn init_after_preflight(options: ClusterInitOptions) -> Result<Installation>
         api_names: config::api_names(),
         node: options.node.clone(),
         settings: config::control_settings(&settings)?,
-        lifetimes: config::lifetimes(&settings)?,
+        lifetimes: config::lifetimes(&settings),
     })?;
     let node = options.node.zip(created.node_uid).map(|(name, uid)| InstalledNodeConfig {
         name,
@@ -219,7 +220,7 @@ pub fn settings_to_record(
         let Some(setting) = settings::find(&name) else { continue };
         if setting.is_immutable {
             recorded.insert(setting.name.to_owned(), value);
-        } else if setting.is_inherited {
+        } else if setting.scope == settings::Scope::Cluster {
             recorded.entry(setting.name.to_owned()).or_insert(value);
         }
     }

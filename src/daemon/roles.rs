@@ -49,7 +49,7 @@ pub fn run<'a>(
 }
 
 async fn run_roles(data_dir: &Path, installation: &Installation, flags: &SettingFlags, commit: &str) -> Result<()> {
-    let settings = flags.resolve(&installation.settings)?;
+    let settings = flags.resolve_in(data_dir, &installation.settings)?;
     init_logging(&settings)?;
     if installation.node.is_some()
         && let Some(warning) = docker_host::mismatch_warning(&settings)

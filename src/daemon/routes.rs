@@ -6,7 +6,6 @@ use ipnet::IpNet;
 use kubelet::interfaces::InterfaceAddresses;
 
 use crate::error::{AddressError, ErrorContextExt, Result};
-use crate::setting;
 use crate::settings::Settings;
 
 const ROUTE_TABLE: &str = "/proc/net/route";
@@ -86,21 +85,13 @@ pub fn check_disjoint(settings: &Settings) -> Result<()> {
     if overlap(pods, services) { Err(AddressError::RangesOverlap { pods, services }.into()) } else { Ok(()) }
 }
 
-/// Returns the ranges of pods and Services in all families, each with the name of its setting.
-pub fn cluster_ranges(settings: &Settings) -> Vec<(&'static str, IpNet)> {
-    let pods = settings.cluster_cidr.iter().map(|range| (setting!(cluster_cidr).name, range));
-    let services =
-        settings.service_cluster_ip_range.iter().map(|range| (setting!(service_cluster_ip_range).name, range));
-    pods.chain(services).collect()
-}
-
 /// Returns an error for each range of a new cluster that overlaps a route of this machine.
 ///
 /// # Errors
 /// Fails if the routes cannot be read.
 pub fn conflicts_of_new_cluster(settings: &Settings) -> Result<Vec<AddressError>> {
     let routes = read()?;
-    let conflicts = cluster_ranges(settings).into_iter().filter_map(|(setting, range)| {
+    let conflicts = settings.cluster_ranges().into_iter().filter_map(|(setting, range)| {
         let HostRoute { interface, network, .. } = routes.iter().find(|route| overlap(range, route.network))?.clone();
         Some(AddressError::RangeInUse { range, setting, network, interface })
     });

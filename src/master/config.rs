@@ -92,6 +92,8 @@ pub struct Config {
     /// Overrides the two advertised addresses while the master runs. Read the current addresses with
     /// [`Config::member`].
     pub address: tokio::sync::watch::Sender<AddressChanges>,
+    /// The cluster's settings in effect. They follow the applied state from the moment that the store is open.
+    pub cluster_settings: crate::settings::Channel,
     /// Settings for controllers, the scheduler and admission. The master determines `masters`, `root_ca_pem` and
     /// `mount_tokens` itself.
     pub settings: control::Settings,
@@ -158,6 +160,7 @@ impl Config {
             listen_peer: "0.0.0.0:6444".into(),
             advertise_api: "127.0.0.1:6443".into(),
             advertise_peer: "127.0.0.1:6444".into(),
+            cluster_settings: Default::default(),
             settings: control::Settings::default(),
             timing: RaftTimeoutConfig::default(),
             store_limits: StoreLimits::default(),

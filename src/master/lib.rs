@@ -39,6 +39,7 @@ mod peers;
 mod quarantine;
 mod run;
 pub mod sessions;
+pub mod settings;
 pub mod snapshot;
 mod startup;
 

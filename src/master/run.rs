@@ -99,6 +99,7 @@ pub(crate) async fn run_with(
     let peer_port = listeners.peer.serve(peer, peer_tasks.stop_token());
     peer_tasks.graceful().on(store.consensus.runtime()).essential("peer-port", peer_port);
 
+    spawn_settings_tasks(&tasks, &config, &store);
     let leader = spawn_controllers(&tasks, &config, &identity, &store, &services, &operations);
     crate::health::spawn(&tasks, &store.consensus, &health, &leader.progress);
     spawn_network_feed(&tasks, &leader, &services);
@@ -131,6 +132,19 @@ pub(crate) async fn run_with(
 
     shut_down(&store, tasks, peer_tasks, extensions.audit).await;
     result
+}
+
+/// Starts the tasks that keep the cluster's settings current in memory and on disk.
+fn spawn_settings_tasks(tasks: &Supervisor, config: &Config, store: &Store) {
+    let channel = config.cluster_settings.clone();
+    let replica = store.replica.clone();
+    tasks.restarting("settings", move || channel.clone().follow(replica.clone()));
+
+    let channel = config.cluster_settings.clone();
+    let replica = store.replica.clone();
+    let data_dir = config.data_dir.clone();
+    let save = move || crate::settings::cache::run(channel.clone(), replica.clone(), data_dir.clone());
+    tasks.restarting("settings-cache", save);
 }
 
 /// Starts the leader's loops and the tasks that keep their settings current, and returns their context.

@@ -6,7 +6,7 @@ use crate::source::{MAY_IMPORT, root};
 /// The modules of `master`, from the bottom. Each may use only those before it.
 const MASTER: &[&[&str]] = &[
     // Types, formats and settings.
-    &["error", "check", "clock", "snapshot", "storage", "config"],
+    &["error", "check", "clock", "settings", "snapshot", "storage", "config"],
     // This master's connections, keys and health.
     &["peers", "pki", "oidc", "health", "quarantine"],
     // The core.

@@ -39,8 +39,9 @@ pub const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("base", &[]),
     ("objects", &[]),
     ("routing", &[]),
+    ("settings", &["objects"]),
     ("state", &[]),
-    ("control", &["objects", "routing", "state"]),
+    ("control", &["objects", "routing", "settings", "state"]),
     ("replica", &["control", "objects", "state"]),
     ("rpc", &["base", "routing"]),
     ("consensus", &["base", "control", "replica", "rpc", "state"]),
@@ -48,12 +49,24 @@ pub const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("cloud", &["base", "control", "objects", "replica", "rpc", "state"]),
     (
         "master",
-        &["apiserver", "base", "cloud", "consensus", "control", "objects", "replica", "routing", "rpc", "state"],
+        &[
+            "apiserver",
+            "base",
+            "cloud",
+            "consensus",
+            "control",
+            "objects",
+            "replica",
+            "routing",
+            "rpc",
+            "settings",
+            "state",
+        ],
     ),
     ("kubelet", &["base", "objects", "rpc"]),
     ("edge", &["base", "routing", "rpc"]),
     ("proxy", &["base", "edge", "objects", "rpc"]),
-    ("daemon", &["base", "cloud", "control", "kubelet", "master", "objects", "proxy", "rpc", "state"]),
+    ("daemon", &["base", "cloud", "control", "kubelet", "master", "objects", "proxy", "rpc", "settings", "state"]),
 ];
 
 /// Heavy dependencies, each with the only crates that may depend on it.
@@ -111,7 +124,7 @@ fn crate_dependencies_follow_the_layering() {
 
 #[test]
 fn pure_crates_depend_on_no_runtime_or_randomness() {
-    for name in ["problem", "objects", "routing", "state", "control"] {
+    for name in ["problem", "objects", "routing", "settings", "state", "control"] {
         let dependencies = dependencies(&root().join("src").join(name).join("Cargo.toml"));
         for banned in ["tokio", "rand", "tonic", "reqwest"] {
             assert!(!dependencies.contains(banned), "{name} is pure and must not use {banned}");

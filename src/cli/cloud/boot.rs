@@ -59,7 +59,7 @@ impl CloudBootArgs {
         };
         if let Some(request) = &self.founder {
             let issuers = pki::PkiDir::new(data_dir).authorities()?;
-            let life = config::lifetimes(&settings)?.user;
+            let life = config::lifetimes(&settings).user;
             let certificate = issuers.issue_user(
                 request,
                 kubeconfig::ADMIN_USER,

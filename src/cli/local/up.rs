@@ -526,7 +526,7 @@ fn write_kubeconfig(layout: &LocalClusterLayout) -> Result<()> {
         .map(|(context, url)| rpc::pki::kubeconfig::KubeconfigServer { context, url, tls_name: None })
         .collect();
     let installation = Installation::load(&layout.data_dir(&first.name))?;
-    let lifetimes = config::lifetimes(&installation.resolve_settings()?)?;
+    let lifetimes = config::lifetimes(&installation.resolve_settings()?);
     master::write_kubeconfig(&layout.data_dir(&first.name), &layout.kubeconfig(), &servers, &lifetimes)?;
     chown_to_sudo_user(&layout.kubeconfig())
 }

@@ -2,8 +2,6 @@
 
 use std::path::PathBuf;
 
-use super::units::InvalidSettingValue;
-
 /// A setting that must be corrected. `origin` is the flag, the variable or the `file:line` that set it.
 #[derive(Debug, thiserror::Error)]
 pub enum SettingsError {
@@ -23,19 +21,6 @@ pub enum SettingsError {
         /// The underlying error.
         source: serde_yaml::Error,
     },
-    /// The settings file has a key that is no setting.
-    #[error(
-        "{origin}: unknown setting `{name}`{}; docs/reference/settings.md lists them",
-        .similar.map(|similar| format!(" (did you mean `{similar}`?)")).unwrap_or_default()
-    )]
-    Unknown {
-        /// The flag, the variable or the `file:line` that set the value.
-        origin: String,
-        /// The unknown key.
-        name: String,
-        /// The name of a setting that may have been meant.
-        similar: Option<&'static str>,
-    },
     /// An older or a newer hactl has recorded this setting in the data directory.
     #[error(
         "hactl.json in the data dir records the setting `{0}`, which this version does not have; run the version that \
@@ -52,29 +37,13 @@ pub enum SettingsError {
         /// The shape that the value must have.
         expected: &'static str,
     },
-    /// The value does not parse.
-    #[error("{origin}: {name} = {value:?}: {invalid}; write for example {}", .invalid.example)]
+    /// The setting is unknown, or its value is invalid or conflicts with another.
+    #[error("{origin}: {error}")]
     Invalid {
         /// The flag, the variable or the `file:line` that set the value.
         origin: String,
-        /// The name of the setting.
-        name: &'static str,
-        /// The value as it was given.
-        value: String,
-        /// The reason why the value is invalid.
-        invalid: InvalidSettingValue,
-    },
-    /// A field of [`Settings`](super::Settings) has a parser that is not in [`units`](super::units), or an invalid
-    /// default.
-    #[error(transparent)]
-    Definition(#[from] clap::Error),
-    /// The value is out of range, or conflicts with another setting, as `rule` describes.
-    #[error("{origin}: {rule}")]
-    Constraint {
-        /// The flag, the variable or the `file:line` that set the value.
-        origin: String,
-        /// The violated constraint, as a sentence.
-        rule: String,
+        /// What is wrong.
+        error: ::settings::Error,
     },
     /// The value differs from the one that `init` `fixed` for the whole cluster.
     #[error(

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use serde_yaml::Value;
 
-use super::catalog::{definitions, find};
 use super::error::SettingsError;
+use super::find;
 
 /// Path of the settings file when `--config` is not given.
 pub const DEFAULT_CONFIG_FILE: &str = "/etc/hactl/hactl.yaml";
@@ -41,7 +41,7 @@ fn parse(text: &str, file: &str) -> Result<SettingValues, SettingsError> {
         let has_key = |line: &str| line.split(':').next().is_some_and(|key| key.trim_matches([' ', '"', '\'']) == name);
         let origin = format!("{file}:{}", text.lines().position(has_key).map_or(1, |index| index + 1));
         let Some(setting) = find(&name) else {
-            return Err(SettingsError::Unknown { origin, similar: similar_name(&name), name });
+            return Err(SettingsError::Invalid { origin, error: ::settings::Error::unknown(&name) });
         };
         let text = match value {
             Value::String(text) => text,
@@ -59,16 +59,4 @@ fn parse(text: &str, file: &str) -> Result<SettingValues, SettingsError> {
         values.insert(setting.name, UnparsedSettingValue { text, origin });
     }
     Ok(values)
-}
-
-/// Returns the name of a setting that `unknown` may be a misspelling of.
-fn similar_name(unknown: &str) -> Option<&'static str> {
-    let letters = |name: &str| -> String { name.to_lowercase().chars().filter(char::is_ascii_alphanumeric).collect() };
-    let wanted = letters(unknown);
-    definitions()
-        .iter()
-        .map(|setting| (setting.name, letters(setting.name)))
-        .filter(|(_, known)| known.starts_with(&wanted) || wanted.starts_with(known))
-        .min_by_key(|(_, known)| known.len().abs_diff(wanted.len()))
-        .map(|(name, _)| name)
 }

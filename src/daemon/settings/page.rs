@@ -1,6 +1,6 @@
 //! Generates the reference page `docs/reference/settings.md`. Only compiled for the test that keeps that file up to date.
 
-use super::catalog::definitions;
+use super::definitions;
 
 const INTRODUCTION: &str = "# Settings
 

@@ -3,19 +3,20 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use objects::ip::DualCidr;
 
-use super::catalog::{self, SettingDefinition, definitions, find};
 use super::error::SettingsError;
-use super::fields::Settings;
 use super::file::{self, DEFAULT_CONFIG_FILE, SettingValues, UnparsedSettingValue};
-use super::units::InvalidSettingValue;
-use crate::setting;
+use super::{ClusterSettings, Scope, SettingDefinition, Settings, definitions, find};
 
+/// The origin of the values that `init` or `join` recorded.
+const RECORDED: &str = "hactl.json in the data dir";
+/// The origin of the cluster's values.
+const CLUSTER: &str = "the cluster's settings";
 /// Footer of `--help` that points to the hidden settings.
 const HELP_FOOTER: &str = "Every other setting is a flag too: `hactl settings` lists them with their defaults.";
 
@@ -151,27 +152,48 @@ impl SettingFlags {
         self.config.clone().unwrap_or_else(|| DEFAULT_CONFIG_FILE.into())
     }
 
-    /// Merges the flags, the environment variables, the settings file, the `recorded` values and the defaults, and
-    /// validates the result.
+    /// Merges the flags, the environment variables, the settings file, the `recorded` values and the defaults, for a
+    /// machine that does not know its cluster's settings. [`ResolvedSettings::cluster`] checks the cluster's rules.
     ///
     /// # Errors
     /// Fails with the origin of the first setting that is unknown, invalid, or different from the value that `init`
     /// fixed.
     pub fn resolve(&self, recorded: &BTreeMap<String, String>) -> Result<ResolvedSettings, SettingsError> {
-        let mut explicit = SettingValues::new();
+        let settings = ResolvedSettings::merge(self.own_values(recorded)?, None)?;
+        settings.compare_immutable(recorded, may_replace)?;
+        Ok(settings)
+    }
+
+    /// Resolves the settings of an installed machine, with the cluster's settings as it last saw them.
+    ///
+    /// # Errors
+    /// Fails like [`Self::resolve`].
+    pub fn resolve_in(
+        &self,
+        data_dir: &Path,
+        recorded: &BTreeMap<String, String>,
+    ) -> Result<ResolvedSettings, SettingsError> {
+        match master::settings::cache::load(data_dir) {
+            Ok(Some(cluster)) => ResolvedSettings::merge(self.own_values(recorded)?, Some(cluster)),
+            Ok(None) => self.resolve(recorded),
+            Err(error) => {
+                // The machine writes the file again once it runs.
+                tracing::warn!(%error, "failed to read the cached cluster settings");
+                self.resolve(recorded)
+            }
+        }
+    }
+
+    fn own_values(&self, recorded: &BTreeMap<String, String>) -> Result<SettingValues, SettingsError> {
+        let mut own = SettingValues::new();
         for (name, text) in recorded {
             // Ignoring a setting of another version could change what the machine does.
             let setting = find(name).ok_or_else(|| SettingsError::UnknownRecorded(name.clone()))?;
-            let origin = "hactl.json in the data dir".to_owned();
-            explicit.insert(setting.name, UnparsedSettingValue { text: text.clone(), origin });
+            own.insert(setting.name, UnparsedSettingValue { text: text.clone(), origin: RECORDED.to_owned() });
         }
-        explicit.extend(file::read(self.config.as_deref())?);
-        explicit.extend(self.given.clone());
-        let settings = ResolvedSettings { values: parse(&explicit)?, explicit };
-        settings.compare_immutable(recorded, may_replace)?;
-        settings.check_constraints()?;
-        settings.check_families()?;
-        Ok(settings)
+        own.extend(file::read(self.config.as_deref())?);
+        own.extend(self.given.clone());
+        Ok(own)
     }
 }
 
@@ -180,37 +202,66 @@ fn is_same(value: &str, fixed: &str) -> bool {
     value == fixed || value.parse::<DualCidr>().is_ok_and(|ranges| fixed.parse::<DualCidr>() == Ok(ranges))
 }
 
-/// Returns whether `value` equals `fixed`, or only adds an IPv6 range to it. The master compares an added range with
-/// the cluster's.
+/// Returns whether `value` equals `fixed`, or only adds an IPv6 range to it.
 fn may_replace(value: &str, fixed: &str) -> bool {
     is_same(value, fixed) || value.split_once(',').is_some_and(|(primary, _)| is_same(primary, fixed))
 }
 
-/// Parses all values. After a failure each is parsed alone, so that the error can name its origin.
-fn parse(explicit: &SettingValues) -> Result<Settings, SettingsError> {
-    let values = Vec::from_iter(explicit.iter().map(|(name, value)| (*name, value.text.as_str())));
-    let combined_error = match catalog::parse(&values) {
-        Ok(settings) => return Ok(settings),
-        Err(error) => error,
-    };
+fn parse(values: &SettingValues) -> Result<Settings, SettingsError> {
+    let texts = values.iter().map(|(name, value)| ((*name).to_owned(), value.text.clone()));
+    Settings::parse(&texts.collect()).map_err(|error| with_origin(error, values))
+}
 
-    for (&name, UnparsedSettingValue { text, origin }) in explicit {
-        let Err(error) = catalog::parse(&[(name, text.as_str())]) else { continue };
-        let invalid = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<InvalidSettingValue>());
-        return Err(match invalid.cloned() {
-            Some(invalid) => SettingsError::Invalid { origin: origin.clone(), name, value: text.clone(), invalid },
-            None => error.into(),
-        });
+fn with_origin(error: ::settings::Error, values: &SettingValues) -> SettingsError {
+    let origin = values.get(error.name()).map_or("the default", |value| value.origin.as_str());
+    SettingsError::Invalid { origin: origin.to_owned(), error }
+}
+
+/// Returns a machine's value as the cluster stores it, which for some settings is the contents of a file.
+fn stored_text(setting: &SettingDefinition, value: &UnparsedSettingValue) -> Result<String, SettingsError> {
+    if !setting.is_file {
+        return Ok(value.text.clone());
     }
-    Err(combined_error.into())
+    let invalid = |rule: String| SettingsError::Invalid {
+        origin: value.origin.clone(),
+        error: ::settings::Error::Constraint { name: setting.name, rule },
+    };
+    // A relative path would mean another file in the systemd unit.
+    if !value.text.starts_with('/') {
+        return Err(invalid("must be an absolute path".to_owned()));
+    }
+    std::fs::read_to_string(&value.text).map_err(|error| invalid(format!("{} cannot be read: {error}", value.text)))
+}
+
+/// A cluster setting to which a machine's flag, variable or file gives another value, which is not in effect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Conflict {
+    /// The name of the setting.
+    pub name: &'static str,
+    /// The flag, the variable or the `file:line` that has the value.
+    pub origin: String,
+}
+
+impl std::fmt::Display for Conflict {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { name, origin } = self;
+        write!(
+            f,
+            "{origin}: {name} is a setting of the cluster, whose value differs and stays in effect. Remove it there; \
+             `hactl settings set` changes the cluster's value"
+        )
+    }
 }
 
 /// The validated [`Settings`] of a machine, to which it dereferences, with the origin of each value.
 #[derive(Clone, Debug)]
 pub struct ResolvedSettings {
     values: Settings,
-    /// The values that do not come from a default.
+    /// The values in effect that are not built-in defaults.
     explicit: SettingValues,
+    /// The values from the machine's own sources, whether or not they are in effect.
+    own: SettingValues,
+    cluster: Option<Box<ClusterSettings>>,
 }
 
 impl std::ops::Deref for ResolvedSettings {
@@ -222,77 +273,81 @@ impl std::ops::Deref for ResolvedSettings {
 }
 
 impl ResolvedSettings {
-    fn check_constraints(&self) -> Result<(), SettingsError> {
-        self.require(
-            self.raft_election_timeout_min <= self.raft_election_timeout_max,
-            setting!(raft_election_timeout_min),
-            "is above raft-election-timeout-max; make it smaller",
-        )?;
-        self.require(
-            self.image_gc_low_threshold <= self.image_gc_high_threshold,
-            setting!(image_gc_low_threshold),
-            "is above image-gc-high-threshold; make it smaller",
-        )?;
-        self.require(
-            self.console_oidc_client_id.is_none() || self.authentication_config.is_some(),
-            setting!(console_oidc_client_id),
-            "needs authentication-config",
-        )?;
-        for setting in [setting!(console_oidc_issuer), setting!(console_oidc_client_secret_file)] {
-            let has_client = self.console_oidc_client_id.is_some();
-            self.require(has_client || self.is_default(setting), setting, "needs console-oidc-client-id")?;
-        }
-        self.require(
-            self.acme_directory.is_none() || !self.is_default(setting!(acme_accept_terms)),
-            setting!(acme_directory),
-            "needs acme-accept-terms: read the certificate authority's terms of service, and set it to true",
-        )?;
-        self.require(self.snapshot_retention != Some(0), setting!(snapshot_retention), "must be at least 1")?;
-        self.require(
-            self.raft_heartbeat_interval.saturating_mul(2) <= self.raft_election_timeout_min,
-            setting!(raft_heartbeat_interval),
-            "must be at most half of raft-election-timeout-min, or leadership changes needlessly",
-        )
-    }
-
-    fn check_families(&self) -> Result<(), SettingsError> {
-        let ipv4_count = self.node_ip.iter().filter(|address| address.is_ipv4()).count();
-        let ipv6_count = self.node_ip.len() - ipv4_count;
-        self.require(
-            ipv4_count <= 1 && ipv6_count <= 1,
-            setting!(node_ip),
-            "takes at most one address of each family",
-        )?;
-
-        match (self.cluster_cidr.secondary, self.service_cluster_ip_range.secondary) {
-            (None, None) => Ok(()),
-            (Some(_), None) => {
-                let rule = "has an IPv6 range, so service-cluster-ip-range needs one too, such as fd00:10:96::/112";
-                self.require(false, setting!(cluster_cidr), rule)
+    fn merge(own: SettingValues, cluster: Option<ClusterSettings>) -> Result<Self, SettingsError> {
+        let mut values = parse(&own)?;
+        let mut explicit = own.clone();
+        if let Some(cluster) = &cluster {
+            for setting in definitions() {
+                if setting.scope == Scope::Cluster {
+                    explicit.remove(setting.name);
+                }
+                if let Some(text) = cluster.texts().get(setting.name) {
+                    let value = UnparsedSettingValue { text: text.clone(), origin: CLUSTER.to_owned() };
+                    explicit.entry(setting.name).or_insert(value);
+                }
             }
-            (None, Some(_)) => {
-                let rule = "has an IPv6 range, so cluster-cidr needs one too, such as fd00:10:244::/56";
-                self.require(false, setting!(service_cluster_ip_range), rule)
-            }
-            (Some(pods), Some(services)) => {
-                let rule = format!("{pods} and service-cluster-ip-range {services} overlap");
-                self.require(!pods.contains(&services) && !services.contains(&pods), setting!(cluster_cidr), &rule)?;
-                let rule = "cannot have an IPv6 range with pod-network cloud";
-                self.require(self.pod_network != "cloud", setting!(cluster_cidr), rule)
+            values = parse(&explicit)?;
+
+            // The cluster's defaults must not keep a machine from starting, because it could not learn of better ones.
+            if let Err(error) = values.check_machine() {
+                tracing::warn!(%error, "ignoring the cluster's defaults, which conflict with this machine's settings");
+                for setting in definitions() {
+                    if setting.scope == Scope::Node && !own.contains_key(setting.name) {
+                        explicit.remove(setting.name);
+                    }
+                }
+                values = parse(&explicit)?;
             }
         }
+        values.check_machine().map_err(|error| with_origin(error, &explicit))?;
+        Ok(Self { values, explicit, own, cluster: cluster.map(Box::new) })
     }
 
-    /// Checks a constraint on a setting. `rule` continues a sentence that starts with the setting's name.
+    /// Returns this machine's settings in a cluster that has these. If the cluster's defaults conflict with the
+    /// machine's own values, none of them applies.
     ///
     /// # Errors
-    /// Fails with the origin of the setting unless the constraint `holds`.
-    pub fn require(&self, holds: bool, setting: &SettingDefinition, rule: &str) -> Result<(), SettingsError> {
-        if holds {
-            return Ok(());
+    /// Fails if the machine's own values then conflict with the built-in defaults.
+    pub fn with_cluster(&self, cluster: ClusterSettings) -> Result<Self, SettingsError> {
+        Self::merge(self.own.clone(), Some(cluster))
+    }
+
+    /// Returns the cluster's settings as this machine last saw them, or else those with which it would seed a cluster.
+    ///
+    /// # Errors
+    /// Fails if the machine's values break a rule, or name a file that cannot be read.
+    pub fn cluster(&self) -> Result<ClusterSettings, SettingsError> {
+        if let Some(cluster) = &self.cluster {
+            return Ok(ClusterSettings::clone(cluster));
         }
-        let origin = self.explicit.get(setting.name).map_or("the default", |value| value.origin.as_str());
-        Err(SettingsError::Constraint { origin: origin.to_owned(), rule: format!("{} {rule}", setting.name) })
+        let mut texts = self.immutable_values();
+        for (setting, value) in self.own_cluster_values() {
+            texts.insert(setting.name.to_owned(), stored_text(setting, value)?);
+        }
+        ClusterSettings::parse(&texts).map_err(|error| with_origin(error, &self.own))
+    }
+
+    fn own_cluster_values(&self) -> impl Iterator<Item = (&'static SettingDefinition, &UnparsedSettingValue)> {
+        let of_cluster = definitions().iter().filter(|setting| setting.scope == Scope::Cluster);
+        of_cluster.filter_map(|setting| Some((setting, self.own.get(setting.name)?)))
+    }
+
+    /// Returns the cluster settings to which a flag, a variable or the file gives another value than `cluster` does.
+    /// It reads the files that they name.
+    pub fn conflicts(&self, cluster: &ClusterSettings) -> Vec<Conflict> {
+        let mut conflicts = Vec::new();
+        for (setting, value) in self.own_cluster_values().filter(|(_, value)| value.origin != RECORDED) {
+            let text = stored_text(setting, value);
+            if !text.is_ok_and(|text| setting.is_same(Some(text.as_str()), cluster.text(setting))) {
+                conflicts.push(Conflict { name: setting.name, origin: value.origin.clone() });
+            }
+        }
+        conflicts
+    }
+
+    /// Returns the text and the origin of the machine's own value of a setting, whether or not it is in effect.
+    pub fn own_value(&self, setting: &SettingDefinition) -> Option<(&str, &str)> {
+        self.own.get(setting.name).map(|value| (value.text.as_str(), value.origin.as_str()))
     }
 
     /// Checks that no immutable setting is set to a value other than the one that `init` `fixed`. A default never
@@ -346,7 +401,7 @@ impl ResolvedSettings {
         definitions().iter().filter_map(line).collect()
     }
 
-    /// Returns whether no flag, variable, file or recorded value sets this setting.
+    /// Returns whether neither the machine nor the cluster sets this setting.
     pub fn is_default(&self, setting: &SettingDefinition) -> bool {
         !self.explicit.contains_key(setting.name)
     }

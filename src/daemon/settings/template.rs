@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
-use super::catalog::definitions;
+use super::definitions;
 use super::file::{DEFAULT_CONFIG_FILE, DEFAULT_MANIFESTS_DIR};
 use crate::error::{ErrorContextExt, Result};
 use crate::installation::Installation;

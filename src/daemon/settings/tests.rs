@@ -23,7 +23,9 @@ fn resolve_all(text: &str, arguments: &[&str], recorded: &[(&str, &str)]) -> Res
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("hactl.yaml");
     std::fs::write(&path, text).expect("write");
-    flags(&[arguments, &["--config", path.to_str().expect("text")]].concat()).resolve(&map(recorded))
+    let settings = flags(&[arguments, &["--config", path.to_str().expect("text")]].concat()).resolve(&map(recorded))?;
+    settings.cluster()?;
+    Ok(settings)
 }
 
 fn resolve(text: &str) -> Result<ResolvedSettings, SettingsError> {
@@ -132,7 +134,8 @@ fn immutable_settings_cannot_be_overridden() {
     let other = [("service-cluster-ip-range", "10.55.0.0/16")];
     resolve("").expect("defaults").check_immutable(&map(&other)).expect("a default never conflicts");
     let settings = resolve_all("", &[], &other).expect("recorded");
-    let fixed = map(&[("cluster-cidr", "10.244.0.0/14"), ("pod-network", "auto"), other[0]]);
+    let fixed =
+        map(&[("cloud-provider", "none"), ("cluster-cidr", "10.244.0.0/14"), ("pod-network", "auto"), other[0]]);
     assert_eq!(settings.immutable_values(), fixed);
     assert!(settings.is_default(setting!(cluster_cidr)) && !settings.is_default(setting!(service_cluster_ip_range)));
 }

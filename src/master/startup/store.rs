@@ -67,6 +67,7 @@ impl Store {
         }
 
         let replica = consensus.replica();
+        config.cluster_settings.refresh(&replica.local_state());
         let own_addresses = config.address.borrow().ipv6_addresses.clone();
         let checked = ranges::check(&config.settings, &replica.local_state())
             .and_then(|()| ranges::check_unused(&config.settings, &own_addresses, &replica.local_state()));

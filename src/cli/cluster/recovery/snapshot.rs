@@ -339,7 +339,7 @@ impl SnapshotRestoreArgs {
             node_uid: present_node.map(|node| node.uid.clone()),
             known_epoch: master::known_epoch(&data_dir)?.max(current.as_ref().map_or(0, |current| current.epoch)),
             settings: config::control_settings(&settings)?,
-            lifetimes: config::lifetimes(&settings)?,
+            lifetimes: config::lifetimes(&settings),
         };
         let issuers_differ = current.as_ref().is_some_and(|current| has_other_issuers(&data_dir, current, &opened));
         let in_place = match &current {

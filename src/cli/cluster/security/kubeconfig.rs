@@ -75,7 +75,7 @@ impl ClusterKubeconfigArgs {
             // Every master's certificate carries this name, whatever address a user reaches it by.
             tls_name: Some(rpc::tls::API_NAME.to_owned()),
         };
-        let lifetimes = config::lifetimes(&settings)?;
+        let lifetimes = config::lifetimes(&settings);
         master::write_kubeconfig(data_dir, output, &[server], &lifetimes)?;
         println!("{}", std::path::absolute(output)?.display());
         Ok(())

@@ -9,11 +9,14 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use control::network::{Cidrs, DnsUpstreams, IpRanges};
 use ipnet::IpNet;
 use objects::ip::DualCidr;
 use objects::names;
 
+use crate::network::{Cidrs, DnsUpstreams, IpRanges};
+
+/// The longest duration, which can be added to any time without an overflow.
+const MAX_DURATION: Duration = Duration::from_secs(200 * 365 * 86_400);
 const NOT_ROUTABLE: &str = "IPv6 addresses must be global (2000::/3) or unique local (fc00::/7)";
 
 /// The error for a text that is not a valid value of a setting or flag.
@@ -59,9 +62,16 @@ pub(super) fn pod_network(text: &str) -> Result<String, InvalidSettingValue> {
     one_of(text, &["auto", "routes", "vxlan", "wireguard", "cloud", "none"])
 }
 
-/// Parses the name of a cloud provider, or `none`.
-pub(super) fn cloud_provider(text: &str) -> Result<String, InvalidSettingValue> {
-    one_of(text, &Vec::from_iter(std::iter::once("none").chain(cloud::providers::names())))
+/// Accepts an absolute path, or `s3://bucket/folder`.
+pub(super) fn snapshot_destination(text: &str) -> Result<String, InvalidSettingValue> {
+    let is_valid = match text.strip_prefix("s3://") {
+        Some(rest) => rest.trim_end_matches('/').split('/').all(|part| !matches!(part, "" | "." | "..")),
+        None => text.starts_with('/') && !text.contains("://"),
+    };
+    if !is_valid || text.contains(char::is_control) {
+        return Err(invalid("it is neither an absolute path nor s3://bucket/folder", "/mnt/backups"));
+    }
+    Ok(text.to_owned())
 }
 
 fn one_of(text: &str, words: &[&'static str]) -> Result<String, InvalidSettingValue> {
@@ -127,7 +137,7 @@ pub(super) fn ip(text: &str) -> Result<IpAddr, InvalidSettingValue> {
 
 /// Returns whether this is an IPv6 address that is neither global nor unique local, such as a link-local or an
 /// IPv4-mapped one.
-pub(crate) fn is_special_ipv6(address: IpAddr) -> bool {
+pub fn is_special_ipv6(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if !matches!(address.octets()[0], 0x20..=0x3f | 0xfc | 0xfd))
 }
 
@@ -203,6 +213,9 @@ pub fn duration(text: &str) -> Result<Duration, InvalidSettingValue> {
         other => return Err(invalid(format!("`{other}` is not a unit of time (ms, s, m, h, d)"), EXAMPLE)),
     };
     let duration = Duration::try_from_secs_f64(seconds).map_err(|_| invalid("it is too long", EXAMPLE))?;
+    if duration > MAX_DURATION {
+        return Err(invalid("it is too long", EXAMPLE));
+    }
     if duration.is_zero() {
         return Err(invalid("it must be above zero", EXAMPLE));
     }

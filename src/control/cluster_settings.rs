@@ -1,0 +1,65 @@
+//! Reads the ConfigMap with the cluster's settings, and derives the controllers' [`Settings`] from it.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use state::Key;
+
+use crate::Settings;
+use crate::cloud::CloudSettings;
+use crate::network::ClusterNetworkSettings;
+
+/// Returns the key of the ConfigMap.
+pub fn key() -> Key {
+    Key::new("", "configmaps", settings::NAMESPACE, settings::NAME)
+}
+
+/// Returns the `data` of the ConfigMap in JSON form: the text of each setting by name.
+pub fn texts(object: &Value) -> BTreeMap<String, String> {
+    let entries = object["data"].as_object().into_iter().flatten();
+    entries.map(|(name, text)| (name.clone(), text.as_str().unwrap_or_default().to_owned())).collect()
+}
+
+impl Settings {
+    /// Returns a copy with the `cluster`'s settings. The fields that a master determines itself are kept.
+    #[must_use]
+    pub fn with_cluster(&self, cluster: &settings::Settings) -> Self {
+        Self {
+            node_monitor_grace_period: cluster.node_monitor_grace_period,
+            auto_rebalance: cluster.auto_rebalance == "on",
+            event_ttl: cluster.event_ttl,
+            builtin_storage_class: cluster.builtin_storage_class == "on",
+            default_toleration_seconds: i64::try_from(cluster.pod_eviction_timeout.as_secs()).unwrap_or(i64::MAX),
+            cluster_cidr: cluster.cluster_cidr,
+            service_cidr: cluster.service_cluster_ip_range,
+            eviction_nodes: cluster.node_eviction_limit,
+            network: network(cluster),
+            cloud: cloud(cluster),
+            ..self.clone()
+        }
+    }
+}
+
+fn network(cluster: &settings::Settings) -> ClusterNetworkSettings {
+    ClusterNetworkSettings {
+        mode: cluster.pod_network.clone(),
+        load_balancer_pool: cluster.load_balancer_pool.clone().unwrap_or_default(),
+        external_ips: cluster.external_ips.clone().unwrap_or_default(),
+        virtual_ip: cluster.virtual_ip,
+        dns_forwarders: cluster.dns_forward.clone().unwrap_or_default(),
+        trusted_proxies: cluster.ingress_trusted_proxies.clone().unwrap_or_default(),
+        proxy_protocol: cluster.ingress_proxy_protocol == "on",
+        access_log: cluster.ingress_access_log == "on",
+    }
+}
+
+/// Returns the settings of the cloud provider, or `None` if there is none.
+pub fn cloud(cluster: &settings::Settings) -> Option<CloudSettings> {
+    (cluster.cloud_provider != "none").then(|| CloudSettings {
+        provider: cluster.cloud_provider.clone(),
+        cluster: cluster.cloud_cluster.clone().unwrap_or_default(),
+        region: cluster.cloud_region.clone().unwrap_or_default(),
+        project: cluster.cloud_project.clone().unwrap_or_default(),
+        endpoint: cluster.cloud_endpoint.clone().unwrap_or_default(),
+    })
+}

@@ -1,0 +1,98 @@
+//! The cluster's settings that are in effect on this master, as one watch channel that all consumers follow.
+//!
+//! ```text
+//!   applied state ─▶ Channel ─┬─▶ consumers
+//!                             └─▶ cache, for the next start and for commands that run without the API
+//! ```
+//! The channel starts with the cache, or else with the machine's own values. The leader creates a missing ConfigMap
+//! from the channel.
+//!
+//! **Invariant:** once the applied state has the ConfigMap, nothing else decides. Reading it needs no quorum.
+
+pub mod cache;
+
+use std::sync::Arc;
+
+use ::settings::ClusterSettings;
+use control::cluster_settings;
+use control::object::record;
+use replica::Replica;
+use state::State;
+use tokio::sync::watch;
+
+/// The receiving end of a [`Channel`].
+pub type Receiver = watch::Receiver<Arc<ClusterSettings>>;
+
+/// The cluster's settings in effect. All clones share them. The default has the built-in values.
+#[derive(Clone, Debug, Default)]
+pub struct Channel(watch::Sender<Arc<ClusterSettings>>);
+
+impl Channel {
+    /// Creates a channel with the settings that apply until the state has the ConfigMap.
+    pub fn new(initial: ClusterSettings) -> Self {
+        Self(watch::Sender::new(Arc::new(initial)))
+    }
+
+    /// Returns the settings in effect.
+    pub fn current(&self) -> Arc<ClusterSettings> {
+        self.0.borrow().clone()
+    }
+
+    /// Returns a receiver that is notified whenever any setting changes.
+    pub fn subscribe(&self) -> Receiver {
+        self.0.subscribe()
+    }
+
+    /// Sets one value, even beyond its limits. If it is set before a cluster's first start, it is stored.
+    #[cfg(test)]
+    pub fn set(&self, name: &str, text: &str) {
+        let mut texts = self.current().texts().clone();
+        texts.insert(name.to_owned(), text.to_owned());
+        let changed = ClusterSettings::from_stored(&texts);
+        assert!(changed.ignored().is_empty(), "{:?}", changed.ignored());
+        self.0.send_replace(Arc::new(changed));
+    }
+
+    /// Publishes the settings of `state`, if it has any.
+    pub(crate) fn refresh(&self, state: &State) {
+        let Some(stored) = read(state) else { return };
+        if stored == *self.current() {
+            return;
+        }
+        for error in stored.ignored() {
+            tracing::warn!(%error, "ignoring a cluster setting that this version cannot parse");
+        }
+        tracing::info!("cluster settings changed");
+        self.0.send_replace(Arc::new(stored));
+    }
+
+    /// Publishes every change of the ConfigMap until the replica stops.
+    pub(crate) async fn follow(self, replica: Replica) {
+        let key = cluster_settings::key();
+        let mut applied = replica.applied_rate_limited();
+        let mut published = None;
+        loop {
+            let state = replica.local_state();
+            let revision = state.get(&key).map(|stored| stored.revision);
+            if revision != published {
+                self.refresh(&state);
+                published = revision;
+            }
+            drop(state);
+            if applied.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Returns the settings in `state`, or `None` if the ConfigMap is missing or unreadable.
+pub fn read(state: &State) -> Option<ClusterSettings> {
+    match record::parse(state.get(&cluster_settings::key())?) {
+        Ok(object) => Some(ClusterSettings::from_stored(&cluster_settings::texts(&object))),
+        Err(error) => {
+            tracing::error!(%error, "failed to read the cluster settings");
+            None
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! The cluster's settings: the data of one ConfigMap, with the name of a setting as key and its text as value.
+
+use std::collections::BTreeMap;
+
+use objects::ip::DualCidr;
+
+use crate::rules::require;
+use crate::{Error, Scope, SettingDefinition, Settings, definitions, find, setting};
+
+/// The namespace of the ConfigMap with the cluster's settings.
+pub const NAMESPACE: &str = "kube-system";
+/// The name of the ConfigMap with the cluster's settings.
+pub const NAME: &str = "hactl-settings";
+
+/// The cluster's settings and its defaults for machines, as text and as [`Settings`], to which it dereferences. The
+/// fields of [`Scope::Machine`] have their built-in defaults.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ClusterSettings {
+    values: Settings,
+    texts: BTreeMap<String, String>,
+    ignored: Vec<Error>,
+}
+
+impl std::ops::Deref for ClusterSettings {
+    type Target = Settings;
+
+    fn deref(&self) -> &Settings {
+        &self.values
+    }
+}
+
+impl ClusterSettings {
+    /// Parses and validates the data of the ConfigMap before it is written.
+    ///
+    /// # Errors
+    /// Fails if a key is unknown or belongs to a machine, a value is invalid, or values conflict.
+    pub fn parse(texts: &BTreeMap<String, String>) -> Result<Self, Error> {
+        let parsed = Self::from_stored(texts);
+        if let Some(error) = parsed.ignored.first() {
+            return Err(error.clone());
+        }
+        parsed.check_cluster()?;
+        parsed.check_machine()?;
+        require(
+            parsed.acme_directory.is_none() || texts.contains_key(setting!(acme_accept_terms).name),
+            setting!(acme_directory),
+            "needs acme-accept-terms: read the certificate authority's terms of service, and set it to true",
+        )?;
+        Ok(parsed)
+    }
+
+    /// Parses data that has been accepted, possibly by a newer version, and checks no rules. Entries that this version
+    /// cannot parse are left out, and listed by [`Self::ignored`].
+    pub fn from_stored(stored: &BTreeMap<String, String>) -> Self {
+        let mut parsed = Self::default();
+        for (name, text) in stored {
+            if let Err(error) = check_entry(name, text) {
+                parsed.ignored.push(error);
+            } else {
+                parsed.texts.insert(name.clone(), text.clone());
+            }
+        }
+        match Settings::parse(&parsed.texts) {
+            Ok(values) => parsed.values = values,
+            Err(error) => parsed.ignored.push(error),
+        }
+        parsed
+    }
+
+    /// Returns the values that are set, by name.
+    pub fn texts(&self) -> &BTreeMap<String, String> {
+        &self.texts
+    }
+
+    /// Returns the value of a setting as text: the one that is set, or else the built-in default, if it has one.
+    pub fn text(&self, setting: &SettingDefinition) -> Option<&str> {
+        self.texts.get(setting.name).map(String::as_str).or(setting.default)
+    }
+
+    /// Returns the values that a machine without a master needs, by name: the defaults for machines, and the settings
+    /// that `init` fixed.
+    pub fn for_nodes(&self) -> BTreeMap<String, String> {
+        let mut texts = self.texts.clone();
+        texts.retain(|name, _| find(name).is_some_and(|setting| setting.scope == Scope::Node || setting.is_immutable));
+        texts
+    }
+
+    /// Returns why entries of the stored data are not in effect.
+    pub fn ignored(&self) -> &[Error] {
+        &self.ignored
+    }
+
+    /// Checks that these settings may replace the `old` ones.
+    ///
+    /// # Errors
+    /// Fails if a setting that `init` fixed differs, unless it only gains an IPv6 range.
+    pub fn check_change(&self, old: &Self) -> Result<(), Error> {
+        for setting in definitions().iter().filter(|setting| setting.is_immutable) {
+            let new = self.text(setting);
+            let fixed = old.text(setting);
+            let ranges = new.and_then(|text| text.parse::<DualCidr>().ok());
+            let primary = ranges.map(|ranges| ranges.primary.to_string());
+            let adds_ipv6 = primary.is_some() && setting.is_same(primary.as_deref(), fixed);
+            let rule = format!(
+                "cannot be changed: `hactl cluster init` fixed it at {}. Only a new cluster can use another value",
+                fixed.unwrap_or("no value")
+            );
+            require(adds_ipv6 || setting.is_same(new, fixed), setting, &rule)?;
+        }
+        Ok(())
+    }
+}
+
+fn check_entry(name: &str, text: &str) -> Result<(), Error> {
+    let setting = find(name).ok_or_else(|| Error::unknown(name))?;
+    let rule = "belongs to one machine: set it in /etc/hactl/hactl.yaml there";
+    require(setting.scope != Scope::Machine, setting, rule)?;
+    setting.check(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DUAL: &str = "cluster-cidr=10.244.0.0/14,fd00:1::/56 service-cluster-ip-range=10.96.0.0/16,fd00:2::/112";
+
+    fn map(pairs: &str) -> BTreeMap<String, String> {
+        let pairs = pairs.split_whitespace().filter_map(|pair| pair.split_once('='));
+        pairs.map(|(name, text)| (name.to_owned(), text.to_owned())).collect()
+    }
+
+    #[test]
+    fn invalid_data_is_rejected() {
+        for (pairs, expected) in [
+            ("event_ttl=1h", "did you mean `event-ttl`?"),
+            ("event-ttl=6", "needs a unit"),
+            ("event-ttl=99999999999d", "too long"),
+            ("listen-api=0.0.0.0:1", "belongs to one machine"),
+            ("api-connections=0", "reject all clients"),
+            ("snapshot-dir=backups", "neither an absolute path"),
+            ("virtual-ip=192.0.2.5 load-balancer-pool=192.0.2.1-9", "is in load-balancer-pool"),
+            ("load-balancer-pool=10.96.0.1-9", "overlap"),
+            ("image-gc-low-threshold=99%", "is above"),
+            ("acme-directory=https://ca.example/", "needs acme-accept-terms"),
+        ] {
+            let error = ClusterSettings::parse(&map(pairs)).expect_err(pairs).to_string();
+            assert!(error.contains(expected), "{pairs}: {error}");
+        }
+    }
+
+    #[test]
+    fn entries_of_a_newer_version_do_not_affect_the_others() {
+        let parsed = ClusterSettings::from_stored(&map("newer=1 auto-rebalance=nightly max-pods=7"));
+        assert_eq!(parsed.max_pods, 7);
+        assert_eq!(Vec::from_iter(parsed.ignored().iter().map(Error::name)), ["auto-rebalance", "newer"]);
+    }
+
+    #[test]
+    fn fixed_settings_can_only_gain_ipv6() {
+        let is_allowed = |old: &str, new: &str| {
+            let parse = |pairs: &str| ClusterSettings::parse(&map(pairs)).expect(pairs);
+            parse(new).check_change(&parse(old)).is_ok()
+        };
+        assert!(is_allowed("", DUAL));
+        assert!(is_allowed(DUAL, &DUAL.replace("fd00:1:", "FD00:1:0:")));
+        assert!(is_allowed("pod-network=auto", "event-ttl=5m"));
+        assert!(!is_allowed(DUAL, ""));
+        assert!(!is_allowed(DUAL, &DUAL.replace("fd00:1:", "fd00:3:")));
+        assert!(!is_allowed("", &DUAL.replace("/14", "/16")));
+        assert!(!is_allowed("pod-network=vxlan", ""));
+    }
+}
