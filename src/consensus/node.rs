@@ -95,6 +95,8 @@ pub struct Config {
     pub disk_reserve: u64,
     /// The monitor of the file system of `data_dir`, which the roles of one machine share.
     pub disk: base::disk_latency::SyncMonitor,
+    /// Cancelled when the start begins to wait for another member, whose state replaces a corrupt one.
+    pub repairing: tokio_util::sync::CancellationToken,
 }
 
 impl Config {
@@ -115,6 +117,7 @@ impl Config {
             newest_version: state::VERSION,
             disk_reserve: 0,
             disk: Default::default(),
+            repairing: Default::default(),
         }
     }
 
@@ -446,6 +449,7 @@ async fn load_state(
     let Some(purged) = log.purged().filter(|_| !others.is_empty()) else { return Err(Error::Corrupt(reason)) };
     tracing::error!("{reason}");
     tracing::warn!("the Raft log is intact; fetching the state from another member. Check the disk for errors");
+    config.repairing.cancel();
     let last = repair::fetch(transport.as_ref(), &others, snapshots, purged).await?;
     log.clone().drop_conflicting(last).await?;
     open().await

@@ -85,6 +85,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         node: link.problems.clone(),
         ready: installation.master.is_some().then(|| master_ready.subscribe()),
     };
+    let notifier = systemd::notifier().context("cannot open the socket to systemd")?;
     let _health_thread = monitor.start()?;
     tasks.once("master-health-metrics", master_health.clone().export_gauge("master"));
     tasks.once("node-health-metrics", link.problems.clone().export_gauge("node"));
@@ -99,6 +100,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
 
     let shutdown = CancellationToken::new();
     let mut roles = JoinSet::new();
+    let mut started = Vec::new();
     if let Some(role) = &installation.master {
         let mut config = master_config(data_dir, installation, role, &settings)?;
         config.commit = commit.to_owned();
@@ -108,6 +110,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         config.ready = master_ready;
         config.disk = disk.clone();
         config.retry = retry.clone();
+        started.push(config.started.clone());
         let api = listen_addresses(&settings, &role.advertise_api).api;
         let virtual_ip =
             virtual_api(&settings).map(|address| VirtualIp { address, api, standing: link.standing.subscribe() });
@@ -128,6 +131,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         spawn_cloud_agent(&tasks, &settings, &config)?;
         spawn_node_monitoring(&tasks, data_dir.to_owned(), config.node_name.clone(), link.clone());
 
+        started.extend([config.started.clone(), link.started.clone()]);
         let proxy = proxy::run(proxy_config(data_dir, installation, role), link, shutdown.clone());
         roles.spawn(async move { proxy.await.context("the proxy stopped") });
         let stop = stop_kubelet.clone();
@@ -144,6 +148,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         () = signalled.cancelled() => Ok(()),
         () = tasks.run_restarting("address-watcher", || addresses.clone().run()) => Ok(()),
         () = retry.cancelled() => Ok(()),
+        () = systemd::readiness::report(notifier, started) => Ok(()),
         Some(ended) = roles.join_next() => ended_early(ended),
         Some(ended) = kubelet.join_next() => ended_early(ended),
     };
@@ -288,6 +293,7 @@ async fn run_master(
     let stop = shutdown.child_token();
     let cluster = config.cluster_id.clone();
     let ready = config.ready.subscribe();
+    let started = config.started.clone();
 
     let virtual_ip_holder = async {
         let Some(VirtualIp { address, api, standing }) = virtual_ip else { return Ok(()) };
@@ -304,6 +310,7 @@ async fn run_master(
     match master_result {
         Err(error) if has_node && error.needs_replacement() => {
             tracing::error!("the master stopped, and the node keeps running: {error}");
+            started.cancel();
             shutdown.cancelled().await;
             Ok(())
         }

@@ -67,6 +67,8 @@ pub struct Config {
     pub restart: RestartNotifier,
     /// The monitor of the file system of `data_dir`, which the roles of one machine share.
     pub disk: base::disk_latency::SyncMonitor,
+    /// Cancelled once the kubelet has read its files, before it needs the container runtime or a master.
+    pub started: tokio_util::sync::CancellationToken,
     /// Additional labels for the Node object.
     pub labels: BTreeMap<String, String>,
     /// Renders this process's metrics in the Prometheus text format, for the kubelet's `/metrics` endpoint.

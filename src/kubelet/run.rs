@@ -118,6 +118,7 @@ async fn run_tasks(
     }
 
     let kubelet = Kubelet::load(config, dependencies, tls, problems).await?;
+    kubelet.config.started.cancel();
     kubelet.announce_start();
     let running_pods = kubelet.adopt_pods().await;
     kubelet.spawn_tasks(&tasks, running_pods);

@@ -145,6 +145,8 @@ pub struct Config {
     pub disk: base::disk_latency::SyncMonitor,
     /// The master cancels it when the process should restart to retry an object whose quarantine has ended.
     pub retry: tokio_util::sync::CancellationToken,
+    /// Cancelled once the ports and the store are open, or the start can continue only with another master.
+    pub started: tokio_util::sync::CancellationToken,
 }
 
 impl Config {
@@ -185,6 +187,7 @@ impl Config {
             agent: None,
             health: Default::default(),
             disk: Default::default(),
+            started: Default::default(),
             retry: Default::default(),
         }
     }

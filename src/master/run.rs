@@ -118,6 +118,7 @@ pub(crate) async fn run_with(
 
     let ListenAddresses { api, peer } = listeners.addresses;
     tracing::info!(%api, %peer, member = config.member_id, cluster = config.cluster_id, "master started");
+    config.started.cancel();
 
     let result = tokio::select! {
         biased;

@@ -59,6 +59,7 @@ pub fn run(config: Config, link: Arc<ProxyLink>, shutdown: CancellationToken) ->
         let view = components.feed.view.subscribe();
         let mut tasks = Tasks::new(&shutdown, &link.problems);
         components.start(&tasks, supervisor, checkpoint.clone(), wait_for_feed);
+        link.started.cancel();
 
         let result = tokio::select! {
             () = shutdown.cancelled() => Ok(()),

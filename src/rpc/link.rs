@@ -21,6 +21,8 @@ pub type PodNetworkError = Arc<dyn std::error::Error + Send + Sync>;
 /// The watch channels through which a node's kubelet and proxy share state.
 #[derive(Default)]
 pub struct ProxyLink {
+    /// Cancelled once the proxy has read its files and started its tasks.
+    pub started: tokio_util::sync::CancellationToken,
     /// The node's address and its client for the masters. It is first set once `pods` holds the pods that already run,
     /// and again when the address changes. `None` while another machine uses this Node object.
     pub registration: Sender<Option<NodeRegistration>>,

@@ -384,7 +384,8 @@ impl Machine {
             Backend::Processes => self.hactl_local(&["start", self.name()]),
             Backend::Namespaces if self.hactl_pid().is_some() => Ok(()),
             Backend::Namespaces => self.spawn_hactl(self.command(self.program())?.arg("run")),
-            Backend::Systemd => self.sh("systemctl start hactl").map(drop),
+            // As with the other backends, the start is not awaited: an injected fault may prevent it.
+            Backend::Systemd => self.sh("systemctl start --no-block hactl").map(drop),
         }
     }
 

@@ -1,12 +1,14 @@
 //! Installs, starts, stops and removes the systemd unit that runs `hactl run`.
 
 pub mod environment;
+pub(crate) mod readiness;
 pub(crate) mod watchdog;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base::command::Command;
+use base::notify::{Notifier, SOCKET_VARIABLE};
 
 use crate::error::{ErrorContextExt, Result, SystemdError};
 
@@ -33,6 +35,21 @@ pub fn is_systemd_running() -> bool {
 /// Returns whether hactl will run as a systemd unit rather than in the process of `init` or `join`.
 pub fn is_used(foreground: bool) -> bool {
     !foreground && is_systemd_running()
+}
+
+/// Returns a sender that never blocks, or `None` unless this is the main process of a unit that accepts notifications.
+pub(crate) fn notifier() -> std::io::Result<Option<Notifier>> {
+    // The variables may be inherited from another service. systemd names the main process since version 248.
+    let is_main = match std::env::var("SYSTEMD_EXEC_PID") {
+        Ok(pid) => pid == std::process::id().to_string(),
+        Err(_) => std::os::unix::process::parent_id() == 1,
+    };
+    if !is_main {
+        return Ok(None);
+    }
+
+    let Some(address) = std::env::var_os(SOCKET_VARIABLE) else { return Ok(None) };
+    Notifier::new(&address, Duration::ZERO).map(Some)
 }
 
 /// Checks that [`install`] can succeed if the unit [`is_used`], before anything is created.
@@ -97,8 +114,9 @@ fn quote(word: &str) -> String {
 /// Fails if a file cannot be written, or `systemctl` fails.
 pub fn install(data_dir: &Path) -> Result<()> {
     install_disabled(data_dir)?;
-    systemctl(&["enable", "--now", "hactl.service"])?;
-    sync_enabled_units()
+    systemctl(&["enable", "hactl.service"])?;
+    sync_enabled_units()?;
+    systemctl(&["start", "hactl.service"])
 }
 
 /// Installs the hactl binary and the systemd unit, which it neither enables nor starts.

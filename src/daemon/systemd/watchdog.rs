@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use base::notify::{Notifier, SOCKET_VARIABLE};
+use base::notify::Notifier;
 
 /// The time without a keep-alive after which systemd sends SIGABRT.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,17 +29,7 @@ impl Watchdog {
     /// # Errors
     /// Fails if `NOTIFY_SOCKET` is invalid, or no socket can be created.
     pub fn from_env() -> io::Result<Option<Self>> {
-        // The variables may be inherited from another service. systemd names the main process since version 248.
-        let is_main = match std::env::var("SYSTEMD_EXEC_PID") {
-            Ok(pid) => pid == std::process::id().to_string(),
-            Err(_) => std::os::unix::process::parent_id() == 1,
-        };
-        if !is_main {
-            return Ok(None);
-        }
-
-        let Some(address) = std::env::var_os(SOCKET_VARIABLE) else { return Ok(None) };
-        Ok(Some(Self(Notifier::new(&address, Duration::ZERO)?)))
+        Ok(super::notifier()?.map(Self))
     }
 
     /// Enables the watchdog, and restarts its timer. Never blocks.

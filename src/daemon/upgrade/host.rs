@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
-use std::sync::{LazyLock, mpsc};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use base::command::Command;
@@ -46,7 +46,7 @@ pub(super) struct ServiceStatus {
 pub(super) trait UpgradeHost: Debug + Send + Sync {
     fn status(&self) -> Result<ServiceStatus>;
     /// Restarts hactl, even if it has reached the start limit. Its process is killed if it has not stopped after
-    /// `stop_timeout`.
+    /// `stop_timeout`. Returns when the new process is launched, because its start may fail or hang.
     fn restart(&self, stop_timeout: Duration) -> Result<()>;
     /// Returns the last lines that the latest hactl process has logged, or why they cannot be read.
     fn last_log_lines(&self) -> Vec<String>;
@@ -76,28 +76,30 @@ impl UpgradeHost for SystemdHost {
         let old = self.status()?.pid;
         // This clears the start limit and the count of restarts.
         systemctl(&["reset-failed", SERVICE])?;
-        std::thread::scope(|scope| {
-            let (restarted, waiting) = mpsc::channel::<()>();
-            scope.spawn(move || {
-                if waiting.recv_timeout(stop_timeout) == Err(mpsc::RecvTimeoutError::Timeout)
-                    && self.status().is_ok_and(|status| status.pid == old)
-                    && let Ok(pid @ 1..) = i32::try_from(old)
-                {
-                    // Only the main process: the guard and the dataplane are in the same unit and must keep running.
-                    let result = kill(Pid::from_raw(pid), Signal::SIGKILL);
-                    tracing::warn!(pid, ?result, "hactl did not stop in time; sent SIGKILL");
-                }
-            });
-            let result = systemctl(&["restart", SERVICE]);
-            drop(restarted);
-            result
-        })
+        let invocation = invocation_id(COMMAND_TIMEOUT)?;
+        systemctl(&["restart", "--no-block", SERVICE])?;
+
+        let requested = Instant::now();
+        while invocation_id(COMMAND_TIMEOUT)? == invocation {
+            if requested.elapsed() >= COMMAND_TIMEOUT {
+                return Err("systemd has not launched it in time").context("cannot restart hactl");
+            }
+            if requested.elapsed() >= stop_timeout
+                && self.status().is_ok_and(|status| status.pid == old)
+                && let Ok(pid @ 1..) = i32::try_from(old)
+            {
+                // Only the main process: the guard and the dataplane are in the same unit and must keep running.
+                let result = kill(Pid::from_raw(pid), Signal::SIGKILL);
+                tracing::warn!(pid, ?result, "hactl did not stop in time; sent SIGKILL");
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     fn last_log_lines(&self) -> Vec<String> {
         // `--unit` would add the lines of the previous binary, and end with systemd's own messages.
-        let log = systemctl_within(QUERY_TIMEOUT, &["show", "--property=InvocationID", "--value", SERVICE]);
-        let log = log.and_then(|id| {
+        let log = invocation_id(QUERY_TIMEOUT).and_then(|id| {
             Command::new("journalctl", QUERY_TIMEOUT)
                 .arg(format!("_SYSTEMD_INVOCATION_ID={}", id.trim()))
                 .arg(format!("--lines={MAX_LOG_LINES}"))
@@ -148,6 +150,11 @@ fn render_watchdog(directory: &Path) -> String {
 
 fn systemctl(arguments: &[&str]) -> Result<()> {
     systemctl_within(COMMAND_TIMEOUT, arguments).map(drop)
+}
+
+/// Returns the ID that systemd has given to the latest start of hactl.
+fn invocation_id(timeout: Duration) -> Result<String> {
+    systemctl_within(timeout, &["show", "--property=InvocationID", "--value", SERVICE])
 }
 
 /// Parses the output of `systemctl show`.

@@ -138,6 +138,7 @@ fn consensus_config(config: &Config) -> consensus::Config {
         batch_bytes: usize::try_from(config.store_limits.batch_bytes).unwrap_or(usize::MAX),
         disk_reserve: config.store_limits.disk_reserve,
         disk: config.disk.clone(),
+        repairing: config.started.clone(),
         keep_entries: (config.store_limits.log_entries / 10).max(1),
         ..consensus::Config::new(&config.data_dir, &config.cluster_id, member, rand::random())
     }
