@@ -244,4 +244,16 @@ mod tests {
         let (_, broken) = ready(&down, &mut since);
         assert_eq!((&broken["status"], &broken["reason"]), (&json!("False"), &json!("ContainerRuntimeNotReady")));
     }
+
+    #[test]
+    fn a_restart_of_the_runtime_is_no_fault_of_the_network() {
+        for (error, reason) in [
+            (PodBridgeError::RuntimeUnavailable, "ContainerRuntimeNotReady"),
+            (PodBridgeError::Runtime(runtime::Error::Unavailable(String::new())), "ContainerRuntimeNotReady"),
+            (PodBridgeError::CidrOverdue, "NetworkNotReady"),
+        ] {
+            let node = NodeHealth { network_error: Some(error), ..NodeHealth::default() };
+            assert_eq!(health::verdict(&node).map(|fault| fault.reason), Some(reason));
+        }
+    }
 }

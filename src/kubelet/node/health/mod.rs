@@ -19,8 +19,9 @@ use tokio::sync::watch;
 
 pub use self::runtime::StartTracker;
 use crate::host::Host;
+use crate::network::bridge_manager::PodBridgeError;
 use crate::node::NodeHealth;
-use crate::runtime::RuntimeService;
+use crate::runtime::{Error, RuntimeService};
 
 const DISK_STALLED: &str = "DiskStalled";
 const DISK_FAILED: &str = "DiskFailed";
@@ -70,7 +71,14 @@ pub fn verdict(health: &NodeHealth) -> Option<NotReady> {
     if health.shutting_down {
         return Some(NotReady { reason: "KubeletNotReady", message: "node is shutting down".to_owned() });
     }
-    health.network_error.as_ref().map(|error| NotReady { reason: "NetworkNotReady", message: error.to_string() })
+
+    let error = health.network_error.as_ref()?;
+    let reason = match error {
+        // The bridge is checked only after the runtime has returned. Its pods serve meanwhile, and must stay Ready.
+        PodBridgeError::RuntimeUnavailable | PodBridgeError::Runtime(Error::Unavailable(_)) => RUNTIME_NOT_READY,
+        _ => "NetworkNotReady",
+    };
+    Some(NotReady { reason, message: error.to_string() })
 }
 
 /// The task that raises and clears the problems `Disk` and `Runtime`.
