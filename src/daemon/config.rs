@@ -214,6 +214,7 @@ pub(crate) fn node_config(
         interrupted: Default::default(),
         restart: Default::default(),
         disk: Default::default(),
+        is_installed: false,
         started: Default::default(),
         metrics: Some(master::render_node_metrics),
     }

@@ -125,6 +125,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
             pinned_masters: addresses.pinned_masters.clone(),
             agent: Some(agent),
             restart: restart.clone(),
+            is_installed: notifier.is_some(),
             disk,
             ..node_config(data_dir, installation, role, &settings)
         };

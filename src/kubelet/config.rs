@@ -67,6 +67,8 @@ pub struct Config {
     pub restart: RestartNotifier,
     /// The monitor of the file system of `data_dir`, which the roles of one machine share.
     pub disk: base::disk_latency::SyncMonitor,
+    /// Whether the node is the machine's service. Only such a node gives advice on the runtime's configuration.
+    pub is_installed: bool,
     /// Cancelled once the kubelet has read its files, before it needs the container runtime or a master.
     pub started: tokio_util::sync::CancellationToken,
     /// Additional labels for the Node object.

@@ -265,6 +265,8 @@ codes! {
         ContainerRuntimeNotReady: Degraded,
         /// Pods do not work correctly with the configuration of the container runtime.
         RuntimeUnsupported: Warning,
+        /// A restart of Docker would stop all pods of a node.
+        LiveRestoreOff: Notice,
         /// A node is short of memory.
         MemoryPressure: Degraded,
         /// A node is short of disk space or inodes.

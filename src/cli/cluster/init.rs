@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use daemon::installation::{ADMIN_KUBECONFIG, Installation};
 use daemon::prepare::{self, ClusterInitOptions};
 use daemon::settings::SettingFlags;
-use daemon::systemd::{self, environment};
+use daemon::systemd::{self, environment, live_restore};
 use daemon::{advertise, config, roles};
 
 use super::preflight::PreflightFlags;
@@ -96,6 +96,21 @@ impl ClusterInitArgs {
     }
 }
 
+/// Turns on Docker's `live-restore`, and prints the outcome. A node also works without it.
+async fn enable_live_restore(docker_host: &str) {
+    match live_restore::enable(docker_host).await {
+        Ok(true) => note(format!(
+            "turned on live-restore in {}, so that pods keep running while Docker restarts",
+            live_restore::CONFIG_FILE
+        )),
+        Ok(false) => {}
+        Err(error) => crate::cli::output::print_warning(format!(
+            "live-restore is off, so a restart of Docker stops every pod of this node: {}",
+            base::error::chain(&error)
+        )),
+    }
+}
+
 /// Starts the installation as a systemd unit or in this process, and runs `announce` while it starts up.
 pub async fn serve(
     data_dir: &Path,
@@ -113,6 +128,9 @@ pub async fn serve(
         }
     }
     if systemd::is_used(foreground) {
+        if installation.node.is_some() {
+            enable_live_restore(&flags.resolve(&installation.settings)?.docker_host).await;
+        }
         let installed = environment::write(installation, flags).and_then(|variables| {
             if !variables.is_empty() {
                 note(format!("saved {} for the unit in {}", variables.join(", "), environment::FILE));

@@ -1,6 +1,7 @@
 //! Installs, starts, stops and removes the systemd unit that runs `hactl run`.
 
 pub mod environment;
+pub mod live_restore;
 pub(crate) mod readiness;
 pub(crate) mod watchdog;
 

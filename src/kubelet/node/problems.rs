@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use base::health::Conditions;
 use jiff::Timestamp;
-use problem::{Problem, Subject, node};
+use problem::{Problem, Severity, Subject, node};
 use rpc::node_problems::NodeCheck;
 use serde_json::{Value, json};
 
@@ -94,6 +94,8 @@ pub fn annotation(raised: &Conditions<NodeCheck>, name: &str) -> Option<String> 
 /// Ingress controller reads it from the reason.
 fn problems_of(kind: &str, raised: &Conditions<NodeCheck>) -> Vec<Problem> {
     let mut found = Vec::from_iter(raised.iter().filter(|(check, _)| check.condition() == kind));
+    // A notice is no fault, so it appears only in the annotation.
+    found.retain(|(_, problem)| problem.severity != Severity::Notice);
     found.sort_by_key(|(check, problem)| (*check != NodeCheck::IngressPort, Reverse(problem.severity)));
     found.into_iter().map(|(_, problem)| problem.clone()).collect()
 }
@@ -205,5 +207,15 @@ mod tests {
         problems.clear(NodeCheck::Dns);
         assert_eq!(step(4), (vec!["Normal"], vec![json!(["DNSProblem", "False", "1970-01-01T00:00:04Z"])]));
         assert_eq!(step(5).0, Vec::<&str>::new());
+    }
+
+    #[test]
+    fn a_notice_is_reported_without_a_condition_or_an_event() {
+        let registry = NodeProblemRegistry::default();
+        registry.raise(NodeCheck::RuntimeConfiguration, fault(Code::LiveRestoreOff, "it is off"));
+        let mut conditions = NodeProblemConditions::default();
+        assert!(conditions.update(&registry.current(), Timestamp::UNIX_EPOCH).is_empty());
+        assert_eq!(conditions.to_json(Timestamp::UNIX_EPOCH).count(), 0);
+        assert!(annotation(&registry.current(), "a").is_some_and(|text| text.contains("LiveRestoreOff")));
     }
 }

@@ -210,17 +210,23 @@ impl Reporter {
         }
     }
 
-    /// Reads the runtime's version and configuration at the start, and after the runtime was unavailable.
+    /// Reads the runtime's version and configuration at the start, and after the runtime was unavailable. An installed
+    /// node also reads them with each list of images, because a reload changes the configuration.
     async fn update_runtime_info(&mut self) {
         let was_unavailable = self.last_report.as_ref().is_some_and(|last| last.health.runtime_error.is_some());
-        if !self.runtime_info.version.is_empty() && !was_unavailable {
+        let runtime = &self.inputs.runtime;
+        let info = if self.runtime_info.version.is_empty() || was_unavailable {
+            runtime.profile().with_timeout(runtime.version()).await.ok()
+        } else if self.config.is_installed && self.images_due <= Instant::now() {
+            tokio::time::timeout(IMAGE_LIST_TIMEOUT, runtime.version()).await.ok().and_then(Result::ok)
+        } else {
             return;
-        }
+        };
 
         // The pod manager reports an unavailable runtime.
-        let runtime = &self.inputs.runtime;
-        let Ok(info) = runtime.profile().with_timeout(runtime.version()).await else { return };
-        match &info.unsupported {
+        let Some(info) = info else { return };
+        let notice = if self.config.is_installed { info.restart_notice.as_ref() } else { None };
+        match info.unsupported.as_ref().or(notice) {
             Some(problem) => self.inputs.problems.raise(NodeCheck::RuntimeConfiguration, problem.clone()),
             None => self.inputs.problems.clear(NodeCheck::RuntimeConfiguration),
         }

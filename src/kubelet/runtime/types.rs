@@ -493,6 +493,8 @@ pub struct ContainerRuntimeInfo {
     pub data_dir: Option<String>,
     /// Set if pods cannot work correctly with the runtime's configuration.
     pub unsupported: Option<Problem>,
+    /// Set if a restart of the runtime stops its containers.
+    pub restart_notice: Option<Problem>,
 }
 
 /// The CPU, memory and process usage of one container.

@@ -227,8 +227,10 @@ fn pods_work_behind_firewalld() {
 #[ignore = "run by `make test-long SUITE=hosts`"]
 fn pods_stay_reachable_when_docker_is_upgraded() {
     let hosts = FirewallTestHosts::boot(["stable", "stable"]);
-    hosts.sh(1, r#"echo '{"live-restore": true}' >/etc/docker/daemon.json; systemctl restart docker"#);
+    hosts.sh(2, r#"echo '{"live-restore": false}' >/etc/docker/daemon.json"#);
     hosts.install("auto");
+    eventually("a note about m2", || hosts.try_sh(1, "hactl cluster status | grep 'live-restore is off'"));
+    hosts.await_healthy_status();
     hosts.await_traffic("with Docker 26");
     let container = || hosts.pod("web", 1, "status.containerStatuses[0].containerID").expect("a pod");
     let before = container();
@@ -252,4 +254,20 @@ fn pods_stay_reachable_when_docker_is_upgraded() {
     hosts.sh(2, "docker network rm other");
     hosts.await_healthy_status();
     hosts.assert_leave_removes_exceptions();
+}
+
+#[test]
+#[ignore = "run by `make test-long SUITE=hosts`"]
+fn a_restart_fails_with_invalid_settings_and_needs_neither_masters_nor_docker() {
+    let hosts = FirewallTestHosts::boot(["stable", "newer"]);
+    hosts.install("auto");
+    for machine in MACHINES {
+        hosts.sh(machine, "hactl settings check && echo 'max-pods: many' >/etc/hactl/hactl.yaml");
+        assert!(hosts.try_sh(machine, "hactl settings check").is_err());
+        hosts.sh(machine, "status=0; timeout 60 systemctl restart hactl || status=$?; test $status = 1");
+    }
+    for machine in [2, 1] {
+        hosts.sh(machine, "systemctl stop docker.socket docker && rm /etc/hactl/hactl.yaml");
+        hosts.sh(machine, "timeout 60 systemctl restart hactl");
+    }
 }

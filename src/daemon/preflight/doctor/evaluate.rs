@@ -352,7 +352,9 @@ pub(super) fn node_report(report: Option<&NodeSelfReport>, now: i64, findings: &
     let Some(report) = report else {
         return findings.skipped(PreflightCheck::Network, "the node does not run, or has not reported yet");
     };
-    for problem in &report.problems {
+    // The check of Docker has its own finding about live-restore.
+    let problems = Vec::from_iter(report.problems.iter().filter(|problem| problem.code != Code::LiveRestoreOff));
+    for &problem in &problems {
         let status =
             if problem.severity >= Severity::Degraded { FindingStatus::Failed } else { FindingStatus::Warning };
         findings.add_problem(check_of(problem.code), status, problem.clone());
@@ -365,7 +367,7 @@ pub(super) fn node_report(report: Option<&NodeSelfReport>, now: i64, findings: &
         return findings.skipped(PreflightCheck::Network, message);
     }
     let message = "the node's probe reports no problem with other nodes, Services, the API or the cluster's DNS";
-    if report.problems.is_empty() {
+    if problems.is_empty() {
         findings.otherwise_passed(PreflightCheck::Network, message);
     }
 }

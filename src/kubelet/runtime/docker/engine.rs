@@ -32,6 +32,14 @@ pub fn unsupported(info: &SystemInfo) -> Option<Problem> {
     None
 }
 
+/// Returns a notice if a restart of this Docker Engine stops its containers.
+pub fn restart_notice(info: &SystemInfo) -> Option<Problem> {
+    let message = "live-restore is off, so a restart or an update of Docker stops every pod of the node";
+    let remedy = "Set `\"live-restore\": true` in /etc/docker/daemon.json and run `systemctl reload docker`. If Docker \
+                  is part of a Swarm or has that flag, drain the node before each restart instead";
+    (info.live_restore_enabled != Some(true)).then(|| Problem::new(Code::LiveRestoreOff, message, remedy))
+}
+
 /// Returns the directory that holds Docker's images and writable layers. Blocks.
 ///
 /// With the containerd image store, the default of Docker 29, they belong to the system's containerd and may be on

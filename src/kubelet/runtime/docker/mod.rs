@@ -370,6 +370,7 @@ impl RuntimeService for DockerRuntime {
         let client = self.client().await?;
         let info = client.info().await.map_err(|e| self.error(e))?;
         let unsupported = engine::unsupported(&info);
+        let restart_notice = engine::restart_notice(&info);
         let (root_dir, info) = blocking::call(move || (engine::storage_dir(&info), info))
             .await
             .map_err(|error| Error::Rejected(format!("failed to find the engine's storage: {error}")))?;
@@ -382,6 +383,7 @@ impl RuntimeService for DockerRuntime {
             data_dir: info.docker_root_dir.filter(|dir| *dir != root_dir),
             root_dir,
             unsupported,
+            restart_notice,
         })
     }
 

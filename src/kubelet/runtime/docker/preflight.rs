@@ -1,6 +1,6 @@
 //! Tells `hactl doctor`, `cluster init` and `join` whether a Docker Engine can run a node's pods.
 
-use bollard::models::SystemInfo;
+use bollard::models::{LocalNodeState, SystemInfo};
 use futures::future::BoxFuture;
 
 use super::{DockerRuntime, engine};
@@ -24,6 +24,8 @@ pub struct DockerPreflightReport {
     pub cgroup_driver: String,
     /// Whether containers keep running while the engine restarts.
     pub has_live_restore: bool,
+    /// Whether the engine is a member of a Swarm, even a locked or broken one.
+    pub is_in_swarm: bool,
     /// The directory that holds images and writable layers.
     pub storage_dir: String,
 }
@@ -62,6 +64,7 @@ fn report(info: &SystemInfo) -> DockerPreflightReport {
     }
     let has_mirror =
         info.registry_config.as_ref().and_then(|config| config.mirrors.as_ref()).is_some_and(|all| !all.is_empty());
+    let swarm = info.swarm.as_ref().and_then(|swarm| swarm.local_node_state.as_ref());
     DockerPreflightReport {
         errors,
         warnings,
@@ -70,6 +73,7 @@ fn report(info: &SystemInfo) -> DockerPreflightReport {
         storage_driver: info.driver.clone().unwrap_or_default(),
         cgroup_driver: info.cgroup_driver.as_ref().map(ToString::to_string).unwrap_or_default(),
         has_live_restore: info.live_restore_enabled == Some(true),
+        is_in_swarm: !matches!(swarm, None | Some(LocalNodeState::EMPTY | LocalNodeState::INACTIVE)),
         storage_dir: engine::storage_dir(info),
     }
 }
