@@ -20,7 +20,8 @@ use crate::eviction::limits::StorageLimitEnforcer;
 use crate::eviction::pressure::EvictionManager;
 use crate::fencing::lease::FencingLeaseManager;
 use crate::image::gc::ImageGarbageCollector;
-use crate::image::pull::ImageManager;
+use crate::image::manager::ImageManager;
+use crate::image::puller::Puller;
 use crate::image::unpack::ImageUnpacker;
 use crate::network::bridge_manager::{PodBridge, PodBridgeError};
 use crate::network::proxy::ProxyClient;
@@ -116,14 +117,14 @@ impl Components {
         });
 
         let workers = Arc::new(PodWorkerContext {
-            image_manager: ImageManager::new(
-                images.clone(),
-                store.clone(),
-                recorder.clone(),
-                unpacker.clone(),
-                operations.clone(),
-                pressures.subscribe(),
-            ),
+            image_manager: ImageManager {
+                images: images.clone(),
+                store: store.clone(),
+                recorder: recorder.clone(),
+                unpacker: unpacker.clone(),
+                operations: operations.clone(),
+                puller: Arc::new(Puller::new(images.clone(), store.clone(), pressures.subscribe())),
+            },
             devices: Arc::new(DeviceManager::load(data_dir, runtime.clone(), store.clone())),
             leases: Arc::new(FencingLeaseManager::new(guard)),
             proxy: ProxyClient(config.proxy.clone()),

@@ -159,7 +159,10 @@ impl<'a> Cluster<'a> {
         let mut events = BTreeMap::<_, Vec<&Record>>::new();
         for (key, event) in state.list("", "events", namespace) {
             let is_relevant = event.header.fields.get("type") == Some("Warning")
-                || matches!(EventHeader::new(event).reason(), "Killing" | "FailedBinding" | "ExternalProvisioning");
+                || matches!(
+                    EventHeader::new(event).reason(),
+                    "Killing" | "Pulling" | "Pulled" | "FailedBinding" | "ExternalProvisioning"
+                );
             if is_relevant && let Some(uid) = event.header.fields.get(event_fields::INVOLVED_UID) {
                 events.entry((key.namespace.as_str(), uid)).or_default().push(event);
             }

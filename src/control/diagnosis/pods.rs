@@ -135,9 +135,30 @@ impl Inspection<'_> {
         }
 
         if self.cluster.elapsed_ms(self.readiness_changed_ms()) < SLOW_MS.saturating_add(self.startup_allowance_ms()) {
-            return Some(Cause::new(Code::Starting, "A pod is starting", ""));
+            let progress = self.pull_progress().map(|progress| format!(". {progress}")).unwrap_or_default();
+            return Some(Cause::new(Code::Starting, format!("A pod is starting{progress}"), ""));
         }
         self.slow_start()
+    }
+
+    /// Returns the newest Event about the image pull of a container that has not started since.
+    fn pull_progress(&self) -> Option<String> {
+        let statuses = items(&self.status.container_statuses).iter().chain(items(&self.status.init_container_statuses));
+        let is_current = |event: &Evidence| {
+            let name = event.field_path.trim_end_matches('}').rsplit('{').next();
+            let status = statuses.clone().find(|status| Some(status.name.as_str()) == name);
+            let Some(state) = status.and_then(|status| status.state.as_ref()) else { return false };
+            match &state.terminated {
+                Some(run) => Some(event.last_seen_ms) > typed::time_ms(&run.finished_at),
+                None => state.waiting.is_some(),
+            }
+        };
+        let events = self.cluster.events(self.key, self.stored, &["Pulling", "Pulled"]);
+        let is_finished = |event: &Evidence| {
+            let newest = events.iter().find(|other| other.field_path == event.field_path);
+            newest.is_some_and(|newest| !newest.message.starts_with("Pulling"))
+        };
+        events.iter().find(|event| !is_finished(event) && is_current(event)).map(|event| event.message.clone())
     }
 
     /// Returns the longest time that a startup probe allows, while a running container has not passed its own.
@@ -228,7 +249,7 @@ impl Inspection<'_> {
         let why = unmet.map_or("no scheduler or node has reported on it", |condition| text(&condition.message));
         let mut inits = items(&self.status.init_container_statuses).iter();
         let log = inits.find(|init| !init.ready && running_since_ms(init).is_some()).map(|init| log_of(init, false));
-        let message = format!("A pod is still not Ready: {why}");
+        let message = format!("A pod is still not Ready: {}", self.pull_progress().as_deref().unwrap_or(why));
         Some(Cause { log, ..Cause::new(Code::SlowStart, message, kinds::read_events(self.key)) })
     }
 

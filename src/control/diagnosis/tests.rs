@@ -94,6 +94,25 @@ fn a_pod_explains_its_workload_although_others_are_ready() {
 }
 
 #[test]
+fn a_starting_pod_shows_the_progress_of_its_pull() {
+    let mut world = World::with_nodes(1);
+    let web = world.create("apps", "deployments", deployment("web", 1));
+    world.settle();
+    let (key, _) = world.pods().remove(0);
+    let container = json!({"name": "c", "state": {"waiting": {"reason": "ContainerCreating"}}});
+    let status = json!({"phase": "Pending", "containerStatuses": [container]});
+    world.put(&with(world.object(&key), "status", status), &key);
+
+    for (reason, message, expected) in [("Pulling", "Pulling image: 3 of 9 MiB", true), ("Pulled", "Done", false)] {
+        warn(&mut world, &key, reason, message);
+        for later_s in [60, 600] {
+            let cause = entry(&world, &web, &RequestRates::new(), later_s).cause.expect("a cause");
+            assert_eq!(cause.problem.message.contains("3 of 9 MiB"), expected, "{}", cause.problem.message);
+        }
+    }
+}
+
+#[test]
 fn a_stalled_volume_explains_a_ready_pod_while_its_node_reports_it() {
     let mut world = World::with_nodes(1);
     let web = world.create("apps", "deployments", deployment("web", 1));

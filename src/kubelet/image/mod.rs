@@ -1,6 +1,8 @@
 //! Container images: pulling, garbage collection and image volumes.
 
+mod credentials;
 pub(crate) mod gc;
-pub(crate) mod pull;
+pub(crate) mod manager;
+pub(crate) mod puller;
 pub(crate) mod unpack;
 mod volume_dir;

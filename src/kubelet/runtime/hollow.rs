@@ -79,6 +79,18 @@ fn missing_program(command: &[String]) -> Option<String> {
     Some(format!("exec: {program:?}: stat {program}: no such file or directory"))
 }
 
+/// How the simulated registry fails to deliver an image.
+#[cfg(test)]
+#[derive(Clone, Copy)]
+pub(crate) enum RegistryFault {
+    /// The pull fails with this message.
+    Error(&'static str),
+    /// The registry never responds.
+    Silent,
+    /// The download of this many bytes takes this long.
+    Slow(u64, Duration),
+}
+
 #[derive(Default)]
 struct HollowRuntimeState {
     last_id: u64,
@@ -87,6 +99,11 @@ struct HollowRuntimeState {
     bridges: BTreeMap<String, PodBridgeConfig>,
     /// Images that the simulated registry offers.
     registry: Vec<String>,
+    #[cfg(test)]
+    registry_faults: BTreeMap<String, RegistryFault>,
+    /// The image of each pull so far.
+    #[cfg(test)]
+    pulls: Vec<String>,
     /// Commands of the exec sessions that have not been waited for yet, by ID.
     execs: BTreeMap<String, Vec<String>>,
     /// What the containers of each program use, if it is not one process and 1 MiB.
@@ -151,6 +168,34 @@ impl HollowRuntime {
     /// Adds an image to the simulated registry. `*` makes every image available.
     pub fn publish(&self, image: &str) {
         self.lock().registry.push(image.to_owned());
+    }
+
+    /// Applies `fault` to the further pulls of `image`.
+    #[cfg(test)]
+    pub(crate) fn set_registry_fault(&self, image: &str, fault: RegistryFault) {
+        self.lock().registry_faults.insert(image.to_owned(), fault);
+    }
+
+    /// Returns how many pulls of `image` have begun.
+    #[cfg(test)]
+    pub(crate) fn pull_count(&self, image: &str) -> usize {
+        self.lock().pulls.iter().filter(|name| *name == image).count()
+    }
+
+    #[cfg(test)]
+    async fn apply_registry_fault(&self, image: &str, progress: PullProgressCallback<'_>) -> Result<()> {
+        self.lock().pulls.push(image.to_owned());
+        let fault = self.lock().registry_faults.get(image).copied();
+        match fault {
+            None => {}
+            Some(RegistryFault::Error(message)) => return Err(Error::Rejected(message.to_owned())),
+            Some(RegistryFault::Silent) => std::future::pending::<()>().await,
+            Some(RegistryFault::Slow(bytes, time)) => {
+                progress(0, bytes);
+                tokio::time::sleep(time).await;
+            }
+        }
+        Ok(())
     }
 
     /// Sets what each container uses whose command begins with `program`.
@@ -565,8 +610,10 @@ impl ImageService for HollowRuntime {
         &self,
         name: &str,
         credentials: Option<RegistryCredentials>,
-        _progress: PullProgressCallback<'_>,
+        progress: PullProgressCallback<'_>,
     ) -> Result<()> {
+        #[cfg(test)]
+        self.apply_registry_fault(name, &mut *progress).await?;
         let mut state = self.lock();
         if !state.registry.iter().any(|known| known == name || known == "*") {
             // A registry chooses its error, and may repeat what it was sent.
@@ -582,6 +629,7 @@ impl ImageService for HollowRuntime {
             size: 1,
             ..RuntimeImage::default()
         };
+        progress(image.size, image.size);
         state.images.insert(name.to_owned(), image);
         Ok(())
     }

@@ -363,6 +363,7 @@ pub struct RuntimeNamedVolume {
 }
 
 /// Callback for the progress of an image pull. It receives the bytes downloaded and the total bytes known so far.
+/// It is not called before the registry has responded.
 pub type PullProgressCallback<'a> = &'a mut (dyn FnMut(u64, u64) + Send);
 
 /// The complete configuration from which the runtime creates a container, like CRI's `ContainerConfig`.
@@ -620,7 +621,7 @@ pub enum OutputStream {
 }
 
 /// Credentials for pulling images from a container registry.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RegistryCredentials {
     /// User name for the registry.
     pub username: String,
@@ -628,4 +629,6 @@ pub struct RegistryCredentials {
     pub password: String,
     /// The registry's address, as written in the pull Secret.
     pub server: String,
+    /// What identifies these credentials across a renewal: the UID of their Secret. Empty if nothing does.
+    pub source: String,
 }

@@ -3,7 +3,7 @@
 //!
 //! The container runtime is shared with the machine's users and with other nodes, so images and names that existed
 //! before are never removed. **Invariant:** an image that was pulled only with credentials is not used for a pod
-//! without them.
+//! without them. As in KEP-2535, the Secret that held them stays sufficient when its contents are renewed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,12 +14,14 @@ use crate::runtime::{RegistryCredentials, RuntimeImage};
 /// Maximum number of credentials remembered per image and repository. Pods with further credentials contact the
 /// registry each time.
 const MAX_CREDENTIAL_HASHES: usize = 100;
+/// Maximum number of hashes and sources together. Renewed passwords therefore leave capacity for further Secrets.
+const MAX_HOLDERS: usize = 2 * MAX_CREDENTIAL_HASHES;
 
 /// Specifies which pods may use a pulled image without authenticating to its registry again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum AccessPolicy {
     Anyone,
-    /// Pods whose credentials have one of these hashes.
+    /// Pods whose credentials have one of these hashes or sources.
     Holders(BTreeSet<String>),
 }
 
@@ -71,6 +73,20 @@ fn hash(credentials: &RegistryCredentials) -> String {
     hex::encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
 }
 
+fn source(credentials: &RegistryCredentials) -> String {
+    format!("source:{}", credentials.source)
+}
+
+/// Remembers credentials that the registry has accepted.
+fn add_holder(known: &mut BTreeSet<String>, credentials: &RegistryCredentials) {
+    if known.len() < MAX_CREDENTIAL_HASHES {
+        known.insert(hash(credentials));
+    }
+    if known.len() < MAX_HOLDERS && !credentials.source.is_empty() {
+        known.insert(source(credentials));
+    }
+}
+
 impl ImagePullRecords {
     /// Returns whether a pod that names `image` by `repository`, and has these credentials for it, may use it without a
     /// pull.
@@ -78,22 +94,43 @@ impl ImagePullRecords {
         let Some(record) = self.0.get(&image.id) else { return true };
         match record.access.get(repository) {
             Some(AccessPolicy::Anyone) => true,
-            Some(AccessPolicy::Holders(known)) => credentials.iter().any(|one| known.contains(&hash(one))),
+            Some(AccessPolicy::Holders(known)) => {
+                credentials.iter().any(|one| known.contains(&hash(one)) || known.contains(&source(one)))
+            }
             // Either a user of the machine gave the image this name, or the runtime found it by an ID, an ID prefix or
             // a bare digest.
             None => has_repository(image, repository),
         }
     }
 
-    /// Records that a container is about to be created from this image.
-    pub fn record_use(&mut self, id: &str, now: i64) {
-        if let Some(record) = self.0.get_mut(id) {
-            record.used = now;
+    /// Records that a container is about to be created from this image, and the sources of those of its credentials
+    /// that the registry has accepted before.
+    pub fn record_use(&mut self, id: &str, repository: &str, credentials: &[RegistryCredentials], now: i64) {
+        let Some(record) = self.0.get_mut(id) else { return };
+        record.used = now;
+        let Some(AccessPolicy::Holders(known)) = record.access.get_mut(repository) else { return };
+        for one in credentials {
+            if known.contains(&hash(one)) {
+                add_holder(known, one);
+            }
         }
     }
 
     /// Records a successful pull at `now`, in seconds since the Unix epoch.
     pub fn add(&mut self, pull: &CompletedImagePull<'_>, now: i64) {
+        match (pull.credentials, self.insert(pull, now)) {
+            (None, access) => *access = AccessPolicy::Anyone,
+            (Some(with), AccessPolicy::Holders(known)) => add_holder(known, with),
+            (Some(_), AccessPolicy::Anyone) => {}
+        }
+    }
+
+    /// Records an image that has arrived although its pull failed. This gives nobody the right to use it.
+    pub fn add_interrupted(&mut self, pull: &CompletedImagePull<'_>, now: i64) {
+        self.insert(pull, now);
+    }
+
+    fn insert(&mut self, pull: &CompletedImagePull<'_>, now: i64) -> &mut AccessPolicy {
         let new = || ImagePullRecord { foreign: pull.image_existed, since: now, ..ImagePullRecord::default() };
         let record = self.0.entry(pull.id.to_owned()).or_insert_with(new);
         record.used = now;
@@ -101,14 +138,7 @@ impl ImagePullRecords {
             record.names.insert(pull.name.to_owned());
         }
         let access = record.access.entry(pull.repository.to_owned());
-        let access = access.or_insert_with(|| AccessPolicy::Holders(BTreeSet::new()));
-        match (pull.credentials, access) {
-            (None, access) => *access = AccessPolicy::Anyone,
-            (Some(with), AccessPolicy::Holders(known)) if known.len() < MAX_CREDENTIAL_HASHES => {
-                known.insert(hash(with));
-            }
-            _ => {}
-        }
+        access.or_insert_with(|| AccessPolicy::Holders(BTreeSet::new()))
     }
 }
 
@@ -117,7 +147,33 @@ mod tests {
     use super::*;
 
     fn credentials(password: &str) -> RegistryCredentials {
-        RegistryCredentials { username: "u".to_owned(), password: password.to_owned(), server: String::new() }
+        RegistryCredentials { username: "u".to_owned(), password: password.to_owned(), ..Default::default() }
+    }
+
+    #[test]
+    fn a_secret_keeps_its_right_when_it_is_renewed() {
+        let of =
+            |source: &str, password: &str| [RegistryCredentials { source: source.to_owned(), ..credentials(password) }];
+        let image = RuntimeImage { id: "i".to_owned(), ..RuntimeImage::default() };
+        let first = of("a", "first");
+        let pull = CompletedImagePull {
+            id: "i",
+            name: "r/a:1",
+            repository: "r/a",
+            credentials: first.first(),
+            name_existed: false,
+            image_existed: false,
+        };
+        let mut pulled = ImagePullRecords::default();
+        pulled.add_interrupted(&pull, 0);
+        assert!(!pulled.may_use(&image, "r/a", &first));
+
+        pulled.add(&pull, 0);
+        pulled.record_use("i", "r/a", &of("a", "second"), 1);
+        pulled.record_use("i", "r/a", &of("copy", "first"), 1);
+        for (source, expected) in [("a", true), ("copy", true), ("other", false), ("", false)] {
+            assert_eq!(pulled.may_use(&image, "r/a", &of(source, "second")), expected, "{source}");
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::dependencies::Options;
 use crate::devices::DeviceManager;
 use crate::fencing::lease::FencingLeaseManager;
 use crate::host::{Host, NodePressure};
-use crate::image::pull::ImageManager;
+use crate::image::manager::ImageManager;
 use crate::image::unpack::ImageUnpacker;
 use crate::network::bridge_manager::PodBridge;
 use crate::network::proxy::ProxyClient;

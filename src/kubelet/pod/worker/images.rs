@@ -6,7 +6,8 @@ use objects::quarantine::Suspect;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{DesiredState, PodWorker};
-use crate::plan::{ImagePullState, PodGoal};
+use crate::plan::{self, ImagePullState, PodGoal};
+use crate::runtime::RuntimeContainer;
 use crate::spec::{podspec, security};
 
 /// The latest request for a container's image.
@@ -26,7 +27,7 @@ pub struct ImagePullResult {
 }
 
 impl PodWorker {
-    pub(super) fn start_pull(&mut self, desired: &DesiredState, container: &str) {
+    pub(super) fn start_pull(&mut self, desired: &DesiredState, containers: &[RuntimeContainer], container: &str) {
         let Some(pod) = desired.pod.clone() else { return };
         let Some(spec) = podspec::find_container(&pod, container) else { return };
         let reference = spec.image.clone().unwrap_or_default();
@@ -50,13 +51,14 @@ impl PodWorker {
         let cancel = CancellationToken::new();
         let request = ImagePullRequest { reference: reference.clone(), id: None, _cancel: cancel.clone().drop_guard() };
         self.image_requests.insert(container.to_owned(), request);
+        let previous = plan::latest(containers).remove(container).cloned();
         let context = self.context.clone();
         let results = self.pull_results.0.clone();
         let container = container.to_owned();
         base::task::spawn(
             "image-pull",
             Suspect::current().attach(async move {
-                let ensure = context.image_manager.ensure(&pod, &spec, tries, &cancel);
+                let ensure = context.image_manager.ensure(&pod, &spec, previous.as_ref(), tries, &cancel);
                 let id = catch_panic("image_pull", podspec::uid(&pod), ensure).await.unwrap_or_else(|panic| {
                     let message = panic.to_string();
                     context.recorder.record_pod_event(&pod, Some(&container), "Warning", "InternalError", &message);

@@ -384,7 +384,7 @@ impl PodWorker {
             tracing::debug!(pod = %self.uid, ?action, "executing pod action");
             let result = match action {
                 PodSyncAction::Pull { container } => {
-                    self.start_pull(desired, container);
+                    self.start_pull(desired, containers, container);
                     Ok(())
                 }
                 PodSyncAction::CreateSandbox { attempt } => {

@@ -95,7 +95,7 @@ impl GoStruct for DockerConfigEntry {
 }
 
 impl DockerConfigEntry {
-    fn credentials(self, server: &str) -> Option<RegistryCredentials> {
+    fn credentials(self, server: &str, source: &str) -> Option<RegistryCredentials> {
         let (username, password) = if self.auth.is_empty() {
             (self.username, self.password)
         } else {
@@ -104,7 +104,7 @@ impl DockerConfigEntry {
             let (username, password) = both.split_once(':')?;
             (username.to_owned(), password.to_owned())
         };
-        Some(RegistryCredentials { username, password, server: server.to_owned() })
+        Some(RegistryCredentials { username, password, server: server.to_owned(), source: source.to_owned() })
     }
 }
 
@@ -116,10 +116,11 @@ pub fn credentials(secrets: &[core::Secret], image: &str) -> Result<Vec<Registry
     let mut entries = Vec::new();
     for secret in secrets {
         let name = secret.metadata.name.as_deref().unwrap_or_default();
+        let uid = secret.metadata.uid.as_deref().unwrap_or_default();
         let unreadable = || InvalidPullSecret(name.to_owned());
         for (server, GoJson(entry)) in read(secret).ok_or_else(unreadable)? {
             let place = normalize_server(&server);
-            entries.push((place, entry.credentials(&server).ok_or_else(unreadable)?));
+            entries.push((place, entry.credentials(&server, uid).ok_or_else(unreadable)?));
         }
     }
     // Reverse order puts an entry before any entry that is a prefix of it.

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 
 use super::volumes;
 use crate::host::Host;
-use crate::image::pull::MAX_PARALLEL_PULLS;
+use crate::image::puller::MAX_DOWNLOADS;
 use crate::network::proxy::ProxyClient;
 use crate::runtime::RuntimeService;
 use crate::store::Store;
@@ -194,7 +194,7 @@ fn configuration(sources: &StatsSources) -> Value {
     let configuration = json!({
         "maxPods": sources.store.max_pods(),
         "serializeImagePulls": false,
-        "maxParallelImagePulls": MAX_PARALLEL_PULLS,
+        "maxParallelImagePulls": MAX_DOWNLOADS,
     });
     json!({"kubeletconfig": configuration})
 }

@@ -46,17 +46,21 @@ async fn invalid_and_reserved_images_are_not_pulled() {
     node.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pull_that_waits_blocks_no_other_namespace_and_ends_with_a_change_of_image() {
     let dir = tempfile::tempdir().expect("a directory");
     let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
     runtime.publish("*");
-    let shared = node.shared.clone();
-    let _endless_pulls =
-        [shared.image_manager.pulls.acquire("default").await, shared.image_manager.pulls.acquire("default").await];
-    let spec = json!({"containers": [{"name": "web", "image": "app:1"}]});
-    node.assign(true, &[("pods", &pod("a", spec.clone()))]).await;
+    let names = Vec::from_iter((0..40).map(|number| format!("silent-{number}")));
+    for name in &names {
+        runtime.set_registry_fault(name, crate::runtime::hollow::RegistryFault::Silent);
+    }
+    let containers = Value::from_iter(names.iter().map(|name| json!({"name": name, "image": name})));
+    node.assign(true, &[("pods", &pod("c", json!({"containers": containers})))]).await;
     event(&node, "Pulling image").await;
+    let spec = json!({"containers": [{"name": "web", "image": "app:1"}]});
+    node.assign(false, &[("pods", &pod("a", spec.clone()))]).await;
+    event(&node, "waiting for other pulls").await;
     let mut other = pod("b", spec);
     other["metadata"]["namespace"] = json!("other");
     node.assign(false, &[("pods", &other)]).await;

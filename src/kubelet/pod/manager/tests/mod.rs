@@ -23,6 +23,7 @@ mod admission;
 mod containment;
 mod dual_stack;
 mod history;
+mod images;
 mod lifecycle;
 mod power_cut;
 mod pressure;

@@ -1,0 +1,406 @@
+//! Runs the image pulls of a node, and records who may use each image. It knows neither pods nor Events.
+//!
+//! ```text
+//! Queued ─► Requesting ─► Downloading ─► after QUICK_PULL_TIME, it needs a download slot ─► Done
+//!               ▲                                      │ none is free
+//!               └──────────────── Deferred ◄───────────┘
+//! ```
+//!
+//! The size of a pull is unknown until it runs, so each begins as a quick one. **Invariant:** a check or a small image
+//! never waits for a download slot.
+//!
+//! Equal requests share a pull, which ends with its last handle. Requests of different namespaces or credentials do
+//! not, because each needs the registry's own verdict and has its own slots. The runtime still fetches a layer once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use base::backoff::delay_after;
+use base::limit::{FairPermit, FairSemaphore};
+use jiff::Timestamp;
+use objects::quarantine::Suspect;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
+
+use crate::host::NodePressure;
+use crate::runtime::images::failure::PullFailure;
+use crate::runtime::images::registry;
+use crate::runtime::{self, ImageService, RegistryCredentials, RuntimeImage};
+use crate::store::Store;
+use crate::store::pull_records::{CompletedImagePull, has_repository};
+
+/// Maximum number of concurrent long downloads on the node.
+pub const MAX_DOWNLOADS: usize = 16;
+/// Maximum number of concurrent long downloads for one namespace: fewer than the three layers that the runtime
+/// downloads at once.
+const MAX_NAMESPACE_DOWNLOADS: usize = 2;
+/// Maximum number of concurrent quick pulls on the node, separately for images that it has and that it lacks.
+const MAX_QUICK_PULLS: usize = 32;
+/// The share of [`MAX_QUICK_PULLS`] that one namespace may use.
+const MAX_NAMESPACE_QUICK_PULLS: usize = 8;
+/// Time for which a pull may download without a download slot.
+const QUICK_PULL_TIME: Duration = Duration::from_secs(10);
+/// Minimum interval between the starts of two image pulls: five per second, like the kubelet's `registryPullQPS`.
+const PULL_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which a running pull is compared with the limits.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A pull that has downloaded more than this is cancelled while the node is under disk pressure.
+const MAX_DOWNLOAD_BYTES_UNDER_PRESSURE: u64 = 1 << 30;
+/// Time without requests after the first status 429. Docker does not pass on the header `Retry-After`.
+const FIRST_RATE_LIMIT_DELAY: Duration = Duration::from_secs(30);
+const MAX_RATE_LIMIT_DELAY: Duration = Duration::from_secs(300);
+
+/// The reason why an image was not pulled.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{message}")]
+pub struct PullError {
+    /// Whether the registry has decided anything.
+    pub kind: PullFailure,
+    /// The cause, without credentials.
+    pub message: String,
+}
+
+impl PullError {
+    /// Returns an error of the kind [`PullFailure::Rejected`].
+    pub fn rejected(cause: impl std::fmt::Display) -> Self {
+        Self { kind: PullFailure::Rejected, message: cause.to_string() }
+    }
+}
+
+/// What to pull, and for whom.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PullRequest {
+    /// The namespace whose slots the pull uses.
+    pub namespace: String,
+    /// A valid image reference.
+    pub image: String,
+    /// The credentials to try, in order. Without any, the pull is anonymous.
+    pub credentials: Vec<RegistryCredentials>,
+}
+
+/// How far a pull has come.
+#[derive(Debug, Clone)]
+pub enum Stage {
+    /// It waits for its turn to contact the registry.
+    Queued,
+    /// The registry has not responded to the request that began at `since`.
+    Requesting { since: Instant },
+    /// The registry responded at `since`. `done` and `total` are bytes of the layers that have begun to arrive.
+    Downloading { since: Instant, done: u64, total: u64 },
+    /// It waits for a download slot.
+    Deferred,
+    /// It has ended.
+    Done(Result<Arc<RuntimeImage>, PullError>),
+}
+
+/// A handle of a pull. The pull is cancelled when all of its handles are dropped.
+pub struct Pull(Arc<watch::Receiver<Stage>>);
+
+impl Pull {
+    /// Returns the current stage.
+    pub fn stage(&self) -> Stage {
+        self.0.borrow().clone()
+    }
+
+    /// Waits for the image. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if the pull fails.
+    pub async fn result(&self) -> Result<Arc<RuntimeImage>, PullError> {
+        let mut stages = watch::Receiver::clone(&self.0);
+        loop {
+            let stage = stages.borrow_and_update().clone();
+            if let Stage::Done(result) = stage {
+                return result;
+            }
+            stages.changed().await.map_err(|_closed| PullError::rejected("the pull ended with an internal error"))?;
+        }
+    }
+}
+
+/// A pull with credentials. Its image appears in the runtime shortly before a record says who may use it.
+struct PrivatePull {
+    repository: String,
+    /// IDs of the images that the container runtime had before the pull.
+    previous_ids: BTreeSet<String>,
+}
+
+/// The pause after a status 429.
+struct RateLimit {
+    until: Instant,
+    failures: u32,
+}
+
+/// Shares and limits the pulls of a node.
+pub struct Puller {
+    images: Arc<dyn ImageService>,
+    store: Arc<Store>,
+    pressures: watch::Receiver<BTreeSet<NodePressure>>,
+    /// Slots for the quick pulls of images that the node has.
+    checks: FairSemaphore,
+    /// Slots for the quick pulls of other images.
+    first_attempts: FairSemaphore,
+    downloads: FairSemaphore,
+    /// Ticks when another pull may start.
+    turns: tokio::sync::Mutex<Interval>,
+    pulls: Mutex<BTreeMap<PullRequest, Weak<watch::Receiver<Stage>>>>,
+    private_pulls: Mutex<Vec<Weak<PrivatePull>>>,
+    /// By repository and credentials, so that one account's exhausted quota does not stop the others.
+    rate_limits: Mutex<BTreeMap<(String, Option<RegistryCredentials>), RateLimit>>,
+}
+
+impl Puller {
+    /// Creates a puller that keeps its records in `store`.
+    pub fn new(
+        images: Arc<dyn ImageService>,
+        store: Arc<Store>,
+        pressures: watch::Receiver<BTreeSet<NodePressure>>,
+    ) -> Self {
+        let mut turns = tokio::time::interval(PULL_INTERVAL);
+        turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            images,
+            store,
+            pressures,
+            checks: FairSemaphore::new(MAX_QUICK_PULLS, MAX_NAMESPACE_QUICK_PULLS),
+            first_attempts: FairSemaphore::new(MAX_QUICK_PULLS, MAX_NAMESPACE_QUICK_PULLS),
+            downloads: FairSemaphore::new(MAX_DOWNLOADS, MAX_NAMESPACE_DOWNLOADS),
+            turns: turns.into(),
+            pulls: Mutex::default(),
+            private_pulls: Mutex::default(),
+            rate_limits: Mutex::default(),
+        }
+    }
+
+    /// Joins the running pull of an equal request, or starts one.
+    pub fn start(self: &Arc<Self>, request: PullRequest) -> Pull {
+        let mut pulls = self.pulls.lock();
+        let is_running = |stages: Arc<watch::Receiver<Stage>>| !matches!(Pull(stages).stage(), Stage::Done(_));
+        pulls.retain(|_, stages| stages.upgrade().is_some_and(is_running));
+        if let Some(stages) = pulls.get(&request).and_then(Weak::upgrade) {
+            return Pull(stages);
+        }
+
+        let (stage, stages) = watch::channel(Stage::Queued);
+        let stages = Arc::new(stages);
+        pulls.insert(request.clone(), Arc::downgrade(&stages));
+        let task = PullTask { puller: self.clone(), repository: registry::repository(&request.image), request, stage };
+        base::task::spawn("image-pull", Suspect::current().attach(task.run()));
+        Pull(stages)
+    }
+
+    /// Returns whether the holder of `credentials` may use the image `found` as `name` without asking the registry.
+    pub fn may_use(&self, found: &RuntimeImage, name: &str, credentials: &[RegistryCredentials]) -> bool {
+        // In this order: a pull is recorded before it is unregistered.
+        let may_have_fetched =
+            |pull: Arc<PrivatePull>| !pull.previous_ids.contains(&found.id) && has_repository(found, &pull.repository);
+        let is_arriving = self.private_pulls.lock().iter().filter_map(Weak::upgrade).any(may_have_fetched);
+        let repository = registry::repository(name);
+        self.store.read_checkpoint(|checkpoint| {
+            let is_recorded = checkpoint.images.0.contains_key(&found.id);
+            (is_recorded || !is_arriving) && checkpoint.images.may_use(found, &repository, credentials)
+        })
+    }
+}
+
+/// Carries out one pull.
+struct PullTask {
+    puller: Arc<Puller>,
+    request: PullRequest,
+    repository: String,
+    stage: watch::Sender<Stage>,
+}
+
+impl PullTask {
+    async fn run(self) {
+        let result = self.pull().await;
+        let outcome = if result.is_ok() { "pulled" } else { "failed" };
+        metrics::counter!("hactl_kubelet_image_pulls_total", "outcome" => outcome).increment(1);
+        self.stage.send_replace(Stage::Done(result.map(Arc::new)));
+    }
+
+    fn stage(&self) -> Stage {
+        self.stage.borrow().clone()
+    }
+
+    async fn inspect(&self) -> Result<Option<RuntimeImage>, PullError> {
+        self.puller.images.image_status(&self.request.image).await.map_err(PullError::rejected)
+    }
+
+    /// Runs `work` until it ends, or until the last handle of the pull is dropped.
+    async fn while_needed<T>(&self, work: impl Future<Output = T>) -> Result<T, PullError> {
+        tokio::select! {
+            biased;
+            () = self.stage.closed() => Err(PullError::rejected("the pull was cancelled")),
+            result = work => Ok(result),
+        }
+    }
+
+    /// Pulls the image, and records who may use it.
+    async fn pull(&self) -> Result<RuntimeImage, PullError> {
+        let puller = &self.puller;
+        let name = self.request.image.as_str();
+        let before = self.inspect().await?;
+        let slots = if before.is_some() { &puller.checks } else { &puller.first_attempts };
+        let slot = self.while_needed(slots.acquire(&self.request.namespace)).await?;
+        puller.turns.lock().await.tick().await;
+
+        // With the containerd image store, the list can fail while other images or containers change.
+        let listed = puller.images.list_images().await.ok();
+        let known = listed.map(|all| BTreeSet::from_iter(all.into_iter().map(|one| one.id)));
+        let was_public = before.as_ref().is_some_and(|before| puller.may_use(before, name, &[]));
+        let _private = self.register_if_private(known.clone().unwrap_or_default());
+        let fetched = self.while_needed(self.fetch_in_turn(slot)).await.flatten();
+        // A download may have completed just as it was interrupted.
+        let may_have_arrived = matches!(self.stage(), Stage::Downloading { .. } | Stage::Deferred);
+        let found = if fetched.is_ok() || may_have_arrived { self.inspect().await? } else { None };
+        let Some(image) = found else {
+            return Err(fetched.err().unwrap_or_else(|| PullError::rejected("the image was removed after the pull")));
+        };
+
+        let name_existed = before.is_some_and(|before| before.id == image.id);
+        let has_other_name =
+            image.tags.len() > 1 || image.tags.iter().any(|tag| registry::repository(tag) != self.repository);
+        let image_existed = known.map_or(name_existed || has_other_name, |known| known.contains(&image.id));
+        let credentials = match &fetched {
+            // A pull with credentials must not take an image away from those who can use it already.
+            Ok(accepted) if !(was_public && name_existed) => accepted.as_ref(),
+            _ => None,
+        };
+        let repository = self.repository.as_str();
+        let pull = CompletedImagePull { id: &image.id, name, repository, credentials, name_existed, image_existed };
+        let now = Timestamp::now().as_second();
+        if fetched.is_ok() {
+            puller.store.update_checkpoint(|checkpoint, _| checkpoint.images.add(&pull, now));
+        } else if !image_existed {
+            puller.store.update_checkpoint(|checkpoint, _| checkpoint.images.add_interrupted(&pull, now));
+        }
+        fetched.map(|_accepted| image)
+    }
+
+    /// Registers a pull that has credentials, until the result is dropped.
+    fn register_if_private(&self, previous_ids: BTreeSet<String>) -> Option<Arc<PrivatePull>> {
+        if self.request.credentials.is_empty() {
+            return None;
+        }
+        let pull = Arc::new(PrivatePull { repository: self.repository.clone(), previous_ids });
+        let mut all = self.puller.private_pulls.lock();
+        all.retain(|other| other.strong_count() > 0);
+        all.push(Arc::downgrade(&pull));
+        Some(pull)
+    }
+
+    /// Calls [`Self::fetch`]. A download that turns out to be long continues in a download slot, or starts again when
+    /// one is free.
+    async fn fetch_in_turn(&self, quick_slot: FairPermit) -> Result<Option<RegistryCredentials>, PullError> {
+        let mut fetch = Box::pin(self.fetch());
+        while !matches!(self.stage(), Stage::Downloading { since, .. } if since.elapsed() >= QUICK_PULL_TIME) {
+            if let Ok(result) = tokio::time::timeout(CHECK_INTERVAL, &mut fetch).await {
+                return result;
+            }
+        }
+
+        let mut acquire = pin!(self.puller.downloads.acquire(&self.request.namespace));
+        let free_slot = loop {
+            tokio::select! {
+                biased;
+                result = &mut fetch => return result,
+                slot = &mut acquire => break Some(slot),
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            }
+            // Layers that only remain to be unpacked are in no other download's way.
+            if !matches!(self.stage(), Stage::Downloading { done, total, .. } if total > 0 && done >= total) {
+                break None;
+            }
+        };
+        drop(quick_slot);
+        if let Some(_slot) = free_slot {
+            return fetch.await;
+        }
+
+        drop(fetch);
+        self.stage.send_replace(Stage::Deferred);
+        let _slot = acquire.await;
+        Box::pin(self.fetch()).await
+    }
+
+    /// Tries each credential, or an anonymous pull if there are none. Returns the credential that succeeded.
+    async fn fetch(&self) -> Result<Option<RegistryCredentials>, PullError> {
+        let redactor = registry::redactor(&self.request.credentials);
+        let mut candidates = Vec::from_iter(self.request.credentials.iter().cloned().map(Some));
+        if candidates.is_empty() {
+            candidates.push(None);
+        }
+
+        // The pull is rejected only if every credential is.
+        let mut kind = PullFailure::Rejected;
+        let mut messages = Vec::new();
+        for candidate in candidates {
+            let Err(error) = self.fetch_unless_limited(candidate.clone()).await else { return Ok(candidate) };
+            kind = kind.max(error.kind);
+            messages.push(redactor.redact(&error.message).await);
+            if error.kind == PullFailure::Unreachable || self.is_too_large() {
+                break;
+            }
+        }
+
+        messages.dedup();
+        let message = match messages.as_slice() {
+            [one] => one.clone(),
+            all => format!("[{}]", all.join(", ")),
+        };
+        Err(PullError { kind, message })
+    }
+
+    /// Calls [`Self::download`], unless the registry has recently responded with the status 429.
+    async fn fetch_unless_limited(&self, credentials: Option<RegistryCredentials>) -> Result<(), PullError> {
+        let account = credentials.clone().map(|one| RegistryCredentials { source: String::new(), ..one });
+        let key = (self.repository.clone(), account);
+        let is_limited = self.puller.rate_limits.lock().get(&key).is_some_and(|limit| Instant::now() < limit.until);
+        if is_limited {
+            let message = "the registry responded with 429 Too Many Requests, so the node waits before it asks again";
+            return Err(PullError { kind: PullFailure::RateLimited, message: message.to_owned() });
+        }
+
+        let Err(error) = self.download(credentials).await else { return Ok(()) };
+        let kind = PullFailure::of(&error);
+        if kind == PullFailure::RateLimited {
+            let now = Instant::now();
+            let mut limits = self.puller.rate_limits.lock();
+            limits.retain(|_, limit| now < limit.until + MAX_RATE_LIMIT_DELAY);
+            let limit = limits.entry(key).or_insert(RateLimit { until: now, failures: 0 });
+            // Requests that were in flight together count once.
+            if limit.until <= now {
+                limit.failures += 1;
+                limit.until = now + delay_after(limit.failures, FIRST_RATE_LIMIT_DELAY, MAX_RATE_LIMIT_DELAY);
+            }
+        }
+        Err(PullError { kind, message: error.to_string() })
+    }
+
+    /// Asks the runtime for the image once, and publishes the progress.
+    async fn download(&self, credentials: Option<RegistryCredentials>) -> runtime::Result<()> {
+        self.stage.send_replace(Stage::Requesting { since: Instant::now() });
+        let mut responded = None;
+        let mut progress = |done: u64, total: u64| {
+            let since = *responded.get_or_insert_with(Instant::now);
+            self.stage.send_replace(Stage::Downloading { since, done, total });
+        };
+
+        let mut pull = self.puller.images.pull_image(&self.request.image, credentials, &mut progress);
+        while !self.is_too_large() {
+            if let Ok(result) = tokio::time::timeout(CHECK_INTERVAL, &mut pull).await {
+                return result;
+            }
+        }
+        Err(runtime::Error::Rejected("the pull was cancelled: the node is under disk pressure".to_owned()))
+    }
+
+    fn is_too_large(&self) -> bool {
+        matches!(self.stage(), Stage::Downloading { done, .. } if done > MAX_DOWNLOAD_BYTES_UNDER_PRESSURE)
+            && self.puller.pressures.borrow().contains(&NodePressure::Disk)
+    }
+}

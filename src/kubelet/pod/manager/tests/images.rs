@@ -1,0 +1,120 @@
+//! Tests image pulls against a registry that is slow, rate limited or down.
+
+use super::*;
+use crate::image::puller::{Pull, PullRequest, Stage};
+use crate::runtime::hollow::RegistryFault;
+use crate::runtime::images::failure::PullFailure;
+
+const DOWN: RegistryFault = RegistryFault::Error("dial tcp 192.0.2.9:443: connect: connection refused");
+const LIMITED: RegistryFault = RegistryFault::Error("toomanyrequests: too many pulls");
+const LARGE: RegistryFault = RegistryFault::Slow(9 << 20, Duration::from_secs(100));
+
+async fn node(dir: &tempfile::TempDir) -> (Arc<HollowRuntime>, PodManagerFixture) {
+    let (runtime, node) = hollow_node(dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    runtime.publish("*");
+    (runtime, node)
+}
+
+fn pod_of(uid: &str, image: &str) -> Value {
+    pod(uid, json!({"containers": [{"name": "web", "image": image}], "imagePullSecrets": [{"name": "login"}]}))
+}
+
+fn login(uid: &str, password: &str) -> Value {
+    let config = json!({"r.example": {"username": "jane", "password": password}});
+    let data = json!({".dockercfg": k8s_openapi::ByteString(config.to_string().into_bytes())});
+    let metadata = json!({"name": "login", "namespace": "default", "uid": uid});
+    json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "type": "kubernetes.io/dockercfg", "data": data})
+}
+
+fn pull(node: &PodManagerFixture, image: &str) -> Pull {
+    let request = PullRequest { namespace: "default".to_owned(), image: image.to_owned(), credentials: Vec::new() };
+    node.shared.image_manager.puller.start(request)
+}
+
+/// Waits until the pod's container runs after this many restarts, or until its pull fails. Returns whether it runs.
+async fn starts(node: &PodManagerFixture, uid: &str, restarts: u32) -> bool {
+    let is_decided = |status: &Value| {
+        let container = &status["containerStatuses"][0];
+        let has_failed = container["state"]["waiting"]["reason"].as_str().is_some_and(|text| text.contains("Image"));
+        has_failed || (container["restartCount"] == restarts && container["ready"] == true)
+    };
+    node.status(uid, "a start or a failed pull", is_decided).await["containerStatuses"][0]["ready"] == true
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_restart_survives_a_registry_without_a_verdict() {
+    let denied = RegistryFault::Error("unauthorized: authentication required");
+    for (fault, expected) in [(DOWN, true), (LIMITED, true), (RegistryFault::Silent, true), (denied, false)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (runtime, mut node) = node(&dir).await;
+        node.assign(true, &[("pods", &pod_of("a", "app:latest"))]).await;
+        let status = node.ready("a").await;
+        let id = status["containerStatuses"][0]["containerID"].as_str().expect("an ID");
+
+        runtime.set_registry_fault("app:latest", fault);
+        runtime.exit_container(id.trim_start_matches("hollow://"), 1);
+        assert_eq!(starts(&node, "a", 1).await, expected);
+
+        runtime.set_registry_fault("app:latest", DOWN);
+        node.assign(false, &[("pods", &pod_of("b", "app:latest"))]).await;
+        assert!(!starts(&node, "b", 0).await, "another workload has not run the image");
+        node.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renewed_secret_needs_no_registry_but_another_secret_does() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = node(&dir).await;
+    let image = "r.example/app:1";
+    for (uid, secret, expected) in
+        [("a", login("1", "first"), true), ("b", login("1", "second"), true), ("c", login("2", "second"), false)]
+    {
+        node.assign(false, &[("secrets", &secret), ("pods", &pod_of(uid, image))]).await;
+        assert_eq!(starts(&node, uid, 0).await, expected, "{uid}");
+        runtime.set_registry_fault(image, DOWN);
+    }
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_downloads_are_shared_and_delay_only_each_other() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = node(&dir).await;
+    let [first, replica, _second] = ["large:1", "large:1", "large:2"].map(|image| {
+        runtime.set_registry_fault(image, LARGE);
+        pull(&node, image)
+    });
+    runtime.set_registry_fault("large:3", LARGE);
+    node.assign(true, &[("pods", &pod_of("a", "large:3"))]).await;
+    for text in ["0 of 9 MiB", "waiting for other large downloads"] {
+        node.until(text, |write| format!("{write:?}").contains(text).then_some(())).await;
+    }
+
+    pull(&node, "small:1").result().await.expect("a small image");
+    pull(&node, "small:1").result().await.expect("a check");
+    assert!(matches!(first.stage(), Stage::Downloading { .. }));
+
+    drop(first);
+    replica.result().await.expect("the pull outlives its first handle");
+    assert_eq!(runtime.pull_count("large:1"), 1);
+    pull(&node, "large:3").result().await.expect("its turn comes");
+    node.ready("a").await;
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rate_limit_pauses_the_requests_for_its_repository() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, node) = node(&dir).await;
+    runtime.set_registry_fault("app:1", LIMITED);
+    for image in ["app:1", "app:2"] {
+        assert_eq!(pull(&node, image).result().await.expect_err("limited").kind, PullFailure::RateLimited);
+    }
+    assert_eq!(runtime.pull_count("app:2"), 0);
+    pull(&node, "other:1").result().await.expect("another repository");
+
+    tokio::time::advance(Duration::from_secs(30)).await;
+    pull(&node, "app:2").result().await.expect("the pause is over");
+    node.stop().await;
+}
