@@ -190,6 +190,8 @@ codes! {
         APIServiceUnavailable: Degraded,
         /// All replicas of a workload run on one machine, although they could spread.
         ReplicasNotSpread: Notice,
+        /// A Service keeps an address that `load-balancer-pool` or `external-ips` no longer contains.
+        AddressRetained: Notice,
         /// One of the checks of the status has failed or timed out.
         StatusIncomplete: Warning,
         /// A newer build or another program has reported a problem that this build does not know.

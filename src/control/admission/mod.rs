@@ -26,6 +26,7 @@ mod restarts;
 mod routes;
 mod runtime_class;
 mod services;
+mod settings_in_use;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -329,6 +330,12 @@ static PLUGINS: &[AdmissionPlugin] = &[
         handler: PluginFn::Validate(dns_records::validate),
     },
     AdmissionPlugin {
+        name: "settings in use",
+        resources: &[("", "configmaps")],
+        operations: &[Update],
+        handler: PluginFn::Validate(settings_in_use::validate),
+    },
+    AdmissionPlugin {
         name: "claim resize",
         resources: &[PVCS],
         operations: &[Update],
@@ -432,6 +439,7 @@ pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
         diagnostics.warnings.extend(request.kind.warnings(request.object, request.old));
         diagnostics.warnings.extend(routes::warnings(request, state));
         diagnostics.warnings.extend(fencing::warnings(request, state));
+        diagnostics.warnings.extend(settings_in_use::warnings(request, state));
     }
     diagnostics
 }

@@ -615,6 +615,21 @@ fn a_port_of_an_external_address_belongs_to_one_namespace() {
 }
 
 #[test]
+fn an_external_address_that_is_no_longer_allowed_stays_but_gains_no_port() {
+    let mut world = ControllerTestHarness::new();
+    world.settings.network.external_ips = "192.0.2.1".parse().expect("a range");
+    let spec = json!({"externalIPs": ["192.0.2.1"], "ports": [{"port": 80}]});
+    let old = create(&world, ("", "services"), service("a", spec)).expect("allowed");
+    world.settings.network.external_ips = Default::default();
+    for (field, is_admitted) in [("targetPort", true), ("port", false)] {
+        let mut new = old.clone();
+        new["spec"]["ports"][0][field] = 81.into();
+        let result = admit(&world, &admin(), AdmissionOperation::Update, ("", "services"), new, Some(&old), 7);
+        assert_eq!(result.is_ok(), is_admitted, "{field}");
+    }
+}
+
+#[test]
 fn node_ports_follow_the_service_type() {
     let mut world = ControllerTestHarness::new();
     let spec = json!({"type": "NodePort", "ports": [{"name": "t", "port": 53}, {"name": "u", "port": 53, "protocol": "UDP"}, {"name": "x", "port": 80}]});

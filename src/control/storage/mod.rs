@@ -53,6 +53,14 @@ pub fn claim_key(namespace: &str, name: &str) -> Key {
     Key::new("", CLAIMS, namespace, name)
 }
 
+/// Returns the name and the provisioner of hactl's own StorageClass.
+pub(crate) fn builtin_class(settings: &crate::Settings) -> (&'static str, &'static str) {
+    match settings.cloud {
+        Some(_) => ("disk", objects::kinds::CLOUD_DRIVER),
+        None => ("local-path", objects::kinds::LOCAL_DRIVER),
+    }
+}
+
 /// Returns the storage key of a PersistentVolume.
 pub(crate) fn volume_key(name: &str) -> Key {
     Key::new("", VOLUMES, "", name)

@@ -32,6 +32,7 @@ use base::health::Registry;
 use base::task;
 use consensus::RaftMemberHandle;
 use control::diagnosis::{Entry, FirstSeen, FullMessages, full_messages};
+use control::network::addresses;
 use parking_lot::Mutex;
 use problem::{Code, Problem, Severity, Subject};
 use replica::Replica;
@@ -245,11 +246,13 @@ impl Reporter {
         let api_address = self.config.member().api_address;
         let changed_at = if masters == 1 { self.config.address.borrow().changed_at } else { None };
         let now = unix_now();
+        let settings = self.sessions.settings();
         let check = task::blocking(move || {
             let nodes = node_summaries(&state);
             let mut problems = control::node::outage::problems(&state);
             problems.extend(nodes.iter().filter_map(|node| nodes::certificate_problem(node, now)));
             problems.extend(address_problems::describe(&state, changed_at.map(|at| (api_address.as_str(), at))));
+            problems.extend(addresses::notices(addresses::in_use(&state), &settings.network));
             problems.extend(crate::quarantine::problems(&state));
             problems.extend(sessions::rollback::problem(&state, epoch));
             problems.extend(control::aggregation::availability::problems(&state));

@@ -18,6 +18,7 @@ use state::State;
 
 use super::{AdmissionError, AdmissionRequest};
 use crate::controllers::network::load_balancer;
+use crate::network::addresses::may_have_external_ips;
 use crate::object::header::ServiceHeader;
 use crate::object::record;
 
@@ -85,7 +86,7 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
         {
             assigned.extend(load_balancer::assigned_addresses(&other));
         }
-        if !std::str::from_utf8(&other.body).is_ok_and(|body| body.contains("\"externalIPs\":")) {
+        if !may_have_external_ips(other) {
             continue;
         }
         let Ok(other) = record::parse(other) else {

@@ -168,10 +168,7 @@ fn ensure_default_classes(state: &State, cx: &mut ReconcileContext, plan: &mut R
         typed::set_annotation(&mut class.metadata, "ingressclass.kubernetes.io/is-default-class", "true");
         plan.create((network::GROUP, "ingressclasses"), class.to_json(), cx);
     }
-    let (name, provisioner) = match cx.settings.cloud {
-        Some(_) => ("disk", objects::kinds::CLOUD_DRIVER),
-        None => ("local-path", objects::kinds::LOCAL_DRIVER),
-    };
+    let (name, provisioner) = storage::builtin_class(&cx.settings);
     if !cx.settings.builtin_storage_class {
         // Its volumes stay usable, because they name their driver themselves.
         let key = Key::new(storage::CLASSES.0, storage::CLASSES.1, "", name);

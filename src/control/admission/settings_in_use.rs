@@ -1,0 +1,176 @@
+//! Compares a change of the cluster's settings with what is in use: rejects one that would give an address two owners,
+//! and warns of everything that stays as it was or stops working.
+
+use objects::{FieldError, FieldErrorType, meta};
+use serde_json::Value;
+use state::State;
+
+use super::{AdmissionError, AdmissionRequest};
+use crate::network::addresses::{self, Source};
+use crate::network::{self, ClusterNetworkSettings};
+use crate::node::taints::added_toleration_seconds;
+use crate::object::header::ClaimHeader;
+use crate::object::record;
+use crate::{Settings, cluster_settings, storage};
+
+/// Returns the old and the new settings if the request changes them.
+fn change(request: &AdmissionRequest<'_>) -> Option<(Settings, Settings)> {
+    let object = &*request.object;
+    let is_settings = request.kind.resource() == ("", "configmaps")
+        && meta::namespace(object) == ::settings::NAMESPACE
+        && meta::name(object) == ::settings::NAME;
+    if !is_settings {
+        return None;
+    }
+
+    let parse = |object: &Value| {
+        Settings::default().with_cluster(&::settings::ClusterSettings::from_stored(&cluster_settings::texts(object)))
+    };
+    let old = parse(request.old?);
+    let new = parse(object);
+    (old != new).then_some((old, new))
+}
+
+pub(super) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
+    let Some((old, new)) = change(request) else { return Ok(()) };
+    let Some((name, message)) = conflict(state, &old.network, &new.network) else { return Ok(()) };
+    let field = format!("data[{name}]");
+    Err(AdmissionError::Invalid(vec![FieldError::new(field.as_str(), FieldErrorType::Forbidden, message)]))
+}
+
+/// Returns the name of a setting that gains an address with another owner, and the explanation.
+fn conflict(
+    state: &State,
+    old: &ClusterNetworkSettings,
+    new: &ClusterNetworkSettings,
+) -> Option<(&'static str, String)> {
+    let virtual_ip = if new.virtual_ip == old.virtual_ip { None } else { new.virtual_ip };
+    for used in addresses::in_use(state) {
+        let address = used.address;
+        let is_added =
+            new.load_balancer_pool.overlaps(address.into()) && !old.load_balancer_pool.overlaps(address.into());
+        if virtual_ip == Some(address) {
+            return Some(("virtual-ip", format!("the address {used} is in use")));
+        }
+        if is_added && used.source == Source::ExternalIps {
+            return Some(("load-balancer-pool", format!("the external IP {used} is in use")));
+        }
+    }
+
+    let address = virtual_ip?.to_string();
+    let has_address = |node: Value| network::internal_ips(&node).any(|own| own == address);
+    let (key, _) = state.list("", "nodes", None).find(|(_, node)| record::parse(node).is_ok_and(has_address))?;
+    Some(("virtual-ip", format!("{address} is the address of node {}", key.name)))
+}
+
+pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<String> {
+    change(request).map(|(old, new)| consequences(state, &old, &new)).unwrap_or_default()
+}
+
+fn consequences(state: &State, old: &Settings, new: &Settings) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let allowed = addresses::in_use(state).filter(|used| used.is_allowed(&old.network));
+    for notice in addresses::notices(allowed, &new.network) {
+        warnings.push(format!("{}. {}", notice.message, notice.remedy));
+    }
+
+    if let Some(address) = old.network.virtual_ip
+        && new.network.virtual_ip != Some(address)
+    {
+        warnings.push(format!(
+            "virtual-ip: the API is no longer served on {address}. Update the kubeconfigs and DNS records that name it"
+        ));
+    }
+
+    let seconds = added_toleration_seconds(old);
+    if seconds != added_toleration_seconds(new) {
+        warnings.push(format!(
+            "pod-eviction-timeout: existing pods tolerate a failed node for {seconds}s until they are created again"
+        ));
+    }
+
+    warnings.extend(storage_class_warning(state, old, new));
+    warnings
+}
+
+fn storage_class_warning(state: &State, old: &Settings, new: &Settings) -> Option<String> {
+    if old.builtin_storage_class == new.builtin_storage_class {
+        return None;
+    }
+    let (class, _) = storage::builtin_class(new);
+    if new.builtin_storage_class {
+        let has_class = state.list(storage::CLASSES.0, storage::CLASSES.1, None).next().is_some();
+        return has_class
+            .then(|| format!("builtin-storage-class: {class} is created only when no StorageClass exists"));
+    }
+
+    let mut claims = state.list("", storage::CLAIMS, None);
+    let (key, _) = claims.find(|(_, claim)| ClaimHeader::new(claim).storage_class() == class)?;
+    Some(format!(
+        "builtin-storage-class: claims such as {}/{} use the class {class}. Their volumes keep working, but none is \
+         provisioned or expanded until a class has that name",
+        key.namespace, key.name
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::harness::{ControllerTestHarness, named};
+
+    /// Returns the test cluster's settings with changes of the form `name=value name=value`.
+    fn settings_with(changes: &str) -> Settings {
+        let all = format!("load-balancer-pool=192.0.2.10-12 external-ips=192.0.2.20-21 virtual-ip=192.0.2.9 {changes}");
+        let pairs = all.split_whitespace().filter_map(|pair| pair.split_once('='));
+        let texts = pairs.map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
+        Settings::default().with_cluster(&::settings::ClusterSettings::parse(&texts).expect(changes))
+    }
+
+    fn world() -> ControllerTestHarness {
+        let mut world = ControllerTestHarness::new();
+        world.settings.network = settings_with("").network;
+        let service = json!({"type": "LoadBalancer", "externalIPs": ["192.0.2.20"], "ports": [{"port": 80}]});
+        world.create("", "services", named("web", service));
+        let claim = json!({
+            "storageClassName": "local-path",
+            "accessModes": ["ReadWriteOnce"],
+            "resources": {"requests": {"storage": "1Gi"}},
+        });
+        world.create("", storage::CLAIMS, named("data", claim));
+        world.settle();
+        world
+    }
+
+    #[test]
+    fn a_change_warns_only_of_what_is_in_use() {
+        let world = world();
+        let warn = |changes: &str| consequences(&world.state, &settings_with(""), &settings_with(changes));
+        assert!(warn("load-balancer-pool=192.0.2.10 external-ips=192.0.2.20 pod-eviction-timeout=1m").is_empty());
+        for (changes, expected) in [
+            ("load-balancer-pool=192.0.2.11", "192.0.2.10 of Service default/web"),
+            ("external-ips=192.0.2.21", "192.0.2.20 of Service default/web"),
+            ("virtual-ip=192.0.2.8", "192.0.2.9"),
+            ("builtin-storage-class=off", "default/data"),
+            ("pod-eviction-timeout=10m", "300s"),
+        ] {
+            let warnings = warn(changes);
+            assert!(warnings.len() == 1 && warnings[0].contains(expected), "{changes}: {warnings:?}");
+        }
+    }
+
+    #[test]
+    fn no_address_gets_a_second_owner() {
+        let world = world();
+        for (changes, expected) in [
+            ("load-balancer-pool=192.0.2.10-19 virtual-ip=192.0.2.21", None),
+            ("load-balancer-pool=192.0.2.10-20", Some("load-balancer-pool")),
+            ("load-balancer-pool=192.0.2.11 virtual-ip=192.0.2.10", Some("virtual-ip")),
+            ("virtual-ip=192.0.2.20", Some("virtual-ip")),
+        ] {
+            let found = conflict(&world.state, &settings_with("").network, &settings_with(changes).network);
+            assert_eq!(found.map(|(name, _)| name), expected, "{changes}");
+        }
+    }
+}
