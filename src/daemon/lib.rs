@@ -29,6 +29,7 @@ mod routes;
 pub mod settings;
 pub mod systemd;
 pub mod upgrade;
+mod virtual_ip;
 
 pub use ::settings::setting;
 pub use error::{AddressError, DataDirError, DockerHostError, Error, Result, SystemdError};

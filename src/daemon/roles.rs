@@ -1,7 +1,6 @@
 //! Runs the roles recorded in a data directory until a signal arrives. This is the process that systemd, Docker
 //! Compose, tests and `hactl local` start as `hactl run`.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::advertise::{HostAddressWatcher, listen_addresses};
-use crate::config::{cloud_settings, master_config, node_config, proxy_config, virtual_api};
+use crate::config::{cloud_settings, master_config, node_config, proxy_config};
 use crate::diagnostics::node_report;
 use crate::error::{DataDirError, Error, ErrorContextExt, Result};
 use crate::installation::{Installation, InstalledNodeConfig};
@@ -25,6 +24,7 @@ use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
 use crate::process::{cancel_on_signal, crash_log, health, init_logging, raise_open_file_limit, reexec};
 use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::upgrade::LocalMachineAgent;
+use crate::virtual_ip::VirtualIp;
 use crate::{cleanup, docker_host, systemd};
 
 /// Environment variable that names a deliberate bug to enable, in builds that contain them (`state::mutants`,
@@ -112,8 +112,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         config.retry = retry.clone();
         started.push(config.started.clone());
         let api = listen_addresses(&settings, &role.advertise_api).api;
-        let virtual_ip =
-            virtual_api(&settings).map(|address| VirtualIp { address, api, standing: link.standing.subscribe() });
+        let virtual_ip = VirtualIp::new(&config, api, link.standing.subscribe());
         roles.spawn(run_master(config, virtual_ip, installation.node.is_some(), shutdown.clone()));
     }
 
@@ -273,41 +272,25 @@ async fn drain(mut tasks: JoinSet<Result<()>>, timeout: Duration) -> Result<()> 
     result
 }
 
-/// The address of the API that floats between the masters.
-struct VirtualIp {
-    address: SocketAddr,
-    /// The address on which this master's API listens.
-    api: SocketAddr,
-    standing: tokio::sync::watch::Receiver<rpc::link::Standing>,
-}
-
 /// Runs the master, and holds `virtual_ip` for as long as it runs.
 ///
 /// If the master needs to be replaced and the machine `has_node`, the process keeps running: pods must not depend on
 /// the local master.
 async fn run_master(
     config: master::Config,
-    virtual_ip: Option<VirtualIp>,
+    virtual_ip: VirtualIp,
     has_node: bool,
     shutdown: CancellationToken,
 ) -> Result<()> {
     let stop = shutdown.child_token();
-    let cluster = config.cluster_id.clone();
-    let ready = config.ready.subscribe();
     let started = config.started.clone();
 
-    let virtual_ip_holder = async {
-        let Some(VirtualIp { address, api, standing }) = virtual_ip else { return Ok(()) };
-        let _stop_master = stop.clone().drop_guard();
-        proxy::hold_virtual_ip(&cluster, address, api, ready, standing, stop.clone()).await
-    };
     let master_role = async {
         let _release_virtual_ip = stop.clone().drop_guard();
         master::run(config, stop.clone()).await
     };
-    let (virtual_ip_result, master_result) = tokio::join!(virtual_ip_holder, master_role);
+    let ((), master_result) = tokio::join!(virtual_ip.run(stop.clone()), master_role);
 
-    virtual_ip_result.context("failed to assign virtual-ip")?;
     match master_result {
         Err(error) if has_node && error.needs_replacement() => {
             tracing::error!("the master stopped, and the node keeps running: {error}");

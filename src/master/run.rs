@@ -171,6 +171,10 @@ fn spawn_controllers(
     };
     tasks.graceful().essential("leader", leader.clone().run(tasks.clone()));
 
+    let channel = config.cluster_settings.clone();
+    let sender = settings.clone();
+    tasks.restarting("controller-settings", move || channel.clone().forward(sender.clone()));
+
     let refresher = maintenance::Refresher {
         members: store.members.clone(),
         peers: store.peers.clone(),
@@ -215,10 +219,11 @@ fn spawn_leader_tasks(tasks: &Supervisor, leader: LeaderContext, operations: &Op
 }
 
 fn spawn_cloud_controller(tasks: &Supervisor, identity: &Identity, store: &Store, services: &Services) {
-    let Some(cloud) = services.settings.borrow().cloud.clone() else { return };
+    if services.settings.borrow().cloud.is_none() {
+        return;
+    }
 
     let runner = cloud_controller::Runner {
-        cloud,
         settings: services.settings.subscribe(),
         consensus: store.consensus.clone(),
         replica: store.replica.clone(),
@@ -432,7 +437,6 @@ fn spawn_monitoring(
 ) {
     config.store_limits.export_metrics();
     config.port_limits.export_metrics();
-    metrics::gauge!("hactl_bound", "setting" => "event-ttl").set(config.settings.event_ttl.as_secs_f64());
 
     let exporter = gauges::Exporter {
         member_id: config.member_id,

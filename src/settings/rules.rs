@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use crate::{Error, SettingDefinition, Settings, setting};
 
 const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(10);
+const MIN_NODE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 const MIN_HISTORY_RETENTION: Duration = Duration::from_secs(300);
 
 /// Fails unless a rule `holds`. `rule` continues a sentence that starts with the setting's name.
@@ -59,6 +60,9 @@ impl Settings {
         self.check_network()?;
         self.check_lifetimes()?;
         self.check_limits()?;
+
+        let rule = "must be at least 3s, or healthy nodes would fail between two heartbeats";
+        require(self.node_monitor_grace_period >= MIN_NODE_GRACE_PERIOD, setting!(node_monitor_grace_period), rule)?;
 
         let has_client = self.console_oidc_client_id.is_some();
         let rule = "needs authentication-config";

@@ -33,7 +33,6 @@ const TOKEN_TTL_SECONDS: i64 = 10 * 60;
 /// Starts the cloud controller.
 #[derive(Clone)]
 pub struct Runner {
-    pub cloud: control::cloud::CloudSettings,
     pub settings: watch::Receiver<Arc<Services>>,
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: Replica,
@@ -43,7 +42,7 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// Runs the cloud controller in `term`. A leader task.
+    /// Runs the cloud controller in `term`, and a new one whenever the cloud settings change. A leader task.
     ///
     /// # Errors
     /// Fails if the controller cannot be created from the cloud settings.
@@ -53,9 +52,18 @@ impl Runner {
             started: (Timestamp::now(), Instant::now()),
             unresponsive_since: Mutex::default(),
         });
-        let controller = cloud::CloudController::new(&self.cloud, self.replica, term, host)?;
-        controller.run().await;
-        Ok(())
+        let mut changes = self.settings.clone();
+        loop {
+            let current = changes.borrow().cloud.clone();
+            let Some(settings) = &current else { return Ok(()) };
+            let controller = cloud::CloudController::new(settings, self.replica.clone(), term, host.clone())?;
+            let changed = async { changes.wait_for(|new| new.cloud != current).await.is_ok() };
+            // The next controller finishes interrupted operations from the journal, as that of a new leader does.
+            tokio::select! {
+                () = controller.run() => return Ok(()),
+                true = changed => {}
+            }
+        }
     }
 }
 

@@ -66,6 +66,28 @@ impl Channel {
         self.0.send_replace(Arc::new(stored));
     }
 
+    /// Keeps the settings in `services` current. Its receivers, which resync all controllers, are notified only if one
+    /// of those settings changes. Runs until the future is dropped.
+    pub(crate) async fn forward(self, services: watch::Sender<Arc<control::Services>>) {
+        let mut changes = self.subscribe();
+        loop {
+            let cluster = changes.borrow_and_update().clone();
+            services.send_if_modified(|services| {
+                let new = services.with_cluster(&cluster);
+                let differs = new != services.settings;
+                if differs {
+                    Arc::make_mut(services).settings = new;
+                }
+                differs
+            });
+            metrics::gauge!("hactl_bound", "setting" => "event-ttl").set(cluster.event_ttl.as_secs_f64());
+
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Publishes every change of the ConfigMap until the replica stops.
     pub(crate) async fn follow(self, replica: Replica) {
         let key = cluster_settings::key();

@@ -83,7 +83,7 @@ impl Services {
                 masters,
                 root_ca_pem: trust.bundles().client,
                 mount_tokens: true,
-                ..config.settings.clone()
+                ..control::Settings::default().with_cluster(&config.cluster_settings.current())
             },
             encryptor: Some(keys.clone()),
             certificate_signer: Some(trust.clone()),

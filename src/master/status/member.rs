@@ -214,7 +214,7 @@ fn raised_task_problems(raised: &Conditions<Check>) -> Vec<Problem> {
                 Some(cause) => cause.consequences.push(problem.clone()),
                 None => problems.push(problem.clone()),
             },
-            Check::Manifests | Check::AuthenticationConfig => problems.push(problem.clone()),
+            Check::Manifests | Check::VirtualIp | Check::AuthenticationConfig => problems.push(problem.clone()),
         }
     }
     problems

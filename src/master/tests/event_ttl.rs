@@ -11,7 +11,7 @@ const EVENTS: &str = "/api/v1/namespaces/default/events";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_expire_by_a_change_that_every_watcher_sees() {
-    let one = start_first_master_with(|config| config.settings.event_ttl = Duration::from_secs(2)).await;
+    let one = start_first_master_with(|config| config.cluster_settings.set("event-ttl", "2s")).await;
     one.wait_for_leader().await;
     let mut api = one.api().await;
     let event = json!({

@@ -27,8 +27,8 @@ async fn get_when(api: &mut quota::AdminClient, path: &str, holds: impl Fn(&Valu
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gateway_gets_an_address_and_shows_its_claims_in_no_version() {
-    let pool = "192.0.2.10".parse().expect("a range");
-    let one = start_first_master_with(|config| config.settings.network.load_balancer_pool = pool).await;
+    let pool = "192.0.2.10";
+    let one = start_first_master_with(|config| config.cluster_settings.set("load-balancer-pool", pool)).await;
     one.wait_for_leader().await;
     let mut api = one.api().await;
     for mut definition in crds::definitions().expect("definitions") {

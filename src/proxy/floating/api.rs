@@ -2,11 +2,13 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::health::Registry;
 use base::task::Tasks;
 use futures::future::BoxFuture;
+use problem::{Code, Problem, Severity};
 use rpc::link::Standing;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
@@ -23,10 +25,14 @@ const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the shutdown waits for the announcement that releases the address.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Receives the reason why this master cannot hold the address, or `None` if it can. The message follows its name.
+type Report = Arc<dyn Fn(Option<Problem>) + Send + Sync>;
+
 /// Takes part in the election for the virtual IP `address` until `shutdown`, and forwards it to `api`, where this
 /// master listens. A master that is not `ready` holds the address only if no master is ready, so that clients get its
 /// explanation. A master that does not listen in the family of `address` never holds it. Among ready masters, one of
-/// a better `standing` gets a vacant address, or that of a holder with faulty paths.
+/// a better `standing` gets a vacant address, or that of a holder with faulty paths. `report` receives the reason why
+/// this master cannot hold it, or `None`.
 ///
 /// # Errors
 /// Fails if nftables rejects the forwarding rule, or a task ends.
@@ -36,11 +42,15 @@ pub fn hold(
     api: SocketAddr,
     ready: watch::Receiver<bool>,
     standing: watch::Receiver<Standing>,
+    report: Report,
     shutdown: CancellationToken,
 ) -> BoxFuture<'_, Result<(), Error>> {
     Box::pin(async move {
         if address.is_ipv4() != api.is_ipv4() && api.ip() != Ipv6Addr::UNSPECIFIED {
             tracing::error!(%address, %api, "cannot acquire virtual-ip: this master does not listen in its IP family");
+            let message = "does not listen in the IP family of virtual-ip";
+            let remedy = "Restart hactl on that machine, with a `listen-api` that names no single address";
+            report(Some(Problem::new(Code::MasterMisconfigured, message, remedy)));
             shutdown.cancelled().await;
             return Ok(());
         }
@@ -51,7 +61,7 @@ pub fn hold(
 
         let (desired, candidacies) = watch::channel(DesiredFloatingIps::new());
         let (state, results) = watch::channel(FloatingIpState::default());
-        let holder = Holder { address, table, ready, standing, desired, results };
+        let holder = Holder { address, table, ready, standing, report, desired, results };
 
         // The caller reports a failure.
         let mut tasks = Tasks::new(&shutdown, &Registry::<()>::default());
@@ -74,6 +84,7 @@ struct Holder {
     table: Table,
     ready: watch::Receiver<bool>,
     standing: watch::Receiver<Standing>,
+    report: Report,
     desired: watch::Sender<DesiredFloatingIps>,
     results: watch::Receiver<FloatingIpState>,
 }
@@ -86,6 +97,8 @@ impl Holder {
             if let Err(error) = self.table.apply(is_held).await {
                 tracing::error!(%error, "failed to forward virtual-ip");
             }
+
+            (self.report)(describe(&self.results.borrow()));
 
             let priority = 1 + u8::from(*self.ready.borrow_and_update());
             let candidate =
@@ -102,7 +115,24 @@ impl Holder {
             }
         }
         self.desired.send_replace(DesiredFloatingIps::new());
+
+        // The table of the next address has the same name.
+        if let Some((owner, _)) = &mut self.table.owner
+            && let Err(error) = owner.kill().await
+        {
+            tracing::warn!(%error, "failed to remove the table of virtual-ip");
+        }
     }
+}
+
+fn describe(state: &FloatingIpState) -> Option<Problem> {
+    let remedy = "Set virtual-ip to an unused address of the masters' subnet with `hactl settings set`";
+    if let Some(why) = state.rejected.values().next() {
+        return Some(Problem::new(Code::MasterMisconfigured, format!("cannot hold virtual-ip: {why}"), remedy));
+    }
+    // A master at another site is off the link on purpose.
+    let message = format!("cannot hold virtual-ip: {} is in none of its subnets", state.off_link.first()?);
+    Some(Problem::new(Code::MasterMisconfigured, message, remedy).with_severity(Severity::Notice))
 }
 
 fn log_state(state: &FloatingIpState) {

@@ -454,3 +454,15 @@ fn no_ipv6_endpoint_leads_to_a_metadata_service() {
     let slice = crate::network::items::slice(&json!({"endpoints": endpoints}), &Services::default());
     assert_eq!(Vec::from_iter(slice.endpoints.into_iter().map(|endpoint| endpoint.address)), ["fd00::1"]);
 }
+
+#[test]
+fn changed_settings_reach_the_feed_as_if_it_had_started_with_them() {
+    let mut cluster = Fixture::new();
+    let before = cluster.compiler.items.digest;
+    Arc::make_mut(&mut cluster.settings).network.access_log = true;
+    assert!(!cluster.compiler.has_settings(&cluster.settings));
+
+    cluster.compiler.set_settings(&cluster.root, cluster.settings.clone());
+    assert_ne!(cluster.compiler.items.digest, before);
+    assert_eq!(cluster.compiler.items.digest, FeedCompiler::new(&cluster.root, cluster.settings).items.digest);
+}
