@@ -254,6 +254,10 @@ codes! {
         UpgradeRunning: Notice,
         /// An upgrade has failed or was rolled back.
         UpgradeFailed: Warning,
+        /// The machines are being rebooted or restarted in turn.
+        RestartRunning: Notice,
+        /// A reboot or restart of the machines has stopped before its end.
+        RestartFailed: Warning,
         /// The machines run different versions of hactl.
         VersionSkew: Notice,
     }

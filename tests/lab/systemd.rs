@@ -137,6 +137,21 @@ impl Machine {
         self.power_off()
     }
 
+    /// Boots a systemd machine again if it has ended by itself, as a container does when it reboots. Returns whether
+    /// it had ended.
+    ///
+    /// # Errors
+    /// When it is no systemd machine, or does not boot.
+    pub fn boot_if_ended(&self) -> Result<bool> {
+        ensure!(self.host.backend == Backend::Systemd, "only a systemd machine can reboot itself");
+        if self.daemon_pid("console").is_some() {
+            return Ok(false);
+        }
+        self.power_off()?;
+        self.power_on()?;
+        Ok(true)
+    }
+
     /// Returns the path by which the host reaches the root directory of each running container of a systemd machine.
     /// Starts no process, and works during every fault. A path vanishes when its container ends.
     ///

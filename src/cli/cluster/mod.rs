@@ -31,6 +31,7 @@ pub enum ClusterCommand {
     /// Show the masters, the nodes, the leader and any problems
     Status(status::ClusterStatusArgs),
     Upgrade(upgrade::ClusterUpgradeArgs),
+    Reboot(upgrade::RebootArgs),
     Rebalance(rebalance::RebalanceArgs),
     Enable(enable::EnableArgs),
     /// Manage the tokens with which machines join
@@ -72,6 +73,7 @@ impl ClusterCommand {
             ClusterCommand::Join(command) => command.run().await,
             ClusterCommand::Status(command) => command.run().await,
             ClusterCommand::Upgrade(command) => command.run().await,
+            ClusterCommand::Reboot(command) => command.run().await,
             ClusterCommand::Rebalance(command) => command.run().await,
             ClusterCommand::Enable(command) => Box::pin(command.run()).await,
             ClusterCommand::Token(command) => command.run().await,

@@ -43,7 +43,7 @@ use crate::object::{pod_edit, quarantine, query, record, write};
 use crate::storage::csi;
 use crate::{ReconcileContext, WriteBatch, budget, eviction, storage};
 use cache::{EquallyPreferredNodes, SchedulerCache};
-pub use deschedule::rebalance;
+pub use deschedule::{drain, rebalance};
 use explain::UnschedulableSummary;
 pub use explain::{SchedulingExplanation, explain};
 use node::PodInfo;

@@ -1,6 +1,6 @@
 //! The [`MachineAgent`] of this machine, which the master and the kubelet of `hactl run` share.
 //!
-//! **Invariant:** only the machine's own settings decide whether a master may execute or install a binary here.
+//! **Invariant:** only the machine's own settings decide whether a master may install a binary here or reboot.
 
 use std::fs::{self, File};
 use std::io::Seek;
@@ -14,7 +14,7 @@ use futures::StreamExt;
 use kubelet::RestartNotifier;
 use parking_lot::Mutex;
 use rpc::link::{DataplaneHealth, ProxyLink};
-use rpc::machine::{ByteStream, FileStream, MachineAgent, MachineError, VersionInfo};
+use rpc::machine::{ByteStream, FileStream, MachineAgent, MachineError, MachineErrorKind, VersionInfo};
 use rpc::pb;
 use tokio::sync::watch;
 
@@ -32,6 +32,8 @@ const DISTRIBUTION_DIR: &str = "upgrade";
 const TRIAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of failures of an unconfirmed binary's dataplane that causes a rollback.
 const MAX_DATAPLANE_FAILURES: u32 = 2;
+/// Time after the start of a reboot for which the machine does not describe itself, so that it counts as down.
+const SHUTDOWN_TIME: Duration = Duration::from_secs(300);
 const OPTED_OUT: &str = "it has the setting `remote-upgrade: false`; upgrade it by hand";
 const NO_UNIT: &str = "hactl does not run from its systemd unit there; upgrade it by hand";
 
@@ -117,6 +119,8 @@ struct AgentState {
     is_main_process: OnceLock<()>,
     /// Held while a binary is staged.
     staging: tokio::sync::Mutex<()>,
+    /// The time at which this process started a reboot.
+    rebooting_since: Mutex<Option<Instant>>,
 }
 
 /// Finds the binary that the unit of this data directory runs. Blocks.
@@ -174,7 +178,15 @@ impl LocalMachineAgent {
         let started = Instant::now();
         let is_main_process = OnceLock::new();
         let staging = tokio::sync::Mutex::new(());
-        Self(Arc::new(AgentState { context, directory, started, instance: rand::random(), is_main_process, staging }))
+        Self(Arc::new(AgentState {
+            context,
+            directory,
+            started,
+            instance: rand::random(),
+            is_main_process,
+            staging,
+            rebooting_since: Mutex::default(),
+        }))
     }
 
     /// Waits until the attempt has ended, and ends it early if this binary's dataplane keeps failing.
@@ -254,7 +266,7 @@ impl AgentState {
     fn blocker(&self) -> Result<Option<MachineError>, MachineError> {
         match self.upgradable_binary() {
             Ok(_) => Ok(None),
-            Err(error) if error.kind == rpc::machine::MachineErrorKind::Unavailable => Err(error),
+            Err(error) if error.kind == MachineErrorKind::Unavailable => Err(error),
             Err(error) => Ok(Some(error)),
         }
     }
@@ -263,7 +275,33 @@ impl AgentState {
         LeaderCall::begin(&self.directory, &*self.context.host, &self.context.cluster_id, fence)
     }
 
+    /// Returns whether masters may reboot this machine. Only the main process of the systemd unit stands for the
+    /// machine. Any other, such as one of `hactl local`, is a guest on it.
+    fn may_reboot(&self) -> Result<bool, Error> {
+        let has_no_unit = self.context.binary.as_ref().is_err_and(|error| error.kind == MachineErrorKind::Rejected);
+        if has_no_unit || !self.context.settings.remote_upgrade {
+            return Ok(false);
+        }
+        Ok(self.is_main_process.get().is_some() || self.context.host.status()?.pid == std::process::id())
+    }
+
+    fn reboot(&self, boot: &str) -> Result<(), MachineError> {
+        if !self.may_reboot()? {
+            return Err(MachineError::rejected("hactl is not its systemd unit, or it has `remote-upgrade: false`"));
+        }
+        let mut since = self.rebooting_since.lock();
+        if self.context.host.boot()? == boot && since.is_none_or(|since| since.elapsed() >= SHUTDOWN_TIME) {
+            tracing::warn!("rebooting this machine at the request of the leader");
+            self.context.host.reboot()?;
+            *since = Some(Instant::now());
+        }
+        Ok(())
+    }
+
     fn describe(&self) -> Result<pb::MachineDescription, MachineError> {
+        if self.rebooting_since.lock().is_some_and(|since| since.elapsed() < SHUTDOWN_TIME) {
+            return Err(MachineError::unavailable("it is shutting down"));
+        }
         let context = &self.context;
         let binary = self.context.binary.as_ref().ok();
         Ok(pb::MachineDescription {
@@ -276,6 +314,7 @@ impl AgentState {
             attempt: self.directory.load()?.attempt.as_ref().map(Into::into),
             program: binary.map(|binary| binary.path.display().to_string()).unwrap_or_default(),
             instance: self.instance,
+            boot: if self.may_reboot()? { context.host.boot()? } else { String::new() },
             settings: Vec::new(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         })
@@ -359,6 +398,10 @@ impl MachineAgent for LocalMachineAgent {
 
     async fn discard(&self, fence: pb::UpgradeFence) -> Result<(), MachineError> {
         self.run(move |state| state.begin(&fence)?.map_or(Ok(()), LeaderCall::discard)).await
+    }
+
+    async fn reboot(&self, boot: String) -> Result<(), MachineError> {
+        self.run(move |state| state.reboot(&boot)).await
     }
 
     async fn collect(&self, request: pb::CollectDiagnosticsRequest) -> Result<FileStream, MachineError> {

@@ -48,6 +48,10 @@ pub(super) trait UpgradeHost: Debug + Send + Sync {
     /// Restarts hactl, even if it has reached the start limit. Its process is killed if it has not stopped after
     /// `stop_timeout`. Returns when the new process is launched, because its start may fail or hang.
     fn restart(&self, stop_timeout: Duration) -> Result<()>;
+    /// Returns an ID that changes when the machine boots.
+    fn boot(&self) -> Result<String>;
+    /// Starts an orderly reboot, which the kubelet delays until its pods have stopped.
+    fn reboot(&self) -> Result<()>;
     /// Returns the last lines that the latest hactl process has logged, or why they cannot be read.
     fn last_log_lines(&self) -> Vec<String>;
     /// Installs and enables the watchdog's unit, durably.
@@ -95,6 +99,23 @@ impl UpgradeHost for SystemdHost {
             std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
+    }
+
+    fn boot(&self) -> Result<String> {
+        /// The position of `starttime` among the fields that follow the command's name; see proc_pid_stat(5).
+        const START_TIME_FIELD: usize = 19;
+
+        let read = |path: &str| std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"));
+        let kernel = read("/proc/sys/kernel/random/boot_id")?;
+        // A system container may have the boot ID of its host, but its reboot replaces process 1.
+        let init = read("/proc/1/stat")?;
+        let started = init.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(START_TIME_FIELD));
+        let started = started.ok_or("it has no start time").context("cannot parse /proc/1/stat")?;
+        Ok(format!("{}/{started}", kernel.trim()))
+    }
+
+    fn reboot(&self) -> Result<()> {
+        systemctl(&["reboot"])
     }
 
     fn last_log_lines(&self) -> Vec<String> {

@@ -58,6 +58,9 @@ struct FakeHostState {
     /// The behaviour of the running binary.
     running: String,
     restarts: u32,
+    reboots: u32,
+    /// Whether the unit runs another process than the agent's.
+    is_guest: bool,
     seconds: u64,
     has_unit: bool,
     /// The number of operations after which the power fails.
@@ -87,7 +90,8 @@ impl FakeHost {
 
 impl UpgradeHost for FakeHost {
     fn status(&self) -> Result<ServiceStatus> {
-        let status = ServiceStatus { pid: std::process::id(), program: self.program.clone(), ..Default::default() };
+        let pid = std::process::id() + u32::from(self.state().is_guest);
+        let status = ServiceStatus { pid, program: self.program.clone(), ..Default::default() };
         let exit = Some("signal SIGABRT".to_owned());
         Ok(match self.state().running.as_str() {
             "crashes" => ServiceStatus { exits: 2, exit, ..status },
@@ -103,6 +107,15 @@ impl UpgradeHost for FakeHost {
         self.state().running = behaviour_of(&self.program);
         self.state().restarts += 1;
         self.maybe_lose_power();
+        Ok(())
+    }
+
+    fn boot(&self) -> Result<String> {
+        Ok(self.state().reboots.to_string())
+    }
+
+    fn reboot(&self) -> Result<()> {
+        self.state().reboots += 1;
         Ok(())
     }
 
@@ -464,4 +477,22 @@ fn the_record_is_overwritten_in_place_and_survives_a_torn_write() {
     content[1000] ^= 1;
     fs::write(&path, content).expect("written");
     assert_eq!(directory.load().expect("the older slot"), first);
+}
+
+#[tokio::test]
+async fn only_the_unit_reboots_its_machine_and_only_once() {
+    let machine = TestMachine::new();
+    for (is_guest, remote_upgrade) in [(true, "true"), (false, "false")] {
+        machine.host.state().is_guest = is_guest;
+        let agent = machine.agent_with(("remote-upgrade", remote_upgrade));
+        assert_eq!(agent.describe().await.expect("described").boot, "");
+        assert_eq!(agent.reboot("0".into()).await.expect_err("rejected").kind, MachineErrorKind::Rejected);
+    }
+
+    let agent = machine.agent();
+    let boot = agent.describe().await.expect("described").boot;
+    agent.reboot(boot.clone()).await.expect("rebooting");
+    assert_eq!(agent.describe().await.expect_err("down").kind, MachineErrorKind::Unavailable);
+    machine.agent().reboot(boot).await.expect("ignored");
+    assert_eq!(machine.host.state().reboots, 1);
 }

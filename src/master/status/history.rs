@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::peers::members::Members;
 use crate::status::upgrade as report;
-use crate::storage::upgrade::{self as upgrade_record, UpgradePhase, UpgradeRecord};
+use crate::storage::upgrade::{self as upgrade_record, Operation, UpgradePhase, UpgradeRecord};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of samples: 30 minutes.
@@ -122,13 +122,16 @@ impl ClusterHistory {
     /// the upgrade has restarted still shows them.
     fn add_upgrade_phase(&self, now_ms: i64, upgrade: &UpgradeRecord, is_new: bool) {
         let header = &upgrade.header;
-        let target = report::target(&upgrade.header);
+        let is_upgrade = header.operation == Operation::Upgrade;
+        let target = if is_upgrade { report::target(header) } else { "machines".to_owned() };
         let add = |time_ms, message| self.add_entry(time_ms, "Upgrade", target.clone(), message);
         if is_new {
-            add(header.started.saturating_mul(1000), format!("an upgrade to {target} started"));
+            add(header.started.saturating_mul(1000), format!("{} started", report::title(header)));
         }
         match header.phase {
-            UpgradePhase::RollingBack => add(now_ms, format!("rolling back the upgrade: {}", header.failure)),
+            UpgradePhase::RollingBack if is_upgrade => {
+                add(now_ms, format!("rolling back the upgrade: {}", header.failure))
+            }
             UpgradePhase::Dismissed if !is_new => {}
             phase if phase.is_running() => {}
             _ => add(header.finished.saturating_mul(1000), report::summary(upgrade)),

@@ -9,9 +9,9 @@ use rpc::pb::upgrade_status::Phase as WirePhase;
 use state::State;
 
 use crate::storage::upgrade::MachineUpgradeState::{
-    self, Pending, Restarting, Restored, Restoring, RollbackFailed, Skipped, Staged, Upgraded,
+    self, Draining, Pending, Restarting, Restored, Restoring, RollbackFailed, Staged, Upgraded,
 };
-use crate::storage::upgrade::{self as record, UpgradeHeader, UpgradePhase, UpgradeRecord, label};
+use crate::storage::upgrade::{self as record, Operation, UpgradeHeader, UpgradePhase, UpgradeRecord, label};
 
 /// Maximum number of names in one list of a message.
 const MAX_NAMES: usize = 5;
@@ -22,9 +22,9 @@ pub fn status(upgrade: &UpgradeRecord) -> pb::UpgradeStatus {
     let header = &upgrade.header;
     let phase = match header.phase {
         UpgradePhase::Staging => WirePhase::Staging,
-        UpgradePhase::Upgrading => WirePhase::Upgrading,
+        UpgradePhase::Upgrading | UpgradePhase::Rebooting => WirePhase::Upgrading,
         UpgradePhase::RollingBack => WirePhase::RollingBack,
-        UpgradePhase::CleaningUp => WirePhase::CleaningUp,
+        UpgradePhase::CleaningUp | UpgradePhase::Rebalancing => WirePhase::CleaningUp,
         UpgradePhase::Succeeded => WirePhase::Succeeded,
         UpgradePhase::RolledBack => WirePhase::RolledBack,
         UpgradePhase::Failed => WirePhase::Failed,
@@ -38,7 +38,12 @@ pub fn status(upgrade: &UpgradeRecord) -> pb::UpgradeStatus {
         version: binary.version.clone(),
         ..pb::UpgradeBinary::default()
     });
+    let operation = match header.operation {
+        Operation::Upgrade => pb::RollingOperation::Upgrade,
+        Operation::Reboot => pb::RollingOperation::Reboot,
+    };
     pb::UpgradeStatus {
+        operation: operation.into(),
         id: header.id.clone(),
         phase: phase.into(),
         binaries: binaries.collect(),
@@ -57,6 +62,14 @@ pub fn target(header: &UpgradeHeader) -> String {
     version.map_or_else(|| "the new binary".to_owned(), |version| format!("hactl {version}"))
 }
 
+/// Names an operation, such as `an upgrade to hactl 0.2.0`.
+pub fn title(header: &UpgradeHeader) -> String {
+    match header.operation {
+        Operation::Upgrade => format!("an upgrade to {}", target(header)),
+        Operation::Reboot => "a reboot of the machines".to_owned(),
+    }
+}
+
 /// Describes the current step or the outcome of an upgrade in one line.
 pub fn summary(upgrade: &UpgradeRecord) -> String {
     let header = &upgrade.header;
@@ -65,8 +78,19 @@ pub fn summary(upgrade: &UpgradeRecord) -> String {
         upgrade.machines.iter().filter(|machine| states.contains(&machine.state)).count()
     };
     let done = count(&[Upgraded]);
-    let total = count(&[Pending, Staged, Restarting, Upgraded]);
+    let total = count(&[Pending, Staged, Draining, Restarting, Upgraded]);
+    let is_reboot = header.operation == Operation::Reboot;
     let step = match header.phase {
+        UpgradePhase::Rebooting => match upgrade.in_state(Draining).chain(upgrade.in_state(Restarting)).next() {
+            Some(machine) if machine.state == Draining => {
+                format!("draining {} ({} of {total})", machine.name, done + 1)
+            }
+            Some(machine) => format!("rebooting {} ({} of {total})", machine.name, done + 1),
+            None => format!("{done} of {total} machines rebooted"),
+        },
+        UpgradePhase::Rebalancing => "rebalancing the pods".to_owned(),
+        UpgradePhase::Succeeded if is_reboot => format!("{done} of {total} machines rebooted"),
+        _ if is_reboot => format!("the reboot stopped after {done} of {total} machines: {}", header.failure),
         UpgradePhase::Staging => format!("copying {target} to the machines ({} of {total})", count(&[Staged])),
         UpgradePhase::Upgrading => match upgrade.in_state(Restarting).next() {
             Some(machine) => format!("upgrading {} ({} of {total})", machine.name, done + 1),
@@ -114,7 +138,12 @@ pub fn add_to_cluster_status(response: &mut pb::ClusterStatusResponse, state: &S
     let mut notices = Vec::new();
     if let Some(upgrade) = &upgrade {
         let summary = summary(upgrade);
+        let is_upgrade = upgrade.header.operation == Operation::Upgrade;
         match upgrade.header.phase {
+            UpgradePhase::Failed | UpgradePhase::RolledBack if !is_upgrade => {
+                let remedy = "Repair the cause, and dismiss this with `hactl cluster reboot --cancel`";
+                response.problems.push(Problem::new(Code::RestartFailed, summary, remedy).into());
+            }
             UpgradePhase::Failed => response.problems.push(Problem::new(Code::UpgradeFailed, summary, REMEDY).into()),
             UpgradePhase::RolledBack => {
                 notices.push(Problem::new(Code::UpgradeFailed, summary, REMEDY).with_severity(Severity::Notice));
@@ -123,8 +152,9 @@ pub fn add_to_cluster_status(response: &mut pb::ClusterStatusResponse, state: &S
                 notices.extend(held_state_version(response, upgrade, state.version()));
             }
             _ => {
-                let message = format!("an upgrade to {} is running: {summary}", target(&upgrade.header));
-                notices.push(Problem::new(Code::UpgradeRunning, message, "").since(upgrade.header.started));
+                let message = format!("{} is running: {summary}", title(&upgrade.header));
+                let code = if is_upgrade { Code::UpgradeRunning } else { Code::RestartRunning };
+                notices.push(Problem::new(code, message, "").since(upgrade.header.started));
             }
         }
         response.upgrade = Some(pb::UpgradeStatus { machines: Vec::new(), ..status(upgrade) });
@@ -140,7 +170,8 @@ fn held_state_version(response: &pb::ClusterStatusResponse, upgrade: &UpgradeRec
     let supported =
         response.members.iter().filter_map(|member| Some(member.status.as_ref()?.supported_version)).min()?;
     let is_node = |name: &&str| response.nodes.iter().any(|node| node.name == *name);
-    let skipped = upgrade.in_state(Skipped).map(|machine| machine.name.as_str());
+    let outdated = upgrade.outdated();
+    let skipped = outdated.iter().map(String::as_str);
     let skipped = (supported > current).then(|| names(skipped.filter(is_node))).filter(|names| !names.is_empty())?;
     let message = format!(
         "state version {supported} is not enabled until the machines that the last upgrade skipped are upgraded or \
@@ -171,7 +202,8 @@ fn version_skew(response: &pb::ClusterStatusResponse) -> Option<Problem> {
 pub async fn export_gauge(replica: Replica) {
     loop {
         let state = replica.local_state();
-        let value = match record::header(&state).map(|header| (header.phase, header.failure.is_empty())) {
+        let upgrade = record::header(&state).filter(|header| header.operation == Operation::Upgrade);
+        let value = match upgrade.map(|header| (header.phase, header.failure.is_empty())) {
             None | Some((UpgradePhase::Succeeded | UpgradePhase::Dismissed, _)) => 0.0,
             Some((UpgradePhase::RolledBack, _)) => 3.0,
             Some((UpgradePhase::Failed, _)) => 4.0,

@@ -24,11 +24,23 @@ const MAX_MESSAGE_BYTES: usize = 1024;
 
 type UnknownFields = serde_json::Map<String, serde_json::Value>;
 
+/// What is done to each machine in turn. `RollingOperation` in `upgrade.proto` describes the values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Operation {
+    #[default]
+    Upgrade,
+    Reboot,
+}
+
 /// The phase of an upgrade. `UpgradeStatus.Phase` in `upgrade.proto` describes the values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpgradePhase {
     Staging,
     Upgrading,
+    /// The machines are drained and rebooted.
+    Rebooting,
+    /// All machines have rebooted, and the pods are spread again.
+    Rebalancing,
     RollingBack,
     CleaningUp,
     Succeeded,
@@ -53,6 +65,7 @@ impl UpgradePhase {
 pub enum MachineUpgradeState {
     Pending,
     Staged,
+    Draining,
     Restarting,
     Upgraded,
     UpToDate,
@@ -102,6 +115,10 @@ pub struct UpgradeHeader {
     pub epoch: u64,
     /// The number of writes of the record. It makes each write change the header, and therefore its revision.
     pub sequence: u64,
+    /// What is done to the machines.
+    pub operation: Operation,
+    /// For another operation than an upgrade, the machines that the last upgrade skipped.
+    pub outdated: Vec<String>,
     /// The current phase.
     pub phase: UpgradePhase,
     /// One binary per architecture.
@@ -147,11 +164,14 @@ pub struct MachineUpgradeRecord {
     pub skip_requested: bool,
     /// The ID of the upgraded process that the leader saw last.
     pub instance: u64,
+    /// The ID of the boot that a reboot ends.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub boot: String,
     /// The number of restarts that the leader has seen since it confirmed the new binary.
     pub restarts: u32,
     /// Whether a failed rollback is resumed when it becomes possible.
     pub resumable: bool,
-    /// Whether the leader has finished removing the machine's staged files.
+    /// Whether the leader has finished removing the machine's staged files, or its cordon.
     pub cleaned: bool,
     /// The fields that a later build wrote.
     #[serde(flatten)]
@@ -189,6 +209,14 @@ impl UpgradeRecord {
     /// Returns the machines that are in a state, in the order of the upgrade.
     pub fn in_state(&self, state: MachineUpgradeState) -> impl DoubleEndedIterator<Item = &MachineUpgradeRecord> {
         self.machines.iter().filter(move |machine| machine.state == state)
+    }
+
+    /// Returns the names of the machines that the last upgrade skipped.
+    pub fn outdated(&self) -> Vec<String> {
+        if self.header.operation != Operation::Upgrade {
+            return self.header.outdated.clone();
+        }
+        self.in_state(MachineUpgradeState::Skipped).map(|machine| machine.name.clone()).collect()
     }
 
     /// Returns the binary to which a machine is upgraded.
@@ -230,7 +258,10 @@ pub fn unchanged(state: &State) -> Precondition {
 
 /// Returns whether an upgrade forbids raising the state version, because masters may return to their previous binary.
 pub fn holds_state_version(state: &State) -> bool {
-    header(state).is_some_and(|header| !matches!(header.phase, UpgradePhase::Succeeded | UpgradePhase::Dismissed))
+    header(state).is_some_and(|header| {
+        header.operation == Operation::Upgrade
+            && !matches!(header.phase, UpgradePhase::Succeeded | UpgradePhase::Dismissed)
+    })
 }
 
 /// Returns the command that writes the header and some machines, unless the record has changed since `state`.
@@ -266,6 +297,7 @@ impl From<&MachineUpgradeRecord> for pb::UpgradeMachine {
         let state = match machine.state {
             MachineUpgradeState::Pending => Wire::Pending,
             MachineUpgradeState::Staged => Wire::Staged,
+            MachineUpgradeState::Draining => Wire::Draining,
             MachineUpgradeState::Restarting => Wire::Restarting,
             MachineUpgradeState::Upgraded => Wire::Upgraded,
             MachineUpgradeState::UpToDate => Wire::UpToDate,

@@ -110,6 +110,9 @@ pub trait MachineAgent: Debug + Send + Sync + 'static {
     /// the watchdog is activating or rolling back.
     async fn discard(&self, fence: pb::UpgradeFence) -> Result<(), MachineError>;
 
+    /// Starts an orderly reboot. Nothing happens unless `boot` is that of the machine's current description.
+    async fn reboot(&self, boot: String) -> Result<(), MachineError>;
+
     /// Returns the machine's files for a support bundle.
     async fn collect(&self, request: pb::CollectDiagnosticsRequest) -> Result<FileStream, MachineError>;
 }

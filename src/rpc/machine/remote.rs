@@ -181,6 +181,10 @@ impl MachineAgent for RemoteMachineAgent {
         self.call(Operation::Discard(fence)).await.map(drop)
     }
 
+    async fn reboot(&self, boot: String) -> Result<(), MachineError> {
+        self.call(Operation::Reboot(boot)).await.map(drop)
+    }
+
     async fn collect(&self, request: pb::CollectDiagnosticsRequest) -> Result<FileStream, MachineError> {
         self.download(Operation::Collect(request)).await
     }
@@ -218,6 +222,7 @@ async fn dispatch(
         Operation::Confirm(fence) => return Ok(Some(Response::Attempt(agent.confirm(fence).await?))),
         Operation::RollBack(fence) => return Ok(Some(Response::Attempt(agent.roll_back(fence).await?))),
         Operation::Discard(fence) => return agent.discard(fence).await.map(|()| None),
+        Operation::Reboot(boot) => return agent.reboot(boot).await.map(|()| None),
         Operation::ReadBinary(sha256) => {
             agent.read_binary(sha256).await?.map_ok(|data| pb::FileChunk { name: String::new(), data }).boxed()
         }

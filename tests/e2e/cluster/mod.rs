@@ -9,3 +9,4 @@ pub(crate) mod hosts;
 pub(crate) mod multi_machine;
 pub(crate) mod preflight;
 pub(crate) mod rebalance;
+pub(crate) mod reboot;

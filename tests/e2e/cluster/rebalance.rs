@@ -12,6 +12,7 @@ fn the_advice_of_the_status_spreads_the_replicas() {
     let _tools = TestToolsImage::load();
     let local = LocalTestCluster::up(1, 2);
     let kubectl = KubectlRunner(local.kubeconfig());
+    assert!(local.fails(&["cluster", "reboot", "--dry-run"]).contains("no machine can be rebooted"));
     kubectl.run("cordon node-2", &[]);
     kubectl.create(&[deployment(&pod("web", IDLE, json!({}), json!({})), 2)]);
     kubectl.run("create pdb web --selector app=web --min-available 2", &[]);

@@ -16,8 +16,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-use super::CONTINUES;
 use super::binary::{VerifiedBinary, mebibytes};
+use super::{CONTINUES, reboot};
 use crate::cli::client::admin::{masters_client, rpc_error, with_timeout};
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::output::{Progress, ProgressLine};
@@ -87,13 +87,15 @@ impl UpgradeClient {
     /// Fails if no master responds for minutes, or the masters no longer know that upgrade.
     pub async fn next_status(&self, known: &pb::UpgradeStatus, progress: &Progress) -> Result<pb::UpgradeStatus> {
         let since = Instant::now();
+        let is_upgrade = known.operation() == pb::RollingOperation::Upgrade;
+        let continues = if is_upgrade { CONTINUES } else { reboot::CONTINUES };
         loop {
             match self.read_status(Duration::from_secs(2)).await {
                 Ok(status) if status.id == known.id => return Ok(status),
-                Ok(_) => bail!("the upgrade has ended, and someone has dismissed its report or started another"),
+                Ok(_) => bail!("the operation has ended, and someone has dismissed its report or started another"),
                 // A master that is starting or stopping may fail in any way.
                 Err(failure) if failure.code() != Code::PermissionDenied && since.elapsed() < FOLLOW_RETRY_PERIOD => {}
-                Err(failure) => bail!("cannot read the status of the upgrade: {}; {CONTINUES}", failure.message()),
+                Err(failure) => bail!("cannot read the status: {}; {continues}", failure.message()),
             }
             self.fail_over();
             progress.update(format!("{} (waiting for a master to respond)", known.summary));
@@ -143,7 +145,9 @@ impl UpgradeClient {
             Ok(status) => Ok(Some(status)),
             Err(failure) if failure.code() == Code::NotFound => Ok(None),
             Err(failure) if is_transient(&failure) => {
-                Err(explain(failure).context("the upgrade may have started; `hactl cluster upgrade --status` shows it"))
+                let verb = if request.reboot { "reboot" } else { "upgrade" };
+                let hint = format!("the {verb} may have started; `hactl cluster {verb} --status` shows it");
+                Err(explain(failure).context(hint))
             }
             Err(failure) => Err(explain(failure)),
         }
@@ -251,7 +255,7 @@ fn is_transient(failure: &Status) -> bool {
 fn explain(failure: Status) -> anyhow::Error {
     match failure.code() {
         Code::PermissionDenied => anyhow!(
-            "only an administrator may upgrade the cluster ({}); run this on a master with sudo, or give an \
+            "only an administrator may upgrade or reboot the cluster ({}); run this on a master with sudo, or give an \
              administrator's --kubeconfig",
             failure.message()
         ),

@@ -6,6 +6,7 @@
 mod binary;
 mod client;
 mod download;
+mod reboot;
 mod report;
 mod source;
 #[cfg(test)]
@@ -27,6 +28,7 @@ use binary::VerifiedBinary;
 use client::UpgradeClient;
 use source::{BinarySelection, BinarySource};
 
+pub use reboot::RebootArgs;
 pub use source::release_checksum;
 
 /// Interval at which the status of a running upgrade is read.
@@ -95,7 +97,12 @@ impl ClusterUpgradeArgs {
 
     async fn perform(&self, may_be_running: &AtomicBool) -> Result<()> {
         let client = UpgradeClient::new(&self.access).await?;
-        let last = client.status().await?;
+        let mut last = client.status().await?;
+        if last.operation() != pb::RollingOperation::Upgrade {
+            ensure!(!is_running(&last), "the machines are being restarted: {}", printable(&last.summary));
+            ensure!(!self.cancel, "no upgrade is running");
+            last = pb::UpgradeStatus::default();
+        }
         client.discover_masters().await;
         may_be_running.store(is_running(&last), Ordering::Relaxed);
         if self.cancel {
@@ -148,7 +155,7 @@ impl ClusterUpgradeArgs {
         last: &pb::UpgradeStatus,
         may_be_running: &AtomicBool,
     ) -> Result<Option<pb::UpgradeStatus>> {
-        let mut request = pb::UpgradeRequest { binaries: Vec::new(), skip: self.skip.clone() };
+        let mut request = pb::UpgradeRequest { skip: self.skip.clone(), ..Default::default() };
         let machines = client.plan(&request).await?.machines;
         let architectures =
             machines.iter().filter(|one| one.state() != State::Skipped).map(|one| one.architecture.as_str());

@@ -48,9 +48,11 @@ fn with_detail(text: &str, machine: &pb::UpgradeMachine) -> String {
     if machine.detail.is_empty() { text.to_owned() } else { format!("{text}: {}", printable(&machine.detail)) }
 }
 
-fn describe_state(machine: &pb::UpgradeMachine) -> String {
+/// Describes the progress of one machine.
+pub fn describe_state(machine: &pb::UpgradeMachine) -> String {
     let state = match State::try_from(machine.state).unwrap_or(State::Unknown) {
         State::Pending | State::Staged => "not restarted",
+        State::Draining => "draining",
         State::Restarting => "restarting",
         State::Upgraded => "upgraded",
         State::UpToDate => "up to date",
@@ -82,11 +84,13 @@ pub fn describe(status: &pb::UpgradeStatus) -> String {
 /// Returns one line for each step that an upgrade has completed, and for its failure.
 pub fn milestones(status: &pb::UpgradeStatus) -> Vec<String> {
     let mut lines = Vec::new();
-    if !status.failure.is_empty() && is_running(status) {
+    let is_reboot = status.operation() == pb::RollingOperation::Reboot;
+    if !status.failure.is_empty() && is_running(status) && !is_reboot {
         lines.push(format!("{} {}", warning("Rolling back:"), printable(&status.failure)));
     }
     for machine in &status.machines {
         let result = match machine.state() {
+            State::Upgraded if is_reboot => success("rebooted"),
             State::Upgraded => success("upgraded"),
             State::Restored => warning("rolled back"),
             State::RollbackFailed => failure("not rolled back"),

@@ -5,7 +5,7 @@ use state::{Key, Record, State};
 use super::workload::{Failure, Workload, is_on_ready_node};
 use super::{FAILED_REBALANCE, MAX_MOVES, NODE_FAILED, evict, has_elapsed, warn_of_failure};
 use crate::disruption::{self, Refusal};
-use crate::object::header::PodHeader;
+use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, quarantine, query, record, write};
 use crate::scheduler::node::PodInfo;
 use crate::scheduler::pod::PodBeingScheduled;
@@ -133,6 +133,10 @@ impl Scheduler {
         (key, current): (&Key, &Record),
         (new_key, new): (&Key, &Record),
     ) -> bool {
+        if state.get(&Key::node(&current.header.node)).is_some_and(|node| NodeHeader::new(node).is_unschedulable()) {
+            return new.header.node != current.header.node;
+        }
+
         let Ok(pod) = PodBeingScheduled::from_record(state, &mut self.cache, key, current) else { return false };
         let from = self.cache.node_index(&current.header.node);
         let to = self.cache.node_index(&new.header.node);

@@ -8,8 +8,9 @@ use super::Move;
 use super::obstacle::Obstacle;
 use super::workload::{Workload, active_pods, public_key};
 use crate::object::header::NodeHeader;
+use crate::object::record;
 use crate::scheduler::{MAX_PASS_COST, Scheduler};
-use crate::{ReconcileContext, WriteBatch};
+use crate::{ReconcileContext, WriteBatch, replacement};
 
 /// The controllers whose pods are replicas of each other.
 const CONTROLLERS: [(&str, &str); 3] =
@@ -189,8 +190,20 @@ pub fn plan(state: &State, scope: &Scope) -> Report {
 
 /// Starts the next move of each workload whose last one has not failed. The leader finishes them.
 pub fn start(state: &State, scope: &Scope, cx: &mut ReconcileContext) -> Report {
+    start_moves(state, workloads(state, controllers(state, scope)).collect(), cx)
+}
+
+/// Like [`start`] for the whole cluster, but leaves out the workloads whose pods would lose local data.
+pub fn start_stateless(state: &State, cx: &mut ReconcileContext) -> Report {
+    let is_stateless = |pod: &Record| record::parse(pod).is_ok_and(|pod| !replacement::keeps_local_data(&pod));
+    let mut selected = Vec::from_iter(workloads(state, controllers(state, &Scope::Cluster)));
+    selected.retain(|workload| workload.pods.iter().all(|(_, pod)| is_stateless(pod)));
+    start_moves(state, selected, cx)
+}
+
+fn start_moves<'a>(state: &'a State, selected: Vec<Workload<'a>>, cx: &mut ReconcileContext) -> Report {
     let mut planner = Planner::new(state);
-    for workload in workloads(state, controllers(state, scope)) {
+    for workload in selected {
         if let Some((_, failure)) = workload.failure() {
             planner.add(&workload, Outcome::Failed(failure.message.to_owned()), None);
             continue;

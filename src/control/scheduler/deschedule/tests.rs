@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use state::{Key, State};
 
+use super::drain;
 use super::rebalance::{self, Outcome, Scope};
 use crate::harness::{ControllerTestHarness, deployment, named, node, pod, with};
 use crate::scheduler::Scheduler;
@@ -359,4 +360,64 @@ fn no_pod_is_stopped_for_its_placement_during_a_failover() {
     world.advance(Duration::from_secs(3600));
     run(&mut world, round);
     assert!(placement(&world).starts_with("aab"));
+}
+
+/// Drains the node `a` as far as possible, and returns what the drain still waits for.
+fn drain_first_node(world: &mut ControllerTestHarness) -> Option<String> {
+    for _ in 0..4 {
+        assert!(run(world, |state, cx| drain::step(state, "a", 0, cx).expect("readable").writes) <= 1);
+        run(world, |state, cx| Scheduler::default().finish_moves(state, cx));
+    }
+    let mut cx = world.cx();
+    drain::step(&world.state, "a", 0, &mut cx).expect("readable").waiting_for
+}
+
+fn with_local_data(web: Value) -> Value {
+    with(web, "spec.template.spec.volumes", json!([{"name": "data", "emptyDir": {}}]))
+}
+
+#[test]
+fn a_drain_keeps_budgets_and_local_data() {
+    let web = || deployment("web", 2);
+    let tolerant = with(web(), "spec.template.spec.tolerations", json!([{"operator": "Exists"}]));
+    for (workload, min_available, nodes, is_blocked) in [
+        (web(), 2, "bc", false),
+        (recreated(web()), 1, "bc", false),
+        (recreated(web()), 2, "aa", true),
+        (with_local_data(web()), 0, "aa", false),
+        (with_local_data(web()), 1, "aa", true),
+        (tolerant, 0, "aa", false),
+    ] {
+        let mut world = crowded(workload.clone());
+        add_budget(&mut world, min_available);
+        let waiting_for = drain_first_node(&mut world);
+        assert_eq!(waiting_for.is_some(), is_blocked, "{workload}: {waiting_for:?}");
+        assert_eq!(placement(&world), nodes, "{workload}");
+    }
+}
+
+#[test]
+fn a_drain_removes_only_its_own_cordon() {
+    for is_cordoned in [false, true] {
+        let key = Key::node("a");
+        let mut world = crowded(deployment("web", 1));
+        if is_cordoned {
+            world.change(&key, "spec.unschedulable", json!(true));
+        }
+        assert_eq!(drain_first_node(&mut world), None);
+        assert_ne!(placement(&world), "a");
+        for writes in [1, 0] {
+            assert_eq!(run(&mut world, |state, cx| drain::uncordon(state, "a", cx).expect("readable").writes), writes);
+        }
+        assert_eq!(world.object(&key)["spec"]["unschedulable"].as_bool().unwrap_or(false), is_cordoned);
+    }
+}
+
+#[test]
+fn rebalancing_after_a_reboot_keeps_local_data() {
+    for (web, moves) in [(deployment("web", 2), 1), (with_local_data(deployment("web", 2)), 0)] {
+        let mut world = crowded(web);
+        let mut cx = world.cx();
+        assert_eq!(rebalance::start_stateless(&world.state, &mut cx).entries.len(), moves);
+    }
 }

@@ -16,7 +16,7 @@ use crate::config::Config;
 use crate::machines::Machines;
 use crate::peers::members::Members;
 use crate::status::Reporter;
-use crate::storage::upgrade::{self as record, MachineUpgradeState, UpgradeRecord};
+use crate::storage::upgrade::{self as record, UpgradeRecord};
 
 /// The label of the simulated nodes of `hactl-bench nodes`, which are not machines.
 const HOLLOW_LABEL: &str = "hactl.io/hollow";
@@ -244,8 +244,7 @@ pub async fn skipped_state_versions(
     upgrade: &UpgradeRecord,
     present: &BTreeSet<String>,
 ) -> Vec<Option<u32>> {
-    let mut names: Vec<_> =
-        upgrade.in_state(MachineUpgradeState::Skipped).map(|machine| machine.name.clone()).collect();
+    let mut names = upgrade.outdated();
     names.retain(|name| present.contains(name));
     let responses = describe_all(cluster, names, DESCRIBE_TIMEOUT).await;
     responses.into_iter().map(|(_, response)| Some(response.ok()?.build?.state_version)).collect()

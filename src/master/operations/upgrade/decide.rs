@@ -16,10 +16,13 @@ use rpc::pb::upgrade_attempt::Phase as AttemptPhase;
 
 use super::cluster::{ClusterView, MachineView};
 use super::plan::{incompatibility, version_mismatch};
+use super::reboot::{self, PodWork};
 use crate::storage::upgrade::MachineUpgradeState::{
     self, Pending, Restarting, Restored, Restoring, RollbackFailed, Skipped, Staged, UpToDate, Upgraded,
 };
-use crate::storage::upgrade::{MachineUpgradeRecord, UpgradeHeader, UpgradePhase, UpgradeRecord, bounded, label};
+use crate::storage::upgrade::{
+    MachineUpgradeRecord, Operation, UpgradeHeader, UpgradePhase, UpgradeRecord, bounded, label,
+};
 
 /// Time within which a restarted machine must be healthy. It is shorter than the watchdog's timeout, so that a machine
 /// which runs but is unhealthy is reported with its problem.
@@ -67,6 +70,10 @@ pub enum UpgradeStep {
     Confirm(String),
     /// Restart a machine with its previous binary.
     RollBack(String),
+    /// Reboot a machine that is still in this boot.
+    Reboot { machine: String, boot: String },
+    /// Take one step of this work, and pass what it waits for to [`UpgradeDecision::after_pod_work`].
+    Pods(PodWork),
     /// Transfer leadership to this member.
     TransferLeadership(u64),
     /// Remove the staged files of these machines, and pass the results to [`UpgradeDecision::after_cleanup`].
@@ -81,6 +88,7 @@ pub fn machines_to_describe(upgrade: &UpgradeRecord, leader: &str) -> Vec<String
             Some(next) => watched(upgrade).chain([next]).collect(),
             None => upgrade.in_state(Upgraded).collect(),
         },
+        UpgradePhase::Rebooting => watched(upgrade).chain(reboot::next_machine(upgrade, leader)).collect(),
         UpgradePhase::RollingBack => next_to_restore(upgrade, leader).into_iter().collect(),
         UpgradePhase::Failed => resumable(upgrade).collect(),
         _ => Vec::new(),
@@ -97,7 +105,7 @@ pub fn needs_leader(upgrade: &UpgradeRecord) -> bool {
     }
 }
 
-fn watched(upgrade: &UpgradeRecord) -> impl Iterator<Item = &MachineUpgradeRecord> {
+pub(super) fn watched(upgrade: &UpgradeRecord) -> impl Iterator<Item = &MachineUpgradeRecord> {
     let nodes = upgrade.in_state(Upgraded).rev().filter(|machine| !machine.master).take(WATCHED_NODES);
     upgrade.in_state(Upgraded).filter(|machine| machine.master).chain(nodes)
 }
@@ -138,6 +146,9 @@ impl UpgradeDecision<'_> {
         if !needs_leader(upgrade) || upgrade.in_state(MachineUpgradeState::Unknown).next().is_some() {
             return UpgradeStep::Idle;
         }
+        if upgrade.header.operation == Operation::Reboot {
+            return self.next_reboot_step();
+        }
         if upgrade.header.epoch != self.view.epoch {
             return self.abandon();
         }
@@ -153,7 +164,12 @@ impl UpgradeDecision<'_> {
         }
     }
 
-    fn write(self, phase: UpgradePhase, failure: Option<&str>, machines: Vec<MachineUpgradeRecord>) -> UpgradeStep {
+    pub(super) fn write(
+        self,
+        phase: UpgradePhase,
+        failure: Option<&str>,
+        machines: Vec<MachineUpgradeRecord>,
+    ) -> UpgradeStep {
         let mut header = UpgradeHeader { phase, waiting_for: String::new(), ..self.upgrade.header.clone() };
         if let Some(failure) = failure {
             header.failure = bounded(failure);
@@ -161,15 +177,15 @@ impl UpgradeDecision<'_> {
         UpgradeStep::Write(Box::new(RecordUpdate { header, machines }))
     }
 
-    fn update(self, machine: MachineUpgradeRecord) -> UpgradeStep {
+    pub(super) fn update(self, machine: MachineUpgradeRecord) -> UpgradeStep {
         self.write(self.upgrade.header.phase, None, vec![machine])
     }
 
-    fn fail(self, failure: &str) -> UpgradeStep {
+    pub(super) fn fail(self, failure: &str) -> UpgradeStep {
         self.write(UpgradePhase::RollingBack, Some(failure), Vec::new())
     }
 
-    fn wait_or_fail(self, timeout: Duration, condition: String) -> UpgradeStep {
+    pub(super) fn wait_or_fail(self, timeout: Duration, condition: String) -> UpgradeStep {
         match self.waited < timeout {
             true => UpgradeStep::Wait(condition),
             false => self.fail(&format!("{condition} (waited {} s)", timeout.as_secs())),
@@ -177,7 +193,7 @@ impl UpgradeDecision<'_> {
     }
 
     /// Returns the error of the last call if repeating the call cannot help.
-    fn permanent_error(&self) -> Option<&MachineError> {
+    pub(super) fn permanent_error(&self) -> Option<&MachineError> {
         self.last_error.filter(|error| !is_transient(error))
     }
 
@@ -209,7 +225,7 @@ impl UpgradeDecision<'_> {
         self.write(UpgradePhase::Failed, Some(failure), machines.collect())
     }
 
-    fn drop_departed_machines(self) -> Option<UpgradeStep> {
+    pub(super) fn drop_departed_machines(self) -> Option<UpgradeStep> {
         let departed = self.upgrade.machines.iter().filter(|machine| {
             !matches!(machine.state, Skipped | UpToDate | Restored) && !self.view.machines.contains_key(&machine.name)
         });
@@ -270,11 +286,11 @@ impl UpgradeDecision<'_> {
         }
     }
 
-    fn observed(&self, machine: &MachineUpgradeRecord) -> Option<&MachineView> {
+    pub(super) fn observed(&self, machine: &MachineUpgradeRecord) -> Option<&MachineView> {
         self.view.machines.get(&machine.name)
     }
 
-    fn description(&self, machine: &MachineUpgradeRecord) -> Option<&pb::MachineDescription> {
+    pub(super) fn description(&self, machine: &MachineUpgradeRecord) -> Option<&pb::MachineDescription> {
         self.observed(machine)?.described()
     }
 
@@ -288,7 +304,7 @@ impl UpgradeDecision<'_> {
     }
 
     /// Describes why a machine is unhealthy.
-    fn problem(self, machine: &MachineUpgradeRecord) -> Option<String> {
+    pub(super) fn problem(self, machine: &MachineUpgradeRecord) -> Option<String> {
         Some(format!("{} {}", machine.name, self.observed(machine)?.problem()?))
     }
 
@@ -410,7 +426,7 @@ impl UpgradeDecision<'_> {
     }
 
     /// Describes an unhealthy voter that forbids upgrading this master. Those named with `--skip` do not.
-    fn unhealthy_voter(self, machine: &MachineUpgradeRecord) -> Option<String> {
+    pub(super) fn unhealthy_voter(self, machine: &MachineUpgradeRecord) -> Option<String> {
         self.other_voters(machine).into_iter().find_map(|(name, voter)| {
             let problem =
                 voter.master_problem.filter(|_| !self.record_of(name).is_some_and(|own| own.skip_requested))?;
@@ -419,7 +435,7 @@ impl UpgradeDecision<'_> {
     }
 
     /// Describes why restarting this master would lose the quorum. A single voter may restart.
-    fn quorum_risk(self, machine: &MachineUpgradeRecord) -> Option<String> {
+    pub(super) fn quorum_risk(self, machine: &MachineUpgradeRecord) -> Option<String> {
         let others = self.other_voters(machine);
         let healthy = others.iter().filter(|(_, voter)| voter.master_problem.is_none()).count();
         (!others.is_empty() && healthy <= self.view.voters().count() / 2)
@@ -428,7 +444,7 @@ impl UpgradeDecision<'_> {
 
     /// Returns the member that should lead while this machine restarts, if it leads now. One in the `preferred` state
     /// will not be restarted again.
-    fn successor(self, machine: &MachineUpgradeRecord, preferred: MachineUpgradeState) -> Option<u64> {
+    pub(super) fn successor(self, machine: &MachineUpgradeRecord, preferred: MachineUpgradeState) -> Option<u64> {
         if machine.name != self.view.leader {
             return None;
         }

@@ -4,6 +4,7 @@
 //! a machine early, and no clocks are compared. The machine's watchdog bounds the time regardless of who leads.
 //!
 //! **Invariant:** writes carry the leader's term and calls carry a fence, so a deposed leader changes nothing.
+//! The fence of a reboot is the recorded boot, which can end only once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,10 +20,12 @@ use tokio::time::Instant;
 
 use super::cluster::{ClusterView, DESCRIBE_TIMEOUT, UpgradeTarget};
 use super::decide::{self, RecordUpdate, UpgradeDecision, UpgradeStep};
+use super::reboot::PodWork;
 use crate::leader::LeaderContext;
 use crate::status::upgrade as report;
 use crate::storage::upgrade::{
-    self as record, MachineUpgradeRecord, MachineUpgradeState, TargetBinary, UpgradeHeader, UpgradePhase, UpgradeRecord,
+    self as record, MachineUpgradeRecord, MachineUpgradeState, Operation, TargetBinary, UpgradeHeader, UpgradePhase,
+    UpgradeRecord,
 };
 
 /// The source of the upgrade's Events.
@@ -104,10 +107,14 @@ impl UpgradeDriver {
                 () = record::changed(&self.leader.replica, state.revision()) => return Some(Duration::ZERO),
             },
             UpgradeStep::Discard(machines) => decision.after_cleanup(&self.discard(&fence, machines).await),
+            UpgradeStep::Pods(work) => {
+                let waiting_for = self.work_on_pods(work.clone(), upgrade.header.started).await;
+                decision.after_pod_work(work, waiting_for)
+            }
             step => step,
         };
         let result = match step {
-            UpgradeStep::Idle | UpgradeStep::Stage(_) | UpgradeStep::Discard(_) => return None,
+            UpgradeStep::Idle | UpgradeStep::Stage(_) | UpgradeStep::Discard(_) | UpgradeStep::Pods(_) => return None,
             UpgradeStep::Write(update) => {
                 self.record_progress(state, upgrade, *update).await;
                 // The other masters must apply this write before they count as caught up.
@@ -123,6 +130,10 @@ impl UpgradeDriver {
             UpgradeStep::Activate { machine, sha256 } => {
                 tracing::info!(machine, sha256, "upgrade: restarting a machine with the new binary");
                 self.cluster.agent(&machine).activate(fence, sha256).await.map(drop)
+            }
+            UpgradeStep::Reboot { machine, boot } => {
+                tracing::info!(machine, "rebooting a machine");
+                self.cluster.agent(&machine).reboot(boot).await
             }
             UpgradeStep::Confirm(machine) => self.cluster.agent(&machine).confirm(fence).await.map(drop),
             UpgradeStep::RollBack(machine) => {
@@ -149,6 +160,23 @@ impl UpgradeDriver {
         Some(POLL_INTERVAL)
     }
 
+    /// Takes one step of the work, and returns what it still waits for. `started` is in Unix seconds.
+    async fn work_on_pods(&self, work: PodWork, started: i64) -> Option<String> {
+        let state = self.leader.replica.local_state();
+        let mut cx = self.leader.context();
+        let began = Instant::now();
+        let progress = base::task::blocking(move || work.step(&state, started.saturating_mul(1000), &mut cx)).await;
+        let cost = began.elapsed();
+
+        // The next step plans a failed write again.
+        self.leader.write_all(self.term, COMPONENT, progress.writes).await;
+        if progress.waiting_for.is_some() {
+            // A step reads all pods, so a large cluster gets fewer steps.
+            tokio::time::sleep(POLL_INTERVAL + cost).await;
+        }
+        progress.waiting_for
+    }
+
     /// Writes the record, and returns whether the write was applied. If not, the next step decides again.
     async fn write(&self, state: &State, header: &UpgradeHeader, machines: &[MachineUpgradeRecord]) -> bool {
         let command = record::update_command(state, header, machines, (self.leader.now)());
@@ -172,8 +200,12 @@ impl UpgradeDriver {
     async fn record_events(&self, before: &UpgradeRecord, update: RecordUpdate) {
         let after = UpgradeRecord { header: update.header, machines: before.machines.clone() };
         let target = report::target(&after.header);
+        let is_upgrade = after.header.operation == Operation::Upgrade;
         let cluster_event = match after.header.phase {
             phase if phase == before.header.phase => None,
+            phase if !is_upgrade && phase.is_running() => None,
+            UpgradePhase::Succeeded if !is_upgrade => Some(("Normal", "RestartSucceeded", report::summary(&after))),
+            _ if !is_upgrade => Some(("Warning", "RestartFailed", report::summary(&after))),
             UpgradePhase::Upgrading => {
                 Some(("Normal", "UpgradeStarted", format!("{} started an upgrade to {target}", after.header.user)))
             }
@@ -187,6 +219,9 @@ impl UpgradeDriver {
             let name = &machine.name;
             let event = match machine.state {
                 state if before.in_state(state).any(|earlier| earlier.name == *name) => continue,
+                MachineUpgradeState::Upgraded if !is_upgrade => {
+                    ("Normal", "MachineRestarted", format!("{name} is back"))
+                }
                 MachineUpgradeState::Upgraded => ("Normal", "MachineUpgraded", format!("{name} runs {target}")),
                 MachineUpgradeState::Restored => {
                     ("Warning", "MachineRolledBack", format!("{name} runs hactl {} again", machine.from_version))

@@ -11,6 +11,7 @@ use crate::storage::upgrade::{MachineUpgradeRecord, MachineUpgradeState, WireReq
 
 /// Maximum number of errors, and of warnings, in a plan. The plan lists every machine nevertheless.
 const MAX_MESSAGES: usize = 20;
+const NO_REBOOT: &str = "hactl does not run from its systemd unit there, or has `remote-upgrade: false`";
 
 /// The machines of an upgrade, and the reasons against it.
 #[derive(Debug, Default)]
@@ -28,8 +29,12 @@ pub struct UpgradePlan {
 /// Plans an upgrade of a cluster whose machines have been asked for their descriptions.
 pub fn plan(request: &pb::UpgradeRequest, view: &ClusterView) -> UpgradePlan {
     let mut plan = UpgradePlan { wire: wire_requirement(view), ..UpgradePlan::default() };
-    plan.check_binaries(&request.binaries, view.state_version);
-    if view.is_cloud {
+    if !request.reboot {
+        plan.check_binaries(&request.binaries, view.state_version);
+    } else if !request.binaries.is_empty() {
+        plan.errors.push("a reboot takes no binary".to_owned());
+    }
+    if view.is_cloud && !request.reboot {
         let warning = "machines that the cloud controller creates later still install the earlier binary, until you \
                        change `install.url` and `install.sha256`; see docs/cloud.md#upgrading";
         plan.warnings.push(warning.to_owned());
@@ -41,12 +46,12 @@ pub fn plan(request: &pb::UpgradeRequest, view: &ClusterView) -> UpgradePlan {
     let mut machines: Vec<_> = view.machines.iter().collect();
     machines.sort_by_key(|(name, machine)| (machine.member_id.is_some(), **name == view.leader));
     for (name, machine) in machines {
-        plan.add_machine(name, machine, skip.contains(name.as_str()), &request.binaries);
+        plan.add_machine(name, machine, skip.contains(name.as_str()), request);
     }
-    plan.check_quorum(view);
+    plan.check_quorum(view, request.reboot);
     if plan.errors.is_empty() && plan.machines.iter().all(|machine| machine.state == MachineUpgradeState::Skipped) {
         let reason = plan.machines.first().map(|first| format!(" ({}: {})", first.name, first.detail));
-        plan.errors.push(format!("no machine can be upgraded{}", reason.unwrap_or_default()));
+        plan.errors.push(format!("no machine can be {}{}", participle(request), reason.unwrap_or_default()));
     }
     for messages in [&mut plan.errors, &mut plan.warnings] {
         if let Some(more @ 1..) = messages.len().checked_sub(MAX_MESSAGES) {
@@ -85,10 +90,10 @@ impl UpgradePlan {
         self.errors.extend(version_mismatch(binaries.iter().map(|binary| binary.version.as_str())));
     }
 
-    fn add_machine(&mut self, name: &str, machine: &MachineView, skip: bool, binaries: &[pb::UpgradeBinary]) {
+    fn add_machine(&mut self, name: &str, machine: &MachineView, skip: bool, request: &pb::UpgradeRequest) {
         let build = machine.described().and_then(|description| description.build.as_ref());
         let architecture = build.map(|build| label(&build.architecture)).unwrap_or_default();
-        let binary = binaries.iter().find(|binary| binary.architecture == architecture);
+        let binary = request.binaries.iter().find(|binary| binary.architecture == architecture);
         let mut record = MachineUpgradeRecord {
             name: name.to_owned(),
             position: self.machines.len(),
@@ -104,10 +109,10 @@ impl UpgradePlan {
             |binary: &pb::UpgradeBinary| machine.described().is_some_and(|own| own.sha256 == binary.sha256);
         if !skip && binary.is_some_and(is_current) && !is_busy(machine) {
             record.state = MachineUpgradeState::UpToDate;
-        } else if let Some(reason) = skip_reason(machine, skip) {
+        } else if let Some(reason) = skip_reason(machine, skip, request.reboot) {
             record = record.with_state(MachineUpgradeState::Skipped, &reason);
-            self.warnings.push(format!("{name} is not upgraded: {}", record.detail));
-        } else if let Some(obstacle) = obstacle(machine, &record.architecture, binary) {
+            self.warnings.push(format!("{name} is not {}: {}", participle(request), record.detail));
+        } else if let Some(obstacle) = obstacle(machine, &record.architecture, binary, request.reboot) {
             record.detail = bounded(&obstacle);
             self.errors.push(format!("{name} {}, or leave it out with --skip {name}", record.detail));
         }
@@ -115,7 +120,7 @@ impl UpgradePlan {
     }
 
     /// Checks that every voter to be upgraded can restart without the loss of the quorum.
-    fn check_quorum(&mut self, view: &ClusterView) {
+    fn check_quorum(&mut self, view: &ClusterView, reboot: bool) {
         let restarts_voter = self.machines.iter().any(|record| {
             record.state == MachineUpgradeState::Pending
                 && view.machines.get(&record.name).is_some_and(|machine| machine.voter)
@@ -126,8 +131,9 @@ impl UpgradePlan {
         let voters = view.voters().count();
         let healthy = view.voters().filter(|(_, machine)| machine.master_problem.is_none()).count();
         if voters == 1 {
-            let warning = "there is only one master, so the API pauses while it restarts; pods keep running";
-            self.warnings.insert(0, warning.to_owned());
+            let warning = "there is only one master, so the API pauses while it restarts";
+            let pods = if reboot { "pods on other machines" } else { "pods" };
+            self.warnings.insert(0, format!("{warning}; {pods} keep running"));
         } else if healthy <= voters / 2 + 1 {
             let remedy = if healthy == voters { "add a third master" } else { "repair or replace the others" };
             self.errors.push(format!(
@@ -145,9 +151,14 @@ impl UpgradePlan {
     }
 }
 
-fn skip_reason(machine: &MachineView, skip_requested: bool) -> Option<String> {
+fn participle(request: &pb::UpgradeRequest) -> &'static str {
+    if request.reboot { "rebooted" } else { "upgraded" }
+}
+
+fn skip_reason(machine: &MachineView, skip_requested: bool, reboot: bool) -> Option<String> {
     match &machine.description {
         _ if skip_requested => Some("it was named with --skip".to_owned()),
+        Some(Ok(description)) if reboot => description.boot.is_empty().then(|| NO_REBOOT.to_owned()),
         Some(Ok(description)) => Some(description.upgrade_blocker.clone()).filter(|blocker| !blocker.is_empty()),
         _ => None,
     }
@@ -160,12 +171,20 @@ fn is_busy(machine: &MachineView) -> bool {
 }
 
 /// Returns the reason why a machine cannot be upgraded now, and the remedy, as a phrase that follows its name.
-fn obstacle(machine: &MachineView, architecture: &str, binary: Option<&pb::UpgradeBinary>) -> Option<String> {
+fn obstacle(
+    machine: &MachineView,
+    architecture: &str,
+    binary: Option<&pb::UpgradeBinary>,
+    reboot: bool,
+) -> Option<String> {
     if let Some(problem) = machine.problem() {
         return Some(format!("{problem}; repair it"));
     }
     if is_busy(machine) {
         return Some("is still finishing an earlier upgrade; try again in two minutes".to_owned());
+    }
+    if reboot {
+        return None;
     }
     let Some(binary) = binary else {
         return Some(format!("needs a binary for the architecture {architecture}; add one with --to"));

@@ -19,7 +19,7 @@ use crate::server::request::{caller, require_admin};
 use crate::status::upgrade as report;
 use crate::storage::records;
 use crate::storage::upgrade::{
-    self as record, MachineUpgradeState, TargetBinary, UpgradeHeader, UpgradePhase, UpgradeRecord, label,
+    self as record, MachineUpgradeState, Operation, TargetBinary, UpgradeHeader, UpgradePhase, UpgradeRecord, label,
 };
 
 /// Maximum number of attempts of a write that conflicts with the leader's writes.
@@ -28,6 +28,9 @@ const MAX_ATTEMPTS: usize = 16;
 const CHUNK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 /// Time after which the masters are surveyed again if one lags, because it may only have missed the latest heartbeat.
 const RESURVEY_DELAY: std::time::Duration = std::time::Duration::from_millis(500);
+
+/// Why a reboot cannot replace the record of a failed upgrade, which holds the state version back.
+const UNRESOLVED: &str = "the last upgrade failed; repeat it, or dismiss it with `hactl cluster upgrade --cancel`";
 
 /// The administrator's operations on upgrades, independent of gRPC.
 pub struct UpgradeOperations {
@@ -69,15 +72,17 @@ impl UpgradeOperations {
     /// # Errors
     /// Fails if there is no leader.
     pub async fn plan(&self, request: &pb::UpgradeRequest) -> Result<UpgradePlan, Status> {
-        let running = running(&*self.read().await?);
+        let state = self.read().await?;
         let mut plan = plan::plan(request, &self.observe().await);
-        if let Some(running) = running {
+        if let Some(running) = running(&state) {
             plan.errors = vec![already_running(&running)];
+        } else if request.reboot && record::holds_state_version(&state) {
+            plan.errors.push(UNRESOLVED.to_owned());
         }
         Ok(plan)
     }
 
-    /// Starts an upgrade, or returns the running one if it has the same binaries.
+    /// Starts an upgrade or a reboot, or returns the running one if it does what the request asks for.
     ///
     /// # Errors
     /// Fails if there is no leader, a precondition does not hold, or another upgrade is running.
@@ -88,14 +93,29 @@ impl UpgradeOperations {
                 let is_target = |binary: &pb::UpgradeBinary| {
                     running.header.binaries.iter().any(|target| target.sha256 == binary.sha256)
                 };
-                return match !request.binaries.is_empty() && request.binaries.iter().all(is_target) {
+                let is_skipped =
+                    |name: &String| running.in_state(MachineUpgradeState::Skipped).any(|one| one.name == *name);
+                let is_same = if request.reboot {
+                    running.header.operation == Operation::Reboot && request.skip.iter().all(is_skipped)
+                } else {
+                    !request.binaries.is_empty() && request.binaries.iter().all(is_target)
+                };
+                return match is_same {
                     true => Ok(running),
                     false => Err(Status::failed_precondition(already_running(&running))),
                 };
             }
-            let upgrade = self.prepare(request, &self.observe().await, user)?;
+            let mut upgrade = self.prepare(request, &self.observe().await, user)?;
+            if request.reboot {
+                if record::holds_state_version(&state) {
+                    return Err(Status::failed_precondition(UNRESOLVED));
+                }
+                upgrade.header.operation = Operation::Reboot;
+                upgrade.header.phase = UpgradePhase::Rebooting;
+                upgrade.header.outdated = UpgradeRecord::load(&state).map(|last| last.outdated()).unwrap_or_default();
+            }
             if self.write(upgrade.start_command(&state, (self.now)())).await? {
-                tracing::info!(id = upgrade.header.id, user, "upgrade: started");
+                tracing::info!(id = upgrade.header.id, user, reboot = request.reboot, "upgrade: started");
                 return Ok(upgrade);
             }
         }
@@ -149,7 +169,10 @@ impl UpgradeOperations {
             let mut upgrade =
                 UpgradeRecord::load(&state).ok_or_else(|| Status::failed_precondition("no upgrade is running"))?;
             match upgrade.header.phase {
-                UpgradePhase::Staging | UpgradePhase::Upgrading => {
+                UpgradePhase::Staging
+                | UpgradePhase::Upgrading
+                | UpgradePhase::Rebooting
+                | UpgradePhase::Rebalancing => {
                     upgrade.header.phase = UpgradePhase::RollingBack;
                     upgrade.header.failure = format!("{} cancelled it", label(user));
                     upgrade.header.waiting_for.clear();
@@ -178,6 +201,13 @@ fn running(state: &State) -> Option<UpgradeRecord> {
 }
 
 fn already_running(upgrade: &UpgradeRecord) -> String {
+    if upgrade.header.operation != Operation::Upgrade {
+        return format!(
+            "{} is running ({}); wait for its end",
+            report::title(&upgrade.header),
+            report::summary(upgrade)
+        );
+    }
     format!(
         "an upgrade to {} is running ({}); follow it with `hactl cluster upgrade`, or roll it back with \
          --cancel",
@@ -262,7 +292,8 @@ impl ClusterUpgrade for UpgradeService {
         let user = administrator(&request)?;
         let upgrade = request.get_ref();
         let binaries: Vec<&str> = upgrade.binaries.iter().map(|binary| binary.sha256.as_str()).collect();
-        add_audit_details(&request, format!("binaries {binaries:?}, skipping {:?}", upgrade.skip));
+        let action = if upgrade.reboot { "reboot".to_owned() } else { format!("binaries {binaries:?}") };
+        add_audit_details(&request, format!("{action}, skipping {:?}", upgrade.skip));
         Ok(Response::new(report::status(&self.operations.start(upgrade, &user).await?)))
     }
 

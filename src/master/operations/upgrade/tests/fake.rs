@@ -57,6 +57,9 @@ pub struct FakeMachine {
     /// The time at which the current process started or will start; `None` for long ago.
     started: Option<Instant>,
     instance: u64,
+    boots: u64,
+    /// Whether the machine accepts a reboot, but only hactl restarts.
+    pub ignores_reboots: bool,
 }
 
 impl FakeMachine {
@@ -121,7 +124,8 @@ pub struct FakeWorld {
     pub is_cloud: bool,
     /// The state version that the new binary supports.
     pub new_state_version: u32,
-    /// The restarts that the leader has caused: `+name` for an activation and `-name` for a rollback.
+    /// The restarts that the leader has caused: `+name` for an activation, `-name` for a rollback, and `*name` for a
+    /// reboot.
     pub restarts: Vec<String>,
     /// The number of calls that have changed a machine.
     pub changes: u64,
@@ -168,6 +172,7 @@ impl FakeWorld {
             attempt: machine.attempt.clone(),
             uptime_ms: machine.uptime().as_millis().try_into().expect("fits"),
             instance: machine.instance,
+            boot: machine.boots.to_string(),
             ..Default::default()
         })
     }
@@ -327,6 +332,17 @@ impl MachineAgent for FakeAgent {
 
     async fn discard(&self, _: pb::UpgradeFence) -> Result<(), MachineError> {
         self.connect()?.machine(&self.name).staged.clear();
+        Ok(())
+    }
+
+    async fn reboot(&self, boot: String) -> Result<(), MachineError> {
+        let mut world = self.connect()?;
+        assert!(world.machines.values().all(FakeMachine::is_up), "one at a time");
+        world.record_restart('*', &self.name);
+        let machine = world.machine(&self.name);
+        assert_eq!(boot, machine.boots.to_string());
+        machine.boots += u64::from(!machine.ignores_reboots);
+        machine.restart(false);
         Ok(())
     }
 

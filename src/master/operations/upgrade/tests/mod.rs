@@ -31,5 +31,5 @@ fn request(architectures: &[&str]) -> pb::UpgradeRequest {
         architecture: (*architecture).into(),
         ..Default::default()
     });
-    pb::UpgradeRequest { binaries: binaries.collect(), skip: Vec::new() }
+    pb::UpgradeRequest { binaries: binaries.collect(), ..Default::default() }
 }

@@ -79,6 +79,11 @@ impl UpgradeSimulation {
         self.operations.start(&request(&["amd64"]), "admin").await.expect("starts");
     }
 
+    async fn reboot(&self) {
+        let request = pb::UpgradeRequest { reboot: true, ..Default::default() };
+        self.operations.start(&request, "admin").await.expect("starts");
+    }
+
     /// Lets the machines act, and runs the leader's task on the master that leads, if there is a quorum.
     fn tick(&mut self) {
         let revision = record::revision(&self.state());
@@ -326,4 +331,38 @@ async fn a_restored_snapshot_does_not_continue_its_upgrade() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!((simulation.phase(), simulation.restarts().as_str()), (UpgradePhase::Failed, "+n1 +n2"));
     assert!(simulation.record().header.failure.contains("restored"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_machine_reboots_once_whoever_leads() {
+    for (masters, unstable) in [(1, false), (3, false), (3, true)] {
+        let mut simulation = UpgradeSimulation::new(masters).await;
+        simulation.unstable = unstable;
+        simulation.reboot().await;
+        simulation.operations.start(&request(&["amd64"]), "admin").await.expect_err("one operation at a time");
+        assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+
+        let mut restarts = simulation.cluster.world().restarts.clone();
+        restarts.sort();
+        assert_eq!(restarts.join(" "), if masters == 1 { "*m1 *n1 *n2" } else { "*m1 *m2 *m3 *n1 *n2" });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reboot_stops_at_a_machine_that_does_not_return_in_a_new_boot() {
+    for is_down in [true, false] {
+        let mut simulation = UpgradeSimulation::new(3).await;
+        simulation.change(|world| world.machine("n1").ignores_reboots = !is_down);
+        simulation.reboot().await;
+        simulation.run_until_restarted("n1").await;
+        simulation.change(|world| world.machine("n1").down = is_down);
+        tokio::time::advance(Duration::from_secs(14 * 60)).await;
+
+        assert_eq!(simulation.finish().await, UpgradePhase::Failed);
+        assert!(simulation.restarts().split(' ').all(|restart| restart == "*n1"));
+        assert!(simulation.record().machines[0].cleaned, "it is uncordoned");
+        let mut status = pb::ClusterStatusResponse::default();
+        report::add_to_cluster_status(&mut status, &simulation.state());
+        assert_eq!(status.problems[0].code, problem::Code::RestartFailed.as_str());
+    }
 }

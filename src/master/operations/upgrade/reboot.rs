@@ -1,0 +1,165 @@
+//! Decides the leader's next step of `hactl cluster reboot`. Pure.
+//!
+//! ```text
+//!   the cluster    Rebooting ─▶ Rebalancing ─▶ Succeeded
+//!                      └──────▶ RollingBack, which only uncordons ─▶ Failed
+//!   each machine   Pending ─▶ Draining ─▶ Restarting ─▶ Upgraded ─▶ uncordoned
+//! ```
+//! **Invariant:** a machine counts as rebooted only when it is healthy in another boot than the recorded one.
+
+use std::time::Duration;
+
+use control::ReconcileContext;
+use control::scheduler::drain::{self, Progress};
+use control::scheduler::rebalance::{self, Outcome};
+use state::State;
+
+use super::decide::{UpgradeDecision, UpgradeStep, watched};
+use crate::storage::upgrade::MachineUpgradeState::{Draining, Pending, Restarting, Upgraded};
+use crate::storage::upgrade::{MachineUpgradeRecord, UpgradePhase, UpgradeRecord};
+
+/// Time for each of a drain, a reboot and the rebalancing. It exceeds the time that one pod gets to move.
+const STEP_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Time for which hactl must have run after a boot, so that the status of the node and its pods is from that boot.
+const SETTLING_TIME: Duration = Duration::from_secs(15);
+
+/// Work on Nodes and pods, which takes several steps.
+#[derive(Clone, Debug, PartialEq)]
+pub enum PodWork {
+    /// Cordon and drain this machine.
+    Drain(Box<MachineUpgradeRecord>),
+    /// Remove the drain's cordon from this machine.
+    Uncordon(Box<MachineUpgradeRecord>),
+    /// Spread the replicas of all workloads.
+    Rebalance,
+}
+
+impl PodWork {
+    /// Plans one step, at a cost proportional to all pods. The reboot began at `started_ms`, in Unix milliseconds.
+    pub fn step(&self, state: &State, started_ms: i64, cx: &mut ReconcileContext) -> Progress {
+        let result = match self {
+            Self::Drain(machine) => drain::step(state, &machine.name, started_ms, cx),
+            Self::Uncordon(machine) => drain::uncordon(state, &machine.name, cx),
+            Self::Rebalance => Ok(rebalance_step(state, cx)),
+        };
+        result.unwrap_or_else(|error| Progress { writes: Vec::new(), waiting_for: Some(error.to_string()) })
+    }
+}
+
+fn rebalance_step(state: &State, cx: &mut ReconcileContext) -> Progress {
+    let mut progress = Progress::default();
+    for entry in rebalance::start_stateless(state, cx).entries {
+        if matches!(entry.outcome, Outcome::Move { .. } | Outcome::Waiting) {
+            let workload = &entry.workload;
+            progress.waiting_for = Some(format!("a pod of {}/{} is moving", workload.namespace, workload.name));
+        }
+        progress.writes.extend(entry.write);
+    }
+    progress
+}
+
+/// Returns the machine whose turn it is. The leader is last, wherever the plan had it.
+pub fn next_machine<'a>(reboot: &'a UpgradeRecord, leader: &str) -> Option<&'a MachineUpgradeRecord> {
+    let next = || reboot.in_state(Pending).min_by_key(|machine| machine.name == leader);
+    reboot.in_state(Restarting).chain(reboot.in_state(Draining)).next().or_else(next)
+}
+
+impl UpgradeDecision<'_> {
+    /// Returns the next step of a running reboot.
+    pub(super) fn next_reboot_step(self) -> UpgradeStep {
+        let header = &self.upgrade.header;
+        let has_failed = !header.failure.is_empty();
+        if header.epoch != self.view.epoch && !has_failed {
+            return self.fail("the cluster was restored or recovered to a state in which this reboot had not ended");
+        }
+
+        let is_over = |machine: &MachineUpgradeRecord| {
+            machine.state == Upgraded || (has_failed && matches!(machine.state, Draining | Restarting))
+        };
+        if let Some(machine) = self.upgrade.machines.iter().find(|machine| !machine.cleaned && is_over(machine)) {
+            return UpgradeStep::Pods(PodWork::Uncordon(Box::new(machine.clone())));
+        }
+        if has_failed {
+            return self.write(UpgradePhase::Failed, None, Vec::new());
+        }
+        if header.phase == UpgradePhase::Rebalancing {
+            return UpgradeStep::Pods(PodWork::Rebalance);
+        }
+
+        // A cloud deletes the Node of a machine that does not boot.
+        if let Some(lost) = self.upgrade.in_state(Restarting).find(|machine| self.observed(machine).is_none()) {
+            return self.fail(&format!("{} left the cluster during its reboot", lost.name));
+        }
+        self.drop_departed_machines().unwrap_or_else(|| self.reboot_next())
+    }
+
+    fn reboot_next(self) -> UpgradeStep {
+        let Some(machine) = next_machine(self.upgrade, &self.view.leader) else {
+            return self.write(UpgradePhase::Rebalancing, None, Vec::new());
+        };
+        if machine.state == Restarting && self.description(machine).is_none_or(|own| own.boot != machine.boot) {
+            return self.check_rebooted(machine);
+        }
+        if let Some(error) = self.permanent_error() {
+            return self.fail(&format!("cannot reboot {}: {error}", machine.name));
+        }
+
+        // These checks and the drain run again before the call, which a later leader may make.
+        let obstacle = watched(self.upgrade)
+            .chain([machine])
+            .find_map(|one| self.problem(one))
+            .or_else(|| self.unhealthy_voter(machine))
+            .or_else(|| self.quorum_risk(machine));
+        match obstacle {
+            Some(obstacle) => self.wait_or_fail(STEP_TIMEOUT, obstacle),
+            None if machine.state == Pending => self.update(machine.with_state(Draining, "")),
+            None => UpgradeStep::Pods(PodWork::Drain(Box::new(machine.clone()))),
+        }
+    }
+
+    fn check_rebooted(self, machine: &MachineUpgradeRecord) -> UpgradeStep {
+        let name = &machine.name;
+        let problem = match self.description(machine) {
+            None => Some(format!("{name} is not back after its reboot")),
+            Some(own) if own.boot.is_empty() => Some(format!("{name} no longer accepts reboots")),
+            Some(own) if Duration::from_millis(own.uptime_ms) < SETTLING_TIME => {
+                Some(format!("{name} must stay up for {} s", SETTLING_TIME.as_secs()))
+            }
+            Some(_) => self.problem(machine),
+        };
+        match problem {
+            Some(problem) => self.wait_or_fail(STEP_TIMEOUT, problem),
+            None => self.update(machine.with_state(Upgraded, "")),
+        }
+    }
+
+    /// Returns the step that follows [`UpgradeStep::Pods`]. `waiting_for` is `None` if the work is done.
+    pub fn after_pod_work(self, work: PodWork, waiting_for: Option<String>) -> UpgradeStep {
+        match (work, waiting_for) {
+            (_, Some(condition)) if self.waited < STEP_TIMEOUT => UpgradeStep::Wait(condition),
+            (PodWork::Drain(machine), Some(reason)) => self.fail(&format!("cannot drain {}: {reason}", machine.name)),
+            (PodWork::Drain(machine), None) => self.reboot_drained(&machine),
+            (PodWork::Uncordon(machine), failure) => {
+                let phase = if failure.is_some() { UpgradePhase::RollingBack } else { self.upgrade.header.phase };
+                self.write(phase, failure.as_deref(), vec![MachineUpgradeRecord { cleaned: true, ..*machine }])
+            }
+            // The status reports the replicas that have not spread.
+            (PodWork::Rebalance, _) => self.write(UpgradePhase::Succeeded, None, Vec::new()),
+        }
+    }
+
+    fn reboot_drained(self, machine: &MachineUpgradeRecord) -> UpgradeStep {
+        if self.waited >= STEP_TIMEOUT {
+            return self.fail(&format!("the reboot of {} does not begin", machine.name));
+        }
+        if let Some(successor) = self.successor(machine, Upgraded) {
+            return UpgradeStep::TransferLeadership(successor);
+        }
+        match self.description(machine) {
+            Some(own) if machine.state == Draining => {
+                self.update(MachineUpgradeRecord { boot: own.boot.clone(), ..machine.with_state(Restarting, "") })
+            }
+            _ => UpgradeStep::Reboot { machine: machine.name.clone(), boot: machine.boot.clone() },
+        }
+    }
+}
