@@ -150,6 +150,7 @@ impl SimControlPlane {
             epoch: 1,
             masters: masters.subscribe(),
             trust: trust.subscribe(),
+            cluster_settings: Default::default(),
             now: now.clone(),
             seeds: seeds.clone(),
             settings: settings.subscribe(),

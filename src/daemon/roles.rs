@@ -22,6 +22,7 @@ use crate::error::{DataDirError, Error, ErrorContextExt, Result};
 use crate::installation::{Installation, InstalledNodeConfig};
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
 use crate::process::{cancel_on_signal, crash_log, health, init_logging, raise_open_file_limit, reexec};
+use crate::settings::live::Follower;
 use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::upgrade::LocalMachineAgent;
 use crate::virtual_ip::VirtualIp;
@@ -90,9 +91,10 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     tasks.once("master-health-metrics", master_health.clone().export_gauge("master"));
     tasks.once("node-health-metrics", link.problems.clone().export_gauge("node"));
 
+    let mut follower = Follower::new(data_dir, installation, flags, &settings, &master_health, &link.problems);
     let restart = kubelet::RestartNotifier::default();
     let agent =
-        LocalMachineAgent::start(data_dir, &installation.cluster_id, &settings, commit, &link, &restart, &tasks);
+        LocalMachineAgent::start(data_dir, &installation.cluster_id, &follower, commit, &link, &restart, &tasks);
     let agent: Arc<dyn rpc::machine::MachineAgent> = Arc::new(agent);
     let addresses = HostAddressWatcher::new(data_dir, installation, &settings);
     let disk = SyncMonitor::default();
@@ -103,6 +105,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     let mut started = Vec::new();
     if let Some(role) = &installation.master {
         let mut config = master_config(data_dir, installation, role, &settings)?;
+        follower.from_master = Some(config.cluster_settings.clone());
         config.commit = commit.to_owned();
         config.agent = Some(agent.clone());
         config.address = addresses.master.clone();
@@ -123,6 +126,8 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
             proxy: Some(link.clone()),
             pinned_masters: addresses.pinned_masters.clone(),
             agent: Some(agent),
+            policy: follower.policy.clone(),
+            cluster_settings: follower.from_session.clone(),
             restart: restart.clone(),
             is_installed: notifier.is_some(),
             disk,
@@ -137,6 +142,8 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         let stop = stop_kubelet.clone();
         kubelet.spawn(async move { kubelet::run(config, stop).await.context("the node stopped") });
     }
+
+    tasks.restarting("machine-settings", move || follower.clone().run());
 
     if roles.is_empty() {
         return Err(DataDirError::NoRole(data_dir.to_owned()).into());

@@ -52,7 +52,7 @@ pub use client::uplink::{ConnectError, IncomingMasterMessages, MasterConnector};
 pub use config::{Config, EvictionThresholds, ImageGcPolicy, NodeCapacityOverrides, NodePolicy, ReservedResources};
 pub use dependencies::{KubeletDependencies, Options};
 pub use error::Error;
-pub use host::{Host, HostStats, HostSystemIdentifiers, interfaces, machine_id};
+pub use host::{Host, HostStats, HostSystemIdentifiers, LinuxHost, interfaces, machine_id};
 pub use node::ownership::is_copy;
 pub use run::{run, run_with_certificates, run_with_dependencies};
 pub use runtime::network::bridge_interface;

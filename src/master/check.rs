@@ -23,6 +23,8 @@ pub enum Check {
     Clock,
     /// This master avoids an object that the others process. It is not ready, and does not lead.
     Quarantine,
+    /// The machine ignores one of its own settings, or a default of the cluster.
+    OwnSettings,
     /// This master cannot hold the virtual IP.
     VirtualIp,
 }

@@ -219,6 +219,8 @@ codes! {
         CertificateNotRenewed: Warning,
         /// An object is not processed, because it has crashed hactl.
         ObjectQuarantined: Warning,
+        /// A machine ignores its own value of a cluster setting, or a default of the cluster that does not fit it.
+        SettingIgnored: Warning,
     }
 
     Master {

@@ -24,6 +24,8 @@ pub const DISK: &str = "DiskProblem";
 pub const RUNTIME: &str = "RuntimeProblem";
 /// A part of hactl has stalled or failed.
 pub const TASK: &str = "TaskProblem";
+/// The node ignores a setting.
+pub const SETTINGS: &str = "SettingsProblem";
 
 /// The types of all problem conditions that hactl owns.
-pub const CONDITIONS: [&str; 8] = [POD_NETWORK, DNS, MASTER_CONNECTION, INGRESS, CLOCK, DISK, RUNTIME, TASK];
+pub const CONDITIONS: [&str; 9] = [POD_NETWORK, DNS, MASTER_CONNECTION, INGRESS, CLOCK, DISK, RUNTIME, TASK, SETTINGS];

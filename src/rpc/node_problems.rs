@@ -60,6 +60,8 @@ pub enum NodeCheck {
     Quarantine,
     /// A background task has failed.
     Task,
+    /// The machine ignores one of its own settings, or a default of the cluster.
+    Settings,
     /// Memory is short.
     MemoryPressure,
     /// Disk space or inodes are short.
@@ -87,6 +89,7 @@ impl NodeCheck {
             Self::Disk | Self::Volume | Self::Storage => node::DISK,
             Self::Runtime | Self::RuntimeConfiguration => node::RUNTIME,
             Self::Loop | Self::Quarantine | Self::Task => node::TASK,
+            Self::Settings => node::SETTINGS,
             Self::MemoryPressure => "MemoryPressure",
             Self::DiskPressure => "DiskPressure",
             Self::PidPressure => "PIDPressure",

@@ -263,6 +263,14 @@ struct FakeClusterService(CaBundles, u32);
 #[tonic::async_trait]
 impl pb::cluster_server::Cluster for FakeClusterService {
     type RotateStream = tokio_stream::Pending<Result<pb::Progress, Status>>;
+    type ImportImagesStream = tokio_stream::Pending<Result<pb::ImportedImages, Status>>;
+
+    async fn import_images(
+        &self,
+        _: Request<tonic::Streaming<pb::ImageArchiveChunk>>,
+    ) -> Result<Response<Self::ImportImagesStream>, Status> {
+        Err(Status::internal(""))
+    }
 
     async fn rotate(&self, _: Request<pb::RotateRequest>) -> Result<Response<Self::RotateStream>, Status> {
         Err(Status::internal(""))
@@ -298,6 +306,9 @@ impl pb::cluster_server::Cluster for FakeClusterService {
         Err(Status::internal("the secret must not arrive"))
     }
     async fn rebalance(&self, _: Request<pb::RebalanceRequest>) -> Result<Response<pb::RebalanceResponse>, Status> {
+        Err(Status::internal(""))
+    }
+    async fn settings(&self, _: Request<pb::SettingsRequest>) -> Result<Response<pb::SettingsResponse>, Status> {
         Err(Status::internal(""))
     }
     async fn leave(&self, _: Request<pb::LeaveRequest>) -> Result<Response<pb::LeaveResponse>, Status> {

@@ -77,11 +77,11 @@ impl ClusterSettings {
         self.texts.get(setting.name).map(String::as_str).or(setting.default)
     }
 
-    /// Returns the values that a machine without a master needs, by name: the defaults for machines, and the settings
-    /// that `init` fixed.
+    /// Returns the values that a machine without a master follows or compares with its own, by name: all except the
+    /// contents of files.
     pub fn for_nodes(&self) -> BTreeMap<String, String> {
         let mut texts = self.texts.clone();
-        texts.retain(|name, _| find(name).is_some_and(|setting| setting.scope == Scope::Node || setting.is_immutable));
+        texts.retain(|name, _| find(name).is_some_and(|setting| !setting.is_file));
         texts
     }
 

@@ -259,13 +259,13 @@ pub struct Settings {
     #[arg(long, value_parser = units::size, value_name = "SIZE", group = COMMON)]
     pub node_memory: Option<u64>,
     /// Maximum number of pods on the node.
-    #[arg(long, default_value = "110", value_parser = units::count::<u32>, groups = [NODE, RESTART])]
+    #[arg(long, default_value = "110", value_parser = units::count::<u32>, group = NODE)]
     pub max_pods: u32,
     /// CPU reserved for the system, which pods cannot request.
-    #[arg(long, value_parser = units::cpu, groups = [NODE, RESTART])]
+    #[arg(long, value_parser = units::cpu, group = NODE)]
     pub system_reserved_cpu: Option<u64>,
     /// Memory reserved for the system, in addition to `eviction-hard-memory`.
-    #[arg(long, value_parser = units::size, groups = [NODE, RESTART])]
+    #[arg(long, value_parser = units::size, group = NODE)]
     pub system_reserved_memory: Option<u64>,
     /// The node's label `topology.kubernetes.io/zone`.
     #[arg(long, value_parser = units::label_value)]
@@ -287,30 +287,30 @@ pub struct Settings {
     #[arg(long, default_value = "/var/log/pods", value_parser = units::path)]
     pub pod_logs_dir: PathBuf,
     /// Total time that pods have to terminate when the machine shuts down.
-    #[arg(long, default_value = "30s", value_parser = units::duration, groups = [NODE, RESTART])]
+    #[arg(long, default_value = "30s", value_parser = units::duration, group = NODE)]
     pub shutdown_grace_period: Duration,
     /// Disk usage of the container runtime above which the node removes unused images that it pulled, least recently
     /// used first.
-    #[arg(long, default_value = "85%", value_parser = units::percent, groups = [NODE, RESTART])]
+    #[arg(long, default_value = "85%", value_parser = units::percent, group = NODE)]
     pub image_gc_high_threshold: u64,
     /// Disk usage at which image garbage collection stops.
-    #[arg(long, default_value = "80%", value_parser = units::percent, groups = [NODE, RESTART])]
+    #[arg(long, default_value = "80%", value_parser = units::percent, group = NODE)]
     pub image_gc_low_threshold: u64,
     /// Minimum time that an image is kept after its last use.
-    #[arg(long, default_value = "2m", value_parser = units::duration, groups = [NODE, RESTART])]
+    #[arg(long, default_value = "2m", value_parser = units::duration, group = NODE)]
     pub minimum_image_ttl_duration: Duration,
     /// Available memory below which the node reports MemoryPressure: it rejects new pods without requests and evicts
     /// pods one at a time.
-    #[arg(long, default_value = "100MiB", value_parser = units::size, groups = [NODE, RESTART])]
+    #[arg(long, default_value = "100MiB", value_parser = units::size, group = NODE)]
     pub eviction_hard_memory: u64,
     /// Free space on the disk of the data dir or the container runtime below which the node reports DiskPressure: it
     /// rejects new pods and evicts pods one at a time; `0%` disables this. If unset, 10% but at most 5 GiB.
-    #[arg(long, value_parser = units::percent, groups = [NODE, RESTART])]
+    #[arg(long, value_parser = units::percent, group = NODE)]
     pub eviction_hard_disk: Option<u64>,
     /// Free process IDs below which the node reports PIDPressure.
-    #[arg(long, default_value = "10%", value_parser = units::percent, groups = [NODE, RESTART])]
+    #[arg(long, default_value = "10%", value_parser = units::percent, group = NODE)]
     pub eviction_hard_pids: u64,
     /// How long a pressure condition stays set after it ends.
-    #[arg(long, default_value = "5m", value_parser = units::duration, groups = [NODE, RESTART])]
+    #[arg(long, default_value = "5m", value_parser = units::duration, group = NODE)]
     pub eviction_pressure_transition_period: Duration,
 }

@@ -10,6 +10,7 @@
 
 mod error;
 mod file;
+pub(crate) mod live;
 #[cfg(test)]
 mod page;
 mod resolve;

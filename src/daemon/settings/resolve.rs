@@ -345,6 +345,11 @@ impl ResolvedSettings {
         conflicts
     }
 
+    /// Returns the text of the value in effect, unless that is the built-in default.
+    pub(crate) fn text(&self, setting: &SettingDefinition) -> Option<&str> {
+        self.explicit.get(setting.name).map(|value| value.text.as_str())
+    }
+
     /// Returns the text and the origin of the machine's own value of a setting, whether or not it is in effect.
     pub fn own_value(&self, setting: &SettingDefinition) -> Option<(&str, &str)> {
         self.own.get(setting.name).map(|value| (value.text.as_str(), value.origin.as_str()))

@@ -24,6 +24,7 @@ use super::host::{SystemdHost, UpgradeHost};
 use super::staging::{self, Staging};
 use crate::error::{Error, ErrorContextExt};
 use crate::settings::ResolvedSettings;
+use crate::settings::live::{Follower, Report};
 use crate::systemd;
 
 /// The folder of the data directory in which a master that cannot be upgraded keeps binaries for other machines.
@@ -98,6 +99,7 @@ pub(super) struct AgentContext {
     pub cluster_id: String,
     pub build: VersionInfo,
     pub settings: ResolvedSettings,
+    pub settings_report: Report,
     pub host: Arc<dyn UpgradeHost>,
     /// The installed binary, or the reason why this installation can never be upgraded.
     pub binary: Result<InstalledBinary, MachineError>,
@@ -138,7 +140,7 @@ impl LocalMachineAgent {
     pub fn start(
         data_dir: &Path,
         cluster_id: &str,
-        settings: &ResolvedSettings,
+        settings: &Follower,
         commit: &str,
         link: &ProxyLink,
         restart: &RestartNotifier,
@@ -150,7 +152,8 @@ impl LocalMachineAgent {
             data_dir,
             cluster_id: cluster_id.to_owned(),
             build: VersionInfo::local(env!("CARGO_PKG_VERSION"), commit, state::VERSION),
-            settings: settings.clone(),
+            settings: settings.started().clone(),
+            settings_report: settings.report.clone(),
             host: Arc::new(SystemdHost),
             dataplane: link.dataplane.subscribe(),
         });
@@ -315,7 +318,7 @@ impl AgentState {
             program: binary.map(|binary| binary.path.display().to_string()).unwrap_or_default(),
             instance: self.instance,
             boot: if self.may_reboot()? { context.host.boot()? } else { String::new() },
-            settings: Vec::new(),
+            settings: context.settings_report.current(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         })
     }

@@ -208,6 +208,7 @@ impl TestMachine {
             cluster_id: "cluster".into(),
             build: VersionInfo::local("1", "", 1),
             settings: SettingFlags::default().resolve(&recorded.into_iter().collect()).expect("valid"),
+            settings_report: Default::default(),
             host: self.host.clone(),
             binary: InstalledBinary::open(self.host.program.clone()).map_err(Into::into),
             dataplane: self.dataplane.subscribe(),

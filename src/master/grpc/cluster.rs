@@ -15,7 +15,7 @@ use rpc::token::JoinToken;
 use state::{Command, CommandRejection, Key, Precondition, StoreTransactionOp};
 use tonic::{Request, Response, Status};
 
-use super::{linearizable_read, rebalance, snapshots};
+use super::{linearizable_read, rebalance, settings_report, snapshots};
 use crate::config::Config;
 use crate::grpc::join::Registrar;
 use crate::machines::Machines;
@@ -229,6 +229,11 @@ impl Cluster for ClusterService {
         let pb::RebalanceRequest { namespace, name, dry_run, .. } = request.get_ref();
         add_audit_details(&request, format!("dry run {dry_run}, namespace {namespace:?}, workload {name:?}"));
         Ok(Response::new(rebalance::step(&self.replica, &self.reporter.sessions, request.into_inner()).await?))
+    }
+
+    async fn settings(&self, request: Request<pb::SettingsRequest>) -> Result<Response<pb::SettingsResponse>, Status> {
+        require_admin(&request)?;
+        Ok(Response::new(settings_report::collect(&self.machines, &request.into_inner().names).await))
     }
 
     type SaveSnapshotStream = crate::snapshot::source::SnapshotPartStream;

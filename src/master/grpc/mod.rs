@@ -8,6 +8,7 @@ mod join_receipts;
 pub mod node;
 pub mod peer;
 mod rebalance;
+mod settings_report;
 pub mod snapshots;
 pub(crate) mod usage;
 

@@ -22,7 +22,7 @@ use crate::server::listeners;
 
 const SERVICES: &[&str] = &["/hactl.v1.Cluster/", "/hactl.v1.ClusterUpgrade/"];
 /// The read-only methods, which are not audited because status displays poll them.
-const READ_ONLY_METHODS: &[&str] = &["Issuers", "Status", "CheckPeerPort", "Plan"];
+const READ_ONLY_METHODS: &[&str] = &["Issuers", "Status", "Settings", "CheckPeerPort", "Plan"];
 /// The audit annotation for details that the request path does not contain.
 const DETAILS_ANNOTATION: &str = "hactl.io/about";
 const MAX_DETAILS_BYTES: usize = 256;

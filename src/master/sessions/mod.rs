@@ -106,6 +106,8 @@ pub struct SessionDependencies {
     pub masters: watch::Receiver<Vec<String>>,
     /// The CA bundles that nodes must trust, and which certificates they must renew.
     pub trust: watch::Receiver<pb::Trust>,
+    /// The cluster's settings, which nodes follow.
+    pub cluster_settings: crate::settings::Channel,
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
     /// The source of random seeds for generated names and UIDs.

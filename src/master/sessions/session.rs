@@ -248,6 +248,7 @@ struct MessageLoop<'a> {
 
     masters: watch::Receiver<Vec<String>>,
     trust: watch::Receiver<pb::Trust>,
+    settings: crate::settings::Receiver,
     node_changes: BoxStream<'static, ()>,
     feed: AbortOnDropHandle<Option<()>>,
     connection: Connection,
@@ -272,7 +273,7 @@ struct MessageLoop<'a> {
 }
 
 impl<'a> MessageLoop<'a> {
-    /// Sends the node the masters' addresses and the CA bundles, and then starts the feed of its assignments.
+    /// Sends the node the masters' addresses, the CA bundles and the settings, and then starts its assignments.
     async fn start(
         session: &'a Session,
         state: Arc<State>,
@@ -289,6 +290,8 @@ impl<'a> MessageLoop<'a> {
         let mut trust = deps.trust.clone();
         session.send(masters_message(&mut masters)).await?;
         session.send(trust_message(&mut trust)).await?;
+        let mut settings = deps.cluster_settings.subscribe();
+        session.send(settings_message(&mut settings)).await?;
 
         let mut tracker = AssignmentTracker::new(Some(deps.encryptor.clone()));
         tracker.reported_labels = node_fit::reported_labels(&session.name, &hello.node_json);
@@ -309,6 +312,7 @@ impl<'a> MessageLoop<'a> {
             session,
             masters,
             trust,
+            settings,
             node_changes,
             feed,
             connection: session.sessions.0.movable_sessions.register(),
@@ -347,6 +351,7 @@ impl<'a> MessageLoop<'a> {
                 Some(address) = self.connection.redirects.recv() => self.session.send(Down::Redirect(address)).await?,
                 result = &mut self.feed => return Err(Self::on_feed_end(result)),
                 changed = self.trust.changed() => self.on_trust_change(changed).await?,
+                Ok(()) = self.settings.changed() => self.session.send(settings_message(&mut self.settings)).await?,
                 changed = self.masters.changed() => self.on_masters_change(changed).await?,
             }
         }
@@ -495,6 +500,10 @@ fn masters_message(masters: &mut watch::Receiver<Vec<String>>) -> Down {
 
 fn trust_message(trust: &mut watch::Receiver<pb::Trust>) -> Down {
     Down::Trust(trust.borrow_and_update().clone())
+}
+
+fn settings_message(settings: &mut crate::settings::Receiver) -> Down {
+    Down::Settings(pb::ClusterSettings { values: settings.borrow_and_update().for_nodes().into_iter().collect() })
 }
 
 /// Returns by how many seconds a heartbeat lengthens the interval until the next one, within the limit.

@@ -104,6 +104,7 @@ impl Services {
             epoch: config.epoch,
             masters: addresses.watch_api(),
             trust: trust.watch_node_trust(),
+            cluster_settings: config.cluster_settings.clone(),
             now: Arc::new(move || clocks.now()),
             seeds: seeds.clone(),
             settings: settings.subscribe(),

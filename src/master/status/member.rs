@@ -214,7 +214,9 @@ fn raised_task_problems(raised: &Conditions<Check>) -> Vec<Problem> {
                 Some(cause) => cause.consequences.push(problem.clone()),
                 None => problems.push(problem.clone()),
             },
-            Check::Manifests | Check::VirtualIp | Check::AuthenticationConfig => problems.push(problem.clone()),
+            Check::OwnSettings | Check::Manifests | Check::VirtualIp | Check::AuthenticationConfig => {
+                problems.push(problem.clone())
+            }
         }
     }
     problems

@@ -270,9 +270,12 @@ async fn a_node_has_a_session_until_its_node_is_deleted() {
     .expect("a session in time");
     let trusted = dir.bundles().expect("bundles").client;
     let mut seen = Vec::new();
-    while seen.len() < 4 {
+    while seen.len() < 5 {
         let message = down.message().await.expect("open").expect("open").message;
         seen.push(match message {
+            // They are sent again when the leader has stored them.
+            Some(Down::Settings(_)) if seen.len() == 4 => continue,
+            Some(Down::Settings(_)) => "settings".to_owned(),
             Some(Down::Welcome(welcome)) => format!("welcome to {}", welcome.epoch),
             Some(Down::Masters(_)) => "masters".to_owned(),
             Some(Down::Trust(trust)) => format!("trust the same: {}", trust.client_issuer_pem == trusted),
@@ -280,7 +283,7 @@ async fn a_node_has_a_session_until_its_node_is_deleted() {
             other => panic!("{other:?}"),
         });
     }
-    assert_eq!(seen, ["welcome to 1", "masters", "trust the same: true", "full: true"]);
+    assert_eq!(seen, ["welcome to 1", "masters", "trust the same: true", "settings", "full: true"]);
 
     machines::only_a_master_calls_an_agent(&one).await;
 

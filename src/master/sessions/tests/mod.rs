@@ -46,6 +46,7 @@ fn sessions_on(replica: Replica, settings: control::Services) -> (SessionManager
         epoch: 1,
         masters: senders.0.subscribe(),
         trust: senders.1.subscribe(),
+        cluster_settings: Default::default(),
         now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
         seeds: Arc::new(SeedGenerator::new(1)),
         settings: watch::channel(Arc::new(settings)).1,
