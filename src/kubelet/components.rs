@@ -22,6 +22,7 @@ use crate::fencing::lease::FencingLeaseManager;
 use crate::image::gc::ImageGarbageCollector;
 use crate::image::manager::ImageManager;
 use crate::image::puller::Puller;
+use crate::image::spare::SpareKeeper;
 use crate::image::unpack::ImageUnpacker;
 use crate::network::bridge_manager::{PodBridge, PodBridgeError};
 use crate::network::proxy::ProxyClient;
@@ -150,6 +151,18 @@ impl Components {
             name_prefix,
         });
         Self { workers, storage, garbage_collector, eviction, csi, disks, host_ips, shutting_down }
+    }
+
+    /// Returns the keeper of the node's spare copies of images.
+    pub fn spare_keeper(&self, config: &Config) -> SpareKeeper {
+        SpareKeeper {
+            images: self.workers.images.clone(),
+            store: self.workers.store.clone(),
+            puller: self.workers.image_manager.puller.clone(),
+            collector: self.garbage_collector.clone(),
+            outbox: self.workers.outbox.clone(),
+            policy: config.policy.subscribe(),
+        }
     }
 
     /// Returns the server for the masters' stream requests.

@@ -484,6 +484,9 @@ impl Kubelet {
         let policy = self.config.policy.subscribe();
         tasks.restarting("image-gc", move || collector.clone().run(node_uid.clone(), policy.clone()));
 
+        let keeper = self.components.spare_keeper(&self.config);
+        tasks.restarting("spare-images", move || keeper.clone().run());
+
         let eviction = self.components.eviction.clone();
         let policy = self.config.policy.subscribe();
         tasks.restarting("eviction", move || eviction.clone().run(policy.clone()));

@@ -38,6 +38,8 @@ pub enum UpdateKey {
     VolumesInUse,
     /// The progress of expanding the volume of the claim with this UID.
     ClaimExpansion(String),
+    /// The state of the spare copy for the workload with this UID.
+    SpareCopy(String),
     /// The Event object with this name.
     Event(String),
 }
@@ -106,6 +108,13 @@ impl Outbox {
     pub fn push_volume_created(&self, volume: pb::VolumeCreated) {
         let key = UpdateKey::VolumeCreated(volume.uid.clone());
         self.with(|queues| queues.storage.insert(key, pb::write::Write::VolumeCreated(volume)));
+        self.changed.notify_one();
+    }
+
+    /// Queues the state of a spare copy. It is not requeued on failure, because it is repeated until the masters agree.
+    pub fn push_spare_copy(&self, copy: pb::SpareCopy) {
+        let key = UpdateKey::SpareCopy(copy.workload.clone());
+        self.with(|queues| queues.storage.insert(key, pb::write::Write::SpareCopy(copy)));
         self.changed.notify_one();
     }
 

@@ -10,12 +10,15 @@ use std::time::Duration;
 use base::limit::FairSemaphore;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
+use objects::kinds::pod_fields::STAND_IN_FOR;
+use objects::workload_images::{self, WorkloadImages};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::events::EventRecorder;
 use crate::image::credentials::{self, Lookup};
 use crate::image::puller::{Pull, PullError, PullRequest, Puller, Stage};
+use crate::image::spare;
 use crate::image::unpack::ImageUnpacker;
 use crate::plan::ImagePullState;
 use crate::runtime::images::builtin::{self, ImagePullPolicy};
@@ -32,7 +35,9 @@ const MAX_PROGRESS_DELAY: Duration = Duration::from_secs(120);
 /// Interval at which a container that waits for a pull reads its stage.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for which a container that could use its previous image waits for a silent registry.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a stand-in, whose application may be down, and whose registry may have been on the failed machine.
+const STAND_IN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for which a container waits for a pull that only serves to verify an unpacked image volume.
 const REPAIR_PULL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -120,8 +125,8 @@ impl PodImage<'_> {
         id
     }
 
-    async fn inspect(&self) -> Result<Option<RuntimeImage>, ImagePullState> {
-        self.manager.images.image_status(self.image).await.map_err(|error| {
+    async fn inspect(&self, name: &str) -> Result<Option<RuntimeImage>, ImagePullState> {
+        self.manager.images.image_status(name).await.map_err(|error| {
             self.inspect_failed("ImageInspectError", &format!("Failed to inspect image \"{}\": {error}", self.image))
         })
     }
@@ -134,9 +139,10 @@ impl PodImage<'_> {
     fn record_use(&self, id: &str, credentials: &[RegistryCredentials]) {
         let repository = registry::repository(self.image);
         let now = Timestamp::now().as_second();
-        self.manager
-            .store
-            .update_checkpoint(|checkpoint, _| checkpoint.images.record_use(id, &repository, credentials, now));
+        self.manager.store.update_checkpoint(|checkpoint, _| {
+            checkpoint.images.record_use(id, now);
+            checkpoint.images.add_sources(id, &repository, credentials);
+        });
     }
 
     /// Provides the image's files as the pod's volume `name`. Existing files that cannot be verified are used anyway.
@@ -210,13 +216,18 @@ impl PodImage<'_> {
         if reference::is_sandbox(image) {
             return Err(self.failed("ErrImagePull", "the repository of the sandbox image is reserved"));
         }
-        let existing = self.inspect().await?;
+        let existing = self.inspect(image).await?;
         let secrets = self.pull_secrets();
         let lookup = credentials::find(&manager.store, podspec::namespace(self.pod), secrets, image).await;
+        let credentials = lookup.credentials.as_deref().unwrap_or_default();
+        let previous = self.previous_image(credentials).await?;
         drop(slot);
 
-        let credentials = lookup.credentials.as_deref().unwrap_or_default();
-        let usable = existing.filter(|existing| manager.puller.may_use(existing, image, credentials));
+        let usable = match existing {
+            Some(existing) => manager.puller.may_use(&existing, image, credentials).then_some(existing),
+            // A spare copy has no tag.
+            None => previous.clone(),
+        };
         match (policy, usable) {
             (ImagePullPolicy::Never | ImagePullPolicy::IfNotPresent, Some(existing)) => {
                 self.record_use(&existing.id, credentials);
@@ -228,7 +239,7 @@ impl PodImage<'_> {
                 self.event("Warning", "ErrImageNeverPull", &message);
                 Err(self.failed("ErrImageNeverPull", &message))
             }
-            _ => self.pull_or_reuse(lookup, policy).await.map_err(|error| {
+            _ => self.pull_or_reuse(lookup, policy, previous).await.map_err(|error| {
                 self.event("Warning", "Failed", &format!("Failed to pull image \"{image}\": {error}"));
                 self.failed("ErrImagePull", &error.message)
             }),
@@ -236,7 +247,12 @@ impl PodImage<'_> {
     }
 
     /// Returns the ID of the pulled image, or that of the previous one if the registry gives no verdict.
-    async fn pull_or_reuse(&self, lookup: Lookup, policy: ImagePullPolicy) -> Result<String, PullError> {
+    async fn pull_or_reuse(
+        &self,
+        lookup: Lookup,
+        policy: ImagePullPolicy,
+        previous: Option<RuntimeImage>,
+    ) -> Result<String, PullError> {
         let image = self.image;
         if !lookup.missing.is_empty() {
             let names = lookup.missing.join(", ");
@@ -249,8 +265,12 @@ impl PodImage<'_> {
 
         let namespace = podspec::namespace(self.pod).to_owned();
         let request = PullRequest { namespace, image: image.to_owned(), credentials: lookup.credentials? };
-        let previous = self.previous_image(&request.credentials).await.map_err(PullError::rejected)?;
-        let timeout = if previous.is_some() { RESPONSE_TIMEOUT } else { Duration::MAX };
+        let is_stand_in = self.pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(STAND_IN_FOR));
+        let timeout = match previous {
+            Some(_) if is_stand_in => STAND_IN_RESPONSE_TIMEOUT,
+            Some(_) => RESPONSE_TIMEOUT,
+            None => Duration::MAX,
+        };
         let pulled = self.cancel.run_until_cancelled(self.pull(&request, policy, timeout)).await;
         let pulled = pulled.ok_or_else(|| PullError::rejected("the pull was cancelled"))?;
 
@@ -266,15 +286,34 @@ impl PodImage<'_> {
         }
     }
 
-    /// Returns the image that the container last ran under this name, if the node has it and the pod may use it.
-    async fn previous_image(&self, credentials: &[RegistryCredentials]) -> runtime::Result<Option<RuntimeImage>> {
-        let manager = self.manager;
-        let is_same = |one: &&RuntimeContainer| one.image == self.image && !one.image_id.is_empty();
-        let Some(previous) = self.previous.filter(is_same) else { return Ok(None) };
-        let found = manager.images.image_status(&previous.image_id).await?;
+    /// Returns the image that the container, or else its workload, last ran under this name, if the node has it and
+    /// the pod may use it.
+    async fn previous_image(
+        &self,
+        credentials: &[RegistryCredentials],
+    ) -> Result<Option<RuntimeImage>, ImagePullState> {
+        let puller = &self.manager.puller;
         // A container that the runtime has is proof of the pod's right. A record may come from a forged status.
-        Ok(found
-            .filter(|found| !history::is_record(previous) || manager.puller.may_use(found, self.image, credentials)))
+        if let Some(previous) = self.previous
+            && previous.image == self.image
+            && (!history::is_record(previous) || reference::validate(&previous.image_id).is_ok())
+            && let Some(found) = self.inspect(&previous.image_id).await?
+            && (!history::is_record(previous) || puller.may_use(&found, self.image, credentials))
+        {
+            return Ok(Some(found));
+        }
+
+        let Some(name) = self.workload_image() else { return Ok(None) };
+        let found = self.inspect(&name).await?;
+        Ok(found.filter(|found| puller.may_use(found, self.image, credentials)))
+    }
+
+    /// Returns the reference by digest of what the pod's workload runs as this image, according to the masters.
+    fn workload_image(&self) -> Option<String> {
+        let owner = self.pod.metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))?;
+        let namespace = podspec::namespace(self.pod);
+        let workload: WorkloadImages = self.manager.store.parse(workload_images::RESOURCE, namespace, &owner.uid)?;
+        workload.images.iter().find(|image| image.name == self.image).and_then(spare::pinned)
     }
 
     /// Pulls the image and returns its ID. The registry has `timeout` to respond.
@@ -302,6 +341,7 @@ impl PodImage<'_> {
             "Successfully pulled image \"{image}\" in {took}ms ({whole}ms including waiting). Image size: {size} bytes."
         );
         self.event("Normal", "Pulled", &text);
+        self.record_use(&pulled.id, &request.credentials);
         Ok(pulled.id.clone())
     }
 

@@ -1,8 +1,9 @@
-//! Container images: pulling, garbage collection and image volumes.
+//! Container images: pulling, spare copies, garbage collection and image volumes.
 
 mod credentials;
 pub(crate) mod gc;
 pub(crate) mod manager;
 pub(crate) mod puller;
+pub(crate) mod spare;
 pub(crate) mod unpack;
 mod volume_dir;

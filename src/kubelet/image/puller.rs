@@ -192,6 +192,28 @@ impl Puller {
         Pull(stages)
     }
 
+    /// Returns whether a pull other than `except` downloads layers, or waits to do so. A check does not count.
+    pub fn is_downloading(&self, except: Option<&Pull>) -> bool {
+        let pulls = self.pulls.lock();
+        let all = pulls.values().filter_map(Weak::upgrade);
+        let mut others = all.filter(|stages| except.is_none_or(|own| !Arc::ptr_eq(&own.0, stages)));
+        others.any(|stages| match Pull(stages).stage() {
+            Stage::Downloading { since, .. } => since.elapsed() >= CHECK_INTERVAL,
+            Stage::Deferred => true,
+            _ => false,
+        })
+    }
+
+    /// Returns whether the requests for any repository of the image's registry pause after a status 429.
+    pub fn is_rate_limited(&self, image: &str) -> bool {
+        let own = registry::repository(image);
+        let host = own.split('/').next();
+        let limits = self.rate_limits.lock();
+        limits
+            .iter()
+            .any(|((repository, _), limit)| Instant::now() < limit.until && repository.split('/').next() == host)
+    }
+
     /// Returns whether the holder of `credentials` may use the image `found` as `name` without asking the registry.
     pub fn may_use(&self, found: &RuntimeImage, name: &str, credentials: &[RegistryCredentials]) -> bool {
         // In this order: a pull is recorded before it is unregistered.

@@ -91,6 +91,8 @@ pub struct Reporter {
     runtime_info: ContainerRuntimeInfo,
     images: Vec<Value>,
     images_due: Instant,
+    /// The number of images that the kubelet had pulled at the last listing.
+    pulled_images: usize,
     last_report: Option<Snapshot>,
     /// The time from which a report is sent even if the snapshot is unchanged.
     report_due: Instant,
@@ -118,6 +120,7 @@ impl Reporter {
             runtime_info: ContainerRuntimeInfo { name: inputs.runtime.profile().name, ..Default::default() },
             images: Vec::new(),
             images_due: Instant::now(),
+            pulled_images: 0,
             last_report: None,
             report_due: Instant::now(),
             inputs,
@@ -233,11 +236,13 @@ impl Reporter {
         self.runtime_info = info;
     }
 
-    /// Lists the images if that is due. After a failure, the last list stays.
+    /// Lists the images if that is due, or if one was pulled or collected. After a failure, the last list stays.
     async fn update_images(&mut self) {
-        if Instant::now() < self.images_due {
+        let pulled_images = self.inputs.store.read_checkpoint(|checkpoint| checkpoint.images.0.len());
+        if Instant::now() < self.images_due && pulled_images == self.pulled_images {
             return;
         }
+        self.pulled_images = pulled_images;
         self.images_due = Instant::now() + IMAGE_LIST_INTERVAL;
 
         let listed = tokio::time::timeout(IMAGE_LIST_TIMEOUT, self.inputs.images.list_images()).await;

@@ -79,6 +79,15 @@ fn missing_program(command: &[String]) -> Option<String> {
     Some(format!("exec: {program:?}: stat {program}: no such file or directory"))
 }
 
+/// Returns the reference `repository@digest` that the simulated registry has for an image.
+fn digest_reference(name: &str) -> String {
+    let repository = super::images::registry::repository(name);
+    if let Some((_, digest)) = name.split_once('@') {
+        return format!("{repository}@{digest}");
+    }
+    format!("{repository}@sha256:{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, name.as_bytes())))
+}
+
 /// How the simulated registry fails to deliver an image.
 #[cfg(test)]
 #[derive(Clone, Copy)]
@@ -123,9 +132,10 @@ impl HollowRuntimeState {
         usage.copied().unwrap_or(HollowUsage { processes: 1, disk_bytes: 1 << 20 })
     }
 
-    /// Finds an image by name or id.
+    /// Finds an image by name, ID or digest.
     fn image(&self, name: &str) -> Option<RuntimeImage> {
-        self.images.get(name).or_else(|| self.images.values().find(|image| image.id == name)).cloned()
+        let matches = |image: &&RuntimeImage| image.id == name || image.digest.as_deref() == Some(name);
+        self.images.get(name).or_else(|| self.images.values().find(matches)).cloned()
     }
 
     /// Returns the ID of an image that must exist.
@@ -615,7 +625,7 @@ impl ImageService for HollowRuntime {
         #[cfg(test)]
         self.apply_registry_fault(name, &mut *progress).await?;
         let mut state = self.lock();
-        if !state.registry.iter().any(|known| known == name || known == "*") {
+        if !state.registry.iter().any(|known| known == name || known == "*" || digest_reference(known) == name) {
             // A registry chooses its error, and may repeat what it was sent.
             if let Some(credentials) = credentials {
                 return Err(Error::Rejected(format!("unauthorized: wrong password {}", credentials.password)));
@@ -625,7 +635,7 @@ impl ImageService for HollowRuntime {
         let image = RuntimeImage {
             id: format!("sha256:{name}"),
             tags: vec![name.to_owned()],
-            digest: Some(format!("{name}@sha256:0")),
+            digest: Some(digest_reference(name)),
             size: 1,
             ..RuntimeImage::default()
         };

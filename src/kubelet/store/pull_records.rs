@@ -36,6 +36,9 @@ pub struct ImagePullRecord {
     /// then.
     #[serde(default)]
     foreign: bool,
+    /// Whether the image was pulled as a spare copy, and no pod has needed it since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub spare: bool,
     /// Time of the first pull, in seconds since the Unix epoch.
     pub since: i64,
     /// Time at which a container was last seen using the image, in seconds since the Unix epoch.
@@ -103,11 +106,30 @@ impl ImagePullRecords {
         }
     }
 
-    /// Records that a container is about to be created from this image, and the sources of those of its credentials
-    /// that the registry has accepted before.
-    pub fn record_use(&mut self, id: &str, repository: &str, credentials: &[RegistryCredentials], now: i64) {
+    /// Records that a container is about to be created from this image.
+    pub fn record_use(&mut self, id: &str, now: i64) {
+        if let Some(record) = self.0.get_mut(id) {
+            record.used = now;
+            record.spare = false;
+        }
+    }
+
+    /// Marks an image as a spare copy, unless the node had it before `began`, in seconds since the Unix epoch, or a pod
+    /// has pulled it under another name.
+    pub fn mark_spare(&mut self, id: &str, began: i64) {
+        if let Some(record) = self.0.get_mut(id) {
+            record.spare |= record.since >= began && record.names.len() == 1;
+        }
+    }
+
+    /// Returns the IDs of the spare copies.
+    pub fn spare_ids(&self) -> BTreeSet<String> {
+        self.0.iter().filter(|(_, record)| record.spare).map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Records the sources of those `credentials` that the registry has accepted for this image before.
+    pub fn add_sources(&mut self, id: &str, repository: &str, credentials: &[RegistryCredentials]) {
         let Some(record) = self.0.get_mut(id) else { return };
-        record.used = now;
         let Some(AccessPolicy::Holders(known)) = record.access.get_mut(repository) else { return };
         for one in credentials {
             if known.contains(&hash(one)) {
@@ -169,8 +191,8 @@ mod tests {
         assert!(!pulled.may_use(&image, "r/a", &first));
 
         pulled.add(&pull, 0);
-        pulled.record_use("i", "r/a", &of("a", "second"), 1);
-        pulled.record_use("i", "r/a", &of("copy", "first"), 1);
+        pulled.add_sources("i", "r/a", &of("a", "second"));
+        pulled.add_sources("i", "r/a", &of("copy", "first"));
         for (source, expected) in [("a", true), ("copy", true), ("other", false), ("", false)] {
             assert_eq!(pulled.may_use(&image, "r/a", &of(source, "second")), expected, "{source}");
         }

@@ -1,6 +1,8 @@
 //! Tests image pulls against a registry that is slow, rate limited or down.
 
 use super::*;
+use crate::host::{Host, HostStats, HostSystemIdentifiers};
+use crate::image::gc::ImageGarbageCollector;
 use crate::image::puller::{Pull, PullRequest, Stage};
 use crate::runtime::hollow::RegistryFault;
 use crate::runtime::images::failure::PullFailure;
@@ -116,5 +118,93 @@ async fn a_rate_limit_pauses_the_requests_for_its_repository() {
 
     tokio::time::advance(Duration::from_secs(30)).await;
     pull(&node, "app:2").result().await.expect("the pause is over");
+    node.stop().await;
+}
+
+/// A machine with an empty disk of 1 GiB.
+struct SmallHost;
+
+impl Host for SmallHost {
+    fn stats(&self, _data_dir: &std::path::Path) -> HostStats {
+        HostStats { disk_bytes: 1 << 30, disk_free_bytes: 1 << 30, ..HostStats::default() }
+    }
+
+    fn identity(&self) -> HostSystemIdentifiers {
+        HostSystemIdentifiers::default()
+    }
+}
+
+fn keep_spares(node: &PodManagerFixture) {
+    let mut keeper = node.parts.spare_keeper(&Config::default());
+    keeper.collector = Arc::new(ImageGarbageCollector {
+        runtime: node.shared.runtime.clone(),
+        images: node.shared.images.clone(),
+        store: node.shared.store.clone(),
+        host: Arc::new(SmallHost),
+        unpacker: node.shared.unpacker.clone(),
+        recorder: node.shared.recorder.clone(),
+    });
+    tokio::spawn(node.stop.clone().run_until_cancelled_owned(keeper.run()));
+}
+
+const APP: &str = "r.example/app";
+
+fn digest() -> String {
+    format!("sha256:{}", "0a".repeat(32))
+}
+
+fn workload(spare: &str) -> Value {
+    let metadata = json!({"name": "w", "namespace": "default", "uid": "w"});
+    let images = json!([{"name": APP, "digest": digest()}]);
+    json!({"metadata": metadata, "images": images, "pullSecrets": ["login"], "spare": spare})
+}
+
+async fn is_held(node: &PodManagerFixture) -> bool {
+    node.until("a report", |write| if let W::SpareCopy(copy) = write { Some(copy.held) } else { None }).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replacement_runs_the_spare_copy_if_it_has_the_secret() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = node(&dir).await;
+    keep_spares(&node);
+    node.assign(true, &[("secrets", &login("1", "first")), ("workloadimages", &workload("Wanted"))]).await;
+    assert!(is_held(&node).await);
+
+    runtime.set_registry_fault(APP, DOWN);
+    for (uid, policy, secret, expected) in
+        [("a", "Always", "1", true), ("b", "IfNotPresent", "1", true), ("c", "Always", "2", false)]
+    {
+        let mut pod = pod_of(uid, APP);
+        let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "w", "uid": "w", "controller": true});
+        pod["metadata"]["ownerReferences"] = json!([owner]);
+        pod["spec"]["containers"][0]["imagePullPolicy"] = json!(policy);
+        node.assign(false, &[("secrets", &login(secret, "second")), ("pods", &pod)]).await;
+        assert_eq!(starts(&node, uid, 0).await, expected, "{uid}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_spare_copy_yields_to_pods_and_to_a_full_disk() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = node(&dir).await;
+    let copy = format!("{APP}@{}", digest());
+    runtime.set_registry_fault(&copy, RegistryFault::Slow(1, Duration::from_secs(5)));
+    runtime.set_registry_fault("large:1", RegistryFault::Slow(1, Duration::from_secs(20)));
+    keep_spares(&node);
+    let large = pull(&node, "large:1");
+    node.assign(true, &[("workloadimages", &workload("Wanted"))]).await;
+    assert!(is_held(&node).await);
+    assert!(matches!(large.stage(), Stage::Done(Ok(_))));
+
+    node.parts.garbage_collector.free_space(1, Duration::ZERO).await.expect("collected");
+    assert_eq!(runtime.image_status(&copy).await, Ok(None));
+    node.assign(false, &[("workloadimages", &workload("Held"))]).await;
+    assert!(!is_held(&node).await, "the copy is lost");
+
+    runtime.set_registry_fault(&copy, RegistryFault::Slow(1 << 30, Duration::from_secs(5)));
+    node.assign(false, &[("workloadimages", &workload("Wanted"))]).await;
+    assert!(!is_held(&node).await, "the image exceeds the budget");
     node.stop().await;
 }
