@@ -1,10 +1,11 @@
 //! The flags and their handling that several commands share.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use daemon::docker_host::{self, SelectedDockerEndpoint};
 use daemon::installation::DEFAULT_DATA_DIR;
+use daemon::installation::Installation;
 use daemon::settings::SettingFlags;
 
 use super::output::note;
@@ -24,6 +25,18 @@ pub struct DataDirFlag {
 pub fn select_docker_host(flags: &mut SettingFlags) -> Result<()> {
     if let Some(SelectedDockerEndpoint { host, origin }) = docker_host::select(flags)? {
         note(format!("using the Docker Engine at {host}, selected by {origin}"));
+    }
+    Ok(())
+}
+
+/// Warns of each cluster setting to which the flags or the file of a master give another value than the cluster's.
+///
+/// # Errors
+/// Fails if a setting is invalid.
+pub fn warn_of_conflicts(flags: &SettingFlags, data_dir: &Path, installation: &Installation) -> Result<()> {
+    let settings = flags.resolve_in(data_dir, &installation.settings)?;
+    for conflict in settings.conflicts(&settings.cluster()?) {
+        print_warning(conflict.to_string());
     }
     Ok(())
 }

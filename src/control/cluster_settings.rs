@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
+use settings::{ClusterSettings, setting};
 use state::Key;
 
 use crate::Settings;
+use crate::auth::oidc::parse_authentication_config;
 use crate::cloud::CloudSettings;
 use crate::network::ClusterNetworkSettings;
 
@@ -18,6 +20,19 @@ pub fn key() -> Key {
 pub fn texts(object: &Value) -> BTreeMap<String, String> {
     let entries = object["data"].as_object().into_iter().flatten();
     entries.map(|(name, text)| (name.clone(), text.as_str().unwrap_or_default().to_owned())).collect()
+}
+
+/// Validates the ConfigMap's data like [`ClusterSettings::parse`], and also the files that it holds.
+///
+/// # Errors
+/// Fails with the first setting that must be corrected.
+pub fn parse(texts: &BTreeMap<String, String>) -> Result<ClusterSettings, settings::Error> {
+    let parsed = ClusterSettings::parse(texts)?;
+    if let Some(Err(error)) = parsed.authentication_config.as_deref().map(parse_authentication_config) {
+        let rule = format!("is not a valid AuthenticationConfiguration: {error}");
+        return Err(settings::Error::Constraint { name: setting!(authentication_config).name, rule });
+    }
+    Ok(parsed)
 }
 
 impl Settings {

@@ -168,8 +168,8 @@ impl Installation {
     ///
     /// # Errors
     /// Fails if a recorded setting or the settings file is invalid.
-    pub fn resolve_settings(&self) -> Result<ResolvedSettings> {
-        Ok(SettingFlags::default().resolve(&self.settings)?)
+    pub fn resolve_settings(&self, data_dir: &Path) -> Result<ResolvedSettings> {
+        Ok(SettingFlags::default().resolve_in(data_dir, &self.settings)?)
     }
 }
 
@@ -335,7 +335,7 @@ mod tests {
         assert_eq!(std::fs::read_dir(dir.path()).expect("list").count(), 1);
 
         let installation = Installation::load_for_removal(dir.path()).expect("readable");
-        let settings = installation.resolve_settings().expect("valid");
+        let settings = installation.resolve_settings(dir.path()).expect("valid");
         assert_eq!(settings.docker_host, "unix:///d");
         assert_eq!(settings.cluster_cidr.to_string(), "10.8.0.0/16");
     }

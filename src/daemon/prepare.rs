@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 use crate::error::{AddressError, ErrorContextExt, Result};
 use crate::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig, InstalledNodeConfig, SetupGuard};
-use crate::settings::{self, SettingFlags, Settings};
+use crate::settings::{self, ClusterSettings, Scope, SettingFlags, Settings};
 use crate::{advertise, config, routes, setting};
 
 /// The context of an error about an immutable setting that differs from the cluster's.
@@ -94,6 +94,9 @@ pub fn init_after_preflight(options: ClusterInitOptions) -> Result<Installation>
     let settings = options.flags.resolve(&Default::default())?;
     config::check_snapshot_dir(&options.data_dir, &settings)?;
     settings.cluster()?;
+    // They seed the cluster at the first start.
+    let mut recorded = options.flags.given();
+    recorded.extend(settings.immutable_values());
     let pending = SetupGuard::begin(&options.data_dir)?;
     let created = master::create(&master::CreateClusterOptions {
         data_dir: options.data_dir.clone(),
@@ -120,7 +123,7 @@ pub fn init_after_preflight(options: ClusterInitOptions) -> Result<Installation>
             advertise_peer: options.advertise_peer,
         }),
         node,
-        settings: settings_to_record(options.flags.given(), settings.immutable_values()),
+        settings: recorded,
     };
     installation.save(&options.data_dir)?;
     pending.commit();
@@ -191,9 +194,10 @@ async fn register(options: MachineJoinOptions, cloud: Option<&control::cloud::Cl
     let master = options.master.zip(joined.member_id).map(|((advertise_api, advertise_peer), member_id)| {
         InstalledMasterConfig { member_id, advertise_api, advertise_peer }
     });
-    let mut shared = settings.immutable_values();
-    shared.extend(joined.settings);
-    let recorded = settings_to_record(options.flags.given(), shared);
+    let cluster = ClusterSettings::from_stored(&joined.settings);
+    let cached = if master.is_some() { cluster.texts().clone() } else { cluster.for_nodes() };
+    master::settings::cache::save(&options.data_dir, &cached)?;
+    let recorded = settings_to_record(options.flags.given(), joined.settings);
     let installation = Installation {
         format: state::DATA_FORMAT,
         cluster_id: joined.cluster_id,
@@ -208,23 +212,16 @@ async fn register(options: MachineJoinOptions, cloud: Option<&control::cloud::Cl
     Ok(installation)
 }
 
-/// Returns the settings to record in `hactl.json`: those `given` on this machine, plus the cluster's `shared` ones. For
-/// immutable settings the cluster's value wins.
+/// Returns the settings to record in `hactl.json` of a machine in an existing cluster: its own among those `given`, and
+/// those of the `cluster` that `init` fixed, without which its rules and routes could not be removed.
 pub fn settings_to_record(
-    given: BTreeMap<String, String>,
-    shared: BTreeMap<String, String>,
+    mut given: BTreeMap<String, String>,
+    mut cluster: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
-    let mut recorded = given;
-    for (name, value) in shared {
-        // A newer master may share settings that this version does not know.
-        let Some(setting) = settings::find(&name) else { continue };
-        if setting.is_immutable {
-            recorded.insert(setting.name.to_owned(), value);
-        } else if setting.scope == settings::Scope::Cluster {
-            recorded.entry(setting.name.to_owned()).or_insert(value);
-        }
-    }
-    recorded
+    given.retain(|name, _| settings::find(name).is_some_and(|setting| setting.scope != Scope::Cluster));
+    cluster.retain(|name, _| settings::find(name).is_some_and(|setting| setting.is_immutable));
+    given.extend(cluster);
+    given
 }
 
 /// Returns an error for each of a master's listen addresses that cannot be bound.
@@ -286,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn immutable_cluster_settings_override_those_of_a_joining_machine() {
+    fn a_joining_machine_records_no_cluster_setting_that_can_change() {
         let map = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
             pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
         };
@@ -298,12 +295,7 @@ mod tests {
             ("pod-eviction-timeout", "5000ms"),
             ("of-a-newer-version", "1"),
         ]);
-        let want = map(&[
-            ("service-cluster-ip-range", "10.96.0.0/16"),
-            ("node-monitor-grace-period", "9s"),
-            ("log", "debug"),
-            ("pod-eviction-timeout", "5000ms"),
-        ]);
+        let want = map(&[("service-cluster-ip-range", "10.96.0.0/16"), ("log", "debug")]);
         assert_eq!(settings_to_record(given, shared), want);
     }
 

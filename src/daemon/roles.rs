@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::advertise::{HostAddressWatcher, listen_addresses};
-use crate::config::{cloud_settings, master_config, node_config, proxy_config};
+use crate::config::{master_config, node_config, proxy_config};
 use crate::diagnostics::node_report;
 use crate::error::{DataDirError, Error, ErrorContextExt, Result};
 use crate::installation::{Installation, InstalledNodeConfig};
@@ -133,7 +133,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
             disk,
             ..node_config(data_dir, installation, role, &settings)
         };
-        spawn_cloud_agent(&tasks, &settings, &config)?;
+        spawn_cloud_agent(&tasks, &settings, &config);
         spawn_node_monitoring(&tasks, data_dir.to_owned(), config.node_name.clone(), link.clone());
 
         started.extend([config.started.clone(), link.started.clone()]);
@@ -206,12 +206,11 @@ fn start_tasks(data_dir: &Path, health: &Registry<impl Kind>) -> Tasks {
     tasks
 }
 
-fn spawn_cloud_agent(tasks: &Supervisor, settings: &ResolvedSettings, node: &kubelet::Config) -> Result<()> {
-    if let Some(cloud) = cloud_settings(settings)? {
+fn spawn_cloud_agent(tasks: &Supervisor, settings: &ResolvedSettings, node: &kubelet::Config) {
+    if let Some(cloud) = control::cluster_settings::cloud(settings) {
         let interrupted = node.interrupted.clone();
         tasks.restarting("cloud-agent", move || cloud::agent::run(cloud.provider.clone(), interrupted.clone()));
     }
-    Ok(())
 }
 
 fn spawn_node_monitoring(tasks: &Supervisor, data_dir: PathBuf, name: String, link: Arc<ProxyLink>) {
@@ -337,7 +336,7 @@ pub fn remove_network<'a>(
     role: &'a InstalledNodeConfig,
 ) -> LocalBoxFuture<'a, Result<()>> {
     Box::pin(async move {
-        let pods = installation.resolve_settings()?.cluster_cidr;
+        let pods = installation.resolve_settings(data_dir)?.cluster_cidr;
         let config = proxy_config(data_dir, installation, role);
         proxy::teardown(&config, pods).await.context("cannot remove the node's rules and routes")
     })

@@ -135,7 +135,7 @@ pub(crate) async fn run_with(
     result
 }
 
-/// Starts the tasks that keep the cluster's settings current in memory and on disk.
+/// Starts the tasks that keep the cluster's settings current in memory, on disk and in the store.
 fn spawn_settings_tasks(tasks: &Supervisor, config: &Config, store: &Store) {
     let channel = config.cluster_settings.clone();
     let replica = store.replica.clone();
@@ -146,6 +146,11 @@ fn spawn_settings_tasks(tasks: &Supervisor, config: &Config, store: &Store) {
     let data_dir = config.data_dir.clone();
     let save = move || crate::settings::cache::run(channel.clone(), replica.clone(), data_dir.clone());
     tasks.restarting("settings-cache", save);
+
+    let channel = config.cluster_settings.clone();
+    let replica = store.replica.clone();
+    let seed = move |term| crate::settings::seed::run(channel.clone(), replica.clone(), term);
+    Task::new("settings-seed", seed).spawn(tasks, &store.replica);
 }
 
 /// Starts the leader's loops and the tasks that keep their settings current, and returns their context.

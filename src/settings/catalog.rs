@@ -121,6 +121,11 @@ impl SettingDefinition {
         }
     }
 
+    /// Returns whether the holder of a node's join token may learn the value. An ACME URL can contain a credential.
+    pub fn is_public(&self) -> bool {
+        !self.is_file && self.name != setting!(acme_directory).name
+    }
+
     /// Checks one value, without the rules that span settings.
     ///
     /// # Errors

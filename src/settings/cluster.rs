@@ -85,6 +85,14 @@ impl ClusterSettings {
         texts
     }
 
+    /// Returns the values that are set and [public](SettingDefinition::is_public), by name. Fixed defaults are included.
+    pub fn public(&self) -> BTreeMap<String, String> {
+        let listed =
+            definitions().iter().filter(|setting| setting.is_immutable || self.texts.contains_key(setting.name));
+        let public = listed.filter(|setting| setting.is_public());
+        public.filter_map(|setting| Some((setting.name.to_owned(), self.text(setting)?.to_owned()))).collect()
+    }
+
     /// Returns why entries of the stored data are not in effect.
     pub fn ignored(&self) -> &[Error] {
         &self.ignored

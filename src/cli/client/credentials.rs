@@ -51,8 +51,10 @@ impl KubeconfigFlags {
     pub fn with_local_master(mut self) -> Self {
         // Any other kubeconfig has no installation beside it.
         let local = || {
-            let installation = Installation::load(self.path().ok()?.parent()?).ok()?;
-            let settings = installation.resolve_settings().ok()?;
+            let path = self.path().ok()?;
+            let data_dir = path.parent()?;
+            let installation = Installation::load(data_dir).ok()?;
+            let settings = installation.resolve_settings(data_dir).ok()?;
             installation.master.and(advertise::local_api(&settings))
         };
         let local = local();

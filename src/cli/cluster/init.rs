@@ -59,6 +59,7 @@ impl ClusterInitArgs {
             flags::select_docker_host(&mut self.flags)?;
         }
         let settings = self.flags.resolve(&Default::default())?;
+        settings.cluster()?;
         let (advertise_api, advertise_peer) =
             advertise::advertised_addresses(self.advertise.as_deref(), None, &settings)?;
         let name = prepare::machine_name(self.node_name.as_deref())?;
@@ -131,7 +132,7 @@ pub async fn serve(
         if installation.node.is_some() {
             enable_live_restore(&flags.resolve(&installation.settings)?.docker_host).await;
         }
-        let installed = environment::write(installation, flags).and_then(|variables| {
+        let installed = environment::write(data_dir, installation, flags).and_then(|variables| {
             if !variables.is_empty() {
                 note(format!("saved {} for the unit in {}", variables.join(", "), environment::FILE));
             }

@@ -86,7 +86,7 @@ impl ClusterLeaveArgs {
         progress.done("stopped");
         if let Some(node) = &installation.node {
             let progress = ProgressLine::start("removing the pods of this machine");
-            let settings = installation.resolve_settings()?;
+            let settings = installation.resolve_settings(&data_dir)?;
             let docker = &settings.docker_host;
             roles::remove_network(&data_dir, &installation, node).await?;
             match kubelet::teardown(docker, &installation.cluster_id, &node.uid, &data_dir).await {

@@ -53,7 +53,7 @@ pub async fn add(
     take_over: bool,
     flags: &SettingFlags,
 ) -> Result<Installation> {
-    flags.resolve(&current.settings)?;
+    crate::cli::flags::warn_of_conflicts(flags, data_dir, current)?;
     if let Some(node) = &current.node {
         let is_registered = is_registered(data_dir, address, node).await?;
         ensure!(!is_registered, "this machine is the node {} already. Nothing was changed", node.name);
@@ -184,7 +184,7 @@ async fn register(data_dir: &Path, epoch: u64, address: &str, name: &str) -> Res
 /// Removes the pods, rules and checkpoints of the machine's previous node, if it had one. Volume data is kept.
 async fn remove_previous(data_dir: &Path, current: &Installation) -> Result<()> {
     let Some(node) = &current.node else { return Ok(()) };
-    let settings = current.resolve_settings()?;
+    let settings = current.resolve_settings(data_dir)?;
     roles::remove_network(data_dir, current, node).await?;
     kubelet::teardown(&settings.docker_host, &current.cluster_id, &node.uid, data_dir)
         .await

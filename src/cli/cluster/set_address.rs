@@ -35,7 +35,7 @@ impl SetAddressArgs {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         if let Some(host) = &self.advertise {
             let installation = Installation::load(&data_dir)?;
-            let settings = installation.resolve_settings()?;
+            let settings = installation.resolve_settings(&data_dir)?;
             let (api, peer) = advertise::advertised_addresses(Some(host.as_str()), None, &settings)?;
             advertise::set_advertised(&data_dir, (api.clone(), peer))?;
 

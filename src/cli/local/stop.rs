@@ -173,7 +173,7 @@ async fn teardown(layout: &LocalClusterLayout, name: &str) -> Result<()> {
     }
     let installation = Installation::load_for_removal(&data_dir)?;
     let Some(node) = &installation.node else { return Ok(()) };
-    let docker = installation.resolve_settings()?.docker_host.clone();
+    let docker = installation.resolve_settings(&data_dir)?.docker_host.clone();
     roles::remove_network(&data_dir, &installation, node).await?;
     kubelet::teardown(&docker, &installation.cluster_id, &node.uid, &data_dir)
         .await
@@ -196,7 +196,7 @@ impl KillArgs {
             proxy::dataplane::kill(&layout.data_dir(&self.name)).await?;
             let installation = Installation::load_for_removal(&layout.data_dir(&self.name))?;
             let Some(node) = &installation.node else { return Ok(()) };
-            let docker = installation.resolve_settings()?.docker_host.clone();
+            let docker = installation.resolve_settings(&layout.data_dir(&self.name))?.docker_host.clone();
             let count = kubelet::kill_containers(&docker, &installation.cluster_id, &node.uid).await?;
             note(format!("{count} of its containers killed"));
         }

@@ -66,7 +66,7 @@ impl UpArgs {
             );
         }
         // Validate the settings before anything is created or recorded.
-        self.flags.resolve(&std::collections::BTreeMap::new())?;
+        self.flags.resolve(&std::collections::BTreeMap::new())?.cluster()?;
         let dir = self.dir.path();
         let current = if local_dir::has_cluster(&dir) { Some(LocalClusterLayout::load(&dir)?) } else { None };
         if let Some(layout) = &current {
@@ -123,8 +123,8 @@ impl UpArgs {
         let ignored = self.flags.unrecorded_flags(&Installation::load(&data_dir)?.settings).join(", ");
         if !ignored.is_empty() {
             print_warning(format!(
-                "{ignored}: existing masters and nodes keep their settings; to start over, run \
-                 `hactl local down --delete --dir {}`",
+                "{ignored}: existing masters and nodes keep their settings; `hactl settings set` changes the \
+                 cluster's. To start over, run `hactl local down --delete --dir {}`",
                 layout.dir.display()
             ));
         }
@@ -139,7 +139,7 @@ impl UpArgs {
         let Some(data_dir) = existing.filter(|_| !self.flags.is_given(setting!(docker_host))) else {
             return flags::select_docker_host(&mut self.flags);
         };
-        let settings = self.flags.resolve(&Installation::load(&data_dir)?.settings)?;
+        let settings = self.flags.resolve_in(&data_dir, &Installation::load(&data_dir)?.settings)?;
         if let Some(warning) = docker_host::mismatch_warning(&settings) {
             print_warning(warning);
         }
@@ -526,7 +526,8 @@ fn write_kubeconfig(layout: &LocalClusterLayout) -> Result<()> {
         .map(|(context, url)| rpc::pki::kubeconfig::KubeconfigServer { context, url, tls_name: None })
         .collect();
     let installation = Installation::load(&layout.data_dir(&first.name))?;
-    let lifetimes = config::lifetimes(&installation.resolve_settings()?);
+    let settings = installation.resolve_settings(&layout.data_dir(&first.name))?;
+    let lifetimes = config::lifetimes(&settings);
     master::write_kubeconfig(&layout.data_dir(&first.name), &layout.kubeconfig(), &servers, &lifetimes)?;
     chown_to_sudo_user(&layout.kubeconfig())
 }

@@ -8,6 +8,7 @@
 //! **Invariant:** admitting an already admitted object changes nothing.
 
 mod certificates;
+mod cluster_settings;
 mod default_classes;
 mod device_claims;
 mod dns_records;
@@ -322,6 +323,12 @@ static PLUGINS: &[AdmissionPlugin] = &[
         resources: &[("", "services")],
         operations: &[Create, Update],
         handler: PluginFn::Validate(services::validate_external_ips),
+    },
+    AdmissionPlugin {
+        name: "cluster settings",
+        resources: &[("", "configmaps")],
+        operations: &[Create, Update, Delete],
+        handler: PluginFn::Validate(cluster_settings::validate),
     },
     AdmissionPlugin {
         name: "dns records",

@@ -96,7 +96,7 @@ fn sources(data_dir: &Path, running: Option<ResolvedSettings>, commit: &str, log
     let findings = doctor::check_machine(options, running.clone());
     sources.push(("doctor.txt", findings.map(|report| Ok(report.render(&|_, word| word))).boxed()));
     let recorded = installation.as_ref().map(|installation| installation.settings.clone()).unwrap_or_default();
-    let settings = running.map_or_else(|| SettingFlags::default().resolve(&recorded), Ok);
+    let settings = running.map_or_else(|| SettingFlags::default().resolve_in(data_dir, &recorded), Ok);
     let described = settings.as_ref().map_or_else(|error| base::error::chain(error) + "\n", ResolvedSettings::describe);
     sources.push(("settings.txt", ready(described)));
 

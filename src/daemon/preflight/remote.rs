@@ -16,7 +16,7 @@ use super::findings::{PreflightCheck, PreflightFindings};
 use super::host::{self, master_ports, public_port};
 use crate::error::{ErrorContextExt, Result};
 use crate::routes::{self, HostRoute};
-use crate::settings::{ResolvedSettings, SettingDefinition};
+use crate::settings::{ClusterSettings, ResolvedSettings, SettingDefinition, find};
 use crate::{advertise, prepare, setting};
 
 /// Clock offset from the master above which the preflight check warns.
@@ -66,6 +66,12 @@ pub(super) async fn check(
     let fixed: BTreeMap<String, String> = cluster.settings.clone().into_iter().collect();
     let is_compatible = settings.check_immutable(&fixed).context(prepare::INCOMPATIBLE_SETTINGS);
     preflight.findings.require(PreflightCheck::Settings, is_compatible);
+    for conflict in settings.conflicts(&ClusterSettings::from_stored(&fixed)) {
+        let is_known = |setting: &SettingDefinition| options.master.is_some() || setting.is_public();
+        if find(conflict.name).is_some_and(|setting| !setting.is_immutable && is_known(setting)) {
+            preflight.findings.warning(PreflightCheck::Settings, conflict.to_string());
+        }
+    }
     if ports_are_free {
         preflight.peer_ports().await;
     }

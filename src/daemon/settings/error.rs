@@ -60,14 +60,4 @@ pub enum SettingsError {
         /// The cluster's value.
         fixed: String,
     },
-    /// The value differs from the one that is `fixed` in the snapshot being restored.
-    #[error("--{name} {value}: the snapshot's cluster has {fixed}, which cannot be changed; leave it out")]
-    ImmutableInSnapshot {
-        /// The name of the setting.
-        name: &'static str,
-        /// The value as it was given.
-        value: String,
-        /// The cluster's value.
-        fixed: String,
-    },
 }

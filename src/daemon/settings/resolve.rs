@@ -121,30 +121,46 @@ impl SettingFlags {
             .insert(setting.name, UnparsedSettingValue { text: value.into(), origin: format!("--{}", setting.name) });
     }
 
-    /// Adds the settings that a snapshot has `saved`, except those that are given. Skips unknown settings.
-    /// IPv6 ranges that were added after the snapshot stay, whether they are given or `recorded` in the data directory.
+    /// Returns the settings of a cluster that is restored on this `machine`: those `stored` in the snapshot, changed by
+    /// these flags. A snapshot without any gets the machine's and those of its `manifest`. IPv6 ranges that the machine
+    /// knows of stay, even if they were added after the snapshot.
     ///
     /// # Errors
-    /// Fails if a given value differs from that of an immutable setting in the snapshot.
-    pub fn add_from_snapshot(
-        &mut self,
-        saved: &BTreeMap<String, String>,
-        recorded: &BTreeMap<String, String>,
-    ) -> Result<(), SettingsError> {
-        for (setting, fixed) in saved.iter().filter_map(|(name, value)| Some((find(name)?, value))) {
-            let own = recorded.get(setting.name);
-            let fixed = own.filter(|own| setting.is_immutable && may_replace(own, fixed)).unwrap_or(fixed);
-            match self.given.get(setting.name) {
-                Some(given) if setting.is_immutable && !may_replace(&given.text, fixed) => {
-                    let value = given.text.clone();
-                    let fixed = fixed.clone();
-                    return Err(SettingsError::ImmutableInSnapshot { name: setting.name, value, fixed });
-                }
-                Some(_) => {}
-                None => self.set(setting, fixed),
+    /// Fails if a flag changes a setting that `init` fixed, or the result is invalid.
+    pub fn restored_cluster(
+        &self,
+        machine: &ResolvedSettings,
+        stored: Option<ClusterSettings>,
+        manifest: &BTreeMap<String, String>,
+    ) -> Result<ClusterSettings, SettingsError> {
+        let saved = match stored {
+            Some(stored) => stored,
+            None => {
+                let mut texts = machine.cluster()?.texts().clone();
+                texts.extend(manifest.clone());
+                ClusterSettings::from_stored(&texts)
+            }
+        };
+
+        let mut texts = saved.texts().clone();
+        for (name, known) in machine.immutable_values() {
+            let fixed = find(&name).and_then(|setting| saved.text(setting));
+            if fixed.is_some_and(|fixed| adds_ipv6(&known, fixed)) {
+                texts.insert(name, known);
             }
         }
-        Ok(())
+        for setting in definitions().iter().filter(|setting| setting.scope == Scope::Cluster) {
+            if let Some(value) = self.given.get(setting.name) {
+                texts.insert(setting.name.to_owned(), stored_text(setting, value)?);
+            }
+        }
+        if texts == *saved.texts() {
+            return Ok(saved);
+        }
+
+        let restored = control::cluster_settings::parse(&texts).map_err(|error| with_origin(error, &self.given))?;
+        restored.check_change(&saved).map_err(|error| with_origin(error, &self.given))?;
+        Ok(restored)
     }
 
     /// Returns the path of the settings file. The default file need not exist.
@@ -204,7 +220,11 @@ fn is_same(value: &str, fixed: &str) -> bool {
 
 /// Returns whether `value` equals `fixed`, or only adds an IPv6 range to it.
 fn may_replace(value: &str, fixed: &str) -> bool {
-    is_same(value, fixed) || value.split_once(',').is_some_and(|(primary, _)| is_same(primary, fixed))
+    is_same(value, fixed) || adds_ipv6(value, fixed)
+}
+
+fn adds_ipv6(value: &str, fixed: &str) -> bool {
+    value.split_once(',').is_some_and(|(primary, _)| is_same(primary, fixed))
 }
 
 fn parse(values: &SettingValues) -> Result<Settings, SettingsError> {
@@ -324,7 +344,7 @@ impl ResolvedSettings {
         for (setting, value) in self.own_cluster_values() {
             texts.insert(setting.name.to_owned(), stored_text(setting, value)?);
         }
-        ClusterSettings::parse(&texts).map_err(|error| with_origin(error, &self.own))
+        control::cluster_settings::parse(&texts).map_err(|error| with_origin(error, &self.own))
     }
 
     fn own_cluster_values(&self) -> impl Iterator<Item = (&'static SettingDefinition, &UnparsedSettingValue)> {

@@ -6,8 +6,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
-use super::definitions;
 use super::file::{DEFAULT_CONFIG_FILE, DEFAULT_MANIFESTS_DIR};
+use super::{Scope, SettingDefinition, definitions};
 use crate::error::{ErrorContextExt, Result};
 use crate::installation::Installation;
 
@@ -22,8 +22,10 @@ const INTRODUCTION: &str = "\
 # `journalctl -u hactl` then names its line.
 #
 # A value in this file overrides the flag that was given to `hactl cluster init` or `join`, which is
-# recorded in the data dir. The exception is a setting that is fixed by `init`: it cannot be changed.
-# Flags and HACTL_* variables of `hactl run` override this file.
+# recorded in the data dir. Flags and HACTL_* variables of `hactl run` override this file.
+#
+# The cluster's settings, such as addresses and snapshots, do not belong here: change them with
+# `hactl settings set`.
 #
 # These are the common settings, with their defaults. `hactl settings` lists all.
 ";
@@ -64,11 +66,16 @@ pub(super) fn create(path: &Path, text: &str) -> io::Result<bool> {
     linked.and(fs::remove_file(&pending)).map(|()| true)
 }
 
+/// Returns the settings that the file describes.
+pub(super) fn listed() -> impl Iterator<Item = &'static SettingDefinition> {
+    definitions().iter().filter(|setting| setting.is_common && setting.scope != Scope::Cluster)
+}
+
 /// Returns the text of the file. `recorded` holds the settings in the data directory, by name.
 pub(super) fn render(recorded: &BTreeMap<String, String>) -> String {
     let mut text = INTRODUCTION.to_owned();
     let mut section = "";
-    for setting in definitions().iter().filter(|setting| setting.is_common) {
+    for setting in listed() {
         if std::mem::replace(&mut section, setting.section) != setting.section {
             text.push_str(&format!("\n# ----- {section} -----\n"));
         }

@@ -52,11 +52,11 @@ fn tls_san_takes_a_list_of_names_and_addresses() {
 
 #[test]
 fn the_first_settings_file_sets_nothing_and_its_defaults_can_be_uncommented() {
-    let text = template::render(&map(&[("snapshot-interval", "1h"), ("log", "a\nmax-pods: 1")]));
+    let text = template::render(&map(&[("node-cpu", "2"), ("log", "a\nmax-pods: 1")]));
     let settings = resolve(&text).expect("only comments");
     assert!(definitions().iter().all(|setting| settings.is_default(setting)), "{text}");
-    assert!(text.contains("`1h`") && text.contains("\n#snapshot-interval: 12h\n"), "{text}");
-    for setting in definitions().iter().filter(|setting| setting.is_common && setting.default.is_some()) {
+    assert!(text.contains("`2`") && !text.contains("snapshot-interval"), "{text}");
+    for setting in template::listed().filter(|setting| setting.default.is_some()) {
         let edited = text.replace(&format!("\n#{}: ", setting.name), &format!("\n{}: ", setting.name));
         assert!(!resolve(&edited).expect(setting.name).is_default(setting), "{}", setting.name);
     }
@@ -201,23 +201,53 @@ fn ipv6_can_be_added_but_not_changed_or_removed() {
     }
 }
 
+fn cluster(pairs: &[(&str, &str)]) -> ClusterSettings {
+    ClusterSettings::parse(&map(pairs)).expect("valid")
+}
+
 #[test]
 fn a_restore_keeps_the_ipv6_ranges_of_the_snapshot_or_of_the_machine() {
     for (saved, recorded) in [(IPV4_RANGES, DUAL_RANGES), (DUAL_RANGES, IPV4_RANGES)] {
-        let mut given = flags(&[]);
-        given.add_from_snapshot(&map(&saved), &map(&recorded)).expect("no conflict");
-        assert_eq!(given.given(), map(&DUAL_RANGES));
+        let machine = resolve_all("", &[], &recorded).expect("valid");
+        let restored = flags(&[]).restored_cluster(&machine, Some(cluster(&saved)), &map(&[])).expect("no conflict");
+        assert_eq!(restored.texts(), &map(&DUAL_RANGES));
     }
 }
 
 #[test]
 fn a_snapshot_provides_the_settings_that_are_not_given() {
-    let saved =
-        map(&[("service-cluster-ip-range", "10.55.0.0/16"), ("virtual-ip", "192.0.2.1"), ("of-a-newer-version", "1")]);
-    let mut given = flags(&["--virtual-ip=192.0.2.2"]);
-    given.add_from_snapshot(&saved, &map(&[])).expect("no conflict");
-    assert_eq!(given.given(), map(&[("service-cluster-ip-range", "10.55.0.0/16"), ("virtual-ip", "192.0.2.2")]));
-    assert!(flags(&["--service-cluster-ip-range=10.56.0.0/16"]).add_from_snapshot(&saved, &map(&[])).is_err());
+    let saved = [("service-cluster-ip-range", "10.55.0.0/16"), ("virtual-ip", "192.0.2.1")];
+    let machine = resolve("event-ttl: 5m").expect("valid");
+    let restore = |flag: &str, stored| flags(&[flag]).restored_cluster(&machine, stored, &map(&saved));
+
+    let restored = restore("--virtual-ip=192.0.2.2", Some(cluster(&saved))).expect("no conflict");
+    assert_eq!(restored.texts(), &map(&[saved[0], ("virtual-ip", "192.0.2.2")]));
+    assert!(restore("--service-cluster-ip-range=10.56.0.0/16", Some(cluster(&saved))).is_err());
+
+    let seeded = restore("--max-pods=7", None).expect("no conflict");
+    assert_eq!(seeded.service_cluster_ip_range, restored.service_cluster_ip_range);
+    assert_eq!(seeded.event_ttl, machine.event_ttl);
+}
+
+#[test]
+fn the_cluster_decides_its_own_settings_and_gives_defaults_for_a_machine() {
+    let file = "event-ttl: 300s\nauto-rebalance: 'on'\nmax-pods: 30\n";
+    let own = resolve_all(file, &[], &[("node-eviction-limit", "9")]).expect("valid");
+    let cluster = cluster(&[("event-ttl", "5m"), ("max-pods", "50"), ("eviction-hard-pids", "3%")]);
+    assert_eq!(Vec::from_iter(own.conflicts(&cluster).iter().map(|conflict| conflict.name)), ["auto-rebalance"]);
+
+    let settings = own.with_cluster(cluster).expect("valid");
+    assert_eq!(settings.auto_rebalance, "off");
+    assert_eq!(settings.node_eviction_limit, 5);
+    assert_eq!(settings.max_pods, 30);
+    assert_eq!(settings.eviction_hard_pids, 3);
+}
+
+#[test]
+fn a_default_of_the_cluster_never_keeps_a_machine_from_starting() {
+    let own = resolve("image-gc-high-threshold: 81%").expect("valid");
+    let settings = own.with_cluster(cluster(&[("image-gc-low-threshold", "84%")])).expect("it starts");
+    assert_eq!(settings.image_gc_low_threshold, 80);
 }
 
 #[test]

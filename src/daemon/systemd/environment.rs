@@ -23,8 +23,8 @@ const AWS_SESSION: [&str; 3] = ["AWS_SESSION_TOKEN", "AWS_ACCESS_KEY_ID", "AWS_S
 ///
 /// # Errors
 /// Fails if the file cannot be read or written, or a value cannot be represented in it.
-pub fn write(installation: &Installation, flags: &SettingFlags) -> Result<Vec<String>> {
-    let settings = flags.resolve(&installation.settings)?;
+pub fn write(data_dir: &Path, installation: &Installation, flags: &SettingFlags) -> Result<Vec<String>> {
+    let settings = flags.resolve_in(data_dir, &installation.settings)?;
     let variables =
         std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     let prefixes = if installation.master.is_some() { cloud_prefixes(&settings) } else { Vec::new() };

@@ -10,6 +10,7 @@
 //! **Invariant:** a new epoch is higher than all that this machine knows. If the clocks were right, it is higher than
 //! all earlier ones, even if the same snapshot is restored twice. Nodes and masters follow the highest epoch.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use consensus::recovery;
@@ -73,6 +74,8 @@ pub struct SnapshotRestoreOptions {
     pub known_epoch: u64,
     /// Cluster settings, which determine the shared IP addresses in the API serving certificate.
     pub settings: control::Settings,
+    /// The settings of the restored cluster, by name. They replace those in the snapshot.
+    pub cluster_settings: BTreeMap<String, String>,
     /// Validity periods of the certificates issued during the restore.
     pub lifetimes: CertificateLifetimes,
 }
@@ -135,6 +138,10 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
         None => None,
         Some(name) => Some(register_local_node(&state, name, options.node_uid.as_deref(), now, &mut commands)?),
     };
+    if crate::settings::read(&state).is_some_and(|saved| *saved.texts() != options.cluster_settings) {
+        commands.push(crate::settings::seed::command(&state, &options.cluster_settings, now)?);
+    }
+    crate::settings::cache::save(&options.data_dir, &options.cluster_settings)?;
 
     let dir = PkiDir::new(&options.data_dir);
     dir.write_authorities(&issuers)?;

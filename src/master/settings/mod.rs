@@ -10,6 +10,7 @@
 //! **Invariant:** once the applied state has the ConfigMap, nothing else decides. Reading it needs no quorum.
 
 pub mod cache;
+pub(crate) mod seed;
 
 use std::sync::Arc;
 

@@ -79,7 +79,7 @@ pub fn install_unit(data_dir: &Path, installation: &Installation, flags: &Settin
         && systemd::check(data_dir, false).is_ok()
     {
         daemon::settings::create_default_files(installation)?;
-        systemd::environment::write(installation, flags)?;
+        systemd::environment::write(data_dir, installation, flags)?;
         systemd::install_disabled(data_dir)?;
     }
     Ok(())

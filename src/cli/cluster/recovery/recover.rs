@@ -51,7 +51,8 @@ impl ClusterRecoverArgs {
         let installation = Installation::load(&data_dir)?;
         let role =
             installation.master.clone().context("this machine is not a master; run this on one that survived")?;
-        let lifetimes = config::lifetimes(&installation.resolve_settings()?);
+        let settings = installation.resolve_settings(&data_dir)?;
+        let lifetimes = config::lifetimes(&settings);
         roles::reject_interrupted_restore(&data_dir)?;
         let known_epoch = master::known_epoch(&data_dir)?;
         if known_epoch > installation.epoch {

@@ -163,6 +163,7 @@ impl ReplaceMasterArgs {
         })
         .await?;
         progress.done("joined as a new member");
+        crate::cli::flags::warn_of_conflicts(&self.flags, data_dir, &installation)?;
         Ok(installation)
     }
 
@@ -176,7 +177,7 @@ impl ReplaceMasterArgs {
             );
         };
         let name = self.node_name.clone().unwrap_or_else(|| current.name.clone());
-        let settings = self.flags.resolve(&current.settings)?;
+        let settings = self.flags.resolve_in(data_dir, &current.settings)?;
         let (advertise_api, advertise_peer) = match &self.advertise {
             Some(_) => advertise::advertised_addresses(self.advertise.as_deref(), None, &settings)?,
             None => (role.advertise_api.clone(), role.advertise_peer.clone()),
@@ -244,6 +245,7 @@ impl ReplaceMasterArgs {
                 .write_credential(pki::files::NODE, &previous_keys.credential(pki::files::NODE)?)?;
         }
         let aside = move_aside(data_dir, &aside_name(&current), &DATABASE_ENTRIES)?;
+        master::settings::cache::save(data_dir, &joined.settings)?;
         let mut given = current.settings.clone();
         given.extend(self.flags.given());
         let installation = Installation {
@@ -262,6 +264,7 @@ impl ReplaceMasterArgs {
         }
         let _ = std::fs::remove_file(data_dir.join(installation::JOIN_NONCE_FILE));
         progress.done(&format!("joined as member {member_id}"));
+        crate::cli::flags::warn_of_conflicts(&self.flags, data_dir, &installation)?;
         if let Some(aside) = aside {
             note(format!("the old database is in {}; remove it when the new member votes", aside.display()));
         }

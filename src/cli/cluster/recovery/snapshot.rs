@@ -305,7 +305,6 @@ impl SnapshotRestoreArgs {
 
         let mut flags = self.flags.clone();
         let mut recorded = current.as_ref().map(|current| current.settings.clone()).unwrap_or_default();
-        flags.add_from_snapshot(&opened.manifest.settings, &recorded)?;
         if self.node && current.as_ref().is_none_or(|current| current.node.is_none()) {
             flags::select_docker_host(&mut flags)?;
         }
@@ -316,7 +315,11 @@ impl SnapshotRestoreArgs {
                 }
             }
         }
-        let settings = flags.resolve(&recorded)?;
+        let machine = flags.resolve_in(&data_dir, &recorded)?;
+        let stored = master::settings::read(&opened.state);
+        let cluster = flags.restored_cluster(&machine, stored, &opened.manifest.settings)?;
+        let cluster_settings = cluster.texts().clone();
+        let settings = machine.with_cluster(cluster)?;
         config::check_snapshot_dir(&data_dir, &settings)?;
         recorded.extend(flags.given());
         let advertise = self.advertise.as_deref().or(local.as_ref().map(|_| "127.0.0.1"));
@@ -339,6 +342,7 @@ impl SnapshotRestoreArgs {
             node_uid: present_node.map(|node| node.uid.clone()),
             known_epoch: master::known_epoch(&data_dir)?.max(current.as_ref().map_or(0, |current| current.epoch)),
             settings: config::control_settings(&settings)?,
+            cluster_settings,
             lifetimes: config::lifetimes(&settings),
         };
         let issuers_differ = current.as_ref().is_some_and(|current| has_other_issuers(&data_dir, current, &opened));
@@ -375,6 +379,7 @@ impl SnapshotRestoreArgs {
         }
         progress.done("restored");
         let was_running = in_place.map(|restore| restore.finish(&data_dir)).transpose()? == Some(true);
+        flags::warn_of_conflicts(&flags, &data_dir, &installation)?;
 
         println!(
             "cluster {} as of {}: {}",

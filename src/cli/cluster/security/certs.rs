@@ -215,7 +215,7 @@ impl CertsRenewArgs {
             "this machine is not a master: a node gets a new certificate from a running master, even after expiry",
         )?;
         let _lock = lock::lock_data_dir(&data_dir).context("a running master renews its certificates automatically")?;
-        let settings = installation.resolve_settings()?;
+        let settings = installation.resolve_settings(&data_dir)?;
         let config = config::master_config(&data_dir, &installation, &role, &settings)?;
         let node = installation.node.as_ref().map(|node| (node.name.clone(), node.uid.clone()));
         let path = self.output.unwrap_or_else(|| data_dir.join(ADMIN_KUBECONFIG));

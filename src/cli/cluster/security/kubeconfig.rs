@@ -63,7 +63,7 @@ impl ClusterKubeconfigArgs {
         let data_dir = &self.access.data_dir();
         let installation = Installation::load(data_dir)?;
         let master = installation.master.clone().context("this machine is not a master; run this on a master")?;
-        let settings = installation.resolve_settings()?;
+        let settings = installation.resolve_settings(data_dir)?;
         let address = config::virtual_api(&settings).map_or(master.advertise_api, |address| address.to_string());
         if let Some(url) = &self.server {
             check_server(url, data_dir, settings.tls_san.clone())?;

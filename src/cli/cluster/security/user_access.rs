@@ -285,7 +285,7 @@ fn create_pending_file(output: &Path, in_use: &Path) -> Result<Replacement> {
 /// `own_url` unless that is a loopback address, or else the advertised address of a master.
 async fn server_url(access: &KubeconfigFlags, own_url: &http::Uri) -> Result<String> {
     if let Some(dir) = access.path()?.parent().filter(|dir| Installation::exists(dir)) {
-        let settings = Installation::load(dir)?.resolve_settings()?;
+        let settings = Installation::load(dir)?.resolve_settings(dir)?;
         if let Some(address) = daemon::config::virtual_api(&settings) {
             return Ok(format!("https://{address}"));
         }

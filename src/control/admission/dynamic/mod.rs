@@ -69,8 +69,8 @@ impl AdmissionStatus {
 pub struct DynamicAdmission {
     policies: policy::AdmissionPolicies,
     webhooks: webhook::AdmissionWebhooks,
-    /// Serves the `authorizer` of CEL expressions.
-    authorizer: RequestAuthorizer,
+    /// Serves the `authorizer` of CEL expressions, and the built-in plugins.
+    pub(super) authorizer: RequestAuthorizer,
     is_disabled: bool,
     skips_policies: bool,
 }

@@ -193,7 +193,7 @@ fn examine(
         }
     }
     let recorded = installation.as_ref().map(|installation| installation.settings.clone()).unwrap_or_default();
-    let resolved = options.flags.resolve(&recorded);
+    let resolved = options.flags.resolve_in(&options.data_dir, &recorded);
     match &resolved {
         Err(error) if is_installed.is_none() => findings.warning(PreflightCheck::Settings, base::error::chain(error)),
         Err(error) => findings.error(PreflightCheck::Settings, base::error::chain(error)),
@@ -204,7 +204,9 @@ fn examine(
     }
     findings.otherwise_passed(PreflightCheck::Settings, "the settings are valid");
     // With invalid settings, the other checks use the nearest valid ones.
-    let settings = running.or(resolved.ok()).or_else(|| SettingFlags::without_file().resolve(&recorded).ok());
+    let settings = running
+        .or(resolved.ok())
+        .or_else(|| SettingFlags::without_file().resolve_in(&options.data_dir, &recorded).ok());
     let settings = settings.or_else(|| SettingFlags::without_file().resolve(&Default::default()).ok());
     let machine = settings.map(|settings| ExaminedMachine {
         is_installed,

@@ -1,0 +1,166 @@
+//! Protects the ConfigMap with the cluster's settings: only a cluster administrator changes it, every version of it is
+//! valid, and it can be neither removed nor frozen.
+//!
+//! The settings decide who can sign in and where snapshots go, so the right to edit ConfigMaps is not enough.
+
+use std::net::IpAddr;
+
+use objects::{FieldError, FieldErrorType, meta};
+use serde_json::Value;
+use settings::ClusterSettings;
+use state::State;
+
+use super::{AdmissionError, AdmissionOperation, AdmissionRequest, controller_user};
+use crate::auth::authorizer::AuthorizationAttributes;
+use crate::object::record;
+use crate::{cluster_settings, network};
+
+pub(super) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
+    let new = &*request.object;
+    if meta::name(new) != settings::NAME || meta::namespace(new) != settings::NAMESPACE {
+        return Ok(());
+    }
+    check_operation(request, state).map_err(|reason| AdmissionError::Forbidden(reason.to_owned()))?;
+    if request.operation == AdmissionOperation::Delete {
+        return Ok(());
+    }
+
+    let mut errors = forbidden_fields(new);
+    if let Err(error) = check_data(request, state) {
+        errors.push(FieldError::new(format!("data[{}]", error.name()), FieldErrorType::Invalid, error.to_string()));
+    }
+    if errors.is_empty() { Ok(()) } else { Err(AdmissionError::Invalid(errors)) }
+}
+
+fn check_operation(request: &AdmissionRequest<'_>, state: &State) -> Result<(), &'static str> {
+    let everything =
+        AuthorizationAttributes { verb: "*".into(), group: "*".into(), resource: "*".into(), ..Default::default() };
+    if request.settings.dynamic_admission.authorizer.authorize(request.user, &everything, state).is_err() {
+        return Err("only a cluster administrator can change the cluster's settings");
+    }
+
+    let stored = state.get(&cluster_settings::key());
+    match request.operation {
+        // An earlier object would take the place of the settings that `init` was given.
+        AdmissionOperation::Create if stored.is_none() && request.user != controller_user() => {
+            Err("the masters have not stored the cluster's settings yet; try again")
+        }
+        // The leader replaces an unreadable object once it is deleted.
+        AdmissionOperation::Delete if stored.is_none_or(|stored| record::parse(stored).is_ok()) => {
+            Err("the cluster's settings cannot be deleted; `hactl settings unset` restores a default")
+        }
+        _ => Ok(()),
+    }
+}
+
+fn forbidden_fields(object: &Value) -> Vec<FieldError> {
+    let mut errors = Vec::new();
+    let mut forbid = |field: &str, reason: &str| errors.push(FieldError::new(field, FieldErrorType::Forbidden, reason));
+    if object["binaryData"].as_object().is_some_and(|entries| !entries.is_empty()) {
+        forbid("binaryData", "settings belong in `data`");
+    }
+    if object["immutable"].as_bool() == Some(true) {
+        forbid("immutable", "the cluster's settings must stay writable");
+    }
+    if !meta::list(object, &["metadata", "ownerReferences"]).is_empty() {
+        forbid("metadata.ownerReferences", "the cluster's settings would be deleted with their owner");
+    }
+    errors
+}
+
+fn check_data(request: &AdmissionRequest<'_>, state: &State) -> Result<(), settings::Error> {
+    let texts = cluster_settings::texts(request.object);
+    let old_texts = request.old.map(cluster_settings::texts);
+    if old_texts.as_ref() == Some(&texts) {
+        return Ok(());
+    }
+
+    let new = cluster_settings::parse(&texts)?;
+    let Some(old) = old_texts.as_ref().map(ClusterSettings::from_stored) else { return Ok(()) };
+    new.check_change(&old)?;
+
+    let old_ranges = old.cluster_ranges();
+    for (name, range) in new.cluster_ranges().into_iter().filter(|range| !old_ranges.contains(range)) {
+        if let Some(address) = machine_addresses(request, state).iter().find(|address| range.contains(*address)) {
+            let rule = format!(
+                "{range} contains a machine's address {address}: choose a range that your network does not use, \
+                 because it cannot be changed later"
+            );
+            return Err(settings::Error::Constraint { name, rule });
+        }
+    }
+    Ok(())
+}
+
+fn machine_addresses(request: &AdmissionRequest<'_>, state: &State) -> Vec<IpAddr> {
+    let mut addresses = Vec::from_iter(request.settings.masters.iter().map(|master| master.ip()));
+    for node in state.list("", "nodes", None).filter_map(|(_, node)| record::parse(node).ok()) {
+        addresses.extend(network::internal_ips(&node).filter_map(|address| address.parse::<IpAddr>().ok()));
+    }
+    addresses
+}
+
+#[cfg(test)]
+mod tests {
+    use objects::ServedKindSet;
+    use serde_json::json;
+
+    use super::*;
+    use crate::Services;
+    use crate::admission::AdmissionOperation::{Create, Delete, Update};
+    use crate::auth::authorizer::UserIdentity;
+    use crate::auth::rbac::testing::{binding, put};
+
+    /// Returns why a write is rejected, or an empty text.
+    fn rejection(user: &str, operation: AdmissionOperation, mut object: Value) -> String {
+        let mut state = State::default();
+        put(&mut state, "clusterrolebindings/a", binding("ClusterRole:cluster-admin", &["User:gitops"]));
+        put(&mut state, "rolebindings/kube-system/b", binding("ClusterRole:cluster-admin", &["User:addon"]));
+        let mut services = Services::default();
+        services.masters.push("[fd00:9::1]:6443".parse().expect("an address"));
+
+        object["metadata"]["namespace"] = settings::NAMESPACE.into();
+        object["metadata"]["name"] = settings::NAME.into();
+        let old = json!({"data": {"pod-network": "auto"}});
+        let request = AdmissionRequest {
+            kind: ServedKindSet::builtin().by_resource("", "configmaps").expect("a built-in kind"),
+            subresource: "",
+            operation,
+            object: &mut object,
+            old: (operation != Create).then_some(&old),
+            user: &UserIdentity::authenticated(user, Vec::new()),
+            now: Default::default(),
+            seed: 0,
+            settings: &services,
+        };
+        crate::admission::validate(&request, &state).err().map(|error| error.to_string()).unwrap_or_default()
+    }
+
+    #[test]
+    fn only_a_cluster_administrator_updates_and_nobody_creates_or_deletes() {
+        assert_eq!(rejection("gitops", Update, json!({"data": {"event-ttl": "5m"}})), "");
+        assert!(rejection("addon", Update, json!({})).contains("only a cluster administrator"));
+        assert!(rejection("gitops", Create, json!({})).contains("try again"));
+        assert!(rejection("gitops", Delete, json!({})).contains("cannot be deleted"));
+    }
+
+    #[test]
+    fn invalid_objects_are_rejected() {
+        let dual = json!({
+            "cluster-cidr": "10.244.0.0/14,fd00:9::/56",
+            "service-cluster-ip-range": "10.96.0.0/16,fd00:2::/112",
+        });
+        for (object, expected) in [
+            (json!({"data": {"event-ttl": "6"}}), "data[event-ttl]"),
+            (json!({"data": {"pod-network": "vxlan"}}), "fixed it at auto"),
+            (json!({"data": {"authentication-config": "kind: Pod"}}), "data[authentication-config]"),
+            (json!({"data": dual}), "a machine's address fd00:9::1"),
+            (json!({"binaryData": {"event-ttl": "MWg="}}), "binaryData"),
+            (json!({"immutable": true}), "immutable"),
+            (json!({"metadata": {"ownerReferences": [{"uid": "a"}]}}), "ownerReferences"),
+        ] {
+            let reason = rejection("gitops", Update, object);
+            assert!(reason.contains(expected), "{expected}: {reason}");
+        }
+    }
+}
