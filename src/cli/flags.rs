@@ -4,11 +4,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use daemon::docker_host::{self, SelectedDockerEndpoint};
-use daemon::installation::DEFAULT_DATA_DIR;
-use daemon::installation::Installation;
+use daemon::installation::{DEFAULT_DATA_DIR, Installation};
 use daemon::settings::SettingFlags;
 
-use super::output::note;
+use super::output::{note, print_warning};
 
 /// The `--data-dir` flag of the commands that work on this machine's data directory.
 #[derive(Clone, Debug, clap::Args)]

@@ -46,7 +46,7 @@ pub fn master_config(
     config.advertise_api = role.advertise_api.clone();
     config.advertise_peer = role.advertise_peer.clone();
     config.cluster_settings = master::settings::Channel::new(settings.cluster()?);
-    config.settings = control_settings(settings)?;
+    cloud_settings(settings)?;
     config.automatic_snapshots = automatic_snapshots(data_dir, settings)?;
     config.manifests = manifests_dir(data_dir, settings)?.map(master::ManifestFolderConfig::new);
     config.timing = master::RaftTimeoutConfig {

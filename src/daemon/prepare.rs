@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 use crate::error::{AddressError, ErrorContextExt, Result};
 use crate::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig, InstalledNodeConfig, SetupGuard};
-use crate::settings::{self, ClusterSettings, Scope, SettingFlags, Settings};
+use crate::settings::{self, Scope, SettingFlags, Settings};
 use crate::{advertise, config, routes, setting};
 
 /// The context of an error about an immutable setting that differs from the cluster's.
@@ -194,9 +194,7 @@ async fn register(options: MachineJoinOptions, cloud: Option<&control::cloud::Cl
     let master = options.master.zip(joined.member_id).map(|((advertise_api, advertise_peer), member_id)| {
         InstalledMasterConfig { member_id, advertise_api, advertise_peer }
     });
-    let cluster = ClusterSettings::from_stored(&joined.settings);
-    let cached = if master.is_some() { cluster.texts().clone() } else { cluster.for_nodes() };
-    master::settings::cache::save(&options.data_dir, &cached)?;
+    master::settings::cache::save(&options.data_dir, &joined.settings)?;
     let recorded = settings_to_record(options.flags.given(), joined.settings);
     let installation = Installation {
         format: state::DATA_FORMAT,

@@ -75,7 +75,7 @@ pub fn overlap(one: IpNet, other: IpNet) -> bool {
     one.contains(&other) || other.contains(&one)
 }
 
-/// Checks that the IPv4 ranges of pods and Services are disjoint. Resolving the settings checks the IPv6 ranges.
+/// Checks that the IPv4 ranges of pods and Services are disjoint. The rules of the settings check the IPv6 ranges.
 ///
 /// # Errors
 /// Fails if they overlap.

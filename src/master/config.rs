@@ -58,14 +58,6 @@ impl AcmeConfig {
     pub(crate) fn directory_id(&self) -> String {
         rpc::pki::inspect::short_fingerprint(self.directory.as_bytes())
     }
-
-    /// Returns the settings by name, for joining masters and for snapshots.
-    pub(crate) fn to_pairs(&self) -> Vec<(String, String)> {
-        let mut pairs = vec![("acme-directory".into(), self.directory.clone())];
-        pairs.push(("acme-accept-terms".into(), "true".into()));
-        pairs.extend(self.email.clone().map(|email| ("acme-email".into(), email)));
-        pairs
-    }
 }
 
 /// The configuration of one master.
@@ -94,9 +86,6 @@ pub struct Config {
     pub address: tokio::sync::watch::Sender<AddressChanges>,
     /// The cluster's settings in effect. They follow the applied state from the moment that the store is open.
     pub cluster_settings: crate::settings::Channel,
-    /// Settings for controllers, the scheduler and admission. The master determines `masters`, `root_ca_pem` and
-    /// `mount_tokens` itself.
-    pub settings: control::Settings,
     /// The Raft heartbeat interval and election timeouts.
     pub timing: RaftTimeoutConfig,
     /// Limits on the size of the store and of its history.
@@ -163,7 +152,6 @@ impl Config {
             advertise_api: "127.0.0.1:6443".into(),
             advertise_peer: "127.0.0.1:6444".into(),
             cluster_settings: Default::default(),
-            settings: control::Settings::default(),
             timing: RaftTimeoutConfig::default(),
             store_limits: StoreLimits::default(),
             automatic_snapshots: None,
@@ -200,12 +188,17 @@ impl Config {
         MemberInfo { id: self.member_id, name: self.name.clone(), peer_address, api_address }
     }
 
+    /// Returns the [`shared_ips`] of the settings in effect.
+    pub(crate) fn shared_ips(&self) -> Vec<IpAddr> {
+        shared_ips(&control::Settings::default().with_cluster(&self.cluster_settings.current()))
+    }
+
     /// Returns the names that this master's API certificate must have.
     pub fn api_name(&self) -> rpc::pki::ApiServerSubject {
         let mut hosts = api_hosts(&self.member().api_address, &self.api_names);
         hosts.extend(self.tls_sans.iter().cloned());
         hosts.extend(self.address.borrow().ipv6_addresses.iter().map(IpAddr::to_string));
-        rpc::pki::ApiServerSubject { member: self.member_id, hosts, shared_ips: shared_ips(&self.settings) }
+        rpc::pki::ApiServerSubject { member: self.member_id, hosts, shared_ips: self.shared_ips() }
     }
 }
 
@@ -310,25 +303,6 @@ pub fn host(address: &str) -> &str {
 /// Returns the IP addresses that all masters share: the ClusterIP of the `kubernetes` Service and the virtual IP.
 pub fn shared_ips(settings: &control::Settings) -> Vec<IpAddr> {
     objects::ip::nth(settings.service_cidr.primary, 1).into_iter().chain(settings.network.virtual_ip).collect()
-}
-
-/// Returns the cluster's network settings by name (`docs/reference/settings.md`). They are sent to joining
-/// machines and stored in snapshots.
-pub fn network_settings(settings: &control::Settings) -> impl Iterator<Item = (String, String)> {
-    let network = &settings.network;
-    let all = [
-        ("cluster-cidr", settings.cluster_cidr.to_string()),
-        ("service-cluster-ip-range", settings.service_cidr.to_string()),
-        ("pod-network", network.mode.clone()),
-        ("load-balancer-pool", network.load_balancer_pool.to_string()),
-        ("external-ips", network.external_ips.to_string()),
-        ("virtual-ip", network.virtual_ip.map(|address| address.to_string()).unwrap_or_default()),
-        ("dns-forward", network.dns_forwarders.to_string()),
-        ("ingress-trusted-proxies", network.trusted_proxies.to_string()),
-        ("ingress-proxy-protocol", if network.proxy_protocol { "on" } else { "" }.to_owned()),
-        ("ingress-access-log", if network.access_log { "on" } else { "" }.to_owned()),
-    ];
-    all.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name.to_owned(), value))
 }
 
 /// Returns the hosts for an API serving certificate: the advertised host and the additional names.

@@ -36,7 +36,6 @@ use crate::startup::operations::Operations;
 use crate::startup::services::{Extensions, Services};
 use crate::startup::store::Store;
 use crate::status::gauges;
-use crate::storage::ranges;
 use crate::{Config, Error, server};
 
 /// Timeout for each stage of a graceful shutdown, except for stopping Raft.
@@ -69,9 +68,6 @@ pub(crate) async fn run_with(
     on_listening(listeners.addresses);
     let config = Arc::new(config);
     let Some(store) = Store::open(&config, &identity, peers, &shutdown).await? else { return Ok(()) };
-    let own_settings = config.settings.clone();
-    let settings = ranges::adopt(&own_settings, &store.replica.local_state());
-    let config = Arc::new(Config { settings, ..Config::clone(&config) });
 
     // The tasks outlive `shutdown`, because leadership is transferred first. The peer port stops last.
     let mut tasks = Tasks::new(&CancellationToken::new(), &health);
@@ -126,7 +122,6 @@ pub(crate) async fn run_with(
         // Corruption is the only disk problem that stops the process, because the data can no longer be trusted.
         reason = store.consensus.failed() => Err(Error::Consensus(consensus::Error::Corrupt(reason))),
         error = fence.run() => Err(error),
-        Err(error) = ranges::register(&own_settings, &store.replica) => Err(error),
         failure = tasks.failed() => Err(Error::Task(failure)),
         failure = peer_tasks.failed() => Err(Error::Task(failure)),
     };

@@ -121,7 +121,7 @@ impl SettingDefinition {
         }
     }
 
-    /// Returns whether the holder of a node's join token may learn the value. An ACME URL can contain a credential.
+    /// Returns whether a node, or the holder of its join token, may learn the value. An ACME URL may be secret.
     pub fn is_public(&self) -> bool {
         !self.is_file && self.name != setting!(acme_directory).name
     }

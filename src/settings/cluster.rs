@@ -77,16 +77,9 @@ impl ClusterSettings {
         self.texts.get(setting.name).map(String::as_str).or(setting.default)
     }
 
-    /// Returns the values that a machine without a master follows or compares with its own, by name: all except the
-    /// contents of files.
+    /// Returns the values that a machine without a master follows or compares with its own, by name: those that are
+    /// set or fixed, if they are [public](SettingDefinition::is_public).
     pub fn for_nodes(&self) -> BTreeMap<String, String> {
-        let mut texts = self.texts.clone();
-        texts.retain(|name, _| find(name).is_some_and(|setting| !setting.is_file));
-        texts
-    }
-
-    /// Returns the values that are set and [public](SettingDefinition::is_public), by name. Fixed defaults are included.
-    pub fn public(&self) -> BTreeMap<String, String> {
         let listed =
             definitions().iter().filter(|setting| setting.is_immutable || self.texts.contains_key(setting.name));
         let public = listed.filter(|setting| setting.is_public());

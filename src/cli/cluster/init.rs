@@ -130,7 +130,7 @@ pub async fn serve(
     }
     if systemd::is_used(foreground) {
         if installation.node.is_some() {
-            enable_live_restore(&flags.resolve(&installation.settings)?.docker_host).await;
+            enable_live_restore(&flags.resolve_in(data_dir, &installation.settings)?.docker_host).await;
         }
         let installed = environment::write(data_dir, installation, flags).and_then(|variables| {
             if !variables.is_empty() {

@@ -228,8 +228,7 @@ impl Follower {
         let reread = self.flags.resolve(&BTreeMap::new());
         let mut conflicts = reread.as_ref().unwrap_or(&self.machine.started).conflicts(cluster);
         if !self.machine.is_master {
-            // A node does not get the contents of files.
-            conflicts.retain(|conflict| find(conflict.name).is_some_and(|setting| !setting.is_file));
+            conflicts.retain(|conflict| find(conflict.name).is_some_and(|setting| setting.is_public()));
         }
 
         let mut ignored = Vec::new();

@@ -5,9 +5,8 @@
 //! member ID. No other machine ever gets them, and nobody does once they are removed (see `join_receipts`). One command
 //! registers everything, on the condition that the token still exists.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use jiff::Timestamp;
 use replica::Replica;
@@ -20,7 +19,7 @@ use tonic::Status;
 
 use super::join_receipts::{self, JoinId};
 use super::linearizable_read;
-use crate::config::{Config, api_hosts, shared_ips};
+use crate::config::{Config, api_hosts};
 use crate::membership::bootstrap;
 use crate::membership::join_checks::{self, nonce_fingerprint};
 use crate::membership::registration::node_registration;
@@ -30,7 +29,7 @@ use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::trust::CertificateManager;
 use crate::server::request::invalid_argument;
 use crate::sessions::SessionManager;
-use crate::storage::{ranges, records};
+use crate::storage::records;
 
 /// Maximum number of attempts to register a machine when concurrent joins conflict.
 const MAX_ATTEMPTS: usize = 16;
@@ -62,7 +61,6 @@ impl Registrar {
             return Err(Status::failed_precondition(bootstrap::stale_epoch_message(config.epoch, request.epoch)));
         }
         let bundles = self.trust.bundles();
-        let settings = ranges::adopt(&config.settings, &state);
         let mut response = pb::JoinResponse {
             cluster_id: config.cluster_id.clone(),
             epoch: config.epoch,
@@ -70,8 +68,7 @@ impl Registrar {
             node_issuer_pem: bundles.node,
             client_issuer_pem: bundles.client,
             api_addresses: self.members.current().into_iter().map(|member| member.api_address).collect(),
-            cluster_cidr: settings.cluster_cidr.to_string(),
-            settings: shared_settings(&settings),
+            settings: self.settings_for(request, &state),
             ..Default::default()
         };
         join_receipts::prune(&self.replica, self.now()).await?;
@@ -183,9 +180,19 @@ impl Registrar {
             tunnel_probe_missed: false,
             unix_ms: self.now().as_millisecond(),
             cluster_id: config.cluster_id.clone(),
-            settings: shared_settings(&ranges::adopt(&config.settings, &state)),
+            settings: self.settings_for(request, &state),
             node_address: own_node.as_ref().map(control::network::internal_ip).unwrap_or_default().to_owned(),
         })
+    }
+
+    /// Returns the cluster's settings by name, for a machine whose token has been checked.
+    fn settings_for(&self, request: &pb::JoinRequest, state: &State) -> HashMap<String, String> {
+        let cluster = crate::settings::read(state).map_or_else(|| self.config.cluster_settings.current(), Arc::new);
+        let mut texts = cluster.for_nodes();
+        if request.master {
+            texts.extend(cluster.texts().clone());
+        }
+        texts.into_iter().collect()
     }
 
     /// Returns the cluster's time. A joining machine knows only this master, so a wrong clock must not turn it away.
@@ -365,15 +372,11 @@ impl Registrar {
         let api = ApiServerSubject {
             member: id,
             hosts: api_hosts(&request.api_address, &[]),
-            shared_ips: shared_ips(&config.settings),
+            shared_ips: config.shared_ips(),
         };
         let issuers = self.trust.signing_cas();
         let lifetimes = &config.lifetimes;
         response.member_id = id;
-        response.settings.extend(config.acme.iter().flat_map(|acme| acme.to_pairs()));
-        if !config.tls_sans.is_empty() {
-            response.settings.insert("tls-san".to_owned(), config.tls_sans.join(","));
-        }
         response.peer_certificate_pem =
             issuers.issue_peer(&request.peer_csr_pem, &peer, lifetimes.peer, now).map_err(invalid_argument)?;
         response.api_certificate_pem = self
@@ -397,24 +400,6 @@ async fn probe_master_port(request: &pb::JoinRequest, address: &str) -> String {
         return String::new();
     }
     port_probe::connect(address).await.err().map(|error| error.to_string()).unwrap_or_default()
-}
-
-/// Returns the settings that must be equal on all masters, keyed by name (`docs/reference/settings.md`).
-fn shared_settings(settings: &control::Settings) -> std::collections::HashMap<String, String> {
-    let text = |time: Duration| format!("{}ms", time.as_millis());
-    let toleration = Duration::from_secs(u64::try_from(settings.default_toleration_seconds).unwrap_or(0));
-    BTreeMap::from([
-        ("node-monitor-grace-period", text(settings.node_monitor_grace_period)),
-        ("pod-eviction-timeout", text(toleration)),
-        ("node-eviction-limit", settings.eviction_nodes.to_string()),
-    ])
-    .into_iter()
-    .map(|(name, value)| (name.to_owned(), value))
-    .chain((!settings.builtin_storage_class).then(|| ("builtin-storage-class".to_owned(), "off".to_owned())))
-    .chain(settings.auto_rebalance.then(|| ("auto-rebalance".to_owned(), "on".to_owned())))
-    .chain(crate::config::network_settings(settings))
-    .chain(settings.cloud.iter().flat_map(control::cloud::CloudSettings::to_pairs))
-    .collect()
 }
 
 fn name_taken_error(name: &str) -> Status {

@@ -268,10 +268,7 @@ pub fn join_instance<'a>(
         if options.node.is_some() {
             dir.write_credential(files::NODE, &credential(&response.node_certificate_pem, node_key))?;
         }
-        let mut settings: std::collections::BTreeMap<String, String> = response.settings.into_iter().collect();
-        if !response.cluster_cidr.is_empty() {
-            settings.insert("cluster-cidr".to_owned(), response.cluster_cidr);
-        }
+        let settings = response.settings.into_iter().collect();
         Ok(ClusterJoinResult {
             cluster_id: response.cluster_id,
             epoch: response.epoch,

@@ -54,9 +54,8 @@ impl Channel {
         self.0.send_replace(Arc::new(changed));
     }
 
-    /// Publishes the settings of `state`, if it has any.
-    pub(crate) fn refresh(&self, state: &State) {
-        let Some(stored) = read(state) else { return };
+    /// Notifies the receivers if the `stored` settings differ from those in effect.
+    pub(crate) fn publish(&self, stored: ClusterSettings) {
         if stored == *self.current() {
             return;
         }
@@ -98,7 +97,9 @@ impl Channel {
             let state = replica.local_state();
             let revision = state.get(&key).map(|stored| stored.revision);
             if revision != published {
-                self.refresh(&state);
+                if let Some(stored) = read(&state) {
+                    self.publish(stored);
+                }
                 published = revision;
             }
             drop(state);

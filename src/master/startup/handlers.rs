@@ -81,7 +81,9 @@ pub fn grpc_api(
         sessions: services.sessions.clone(),
         trust: identity.trust.clone(),
         keys: identity.keys.clone(),
-        instance_verifier: config.settings.cloud.as_ref().and_then(InstanceIdentityVerifier::for_provider),
+        instance_verifier: control::cluster_settings::cloud(&config.cluster_settings.current())
+            .as_ref()
+            .and_then(InstanceIdentityVerifier::for_provider),
     };
     let cluster = ClusterService {
         config: config.clone(),

@@ -67,13 +67,10 @@ impl Store {
         }
 
         let replica = consensus.replica();
-        config.cluster_settings.refresh(&replica.local_state());
-        let own_addresses = config.address.borrow().ipv6_addresses.clone();
-        let checked = ranges::check(&config.settings, &replica.local_state())
-            .and_then(|()| ranges::check_unused(&config.settings, &own_addresses, &replica.local_state()));
-        if let Err(error) = checked {
-            consensus.shutdown().await;
-            return Err(error);
+        let state = replica.local_state();
+        let channel = &config.cluster_settings;
+        if let Some(stored) = crate::settings::read(&state).or_else(|| ranges::adopt(&channel.current(), &state)) {
+            channel.publish(stored);
         }
         identity.keys.attach_replica(replica.clone());
         let kinds = load_kinds(&replica).await;

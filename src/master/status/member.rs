@@ -12,7 +12,6 @@ use state::State;
 use super::Reporter;
 use crate::check::Check;
 use crate::health::Verdict;
-use crate::storage::ranges;
 
 /// The role shown for a leader that no quorum has recently acknowledged, or that has not yet applied the first entry of
 /// its term.
@@ -150,7 +149,6 @@ impl Reporter {
     /// Returns the failures of background work, which do not make this member unhealthy.
     fn task_problems(&self) -> Vec<Problem> {
         let mut problems = raised_task_problems(&self.health.current());
-        problems.extend(ranges::problem(&self.config.settings, &self.replica.local_state()));
         if let Some(oidc) = &self.oidc {
             problems.extend(oidc.problems());
         }

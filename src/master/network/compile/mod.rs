@@ -32,7 +32,7 @@ use super::policies::{MAX_POD_GROUPS, NetworkPolicyIndex};
 use super::results::FeedResults;
 use super::snapshot::FeedSnapshot;
 use crate::leader::catch_panic;
-use crate::storage::{acme, ranges};
+use crate::storage::acme;
 use references::References;
 
 /// Maximum number of pending Warning Events per namespace. Further ones are dropped.
@@ -147,7 +147,6 @@ fn depends_on(event: &ChangeEvent) -> bool {
         ("", "namespaces") => query::changes(event, |namespace| &namespace.header.labels),
         ("", "configmaps") => dns_records::is_source(&event.key.namespace, &event.key.name),
         ("", "secrets") | (GROUP, "ingressclasses") => true,
-        (_, ranges::RESOURCE) => event.key == ranges::key(),
         other => SOURCES.contains(&other),
     }
 }
@@ -301,8 +300,7 @@ impl FeedCompiler {
                     .and_then(|node| Some(Item::Node(items::node(&record::parse(node).ok()?, Verdict::of(node)))));
                 self.items.set(&format!("node/{}", key.name), node);
             }
-            "configmaps" => self.compile_cluster(state, key, current),
-            ranges::RESOURCE => self.compile(state, &dns_records_key()),
+            "configmaps" => self.compile_cluster(key, current),
             "services" => self.compile_service(state, key, current),
             "endpointslices" => self.compile_slice(key, current),
             "networkpolicies" => {
@@ -329,18 +327,13 @@ impl FeedCompiler {
     }
 
     /// Compiles the cluster's item from the settings, and from the ConfigMap of DNS records if that exists.
-    fn compile_cluster(&mut self, state: &State, key: &Key, current: Option<&Record>) {
+    fn compile_cluster(&mut self, key: &Key, current: Option<&Record>) {
         let config_map = current.and_then(|current| record::parse(current).ok());
         let records = config_map.as_ref().map(DnsRecords::parse).unwrap_or_default();
         if !records.errors.is_empty() {
             self.warn(key, "InvalidDNSRecords", objects::aggregate(&records.errors));
         }
-        let mut cluster = items::cluster(&self.settings, records);
-        // Nodes get IPv6 pod CIDRs before every master has restarted with the ranges.
-        if let Some((pods, services)) = ranges::recorded(state) {
-            cluster.secondary_pods = pods.secondary.map(|range| range.to_string()).unwrap_or_default();
-            cluster.secondary_services = services.secondary.map(|range| range.to_string()).unwrap_or_default();
-        }
+        let cluster = items::cluster(&self.settings, records);
         self.items.set("cluster", Some(Item::Cluster(cluster)));
     }
 

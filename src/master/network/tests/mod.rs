@@ -419,11 +419,12 @@ fn nodes_and_policy_peers_have_both_families() {
 }
 
 #[test]
-fn the_feed_has_the_ipv6_ranges_that_another_master_recorded() {
+fn the_feed_has_the_ipv6_ranges_that_were_added() {
     let mut cluster = Fixture::new();
-    let spec = json!({"pods": "10.244.0.0/16,fd00:244::/56", "services": "10.96.0.0/16,fd00:96::/112"});
-    let put = crate::storage::records::put(crate::storage::ranges::key(), &spec, false, Default::default());
-    cluster.apply(StoreTransactionOp::put(put));
+    let settings = Arc::make_mut(&mut cluster.settings);
+    settings.cluster_cidr.secondary = "fd00:244::/56".parse().ok();
+    settings.service_cidr.secondary = "fd00:96::/112".parse().ok();
+    cluster.compiler.set_settings(&cluster.root, cluster.settings.clone());
 
     let Some(Item::Cluster(network)) = cluster.item("cluster") else { panic!("the item is missing") };
     assert_eq!(network.secondary_pods, "fd00:244::/56");

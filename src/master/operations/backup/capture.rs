@@ -48,8 +48,6 @@ impl Capturer {
         let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
         let bundles = self.trust.signing_cas().bundles();
         let header_hmac = keys.authentication_key.sign(&header.digest());
-        let acme = config.acme.iter().flat_map(|acme| acme.to_pairs());
-        let settings = crate::storage::ranges::adopt(&config.settings, &state);
         let manifest = SnapshotManifest {
             peer_issuer_pem: bundles.peer,
             node_issuer_pem: bundles.node,
@@ -57,7 +55,7 @@ impl Capturer {
             master_secrets: serde_json::to_vec(&self.trust.signing_cas().keys_pem())
                 .map_err(|error| internal(&error))?,
             data_keys: self.keys.to_json().map_err(|error| internal(&error))?,
-            settings: crate::config::network_settings(&settings).chain(acme).collect(),
+            settings: config.cluster_settings.current().for_nodes(),
             header_hmac,
             ..SnapshotManifest::default()
         };

@@ -177,7 +177,7 @@ impl UpgradeTarget for LiveCluster {
         let mut view = ClusterView {
             epoch: self.config.epoch,
             state_version: state.version(),
-            is_cloud: self.config.settings.cloud.is_some(),
+            is_cloud: control::cluster_settings::cloud(&self.config.cluster_settings.current()).is_some(),
             ..ClusterView::default()
         };
         for machine in self.machines.list() {
