@@ -69,7 +69,7 @@ async fn enable_gateway_api(access: &KubeconfigFlags) -> Result<()> {
     match admin::fetch_status(access).await {
         Ok(status) if status.lacks_load_balancer_pool => print_warning(
             "no load-balancer-pool is set, so hactl cannot give a Gateway an address. Set it to unused addresses of \
-             the machines' subnet in /etc/hactl/hactl.yaml on every master, and restart the masters one at a time",
+             the machines' subnet with `hactl settings set load-balancer-pool=FIRST-LAST`",
         ),
         Ok(_) => {}
         Err(error) => print_warning(format!("cannot check that load-balancer-pool is set: {error:#}")),

@@ -85,7 +85,7 @@ fn machines_follow_their_addresses_and_a_clone_is_rejected() {
         |host| cluster(lab, "m1", &format!("kubeconfig -o {}/other --server https://{host}", lab.dir));
     let warning = write_kubeconfig("other.example");
     assert!(warning.contains("does not cover other.example"), "{warning}");
-    assert!(warning.contains("tls-san: ['api.example', '203.0.113.9', 'other.example']"), "{warning}");
+    assert!(warning.contains("tls-san=api.example,203.0.113.9,other.example"), "{warning}");
     assert!(!write_kubeconfig("api.example").contains("warning"));
     let command = "set-address --master 192.0.2.22:6443";
     await_problem(lab, Code::MasterAddressChanged, &Subject::cluster(), command);

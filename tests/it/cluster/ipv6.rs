@@ -1,7 +1,7 @@
 //! Tests masters that have only IPv6 addresses, and adding IPv6 ranges to their cluster.
 
 use std::net::{Ipv6Addr, SocketAddr};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 
 use problem::Code;
 use serde_json::Value;
@@ -10,8 +10,8 @@ use tokio::net::TcpSocket;
 use crate::support::status::Status;
 use crate::support::{HACTL, eventually, text};
 
-const PODS: &str = "--cluster-cidr=198.18.0.0/16,2001:db8:1::/56";
-const SERVICES: &str = "--service-cluster-ip-range=198.19.0.0/17,2001:db8:2::/112";
+const PODS: &str = "cluster-cidr=198.18.0.0/16,2001:db8:1::/56";
+const SERVICES: &str = "service-cluster-ip-range=198.19.0.0/17,2001:db8:2::/112";
 
 /// A master on `[::1]`.
 struct Master {
@@ -72,15 +72,16 @@ impl Master {
         })
     }
 
+    /// Runs a command with this master's kubeconfig.
+    fn hactl(&self, arguments: &[&str]) -> Output {
+        let kubeconfig = self.dir.path().join("data/admin.kubeconfig");
+        Command::new(HACTL).args(arguments).env("KUBECONFIG", kubeconfig).output().expect("run hactl")
+    }
+
     /// Repeats a command with this master's kubeconfig until its JSON output is as expected.
     fn wait_for(&self, what: &str, arguments: &[&str], is_expected: impl Fn(&Value) -> bool) {
         eventually(what, || {
-            let mut command = Command::new(HACTL);
-            command
-                .args(arguments)
-                .args(["-o", "json"])
-                .env("KUBECONFIG", self.dir.path().join("data/admin.kubeconfig"));
-            let output = command.output().expect("run hactl");
+            let output = self.hactl(&[arguments, &["-o", "json"]].concat());
             match serde_json::from_slice::<Value>(&output.stdout) {
                 Ok(value) if is_expected(&value) => Ok(()),
                 _ => Err([text(&output.stdout), text(&output.stderr), self.log()].concat()),
@@ -88,14 +89,14 @@ impl Master {
         });
     }
 
-    /// Waits for this many reachable `voters`, of which `outdated` run without the cluster's IPv6 ranges.
+    /// Waits for this many reachable `voters`, of which `outdated` have other ranges in their own settings.
     fn wait_for_masters(&self, voters: usize, outdated: usize) {
         self.wait_for(&format!("{voters} voters, {outdated} outdated"), &["cluster", "status"], |status| {
             let report = Status::parse(&status.to_string()).expect("a status");
-            let misconfigured = report.with_code(Code::MasterMisconfigured);
+            let misconfigured = report.with_code(Code::SettingIgnored);
             let members = status["members"].as_array().into_iter().flatten();
             members.filter(|member| member["voter"] == true && member["reachable"] == true).count() == voters
-                && misconfigured.filter(|problem| problem.message.contains("IPv6 ranges")).count() == outdated
+                && misconfigured.filter(|problem| problem.message.contains("cluster-cidr")).count() == outdated
         });
     }
 }
@@ -107,7 +108,7 @@ impl Drop for Master {
 }
 
 #[test]
-fn masters_join_over_ipv6_and_agree_on_ranges_that_are_added_in_turn() {
+fn masters_join_over_ipv6_and_agree_on_ranges_that_are_added_later() {
     let mut one =
         Master::install("one", &["init", "--cluster-cidr=198.18.0.0/16", "--service-cluster-ip-range=198.19.0.0/17"]);
     let address = one.address(0).to_string();
@@ -117,18 +118,19 @@ fn masters_join_over_ipv6_and_agree_on_ranges_that_are_added_in_turn() {
     let mut two = Master::install("two", &join);
     two.wait_for_masters(2, 0);
 
-    one.restart(&["run", PODS, SERVICES]);
-    one.wait_for_masters(2, 1);
+    // The flags of `init` would conflict with the new ranges for as long as that process runs.
+    one.restart(&["run"]);
+    one.wait_for_masters(2, 0);
+    let added = one.hactl(&["settings", "set", PODS, SERVICES]);
+    assert!(added.status.success(), "{}", text(&added.stderr));
+    let three = Master::install("three", &["join", &two.address(0).to_string(), "--master", "--token", token]);
+    three.wait_for_masters(3, 0);
 
-    // A master that joins gets the ranges even from one that still runs without them.
-    let outdated = two.address(0).to_string();
-    let three = Master::install("three", &["join", &outdated, "--master", "--token", token]);
-    three.wait_for_masters(3, 1);
-
-    two.restart(&["run", "--cluster-cidr=198.18.0.0/16,2001:db8:3::/56", SERVICES]);
-    assert!(two.wait_for_line("IPv6 ranges differ from the cluster's").contains("2001:db8:1::/56"));
-    two.restart(&["run", PODS, SERVICES]);
-    two.wait_for_masters(3, 0);
+    let other = "cluster-cidr=198.18.0.0/16,2001:db8:3::/56";
+    let rejection = text(&three.hactl(&["settings", "set", other]).stderr);
+    assert!(rejection.contains("fixed it at 198.18.0.0/16,2001:db8:1::/56"), "{rejection}");
+    two.restart(&["run", &format!("--{other}")]);
+    two.wait_for_masters(3, 1);
     two.wait_for("the IPv6 range is published", &["get", "servicecidrs"], |list| {
         list["items"][0]["spec"]["cidrs"][1] == "2001:db8:2::/112"
     });

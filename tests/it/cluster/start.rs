@@ -265,10 +265,6 @@ fn settings_fixed_by_init_cannot_be_changed_on_any_machine() {
     let error = fails(&join, &dir.path().join("data"));
     assert!(error.contains(place) && error.contains("join again"), "{error}");
 
-    local.ok(&["local", "kill", "master-1"]);
-    let data = local.dir().join("master-1");
-    let error = fails(&["run", "--config", file], &data);
-    assert!(error.contains(place), "{error}");
-    let error = fails(&["run", "--cluster-cidr", "10.3.0.0/16"], &data);
-    assert!(error.contains("--cluster-cidr: cluster-cidr = 10.3.0.0/16"), "{error}");
+    let error = local.fails(&["settings", "set", "service-cluster-ip-range=10.97.0.0/16"]);
+    assert!(error.contains("fixed it at 10.96.0.0/16"), "{error}");
 }

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use daemon::config;
 use daemon::installation::Installation;
-use daemon::settings::DEFAULT_CONFIG_FILE;
 
 use super::user_access::UserAccessFlags;
 use crate::cli::client::credentials::KubeconfigFlags;
@@ -97,22 +96,20 @@ fn check_server(url: &str, data_dir: &std::path::Path, tls_sans: Vec<String>) ->
     if !is_covered(host, &rpc::pki::inspect::server_names(&certificate, "the API's certificate")?) {
         print_warning(format!(
             "the API's certificate does not cover {host}. This kubeconfig works in clients that honour \
-             `tls-server-name`, as kubectl does. For others, set `{}` in {} on every master (create the file if it is \
-             missing) and restart hactl. That list replaces the names given to `init` or `join`, so keep all of them",
-            tls_san_line(tls_sans, host),
-            DEFAULT_CONFIG_FILE
+             `tls-server-name`, as kubectl does. For others, run `hactl settings set {}`",
+            tls_san_argument(tls_sans, host)
         ));
     }
     Ok(())
 }
 
-/// Returns the line of the settings file that keeps `names` and adds the host of a URL.
-fn tls_san_line(mut names: Vec<String>, host: &str) -> String {
+/// Returns the quoted argument of `hactl settings set` that keeps `names` and adds the host of a URL.
+fn tls_san_argument(mut names: Vec<String>, host: &str) -> String {
     let host = host.trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
     if !names.contains(&host) {
         names.push(host);
     }
-    format!("tls-san: ['{}']", names.join("', '"))
+    format!("'tls-san={}'", names.join(","))
 }
 
 /// Whether a certificate with these subject alternative names is valid for the host of a URL.

@@ -30,11 +30,6 @@ pub fn flags() -> [String; 3] {
     SETTINGS.map(|(name, value)| format!("--{name}={value}"))
 }
 
-/// Returns the dual-stack settings as the text of `hactl.yaml`.
-pub fn settings_file() -> String {
-    SETTINGS.map(|(name, value)| format!("{name}: {value}\n")).concat()
-}
-
 /// Describes the three machines, each a master and a node.
 pub fn topology(stack: Stack) -> Topology {
     let mut topology = Topology::combined(3);
@@ -63,6 +58,12 @@ impl Cluster {
         let lab = Lab::new(backend, HACTL).expect("a lab");
         lab.start_prepared(topology, |machine| machine.sh(prepare).map(drop)).expect("a cluster");
         Self { kubectl: KubectlRunner(lab.kubeconfig()), lab }
+    }
+
+    /// Gives an IPv4 cluster the dual-stack settings.
+    pub fn set_dual_stack(&self) {
+        let [pods, services, pool] = SETTINGS.map(|(name, value)| format!("{name}={value}"));
+        self.hactl(&["settings", "set", &pods, &services, &pool]).expect("the settings are changed");
     }
 
     /// Creates the objects of `objects.yaml`, once every node has an IPv6 range.

@@ -2,10 +2,10 @@
 //!
 //! These tests take minutes, so only `make test-long SUITE=hosts` runs them.
 
-use lab::{Backend, Fault, Lab, Role, Spec, Stack, Topology, ipv6_of, shell_quote};
+use lab::{Backend, Fault, Lab, Role, Spec, Stack, Topology, ipv6_of};
 
 use super::add_ipv6;
-use super::cluster::{Cluster, MACHINES, flags, settings_file, topology};
+use super::cluster::{Cluster, MACHINES, flags, topology};
 use super::endpoint::PORT;
 use super::paths::assert_all_work;
 use crate::cluster::hosts::ENABLE_UFW;
@@ -66,15 +66,7 @@ fn three_masters_gain_ipv6_behind_firewalld() {
     let topology = machines(Stack::Dual, ["stable", "newer", "newer"]);
     let cluster = Cluster::start(Backend::Systemd, &topology, ENABLE_FIREWALLD);
 
-    let text = shell_quote(&settings_file());
-    let script = format!("mkdir -p /etc/hactl; printf %s {text} >>/etc/hactl/hactl.yaml; systemctl restart hactl");
-    add_ipv6(&cluster, || {
-        for name in MACHINES {
-            cluster.sh(name, &script);
-            let is_ready = "curl -fsSk -m 5 https://127.0.0.1:6443/readyz";
-            eventually("the master serves", || cluster.machine(name).sh(is_ready));
-        }
-    });
+    add_ipv6(&cluster);
     check_firewall(&cluster, "firewall-cmd --reload");
 }
 

@@ -8,11 +8,11 @@ mod paths;
 
 use std::io::{Read as _, Write as _};
 
-use lab::{Backend, ProcessSignal, Role, Stack};
+use lab::{Backend, Role, Stack};
 use objects::ip::IpFamily;
 
-use crate::support::{HACTL, WAIT_TIMEOUT, eventually};
-use cluster::{Cluster, settings_file, topology};
+use crate::support::{WAIT_TIMEOUT, eventually};
+use cluster::{Cluster, topology};
 
 const OLD_OBJECTS: &str = r#"
 apiVersion: v1
@@ -38,15 +38,7 @@ fn an_ipv4_cluster_gains_ipv6_without_restarting_a_pod() {
     cluster.sh("m2", "ip -6 route delete default");
     cluster.advertise("2001:db8:a::");
 
-    add_ipv6(&cluster, || {
-        let master = cluster.machine("m1");
-        let file = master.dir().join("hactl.yaml");
-        std::fs::write(&file, settings_file()).expect("written");
-        master.signal(ProcessSignal::Terminate).expect("hactl exits");
-
-        let mut command = master.command(HACTL).expect("it is on");
-        master.spawn_hactl(command.args(["run", "--config"]).arg(&file)).expect("hactl starts");
-    });
+    add_ipv6(&cluster);
 
     // By default, forwarding makes the kernel delete the advertised routes and ignore further advertisements.
     assert!(cluster.sh("m2", "ip -6 route show default").contains("proto ra"));
@@ -60,9 +52,9 @@ fn an_ipv4_cluster_gains_ipv6_without_restarting_a_pod() {
     cluster.kubectl.wait_for("pod/near", "{.status.hostIPs[*].ip}", "192.0.2.12 2001:db8:1::c");
 }
 
-/// Calls `change_settings` on an IPv4 cluster. Checks that all paths then work for new pods, and that an older pod,
+/// Adds IPv6 ranges to an IPv4 cluster. Checks that all paths then work for new pods, and that an older pod,
 /// its Service and a connection to it through the tunnel stay as they were.
-fn add_ipv6(cluster: &Cluster, change_settings: impl FnOnce()) {
+fn add_ipv6(cluster: &Cluster) {
     cluster.kubectl.apply(OLD_OBJECTS);
     let old = eventually("the pod runs", || cluster.pod("old"));
     assert_eq!(old.addresses.get(IpFamily::V6), None);
@@ -74,7 +66,7 @@ fn add_ipv6(cluster: &Cluster, change_settings: impl FnOnce()) {
     let (mut server, _) = listener.accept().expect("accepted");
     server.set_read_timeout(Some(WAIT_TIMEOUT)).expect("set");
 
-    change_settings();
+    cluster.set_dual_stack();
     cluster.deploy();
     paths::assert_all_work(cluster, "after IPv6 was added");
 
