@@ -92,8 +92,8 @@ enum TopLevelCommand {
     Exec(workload::ExecArgs),
     Attach(workload::AttachArgs),
     PortForward(workload::PortForwardArgs),
-    /// List all settings with their defaults and descriptions
-    Settings(settings::ListSettingsArgs),
+    /// List, show and change settings
+    Settings(settings::SettingsArgs),
     /// Run the master and node roles configured in a data directory, in the foreground
     Run(run::DaemonRunArgs),
     /// Measure the failover of a local cluster
@@ -169,7 +169,7 @@ impl HactlCli {
             TopLevelCommand::SupportBundle(command) => Box::pin(command.run()),
             TopLevelCommand::Completion(command) => Box::pin(async move { command.run(Self::command()) }),
             TopLevelCommand::ManPages(command) => Box::pin(async move { command.run(Self::command()) }),
-            TopLevelCommand::Settings(command) => Box::pin(async move { command.run() }),
+            TopLevelCommand::Settings(command) => Box::pin(command.run()),
             TopLevelCommand::Version(command) => Box::pin(async move { command.run() }),
         }
     }

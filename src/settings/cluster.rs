@@ -11,6 +11,8 @@ use crate::{Error, Scope, SettingDefinition, Settings, definitions, find, settin
 pub const NAMESPACE: &str = "kube-system";
 /// The name of the ConfigMap with the cluster's settings.
 pub const NAME: &str = "hactl-settings";
+/// The lowest value to which a limit on the connections and streams of the API port can be changed.
+const MIN_PORT_LIMIT: usize = 50;
 
 /// The cluster's settings and its defaults for machines, as text and as [`Settings`], to which it dereferences. The
 /// fields of [`Scope::Machine`] have their built-in defaults.
@@ -94,7 +96,8 @@ impl ClusterSettings {
     /// Checks that these settings may replace the `old` ones.
     ///
     /// # Errors
-    /// Fails if a setting that `init` fixed differs, unless it only gains an IPv6 range.
+    /// Fails if a setting that `init` fixed differs, unless it only gains an IPv6 range, or if a new limit could lock
+    /// out the administrators.
     pub fn check_change(&self, old: &Self) -> Result<(), Error> {
         for setting in definitions().iter().filter(|setting| setting.is_immutable) {
             let new = self.text(setting);
@@ -107,6 +110,16 @@ impl ClusterSettings {
                 fixed.unwrap_or("no value")
             );
             require(adds_ipv6 || setting.is_same(new, fixed), setting, &rule)?;
+        }
+
+        // These limits apply before a client is known, so no reserve can exempt an administrator.
+        for (setting, limit) in [
+            (setting!(api_connections), self.api_connections),
+            (setting!(api_connections_per_address), self.api_connections_per_address),
+            (setting!(http2_max_streams_per_connection), self.http2_max_streams_per_connection as usize),
+        ] {
+            let rule = format!("must be at least {MIN_PORT_LIMIT}, or nobody might be able to change it back");
+            require(limit >= MIN_PORT_LIMIT || self.text(setting) == old.text(setting), setting, &rule)?;
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::retry::with_retries;
 use crate::cli::client::credentials::{self, KubeconfigFlags};
 use crate::cli::client::{admin, api};
+use crate::cli::output::{print_warning, printable};
 
 /// Flags that select the cluster and the namespace for a workload command.
 #[derive(Debug, clap::Args)]
@@ -83,6 +84,29 @@ pub fn label_selector(labels: &serde_json::Map<String, Value>) -> String {
 /// Sends a request with retries, and returns the JSON response.
 pub async fn json(client: &kube::Client, request: Request<Vec<u8>>) -> Result<Value> {
     try_request(client, request).await?.map_err(user_error)
+}
+
+/// Like [`json()`], and prints the warnings of the response.
+pub async fn json_with_warnings(client: &kube::Client, request: Request<Vec<u8>>) -> Result<Value> {
+    with_retries(async || send_and_warn(client, request.clone()).await).await?.map_err(user_error)
+}
+
+async fn send_and_warn(client: &kube::Client, request: Request<Vec<u8>>) -> Result<Value, kube::Error> {
+    let (head, body) = client.send(request.map(kube::client::Body::from)).await?.into_parts();
+    let body = body.collect_bytes().await?;
+    if !head.status.is_success() {
+        // A proxy may respond with plain text.
+        let status = serde_json::from_slice::<kube::core::Status>(&body)
+            .unwrap_or_else(|_| kube::core::Status::failure(&String::from_utf8_lossy(&body), ""));
+        return Err(kube::Error::Api(status.with_code(head.status.as_u16()).boxed()));
+    }
+
+    for header in head.headers.get_all(http::header::WARNING) {
+        let text = String::from_utf8_lossy(header.as_bytes());
+        let unquoted = text.strip_prefix("299 - ").and_then(|quoted| serde_json::from_str::<String>(quoted).ok());
+        print_warning(printable(&unquoted.unwrap_or_else(|| text.into_owned())));
+    }
+    serde_json::from_slice(&body).map_err(kube::Error::SerdeError)
 }
 
 /// Sends a request with retries. The outer error is a timeout; the inner result is the server's response or the

@@ -1,4 +1,4 @@
-//! `hactl settings`: prints all settings in the terminal.
+//! `hactl settings`: prints the definitions of all settings. It needs no cluster.
 
 use anyhow::Result;
 use daemon::settings::{SettingDefinition, definitions};
@@ -6,15 +6,14 @@ use serde_json::json;
 
 /// Width in columns to which the help texts are wrapped.
 const WIDTH: usize = 100;
+const SCOPES: &str = "\
+(cluster)  One value for the whole cluster: `hactl settings set NAME=VALUE`.
+(machine)  A line `NAME: VALUE` of /etc/hactl/hactl.yaml, a flag --NAME or a variable HACTL_NAME on one machine.
+(node)     Either: `hactl settings set` gives the default for all machines that have no value of their own.
+";
 
-/// List all settings with their defaults and descriptions
+/// List, show and change settings
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
-  # List all settings
-  hactl settings
-
-  # List those about snapshots
-  hactl settings snapshot")]
 pub struct ListSettingsArgs {
     /// Show only settings whose name or description contains this word
     #[arg(value_name = "WORD")]
@@ -46,19 +45,24 @@ fn matches_word(setting: &SettingDefinition, word: &str) -> bool {
 }
 
 fn to_json(setting: &SettingDefinition) -> serde_json::Value {
-    json!({ "name": setting.name, "variable": setting.variable, "default": setting.default, "help": setting.help })
+    json!({
+        "name": setting.name,
+        "variable": setting.variable,
+        "default": setting.default,
+        "help": setting.help,
+        "scope": setting.scope.as_str(),
+        "fixed": setting.is_immutable,
+        "needsRestart": setting.needs_restart,
+    })
 }
 
 fn render(settings: &[&SettingDefinition]) -> String {
-    let mut text = "Each is a flag (--name) of `hactl run`, `cluster init`, `cluster join` and `local up`, a variable \
-                    (HACTL_NAME) and a\n\
-                    line (name: value) of /etc/hactl/hactl.yaml.\n"
-        .to_owned();
+    let mut text = SCOPES.to_owned();
     for section in settings.chunk_by(|one, next| one.section == next.section) {
         text.push_str(&format!("\n{}\n", section[0].section));
         for setting in section {
             let default = setting.default.map(|default| format!(" [{default}]")).unwrap_or_default();
-            text.push_str(&format!("  {}{default}\n", setting.name));
+            text.push_str(&format!("  {}{default} ({})\n", setting.name, setting.scope.as_str()));
             for line in wrapped(&setting.help, WIDTH - 6) {
                 text.push_str(&format!("      {line}\n"));
             }
