@@ -194,7 +194,7 @@ fn render_pods(report: &WhatIfReport) -> String {
     let mut rows = vec![["POD", "OWNER", "NODE", "OUTCOME", "TO", "AFTER", "WHY"].map(str::to_owned).to_vec()];
     let mut reasons = Vec::new();
     for pod in &report.pods {
-        let is_obvious = pod.outcome == PodOutcome::Moves && pod.to.is_some();
+        let is_obvious = pod.outcome == PodOutcome::Moves && pod.to.is_some() && pod.pulls.is_empty();
         if !is_obvious && !reasons.contains(&&pod.reason) {
             reasons.push(&pod.reason);
         }
@@ -240,7 +240,7 @@ fn render_claims(report: &WhatIfReport) -> String {
 fn paint(column: usize, cell: &str) -> String {
     match (column, cell) {
         (OUTCOME_COLUMN, "Moves") => success(cell),
-        (OUTCOME_COLUMN, "NoQuorum" | "Lost" | "DoesNotFit") => failure(cell),
+        (OUTCOME_COLUMN, "NoQuorum" | "Lost" | "DoesNotFit" | "CannotPull") => failure(cell),
         (OUTCOME_COLUMN, "PinnedByVolume" | "WaitsForNode" | "Preempted") => warning(cell),
         _ => cell.to_owned(),
     }

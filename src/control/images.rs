@@ -37,6 +37,8 @@ pub struct ImageRecord {
     pub images: Vec<RunningImage>,
     /// The names of that pod's `imagePullSecrets`.
     pub pull_secrets: Vec<String>,
+    /// The UIDs of those that exist. A Secret that is created again must prove its right to the copy again.
+    pub secret_uids: Vec<String>,
     /// A node on which the workload has run.
     pub origin: String,
     /// The spare copy of `images`.
@@ -115,6 +117,13 @@ pub(crate) fn pulling_containers(pod: &Value) -> impl Iterator<Item = &Value> {
     all.filter(|one| one["imagePullPolicy"] != "Never" && !json::text(one, "image").starts_with(BUILTIN_PREFIX))
 }
 
+/// Hashes an image name, ignoring the default registry and the default tag.
+pub(crate) fn image_id(name: &str) -> u32 {
+    json::fnv32(
+        name.trim_start_matches("docker.io/").trim_start_matches("library/").trim_end_matches(":latest").as_bytes(),
+    )
+}
+
 impl ImageRecord {
     /// Parses a stored record. Returns `None` for a damaged one, which the leader replaces.
     pub fn parse(stored: &Record) -> Option<Self> {
@@ -139,6 +148,23 @@ impl ImageRecord {
     /// Returns the digest that the workload runs for an image reference.
     pub(crate) fn digest(&self, name: &str) -> Option<&str> {
         self.images.iter().find(|image| image.name == name).map(|image| image.digest.as_str())
+    }
+
+    /// Returns the [`image_id`]s under which a Node's status lists an image that a container can use without a registry.
+    pub(crate) fn usable_ids(&self, container: &Value) -> Vec<u32> {
+        let name = json::text(container, "image");
+        let (tagged, digest) = match name.split_once('@') {
+            Some((tagged, digest)) => (tagged, Some(digest)),
+            None => (name, self.digest(name)),
+        };
+        // A colon before a slash belongs to the port.
+        let repository = tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(tagged, |(name, _)| name);
+
+        let mut ids = Vec::from_iter(digest.map(|digest| image_id(&format!("{repository}@{digest}"))));
+        if container["imagePullPolicy"] != "Always" {
+            ids.push(image_id(name));
+        }
+        ids
     }
 
     /// Returns what a node is told.

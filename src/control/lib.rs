@@ -92,6 +92,8 @@ pub struct Settings {
     pub builtin_storage_class: bool,
     /// Whether the descheduler also spreads the replicas of workloads that lack `hactl.io/deschedule`.
     pub auto_rebalance: bool,
+    /// Whether one more node keeps the images of each workload that can move.
+    pub spare_images: bool,
     /// Time after which Event objects are deleted, like kube-apiserver's `--event-ttl`.
     pub event_ttl: Duration,
     /// The API addresses of all masters, for the endpoints of the Service `kubernetes`.
@@ -118,6 +120,7 @@ impl Default for Settings {
             cloud: None,
             builtin_storage_class: true,
             auto_rebalance: false,
+            spare_images: true,
             event_ttl: Duration::from_secs(3600),
             masters: Vec::new(),
             unready_masters: Vec::new(),

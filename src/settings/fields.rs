@@ -124,6 +124,9 @@ pub struct Settings {
     /// `on` spreads the replicas of workloads without `hactl cluster rebalance`, as after a machine has returned.
     #[arg(long, default_value = "off", value_parser = units::on_or_off, group = CLUSTER)]
     pub auto_rebalance: String,
+    /// `off` keeps no spare copies of workloads' images on other nodes, so that a failover may have to pull them.
+    #[arg(long, default_value = "on", value_parser = units::on_or_off, group = CLUSTER)]
+    pub spare_images: String,
 
     /// Listen address for the API and for connections from nodes. `0.0.0.0` includes IPv6 if the master uses IPv6
     /// (docs/reference/dual-stack.md); `[::]` always serves both families.

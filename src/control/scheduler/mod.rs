@@ -18,6 +18,7 @@ mod estimate;
 mod explain;
 mod fair_queue;
 mod filters;
+mod images;
 mod node;
 mod pod;
 mod preemption;
@@ -132,6 +133,7 @@ pub struct Scheduler {
     /// Whether the last pass ended before it had tried every pod in the active queue.
     has_backlog: bool,
     progress: SchedulerPanicTracker,
+    images: images::ImageQueue,
 }
 
 /// Lets the caller contain a panic: it learns which object was being processed, and starts a scheduler that excludes
@@ -312,7 +314,8 @@ impl Scheduler {
                 self.activate_for_freed_nodes(state, &freed);
             }
         } else {
-            *self = Self::excluding(std::mem::take(&mut self.progress.excluded));
+            let images = std::mem::take(&mut self.images);
+            *self = Self { images, ..Self::excluding(std::mem::take(&mut self.progress.excluded)) };
             let enqueue = |key: &Key, pod: &Record| self.queue.active.extend(QueuedPod::from_record(key, pod));
             self.cache = SchedulerCache::from_state_filtered(state, |key| self.progress.enter(key), enqueue);
         }
@@ -540,7 +543,7 @@ impl Scheduler {
         let nominated = PodHeader::new(current).nominated_node().and_then(|node| self.cache.by_name.get(node)).copied();
         let is_eligible = |node: &usize| filters::check_node(&pod.spec, &self.cache.nodes[*node]).is_none();
         let nominated = reserved.or(nominated).filter(is_eligible);
-        let chosen = if let Some(node) = nominated
+        let chosen = if let Some(node) = nominated.or(pod.image_hints.move_target.filter(is_eligible))
             && filters::check_against_pods(&pod, &self.cache, node).is_none()
         {
             Some(node)
@@ -608,6 +611,9 @@ impl Scheduler {
                 for at in (*next..nodes.len()).chain(0..*next) {
                     if fits.len() == MAX_NODES_TO_SCORE && !searches_all {
                         *next = at;
+                        // The node with the spare copy may be beyond the limit.
+                        let spare = pod.image_hints.spare.and_then(|node| images::feasible(pod, cluster, node));
+                        fits.extend(spare.filter(|(_, preference)| preference.is_sound));
                         return fits;
                     }
                     if filters::check_against_pods(pod, cluster, nodes[at]).is_none() {

@@ -15,6 +15,7 @@ use serde_json::Value;
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 use state::{Key, Record, StringMap};
 
+use crate::images::image_id;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, query, record};
 use crate::replacement::Reason;
@@ -281,13 +282,6 @@ pub struct NodeInfo {
     /// The number of times that the Node was decoded.
     #[cfg(test)]
     pub decodes: usize,
-}
-
-/// Hashes an image name, ignoring the default registry and the default tag.
-pub fn image_id(name: &str) -> u32 {
-    json::fnv32(
-        name.trim_start_matches("docker.io/").trim_start_matches("library/").trim_end_matches(":latest").as_bytes(),
-    )
 }
 
 /// Decodes only the status of a Node. Returns `None` for a damaged record, which the node lifecycle controller reports.

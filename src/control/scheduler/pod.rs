@@ -12,11 +12,13 @@ use siphasher::sip128::SipHasher;
 use state::{Key, Record, State};
 
 use super::cache::SchedulerCache;
-use super::node::{MAX_AFFINITY_BYTES, NodeInfo, PodInfo, image_id};
+use super::images::ImageHints;
+use super::node::{MAX_AFFINITY_BYTES, NodeInfo, PodInfo};
 use super::scores::{self, SchedulerProfile};
 use super::topology::{AffinityTerm, CountSelector, NamespacedPodSelector};
 use super::volumes::{self, ClaimError, SchedulerVolumeClaim};
 use crate::budget;
+use crate::images::image_id;
 use crate::node::placement::{self, ZONE};
 use crate::object::header::PodHeader;
 use crate::object::{query, record};
@@ -101,6 +103,8 @@ pub struct PodBeingScheduled<'a> {
     pub node_constraints_key: String,
     /// The hashed image names of the pod's containers.
     pub images: Vec<u32>,
+    /// The nodes that are known to have the images.
+    pub image_hints: ImageHints,
     /// The pod's PersistentVolumeClaims with their candidate volumes.
     pub claims: Vec<SchedulerVolumeClaim<'a>>,
     /// The pod's affinity, anti-affinity and spread constraints.
@@ -199,8 +203,10 @@ impl<'a> PodBeingScheduled<'a> {
             profile: scores::profile(current).ok_or(UnschedulablePodError::OtherScheduler)?,
             node_constraints_key: key,
             images: images.map(image_id).collect(),
+            image_hints: ImageHints::default(),
             inter_pod: InterPodConstraints::default(),
         };
+        pod.image_hints = ImageHints::read(state, cluster, &pod, current);
         pod.read_affinity(state, cluster);
         let constraints = items(&pod.spec.topology_spread_constraints);
         for constraint in constraints {

@@ -6,6 +6,7 @@ use objects::typed::items;
 use state::Record;
 
 use super::cache::SchedulerCache;
+use super::images::has_replica;
 use super::node::NodeInfo;
 use super::pod::PodBeingScheduled;
 use super::topology::CountSelector;
@@ -81,17 +82,22 @@ pub const PROFILES: &[SchedulerProfile] = &[
     SchedulerProfile {
         name: "default-scheduler",
         bin_packs: false,
-        scores: &[(1, Percent, least_allocated), (2, Relative, owner_spread), (1, Percent, image_locality)],
+        scores: &[
+            (1, Percent, least_allocated),
+            (2, Relative, owner_spread),
+            (1, Percent, image_locality),
+            (2, Percent, spare_copy),
+        ],
     },
     SchedulerProfile {
         name: "hactl-pack",
         bin_packs: true,
-        scores: &[(-2, Relative, least_allocated), (1, Percent, image_locality)],
+        scores: &[(-2, Relative, least_allocated), (1, Percent, image_locality), (3, Percent, spare_copy)],
     },
     SchedulerProfile {
         name: "hactl-warm",
         bin_packs: false,
-        scores: &[(1, Percent, least_allocated), (3, Relative, image_locality)],
+        scores: &[(1, Percent, least_allocated), (3, Relative, image_locality), (3, Percent, spare_copy)],
     },
 ];
 
@@ -160,6 +166,11 @@ pub fn inter_pod_affinity(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache,
         .iter()
         .map(|(counts, weight)| weight * cluster.shared.topology_counts[*counts].in_domain_of(node).unwrap_or(0))
         .sum()
+}
+
+/// Scores the node with the workload's spare copy, until it has a replica.
+fn spare_copy(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+    if pod.image_hints.spare == Some(node) && !has_replica(&cluster.nodes[node], &pod.info) { 100 } else { 0 }
 }
 
 fn image_locality(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {

@@ -13,6 +13,7 @@
 
 mod claims;
 mod outcomes;
+mod pulls;
 mod report;
 mod services;
 mod simulation;
@@ -33,7 +34,8 @@ use crate::object::query;
 use crate::{Services, replacement};
 use outcomes::OutcomeClassifier;
 pub use report::{
-    LostClaim, PodOutcome, PodPrediction, QuorumPrediction, ServicePrediction, SitePrediction, WhatIfReport,
+    ImagePull, LostClaim, PodOutcome, PodPrediction, QuorumPrediction, RegistryOutcome, ServicePrediction,
+    SitePrediction, WhatIfReport,
 };
 use simulation::FailureSimulation;
 
@@ -177,6 +179,15 @@ pub fn simulate(
     let mut pods = Vec::from_iter(affected.iter().map(|pod| classifier.predict(pod)));
     let mut services = services::without_endpoints(state, &failed, &pods);
     let mut sites = sites::affected(state, &services, &mut notes);
+
+    let mut pulls = pulls::PullPredictor::new(state, &failed, &services, &sites);
+    pods.iter_mut().zip(&affected).for_each(|(pod, affected)| pulls.predict(pod, affected.record));
+    if pods.iter().any(|pod| pod.outcome == PodOutcome::CannotPull) {
+        services = services::without_endpoints(state, &failed, &pods);
+        sites = sites::affected(state, &services, &mut notes);
+        notes.dedup();
+    }
+
     let omitted_sites = sites.len().saturating_sub(MAX_LISTED);
     sites.truncate(MAX_LISTED);
     if services.len() > MAX_LISTED {

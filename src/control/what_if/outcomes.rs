@@ -174,6 +174,7 @@ impl<'a> OutcomeClassifier<'a> {
             outcome,
             to,
             after_seconds: after,
+            pulls: Vec::new(),
             reason,
         }
     }

@@ -122,6 +122,8 @@ pub enum PodOutcome {
     Lost,
     /// The pod's replacement cannot be created, or no node can run it.
     DoesNotFit,
+    /// No surviving node has the pod's image, and its registry fails too.
+    CannotPull,
     /// The pod's volume is accessible only from nodes that have failed.
     PinnedByVolume,
     /// The pod is not replaced until its node returns or is known to be off.
@@ -155,6 +157,31 @@ pub struct PodPrediction {
     pub after_seconds: Option<u64>,
     /// Why the pod has this outcome.
     pub reason: String,
+    /// The images that the replacement's node lacks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pulls: Vec<ImagePull>,
+}
+
+/// An image that a replacement must pull before it starts.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ImagePull {
+    /// The reference in the pod's spec.
+    pub image: String,
+    /// The image's size on the pod's present node, if that lists it. The download is usually smaller.
+    pub bytes: Option<u64>,
+    /// What the failure does to the image's registry.
+    pub registry: RegistryOutcome,
+}
+
+/// What happens to a registry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RegistryOutcome {
+    /// Its address is not known to depend on a failed machine.
+    Unaffected,
+    /// It is down until its own pod has moved.
+    Interrupted,
+    /// It stays down.
+    Down,
 }
 
 /// A host of an Ingress, a route or a Service of type LoadBalancer that leads to a Service without endpoints.

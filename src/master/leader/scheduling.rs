@@ -25,10 +25,12 @@ const COMPONENT: &str = "default-scheduler";
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Delay after a scheduler panic that cannot be attributed to an object.
 const PANIC_DELAY: Duration = Duration::from_secs(1);
-/// Also the longest wait of an idle scheduler, which [`crate::health::track_steps`] limits.
+/// Interval between two rounds of the descheduler.
 const DESCHEDULE_INTERVAL: Duration = Duration::from_secs(15);
 /// Interval at which the descheduler checks its moves, while any is in flight.
 const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between two rounds of the upkeep of workloads' images.
+const IMAGE_SYNC_INTERVAL: Duration = Duration::from_secs(2);
 /// While this many pods of a namespace are backing off from a panic, none of its pods is scheduled. Each panic costs a
 /// rebuild of the scheduler's cache, for which all namespaces wait.
 const MAX_PANICS_PER_NAMESPACE: usize = 3;
@@ -95,6 +97,7 @@ pub async fn run(leader: LeaderContext, term: Term, status: TermStatus, term_end
     let mut position = None;
     let mut deschedule_at = Instant::now() + DESCHEDULE_INTERVAL;
     let mut check_moves_at = Instant::now();
+    let mut sync_images_at = Instant::now() + IMAGE_SYNC_INTERVAL;
     let writer = DeferringWriter::new(&leader, term, COMPONENT);
     let pending_pods = PendingPodsGauge;
     // The pods whose last write admission has delayed or rejected, with the node of a binding that is still to come.
@@ -118,6 +121,17 @@ pub async fn run(leader: LeaderContext, term: Term, status: TermStatus, term_end
             position = position.filter(|_| writes.is_some());
             // A rejected write is reconsidered the next time.
             writer.write_all(writes.unwrap_or_default()).await;
+        }
+        if sync_images_at <= Instant::now() {
+            let state = leader.replica.local_state();
+            let writes = contained.run((&leader, term), &state, Scheduler::sync_images).await;
+            drop(state);
+            match writes {
+                // A rejected write is reconsidered in the next round.
+                Some(writes) => drop(writer.write_all(writes).await),
+                None => position = None,
+            }
+            sync_images_at = Instant::now() + IMAGE_SYNC_INTERVAL;
         }
         let unwritable = writer.held();
         let held_before = held.len();
@@ -182,7 +196,8 @@ pub async fn run(leader: LeaderContext, term: Term, status: TermStatus, term_end
         let released_at =
             held.keys().filter_map(|pod| unwritable.get(pod).map_or(Some(Instant::now()), |until| *until));
         let moves_at = contained.scheduler.has_moves().then_some(check_moves_at);
-        let timer = released_at.chain(contained.retry_at).chain(moves_at).fold(deschedule_at, Instant::min);
+        let round_at = deschedule_at.min(sync_images_at);
+        let timer = released_at.chain(contained.retry_at).chain(moves_at).fold(round_at, Instant::min);
         tokio::select! {
             () = term_ended.cancelled() => return,
             changed = applied.changed() => {

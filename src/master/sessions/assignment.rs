@@ -10,11 +10,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use apiserver::filters::rate_limit::{KeyedRateLimiter, TokenBucketRate};
+use control::images::ImageRecord;
 use control::object::encryption::{self, SecretEncryptor};
 use control::object::header::{NodeHeader, PodHeader};
 use control::object::private;
 use control::object::quarantine;
 use control::storage;
+use objects::workload_images;
 use prost::Message as _;
 use rpc::pb;
 use serde_json::json;
@@ -22,7 +24,7 @@ use state::{Key, Record, Revision, State, StringMap, WatchTopic};
 use tokio::time::Instant;
 
 use super::budget::{self, ReferenceCache, SelectedObjects};
-use super::{node_fit, volumes};
+use super::{images, node_fit, volumes};
 
 /// Rate limit for the assignment updates of one namespace to one node.
 const NAMESPACE_RATE: TokenBucketRate = TokenBucketRate { bytes_per_second: 4 << 20, burst_bytes: 32 << 20 };
@@ -184,7 +186,11 @@ impl AssignmentTracker {
         let mut pods = BTreeMap::<&str, Vec<&Key>>::new();
         state.on_node(node).for_each(|pod| pods.entry(&pod.namespace).or_default().push(pod));
         self.pod_count = pods.values().map(Vec::len).sum();
-        for namespace in pods.keys() {
+        let mut copies = BTreeMap::<&str, Vec<(&Key, &Record)>>::new();
+        for (key, copy) in control::images::copies_on(state, node) {
+            copies.entry(control::images::namespace_of(copy)).or_default().push((key, &**copy));
+        }
+        for namespace in pods.keys().chain(copies.keys()) {
             self.namespaces.entry((*namespace).to_owned()).or_default();
         }
         let mut cluster = self.namespaces.remove("").unwrap_or_default();
@@ -198,6 +204,8 @@ impl AssignmentTracker {
                 Some(pods) => budget::select(state, pods, &mut namespace.cache),
                 None => SelectedObjects::default(),
             };
+            let own_copies = copies.remove(name.as_str()).unwrap_or_default();
+            images::select(state, name, &own_copies, &mut namespace.selection);
             let mut bytes = namespace.compare(state, name, &mut update, |_, _| true);
 
             if pods.contains_key(name.as_str()) {
@@ -286,6 +294,11 @@ impl AssignmentTracker {
             Payload::Stored(claim) if key.resource == storage::CLAIMS => {
                 (claim, volumes::claim_for_node(key, claim).to_string().into_bytes())
             }
+            Payload::Stored(stored) if key.resource == workload_images::RESOURCE => {
+                // A damaged record asks for nothing, until the leader has replaced it.
+                let images = ImageRecord::parse(stored).unwrap_or_default();
+                (stored, json!(images.for_node(node_name)).to_string().into_bytes())
+            }
             Payload::Stored(record) => {
                 let decrypted = encryption::decrypt_record(record, self.encryptor.as_deref())?;
                 let _scope = quarantine::suspect(record).enter();
@@ -334,6 +347,11 @@ impl SentObjects {
         let aliases = Vec::from_iter(aliases);
         for (alias, secret) in aliases.iter().zip(volume_secrets) {
             desired.extend(state.get(secret).map(|secret| (alias, (secret, None))));
+        }
+        let images = &self.selection.images;
+        let namespaced = Vec::from_iter(images.iter().map(|key| Key::new("", &key.resource, namespace, &key.name)));
+        for (alias, key) in namespaced.iter().zip(images) {
+            desired.extend(state.get(key).map(|stored| (alias, (stored, None))));
         }
 
         let mut bytes = 0;
@@ -599,6 +617,49 @@ mod tests {
         assert_eq!(names(&changed(&mut tracker, &state).unwrap()).1, ["pods/a", "pods/b", "services/new"]);
         put(&mut state, "pods", pod("c", "c", "n1"));
         assert_eq!(names(&changed(&mut tracker, &state).unwrap()).0, ["pods/c", "services/new"]);
+    }
+
+    #[test]
+    fn a_node_has_the_pull_secret_only_until_it_holds_the_copy() {
+        use workload_images::{CopyState, RunningImage, WorkloadImages};
+
+        let mut state = base();
+        for (name, kind) in [("login", "kubernetes.io/dockerconfigjson"), ("password", "Opaque")] {
+            let metadata = json!({"name": name, "namespace": "default", "uid": name});
+            put(&mut state, "secrets", json!({"metadata": metadata, "type": kind}));
+        }
+        let store = |state: &mut State, copy: CopyState| {
+            let images = ImageRecord {
+                namespace: "default".into(),
+                images: vec![RunningImage::default()],
+                pull_secrets: vec!["login".into(), "password".into()],
+                spare: Some(control::images::SpareCopy { node: "n1".into(), state: copy, since_ms: 0 }),
+                ..ImageRecord::default()
+            };
+            let cx = control::ReconcileContext::new(state, jiff::Timestamp::UNIX_EPOCH, 1, Arc::default());
+            let command = control::admission::admit_now(images.store(state, "web").unwrap(), state, &cx).unwrap();
+            let index = state.revision() + 1;
+            let applied = state.apply(RaftEntryId { term: 1, index }, &command);
+            assert!(applied.events.iter().any(|event| event.key == control::images::signal_key("n1")));
+        };
+
+        store(&mut state, CopyState::Wanted);
+        let mut tracker = AssignmentTracker::default();
+        assert_eq!(names(&full(&mut tracker, &state, "n1", 3)).0, ["secrets/login", "workloadimages/web"]);
+        store(&mut state, CopyState::Held);
+        assert_eq!(names(&changed(&mut tracker, &state).unwrap()).1, ["secrets/login"]);
+
+        // Only a pod of the workload's own namespace brings the record to its node.
+        put(&mut state, "namespaces", json!({"metadata": {"name": "other", "uid": "other"}}));
+        for namespace in ["default", "other"] {
+            let mut pod = pod("a", &format!("pod-{namespace}"), "n2");
+            pod["metadata"]["namespace"] = namespace.into();
+            pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "web", "controller": true}]);
+            put(&mut state, "pods", pod);
+        }
+        let other = full(&mut AssignmentTracker::default(), &state, "n2", 3);
+        assert_eq!(names(&other).0, ["pods/a", "workloadimages/web", "pods/a"]);
+        assert_eq!(serde_json::from_slice::<WorkloadImages>(&other.objects[1].json).unwrap().spare, None);
     }
 
     #[test]

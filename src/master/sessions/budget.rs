@@ -41,6 +41,8 @@ pub struct SelectedObjects {
     pub referenced: BTreeSet<Key>,
     /// The Secrets that the PersistentVolumes of the pods name, whether they exist or not.
     pub volume_secrets: BTreeSet<Key>,
+    /// The records of workloads' images; see [`control::images`].
+    pub images: BTreeSet<Key>,
     /// Further objects whose changes can change the selection.
     pub watched: BTreeSet<Key>,
     /// The selected pods that lack some of their objects, each with the reason.

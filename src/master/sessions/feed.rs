@@ -152,7 +152,7 @@ async fn wait_for_turn(turns: &Semaphore) {
     metrics::histogram!("hactl_node_work_wait_seconds", "work" => "assignment").record(started.elapsed());
 }
 
-/// The watches on a node's pods, on its Node, and on each object that the pods refer to.
+/// The watches on a node's pods, on its Node, on its spare copies, and on each object that the pods refer to.
 struct Watches {
     signals: SelectAll<BoxStream<'static, ()>>,
     referenced: BTreeMap<Key, AbortHandle>,
@@ -160,7 +160,12 @@ struct Watches {
 
 impl Watches {
     fn new(replica: &Replica, node: &str, after: Revision) -> Self {
-        let filters = [WatchFilter::resource("", "pods").on_node(node), WatchFilter::resource("", "nodes").named(node)];
+        let copies = control::images::signal_key(node);
+        let filters = [
+            WatchFilter::resource("", "pods").on_node(node),
+            WatchFilter::resource("", "nodes").named(node),
+            WatchFilter::resource(copies.group, copies.resource).named(copies.name),
+        ];
         let signals = futures::stream::select_all(filters.map(|filter| change_signals(replica, filter, after)));
         Self { signals, referenced: BTreeMap::new() }
     }

@@ -20,6 +20,7 @@ mod conditions;
 mod exec;
 mod extended_resources;
 mod feed;
+mod images;
 mod mirrors;
 mod node_fit;
 mod ownership;

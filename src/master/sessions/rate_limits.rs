@@ -62,11 +62,12 @@ impl<'a> WriteClass<'a> {
             Write::NodeStatus(_)
             | Write::VolumeGone(_)
             | Write::VolumeCreated(_)
-            | Write::SpareCopy(_)
             | Write::CsiDrivers(_)
             | Write::VolumesInUse(_) => {
                 return Self::Node;
             }
+            // Tenants cause these, so they must not use up the rate of the Node's status.
+            Write::SpareCopy(_) => "",
             Write::ClaimExpansion(claim) => &claim.namespace,
             Write::Event(json) => {
                 // A malformed Event is charged to the Node, and rejected when it is admitted.

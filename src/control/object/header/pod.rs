@@ -136,6 +136,11 @@ impl<'a> PodHeader<'a> {
         self.restarts() > MAX_HEALTHY_RESTARTS
     }
 
+    /// Returns whether the pod has not started because the pull of an image fails, and is not being deleted.
+    pub fn cannot_pull(self) -> bool {
+        is_true(self.0, pod_fields::PULL_FAILED) && self.is_pending() && self.is_active()
+    }
+
     /// Returns the pod's `controller.kubernetes.io/pod-deletion-cost`, which defaults to 0.
     pub fn deletion_cost(self) -> i64 {
         parsed(self.0, pod_fields::DELETION_COST).unwrap_or(0)

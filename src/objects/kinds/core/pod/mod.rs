@@ -243,6 +243,8 @@ pub mod pod_fields {
     pub const READY_SINCE: &str = "ready-since";
     /// The sum of the restart counts of the pod's containers; absent if 0.
     pub const RESTARTS: &str = "restarts";
+    /// `true` if the pull of an image has failed; absent otherwise.
+    pub const PULL_FAILED: &str = "pull-failed";
     /// The number of the pod's scheduling gates; absent if 0.
     pub const SCHEDULING_GATES: &str = "scheduling-gates";
     /// The pod's priority; absent if 0.
@@ -320,6 +322,10 @@ fn fields(pod: &Value, fields: &mut HeaderFields) {
     scheduling::add_header_fields(pod, fields);
     let statuses =
         ["initContainerStatuses", "containerStatuses"].into_iter().flat_map(|list| meta::list(pod, &["status", list]));
+    let mut reasons = statuses.clone().map(|status| meta::text(status, &["state", "waiting", "reason"]));
+    if reasons.any(|reason| matches!(reason, "ErrImagePull" | "ImagePullBackOff" | "RegistryUnavailable")) {
+        fields.insert(pod_fields::PULL_FAILED.into(), "true".into());
+    }
     let restarts = statuses.filter_map(|status| meta::int(status, &["restartCount"])).fold(0, i64::saturating_add);
     if restarts > 0 {
         fields.insert(pod_fields::RESTARTS.into(), restarts.to_string());

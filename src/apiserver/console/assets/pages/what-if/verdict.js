@@ -11,6 +11,7 @@ const OUTCOMES = {
   },
   Lost: { tone: "bad", title: "Lost", summary: "would be lost" },
   DoesNotFit: { tone: "bad", title: "Does not fit elsewhere", summary: "would not fit on another node" },
+  CannotPull: { tone: "bad", title: "Cannot pull its image", summary: "would not get an image" },
   PinnedByVolume: { tone: "bad", title: "Pinned by a volume", summary: "would be pinned by a volume" },
   WaitsForNode: {
     tone: "warn",
