@@ -168,10 +168,10 @@ impl SimControlPlane {
             tokens: None,
             oidc: None,
             cluster_api: None,
-            audit: None,
+            audit: Arc::new(|| None),
             health: Arc::new(StubDependencies),
             metrics: None,
-            limits: apiserver::ApiServerLimits::default(),
+            limits: Arc::new(apiserver::ApiServerLimits::default),
             now: now.clone(),
             seed: random.next_u64(),
             version: "0".into(),
@@ -188,8 +188,8 @@ impl SimControlPlane {
             now: now.clone(),
             seeds,
             store_limits: match cluster.quota() {
-                0 => StoreLimits::default(),
-                quota => StoreLimits { quota, ..StoreLimits::default() },
+                0 => Arc::new(StoreLimits::default),
+                quota => Arc::new(move || StoreLimits { quota, ..StoreLimits::default() }),
             },
         };
         let raise = StateVersionUpgrader {

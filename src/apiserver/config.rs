@@ -24,6 +24,9 @@ pub const KUBERNETES_MAJOR: &str = "1";
 /// The Kubernetes minor version that `/version` reports.
 pub const KUBERNETES_MINOR: &str = "36";
 
+/// Returns the present value of something that can change while the server runs. It must be quick.
+pub type Current<T> = Arc<dyn Fn() -> T + Send + Sync>;
+
 /// The dependencies and settings of the API server. This crate gets the wall clock and randomness only from here.
 #[derive(Clone)]
 pub struct Config {
@@ -41,16 +44,17 @@ pub struct Config {
     pub cluster_api: Option<Arc<dyn ClusterApiBackend>>,
     /// Signs and verifies ServiceAccount tokens. `None` disables token authentication.
     pub tokens: Option<Arc<dyn TokenSigner>>,
-    /// Authenticates the tokens of OpenID Connect providers. `None` if the master has no authentication configuration.
+    /// Authenticates the tokens of OpenID Connect providers. With `None`, no such token is accepted.
     pub oidc: Option<Arc<dyn OidcAuthenticator>>,
-    /// Receives audit events. `None` disables audit logging.
-    pub audit: Option<Arc<dyn AuditBackend>>,
+    /// Returns the receiver of the audit event of a request that arrives now, or `None` if it is not audited.
+    pub audit: Current<Option<Arc<dyn AuditBackend>>>,
     /// Provides the checks behind `/livez`, `/healthz` and `/readyz`.
     pub health: Arc<dyn HealthChecker>,
     /// Renders `/metrics`; absent in tests.
     pub metrics: Option<metrics_exporter_prometheus::PrometheusHandle>,
-    /// Limits on the size of a request and on concurrent requests, per user and in total.
-    pub limits: ApiServerLimits,
+    /// Limits on the size of a request and on concurrent requests, per user and in total. Of the latter, only
+    /// those on in-flight requests may change.
+    pub limits: Current<ApiServerLimits>,
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
     /// Seeds the generator of uids, names and proposal ids: 64 random bits in a master, a constant in a simulation.

@@ -117,7 +117,7 @@ impl ApiServer {
             remote_discovery: remote_version_cache(),
             proxied_requests: RequestLimiter::default(),
             encodings: Encodings::default(),
-            limiter: InflightLimiter::new(&config.limits),
+            limiter: InflightLimiter::new(&(config.limits)()),
             sign_in_limiter: SignInLimiter::default(),
             workers: Arc::default(),
             node_writes: KeyedRateLimiter::new(NODE_WRITE_RATE),

@@ -46,8 +46,8 @@ use std::sync::Arc;
 pub use aggregation::transport::{AggregatedApiTransport, ProxiedClientRequest, get_aggregated, read_response};
 pub use cluster_api::backend::{ClusterApiBackend, ClusterDocumentStream, SubjectFilter, WhatIfError};
 pub use config::{
-    AuditBackend, Config, HealthCheckResult, HealthChecker, OidcAuthenticator, OidcLoginError, OidcLoginRequest,
-    OidcTokens, PodLogOptions, PodLogStream, PodRef, StreamOpener, TokenSigner,
+    AuditBackend, Config, Current, HealthCheckResult, HealthChecker, OidcAuthenticator, OidcLoginError,
+    OidcLoginRequest, OidcTokens, PodLogOptions, PodLogStream, PodRef, StreamOpener, TokenSigner,
 };
 pub use connection::{ClientConnectionHandle, FiniteResponse};
 pub use discovery::master_addresses::MASTERS_HEADER;

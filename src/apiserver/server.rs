@@ -48,6 +48,7 @@ impl ApiServer {
     /// Handles one HTTP request, and records its metrics and audit event. Errors and panics become `Status` responses.
     pub async fn handle(self: Arc<Self>, mut request: Request<Body>) -> Response {
         let start = Instant::now();
+        self.limiter.resize(&(self.config.limits)());
         ConsoleCredentials::extract(&mut request);
         let is_from_browser = console::is_from_browser(&request);
         let method = request.method().clone();
@@ -62,10 +63,10 @@ impl ApiServer {
         let mut audit_context = AuditContext::default();
         let warnings = ApiWarningRecorder::default();
         // Non-resource requests (health, version, metrics, discovery) are not audited.
-        let audited = match (&self.config.audit, &route) {
+        let audited = match ((self.config.audit)(), &route) {
             (Some(audit), RequestInfo::Resource(resource)) => {
                 let mut context = self.context();
-                Some((audit.clone(), resource, AuditRequestInfo::new(&request, context.uid(), context.now)))
+                Some((audit, resource, AuditRequestInfo::new(&request, context.uid(), context.now)))
             }
             _ => None,
         };

@@ -83,7 +83,7 @@ pub const RESTORE_MARKER: &str = "restoring";
 pub const FORMER_DATA_DIR_MARKER: &str = "former-data-dir";
 /// The default directory of automatic snapshots. Emptying the data directory keeps it, because it may hold the last
 /// copy of the cluster.
-pub const AUTO_SNAPSHOTS: &str = "auto-snapshots";
+pub const AUTO_SNAPSHOTS: &str = master::snapshot::DEFAULT_DIR;
 /// Directory at the root of many file systems, and therefore in a data directory that is a mount point.
 const LOST_AND_FOUND: &str = "lost+found";
 
@@ -127,6 +127,11 @@ fn removal_order(name: &str) -> Option<usize> {
         return Some(0);
     }
     KEY_DIRECTORIES.iter().chain(&OTHER_ENTRIES).position(|known| name == *known)
+}
+
+/// Returns whether hactl creates an entry with this name in a data directory.
+pub(crate) fn is_owned(name: &str) -> bool {
+    removal_order(name).is_some()
 }
 
 /// Lists the entries of a data directory, split by whether hactl created them.

@@ -5,22 +5,20 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+pub use master::lifetimes;
+
 use crate::error::{Error, ErrorContextExt, Result};
 use crate::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig, InstalledNodeConfig};
 use crate::settings::{ResolvedSettings, Settings};
 use crate::{advertise, cleanup, setting};
 
-/// Default number of automatic snapshots in the data directory, where they share the disk with the database.
-const SNAPSHOTS_KEPT_IN_DATA_DIR: usize = 5;
-/// Default number of automatic snapshots in a `snapshot-dir`.
-const SNAPSHOTS_KEPT_ELSEWHERE: usize = 24;
-
-/// Validates the `snapshot-dir` setting.
+/// Validates the machine's own `snapshot-dir`. The master reports a value of the cluster that it cannot use.
 ///
 /// # Errors
 /// Fails if `snapshot-dir` is a directory that hactl removes or replaces.
-pub fn check_snapshot_dir(data_dir: &Path, settings: &Settings) -> Result<()> {
-    let Some(dir) = settings.snapshot_dir.as_deref().map(Path::new).filter(|dir| dir.is_absolute()) else {
+pub fn check_snapshot_dir(data_dir: &Path, settings: &ResolvedSettings) -> Result<()> {
+    let own = settings.own_value(setting!(snapshot_dir));
+    let Some(dir) = own.map(|(text, _)| Path::new(text)).filter(|dir| dir.is_absolute()) else {
         return Ok(());
     };
     cleanup::reject_owned_path(dir, Some(data_dir)).context("snapshot-dir cannot be used")
@@ -47,72 +45,26 @@ pub fn master_config(
     config.advertise_peer = role.advertise_peer.clone();
     config.cluster_settings = master::settings::Channel::new(settings.cluster()?);
     cloud_settings(settings)?;
-    config.automatic_snapshots = automatic_snapshots(data_dir, settings)?;
+    config.own_snapshot_dir = settings.own_value(setting!(snapshot_dir)).map(|(text, _)| text.to_owned());
     config.manifests = manifests_dir(data_dir, settings)?.map(master::ManifestFolderConfig::new);
     config.timing = master::RaftTimeoutConfig {
         heartbeat: settings.raft_heartbeat_interval,
         election_min: settings.raft_election_timeout_min,
         election_max: settings.raft_election_timeout_max,
     };
-    config.audit = settings.audit_log_path.clone().map(|path| master::AuditLogConfig {
-        path,
-        max_bytes: settings.audit_log_maxsize,
-        max_backups: settings.audit_log_maxbackup,
-    });
-    config.oidc = oidc(settings);
-    config.acme = acme(settings);
-    config.store_limits = store_limits(settings);
-    (config.api_limits, config.port_limits) = api_limits(settings);
-    config.lifetimes = lifetimes(settings);
-    config.certificate_grace = settings.certificate_grace_period;
+    config.client_secret_file = settings.console_oidc_client_secret_file.clone();
+    config.reserved.data_dir = Some((data_dir.to_owned(), cleanup::is_owned));
+    config.reserved.dirs = vec![kubelet::provisioned_volumes(data_dir), settings.root_dir.clone()];
+    config.reserved.dirs.extend(config.manifests.as_ref().map(|folder| folder.dir.clone()));
+    config.reserved.dirs.extend(settings.pod_manifest_path.clone());
+    config.store_limits.disk_reserve = settings.disk_reserve;
+    config.store_limits.log_entries = settings.raft_log_entries;
     config.kubeconfig = Some(data_dir.join(ADMIN_KUBECONFIG));
     config.api_names = api_names();
-    config.tls_sans = settings.tls_san.clone();
     // Only the first master of a cloud cluster has this file.
     config.founder = std::fs::read_to_string(data_dir.join(rpc::join::FOUNDER_FILE)).unwrap_or_default();
     config.version = env!("CARGO_PKG_VERSION").to_owned();
     Ok(config)
-}
-
-/// Returns the settings of automatic certificates, or `None` if they are off.
-fn acme(settings: &Settings) -> Option<master::AcmeConfig> {
-    let directory = settings.acme_directory.clone().filter(|_| settings.acme_accept_terms)?;
-    Some(master::AcmeConfig { directory, email: settings.acme_email.clone() })
-}
-
-/// Returns the settings of authentication with OpenID Connect, or `None` if it is off.
-fn oidc(settings: &ResolvedSettings) -> Option<master::OidcConfig> {
-    let console = settings.console_oidc_client_id.clone().map(|client_id| master::ConsoleClient {
-        issuer: settings.console_oidc_issuer.clone(),
-        client_id,
-        client_secret_file: settings.console_oidc_client_secret_file.clone(),
-        scopes: settings.console_oidc_scopes.clone(),
-    });
-    Some(master::OidcConfig { path: settings.own_value(setting!(authentication_config))?.0.into(), console })
-}
-
-/// Returns the schedule and the destination of automatic snapshots, or `None` if they are off.
-pub(crate) fn automatic_snapshots(
-    data_dir: &Path,
-    settings: &Settings,
-) -> Result<Option<master::snapshot::AutoSnapshotConfig>> {
-    use master::snapshot::{AutoSnapshotConfig, SnapshotDestination};
-    if settings.snapshot_interval.is_zero() {
-        return Ok(None);
-    }
-    let (target, keep) = match &settings.snapshot_dir {
-        Some(dir) => {
-            (SnapshotDestination::parse(dir).context("snapshot-dir cannot be used")?, SNAPSHOTS_KEPT_ELSEWHERE)
-        }
-        None => (SnapshotDestination::Directory(data_dir.join(cleanup::AUTO_SNAPSHOTS)), SNAPSHOTS_KEPT_IN_DATA_DIR),
-    };
-    let keep = settings.snapshot_retention.unwrap_or(keep);
-    Ok(Some(AutoSnapshotConfig {
-        interval: settings.snapshot_interval,
-        keep,
-        target,
-        on_every_master: settings.snapshot_dir.is_none(),
-    }))
 }
 
 /// Returns the master's manifests folder. The folder in `/etc` belongs to the machine's installation, so a master with
@@ -133,49 +85,8 @@ pub(crate) fn manifests_dir(data_dir: &Path, settings: &ResolvedSettings) -> Res
 pub(crate) fn check_master_settings(data_dir: &Path, settings: &ResolvedSettings) -> Result<()> {
     check_snapshot_dir(data_dir, settings)?;
     control_settings(settings)?;
-    automatic_snapshots(data_dir, settings)?;
     settings.cluster()?;
     Ok(())
-}
-
-/// Returns the lifetimes of the certificates that a master signs.
-pub fn lifetimes(settings: &Settings) -> rpc::pki::CertificateLifetimes {
-    let ttl = settings.certificate_ttl;
-    rpc::pki::CertificateLifetimes {
-        issuer: settings.ca_ttl,
-        peer: ttl,
-        node: ttl,
-        api: ttl,
-        user: settings.kubeconfig_ttl,
-    }
-}
-
-/// Returns the size and retention limits of the replicated store.
-fn store_limits(settings: &Settings) -> master::StoreLimits {
-    master::StoreLimits {
-        disk_reserve: settings.disk_reserve,
-        log_entries: settings.raft_log_entries,
-        history: settings.history_retention,
-        history_bytes: settings.history_bytes,
-        quota: settings.store_quota,
-        ..master::StoreLimits::default()
-    }
-}
-
-/// Returns the API server's limits on concurrent requests and connections.
-fn api_limits(settings: &Settings) -> (master::ApiServerLimits, master::ListenerConnectionLimits) {
-    let requests = master::ApiServerLimits {
-        requests: settings.max_requests_inflight,
-        requests_per_user: settings.max_requests_inflight.div_ceil(2),
-        ..master::ApiServerLimits::default()
-    };
-    let port = master::ListenerConnectionLimits {
-        connections: settings.api_connections,
-        connections_per_address: settings.api_connections_per_address,
-        streams: settings.http2_max_streams_per_connection,
-        ..master::ListenerConnectionLimits::default()
-    };
-    (requests, port)
 }
 
 /// Builds the kubelet's configuration, without its links to the other roles.

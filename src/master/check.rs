@@ -17,8 +17,10 @@ pub enum Check {
     SnapshotAge,
     /// A file of the manifests folder cannot be applied.
     Manifests,
-    /// The file `authentication-config` on disk is not the one in use.
-    AuthenticationConfig,
+    /// The audit log cannot be written.
+    AuditLog,
+    /// The file `console-oidc-client-secret-file` is not what the cluster uses.
+    ClientSecret,
     /// The clock disagrees with the majority of the masters. The master serves, but does not lead.
     Clock,
     /// This master avoids an object that the others process. It is not ready, and does not lead.

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use apiserver::{ApiServerLimits, Current};
 use problem::Problem;
 use rpc::pb::MemberInfo;
 use serde::{Deserialize, Serialize};
@@ -45,7 +46,7 @@ pub struct AddressChanges {
 }
 
 /// The certificate authority for automatic certificates, whose terms the operator has accepted.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcmeConfig {
     /// The URL of the ACME directory. It must be a valid [`http::Uri`].
     pub directory: String,
@@ -54,6 +55,12 @@ pub struct AcmeConfig {
 }
 
 impl AcmeConfig {
+    /// Returns `None` if automatic certificates are off.
+    pub(crate) fn of(settings: &::settings::Settings) -> Option<Self> {
+        let directory = settings.acme_directory.clone()?;
+        settings.acme_accept_terms.then(|| Self { directory, email: settings.acme_email.clone() })
+    }
+
     /// Identifies the directory without revealing its URL, which may contain a credential.
     pub(crate) fn directory_id(&self) -> String {
         rpc::pki::inspect::short_fingerprint(self.directory.as_bytes())
@@ -88,34 +95,26 @@ pub struct Config {
     pub cluster_settings: crate::settings::Channel,
     /// The Raft heartbeat interval and election timeouts.
     pub timing: RaftTimeoutConfig,
-    /// Limits on the size of the store and of its history.
+    /// Limits on the size of the store. Those that are settings of the cluster are not read from here.
     pub store_limits: StoreLimits,
-    /// Settings for the snapshots that the leader saves periodically; `None` disables them.
-    pub automatic_snapshots: Option<crate::snapshot::AutoSnapshotConfig>,
+    /// The `snapshot-dir` that this machine's own flags or file name. The master creates no other.
+    pub own_snapshot_dir: Option<String>,
+    /// The file from which a missing Secret of the console's OpenID Connect client is created.
+    pub client_secret_file: Option<PathBuf>,
+    /// The folders in which no setting may place a file.
+    pub reserved: crate::settings::paths::Reserved,
     /// The folder of manifests that this master applies; `None` if it has none.
     pub manifests: Option<ManifestFolderConfig>,
-    /// Validity periods of the certificates that this master issues.
-    pub lifetimes: rpc::pki::CertificateLifetimes,
-    /// Grace period during which a node may still renew an expired certificate.
-    pub certificate_grace: Duration,
     /// Path of the administrator's kubeconfig in the data directory, whose certificate the master renews.
     pub kubeconfig: Option<PathBuf>,
     /// Minimum time for which a Secret encryption key is kept after a new key has replaced it.
     pub key_retirement_delay: Duration,
-    /// Settings of the audit log; `None` disables it.
-    pub audit: Option<AuditLogConfig>,
-    /// Settings of authentication with OpenID Connect; `None` disables it.
-    pub oidc: Option<OidcConfig>,
-    /// Settings of automatic certificates; `None` disables them.
-    pub acme: Option<AcmeConfig>,
-    /// The API server's limits on concurrent requests.
-    pub api_limits: apiserver::ApiServerLimits,
-    /// Connection limits and timeouts of the API port.
+    /// The API server's limits. Those that are settings of the cluster are not read from here.
+    pub api_limits: ApiServerLimits,
+    /// Limits and timeouts of the API port. Those that are settings of the cluster are not read from here.
     pub port_limits: ListenerConnectionLimits,
     /// Additional DNS names and IP addresses for the API serving certificate.
     pub api_names: Vec<String>,
-    /// Additional names for the API serving certificate from the `tls-san` setting. Joining masters inherit them.
-    pub tls_sans: Vec<String>,
     /// Publishes the result of `/readyz`, without failures of less than a second. It is also false while the other
     /// masters cannot reach this one's API.
     pub ready: tokio::sync::watch::Sender<bool>,
@@ -154,19 +153,15 @@ impl Config {
             cluster_settings: Default::default(),
             timing: RaftTimeoutConfig::default(),
             store_limits: StoreLimits::default(),
-            automatic_snapshots: None,
+            own_snapshot_dir: None,
+            client_secret_file: None,
+            reserved: Default::default(),
             manifests: None,
-            lifetimes: rpc::pki::CertificateLifetimes::default(),
-            certificate_grace: Duration::from_secs(30 * 24 * 3600),
             kubeconfig: None,
             key_retirement_delay: Duration::from_secs(60),
-            audit: None,
-            oidc: None,
-            acme: None,
-            api_limits: apiserver::ApiServerLimits::default(),
+            api_limits: ApiServerLimits::default(),
             port_limits: ListenerConnectionLimits::default(),
             api_names: Vec::new(),
-            tls_sans: Vec::new(),
             address: Default::default(),
             ready: Default::default(),
             founder: String::new(),
@@ -178,6 +173,52 @@ impl Config {
             started: Default::default(),
             retry: Default::default(),
         }
+    }
+
+    /// Returns the lifetimes of the certificates that this master issues now.
+    pub(crate) fn lifetimes(&self) -> rpc::pki::CertificateLifetimes {
+        lifetimes(&self.cluster_settings.current())
+    }
+
+    /// Returns a function that applies `read` to the cluster's settings in effect.
+    pub(crate) fn current<T: 'static>(
+        &self,
+        read: impl Fn(&::settings::Settings) -> T + Send + Sync + 'static,
+    ) -> Current<T> {
+        let channel = self.cluster_settings.clone();
+        std::sync::Arc::new(move || read(&channel.current()))
+    }
+
+    /// Returns the source of the store's limits in effect.
+    pub(crate) fn current_store_limits(&self) -> Current<StoreLimits> {
+        let fixed = self.store_limits;
+        self.current(move |settings| StoreLimits {
+            history: settings.history_retention,
+            history_bytes: settings.history_bytes,
+            quota: settings.store_quota,
+            ..fixed
+        })
+    }
+
+    /// Returns the source of the API server's limits in effect.
+    pub(crate) fn current_api_limits(&self) -> Current<ApiServerLimits> {
+        let fixed = self.api_limits;
+        self.current(move |settings| ApiServerLimits {
+            requests: settings.max_requests_inflight,
+            requests_per_user: settings.max_requests_inflight.div_ceil(2),
+            ..fixed
+        })
+    }
+
+    /// Returns the source of the API port's limits in effect.
+    pub(crate) fn current_port_limits(&self) -> Current<ListenerConnectionLimits> {
+        let fixed = self.port_limits;
+        self.current(move |settings| ListenerConnectionLimits {
+            connections: settings.api_connections,
+            connections_per_address: settings.api_connections_per_address,
+            streams: settings.http2_max_streams_per_connection,
+            ..fixed
+        })
     }
 
     /// Returns this master's ID, name and currently advertised addresses.
@@ -196,7 +237,7 @@ impl Config {
     /// Returns the names that this master's API certificate must have.
     pub fn api_name(&self) -> rpc::pki::ApiServerSubject {
         let mut hosts = api_hosts(&self.member().api_address, &self.api_names);
-        hosts.extend(self.tls_sans.iter().cloned());
+        hosts.extend(self.cluster_settings.current().tls_san.iter().cloned());
         hosts.extend(self.address.borrow().ipv6_addresses.iter().map(IpAddr::to_string));
         rpc::pki::ApiServerSubject { member: self.member_id, hosts, shared_ips: self.shared_ips() }
     }
@@ -326,28 +367,6 @@ impl ManifestFolderConfig {
     }
 }
 
-/// The settings of authentication with OpenID Connect.
-#[derive(Clone, Debug)]
-pub struct OidcConfig {
-    /// The file with the `AuthenticationConfiguration`, like kube-apiserver's `--authentication-config`.
-    pub path: PathBuf,
-    /// The client with which the console signs users in; `None` if it has no single sign-on.
-    pub console: Option<ConsoleClient>,
-}
-
-/// The client with which the console signs users in.
-#[derive(Clone, Debug)]
-pub struct ConsoleClient {
-    /// The URL of the issuer; `None` means the only issuer of the authentication configuration.
-    pub issuer: Option<String>,
-    /// The client ID, which must be one of the issuer's audiences.
-    pub client_id: String,
-    /// The file with the client's secret, which is read for each request; `None` for a public client.
-    pub client_secret_file: Option<PathBuf>,
-    /// The scopes to request, in addition to `openid`.
-    pub scopes: Vec<String>,
-}
-
 /// The location and rotation settings of the audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditLogConfig {
@@ -357,6 +376,26 @@ pub struct AuditLogConfig {
     pub max_bytes: u64,
     /// Number of rotated audit log files to keep, like kube-apiserver's `--audit-log-maxbackup`.
     pub max_backups: u32,
+}
+
+impl AuditLogConfig {
+    /// Returns `None` if there is no audit log.
+    pub(crate) fn of(settings: &::settings::Settings) -> Option<Self> {
+        let path = settings.audit_log_path.clone()?;
+        Some(Self { path, max_bytes: settings.audit_log_maxsize, max_backups: settings.audit_log_maxbackup })
+    }
+}
+
+/// Returns the lifetimes of the certificates that a master signs.
+pub fn lifetimes(settings: &::settings::Settings) -> rpc::pki::CertificateLifetimes {
+    let ttl = settings.certificate_ttl;
+    rpc::pki::CertificateLifetimes {
+        issuer: settings.ca_ttl,
+        peer: ttl,
+        node: ttl,
+        api: ttl,
+        user: settings.kubeconfig_ttl,
+    }
 }
 
 /// The connection limits and timeouts of one port. The defaults are those of the API port.

@@ -46,8 +46,8 @@ mod startup;
 pub use apiserver::ApiServerLimits;
 pub use check::Check;
 pub use config::{
-    AcmeConfig, AddressChanges, AuditLogConfig, BootstrapFile, Config, ConsoleClient, ListenerConnectionLimits,
-    ManifestFolderConfig, OidcConfig, RaftTimeoutConfig, host, shell_word,
+    AcmeConfig, AddressChanges, AuditLogConfig, BootstrapFile, Config, ListenerConnectionLimits, ManifestFolderConfig,
+    RaftTimeoutConfig, host, lifetimes, shell_word,
 };
 pub use consensus::THREAD_NAME as CONSENSUS_THREAD;
 pub use error::Error;

@@ -36,7 +36,7 @@ use crate::startup::operations::Operations;
 use crate::startup::services::{Extensions, Services};
 use crate::startup::store::Store;
 use crate::status::gauges;
-use crate::{Config, Error, server};
+use crate::{AcmeConfig, Config, Error, oidc, server};
 
 /// Timeout for each stage of a graceful shutdown, except for stopping Raft.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -85,6 +85,8 @@ pub(crate) async fn run_with(
         addresses: store.addresses.clone(),
     };
 
+    let sso = oidc::Config::read(&config.cluster_settings.current(), &store.replica.local_state(), &identity.keys);
+    extensions.oidc.configure(sso).await;
     let http = handlers::kubernetes_api(&config, &store, &services, &operations, &extensions, &serving);
     let grpc = handlers::grpc_api(&config, &identity, &store, &services, &operations);
     let api = handlers::api_port(&config, &store, &operations, &extensions, http.clone(), grpc);
@@ -102,7 +104,8 @@ pub(crate) async fn run_with(
     spawn_leader_tasks(&tasks, leader, &operations);
     spawn_cloud_controller(&tasks, &identity, &store, &services);
     spawn_acme_controller(&tasks, &config, &store, &services);
-    spawn_credential_tasks(&tasks, &identity, &store, &services, &operations, &extensions);
+    spawn_credential_tasks(&tasks, &identity, &store, &services, &operations);
+    spawn_oidc(&tasks, &config, &identity, &store, &extensions, http.clone());
     spawn_membership_tasks(&tasks, &config, &identity, &store, &services, &fence);
     spawn_heartbeat_relay(&tasks, &store, &services);
     spawn_storage_checks(&tasks, &store, &services, &health, &serving);
@@ -164,7 +167,7 @@ fn spawn_controllers(
         heartbeats: services.heartbeats.clone(),
         now: Arc::new(Timestamp::now),
         seeds: services.seeds.clone(),
-        store_limits: config.store_limits,
+        store_limits: config.current_store_limits(),
         usages: services.usages.clone(),
         aggregation: services.backends.clone(),
         progress: Default::default(),
@@ -236,12 +239,43 @@ fn spawn_cloud_controller(tasks: &Supervisor, identity: &Identity, store: &Store
 
 fn spawn_acme_controller(tasks: &Supervisor, config: &Config, store: &Store, services: &Services) {
     let controller = crate::operations::acme::Controller {
-        config: config.acme.clone(),
         replica: store.replica.clone(),
         sessions: services.sessions.clone(),
         feed: services.feed.clone(),
     };
-    Task::new("acme", move |term| controller.clone().run(term)).surviving_lease_lapses().spawn(tasks, &store.replica);
+    let channel = config.cluster_settings.clone();
+    let run = move |term| {
+        let controller = controller.clone();
+        channel
+            .clone()
+            .restart_on_change(|settings| AcmeConfig::of(settings), move |acme| controller.clone().run(acme, term))
+    };
+    Task::new("acme", run).surviving_lease_lapses().spawn(tasks, &store.replica);
+}
+
+/// Starts the tasks that keep authentication with OpenID Connect in line with the settings.
+fn spawn_oidc(
+    tasks: &Supervisor,
+    config: &Config,
+    identity: &Identity,
+    store: &Store,
+    extensions: &Extensions,
+    api: axum::Router,
+) {
+    let replica = store.replica.clone();
+    let keys = identity.keys.clone();
+    if let Some(file) = config.client_secret_file.clone() {
+        let health = config.health.clone();
+        let seeder = oidc::secret::Seeder { file, replica: replica.clone(), keys: keys.clone(), api, health };
+        tasks.once("oidc-secret", seeder.run());
+    }
+
+    let channel = config.cluster_settings.clone();
+    let authenticator = extensions.oidc.clone();
+    let read =
+        move |settings: &::settings::ClusterSettings| oidc::Config::read(settings, &replica.local_state(), &keys);
+    let start = move |sso| authenticator.clone().run(sso);
+    tasks.restarting("oidc", move || channel.clone().restart_on_change(read.clone(), start.clone()));
 }
 
 /// Starts the tasks that keep certificates, keys and tokens valid.
@@ -251,7 +285,6 @@ fn spawn_credential_tasks(
     store: &Store,
     services: &Services,
     operations: &Operations,
-    extensions: &Extensions,
 ) {
     let trust = identity.trust.clone();
     let stop = tasks.stop_token();
@@ -264,10 +297,6 @@ fn spawn_credential_tasks(
         health: operations.reporter.health.clone(),
     };
     tasks.restarting("clock-monitor", move || monitor.clone().run());
-
-    if let Some(oidc) = extensions.oidc.clone() {
-        tasks.restarting("oidc", move || oidc.clone().run());
-    }
 
     let replica = &store.replica;
     let Rotations { encryption_keys, signing_keys, authorities, .. } = operations.rotations.clone();
@@ -378,16 +407,6 @@ fn spawn_snapshots(
     operations: &Operations,
     health: &Registry<Check>,
 ) {
-    let Some(schedule) = config.automatic_snapshots.clone() else { return };
-
-    let replica = store.replica.clone();
-    let interval = schedule.interval;
-    tasks.restarting("snapshot-metrics", move || backup::auto::export_metrics(replica.clone(), interval));
-
-    let replica = store.replica.clone();
-    let problems = health.clone();
-    tasks.restarting("snapshot-age", move || backup::auto::report_overdue(replica.clone(), interval, problems.clone()));
-
     let saver = backup::auto::Saver {
         config: config.clone(),
         replica: store.replica.clone(),
@@ -395,12 +414,9 @@ fn spawn_snapshots(
         health: health.clone(),
         progress: Default::default(),
     };
-    if schedule.on_every_master {
-        let saver = saver.clone();
-        let schedule = schedule.clone();
-        tasks.restarting("snapshot-copies", move || saver.clone().follow(schedule.clone()));
-    }
-    Task::new("snapshots", move |term| saver.clone().run(schedule.clone(), term))
+    let monitor = saver.clone();
+    tasks.restarting("snapshot-monitor", move || monitor.clone().follow_settings(None));
+    Task::new("snapshots", move |term| saver.clone().follow_settings(Some(term)))
         .surviving_lease_lapses()
         .spawn(tasks, &store.replica);
 }
@@ -435,8 +451,20 @@ fn spawn_monitoring(
     operations: &Operations,
     extensions: &Extensions,
 ) {
-    config.store_limits.export_metrics();
-    config.port_limits.export_metrics();
+    let channel = config.cluster_settings.clone();
+    let audit = extensions.audit.clone();
+    tasks.restarting("settings-audit", move || server::settings_audit::run(channel.clone(), audit.clone()));
+
+    let mut changes = config.cluster_settings.subscribe();
+    let store_limits = config.current_store_limits();
+    let port_limits = config.current_port_limits();
+    changes.mark_changed();
+    tasks.once("limit-metrics", async move {
+        while changes.changed().await.is_ok() {
+            store_limits().export_metrics();
+            port_limits().export_metrics();
+        }
+    });
 
     let exporter = gauges::Exporter {
         member_id: config.member_id,
@@ -477,23 +505,21 @@ fn spawn_shedding(tasks: &Supervisor, store: &Store, services: &Services, operat
     tasks.restarting("balance-sessions", move || sessions.clone().balance(members.clone()));
 }
 
-async fn shut_down(store: &Store, tasks: Tasks, peer_tasks: Tasks, audit: Option<Arc<FileAuditLog>>) {
+async fn shut_down(store: &Store, tasks: Tasks, peer_tasks: Tasks, audit: Arc<FileAuditLog>) {
     // Transfer leadership first, while all components still respond.
     store.resign().await;
     tasks.shut_down(SHUTDOWN_TIMEOUT).await;
     peer_tasks.shut_down(SHUTDOWN_TIMEOUT).await;
     store.consensus.shutdown().await;
 
-    if let Some(audit) = audit {
-        // Close the audit log on a detached thread, because its disk may hang.
-        let (closed, done) = oneshot::channel();
-        std::thread::spawn(move || {
-            audit.close();
-            let _ = closed.send(());
-        });
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, done).await.is_err() {
-            tracing::warn!("timed out closing the audit log");
-        }
+    // Close the audit log on a detached thread, because its disk may hang.
+    let (closed, done) = oneshot::channel();
+    std::thread::spawn(move || {
+        audit.close();
+        let _ = closed.send(());
+    });
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, done).await.is_err() {
+        tracing::warn!("timed out closing the audit log");
     }
     tracing::info!("master stopped");
 }

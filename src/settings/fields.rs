@@ -208,7 +208,7 @@ pub struct Settings {
     /// `audiences`. By default the console has no single sign-on.
     #[arg(long, value_parser = units::text, group = CLUSTER)]
     pub console_oidc_client_id: Option<String>,
-    /// File with the secret of `console-oidc-client-id`. Without it, the console is a public client.
+    /// File with the secret of `console-oidc-client-id`, from which a missing Secret `hactl-console-oidc` is created.
     #[arg(long, value_parser = units::absolute_path)]
     pub console_oidc_client_secret_file: Option<PathBuf>,
     /// URL of the issuer at which the console signs users in. Defaults to the only issuer of `authentication-config`.

@@ -9,6 +9,12 @@ use crate::{Error, SettingDefinition, Settings, setting};
 const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(10);
 const MIN_NODE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 const MIN_HISTORY_RETENTION: Duration = Duration::from_secs(300);
+/// More names could make the API's certificate too large for a TLS handshake.
+const MAX_TLS_SANS: usize = 200;
+/// Default number of automatic snapshots in the data directory, where they share the disk with the database.
+const SNAPSHOTS_KEPT_IN_DATA_DIR: usize = 5;
+/// Default number of automatic snapshots in a `snapshot-dir`.
+const SNAPSHOTS_KEPT_ELSEWHERE: usize = 24;
 
 /// Fails unless a rule `holds`. `rule` continues a sentence that starts with the setting's name.
 pub(crate) fn require(holds: bool, setting: &SettingDefinition, rule: &str) -> Result<(), Error> {
@@ -16,6 +22,12 @@ pub(crate) fn require(holds: bool, setting: &SettingDefinition, rule: &str) -> R
 }
 
 impl Settings {
+    /// Returns the number of automatic snapshots to keep.
+    pub fn snapshots_kept(&self) -> usize {
+        let default = if self.snapshot_dir.is_some() { SNAPSHOTS_KEPT_ELSEWHERE } else { SNAPSHOTS_KEPT_IN_DATA_DIR };
+        self.snapshot_retention.unwrap_or(default)
+    }
+
     /// Returns the ranges of pods and Services in all families, each with the name of its setting.
     pub fn cluster_ranges(&self) -> Vec<(&'static str, IpNet)> {
         let pods = self.cluster_cidr.iter().map(|range| (setting!(cluster_cidr).name, range));
@@ -131,6 +143,7 @@ impl Settings {
         require(self.max_requests_inflight > 0, setting!(max_requests_inflight), zero)?;
         require(self.api_connections > 0, setting!(api_connections), zero)?;
         require(self.api_connections_per_address > 0, setting!(api_connections_per_address), zero)?;
+        require(self.tls_san.len() <= MAX_TLS_SANS, setting!(tls_san), &format!("takes at most {MAX_TLS_SANS} names"))?;
         require(self.snapshot_retention != Some(0), setting!(snapshot_retention), "must be at least 1")?;
         require(
             self.history_retention >= MIN_HISTORY_RETENTION,

@@ -27,6 +27,7 @@ use bytes::Bytes;
 pub use control::auth::authorizer::user_limit_key;
 use control::auth::authorizer::{MASTERS_GROUP, NODES_GROUP, UserIdentity};
 use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
 
 use crate::request::query::QueryParams;
 use crate::request::route::{CLUSTER_API_PREFIX, RequestInfo};
@@ -88,13 +89,17 @@ pub struct PermitPool {
     total: ConcurrencyLimit,
     per_key: ConcurrencyLimit,
     limiter: Limiter,
+    /// The total limit and the limit per key.
+    sizes: Mutex<(usize, usize)>,
+    /// Computes the share of a key from `sizes`.
+    share: fn(usize, usize) -> Share,
 }
 
 /// One concurrency limit, with its name and its metrics.
 #[derive(Debug)]
 struct ConcurrencyLimit {
     setting: &'static str,
-    max: usize,
+    max: metrics::Gauge,
     used: metrics::Gauge,
     rejected: metrics::Counter,
 }
@@ -103,12 +108,18 @@ impl ConcurrencyLimit {
     /// Creates a limit from a name and a maximum. A limit with an empty name exports no metrics.
     fn new((setting, max): (&'static str, usize)) -> Self {
         if setting.is_empty() {
-            return Self { setting, max, used: metrics::Gauge::noop(), rejected: metrics::Counter::noop() };
+            return Self {
+                setting,
+                max: metrics::Gauge::noop(),
+                used: metrics::Gauge::noop(),
+                rejected: metrics::Counter::noop(),
+            };
         }
-        metrics::gauge!("hactl_bound", "setting" => setting).set(max as f64);
+        let bound = metrics::gauge!("hactl_bound", "setting" => setting);
+        bound.set(max as f64);
         let used = metrics::gauge!("hactl_bound_used", "setting" => setting);
         let rejected = metrics::counter!("hactl_bound_refused_total", "setting" => setting);
-        Self { setting, max, used, rejected }
+        Self { setting, max: bound, used, rejected }
     }
 
     fn reject(&self) -> ConcurrencyLimitError {
@@ -125,23 +136,34 @@ impl PermitPool {
     /// Creates a pool from a total limit and a per-key limit, each with the name under which `/metrics` shows
     /// it. A limit with an empty name exports no metrics.
     pub fn new(all: (&'static str, usize), each: (&'static str, usize)) -> Self {
-        Self::with_share(all, each, Share::Fixed(each.1))
+        Self::with_share(all, each, |_, max| Share::Fixed(max))
     }
 
     /// Like [`Self::new`], but the last tenth of a pool of 100 or more is reserved for keys that hold less than a
     /// hundredth of it.
     fn with_reserve(all: (&'static str, usize), each: (&'static str, usize)) -> Self {
-        let small = all.1 / 100;
-        if small == 0 {
-            return Self::new(all, each);
-        }
-        Self::with_share(all, each, Share::WithReserve { max: each.1, reserve: 10 * small, small })
+        Self::with_share(all, each, |total, max| match total / 100 {
+            0 => Share::Fixed(max),
+            small => Share::WithReserve { max, reserve: 10 * small, small },
+        })
     }
 
-    fn with_share(all: (&'static str, usize), each: (&'static str, usize), share: Share) -> Self {
+    fn with_share(all: (&'static str, usize), each: (&'static str, usize), share: fn(usize, usize) -> Share) -> Self {
         let total = ConcurrencyLimit::new(all);
-        let limiter = Limiter::with_gauge(total.max, share, total.used.clone());
-        Self { total, per_key: ConcurrencyLimit::new(each), limiter }
+        let limiter = Limiter::with_gauge(all.1, share(all.1, each.1), total.used.clone());
+        Self { total, per_key: ConcurrencyLimit::new(each), limiter, sizes: Mutex::new((all.1, each.1)), share }
+    }
+
+    /// Changes the limits. The permits in use stay valid.
+    pub fn resize(&self, total: usize, per_key: usize) {
+        let mut sizes = self.sizes.lock();
+        if *sizes == (total, per_key) {
+            return;
+        }
+        *sizes = (total, per_key);
+        self.limiter.resize(total, (self.share)(total, per_key));
+        self.total.max.set(total as f64);
+        self.per_key.max.set(per_key as f64);
     }
 
     /// Acquires a permit for `key` without waiting.
@@ -157,7 +179,7 @@ impl PermitPool {
 
     /// Returns whether `key` has reached the per-key limit.
     pub fn is_key_full(&self, key: &str) -> bool {
-        self.limiter.used_by(key) >= self.per_key.max
+        self.limiter.used_by(key) >= self.sizes.lock().1
     }
 
     /// Returns the number of permits in use.
@@ -199,7 +221,7 @@ impl InflightLimiter {
                 ("max-requests-inflight", limits.requests),
                 ("max-requests-inflight-per-user", limits.requests_per_user),
             ),
-            system: Limiter::with_gauge(system.max, Share::Fixed(system.max), system.used),
+            system: Limiter::with_gauge(limits.requests_system, Share::Fixed(limits.requests_system), system.used),
             watches: PermitPool::with_reserve(
                 ("api-watches", limits.watches),
                 ("api-watches-per-user", limits.watches_per_user),
@@ -215,6 +237,11 @@ impl InflightLimiter {
             token_rechecks: Limiter::per_key(MAX_TOKEN_RECHECKS),
             administrators: PermitPool::new(("", usize::MAX), ("api-administrators", limits.administrators)),
         }
+    }
+
+    /// Adopts the limits on in-flight requests. The other pools keep their size.
+    pub fn resize(&self, limits: &ApiServerLimits) {
+        self.requests.resize(limits.requests, limits.requests_per_user);
     }
 
     /// Acquires a permit for rechecking a token with a linearizable read.
@@ -368,6 +395,17 @@ mod tests {
     use control::auth::authorizer;
 
     use super::*;
+
+    #[test]
+    fn permits_in_use_count_against_a_new_limit() {
+        let pool = pool();
+        let _held = pool.try_acquire("a").expect("a permit");
+        pool.resize(1, 1);
+        assert_eq!(pool.try_acquire("b").err(), Some(ConcurrencyLimitError("all")));
+        pool.resize(2, 1);
+        assert_eq!(pool.try_acquire("a").err(), Some(ConcurrencyLimitError("each")));
+        assert!(pool.try_acquire("b").is_ok());
+    }
 
     fn pool() -> PermitPool {
         PermitPool::new(("all", 3), ("each", 2))

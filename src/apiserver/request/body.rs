@@ -94,7 +94,7 @@ pub async fn read_for_user(server: &ApiServer, user: &UserIdentity, body: Body) 
 }
 
 async fn collect(server: &ApiServer, user: &UserIdentity, mut body: Body) -> Result<BufferedRequestBody> {
-    let bytes_max = server.config.limits.body_bytes;
+    let bytes_max = (server.config.limits)().body_bytes;
     let expected = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX).min(LARGE_BODY_BYTES);
     let mut buffered = BufferedRequestBody { bytes: BytesMut::with_capacity(expected), permit: None };
     while let Some(frame) = body.frame().await {

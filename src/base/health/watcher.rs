@@ -35,7 +35,11 @@ impl<K: Kind> Registry<K> {
     /// problem clears.
     pub fn watch(&self, name: &str, progress: &Progress, stall: Stall<K>) {
         let mut watched = self.watched.lock();
-        if let Some((_, replaced)) = watched.insert(name.into(), (progress.clone(), stall)) {
+        let kind = stall.kind;
+        // The watcher updates a problem of the same kind, so one that lasts is never missing.
+        if let Some((_, replaced)) = watched.insert(name.into(), (progress.clone(), stall))
+            && replaced.kind != kind
+        {
             self.about(name).clear(replaced.kind);
         }
     }

@@ -52,14 +52,14 @@ pub struct Limiter<K = String>(Arc<State<K>>);
 
 #[derive(Debug)]
 struct State<K> {
-    capacity: usize,
-    share: Share,
     gauge: Gauge,
     usage: Mutex<Usage<K>>,
 }
 
 #[derive(Debug)]
 struct Usage<K> {
+    capacity: usize,
+    share: Share,
     total: usize,
     by_key: BTreeMap<K, usize>,
 }
@@ -85,8 +85,15 @@ impl<K: Ord> Limiter<K> {
 
     /// Creates a limiter that sets `gauge` to the total amount in use.
     pub fn with_gauge(capacity: usize, share: Share, gauge: Gauge) -> Self {
-        let usage = Mutex::new(Usage { total: 0, by_key: BTreeMap::new() });
-        Self(Arc::new(State { capacity, share, gauge, usage }))
+        let usage = Mutex::new(Usage { capacity, share, total: 0, by_key: BTreeMap::new() });
+        Self(Arc::new(State { gauge, usage }))
+    }
+
+    /// Changes the limits. The permits in use stay valid, and count against the new limits.
+    pub fn resize(&self, capacity: usize, share: Share) {
+        let mut usage = self.0.usage.lock();
+        usage.capacity = capacity;
+        usage.share = share;
     }
 
     /// Takes one unit for `key`.
@@ -113,8 +120,8 @@ impl<K: Ord> Limiter<K> {
     {
         let mut usage = self.0.usage.lock();
         let held = usage.by_key.get(key).copied().unwrap_or(0);
-        let free = self.0.capacity.saturating_sub(usage.total);
-        self.0.share.check(held, free)?;
+        let free = usage.capacity.saturating_sub(usage.total);
+        usage.share.check(held, free)?;
 
         if let Some(held) = usage.by_key.get_mut(key) {
             *held += amount;

@@ -72,12 +72,12 @@ fn the_first_settings_file_sets_nothing_and_its_defaults_can_be_uncommented() {
 fn snapshots_are_on_by_default_and_only_an_installed_master_has_a_manifests_folder() {
     let dir = tempfile::tempdir().expect("a directory");
     let snapshots = |text: &str| {
-        let config = crate::config::automatic_snapshots(dir.path(), &resolve(text).expect(text)).expect(text)?;
-        Some((config.interval.as_secs() / 3600, config.keep, config.target.to_string()))
+        let settings = resolve(text).expect(text);
+        (settings.snapshot_interval.as_secs() / 3600, settings.snapshots_kept())
     };
-    assert_eq!(snapshots(""), Some((12, 5, format!("{}/auto-snapshots", dir.path().display()))));
-    assert_eq!(snapshots("snapshot-dir: /backups"), Some((12, 24, "/backups".to_owned())));
-    assert_eq!(snapshots("snapshot-interval: off"), None);
+    assert_eq!(snapshots(""), (12, 5));
+    assert_eq!(snapshots("snapshot-dir: /backups"), (12, 24));
+    assert_eq!(snapshots("snapshot-interval: off"), (0, 5));
 
     let folder = |data_dir: &std::path::Path, text: &str| {
         crate::config::manifests_dir(data_dir, &resolve(text).expect(text)).expect(text)

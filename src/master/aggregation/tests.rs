@@ -349,7 +349,7 @@ async fn the_leader_keeps_the_available_condition_up_to_date() {
         heartbeats: Default::default(),
         now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
         seeds: Arc::new(control::SeedGenerator::new(1)),
-        store_limits: Default::default(),
+        store_limits: Arc::new(crate::StoreLimits::default),
         usages: Arc::new(()),
         aggregation: Arc::new(HealthyAggregatedServer),
     };

@@ -292,7 +292,7 @@ impl Cluster for ClusterService {
         };
         self.trust.clocks.check_signing()?;
         let issuers = self.trust.signing_cas();
-        let ttl = self.config.lifetimes.user;
+        let ttl = self.config.lifetimes().user;
         let csr = &request.get_ref().csr_pem;
         let certificate_pem = issuers.issue_user(csr, &name, Some(group), ttl, unix_now()).map_err(invalid_argument)?;
         let client_issuer_pem = issuers.bundles().client;

@@ -337,7 +337,7 @@ impl Registrar {
 
         let name =
             NodeSubject { cluster_id: self.config.cluster_id.clone(), name: request.name.clone(), uid: uid.clone() };
-        let ttl = self.config.lifetimes.node;
+        let ttl = self.config.lifetimes().node;
         response.node_certificate_pem = self
             .trust
             .signing_cas()
@@ -375,7 +375,7 @@ impl Registrar {
             shared_ips: config.shared_ips(),
         };
         let issuers = self.trust.signing_cas();
-        let lifetimes = &config.lifetimes;
+        let lifetimes = &config.lifetimes();
         response.member_id = id;
         response.peer_certificate_pem =
             issuers.issue_peer(&request.peer_csr_pem, &peer, lifetimes.peer, now).map_err(invalid_argument)?;

@@ -67,7 +67,7 @@ impl NodeSession for NodeGrpcService {
         }
         tracing::info!(node = name, late, "renewing node certificate");
         let name = NodeSubject { cluster_id: self.config.cluster_id.clone(), name, uid };
-        let ttl = self.config.lifetimes.node;
+        let ttl = self.config.lifetimes().node;
         let issuers = self.trust.signing_cas();
         let certificate_pem = issuers
             .issue_node(&request.into_inner().csr_pem, &name, ttl, unix_now())

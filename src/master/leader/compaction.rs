@@ -32,12 +32,13 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut samples: VecDeque<(Instant, Revision)> = VecDeque::new();
     let mut warned: Option<Instant> = None;
-    let sample_interval = SAMPLE_INTERVAL.min(leader.store_limits.history / 4);
     loop {
         tokio::select! {
             () = term_ended.cancelled() => return,
             _ = ticker.tick() => {}
         }
+        let limits = (leader.store_limits)();
+        let sample_interval = SAMPLE_INTERVAL.min(limits.history / 4);
         let state = leader.replica.local_state();
         let now = Instant::now();
         if samples.back().is_none_or(|(at, _)| now.saturating_duration_since(*at) >= sample_interval) {
@@ -45,15 +46,15 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         }
         let mut target = None;
         while let Some((at, revision)) = samples.front().copied() {
-            if now.saturating_duration_since(at) < leader.store_limits.history {
+            if now.saturating_duration_since(at) < limits.history {
                 break;
             }
             target = Some(revision);
             samples.pop_front();
         }
         metrics::gauge!("hactl_bound_used", "setting" => "history-bytes").set(state.history_bytes() as f64);
-        if state.history_bytes() > leader.store_limits.history_bytes {
-            let limit = leader.store_limits.history_bytes;
+        if state.history_bytes() > limits.history_bytes {
+            let limit = limits.history_bytes;
             let upto = state.compaction_revision_for(limit - limit / HEADROOM_DIVISOR);
             if warned.is_none_or(|at| now.saturating_duration_since(at) >= WARN_INTERVAL) {
                 warned = Some(now);
@@ -104,7 +105,8 @@ mod tests {
     fn start_compaction(history: Duration, history_bytes: u64) -> (Replica, AbortOnDropHandle<()>) {
         let replica = memory::start();
         let mut leader = leader(replica.clone());
-        (leader.store_limits.history, leader.store_limits.history_bytes) = (history, history_bytes);
+        let limits = crate::StoreLimits { history, history_bytes, ..Default::default() };
+        leader.store_limits = std::sync::Arc::new(move || limits);
         (replica, AbortOnDropHandle::new(tokio::spawn(run(leader, 1, CancellationToken::new()))))
     }
 

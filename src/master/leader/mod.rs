@@ -72,7 +72,7 @@ pub struct LeaderContext {
     /// The source of random seeds. Every reconcile draws one.
     pub seeds: Arc<SeedGenerator>,
     /// The limits for history compaction and the store quota.
-    pub store_limits: StoreLimits,
+    pub store_limits: apiserver::Current<StoreLimits>,
     /// The source of resource usage and traffic metrics for the autoscaler.
     pub usages: Arc<dyn apiserver::ResourceUsageSource>,
     /// The connections to aggregated API servers, for their probes and their metrics.
@@ -231,7 +231,7 @@ pub(crate) mod tests {
             heartbeats: NodeHeartbeats::default(),
             now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
             seeds: Arc::new(SeedGenerator::new(1)),
-            store_limits: StoreLimits::default(),
+            store_limits: Arc::new(StoreLimits::default),
         }
     }
 

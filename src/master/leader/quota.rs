@@ -1,4 +1,4 @@
-//! Writes the leader's `store-quota` setting into the replicated state, so that every member enforces the same limit.
+//! Writes the `store-quota` setting into the replicated state, so that every member enforces the same limit.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use tokio_util::sync::CancellationToken;
 use super::LeaderContext;
 
 /// Interval at which the stored quota is compared with the setting.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps the store quota in the state equal to the leader's setting until the term ends.
+/// Keeps the store quota in the state equal to the setting until the term ends.
 pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToken) {
     let mut ticker = tokio::time::interval(CHECK_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -22,7 +22,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
             _ = ticker.tick() => {}
         }
         let state = leader.replica.local_state();
-        let bytes = leader.store_limits.quota;
+        let bytes = (leader.store_limits)().quota;
         if state.quota() == bytes {
             continue;
         }

@@ -3,7 +3,6 @@
 //! **Invariant:** an ID token is returned only if it was issued to this client and the API accepts it.
 
 use apiserver::{OidcLoginError, OidcLoginRequest, OidcTokens};
-use base::task;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use control::backend::BackendError;
@@ -13,8 +12,7 @@ use serde_json::Value;
 use url::form_urlencoded;
 
 use super::provider::without_body;
-use super::{ConfiguredIssuer, read_file};
-use crate::config::ConsoleClient;
+use super::{ConfiguredIssuer, ConsoleClient};
 
 /// What the console presents to the token endpoint.
 #[derive(Clone, Copy)]
@@ -54,7 +52,7 @@ impl ConsoleClient {
     ) -> Result<OidcTokens, OidcLoginError> {
         let metadata = issuer.provider.metadata().ok_or_else(|| no_endpoint("token_endpoint"))?;
         let endpoint = metadata.token_endpoint.as_ref().ok_or_else(|| no_endpoint("token_endpoint"))?;
-        let secret = self.read_secret().await?;
+        let secret = self.secret.clone().map_err(|_| OidcLoginError::NotConfigured)?;
         let mut request =
             Request::post(endpoint.as_str()).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
         let mut form: Vec<(&str, &str)> = match grant {
@@ -95,19 +93,6 @@ impl ConsoleClient {
         };
         let refresh_token = response["refresh_token"].as_str().or(previous_refresh_token).map(str::to_owned);
         Ok(OidcTokens { id_token: id_token.to_owned(), refresh_token })
-    }
-
-    async fn read_secret(&self) -> Result<Option<String>, OidcLoginError> {
-        let Some(path) = self.client_secret_file.clone() else { return Ok(None) };
-        let read = task::blocking(move || read_file(&path));
-        let read = task::catch_panic("oidc", "client secret", read).await;
-        match read.unwrap_or_else(|error| Err(std::io::Error::other(error).into())) {
-            Ok(text) => Ok(Some(text.trim().to_owned())),
-            Err(error) => {
-                tracing::error!(%error, "failed to read console-oidc-client-secret-file");
-                Err(OidcLoginError::Unavailable("the master cannot read the client's secret".to_owned()))
-            }
-        }
     }
 }
 

@@ -1,13 +1,11 @@
 //! Tests of token verification, key rotation, reloading and sign-in, against a provider on the loopback interface.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::{OidcAuthenticator, OidcLoginError, OidcLoginRequest};
 use axum::body::Body;
-use base::health::Registry;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use control::auth::oidc::JwtIssuer;
@@ -20,8 +18,8 @@ use ring::signature::{self, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Authenticator, jwt};
-use crate::config::{ConsoleClient, OidcConfig};
+use super::{Authenticator, Config, ConsoleClient, jwt};
+use crate::settings::secrets::SecretError;
 
 const EXAMPLE_ISSUER: &str = "https://id.example.com";
 
@@ -139,7 +137,7 @@ struct FakeProvider {
     state: Arc<Mutex<FakeProviderState>>,
     oidc: Arc<Authenticator>,
     server: AbortOnDropHandle<()>,
-    _dir: tempfile::TempDir,
+    config: Config,
 }
 
 async fn respond(
@@ -185,28 +183,21 @@ impl FakeProvider {
             }
         }));
 
-        let dir = tempfile::tempdir().expect("a directory");
-        let path = dir.path().join("authentication.yaml");
-        let secret = dir.path().join("secret");
         let issuer = json!({"url": url, "audiences": ["hactl"], "certificateAuthority": credential.certificate_pem});
         let file = json!({
             "apiVersion": "apiserver.config.k8s.io/v1beta1", "kind": "AuthenticationConfiguration",
             "jwt": [{"issuer": issuer, "claimMappings": {"username": {"claim": "sub", "prefix": "first:"}}}],
         });
-        std::fs::write(&path, file.to_string()).expect("written");
-        std::fs::write(&secret, "a:b\n").expect("written");
-        for private in [dir.path(), &path, &secret] {
-            chmod(private, 0o700);
-        }
         let console = ConsoleClient {
             issuer: None,
             client_id: "hactl".to_owned(),
-            client_secret_file: Some(secret),
+            secret: Ok(Some("a:b".to_owned())),
             scopes: vec!["email".to_owned(), "openid".to_owned()],
         };
-        let oidc =
-            Authenticator::load(OidcConfig { path, console: Some(console) }, Registry::default()).expect("valid");
-        Self { url, state, oidc: Arc::new(oidc), server, _dir: dir }
+        let config = Config { text: Some(file.to_string()), console: Some(console) };
+        let oidc = Authenticator::default();
+        oidc.configure(config.clone()).await;
+        Self { url, state, oidc: Arc::new(oidc), server, config }
     }
 
     fn state(&self) -> MutexGuard<'_, FakeProviderState> {
@@ -224,15 +215,14 @@ impl FakeProvider {
         Some(result?.ok()?.user.name)
     }
 
-    fn edit_file(&self, from: &str, to: &str) {
-        let text = std::fs::read_to_string(&self.oidc.config.path).expect("read");
-        std::fs::write(&self.oidc.config.path, text.replace(from, to)).expect("written");
-        self.oidc.reload();
+    async fn edit(&self, from: &str, to: &str) {
+        let text = self.config.text.as_ref().map(|text| text.replace(from, to));
+        self.oidc.configure(Config { text, ..self.config.clone() }).await;
     }
 
     #[track_caller]
     fn assert_problem(&self, code: Code, expected: &str) {
-        let problems = all_problems(&self.oidc);
+        let problems = self.oidc.problems();
         assert!(
             problems.iter().any(|problem| problem.code == code && problem.message.contains(expected)),
             "{problems:?}"
@@ -245,7 +235,7 @@ async fn keys_rotate_with_one_fetch_and_outlive_the_provider() {
     let old = SigningKey::new("old", "ES256");
     let new = SigningKey::new("new", "ES256");
     let provider = FakeProvider::start(&old).await;
-    let _task = AbortOnDropHandle::new(tokio::spawn(provider.oidc.clone().run()));
+    let _task = AbortOnDropHandle::new(tokio::spawn(provider.oidc.clone().run(provider.config.clone())));
     assert_eq!(provider.user(&old).await.as_deref(), Some("first:alice"), "the token waits for the first fetch");
     assert!(provider.oidc.authenticate(&old.sign(&claims(EXAMPLE_ISSUER, Value::Null))).await.is_none());
 
@@ -259,7 +249,7 @@ async fn keys_rotate_with_one_fetch_and_outlive_the_provider() {
     provider.fetch_keys().await;
     provider.assert_problem(Code::OidcIssuerUnreachable, "cannot fetch the keys of the OIDC issuer https://localhost");
     assert_eq!(provider.user(&old).await, None, "the key was withdrawn");
-    provider.edit_file("first:", "second:");
+    provider.edit("first:", "second:").await;
     assert_eq!(provider.user(&new).await.as_deref(), Some("second:alice"), "a reload keeps the keys");
 }
 
@@ -272,15 +262,11 @@ async fn an_invalid_file_or_provider_is_reported() {
         ("audiences", "audience", "jwt[0].issuer.audience: Forbidden: unknown field"),
         ("CERTIFICATE", "KEY", "jwt[0].issuer.certificateAuthority: Invalid value"),
     ] {
-        provider.edit_file(from, to);
+        provider.edit(from, to).await;
         provider.assert_problem(Code::MasterMisconfigured, field);
         assert!(provider.user(&key).await.is_some(), "the previous file stays in use");
-        let error =
-            Authenticator::load(provider.oidc.config.clone(), Registry::default()).err().expect(field).to_string();
-        assert!(error.starts_with("authentication-config /") && error.contains(field), "{error}");
-        std::fs::write(&provider.oidc.config.path, &provider.oidc.loaded.load().text).expect("written");
-        provider.oidc.reload();
-        assert_eq!(all_problems(&provider.oidc), Vec::<Problem>::new());
+        provider.oidc.configure(provider.config.clone()).await;
+        assert_eq!(provider.oidc.problems(), Vec::<Problem>::new());
     }
 
     let discovery = "/.well-known/openid-configuration";
@@ -295,7 +281,7 @@ async fn an_invalid_file_or_provider_is_reported() {
         assert_eq!(provider.user(&key).await, None);
     }
 
-    provider.edit_file("\"hactl\"", "\"other\"");
+    provider.edit("\"hactl\"", "\"other\"").await;
     provider.assert_problem(Code::MasterMisconfigured, "console-oidc-client-id is not one of the issuer's `audiences`");
     assert_eq!(provider.oidc.login_issuer(), None);
 }
@@ -338,35 +324,21 @@ async fn sign_in_uses_pkce_and_checks_the_id_token() {
     assert_eq!(tokens.refresh_token.as_deref(), Some("r"), "the provider did not replace it");
 }
 
-fn chmod(path: &Path, mode: u32) {
-    std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode)).expect("chmod");
-}
+#[tokio::test]
+async fn a_missing_secret_ends_only_the_sign_in_and_no_configuration_ends_all() {
+    let key = SigningKey::new("a", "ES256");
+    let provider = FakeProvider::start(&key).await;
+    provider.fetch_keys().await;
 
-#[test]
-fn a_configuration_that_another_user_can_replace_is_ignored_until_that_is_corrected() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let path = dir.path().join("authentication.json");
-    let file = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthenticationConfiguration", "jwt": [{
-        "issuer": {"url": "https://issuer.example", "audiences": ["a"]},
-        "claimMappings": {"username": {"claim": "sub", "prefix": "oidc:"}},
-    }]});
-    std::fs::write(&path, file.to_string()).expect("written");
-    chmod(&path, 0o600);
-    chmod(dir.path(), 0o777);
+    let mut config = provider.config.clone();
+    config.console.as_mut().expect("a client").secret =
+        Err(SecretError { name: "sso".into(), reason: "is missing".into() });
+    provider.oidc.configure(config).await;
+    provider.assert_problem(Code::MasterMisconfigured, "kube-system/sso is missing");
+    assert_eq!(provider.oidc.login_issuer(), None);
+    assert!(provider.user(&key).await.is_some());
 
-    let oidc = Authenticator::load(OidcConfig { path, console: None }, Registry::default()).expect("the master starts");
-    oidc.reload();
-    assert!(oidc.issuer("https://issuer.example").is_none());
-    assert!(all_problems(&oidc)[0].message.contains("other than root"));
-
-    chmod(dir.path(), 0o700);
-    oidc.reload();
-    assert!(oidc.issuer("https://issuer.example").is_some());
-    assert!(all_problems(&oidc).is_empty());
-}
-
-/// Returns what the status shows about `oidc`.
-fn all_problems(oidc: &Authenticator) -> Vec<Problem> {
-    let raised = oidc.health.current();
-    raised.iter().map(|(_, problem)| problem.clone()).chain(oidc.problems()).collect()
+    provider.oidc.configure(Config::default()).await;
+    assert_eq!(provider.user(&key).await, None);
+    assert!(provider.oidc.problems().is_empty());
 }

@@ -141,7 +141,7 @@ impl CertificateManager {
 
     /// Returns the maximum lifetime of a user certificate.
     pub fn max_user_certificate_ttl(&self) -> Duration {
-        self.config.lifetimes.user
+        self.config.lifetimes().user
     }
 
     /// Returns all trusted CA certificates.
@@ -233,6 +233,13 @@ impl CertificateManager {
         self.renew_kubeconfig(&self.signing_cas(), now)
     }
 
+    /// Makes the API port use the `certificate-grace-period` in effect.
+    fn reload_grace_period(&self) -> Result<(), PkiError> {
+        let _one_at_a_time = self.lock();
+        self.api_server.replace(tls::api_server(&self.api, &self.bundles(), grace_period(&self.dir, &self.config)?)?);
+        Ok(())
+    }
+
     fn renew_where(
         &self,
         now: i64,
@@ -270,7 +277,7 @@ impl CertificateManager {
         if trusts && !about.issuer.is_empty() && !about.expiry.needs_renewal(now) {
             return Ok(());
         }
-        let credential = kubeconfig::admin_credential(issuers, &self.config.lifetimes, now)?;
+        let credential = kubeconfig::admin_credential(issuers, &self.config.lifetimes(), now)?;
         let renewed = kubeconfig::renewed(&text, &credential, &issuers.bundles().client)?;
         base::fs::replace_private(path, renewed).map_err(|source| PkiError::File { path: path.clone(), source })?;
         tracing::info!(path = %path.display(), "the administrator's kubeconfig was renewed");
@@ -307,7 +314,7 @@ impl CertificateManager {
         }
 
         // A CA that is valid from the Unix epoch does not show its lifetime.
-        let ttl = i64::try_from(self.config.lifetimes.issuer.as_secs()).unwrap_or(i64::MAX);
+        let ttl = i64::try_from(self.config.lifetimes().issuer.as_secs()).unwrap_or(i64::MAX);
         let soon = ends.iter().any(|end| (end.not_after - now) * 10 < ttl.min(end.not_after - end.issued()));
         soon.then(|| Problem::new(Code::CaRotationDue, "has CAs that expire soon", format!("Run {ROTATE}")))
     }
@@ -357,12 +364,23 @@ impl CertificateManager {
     pub async fn run(self: Arc<Self>, shutdown: CancellationToken) {
         let mut node_trust = self.watch_node_trust();
         let mut address = self.config.address.subscribe();
+        let mut settings = self.config.cluster_settings.subscribe();
+        let mut loaded_grace = None;
         loop {
             let steps = Detector::new(self.clocks.now().as_millisecond());
             let trust = self.clone();
             let at = self.clocks.now().as_second();
-            let renewed = task::blocking(move || trust.renew_due(at));
+            let grace = Some(self.config.cluster_settings.current().certificate_grace_period);
+            let renewed = task::blocking(move || {
+                if grace != loaded_grace {
+                    trust.reload_grace_period()?;
+                }
+                trust.renew_due(at)
+            });
             let renewed = task::catch_panic("certificates", "renew", renewed).await;
+            if matches!(renewed, Ok(Ok(()))) {
+                loaded_grace = grace;
+            }
             if let Ok(Err(error)) = renewed {
                 tracing::error!(%error, "failed to renew a certificate; will retry");
             }
@@ -375,6 +393,7 @@ impl CertificateManager {
                 // The CAs have changed, so the kubeconfig must be updated.
                 Ok(()) = node_trust.changed() => {}
                 Ok(()) = address.changed() => {}
+                Ok(()) = settings.changed() => {}
             }
         }
     }
@@ -443,7 +462,7 @@ fn has_outdated_names(dir: &PkiDir, config: &Config, file_name: &str) -> Result<
 }
 
 fn grace_period(dir: &PkiDir, config: &Config) -> Result<GracePeriod, PkiError> {
-    Ok(GracePeriod { length: config.certificate_grace, skipped: dir.skipped_time()? })
+    Ok(GracePeriod { length: config.cluster_settings.current().certificate_grace_period, skipped: dir.skipped_time()? })
 }
 
 /// Updates the skipped time from the peer certificate that is about to be replaced.
@@ -467,9 +486,9 @@ fn renew(
     let pem = if file_name == files::PEER {
         record_skipped_time(dir, now)?;
         let name = PeerSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
-        issuers.issue_peer(&csr, &name, config.lifetimes.peer, now)?
+        issuers.issue_peer(&csr, &name, config.lifetimes().peer, now)?
     } else {
-        issuers.issue_api(&csr, &config.api_name(), config.lifetimes.api, now)?
+        issuers.issue_api(&csr, &config.api_name(), config.lifetimes().api, now)?
     };
     dir.write_certificate(file_name, &pem)
 }
@@ -543,10 +562,10 @@ pub fn renew_offline(offline: &RenewalOptions, kubeconfig: &PathBuf) -> Result<V
         let csr = signing_request_for_key(&dir.credential(files::NODE)?.key_pem)?;
         let name =
             rpc::pki::NodeSubject { cluster_id: config.cluster_id.clone(), name: name.clone(), uid: uid.clone() };
-        dir.write_certificate(files::NODE, &issuers.issue_node(&csr, &name, config.lifetimes.node, now)?)?;
+        dir.write_certificate(files::NODE, &issuers.issue_node(&csr, &name, config.lifetimes().node, now)?)?;
         file_name.push(files::NODE);
     }
-    let credential = kubeconfig::admin_credential(&issuers, &config.lifetimes, now)?;
+    let credential = kubeconfig::admin_credential(&issuers, &config.lifetimes(), now)?;
     let bundles = issuers.bundles();
     let text = std::fs::read_to_string(kubeconfig).unwrap_or_default();
     let text = kubeconfig::renewed(&text, &credential, &bundles.client).unwrap_or_else(|_| {

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use apiserver::AuditBackend;
 use apiserver::filters::audit::{AuditAnnotations, AuditContext, AuditRequestInfo, PendingAuditEvent, build_event};
+use apiserver::{AuditBackend, Current};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::middleware::{self, Next};
@@ -38,13 +38,14 @@ pub fn add_audit_details<T>(request: &tonic::Request<T>, details: String) {
 /// Wraps a router so that calls of the administrative services are written to the audit log.
 pub fn with_audit_log(
     router: axum::Router,
-    audit: Arc<dyn AuditBackend>,
+    audit: Current<Option<Arc<dyn AuditBackend>>>,
     now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
 ) -> axum::Router {
     router.layer(middleware::from_fn(move |mut request: Request, next: Next| {
-        let audit = audit.clone();
+        let audit = audit();
         let now = now.clone();
         async move {
+            let Some(audit) = audit else { return next.run(request).await };
             let method = SERVICES.iter().find_map(|service| request.uri().path().strip_prefix(service));
             if method.is_none_or(|method| READ_ONLY_METHODS.contains(&method)) {
                 return next.run(request).await;

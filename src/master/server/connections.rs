@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use apiserver::{ConcurrencyLimitError, PermitPool};
-use base::limit::{Limiter, Permit};
+use base::limit::{Limiter, Permit, Share};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
@@ -132,16 +132,34 @@ impl StageConnections {
     }
 }
 
+/// A tenth of all connections stays free for handshakes, without which no administrator could connect.
+fn max_authenticated(total: usize) -> usize {
+    total - total / 10
+}
+
 impl ConnectionTracker {
     /// Creates a connection tracker. Each limit is paired with the setting name that labels it in `/metrics`.
     pub fn new(total: (&'static str, usize), per_address: (&'static str, usize)) -> Arc<Self> {
-        // A tenth stays free for handshakes, without which no administrator could connect.
-        let limits = [MAX_HANDSHAKING_CONNECTIONS, MAX_ANONYMOUS_CONNECTIONS, total.1 - total.1 / 10];
+        let limits = [MAX_HANDSHAKING_CONNECTIONS, MAX_ANONYMOUS_CONNECTIONS, max_authenticated(total.1)];
         Arc::new(Self {
             seats: PermitPool::new(total, per_address),
             seats_per_user: Limiter::per_key(per_address.1.div_ceil(2)),
             stages: Mutex::new(limits.map(|max| StageConnections { max, ..StageConnections::default() })),
         })
+    }
+
+    /// Changes the limits. It closes the users' connections above the total, so that administrators can still connect.
+    pub fn resize(&self, total: usize, per_address: usize) {
+        self.seats.resize(total, per_address);
+        self.seats_per_user.resize(usize::MAX, Share::Fixed(per_address.div_ceil(2)));
+
+        let stage = ConnectionAuthenticationStage::Authenticated;
+        let mut stages = self.stages();
+        let table = &mut stages[stage as usize];
+        table.max = max_authenticated(total);
+        while table.len > table.max {
+            table.evict(stage, None);
+        }
     }
 
     /// Registers a new connection, evicting an unauthenticated one if necessary.
@@ -387,6 +405,16 @@ mod tests {
         all[1].set_exempt();
         assert!(connections.accept(IpAddr::from([10, 0, 0, 1])).is_err());
         assert!(evicted(&all).is_empty());
+    }
+
+    #[test]
+    fn a_lower_limit_leaves_room_for_an_administrator() {
+        let connections = ConnectionTracker::new(("", 20), ("", 20));
+        let all = Vec::from_iter((1..=11).map(|host| accept(&connections, host)));
+        all.iter().for_each(|connection| connection.set_user("jane"));
+        connections.resize(10, 10);
+        accept(&connections, 12).set_exempt();
+        assert_eq!(evicted(&all), [0, 1]);
     }
 
     #[test]

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use apiserver::TokenAuthenticatedCallback;
+use apiserver::{Current, TokenAuthenticatedCallback};
 use axum::body::Body;
 use control::auth::authorizer::UserIdentity;
 use futures::FutureExt;
@@ -140,7 +140,7 @@ pub struct TlsListener {
     listener: Box<dyn TransportListener>,
     tls: ReloadableTlsConfig<ServerConfig>,
     identifier: CertificateAuthenticator,
-    limits: ListenerConnectionLimits,
+    limits: Current<ListenerConnectionLimits>,
     profile: PortProfile,
 }
 
@@ -210,7 +210,7 @@ impl TlsListener {
         address: &str,
         tls: ReloadableTlsConfig<ServerConfig>,
         identifier: CertificateAuthenticator,
-        limits: ListenerConnectionLimits,
+        limits: Current<ListenerConnectionLimits>,
     ) -> Result<Self, Error> {
         let listener = transport.listen(address).await.map_err(|source| Error::Port {
             what: profile.name,
@@ -231,7 +231,7 @@ impl TlsListener {
 
     /// Serves connections until `shutdown`, then briefly drains in-flight requests.
     pub async fn serve(self, handlers: ListenerRequestHandlers, shutdown: CancellationToken) {
-        let limits = self.limits;
+        let limits = (self.limits)();
         let registry = ConnectionTracker::new(
             (self.profile.metric_label("api-connections"), limits.connections),
             (self.profile.metric_label("api-connections-per-address"), limits.connections_per_address),
@@ -253,6 +253,8 @@ impl TlsListener {
                     continue;
                 }
             };
+            let limits = (self.limits)();
+            registry.resize(limits.connections, limits.connections_per_address);
             let registration = match registry.accept(from) {
                 Ok(registration) => registration,
                 Err(full) => {

@@ -11,6 +11,7 @@ pub(crate) mod no_leader;
 pub(crate) mod request;
 pub(crate) mod response_budget;
 pub(crate) mod revocation;
+pub(crate) mod settings_audit;
 pub(crate) mod shedding;
 pub(crate) mod slow_clients;
 pub(crate) mod webhook_monitor;

@@ -10,6 +10,8 @@
 //! **Invariant:** once the applied state has the ConfigMap, nothing else decides. Reading it needs no quorum.
 
 pub mod cache;
+pub mod paths;
+pub(crate) mod secrets;
 pub(crate) mod seed;
 
 use std::sync::Arc;
@@ -20,6 +22,11 @@ use control::object::record;
 use replica::Replica;
 use state::State;
 use tokio::sync::watch;
+
+/// The user as which a master acts on its settings.
+pub(crate) const USER: &str = "system:hactl:settings";
+/// Interval at which the Secrets that belong to the settings are checked for changes.
+const SECRET_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// The receiving end of a [`Channel`].
 pub type Receiver = watch::Receiver<Arc<ClusterSettings>>;
@@ -52,6 +59,27 @@ impl Channel {
         let changed = ClusterSettings::from_stored(&texts);
         assert!(changed.ignored().is_empty(), "{:?}", changed.ignored());
         self.0.send_replace(Arc::new(changed));
+    }
+
+    /// Runs `start` with the result of `read`, and replaces its future whenever that result changes. `read` may also
+    /// depend on Secrets. Returns when the future does.
+    pub(crate) async fn restart_on_change<T, F>(self, read: impl Fn(&ClusterSettings) -> T, start: impl Fn(T) -> F)
+    where
+        T: Clone + PartialEq,
+        F: Future<Output = ()>,
+    {
+        let mut changes = self.subscribe();
+        loop {
+            let used = read(&self.current());
+            let mut running = Box::pin(start(used.clone()));
+            while read(&self.current()) == used {
+                tokio::select! {
+                    () = &mut running => return,
+                    Ok(()) = changes.changed() => {}
+                    () = tokio::time::sleep(SECRET_CHECK_INTERVAL) => {}
+                }
+            }
+        }
     }
 
     /// Notifies the receivers if the `stored` settings differ from those in effect.

@@ -9,7 +9,7 @@
 pub mod content;
 pub mod format;
 pub mod key;
-mod s3;
+pub(crate) mod s3;
 pub(crate) mod source;
 pub mod target;
 
@@ -17,6 +17,9 @@ pub use content::{DecryptedSnapshot, SnapshotManifest, check, open};
 pub use format::{SnapshotChunkTotals, SnapshotFileHeader};
 pub use key::SnapshotRecoveryKey;
 pub use target::{AutoSnapshotConfig, SnapshotDestination};
+
+/// The folder of automatic snapshots in the data directory, unless `snapshot-dir` is set.
+pub const DEFAULT_DIR: &str = "auto-snapshots";
 
 /// Formats a Unix time in seconds for display, such as `2026-11-21 05:15:00 UTC`.
 pub fn display_time(seconds: i64) -> String {

@@ -1,6 +1,6 @@
 //! S3-compatible storage: `object_store` over our own HTTP client, so that no second TLS library and no second HTTP
 //! client is built. Endpoint, region, credentials and proxy come from the same variables and files as for the AWS
-//! command line.
+//! command line, unless a Secret has such variables.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,18 +17,62 @@ use rpc::http_proxy::HttpProxyRules;
 use rpc::web;
 
 use crate::Error;
+use crate::settings::secrets::Values;
 
 /// Timeout for one S3 request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
 const MAX_RETRIES: usize = 3;
 
-/// Creates a client for an S3 bucket from the AWS settings in the environment.
+/// The Secret in `kube-system` with the `AWS_…` variables for `snapshot-dir`.
+pub const SECRET: &str = "hactl-snapshot-s3";
+/// The keys that [`SECRET`] may have. None makes a master read a file or send its own credentials.
+const SECRET_KEYS: [&str; 8] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_REGION",
+    "AWS_ENDPOINT_URL",
+    "AWS_ALLOW_HTTP",
+    "AWS_SERVER_SIDE_ENCRYPTION",
+    "AWS_SSE_KMS_KEY_ID",
+];
+
+pub(super) fn from_secret(secret: &Values) -> Result<AmazonS3Builder, Error> {
+    let invalid = |reason: String| Error::Invalid(format!("the Secret kube-system/{SECRET} {reason}"));
+    for key in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"] {
+        if !secret.contains_key(key) {
+            return Err(invalid(format!("has no {key}")));
+        }
+    }
+
+    let mut settings = AmazonS3Builder::new();
+    for (key, value) in secret {
+        if !SECRET_KEYS.contains(&key.as_str()) {
+            return Err(invalid(format!("has the key {key}, which is none of {}", SECRET_KEYS.join(", "))));
+        }
+        // object_store panics on a value that does not fit into a URL or a header.
+        let is_url = url::Url::parse(value).is_ok_and(|url| url.has_host()) && value.parse::<http::Uri>().is_ok();
+        if !value.bytes().all(|byte| byte.is_ascii_graphic()) || (key == "AWS_ENDPOINT_URL" && !is_url) {
+            return Err(invalid(format!("has an invalid {key}")));
+        }
+        let key = key.to_ascii_lowercase().parse::<AmazonS3ConfigKey>().map_err(|error| invalid(error.to_string()))?;
+        settings = settings.with_config(key, value);
+    }
+    Ok(settings)
+}
+
+/// Creates a client for an S3 bucket from the values of [`SECRET`], or else from the environment. Blocks briefly.
 ///
 /// # Errors
 /// Fails if those settings are invalid.
-pub fn bucket(name: &str) -> Result<AmazonS3, Error> {
+pub fn bucket(name: &str, secret: Option<&Values>) -> Result<AmazonS3, Error> {
     let environment = CloudEnvironmentVariables::load();
+    let connector = S3HttpConnector { proxies: HttpProxyRules::from_env(), ca_bundle: environment.aws_ca_bundle() };
+    if let Some(secret) = secret {
+        return build_bucket(from_secret(secret)?, name, connector);
+    }
+
     // `from_env` also reads object_store's own variables, such as those for server-side encryption.
     let mut settings = AmazonS3Builder::from_env();
     if let Some(region) = environment.aws_region() {
@@ -43,11 +87,7 @@ pub fn bucket(name: &str) -> Result<AmazonS3, Error> {
         let cache = cloud::AwsCredentialCache::new(region, environment.aws_ca_bundle());
         settings = settings.with_credentials(std::sync::Arc::new(SdkCredentials(cache)));
     }
-    build_bucket(
-        settings,
-        name,
-        S3HttpConnector { proxies: HttpProxyRules::from_env(), ca_bundle: environment.aws_ca_bundle() },
-    )
+    build_bucket(settings, name, connector)
 }
 
 /// Adapts the SDK's credential chain, which unlike object_store's own knows profiles, SSO and `AWS_EC2_METADATA_*`.

@@ -53,11 +53,11 @@ pub fn kubernetes_api(
         usages: services.usages.clone(),
         cluster_api: Some(operations.cluster_api.clone()),
         tokens: Some(services.signer.clone()),
-        oidc: extensions.oidc.clone().map(|oidc| oidc as Arc<dyn apiserver::OidcAuthenticator>),
-        audit: extensions.audit.clone().map(|log| log as Arc<dyn apiserver::AuditBackend>),
+        oidc: Some(extensions.oidc.clone()),
+        audit: extensions.audit.clone().backends(),
         health: Arc::new(operations.checks.clone()),
         metrics: extensions.prometheus.clone(),
-        limits: config.api_limits,
+        limits: config.current_api_limits(),
         now: Arc::new(move || clocks.now()),
         seed: rand::random(),
         version: config.version.clone(),
@@ -135,10 +135,8 @@ pub fn api_port(
     http: Router,
     grpc: Routes,
 ) -> ListenerRequestHandlers {
-    let mut grpc = authorization::with_authorization(grpc.prepare().into_axum_router(), config.cluster_id.clone());
-    if let Some(audit) = extensions.audit.clone() {
-        grpc = audit_layer::with_audit_log(grpc, audit, Arc::new(Timestamp::now));
-    }
+    let grpc = authorization::with_authorization(grpc.prepare().into_axum_router(), config.cluster_id.clone());
+    let grpc = audit_layer::with_audit_log(grpc, extensions.audit.clone().backends(), Arc::new(Timestamp::now));
 
     let check_identity = identity_check(store.replica.clone(), config.cluster_id.clone());
     let watch_revocation = revocation_watch(store.replica.clone(), check_identity.clone());

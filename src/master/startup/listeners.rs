@@ -34,11 +34,11 @@ impl Listeners {
         let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
 
         let tls = trust.api_server.clone();
-        let limits = config.port_limits;
+        let limits = config.current_port_limits();
         let api = TlsListener::bind(&transport, API, &config.listen_api, tls, trust.identifier.clone(), limits).await?;
 
         let tls = trust.peer_server.clone();
-        let limits = ListenerConnectionLimits::for_peer_port();
+        let limits = Arc::new(ListenerConnectionLimits::for_peer_port);
         let peer =
             TlsListener::bind(&transport, PEER, &config.listen_peer, tls, trust.identifier.clone(), limits).await?;
 

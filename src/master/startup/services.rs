@@ -16,7 +16,7 @@ use super::store::Store;
 use crate::Error;
 use crate::aggregation::client::{BackendHttpsClient, MasterWebhookClient};
 use crate::check::Check;
-use crate::config::Config;
+use crate::config::{AuditLogConfig, Config};
 use crate::grpc::usage::UsageCollector;
 use crate::leader::NodeHeartbeats;
 use crate::membership::maintenance;
@@ -30,25 +30,21 @@ use crate::server::webhook_monitor::AdmissionWebhookTracker;
 use crate::sessions::stream_relay::GrpcStreamRelay;
 use crate::sessions::{OtherMasterClients, SessionDependencies, SessionManager, StreamDialer};
 
-/// The optional parts of the API server. They need no store, so a wrong setting fails before Raft starts.
+/// The optional parts of the API server. They are idle until a setting turns them on.
 pub struct Extensions {
-    pub audit: Option<Arc<FileAuditLog>>,
-    pub oidc: Option<Arc<Authenticator>>,
+    pub audit: Arc<FileAuditLog>,
+    pub oidc: Arc<Authenticator>,
     pub prometheus: Option<PrometheusHandle>,
 }
 
 impl Extensions {
-    /// Opens the audit log, reads the OIDC configuration and installs the metrics recorder.
+    /// Starts the writer of the audit log and installs the metrics recorder.
     ///
     /// # Errors
-    /// Fails if a configured file cannot be used.
+    /// Fails if no thread can be started.
     pub fn load(config: &Config, health: &Registry<Check>) -> Result<Self, Error> {
-        let audit = config.audit.clone().map(FileAuditLog::start).transpose()?;
-        let oidc = match config.oidc.clone() {
-            Some(oidc) => Some(Arc::new(Authenticator::load(oidc, health.clone())?)),
-            None => None,
-        };
-        Ok(Self { audit, oidc, prometheus: metrics::install() })
+        let audit = FileAuditLog::start(config.current(AuditLogConfig::of), config.reserved.clone(), health.clone())?;
+        Ok(Self { audit, oidc: Arc::default(), prometheus: metrics::install() })
     }
 }
 

@@ -149,9 +149,7 @@ impl Reporter {
     /// Returns the failures of background work, which do not make this member unhealthy.
     fn task_problems(&self) -> Vec<Problem> {
         let mut problems = raised_task_problems(&self.health.current());
-        if let Some(oidc) = &self.oidc {
-            problems.extend(oidc.problems());
-        }
+        problems.extend(self.oidc.problems());
         problems
     }
 
@@ -209,10 +207,11 @@ fn raised_task_problems(raised: &Conditions<Check>) -> Vec<Problem> {
                 problems.push(Problem { message: format!("reports that {}", problem.message), ..problem.clone() });
             }
             Check::Snapshots | Check::SnapshotAge => match problems.iter_mut().find(|one| one.code == problem.code) {
+                Some(cause) if cause.message == problem.message => {}
                 Some(cause) => cause.consequences.push(problem.clone()),
                 None => problems.push(problem.clone()),
             },
-            Check::OwnSettings | Check::Manifests | Check::VirtualIp | Check::AuthenticationConfig => {
+            Check::OwnSettings | Check::Manifests | Check::VirtualIp | Check::AuditLog | Check::ClientSecret => {
                 problems.push(problem.clone())
             }
         }

@@ -73,7 +73,7 @@ base::thread_safe! {
         pub redundancy: redundancy::RedundancyCheck,
         pub first_seen: Mutex<FirstSeen>,
         pub problem_series: Mutex<gauges::ProblemSeries>,
-        pub oidc: Option<Arc<Authenticator>>,
+        pub oidc: Arc<Authenticator>,
         pub health: Registry<Check>,
     }
 }

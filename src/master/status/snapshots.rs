@@ -8,11 +8,11 @@ use state::State;
 use crate::config::Config;
 use crate::storage::records;
 
-/// Returns this master's schedule and the cluster's last automatic snapshot, for `hactl cluster status`.
+/// Returns the schedule and the last automatic snapshot, for `hactl cluster status`.
 pub(crate) fn status(config: &Config, state: &State) -> pb::AutomaticSnapshotStatus {
     let last = records::automatic_snapshot(state).unwrap_or_default();
     pb::AutomaticSnapshotStatus {
-        enabled: config.automatic_snapshots.is_some(),
+        enabled: !config.cluster_settings.current().snapshot_interval.is_zero(),
         saved: last.saved,
         location: Path::new(&last.destination).join(&last.name).display().to_string(),
         master: last.master,

@@ -18,8 +18,7 @@ pub struct StoreLimits {
     pub history: Duration,
     /// Maximum size of old object versions, in bytes (`history-bytes`). It takes precedence over `history-retention`.
     pub history_bytes: u64,
-    /// Maximum total size of all objects, in bytes, like etcd's `--quota-backend-bytes`; 0 means no limit. The leader's
-    /// value applies to the whole cluster.
+    /// Maximum total size of all objects, in bytes, like etcd's `--quota-backend-bytes`; 0 means no limit.
     pub quota: u64,
 }
 

@@ -12,7 +12,6 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tonic::Code;
 
 use super::*;
-use crate::ListenerConnectionLimits;
 use crate::server::listeners::MAX_ANONYMOUS_REQUESTS;
 
 async fn connect(master: &RunningTestMaster) -> SendRequest<Body> {
@@ -63,8 +62,8 @@ async fn grpc_calls_are_authorized_and_limited_before_their_body_is_read() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn anonymous_connections_make_room_for_others_and_serve_few_requests() {
-    let limits = ListenerConnectionLimits { connections_per_address: 3, ..ListenerConnectionLimits::default() };
-    let master = start_first_master_with(|config| config.port_limits = limits).await;
+    let master =
+        start_first_master_with(|config| config.cluster_settings.set("api-connections-per-address", "3")).await;
     let mut flood = Vec::new();
     for _ in 0..5 {
         let mut sender = connect(&master).await;

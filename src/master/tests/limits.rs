@@ -104,15 +104,17 @@ impl Http2TestClient {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_of_one_user_leaves_others_and_nodes_served() {
     let limits = crate::ApiServerLimits {
-        requests: 8,
-        requests_per_user: 6,
         requests_system: 2,
         watches: 4,
         watches_per_user: 3,
         administrators: 0,
         ..crate::ApiServerLimits::default()
     };
-    let one = start_first_master_with(|config| config.api_limits = limits).await;
+    let one = start_first_master_with(|config| {
+        config.api_limits = limits;
+        config.cluster_settings.set("max-requests-inflight", "11");
+    })
+    .await;
     one.wait_for_leader().await;
     let node = PkiDir::new(&one.config.data_dir).credential("node").expect("pair");
     let mut node = one.client(&node).await;
@@ -130,7 +132,7 @@ async fn a_flood_of_one_user_leaves_others_and_nodes_served() {
     let mut other = one.client(&one.administrator("other")).await;
     assert_eq!(other.status(NAMESPACES).await, StatusCode::OK, "another user has room");
     assert_eq!(node.status(OWN_NODE).await, StatusCode::OK);
-    let more: Vec<_> = (0..2).map(|_| other.hang()).collect();
+    let more: Vec<_> = (0..5).map(|_| other.hang()).collect();
     other.until(NAMESPACES, StatusCode::TOO_MANY_REQUESTS).await;
     for _ in 0..20 {
         assert_eq!(node.status(OWN_NODE).await, StatusCode::OK, "nodes have a share of their own");
@@ -223,13 +225,16 @@ async fn connections_and_watches_end_when_their_certificate_expires() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_that_do_nothing_are_closed() {
     let limits = ListenerConnectionLimits {
-        connections_per_address: 3,
         handshake_timeout: SHORT_LIMIT,
         header_timeout: SHORT_LIMIT,
         idle_timeout: SHORT_LIMIT,
         ..ListenerConnectionLimits::default()
     };
-    let one = start_first_master_with(|config| config.port_limits = limits).await;
+    let one = start_first_master_with(|config| {
+        config.port_limits = limits;
+        config.cluster_settings.set("api-connections-per-address", "3");
+    })
+    .await;
     let admin = one.administrator("admin");
     /// Reads until the other side closes.
     async fn closed(mut stream: impl tokio::io::AsyncRead + Unpin) {

@@ -54,7 +54,9 @@ impl PeerTlsFixture {
         let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
         let server = self.server.clone().into();
         let identifier = self.identifier.clone();
-        TlsListener::bind(&transport, PEER, "127.0.0.1:0", server, identifier, limits).await.expect("a port")
+        TlsListener::bind(&transport, PEER, "127.0.0.1:0", server, identifier, Arc::new(move || limits))
+            .await
+            .expect("a port")
     }
 }
 

@@ -74,6 +74,8 @@ async fn start_first_master_with(change: impl FnOnce(&mut Config)) -> RunningTes
 }
 
 fn on_loopback(config: Config) -> Config {
+    // These clusters have no recovery key.
+    config.cluster_settings.set("snapshot-interval", "off");
     Config {
         listen_api: "127.0.0.1:0".into(),
         listen_peer: "127.0.0.1:0".into(),

@@ -135,7 +135,9 @@ impl RunningTestMaster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_status_and_lease_updates_continue_while_the_store_is_full() {
     const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/node-1";
-    let one = start_first_master_with(|config| config.store_limits.quota = QUOTA).await;
+    let one =
+        start_first_master_with(|config| config.cluster_settings.set("store-quota", &format!("{}MiB", QUOTA >> 20)))
+            .await;
     one.wait_for_quota().await;
     let mut session = HeartbeatSession::open(&one).await;
     let mut api = one.api().await;
@@ -193,7 +195,9 @@ async fn node_status_and_lease_updates_continue_while_the_store_is_full() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_store_rejects_creates_until_objects_are_deleted() {
-    let one = start_first_master_with(|config| config.store_limits.quota = QUOTA).await;
+    let one =
+        start_first_master_with(|config| config.cluster_settings.set("store-quota", &format!("{}MiB", QUOTA >> 20)))
+            .await;
     one.wait_for_leader().await;
     let mut api = one.api().await;
     one.wait_for_quota().await;

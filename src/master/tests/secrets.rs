@@ -18,7 +18,7 @@ impl RunningTestMaster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotated_key_is_deleted_when_history_no_longer_needs_it() {
     let one = start_first_master_with(|config| {
-        config.store_limits.history = Duration::from_secs(8);
+        config.cluster_settings.set("history-retention", "8s");
         config.key_retirement_delay = Duration::from_millis(1);
     })
     .await;

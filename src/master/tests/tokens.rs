@@ -55,8 +55,8 @@ async fn tokens_outlive_new_keys_until_the_former_ones_are_dropped() {
     use pb::rotate_request::What;
     let dir = tempfile::tempdir().expect("tempdir");
     let path = dir.path().join("audit.log");
-    let plan = crate::config::AuditLogConfig { path: path.clone(), max_bytes: 1 << 20, max_backups: 1 };
-    let one = start_first_master_with(|config| config.audit = Some(plan)).await;
+    let one =
+        start_first_master_with(|config| config.cluster_settings.set("audit-log-path", &path.to_string_lossy())).await;
     one.wait_for_leader().await;
     let mut api = one.api().await;
     let first = token(&mut api).await;

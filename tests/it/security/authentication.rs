@@ -101,7 +101,7 @@ async fn a_client_without_a_certificate_can_read_only_health_endpoints() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_certificate_cannot_use_the_peer_port_or_read_other_secrets() {
-    let audit_log = tempfile::NamedTempFile::new().expect("a file");
+    let audit_log = tempfile::NamedTempFile::with_suffix(".log").expect("a file");
     let local = LocalTestCluster::up_with(1, 0, &["--audit-log-path", &audit_log.path().display().to_string()]);
     // Register a node that never runs; only its certificate matters.
     let admin = local.client("local").await;

@@ -114,6 +114,7 @@ impl TestApiServer {
     ) -> Self {
         let shutdown = tokio_util::sync::CancellationToken::new();
         let lines = Arc::new(auth::audit::RecordingAuditBackend::default());
+        let audit: Arc<dyn apiserver::AuditBackend> = lines.clone();
         let config = Config {
             replica: replica.clone(),
             settings: tokio::sync::watch::channel(settings).1,
@@ -123,10 +124,10 @@ impl TestApiServer {
             tokens: Some(Arc::new(auth::tokens::FakeTokenSigner)),
             oidc: Some(Arc::new(auth::console::FakeOidcProvider)),
             cluster_api: Some(Arc::new(FakeDependencies)),
-            audit: Some(lines.clone()),
+            audit: Arc::new(move || Some(audit.clone())),
             health: Arc::new(FakeDependencies),
             metrics: None,
-            limits,
+            limits: Arc::new(move || limits),
             now: Arc::new(|| "2026-01-01T00:00:00Z".parse().expect("a time")),
             seed: 1,
             version: "0.1.0".into(),

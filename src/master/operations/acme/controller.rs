@@ -1,6 +1,6 @@
 //! Follows the annotated Ingresses and Gateways, and runs an [`Issuer`] for each Secret that they ask for.
 //!
-//! **Invariant:** a Secret has at most one issuer, and only the end of the term interrupts a step.
+//! **Invariant:** a Secret has at most one issuer, and only a new term or new settings interrupt a step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,19 +38,18 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay of a warning about an object, within which a new one normally gets its address.
 const WARNING_DELAY: Duration = Duration::from_secs(3);
 
-/// The controller of automatic certificates. Without a `config`, it only reports that they are off.
+/// The controller of automatic certificates.
 #[derive(Clone)]
 pub struct Controller {
-    pub config: Option<AcmeConfig>,
     pub replica: Replica,
     pub sessions: SessionManager,
     pub feed: Arc<FeedPublisher>,
 }
 
 impl Controller {
-    /// Obtains and renews certificates in `term`. A leader task.
-    pub async fn run(self, term: Term) {
-        let Self { config, replica, sessions, feed } = self;
+    /// Obtains and renews certificates in `term`. Without a `config`, it only reports that they are off. A leader task.
+    pub async fn run(self, config: Option<AcmeConfig>, term: Term) {
+        let Self { replica, sessions, feed } = self;
         let mut applied = replica.applied_rate_limited();
         let directory = config.as_ref().map(AcmeConfig::directory_id).unwrap_or_default();
         let context = Arc::new(move || sessions.context());
@@ -261,7 +260,7 @@ impl Dispatcher {
 
     async fn resync(&mut self) {
         self.queue_warnings(self.namespaces.values().flat_map(|one| one.requests.warnings.keys()).cloned().collect());
-        // A leader that lacks the settings keeps the ledgers for one that has them.
+        // The ledgers stay while ACME is off, so that turning it on again resets no budget.
         if self.shared.is_none() {
             return;
         }

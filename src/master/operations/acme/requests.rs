@@ -60,7 +60,7 @@ impl Source {
             _ => return rejected(&format!("the annotation {ACME_ANNOTATION} must be \"true\" or \"false\"")),
         }
         let Some(owned) = owned else {
-            return rejected("ACME is off: every master needs the settings acme-directory and acme-accept-terms");
+            return rejected("ACME is off: the cluster needs the settings acme-directory and acme-accept-terms");
         };
         if let Some(name) = CERT_MANAGER_ANNOTATIONS.iter().find(|name| !meta::annotation(object, name).is_empty()) {
             return rejected(&format!("the annotation {name} leaves the certificates to cert-manager"));

@@ -6,6 +6,7 @@
 //!
 //! The time of the last snapshot is stored in the replicated state, so that a new leader continues the schedule.
 //! With the default destination, each other master follows that record and saves a snapshot to its own disk.
+//! Every master probes any other destination, so that a fault is reported before that master leads.
 //!
 //! **Invariant:** only a leader that could record its attempt writes to a `snapshot-dir`, which may be shared. Only
 //! files with this cluster's automatic snapshot names are ever deleted, and a file that someone else adds never
@@ -17,6 +18,8 @@ use std::time::Duration;
 
 use base::backoff::Backoff;
 use base::health::{Pending, Progress, Registry, Stall};
+use base::task;
+use futures::future::BoxFuture;
 use jiff::Timestamp;
 use problem::{Code, Problem};
 use replica::{Replica, Term};
@@ -24,13 +27,14 @@ use rpc::pki::unix_now;
 use state::State;
 use tokio::time::Instant;
 
+use super::schedule::Inputs;
 use crate::Error;
 use crate::check::Check;
 use crate::config::Config;
 use crate::operations::backup::capture::Capturer;
 use crate::snapshot::SnapshotFileHeader;
 use crate::snapshot::source::AUTOMATIC_SLOT;
-use crate::snapshot::target::AutoSnapshotConfig;
+use crate::snapshot::target::{AutoSnapshotConfig, SnapshotDestination};
 use crate::storage::records::{self, AutomaticSnapshotRecord};
 
 /// The start of the file name of every automatic snapshot.
@@ -47,6 +51,10 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 const MIN_STALL_LIMIT: Duration = Duration::from_secs(20);
 /// The slowest rate of saving that does not count as stalled.
 const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
+/// Interval at which every master probes a directory, or a bucket that has failed.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval at which every master probes a working bucket, whose requests may cost money.
+const BUCKET_PROBE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Saves and prunes automatic snapshots.
 #[derive(Clone)]
@@ -60,18 +68,104 @@ pub(crate) struct Saver {
 }
 
 impl Saver {
-    /// Saves automatic snapshots in `term`. A leader task.
-    pub(crate) async fn run(self, schedule: AutoSnapshotConfig, term: Term) {
+    /// Does the work of the leader of `term`, or else that of every master, by the settings in effect.
+    pub(crate) fn follow_settings(self, term: Option<Term>) -> BoxFuture<'static, ()> {
+        let channel = self.config.cluster_settings.clone();
+        let replica = self.replica.clone();
+        let keys = self.capturer.keys.clone();
+        Box::pin(channel.restart_on_change(
+            move |settings| Inputs::read(settings, &replica.local_state(), &*keys),
+            move |inputs| self.clone().work(inputs, term),
+        ))
+    }
+
+    async fn work(self, inputs: Inputs, term: Option<Term>) {
+        let data_dir = self.config.data_dir.clone();
+        let schedule = task::blocking(move || inputs.resolve(&data_dir)).await;
+        match (term, schedule) {
+            (None, schedule) => self.monitor(schedule).await,
+            (Some(term), Ok(Some(schedule))) => self.run(schedule, term).await,
+            // `monitor` reports an error.
+            (Some(_), _) => {}
+        }
+        std::future::pending().await
+    }
+
+    /// Reports what would keep this master from saving, and keeps its own copy if the destination is the default.
+    async fn monitor(self, schedule: Result<Option<AutoSnapshotConfig>, Error>) {
+        let health = self.health.about("snapshot-monitor");
+        health.clear(Check::Snapshots);
+        self.health.clear(Check::SnapshotAge);
+        let schedule = match schedule {
+            Ok(Some(schedule)) => schedule,
+            Ok(None) => return metrics::gauge!("hactl_snapshot_interval_seconds").set(f64::INFINITY),
+            Err(error) => {
+                let message = format!("cannot save automatic snapshots: {error}");
+                return health.raise(Check::Snapshots, destination_problem(message));
+            }
+        };
+
+        let own = async {
+            if schedule.on_every_master {
+                self.follow(&schedule, &health).await
+            } else {
+                self.probe_periodically(&schedule, &health).await
+            }
+        };
+        let overdue = report_overdue(self.replica.clone(), schedule.interval, self.health.clone());
+        tokio::join!(own, overdue, export_metrics(self.replica.clone(), schedule.interval));
+    }
+
+    async fn probe_periodically(&self, schedule: &AutoSnapshotConfig, health: &Registry<Check>) {
+        let is_bucket = matches!(schedule.target, SnapshotDestination::ObjectStore { .. });
+        let mut backoff = Backoff::new(PROBE_INTERVAL, if is_bucket { RETRY_DELAY } else { PROBE_INTERVAL });
+        loop {
+            if let Err(error) = self.probe(schedule).await {
+                health.raise(Check::Snapshots, save_problem(schedule, &error));
+                backoff.wait().await;
+                continue;
+            }
+            health.clear(Check::Snapshots);
+            backoff.reset();
+            tokio::time::sleep(if is_bucket { BUCKET_PROBE_INTERVAL } else { PROBE_INTERVAL }).await;
+        }
+    }
+
+    /// Checks that this master can use the destination, and that a snapshot fits.
+    async fn probe(&self, schedule: &AutoSnapshotConfig) -> Result<(), Error> {
+        let _pending = self.begin(schedule);
+        if !schedule.on_every_master {
+            let may_create = self.config.own_snapshot_dir == Some(schedule.target.to_string());
+            schedule.target.probe(self.config.reserved.clone(), may_create).await?;
+        }
+        let expected_bytes = self.replica.local_state().bytes();
+        schedule.target.check_free_space(expected_bytes, self.config.store_limits.disk_reserve).await
+    }
+
+    /// Saves automatic snapshots in `term`.
+    async fn run(self, schedule: AutoSnapshotConfig, term: Term) {
         let _clear_failure = FailureGuard(&self.health);
         self.wait_for_recovery_key().await;
         let mut waiting_since = Instant::now();
+        let mut has_tried = false;
         loop {
-            let last = records::automatic_snapshot(&self.replica.local_state());
+            let mut last = records::automatic_snapshot(&self.replica.local_state());
+            // A new destination has no snapshot yet.
+            if !schedule.on_every_master
+                && let Some(last) = &mut last
+                && last.destination != schedule.target.to_string()
+            {
+                last.saved = 0;
+                if !has_tried {
+                    last.tried = 0;
+                }
+            }
             // The monotonic clock limits the wait, in case the wall clock is set back meanwhile.
             let max_delay = schedule.interval.saturating_sub(waiting_since.elapsed());
             let mut delay = time_until_next(last, unix_now(), schedule.interval).min(max_delay);
             if delay.is_zero() {
                 self.attempt(&schedule, term).await;
+                has_tried = true;
                 waiting_since = Instant::now();
                 // Avoid spinning if even the attempt could not be recorded.
                 delay = MIN_ATTEMPT_INTERVAL;
@@ -81,8 +175,7 @@ impl Saver {
     }
 
     /// Keeps a snapshot on this master that is as recent as the last one of the leader. Runs on every master.
-    pub(crate) async fn follow(self, schedule: AutoSnapshotConfig) {
-        let health = self.health.about("snapshot-copy");
+    async fn follow(&self, schedule: &AutoSnapshotConfig, health: &Registry<Check>) {
         let mut backoff = Backoff::new(MIN_ATTEMPT_INTERVAL, RETRY_DELAY);
         let mut followed = 0;
         loop {
@@ -93,14 +186,14 @@ impl Saver {
                 continue;
             }
 
-            match self.catch_up(&schedule, saved).await {
+            match self.catch_up(schedule, saved).await {
                 Ok(()) => {
                     followed = saved;
                     backoff.reset();
                     health.clear(Check::Snapshots);
                 }
                 Err(error) => {
-                    report_failure(&health, &schedule, &error);
+                    report_failure(health, schedule, &error);
                     backoff.wait().await;
                 }
             }
@@ -133,7 +226,7 @@ impl Saver {
                 return self.health.clear(Check::Snapshots);
             }
             let message = "saves no automatic snapshots, because the cluster has no recovery key";
-            let remedy = "Create one with `hactl cluster recovery-key rotate`, or set `snapshot-interval: off`";
+            let remedy = "Create one with `hactl cluster recovery-key rotate`, or set `snapshot-interval=off`";
             self.health.raise(Check::Snapshots, Problem::new(Code::SnapshotsFailing, message, remedy));
             let mut changes = self.replica.watch(records::recovery_key_filter(), state.revision());
             drop(state);
@@ -186,10 +279,10 @@ impl Saver {
 
     /// Writes a snapshot of the current state to the destination, and returns its time in Unix seconds.
     async fn write(&self, schedule: &AutoSnapshotConfig) -> Result<i64, Error> {
-        let expected_bytes = self.replica.local_state().bytes();
-        let pending = self.begin(schedule);
-        schedule.target.check_free_space(expected_bytes, self.config.store_limits.disk_reserve).await?;
-        drop(pending);
+        // A bucket that cannot be listed may still accept the snapshot.
+        if matches!(schedule.target, SnapshotDestination::Directory(_)) {
+            self.probe(schedule).await?;
+        }
 
         let captured = self.capturer.capture(&AUTOMATIC_SLOT).await;
         let source = captured.map_err(|status| Error::Rejected(status.message().to_owned()))?;
@@ -214,7 +307,8 @@ impl Saver {
 }
 
 fn destination_problem(message: String) -> Problem {
-    let remedy = "Check that disk, mount or bucket, its free space and its permissions, or change `snapshot-dir`";
+    let remedy = "Check that the folder or bucket exists, its free space and its permissions (for a bucket, the \
+                  Secret kube-system/hactl-snapshot-s3), or change `snapshot-dir`";
     Problem::new(Code::SnapshotsFailing, message, remedy)
 }
 
@@ -226,8 +320,11 @@ fn report_success(schedule: &AutoSnapshotConfig, name: &str) {
 fn report_failure(health: &Registry<Check>, schedule: &AutoSnapshotConfig, error: &Error) {
     tracing::error!(to = %schedule.target, %error, "failed to save automatic snapshot");
     metrics::counter!("hactl_snapshots_total", "result" => "failed").increment(1);
-    let message = format!("cannot save automatic snapshots to {}: {error}", schedule.target);
-    health.raise(Check::Snapshots, destination_problem(message));
+    health.raise(Check::Snapshots, save_problem(schedule, error));
+}
+
+fn save_problem(schedule: &AutoSnapshotConfig, error: &Error) -> Problem {
+    destination_problem(format!("cannot save automatic snapshots to {}: {error}", schedule.target))
 }
 
 /// Returns the longest time that saving a snapshot of `state` may take.
@@ -239,7 +336,7 @@ fn stall_limit(state: &State) -> Duration {
 ///
 /// Only the leader reports it. Every master measures the delay, so that a change of leader does not restart the grace
 /// period, which covers one interrupted attempt and the next one.
-pub(crate) async fn report_overdue(replica: Replica, interval: Duration, health: Registry<Check>) {
+async fn report_overdue(replica: Replica, interval: Duration, health: Registry<Check>) {
     let mut last_saved = 0;
     let mut due_since = Instant::now();
     loop {
@@ -265,7 +362,7 @@ pub(crate) async fn report_overdue(replica: Replica, interval: Duration, health:
 }
 
 /// Keeps the metrics of automatic snapshots current on every master, so that they survive a change of leader.
-pub(crate) async fn export_metrics(replica: Replica, interval: Duration) {
+async fn export_metrics(replica: Replica, interval: Duration) {
     metrics::gauge!("hactl_snapshot_interval_seconds").set(interval.as_secs_f64());
     for result in ["saved", "failed"] {
         metrics::counter!("hactl_snapshots_total", "result" => result).increment(0);
@@ -368,7 +465,7 @@ mod tests {
 
     /// Applies the retention of daily snapshots.
     fn pruned(names: Vec<String>, keep: usize) -> Vec<String> {
-        let target = crate::snapshot::SnapshotDestination::Directory("/".into());
+        let target = SnapshotDestination::Directory("/".into());
         let config =
             AutoSnapshotConfig { interval: Duration::from_secs(DAY as u64), keep, target, on_every_master: false };
         names_to_prune(names, "c-1", &config, NOW)

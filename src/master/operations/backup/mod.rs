@@ -2,3 +2,4 @@
 
 pub(crate) mod auto;
 pub(crate) mod capture;
+mod schedule;

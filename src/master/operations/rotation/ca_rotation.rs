@@ -139,7 +139,7 @@ impl Authorities {
             self.check_all_up_to_date(&stage).await?;
             self.trust.clocks.check_signing()?;
             let cluster_id = &self.config.cluster_id;
-            let created = CertificateAuthorities::create(cluster_id, &self.config.lifetimes, unix_now())
+            let created = CertificateAuthorities::create(cluster_id, &self.config.lifetimes(), unix_now())
                 .map_err(|e| internal(&e))?;
             let bundles = current.bundles().union(&created.bundles()).map_err(|error| internal(&error))?;
             let next = Some(created.keys_pem());

@@ -311,7 +311,7 @@ pub const ALL: &[MetricDescription] = &[
         "",
         "Time of the cluster's last automatic snapshot, in Unix seconds; 0 before the first",
     ),
-    describe("hactl_snapshot_interval_seconds", Gauge, "", "The setting `snapshot-interval`; absent if it is `off`"),
+    describe("hactl_snapshot_interval_seconds", Gauge, "", "The setting `snapshot-interval`; +Inf if it is `off`"),
     describe("hactl_manifest_files_failing", Gauge, "", "Files in this master's `manifests-dir` that it cannot apply"),
     describe(
         "hactl_upgrade_state",

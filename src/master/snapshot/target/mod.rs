@@ -15,6 +15,8 @@ use super::content;
 use super::s3;
 use super::source::SnapshotFileInputs;
 use crate::Error;
+use crate::settings::paths::Reserved;
+use crate::settings::secrets::Values;
 
 const S3: &str = "s3://";
 /// Size of one part of a multipart S3 upload, in bytes.
@@ -67,11 +69,12 @@ fn storage_error(error: impl std::fmt::Display) -> Error {
 }
 
 impl SnapshotDestination {
-    /// Parses an absolute path or an `s3://bucket/folder` URL.
+    /// Parses an absolute path or an `s3://bucket/folder` URL, whose `AWS_…` variables are in `secret` or else in the
+    /// environment. Blocks briefly.
     ///
     /// # Errors
-    /// Fails if the text is neither, or the AWS settings in the environment are invalid.
-    pub fn parse(text: &str) -> Result<Self, Error> {
+    /// Fails if the text is neither, or the AWS settings are invalid.
+    pub fn parse(text: &str, secret: Option<&Values>) -> Result<Self, Error> {
         if let Some(rest) = text.strip_prefix(S3) {
             let (bucket, folder) = rest.split_once('/').unwrap_or((rest, ""));
             if bucket.is_empty() {
@@ -79,13 +82,31 @@ impl SnapshotDestination {
             }
             let folder = object_store::path::Path::parse(folder.trim_end_matches('/'))
                 .map_err(|error| Error::Invalid(error.to_string()))?;
-            return Ok(Self::ObjectStore { store: Arc::new(s3::bucket(bucket)?), folder, url: text.to_owned() });
+            return Ok(Self::ObjectStore {
+                store: Arc::new(s3::bucket(bucket, secret)?),
+                folder,
+                url: text.to_owned(),
+            });
         }
         let dir = PathBuf::from(text);
         if !dir.is_absolute() || text.contains("://") {
             return Err(Error::Invalid(format!("{text} is neither an absolute path nor s3://bucket/folder")));
         }
         Ok(Self::Directory(dir))
+    }
+
+    /// Checks, without writing, that the directory exists, is writable and is not `reserved`, or that the bucket can be
+    /// listed. A missing directory may be a missing mount, so it is created only with `may_create`.
+    pub(crate) async fn probe(&self, reserved: Reserved, may_create: bool) -> Result<(), Error> {
+        match self {
+            Self::Directory(dir) => {
+                let dir = dir.clone();
+                task::blocking(move || probe_directory(&reserved.check(&dir)?, may_create)).await.map_err(storage_error)
+            }
+            Self::ObjectStore { store, folder, .. } => {
+                store.list(Some(folder)).try_next().await.map(drop).map_err(storage_error)
+            }
+        }
     }
 
     /// Lists the file names at the destination.
@@ -173,6 +194,14 @@ impl SnapshotDestination {
             Self::ObjectStore { store, folder, .. } => upload(store.as_ref(), &folder.clone().join(name), source).await,
         }
     }
+}
+
+fn probe_directory(dir: &Path, may_create: bool) -> io::Result<()> {
+    if may_create {
+        base::fs::create_dirs(dir, 0o700)?;
+    }
+    std::fs::read_dir(dir)?;
+    Ok(nix::unistd::access(dir, nix::unistd::AccessFlags::W_OK)?)
 }
 
 fn list_directory(dir: &Path) -> Result<Vec<String>, Error> {

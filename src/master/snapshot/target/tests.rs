@@ -7,7 +7,6 @@ use axum::body::Bytes;
 use axum::extract::{Path as Parameter, Query, State as Shared};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use object_store::aws::AmazonS3Builder;
 use parking_lot::Mutex;
 use state::{Command, Key, PutObjectOp, RaftEntryId, RecordHeader, State, StoreTransactionOp};
 
@@ -16,9 +15,9 @@ use crate::snapshot::{SnapshotRecoveryKey, open};
 
 #[test]
 fn only_absolute_paths_and_s3_urls_are_destinations() {
-    assert!(matches!(SnapshotDestination::parse("/var/backups/hactl"), Ok(SnapshotDestination::Directory(_))));
+    assert!(matches!(SnapshotDestination::parse("/var/backups/hactl", None), Ok(SnapshotDestination::Directory(_))));
     for wrong in ["backups", "s3://", "ftp://x", "https://x/y"] {
-        assert!(SnapshotDestination::parse(wrong).is_err(), "{wrong}");
+        assert!(SnapshotDestination::parse(wrong, None).is_err(), "{wrong}");
     }
 }
 
@@ -92,12 +91,11 @@ async fn bucket() -> (FakeS3Bucket, SnapshotDestination) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let address = listener.local_addr().expect("address");
     tokio::spawn(async move { axum::serve(listener, routes).await });
-    let settings = AmazonS3Builder::new()
-        .with_endpoint(format!("http://{address}"))
-        .with_allow_http(true)
-        .with_region("here")
-        .with_access_key_id("AKID")
-        .with_secret_access_key("secret");
+    let endpoint = format!("http://{address}");
+    let secret =
+        [("AWS_ENDPOINT_URL", endpoint.as_str()), ("AWS_ACCESS_KEY_ID", "AKID"), ("AWS_SECRET_ACCESS_KEY", "secret")];
+    let secret = Values::from(secret.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    let settings = s3::from_secret(&secret).expect("valid");
     let store = Arc::new(s3::build_bucket(settings, "vault", s3::S3HttpConnector::default()).expect("a bucket"));
     let folder = object_store::path::Path::from("backups/one");
     (bucket, SnapshotDestination::ObjectStore { store, folder, url: "s3://vault/backups/one".into() })

@@ -112,7 +112,7 @@ impl UpgradeSimulation {
                 heartbeats: Default::default(),
                 now: self.operations.now.clone(),
                 seeds: Arc::new(SeedGenerator::new(self.term)),
-                store_limits: Default::default(),
+                store_limits: Arc::new(crate::StoreLimits::default),
             };
             let driver = UpgradeDriver::new(self.operations.cluster.clone(), context, self.term);
             self.driver = Some((leader, tokio::spawn(driver.run())));

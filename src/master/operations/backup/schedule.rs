@@ -1,0 +1,51 @@
+//! Derives the schedule and the destination of automatic snapshots from the cluster's settings.
+
+use std::path::Path;
+use std::time::Duration;
+
+use control::object::encryption::SecretEncryptor;
+use state::State;
+
+use crate::Error;
+use crate::settings::secrets::{self, SecretError, Values};
+use crate::snapshot::{AutoSnapshotConfig, DEFAULT_DIR, SnapshotDestination, s3};
+
+/// Everything on which automatic snapshots depend. Their tasks start again when it changes.
+#[derive(Clone, PartialEq)]
+pub(crate) struct Inputs {
+    interval: Duration,
+    keep: usize,
+    dir: Option<String>,
+    credentials: Result<Option<Values>, SecretError>,
+}
+
+impl Inputs {
+    /// Reads the settings, and the credentials of a bucket.
+    pub fn read(settings: &::settings::Settings, state: &State, keys: &dyn SecretEncryptor) -> Self {
+        let dir = settings.snapshot_dir.clone();
+        let is_bucket = dir.as_ref().is_some_and(|dir| dir.starts_with("s3://"));
+        let credentials = if is_bucket { secrets::read(state, keys, s3::SECRET) } else { Ok(None) };
+        Self { interval: settings.snapshot_interval, keep: settings.snapshots_kept(), dir, credentials }
+    }
+
+    /// Returns the schedule, or `None` if automatic snapshots are off. Blocks briefly.
+    ///
+    /// # Errors
+    /// Fails if the destination or its credentials are invalid.
+    pub fn resolve(self, data_dir: &Path) -> Result<Option<AutoSnapshotConfig>, Error> {
+        if self.interval.is_zero() {
+            return Ok(None);
+        }
+        let credentials = self.credentials.map_err(|error| Error::Invalid(error.to_string()))?;
+        let target = match &self.dir {
+            Some(dir) => SnapshotDestination::parse(dir, credentials.as_ref())?,
+            None => SnapshotDestination::Directory(data_dir.join(DEFAULT_DIR)),
+        };
+        Ok(Some(AutoSnapshotConfig {
+            interval: self.interval,
+            keep: self.keep,
+            target,
+            on_every_master: self.dir.is_none(),
+        }))
+    }
+}
