@@ -28,6 +28,7 @@ mod routes;
 mod runtime_class;
 mod services;
 mod settings_in_use;
+mod settings_retention;
 mod storage;
 #[cfg(test)]
 mod tests;

@@ -1,11 +1,12 @@
 //! Compares a change of the cluster's settings with what is in use: rejects one that would give an address two owners,
 //! and warns of everything that stays as it was or stops working.
 
+use ::settings::ClusterSettings;
 use objects::{FieldError, FieldErrorType, meta};
 use serde_json::Value;
 use state::State;
 
-use super::{AdmissionError, AdmissionRequest};
+use super::{AdmissionError, AdmissionRequest, settings_retention};
 use crate::network::addresses::{self, Source};
 use crate::network::{self, ClusterNetworkSettings};
 use crate::node::taints::added_toleration_seconds;
@@ -14,7 +15,7 @@ use crate::object::record;
 use crate::{Settings, cluster_settings, storage};
 
 /// Returns the old and the new settings if the request changes them.
-fn change(request: &AdmissionRequest<'_>) -> Option<(Settings, Settings)> {
+fn change(request: &AdmissionRequest<'_>) -> Option<(ClusterSettings, ClusterSettings)> {
     let object = &*request.object;
     let is_settings = request.kind.resource() == ("", "configmaps")
         && meta::namespace(object) == ::settings::NAMESPACE
@@ -23,9 +24,7 @@ fn change(request: &AdmissionRequest<'_>) -> Option<(Settings, Settings)> {
         return None;
     }
 
-    let parse = |object: &Value| {
-        Settings::default().with_cluster(&::settings::ClusterSettings::from_stored(&cluster_settings::texts(object)))
-    };
+    let parse = |object: &Value| ClusterSettings::from_stored(&cluster_settings::texts(object));
     let old = parse(request.old?);
     let new = parse(object);
     (old != new).then_some((old, new))
@@ -33,7 +32,10 @@ fn change(request: &AdmissionRequest<'_>) -> Option<(Settings, Settings)> {
 
 pub(super) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let Some((old, new)) = change(request) else { return Ok(()) };
-    let Some((name, message)) = conflict(state, &old.network, &new.network) else { return Ok(()) };
+    let quota = settings_retention::quota_conflict(state.bytes(), &old, &new).map(|message| ("store-quota", message));
+    let old = Settings::default().with_cluster(&old);
+    let new = Settings::default().with_cluster(&new);
+    let Some((name, message)) = quota.or_else(|| conflict(state, &old.network, &new.network)) else { return Ok(()) };
     let field = format!("data[{name}]");
     Err(AdmissionError::Invalid(vec![FieldError::new(field.as_str(), FieldErrorType::Forbidden, message)]))
 }
@@ -64,7 +66,11 @@ fn conflict(
 }
 
 pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<String> {
-    change(request).map(|(old, new)| consequences(state, &old, &new)).unwrap_or_default()
+    let Some((old, new)) = change(request) else { return Vec::new() };
+    let defaults = Settings::default();
+    let mut warnings = consequences(state, &defaults.with_cluster(&old), &defaults.with_cluster(&new));
+    warnings.extend(settings_retention::warnings(&old, &new));
+    warnings
 }
 
 fn consequences(state: &State, old: &Settings, new: &Settings) -> Vec<String> {
@@ -125,7 +131,7 @@ mod tests {
         let all = format!("load-balancer-pool=192.0.2.10-12 external-ips=192.0.2.20-21 virtual-ip=192.0.2.9 {changes}");
         let pairs = all.split_whitespace().filter_map(|pair| pair.split_once('='));
         let texts = pairs.map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
-        Settings::default().with_cluster(&::settings::ClusterSettings::parse(&texts).expect(changes))
+        Settings::default().with_cluster(&ClusterSettings::parse(&texts).expect(changes))
     }
 
     fn world() -> ControllerTestHarness {

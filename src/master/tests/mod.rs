@@ -22,6 +22,7 @@ mod heartbeat_timeout;
 mod joins;
 mod limits;
 mod listeners;
+mod live_settings;
 mod machines;
 mod manifests;
 mod quota;

@@ -1,0 +1,67 @@
+//! Tests that a running master follows changes of the cluster's settings, and reports those that it cannot honour.
+
+use http::Method;
+use rpc::pki::{files, inspect};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::Check;
+
+const SETTINGS: &str = "/api/v1/namespaces/kube-system/configmaps/hactl-settings";
+
+async fn wait_until(what: &str, holds: impl Fn() -> bool) {
+    let poll = async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, poll).await.expect(what);
+}
+
+/// Replaces all settings through the API, once the leader has stored them.
+async fn replace(master: &RunningTestMaster, data: Value) {
+    let stored = async {
+        while master.get(SETTINGS).await != StatusCode::OK {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, stored).await.expect("the settings are stored");
+
+    let mut api = master.api().await;
+    let (_, mut object) = api.send(Method::GET, SETTINGS, Value::Null).await;
+    object["data"] = data;
+    let (status, response) = api.send(Method::PUT, SETTINGS, object).await;
+    assert_eq!(status, StatusCode::OK, "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changes_take_effect_and_are_audited_to_the_last() {
+    let dir = tempfile::tempdir().expect("tempdir");
+    let log = dir.path().join("audit.log");
+    let missing = dir.path().join("not-mounted");
+    let one = start_first_master().await;
+    one.wait_for_leader().await;
+    let is_logged = |facts: &[&str]| {
+        let text = std::fs::read_to_string(&log).unwrap_or_default();
+        text.lines().any(|line| facts.iter().all(|fact| line.contains(*fact)))
+    };
+    let is_reported = || {
+        let raised = one.config.health.current();
+        raised.of(Check::Snapshots).any(|problem| problem.message.contains("not-mounted"))
+    };
+    let has_name = || {
+        let pem = PkiDir::new(&one.config.data_dir).credential(files::API).expect("readable").certificate_pem;
+        inspect::server_names(&pem, files::API).expect("valid").iter().any(|name| name == "api.example")
+    };
+
+    replace(&one, json!({"audit-log-path": log, "snapshot-dir": missing, "tls-san": "api.example"})).await;
+    wait_until("the change is audited", || is_logged(&["hactl.io/changed-settings", "tls-san"])).await;
+    wait_until("the certificate has the name", has_name).await;
+    wait_until("the folder is reported", is_reported).await;
+    assert!(!missing.exists());
+
+    replace(&one, json!({"snapshot-interval": "off"})).await;
+    wait_until("the last request is audited", || is_logged(&[SETTINGS, r#""verb":"update""#, "system:masters"])).await;
+    wait_until("the name and the problem are gone", || !has_name() && !is_reported()).await;
+    one.stop().await;
+}
