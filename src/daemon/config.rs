@@ -53,7 +53,8 @@ pub fn master_config(
         election_max: settings.raft_election_timeout_max,
     };
     config.client_secret_file = settings.console_oidc_client_secret_file.clone();
-    config.reserved.data_dir = Some((data_dir.to_owned(), cleanup::is_owned));
+    let is_owned: fn(&str) -> bool = cleanup::is_owned;
+    config.reserved.data_dir = Some((data_dir.to_owned(), is_owned));
     config.reserved.dirs = vec![kubelet::provisioned_volumes(data_dir), settings.root_dir.clone()];
     config.reserved.dirs.extend(config.manifests.as_ref().map(|folder| folder.dir.clone()));
     config.reserved.dirs.extend(settings.pod_manifest_path.clone());

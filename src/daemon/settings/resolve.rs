@@ -239,6 +239,9 @@ fn with_origin(error: ::settings::Error, values: &SettingValues) -> SettingsErro
 
 /// Returns a machine's value as the cluster stores it, which for some settings is the contents of a file.
 fn stored_text(setting: &SettingDefinition, value: &UnparsedSettingValue) -> Result<String, SettingsError> {
+    /// The size limit of a ConfigMap.
+    const MAX_FILE_BYTES: u64 = 1 << 20;
+
     if !setting.is_file {
         return Ok(value.text.clone());
     }
@@ -250,7 +253,8 @@ fn stored_text(setting: &SettingDefinition, value: &UnparsedSettingValue) -> Res
     if !value.text.starts_with('/') {
         return Err(invalid("must be an absolute path".to_owned()));
     }
-    std::fs::read_to_string(&value.text).map_err(|error| invalid(format!("{} cannot be read: {error}", value.text)))
+    let text = rpc::trusted_path::read_to_string(Path::new(&value.text), MAX_FILE_BYTES);
+    text.map_err(|error| invalid(format!("{} cannot be read: {error}", value.text)))
 }
 
 /// A cluster setting to which a machine's flag, variable or file gives another value, which is not in effect.
