@@ -16,6 +16,8 @@ use crate::cli::output::{Progress, print_warning};
 use crate::cli::workload::client::{self, ConfigFlags};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Time to wait for the leader of a new cluster to create the ConfigMap.
+const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default time to wait for a change that needs no restart.
 const LIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Default time to wait for a rolling restart.
@@ -149,7 +151,16 @@ impl ChangeFlags {
         let path =
             format!("/api/v1/namespaces/{namespace}/configmaps/{}?fieldManager=hactl{dry_run}", ::settings::NAME);
         let content = ("application/merge-patch+json", serde_json::to_vec(&json!({"data": changes}))?);
-        client::json_with_warnings(&api, client::request("PATCH", &path, "application/json", Some(content))?).await
+        let request = client::request("PATCH", &path, "application/json", Some(content))?;
+
+        let started = Instant::now();
+        loop {
+            match client::try_with_warnings(&api, request.clone()).await? {
+                Err(error) if client::is_code(&error, 404) && started.elapsed() < CREATION_TIMEOUT => {}
+                result => return result.map_err(client::user_error),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Waits until no machine that responds has yet to try the change of `revision`, and prints the report.

@@ -86,9 +86,9 @@ pub async fn json(client: &kube::Client, request: Request<Vec<u8>>) -> Result<Va
     try_request(client, request).await?.map_err(user_error)
 }
 
-/// Like [`json()`], and prints the warnings of the response.
-pub async fn json_with_warnings(client: &kube::Client, request: Request<Vec<u8>>) -> Result<Value> {
-    with_retries(async || send_and_warn(client, request.clone()).await).await?.map_err(user_error)
+/// Like [`try_request`], and prints the warnings of the response.
+pub async fn try_with_warnings(client: &kube::Client, request: Request<Vec<u8>>) -> Result<Result<Value, kube::Error>> {
+    with_retries(async || send_and_warn(client, request.clone()).await).await
 }
 
 async fn send_and_warn(client: &kube::Client, request: Request<Vec<u8>>) -> Result<Value, kube::Error> {
