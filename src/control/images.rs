@@ -150,7 +150,7 @@ impl ImageRecord {
         self.images.iter().find(|image| image.name == name).map(|image| image.digest.as_str())
     }
 
-    /// Returns the [`image_id`]s under which a Node's status lists an image that a container can use without a registry.
+    /// Returns the [`image_id`]s under which a Node lists an image that a container can use without a registry.
     pub(crate) fn usable_ids(&self, container: &Value) -> Vec<u32> {
         let name = json::text(container, "image");
         let (tagged, digest) = match name.split_once('@') {

@@ -654,7 +654,9 @@ mod tests {
         for namespace in ["default", "other"] {
             let mut pod = pod("a", &format!("pod-{namespace}"), "n2");
             pod["metadata"]["namespace"] = namespace.into();
-            pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "web", "controller": true}]);
+            pod["metadata"]["ownerReferences"] = json!([{
+                "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "web", "controller": true,
+            }]);
             put(&mut state, "pods", pod);
         }
         let other = full(&mut AssignmentTracker::default(), &state, "n2", 3);
