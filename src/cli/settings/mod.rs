@@ -2,6 +2,7 @@
 
 mod catalog;
 mod change;
+mod check;
 mod report;
 
 use anyhow::Result;
@@ -33,6 +34,7 @@ enum SettingsCommand {
     Get(report::GetArgs),
     Set(change::SetArgs),
     Unset(change::UnsetArgs),
+    Check(check::CheckArgs),
 }
 
 impl SettingsArgs {
@@ -43,6 +45,7 @@ impl SettingsArgs {
             Some(SettingsCommand::Get(command)) => command.run().await,
             Some(SettingsCommand::Set(command)) => command.run().await,
             Some(SettingsCommand::Unset(command)) => command.run().await,
+            Some(SettingsCommand::Check(command)) => command.run(),
         }
     }
 }

@@ -79,6 +79,11 @@ impl clap::FromArgMatches for SettingFlags {
 }
 
 impl SettingFlags {
+    /// Returns flags that set nothing and select this settings file, or else the default one.
+    pub(super) fn with_file(config: Option<PathBuf>) -> Self {
+        Self { config, ..Self::default() }
+    }
+
     /// Returns flags that set nothing and select an empty settings file.
     pub(crate) fn without_file() -> Self {
         Self { config: Some(PathBuf::from("/dev/null")), ..Self::default() }
