@@ -71,6 +71,7 @@ impl FileAuditLog {
         health: Registry<Check>,
     ) -> Result<Arc<Self>, Error> {
         let file_error = |source| Error::File { path: "the audit log".into(), source };
+        let health = health.about(::settings::setting!(audit_log_path).name);
         let out = Dispatcher { config: config.clone(), reserved, health, writer: None, last_error_logged: None };
         let (lines, receiver) = mpsc::channel();
         let waiting = Arc::new(AtomicUsize::new(0));

@@ -21,7 +21,7 @@ fn changes_are_atomic_and_an_administrator_can_undo_a_lock_out() {
     let report = reported(&local, "event-ttl");
     assert_eq!([&report["value"], &report["source"], &report["state"]], ["2h", "cluster", "InEffect"]);
 
-    let file = local.work_dir().join("probe.yaml");
+    let file = local.dir().join("probe.yaml");
     let mut attempts = 0;
     let mut wait_until_writable = |expected: bool| {
         eventually_promptly("the store's quota changes", || {

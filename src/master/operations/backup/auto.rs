@@ -93,7 +93,7 @@ impl Saver {
 
     /// Reports what would keep this master from saving, and keeps its own copy if the destination is the default.
     async fn monitor(self, schedule: Result<Option<AutoSnapshotConfig>, Error>) {
-        let health = self.health.about("snapshot-monitor");
+        let health = self.health.about(::settings::setting!(snapshot_dir).name);
         health.clear(Check::Snapshots);
         self.health.clear(Check::SnapshotAge);
         let schedule = match schedule {
