@@ -147,7 +147,8 @@ pub async fn serve(
         })?;
         return announce.await;
     }
-    let roles = roles::run(data_dir, installation, flags, COMMIT);
+    let flags = flags.without_cluster_flags();
+    let roles = roles::run(data_dir, installation, &flags, COMMIT);
     let announce = async {
         announce.await?;
         // From here on this process is the server, and it exits only when its roles do.

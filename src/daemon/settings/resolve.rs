@@ -104,6 +104,15 @@ impl SettingFlags {
         definitions().iter().filter_map(unrecorded).collect()
     }
 
+    /// Returns a copy for the roles that run after `init` or `join`, which have used the flags of cluster settings.
+    #[must_use]
+    pub fn without_cluster_flags(&self) -> Self {
+        let is_of_cluster = |name: &str| find(name).is_some_and(|setting| setting.scope == Scope::Cluster);
+        let mut flags = self.clone();
+        flags.given.retain(|name, value| !is_of_cluster(name) || !value.origin.starts_with("--"));
+        flags
+    }
+
     /// Returns the arguments that give these settings to a process with the same environment.
     pub(crate) fn arguments(&self) -> Vec<OsString> {
         let flags = self.given.iter().filter(|(_, value)| value.origin.starts_with("--"));

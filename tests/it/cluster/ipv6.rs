@@ -109,7 +109,7 @@ impl Drop for Master {
 
 #[test]
 fn masters_join_over_ipv6_and_agree_on_ranges_that_are_added_later() {
-    let mut one =
+    let one =
         Master::install("one", &["init", "--cluster-cidr=198.18.0.0/16", "--service-cluster-ip-range=198.19.0.0/17"]);
     let address = one.address(0).to_string();
     let command = one.wait_for_line(&format!("hactl cluster join '{address}' --master"));
@@ -118,9 +118,6 @@ fn masters_join_over_ipv6_and_agree_on_ranges_that_are_added_later() {
     let mut two = Master::install("two", &join);
     two.wait_for_masters(2, 0);
 
-    // The flags of `init` would conflict with the new ranges for as long as that process runs.
-    one.restart(&["run"]);
-    one.wait_for_masters(2, 0);
     let added = one.hactl(&["settings", "set", PODS, SERVICES]);
     assert!(added.status.success(), "{}", text(&added.stderr));
     let three = Master::install("three", &["join", &two.address(0).to_string(), "--master", "--token", token]);

@@ -26,7 +26,7 @@ fn member<'a>(status: &'a serde_json::Value, name: &str) -> Option<&'a serde_jso
     status["members"].as_array().expect("members").iter().find(|member| member["name"] == name)
 }
 
-fn replace(local: &LocalTestCluster, name: &str, arguments: &[&str]) -> Output {
+pub(super) fn replace(local: &LocalTestCluster, name: &str, arguments: &[&str]) -> Output {
     Command::new(HACTL)
         .args(["cluster", "replace", "--no-start", "--data-dir"])
         .arg(local.dir().join(name))

@@ -7,6 +7,7 @@ pub(crate) mod peer_port;
 pub(crate) mod preflight;
 pub(crate) mod recovery;
 pub(crate) mod replication;
+pub(crate) mod settings;
 pub(crate) mod shedding;
 pub(crate) mod start;
 pub(crate) mod task_failures;
