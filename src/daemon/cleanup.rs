@@ -46,7 +46,8 @@ const KEY_FILES: [&str; 25] = [
 /// The user's seccomp profiles, which are kept although they are in a directory of hactl.
 const SECCOMP_PROFILES: &str = "kubelet/seccomp";
 /// All other entries that hactl creates in a data dir, except `volumes`.
-const OTHER_ENTRIES: [&str; 27] = [
+const OTHER_ENTRIES: [&str; 28] = [
+    crate::upgrade::settings_trial::FILE,
     master::settings::cache::FILE,
     "address.json",
     "admin.kubeconfig",

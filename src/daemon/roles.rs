@@ -23,8 +23,9 @@ use crate::installation::{Installation, InstalledNodeConfig};
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
 use crate::process::{cancel_on_signal, crash_log, health, init_logging, raise_open_file_limit, reexec};
 use crate::settings::live::Follower;
-use crate::settings::{ResolvedSettings, SettingFlags};
+use crate::settings::{ResolvedSettings, SettingFlags, Settings};
 use crate::upgrade::LocalMachineAgent;
+use crate::upgrade::settings_trial::{self, Start};
 use crate::virtual_ip::VirtualIp;
 use crate::{cleanup, docker_host, systemd};
 
@@ -35,8 +36,8 @@ const MUTANT_ENV: &str = "HACTL_MUTANT";
 /// Runs every role of the installation until a signal arrives. If one role exits, all others are stopped.
 ///
 /// Shutdown is ordered: the kubelet announces the restart, then the master and the proxy drain, and the heartbeat stops
-/// last. `commit` is the git commit that a master reports as its build. At the end of an object's quarantine, the
-/// process shuts down in the same way and then executes itself again.
+/// last. `commit` is the git commit that a master reports as its build. At the end of an object's quarantine, and
+/// for changed settings, the process shuts down in the same way and then executes itself again.
 ///
 /// # Errors
 /// Fails if a setting is invalid, the data directory is locked or needs repair, or a role fails.
@@ -50,8 +51,20 @@ pub fn run<'a>(
 }
 
 async fn run_roles(data_dir: &Path, installation: &Installation, flags: &SettingFlags, commit: &str) -> Result<()> {
-    let settings = flags.resolve_in(data_dir, &installation.settings)?;
-    init_logging(&settings)?;
+    let mut settings = flags.resolve_in(data_dir, &installation.settings)?;
+    let trial = settings_trial::begin(data_dir, &mut settings);
+    let is_trial = matches!(trial, Ok(Start::Trying));
+    match init_logging(&settings) {
+        Err(error) if settings.own_value(crate::setting!(log)).is_none() => {
+            // The cluster's filter must not keep a machine from starting, because it could not learn of a better one.
+            init_logging(&Settings::default())?;
+            tracing::error!(error = base::error::chain(&error), "failed to use the cluster's log filter");
+            if is_trial {
+                return reexec(data_dir, flags);
+            }
+        }
+        result => result?,
+    }
     if installation.node.is_some()
         && let Some(warning) = docker_host::mismatch_warning(&settings)
     {
@@ -95,10 +108,12 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     let restart = kubelet::RestartNotifier::default();
     let agent =
         LocalMachineAgent::start(data_dir, &installation.cluster_id, &follower, commit, &link, &restart, &tasks);
+    let retry = agent.restart_request();
+    follow_settings_trial(&tasks, data_dir, trial, &retry);
     let agent: Arc<dyn rpc::machine::MachineAgent> = Arc::new(agent);
     let addresses = HostAddressWatcher::new(data_dir, installation, &settings);
     let disk = SyncMonitor::default();
-    let retry = spawn_crash_log_upkeep(&tasks, data_dir.to_owned(), installation.master.is_some());
+    spawn_crash_log_upkeep(&tasks, data_dir.to_owned(), installation.master.is_some(), retry.clone());
 
     let shutdown = CancellationToken::new();
     let mut roles = JoinSet::new();
@@ -181,22 +196,34 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         crash_log::record_failure(data_dir, error).await;
     }
 
-    if retry.is_cancelled() && !signalled.is_cancelled() {
+    // Without systemd, nothing else would start the previous settings.
+    let has_failed_trial = is_trial && result.is_err();
+    if (retry.is_cancelled() || has_failed_trial) && !signalled.is_cancelled() {
         if let Err(error) = &result {
             tracing::warn!(error = base::error::chain(error), "a role failed before the restart");
         }
-        tracing::info!("restarting to retry an object whose quarantine has ended");
+        tracing::info!("restarting to retry an object whose quarantine has ended, or to apply settings");
         return reexec(data_dir, flags);
     }
     result
 }
 
-/// Returns the token that requests a restart at the end of a quarantine.
-fn spawn_crash_log_upkeep(tasks: &Supervisor, data_dir: PathBuf, is_master: bool) -> CancellationToken {
-    let retry = CancellationToken::new();
-    let request = retry.clone();
+fn follow_settings_trial(tasks: &Supervisor, data_dir: &Path, trial: Result<Start>, restart: &CancellationToken) {
+    match trial {
+        Ok(Start::Ordinary) => {}
+        Ok(Start::Trying) => {
+            tasks.once("settings-trial", settings_trial::expire(data_dir.to_owned(), restart.clone()));
+        }
+        Ok(Start::Reverted) => {
+            tracing::warn!("started with the previous settings, because the new ones were not confirmed")
+        }
+        Err(error) => tracing::warn!(error = base::error::chain(&error), "failed to try the new settings"),
+    }
+}
+
+/// Starts the task that cancels `request` for a restart at the end of a quarantine.
+fn spawn_crash_log_upkeep(tasks: &Supervisor, data_dir: PathBuf, is_master: bool, request: CancellationToken) {
     tasks.restarting("crash-log", move || crash_log::maintain(data_dir.clone(), is_master, request.clone()));
-    retry
 }
 
 /// Creates the group for the tasks that belong to no role. They run until the roles have stopped.

@@ -88,6 +88,13 @@ impl ClusterSettings {
         public.filter_map(|setting| Some((setting.name.to_owned(), self.text(setting)?.to_owned()))).collect()
     }
 
+    /// Returns the values that are set and take effect at a restart, by name.
+    pub fn restart_texts(&self) -> BTreeMap<String, String> {
+        let mut texts = self.texts.clone();
+        texts.retain(|name, _| needs_restart(name));
+        texts
+    }
+
     /// Returns why entries of the stored data are not in effect.
     pub fn ignored(&self) -> &[Error] {
         &self.ignored
@@ -123,6 +130,20 @@ impl ClusterSettings {
         }
         Ok(())
     }
+}
+
+fn needs_restart(name: &str) -> bool {
+    find(name).is_some_and(|setting| setting.needs_restart)
+}
+
+/// Returns `texts` with the settings that need a restart set or unset as in `replacement`. Both map names to values.
+pub fn with_restart_texts(
+    mut texts: BTreeMap<String, String>,
+    replacement: &BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    texts.retain(|name, _| !needs_restart(name));
+    texts.extend(replacement.clone().into_iter().filter(|(name, _)| needs_restart(name)));
+    texts
 }
 
 fn check_entry(name: &str, text: &str) -> Result<(), Error> {

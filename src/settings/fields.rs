@@ -40,7 +40,7 @@ pub struct Settings {
     /// Format of log lines.
     #[arg(long, default_value = "text", value_parser = units::logging_format, groups = [NODE, RESTART])]
     pub logging_format: units::LoggingFormat,
-    /// Whether `hactl cluster upgrade` may replace this machine's binary. Only the machine itself can set this.
+    /// Whether `hactl cluster upgrade` may replace this machine's binary, and `cluster reboot` may reboot it.
     #[arg(long, default_value = "true", value_parser = units::boolean, action = clap::ArgAction::Set)]
     pub remote_upgrade: bool,
 

@@ -14,6 +14,6 @@ mod rules;
 pub mod units;
 
 pub use catalog::{Scope, SettingDefinition, definition_of_field, definitions, find, similar_name};
-pub use cluster::{ClusterSettings, NAME, NAMESPACE};
+pub use cluster::{ClusterSettings, NAME, NAMESPACE, with_restart_texts};
 pub use error::Error;
 pub use fields::Settings;

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** only the machine's own settings decide whether a master may install a binary here or reboot.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Seek;
 use std::os::unix::fs::MetadataExt;
@@ -16,11 +17,14 @@ use parking_lot::Mutex;
 use rpc::link::{DataplaneHealth, ProxyLink};
 use rpc::machine::{ByteStream, FileStream, MachineAgent, MachineError, MachineErrorKind, VersionInfo};
 use rpc::pb;
+use rpc::pb::apply_settings_request::Action;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::attempt::{LeaderCall, give_up, never_activated};
 use super::directory::{INCOMING, Step, UpgradeDirectory, remove_file};
 use super::host::{SystemdHost, UpgradeHost};
+use super::settings_trial;
 use super::staging::{self, Staging};
 use crate::error::{Error, ErrorContextExt};
 use crate::settings::ResolvedSettings;
@@ -123,6 +127,7 @@ struct AgentState {
     staging: tokio::sync::Mutex<()>,
     /// The time at which this process started a reboot.
     rebooting_since: Mutex<Option<Instant>>,
+    restart_request: CancellationToken,
 }
 
 /// Finds the binary that the unit of this data directory runs. Blocks.
@@ -189,7 +194,13 @@ impl LocalMachineAgent {
             is_main_process,
             staging,
             rebooting_since: Mutex::default(),
+            restart_request: CancellationToken::new(),
         }))
+    }
+
+    /// Returns the token whose cancellation asks this process to execute itself again.
+    pub fn restart_request(&self) -> CancellationToken {
+        self.0.restart_request.clone()
     }
 
     /// Waits until the attempt has ended, and ends it early if this binary's dataplane keeps failing.
@@ -301,6 +312,28 @@ impl AgentState {
         Ok(())
     }
 
+    fn apply_settings(&self, request: &pb::ApplySettingsRequest) -> Result<(), MachineError> {
+        if request.instance != self.instance || self.restart_request.is_cancelled() {
+            return Err(MachineError::unavailable("hactl is restarting"));
+        }
+        let mut values = BTreeMap::new();
+        for pair in &request.values {
+            let (name, text) = pair.split_once('=').ok_or_else(|| MachineError::rejected("a setting has no value"))?;
+            values.insert(name.to_owned(), text.to_owned());
+        }
+
+        let previous = match Action::try_from(request.action) {
+            Ok(Action::Try) => self.context.settings.cluster().map_err(Error::from)?.restart_texts(),
+            Ok(Action::Restore) => values.clone(),
+            Ok(Action::Keep) => return Ok(settings_trial::end(&self.context.data_dir)?),
+            Err(_) => return Err(MachineError::rejected("its hactl does not know this action")),
+        };
+        tracing::info!(?values, "restarting for changed settings at the request of the leader");
+        settings_trial::prepare(&self.context.data_dir, values, previous)?;
+        self.restart_request.cancel();
+        Ok(())
+    }
+
     fn describe(&self) -> Result<pb::MachineDescription, MachineError> {
         if self.rebooting_since.lock().is_some_and(|since| since.elapsed() < SHUTDOWN_TIME) {
             return Err(MachineError::unavailable("it is shutting down"));
@@ -353,7 +386,7 @@ impl MachineAgent for LocalMachineAgent {
         };
         // The task outlives a cancelled call in order to clean up.
         let state = self.0.clone();
-        let cancelled = tokio_util::sync::CancellationToken::new();
+        let cancelled = CancellationToken::new();
         let _cancel_on_drop = cancelled.clone().drop_guard();
         let content = content.take_until(cancelled.cancelled_owned()).boxed();
         let task = task::spawn("stage-binary", async move {
@@ -405,6 +438,10 @@ impl MachineAgent for LocalMachineAgent {
 
     async fn reboot(&self, boot: String) -> Result<(), MachineError> {
         self.run(move |state| state.reboot(&boot)).await
+    }
+
+    async fn apply_settings(&self, request: pb::ApplySettingsRequest) -> Result<(), MachineError> {
+        self.run(move |state| state.apply_settings(&request)).await
     }
 
     async fn collect(&self, request: pb::CollectDiagnosticsRequest) -> Result<FileStream, MachineError> {

@@ -18,6 +18,7 @@ mod agent;
 mod attempt;
 mod directory;
 mod host;
+pub(crate) mod settings_trial;
 mod staging;
 #[cfg(test)]
 mod tests;

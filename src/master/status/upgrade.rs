@@ -22,7 +22,7 @@ pub fn status(upgrade: &UpgradeRecord) -> pb::UpgradeStatus {
     let header = &upgrade.header;
     let phase = match header.phase {
         UpgradePhase::Staging => WirePhase::Staging,
-        UpgradePhase::Upgrading | UpgradePhase::Rebooting => WirePhase::Upgrading,
+        UpgradePhase::Upgrading | UpgradePhase::Rebooting | UpgradePhase::Reconfiguring => WirePhase::Upgrading,
         UpgradePhase::RollingBack => WirePhase::RollingBack,
         UpgradePhase::CleaningUp | UpgradePhase::Rebalancing => WirePhase::CleaningUp,
         UpgradePhase::Succeeded => WirePhase::Succeeded,
@@ -41,6 +41,7 @@ pub fn status(upgrade: &UpgradeRecord) -> pb::UpgradeStatus {
     let operation = match header.operation {
         Operation::Upgrade => pb::RollingOperation::Upgrade,
         Operation::Reboot => pb::RollingOperation::Reboot,
+        Operation::Restart => pb::RollingOperation::Restart,
     };
     pb::UpgradeStatus {
         operation: operation.into(),
@@ -67,6 +68,11 @@ pub fn title(header: &UpgradeHeader) -> String {
     match header.operation {
         Operation::Upgrade => format!("an upgrade to {}", target(header)),
         Operation::Reboot => "a reboot of the machines".to_owned(),
+        Operation::Restart => {
+            let is_changed = |name: &&str| header.settings.get(*name) != header.previous_settings.get(*name);
+            let changed = names(::settings::definitions().iter().map(|setting| setting.name).filter(is_changed));
+            format!("a restart for {}", if changed.is_empty() { "the cluster's settings" } else { changed.as_str() })
+        }
     }
 }
 
@@ -80,6 +86,7 @@ pub fn summary(upgrade: &UpgradeRecord) -> String {
     let done = count(&[Upgraded]);
     let total = count(&[Pending, Staged, Draining, Restarting, Upgraded]);
     let is_reboot = header.operation == Operation::Reboot;
+    let is_restart = header.operation == Operation::Restart;
     let step = match header.phase {
         UpgradePhase::Rebooting => match upgrade.in_state(Draining).chain(upgrade.in_state(Restarting)).next() {
             Some(machine) if machine.state == Draining => {
@@ -91,6 +98,12 @@ pub fn summary(upgrade: &UpgradeRecord) -> String {
         UpgradePhase::Rebalancing => "rebalancing the pods".to_owned(),
         UpgradePhase::Succeeded if is_reboot => format!("{done} of {total} machines rebooted"),
         _ if is_reboot => format!("the reboot stopped after {done} of {total} machines: {}", header.failure),
+        UpgradePhase::Reconfiguring => format!("{done} of {total} machines restarted"),
+        UpgradePhase::Succeeded if is_restart => format!("{done} of {total} machines restarted"),
+        UpgradePhase::RolledBack | UpgradePhase::Failed | UpgradePhase::Dismissed if is_restart => {
+            let undone = if header.settings == header.previous_settings { "" } else { ", and the change was undone" };
+            format!("{} failed{undone}: {}", title(header), header.failure)
+        }
         UpgradePhase::Staging => format!("copying {target} to the machines ({} of {total})", count(&[Staged])),
         UpgradePhase::Upgrading => match upgrade.in_state(Restarting).next() {
             Some(machine) => format!("upgrading {} ({} of {total})", machine.name, done + 1),

@@ -6,6 +6,8 @@
 //!
 //! **Invariant:** every write includes the header and is conditional on the header's revision.
 
+use std::collections::BTreeMap;
+
 use replica::Replica;
 use replica::watch::WatchFilter;
 use rpc::pb;
@@ -30,6 +32,7 @@ pub enum Operation {
     #[default]
     Upgrade,
     Reboot,
+    Restart,
 }
 
 /// The phase of an upgrade. `UpgradeStatus.Phase` in `upgrade.proto` describes the values.
@@ -41,6 +44,8 @@ pub enum UpgradePhase {
     Rebooting,
     /// All machines have rebooted, and the pods are spread again.
     Rebalancing,
+    /// hactl is restarted with changed settings.
+    Reconfiguring,
     RollingBack,
     CleaningUp,
     Succeeded,
@@ -119,6 +124,10 @@ pub struct UpgradeHeader {
     pub operation: Operation,
     /// For another operation than an upgrade, the machines that the last upgrade skipped.
     pub outdated: Vec<String>,
+    /// The cluster's settings that need a restart, as they are or were last rolled out: their texts by name.
+    pub settings: BTreeMap<String, String>,
+    /// The values to which a failed restart returns.
+    pub previous_settings: BTreeMap<String, String>,
     /// The current phase.
     pub phase: UpgradePhase,
     /// One binary per architecture.
@@ -138,6 +147,14 @@ pub struct UpgradeHeader {
     /// The fields that a later build wrote.
     #[serde(flatten)]
     pub unknown: UnknownFields,
+}
+
+impl UpgradeHeader {
+    /// Returns the settings that need a restart, as the machines should have them when this operation ends.
+    pub fn final_settings(&self) -> &BTreeMap<String, String> {
+        let is_undone = self.operation == Operation::Restart && !self.failure.is_empty();
+        if is_undone { &self.previous_settings } else { &self.settings }
+    }
 }
 
 /// One machine's part in an upgrade.

@@ -113,6 +113,9 @@ pub trait MachineAgent: Debug + Send + Sync + 'static {
     /// Starts an orderly reboot. Nothing happens unless `boot` is that of the machine's current description.
     async fn reboot(&self, boot: String) -> Result<(), MachineError>;
 
+    /// Restarts hactl with other values of the cluster's settings, or keeps those that it was restarted with.
+    async fn apply_settings(&self, request: pb::ApplySettingsRequest) -> Result<(), MachineError>;
+
     /// Returns the machine's files for a support bundle.
     async fn collect(&self, request: pb::CollectDiagnosticsRequest) -> Result<FileStream, MachineError>;
 }

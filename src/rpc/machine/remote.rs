@@ -185,6 +185,10 @@ impl MachineAgent for RemoteMachineAgent {
         self.call(Operation::Reboot(boot)).await.map(drop)
     }
 
+    async fn apply_settings(&self, request: pb::ApplySettingsRequest) -> Result<(), MachineError> {
+        self.call(Operation::ApplySettings(request)).await.map(drop)
+    }
+
     async fn collect(&self, request: pb::CollectDiagnosticsRequest) -> Result<FileStream, MachineError> {
         self.download(Operation::Collect(request)).await
     }
@@ -222,6 +226,7 @@ async fn dispatch(
         Operation::Confirm(fence) => return Ok(Some(Response::Attempt(agent.confirm(fence).await?))),
         Operation::RollBack(fence) => return Ok(Some(Response::Attempt(agent.roll_back(fence).await?))),
         Operation::Discard(fence) => return agent.discard(fence).await.map(|()| None),
+        Operation::ApplySettings(request) => return agent.apply_settings(request).await.map(|()| None),
         Operation::Reboot(boot) => return agent.reboot(boot).await.map(|()| None),
         Operation::ReadBinary(sha256) => {
             agent.read_binary(sha256).await?.map_ok(|data| pb::FileChunk { name: String::new(), data }).boxed()

@@ -111,7 +111,7 @@ fn print_machines(machines: &[pb::UpgradeMachine]) -> Result<()> {
     let mut rows = vec![vec!["MACHINE".to_owned(), "STATE".to_owned()]];
     for machine in machines {
         let state = match machine.state() {
-            State::Pending => "pending".to_owned(),
+            State::Pending | State::Staged => "pending".to_owned(),
             State::Upgraded => "done".to_owned(),
             _ => report::describe_state(machine),
         };

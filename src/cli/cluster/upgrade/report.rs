@@ -91,6 +91,7 @@ pub fn milestones(status: &pb::UpgradeStatus) -> Vec<String> {
     for machine in &status.machines {
         let result = match machine.state() {
             State::Upgraded if is_reboot => success("rebooted"),
+            State::Upgraded if status.operation() == pb::RollingOperation::Restart => success("restarted"),
             State::Upgraded => success("upgraded"),
             State::Restored => warning("rolled back"),
             State::RollbackFailed => failure("not rolled back"),

@@ -17,6 +17,7 @@ use rpc::pb::upgrade_attempt::Phase as AttemptPhase;
 use super::cluster::{ClusterView, MachineView};
 use super::plan::{incompatibility, version_mismatch};
 use super::reboot::{self, PodWork};
+use super::restart;
 use crate::storage::upgrade::MachineUpgradeState::{
     self, Pending, Restarting, Restored, Restoring, RollbackFailed, Skipped, Staged, UpToDate, Upgraded,
 };
@@ -32,7 +33,7 @@ pub const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which the leader retries the removal of staged files.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which the new process must have run before it counts as healthy.
-const SETTLING_TIME: Duration = Duration::from_secs(5);
+pub const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// The settling time of the first machine, where a faulty binary is most likely to show.
 const FIRST_SETTLING_TIME: Duration = Duration::from_secs(10);
 /// The number of restarts of an upgraded machine at which the upgrade fails. One may be an administrator's.
@@ -72,6 +73,8 @@ pub enum UpgradeStep {
     RollBack(String),
     /// Reboot a machine that is still in this boot.
     Reboot { machine: String, boot: String },
+    /// Make this call to a machine, and then take the step `then`, if there is one.
+    ApplySettings { machine: String, request: pb::ApplySettingsRequest, then: Option<Box<UpgradeStep>> },
     /// Take one step of this work, and pass what it waits for to [`UpgradeDecision::after_pod_work`].
     Pods(PodWork),
     /// Transfer leadership to this member.
@@ -84,6 +87,9 @@ pub enum UpgradeStep {
 /// depend on the size of the cluster.
 pub fn machines_to_describe(upgrade: &UpgradeRecord, leader: &str) -> Vec<String> {
     let machines: Vec<&MachineUpgradeRecord> = match upgrade.header.phase {
+        _ if upgrade.header.operation == Operation::Restart => {
+            watched(upgrade).chain(restart::next_machine(upgrade, leader)).collect()
+        }
         UpgradePhase::Upgrading => match next_to_upgrade(upgrade, leader) {
             Some(next) => watched(upgrade).chain([next]).collect(),
             None => upgrade.in_state(Upgraded).collect(),
@@ -115,13 +121,13 @@ fn resumable(upgrade: &UpgradeRecord) -> impl Iterator<Item = &MachineUpgradeRec
 }
 
 /// Returns the machine that is restarting, or else the next one. The leader is last, wherever the plan had it.
-fn next_to_upgrade<'a>(upgrade: &'a UpgradeRecord, leader: &str) -> Option<&'a MachineUpgradeRecord> {
+pub(super) fn next_to_upgrade<'a>(upgrade: &'a UpgradeRecord, leader: &str) -> Option<&'a MachineUpgradeRecord> {
     let next = || upgrade.in_state(Staged).min_by_key(|machine| machine.name == leader);
     upgrade.in_state(Restarting).next().or_else(next)
 }
 
 /// Returns the machine that is restarting, or else the next one: followers, the leader, and then nodes.
-fn next_to_restore<'a>(upgrade: &'a UpgradeRecord, leader: &str) -> Option<&'a MachineUpgradeRecord> {
+pub(super) fn next_to_restore<'a>(upgrade: &'a UpgradeRecord, leader: &str) -> Option<&'a MachineUpgradeRecord> {
     let next = || upgrade.in_state(Upgraded).rev().min_by_key(|machine| (!machine.master, machine.name == leader));
     upgrade.in_state(Restoring).chain(upgrade.in_state(Restarting)).next().or_else(next)
 }
@@ -146,8 +152,10 @@ impl UpgradeDecision<'_> {
         if !needs_leader(upgrade) || upgrade.in_state(MachineUpgradeState::Unknown).next().is_some() {
             return UpgradeStep::Idle;
         }
-        if upgrade.header.operation == Operation::Reboot {
-            return self.next_reboot_step();
+        match upgrade.header.operation {
+            Operation::Upgrade => {}
+            Operation::Reboot => return self.next_reboot_step(),
+            Operation::Restart => return self.next_restart_step(),
         }
         if upgrade.header.epoch != self.view.epoch {
             return self.abandon();

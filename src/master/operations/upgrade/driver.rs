@@ -4,23 +4,26 @@
 //! a machine early, and no clocks are compared. The machine's watchdog bounds the time regardless of who leads.
 //!
 //! **Invariant:** writes carry the leader's term and calls carry a fence, so a deposed leader changes nothing.
-//! The fence of a reboot is the recorded boot, which can end only once.
+//! The fence of a reboot or a restart is the recorded boot or process, which can end only once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use control::cluster_settings;
 use control::object::event::{EventSpec, record_event};
 use replica::Term;
 use rpc::machine::{MachineAgent, MachineError};
 use rpc::pb;
 use serde_json::json;
-use state::State;
+use state::{Command, State};
 use tokio::time::Instant;
 
 use super::cluster::{ClusterView, DESCRIBE_TIMEOUT, UpgradeTarget};
 use super::decide::{self, RecordUpdate, UpgradeDecision, UpgradeStep};
 use super::reboot::PodWork;
+use super::restart;
+use crate::error::Error;
 use crate::leader::LeaderContext;
 use crate::status::upgrade as report;
 use crate::storage::upgrade::{
@@ -39,6 +42,12 @@ const CONDITION_INTERVAL: Duration = Duration::from_secs(2);
 const RESUME_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a description or a cleanup. A machine that restarts may leave a call unanswered.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which an idle leader looks for changed settings.
+const SETTINGS_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which it also looks for machines that have missed a restart, because they were down or joined later.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(20);
+/// Maximum number of machines that one such sweep asks.
+const MAX_SWEPT_MACHINES: usize = 64;
 
 /// The state of the leader's task in one term.
 pub struct UpgradeDriver {
@@ -50,12 +59,24 @@ pub struct UpgradeDriver {
     last_error: Option<MachineError>,
     /// The time at which this task saw the last write of the record.
     written_at: Instant,
+    swept_at: Instant,
+    /// The number of sweeps, which selects the machines of the next.
+    sweeps: usize,
 }
 
 impl UpgradeDriver {
     /// Creates the task of the leader of `term`.
     pub fn new(cluster: Arc<dyn UpgradeTarget>, leader: LeaderContext, term: Term) -> Self {
-        Self { cluster, leader, term, stalled_since: None, last_error: None, written_at: Instant::now() }
+        Self {
+            cluster,
+            leader,
+            term,
+            stalled_since: None,
+            last_error: None,
+            written_at: Instant::now(),
+            swept_at: Instant::now(),
+            sweeps: 0,
+        }
     }
 
     /// Carries out every upgrade that is or will be recorded. Drop the future to stop it.
@@ -76,9 +97,16 @@ impl UpgradeDriver {
             let revision = state.revision();
             let Some(upgrade) = loaded.as_ref().filter(|upgrade| decide::needs_leader(upgrade)) else {
                 drop(state);
-                record::changed(&replica, revision).await;
+                if tokio::time::timeout(SETTINGS_INTERVAL, record::changed(&replica, revision)).await.is_err() {
+                    self.start_restart().await;
+                }
                 continue;
             };
+            if let Err(error) = self.undo_settings(&state, &upgrade.header).await {
+                tracing::warn!(%error, "failed to restore the previous settings; will retry");
+                tokio::time::sleep(RESUME_INTERVAL).await;
+                continue;
+            }
             match self.reconcile(&state, upgrade).await {
                 Some(delay) => tokio::time::sleep(delay).await,
                 None => tokio::select! {
@@ -87,6 +115,69 @@ impl UpgradeDriver {
                 },
             }
         }
+    }
+
+    /// Starts a rolling restart if a setting that needs one has changed, or if a machine has missed the last change.
+    async fn start_restart(&mut self) {
+        let state = self.leader.replica.local_state();
+        let last = record::header(&state);
+        if record::holds_state_version(&state) || last.as_ref().is_some_and(|last| last.phase.is_running()) {
+            return;
+        }
+        let Some(settings) = crate::settings::read(&state).map(|stored| stored.restart_texts()) else { return };
+        let last = last.unwrap_or_default();
+        let has_changed = settings != *last.final_settings();
+        // A sweep must neither repeat a failure nor replace its report.
+        let may_sweep = self.swept_at.elapsed() >= SWEEP_INTERVAL
+            && !matches!(last.phase, UpgradePhase::RolledBack | UpgradePhase::Failed)
+            && (!settings.is_empty() || last.operation == Operation::Restart);
+        if !has_changed && !may_sweep {
+            return;
+        }
+
+        let mut view = self.cluster.survey().await;
+        let mut names = Vec::from_iter(view.machines.keys().cloned());
+        if !has_changed {
+            let batches = names.len().div_ceil(MAX_SWEPT_MACHINES).max(1);
+            names = names.into_iter().skip(self.sweeps % batches).step_by(batches).collect();
+            self.sweeps += 1;
+        }
+        view.describe(&*self.cluster, names, CALL_TIMEOUT).await;
+        self.swept_at = Instant::now();
+        let machines = restart::plan(&view, &settings);
+        if !has_changed && machines.is_empty() {
+            return;
+        }
+
+        let now = (self.leader.now)();
+        let header = UpgradeHeader {
+            id: uuid::Uuid::new_v4().to_string(),
+            epoch: view.epoch,
+            operation: Operation::Restart,
+            phase: UpgradePhase::Reconfiguring,
+            outdated: UpgradeRecord::load(&state).unwrap_or_default().outdated(),
+            settings,
+            previous_settings: last.final_settings().clone(),
+            started: now.as_second(),
+            ..UpgradeHeader::default()
+        };
+        self.propose(UpgradeRecord { header, machines }.start_command(&state, now)).await;
+    }
+
+    /// Writes the previous values into the ConfigMap if a restart has failed, unless somebody has changed them again.
+    async fn undo_settings(&self, state: &State, header: &UpgradeHeader) -> Result<(), Error> {
+        if *header.final_settings() == header.settings
+            || crate::settings::read(state).is_none_or(|stored| stored.restart_texts() != header.settings)
+        {
+            return Ok(());
+        }
+        let Some(stored) = state.get(&cluster_settings::key()) else { return Ok(()) };
+        let object = control::object::record::parse(stored).map_err(|error| Error::Invalid(error.to_string()))?;
+        let texts = ::settings::with_restart_texts(cluster_settings::texts(&object), &header.previous_settings);
+        let command = crate::settings::seed::command(state, &texts, (self.leader.now)())?;
+
+        tracing::warn!(failure = header.failure, "restoring the previous values of the settings that need a restart");
+        if self.propose(command).await { Ok(()) } else { Err(Error::Invalid("the write was not applied".to_owned())) }
     }
 
     /// Carries out one step, and returns the delay until the next, or `None` if there is nothing to do now.
@@ -135,6 +226,16 @@ impl UpgradeDriver {
                 tracing::info!(machine, "rebooting a machine");
                 self.cluster.agent(&machine).reboot(boot).await
             }
+            UpgradeStep::ApplySettings { machine, request, then } => {
+                let result = self.cluster.agent(&machine).apply_settings(request).await;
+                if result.is_ok()
+                    && let Some(UpgradeStep::Write(update)) = then.map(|step| *step)
+                {
+                    self.record_progress(state, upgrade, *update).await;
+                    return Some(POLL_INTERVAL);
+                }
+                result
+            }
             UpgradeStep::Confirm(machine) => self.cluster.agent(&machine).confirm(fence).await.map(drop),
             UpgradeStep::RollBack(machine) => {
                 tracing::info!(machine, "upgrade: restoring the previous binary");
@@ -179,7 +280,10 @@ impl UpgradeDriver {
 
     /// Writes the record, and returns whether the write was applied. If not, the next step decides again.
     async fn write(&self, state: &State, header: &UpgradeHeader, machines: &[MachineUpgradeRecord]) -> bool {
-        let command = record::update_command(state, header, machines, (self.leader.now)());
+        self.propose(record::update_command(state, header, machines, (self.leader.now)())).await
+    }
+
+    async fn propose(&self, command: Command) -> bool {
         match self.leader.replica.propose_as_leader(self.term, command).await.map(|outcome| outcome.rejection) {
             Ok(None) => return true,
             Ok(Some(rejection)) => tracing::info!(?rejection, "failed to write the upgrade record; will retry"),
@@ -222,6 +326,7 @@ impl UpgradeDriver {
                 MachineUpgradeState::Upgraded if !is_upgrade => {
                     ("Normal", "MachineRestarted", format!("{name} is back"))
                 }
+                _ if !is_upgrade => continue,
                 MachineUpgradeState::Upgraded => ("Normal", "MachineUpgraded", format!("{name} runs {target}")),
                 MachineUpgradeState::Restored => {
                     ("Warning", "MachineRolledBack", format!("{name} runs hactl {} again", machine.from_version))

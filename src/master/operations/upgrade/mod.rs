@@ -1,12 +1,12 @@
-//! The masters' side of the operations that restart one machine after another: `hactl cluster upgrade` and
-//! `hactl cluster reboot`. `docs/internals/upgrades.md` explains the design.
+//! The masters' side of the operations that restart one machine after another: `hactl cluster upgrade`,
+//! `hactl cluster reboot`, and the restart for changed settings. `docs/internals/upgrades.md` explains the design.
 //!
 //! ```text
 //!   any master   service ─▶ plan ─▶ record          checks the preconditions and starts the upgrade
 //!   leader       driver: record + cluster ─▶ decide ─▶ a call to an agent, or a write of the record
 //!   any master   record ─▶ report                   status, problems and the gauge
 //! ```
-//! `plan`, `decide` and `reboot` are pure. The agent on each machine (`rpc::machine`) replaces the binary.
+//! `plan`, `decide`, `reboot` and `restart` are pure. The agent on each machine (`rpc::machine`) replaces the binary.
 //! The record is in `storage::upgrade`, and the report in `status::upgrade`.
 //!
 //! **Invariant:** the record states that a machine will be restarted before its agent is told so, and at most one
@@ -17,6 +17,7 @@ mod decide;
 mod driver;
 mod plan;
 mod reboot;
+mod restart;
 mod service;
 #[cfg(test)]
 mod tests;

@@ -106,13 +106,15 @@ impl UpgradeOperations {
                 };
             }
             let mut upgrade = self.prepare(request, &self.observe().await, user)?;
+            let last = UpgradeRecord::load(&state).unwrap_or_default();
+            upgrade.header.settings.clone_from(last.header.final_settings());
             if request.reboot {
                 if record::holds_state_version(&state) {
                     return Err(Status::failed_precondition(UNRESOLVED));
                 }
                 upgrade.header.operation = Operation::Reboot;
                 upgrade.header.phase = UpgradePhase::Rebooting;
-                upgrade.header.outdated = UpgradeRecord::load(&state).map(|last| last.outdated()).unwrap_or_default();
+                upgrade.header.outdated = last.outdated();
             }
             if self.write(upgrade.start_command(&state, (self.now)())).await? {
                 tracing::info!(id = upgrade.header.id, user, reboot = request.reboot, "upgrade: started");
@@ -172,7 +174,8 @@ impl UpgradeOperations {
                 UpgradePhase::Staging
                 | UpgradePhase::Upgrading
                 | UpgradePhase::Rebooting
-                | UpgradePhase::Rebalancing => {
+                | UpgradePhase::Rebalancing
+                | UpgradePhase::Reconfiguring => {
                     upgrade.header.phase = UpgradePhase::RollingBack;
                     upgrade.header.failure = format!("{} cancelled it", label(user));
                     upgrade.header.waiting_for.clear();

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use rpc::machine::{ByteStream, FileStream, MachineAgent, MachineError};
 use rpc::pb;
+use rpc::pb::apply_settings_request::Action;
 use rpc::pb::upgrade_attempt::Phase;
 use tokio::time::Instant;
 
@@ -58,6 +59,10 @@ pub struct FakeMachine {
     started: Option<Instant>,
     instance: u64,
     boots: u64,
+    /// The value of the setting `log`; `None` for the default.
+    pub log: Option<String>,
+    /// Whether hactl crashes with new settings, and starts again with the previous ones.
+    pub rejects_settings: bool,
     /// Whether the machine accepts a reboot, but only hactl restarts.
     pub ignores_reboots: bool,
 }
@@ -172,6 +177,11 @@ impl FakeWorld {
             attempt: machine.attempt.clone(),
             uptime_ms: machine.uptime().as_millis().try_into().expect("fits"),
             instance: machine.instance,
+            settings: vec![pb::SettingReport {
+                name: "log".into(),
+                value: machine.log.as_deref().or(::settings::setting!(log).default).expect("a default").into(),
+                ..Default::default()
+            }],
             boot: machine.boots.to_string(),
             ..Default::default()
         })
@@ -342,6 +352,22 @@ impl MachineAgent for FakeAgent {
         let machine = world.machine(&self.name);
         assert_eq!(boot, machine.boots.to_string());
         machine.boots += u64::from(!machine.ignores_reboots);
+        machine.restart(false);
+        Ok(())
+    }
+
+    async fn apply_settings(&self, request: pb::ApplySettingsRequest) -> Result<(), MachineError> {
+        let mut world = self.connect()?;
+        assert_eq!(request.instance, world.machine(&self.name).instance);
+        match request.action() {
+            Action::Keep => return Ok(()),
+            Action::Try => world.record_restart('+', &self.name),
+            Action::Restore => world.record_restart('-', &self.name),
+        }
+        let machine = world.machine(&self.name);
+        if !machine.rejects_settings {
+            machine.log = request.values.iter().find_map(|pair| pair.strip_prefix("log=")).map(str::to_owned);
+        }
         machine.restart(false);
         Ok(())
     }

@@ -84,6 +84,20 @@ impl UpgradeSimulation {
         self.operations.start(&request, "admin").await.expect("starts");
     }
 
+    /// Stores settings of which one needs a restart, and waits until that has begun.
+    async fn change_settings(&mut self) {
+        let mut namespace = PutObjectOp { key: Key::namespace("kube-system"), ..PutObjectOp::default() };
+        namespace.header.uid = "kube-system".into();
+        let texts = [("log", "trace"), ("event-ttl", "2h")].map(|(name, text)| (name.to_owned(), text.to_owned()));
+        for command in [
+            Command { ops: vec![StoreTransactionOp::put(namespace)], ..Command::default() },
+            crate::settings::seed::command(&self.state(), &texts.into(), jiff::Timestamp::UNIX_EPOCH).expect("valid"),
+        ] {
+            assert_eq!(self.operations.replica.propose(command).await.expect("applies").rejection, None);
+        }
+        self.run_until(|simulation| record::revision(&simulation.state()) != 0).await;
+    }
+
     /// Lets the machines act, and runs the leader's task on the master that leads, if there is a quorum.
     fn tick(&mut self) {
         let revision = record::revision(&self.state());
@@ -365,4 +379,31 @@ async fn a_reboot_stops_at_a_machine_that_does_not_return_in_a_new_boot() {
         report::add_to_cluster_status(&mut status, &simulation.state());
         assert_eq!(status.problems[0].code, problem::Code::RestartFailed.as_str());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_changed_setting_restarts_each_machine_even_one_that_was_down() {
+    let mut simulation = UpgradeSimulation::new(3).await;
+    simulation.change(|world| world.machine("n2").down = true);
+    simulation.change_settings().await;
+    assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+
+    simulation.change(|world| world.machine("n2").down = false);
+    simulation.run_until_restarted("n2").await;
+    assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+    assert_eq!(simulation.restarts(), "+n1 +m2 +m3 +m1 +n2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_setting_with_which_a_machine_does_not_return_is_undone() {
+    let mut simulation = UpgradeSimulation::new(3).await;
+    simulation.change(|world| world.machine("m3").rejects_settings = true);
+    simulation.change_settings().await;
+    assert_eq!(simulation.finish().await, UpgradePhase::RolledBack);
+
+    let ended = Instant::now();
+    simulation.run_until(|_| ended.elapsed() > Duration::from_secs(60)).await;
+    assert_eq!(simulation.restarts(), "+n1 +n2 +m2 +m3 -m2 -n2 -n1");
+    let stored = crate::settings::read(&simulation.state()).expect("settings");
+    assert_eq!(Vec::from_iter(stored.texts().keys().map(String::as_str)), ["event-ttl"]);
 }
