@@ -44,7 +44,6 @@ pub fn master_config(
     config.advertise_api = role.advertise_api.clone();
     config.advertise_peer = role.advertise_peer.clone();
     config.cluster_settings = master::settings::Channel::new(settings.cluster()?);
-    cloud_settings(settings)?;
     config.own_snapshot_dir = settings.own_value(setting!(snapshot_dir)).map(|(text, _)| text.to_owned());
     config.manifests = manifests_dir(data_dir, settings)?.map(master::ManifestFolderConfig::new);
     config.timing = master::RaftTimeoutConfig {

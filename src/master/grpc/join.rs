@@ -8,7 +8,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use cloud::identity::InstanceIdentityVerifier;
+use control::cloud::CloudSettings;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use replica::Replica;
 use rpc::pb;
 use rpc::pki::files::CaGeneration;
@@ -42,19 +45,30 @@ pub struct Registrar {
     pub sessions: SessionManager,
     pub trust: Arc<CertificateManager>,
     pub keys: Arc<EncryptionKeyring>,
-    /// `None` without a cloud provider that has instance identity.
-    pub instance_verifier: Option<cloud::identity::InstanceIdentityVerifier>,
+    /// The verifier that was last used, with its settings. All joins share its limits.
+    pub instance_verifier: Mutex<Option<(CloudSettings, Arc<InstanceIdentityVerifier>)>>,
 }
 
 impl Registrar {
+    /// Returns the verifier for the settings in effect, or `None` without a cloud provider that has instance identity.
+    fn current_verifier(&self) -> Option<Arc<InstanceIdentityVerifier>> {
+        let current = self.sessions.settings().cloud.clone()?;
+        let mut last = self.instance_verifier.lock();
+        if last.as_ref().is_none_or(|(used, _)| *used != current) {
+            let verifier = InstanceIdentityVerifier::for_provider(&current)?;
+            *last = Some((current, Arc::new(verifier)));
+        }
+        last.as_ref().map(|(_, verifier)| verifier.clone())
+    }
+
     /// Validates a join request, registers the machine and issues its certificates.
     pub(super) async fn handle_join(&self, request: &pb::JoinRequest) -> Result<pb::JoinResponse, Status> {
         let state = linearizable_read(&self.replica).await?;
         let token = self.check_token(&state, request)?;
         rpc::version::check("the joining machine", request.wire_version, request.wire_needs)?;
         if token.instance_identity {
-            let verifier = self.instance_verifier.as_ref();
-            join_checks::admit_instance(verifier, &self.replica, &token, request, self.now()).await?;
+            let verifier = self.current_verifier();
+            join_checks::admit_instance(verifier.as_deref(), &self.replica, &token, request, self.now()).await?;
         }
         let config = &self.config;
         if request.epoch > config.epoch {

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::Router;
-use cloud::identity::InstanceIdentityVerifier;
 use control::auth::authorizer::RequestAuthorizer;
 use jiff::Timestamp;
 use rpc::pb;
@@ -81,9 +80,7 @@ pub fn grpc_api(
         sessions: services.sessions.clone(),
         trust: identity.trust.clone(),
         keys: identity.keys.clone(),
-        instance_verifier: control::cluster_settings::cloud(&config.cluster_settings.current())
-            .as_ref()
-            .and_then(InstanceIdentityVerifier::for_provider),
+        instance_verifier: Default::default(),
     };
     let cluster = ClusterService {
         config: config.clone(),
