@@ -13,6 +13,7 @@ mod lab;
 mod policies;
 mod restarts;
 mod services;
+mod settings;
 
 use std::io::{Read as _, Write as _};
 
@@ -76,6 +77,7 @@ fn services_ingress_and_network_policies_work_across_machines() {
     policies::forged_sources_are_dropped(fixture);
     policies::ingress_rules_are_enforced(fixture);
     policies::egress_rules_are_enforced(fixture);
+    settings::take_effect_and_leave_assigned_addresses(fixture);
     ingress::a_rollout_loses_no_request_and_all_are_counted(fixture);
     failures::traffic_survives_firewall_and_docker_reloads(fixture);
     failures::floating_addresses_fail_over(fixture);
