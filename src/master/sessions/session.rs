@@ -306,7 +306,6 @@ impl<'a> MessageLoop<'a> {
             down: assignments,
         };
         let feed = AbortOnDropHandle::new(task::spawn("assignment-feed", feed.run(state)));
-        deps.heartbeats.record(&session.name, Duration::ZERO);
 
         Ok(Self {
             session,
@@ -332,7 +331,11 @@ impl<'a> MessageLoop<'a> {
 
     /// Registers the node, and handles events until one of them ends the session.
     async fn run(&mut self, mut up: NodeMessages) -> Result<Infallible, CloseReason> {
-        if self.session.registration_delay.is_zero() && !self.may_be_cut_off() {
+        let may_be_cut_off = self.may_be_cut_off();
+        if !may_be_cut_off {
+            self.session.sessions.0.deps.heartbeats.record(&self.session.name, Duration::ZERO);
+        }
+        if self.session.registration_delay.is_zero() && !may_be_cut_off {
             self.register();
         } else {
             self.deferred_until = Some(Instant::now() + self.session.registration_delay);

@@ -7,7 +7,7 @@
 //!                      ─(toleration expires)─▶ pods marked deleted
 //! node or pod Ready again ─▶ lost pods marked returned ─▶ ReplicaSets keep them or their stand-ins
 //! Ready, but isolated from other nodes ─▶ pods marked lost            (never evicted for that)
-//! pods unreachable ─▶ pods Ready=False ─▶ endpoints drop them         (restored unless the node has rebooted)
+//! pods unreachable ─▶ pods Ready=False ─▶ endpoints drop them         (restored from ContainersReady)
 //! not Ready and out-of-service ─▶ terminating pods removed ─▶ StatefulSets replace them
 //! no Node object ─▶ its pods removed                                  (after a wait, if the Node may yet join)
 //! ```
@@ -150,7 +150,6 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 
     let out_of_service = is_out_of_service(current);
     let is_isolated = Degradation::of(current).is_some_and(Degradation::isolates_pods);
-    let down_message = down_message(&node);
     let mut readiness = ReadinessPolicy::new(state, current);
     for (pod_key, pod) in small_pods_first(state, &key.name) {
         if plan.writes.is_full() {
@@ -159,7 +158,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         let intent = if out_of_service && pod.header.deletion_ms != 0 {
             force_delete(pod_key, pod, cx)
         } else {
-            sync_pod_readiness(pod_key, pod, readiness.is_down(pod_key, pod), &down_message, cx)
+            sync_pod_readiness(pod_key, pod, readiness.is_down(pod_key, pod), cx)
                 .or_else(|| {
                     if is_isolated {
                         mark_isolated(state, pod_key, pod, cx)
@@ -183,24 +182,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     Ok(plan)
 }
 
-/// Returns the message for the `Ready` condition of a pod that is down. It names the node's boot, or is empty if the
-/// node reports none.
-fn down_message(node: &Node) -> String {
-    match node.status.as_ref().and_then(|status| status.node_info.as_ref()) {
-        Some(info) if !info.boot_id.is_empty() => format!("The pod was last ready in boot {}.", info.boot_id),
-        _ => String::new(),
-    }
-}
-
 /// Marks a pod as not ready while it is down, and afterwards restores readiness from `ContainersReady`.
-/// A reboot ends all containers, so a pod that was marked in another boot waits for its kubelet's status.
-fn sync_pod_readiness(
-    key: &Key,
-    pod: &Record,
-    is_down: bool,
-    down_message: &str,
-    cx: &ReconcileContext,
-) -> Option<WriteBatch> {
+fn sync_pod_readiness(key: &Key, pod: &Record, is_down: bool, cx: &ReconcileContext) -> Option<WriteBatch> {
     let pod_header = PodHeader::new(pod);
     if pod_header.is_finished() || pod_header.is_ready() != is_down {
         return None;
@@ -210,21 +193,18 @@ fn sync_pod_readiness(
     let mut object = record::parse(pod).ok()?;
     let can_restore = || {
         let [ready, containers] = ["Ready", "ContainersReady"].map(|kind| conditions::find_on_pod(&object, kind));
-        let Some(ready) = ready else { return false };
-        let has_rebooted = ready.message.as_deref().is_some_and(|stored| !stored.is_empty() && stored != down_message);
-        !has_rebooted
-            && ready.reason.as_deref() == Some(STATUS_UNKNOWN_REASON)
+        ready.is_some_and(|ready| ready.reason.as_deref() == Some(STATUS_UNKNOWN_REASON))
             && containers.is_some_and(|containers| containers.status == "True")
     };
-    let ready = if is_down {
-        StatusConditionFields { kind: "Ready", status: "False", reason: STATUS_UNKNOWN_REASON, message: down_message }
+    let (status, reason) = if is_down {
+        ("False", STATUS_UNKNOWN_REASON)
     } else if can_restore() {
-        StatusConditionFields { kind: "Ready", status: "True", reason: "", message: "" }
+        ("True", "")
     } else {
         return None;
     };
 
-    conditions::set_on_pod(&mut object, &ready, cx.now);
+    conditions::set_on_pod(&mut object, &StatusConditionFields { kind: "Ready", status, reason, message: "" }, cx.now);
     write::update_status(key, pod, &object, cx)
 }
 
@@ -529,25 +509,6 @@ mod tests {
         assert_eq!(summary(&world, &pod), ("Unknown".into(), "not ready"));
         world.advance(Duration::from_secs(6));
         assert_eq!(summary(&world, &pod).1, "lost");
-    }
-
-    #[test]
-    fn readiness_is_restored_only_within_the_same_boot() {
-        let report_boot = |world: &mut ControllerTestHarness, boot_id: &str| {
-            let mut node = world.object(&Key::node("node-1"));
-            node["status"]["nodeInfo"]["bootID"] = json!(boot_id);
-            world.put(&node, &Key::node("node-1"));
-        };
-        for (boot_id, expected) in [("first", "ready"), ("second", "not ready")] {
-            let (mut world, pod) = with_stopped_kubelet();
-            report_boot(&mut world, "first");
-            world.observe("node-1", 5_100, Some(false));
-            assert_eq!(summary(&world, &pod), ("Unknown".into(), "not ready"));
-
-            report_boot(&mut world, boot_id);
-            world.observe("node-1", 0, None);
-            assert_eq!(summary(&world, &pod), ("True".into(), expected));
-        }
     }
 
     #[test]

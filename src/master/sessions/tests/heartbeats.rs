@@ -121,3 +121,24 @@ async fn a_node_that_falls_silent_after_it_resumes_is_not_registered() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(revision() > before);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_hello_of_a_failed_node_is_no_heartbeat() {
+    let mut state = cluster();
+    let node = json!({
+        "metadata": {"name": "failed", "uid": "failed"},
+        "spec": {"taints": [{"key": control::node::health::UNSTEADY, "effect": "PreferNoSchedule"}]},
+        "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]},
+    });
+    store(&mut state, "nodes", &node);
+    let (sessions, _senders) = sessions(state);
+    let heartbeats = &sessions.0.deps.heartbeats;
+
+    let _ready = TestSession::open(&sessions, "n1").await;
+    let mut failed = TestSession::open(&sessions, "failed").await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!([heartbeats.age("n1"), heartbeats.age("failed")], [Some(Duration::from_secs(1)), None]);
+
+    failed.heartbeat(0).await;
+    assert_eq!(heartbeats.age("failed"), Some(Duration::ZERO));
+}
