@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use serde::{Deserialize, Serialize};
 
@@ -19,11 +19,6 @@ pub const STATUS_UNKNOWN: &str = "ContainerStatusUnknown";
 /// The message that goes with [`STATUS_UNKNOWN`]. It is also the `error` of such a container.
 pub const NOT_LOCATED: &str = "The container could not be located when the pod was terminated";
 const NOT_LOCATED_EXIT_CODE: i32 = 137;
-/// The `error` of a container that exited with 0 because the runtime stopped its whole pod. It is reported like one
-/// that disappeared, because its work may be unfinished.
-pub const INTERRUPTED: &str = "The container was stopped by the container runtime, together with its sandbox";
-/// How long before its sandbox a container may exit when the runtime signals both at once.
-const STOP_SKEW: SignedDuration = SignedDuration::from_secs(2);
 /// The exit code that containerd reports for a program that could not be started.
 const START_ERROR_EXIT_CODE: i32 = 128;
 
@@ -105,13 +100,7 @@ pub struct RunHistory(BTreeMap<String, LastObservedContainer>);
 impl RunHistory {
     /// Records the containers that the runtime lists, and adds those that it no longer lists as exited containers.
     pub fn observe(&mut self, containers: &mut Vec<RuntimeContainer>, now: Timestamp) {
-        let interrupted = containers.iter().filter(|container| self.is_interrupted(container, containers));
-        let interrupted = Vec::from_iter(interrupted.map(|container| container.id.clone()));
         for container in containers.iter_mut() {
-            if interrupted.contains(&container.id) {
-                container.exit_code = NOT_LOCATED_EXIT_CODE;
-                INTERRUPTED.clone_into(&mut container.error);
-            }
             if container.state == RuntimeContainerState::Exited && container.started.is_none() {
                 if container.error.is_empty() {
                     // It is being removed before its start, and must not count as completed.
@@ -159,28 +148,6 @@ impl RunHistory {
         containers.extend(removed);
     }
 
-    /// Returns whether the container's exit code 0 is only its response to a shutdown of the runtime.
-    fn is_interrupted(&self, container: &RuntimeContainer, listed: &[RuntimeContainer]) -> bool {
-        if container.is_sandbox() || container.state != RuntimeContainerState::Exited {
-            return false;
-        }
-        if self.0.get(&container.id).is_some_and(|record| record.error == INTERRUPTED) {
-            return true;
-        }
-
-        let new_clean_exit = |one: &RuntimeContainer| {
-            let is_new = self.0.get(&one.id).is_none_or(|record| record.exit_code.is_none());
-            let is_clean = one.state == RuntimeContainerState::Exited && one.effective_exit_code() == 0;
-            if is_new && is_clean { one.finished } else { None }
-        };
-        // The kubelet kills sandboxes, so one that exits with 0 was stopped by another program.
-        let Some(sandbox) = listed.iter().find(|one| one.id == container.label(label::SANDBOX_ID)) else {
-            return false;
-        };
-        let exits = new_clean_exit(sandbox).zip(new_clean_exit(container));
-        exits.is_some_and(|(sandbox_exit, own_exit)| sandbox_exit.duration_since(own_exit) <= STOP_SKEW)
-    }
-
     /// Returns the recorded containers that are not among `listed`.
     pub fn removed(&self, listed: &[RuntimeContainer]) -> Vec<RuntimeContainer> {
         let removed = self.0.iter().filter(|(id, _)| listed.iter().all(|container| container.id != **id));
@@ -203,7 +170,7 @@ impl RunHistory {
 
     /// Returns the recorded error of a container that failed to start.
     pub fn start_error(&self, id: &str) -> Option<&str> {
-        Some(self.0.get(id)?.error.as_str()).filter(|error| !matches!(*error, "" | NOT_LOCATED | INTERRUPTED))
+        Some(self.0.get(id)?.error.as_str()).filter(|error| !matches!(*error, "" | NOT_LOCATED))
     }
 
     /// Drops a container that the plan has removed.
@@ -339,12 +306,12 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_is_stopped_with_its_sandbox_has_not_completed() {
-        let exited = |name: &str, exit_code: i32, second: i64| {
+    fn a_container_that_completes_while_its_sandbox_stops_has_completed() {
+        let exited = |name: &str, second: i64| {
             let labels = [(label::CONTAINER, name), (label::SANDBOX_ID, label::SANDBOX)];
             let record = LastObservedContainer {
                 labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
-                exit_code: Some(exit_code),
+                exit_code: Some(0),
                 started: Some(Timestamp::UNIX_EPOCH),
                 finished: Timestamp::from_second(second).ok(),
                 ..LastObservedContainer::default()
@@ -352,23 +319,10 @@ mod tests {
             record.to_container(name)
         };
 
-        for (case, sandbox_code, app, was_seen, expected) in [
-            ("stopped at once", 0, exited("app", 0, 99), false, 137),
-            ("stopped slowly", 0, exited("app", 0, 109), false, 137),
-            ("failed", 0, exited("app", 143, 100), false, 143),
-            ("completed earlier", 0, exited("app", 0, 90), false, 0),
-            ("seen to complete", 0, exited("app", 0, 99), true, 0),
-            ("sandbox killed by the kubelet", 137, exited("app", 0, 99), false, 0),
-        ] {
-            let mut history = RunHistory::default();
-            if was_seen {
-                history.observe(&mut vec![app.clone()], Timestamp::UNIX_EPOCH);
-            }
-            for _ in 0..2 {
-                let mut containers = vec![exited(label::SANDBOX, sandbox_code, 100), app.clone()];
-                history.observe(&mut containers, Timestamp::UNIX_EPOCH);
-                assert_eq!(containers[1].exit_code, expected, "{case}");
-            }
+        for second in [99, 100, 109] {
+            let mut containers = vec![exited(label::SANDBOX, 100), exited("app", second)];
+            RunHistory::default().observe(&mut containers, Timestamp::UNIX_EPOCH);
+            assert_eq!(containers[1].effective_exit_code(), 0, "{second}");
         }
     }
 }

@@ -172,7 +172,7 @@ fn waiting_state(reason: &str, message: &str) -> core::ContainerState {
 fn terminated(inputs: &PodStatusInputs<'_>, container: &RuntimeContainer) -> core::ContainerState {
     let reason = match container {
         c if c.oom_killed => "OOMKilled",
-        c if c.error == history::NOT_LOCATED || c.error == history::INTERRUPTED => history::STATUS_UNKNOWN,
+        c if c.error == history::NOT_LOCATED => history::STATUS_UNKNOWN,
         c if !c.error.is_empty() => "StartError",
         c if c.exit_code == 0 => "Completed",
         _ => "Error",
