@@ -140,8 +140,8 @@ pub async fn serve(
         });
         installed.with_context(|| {
             format!(
-                "{} is prepared but not started: fix the error below and run `hactl run --data-dir` on it, or undo it \
-                 with `hactl cluster leave`",
+                "{} is prepared but not started: fix the error below and run `systemctl restart hactl` (without the \
+                 unit, `hactl run --data-dir` on it), or undo it with `hactl cluster leave`",
                 data_dir.display()
             )
         })?;

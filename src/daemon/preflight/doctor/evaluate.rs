@@ -112,6 +112,8 @@ pub(super) fn unit(unit: &UnitState, findings: &mut PreflightFindings) {
     } else if state == "failed" {
         let message = format!("hactl.service has failed: {SEE_JOURNAL}; fix that and run `systemctl restart hactl`");
         findings.error(PreflightCheck::Service, message);
+    } else if state == "start" {
+        findings.error(PreflightCheck::Service, format!("hactl.service has not finished its start: {SEE_JOURNAL}"));
     } else if !is_running {
         let message = format!("hactl.service is not running (state {state}): run `systemctl start hactl`");
         findings.error(PreflightCheck::Service, message);

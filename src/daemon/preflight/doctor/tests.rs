@@ -70,6 +70,7 @@ fn a_stopped_or_crash_looping_unit_is_a_failure() {
         ("running", true, 9, 5, ("failed", "keeps exiting")),
         ("auto-restart", true, 1, 5, ("failed", "keeps exiting")),
         ("failed", true, 5, 5, ("failed", "systemctl restart hactl")),
+        ("start", true, 0, 5, ("failed", "has not finished its start")),
         ("dead", true, 0, 5, ("failed", "systemctl start hactl")),
     ] {
         let unit = UnitState { state: state.to_owned(), is_enabled, restarts, uptime: Duration::from_secs(uptime) };
