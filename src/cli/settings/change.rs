@@ -7,12 +7,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use daemon::settings::{DEFAULT_CONFIG_FILE, Scope, SettingDefinition, find, units};
+use rpc::pb;
 use serde_json::{Value, json};
 
 use super::lookup;
 use super::report::{Report, State, list};
+use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::output::{Progress, print_warning};
+use crate::cli::cluster::upgrade::is_running;
+use crate::cli::output::{Progress, print_warning, printable};
 use crate::cli::workload::client::{self, ConfigFlags};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -22,6 +25,10 @@ const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 const LIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Default time to wait for a rolling restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Time within which the leader begins a restart that is possible.
+const RESTART_BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
+const RESTART_BLOCKED: &str = "the change is stored, but the leader cannot restart all machines now; see \
+                               `hactl cluster status` and docs/reboots.md#restarts-for-settings";
 /// Time after a change during which a reported failure may still be that of the previous value.
 const FAILURE_GRACE: Duration = Duration::from_secs(3);
 
@@ -163,6 +170,16 @@ impl ChangeFlags {
         }
     }
 
+    /// Describes the running restart, or why it is unknown. An upgrade or a reboot counts if a restart `is_due`.
+    async fn running_operation(&self, is_due: bool) -> Option<String> {
+        let last = match admin::fetch_status(&self.access).await {
+            Ok(status) => status.upgrade?,
+            Err(error) => return Some(format!("{error:#}")),
+        };
+        let is_relevant = is_due || last.operation() == pb::RollingOperation::Restart;
+        (is_relevant && is_running(&last)).then(|| printable(&last.summary))
+    }
+
     /// Waits until no machine that responds has yet to try the change of `revision`, and prints the report.
     async fn wait(&self, changes: &Changes, revision: u64) -> Result<()> {
         let settings = Vec::from_iter(changes.keys().filter_map(|name| find(name)));
@@ -174,7 +191,14 @@ impl ChangeFlags {
         let mut has_reported = false;
         let mut was_settled = false;
         let mut awaited = BTreeSet::new();
+        let mut idle_since = started;
         loop {
+            // The last machine has the values before it is known to be healthy, and they may still be undone.
+            let operation = if restarts { self.running_operation(!awaited.is_empty()).await } else { None };
+            if operation.is_some() {
+                idle_since = Instant::now();
+            }
+
             let fetched = Report::fetch(&self.access, &settings).await;
             has_reported |= fetched.is_ok();
             let obstacle = match fetched {
@@ -189,12 +213,15 @@ impl ChangeFlags {
                     check_still_stored(&report, changes)?;
                     awaited = pending(&report, &awaited, started.elapsed());
                     // A machine needs a moment to find out that it cannot honour a value, so two reports must agree.
-                    if awaited.is_empty() && was_settled {
+                    if awaited.is_empty() && operation.is_none() && was_settled {
                         progress.finish();
                         return report.print(self.output.is_some());
                     }
                     let machines = Vec::from_iter(awaited.iter().cloned());
-                    (!machines.is_empty()).then(|| format!("waiting for {}", list(&machines)))
+                    if restarts && !machines.is_empty() && idle_since.elapsed() >= RESTART_BEGIN_TIMEOUT {
+                        bail!("{RESTART_BLOCKED} (waiting for {})", list(&machines));
+                    }
+                    operation.or_else(|| (!machines.is_empty()).then(|| format!("waiting for {}", list(&machines))))
                 }
             };
 

@@ -1,5 +1,5 @@
-//! `hactl cluster reboot` under load, on three systemd machines of the lab. Each has its own PID namespace and systemd,
-//! so its reboot only ends its container, which the test starts again.
+//! `hactl cluster reboot` and the restart for settings, under load, on three systemd machines of the lab. Each has its
+//! own PID namespace and systemd, so its reboot only ends its container, which the test starts again.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -87,28 +87,30 @@ fn reboot(lab: &Lab, machines: &[Arc<Machine>]) -> Vec<String> {
     }
 }
 
-#[test]
-#[ignore = "run by `make test-long SUITE=reboot`"]
-fn three_machines_reboot_without_a_failed_request() {
-    let lab = &Lab::new(Backend::Systemd, HACTL).expect("a lab");
+/// Starts a cluster with the applications, and waits until it is healthy.
+fn start(lab: &Lab) -> [Arc<Machine>; 3] {
     lab.start(&Topology::combined(3)).expect("a cluster");
     let machines = ["m1", "m2", "m3"].map(|name| lab.machine(name).expect("a machine"));
     eventually("the objects are created", || hactl(lab, &["apply", "-f", OBJECTS]));
     ready_pods(lab, "web", 2);
-    let cache = ready_pods(lab, "cache", 1);
+    ready_pods(lab, "cache", 1);
     for machine in &machines {
         eventually("the Service responds", || request(machine));
     }
     eventually("the plan has no errors", || hactl(lab, &["cluster", "reboot", "--dry-run"]));
+    machines
+}
 
-    let mut booted = std::thread::scope(|scope| {
+/// Runs `operation`, and asserts that no request fails meanwhile.
+fn under_load<T>(lab: &Lab, machines: &[Arc<Machine>; 3], operation: impl FnOnce() -> T) -> T {
+    std::thread::scope(|scope| {
         // The clients stop when this is dropped, also by a panic.
         let running = Arc::new(());
         let clients = machines.each_ref().map(|machine| {
             let running = Arc::downgrade(&running);
             scope.spawn(move || send_load(lab, machine, || running.strong_count() == 0))
         });
-        let booted = reboot(lab, &machines);
+        let outcome = operation();
         drop(running);
 
         for client in clients {
@@ -116,9 +118,51 @@ fn three_machines_reboot_without_a_failed_request() {
             let failures = Vec::from_iter(results.iter().filter(|result| result.is_err()));
             assert!(failures.is_empty() && results.len() >= 100, "of {} requests: {failures:#?}", results.len());
         }
-        booted
+        outcome
+    })
+}
+
+/// Describes the state of a machine's unit, and the processes of the applications' containers.
+fn processes(machine: &Machine) -> String {
+    let script = "systemctl show hactl --property=MainPID,NRestarts,SubState
+        docker ps -q --filter label=hactl.io/pod-namespace=default | sort |
+            xargs -r docker inspect --format 'container {{.Id}} {{.State.StartedAt}}'";
+    machine.sh(script).expect("systemd and Docker respond")
+}
+
+#[test]
+#[ignore = "run by `make test-long SUITE=reboot`"]
+fn a_setting_that_needs_a_restart_is_rolled_out_and_restarts_no_pod() {
+    let lab = &Lab::new(Backend::Systemd, HACTL).expect("a lab");
+    let machines = start(lab);
+    let before = machines.each_ref().map(|machine| processes(machine));
+    assert!(before.concat().matches("container").count() >= 3, "{before:?}");
+
+    // The default filter hides these lines, which every start of a master writes.
+    let has_new_lines = "journalctl -u hactl -o cat | grep -m 1 'INFO.* openraft::'";
+    assert!(machines.iter().all(|machine| machine.sh(has_new_lines).is_err()));
+    under_load(lab, &machines, || {
+        for change in [["set", "log=info"], ["unset", "log"]] {
+            hactl(lab, &["settings", change[0], change[1]]).expect("the change takes effect");
+            let status = hactl(lab, &["cluster", "reboot", "--status"]).expect("a status");
+            assert!(status.contains("Done: 3 of 3 machines restarted"), "{status}");
+        }
     });
 
+    for machine in &machines {
+        machine.sh(has_new_lines).expect("the machine has used the filter");
+    }
+    assert_eq!(machines.each_ref().map(|machine| processes(machine)), before);
+}
+
+#[test]
+#[ignore = "run by `make test-long SUITE=reboot`"]
+fn three_machines_reboot_without_a_failed_request() {
+    let lab = &Lab::new(Backend::Systemd, HACTL).expect("a lab");
+    let machines = start(lab);
+    let cache = ready_pods(lab, "cache", 1);
+
+    let mut booted = under_load(lab, &machines, || reboot(lab, &machines));
     booted.sort();
     assert_eq!(booted, ["m1", "m2", "m3"]);
     assert!(!machines.iter().any(|machine| is_cordoned(lab, machine)));

@@ -212,7 +212,8 @@ impl ClusterUpgradeArgs {
     }
 }
 
-fn is_running(status: &pb::UpgradeStatus) -> bool {
+/// Returns whether the operation has started and not ended.
+pub fn is_running(status: &pb::UpgradeStatus) -> bool {
     // `phase()` would turn a phase that this build does not know into `None`.
     !matches!(Phase::try_from(status.phase), Ok(Phase::None | Phase::Succeeded | Phase::RolledBack | Phase::Failed))
 }
