@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 use settings::{ClusterSettings, setting};
-use state::Key;
+use state::{Command, Key, SetQuotaOp, State, StoreTransactionOp, op};
 
 use crate::Settings;
 use crate::auth::oidc::parse_authentication_config;
 use crate::cloud::CloudSettings;
 use crate::network::ClusterNetworkSettings;
+use crate::object::record;
 
 /// Returns the key of the ConfigMap.
 pub fn key() -> Key {
@@ -33,6 +34,22 @@ pub fn parse(texts: &BTreeMap<String, String>) -> Result<ClusterSettings, settin
         return Err(settings::Error::Constraint { name: setting!(authentication_config).name, rule });
     }
     Ok(parsed)
+}
+
+/// Returns the command that makes the store enforce a quota of `bytes`; 0 means no limit.
+pub fn set_quota(bytes: u64) -> Command {
+    let set = StoreTransactionOp { kind: Some(op::OpKind::SetQuota(SetQuotaOp { bytes })) };
+    Command { ops: vec![set], ..Command::default() }
+}
+
+/// Returns the command that must precede an admitted `write` if that raises `store-quota`, because a full store would
+/// reject the write itself. If the write fails, the leader sets the quota back.
+pub fn raise_quota(state: &State, write: &Command) -> Option<Command> {
+    let put = crate::budget::puts(write).find(|put| put.key.name == settings::NAME && put.key == key())?;
+    let object: Value = record::typed(&record::from_put(put.clone(), state.revision()))?;
+    let bytes = ClusterSettings::from_stored(&texts(&object)).store_quota;
+    let is_higher = state.quota() != 0 && (bytes == 0 || bytes > state.quota());
+    is_higher.then(|| Command { preconditions: write.preconditions.clone(), ..set_quota(bytes) })
 }
 
 impl Settings {

@@ -401,6 +401,11 @@ pub async fn propose(
     }
     // Also if the proposal fails, because a write whose outcome is unknown must not be decided again.
     call.reached_leader.store(true, Ordering::Relaxed);
+    let raise = control::cluster_settings::raise_quota(&call.replica().local_state(), &command);
+    if let Some(raise) = raise {
+        // Only a precondition can reject it, and the write has the same ones.
+        call.replica().propose(raise).await?;
+    }
     Ok(call.replica().propose(command).await?)
 }
 

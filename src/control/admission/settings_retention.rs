@@ -3,8 +3,7 @@
 
 use settings::Settings;
 
-/// Returns why the quota cannot be changed while the objects take `used_bytes`. A full store might reject the write
-/// that undoes the change.
+/// Returns why the quota cannot be changed while the objects take `used_bytes`.
 pub(super) fn quota_conflict(used_bytes: u64, old: &Settings, new: &Settings) -> Option<String> {
     let is_lower = new.store_quota != 0 && (old.store_quota == 0 || new.store_quota < old.store_quota);
     (is_lower && new.store_quota < used_bytes).then(|| format!("the objects already take {used_bytes} bytes"))

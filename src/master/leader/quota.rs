@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use replica::{Error, Term};
-use state::{Command, SetQuotaOp, StoreTransactionOp, op};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
@@ -16,22 +15,20 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToken) {
     let mut ticker = tokio::time::interval(CHECK_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut previous = leader.replica.local_state().quota();
     loop {
         tokio::select! {
             () = term_ended.cancelled() => return,
             _ = ticker.tick() => {}
         }
-        let state = leader.replica.local_state();
+        let enforced = leader.replica.local_state().quota();
         let bytes = (leader.store_limits)().quota;
-        if state.quota() == bytes {
+        // An API server raises the quota just before it writes the setting.
+        let has_changed = std::mem::replace(&mut previous, enforced) != enforced;
+        if enforced == bytes || has_changed {
             continue;
         }
-        drop(state);
-        let command = Command {
-            ops: vec![StoreTransactionOp { kind: Some(op::OpKind::SetQuota(SetQuotaOp { bytes })) }],
-            ..Command::default()
-        };
-        match leader.propose(term, command).await {
+        match leader.propose(term, control::cluster_settings::set_quota(bytes)).await {
             Ok(_) => tracing::info!(bytes, "set the store quota"),
             Err(Error::Deposed(_)) => return,
             Err(error) => tracing::warn!(%error, "failed to set the store quota; will retry"),

@@ -19,7 +19,7 @@ async fn wait_until(what: &str, holds: impl Fn() -> bool) {
 }
 
 /// Replaces all settings through the API, once the leader has stored them.
-async fn replace(master: &RunningTestMaster, data: Value) {
+pub(super) async fn replace(master: &RunningTestMaster, data: Value) {
     let stored = async {
         while master.get(SETTINGS).await != StatusCode::OK {
             tokio::task::yield_now().await;

@@ -235,3 +235,32 @@ async fn a_full_store_rejects_creates_until_objects_are_deleted() {
     }
     one.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_store_accepts_the_write_that_raises_its_quota() {
+    let one = start_first_master_with(|config| config.cluster_settings.set("store-quota", "2MiB")).await;
+    one.wait_for_quota().await;
+    super::live_settings::replace(&one, json!({"store-quota": "2MiB"})).await;
+    let mut api = one.api().await;
+    let mut number = 0;
+    while api.create(&format!("big-{number}")).await.0 == StatusCode::CREATED {
+        number += 1;
+    }
+
+    // Use up the headroom for updates too.
+    let mut size = 200_000;
+    for step in [65_536, 8_192, 1_024, 128, 16] {
+        loop {
+            let body = json!({"metadata": {"name": "big-0"}, "data": {"value": "x".repeat(size + step)}});
+            match api.send(Method::PUT, &format!("{CONFIG_MAPS}/big-0"), body).await {
+                (StatusCode::OK, _) => size += step,
+                (StatusCode::INSUFFICIENT_STORAGE, _) => break,
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    super::live_settings::replace(&one, json!({"store-quota": "100MiB", "history-retention": "10m"})).await;
+    assert_eq!(api.create("again").await.0, StatusCode::CREATED);
+    one.stop().await;
+}
