@@ -43,6 +43,7 @@ pub fn save(data_dir: &Path, texts: &BTreeMap<String, String>) -> Result<(), Err
 
 /// Saves every change of the stored settings. It is a task of its own, so that a slow disk delays no consumer.
 pub(crate) async fn run(channel: Channel, replica: Replica, data_dir: PathBuf) -> Result<(), Error> {
+    super::catch_up(&replica).await;
     let mut applied = replica.applied_rate_limited();
     let mut changes = channel.subscribe();
     let key = control::cluster_settings::key();

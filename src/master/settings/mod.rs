@@ -7,7 +7,8 @@
 //! The channel starts with the cache, or else with the machine's own values. The leader creates a missing ConfigMap
 //! from the channel.
 //!
-//! **Invariant:** once the applied state has the ConfigMap, nothing else decides. Reading it needs no quorum.
+//! **Invariant:** a master starts with the ConfigMap of its own state if that has one, which needs no quorum. It skips
+//! the former values through which it passes while it catches up after that start.
 
 pub mod cache;
 pub mod paths;
@@ -27,6 +28,8 @@ use tokio::sync::watch;
 pub(crate) const USER: &str = "system:hactl:settings";
 /// Interval at which the Secrets that belong to the settings are checked for changes.
 const SECRET_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
+/// Delay after a read that has found no leader.
+const READ_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// The receiving end of a [`Channel`].
 pub type Receiver = watch::Receiver<Arc<ClusterSettings>>;
@@ -118,6 +121,7 @@ impl Channel {
 
     /// Publishes every change of the ConfigMap until the replica stops.
     pub(crate) async fn follow(self, replica: Replica) {
+        catch_up(&replica).await;
         let key = cluster_settings::key();
         let mut applied = replica.applied_rate_limited();
         let mut published = None;
@@ -135,6 +139,14 @@ impl Channel {
                 return;
             }
         }
+    }
+}
+
+/// Waits until the applied state is as recent as the leader's. A new master replays the log from its start, and must
+/// not trust an identity provider again that was removed long ago.
+async fn catch_up(replica: &Replica) {
+    while replica.read().await.is_err() {
+        tokio::time::sleep(READ_RETRY_DELAY).await;
     }
 }
 

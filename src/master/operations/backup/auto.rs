@@ -215,7 +215,7 @@ impl Saver {
         let created = self.write(schedule).await?;
         report_success(schedule, &name(cluster_id, created));
         let _pending = self.begin(schedule);
-        prune(schedule, cluster_id, created).await
+        self.prune(schedule, created).await
     }
 
     /// Waits until the cluster has a key to encrypt snapshots to, and reports its absence meanwhile.
@@ -242,7 +242,7 @@ impl Saver {
             Ok(Some(AutomaticSnapshotRecord { name, saved, .. })) => {
                 report_success(schedule, &name);
                 let _pending = self.begin(schedule);
-                match prune(schedule, &self.config.cluster_id, saved).await {
+                match self.prune(schedule, saved).await {
                     Ok(()) => self.health.clear(Check::Snapshots),
                     Err(error) => {
                         let message = format!("cannot remove old snapshots from {}: {error}", schedule.target);
@@ -291,6 +291,23 @@ impl Saver {
         let _pending = self.begin(schedule);
         schedule.target.put(&name(&self.config.cluster_id, created), source).await?;
         Ok(created)
+    }
+
+    /// Applies the retention after the snapshot of the Unix time `saved`.
+    async fn prune(&self, schedule: &AutoSnapshotConfig, saved: i64) -> Result<(), Error> {
+        let names = schedule.target.list().await?;
+        // The snapshot has brought the state up to date, but the schedule follows it with a delay.
+        let is_outdated = crate::settings::read(&self.replica.local_state())
+            .is_some_and(|stored| stored.snapshots_kept() > schedule.keep);
+        if is_outdated {
+            return Ok(());
+        }
+
+        for name in names_to_prune(names, &self.config.cluster_id, schedule, saved) {
+            schedule.target.remove(&name).await?;
+            tracing::info!(name, "old automatic snapshot removed");
+        }
+        Ok(())
     }
 
     /// Records the start of an operation on the destination, so that it is reported if it hangs.
@@ -445,14 +462,6 @@ fn names_to_prune(names: Vec<String>, cluster_id: &str, config: &AutoSnapshotCon
     own.truncate(own.len().saturating_sub(config.keep));
     own.retain(|name| *name <= newest_expired);
     own
-}
-
-async fn prune(config: &AutoSnapshotConfig, cluster_id: &str, saved: i64) -> Result<(), Error> {
-    for name in names_to_prune(config.target.list().await?, cluster_id, config, saved) {
-        config.target.remove(&name).await?;
-        tracing::info!(name, "old automatic snapshot removed");
-    }
-    Ok(())
 }
 
 #[cfg(test)]
