@@ -12,6 +12,9 @@ use crate::cloud::CloudSettings;
 use crate::network::ClusterNetworkSettings;
 use crate::object::record;
 
+/// The annotation with the user who last changed the ConfigMap's data. Clients cannot set it.
+pub const CHANGED_BY: &str = "hactl.io/last-changed-by";
+
 /// Returns the key of the ConfigMap.
 pub fn key() -> Key {
     Key::new("", "configmaps", settings::NAMESPACE, settings::NAME)

@@ -453,7 +453,9 @@ fn spawn_monitoring(
 ) {
     let channel = config.cluster_settings.clone();
     let audit = extensions.audit.clone();
-    tasks.restarting("settings-audit", move || server::settings_audit::run(channel.clone(), audit.clone()));
+    let replica = store.replica.clone();
+    let record = move || server::settings_audit::run(channel.clone(), replica.clone(), audit.clone());
+    tasks.restarting("settings-audit", record);
 
     let mut changes = config.cluster_settings.subscribe();
     let store_limits = config.current_store_limits();

@@ -97,7 +97,8 @@ impl UnsetArgs {
     /// Removes the values, and prints where the defaults are in effect.
     pub async fn run(self) -> Result<()> {
         for name in &self.names {
-            changeable(name)?;
+            let setting = changeable(name)?;
+            ensure!(!setting.is_immutable, "{name} cannot be unset: `hactl cluster init` fixed it");
         }
         let changes = self.names.into_iter().map(|name| (name, None)).collect::<Changes>();
         self.flags.apply(&changes).await

@@ -15,9 +15,36 @@ use crate::auth::authorizer::AuthorizationAttributes;
 use crate::object::record;
 use crate::{cluster_settings, network};
 
+/// Returns whether the request is about the ConfigMap.
+pub(super) fn matches(request: &AdmissionRequest<'_>) -> bool {
+    request.kind.resource() == ("", "configmaps")
+        && meta::namespace(request.object) == settings::NAMESPACE
+        && meta::name(request.object) == settings::NAME
+}
+
+/// Keeps the fixed settings that an update omits, as a Service keeps its cluster IP, and records who changes the data.
+pub(super) fn complete(request: &mut AdmissionRequest<'_>, _: &State) -> Result<(), AdmissionError> {
+    let Some(old) = request.old else { return Ok(()) };
+    if !matches(request) {
+        return Ok(());
+    }
+    for setting in settings::definitions().iter().filter(|setting| setting.is_immutable) {
+        if let Some(fixed) = meta::at(old, &["data", setting.name]) {
+            meta::set_if_absent(request.object, &["data", setting.name], fixed.clone());
+        }
+    }
+
+    let path = ["metadata", "annotations", cluster_settings::CHANGED_BY];
+    if cluster_settings::texts(request.object) == cluster_settings::texts(old) {
+        meta::copy(request.object, old, &path);
+    } else {
+        meta::set(request.object, &path, request.user.name.as_str().into());
+    }
+    Ok(())
+}
+
 pub(super) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
-    let new = &*request.object;
-    if meta::name(new) != settings::NAME || meta::namespace(new) != settings::NAMESPACE {
+    if !matches(request) {
         return Ok(());
     }
     check_operation(request, state).map_err(|reason| AdmissionError::Forbidden(reason.to_owned()))?;
@@ -25,7 +52,7 @@ pub(super) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<
         return Ok(());
     }
 
-    let mut errors = forbidden_fields(new);
+    let mut errors = forbidden_fields(request.object);
     if let Err(error) = check_data(request, state) {
         errors.push(FieldError::new(format!("data[{}]", error.name()), FieldErrorType::Invalid, error.to_string()));
     }
@@ -113,6 +140,11 @@ mod tests {
 
     /// Returns why a write is rejected, or an empty text.
     fn rejection(user: &str, operation: AdmissionOperation, mut object: Value) -> String {
+        admit(user, operation, &mut object)
+    }
+
+    /// Like [`rejection`], and leaves the admitted object in `object`.
+    fn admit(user: &str, operation: AdmissionOperation, object: &mut Value) -> String {
         let mut state = State::default();
         put(&mut state, "clusterrolebindings/a", binding("ClusterRole:cluster-admin", &["User:gitops"]));
         put(&mut state, "rolebindings/kube-system/b", binding("ClusterRole:cluster-admin", &["User:addon"]));
@@ -122,17 +154,18 @@ mod tests {
         object["metadata"]["namespace"] = settings::NAMESPACE.into();
         object["metadata"]["name"] = settings::NAME.into();
         let old = json!({"data": {"pod-network": "auto"}});
-        let request = AdmissionRequest {
+        let mut request = AdmissionRequest {
             kind: ServedKindSet::builtin().by_resource("", "configmaps").expect("a built-in kind"),
             subresource: "",
             operation,
-            object: &mut object,
+            object,
             old: (operation != Create).then_some(&old),
             user: &UserIdentity::authenticated(user, Vec::new()),
             now: Default::default(),
             seed: 0,
             settings: &services,
         };
+        complete(&mut request, &state).expect("it rejects nothing");
         crate::admission::validate(&request, &state).err().map(|error| error.to_string()).unwrap_or_default()
     }
 
@@ -161,6 +194,17 @@ mod tests {
         ] {
             let reason = rejection("gitops", Update, object);
             assert!(reason.contains(expected), "{expected}: {reason}");
+        }
+    }
+
+    #[test]
+    fn an_update_keeps_the_fixed_settings_and_cannot_forge_its_author() {
+        for (data, author) in [(json!({"event-ttl": "5m"}), "gitops"), (json!({}), "")] {
+            let mut object = json!({"data": data});
+            object["metadata"]["annotations"][cluster_settings::CHANGED_BY] = "forged".into();
+            assert_eq!(admit("gitops", Update, &mut object), "");
+            assert_eq!(object["data"]["pod-network"], "auto");
+            assert_eq!(meta::annotation(&object, cluster_settings::CHANGED_BY), author);
         }
     }
 }

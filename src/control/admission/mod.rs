@@ -278,6 +278,12 @@ static PLUGINS: &[AdmissionPlugin] = &[
         handler: PluginFn::Finish(services::allocate),
     },
     AdmissionPlugin {
+        name: "fixed settings",
+        resources: &[("", "configmaps")],
+        operations: &[Update],
+        handler: PluginFn::Finish(cluster_settings::complete),
+    },
+    AdmissionPlugin {
         name: "certificate conditions",
         resources: &[CERTIFICATE_REQUESTS],
         operations: &[Update],

@@ -2,7 +2,7 @@
 //! and warns of everything that stays as it was or stops working.
 
 use ::settings::ClusterSettings;
-use objects::{FieldError, FieldErrorType, meta};
+use objects::{FieldError, FieldErrorType};
 use serde_json::Value;
 use state::State;
 
@@ -16,17 +16,13 @@ use crate::{Settings, cluster_settings, storage};
 
 /// Returns the old and the new settings if the request changes them.
 fn change(request: &AdmissionRequest<'_>) -> Option<(ClusterSettings, ClusterSettings)> {
-    let object = &*request.object;
-    let is_settings = request.kind.resource() == ("", "configmaps")
-        && meta::namespace(object) == ::settings::NAMESPACE
-        && meta::name(object) == ::settings::NAME;
-    if !is_settings {
+    if !super::cluster_settings::matches(request) {
         return None;
     }
 
     let parse = |object: &Value| ClusterSettings::from_stored(&cluster_settings::texts(object));
     let old = parse(request.old?);
-    let new = parse(object);
+    let new = parse(&*request.object);
     (old != new).then_some((old, new))
 }
 

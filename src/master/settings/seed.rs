@@ -1,4 +1,4 @@
-//! Writes the ConfigMap without the API: for a cluster that has none, and for a restore.
+//! Writes the ConfigMap without the API: for a cluster that has none, for a restore, and to undo a failed restart.
 //!
 //! These writes skip admission, so that no webhook or policy can keep a cluster from having settings.
 
@@ -31,6 +31,7 @@ pub(crate) fn command(state: &State, texts: &BTreeMap<String, String>, now: Time
         }
     };
     object["data"] = json!(texts);
+    meta::set(&mut object, &["metadata", "annotations", cluster_settings::CHANGED_BY], super::USER.into());
 
     let kind = ServedKindSet::builtin().by_resource("", "configmaps").expect("ConfigMap is a built-in kind");
     Ok(Command {

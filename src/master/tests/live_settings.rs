@@ -56,6 +56,10 @@ async fn changes_take_effect_and_are_audited_to_the_last() {
 
     replace(&one, json!({"audit-log-path": log, "snapshot-dir": missing, "tls-san": "api.example"})).await;
     wait_until("the change is audited", || is_logged(&["hactl.io/changed-settings", "tls-san"])).await;
+    let (_, stored) = one.api().await.send(Method::GET, SETTINGS, Value::Null).await;
+    let author = objects::meta::annotation(&stored, control::cluster_settings::CHANGED_BY);
+    assert!(!["", crate::settings::USER].contains(&author), "{stored}");
+    assert!(is_logged(&["hactl.io/changed-settings", author]));
     wait_until("the certificate has the name", has_name).await;
     wait_until("the folder is reported", is_reported).await;
     assert!(!missing.exists());
