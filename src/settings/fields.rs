@@ -34,7 +34,7 @@ pub(super) const FILE: &str = "file";
 #[group(skip)]
 pub struct Settings {
     /// Log filter: a level, or levels per component as in `info,consensus=debug`.
-    #[arg(long, default_value = "info,openraft=error,openraft::raft=off", value_parser = units::text)]
+    #[arg(long, default_value = "info,openraft=error,openraft::raft=off", value_parser = units::log_filter)]
     #[arg(value_name = "TEXT", help_heading = "Every machine", groups = [COMMON, NODE, RESTART])]
     pub log: String,
     /// Format of log lines.

@@ -86,6 +86,20 @@ pub(super) fn text(text: &str) -> Result<String, InvalidSettingValue> {
     if text.is_empty() { Err(invalid("it is empty", "info")) } else { Ok(text.to_owned()) }
 }
 
+/// Accepts `LEVEL` and `COMPONENT=LEVEL`, separated by commas. The logger would take a misspelled level for the name of
+/// a component, and log nothing.
+pub(super) fn log_filter(filter: &str) -> Result<String, InvalidSettingValue> {
+    let filter = text(filter)?;
+    for directive in filter.split(',') {
+        let (component, level) = directive.split_once('=').unwrap_or(("all", directive));
+        if component.is_empty() || !component.chars().all(|c| c.is_ascii_alphanumeric() || "_:-".contains(c)) {
+            return Err(invalid(format!("{component:?} is not the name of a component"), "info,consensus=debug"));
+        }
+        one_of(&level.to_ascii_lowercase(), &["info", "off", "error", "warn", "debug", "trace"])?;
+    }
+    Ok(filter)
+}
+
 /// Accepts an `https://` URL without a user.
 pub(super) fn https_url(text: &str) -> Result<String, InvalidSettingValue> {
     let authority = text.parse::<http::Uri>().ok().and_then(|url| url.into_parts().authority);

@@ -74,16 +74,9 @@ pub(crate) fn reexec(data_dir: &Path, flags: &SettingFlags) -> Result<()> {
     Err(command.exec()).context("cannot restart hactl")
 }
 
-/// Parses the setting `log`.
-pub(crate) fn log_filter(settings: &Settings) -> Result<tracing_subscriber::EnvFilter> {
-    let filter = &settings.log;
-    tracing_subscriber::EnvFilter::try_new(filter)
-        .with_context(|| format!("log = {filter:?} is not a valid filter; use for example `info,consensus=debug`"))
-}
-
 /// Sends log lines to stderr, filtered and formatted as the settings say.
 pub(crate) fn init_logging(settings: &Settings) -> Result<()> {
-    let filter = log_filter(settings)?;
+    let filter = tracing_subscriber::EnvFilter::try_new(&settings.log).context("cannot use the setting `log`")?;
     let queue = log::start().context("cannot start the log thread")?;
     let builder =
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(queue).with_ansi(stderr_supports_color());

@@ -7,7 +7,6 @@ use super::{Conflict, SettingFlags};
 use crate::config::check_master_settings;
 use crate::error::{DataDirError, Error, Result};
 use crate::installation::Installation;
-use crate::process::log_filter;
 
 /// Checks `file`, or else the default file, together with what `data_dir` records. Without an installation, the file
 /// is checked as that of a first master. Returns the values that the cluster overrides. Blocks.
@@ -22,7 +21,6 @@ pub fn check_file(file: Option<PathBuf>, data_dir: &Path) -> Result<Vec<Conflict
     };
 
     let settings = SettingFlags::with_file(file).resolve_in(data_dir, &recorded)?;
-    log_filter(&settings)?;
     if is_master {
         check_master_settings(data_dir, &settings)?;
     }
