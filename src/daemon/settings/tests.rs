@@ -280,3 +280,30 @@ fn a_setting_has_the_same_name_as_a_flag_as_a_variable_and_in_the_data_dir() {
         assert_eq!(flags(&[&format!("--{name}=1")]).given(), map(&[(name, "1")]));
     }
 }
+
+#[test]
+fn an_authentication_config_that_others_can_change_seeds_no_cluster() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("authentication.yaml");
+    let contents = "\
+apiVersion: apiserver.config.k8s.io/v1
+kind: AuthenticationConfiguration
+jwt:
+- issuer: {url: 'https://id.example', audiences: [hactl]}
+  claimMappings: {username: {claim: sub, prefix: 'oidc:'}}";
+    std::fs::write(&path, contents).expect("write");
+    let seed = |dir_mode: u32, file_mode: u32| {
+        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(dir_mode)).expect("chmod");
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(file_mode)).expect("chmod");
+        resolve(&format!("authentication-config: {}", path.display()))
+    };
+
+    let cluster = seed(0o700, 0o644).expect("trusted").cluster().expect("valid");
+    assert_eq!(cluster.authentication_config.as_deref(), Some(contents));
+    for (dir_mode, file_mode) in [(0o700, 0o664), (0o777, 0o600)] {
+        let error = base::error::chain(&seed(dir_mode, file_mode).expect_err("untrusted"));
+        assert!(error.contains("a user other than root can change"), "{error}");
+    }
+}

@@ -10,3 +10,4 @@ pub(crate) mod multi_machine;
 pub(crate) mod preflight;
 pub(crate) mod rebalance;
 pub(crate) mod reboot;
+pub(crate) mod settings;
