@@ -23,7 +23,7 @@ use crate::installation::{Installation, InstalledNodeConfig};
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
 use crate::process::{cancel_on_signal, crash_log, health, init_logging, raise_open_file_limit, reexec};
 use crate::settings::live::Follower;
-use crate::settings::{ResolvedSettings, SettingFlags, Settings};
+use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::upgrade::LocalMachineAgent;
 use crate::upgrade::settings_trial::{self, Start};
 use crate::virtual_ip::VirtualIp;
@@ -54,17 +54,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     let mut settings = flags.resolve_in(data_dir, &installation.settings)?;
     let trial = settings_trial::begin(data_dir, &mut settings);
     let is_trial = matches!(trial, Ok(Start::Trying));
-    match init_logging(&settings) {
-        Err(error) if settings.own_value(crate::setting!(log)).is_none() => {
-            // The cluster's filter must not keep a machine from starting, because it could not learn of a better one.
-            init_logging(&Settings::default())?;
-            tracing::error!(error = base::error::chain(&error), "failed to use the cluster's log filter");
-            if is_trial {
-                return reexec(data_dir, flags);
-            }
-        }
-        result => result?,
-    }
+    init_logging(&settings)?;
     if installation.node.is_some()
         && let Some(warning) = docker_host::mismatch_warning(&settings)
     {
