@@ -21,7 +21,17 @@ pub(crate) fn command(state: &State, texts: &BTreeMap<String, String>, now: Time
     let (mut object, precondition) = match state.get(&key) {
         Some(stored) => (record::parse_complete(stored).map_err(failed)?, Precondition::revision(key, stored.revision)),
         None => {
+            // The manager owns no key. Without one, the first server-side apply would conflict on every seeded value.
+            let manager = json!({
+                "manager": "hactl",
+                "operation": "Update",
+                "apiVersion": "v1",
+                "time": meta::format_time(now),
+                "fieldsType": "FieldsV1",
+                "fieldsV1": {"f:data": {}},
+            });
             let metadata = json!({
+                "managedFields": [manager],
                 "name": key.name,
                 "namespace": key.namespace,
                 "uid": uuid::Uuid::new_v4().to_string(),

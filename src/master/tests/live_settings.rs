@@ -18,15 +18,18 @@ async fn wait_until(what: &str, holds: impl Fn() -> bool) {
     tokio::time::timeout(TIMEOUT, poll).await.expect(what);
 }
 
-/// Replaces all settings through the API, once the leader has stored them.
-pub(super) async fn replace(master: &RunningTestMaster, data: Value) {
+async fn wait_until_stored(master: &RunningTestMaster) {
     let stored = async {
         while master.get(SETTINGS).await != StatusCode::OK {
             tokio::task::yield_now().await;
         }
     };
     tokio::time::timeout(TIMEOUT, stored).await.expect("the settings are stored");
+}
 
+/// Replaces all settings through the API, once the leader has stored them.
+pub(super) async fn replace(master: &RunningTestMaster, data: Value) {
+    wait_until_stored(master).await;
     let mut api = master.api().await;
     let (_, mut object) = api.send(Method::GET, SETTINGS, Value::Null).await;
     object["data"] = data;
@@ -67,5 +70,34 @@ async fn changes_take_effect_and_are_audited_to_the_last() {
     replace(&one, json!({"snapshot-interval": "off"})).await;
     wait_until("the last request is audited", || is_logged(&[SETTINGS, r#""verb":"update""#, "system:masters"])).await;
     wait_until("the name and the problem are gone", || !has_name() && !is_reported()).await;
+    one.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_side_apply_takes_over_seeded_values() {
+    let one = start_first_master_with(|config| {
+        config.cluster_settings.set("event-ttl", "2h");
+        config.cluster_settings.set("pod-network", "vxlan");
+    })
+    .await;
+    one.wait_for_leader().await;
+    wait_until_stored(&one).await;
+
+    let mut api = one.api().await;
+    for mut data in [json!({"event-ttl": "3h", "pod-network": "vxlan"}), json!({"max-pods": "7"})] {
+        let metadata = json!({"name": "hactl-settings"});
+        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
+        let request = Request::patch(format!("https://kubernetes{SETTINGS}?fieldManager=gitops"))
+            .header("content-type", "application/apply-patch+yaml")
+            .body(axum::body::Body::from(object.to_string()));
+        let response = api.0.send_request(request.expect("a request")).await.expect("a response");
+        assert_eq!(response.status(), StatusCode::OK);
+
+        let (_, stored) = api.send(Method::GET, SETTINGS, Value::Null).await;
+        data["pod-network"] = "vxlan".into();
+        for name in ["event-ttl", "max-pods", "pod-network"] {
+            assert_eq!(stored["data"][name], data[name], "{name}");
+        }
+    }
     one.stop().await;
 }
