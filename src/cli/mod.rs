@@ -13,6 +13,7 @@ mod diagnostics;
 #[cfg(test)]
 mod examples;
 mod flags;
+mod image;
 mod local;
 mod local_dir;
 pub mod output;
@@ -92,6 +93,9 @@ enum TopLevelCommand {
     Exec(workload::ExecArgs),
     Attach(workload::AttachArgs),
     PortForward(workload::PortForwardArgs),
+    /// Put images on the nodes without a registry
+    #[command(subcommand)]
+    Image(image::ImageCommand),
     /// List, show and change settings
     Settings(settings::SettingsArgs),
     /// Run the master and node roles configured in a data directory, in the foreground
@@ -169,6 +173,7 @@ impl HactlCli {
             TopLevelCommand::SupportBundle(command) => Box::pin(command.run()),
             TopLevelCommand::Completion(command) => Box::pin(async move { command.run(Self::command()) }),
             TopLevelCommand::ManPages(command) => Box::pin(async move { command.run(Self::command()) }),
+            TopLevelCommand::Image(command) => Box::pin(command.run()),
             TopLevelCommand::Settings(command) => Box::pin(command.run()),
             TopLevelCommand::Version(command) => Box::pin(async move { command.run() }),
         }

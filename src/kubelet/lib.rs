@@ -53,6 +53,7 @@ pub use config::{Config, EvictionThresholds, ImageGcPolicy, NodeCapacityOverride
 pub use dependencies::{KubeletDependencies, Options};
 pub use error::Error;
 pub use host::{Host, HostStats, HostSystemIdentifiers, LinuxHost, interfaces, machine_id};
+pub use image::import::import_images;
 pub use node::ownership::is_copy;
 pub use run::{run, run_with_certificates, run_with_dependencies};
 pub use runtime::network::bridge_interface;

@@ -444,6 +444,15 @@ impl MachineAgent for LocalMachineAgent {
         self.run(move |state| state.apply_settings(&request)).await
     }
 
+    async fn import_images(&self, size: u64, archive: ByteStream) -> Result<pb::ImportedImages, MachineError> {
+        let settings = &self.0.context.settings;
+        let thresholds = crate::config::node_policy(settings).pressure;
+        match kubelet::import_images(&settings.docker_host, thresholds, size, archive).await {
+            Ok(names) => Ok(pb::ImportedImages { names }),
+            Err(error) => Err(MachineError::failed(error.to_string())),
+        }
+    }
+
     async fn collect(&self, request: pb::CollectDiagnosticsRequest) -> Result<FileStream, MachineError> {
         let AgentContext { data_dir, build, settings, .. } = &self.0.context;
         Ok(crate::diagnostics::collect(data_dir.clone(), Some(settings.clone()), build.commit.clone(), request))

@@ -1,7 +1,8 @@
-//! Container images: pulling, spare copies, garbage collection and image volumes.
+//! Container images: pulling, importing, spare copies, garbage collection and image volumes.
 
 mod credentials;
 pub(crate) mod gc;
+pub(crate) mod import;
 pub(crate) mod manager;
 pub(crate) mod puller;
 pub(crate) mod spare;

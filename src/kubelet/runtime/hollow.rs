@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::stream::{BoxStream, StreamExt};
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
@@ -653,9 +653,14 @@ impl ImageService for HollowRuntime {
         Ok(())
     }
 
-    async fn load_image(&self, tar: Bytes) -> Result<()> {
+    async fn load_image(
+        &self,
+        tar: BoxStream<'static, std::io::Result<Bytes>>,
+        _timeout: Duration,
+    ) -> Result<Vec<String>> {
         let bad = |e: std::io::Error| Error::Rejected(format!("reading the archive: {e}"));
-        let mut archive = tar::Archive::new(tar.as_ref());
+        let tar: Vec<u8> = tar.try_collect::<Vec<Bytes>>().await.map_err(bad)?.concat();
+        let mut archive = tar::Archive::new(tar.as_slice());
         for entry in archive.entries().map_err(bad)? {
             let entry = entry.map_err(bad)?;
             if entry.path().map_err(bad)?.as_os_str() != "manifest.json" {
@@ -672,8 +677,8 @@ impl ImageService for HollowRuntime {
                 size: tar.len() as u64,
                 ..RuntimeImage::default()
             };
-            self.lock().images.insert(name, image);
-            return Ok(());
+            self.lock().images.insert(name.clone(), image);
+            return Ok(vec![name]);
         }
         Err(Error::Rejected("the archive has no manifest.json".to_owned()))
     }

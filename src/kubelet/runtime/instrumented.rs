@@ -96,7 +96,7 @@ forward! {
     list_images() -> Result<Vec<RuntimeImage>> => "list_images";
     pull_image(name: &str, credentials: Option<RegistryCredentials>, progress: PullProgressCallback<'_>)
         -> Result<()> => "pull_image";
-    load_image(tar: Bytes) -> Result<()>;
+    load_image(tar: BoxStream<'static, std::io::Result<Bytes>>, timeout: Duration) -> Result<Vec<String>>;
     remove_image(name: &str) -> Result<()> => "remove_image";
     export_image_path(request: &ExportRequest, spool: File) -> Result<File>;
     sandbox_image(name: &str) -> Result<Option<String>>;

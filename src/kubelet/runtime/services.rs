@@ -177,8 +177,13 @@ pub trait ImageService: Send + Sync + 'static {
         credentials: Option<RegistryCredentials>,
         progress: PullProgressCallback<'_>,
     ) -> Result<()>;
-    /// Loads an image from a tar archive in the format of `docker save`.
-    async fn load_image(&self, tar: Bytes) -> Result<()>;
+    /// Loads a tar archive in the format of `docker save`, and returns its tagged images as `name:tag`. The runtime has
+    /// `timeout` to read it and respond.
+    async fn load_image(
+        &self,
+        tar: BoxStream<'static, std::io::Result<Bytes>>,
+        timeout: Duration,
+    ) -> Result<Vec<String>>;
     /// Removes a name from an image, or removes an unnamed image. An image that a container uses is kept. Succeeds if
     /// it does not exist.
     async fn remove_image(&self, name: &str) -> Result<()>;

@@ -473,6 +473,8 @@ pub struct RuntimeImage {
     pub volumes: Vec<String>,
     /// The digests of the image's uncompressed layers. Unlike the ID, they do not depend on the runtime's image store.
     pub layers: Vec<String>,
+    /// The processor architecture, such as `amd64`. It is empty if unknown, and in a list of images.
+    pub architecture: String,
 }
 
 /// Version and storage information about the container runtime.

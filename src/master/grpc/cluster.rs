@@ -15,7 +15,7 @@ use rpc::token::JoinToken;
 use state::{Command, CommandRejection, Key, Precondition, StoreTransactionOp};
 use tonic::{Request, Response, Status};
 
-use super::{linearizable_read, rebalance, settings_report, snapshots};
+use super::{image_import, linearizable_read, rebalance, settings_report, snapshots};
 use crate::config::Config;
 use crate::grpc::join::Registrar;
 use crate::machines::Machines;
@@ -234,6 +234,16 @@ impl Cluster for ClusterService {
     async fn settings(&self, request: Request<pb::SettingsRequest>) -> Result<Response<pb::SettingsResponse>, Status> {
         require_admin(&request)?;
         Ok(Response::new(settings_report::collect(&self.machines, &request.into_inner().names).await))
+    }
+
+    type ImportImagesStream = image_import::ResponseStream;
+
+    async fn import_images(
+        &self,
+        request: Request<tonic::Streaming<pb::ImageArchiveChunk>>,
+    ) -> Result<Response<Self::ImportImagesStream>, Status> {
+        require_admin(&request)?;
+        Ok(Response::new(image_import::relay(&self.machines, request).await?))
     }
 
     type SaveSnapshotStream = crate::snapshot::source::SnapshotPartStream;

@@ -3,6 +3,7 @@
 pub mod authorization;
 pub mod bench;
 pub mod cluster;
+mod image_import;
 pub mod join;
 mod join_receipts;
 pub mod node;

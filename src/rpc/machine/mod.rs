@@ -1,4 +1,4 @@
-//! The agent on every machine, through which a master upgrades hactl and collects diagnostics.
+//! The agent on every machine, through which a master upgrades hactl, imports images and collects diagnostics.
 //!
 //! `daemon` implements [`MachineAgent`] for the local machine, and [`RemoteMachineAgent`] implements it over a stream
 //! of frames, whose other end is [`serve`]. `master::machines` chooses the route to a machine.
@@ -9,6 +9,7 @@ mod binary;
 mod remote;
 
 use std::fmt::Debug;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -22,8 +23,10 @@ use crate::pb;
 pub const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum size of a staged binary, in bytes. A debug build fits.
 pub const MAX_BINARY_BYTES: u64 = 2 << 30;
+/// Timeout for copying one archive of images to a node and loading it.
+pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(2 * 60 * 60);
 
-/// The content of a binary, in chunks of any size.
+/// The content of a file, in chunks of any size.
 pub type ByteStream = BoxStream<'static, Result<Bytes, MachineError>>;
 /// Named files, in chunks of any size. Consecutive chunks with the same name belong to one file.
 pub type FileStream = BoxStream<'static, Result<pb::FileChunk, MachineError>>;
@@ -115,6 +118,9 @@ pub trait MachineAgent: Debug + Send + Sync + 'static {
 
     /// Restarts hactl with other values of the cluster's settings, or keeps those that it was restarted with.
     async fn apply_settings(&self, request: pb::ApplySettingsRequest) -> Result<(), MachineError>;
+
+    /// Loads an archive of `size` bytes, in the format of `docker save`, into the machine's container runtime.
+    async fn import_images(&self, size: u64, archive: ByteStream) -> Result<pb::ImportedImages, MachineError>;
 
     /// Returns the machine's files for a support bundle.
     async fn collect(&self, request: pb::CollectDiagnosticsRequest) -> Result<FileStream, MachineError>;

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::{ByteStream, CHUNK_BYTES, FileStream, MachineAgent, MachineError, MachineErrorKind};
+use super::{ByteStream, CHUNK_BYTES, FileStream, IMPORT_TIMEOUT, MachineAgent, MachineError, MachineErrorKind};
 use crate::pb;
 use crate::pb::machine_request::Operation;
 use crate::pb::machine_response::Result as Response;
@@ -93,6 +93,25 @@ impl RemoteMachineAgent {
         }
     }
 
+    /// Sends a file, and then waits up to `limit` for the response.
+    async fn call_with_file(
+        &self,
+        operation: Operation,
+        content: ByteStream,
+        limit: Duration,
+    ) -> Result<Option<Response>, MachineError> {
+        let mut call = self.open(operation).await?;
+        let to_agent = call.to_agent.clone();
+        tokio::select! {
+            // The agent responds early if it has the file already, or rejects it.
+            response = call.receive() => response,
+            sent = upload(content, &to_agent) => {
+                sent?;
+                call.receive_within(limit).await
+            }
+        }
+    }
+
     /// Waits for the first chunk, so that a rejected call fails here and not in the stream.
     async fn download(&self, operation: Operation) -> Result<FileStream, MachineError> {
         let mut chunks = stream::try_unfold(self.open(operation).await?, |mut call| async move {
@@ -145,17 +164,7 @@ impl MachineAgent for RemoteMachineAgent {
         request: pb::StageBinaryRequest,
         content: ByteStream,
     ) -> Result<pb::StagedBinary, MachineError> {
-        let mut call = self.open(Operation::Stage(request)).await?;
-        let to_agent = call.to_agent.clone();
-        let response = tokio::select! {
-            // The agent responds early if it has the binary already, or rejects it.
-            response = call.receive() => response?,
-            sent = upload(content, &to_agent) => {
-                sent?;
-                call.receive_within(PROGRESS_TIMEOUT).await?
-            }
-        };
-        match response {
+        match self.call_with_file(Operation::Stage(request), content, PROGRESS_TIMEOUT).await? {
             Some(Response::Staged(staged)) => Ok(staged),
             _ => Err(unexpected_response()),
         }
@@ -187,6 +196,13 @@ impl MachineAgent for RemoteMachineAgent {
 
     async fn apply_settings(&self, request: pb::ApplySettingsRequest) -> Result<(), MachineError> {
         self.call(Operation::ApplySettings(request)).await.map(drop)
+    }
+
+    async fn import_images(&self, size: u64, archive: ByteStream) -> Result<pb::ImportedImages, MachineError> {
+        match self.call_with_file(Operation::ImportImages(size), archive, IMPORT_TIMEOUT).await? {
+            Some(Response::Imported(images)) => Ok(images),
+            _ => Err(unexpected_response()),
+        }
     }
 
     async fn collect(&self, request: pb::CollectDiagnosticsRequest) -> Result<FileStream, MachineError> {
@@ -228,6 +244,9 @@ async fn dispatch(
         Operation::Discard(fence) => return agent.discard(fence).await.map(|()| None),
         Operation::ApplySettings(request) => return agent.apply_settings(request).await.map(|()| None),
         Operation::Reboot(boot) => return agent.reboot(boot).await.map(|()| None),
+        Operation::ImportImages(size) => {
+            return Ok(Some(Response::Imported(agent.import_images(size, uploaded(input)).await?)));
+        }
         Operation::ReadBinary(sha256) => {
             agent.read_binary(sha256).await?.map_ok(|data| pb::FileChunk { name: String::new(), data }).boxed()
         }

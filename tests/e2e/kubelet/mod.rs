@@ -6,6 +6,7 @@ pub(crate) mod docker;
 pub(crate) mod faults;
 pub(crate) mod fencing;
 pub(crate) mod hung_storage;
+pub(crate) mod image_import;
 pub(crate) mod lifecycle;
 pub(crate) mod node;
 pub(crate) mod persistent_volumes;

@@ -165,7 +165,9 @@ async fn a_node_certificate_cannot_use_the_peer_port_or_read_other_secrets() {
     kubeconfig["users"][0]["user"] = serde_json::json!({
         "client-certificate": file("node.pem", &certificate_pem), "client-key": file("node.key", &key_pem),
     });
-    check_upgrade_access(&local, &file("node.kubeconfig", &kubeconfig.to_string()), audit_log.path());
+    let node_kubeconfig = file("node.kubeconfig", &kubeconfig.to_string());
+    check_upgrade_access(&local, &node_kubeconfig, audit_log.path());
+    check_import_access(&local, &node_kubeconfig, audit_log.path());
     let kubeconfig = kube::config::Kubeconfig::from_yaml(&kubeconfig.to_string()).expect("kubeconfig");
     let config = kube::Config::from_custom_kubeconfig(kubeconfig, &kube::config::KubeConfigOptions::default())
         .await
@@ -217,6 +219,20 @@ fn check_upgrade_access(local: &LocalTestCluster, node_kubeconfig: &str, audit_l
     eventually("the attempt to cancel is audited", || {
         let log = std::fs::read_to_string(audit_log).expect("the audit log");
         log.contains("ClusterUpgrade/Cancel").then_some(()).ok_or(log)
+    });
+}
+
+/// Checks `hactl image import` for a node that is down, so that any file serves as the archive.
+fn check_import_access(local: &LocalTestCluster, node_kubeconfig: &str, audit_log: &std::path::Path) {
+    let cases = [(&["--kubeconfig", node_kubeconfig][..], "administrator"), (&[][..], "connected to no master")];
+    for (flags, expected) in cases {
+        let output = local.hactl(&[&["image", "import", HACTL, "--nodes", "other"], flags].concat());
+        assert!(!output.status.success() && text(&output.stdout).contains(expected), "{output:?}");
+    }
+    eventually("the import is audited", || {
+        let log = std::fs::read_to_string(audit_log).expect("the audit log");
+        let is_audited = log.lines().any(|line| line.contains("Cluster/ImportImages") && line.contains("node other"));
+        is_audited.then_some(()).ok_or(log)
     });
 }
 

@@ -10,6 +10,7 @@ use bollard::models::ImageInspect;
 use bollard::query_parameters as query;
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::stream::BoxStream;
 use http_body_util::{BodyExt, Empty, LengthLimitError, Limited};
 use hyper_util::rt::TokioIo;
 use nix::sys::signal::Signal;
@@ -84,14 +85,20 @@ impl ImageService for DockerRuntime {
         }
     }
 
-    async fn load_image(&self, tar: Bytes) -> Result<()> {
-        let client = self.client().await?;
+    async fn load_image(&self, tar: BoxStream<'static, io::Result<Bytes>>, timeout: Duration) -> Result<Vec<String>> {
+        let client = self.client().await?.clone().with_timeout(timeout);
         let options = query::ImportImageOptions { quiet: true, ..Default::default() };
-        let mut progress = Box::pin(client.import_image(options, bollard::body_full(tar), None));
+        let mut progress = client.import_image(options, bollard::body_try_stream(tar), None).boxed();
+        let mut names = Vec::new();
         while let Some(step) = progress.next().await {
-            step.map_err(|e| self.error(e))?;
+            let Some(line) = step.map_err(|e| self.error(e))?.stream else { continue };
+            // The containerd image store reports this failure as ordinary output.
+            if line.starts_with("Error unpacking image") {
+                return Err(Error::Rejected(line.trim().to_owned()));
+            }
+            names.extend(line.trim().strip_prefix("Loaded image: ").map(str::to_owned));
         }
-        Ok(())
+        Ok(names)
     }
 
     /// Reads the files through a container that is never started, which works with any storage driver.
@@ -199,6 +206,7 @@ fn summary(image: ImageInspect) -> RuntimeImage {
         layers: image.root_fs.and_then(|root| root.layers).unwrap_or_default(),
         volumes,
         user: config.user.unwrap_or_default(),
+        architecture: image.architecture.unwrap_or_default(),
     }
 }
 

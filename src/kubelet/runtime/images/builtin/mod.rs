@@ -3,12 +3,16 @@
 //! **Invariant:** a built-in image is identified by its content, is loaded on demand and is never pulled, so that a
 //! cluster needs no registry to start.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use crate::runtime::{Error, ImageService, Result};
 
 const SAMPLE_1: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/sample-1"));
 const SAMPLE_2: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/sample-2"));
+/// Timeout for loading a built-in image.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The `imagePullPolicy` of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,7 +84,9 @@ impl BuiltinImage {
         if let Some(current) = current.filter(|current| current.id == id || current.layers == [layer]) {
             return Ok(current.id);
         }
-        images.load_image(tar).await?;
+        let chunk: std::io::Result<Bytes> = Ok(tar);
+        let loading = images.load_image(Box::pin(futures::stream::iter([chunk])), LOAD_TIMEOUT);
+        loading.await?;
         let loaded = images.image_status(image).await?.map(|loaded| loaded.id);
         loaded.ok_or_else(|| Error::NotFound(format!("image {image} was removed after it was loaded")))
     }

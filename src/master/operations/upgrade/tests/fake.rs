@@ -372,6 +372,10 @@ impl MachineAgent for FakeAgent {
         Ok(())
     }
 
+    async fn import_images(&self, _: u64, _: ByteStream) -> Result<pb::ImportedImages, MachineError> {
+        Err(MachineError::rejected("a fake machine has no images"))
+    }
+
     async fn collect(&self, _: pb::CollectDiagnosticsRequest) -> Result<FileStream, MachineError> {
         Err(MachineError::rejected("a fake machine has no diagnostics"))
     }
