@@ -3,7 +3,8 @@
 
 use anyhow::Result;
 use chaos::run::{
-    RunArgs, SuiteArgs, TourArgs, ceph, generated, kernel, matrix, nemeses, plug, scenarios, stability, workloads,
+    RunArgs, SuiteArgs, TourArgs, ceph, generated, images, kernel, matrix, nemeses, plug, scenarios, stability,
+    workloads,
 };
 use clap::Parser;
 
@@ -24,6 +25,8 @@ enum ChaosCommand {
     Matrix(matrix::Args),
     /// Pull the plug on each machine, and measure what the visitors of an application notice
     Plug(plug::Args),
+    /// Fail the machine that has both an application and its registry, and import a large image
+    Images(images::Args),
     /// Fail the machine of a writer on Ceph, and check that its volume moves and keeps every acknowledged write
     Ceph(ceph::Args),
     /// Run generated sequences of faults on systemd machines, and check that no failover is worse than doing nothing
@@ -60,6 +63,7 @@ fn main() -> Result<()> {
         | ChaosCommand::Kernel(_)
         | ChaosCommand::Matrix(_)
         | ChaosCommand::Plug(_)
+        | ChaosCommand::Images(_)
         | ChaosCommand::Ceph(_)
         | ChaosCommand::Generated(_) => lab::isolate_process()?,
         _ => {}
@@ -74,6 +78,7 @@ async fn run(command: ChaosCommand) -> Result<()> {
         ChaosCommand::Run(run) => run.run().await,
         ChaosCommand::Matrix(matrix) => matrix.run().await,
         ChaosCommand::Plug(plug) => plug.run().await,
+        ChaosCommand::Images(images) => images.run().await,
         ChaosCommand::Ceph(ceph) => ceph.run().await,
         ChaosCommand::Generated(generated) => generated.run().await,
         ChaosCommand::Kernel(kernel) => kernel.run().await,
@@ -97,6 +102,8 @@ async fn run(command: ChaosCommand) -> Result<()> {
             matrix::cells::all().iter().for_each(|cell| println!("{cell}"));
             println!("Trials (plug):");
             plug::names().for_each(|name| println!("{name}"));
+            println!("Trials (images):");
+            images::names().for_each(|name| println!("{name}"));
             println!("Trials (kernel):");
             kernel::TRIALS.iter().for_each(|name| println!("{name}"));
             println!("Workloads (sim):");

@@ -20,6 +20,7 @@ mod command;
 mod context;
 pub mod generated;
 mod history;
+pub mod images;
 pub mod kernel;
 pub mod matrix;
 pub mod nemeses;
