@@ -4,9 +4,20 @@
 
 use crate::runtime::Error;
 
-/// The phrases of a status 429, in lower case.
-const RATE_LIMITED: &[&str] = &["toomanyrequests: ", "too many requests", "http 429"];
-/// The phrases of a rejection, which take precedence over those of [`UNREACHABLE`].
+/// The phrases of a status 429, in lower case. If the response has a body, the containerd image store reports only the
+/// registry's own words, after `error from registry: `.
+const RATE_LIMITED: &[&str] = &[
+    "toomanyrequests: ",
+    "too many requests",
+    "http 429",
+    "rate limit",
+    "rate exceeded",
+    "data limit exceeded",
+    "registry: too many",
+    "registry: retry-after",
+    "registry: quota exceeded",
+];
+/// The phrases of a rejection, which take precedence over the others.
 const REJECTED: &[&str] = &["unauthorized: ", "denied: ", "access denied", "manifest unknown"];
 /// The phrases of Go's network errors, of server errors and of a download that has stopped.
 const UNREACHABLE: &[&str] = &[
@@ -24,7 +35,8 @@ const UNREACHABLE: &[&str] = &[
     "deadline exceeded",
     "unexpected eof",
     "\": eof",
-    "status: 5",
+    "http 408",
+    "request timeout",
     "http 5",
     "internal server error",
     "bad gateway",
@@ -52,14 +64,23 @@ impl PullFailure {
         let (Error::Rejected(message) | Error::NotFound(message)) = error else { return Self::Rejected };
         let message = message.to_ascii_lowercase();
         let has = |phrases: &[&str]| phrases.iter().any(|phrase| has_phrase(&message, phrase));
-        if has(RATE_LIMITED) {
+        if has(REJECTED) {
+            Self::Rejected
+        } else if has(RATE_LIMITED) {
             Self::RateLimited
-        } else if has(UNREACHABLE) && !has(REJECTED) {
+        } else if has(UNREACHABLE) || has_server_status(&message) {
             Self::Unreachable
         } else {
             Self::Rejected
         }
     }
+}
+
+/// Returns whether the message reports a status 5xx. Those of proxies, such as 521, have no standard text.
+fn has_server_status(message: &str) -> bool {
+    let Some((_, rest)) = message.split_once("unexpected ") else { return false };
+    let mut words = rest.split(": ").skip(1).filter_map(|part| part.split(' ').next());
+    words.any(|word| matches!(word.parse::<u16>(), Ok(500..=599)))
 }
 
 /// Returns whether `phrase` occurs other than at the end of an image's name, as `tls: ` does in `app:tls: not found`.
@@ -81,6 +102,12 @@ mod tests {
             (r#"failed to do request: Head "https://r/v2/a/manifests/1": EOF"#, Unreachable),
             ("received unexpected HTTP status: 521 ", Unreachable),
             ("unexpected status from HEAD request to https://r/v2/a/manifests/1: 502 Bad Gateway", Unreachable),
+            ("unknown: unexpected status from HEAD request to https://r/v2/a/manifests/1: 521 ", Unreachable),
+            ("unexpected status from HEAD request to https://r:500/v2/a/manifests/503: 403 Forbidden", Rejected),
+            ("error from registry: You have reached your unauthenticated pull rate limit.", RateLimited),
+            ("error from registry: too many pulls", RateLimited),
+            ("error from registry: requested access to the resource is denied", Rejected),
+            ("error parsing HTTP 429 response body", RateLimited),
             ("toomanyrequests: too many pulls", RateLimited),
             ("unexpected status from HEAD request to https://r/v2/a/manifests/1: 429 Too Many Requests", RateLimited),
             ("unexpected status from HEAD request to https://r/v2/a/manifests/1: 403 Forbidden", Rejected),
