@@ -276,7 +276,7 @@ impl PodImage<'_> {
 
         match (pulled, previous) {
             (Err(error), Some(previous)) if error.kind != PullFailure::Rejected => {
-                let name = previous.digest.as_ref().unwrap_or(&previous.id);
+                let name = previous.digest_for(image).unwrap_or(&previous.id);
                 let text = format!("Using {name}, which the workload already ran, for image \"{image}\": {error}");
                 self.event("Warning", "RegistryUnavailable", &text);
                 self.record_use(&previous.id, &request.credentials);

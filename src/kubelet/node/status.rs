@@ -289,10 +289,10 @@ impl Reporter {
 
 /// Returns the entries for the Node's `status.images`: the largest images that have a tag or digest.
 fn image_statuses(mut images: Vec<RuntimeImage>) -> Vec<Value> {
-    images.retain(|image| image.digest.is_some() || !image.tags.is_empty());
+    images.retain(|image| !image.digests.is_empty() || !image.tags.is_empty());
     images.sort_by(|one, other| (other.size, &one.id).cmp(&(one.size, &other.id)));
     let entry = |image: &RuntimeImage| {
-        let names = Vec::from_iter(image.digest.iter().chain(&image.tags).take(MAX_NAMES_PER_IMAGE));
+        let names = Vec::from_iter(image.digests.iter().chain(&image.tags).take(MAX_NAMES_PER_IMAGE));
         json!({"names": names, "sizeBytes": image.size})
     };
     images.iter().take(MAX_REPORTED_IMAGES).map(entry).collect()

@@ -134,7 +134,7 @@ impl HollowRuntimeState {
 
     /// Finds an image by name, ID or digest.
     fn image(&self, name: &str) -> Option<RuntimeImage> {
-        let matches = |image: &&RuntimeImage| image.id == name || image.digest.as_deref() == Some(name);
+        let matches = |image: &&RuntimeImage| image.id == name || image.digests.iter().any(|digest| digest == name);
         self.images.get(name).or_else(|| self.images.values().find(matches)).cloned()
     }
 
@@ -635,7 +635,7 @@ impl ImageService for HollowRuntime {
         let image = RuntimeImage {
             id: format!("sha256:{name}"),
             tags: vec![name.to_owned()],
-            digest: Some(digest_reference(name)),
+            digests: vec![digest_reference(name)],
             size: 1,
             ..RuntimeImage::default()
         };
@@ -673,7 +673,7 @@ impl ImageService for HollowRuntime {
             let image = RuntimeImage {
                 id: format!("sha256:{}", config.trim_end_matches(".json")),
                 tags: vec![name.clone()],
-                digest: None,
+                digests: Vec::new(),
                 size: tar.len() as u64,
                 ..RuntimeImage::default()
             };

@@ -12,6 +12,8 @@ use jiff::Timestamp;
 use problem::Problem;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::runtime::images::registry::repository;
+
 pub mod label {
     //! Keys and special values of the labels that the kubelet sets on containers and networks.
     /// Label with the ID of the cluster that owns the container or network.
@@ -463,8 +465,8 @@ pub struct RuntimeImage {
     pub id: String,
     /// The image's names, each with a tag.
     pub tags: Vec<String>,
-    /// The image's `name@sha256:…` reference, if it was pulled from a registry.
-    pub digest: Option<String>,
+    /// The image's `name@sha256:…` references, if it was pulled from a registry.
+    pub digests: Vec<String>,
     /// Size of the image, in bytes.
     pub size: u64,
     /// The image's `USER` setting.
@@ -475,6 +477,15 @@ pub struct RuntimeImage {
     pub layers: Vec<String>,
     /// The processor architecture, such as `amd64`. It is empty if unknown, and in a list of images.
     pub architecture: String,
+}
+
+impl RuntimeImage {
+    /// Returns the reference by digest in the repository of `name`, or else any. One image can have another digest in
+    /// each repository.
+    pub fn digest_for(&self, name: &str) -> Option<&String> {
+        let own = repository(name);
+        self.digests.iter().find(|digest| repository(digest) == own).or(self.digests.first())
+    }
 }
 
 /// Version and storage information about the container runtime.

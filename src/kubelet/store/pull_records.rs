@@ -68,7 +68,7 @@ pub struct CompletedImagePull<'a> {
 
 /// Returns whether one of the image's names is in `repository`.
 pub fn has_repository(image: &RuntimeImage, repository: &str) -> bool {
-    image.tags.iter().chain(&image.digest).any(|name| crate::runtime::images::registry::repository(name) == repository)
+    image.tags.iter().chain(&image.digests).any(|name| crate::runtime::images::registry::repository(name) == repository)
 }
 
 fn hash(credentials: &RegistryCredentials) -> String {

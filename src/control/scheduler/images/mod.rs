@@ -115,6 +115,8 @@ fn running_images(pod: &Value) -> Vec<RunningImage> {
     for container in images::pulling_containers(pod).take(MAX_ENTRIES) {
         let name = json::text(container, "image");
         let status = lists.into_iter().flatten().find(|status| status["name"] == container["name"]);
+        // After a change of the pod's image, the status still describes the old one.
+        let status = status.filter(|status| status["image"] == container["image"]);
         let reported = status.and_then(|status| json::text(status, "imageID").split_once('@'));
         let Some((_, digest)) = name.split_once('@').or(reported) else { continue };
 

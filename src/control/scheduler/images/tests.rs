@@ -77,7 +77,8 @@ impl Cluster {
             let status = if PodHeader::new(&pod).is_pending() {
                 json!([{"name": "c", "state": {"waiting": {"reason": "ImagePullBackOff"}}}])
             } else {
-                json!([{"name": "c", "imageID": "docker-pullable://other@sha256:0a"}])
+                let image = self.world.object(&key)["spec"]["containers"][0]["image"].clone();
+                json!([{"name": "c", "image": image, "imageID": "docker-pullable://other@sha256:0a"}])
             };
             self.world.put(&with(self.world.object(&key), "status.containerStatuses", status), &key);
         }
@@ -167,6 +168,15 @@ fn only_pulled_images_of_movable_pods_are_copied() {
         cluster.deploy(1, spec.clone());
         assert_eq!(cluster.records().len(), records, "{spec}");
         assert!(cluster.requests.is_empty(), "{spec}");
+    }
+}
+
+#[test]
+fn a_changed_image_does_not_inherit_the_old_digest() {
+    let status = json!({"containerStatuses": [{"name": "c", "image": IMAGE, "imageID": "image@sha256:0a"}]});
+    for (image, expected) in [(IMAGE, 1), ("image:2", 0)] {
+        let pod = json!({"spec": {"containers": [{"name": "c", "image": image}]}, "status": status});
+        assert_eq!(super::running_images(&pod).len(), expected, "{image}");
     }
 }
 

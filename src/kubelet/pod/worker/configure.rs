@@ -99,7 +99,7 @@ impl PodWorker {
         let image = image.ok_or_else(|| {
             ContainerStartFailure::new("ErrImagePull", format!("image {image_name} was removed after the pull"))
         })?;
-        if let Some(digest) = &image.digest {
+        if let Some(digest) = image.digest_for(image_name) {
             self.digests.insert(image.id.clone(), digest.clone());
         }
         let read_only = self.context.volumes.publish(pod).await.map_err(reported_as(CONFIG_ERROR))?;

@@ -162,7 +162,7 @@ impl PodWorker {
                 && let Ok(Some(image)) = self.context.images.image_status(&container.image_id).await
             {
                 // Also record an image without a digest, so that it is inspected only once.
-                let known = image.digest.unwrap_or_else(|| image.id.clone());
+                let known = image.digest_for(&container.image).unwrap_or(&image.id).clone();
                 self.digests.insert(container.image_id.clone(), known);
             }
         }

@@ -59,7 +59,7 @@ impl ImageService for DockerRuntime {
         let images = all.into_iter().map(|image| RuntimeImage {
             id: image.id,
             tags: named(image.repo_tags).collect(),
-            digest: named(image.repo_digests).next(),
+            digests: named(image.repo_digests).collect(),
             size: u64::try_from(image.size).unwrap_or(0),
             ..RuntimeImage::default()
         });
@@ -201,7 +201,7 @@ fn summary(image: ImageInspect) -> RuntimeImage {
     RuntimeImage {
         id: image.id.unwrap_or_default(),
         tags: image.repo_tags.unwrap_or_default(),
-        digest: image.repo_digests.and_then(|digests| digests.into_iter().next()),
+        digests: image.repo_digests.unwrap_or_default(),
         size: image.size.and_then(|size| u64::try_from(size).ok()).unwrap_or(0),
         layers: image.root_fs.and_then(|root| root.layers).unwrap_or_default(),
         volumes,
