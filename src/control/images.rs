@@ -35,6 +35,8 @@ pub struct ImageRecord {
     pub namespace: String,
     /// The images of the newest pod that has run.
     pub images: Vec<RunningImage>,
+    /// That pod's [`objects::workload_images::TEMPLATE_LABEL`].
+    pub template: Option<String>,
     /// The names of that pod's `imagePullSecrets`.
     pub pull_secrets: Vec<String>,
     /// The UIDs of those that exist. A Secret that is created again must prove its right to the copy again.
@@ -170,7 +172,7 @@ impl ImageRecord {
     /// Returns what a node is told.
     pub fn for_node(self, node: &str) -> WorkloadImages {
         let spare = self.spare.filter(|spare| spare.node == node).map(|spare| spare.state);
-        WorkloadImages { images: self.images, pull_secrets: self.pull_secrets, spare }
+        WorkloadImages { images: self.images, template: self.template, pull_secrets: self.pull_secrets, spare }
     }
 
     /// Returns the write that makes this the record of the controller `uid`, or `None` if it is that already. A record
@@ -210,4 +212,18 @@ fn encode(key: Key, spec: &Value) -> PutObjectOp {
     let body = format!(r#"{head}}},"spec":{spec}}}"#);
     let header = RecordHeader { uid: key.to_string(), ..RecordHeader::default() };
     PutObjectOp { key, header, body: body.into(), split: head.len() as u32, ..PutObjectOp::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_formats_match_the_golden_file() {
+        let golden: Value = serde_json::from_str(include_str!("../../tests/golden/workload-images.json")).unwrap();
+        let stored: ImageRecord = serde_json::from_value(golden["stored"].clone()).unwrap();
+        assert_eq!(json!(stored), golden["stored"]);
+        assert_eq!(json!(stored.for_node("b")), golden["assigned"]);
+        assert_eq!(json!([CopyState::Wanted, CopyState::Held, CopyState::Failed]), golden["states"]);
+    }
 }

@@ -124,6 +124,7 @@ impl Components {
                 recorder: recorder.clone(),
                 unpacker: unpacker.clone(),
                 operations: operations.clone(),
+                outages: Default::default(),
                 puller: Arc::new(Puller::new(images.clone(), store.clone(), pressures.subscribe())),
             },
             devices: Arc::new(DeviceManager::load(data_dir, runtime.clone(), store.clone())),

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// The resource of a [`WorkloadImages`] in an assignment.
 pub const RESOURCE: &str = "workloadimages";
+/// The label that tells the templates of a StatefulSet or DaemonSet apart.
+pub const TEMPLATE_LABEL: &str = "controller-revision-hash";
 
 /// The images that a workload runs. Built-in images, those without a digest and those with the pull policy `Never` are
 /// left out.
@@ -16,6 +18,8 @@ pub struct WorkloadImages {
     /// A pod of the workload may use such an image if the node lacks its tag, or if the registry is unreachable. That
     /// is no right to a private image: the pod's credentials must have pulled it to this node.
     pub images: Vec<RunningImage>,
+    /// The [`TEMPLATE_LABEL`] of the pod that ran them. A pod with another one is part of a rollout.
+    pub template: Option<String>,
     /// The names of the pods' `imagePullSecrets`. They are assigned as `secrets` until the copy is [`CopyState::Held`].
     pub pull_secrets: Vec<String>,
     /// Set if this node is to keep the images although it may run no pod of the workload. It is what the masters

@@ -3,7 +3,7 @@
 //!
 //! While a registry gives no verdict, a container may use the image that its workload already ran.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use base::limit::FairSemaphore;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::pod_fields::STAND_IN_FOR;
-use objects::workload_images::{self, WorkloadImages};
+use objects::workload_images::{self, TEMPLATE_LABEL, WorkloadImages};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -38,6 +39,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for a stand-in, whose application may be down, and whose registry may have been on the failed machine.
 const STAND_IN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same in a rollout, whose purpose may be to get a newer image under the same tag.
+const ROLLOUT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time for which the further containers of a starting pod do not wait for a registry that it has found unreachable.
+const OUTAGE_TTL: Duration = Duration::from_secs(60);
 /// Maximum time for which a container waits for a pull that only serves to verify an unpacked image volume.
 const REPAIR_PULL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -67,6 +72,8 @@ pub struct ImageManager {
     pub operations: Arc<FairSemaphore>,
     /// Runs the pulls.
     pub puller: Arc<Puller>,
+    /// When and how pods have recently found a registry unreachable, by the pod's UID and the registry's host.
+    pub outages: Mutex<BTreeMap<(String, String), (Instant, PullError)>>,
 }
 
 impl ImageManager {
@@ -265,13 +272,11 @@ impl PodImage<'_> {
 
         let namespace = podspec::namespace(self.pod).to_owned();
         let request = PullRequest { namespace, image: image.to_owned(), credentials: lookup.credentials? };
-        let is_stand_in = self.pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(STAND_IN_FOR));
-        let timeout = match previous {
-            Some(_) if is_stand_in => STAND_IN_RESPONSE_TIMEOUT,
-            Some(_) => RESPONSE_TIMEOUT,
-            None => Duration::MAX,
+        let pulled = if previous.is_some() {
+            self.cancel.run_until_cancelled(self.pull_if_reachable(&request, policy)).await
+        } else {
+            self.cancel.run_until_cancelled(self.pull(&request, policy, Duration::MAX)).await
         };
-        let pulled = self.cancel.run_until_cancelled(self.pull(&request, policy, timeout)).await;
         let pulled = pulled.ok_or_else(|| PullError::rejected("the pull was cancelled"))?;
 
         match (pulled, previous) {
@@ -283,6 +288,41 @@ impl PodImage<'_> {
                 Ok(previous.id)
             }
             (pulled, _) => pulled,
+        }
+    }
+
+    /// Calls [`Self::pull`] for a container that can do without. A starting pod waits only once for each registry.
+    async fn pull_if_reachable(&self, request: &PullRequest, policy: ImagePullPolicy) -> Result<String, PullError> {
+        let outages = &self.manager.outages;
+        let key = (podspec::uid(self.pod).to_owned(), registry::host(self.image));
+        outages.lock().retain(|_, (at, _)| at.elapsed() < OUTAGE_TTL);
+        let known = outages.lock().get(&key).cloned();
+        if self.previous.is_none()
+            && let Some((_, error)) = known
+        {
+            return Err(error);
+        }
+
+        let pulled = self.pull(request, policy, self.response_timeout()).await;
+        if let Err(error) = &pulled
+            && error.kind == PullFailure::Unreachable
+        {
+            outages.lock().insert(key, (Instant::now(), error.clone()));
+        }
+        pulled
+    }
+
+    fn response_timeout(&self) -> Duration {
+        let metadata = &self.pod.metadata;
+        let template = metadata.labels.as_ref().and_then(|all| all.get(TEMPLATE_LABEL));
+        if self.previous.is_some() {
+            RESPONSE_TIMEOUT
+        } else if metadata.annotations.as_ref().is_some_and(|all| all.contains_key(STAND_IN_FOR)) {
+            STAND_IN_RESPONSE_TIMEOUT
+        } else if self.workload().is_some_and(|workload| workload.template.as_ref() != template) {
+            ROLLOUT_RESPONSE_TIMEOUT
+        } else {
+            RESPONSE_TIMEOUT
         }
     }
 
@@ -310,10 +350,12 @@ impl PodImage<'_> {
 
     /// Returns the reference by digest of what the pod's workload runs as this image, according to the masters.
     fn workload_image(&self) -> Option<String> {
+        self.workload()?.images.iter().find(|image| image.name == self.image).and_then(spare::pinned)
+    }
+
+    fn workload(&self) -> Option<WorkloadImages> {
         let owner = self.pod.metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))?;
-        let namespace = podspec::namespace(self.pod);
-        let workload: WorkloadImages = self.manager.store.parse(workload_images::RESOURCE, namespace, &owner.uid)?;
-        workload.images.iter().find(|image| image.name == self.image).and_then(spare::pinned)
+        self.manager.store.parse(workload_images::RESOURCE, podspec::namespace(self.pod), &owner.uid)
     }
 
     /// Pulls the image and returns its ID. The registry has `timeout` to respond.
@@ -355,13 +397,18 @@ impl PodImage<'_> {
             }
 
             let stage = pull.stage();
-            match stage {
-                Stage::Queued | Stage::Deferred => *queued += POLL_INTERVAL,
-                Stage::Requesting { since } if since.elapsed() >= timeout => {
-                    let message = format!("the registry did not respond within {} s", timeout.as_secs());
-                    return Err(PullError { kind: PullFailure::Unreachable, message });
-                }
-                _ => {}
+            let is_silent = match stage {
+                Stage::Requesting { since } => since.elapsed() >= timeout,
+                // The requests that the registry ignores may hold all slots.
+                Stage::Queued => began.elapsed() >= timeout && self.manager.puller.is_silent(self.image, timeout),
+                _ => false,
+            };
+            if is_silent {
+                let message = format!("the registry did not respond within {} s", timeout.as_secs());
+                return Err(PullError { kind: PullFailure::Unreachable, message });
+            }
+            if matches!(stage, Stage::Queued | Stage::Deferred) {
+                *queued += POLL_INTERVAL;
             }
             if began.elapsed() >= due {
                 due += due.min(MAX_PROGRESS_DELAY);

@@ -204,14 +204,21 @@ impl Puller {
         })
     }
 
+    /// Returns whether a request to the image's registry has had no response for `timeout`.
+    pub fn is_silent(&self, image: &str, timeout: Duration) -> bool {
+        let host = registry::host(image);
+        self.pulls.lock().iter().any(|(request, stages)| {
+            let stage = stages.upgrade().map(|stages| Pull(stages).stage());
+            matches!(stage, Some(Stage::Requesting { since }) if since.elapsed() >= timeout)
+                && registry::host(&request.image) == host
+        })
+    }
+
     /// Returns whether the requests for any repository of the image's registry pause after a status 429.
     pub fn is_rate_limited(&self, image: &str) -> bool {
-        let own = registry::repository(image);
-        let host = own.split('/').next();
+        let host = registry::host(image);
         let limits = self.rate_limits.lock();
-        limits
-            .iter()
-            .any(|((repository, _), limit)| Instant::now() < limit.until && repository.split('/').next() == host)
+        limits.iter().any(|((repository, _), limit)| Instant::now() < limit.until && registry::host(repository) == host)
     }
 
     /// Returns whether the holder of `credentials` may use the image `found` as `name` without asking the registry.

@@ -16,7 +16,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use objects::workload_images::{CopyState, RunningImage};
+use objects::workload_images::{CopyState, RunningImage, TEMPLATE_LABEL};
 use serde_json::Value;
 use state::{Key, Record, State};
 
@@ -239,6 +239,7 @@ impl Scheduler {
             images.origin.clear();
             images.spare = None;
         }
+        images.template = current.header.labels.get(TEMPLATE_LABEL).map(str::to_owned);
         update_secrets(state, images, &object);
         if running.iter().all(|(_, pod)| pod.header.node != images.origin) {
             images.origin.clone_from(&current.header.node);

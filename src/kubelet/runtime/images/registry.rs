@@ -45,6 +45,11 @@ pub fn repository(image: &str) -> String {
     }
 }
 
+/// Returns the host of an image's registry, with its port if it has one.
+pub fn host(image: &str) -> String {
+    repository(image).split('/').next().unwrap_or_default().to_owned()
+}
+
 /// The error for a pull Secret that cannot be parsed. It holds the Secret's name.
 #[derive(Debug, thiserror::Error)]
 #[error("the imagePullSecret {0:?} holds no valid Docker configuration")]

@@ -159,6 +159,13 @@ fn workload(spare: &str) -> Value {
     json!({"metadata": metadata, "images": images, "pullSecrets": ["login"], "spare": spare})
 }
 
+fn replica(uid: &str) -> Value {
+    let mut pod = pod_of(uid, APP);
+    let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "w", "uid": "w", "controller": true});
+    pod["metadata"]["ownerReferences"] = json!([owner]);
+    pod
+}
+
 async fn is_held(node: &PodManagerFixture) -> bool {
     node.until("a report", |write| if let W::SpareCopy(copy) = write { Some(copy.held) } else { None }).await
 }
@@ -175,9 +182,7 @@ async fn a_replacement_runs_the_spare_copy_if_it_has_the_secret() {
     for (uid, policy, secret, expected) in
         [("a", "Always", "1", true), ("b", "IfNotPresent", "1", true), ("c", "Always", "2", false)]
     {
-        let mut pod = pod_of(uid, APP);
-        let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "w", "uid": "w", "controller": true});
-        pod["metadata"]["ownerReferences"] = json!([owner]);
+        let mut pod = replica(uid);
         pod["spec"]["containers"][0]["imagePullPolicy"] = json!(policy);
         node.assign(false, &[("secrets", &login(secret, "second")), ("pods", &pod)]).await;
         assert_eq!(starts(&node, uid, 0).await, expected, "{uid}");
@@ -207,4 +212,56 @@ async fn a_spare_copy_yields_to_pods_and_to_a_full_disk() {
     node.assign(false, &[("workloadimages", &workload("Wanted"))]).await;
     assert!(!is_held(&node).await, "the image exceeds the budget");
     node.stop().await;
+}
+
+/// Returns a node that has the workload's image, whose registry is silent.
+async fn node_with_copy(dir: &tempfile::TempDir) -> (Arc<HollowRuntime>, PodManagerFixture) {
+    let (runtime, mut node) = node(dir).await;
+    node.assign(true, &[("workloadimages", &workload("Held"))]).await;
+    pull(&node, &format!("{APP}@{}", digest())).result().await.expect("a copy");
+    runtime.set_registry_fault(APP, RegistryFault::Silent);
+    (runtime, node)
+}
+
+/// Provides the image for the first start of the pod's container, and returns how many seconds that took.
+async fn seconds_for_image(node: &PodManagerFixture, pod: Value) -> u64 {
+    let container = serde_json::from_value(pod["spec"]["containers"][0].clone()).expect("a container");
+    let pod = Arc::new(serde_json::from_value(pod).expect("a pod"));
+    let began = tokio::time::Instant::now();
+    assert!(node.shared.image_manager.ensure(&pod, &container, None, 0, &node.stop).await.is_ok());
+    began.elapsed().as_secs()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replacement_waits_once_for_a_silent_registry_and_a_rollout_waits_longer() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (_runtime, node) = node_with_copy(&dir).await;
+    assert_eq!(seconds_for_image(&node, replica("a")).await, 5);
+    assert_eq!(seconds_for_image(&node, replica("a")).await, 0);
+
+    let mut updated = replica("b");
+    updated["metadata"]["labels"] = json!({"controller-revision-hash": "new"});
+    assert_eq!(seconds_for_image(&node, updated).await, 120);
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replacement_does_not_queue_behind_requests_to_a_silent_registry() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, node) = node_with_copy(&dir).await;
+    let _others = Vec::from_iter((0..10).map(|tag| {
+        let image = format!("r.example/other:{tag}");
+        runtime.set_registry_fault(&image, RegistryFault::Silent);
+        pull(&node, &image)
+    }));
+    let waited = tokio::time::timeout(Duration::from_secs(60), seconds_for_image(&node, replica("a"))).await;
+    assert_eq!(waited, Ok(5));
+    node.stop().await;
+}
+
+#[test]
+fn the_report_of_a_copy_keeps_its_encoding() {
+    let mut bytes = Vec::<u8>::new();
+    W::SpareCopy(rpc::pb::SpareCopy { workload: "w".to_owned(), revision: 2, held: true }).encode(&mut bytes);
+    assert_eq!(hex::encode(bytes), "d20a070a017710021801");
 }
