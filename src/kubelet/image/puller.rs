@@ -43,6 +43,8 @@ const MAX_QUICK_PULLS: usize = 32;
 const MAX_NAMESPACE_QUICK_PULLS: usize = 8;
 /// Time for which a pull may download without a download slot.
 const QUICK_PULL_TIME: Duration = Duration::from_secs(10);
+/// A pull of which no layer has begun to arrive after this long is taken to wait in the runtime's queue.
+const BLOCKED_TIME: Duration = Duration::from_secs(3);
 /// Minimum interval between the starts of two image pulls: five per second, like the kubelet's `registryPullQPS`.
 const PULL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which a running pull is compared with the limits.
@@ -192,13 +194,14 @@ impl Puller {
         Pull(stages)
     }
 
-    /// Returns whether a pull other than `except` downloads layers, or waits to do so. A check does not count.
-    pub fn is_downloading(&self, except: Option<&Pull>) -> bool {
+    /// Returns whether a pull other than `except` has downloaded layers for `min_time`, or is kept from doing so.
+    pub fn is_downloading(&self, except: Option<&Pull>, min_time: Duration) -> bool {
         let pulls = self.pulls.lock();
         let all = pulls.values().filter_map(Weak::upgrade);
         let mut others = all.filter(|stages| except.is_none_or(|own| !Arc::ptr_eq(&own.0, stages)));
         others.any(|stages| match Pull(stages).stage() {
-            Stage::Downloading { since, .. } => since.elapsed() >= CHECK_INTERVAL,
+            Stage::Downloading { since, total: 0, .. } => since.elapsed() >= min_time.min(BLOCKED_TIME),
+            Stage::Downloading { since, .. } => since.elapsed() >= min_time,
             Stage::Deferred => true,
             _ => false,
         })
@@ -302,9 +305,11 @@ impl PullTask {
         let repository = self.repository.as_str();
         let pull = CompletedImagePull { id: &image.id, name, repository, credentials, name_existed, image_existed };
         let now = Timestamp::now().as_second();
+        let is_recorded = puller.store.read_checkpoint(|checkpoint| checkpoint.images.0.contains_key(&image.id));
         if fetched.is_ok() {
             puller.store.update_checkpoint(|checkpoint, _| checkpoint.images.add(&pull, now));
-        } else if !image_existed {
+        } else if !image_existed || (is_recorded && !name_existed) {
+            // A name without a rule counts as one that the machine's users gave, which any pod may use.
             puller.store.update_checkpoint(|checkpoint, _| checkpoint.images.add_interrupted(&pull, now));
         }
         fetched.map(|_accepted| image)
@@ -326,9 +331,14 @@ impl PullTask {
     /// one is free.
     async fn fetch_in_turn(&self, quick_slot: FairPermit) -> Result<Option<RegistryCredentials>, PullError> {
         let mut fetch = Box::pin(self.fetch());
-        while !matches!(self.stage(), Stage::Downloading { since, .. } if since.elapsed() >= QUICK_PULL_TIME) {
+        let mut spent = Duration::ZERO;
+        while spent < QUICK_PULL_TIME {
             if let Ok(result) = tokio::time::timeout(CHECK_INTERVAL, &mut fetch).await {
                 return result;
+            }
+            // The time in the runtime's own queue says nothing about the image's size.
+            if matches!(self.stage(), Stage::Downloading { total: 1.., .. }) {
+                spent += CHECK_INTERVAL;
             }
         }
 

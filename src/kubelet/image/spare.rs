@@ -1,6 +1,6 @@
 //! Keeps the spare copies of images that the masters ask this node for, and reports whether it holds them.
 //!
-//! **Invariant:** no pod pays for a spare copy. One is pulled at a time, only while no pod's image is being downloaded,
+//! **Invariant:** no pod waits for a spare copy. One is pulled at a time, behind the downloads of pods' images,
 //! and within a disk budget. It is pulled by digest, so it moves no tag.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +29,9 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time for one image, after which the other workloads get their turn.
 const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// Time for which a copy continues beside the download of a pod's image. It doubles whenever the copy yields, because
+/// it then loses its incomplete layers, and would never finish on a busy node.
+const FIRST_OVERLAP: Duration = Duration::from_secs(1);
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
 /// A copy that no workload has named for this long is removed.
@@ -210,9 +213,10 @@ impl SpareKeeper {
     async fn pull(&self, object: &CachedObject, image: &RunningImage) -> Result<(), PullError> {
         let name = pinned(image).ok_or_else(|| PullError::rejected("the reference is invalid"))?;
         let is_new = self.images.image_status(&name).await.map_err(PullError::rejected)?.is_none();
+        let mut overlap = FIRST_OVERLAP;
         loop {
             let secrets = self.wanting(object, image)?.pull_secrets;
-            if self.puller.is_downloading(None) {
+            if self.puller.is_downloading(None, FIRST_OVERLAP) {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 continue;
             }
@@ -232,7 +236,10 @@ impl SpareKeeper {
                 image: name.clone(),
                 credentials,
             });
-            let Some(pulled) = self.wait(pull, object, image, budget_bytes).await? else { continue };
+            let Some(pulled) = self.wait(pull, object, image, budget_bytes, overlap).await? else {
+                overlap = overlap.saturating_mul(2);
+                continue;
+            };
             if is_new {
                 self.store.update_checkpoint(|checkpoint, _| checkpoint.images.mark_spare(&pulled.id, began));
             }
@@ -247,8 +254,9 @@ impl SpareKeeper {
         object: &CachedObject,
         image: &RunningImage,
         budget_bytes: u64,
+        overlap: Duration,
     ) -> Result<Option<Arc<RuntimeImage>>, PullError> {
-        while !self.puller.is_downloading(Some(&pull)) {
+        while !self.puller.is_downloading(Some(&pull), overlap) {
             if let Ok(result) = tokio::time::timeout(CHECK_INTERVAL, pull.result()).await {
                 return result.map(Some);
             }

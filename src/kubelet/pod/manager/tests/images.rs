@@ -265,3 +265,32 @@ fn the_report_of_a_copy_keeps_its_encoding() {
     W::SpareCopy(rpc::pb::SpareCopy { workload: "w".to_owned(), revision: 2, held: true }).encode(&mut bytes);
     assert_eq!(hex::encode(bytes), "d20a070a017710021801");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_spare_copy_completes_between_frequent_downloads() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = node(&dir).await;
+    runtime.set_registry_fault(&format!("{APP}@{}", digest()), RegistryFault::Slow(1, Duration::from_secs(15)));
+    runtime.set_registry_fault("job:1", RegistryFault::Slow(1, Duration::from_secs(3)));
+    keep_spares(&node);
+    node.assign(true, &[("workloadimages", &workload("Wanted"))]).await;
+    for _ in 0..15 {
+        pull(&node, "job:1").result().await.expect("a pod's image");
+    }
+    assert!(matches!(runtime.image_status(&format!("{APP}@{}", digest())).await, Ok(Some(_))));
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_in_the_runtime_does_not_make_a_download_large() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, node) = node(&dir).await;
+    let large = ["large:1", "large:2"].map(|image| {
+        runtime.set_registry_fault(image, LARGE);
+        pull(&node, image)
+    });
+    runtime.set_registry_fault("small:1", RegistryFault::Slow(0, Duration::from_secs(30)));
+    pull(&node, "small:1").result().await.expect("a small image");
+    assert!(large.iter().all(|one| matches!(one.stage(), Stage::Downloading { .. })));
+    node.stop().await;
+}
