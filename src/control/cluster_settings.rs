@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use objects::registries::Registries;
 use serde_json::Value;
 use settings::{ClusterSettings, setting};
 use state::{Command, Key, SetQuotaOp, State, StoreTransactionOp, op};
@@ -35,6 +36,12 @@ pub fn parse(texts: &BTreeMap<String, String>) -> Result<ClusterSettings, settin
     if let Some(Err(error)) = parsed.authentication_config.as_deref().map(parse_authentication_config) {
         let rule = format!("is not a valid AuthenticationConfiguration: {error}");
         return Err(settings::Error::Constraint { name: setting!(authentication_config).name, rule });
+    }
+    if let Some(Err(error)) = parsed.registries.as_deref().map(Registries::parse) {
+        return Err(settings::Error::Constraint {
+            name: setting!(registries).name,
+            rule: format!("is invalid: {error}"),
+        });
     }
     Ok(parsed)
 }

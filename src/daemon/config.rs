@@ -51,6 +51,7 @@ pub fn master_config(
         election_min: settings.raft_election_timeout_min,
         election_max: settings.raft_election_timeout_max,
     };
+    config.registries_file = settings.own_value(setting!(registries)).map(|(text, _)| PathBuf::from(text));
     config.client_secret_file = settings.console_oidc_client_secret_file.clone();
     let is_owned: fn(&str) -> bool = cleanup::is_owned;
     config.reserved.data_dir = Some((data_dir.to_owned(), is_owned));
@@ -119,6 +120,7 @@ pub(crate) fn node_config(
         cluster_settings: Default::default(),
         labels: node_labels(settings),
         root_dir: Some(settings.root_dir.clone()),
+        logins: login_sources(data_dir, settings),
         static_pods: settings.pod_manifest_path.clone(),
         pod_logs_dir: Some(settings.pod_logs_dir.clone()),
         handles_shutdown: true,
@@ -128,6 +130,18 @@ pub(crate) fn node_config(
         is_installed: false,
         started: Default::default(),
         metrics: Some(master::render_node_metrics),
+    }
+}
+
+/// Returns where the machine has registry logins. `config.json` is searched for as by Kubernetes' kubelet.
+fn login_sources(data_dir: &Path, settings: &Settings) -> kubelet::LoginSources {
+    let mut dirs = vec![data_dir.join(&settings.root_dir)];
+    dirs.extend(std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".docker")));
+    dirs.push(PathBuf::from("/.docker"));
+    kubelet::LoginSources {
+        docker_configs: dirs.iter().map(|dir| dir.join("config.json")).collect(),
+        provider_config: settings.image_credential_provider_config.clone(),
+        provider_bin_dir: settings.image_credential_provider_bin_dir.clone(),
     }
 }
 

@@ -125,7 +125,12 @@ impl Components {
                 unpacker: unpacker.clone(),
                 operations: operations.clone(),
                 outages: Default::default(),
-                puller: Arc::new(Puller::new(images.clone(), store.clone(), pressures.subscribe())),
+                puller: Arc::new(Puller::new(
+                    images.clone(),
+                    store.clone(),
+                    pressures.subscribe(),
+                    config.logins.clone(),
+                )),
             },
             devices: Arc::new(DeviceManager::load(data_dir, runtime.clone(), store.clone())),
             leases: Arc::new(FencingLeaseManager::new(guard)),
@@ -157,7 +162,6 @@ impl Components {
     /// Returns the keeper of the node's spare copies of images.
     pub fn spare_keeper(&self, config: &Config) -> SpareKeeper {
         SpareKeeper {
-            images: self.workers.images.clone(),
             store: self.workers.store.clone(),
             puller: self.workers.image_manager.puller.clone(),
             collector: self.garbage_collector.clone(),

@@ -55,6 +55,8 @@ pub struct Config {
     pub cluster_settings: tokio::sync::watch::Sender<Option<rpc::pb::ClusterSettings>>,
     /// Directory for plugins and the aliases of volumes (kubelet's `--root-dir`). `None` disables both.
     pub root_dir: Option<PathBuf>,
+    /// Where the machine has logins for image registries.
+    pub logins: LoginSources,
     /// Directory that contains the manifests of static pods.
     pub static_pods: Option<PathBuf>,
     /// Directory of the containers' log files for collectors (the kubelet's `podLogsDir`). `None` writes none.
@@ -75,6 +77,17 @@ pub struct Config {
     pub labels: BTreeMap<String, String>,
     /// Renders this process's metrics in the Prometheus text format, for the kubelet's `/metrics` endpoint.
     pub metrics: Option<fn() -> String>,
+}
+
+/// The machine's sources of registry logins, which all of its pods share.
+#[derive(Clone, Debug, Default)]
+pub struct LoginSources {
+    /// Paths of Docker's `config.json`. The first that exists is used.
+    pub docker_configs: Vec<PathBuf>,
+    /// File or directory that configures the plugins (kubelet's `--image-credential-provider-config`).
+    pub provider_config: Option<PathBuf>,
+    /// Directory of the plugins (kubelet's `--image-credential-provider-bin-dir`).
+    pub provider_bin_dir: Option<PathBuf>,
 }
 
 /// The part of the configuration that takes effect without a restart. Lower limits apply only to new pods.

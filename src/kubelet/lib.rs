@@ -49,7 +49,9 @@ mod volumes;
 
 pub use client::restart_announcement::RestartNotifier;
 pub use client::uplink::{ConnectError, IncomingMasterMessages, MasterConnector};
-pub use config::{Config, EvictionThresholds, ImageGcPolicy, NodeCapacityOverrides, NodePolicy, ReservedResources};
+pub use config::{
+    Config, EvictionThresholds, ImageGcPolicy, LoginSources, NodeCapacityOverrides, NodePolicy, ReservedResources,
+};
 pub use dependencies::{KubeletDependencies, Options};
 pub use error::Error;
 pub use host::{Host, HostStats, HostSystemIdentifiers, LinuxHost, interfaces, machine_id};

@@ -48,7 +48,9 @@ pub fn teardown<'a>(
 ) -> BoxFuture<'a, Result<(), Error>> {
     Box::pin(async move {
         kill_containers(endpoint, cluster_id, node_uid).await?;
-        runtime::select::connect(endpoint, cluster_id, node_uid).network.remove_networks().await?;
+        let services = runtime::select::connect(endpoint, cluster_id, node_uid);
+        services.network.remove_networks().await?;
+        services.images.set_registry_cas(Default::default()).await?;
         release_volumes(data_dir)
     })
 }

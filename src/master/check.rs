@@ -21,6 +21,8 @@ pub enum Check {
     AuditLog,
     /// The file `console-oidc-client-secret-file` is not what the cluster uses.
     ClientSecret,
+    /// The logins in the file `registries` cannot be stored.
+    Registries,
     /// The clock disagrees with the majority of the masters. The master serves, but does not lead.
     Clock,
     /// This master avoids an object that the others process. It is not ready, and does not lead.

@@ -101,6 +101,8 @@ pub struct Config {
     pub own_snapshot_dir: Option<String>,
     /// The file from which a missing Secret of the console's OpenID Connect client is created.
     pub client_secret_file: Option<PathBuf>,
+    /// The `registries.yaml` from which a missing Secret with the registry logins is created.
+    pub registries_file: Option<PathBuf>,
     /// The folders in which no setting may place a file.
     pub reserved: crate::settings::paths::Reserved,
     /// The folder of manifests that this master applies; `None` if it has none.
@@ -155,6 +157,7 @@ impl Config {
             store_limits: StoreLimits::default(),
             own_snapshot_dir: None,
             client_secret_file: None,
+            registries_file: None,
             reserved: Default::default(),
             manifests: None,
             kubeconfig: None,

@@ -105,6 +105,7 @@ pub(crate) async fn run_with(
     spawn_cloud_controller(&tasks, &identity, &store, &services);
     spawn_acme_controller(&tasks, &config, &store, &services);
     spawn_credential_tasks(&tasks, &identity, &store, &services, &operations);
+    spawn_registry_seeder(&tasks, &config, &store, http.clone());
     spawn_oidc(&tasks, &config, &identity, &store, &extensions, http.clone());
     spawn_membership_tasks(&tasks, &config, &identity, &store, &services, &fence);
     spawn_heartbeat_relay(&tasks, &store, &services);
@@ -251,6 +252,14 @@ fn spawn_acme_controller(tasks: &Supervisor, config: &Config, store: &Store, ser
             .restart_on_change(|settings| AcmeConfig::of(settings), move |acme| controller.clone().run(acme, term))
     };
     Task::new("acme", run).surviving_lease_lapses().spawn(tasks, &store.replica);
+}
+
+/// Starts the task that stores the logins of this machine's `registries.yaml`, if it has one.
+fn spawn_registry_seeder(tasks: &Supervisor, config: &Config, store: &Store, api: axum::Router) {
+    let Some(file) = config.registries_file.clone() else { return };
+    let replica = store.replica.clone();
+    let seeder = crate::settings::registries::Seeder { file, replica, api, health: config.health.clone() };
+    tasks.once("registry-logins", seeder.run());
 }
 
 /// Starts the tasks that keep authentication with OpenID Connect in line with the settings.

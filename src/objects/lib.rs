@@ -25,6 +25,7 @@ pub mod patch;
 pub mod quantity;
 pub mod quarantine;
 pub mod quota;
+pub mod registries;
 mod registry;
 pub mod schedule;
 pub mod schema;

@@ -127,6 +127,10 @@ pub struct Settings {
     /// `off` keeps no spare copies of workloads' images on other nodes, so that a failover may have to pull them.
     #[arg(long, default_value = "on", value_parser = units::on_or_off, group = CLUSTER)]
     pub spare_images: String,
+    /// File with the logins, certificate authorities and mirrors of image registries, like k3s's `registries.yaml`
+    /// (docs/images.md). The cluster stores the file's contents, and its logins in a Secret.
+    #[arg(long, value_parser = units::text, value_name = "FILE", groups = [CLUSTER, FILE])]
+    pub registries: Option<String>,
 
     /// Listen address for the API and for connections from nodes. `0.0.0.0` includes IPv6 if the master uses IPv6
     /// (docs/reference/dual-stack.md); `[::]` always serves both families.
@@ -286,6 +290,12 @@ pub struct Settings {
     /// on a machine needs its own.
     #[arg(long, default_value = "/var/lib/kubelet", value_parser = units::path)]
     pub root_dir: PathBuf,
+    /// File with a Kubernetes CredentialProviderConfig, or a directory of them, for plugins that log in to registries.
+    #[arg(long, value_parser = units::absolute_path)]
+    pub image_credential_provider_config: Option<PathBuf>,
+    /// Directory of the plugins that `image-credential-provider-config` names.
+    #[arg(long, value_parser = units::absolute_path)]
+    pub image_credential_provider_bin_dir: Option<PathBuf>,
     /// Directory of the containers' log files for log collectors; `/var/log/containers` has links to them.
     #[arg(long, default_value = "/var/log/pods", value_parser = units::path)]
     pub pod_logs_dir: PathBuf,

@@ -61,6 +61,11 @@ impl Settings {
             setting!(image_gc_low_threshold),
             "is above image-gc-high-threshold; make it smaller",
         )?;
+        require(
+            self.image_credential_provider_config.is_none() || self.image_credential_provider_bin_dir.is_some(),
+            setting!(image_credential_provider_config),
+            "needs image-credential-provider-bin-dir",
+        )?;
 
         let ipv4_count = self.node_ip.iter().filter(|address| address.is_ipv4()).count();
         let ipv6_count = self.node_ip.len() - ipv4_count;

@@ -3,10 +3,12 @@
 //! The masters validate the change and roll it out, so interrupting the command changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use daemon::settings::{DEFAULT_CONFIG_FILE, Scope, SettingDefinition, find, units};
+use objects::registries;
 use rpc::pb;
 use serde_json::{Value, json};
 
@@ -88,8 +90,8 @@ struct ChangeFlags {
 impl SetArgs {
     /// Stores the values, and prints where they are in effect.
     pub async fn run(self) -> Result<()> {
-        let changes = parse_assignments(&self.words)?;
-        self.flags.apply(&changes).await
+        let (changes, logins) = parse_assignments(&self.words)?;
+        self.flags.apply(&changes, logins.as_deref()).await
     }
 }
 
@@ -101,7 +103,8 @@ impl UnsetArgs {
             ensure!(!setting.is_immutable, "{name} cannot be unset: `hactl cluster init` fixed it");
         }
         let changes = self.names.into_iter().map(|name| (name, None)).collect::<Changes>();
-        self.flags.apply(&changes).await
+        let logins = changes.contains_key(::settings::setting!(registries).name).then_some(registries::NO_LOGINS);
+        self.flags.apply(&changes, logins).await
     }
 }
 
@@ -111,8 +114,9 @@ fn changeable(name: &str) -> Result<&'static SettingDefinition> {
     Ok(setting)
 }
 
-/// Parses the arguments of `set`, and reads the files that they name.
-fn parse_assignments(words: &[String]) -> Result<Changes> {
+/// Parses the arguments of `set`, and reads the files that they name. Also returns new registry logins, if any.
+fn parse_assignments(words: &[String]) -> Result<(Changes, Option<String>)> {
+    let mut logins = None;
     let mut changes = Changes::new();
     let mut words = words.iter().map(String::as_str);
     while let Some(word) = words.next() {
@@ -123,25 +127,34 @@ fn parse_assignments(words: &[String]) -> Result<Changes> {
         let setting = changeable(name)?;
         ensure!(!value.is_empty(), "{name} needs a value; `hactl settings unset {name}` removes it");
 
-        let text = match setting.is_file {
+        let mut text = match setting.is_file {
             true => std::fs::read_to_string(value).with_context(|| format!("{name}: cannot read {value}"))?,
             false => value.to_owned(),
         };
+        if name == ::settings::setting!(registries).name {
+            let imported = registries::import(&text, |ca| std::fs::read_to_string(Path::new(value).with_file_name(ca)));
+            let imported = imported.with_context(|| format!("{name}: {value} is invalid"))?;
+            text = imported.setting;
+            logins = imported.logins;
+        }
         setting.check(&text)?;
         let earlier = changes.insert(name.to_owned(), Some(text));
         ensure!(earlier.is_none(), "{name} is given twice; separate the items of a list with commas");
     }
-    Ok(changes)
+    Ok((changes, logins))
 }
 
 impl ChangeFlags {
-    async fn apply(mut self, changes: &Changes) -> Result<()> {
+    async fn apply(mut self, changes: &Changes, logins: Option<&str>) -> Result<()> {
         // The change may repair the address that the kubeconfig names.
         self.access = self.access.with_local_master();
         let stored = self.patch(changes).await?;
         if self.dry_run {
             println!("the change is valid (dry run)");
             return Ok(());
+        }
+        if let Some(logins) = logins {
+            self.store_logins(logins).await.context("the settings are stored, but not the registry logins")?;
         }
         if self.no_wait {
             println!("the change is stored; `hactl settings get` shows where it is in effect");
@@ -150,6 +163,17 @@ impl ChangeFlags {
 
         let revision = stored["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse::<u64>().ok());
         self.wait(changes, revision.context("the response has no resourceVersion")?).await
+    }
+
+    /// Creates or updates the Secret with the registry logins, which are a Docker configuration.
+    async fn store_logins(&self, logins: &str) -> Result<()> {
+        let api = ConfigFlags { namespace: None, access: self.access.clone() }.client().await?;
+        let namespace = ::settings::NAMESPACE;
+        let path =
+            format!("/api/v1/namespaces/{namespace}/secrets/{}?fieldManager=hactl&force=true", registries::SECRET);
+        let content = ("application/apply-patch+yaml", serde_json::to_vec(&registries::secret(logins))?);
+        let request = client::request("PATCH", &path, "application/json", Some(content))?;
+        client::try_with_warnings(&api, request).await?.map(drop).map_err(client::user_error)
     }
 
     async fn patch(&self, changes: &Changes) -> Result<Value> {
@@ -270,7 +294,7 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Changes> {
-        parse_assignments(&Vec::from_iter(line.split(' ').map(str::to_owned)))
+        parse_assignments(&Vec::from_iter(line.split(' ').map(str::to_owned))).map(|(changes, _)| changes)
     }
 
     #[test]

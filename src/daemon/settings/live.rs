@@ -280,7 +280,7 @@ mod tests {
 
     fn receive(node: &Follower, cluster: &str) {
         let values = pairs(cluster).map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
-        node.from_session.send_replace(Some(pb::ClusterSettings { values }));
+        node.from_session.send_replace(Some(pb::ClusterSettings { values, registries: None }));
         node.sync().expect("saved");
     }
 

@@ -267,6 +267,10 @@ fn stored_text(setting: &SettingDefinition, value: &UnparsedSettingValue) -> Res
     if !value.text.starts_with('/') {
         return Err(invalid("must be an absolute path".to_owned()));
     }
+    if setting.name == ::settings::setting!(registries).name {
+        let imported = master::settings::registries::import(Path::new(&value.text));
+        return imported.map(|imported| imported.setting).map_err(|error| invalid(format!("{}: {error}", value.text)));
+    }
     let text = rpc::trusted_path::read_to_string(Path::new(&value.text), MAX_FILE_BYTES);
     text.map_err(|error| invalid(format!("{} cannot be read: {error}", value.text)))
 }

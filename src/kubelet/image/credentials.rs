@@ -1,4 +1,4 @@
-//! Finds the registry credentials with which an image is pulled.
+//! Finds the registry credentials in a workload's pull Secrets. Those of all pods are in `node_logins`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::util::blocking;
 /// Maximum total size of the data of a pod's `imagePullSecrets`, in bytes.
 const MAX_SECRET_BYTES: usize = 4 << 20;
 /// Maximum number of credentials that are tried for one pull, the most specific first.
-const MAX_CREDENTIALS: usize = 32;
+pub const MAX_CREDENTIALS: usize = 32;
 
 /// The result of a search for credentials.
 pub struct Lookup {

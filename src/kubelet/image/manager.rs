@@ -133,7 +133,7 @@ impl PodImage<'_> {
     }
 
     async fn inspect(&self, name: &str) -> Result<Option<RuntimeImage>, ImagePullState> {
-        self.manager.images.image_status(name).await.map_err(|error| {
+        self.manager.puller.inspect(name).await.map_err(|error| {
             self.inspect_failed("ImageInspectError", &format!("Failed to inspect image \"{}\": {error}", self.image))
         })
     }

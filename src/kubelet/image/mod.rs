@@ -4,6 +4,8 @@ mod credentials;
 pub(crate) mod gc;
 pub(crate) mod import;
 pub(crate) mod manager;
+mod node_logins;
+mod providers;
 pub(crate) mod puller;
 pub(crate) mod spare;
 pub(crate) mod unpack;

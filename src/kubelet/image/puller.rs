@@ -11,6 +11,8 @@
 //!
 //! Equal requests share a pull, which ends with its last handle. Requests of different namespaces or credentials do
 //! not, because each needs the registry's own verdict and has its own slots. The runtime still fetches a layer once.
+//!
+//! A pull asks the mirrors, and then the registry. **Invariant:** a mirror gets only the node's logins for that mirror.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -21,16 +23,20 @@ use base::backoff::delay_after;
 use base::limit::{FairPermit, FairSemaphore};
 use jiff::Timestamp;
 use objects::quarantine::Suspect;
+use objects::registries::Registries;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
+use crate::config::LoginSources;
 use crate::host::NodePressure;
+use crate::image::node_logins::NodeLogins;
 use crate::runtime::images::failure::PullFailure;
 use crate::runtime::images::registry;
 use crate::runtime::{self, ImageService, RegistryCredentials, RuntimeImage};
 use crate::store::Store;
 use crate::store::pull_records::{CompletedImagePull, has_repository};
+use crate::util::blocking;
 
 /// Maximum number of concurrent long downloads on the node.
 pub const MAX_DOWNLOADS: usize = 16;
@@ -51,6 +57,8 @@ const PULL_INTERVAL: Duration = Duration::from_millis(200);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A pull that has downloaded more than this is cancelled while the node is under disk pressure.
 const MAX_DOWNLOAD_BYTES_UNDER_PRESSURE: u64 = 1 << 30;
+/// Time after which a pull leaves a silent mirror.
+const MIRROR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time without requests after the first status 429. Docker does not pass on the header `Retry-After`.
 const FIRST_RATE_LIMIT_DELAY: Duration = Duration::from_secs(30);
 const MAX_RATE_LIMIT_DELAY: Duration = Duration::from_secs(300);
@@ -79,7 +87,7 @@ pub struct PullRequest {
     pub namespace: String,
     /// A valid image reference.
     pub image: String,
-    /// The credentials to try, in order. Without any, the pull is anonymous.
+    /// The credentials to try, in order, before the node's logins. Without either, the pull is anonymous.
     pub credentials: Vec<RegistryCredentials>,
 }
 
@@ -130,6 +138,14 @@ struct PrivatePull {
     previous_ids: BTreeSet<String>,
 }
 
+/// Where an image came from.
+enum Source {
+    /// Its registry, with these of the request's credentials, or else with what every pod has.
+    Registry(Option<RegistryCredentials>),
+    /// A mirror, under this name.
+    Mirror(String),
+}
+
 /// The pause after a status 429.
 struct RateLimit {
     until: Instant,
@@ -141,6 +157,7 @@ pub struct Puller {
     images: Arc<dyn ImageService>,
     store: Arc<Store>,
     pressures: watch::Receiver<BTreeSet<NodePressure>>,
+    logins: NodeLogins,
     /// Slots for the quick pulls of images that the node has.
     checks: FairSemaphore,
     /// Slots for the quick pulls of other images.
@@ -160,6 +177,7 @@ impl Puller {
         images: Arc<dyn ImageService>,
         store: Arc<Store>,
         pressures: watch::Receiver<BTreeSet<NodePressure>>,
+        logins: LoginSources,
     ) -> Self {
         let mut turns = tokio::time::interval(PULL_INTERVAL);
         turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -167,6 +185,7 @@ impl Puller {
             images,
             store,
             pressures,
+            logins: NodeLogins::new(logins),
             checks: FairSemaphore::new(MAX_QUICK_PULLS, MAX_NAMESPACE_QUICK_PULLS),
             first_attempts: FairSemaphore::new(MAX_QUICK_PULLS, MAX_NAMESPACE_QUICK_PULLS),
             downloads: FairSemaphore::new(MAX_DOWNLOADS, MAX_NAMESPACE_DOWNLOADS),
@@ -175,6 +194,21 @@ impl Puller {
             private_pulls: Mutex::default(),
             rate_limits: Mutex::default(),
         }
+    }
+
+    /// Inspects an image by name or ID. Unlike the runtime, it also finds a digest that a mirror delivered.
+    ///
+    /// # Errors
+    /// Fails if a call to the container runtime fails.
+    pub async fn inspect(&self, name: &str) -> runtime::Result<Option<RuntimeImage>> {
+        if let Some(found) = self.images.image_status(name).await? {
+            return Ok(Some(found));
+        }
+        let alias = registry::with_repository(name, &registry::repository(name));
+        let Some(id) = self.store.read_checkpoint(|checkpoint| checkpoint.images.find_alias(&alias)) else {
+            return Ok(None);
+        };
+        self.images.image_status(&id).await
     }
 
     /// Joins the running pull of an equal request, or starts one.
@@ -258,8 +292,8 @@ impl PullTask {
         self.stage.borrow().clone()
     }
 
-    async fn inspect(&self) -> Result<Option<RuntimeImage>, PullError> {
-        self.puller.images.image_status(&self.request.image).await.map_err(PullError::rejected)
+    async fn inspect(&self, name: &str) -> Result<Option<RuntimeImage>, PullError> {
+        self.puller.inspect(name).await.map_err(PullError::rejected)
     }
 
     /// Runs `work` until it ends, or until the last handle of the pull is dropped.
@@ -275,7 +309,7 @@ impl PullTask {
     async fn pull(&self) -> Result<RuntimeImage, PullError> {
         let puller = &self.puller;
         let name = self.request.image.as_str();
-        let before = self.inspect().await?;
+        let before = self.inspect(name).await?;
         let slots = if before.is_some() { &puller.checks } else { &puller.first_attempts };
         let slot = self.while_needed(slots.acquire(&self.request.namespace)).await?;
         puller.turns.lock().await.tick().await;
@@ -288,7 +322,8 @@ impl PullTask {
         let fetched = self.while_needed(self.fetch_in_turn(slot)).await.flatten();
         // A download may have completed just as it was interrupted.
         let may_have_arrived = matches!(self.stage(), Stage::Downloading { .. } | Stage::Deferred);
-        let found = if fetched.is_ok() || may_have_arrived { self.inspect().await? } else { None };
+        let fetched_name = if let Ok(Source::Mirror(mirrored)) = &fetched { mirrored.as_str() } else { name };
+        let found = if fetched.is_ok() || may_have_arrived { self.inspect(fetched_name).await? } else { None };
         let Some(image) = found else {
             return Err(fetched.err().unwrap_or_else(|| PullError::rejected("the image was removed after the pull")));
         };
@@ -299,20 +334,25 @@ impl PullTask {
         let image_existed = known.map_or(name_existed || has_other_name, |known| known.contains(&image.id));
         let credentials = match &fetched {
             // A pull with credentials must not take an image away from those who can use it already.
-            Ok(accepted) if !(was_public && name_existed) => accepted.as_ref(),
+            Ok(Source::Registry(accepted)) if !(was_public && name_existed) => accepted.as_ref(),
             _ => None,
         };
         let repository = self.repository.as_str();
         let pull = CompletedImagePull { id: &image.id, name, repository, credentials, name_existed, image_existed };
         let now = Timestamp::now().as_second();
         let is_recorded = puller.store.read_checkpoint(|checkpoint| checkpoint.images.0.contains_key(&image.id));
-        if fetched.is_ok() {
+        if let Ok(Source::Mirror(mirrored)) = &fetched {
+            let digest = registry::digest(name).or_else(|| registry::digest(image.digest_for(mirrored)?));
+            puller
+                .store
+                .update_checkpoint(|checkpoint, _| checkpoint.images.add_mirrored(&pull, mirrored, digest, now));
+        } else if fetched.is_ok() {
             puller.store.update_checkpoint(|checkpoint, _| checkpoint.images.add(&pull, now));
         } else if !image_existed || (is_recorded && !name_existed) {
             // A name without a rule counts as one that the machine's users gave, which any pod may use.
             puller.store.update_checkpoint(|checkpoint, _| checkpoint.images.add_interrupted(&pull, now));
         }
-        fetched.map(|_accepted| image)
+        fetched.map(|_source| image)
     }
 
     /// Registers a pull that has credentials, until the result is dropped.
@@ -329,7 +369,7 @@ impl PullTask {
 
     /// Calls [`Self::fetch`]. A download that turns out to be long continues in a download slot, or starts again when
     /// one is free.
-    async fn fetch_in_turn(&self, quick_slot: FairPermit) -> Result<Option<RegistryCredentials>, PullError> {
+    async fn fetch_in_turn(&self, quick_slot: FairPermit) -> Result<Source, PullError> {
         let mut fetch = Box::pin(self.fetch());
         let mut spent = Duration::ZERO;
         while spent < QUICK_PULL_TIME {
@@ -366,26 +406,91 @@ impl PullTask {
         Box::pin(self.fetch()).await
     }
 
-    /// Tries each credential, or an anonymous pull if there are none. Returns the credential that succeeded.
-    async fn fetch(&self) -> Result<Option<RegistryCredentials>, PullError> {
-        let redactor = registry::redactor(&self.request.credentials);
-        let mut candidates = Vec::from_iter(self.request.credentials.iter().cloned().map(Some));
-        if candidates.is_empty() {
-            candidates.push(None);
+    /// Tries each mirror, and then the registry, whose verdict alone gives a failure its kind.
+    async fn fetch(&self) -> Result<Source, PullError> {
+        let mut messages = Vec::new();
+        for repository in self.configure(&mut messages).await {
+            let mirrored = registry::with_repository(&self.request.image, &repository);
+            let Err(error) = self.fetch_from_mirror(&mirrored).await else { return Ok(Source::Mirror(mirrored)) };
+            if self.is_too_large() {
+                return Err(error);
+            }
+            tracing::warn!(image = mirrored, %error, "failed to pull an image from a mirror");
+            messages.push(format!("mirror {repository}: {error}"));
+        }
+
+        let fetched = self.fetch_as(&self.request.image, &self.request.credentials).await;
+        fetched.map(Source::Registry).map_err(|error| {
+            messages.insert(0, error.message);
+            PullError { kind: error.kind, message: messages.join("; ") }
+        })
+    }
+
+    /// Installs the cluster's CAs, and returns the mirrors' repositories. A failure is only added to `messages`,
+    /// because the pull may need neither.
+    async fn configure(&self, messages: &mut Vec<String>) -> Vec<String> {
+        let text = self.puller.store.read_checkpoint(|checkpoint| checkpoint.registries.clone());
+        let repository = self.repository.clone();
+        let parsed = blocking::call(move || {
+            let registries = Registries::parse(&text).map_err(PullError::rejected)?;
+            let mirrors = registries.mirrors(&repository).map_err(PullError::rejected)?;
+            Ok::<_, PullError>((mirrors, registries.certificate_authorities()))
+        });
+
+        let parsed = parsed.await.map_err(PullError::rejected).flatten();
+        let (mirrors, result) = match parsed {
+            Ok((mirrors, cas)) => {
+                (mirrors, self.puller.images.set_registry_cas(cas).await.map_err(PullError::rejected))
+            }
+            Err(error) => (Vec::new(), Err(error)),
+        };
+        if let Err(error) = result {
+            tracing::warn!(%error, "failed to apply the setting registries");
+            messages.push(format!("the setting registries: {error}"));
+        }
+        mirrors
+    }
+
+    /// Pulls the image under its name at a mirror, and gives it the requested tag.
+    async fn fetch_from_mirror(&self, mirrored: &str) -> Result<(), PullError> {
+        self.fetch_as(mirrored, &[]).await?;
+        if registry::digest(mirrored).is_some() {
+            return Ok(());
+        }
+        self.puller.images.tag_image(mirrored, &self.request.image).await.map_err(PullError::rejected)
+    }
+
+    /// Pulls `name` with each of the workload's `own` credentials and then with the node's, or anonymously if there
+    /// are none. Returns the credential that succeeded, if it is one of `own`.
+    async fn fetch_as(
+        &self,
+        name: &str,
+        own: &[RegistryCredentials],
+    ) -> Result<Option<RegistryCredentials>, PullError> {
+        let mut errors = Vec::new();
+        if let Some(accepted) = self.try_each(name, own, &mut errors).await {
+            return Ok(Some(accepted));
+        }
+
+        if !self.is_futile(&errors) {
+            // A container that has its previous image waits no longer for a plugin than for a registry.
+            let reached = self.stage.send_replace(Stage::Requesting { since: Instant::now() });
+            let cluster = self.puller.store.read_checkpoint(|checkpoint| checkpoint.registry_logins.clone());
+            let shared = self.puller.logins.find(cluster, name).await;
+            self.stage.send_replace(reached);
+
+            if own.is_empty() && shared.credentials.is_empty() {
+                let Err(error) = self.fetch_unless_limited(name, None).await else { return Ok(None) };
+                errors.push(error);
+            } else if self.try_each(name, &shared.credentials, &mut errors).await.is_some() {
+                return Ok(None);
+            }
+            errors.extend(shared.errors);
         }
 
         // The pull is rejected only if every credential is.
-        let mut kind = PullFailure::Rejected;
-        let mut messages = Vec::new();
-        for candidate in candidates {
-            let Err(error) = self.fetch_unless_limited(candidate.clone()).await else { return Ok(candidate) };
-            kind = kind.max(error.kind);
-            messages.push(redactor.redact(&error.message).await);
-            if error.kind == PullFailure::Unreachable || self.is_too_large() {
-                break;
-            }
-        }
-
+        let kind = errors.iter().map(|error| error.kind).fold(PullFailure::Rejected, PullFailure::max);
+        let mut messages = Vec::from_iter(errors.into_iter().map(|error| error.message));
         messages.dedup();
         let message = match messages.as_slice() {
             [one] => one.clone(),
@@ -394,17 +499,44 @@ impl PullTask {
         Err(PullError { kind, message })
     }
 
+    /// Returns the first of the credentials with which `name` is pulled, and adds the failures to `errors`.
+    async fn try_each(
+        &self,
+        name: &str,
+        credentials: &[RegistryCredentials],
+        errors: &mut Vec<PullError>,
+    ) -> Option<RegistryCredentials> {
+        let redactor = registry::redactor(credentials);
+        for one in credentials {
+            let Err(error) = self.fetch_unless_limited(name, Some(one.clone())).await else { return Some(one.clone()) };
+            errors.push(PullError { kind: error.kind, message: redactor.redact(&error.message).await });
+            if self.is_futile(errors) {
+                break;
+            }
+        }
+        None
+    }
+
+    /// Returns whether other credentials cannot help after these failures.
+    fn is_futile(&self, errors: &[PullError]) -> bool {
+        errors.last().is_some_and(|error| error.kind == PullFailure::Unreachable || self.is_too_large())
+    }
+
     /// Calls [`Self::download`], unless the registry has recently responded with the status 429.
-    async fn fetch_unless_limited(&self, credentials: Option<RegistryCredentials>) -> Result<(), PullError> {
+    async fn fetch_unless_limited(
+        &self,
+        name: &str,
+        credentials: Option<RegistryCredentials>,
+    ) -> Result<(), PullError> {
         let account = credentials.clone().map(|one| RegistryCredentials { source: String::new(), ..one });
-        let key = (self.repository.clone(), account);
+        let key = (registry::repository(name), account);
         let is_limited = self.puller.rate_limits.lock().get(&key).is_some_and(|limit| Instant::now() < limit.until);
         if is_limited {
             let message = "the registry responded with 429 Too Many Requests, so the node waits before it asks again";
             return Err(PullError { kind: PullFailure::RateLimited, message: message.to_owned() });
         }
 
-        let Err(error) = self.download(credentials).await else { return Ok(()) };
+        let Err(error) = self.download(name, credentials).await else { return Ok(()) };
         let kind = PullFailure::of(&error);
         if kind == PullFailure::RateLimited {
             let now = Instant::now();
@@ -421,7 +553,7 @@ impl PullTask {
     }
 
     /// Asks the runtime for the image once, and publishes the progress.
-    async fn download(&self, credentials: Option<RegistryCredentials>) -> runtime::Result<()> {
+    async fn download(&self, name: &str, credentials: Option<RegistryCredentials>) -> runtime::Result<()> {
         self.stage.send_replace(Stage::Requesting { since: Instant::now() });
         let mut responded = None;
         let mut progress = |done: u64, total: u64| {
@@ -429,10 +561,17 @@ impl PullTask {
             self.stage.send_replace(Stage::Downloading { since, done, total });
         };
 
-        let mut pull = self.puller.images.pull_image(&self.request.image, credentials, &mut progress);
+        let mut pull = self.puller.images.pull_image(name, credentials, &mut progress);
         while !self.is_too_large() {
             if let Ok(result) = tokio::time::timeout(CHECK_INTERVAL, &mut pull).await {
                 return result;
+            }
+            let is_mirror = name != self.request.image;
+            if is_mirror
+                && matches!(self.stage(), Stage::Requesting { since } if since.elapsed() >= MIRROR_RESPONSE_TIMEOUT)
+            {
+                let seconds = MIRROR_RESPONSE_TIMEOUT.as_secs();
+                return Err(runtime::Error::Rejected(format!("the pull made no progress for {seconds} s")));
             }
         }
         Err(runtime::Error::Rejected("the pull was cancelled: the node is under disk pressure".to_owned()))

@@ -19,7 +19,7 @@ use crate::image::credentials;
 use crate::image::gc::ImageGarbageCollector;
 use crate::image::puller::{Pull, PullError, PullRequest, Puller, Stage};
 use crate::runtime::images::{reference, registry};
-use crate::runtime::{self, ImageService, RuntimeImage};
+use crate::runtime::{self, RuntimeImage};
 use crate::store::Store;
 use crate::store::checkpoint::CachedObject;
 
@@ -48,11 +48,9 @@ pub fn pinned(image: &RunningImage) -> Option<String> {
 /// Pulls, verifies and removes the spare copies of a node.
 #[derive(Clone)]
 pub struct SpareKeeper {
-    /// Inspects the copies.
-    pub images: Arc<dyn ImageService>,
     /// Holds the masters' requests, the pull Secrets and the records of the pulled images.
     pub store: Arc<Store>,
-    /// Runs the pulls.
+    /// Inspects and pulls the copies.
     pub puller: Arc<Puller>,
     /// Computes the disk budget, and removes copies.
     pub collector: Arc<ImageGarbageCollector>,
@@ -159,7 +157,7 @@ impl SpareKeeper {
         image: &RunningImage,
     ) -> runtime::Result<Option<String>> {
         let Some(name) = pinned(image) else { return Ok(None) };
-        let Some(found) = self.images.image_status(&name).await? else { return Ok(None) };
+        let Some(found) = self.puller.inspect(&name).await? else { return Ok(None) };
         // The Secrets of a copy that is held are no longer assigned.
         if workload.spare == Some(CopyState::Held) {
             return Ok(Some(found.id));
@@ -212,7 +210,7 @@ impl SpareKeeper {
     /// Pulls one image, and starts again whenever it had to yield.
     async fn pull(&self, object: &CachedObject, image: &RunningImage) -> Result<(), PullError> {
         let name = pinned(image).ok_or_else(|| PullError::rejected("the reference is invalid"))?;
-        let is_new = self.images.image_status(&name).await.map_err(PullError::rejected)?.is_none();
+        let is_new = self.puller.inspect(&name).await.map_err(PullError::rejected)?.is_none();
         let mut overlap = FIRST_OVERLAP;
         loop {
             let secrets = self.wanting(object, image)?.pull_secrets;

@@ -246,7 +246,8 @@ impl Reporter {
         self.images_due = Instant::now() + IMAGE_LIST_INTERVAL;
 
         let listed = tokio::time::timeout(IMAGE_LIST_TIMEOUT, self.inputs.images.list_images()).await;
-        let Ok(Ok(images)) = listed else { return };
+        let Ok(Ok(mut images)) = listed else { return };
+        self.inputs.store.read_checkpoint(|checkpoint| checkpoint.images.apply_aliases(&mut images));
         let images = image_statuses(images);
         if images != self.images {
             self.images = images;

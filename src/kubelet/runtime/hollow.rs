@@ -644,6 +644,13 @@ impl ImageService for HollowRuntime {
         Ok(())
     }
 
+    async fn tag_image(&self, source: &str, name: &str) -> Result<()> {
+        let mut state = self.lock();
+        let image = state.image(source).ok_or_else(|| Error::NotFound(format!("No such image: {source}")))?;
+        state.images.insert(name.to_owned(), RuntimeImage { tags: vec![name.to_owned()], ..image });
+        Ok(())
+    }
+
     async fn remove_image(&self, name: &str) -> Result<()> {
         let mut state = self.lock();
         let id = state.images.get(name).map(|image| image.id.clone());

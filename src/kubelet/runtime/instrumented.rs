@@ -97,6 +97,8 @@ forward! {
     pull_image(name: &str, credentials: Option<RegistryCredentials>, progress: PullProgressCallback<'_>)
         -> Result<()> => "pull_image";
     load_image(tar: BoxStream<'static, std::io::Result<Bytes>>, timeout: Duration) -> Result<Vec<String>>;
+    tag_image(source: &str, name: &str) -> Result<()>;
+    set_registry_cas(cas: BTreeMap<String, String>) -> Result<()>;
     remove_image(name: &str) -> Result<()> => "remove_image";
     export_image_path(request: &ExportRequest, spool: File) -> Result<File>;
     sandbox_image(name: &str) -> Result<Option<String>>;

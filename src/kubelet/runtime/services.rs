@@ -184,6 +184,12 @@ pub trait ImageService: Send + Sync + 'static {
         tar: BoxStream<'static, std::io::Result<Bytes>>,
         timeout: Duration,
     ) -> Result<Vec<String>>;
+    /// Gives the image `source` the further name `name`, which has no digest. Another image loses that name.
+    async fn tag_image(&self, source: &str, name: &str) -> Result<()>;
+    /// Replaces the CA certificates that this node has added for registries. `cas` has PEM by `host[:port]`.
+    async fn set_registry_cas(&self, _cas: BTreeMap<String, String>) -> Result<()> {
+        Ok(())
+    }
     /// Removes a name from an image, or removes an unnamed image. An image that a container uses is kept. Succeeds if
     /// it does not exist.
     async fn remove_image(&self, name: &str) -> Result<()>;

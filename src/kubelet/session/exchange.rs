@@ -291,7 +291,12 @@ impl<'a> Exchange<'a> {
             Some(Down::Masters(masters)) => self.on_masters(masters.api_addresses),
             Some(Down::Ping(request)) => self.on_ping(request),
             Some(Down::Redirect(address)) => self.on_redirect(address),
-            Some(Down::Settings(settings)) => drop(self.session.cluster_settings.send_replace(Some(settings))),
+            Some(Down::Settings(mut settings)) => {
+                if let Some(registries) = settings.registries.take() {
+                    self.session.store.set_registries(registries);
+                }
+                self.session.cluster_settings.send_replace(Some(settings));
+            }
             Some(Down::Stream(request)) => self.on_stream(request),
             Some(Down::Trust(trust)) => drop(self.session.trust.send_replace(Some(trust))),
             Some(Down::WriteResult(result)) => self.in_flight.complete(&self.session.outbox, &result),

@@ -210,6 +210,12 @@ pub struct KubeletCheckpoint {
     /// Records of the images that this kubelet has pulled.
     #[serde(default)]
     pub images: ImagePullRecords,
+    /// The cluster setting `registries`, or empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub registries: String,
+    /// The cluster's registry logins as a Docker configuration, or empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub registry_logins: String,
 }
 
 /// Checkpoints whose objects total at most this many bytes are written on every change, without throttling.

@@ -150,6 +150,16 @@ impl Store {
         }
     }
 
+    /// Stores the cluster's configuration of registries, which applies from the next pull.
+    pub fn set_registries(&self, new: rpc::pb::Registries) {
+        if self.read_checkpoint(|old| old.registries != new.config || old.registry_logins != new.logins) {
+            self.update_checkpoint(|checkpoint, _| {
+                checkpoint.registries = new.config;
+                checkpoint.registry_logins = new.logins;
+            });
+        }
+    }
+
     /// Returns the epoch and revision of the last applied assignment.
     pub fn position(&self) -> (u64, u64) {
         let state = self.state();

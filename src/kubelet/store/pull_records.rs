@@ -30,6 +30,9 @@ enum AccessPolicy {
 pub struct ImagePullRecord {
     /// The image names that this kubelet's pulls created.
     pub names: BTreeSet<String>,
+    /// The references `repository@digest` for which a mirror delivered the image. The runtime does not know them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub aliases: BTreeSet<String>,
     /// Access rules for the image, by repository.
     access: BTreeMap<String, AccessPolicy>,
     /// Whether the container runtime had the image before this kubelet pulled it. None of its names may be removed
@@ -145,6 +148,31 @@ impl ImagePullRecords {
             (Some(with), AccessPolicy::Holders(known)) => add_holder(known, with),
             (Some(_), AccessPolicy::Anyone) => {}
         }
+    }
+
+    /// Records a pull that a mirror served under the name `mirrored`, with the manifest `digest`.
+    pub fn add_mirrored(&mut self, pull: &CompletedImagePull<'_>, mirrored: &str, digest: Option<&str>, now: i64) {
+        self.add(&CompletedImagePull { name: mirrored, name_existed: false, ..*pull }, now);
+        if !pull.name.contains('@') {
+            self.add(pull, now);
+        }
+        if let Some(record) = self.0.get_mut(pull.id) {
+            record.aliases.extend(digest.map(|digest| format!("{}@{digest}", pull.repository)));
+        }
+    }
+
+    /// Adds to each image that a mirror delivered the digest references by which pods know it.
+    pub fn apply_aliases(&self, images: &mut [RuntimeImage]) {
+        for image in images {
+            let Some(record) = self.0.get(&image.id) else { continue };
+            let others = image.digests.iter().filter(|digest| !record.aliases.contains(*digest));
+            image.digests = record.aliases.iter().chain(others).cloned().collect();
+        }
+    }
+
+    /// Returns the ID of the image that a mirror delivered for `repository@digest`.
+    pub fn find_alias(&self, alias: &str) -> Option<String> {
+        self.0.iter().find(|(_, record)| record.aliases.contains(alias)).map(|(id, _)| id.clone())
     }
 
     /// Records an image that has arrived although its pull failed. This gives nobody the right to use it.

@@ -6,13 +6,10 @@ use std::time::Duration;
 
 use base::health::Registry;
 use base::task;
-use control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
-use http::{Request, StatusCode, header};
 use problem::{Code, Problem};
 use replica::Replica;
 use serde_json::json;
 use state::State;
-use tower::ServiceExt as _;
 
 use crate::Error;
 use crate::check::Check;
@@ -68,16 +65,7 @@ impl Seeder {
 
         let secret =
             json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": NAME}, "stringData": {KEY: text}});
-        let request = Request::post("/api/v1/namespaces/kube-system/secrets")
-            .header(header::CONTENT_TYPE, "application/json")
-            .extension(UserIdentity::authenticated(crate::settings::USER.to_owned(), vec![MASTERS_GROUP.to_owned()]))
-            .body(axum::body::Body::from(secret.to_string()))
-            .map_err(rejected)?;
-        let Ok(response) = self.api.clone().oneshot(request).await;
-        match response.status() {
-            StatusCode::CREATED => Ok(()),
-            status => Err(rejected(format!("creating the Secret kube-system/{NAME} failed with {status}"))),
-        }
+        secrets::create(&self.api, &secret).await
     }
 }
 

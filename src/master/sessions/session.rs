@@ -229,6 +229,15 @@ impl Session {
         })
     }
 
+    /// Sends the current settings and registry logins.
+    async fn send_settings(&self, settings: &mut crate::settings::Receiver) -> Result<(), CloseReason> {
+        let cluster = settings.borrow_and_update().clone();
+        let keys = &self.sessions.0.deps.encryptor;
+        let registries = crate::settings::registries::for_nodes(&cluster, &self.sessions.state(), keys.as_ref());
+        let values = cluster.for_nodes().into_iter().collect();
+        self.send(Down::Settings(pb::ClusterSettings { values, registries })).await
+    }
+
     /// Sends a message to the node, and fails if the session has ended. A node that does not read times out
     /// like one that sends no heartbeats, so that it cannot keep a superseded session alive.
     async fn send(&self, message: Down) -> Result<(), CloseReason> {
@@ -249,6 +258,7 @@ struct MessageLoop<'a> {
     masters: watch::Receiver<Vec<String>>,
     trust: watch::Receiver<pb::Trust>,
     settings: crate::settings::Receiver,
+    login_changes: BoxStream<'static, ()>,
     node_changes: BoxStream<'static, ()>,
     feed: AbortOnDropHandle<Option<()>>,
     connection: Connection,
@@ -291,7 +301,9 @@ impl<'a> MessageLoop<'a> {
         session.send(masters_message(&mut masters)).await?;
         session.send(trust_message(&mut trust)).await?;
         let mut settings = deps.cluster_settings.subscribe();
-        session.send(settings_message(&mut settings)).await?;
+        let secrets = WatchFilter::resource("", "secrets").in_namespace(::settings::NAMESPACE);
+        let login_changes = change_signals(&deps.replica, secrets.named(objects::registries::SECRET), state.revision());
+        session.send_settings(&mut settings).await?;
 
         let mut tracker = AssignmentTracker::new(Some(deps.encryptor.clone()));
         tracker.reported_labels = node_fit::reported_labels(&session.name, &hello.node_json);
@@ -312,6 +324,7 @@ impl<'a> MessageLoop<'a> {
             masters,
             trust,
             settings,
+            login_changes,
             node_changes,
             feed,
             connection: session.sessions.0.movable_sessions.register(),
@@ -354,7 +367,8 @@ impl<'a> MessageLoop<'a> {
                 Some(address) = self.connection.redirects.recv() => self.session.send(Down::Redirect(address)).await?,
                 result = &mut self.feed => return Err(Self::on_feed_end(result)),
                 changed = self.trust.changed() => self.on_trust_change(changed).await?,
-                Ok(()) = self.settings.changed() => self.session.send(settings_message(&mut self.settings)).await?,
+                Ok(()) = self.settings.changed() => self.session.send_settings(&mut self.settings).await?,
+                Some(()) = self.login_changes.next() => self.session.send_settings(&mut self.settings).await?,
                 changed = self.masters.changed() => self.on_masters_change(changed).await?,
             }
         }
@@ -503,10 +517,6 @@ fn masters_message(masters: &mut watch::Receiver<Vec<String>>) -> Down {
 
 fn trust_message(trust: &mut watch::Receiver<pb::Trust>) -> Down {
     Down::Trust(trust.borrow_and_update().clone())
-}
-
-fn settings_message(settings: &mut crate::settings::Receiver) -> Down {
-    Down::Settings(pb::ClusterSettings { values: settings.borrow_and_update().for_nodes().into_iter().collect() })
 }
 
 /// Returns by how many seconds a heartbeat lengthens the interval until the next one, within the limit.

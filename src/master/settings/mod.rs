@@ -12,6 +12,7 @@
 
 pub mod cache;
 pub mod paths;
+pub mod registries;
 pub(crate) mod secrets;
 pub(crate) mod seed;
 

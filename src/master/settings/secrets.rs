@@ -1,11 +1,16 @@
-//! Reads the Secrets in `kube-system` that hold the credentials of the cluster's settings.
+//! Reads and creates the Secrets in `kube-system` that hold the credentials of the cluster's settings.
 
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use control::object::encryption::{self, SecretEncryptor};
 use control::object::record;
+use http::{Request, StatusCode, header};
 use state::{Key, State};
+use tower::ServiceExt as _;
+
+use crate::error::Error;
 
 /// The values of a Secret by key, without white space at either end.
 pub type Values = BTreeMap<String, String>;
@@ -39,4 +44,22 @@ pub fn read(state: &State, keys: &dyn SecretEncryptor, name: &str) -> Result<Opt
         values.insert(key.clone(), text.trim().to_owned());
     }
     Ok(Some(values))
+}
+
+/// Creates a Secret, given in JSON form, through this master's `api`.
+///
+/// # Errors
+/// Fails if the Secret exists, or the API rejects it.
+pub async fn create(api: &axum::Router, secret: &serde_json::Value) -> Result<(), Error> {
+    let name = objects::meta::name(secret);
+    let request = Request::post("/api/v1/namespaces/kube-system/secrets")
+        .header(header::CONTENT_TYPE, "application/json")
+        .extension(UserIdentity::authenticated(super::USER.to_owned(), vec![MASTERS_GROUP.to_owned()]))
+        .body(axum::body::Body::from(secret.to_string()))
+        .map_err(|error| Error::Rejected(error.to_string()))?;
+    let Ok(response) = api.clone().oneshot(request).await;
+    match response.status() {
+        StatusCode::CREATED => Ok(()),
+        status => Err(Error::Rejected(format!("creating the Secret kube-system/{name} failed with {status}"))),
+    }
 }

@@ -211,9 +211,12 @@ fn raised_task_problems(raised: &Conditions<Check>) -> Vec<Problem> {
                 Some(cause) => cause.consequences.push(problem.clone()),
                 None => problems.push(problem.clone()),
             },
-            Check::OwnSettings | Check::Manifests | Check::VirtualIp | Check::AuditLog | Check::ClientSecret => {
-                problems.push(problem.clone())
-            }
+            Check::OwnSettings
+            | Check::Manifests
+            | Check::VirtualIp
+            | Check::AuditLog
+            | Check::ClientSecret
+            | Check::Registries => problems.push(problem.clone()),
         }
     }
     problems

@@ -1,8 +1,10 @@
 //! Implements the image service. It reads an image's configuration within limits, and overrides the parts of it that
 //! must not reach a container.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
+use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,10 +19,11 @@ use nix::sys::signal::Signal;
 use tokio::net::UnixStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{DockerRuntime, REQUEST_TIMEOUT_SECONDS, pause};
+use super::{DockerRuntime, REQUEST_TIMEOUT_SECONDS, pause, registry_cas};
+use crate::runtime::images::registry;
 use crate::runtime::{
     ContainerConfig, Error, ExportRequest, ImageService, PullProgressCallback, RegistryCredentials, Result,
-    RuntimeImage, RuntimeService, label,
+    RuntimeImage, RuntimeService, label, short_hash,
 };
 use crate::util::blocking;
 
@@ -74,6 +77,21 @@ impl ImageService for DockerRuntime {
     ) -> Result<()> {
         self.download(name, credentials, progress).await?;
         self.remove_if_oversized(name).await
+    }
+
+    async fn tag_image(&self, source: &str, name: &str) -> Result<()> {
+        let client = self.client_for(source).await?;
+        let tag = registry::tag(name).to_owned();
+        let options = query::TagImageOptions { repo: Some(registry::repository(name)), tag: Some(tag) };
+        client.tag_image(source, Some(options)).await.map_err(|error| self.error(error))
+    }
+
+    async fn set_registry_cas(&self, cas: BTreeMap<String, String>) -> Result<()> {
+        let dir = registry_cas::DIR;
+        let name = format!("hactl-{}.crt", short_hash(&self.cluster_id, &self.node_uid));
+        let synced = blocking::call(move || registry_cas::sync(Path::new(dir), &name, &cas)).await;
+        let synced = synced.map_err(io::Error::other).flatten();
+        synced.map_err(|error| Error::Rejected(format!("cannot update the CA certificates in {dir}: {error}")))
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {

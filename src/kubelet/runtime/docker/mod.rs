@@ -20,6 +20,7 @@ mod oom_score;
 mod pause;
 mod preflight;
 mod pulls;
+mod registry_cas;
 mod storage;
 
 use std::collections::{BTreeMap, HashMap};

@@ -193,7 +193,10 @@ fn explain(image: &str, mut error: Error) -> Error {
         return Error::Rejected(format!("{start} response body"));
     }
     let advice = if message.contains("certificate signed by unknown authority") {
-        format!("put the registry's CA certificate at /etc/docker/certs.d/{registry}/ca.crt on every node")
+        format!(
+            "add the registry's CA certificate to the cluster setting `registries`, \
+             or put it at /etc/docker/certs.d/{registry}/ca.crt on every node"
+        )
     } else if message.contains("server gave HTTP response to HTTPS client") {
         format!(
             "serve the registry with TLS, or add {registry:?} to insecure-registries \

@@ -50,6 +50,24 @@ pub fn host(image: &str) -> String {
     repository(image).split('/').next().unwrap_or_default().to_owned()
 }
 
+/// Returns the digest in an image reference, such as `sha256:…`.
+pub fn digest(image: &str) -> Option<&str> {
+    image.split_once('@').map(|(_, digest)| digest)
+}
+
+/// Returns the tag of an image reference that has no digest.
+pub fn tag(image: &str) -> &str {
+    image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or("latest", |(_, tag)| tag)
+}
+
+/// Returns the reference of the image's digest, or else of its tag, in another repository.
+pub fn with_repository(image: &str, repository: &str) -> String {
+    match digest(image) {
+        Some(digest) => format!("{repository}@{digest}"),
+        None => format!("{repository}:{}", tag(image)),
+    }
+}
+
 /// The error for a pull Secret that cannot be parsed. It holds the Secret's name.
 #[derive(Debug, thiserror::Error)]
 #[error("the imagePullSecret {0:?} holds no valid Docker configuration")]
@@ -128,6 +146,23 @@ pub fn credentials(secrets: &[core::Secret], image: &str) -> Result<Vec<Registry
             entries.push((place, entry.credentials(&server, uid).ok_or_else(unreadable)?));
         }
     }
+    Ok(select(entries, image))
+}
+
+/// Like [`credentials`], for the text of a Docker `config.json`. Returns `None` if it is invalid.
+pub fn config_credentials(text: &str, image: &str) -> Option<Vec<RegistryCredentials>> {
+    let GoJson(DockerConfigJson { auths }) = serde_json::from_str(text).ok()?;
+    let mut entries = Vec::new();
+    for (server, GoJson(entry)) in auths {
+        entries.push((normalize_server(&server), entry.credentials(&server, "")?));
+    }
+    // `docker login` leaves an empty entry if a credential helper has the password.
+    entries.retain(|(_, credentials)| !credentials.password.is_empty());
+    Some(select(entries, image))
+}
+
+/// Returns those of the credentials, each with its normalized server key, that match the image.
+fn select(mut entries: Vec<(String, RegistryCredentials)>, image: &str) -> Vec<RegistryCredentials> {
     // Reverse order puts an entry before any entry that is a prefix of it.
     entries.sort_by(|(a, _), (b, _)| b.cmp(a));
     let repository = repository(image);
@@ -136,9 +171,9 @@ pub fn credentials(secrets: &[core::Secret], image: &str) -> Result<Vec<Registry
     };
     let found = of(&|place| covers(place, &repository));
     if found.is_empty() && repository.starts_with("docker.io/") {
-        return Ok(of(&|place| place == DEFAULT_HOST_KEY));
+        return of(&|place| place == DEFAULT_HOST_KEY);
     }
-    Ok(found)
+    found
 }
 
 /// Returns the redactor for the errors of a registry, which may repeat a password or its `Authorization` header.
@@ -174,7 +209,7 @@ fn normalize_server(server: &str) -> String {
 }
 
 /// Returns whether a normalized server key matches the repository.
-fn covers(server_pattern: &str, repository: &str) -> bool {
+pub fn covers(server_pattern: &str, repository: &str) -> bool {
     let split = |text: &str| -> (String, String, String) {
         let (host, path) = text.split_once('/').unwrap_or((text, ""));
         let (name, port) = host.rsplit_once(':').unwrap_or((host, ""));

@@ -294,3 +294,50 @@ async fn a_wait_in_the_runtime_does_not_make_a_download_large() {
     assert!(large.iter().all(|one| matches!(one.stage(), Stage::Downloading { .. })));
     node.stop().await;
 }
+
+/// Gives `r.example` the mirror `m.example`, and the cluster a login for each of `hosts`.
+fn set_registries(node: &PodManagerFixture, hosts: &[&str]) {
+    let config = "mirrors: {r.example: {endpoint: [m.example]}}".to_owned();
+    let auths = Value::from_iter(hosts.iter().map(|host| (*host, json!({"username": "u", "password": "hunter2222"}))));
+    node.shared.store.set_registries(rpc::pb::Registries { config, logins: json!({"auths": auths}).to_string() });
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mirror_serves_tags_and_digests_under_the_registrys_name() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = node(&dir).await;
+    set_registries(&node, &[]);
+    for (uid, version) in [("a", ":1".to_owned()), ("b", format!("@sha256:{}", "0a".repeat(32)))] {
+        let image = format!("r.example/app{version}");
+        pull(&node, &image).result().await.expect("an image");
+        node.assign(false, &[("pods", &pod_of(uid, &image))]).await;
+        assert!(starts(&node, uid, 0).await);
+        assert_eq!(runtime.pull_count(&format!("m.example/app{version}")), 1);
+        assert_eq!(runtime.pull_count(&image), 0);
+    }
+
+    for fault in [DOWN, RegistryFault::Silent, RegistryFault::Error("manifest unknown"), LIMITED] {
+        runtime.set_registry_fault("m.example/app:2", fault);
+        pull(&node, "r.example/app:2").result().await.expect("the registry has it");
+    }
+    assert_eq!(runtime.pull_count("r.example/app:2"), 4);
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_login_goes_only_to_its_own_host() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let own = crate::runtime::RegistryCredentials { password: "hunter3333".to_owned(), ..Default::default() };
+    let image = "r.example/app:1";
+    let request = PullRequest { namespace: "default".to_owned(), image: image.to_owned(), credentials: vec![own] };
+    // The hollow registry's error tells whether it got a password.
+    for (host, expected) in [("r.example", "pull access denied"), ("m.example", "wrong password")] {
+        set_registries(&node, &[host]);
+        let error = node.shared.image_manager.puller.start(request.clone()).result().await.expect_err("no image");
+        assert!(error.message.split_once("; mirror").expect("both errors").1.contains(expected), "{error}");
+        assert!(!error.message.contains("hunter"), "{error}");
+    }
+    assert_eq!(runtime.pull_count(image), 3, "twice with the pod's login, and once with the cluster's");
+    node.stop().await;
+}
