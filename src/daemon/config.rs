@@ -112,6 +112,7 @@ pub(crate) fn node_config(
         masters,
         pinned_masters: Default::default(),
         node_ips: settings.node_ip.clone(),
+        external_ips: settings.node_external_ip.clone(),
         api_port: settings.kubelet_port,
         proxy: None,
         agent: None,

@@ -41,6 +41,8 @@ pub struct Config {
     /// Addresses that the Node reports as InternalIP: at most one of each family, the primary one first. Those that
     /// are missing are detected.
     pub node_ips: Vec<std::net::IpAddr>,
+    /// Addresses that the Node reports as ExternalIP: at most one of each family.
+    pub external_ips: Vec<std::net::IpAddr>,
     /// TCP port of the kubelet's read-only API, or 0 to serve it only through the masters.
     pub api_port: u16,
     /// Link to this node's proxy. Without one, pods have no Services, network policies or cluster DNS.

@@ -256,6 +256,10 @@ pub struct Settings {
     /// address of the other family may follow after a comma.
     #[arg(long, value_parser = units::ip, value_delimiter = ',')]
     pub node_ip: Vec<IpAddr>,
+    /// Public IP address at which visitors reach this node, if it is not `node-ip`. An address of the other family may
+    /// follow after a comma.
+    #[arg(long, value_parser = units::ip, value_delimiter = ',')]
+    pub node_external_ip: Vec<IpAddr>,
     /// TCP port for the node's metrics; 0 turns it off. If it is taken, the node uses a free one and reports that.
     #[arg(long, default_value = "10250", value_parser = units::count::<u16>)]
     pub kubelet_port: u16,

@@ -67,9 +67,14 @@ impl Settings {
             "needs image-credential-provider-bin-dir",
         )?;
 
-        let ipv4_count = self.node_ip.iter().filter(|address| address.is_ipv4()).count();
-        let ipv6_count = self.node_ip.len() - ipv4_count;
-        require(ipv4_count <= 1 && ipv6_count <= 1, setting!(node_ip), "takes at most one address of each family")
+        for (setting, addresses) in
+            [(setting!(node_ip), &self.node_ip), (setting!(node_external_ip), &self.node_external_ip)]
+        {
+            let ipv4_count = addresses.iter().filter(|address| address.is_ipv4()).count();
+            let ipv6_count = addresses.len() - ipv4_count;
+            require(ipv4_count <= 1 && ipv6_count <= 1, setting, "takes at most one address of each family")?;
+        }
+        Ok(())
     }
 
     pub(crate) fn check_cluster(&self) -> Result<(), Error> {

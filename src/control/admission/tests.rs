@@ -819,7 +819,7 @@ fn node_restrictions_apply_to_api_requests() {
         ("nodes", &node, ["metadata", "labels"], json!({"kubernetes.io/hostname": "node-2"}), false),
         ("nodes", &node, ["metadata", "labels"], json!({"hactl.io/pool": "a"}), false),
         ("nodes", &node, ["spec", "providerID"], json!("i-1"), false),
-        ("nodes", &node, ["status", "addresses"], json!([{"type": "ExternalIP", "address": "192.0.2.1"}]), false),
+        ("nodes", &node, ["status", "addresses"], json!([{"type": "ExternalIP", "address": "169.254.0.1"}]), false),
         ("nodes", &node, ["status", "addresses"], json!([{"type": "InternalIP", "address": "169.254.0.1"}]), false),
         ("nodes", &node, ["status", "addresses"], json!([{"type": "InternalIP", "address": "127.0.0.1"}]), true),
         ("pods", &pod, ["status", "podIP"], json!("127.0.0.1"), false),

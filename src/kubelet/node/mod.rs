@@ -172,6 +172,7 @@ pub fn build_node(
     }
     labels.insert("kubernetes.io/hostname".to_owned(), config.node_name.clone());
     let mut addresses = Vec::from_iter(host_ips.iter().map(|ip| json!({ "type": "InternalIP", "address": ip })));
+    addresses.extend(config.external_ips.iter().map(|ip| json!({ "type": "ExternalIP", "address": ip })));
     addresses.push(json!({ "type": "Hostname", "address": config.node_name }));
     let mut annotations = json!({ CERTIFICATE_ANNOTATION: json!(certificate).to_string() });
     annotations[objects::kinds::annotations::NFS_FENCE] = machine.can_fence_nfs.to_string().into();

@@ -493,7 +493,7 @@ pub fn new_node(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp
 }
 
 /// Updates a Node's labels, certificate annotation and status from its kubelet's report, keeping all other fields. An
-/// InternalIP that the node may not have is dropped, so that its conditions are still stored, and `rejected_address`
+/// address that the node may not have is dropped, so that its conditions are still stored, and `rejected_address`
 /// receives the reason.
 fn node_status(
     state: &State,
@@ -526,13 +526,11 @@ fn node_status(
     meta::copy(&mut node, &metadata, &["metadata", "annotations", problem::node::ANNOTATION]);
 
     let mut status = decode_status(kind, &old, &reported)?;
-    // Keep the ExternalIP addresses, which only the cloud controller knows.
-    let is_external = |json: &&Value| NodeAddress::deserialize(*json).is_ok_and(|address| address.type_ == EXTERNAL_IP);
-    let external = meta::list(&old, &["status", "addresses"]).iter().filter(is_external);
-    let own = meta::list(&status, &["addresses"]).iter().filter(|address| has_other_type(address, EXTERNAL_IP));
-    let addresses = Vec::from_iter(own.chain(external).cloned());
-    if !addresses.is_empty() || status.get("addresses").is_some() {
-        status["addresses"] = addresses.into();
+    if node_restriction::has_provider(&old) {
+        keep_external_ips(&mut status, &old);
+    } else if let Err(reason) = node_restriction::check_external_ips(&old, &json!({"status": status})) {
+        *rejected_address = Some(reason);
+        keep_external_ips(&mut status, &old);
     }
 
     correct_transition_times(&mut status, &old, now);
@@ -556,6 +554,17 @@ fn node_status(
         meta::remove(&mut node, &["metadata", "annotations", node_restriction::WIREGUARD_KEY]);
     }
     Ok(write::report(kind, node, Some((current, old))))
+}
+
+/// Replaces the ExternalIPs of a reported status with those of the stored Node.
+fn keep_external_ips(status: &mut Value, old: &Value) {
+    let is_external = |json: &&Value| NodeAddress::deserialize(*json).is_ok_and(|address| address.type_ == EXTERNAL_IP);
+    let external = meta::list(old, &["status", "addresses"]).iter().filter(is_external);
+    let own = meta::list(status, &["addresses"]).iter().filter(|address| has_other_type(address, EXTERNAL_IP));
+    let addresses = Vec::from_iter(own.chain(external).cloned());
+    if !addresses.is_empty() || status.get("addresses").is_some() {
+        status["addresses"] = addresses.into();
+    }
 }
 
 /// Returns whether `json` is a well-formed address of a Node whose type is not `excluded`.

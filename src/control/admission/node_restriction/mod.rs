@@ -296,11 +296,7 @@ fn check_node(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Resu
         return Err(format!("node {node:?} is not allowed to modify annotations: {annotations}"));
     }
 
-    let stored: NodeMachine = views::stored_status(old);
-    let reported: NodeMachine = views::status(new)?;
-    if stored.external_ips() != reported.external_ips() {
-        return Err(format!("node {node:?} is not allowed to modify its ExternalIP"));
-    }
+    check_external_ips(old, new)?;
     if moves_shared_key(state, old, new) {
         return Err(format!("node {node:?} cannot change its address while another node has its WireGuard key"));
     }
@@ -345,6 +341,37 @@ fn node_spec(node: &Value) -> Result<NodeSpec, String> {
         Value::Null => Ok(NodeSpec::default()),
         spec => decode(spec),
     }
+}
+
+/// Returns whether a cloud provider sets the ExternalIPs of a Node, instead of the node itself.
+pub fn has_provider(node: &Value) -> bool {
+    node_spec(node).is_ok_and(|spec| !text(&spec.provider_id).is_empty())
+}
+
+/// Checks the ExternalIPs of a Node if they differ from those of `old`.
+///
+/// # Errors
+/// A message with the reason.
+pub fn check_external_ips(old: &Value, new: &Value) -> Result<(), String> {
+    let reported: NodeMachine = views::status(new)?;
+    let addresses = reported.external_ips();
+    if addresses == views::stored_status::<NodeMachine>(old).external_ips() {
+        return Ok(());
+    }
+    if has_provider(old) {
+        return Err(format!("node {:?} is not allowed to modify its ExternalIP", meta::name(new)));
+    }
+    if addresses.len() > 2 {
+        return Err("status.addresses: a node may have at most 2 ExternalIPs".to_owned());
+    }
+
+    for address in addresses {
+        let is_unicast = address.parse::<IpAddr>().is_ok_and(|ip| !ip.is_multicast() && ip.to_string() == address);
+        if !is_unicast || !objects::kinds::is_endpoint_address(address) {
+            return Err(format!("status.addresses: the ExternalIP {address:?} is not a routable unicast address"));
+        }
+    }
+    Ok(())
 }
 
 /// Checks the InternalIPs of a Node if they differ from those of `old`. Only then does it read the other Nodes.

@@ -117,14 +117,21 @@ async fn a_node_status_is_validated_and_takes_nothing_of_another_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_neither_sets_nor_removes_an_external_address() {
+async fn a_node_sets_its_external_address_unless_a_cloud_does() {
     let external = |address: &str| json!({"addresses": [{"type": "ExternalIP", "address": address}]});
-    let sessions = start(|state| {
-        store(state, "nodes", &json!({"metadata": {"name": "n1", "uid": "n1"}, "status": external("203.0.113.1")}));
-    });
+    for (spec, reported, code, expected) in [
+        (json!({}), "203.0.113.2", 200, "203.0.113.2"),
+        (json!({}), "169.254.169.254", 409, "203.0.113.1"),
+        (json!({"providerID": "aws:///a/i-1"}), "203.0.113.2", 200, "203.0.113.1"),
+    ] {
+        let old = json!({"metadata": {"name": "n1", "uid": "n1"}, "spec": spec, "status": external("203.0.113.1")});
+        let sessions = start(|state| {
+            store(state, "nodes", &old);
+        });
 
-    assert_eq!(write(&sessions, node(&json!({"status": external("203.0.113.2")}))).await, 200);
-    assert_eq!(stored(&sessions, "nodes", "", "n1")["status"]["addresses"], external("203.0.113.1")["addresses"]);
+        assert_eq!(write(&sessions, node(&json!({"status": external(reported)}))).await, code);
+        assert_eq!(stored(&sessions, "nodes", "", "n1")["status"]["addresses"], external(expected)["addresses"]);
+    }
 }
 
 #[tokio::test(start_paused = true)]
