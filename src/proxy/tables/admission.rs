@@ -17,7 +17,7 @@ use crate::reachability;
 /// a port of the host does not expose that port.
 pub fn fragment(network: &NodeNetworkConfig, dataplane_ports: DataplanePorts) -> NftablesFragment {
     let mut out = NftablesFragment::default();
-    let NodeNetworkConfig { bridge, prefix, pods, .. } = network;
+    let NodeNetworkConfig { bridge, prefix, subnet, pods, .. } = network;
     let (ip, _) = network.family_keywords();
     let admit = format!("ct mark set ct mark | {ADMITTED}");
     // Nodes ping a silent node's pods, or the node itself if it has only pods on the host network.
@@ -46,6 +46,7 @@ pub fn fragment(network: &NodeNetworkConfig, dataplane_ports: DataplanePorts) ->
     let input = format!(
         r#"type filter hook input priority -160
            ct mark & {ADMITTED} != 0 accept
+           {ip} daddr {subnet} iifname != "{prefix}*" iifname != "lo" jump perimeter
            {drop_direct}
            {detector} ct original {ip} daddr {gateway} iifname != "{prefix}n*" {ip} saddr @node-addresses {admit} accept
            {detector} {ip} daddr {gateway} drop

@@ -150,7 +150,7 @@ fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
     );
     out.chain("police", &police);
     out.chain("refuse", "meta l4proto tcp reject with tcp reset\nreject");
-    // Docker's other networks stay isolated from the pod network.
+    // `perimeter` has dropped what is not published. Docker's other networks stay isolated from the pod network.
     let admit = format!(
         r#"ct mark & {SERVICE} != 0 ct mark set ct mark | {ADMITTED}
            oifname "{prefix}*" {ip} saddr {pods} ct mark set ct mark | {ADMITTED}
@@ -178,6 +178,7 @@ fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
            {RECORD_CONTACT}
            {counted} jump tally
            ct mark & {ADMITTED} != 0 accept
+           iifname != "{prefix}*" oifname "{prefix}*" jump perimeter
            {detectors} {ip} saddr != @gateways drop
            iifname "{bridge}" {ip} daddr {services} goto refuse
            iifname != "{prefix}*" ct state new {ip} daddr @floating goto refuse

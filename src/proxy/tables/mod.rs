@@ -11,6 +11,7 @@ mod base;
 mod builtin_peers;
 pub mod dns_fallback;
 mod link;
+mod perimeter;
 mod policies;
 pub mod services;
 mod table;
@@ -421,6 +422,7 @@ impl NftablesRuleSet {
         for name in changes.with_prefix("node/") {
             self.table.set_fragment(&format!("node/{name}"), base::node(&self.network, view.node(name)));
         }
+        self.table.set_fragment("perimeter", perimeter::fragment(&self.network, view));
         self.table.set_fragment("contacts", base::contacts(&self.network, passive::is_needed(view)));
 
         let own = self.network.node.as_str();

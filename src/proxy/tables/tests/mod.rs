@@ -8,6 +8,8 @@ mod fixtures;
 mod gateways;
 #[cfg(test)]
 mod limits;
+#[cfg(test)]
+mod perimeter;
 
 use std::sync::Arc;
 
