@@ -5,7 +5,8 @@
 //! The messages of a sample continue with its sequence number plus a secret offset, and with zeros if full-sized. No
 //! response is larger than its request.
 //!
-//! The nonce is the time of sending plus a secret offset, so a response needs no record of its request.
+//! The nonce is the time of sending plus a secret offset, so a response needs no record of its request. Each
+//! node has another offset, so only the receiver of a request can respond to it, and only for itself.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,6 +16,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use nix::sys::socket::{setsockopt, sockopt};
 use objects::ip::IpFamily;
+use ring::hmac;
 use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::sync::watch;
@@ -66,7 +68,7 @@ pub struct Transport {
     icmp: UdpSocket,
     connections: FuturesUnordered<BoxFuture<'static, Option<Input>>>,
     started: Instant,
-    secret: u64,
+    secret: hmac::Key,
     is_starting: watch::Receiver<bool>,
 }
 
@@ -97,7 +99,7 @@ impl Transport {
             icmp,
             connections: FuturesUnordered::new(),
             started: Instant::now(),
-            secret: rand::random(),
+            secret: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
             is_starting,
         })
     }
@@ -160,7 +162,7 @@ impl Transport {
     }
 
     fn probe(&mut self, to: IpAddr, id: NodeId, probe: Probe) -> bool {
-        let nonce = self.nonce();
+        let nonce = self.nonce(id);
         if probe == Probe::Full {
             let target = SocketAddr::new(to, TRANSLATED_PORT);
             send_words(&self.udp, &[REQUEST, id, nonce], target);
@@ -183,7 +185,7 @@ impl Transport {
         let target = SocketAddr::new(to, if sample.is_translated { TRANSLATED_PORT } else { PORT });
         let overhead = if to.is_ipv4() { IPV4_OVERHEAD_BYTES } else { IPV6_OVERHEAD_BYTES };
         let length = MAX_PACKET_BYTES.min(self.mtu as usize).saturating_sub(overhead);
-        let token = self.secret.wrapping_add(sample.sequence);
+        let token = self.sample_offset(to).wrapping_add(sample.sequence);
         send_padded(socket, &[LARGE_REQUEST, token], length, target);
         send_words(socket, &[SMALL_REQUEST, token], target)
     }
@@ -206,7 +208,8 @@ impl Transport {
             LARGE_RESPONSE => Part::Large,
             _ => return None,
         };
-        Some(Input::Sample { sequence: token.wrapping_sub(self.secret), family: IpFamily::of(sender.ip()), part })
+        let sequence = token.wrapping_sub(self.sample_offset(sender.ip()));
+        Some(Input::Sample { sequence, family: IpFamily::of(sender.ip()), part })
     }
 
     fn handle_datagram(&self, bytes: &[u8], sender: SocketAddr) -> Option<Input> {
@@ -217,8 +220,8 @@ impl Transport {
                 send_words(&self.udp, &[kind, *id, *nonce], sender);
                 Some(Input::Request(sender.ip()))
             }
-            [RESPONSE, id, nonce, ..] => Some(self.response(*id, Response::Echo, *nonce)),
-            [STARTING, id, nonce, ..] => Some(self.response(*id, Response::Starting, *nonce)),
+            [RESPONSE, id, nonce, ..] => self.response(*id, Response::Echo, *nonce),
+            [STARTING, id, nonce, ..] => self.response(*id, Response::Starting, *nonce),
             [ALERT, nodes @ ..] => Some(Input::Alert(nodes.to_vec())),
             _ => self.handle_sample(bytes, sender),
         }
@@ -226,18 +229,31 @@ impl Transport {
 
     fn handle_ping_reply(&self, packet: &[u8]) -> Option<Input> {
         match decode(packet.get(IP_HEADER_BYTES..)?).as_slice() {
-            [_, id, nonce] => Some(self.response(*id, Response::Ping, *nonce)),
+            [_, id, nonce] => self.response(*id, Response::Ping, *nonce),
             _ => None,
         }
     }
 
-    fn nonce(&self) -> u64 {
-        self.secret.wrapping_add(self.started.elapsed().as_micros() as u64)
+    fn offset(&self, peer: &[u8]) -> u64 {
+        let tag = hmac::sign(&self.secret, peer);
+        u64::from_be_bytes(std::array::from_fn(|index| tag.as_ref()[index]))
     }
 
-    /// A forged nonce yields a round-trip time far above [`MAX_RTT`].
-    fn response(&self, id: NodeId, response: Response, nonce: u64) -> Input {
-        Input::Response { id, response, rtt: Duration::from_micros(self.nonce().wrapping_sub(nonce)) }
+    fn sample_offset(&self, peer: IpAddr) -> u64 {
+        match peer {
+            IpAddr::V4(peer) => self.offset(&peer.octets()),
+            IpAddr::V6(peer) => self.offset(&peer.octets()),
+        }
+    }
+
+    fn nonce(&self, id: NodeId) -> u64 {
+        self.offset(&id.to_be_bytes()).wrapping_add(self.started.elapsed().as_micros() as u64)
+    }
+
+    /// Returns `None` for a nonce that cannot have been sent to the node `id`.
+    fn response(&self, id: NodeId, response: Response, nonce: u64) -> Option<Input> {
+        let rtt = Duration::from_micros(self.nonce(id).wrapping_sub(nonce));
+        (rtt <= self.started.elapsed()).then_some(Input::Response { id, response, rtt })
     }
 }
 
@@ -355,7 +371,10 @@ mod tests {
             }
 
             assert_eq!(transport.handle_datagram(&RESPONSE.to_be_bytes(), transport.local), None);
-            assert!(matches!(transport.response(7, Response::Echo, 0), Input::Response { rtt, .. } if rtt > MAX_RTT));
+            // What another node has received does not let it respond for this one.
+            for forged in [0, transport.nonce(8), transport.sample_offset(secondary)] {
+                assert_eq!(transport.response(7, Response::Starting, forged), None);
+            }
             Ok(())
         });
         ran.unwrap_or_else(|error| panic!("{error}"));
