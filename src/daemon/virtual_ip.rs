@@ -10,6 +10,7 @@ use std::time::Duration;
 use base::health::Registry;
 use master::Check;
 use problem::{Code, Problem};
+use proxy::VirtualIpInputs;
 use rpc::link::Standing;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -25,8 +26,7 @@ pub(crate) struct VirtualIp {
     /// The address on which this master's API listens.
     api: SocketAddr,
     settings: master::settings::Channel,
-    ready: watch::Receiver<bool>,
-    standing: watch::Receiver<Standing>,
+    inputs: VirtualIpInputs,
     health: Registry<Check>,
 }
 
@@ -37,8 +37,11 @@ impl VirtualIp {
             cluster_id: config.cluster_id.clone(),
             api,
             settings: config.cluster_settings.clone(),
-            ready: config.ready.subscribe(),
-            standing,
+            inputs: VirtualIpInputs {
+                ready: config.ready.subscribe(),
+                standing,
+                key: config.virtual_ip_key.subscribe(),
+            },
             health: config.health.about(setting!(virtual_ip).name),
         }
     }
@@ -67,11 +70,9 @@ impl VirtualIp {
         });
 
         while !release.is_cancelled() {
-            let ready = self.ready.clone();
-            let standing = self.standing.clone();
+            let inputs = self.inputs.clone();
             let stop = release.child_token();
-            let held =
-                proxy::hold_virtual_ip(&self.cluster_id, address, self.api, ready, standing, report.clone(), stop);
+            let held = proxy::hold_virtual_ip(&self.cluster_id, address, self.api, inputs, report.clone(), stop);
             if let Err(error) = held.await {
                 let message = format!("cannot hold virtual-ip: {}", base::error::chain(&error));
                 tracing::error!("{message}");

@@ -120,6 +120,8 @@ pub struct Config {
     /// Publishes the result of `/readyz`, without failures of less than a second. It is also false while the other
     /// masters cannot reach this one's API.
     pub ready: tokio::sync::watch::Sender<bool>,
+    /// Publishes the key that signs the messages of the election for `virtual-ip`; empty until the store is open.
+    pub virtual_ip_key: tokio::sync::watch::Sender<String>,
     /// Lets joining machines verify the first master of a cloud cluster (see `rpc::join::sign_founder_certificate`).
     /// Empty on all other masters.
     pub founder: String,
@@ -167,6 +169,7 @@ impl Config {
             api_names: Vec::new(),
             address: Default::default(),
             ready: Default::default(),
+            virtual_ip_key: Default::default(),
             founder: String::new(),
             version: env!("CARGO_PKG_VERSION").into(),
             commit: String::new(),

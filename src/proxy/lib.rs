@@ -51,7 +51,7 @@ pub use child::parent as parent_connection;
 pub use config::Config;
 pub use error::Error;
 pub use feed::hollow::{FeedStatus, HollowProxy};
-pub use floating::api::hold as hold_virtual_ip;
+pub use floating::api::{VirtualIpInputs, hold as hold_virtual_ip};
 pub use kernel::backends::{BackendMonitor, read_backends};
 pub use mesh::tunnel_port;
 pub use run::run;

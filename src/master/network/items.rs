@@ -39,7 +39,7 @@ pub fn protocol(port: &Value) -> pb::Protocol {
 }
 
 /// Converts the cluster's network settings and the operator's DNS records to their feed item.
-pub fn cluster(settings: &control::Services, records: DnsRecords) -> pb::ClusterNetwork {
+pub fn cluster(settings: &control::Services, records: DnsRecords, election_key: String) -> pb::ClusterNetwork {
     let record = |(name, targets)| pb::DnsRecord { name, targets: Vec::from_iter(targets) };
     let forwardings = settings.network.dns_forwarders.0.iter().map(|(domain, servers)| pb::Forwarding {
         domain: domain.clone(),
@@ -56,6 +56,7 @@ pub fn cluster(settings: &control::Services, records: DnsRecords) -> pb::Cluster
         proxy_protocol: settings.network.proxy_protocol,
         access_log: settings.network.access_log,
         dns_records: records.targets.into_iter().map(record).collect(),
+        election_key,
     }
 }
 

@@ -16,6 +16,7 @@ mod budget;
 pub(crate) mod checks;
 mod compile;
 mod desired_status;
+mod election_keys;
 mod groups;
 mod items;
 mod keys;
@@ -196,7 +197,7 @@ impl FeedPublisher {
         status_writer::run(self.subscribe(), leader, term).await;
     }
 
-    /// Starts the tasks of the compiler, which are idle until it is needed.
+    /// Starts the tasks of the compiler, which are idle until it is needed, and publishes the key for `virtual-ip`.
     pub fn spawn(self: &Arc<Self>, tasks: &Supervisor) {
         let (warnings, queued) = mpsc::channel(MAX_QUEUED_WARNINGS);
         let feed = self.clone();
@@ -206,6 +207,20 @@ impl FeedPublisher {
         let queued = Arc::new(Mutex::new(queued));
         let feed = self.clone();
         tasks.restarting("network-events", move || feed.clone().write_events(queued.clone()));
+
+        let feed = self.clone();
+        tasks.restarting("network-election-key", move || feed.clone().publish_virtual_ip_key());
+    }
+
+    async fn publish_virtual_ip_key(self: Arc<Self>) {
+        let settings = self.settings.borrow().clone();
+        let mut applied = self.replica.applied_rate_limited();
+        loop {
+            self.config.virtual_ip_key.send_replace(election_keys::for_virtual_ip(&settings));
+            if applied.changed().await.is_err() {
+                return;
+            }
+        }
     }
 
     async fn compile(self: Arc<Self>, warnings: mpsc::Sender<FeedWarning>) {

@@ -28,6 +28,17 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Receives the reason why this master cannot hold the address, or `None` if it can. The message follows its name.
 type Report = Arc<dyn Fn(Option<Problem>) + Send + Sync>;
 
+/// The changing inputs of a master's election for the virtual IP.
+#[derive(Clone)]
+pub struct VirtualIpInputs {
+    /// Whether the master is ready.
+    pub ready: watch::Receiver<bool>,
+    /// How well the machine's network paths work.
+    pub standing: watch::Receiver<Standing>,
+    /// The key with which the masters sign their messages; empty while it is unknown.
+    pub key: watch::Receiver<String>,
+}
+
 /// Takes part in the election for the virtual IP `address` until `shutdown`, and forwards it to `api`, where this
 /// master listens. A master that is not `ready` holds the address only if no master is ready, so that clients get its
 /// explanation. A master that does not listen in the family of `address` never holds it. Among ready masters, one of
@@ -40,8 +51,7 @@ pub fn hold(
     cluster_id: &str,
     address: SocketAddr,
     api: SocketAddr,
-    ready: watch::Receiver<bool>,
-    standing: watch::Receiver<Standing>,
+    VirtualIpInputs { ready, standing, key }: VirtualIpInputs,
     report: Report,
     shutdown: CancellationToken,
 ) -> BoxFuture<'_, Result<(), Error>> {
@@ -65,7 +75,7 @@ pub fn hold(
 
         // The caller reports a failure.
         let mut tasks = Tasks::new(&shutdown, &Registry::<()>::default());
-        let election = async move { super::run(&prefix, candidacies, &state).await };
+        let election = async move { super::run(&prefix, key, candidacies, &state).await };
         tasks.graceful().essential("virtual-ip-election", election);
         tasks.graceful().essential("virtual-ip-holder", holder.run(tasks.stop_token()));
 

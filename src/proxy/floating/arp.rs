@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::packet::{BROADCAST, Packet, REPLY};
+use super::packet::{BROADCAST, PADDING_BYTES, Packet, REPLY};
 
 /// The EtherType, followed by the ARP header for IPv4 over Ethernet up to the low byte of the operation.
 const ARP: [u8; 9] = [8, 6, 0, 1, 8, 0, 6, 4, 0];
@@ -20,6 +20,7 @@ pub fn encode(packet: &Packet, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
         &packet.target.0,
         &target.octets(),
         &packet.padding,
+        &packet.signature.unwrap_or_default(),
     ]
     .concat()
 }
@@ -31,5 +32,11 @@ pub fn decode(frame: &[u8]) -> Option<Packet> {
         Some((*rest.get(at..)?.first_chunk::<6>()?, IpAddr::from(*rest.get(at + 6..)?.first_chunk::<4>()?)))
     };
     let padding = std::array::from_fn(|at| rest.get(20 + at).copied().unwrap_or_default());
-    Some(Packet { operation, sender: party(0)?, target: party(10)?, padding })
+    let sender = party(0)?;
+
+    // A signature does not count in a frame that another machine has copied it into.
+    let is_from_sender = frame.get(6..)?.starts_with(&sender.0);
+    let trailer = rest.get(20 + PADDING_BYTES..).unwrap_or_default();
+    let signature = if is_from_sender { trailer.first_chunk().copied() } else { None };
+    Some(Packet { operation, sender, target: party(10)?, padding, signature })
 }

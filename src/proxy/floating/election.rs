@@ -128,6 +128,8 @@ pub struct Election {
     replies_from: Instant,
     /// The other machines that have sent announcements of this cluster.
     members: BTreeSet<MacAddress>,
+    /// The machines that have claimed the address without a valid signature, and have not sent one since.
+    unsigned_claimants: BTreeSet<MacAddress>,
     /// The hardware address of a machine outside the cluster that uses the address.
     pub conflict: Option<MacAddress>,
 }
@@ -155,6 +157,7 @@ impl Election {
             holder_faulty_since: None,
             replies_from: now,
             members: BTreeSet::new(),
+            unsigned_claimants: BTreeSet::new(),
             conflict: None,
         };
         election.listen(now);
@@ -210,8 +213,27 @@ impl Election {
         }
     }
 
-    /// Handles a message of another machine, and returns the message to send in response.
+    /// Handles an authentic message of another machine, and returns the message to send in response.
     pub fn handle_message(&mut self, from: MacAddress, message: Message, now: Instant) -> Option<Message> {
+        self.unsigned_claimants.remove(&from);
+        self.accept(from, message, now)
+    }
+
+    /// Handles a message without a valid signature, which can do only what ordinary ARP can: ask for the address, or
+    /// use it. A machine that uses it diverts the clients in any case, so it is heard like a member. Machines whose
+    /// keys differ therefore still agree on one holder.
+    pub fn handle_unsigned(&mut self, from: MacAddress, message: Message, now: Instant) -> Option<Message> {
+        let is_claim = matches!(message, Message::Announcement(Announcement { is_tentative: false, .. }));
+        if is_claim && self.unsigned_claimants.len() < MAX_KNOWN_MEMBERS {
+            self.unsigned_claimants.insert(from);
+        }
+
+        let is_request = self.is_holding() && matches!(message, Message::Probe(_));
+        let is_heard = is_claim || is_request || self.unsigned_claimants.contains(&from);
+        if is_heard { self.accept(from, message, now) } else { None }
+    }
+
+    fn accept(&mut self, from: MacAddress, message: Message, now: Instant) -> Option<Message> {
         // Some switches reflect broadcasts.
         if from == self.local_mac {
             return None;

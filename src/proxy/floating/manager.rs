@@ -40,6 +40,7 @@ type LinkIndex = (usize, IpFamily);
 struct Link {
     socket: PacketSocket,
     tag: Tag,
+    key: watch::Receiver<String>,
     mac: MacAddress,
     name: String,
     received_bytes: Option<u64>,
@@ -47,13 +48,15 @@ struct Link {
 
 impl Link {
     fn broadcast(&self, address: IpAddr, message: Message) -> io::Result<usize> {
-        self.socket.send(&Packet::broadcast(self.tag, self.mac, address, message))
+        let packet = Packet::broadcast(self.tag, self.mac, address, message).signed(&self.key.borrow());
+        self.socket.send(&packet)
     }
 }
 
 /// Runs the elections for a set of addresses.
 pub struct Manager {
     tag: Tag,
+    key: watch::Receiver<String>,
     desired: DesiredFloatingIps,
     /// The interfaces by index.
     links: BTreeMap<LinkIndex, Link>,
@@ -74,10 +77,16 @@ pub struct Manager {
 
 impl Manager {
     /// Returns a manager that continues from the current value of `state`, and publishes its results there.
-    pub fn new(tag: Tag, state: watch::Sender<FloatingIpState>, heartbeat: watch::Receiver<Instant>) -> Self {
+    pub fn new(
+        tag: Tag,
+        key: watch::Receiver<String>,
+        state: watch::Sender<FloatingIpState>,
+        heartbeat: watch::Receiver<Instant>,
+    ) -> Self {
         let inherited = state.borrow().clone();
         Self {
             tag,
+            key,
             desired: DesiredFloatingIps::new(),
             links: BTreeMap::new(),
             elections: BTreeMap::new(),
@@ -176,6 +185,7 @@ impl Manager {
             entry.insert(Link {
                 socket: PacketSocket::open(network.link, index.1)?,
                 tag: self.tag,
+                key: self.key.clone(),
                 mac: network.link.addr().unwrap_or_default(),
                 name: network.interface.clone(),
                 received_bytes: None,
@@ -194,7 +204,12 @@ impl Manager {
         let before = (election.is_holding(), election.conflict);
         let message = packet.message(self.tag);
         if let Some(message) = message {
-            if let Some(response) = election.handle_message(packet.sender.0, message, now) {
+            let response = if packet.is_authentic(&self.key.borrow()) {
+                election.handle_message(packet.sender.0, message, now)
+            } else {
+                election.handle_unsigned(packet.sender.0, message, now)
+            };
+            if let Some(response) = response {
                 // The response only brings the holder's next announcement forward.
                 let _ = link.broadcast(address, response);
             }

@@ -105,13 +105,19 @@ pub struct FloatingIpState {
 
 /// Runs the elections for the addresses in `desired`, from its first change, on a thread of their own. Publishes the
 /// results in `state`, continuing from its current value. `prefix` distinguishes this cluster's machines from others.
+/// `key` signs their messages, and is empty while it is unknown.
 ///
 /// Returns when the sender of `desired` is dropped and its last value is applied, or if the thread cannot start.
-pub async fn run(prefix: &str, desired: watch::Receiver<DesiredFloatingIps>, state: &watch::Sender<FloatingIpState>) {
+pub async fn run(
+    prefix: &str,
+    key: watch::Receiver<String>,
+    desired: watch::Receiver<DesiredFloatingIps>,
+    state: &watch::Sender<FloatingIpState>,
+) {
     let [a, b, c, d, ..] = digest(prefix);
     let (config, configs) = watch::channel(Config::default());
     let heartbeat = watch::Sender::new(Instant::now());
-    let manager = Manager::new([2, a, b, c, d], state.clone(), heartbeat.subscribe());
+    let manager = Manager::new([2, a, b, c, d], key, state.clone(), heartbeat.subscribe());
 
     let inputs = async move {
         tokio::join!(send_configs(desired.clone(), config), send_heartbeats(desired, heartbeat));

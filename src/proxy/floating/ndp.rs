@@ -6,7 +6,8 @@
 //! | request without a sender address | solicitation for duplicate address detection (RFC 4862) |
 //! | reply | solicited advertisement, or an unsolicited one if the request had no sender address |
 //!
-//! An option, which other machines ignore, holds the operation, the target hardware address and the padding.
+//! An option, which other machines ignore, holds the operation, the target hardware address and the padding. A second
+//! one holds the signature.
 
 use std::net::Ipv6Addr;
 
@@ -32,6 +33,8 @@ const OVERRIDE: u8 = 0x20;
 const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
 /// The same for the option of the elections. RFC 4727 reserves the type for experiments.
 const ELECTION_OPTION: [u8; 2] = [253, 3];
+/// The same for the signature.
+const SIGNATURE_OPTION: [u8; 2] = [254, 1];
 
 /// Returns the multicast group to which solicitations for `address` are sent (RFC 4291, section 2.7.1).
 pub fn solicited_node_group(address: Ipv6Addr) -> Ipv6Addr {
@@ -57,6 +60,10 @@ pub fn encode(packet: &Packet, sender: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
 
     let mut icmp =
         [&start[..], &ELECTION_OPTION, &[packet.operation], &packet.target.0, &packet.padding, &[0; 4]].concat();
+    if let Some(signature) = packet.signature {
+        icmp.extend(SIGNATURE_OPTION);
+        icmp.extend(signature);
+    }
     let sum = checksum(sender, to.1, &icmp);
     icmp[2..4].copy_from_slice(&sum.to_be_bytes());
 
@@ -78,7 +85,9 @@ pub fn decode(frame: &[u8]) -> Option<Packet> {
     }
 
     let about = Ipv6Addr::from(field::<16>(icmp, 8)?);
-    let option = election_option(icmp.get(24..)?)?;
+    let options = icmp.get(24..)?;
+    let option = find_option(options, ELECTION_OPTION)?;
+    let signature = field(find_option(options, SIGNATURE_OPTION)?, 0);
     let target_mac = field(option, 1).unwrap_or([0; 6]);
     let padding = field(option, 7).unwrap_or([0; PADDING_BYTES]);
     let packet = |operation: u8, sender: Ipv6Addr, target: Ipv6Addr| Packet {
@@ -86,6 +95,7 @@ pub fn decode(frame: &[u8]) -> Option<Packet> {
         sender: (from, sender.into()),
         target: (target_mac, target.into()),
         padding,
+        signature,
     };
     match field::<2>(icmp, 0)? {
         [SOLICITATION, 0] => Some(packet(REQUEST, source, about)),
@@ -99,13 +109,13 @@ fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
     bytes.get(offset..)?.first_chunk().copied()
 }
 
-/// Returns the value of the elections' option, which is empty if it is absent, or `None` if an option is malformed.
-fn election_option(mut options: &[u8]) -> Option<&[u8]> {
+/// Returns the value of an option, which is empty if it is absent, or `None` if any option is malformed.
+fn find_option(mut options: &[u8], header: [u8; 2]) -> Option<&[u8]> {
     let mut value: &[u8] = &[];
     while !options.is_empty() {
         let units = options.get(1).copied().filter(|units| *units != 0)?;
         let (option, rest) = options.split_at_checked(8 * usize::from(units))?;
-        value = option.strip_prefix(&ELECTION_OPTION).unwrap_or(value);
+        value = option.strip_prefix(&header).unwrap_or(value);
         options = rest;
     }
     Some(value)

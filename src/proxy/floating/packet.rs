@@ -10,11 +10,14 @@
 //! | probe | unspecified | 11 zero bytes |
 //! | confirmation | unspecified | the same, with the priority 255 |
 //! | reply to a request | the floating one | the tag |
+//!
+//! A message ends with a signature of all its fields: the start of an HMAC-SHA256 under the election's key.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use objects::ip::IpFamily;
+use ring::hmac;
 
 use super::Candidate;
 use super::election::{Announcement, MAX_INTERVAL, MIN_INTERVAL, MacAddress, Message};
@@ -32,6 +35,8 @@ pub const PADDING_BYTES: usize = 11;
 
 /// Distinguishes the packets of this cluster from all others.
 pub type Tag = [u8; 5];
+/// Authenticates a message. It fits into the shortest Ethernet frame.
+pub type Signature = [u8; 6];
 
 /// A packet of ARP or of neighbour discovery.
 pub struct Packet {
@@ -43,6 +48,8 @@ pub struct Packet {
     pub target: (MacAddress, IpAddr),
     /// The bytes that only the machines of a cluster read.
     pub padding: [u8; PADDING_BYTES],
+    /// The bytes in the place of a signature, which [`Self::is_authentic`] checks.
+    pub signature: Option<Signature>,
 }
 
 impl Packet {
@@ -66,7 +73,35 @@ impl Packet {
 
         let [a, b, c, d, e] = tag;
         let target_mac = priority.map_or([0; 6], |priority| [a, b, c, d, e, priority]);
-        Self { operation: REQUEST, sender, target: (target_mac, address), padding }
+        Self { operation: REQUEST, sender, target: (target_mac, address), padding, signature: None }
+    }
+
+    /// Signs the packet, unless `key` is empty.
+    pub fn signed(self, key: &str) -> Self {
+        Self { signature: self.signature_with(key), ..self }
+    }
+
+    /// Returns whether the packet was signed with `key`. That is never so for an empty key.
+    pub fn is_authentic(&self, key: &str) -> bool {
+        self.signature.is_some() && self.signature == self.signature_with(key)
+    }
+
+    fn signature_with(&self, key: &str) -> Option<Signature> {
+        if key.is_empty() {
+            return None;
+        }
+
+        let mut context = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()));
+        context.update(&[self.operation]);
+        for (mac, address) in [self.sender, self.target] {
+            context.update(&mac);
+            match address {
+                IpAddr::V4(address) => context.update(&address.octets()),
+                IpAddr::V6(address) => context.update(&address.octets()),
+            }
+        }
+        context.update(&self.padding);
+        context.sign().as_ref().first_chunk().copied()
     }
 
     /// Returns the reply of the holder `from`, or `None` if this is not an ordinary request.
@@ -75,7 +110,13 @@ impl Packet {
         padding[..tag.len()].copy_from_slice(&tag);
 
         let is_ordinary = self.operation == REQUEST && self.sender.1 != self.target.1 && !self.has_tag(tag);
-        is_ordinary.then_some(Self { operation: REPLY, sender: (from, self.target.1), target: self.sender, padding })
+        is_ordinary.then_some(Self {
+            operation: REPLY,
+            sender: (from, self.target.1),
+            target: self.sender,
+            padding,
+            signature: None,
+        })
     }
 
     /// Returns whether the packet is marked as one of this cluster.

@@ -245,6 +245,7 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
         drain,
     } = channels;
     let desired = watch::Sender::new(DesiredFloatingIps::new());
+    let key = watch::Sender::new(String::new());
     let mut results = state.subscribe();
 
     let follow = async {
@@ -262,6 +263,9 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
         while !drain.shutdown.is_cancelled() {
             let old = std::mem::replace(&mut view, views.borrow_and_update().clone());
             let changes = view.changes_since(&old);
+            if let Some(cluster) = view.cluster() {
+                publish(&key, cluster.election_key.clone());
+            }
             digests.invalidate(&changes);
             if changes.any("") {
                 digests.index_gateways(&view).await;
@@ -329,7 +333,7 @@ pub async fn run(channels: Channels, node: String, prefix: String) {
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        () = super::run(&prefix, desired.subscribe(), &state) => {}
+        () = super::run(&prefix, key.subscribe(), desired.subscribe(), &state) => {}
         () = inputs => {}
     }
 }

@@ -561,3 +561,53 @@ fn a_faulty_machine_takes_the_address_of_a_dead_one() {
     link.run(600);
     assert_eq!(link.history, [0, 1]);
 }
+
+#[test]
+fn a_signature_covers_the_key_the_sender_and_the_message() {
+    let firm = Announcement { candidate: HEALTHY, interval: MIN_INTERVAL, is_tentative: false, is_new: true };
+    for address in [ADDRESS, IPV6_ADDRESS] {
+        for message in [Message::Announcement(firm), Message::Probe(None), Message::Confirmation] {
+            let mut frame = encode(&Packet::broadcast(TAG, mac(0), address, message).signed("key")).unwrap();
+            let packet = decode(&frame).unwrap();
+            assert_eq!(packet.message(TAG), Some(message));
+            assert_eq!(["key", "other", ""].map(|key| packet.is_authentic(key)), [true, false, false]);
+
+            let other = Packet::broadcast(TAG, mac(0), address, Message::Probe(Some(9)));
+            assert!(!Packet { signature: packet.signature, ..other }.is_authentic("key"));
+            frame[6..12].copy_from_slice(&mac(1));
+            assert!(!decode(&frame).unwrap().is_authentic("key"));
+        }
+    }
+}
+
+#[test]
+fn unsigned_messages_do_not_delay_a_failover() {
+    let firm = Announcement { candidate: HEALTHY, interval: MIN_INTERVAL, is_tentative: false, is_new: false };
+    let tentative = Message::Announcement(Announcement { is_tentative: true, ..firm });
+    for forged in [tentative, Message::Confirmation, Message::Probe(Some(200)), Message::Probe(None)] {
+        let mut election = Election::new(mac(1), HEALTHY, 0, Instant::now());
+        election.handle_message(mac(0), tentative, Instant::now());
+        for _ in 0..5 {
+            let now = election.due();
+            election.handle_unsigned(mac(0), forged, now);
+            election.advance(MIN_INTERVAL, now);
+        }
+        assert!(election.is_holding(), "{forged:?}");
+    }
+}
+
+#[test]
+fn machines_whose_keys_differ_agree_on_one_holder() {
+    let mut now = Instant::now();
+    let mut elections = [0, 1].map(|index| Election::new(mac(index), HEALTHY, 0, now));
+    for _ in 0..2000 {
+        now += Duration::from_millis(STEP_MS);
+        for (from, to) in [(0, 1), (1, 0)] {
+            if let Some(message) = elections[from].advance(MIN_INTERVAL, now) {
+                elections[to].handle_unsigned(mac(from), message, now);
+            }
+        }
+        assert!(!elections.iter().all(Election::is_holding));
+    }
+    assert!(elections.iter().any(Election::is_holding));
+}

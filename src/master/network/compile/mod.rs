@@ -27,10 +27,10 @@ use rpc::pb::{self, feed_item::Item};
 use state::{ChangeEvent, Key, Record, Revision, State};
 
 use super::budget::{self, FeedBudget, FeedCost, ITEM_OVERHEAD_BYTES};
-use super::items;
 use super::policies::{MAX_POD_GROUPS, NetworkPolicyIndex};
 use super::results::FeedResults;
 use super::snapshot::FeedSnapshot;
+use super::{election_keys, items};
 use crate::leader::catch_panic;
 use crate::storage::acme;
 use references::References;
@@ -76,6 +76,8 @@ pub struct FeedCompiler {
     /// Warnings that the caller has not taken yet, by namespace.
     pub warnings: BTreeMap<String, Vec<FeedWarning>>,
     settings: Arc<Services>,
+    /// The key in the cluster's item.
+    election_key: String,
     budget: FeedBudget,
     /// The estimated costs of routes. Only those that fit are translated, which limits the work for one event.
     estimates: FeedBudget,
@@ -205,6 +207,7 @@ impl FeedCompiler {
         self.settings.network == settings.network
             && self.settings.cluster_cidr == settings.cluster_cidr
             && self.settings.service_cidr == settings.service_cidr
+            && self.election_key == election_keys::for_services(settings)
     }
 
     /// Compiles the items that depend on the settings again, if those have changed. `state` is that of the last update.
@@ -333,7 +336,8 @@ impl FeedCompiler {
         if !records.errors.is_empty() {
             self.warn(key, "InvalidDNSRecords", objects::aggregate(&records.errors));
         }
-        let cluster = items::cluster(&self.settings, records);
+        self.election_key = election_keys::for_services(&self.settings);
+        let cluster = items::cluster(&self.settings, records, self.election_key.clone());
         self.items.set("cluster", Some(Item::Cluster(cluster)));
     }
 
