@@ -36,7 +36,7 @@ use crate::{passthrough, proxy_protocol};
 pub const MAX_HEAD_BYTES: usize = 64 << 10;
 /// Timeout for the PROXY protocol's header, and for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a ClientHello to a Gateway, in bytes. The charge for a connection covers two copies.
+/// Maximum size of a ClientHello, in bytes. The charge for a connection covers two copies.
 const MAX_HELLO_BYTES: u64 = 16 << 10;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of unsent bytes in the kernel. It would otherwise keep megabytes for a client that does not read.
@@ -50,9 +50,9 @@ const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
 /// The listening socket that has accepted a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Socket {
-    /// Plain HTTP for Ingresses.
+    /// Plain HTTP for Ingresses, and for the Gateways that share their ports.
     Http,
-    /// HTTPS for Ingresses.
+    /// TLS for the same.
     Https,
     /// All ports of all Gateways.
     Gateway,
@@ -82,7 +82,7 @@ pub async fn serve(worker: Arc<Worker>, stream: std::net::TcpStream, mut permit:
     };
     let is_tls = frontend.as_ref().map_or(socket == Socket::Https, |frontend| frontend.is_tls);
     let peer = Peer::new(address, is_tls);
-    let mut handler = Handler { activity: worker.watchdog.watch(permit), peer, frontend, worker };
+    let mut handler = Handler { activity: worker.watchdog.watch(permit), peer, frontend, server_name: None, worker };
     if !is_tls {
         return Box::pin(serve_http(stream, handler)).await;
     }
@@ -109,27 +109,28 @@ enum Tls {
 
 async fn accept_tls(handler: &mut Handler, mut stream: TcpStream) -> Option<Tls> {
     let table = &handler.worker.shared.table;
-    let Some(frontend) = &mut handler.frontend else {
-        let started = LazyConfigAcceptor::new(Default::default(), stream).await.ok()?;
-        let site = table.load().site(started.client_hello().server_name().unwrap_or_default()).cloned();
-        return terminate(handler, started, site).await.map(Tls::Terminated);
-    };
-
     let (accepted, hello) = read_hello(&mut stream).await?;
-    frontend.server_name = accepted.client_hello().server_name().unwrap_or_default().trim_end_matches('.').into();
+    let name = accepted.client_hello().server_name().unwrap_or_default().trim_end_matches('.').to_owned();
+    handler.server_name = Some(name.clone());
+    if let Some(frontend) = &mut handler.frontend {
+        frontend.server_name.clone_from(&name);
+    }
+
     let site = {
         let table = table.load();
-        let listener = table.gateways.listener(frontend, &frontend.server_name)?;
-        match listener.protocol {
-            ListenerProtocol::Https => table.listener_site(listener, &frontend.server_name).cloned(),
-            ListenerProtocol::Passthrough => {
-                return Some(Tls::Passthrough {
-                    rule: table.gateways.find_passthrough(frontend, listener),
-                    stream,
-                    hello,
-                });
+        let shared = table.shared_frontend(&name, Some(name.as_str()), || table.site(&name).is_some());
+        if let Some(frontend) = handler.frontend.as_ref().or(shared.as_ref()) {
+            let listener = table.gateways.listener(frontend, &name)?;
+            match listener.protocol {
+                ListenerProtocol::Https => table.listener_site(listener, &name).cloned(),
+                ListenerProtocol::Passthrough => {
+                    let rule = table.gateways.find_passthrough(frontend, listener);
+                    return Some(Tls::Passthrough { rule, stream, hello });
+                }
+                ListenerProtocol::Http | ListenerProtocol::Closed => None,
             }
-            ListenerProtocol::Http | ListenerProtocol::Closed => None,
+        } else {
+            table.site(&name).cloned()
         }
     };
     terminate(handler, StartHandshake::from_parts(accepted, stream), site).await.map(Tls::Terminated)

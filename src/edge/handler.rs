@@ -27,6 +27,8 @@ use crate::{headers, tunnel};
 
 /// Maximum size of a body that is buffered so that its request can be repeated. Linkerd has the same limit.
 const MAX_BUFFERED_BYTES: u64 = 64 << 10;
+/// The path at which a load balancer in front of the nodes checks the edge, with any host.
+const HEALTH_PATH: &str = "/.well-known/hactl/healthz";
 
 /// Handles the requests of one connection.
 pub struct Handler {
@@ -34,8 +36,10 @@ pub struct Handler {
     pub worker: Arc<Worker>,
     /// The other end of the connection.
     pub peer: Peer,
-    /// The Gateway's port at which it has arrived. `None`: it is for the Ingresses.
+    /// The Gateway's port at which it has arrived. `None`: a port of the Ingresses, which Gateways may share.
     pub frontend: Option<Frontend>,
+    /// The name in its ClientHello, which may be empty. `None` without TLS.
+    pub server_name: Option<String>,
     /// The connection's entry in the watchdog.
     pub activity: Arc<Activity>,
 }
@@ -117,7 +121,8 @@ impl Handler {
         exchange: Arc<Exchange>,
     ) -> Response<ResponseBody> {
         let is_http1 = request.version() < Version::HTTP_2;
-        let is_grpc = self.frontend.is_some() && headers::is_grpc(request.headers());
+        let mut is_gateway = self.frontend.is_some();
+        let is_grpc = headers::is_grpc(request.headers());
         let mut guard = CancelGuard(Some(&self.activity));
         // hyper checks for a reset only when this waits. Without that, each cancelled request would reach a pod.
         if !is_http1 && self.activity.has_cancelled() {
@@ -125,7 +130,7 @@ impl Handler {
         }
 
         let mut extra = ResponseHeaders::default();
-        let outcome = match self.route(request, client, &exchange) {
+        let outcome = match self.route(request, client, &exchange, &mut is_gateway) {
             Ok(mut routed) => tokio::select! {
                 biased;
                 failure = exchange.failed() => Err(failure.reply()),
@@ -135,7 +140,7 @@ impl Handler {
         };
         guard.0 = None;
 
-        let mut response = outcome.unwrap_or_else(|reply| local_response(reply, is_grpc, &exchange));
+        let mut response = outcome.unwrap_or_else(|reply| local_response(reply, is_grpc && is_gateway, &exchange));
         exchange.record().set_status(response.status().as_u16());
         extra.apply(response.headers_mut());
 
@@ -147,16 +152,27 @@ impl Handler {
         response
     }
 
-    fn route(&self, request: Request<Incoming>, client: Peer, exchange: &Arc<Exchange>) -> Result<Routed, LocalReply> {
+    /// Sets `is_gateway` if the request belongs to a Gateway, even if it has no rule.
+    fn route(
+        &self,
+        request: Request<Incoming>,
+        client: Peer,
+        exchange: &Arc<Exchange>,
+        is_gateway: &mut bool,
+    ) -> Result<Routed, LocalReply> {
         let table = self.worker.shared.table.load();
         let (mut head, body) = request.into_parts();
         let body = RequestBody::new(body, exchange, head.headers.contains_key(EXPECT));
 
         let address = client.address;
         let upgrade = head.extensions.remove().and_then(|client| Some((headers::upgrade(&head.headers)?, client)));
-        let matched = Visit::new(&head, client, self.frontend.as_ref()).and_then(|visit| {
+        let matched = Visit::new(&head, client).and_then(|mut visit| {
+            let shared = self.shared_frontend(&table, &visit);
+            let frontend = self.frontend.as_ref().or(shared.as_ref());
+            *is_gateway = frontend.is_some();
+            visit.listener_port = frontend.filter(|one| one.is_tls == visit.client.is_tls).map(|one| one.port);
             headers::prepare_request(&mut head.headers, &visit);
-            Ok((self.find(&table, &visit, &mut head, upgrade.as_ref().map(|(protocol, _)| protocol))?, visit))
+            Ok((self.find(&table, frontend, &visit, &mut head, upgrade.as_ref().map(|(protocol, _)| protocol))?, visit))
         });
         let own_setting = matched.as_ref().ok().and_then(|(rule, _)| rule.route.model.access_log);
         if own_setting.unwrap_or(table.settings.access_log) {
@@ -169,22 +185,37 @@ impl Handler {
         Ok(Routed { head, body, visit, rule: rule.clone(), upgrade })
     }
 
+    fn shared_frontend(&self, table: &Table, visit: &Visit) -> Option<Frontend> {
+        if self.frontend.is_some() {
+            return None;
+        }
+        // A path that the Ingress rejects as ambiguous must not pass its protections by way of a Gateway.
+        let ingress_serves = || {
+            table.find(&visit.host, visit.target.path()).err().is_none_or(|reply| reply.status != StatusCode::NOT_FOUND)
+        };
+        table.shared_frontend(&visit.host, self.server_name.as_deref(), ingress_serves)
+    }
+
     /// Returns the rule for a request. Conditions see the headers that the pod would get, and never forged ones.
     fn find<'a>(
         &self,
         table: &'a Table,
+        frontend: Option<&Frontend>,
         visit: &Visit,
         head: &mut Parts,
         upgrade: Option<&HeaderValue>,
     ) -> Result<&'a Arc<Rule>, LocalReply> {
         let path = visit.target.path();
+        if path == HEALTH_PATH {
+            return Err(LocalReply::new(StatusCode::OK, ""));
+        }
         if !self.peer.is_tls
             && let Some(authorization) = table.challenge(&visit.host, path)
         {
             return Err(LocalReply { body: Some(authorization.clone()), ..LocalReply::new(StatusCode::OK, "") });
         }
 
-        let Some(frontend) = &self.frontend else { return table.find(&visit.host, path) };
+        let Some(frontend) = frontend else { return table.find(&visit.host, path) };
         if let Some(protocol) = upgrade {
             headers::set_upgrade(&mut head.headers, protocol.clone());
         }
@@ -229,7 +260,8 @@ impl Handler {
         let table = self.worker.shared.table.load();
         let (service, port) = rule.target(backend)?;
         let endpoints = table.endpoints(service, port)?;
-        let policy = if self.frontend.is_some() { table.policies.get(service, endpoints.port_name())? } else { None };
+        let is_ingress = rule.model.backend.is_some();
+        let policy = if is_ingress { None } else { table.policies.get(service, endpoints.port_name())? };
         Ok((endpoints.clone(), policy.map_or(Server::Pod, Server::VerifiedPod)))
     }
 

@@ -23,7 +23,7 @@ pub async fn serve(handler: Handler, rule: Option<Arc<Rule>>, client: TcpStream,
     let shared = &handler.worker.shared;
     let exchange = handler.begin(&handler.peer, REQUEST_BYTES + hello.len(), 0)?;
     if shared.table.load().settings.access_log {
-        let server_name = &handler.frontend.as_ref()?.server_name;
+        let server_name = handler.server_name.as_ref()?;
         exchange.record().entry = Some(AccessEntry::passthrough(server_name, handler.peer.address));
     }
 

@@ -8,7 +8,7 @@ use http::uri::{Authority, PathAndQuery};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version};
 
 use crate::reply::LocalReply;
-use crate::table::{Frontend, Settings};
+use crate::table::Settings;
 
 /// The header with the client's address.
 pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -87,7 +87,7 @@ pub struct Visit {
 
 impl Visit {
     /// Validates the head of a request.
-    pub fn new(head: &Parts, client: Peer, frontend: Option<&Frontend>) -> Result<Self, LocalReply> {
+    pub fn new(head: &Parts, client: Peer) -> Result<Self, LocalReply> {
         if head.uri.path().len() > MAX_PATH_BYTES {
             return Err(LocalReply::new(StatusCode::URI_TOO_LONG, "the path is too long"));
         }
@@ -103,8 +103,15 @@ impl Visit {
         let invalid = || LocalReply::bad_request("the host is missing, malformed or ambiguous");
         let authority = authority(head).ok_or_else(invalid)?;
         let (host, port) = split_authority(&authority).ok_or_else(invalid)?;
-        let listener_port = frontend.filter(|one| one.is_tls == client.is_tls).map(|one| one.port);
-        Ok(Self { client, method: head.method.clone(), host, port, listener_port, authority, target: target.clone() })
+        Ok(Self {
+            client,
+            method: head.method.clone(),
+            host,
+            port,
+            listener_port: None,
+            authority,
+            target: target.clone(),
+        })
     }
 }
 

@@ -2,8 +2,8 @@
 //! addresses and then lose its traffic. A port that another program bound first is left to it, and one that a pod
 //! requests as a host port is released.
 //!
-//! The Ingress proxy's ports 80 and 443 are never bound. They are only translated, and only while nothing else listens
-//! on them.
+//! The Ingress proxy's ports 80 and 443 and the published ports of LoadBalancers are never bound. They are only
+//! translated, and only while nothing else listens on them.
 //!
 //! The kernel does not forward loopback traffic, so this module relays connections to `127.0.0.1` and `::1`. It also
 //! serves health check ports. A port is bound separately in each family of its Service.
@@ -16,7 +16,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base::{dial, task};
 use http::{Response, StatusCode};
@@ -34,7 +34,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::feed::network_state::{NetworkState, ServiceIndexKey, node_address, parse_in_family};
 use crate::problems::ProxyProblemReporter;
-use crate::tables::services::node_ports;
+use crate::tables::services::{needs_ingress_ports, node_ports};
 use crate::tables::{loopback, protocol_name};
 use crate::{forward, ingress, sockets};
 
@@ -45,6 +45,9 @@ const MAX_RELAY_ATTEMPTS: usize = 4;
 pub const INGRESS_SERVICE: &str = "kube-system/hactl-ingress";
 /// Maximum number of Ingresses that get an Event when the Ingress proxy loses a host port.
 const MAX_NOTIFIED_INGRESSES: usize = 16;
+/// How long a published port stays with a program or pod that has released it, so that a restart does not hand its
+/// clients to a tenant.
+const RELEASE_DELAY: Duration = Duration::from_secs(15);
 
 /// A host port that a Service uses, as a node port or a health check port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -101,6 +104,8 @@ pub struct PortTracker {
     claims: HostPortClaims,
     /// The Ingress proxy's ports that something else uses, each with a description of that user.
     yielded: BTreeMap<u16, String>,
+    /// When each published port was last seen in use, within [`RELEASE_DELAY`].
+    last_used: BTreeMap<(Protocol, u16), Instant>,
 }
 
 impl PortTracker {
@@ -124,6 +129,7 @@ impl PortTracker {
             waiting,
             claims: HostPortClaims::default(),
             yielded: BTreeMap::new(),
+            last_used: BTreeMap::new(),
         }
     }
 
@@ -134,11 +140,11 @@ impl PortTracker {
 
     /// Updates the set of free node ports from `view`, and returns the ports that a pod or another program uses.
     pub fn reconcile(&mut self, view: &NetworkState) -> BTreeSet<(Protocol, u16)> {
+        self.last_used.retain(|_, seen| seen.elapsed() < RELEASE_DELAY);
+        let is_toggled = needs_ingress_ports(view) != needs_ingress_ports(&self.view);
         let changes = view.changes_since(&std::mem::replace(&mut self.view, view.clone()));
         let mut services = std::mem::take(&mut self.waiting);
-        services.extend(
-            changes.with_prefix("service/").chain(changes.any("ingress/").then_some(INGRESS_SERVICE)).map(Into::into),
-        );
+        services.extend(changes.with_prefix("service/").chain(is_toggled.then_some(INGRESS_SERVICE)).map(Into::into));
         let mut taken = BTreeSet::new();
         let before = self.node_ports.borrow().clone();
         let claims = self.link.port_claims.borrow().clone();
@@ -160,6 +166,13 @@ impl PortTracker {
                     if let Some(owner) = self.ingress_port_owner(port) {
                         taken.insert((port.protocol, port.number));
                         yielded.insert(port.number, owner);
+                    }
+                    continue;
+                }
+                if self.is_published(&service, port) {
+                    self.waiting.insert(service.clone());
+                    if self.must_yield(&service, port) {
+                        taken.insert((port.protocol, port.number));
                     }
                     continue;
                 }
@@ -223,6 +236,26 @@ impl PortTracker {
     fn is_ingress_port(&self, service: &str, port: ServiceHostPort) -> bool {
         self.view.service(service).is_some_and(|service| service.builtin() == Builtin::Ingress)
             && port.target.is_some_and(|target| target.port() == port.number)
+    }
+
+    fn is_published(&self, service: &str, port: ServiceHostPort) -> bool {
+        let mut ports = self.view.service(service).into_iter().flat_map(|service| &service.ports);
+        ports.any(|one| one.is_published && one.protocol() == port.protocol && one.port == u32::from(port.number))
+    }
+
+    /// Returns whether a pod or a program uses a published port, or has just done so. The Event does not name the user,
+    /// who may be another tenant.
+    fn must_yield(&mut self, service: &str, port: ServiceHostPort) -> bool {
+        let key = (port.protocol, port.number);
+        let probed = match self.claimant(port) {
+            Some(_) => Err(io::Error::from(io::ErrorKind::AddrInUse)),
+            None => port.bind(port.wildcard_address(), false).map(drop),
+        };
+        if let Err(error) = probed {
+            port.report_in_use(&self.problems, &self.node, service, &error);
+            self.last_used.insert(key, Instant::now());
+        }
+        self.last_used.contains_key(&key)
     }
 
     /// Describes the user of one of the Ingress proxy's ports, or returns `None` if it is free.
@@ -549,4 +582,27 @@ fn a_restart_yields_a_node_port_only_to_a_program_that_bound_it_first() {
         });
         assert_eq!(taken.unwrap().contains(&(Protocol::Tcp, 30080)), is_yielded, "{program}, held: {was_held}");
     }
+}
+
+#[test]
+fn a_program_takes_a_published_port_at_any_time_and_keeps_it_over_a_restart() {
+    use crate::bench::{isolated, service};
+
+    let ports = vec![pb::Port { port: 2222, is_published: true, ..Default::default() }];
+    let mut view = NetworkState::default();
+    view.set("service/a/git", Some(Item::Service(pb::Service { ports, ..service("10.96.0.5") })));
+    let ran = isolated(async move || {
+        let held = watch::Sender::new(NodePorts::new());
+        let (problems, _) = ProxyProblemReporter::new();
+        let mut tracker = PortTracker::new(Arc::default(), held.clone(), problems, "here".into(), IpFamily::V4);
+        assert!(tracker.reconcile(&view).is_empty());
+        assert!(held.borrow().is_empty());
+
+        let program = std::net::TcpListener::bind("0.0.0.0:2222")?;
+        assert!(tracker.reconcile(&view).contains(&(Protocol::Tcp, 2222)));
+        drop(program);
+        assert!(tracker.reconcile(&view).contains(&(Protocol::Tcp, 2222)));
+        Ok(())
+    });
+    ran.unwrap();
 }

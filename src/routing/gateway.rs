@@ -4,6 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::Route;
 
+/// The port of the nodes on which Gateways without their own address share plain HTTP with the Ingresses.
+pub const HTTP_PORT: u16 = 80;
+/// Like [`HTTP_PORT`], for TLS.
+pub const HTTPS_PORT: u16 = 443;
+
 /// The listeners behind the addresses of one Service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

@@ -29,9 +29,10 @@ impl ServiceCost {
         let addresses = per_family(&service.external_ips) + per_family(&service.balanced_ips);
         // External addresses and node ports have one frontend for the node and one for other machines.
         let frontends: usize = ports.iter().map(|port| 1 + 2 * (addresses + usize::from(port.node_port != 0))).sum();
+        let published = ports.iter().filter(|port| port.is_published).count();
         Self {
-            per_endpoint: frontends * if service.affinity_s == 0 { 1 } else { AFFINITY_FACTOR },
-            source_ranges: ports.len() * per_family(&service.balanced_ips) * service.source_ranges.len(),
+            per_endpoint: (frontends + 2 * published) * if service.affinity_s == 0 { 1 } else { AFFINITY_FACTOR },
+            source_ranges: (ports.len() * per_family(&service.balanced_ips) + published) * service.source_ranges.len(),
         }
     }
 

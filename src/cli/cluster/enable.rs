@@ -10,9 +10,8 @@ use control::object::json::{condition, text};
 use objects::meta;
 use serde_json::Value;
 
-use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::output::{ProgressLine, print_warning, printable};
+use crate::cli::output::{ProgressLine, printable};
 use crate::cli::workload::client::{ConfigFlags, is_code, request, try_request, user_error};
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -66,14 +65,6 @@ async fn enable_gateway_api(access: &KubeconfigFlags) -> Result<()> {
     accepted.context("the GatewayClass is not accepted; check that all masters run this version of hactl")?;
     progress.done("accepted");
 
-    match admin::fetch_status(access).await {
-        Ok(status) if status.lacks_load_balancer_pool => print_warning(
-            "no load-balancer-pool is set, so hactl cannot give a Gateway an address. Set it to unused addresses of \
-             the machines' subnet with `hactl settings set load-balancer-pool=FIRST-LAST`",
-        ),
-        Ok(_) => {}
-        Err(error) => print_warning(format!("cannot check that load-balancer-pool is set: {error:#}")),
-    }
     println!("Next, create a Gateway with `gatewayClassName: {}`; see docs/gateway.md", gateway::CLASS);
     Ok(())
 }

@@ -26,7 +26,7 @@ mod resource_quota;
 mod restarts;
 mod routes;
 mod runtime_class;
-mod services;
+pub(crate) mod services;
 mod settings_in_use;
 mod settings_retention;
 mod storage;

@@ -1,6 +1,8 @@
 //! Compares a change of the cluster's settings with what is in use: rejects one that would give an address two owners,
 //! and warns of everything that stays as it was or stops working.
 
+use std::net::{IpAddr, SocketAddr};
+
 use ::settings::ClusterSettings;
 use objects::{FieldError, FieldErrorType};
 use serde_json::Value;
@@ -8,10 +10,9 @@ use state::State;
 
 use super::{AdmissionError, AdmissionRequest, settings_retention};
 use crate::network::addresses::{self, Source};
-use crate::network::{self, ClusterNetworkSettings};
+use crate::network::{ClusterNetworkSettings, node_addresses};
 use crate::node::taints::added_toleration_seconds;
 use crate::object::header::ClaimHeader;
-use crate::object::record;
 use crate::{Settings, cluster_settings, storage};
 
 /// Returns the old and the new settings if the request changes them.
@@ -31,7 +32,11 @@ pub(super) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<
     let quota = settings_retention::quota_conflict(state.bytes(), &old, &new).map(|message| ("store-quota", message));
     let old = Settings::default().with_cluster(&old);
     let new = Settings::default().with_cluster(&new);
-    let Some((name, message)) = quota.or_else(|| conflict(state, &old.network, &new.network)) else { return Ok(()) };
+    let Some((name, message)) =
+        quota.or_else(|| conflict(state, &request.settings.masters, &old.network, &new.network))
+    else {
+        return Ok(());
+    };
     let field = format!("data[{name}]");
     Err(AdmissionError::Invalid(vec![FieldError::new(field.as_str(), FieldErrorType::Forbidden, message)]))
 }
@@ -39,26 +44,33 @@ pub(super) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<
 /// Returns the name of a setting that gains an address with another owner, and the explanation.
 fn conflict(
     state: &State,
+    masters: &[SocketAddr],
     old: &ClusterNetworkSettings,
     new: &ClusterNetworkSettings,
 ) -> Option<(&'static str, String)> {
     let virtual_ip = if new.virtual_ip == old.virtual_ip { None } else { new.virtual_ip };
+    let is_added = |address: IpAddr| {
+        new.load_balancer_pool.overlaps(address.into()) && !old.load_balancer_pool.overlaps(address.into())
+    };
     for used in addresses::in_use(state) {
         let address = used.address;
-        let is_added =
-            new.load_balancer_pool.overlaps(address.into()) && !old.load_balancer_pool.overlaps(address.into());
         if virtual_ip == Some(address) {
             return Some(("virtual-ip", format!("the address {used} is in use")));
         }
-        if is_added && used.source == Source::ExternalIps {
+        if is_added(address) && used.source == Source::ExternalIps {
             return Some(("load-balancer-pool", format!("the external IP {used} is in use")));
         }
     }
 
-    let address = virtual_ip?.to_string();
-    let has_address = |node: Value| network::internal_ips(&node).any(|own| own == address);
-    let (key, _) = state.list("", "nodes", None).find(|(_, node)| record::parse(node).is_ok_and(has_address))?;
-    Some(("virtual-ip", format!("{address} is the address of node {}", key.name)))
+    let nodes = node_addresses::owners(state);
+    let mut machines = nodes.keys().copied().chain(masters.iter().map(SocketAddr::ip));
+    if let Some(address) = machines.find(|address| is_added(*address)) {
+        let message = format!("{address} is the address of a machine; without a pool, the nodes' addresses are used");
+        return Some(("load-balancer-pool", message));
+    }
+
+    let address = virtual_ip?;
+    Some(("virtual-ip", format!("{address} is the address of node {}", nodes.get(&address)?)))
 }
 
 pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<String> {
@@ -120,7 +132,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::harness::{ControllerTestHarness, named};
+    use crate::harness::{ControllerTestHarness, named, node, with};
 
     /// Returns the test cluster's settings with changes of the form `name=value name=value`.
     fn settings_with(changes: &str) -> Settings {
@@ -164,14 +176,20 @@ mod tests {
 
     #[test]
     fn no_address_gets_a_second_owner() {
-        let world = world();
+        let mut world = world();
+        let masters = [SocketAddr::from(([192, 0, 2, 30], 6443))];
+        let key = world.create("", "nodes", node("public"));
+        let external = json!([{"type": "ExternalIP", "address": "192.0.2.40"}]);
+        world.put(&with(world.object(&key), "status.addresses", external), &key);
         for (changes, expected) in [
             ("load-balancer-pool=192.0.2.10-19 virtual-ip=192.0.2.21", None),
             ("load-balancer-pool=192.0.2.10-20", Some("load-balancer-pool")),
             ("load-balancer-pool=192.0.2.11 virtual-ip=192.0.2.10", Some("virtual-ip")),
+            ("load-balancer-pool=192.0.2.30-31", Some("load-balancer-pool")),
+            ("load-balancer-pool=192.0.2.39-41", Some("load-balancer-pool")),
             ("virtual-ip=192.0.2.20", Some("virtual-ip")),
         ] {
-            let found = conflict(&world.state, &settings_with("").network, &settings_with(changes).network);
+            let found = conflict(&world.state, &masters, &settings_with("").network, &settings_with(changes).network);
             assert_eq!(found.map(|(name, _)| name), expected, "{changes}");
         }
     }

@@ -38,6 +38,7 @@ pub const ALL: &[Controller] = &[
     core::disruption::CONTROLLER,
     storage::persistent_volume::CONTROLLER,
     network::load_balancer::CONTROLLER,
+    network::published_ports::CONTROLLER,
     network::ingress::CONTROLLER,
     network::network_policy::CONTROLLER,
     node::eviction_limiter::CONTROLLER,

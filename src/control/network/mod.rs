@@ -10,6 +10,7 @@ pub mod dns_records;
 pub mod gateway;
 pub mod hosts;
 pub mod ingress;
+pub mod node_addresses;
 pub mod traffic;
 
 use std::net::IpAddr;
@@ -34,6 +35,8 @@ pub const DNS_SERVICE: &str = "kube-dns";
 pub const INGRESS_SERVICE: &str = "hactl-ingress";
 /// The `spec.controller` of the IngressClasses that hactl implements.
 pub const INGRESS_CONTROLLER: &str = "hactl.io/ingress";
+/// The older form of a Service's `spec.loadBalancerSourceRanges`, separated by commas.
+pub const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 /// The annotation of an Ingress or Gateway that asks for automatic certificates, with the value `true`.
 pub const ACME_ANNOTATION: &str = "hactl.io/acme";
 

@@ -55,7 +55,23 @@ pub(super) fn ranges_of_new_cluster(settings: &Settings, findings: &mut Prefligh
     for conflict in routes::conflicts_of_new_cluster(settings)? {
         findings.error(PreflightCheck::Ranges, conflict);
     }
+    pool(settings, findings);
     Ok(())
+}
+
+/// Checks that `load-balancer-pool` has no address of this machine.
+fn pool(settings: &Settings, findings: &mut PreflightFindings) {
+    let Some(pool) = &settings.load_balancer_pool else { return };
+    // The check of the ranges reports addresses that cannot be read.
+    let local = InterfaceAddresses::read().into_iter().flat_map(|interfaces| interfaces.0);
+    let mut own = local.map(|(_, network)| network.addr()).chain(settings.node_external_ip.iter().copied());
+    if let Some(address) = own.find(|address| pool.overlaps((*address).into())) {
+        let message = format!(
+            "load-balancer-pool contains {address}, which is an address of this machine: choose unused addresses, or \
+             set no pool to use those of the nodes"
+        );
+        findings.error(PreflightCheck::Ranges, message);
+    }
 }
 
 /// Checks everything that a new node needs on its machine, whatever the cluster's settings are.

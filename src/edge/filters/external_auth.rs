@@ -143,8 +143,9 @@ async fn destination(cx: Context<'_>, auth: &ExternalAuth) -> Result<Destination
 
     let resolved = cx.state.resolver.resolve(host, &table).await;
     let reaches_edge = egress.is_none_or(|blocks| blocks.iter().any(|block| block.range.prefix_len() == 0));
+    let is_gateway = table.shared_frontend(host, None, || true).is_some();
     let mut addresses = match resolved.map_err(|error| failure(format_args!("failed to resolve {host}: {error}")))? {
-        Location::Cluster if is_web && reaches_edge && table.has_host(host) => {
+        Location::Cluster if is_web && reaches_edge && !is_gateway && table.has_host(host) => {
             return own_route(cx, host, target, true);
         }
         Location::Gateway => {

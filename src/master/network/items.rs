@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use base64::Engine as _;
 use control::admission::node_restriction::{HOLLOW, WIREGUARD_KEY};
-use control::controllers::network::load_balancer;
+use control::controllers::network::{load_balancer, published_ports};
 use control::network::dns_records::DnsRecords;
 use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE, api_endpoints};
 use control::node::health::Verdict;
@@ -74,7 +74,7 @@ pub fn node(node: &Value, verdict: Verdict) -> pb::NodeNetwork {
         ready: objects::kinds::node_ready_status(node) == "True",
         zone: label("topology.kubernetes.io/zone").unwrap_or_default().into(),
         wireguard_key: meta::annotation(node, WIREGUARD_KEY).into(),
-        excluded: label("node.kubernetes.io/exclude-from-external-load-balancers").is_some(),
+        excluded: label(network::node_addresses::EXCLUDED_LABEL).is_some(),
         hollow: label(HOLLOW).is_some(),
         last_choice: verdict.is_last_choice(),
     }
@@ -87,6 +87,7 @@ fn port(port: &Value) -> pb::Port {
         port: number(port, "port"),
         node_port: number(port, "nodePort"),
         app_protocol: text(port, "appProtocol").into(),
+        is_published: false,
     }
 }
 
@@ -106,15 +107,23 @@ pub fn service(service: &Value, is_gateway: bool) -> pb::Service {
     let balanced_ips: Vec<String> = balanced.filter_map(|one| Some(one["ip"].as_str()?.to_owned())).collect();
     let mut source_ranges = strings(spec, "loadBalancerSourceRanges");
     if source_ranges.is_empty() {
-        let older = meta::annotation(service, "service.beta.kubernetes.io/load-balancer-source-ranges");
+        let older = meta::annotation(service, network::SOURCE_RANGES_ANNOTATION);
         source_ranges.extend(older.split_terminator(',').map(|range| range.trim().to_owned()));
     }
-    let typed = if balanced_ips.is_empty() { None } else { Service::from_json(service).ok() };
+    let typed = if items(service, "status.conditions").is_empty() { None } else { Service::from_json(service).ok() };
     let is_from_pool = typed.as_ref().is_some_and(load_balancer::is_from_pool);
+    let published = typed.as_ref().map(published_ports::served_ports).unwrap_or_default();
+    let service_port = |value: &Value| {
+        let item = port(value);
+        let mut exclusive = published.iter().filter(|one| !one.is_shared());
+        let is_published =
+            exclusive.any(|one| u32::from(one.number) == item.port && one.protocol == text(value, "protocol"));
+        pb::Port { is_published, ..item }
+    };
     pb::Service {
         cluster_ips: strings(spec, "clusterIPs").into_iter().filter(|ip| ip != "None").collect(),
         external_name: if spec["type"] == "ExternalName" { text(spec, "externalName").into() } else { String::new() },
-        ports: items(spec, "ports").iter().map(port).collect(),
+        ports: items(spec, "ports").iter().map(service_port).collect(),
         external_ips: strings(spec, "externalIPs").into_iter().filter(|ip| ip.parse::<IpAddr>().is_ok()).collect(),
         floating_ips: if is_from_pool { balanced_ips.clone() } else { Vec::new() },
         balanced_ips,
@@ -128,6 +137,7 @@ pub fn service(service: &Value, is_gateway: bool) -> pb::Service {
         foreign: entry(service, "metadata.labels", "service.kubernetes.io/service-proxy-name").is_some(),
         hides_unreachable: spec["clusterIP"] == "None" && spec["publishNotReadyAddresses"] != true,
         sharing_is_unchecked: typed.as_ref().is_some_and(load_balancer::is_sharing_unchecked),
+        shares_ingress_ports: builtin == pb::Builtin::Gateway && published.iter().any(published_ports::Port::is_shared),
     }
 }
 

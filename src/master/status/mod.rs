@@ -117,13 +117,11 @@ impl Reporter {
         let effects = survey.effects(failed_write);
 
         let state = self.replica.local_state();
-        let settings = self.sessions.settings();
         let mut status = pb::ClusterStatusResponse {
             cluster_id: self.config.cluster_id.clone(),
             epoch: self.config.epoch,
             leader: survey.leader.unwrap_or_default(),
             write_committed,
-            lacks_load_balancer_pool: settings.cloud.is_none() && settings.network.load_balancer_pool.is_empty(),
             members: survey.members,
             nodes,
             automatic_snapshots: Some(crate::status::snapshots::status(&self.config, &state)),

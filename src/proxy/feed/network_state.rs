@@ -35,8 +35,10 @@ pub struct NetworkState {
 pub enum ServiceIndexKey {
     /// An IP address of a Service or of an endpoint.
     Address(IpAddr),
-    /// A node port of a Service.
+    /// A node port or a published port of a Service.
     NodePort(u32),
+    /// The Services of the Gateways that share the ports of the Ingresses.
+    IngressPorts,
     /// A hash of the name of an endpoint's node.
     Node(u64),
 }
@@ -73,12 +75,16 @@ fn index_keys(item: &Item) -> Vec<ServiceIndexKey> {
     match item {
         Item::Service(service) => {
             let addresses = [&service.cluster_ips, &service.external_ips, &service.balanced_ips].into_iter();
-            let ports = service
-                .ports
-                .iter()
-                .filter(|port| port.node_port != 0)
-                .map(|port| ServiceIndexKey::NodePort(port.node_port));
-            addresses.flat_map(|all| parse_valid(all)).map(ServiceIndexKey::Address).chain(ports).collect()
+            let allocated = service.ports.iter().map(|port| port.node_port).filter(|port| *port != 0);
+            let published = service.ports.iter().filter(|port| port.is_published).map(|port| port.port);
+            let ports = allocated.chain(published).map(ServiceIndexKey::NodePort);
+            let shared = service.shares_ingress_ports.then_some(ServiceIndexKey::IngressPorts);
+            addresses
+                .flat_map(|all| parse_valid(all))
+                .map(ServiceIndexKey::Address)
+                .chain(ports)
+                .chain(shared)
+                .collect()
         }
         Item::Slice(slice) => {
             let addresses = slice.endpoints.iter().filter_map(|one| one.address.parse().ok());

@@ -281,7 +281,7 @@ impl NftablesRuleSet {
             self.update_nodes(view, &old.view, &changes);
         }
         changed.extend(affected_by_nodes(&self.network.node, inputs, &old, &changes));
-        if view.ingresses("").next().is_some() != old.view.ingresses("").next().is_some() {
+        if services::needs_ingress_ports(view) != services::needs_ingress_ports(&old.view) {
             changed
                 .extend(view.services("").filter(|(_, one)| one.builtin() == Builtin::Ingress).map(|(name, _)| name));
         }

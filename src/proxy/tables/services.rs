@@ -12,7 +12,7 @@ use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
 use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, gateway, loopback, protocol_name};
 use crate::digest::digest;
-use crate::feed::network_state::{NetworkState, parse_valid, usable_targets};
+use crate::feed::network_state::{NetworkState, ServiceIndexKey, parse_valid, usable_targets};
 use crate::forward::published_address;
 
 /// Name prefix of the sets that hold the clients with session affinity to one endpoint.
@@ -55,16 +55,19 @@ pub fn depends_on_nodes(service: &pb::Service) -> bool {
         || service.builtin() == Builtin::Ingress
         || !service.distribution.is_empty()
         || !service.floating_ips.is_empty()
-        || service.ports.iter().any(|port| port.node_port != 0)
+        || service.ports.iter().any(|port| port.node_port != 0 || port.is_published)
 }
 
-/// Returns the host ports that forward to a Service port. While any Ingress exists, the Ingress proxy also uses its own
-/// port numbers.
+/// Returns whether an Ingress or a Gateway is served on the Ingress proxy's ports of the nodes.
+pub fn needs_ingress_ports(view: &NetworkState) -> bool {
+    view.ingresses("").next().is_some() || view.lookup(ServiceIndexKey::IngressPorts).next().is_some()
+}
+
+/// Returns the host ports that forward to a Service port: its node port, and its own number if that is published or
+/// is a needed port of the Ingress proxy.
 pub fn node_ports(view: &NetworkState, service: &pb::Service, port: &pb::Port) -> impl Iterator<Item = u16> + use<> {
-    let open = service.builtin() == Builtin::Ingress
-        && service.source_ranges.is_empty()
-        && view.ingresses("").next().is_some();
-    [port.node_port, if open { port.port } else { 0 }]
+    let open = service.builtin() == Builtin::Ingress && service.source_ranges.is_empty() && needs_ingress_ports(view);
+    [port.node_port, if open || port.is_published { port.port } else { 0 }]
         .into_iter()
         .filter(|port| *port != 0)
         .filter_map(|port| port.try_into().ok())
@@ -184,8 +187,9 @@ pub fn frontends(
                 }));
             }
             let ports = node_ports(view, service, port).filter(|port| !taken.ports.contains(&(protocol, *port)));
+            let has_ranges = port.is_published && !service.source_ranges.is_empty();
             for port in ports {
-                all.push(ServiceFrontend { port, ..side.clone() });
+                all.push(ServiceFrontend { port, restricted: has_ranges && port == number, ..side.clone() });
                 // No socket holds the Ingress proxy's ports. Loopback can be translated here, because the backend is
                 // local.
                 if service.builtin() == Builtin::Ingress && port == number && !side.outside {

@@ -78,7 +78,7 @@ scenario("a viewer follows a route through its Gateway to the backend that is br
   await shows(problem(page, "MissingGateway", "HTTPRoute/site"), "Gateway public");
 
   const listeners = [{ name: "http", port: 80, protocol: "HTTP" }];
-  await apply("Gateway", "public", { gatewayClassName: "hactl", listeners });
+  await apply("Gateway", "public", { gatewayClassName: "hactl", listeners, addresses: [{ value: "192.0.2.20" }] });
   await shows(problem(page, "NotAccepted", "Gateway/public"), "load-balancer-pool");
   await link(problem(page, "NoMatchingPod", "HTTPRoute/site"), "site").click();
   await shows(problem(page.getByTestId("cause"), "NoMatchingPod", "HTTPRoute/site"), "app=canary");

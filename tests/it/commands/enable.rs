@@ -26,7 +26,7 @@ fn gateway_api_adds_only_missing_definitions_and_yields_to_others() {
     apply(&others[..1], "--server-side");
     let output = local.hactl(ENABLE);
     let warnings = text(&output.stderr);
-    assert!(output.status.success() && warnings.contains("no load-balancer-pool is set"), "{warnings}");
+    assert!(output.status.success() && !warnings.contains("load-balancer-pool"), "{warnings}");
     assert_eq!(text(&output.stdout).matches(" created").count(), others.len() - 1);
     assert_eq!(replaced(), 1);
     assert!(local.ok(&["get", "gc", "hactl"]).contains("True"));

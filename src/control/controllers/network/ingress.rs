@@ -1,25 +1,16 @@
 //! The controller for Ingresses of hactl's class. It creates the Service that represents the nodes' proxies when the
 //! first Ingress appears, and publishes the addresses in each Ingress's status. The proxy serves the requests.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-
-use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
+use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::{Ingress, IngressLoadBalancerIngress};
-use objects::ip::PerFamily;
-use objects::typed::{self, DecodeError, TypedJson as _, items, text};
-use problem::Code;
-use state::{ChangeEvent, Key, Record, State};
+use objects::typed::{self, DecodeError, TypedJson as _, items};
+use state::{ChangeEvent, Key, State};
 
 use crate::controllers::keys_of;
+use crate::network::node_addresses::{self, ServingNode};
 use crate::network::{self, GROUP, INGRESS_SERVICE, SYSTEM_NAMESPACE};
-use crate::object::header::NodeHeader;
-use crate::object::{conditions, query, record};
+use crate::object::{query, record};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
-
-/// Maximum number of node addresses in an Ingress's status for each family of the Ingress Service. They are used if
-/// it has no load balancer address.
-const MAX_NODE_ADDRESSES: usize = 8;
 
 /// The controller that maintains the status of Ingresses of hactl's class.
 pub const CONTROLLER: Controller = Controller {
@@ -35,36 +26,14 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
         "ingresses" => vec![event.key.clone()],
         "services" if event.key.name != INGRESS_SERVICE => Vec::new(),
         "nodes" if state.list(GROUP, "ingresses", None).next().is_none() => Vec::new(),
-        "nodes" if !query::changes(event, IngressServingNode::read) => Vec::new(),
+        "nodes" if !query::changes(event, ServingNode::read) => Vec::new(),
         _ => keys_of(state, GROUP, "ingresses"),
     }
 }
 
-/// A Ready node whose proxy listens on the HTTP port.
-#[derive(PartialEq)]
-struct IngressServingNode {
-    addresses: PerFamily<IpAddr>,
-    /// Whether the proxy has the HTTPS port too. A pod or a program on the node may have taken it.
-    serves_tls: bool,
-}
-
-impl IngressServingNode {
-    /// Returns `None` for a node that serves no Ingress, which includes one whose record is damaged.
-    fn read(node: &Record) -> Option<Self> {
-        if !NodeHeader::new(node).is_ready() {
-            return None;
-        }
-
-        let status = record::decode::<Node>(node).ok()?.status?;
-        let raised = conditions::find(&status.conditions, problem::node::INGRESS).filter(|one| one.status == "True");
-        let code = raised.map(|condition| Code::from_name(text(&condition.reason)));
-        let internal = items(&status.addresses).iter().filter(|one| one.type_ == "InternalIP");
-        let addresses = internal.filter_map(|one| one.address.parse::<IpAddr>().ok()).collect();
-        if code == Some(Code::HTTPPortInUse) {
-            return None;
-        }
-        Some(Self { addresses, serves_tls: code != Some(Code::HTTPSPortInUse) })
-    }
+/// Returns the key of the Service that represents the nodes' proxies.
+pub(super) fn service_key() -> Key {
+    Key::new("", "services", SYSTEM_NAMESPACE, INGRESS_SERVICE)
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -74,8 +43,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     if !network::is_builtin_ingress(state, &ingress) {
         return Ok(plan);
     }
-    let Some(service) = state.get(&Key::new("", "services", SYSTEM_NAMESPACE, INGRESS_SERVICE)) else {
-        plan.create(("", "services"), ingress_service(cx).to_json(), cx);
+    let Some(service) = state.get(&service_key()) else {
+        create_service(&mut plan, cx);
         return Ok(plan);
     };
     let point = |ip, hostname| IngressLoadBalancerIngress { ip, hostname, ports: None };
@@ -83,15 +52,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let points: Vec<_> = match network::load_balancer_ingress(&service) {
         [] => {
             let has_tls = ingress.spec.as_ref().is_some_and(|spec| !items(&spec.tls).is_empty());
-            let nodes = state.list("", "nodes", None).filter_map(|(_, node)| IngressServingNode::read(node));
-            let families = network::service_families(&service);
-            let nodes = nodes.filter(|node| node.serves_tls || !has_tls);
-            let addresses =
-                nodes.flat_map(|node| families.iter().filter_map(move |family| node.addresses.get(*family).copied()));
-            let addresses = BTreeSet::from_iter(
-                addresses.take(MAX_NODE_ADDRESSES * families.len()).map(|address| address.to_string()),
-            );
-            addresses.into_iter().map(|ip| point(Some(ip), None)).collect()
+            let nodes = node_addresses::serving(state).filter(|node| node.serves_site(has_tls));
+            let addresses = node_addresses::select(nodes, &network::service_families(&service));
+            addresses.into_iter().map(|ip| point(Some(ip.to_string()), None)).collect()
         }
         balanced => balanced.iter().map(|one| point(one.ip.clone(), one.hostname.clone())).collect(),
     };
@@ -107,8 +70,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     Ok(plan)
 }
 
-/// Builds the Service that represents the nodes' proxies.
-fn ingress_service(cx: &ReconcileContext) -> Service {
+/// Creates the Service that represents the nodes' proxies.
+pub(super) fn create_service(plan: &mut ReconcilePlan, cx: &mut ReconcileContext) {
     let port = |name: &str, port| ServicePort { name: Some(name.into()), port, ..ServicePort::default() };
     let spec = ServiceSpec {
         type_: Some("LoadBalancer".into()),
@@ -116,7 +79,8 @@ fn ingress_service(cx: &ReconcileContext) -> Service {
         ports: Some(vec![port("http", 80), port("https", 443)]),
         ..ServiceSpec::default()
     };
-    Service { metadata: typed::named(SYSTEM_NAMESPACE, INGRESS_SERVICE), spec: Some(spec), status: None }
+    let service = Service { metadata: typed::named(SYSTEM_NAMESPACE, INGRESS_SERVICE), spec: Some(spec), status: None };
+    plan.create(("", "services"), service.to_json(), cx);
 }
 
 #[cfg(test)]

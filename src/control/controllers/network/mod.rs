@@ -8,5 +8,6 @@ pub(crate) mod gateway_class;
 pub(crate) mod ingress;
 pub mod load_balancer;
 pub(crate) mod network_policy;
+pub mod published_ports;
 pub(crate) mod service_addresses;
 mod settled_slices;

@@ -9,6 +9,7 @@ use routing::{Filter, PathMatch};
 use rpc::pb;
 
 use super::index::{Index, Match};
+use super::sharing::Indexer;
 use super::{Claim, Gateways, VirtualHost};
 use crate::budget::Account;
 use crate::table::host::Route;
@@ -45,6 +46,8 @@ pub struct Builder {
     routes: BTreeMap<String, (RouteOrder, BTreeSet<HostKey>)>,
     hosts: BTreeMap<HostKey, BTreeMap<RouteOrder, Contribution>>,
     changed_hosts: BTreeSet<HostKey>,
+    shared_names: Indexer,
+    changed_gateways: BTreeSet<String>,
 }
 
 impl Builder {
@@ -64,6 +67,7 @@ impl Builder {
         let Some(model) = self.gateways.models.remove(name) else { return };
         let service = format!("{}/{}", namespace_of(name), model.service);
         self.service_users.remove(&service);
+        self.changed_gateways.insert(name.into());
         self.build_claims(&service);
     }
 
@@ -82,6 +86,7 @@ impl Builder {
     }
 
     fn build_claims(&mut self, name: &str) {
+        self.changed_gateways.extend(self.service_users.get(name).cloned());
         for claim in self.claims.remove(name).unwrap_or_default() {
             self.gateways.claims.remove(&claim);
         }
@@ -103,6 +108,9 @@ impl Builder {
             }
             for address in service.balanced_ips.iter().flat_map(|text| text.parse()) {
                 add((Some(address), port.port), true);
+            }
+            if port.is_published {
+                add((None, port.port), false);
             }
             if port.node_port != 0 {
                 add((None, port.node_port), false);
@@ -148,6 +156,7 @@ impl Builder {
     pub fn build(&mut self) -> Gateways {
         for key in std::mem::take(&mut self.changed_hosts) {
             let (gateway, name) = &key;
+            self.changed_gateways.insert(gateway.clone());
             let hosts = self.gateways.hosts.entry(gateway.clone()).or_default();
             if let Some(contributions) = self.hosts.get(&key).filter(|all| !all.is_empty()) {
                 hosts.insert(name.clone(), Arc::new(build_host(contributions)));
@@ -160,7 +169,17 @@ impl Builder {
                 self.gateways.hosts.remove(gateway);
             }
         }
+        for gateway in std::mem::take(&mut self.changed_gateways) {
+            let is_sharing = self.is_sharing(&gateway);
+            self.shared_names.update(&mut self.gateways, gateway, is_sharing);
+        }
         self.gateways.clone()
+    }
+
+    fn is_sharing(&self, gateway: &str) -> bool {
+        let Some(model) = self.gateways.models.get(gateway) else { return false };
+        let service = self.services.get(&format!("{}/{}", namespace_of(gateway), model.service));
+        service.is_some_and(|service| service.shares_ingress_ports)
     }
 }
 

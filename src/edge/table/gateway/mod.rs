@@ -6,6 +6,7 @@
 mod builder;
 mod conditions;
 mod index;
+mod sharing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -65,6 +66,7 @@ pub struct Gateways {
     models: HashMap<String, Arc<Gateway>>,
     /// The routes by Gateway and host. A wildcard has no `*`; the empty name is any host.
     hosts: HashMap<String, HashMap<String, Arc<VirtualHost>>>,
+    shared: sharing::Names,
 }
 
 impl Gateways {

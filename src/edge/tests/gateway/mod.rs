@@ -2,6 +2,7 @@
 
 mod filters;
 mod matching;
+mod sharing;
 mod tls;
 
 use routing::gateway::ListenerProtocol::{self, Closed, Http, Https, Passthrough};

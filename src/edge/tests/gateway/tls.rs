@@ -160,3 +160,18 @@ async fn each_policy_verifies_the_pod_on_its_own_connection() {
     edge.set("backendtlspolicy/a/all", None);
     assert_eq!(edge.visit(VISITOR, "GET /", &[]).await.nodes, ["plain"]);
 }
+
+#[tokio::test]
+async fn the_server_name_selects_a_gateway_on_the_port_of_the_ingresses() {
+    let mut edge = Fixture::with_pods(&[]);
+    let (ca, secret) = issue("DNS:shop.test").await;
+    edge.set("secret/a/tls", Item::Secret(secret));
+    edge.listeners(vec![Listener { port: 443, ..listener("shop.test", Https) }]);
+    edge.attach("httproute/infra/site", "shop.test", "shop.test", catch_all());
+    edge.share_ports("infra/main", true);
+
+    let client = TlsConnector::from(Arc::new(CaBundle::from_pem(&ca).unwrap().client(&[]).unwrap()));
+    let mut stream = client.connect("shop.test".try_into().unwrap(), connect(VISITOR, edge.https).await).await.unwrap();
+    stream.write_all(b"GET / HTTP/1.1\r\nhost: shop.test\r\n\r\n").await.unwrap();
+    assert_eq!(status(&mut stream).await, 503);
+}

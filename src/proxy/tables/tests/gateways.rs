@@ -82,3 +82,16 @@ fn only_tcp_leads_to_the_edge_and_needs_no_local_endpoint() {
         assert_eq!(frontend.backends.is_empty(), frontend.protocol == Protocol::Udp, "{frontend:?}");
     }
 }
+
+#[test]
+fn only_a_published_port_is_open_on_the_node_and_has_the_source_ranges() {
+    let mut inputs = inputs();
+    let mut gateway = inputs.view.service("a/public").unwrap().clone();
+    gateway.ports[0].is_published = true;
+    gateway.source_ranges = vec!["192.0.2.0/24".into()];
+    inputs.view.set("service/a/public", Some(Item::Service(gateway)));
+
+    let all = services::frontends(&test_network_config(), DataplanePorts::default(), &inputs, "a/public");
+    let open = all.iter().filter(|one| one.outside && one.address.is_none());
+    assert_eq!(Vec::from_iter(open.map(|one| (one.port, one.restricted))), [(30080, false), (8080, true)]);
+}

@@ -11,6 +11,7 @@ mod sharing;
 #[cfg(test)]
 mod tests;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -19,7 +20,8 @@ use objects::ip::{IpFamily, PerFamily};
 use objects::typed::{self, DecodeError, text};
 use state::{Key, Record, State};
 
-use crate::network::{self, IpRanges};
+use super::published_ports::has_node_addresses;
+use crate::network::{self, IpRanges, node_addresses};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::ServiceHeader;
 use crate::object::{event, record, write};
@@ -27,7 +29,7 @@ use crate::{Controller, ReconcileContext, ReconcilePlan};
 use sharing::{Conflict, Usage};
 
 /// The component and the reason of the Event about a request that cannot be met.
-const FAILED: (&str, &str) = ("service-controller", "AllocationFailed");
+pub(super) const FAILED: (&str, &str) = ("service-controller", "AllocationFailed");
 /// Condition type that marks a Service's address as allocated from the pool, so that a node announces it.
 const ASSIGNED: &str = "hactl.io/AddressFromPool";
 
@@ -46,8 +48,8 @@ pub const CONTROLLER: Controller = Controller {
 /// The reason why a Service gets no address from the pool.
 #[derive(Debug, thiserror::Error)]
 enum AllocationError<'a> {
-    #[error("there is no pool of addresses: set load-balancer-pool with `hactl settings set`")]
-    NoPool,
+    #[error("the requested address {0} belongs to a node")]
+    Node(IpAddr),
     #[error("load-balancer-pool has no {0} addresses")]
     NoFamily(IpFamily),
     #[error("every {0} address of load-balancer-pool {1} is taken")]
@@ -91,6 +93,7 @@ impl Allocations {
         family: IpFamily,
         kept: Option<IpAddr>,
         pool: &'a IpRanges,
+        is_node: &dyn Fn(IpAddr) -> bool,
     ) -> Result<IpAddr, AllocationError<'a>> {
         let requested = requested_address(service, family, pool)?;
         if let Some(kept) = kept.filter(|kept| requested.is_none_or(|requested| requested == *kept)) {
@@ -101,8 +104,12 @@ impl Allocations {
         }
 
         let usage = Usage::of(service);
-        let chosen = requested.or_else(|| self.choose(text(&service.metadata.namespace), &usage, family, pool));
+        let chosen =
+            requested.or_else(|| self.choose(text(&service.metadata.namespace), &usage, family, pool, is_node));
         let address = chosen.ok_or(AllocationError::Exhausted(family, pool))?;
+        if is_node(address) {
+            return Err(AllocationError::Node(address));
+        }
         self.check(address, &usage).map_err(|conflict| AllocationError::InUse(address, conflict))?;
         self.add(address, usage);
         Ok(address)
@@ -110,12 +117,21 @@ impl Allocations {
 
     /// Returns an address to share within the namespace, or else a free one. Tenants that install the same chart have
     /// the same key, and must not share by accident.
-    fn choose(&self, namespace: &str, usage: &Usage, family: IpFamily, pool: &IpRanges) -> Option<IpAddr> {
+    fn choose(
+        &self,
+        namespace: &str,
+        usage: &Usage,
+        family: IpFamily,
+        pool: &IpRanges,
+        is_node: &dyn Fn(IpAddr) -> bool,
+    ) -> Option<IpAddr> {
         let shareable =
             self.held.iter().filter(|(_, others)| others.check(usage).is_ok() && others.includes_namespace(namespace));
         let is_usable = |address: &IpAddr| IpFamily::of(*address) == family && pool.overlaps((*address).into());
         // The search passes only addresses that are in use, however large the pool is.
-        let is_free = |address: &IpAddr| !self.held.contains_key(address) && !self.requested.contains(address);
+        let is_free = |address: &IpAddr| {
+            !self.held.contains_key(address) && !self.requested.contains(address) && !is_node(*address)
+        };
         shareable.map(|(address, _)| *address).find(is_usable).or_else(|| pool.addresses(family).find(is_free))
     }
 }
@@ -241,8 +257,7 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Reconc
             };
             holders.insert((is_sharing_unchecked(&service), current.created, key, address), holder);
         }
-        let is_foreign = !network::load_balancer_ingress(&service).is_empty() && !is_from_pool(&service);
-        if network::uses_builtin_load_balancer(&service) && !is_foreign {
+        if network::uses_builtin_load_balancer(&service) && !is_foreign(&service) {
             let families = network::service_families(&service);
             let requests =
                 Vec::from_iter(families.into_iter().map(|family| requested_address(&service, family, &pool)));
@@ -254,6 +269,9 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Reconc
 
     let (mut allocations, staying) = current_allocations(holders.into_values());
     allocations.requested = requested;
+    // A node may have joined with an address of the pool.
+    let nodes = LazyCell::new(|| node_addresses::owners(state));
+    let is_node = |address: IpAddr| nodes.contains_key(&address);
     services.sort_by_key(|(order, _)| *order);
     for (_, (key, current)) in services {
         if plan.writes.is_full() {
@@ -261,19 +279,17 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Reconc
         }
         let mut service = record::read::<Service>(current)?;
         let mut errors = Vec::new();
-        // Without an address, Ingress traffic uses the nodes' own ports.
+        // Otherwise the Service is published at the nodes' addresses.
         if !pool.is_empty() || is_from_pool(&service) {
             let mut addresses = Vec::new();
             for family in network::service_families(&service) {
                 let kept = staying.get(&(key, family)).copied();
-                let allocated = allocations.allocate(&service, family, kept, &pool);
+                let allocated = allocations.allocate(&service, family, kept, &pool, &is_node);
                 addresses.extend(allocated.as_ref().ok().copied().or(kept));
                 errors.extend(allocated.err());
             }
             errors.retain(|error| addresses.is_empty() || !is_tolerated(&service, error));
             publish(service.edit(), &addresses, cx);
-        } else if key.name != network::INGRESS_SERVICE {
-            errors.push(AllocationError::NoPool);
         }
 
         // Both families may fail alike.
@@ -307,6 +323,16 @@ fn publish(service: &mut Service, addresses: &[IpAddr], cx: &ReconcileContext) {
 pub fn is_from_pool(service: &Service) -> bool {
     network::uses_builtin_load_balancer(service)
         && service.status.as_ref().is_some_and(|status| conditions::find(&status.conditions, ASSIGNED).is_some())
+}
+
+/// Returns whether another controller has written the addresses in the Service's status.
+pub(super) fn is_foreign(service: &Service) -> bool {
+    !network::load_balancer_ingress(service).is_empty() && !is_from_pool(service) && !has_node_addresses(service)
+}
+
+/// Returns whether the Service asks for a specific address.
+pub(super) fn requests_address(service: &Service) -> bool {
+    !network::requested_address(service).is_empty() || metallb_annotation(service, "loadBalancerIPs").is_some()
 }
 
 /// Returns the addresses that a Service has received from the pool, which may have changed since.

@@ -1,0 +1,342 @@
+//! Without a pool or a cloud, publishes the ports of LoadBalancer Services at the nodes' own addresses.
+//!
+//! Ports are granted under one key, and recorded in a condition that tenants cannot write. Each Service's addresses are
+//! reconciled under its own key. They have the mode `Proxy`, so that no node intercepts traffic to another machine.
+//! A Service keeps its ports when a pool is set, because DNS records may still lead to the nodes.
+//!
+//! **Invariant:** a port is granted only while no other Service's condition has it. The exceptions are ports 80 and
+//! 443, which only Gateways get, and on which the edge tells them and the Ingresses apart by host.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
+use objects::typed::{self, DecodeError, items, text};
+use routing::gateway::{HTTP_PORT, HTTPS_PORT};
+use state::{ChangeEvent, Key, Record, State};
+
+use super::gateway::gateway_of;
+use super::{ingress, load_balancer};
+use crate::admission::services::is_node_port;
+use crate::network::node_addresses::{self, ServingNode};
+use crate::network::{self, gateway};
+use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::header::ServiceHeader;
+use crate::object::{event, json, query, record, write};
+use crate::{Controller, ReconcileContext, ReconcilePlan, Settings};
+
+/// Type of the condition whose message lists the granted ports, such as `53/UDP,5432/TCP`.
+const GRANTED: &str = "hactl.io/PortsOnNodes";
+/// The ports of SSH, of DHCP clients and of hactl. Each node also keeps the ports on which its programs listen.
+const MACHINE_PORTS: [u16; 11] = [22, 68, 546, 6442, 6443, 6444, 6445, 8472, 10250, 10256, 51871];
+/// Maximum number of ports of one namespace, besides 80 and 443. Every node checks each of them continually.
+const MAX_NAMESPACE_PORTS: usize = 64;
+const SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
+const SERVICE_LABEL: &str = "kubernetes.io/service-name";
+
+/// The controller that publishes Services at the nodes' addresses.
+pub const CONTROLLER: Controller = Controller {
+    name: "published-ports",
+    watches: &[("", "services"), ("", "nodes"), SLICES, (gateway::GROUP, gateway::GATEWAYS)],
+    keys,
+    reconcile: |state, key, cx| if key.name.is_empty() { grant(state, cx) } else { update_addresses(state, key, cx) },
+    resync: |state| published(state).chain([Key::default()]).collect(),
+};
+
+/// A port of a Service.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Port {
+    /// The number to which clients connect.
+    pub number: u16,
+    /// `TCP`, `UDP` or `SCTP`.
+    pub protocol: String,
+}
+
+impl Port {
+    /// Returns whether the port belongs to the edge.
+    pub fn is_shared(&self) -> bool {
+        [HTTP_PORT, HTTPS_PORT].contains(&self.number)
+    }
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.number, self.protocol)
+    }
+}
+
+/// The reason why a Service gets none of its new ports.
+#[derive(Debug, thiserror::Error)]
+enum Rejection {
+    #[error("a specific address is requested")]
+    Address,
+    #[error("port {0} is reserved for the machines")]
+    Reserved(Port),
+    #[error("port {0} is reserved for Ingresses and Gateways, with plain HTTP on port 80 and TLS on port 443")]
+    Edge(Port),
+    #[error("port {0} is shared, and so cannot have loadBalancerSourceRanges")]
+    SourceRanges(Port),
+    #[error("port {0} is in use by another Service")]
+    InUse(Port),
+    #[error("SCTP is not supported")]
+    Sctp,
+    #[error("a namespace can have at most {MAX_NAMESPACE_PORTS} ports")]
+    Limit,
+}
+
+/// The exclusive ports that Services have.
+#[derive(Default)]
+struct Grants<'a> {
+    ports: BTreeSet<Port>,
+    /// Their number by namespace.
+    counts: BTreeMap<&'a str, usize>,
+}
+
+impl<'a> Grants<'a> {
+    fn add(&mut self, key: &'a Key, ports: &BTreeSet<Port>) {
+        for port in ports.iter().filter(|port| !port.is_shared()) {
+            self.ports.insert(port.clone());
+            *self.counts.entry(key.namespace.as_str()).or_default() += 1;
+        }
+    }
+
+    fn check(&self, key: &Key, new: &BTreeSet<Port>) -> Result<(), Rejection> {
+        if let Some(port) = new.intersection(&self.ports).next() {
+            return Err(Rejection::InUse(port.clone()));
+        }
+        let held = self.counts.get(key.namespace.as_str()).copied().unwrap_or(0);
+        let added = new.iter().filter(|port| !port.is_shared()).count();
+        if held + added > MAX_NAMESPACE_PORTS { Err(Rejection::Limit) } else { Ok(()) }
+    }
+}
+
+fn recorded_ports(service: &Service) -> BTreeSet<Port> {
+    let condition = service.status.as_ref().and_then(|status| conditions::find(&status.conditions, GRANTED));
+    let entries = condition.into_iter().flat_map(|condition| condition.message.split(','));
+    let parse = |entry: &str| {
+        let (number, protocol) = entry.split_once('/')?;
+        Some(Port { number: number.parse().ok()?, protocol: protocol.into() })
+    };
+    entries.filter_map(parse).collect()
+}
+
+/// Returns no ports for a Service that another load balancer serves.
+fn desired_ports(service: &Service) -> BTreeSet<Port> {
+    if !network::uses_builtin_load_balancer(service) || load_balancer::is_foreign(service) {
+        return BTreeSet::new();
+    }
+    let ports = service.spec.iter().flat_map(|spec| items(&spec.ports));
+    let ports = ports.filter_map(|port| {
+        let protocol = port.protocol.as_deref().unwrap_or("TCP");
+        Some(Port { number: port.port.try_into().ok()?, protocol: protocol.into() })
+    });
+    ports.collect()
+}
+
+/// Returns the ports that the nodes serve for a Service: those that were granted, and that no edit has invalidated.
+pub fn served_ports(service: &Service) -> BTreeSet<Port> {
+    let mut ports = &recorded_ports(service) & &desired_ports(service);
+    if has_source_ranges(service) {
+        ports.retain(|port| !port.is_shared());
+    }
+    ports
+}
+
+fn has_source_ranges(service: &Service) -> bool {
+    typed::annotation(&service.metadata, network::SOURCE_RANGES_ANNOTATION).is_some_and(|ranges| !ranges.is_empty())
+        || service.spec.as_ref().is_some_and(|spec| !items(&spec.load_balancer_source_ranges).is_empty())
+}
+
+/// Returns whether this controller maintains the addresses in the Service's status.
+pub(super) fn has_node_addresses(service: &Service) -> bool {
+    !recorded_ports(service).is_empty()
+        && network::load_balancer_ingress(service).iter().all(|point| text(&point.ip_mode) == "Proxy")
+}
+
+/// Returns whether a stored Service may have the condition, without parsing it.
+fn may_have_ports(service: &Record) -> bool {
+    std::str::from_utf8(&service.body).is_ok_and(|body| body.contains(GRANTED))
+}
+
+/// The condition outlasts a change of the type, and would take effect again with the next one.
+fn is_relevant(service: &Record) -> bool {
+    ServiceHeader::new(service).is_load_balancer() || may_have_ports(service)
+}
+
+fn is_published(service: &Record) -> bool {
+    ServiceHeader::new(service).is_load_balancer() && may_have_ports(service)
+}
+
+fn published(state: &State) -> impl Iterator<Item = Key> {
+    state.list("", "services", None).filter(|(_, service)| is_published(service)).map(|(key, _)| key.clone())
+}
+
+fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+    let mut versions = event.old.iter().chain(&event.new);
+    match event.key.resource.as_str() {
+        "services" => {
+            let matters = versions.any(|service| is_relevant(service));
+            if matters { vec![Key::default(), event.key.clone()] } else { Vec::new() }
+        }
+        "nodes" if query::changes(event, ServingNode::read) => published(state).collect(),
+        gateway::GATEWAYS if query::changes(event, |object| object.header.generation) => vec![Key::default()],
+        "nodes" | gateway::GATEWAYS => Vec::new(),
+        _ => {
+            let names = versions.filter_map(|slice| slice.header.labels.get(SERVICE_LABEL));
+            let services = names.map(|name| Key::new("", "services", &event.key.namespace, name));
+            services.filter(|key| state.get(key).is_some_and(|service| is_published(service))).collect()
+        }
+    }
+}
+
+fn is_enabled(settings: &Settings) -> bool {
+    settings.cloud.is_none() && settings.network.load_balancer_pool.is_empty()
+}
+
+fn grant(state: &State, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    // The nodes open the ports of the Ingress Service without a grant.
+    let ingress_service = ingress::service_key();
+    let all = state.list("", "services", None);
+    let mut services = Vec::from_iter(all.filter(|(key, service)| is_relevant(service) && **key != ingress_service));
+    services.sort_by_key(|(_, service)| service.created);
+
+    let mut grants = Grants::default();
+    let mut needs_edge = false;
+    for &(key, current) in services.iter().filter(|(_, service)| may_have_ports(service)) {
+        let ports = recorded_ports(&record::decode::<Service>(current)?);
+        needs_edge |= ports.iter().any(Port::is_shared);
+        grants.add(key, &ports);
+    }
+
+    let mut plan = ReconcilePlan::default();
+    if needs_edge && state.get(&ingress_service).is_none() {
+        ingress::create_service(&mut plan, cx);
+    }
+    for (key, current) in services {
+        if plan.writes.is_full() {
+            break;
+        }
+        let mut service = record::read::<Service>(current)?;
+        let mut ports = served_ports(&service);
+        let new = &desired_ports(&service) - &ports;
+        if is_enabled(&cx.settings) && !load_balancer::is_from_pool(&service) {
+            let may_share = new.iter().any(Port::is_shared) && can_share(state, key);
+            let allowed = new.iter().try_for_each(|port| check_port(port, &service, may_share, &cx.settings));
+            if let Err(reason) = allowed.and_then(|()| grants.check(key, &new)) {
+                let message = format!(
+                    "cannot use the nodes' addresses: {reason}. Change that, or set load-balancer-pool with `hactl \
+                     settings set`"
+                );
+                plan.writes.extend(event::warn_once(state, service.raw(), load_balancer::FAILED, &message, cx));
+            } else {
+                grants.add(key, &new);
+                ports.extend(new);
+            }
+        }
+        if ports != recorded_ports(&service) {
+            record_ports(service.edit(), &ports, cx);
+        }
+        plan.writes.extend(service.changed().and_then(|service| write::update_status(key, current, &service, cx)));
+    }
+    Ok(plan)
+}
+
+/// Returns whether the Service belongs to a readable Gateway that has the protocols of the Ingresses on their ports.
+fn can_share(state: &State, service: &Key) -> bool {
+    let Some(object) = gateway_of(state, service).and_then(|key| record::parse(state.get(key)?).ok()) else {
+        return false;
+    };
+    json::items(&object, "spec.listeners").iter().all(|listener| {
+        let other_port = if listener["protocol"] == "HTTP" { HTTPS_PORT } else { HTTP_PORT };
+        listener["port"] != other_port
+    })
+}
+
+fn check_port(port: &Port, service: &Service, may_share: bool, settings: &Settings) -> Result<(), Rejection> {
+    let is_api = settings.masters.iter().any(|master| master.port() == port.number);
+    if load_balancer::requests_address(service) {
+        Err(Rejection::Address)
+    } else if port.protocol == "SCTP" {
+        Err(Rejection::Sctp)
+    } else if is_api || MACHINE_PORTS.contains(&port.number) || is_node_port(port.number) {
+        Err(Rejection::Reserved(port.clone()))
+    } else if port.is_shared() && !may_share {
+        Err(Rejection::Edge(port.clone()))
+    } else if port.is_shared() && has_source_ranges(service) {
+        Err(Rejection::SourceRanges(port.clone()))
+    } else {
+        Ok(())
+    }
+}
+
+fn record_ports(service: &mut Service, ports: &BTreeSet<Port>, cx: &ReconcileContext) {
+    if ports.is_empty() && has_node_addresses(service) {
+        return network::clear_load_balancer_status(service, GRANTED);
+    }
+    let all = &mut service.status.get_or_insert_default().conditions;
+    if ports.is_empty() {
+        return conditions::remove(all, GRANTED);
+    }
+    let message = Vec::from_iter(ports.iter().map(ToString::to_string)).join(",");
+    let granted = StatusConditionFields { kind: GRANTED, status: "True", reason: "Granted", message: &message };
+    conditions::set(all, &granted, cx.now);
+}
+
+fn update_addresses(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
+    let Some(current) = state.get(key).filter(|service| is_published(service)) else { return Ok(plan) };
+    let mut service = record::read::<Service>(current)?;
+    if !is_enabled(&cx.settings) || !has_node_addresses(&service) {
+        return Ok(plan);
+    }
+
+    // If no node seems to serve, the masters may be the ones cut off. An empty list would delete the DNS records.
+    let addresses = serving_addresses(state, key, &service)?;
+    if addresses.is_empty() {
+        return Ok(plan);
+    }
+    let points = addresses.iter().map(|address| LoadBalancerIngress {
+        ip: Some(address.to_string()),
+        ip_mode: Some("Proxy".into()),
+        ..Default::default()
+    });
+    service.edit().status.get_or_insert_default().load_balancer.get_or_insert_default().ingress =
+        Some(points.collect());
+    if let Some(service) = service.changed() {
+        plan.update_status(key, current, &service, cx);
+    }
+    Ok(plan)
+}
+
+fn serving_addresses(state: &State, key: &Key, service: &Service) -> Result<BTreeSet<IpAddr>, DecodeError> {
+    let families = network::service_families(service);
+    let is_local = service.spec.as_ref().is_some_and(|spec| text(&spec.external_traffic_policy) == "Local");
+    if is_local && gateway_of(state, key).is_none() {
+        let names = endpoint_nodes(state, key)?;
+        let nodes = names.iter().filter_map(|name| state.get(name)).filter_map(|node| ServingNode::read(node));
+        return Ok(node_addresses::select(nodes, &families));
+    }
+
+    let ports = recorded_ports(service);
+    let is_site = ports.iter().any(Port::is_shared);
+    let has_tls = ports.iter().any(|port| port.number == HTTPS_PORT);
+    let nodes = node_addresses::serving(state).filter(|node| !is_site || node.serves_site(has_tls));
+    Ok(node_addresses::select(nodes, &families))
+}
+
+/// Returns the nodes on which a Service has a ready endpoint.
+fn endpoint_nodes(state: &State, service: &Key) -> Result<BTreeSet<Key>, DecodeError> {
+    let mut nodes = BTreeSet::new();
+    for (_, slice) in state.list(SLICES.0, SLICES.1, Some(service.namespace.as_str())) {
+        if slice.header.labels.get(SERVICE_LABEL) == Some(service.name.as_str()) {
+            let slice = record::parse(slice)?;
+            let ready = json::items(&slice, "endpoints").iter().filter(|one| one["conditions"]["ready"] != false);
+            nodes.extend(ready.map(|endpoint| Key::node(json::text(endpoint, "nodeName"))));
+        }
+    }
+    Ok(nodes)
+}

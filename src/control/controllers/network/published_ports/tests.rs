@@ -1,0 +1,137 @@
+//! Tests of the ports and addresses of Services in a cluster without a pool.
+
+use objects::typed::TypedJson as _;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::controllers::network::gateway::service_key;
+use crate::harness::{ControllerTestHarness, named, with};
+
+const BOTH: [&str; 2] = ["203.0.113.1", "203.0.113.2"];
+
+/// Returns a cluster whose third node has no public address.
+fn world() -> ControllerTestHarness {
+    let mut world = ControllerTestHarness::with_nodes(3);
+    for index in 0..3 {
+        let key = Key::node(format!("node-{}", index + 1).as_str());
+        let mut all = vec![json!({"type": "InternalIP", "address": format!("198.51.100.{}", index + 1)})];
+        all.extend(BOTH.get(index).map(|address| json!({"type": "ExternalIP", "address": address})));
+        world.put(&with(world.object(&key), "status.addresses", json!(all)), &key);
+    }
+    world
+}
+
+fn port_list(numbers: &[u16]) -> Value {
+    numbers.iter().map(|port| json!({"name": format!("p{port}"), "port": port})).collect()
+}
+
+fn create(world: &mut ControllerTestHarness, name: &str, numbers: &[u16]) -> Key {
+    let key = world.create("", "services", named(name, json!({"type": "LoadBalancer", "ports": port_list(numbers)})));
+    world.settle();
+    key
+}
+
+fn ports(world: &ControllerTestHarness, key: &Key) -> Vec<u16> {
+    served_ports(&Service::from_json(&world.object(key)).expect("a Service")).iter().map(|port| port.number).collect()
+}
+
+fn addresses(world: &ControllerTestHarness, key: &Key) -> Vec<Value> {
+    json::items(&world.object(key), "status.loadBalancer.ingress").iter().map(|point| point["ip"].clone()).collect()
+}
+
+#[test]
+fn a_service_with_a_reserved_port_or_too_many_stays_pending() {
+    let mut world = world();
+    let reserved = [22, 80, 443, 6443, 6444, 10250, 30080].map(|port| vec![port, 5432]);
+    for numbers in reserved.into_iter().chain([Vec::from_iter(1000..1065)]) {
+        let key = create(&mut world, &format!("port-{}", numbers[0]), &numbers);
+        assert!(ports(&world, &key).is_empty() && addresses(&world, &key).is_empty(), "{key}");
+        assert!(world.has_event(&key.name, "AllocationFailed"), "{key}");
+    }
+}
+
+#[test]
+fn no_edit_takes_the_port_of_another_service() {
+    let mut world = world();
+    let older = create(&mut world, "older", &[1000]);
+    let newer = create(&mut world, "newer", &[2000]);
+    world.change(&older, "spec.ports", port_list(&[1000, 2000]));
+    assert_eq!(ports(&world, &older), [1000]);
+    world.settle_and_verify();
+    assert_eq!([&older, &newer].map(|key| ports(&world, key)), [[1000], [2000]]);
+
+    world.change(&newer, "spec.type", json!("NodePort"));
+    world.settle_and_verify();
+    world.change(&newer, "spec.type", json!("LoadBalancer"));
+    assert!(ports(&world, &newer).is_empty());
+    assert_eq!(ports(&world, &older), [1000, 2000]);
+}
+
+#[test]
+fn the_status_follows_the_public_addresses_of_ready_nodes() {
+    let mut world = world();
+    let key = create(&mut world, "db", &[5432]);
+    assert_eq!(addresses(&world, &key), BOTH);
+
+    let node = Key::node("node-1");
+    world.put(&with(world.object(&node), "status.conditions", json!([{"type": "Ready", "status": "False"}])), &node);
+    world.settle();
+    assert_eq!(addresses(&world, &key), [BOTH[1]]);
+}
+
+#[test]
+fn a_local_service_lists_only_the_nodes_of_its_endpoints() {
+    let mut world = world();
+    let key = create(&mut world, "db", &[5432]);
+    world.change(&key, "spec.externalTrafficPolicy", json!("Local"));
+    world.settle();
+    let slice = json!({
+        "metadata": {"name": "db", "namespace": "default", "labels": {SERVICE_LABEL: "db"}},
+        "addressType": "IPv4",
+        "endpoints": [{"addresses": ["192.0.2.77"], "nodeName": "node-2"}],
+    });
+    world.create(SLICES.0, SLICES.1, slice);
+    world.settle();
+    assert_eq!(addresses(&world, &key), [BOTH[1]]);
+}
+
+#[test]
+fn a_later_pool_closes_no_port_and_assigns_no_address_of_a_node() {
+    let mut world = world();
+    let key = create(&mut world, "db", &[5432]);
+    world.settings.network.load_balancer_pool = "198.51.100.1-9".parse().expect("a pool");
+    world.become_leader();
+    world.settle_and_verify();
+    assert_eq!(addresses(&world, &key), ["198.51.100.4"]);
+    assert_eq!(ports(&world, &key), [5432]);
+}
+
+#[test]
+fn another_load_balancer_takes_over() {
+    let mut world = world();
+    let key = create(&mut world, "db", &[5432]);
+    world.put(&with(world.object(&key), "status.loadBalancer.ingress", json!([{"ip": "192.0.2.7"}])), &key);
+    world.settle();
+    assert_eq!(addresses(&world, &key), ["192.0.2.7"]);
+    assert!(ports(&world, &key).is_empty());
+}
+
+#[test]
+fn gateways_share_port_80_unless_they_restrict_their_clients() {
+    let mut world = world();
+    world.enable_gateway_api();
+    let spec = json!({"gatewayClassName": "hactl", "listeners": [{"name": "http", "port": 80, "protocol": "HTTP"}]});
+    let services = ["a", "b"].map(|name| {
+        service_key(&world.create(network::gateway::GROUP, network::gateway::GATEWAYS, named(name, spec.clone())))
+    });
+    world.settle_and_verify();
+    assert!(world.state.get(&ingress::service_key()).is_some());
+    for key in &services {
+        assert_eq!(addresses(&world, key), BOTH);
+    }
+
+    world.change(&services[0], "spec.loadBalancerSourceRanges", json!(["192.0.2.0/24"]));
+    assert!(ports(&world, &services[0]).is_empty());
+    world.settle_and_verify();
+    assert!(addresses(&world, &services[0]).is_empty());
+}
