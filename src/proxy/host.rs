@@ -164,13 +164,16 @@ impl HostNetwork {
 
         tasks.essential("proxy-sysctls", rules.repair_sysctls());
         tasks.essential("proxy-rules", rules.run());
+        let prober = mesh.prober.clone();
         tasks.essential("proxy-routes", routes::run(self.routes.clone(), mesh, changes));
         if family == IpFamily::V6 {
             tasks.essential("proxy-rules-condition", report_secondary_rules(self.link.clone()));
         } else {
             tasks.essential("proxy-pod-settings", publish_pod_settings(self.link.clone(), self.view.clone(), mtu));
         }
-        let _observers = self.start_observers(network, stop);
+        let observers = self.start_observers(network, stop);
+        let name = if family == IpFamily::V4 { "proxy-route-probes" } else { "proxy-route-probes-ipv6" };
+        observers.restarting(name, move || prober.clone().run());
 
         tracing::info!(subnet = %network.subnet, mode = ?network.mode, mtu, "proxy started");
         Ok(tasks.failed().await)

@@ -23,6 +23,7 @@ mod child;
 mod config;
 pub mod dataplane;
 mod digest;
+mod direct;
 mod dns;
 mod error;
 mod feed;

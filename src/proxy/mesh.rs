@@ -9,6 +9,7 @@ use objects::ip::{IpFamily, PerFamily};
 use problem::{Code, Problem};
 
 use crate::digest::digest;
+use crate::direct::{Neighbour, Neighbours};
 use crate::feed::network_state::{NetworkState, node_subnet};
 use crate::tables::NodeNetworkConfig;
 
@@ -20,7 +21,7 @@ pub const WIREGUARD_PORT: u16 = 51871;
 /// The way pod traffic travels between machines, chosen by the setting `pod-network`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PodNetworkMode {
-    /// Uses direct routes to machines on the same link, and VXLAN to all others.
+    /// Uses direct routes to machines on the same link if it carries pod addresses, and VXLAN otherwise.
     Auto,
     /// Uses direct routes only, so all machines must share a link.
     Routes,
@@ -147,6 +148,23 @@ pub struct PodRoutePlan {
     pub peers: BTreeMap<IpNet, PodNetworkPeer>,
     /// One message for each node whose pods cannot be reached, with the reason.
     pub unreachable: Vec<String>,
+    /// The peers for which the tunnel can replace the direct route.
+    pub neighbours: Neighbours,
+}
+
+impl PodRoutePlan {
+    /// Routes through the tunnel to the neighbours for which `is_needed` holds, given their key.
+    pub fn fall_back(&mut self, is_needed: impl Fn(IpAddr) -> bool) {
+        for (subnet, peer) in &mut self.peers {
+            if let Some(neighbour) = self.neighbours.get_mut(&subnet.network())
+                && is_needed(subnet.network())
+            {
+                neighbour.is_tunnelled = true;
+                peer.tunnelled = true;
+                peer.machine = neighbour.tunnel_endpoint;
+            }
+        }
+    }
 }
 
 /// Computes the routes to other machines' pods in the family of `config`. `networks` holds this machine's addresses
@@ -181,6 +199,16 @@ pub fn plan(config: &NodeNetworkConfig, view: &NetworkState, own: &Machine, netw
             let subnets = IpFamily::ALL.into_iter().filter_map(|family| node_subnet(node, family)).collect();
             let wireguard_key = node.wireguard_key.clone();
             let tunnelled = direct.is_none();
+            if config.mode == PodNetworkMode::Auto
+                && !node.hollow
+                && !primary.is_loopback()
+                && let Some(address) = direct
+                && let Some(tunnel_endpoint) = own.tunnel_endpoint(&peer)
+                && let Some(tunnel_source) = own.address(IpFamily::of(tunnel_endpoint))
+            {
+                let neighbour = Neighbour { address, tunnel_source, tunnel_endpoint, is_tunnelled: false };
+                plan.neighbours.insert(subnet.network(), neighbour);
+            }
             plan.peers.insert(subnet.trunc(), PodNetworkPeer { machine, tunnelled, wireguard_key, subnets });
             continue;
         } else {

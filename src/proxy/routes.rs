@@ -42,6 +42,10 @@ pub async fn run(mut channels: Channels, mut mesh: PodRouteReconciler, mut chang
         // IPv6 never makes the node not Ready.
         IpFamily::V6 => Progress::default(),
     };
+    if let Err(error) = mesh.prepare_wireguard().await {
+        tracing::info!(%error, "this machine cannot use pod-network wireguard");
+    }
+    let mut choices = mesh.prober.choices.subscribe();
     loop {
         let pending = rounds.begin();
         let mut view = channels.view.borrow_and_update().clone();
@@ -72,6 +76,7 @@ pub async fn run(mut channels: Channels, mut mesh: PodRouteReconciler, mut chang
         tokio::select! {
             () = changes.next() => {}
             _ = nodes_changed => {}
+            Ok(()) = choices.changed() => {}
             () = tokio::time::sleep(RETRY_INTERVAL), if !unreachable.is_empty() => {}
         }
     }

@@ -119,6 +119,9 @@ impl ClusterSettings {
             require(adds_ipv6 || setting.is_same(new, fixed), setting, &rule)?;
         }
 
+        let keeps_cloud = (self.pod_network == "cloud") == (old.pod_network == "cloud");
+        require(keeps_cloud, setting!(pod_network), "cannot be changed to or from cloud")?;
+
         // These limits apply before a client is known, so no reserve can exempt an administrator.
         for (setting, limit) in [
             (setting!(api_connections), self.api_connections),
@@ -204,6 +207,8 @@ mod tests {
         assert!(!is_allowed(DUAL, ""));
         assert!(!is_allowed(DUAL, &DUAL.replace("fd00:1:", "fd00:3:")));
         assert!(!is_allowed("", &DUAL.replace("/14", "/16")));
-        assert!(!is_allowed("pod-network=vxlan", ""));
+        assert!(is_allowed("pod-network=vxlan", ""));
+        let cloud = ClusterSettings::from_stored(&map("pod-network=cloud"));
+        assert!(ClusterSettings::default().check_change(&cloud).is_err());
     }
 }

@@ -55,9 +55,9 @@ pub struct Settings {
     #[arg(value_name = "CIDR", groups = [COMMON, IMMUTABLE, CLUSTER])]
     pub service_cluster_ip_range: DualCidr,
     /// How pod traffic crosses nodes: `routes` (nodes share a link), `vxlan`, `auto` (either, as needed), `wireguard`
-    /// (encrypted), `cloud` (provider routes) or `none` (you set up routing). Fixed by `init`.
+    /// (encrypted), `cloud` (provider routes) or `none` (you set up routing). Only `init` can choose `cloud`.
     #[arg(long, default_value = "auto", value_parser = units::pod_network)]
-    #[arg(value_name = "WORD", groups = [COMMON, IMMUTABLE, CLUSTER])]
+    #[arg(value_name = "WORD", groups = [COMMON, CLUSTER])]
     pub pod_network: String,
     /// Unused addresses on the nodes' link for Services of type LoadBalancer, such as `192.0.2.10-20`; each is assigned
     /// to one healthy node.

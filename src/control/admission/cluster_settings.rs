@@ -10,8 +10,10 @@ use serde_json::Value;
 use settings::ClusterSettings;
 use state::State;
 
+use super::node_restriction::{HOLLOW, WIREGUARD_KEY};
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest, controller_user};
 use crate::auth::authorizer::AuthorizationAttributes;
+use crate::object::header::NodeHeader;
 use crate::object::record;
 use crate::{cluster_settings, network};
 
@@ -105,6 +107,9 @@ fn check_data(request: &AdmissionRequest<'_>, state: &State) -> Result<(), setti
     let new = cluster_settings::parse(&texts)?;
     let Some(old) = old_texts.as_ref().map(ClusterSettings::from_stored) else { return Ok(()) };
     new.check_change(&old)?;
+    if new.pod_network == "wireguard" && old.pod_network != "wireguard" {
+        check_wireguard(state)?;
+    }
 
     let old_ranges = old.cluster_ranges();
     for (name, range) in new.cluster_ranges().into_iter().filter(|range| !old_ranges.contains(range)) {
@@ -115,6 +120,23 @@ fn check_data(request: &AdmissionRequest<'_>, state: &State) -> Result<(), setti
             );
             return Err(settings::Error::Constraint { name, rule });
         }
+    }
+    Ok(())
+}
+
+/// Checks that every node can follow a change to WireGuard. The pods of one that cannot would be cut off.
+fn check_wireguard(state: &State) -> Result<(), settings::Error> {
+    for (key, node) in state.list("", "nodes", None).filter(|(_, node)| !NodeHeader::new(node).has_taint(HOLLOW)) {
+        let has_key = record::parse(node).is_ok_and(|node| !meta::annotation(&node, WIREGUARD_KEY).is_empty());
+        let obstacle = if !has_key {
+            "has no WireGuard: install the kernel module wireguard there, and restart hactl"
+        } else if !NodeHeader::new(node).is_ready() {
+            "is not Ready: repair or remove it first"
+        } else {
+            continue;
+        };
+        let rule = format!("cannot become wireguard while node {} {obstacle}", key.name);
+        return Err(settings::Error::Constraint { name: "pod-network", rule });
     }
     Ok(())
 }
@@ -136,7 +158,7 @@ mod tests {
     use crate::Services;
     use crate::admission::AdmissionOperation::{Create, Delete, Update};
     use crate::auth::authorizer::UserIdentity;
-    use crate::auth::rbac::testing::{binding, put};
+    use crate::auth::rbac::testing::{apply, binding, put};
 
     /// Returns why a write is rejected, or an empty text.
     fn rejection(user: &str, operation: AdmissionOperation, mut object: Value) -> String {
@@ -148,12 +170,15 @@ mod tests {
         let mut state = State::default();
         put(&mut state, "clusterrolebindings/a", binding("ClusterRole:cluster-admin", &["User:gitops"]));
         put(&mut state, "rolebindings/kube-system/b", binding("ClusterRole:cluster-admin", &["User:addon"]));
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1", "uid": "n1"}});
+        let kind = ServedKindSet::builtin().by_resource("", "nodes").expect("a built-in kind");
+        apply(&mut state, ::state::StoreTransactionOp::put(record::put(kind, &node).expect("complete")));
         let mut services = Services::default();
         services.masters.push("[fd00:9::1]:6443".parse().expect("an address"));
 
         object["metadata"]["namespace"] = settings::NAMESPACE.into();
         object["metadata"]["name"] = settings::NAME.into();
-        let old = json!({"data": {"pod-network": "auto"}});
+        let old = json!({"data": {"cluster-cidr": "10.244.0.0/14"}});
         let mut request = AdmissionRequest {
             kind: ServedKindSet::builtin().by_resource("", "configmaps").expect("a built-in kind"),
             subresource: "",
@@ -185,7 +210,8 @@ mod tests {
         });
         for (object, expected) in [
             (json!({"data": {"event-ttl": "6"}}), "data[event-ttl]"),
-            (json!({"data": {"pod-network": "vxlan"}}), "fixed it at auto"),
+            (json!({"data": {"cluster-cidr": "10.8.0.0/16"}}), "fixed it at 10.244.0.0/14"),
+            (json!({"data": {"pod-network": "wireguard"}}), "node n1 has no WireGuard"),
             (json!({"data": {"authentication-config": "kind: Pod"}}), "data[authentication-config]"),
             (json!({"data": dual}), "a machine's address fd00:9::1"),
             (json!({"binaryData": {"event-ttl": "MWg="}}), "binaryData"),
@@ -203,7 +229,7 @@ mod tests {
             let mut object = json!({"data": data});
             object["metadata"]["annotations"][cluster_settings::CHANGED_BY] = "forged".into();
             assert_eq!(admit("gitops", Update, &mut object), "");
-            assert_eq!(object["data"]["pod-network"], "auto");
+            assert_eq!(object["data"]["cluster-cidr"], "10.244.0.0/14");
             assert_eq!(meta::annotation(&object, cluster_settings::CHANGED_BY), author);
         }
     }

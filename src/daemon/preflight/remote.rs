@@ -80,14 +80,13 @@ pub(super) async fn check(
         if fixed_ranges(&fixed, setting!(cluster_cidr)).is_some_and(|ranges| ranges.secondary.is_some()) {
             host::ipv6(preflight.findings).await;
         }
-        if let Some(pod_network) = fixed.get(setting!(pod_network).name) {
-            let routes = routes::read()?;
-            let prefix = rpc::link::interface_prefix(&cluster.cluster_id);
-            ranges(&fixed, &routes, &prefix, preflight.findings);
-            if !routes.iter().any(|route| route.interface.starts_with(&prefix)) {
-                host::tunnel(pod_network, preflight.findings).await;
-                preflight.tunnel(pod_network, &cluster, &routes).await;
-            }
+        let pod_network = ClusterSettings::from_stored(&fixed).pod_network.clone();
+        let routes = routes::read()?;
+        let prefix = rpc::link::interface_prefix(&cluster.cluster_id);
+        ranges(&fixed, &routes, &prefix, preflight.findings);
+        if !routes.iter().any(|route| route.interface.starts_with(&prefix)) {
+            host::tunnel(&pod_network, preflight.findings).await;
+            preflight.tunnel(&pod_network, &cluster, &routes).await;
         }
     }
     if preflight.firewall.is_some() {

@@ -134,8 +134,7 @@ fn immutable_settings_cannot_be_overridden() {
     let other = [("service-cluster-ip-range", "10.55.0.0/16")];
     resolve("").expect("defaults").check_immutable(&map(&other)).expect("a default never conflicts");
     let settings = resolve_all("", &[], &other).expect("recorded");
-    let fixed =
-        map(&[("cloud-provider", "none"), ("cluster-cidr", "10.244.0.0/14"), ("pod-network", "auto"), other[0]]);
+    let fixed = map(&[("cloud-provider", "none"), ("cluster-cidr", "10.244.0.0/14"), other[0]]);
     assert_eq!(settings.immutable_values(), fixed);
     assert!(settings.is_default(setting!(cluster_cidr)) && !settings.is_default(setting!(service_cluster_ip_range)));
 }

@@ -77,14 +77,14 @@ async fn changes_take_effect_and_are_audited_to_the_last() {
 async fn a_server_side_apply_takes_over_seeded_values() {
     let one = start_first_master_with(|config| {
         config.cluster_settings.set("event-ttl", "2h");
-        config.cluster_settings.set("pod-network", "vxlan");
+        config.cluster_settings.set("cluster-cidr", "10.8.0.0/16");
     })
     .await;
     one.wait_for_leader().await;
     wait_until_stored(&one).await;
 
     let mut api = one.api().await;
-    for mut data in [json!({"event-ttl": "3h", "pod-network": "vxlan"}), json!({"max-pods": "7"})] {
+    for mut data in [json!({"event-ttl": "3h", "cluster-cidr": "10.8.0.0/16"}), json!({"max-pods": "7"})] {
         let metadata = json!({"name": "hactl-settings"});
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
         let request = Request::patch(format!("https://kubernetes{SETTINGS}?fieldManager=gitops"))
@@ -94,8 +94,8 @@ async fn a_server_side_apply_takes_over_seeded_values() {
         assert_eq!(response.status(), StatusCode::OK);
 
         let (_, stored) = api.send(Method::GET, SETTINGS, Value::Null).await;
-        data["pod-network"] = "vxlan".into();
-        for name in ["event-ttl", "max-pods", "pod-network"] {
+        data["cluster-cidr"] = "10.8.0.0/16".into();
+        for name in ["event-ttl", "max-pods", "cluster-cidr"] {
             assert_eq!(stored["data"][name], data[name], "{name}");
         }
     }

@@ -260,7 +260,8 @@ fn describe(
         (_, RouteKind::Direct) => {
             let remedy = format!(
                 "Let the firewalls of both nodes pass the pod range {pods}. If the network between them drops or does \
-                 not route these addresses, as clouds do, use the setting pod-network: vxlan"
+                 not route these addresses, as clouds do, open UDP port {VXLAN_PORT} between the nodes, so that \
+                 pod-network auto can use its tunnel"
             );
             blocked(Code::RouteBlocked, &lost, &remedy)
         }
@@ -301,7 +302,7 @@ mod tests {
         for (finding, code, text) in [
             (TUNNEL, Code::TunnelBlocked, "8472 for incoming packets on nodes a, b."),
             (Finding { direction: Direction::Both, ..TUNNEL }, Code::TunnelBlocked, "ufw allow 8472/udp"),
-            (Finding { route: RouteKind::Direct, ..TUNNEL }, Code::RouteBlocked, "pod-network: vxlan"),
+            (Finding { route: RouteKind::Direct, ..TUNNEL }, Code::RouteBlocked, "open UDP port 8472"),
             (Finding { kind: Kind::LargePackets, ..TUNNEL }, Code::MTUBlackHole, "an MTU of at least 1500"),
             (Finding { kind: Kind::Loss, ..TUNNEL }, Code::PacketLoss, "on the way to nodes a, b"),
         ] {

@@ -26,8 +26,10 @@ use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Error;
+use crate::channels::publish;
+use crate::direct::Prober;
 use crate::feed::network_state::NetworkState;
-use crate::mesh::{self, Machine, PodNetworkMode, PodNetworkPeer, VXLAN_PORT};
+use crate::mesh::{self, Machine, PodNetworkMode, PodNetworkPeer, PodRoutePlan, VXLAN_PORT};
 use crate::tables::{NodeNetworkConfig, gateway};
 
 /// The routing protocol number that marks hactl's routes. `ip route show proto 104` lists them.
@@ -266,10 +268,12 @@ pub struct PodRouteReconciler {
     key_file: PathBuf,
     /// The tunnels' interface indexes by underlay family, and the peers, as last applied.
     applied: (PerFamily<u32>, BTreeMap<IpNet, PodNetworkPeer>),
-    /// This machine's public WireGuard key; empty until the interface is configured.
+    /// This machine's public WireGuard key; empty if the kernel has no WireGuard.
     pub wireguard_key: String,
     /// The result of [`mesh::overlap`] at the last `reconcile`.
     pub overlap: Option<Problem>,
+    /// Chooses between the direct route and the tunnel. The caller runs it.
+    pub prober: Prober,
 }
 
 impl PodRouteReconciler {
@@ -277,6 +281,7 @@ impl PodRouteReconciler {
     pub fn new(config: NodeNetworkConfig, own: IpAddr, key_file: PathBuf) -> Result<Self, Error> {
         Ok(Self {
             netlink: RtnetlinkConnection::open()?,
+            prober: Prober::new(&config),
             config,
             node_address: own,
             key_file,
@@ -298,7 +303,10 @@ impl PodRouteReconciler {
     /// Fails if the kernel does not support the pod network mode or rejects a change, or if the MTU is too small.
     pub async fn reconcile(&mut self, view: &NetworkState) -> Result<(u32, Vec<String>), Error> {
         let family = self.family();
-        let snapshot = self.netlink.snapshot(family).await?;
+        let mut snapshot = self.netlink.snapshot(family).await?;
+        if self.remove_other_tunnels(&snapshot).await? {
+            snapshot = self.netlink.snapshot(family).await?;
+        }
         let secondary = view.node(&self.config.node).map_or("", |node| node.secondary_address.as_str());
         let own = Machine::new(self.node_address, secondary);
         let mtu = self.inner_mtu(&snapshot, self.node_address);
@@ -309,8 +317,12 @@ impl PodRouteReconciler {
         }
 
         let networks = self.inspect_host_networks(&snapshot);
-        let mesh::PodRoutePlan { peers, mut unreachable } = mesh::plan(&self.config, view, &own, &networks);
-        let tunnels = self.ensure_tunnels(&snapshot, &own, &peers, &mut unreachable).await?;
+        let mut plan = mesh::plan(&self.config, view, &own, &networks);
+        self.choose_paths(&snapshot, &mut plan);
+        let tunnels = self.ensure_tunnels(&snapshot, &own, &mut plan).await?;
+        let PodRoutePlan { peers, mut unreachable, neighbours } = plan;
+        publish(&self.prober.neighbours, neighbours);
+
         let desired = (tunnels, peers);
         if self.config.mode == PodNetworkMode::WireGuard && family == IpFamily::V4 && desired != self.applied {
             let interface = tunnel_name(&self.config.prefix, IpFamily::V4);
@@ -323,6 +335,64 @@ impl PodRouteReconciler {
         }
         self.applied = desired;
         Ok((mtu, unreachable))
+    }
+
+    /// Finds this machine's WireGuard key in the other modes, with a temporary interface. The masters then know that
+    /// the cluster can change to WireGuard, and no node has to wait for a key when it does.
+    ///
+    /// # Errors
+    /// Fails if the kernel has no WireGuard.
+    pub async fn prepare_wireguard(&mut self) -> Result<(), Error> {
+        if self.family() != IpFamily::V4 || self.config.mode == PodNetworkMode::WireGuard {
+            return Ok(());
+        }
+        // Each node of a machine needs its own.
+        let name = format!("{}k{}", self.config.prefix, hex::encode(&crate::digest::digest(&self.config.node)[..3]));
+        let handle = &self.netlink.handle;
+        if let Err(error) = handle.link().add(LinkWireguard::new(&name).down().build()).execute().await
+            && !has_code(&error, libc::EEXIST)
+        {
+            return Err(Error::context(&name)(error));
+        }
+
+        let index = self.netlink.link(&name).await?.header.index;
+        let key = super::wireguard::configure(&name, &self.key_file, &BTreeMap::new()).await;
+        handle.link().del(index).execute().await.map_err(Error::context(&name))?;
+        self.wireguard_key = key?;
+        Ok(())
+    }
+
+    /// Removes the tunnels of other modes, which the rules do not guard. Returns whether there were any.
+    async fn remove_other_tunnels(&self, snapshot: &NetlinkSnapshot) -> Result<bool, Error> {
+        let mut has_removed = false;
+        for underlay in IpFamily::ALL {
+            let Some(tunnel) = snapshot.link_by_name(&tunnel_name(&self.config.prefix, underlay)) else { continue };
+            let is_vxlan = tunnel.attributes.iter().any(|attribute| matches!(attribute, LinkAttribute::Address(_)));
+            let is_wanted = match self.config.mode {
+                PodNetworkMode::Auto | PodNetworkMode::Vxlan => is_vxlan,
+                PodNetworkMode::WireGuard => !is_vxlan,
+                PodNetworkMode::Routes | PodNetworkMode::None => false,
+            };
+            if !is_wanted
+                && let Err(error) = self.netlink.handle.link().del(tunnel.header.index).execute().await
+                && !has_code(&error, libc::ENODEV)
+            {
+                return Err(Error::context("removing the tunnel")(error));
+            }
+            has_removed |= !is_wanted;
+        }
+        Ok(has_removed)
+    }
+
+    /// Applies the prober's choices to the plan. Without one, as after a restart, a neighbour keeps its path.
+    fn choose_paths(&self, snapshot: &NetlinkSnapshot, plan: &mut PodRoutePlan) {
+        let tunnels = IpFamily::ALL.map(|underlay| snapshot.link_by_name(&tunnel_name(&self.config.prefix, underlay)));
+        let indexes = Vec::from_iter(tunnels.into_iter().flatten().map(|tunnel| Some(tunnel.header.index)));
+        let routes = snapshot.routes.iter().filter(|route| indexes.contains(&interface(route)));
+        let tunnelled = BTreeSet::from_iter(routes.filter_map(destination).map(|subnet| subnet.network()));
+
+        let choices = self.prober.choices.borrow();
+        plan.fall_back(|id| choices.get(&id).copied().unwrap_or_else(|| tunnelled.contains(&id)));
     }
 
     /// Returns the size of the largest packet that fits into a tunnel from the machine's address `local`.
@@ -442,13 +512,12 @@ impl PodRouteReconciler {
     }
 
     /// Returns the indexes of the tunnels by underlay family. It fails only for the tunnel that the mode prescribes,
-    /// and adds the failures of others to `unreachable`.
+    /// and adds the failures of others that a route needs to the plan.
     async fn ensure_tunnels(
         &self,
         snapshot: &NetlinkSnapshot,
         own: &Machine,
-        peers: &BTreeMap<IpNet, PodNetworkPeer>,
-        unreachable: &mut Vec<String>,
+        plan: &mut PodRoutePlan,
     ) -> Result<PerFamily<u32>, Error> {
         if self.config.mode == PodNetworkMode::WireGuard {
             let name = tunnel_name(&self.config.prefix, IpFamily::V4);
@@ -456,19 +525,22 @@ impl PodRouteReconciler {
             return Ok(IpFamily::ALL.into_iter().map(|underlay| (underlay, index)).collect());
         }
 
-        let used =
-            BTreeSet::from_iter(peers.values().filter(|peer| peer.tunnelled).map(|peer| IpFamily::of(peer.machine)));
+        let used = BTreeSet::from_iter(
+            plan.peers.values().filter(|peer| peer.tunnelled).map(|peer| IpFamily::of(peer.machine)),
+        );
+        let probed = BTreeSet::from_iter(plan.neighbours.values().map(|one| IpFamily::of(one.tunnel_endpoint)));
         let mut tunnels = PerFamily::default();
         for underlay in IpFamily::ALL {
             let Some(local) = own.address(underlay) else { continue };
             let is_prescribed = self.config.mode == PodNetworkMode::Vxlan && underlay == own.primary;
-            if !is_prescribed && !used.contains(&underlay) {
+            if !is_prescribed && !used.contains(&underlay) && !probed.contains(&underlay) {
                 continue;
             }
             match self.ensure_tunnel(snapshot, tunnel_name(&self.config.prefix, underlay), local).await {
                 Ok(index) => *tunnels.slot(underlay) = Some(index),
                 Err(error) if is_prescribed => return Err(error),
-                Err(error) => unreachable.push(error.to_string()),
+                Err(error) if used.contains(&underlay) => plan.unreachable.push(error.to_string()),
+                Err(error) => tracing::debug!(%error, "the direct routes have no tunnel to fall back to"),
             }
         }
         Ok(tunnels)
@@ -657,6 +729,34 @@ mod tests {
                 netlink.clear("hbench", test_network(family).pods).await?;
             }
             shell(r#"test -z "$(ip route show proto 104; ip -6 route show proto 104; ip link show type vxlan)""#)
+        });
+        ran.unwrap_or_else(|error| panic!("{error}"));
+    }
+
+    #[test]
+    fn routes_follow_the_probes_and_the_mode_and_survive_a_restart() {
+        let ran = isolated(async || {
+            shell(MACHINE)?;
+            for (mode, choice, expected) in [
+                (PodNetworkMode::Auto, None, "eth0"),
+                (PodNetworkMode::Auto, Some(true), "hbencht"),
+                (PodNetworkMode::Auto, None, "hbencht"),
+                (PodNetworkMode::Auto, Some(false), "eth0"),
+                (PodNetworkMode::Vxlan, Some(false), "hbencht"),
+                (PodNetworkMode::Routes, Some(true), "eth0"),
+            ] {
+                for (family, subnet) in [(IpFamily::V4, "10.244.1.0/24"), (IpFamily::V6, "fd00:244:0:1::/64")] {
+                    let subnet: IpNet = subnet.parse()?;
+                    let mut reconciler = reconciler(family);
+                    reconciler.config.mode = mode;
+                    let choices = BTreeMap::from_iter(choice.map(|choice| (subnet.network(), choice)));
+                    publish(&reconciler.prober.choices, choices);
+                    reconciler.reconcile(&view()).await?;
+                    let found = reconciler.netlink.route_interface(subnet).await?;
+                    assert_eq!(found.as_deref(), Some(expected), "{mode:?} {choice:?} {subnet}");
+                }
+            }
+            shell(r#"test -z "$(ip link show type vxlan)""#)
         });
         ran.unwrap_or_else(|error| panic!("{error}"));
     }

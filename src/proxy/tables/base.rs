@@ -188,9 +188,12 @@ fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
     // Neighbour discovery has other sources, and `link` has checked all IPv6 packets.
     let check_source =
         if ip == "ip" { format!(r#"iifname "{bridge}" ip saddr != {subnet} drop"#) } else { String::new() };
+    // `crate::direct` has read its probes by now. A firewall would log them, and the kernel would reject them.
+    let route_probes = format!("{ip} daddr {} udp dport {DETECTOR_PORT}", subnet.network());
     let input = format!(
         r#"type filter hook input priority -1
            {check_source}
+           {route_probes} drop
            iifname "{bridge}" ct direction original jump police
            {RECORD_CONTACT}
            {counted} iifname != "lo" jump tally"#

@@ -51,6 +51,7 @@ const VALUES: &[(&str, &str)] = &[
     ("node-eviction-limit", "3"),
     ("node-monitor-grace-period", "7s"),
     ("pod-eviction-timeout", "30s"),
+    ("pod-network", "routes"),
     ("registries", "mirrors:\n  registry.example:\n    endpoint:\n    - mirror.example\nconfigs: {}\n"),
     ("snapshot-dir", "DIR/snapshots"),
     ("snapshot-interval", "1s"),

@@ -341,8 +341,9 @@ fn local(machine: &ExaminedMachine, findings: &mut PreflightFindings) {
     // IPv6 ranges that are added later have passed no preflight check.
     if settings.cluster_cidr.secondary.is_some() {
         let prefix = rpc::link::interface_prefix(&installation.cluster_id);
-        let checked =
-            routes::read().map(|routes| remote::ranges(&settings.immutable_values(), &routes, &prefix, findings));
+        let mut values = settings.immutable_values();
+        values.insert(crate::setting!(pod_network).name.to_owned(), settings.pod_network.clone());
+        let checked = routes::read().map(|routes| remote::ranges(&values, &routes, &prefix, findings));
         findings.require(PreflightCheck::Ranges, checked);
     }
     let now = rpc::pki::unix_now();
