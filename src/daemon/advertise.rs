@@ -201,6 +201,8 @@ struct AdvertisedAddressRecord {
     has_no_subnet: bool,
     /// When the advertised address last changed, in seconds since 1970.
     changed_at: Option<i64>,
+    /// The address that one-to-one NAT gives the machine, which its node announces.
+    outer: Option<IpAddr>,
 }
 
 impl AdvertisedAddressRecord {
@@ -248,9 +250,29 @@ pub fn set_advertised(data_dir: &Path, (api, peer): (String, String)) -> Result<
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => return Err(error).with_context(|| format!("failed to read {}", kubeconfig.display())),
     }
-    AdvertisedAddressRecord { changed_at: Some(rpc::pki::unix_now()), ..AdvertisedAddressRecord::load(data_dir) }
-        .save(data_dir)?;
+    let mut record = AdvertisedAddressRecord::load(data_dir);
+    record.changed_at = Some(rpc::pki::unix_now());
+    if let (Some(outer), Ok(address)) = (&mut record.outer, master::host(&api).parse::<IpAddr>()) {
+        *outer = address;
+    }
+    record.save(data_dir)?;
     installation.save(data_dir)
+}
+
+/// Records the address that one-to-one NAT gives this machine. Its node announces it, unless `node-ip` is set.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn set_outer_address(data_dir: &Path, address: IpAddr) -> Result<()> {
+    AdvertisedAddressRecord { outer: Some(address), ..AdvertisedAddressRecord::load(data_dir) }.save(data_dir)
+}
+
+/// Returns whether a master that advertises `current` may be behind NAT at `outer`, as a joining machine claims.
+fn may_adopt(interfaces: &InterfaceAddresses, current: IpAddr, outer: IpAddr) -> bool {
+    let is_inner = interfaces.is_usable(current) && !crate::nat::is_public(current);
+    let is_elsewhere =
+        interfaces.on_link_with(outer).is_none() && validate_advertised_ip(interfaces, outer, false).is_ok();
+    (is_inner || current == outer) && is_elsewhere
 }
 
 /// Whether a master's advertised IP address is still assigned to its machine.
@@ -275,6 +297,9 @@ fn address_presence(
         return AddressState::Present(
             (interfaces.primary(interface, IpFamily::V4) == Some(address)).then(|| interface.to_owned()),
         );
+    }
+    if record.outer == Some(address) {
+        return AddressState::BehindNat;
     }
     if record.address != Some(address) {
         return if interfaces.may_be_nat(address) { AddressState::BehindNat } else { AddressState::Missing };
@@ -302,6 +327,10 @@ pub(crate) struct HostAddressWatcher {
     pub master: watch::Sender<master::AddressChanges>,
     /// Publishes the master addresses that the kubelet must never forget.
     pub pinned_masters: watch::Sender<Vec<String>>,
+    /// Receives from the master the outer address that a joining machine has found for it.
+    pub proposed: watch::Sender<Option<IpAddr>>,
+    /// Publishes the machine's outer address to the kubelet.
+    pub outer: watch::Sender<Option<IpAddr>>,
 }
 
 impl HostAddressWatcher {
@@ -318,6 +347,8 @@ impl HostAddressWatcher {
             replacement: None,
             missing_polls: 0,
             master: watch::Sender::default(),
+            proposed: watch::Sender::default(),
+            outer: watch::Sender::new(AdvertisedAddressRecord::load(data_dir).outer),
         };
 
         // The certificate must not lose these addresses until the first poll, which also reports an error.
@@ -355,7 +386,12 @@ impl HostAddressWatcher {
         self.pinned_masters.send_if_modified(|known| std::mem::replace(known, pinned) != *known);
         let Some(role) = installation.master else { return Ok(()) };
         let record = AdvertisedAddressRecord::load(&self.data_dir);
+        self.outer.send_replace(record.outer);
         let advertised = (role.advertise_api, role.advertise_peer);
+        if let Some(outer) = self.proposed.send_replace(None) {
+            return self.adopt(&advertised, outer);
+        }
+
         let state = master::AddressChanges {
             problem: self.check_master(&advertised, &record)?,
             advertised: Some(advertised).filter(|advertised| Some(advertised) != self.initial.as_ref()),
@@ -364,6 +400,21 @@ impl HostAddressWatcher {
         };
         self.master.send_if_modified(|known| std::mem::replace(known, state) != *known);
         Ok(())
+    }
+
+    /// Makes the master and its node announce a proposed outer address, if it is plausible.
+    fn adopt(&self, (api, peer): &(String, String), outer: IpAddr) -> Result<()> {
+        let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
+        let current = master::host(api);
+        if !current.parse().is_ok_and(|current| may_adopt(&interfaces, current, outer)) {
+            tracing::warn!("a joining machine reaches this master at {outer}, but it keeps its address {current}");
+            return Ok(());
+        }
+
+        tracing::warn!("this machine is behind NAT, and announces {outer} from now on");
+        set_outer_address(&self.data_dir, outer)?;
+        let moved = |text: &String| text.replacen(current, &outer.to_string(), 1);
+        set_advertised(&self.data_dir, (moved(api), moved(peer)))
     }
 
     /// Switches the master to a new machine address if there is one; otherwise returns the problem with the current
@@ -388,8 +439,14 @@ impl HostAddressWatcher {
             AddressState::Present(interface) => {
                 let has_no_subnet = interfaces.has_no_subnet(address);
                 let changed_at = record.changed_at;
-                let current =
-                    AdvertisedAddressRecord { machine, address: Some(address), interface, has_no_subnet, changed_at };
+                let current = AdvertisedAddressRecord {
+                    machine,
+                    address: Some(address),
+                    interface,
+                    has_no_subnet,
+                    changed_at,
+                    outer: None,
+                };
                 if current != *record {
                     current.save(&self.data_dir)?;
                 }
@@ -517,6 +574,24 @@ mod tests {
         assert!(validate_advertised_ip(&machine, own, true).is_ok());
         for wrong in ["fe80::5", "2001:db8::6", "::ffff:192.0.2.1"] {
             assert!(validate_advertised_ip(&machine, wrong.parse().expect(wrong), true).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn only_a_private_address_yields_to_an_outer_one() {
+        let machine = interfaces(&[("lo", "127.0.0.1/8"), ("eth0", "10.0.0.5/24"), ("eth1", "192.0.2.5/24")]);
+        for (current, outer, expected) in [
+            ("10.0.0.5", "203.0.113.1", true),
+            ("10.0.0.5", "172.16.0.1", true),
+            ("203.0.113.1", "203.0.113.1", true),
+            ("203.0.113.1", "203.0.113.2", false),
+            ("192.0.2.5", "203.0.113.1", false),
+            ("127.0.0.1", "203.0.113.1", false),
+            ("10.0.0.5", "10.0.0.6", false),
+            ("10.0.0.5", "0.0.0.0", false),
+        ] {
+            let is_adopted = may_adopt(&machine, current.parse().expect(current), outer.parse().expect(outer));
+            assert_eq!(is_adopted, expected, "{current} to {outer}");
         }
     }
 

@@ -111,6 +111,7 @@ pub(crate) fn node_config(
         runtime_endpoint: settings.docker_host.clone(),
         masters,
         pinned_masters: Default::default(),
+        outer_address: Default::default(),
         node_ips: settings.node_ip.clone(),
         external_ips: settings.node_external_ip.clone(),
         api_port: settings.kubelet_port,

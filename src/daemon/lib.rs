@@ -21,6 +21,7 @@ pub mod docker_host;
 mod error;
 pub mod installation;
 pub mod lock;
+pub mod nat;
 pub mod preflight;
 pub mod prepare;
 pub mod process;

@@ -33,6 +33,7 @@ pub struct ClusterInitOptions {
 }
 
 /// Parameters for joining a machine to an existing cluster.
+#[derive(Clone)]
 pub struct MachineJoinOptions {
     /// The data directory to prepare.
     pub data_dir: PathBuf,

@@ -114,6 +114,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         config.commit = commit.to_owned();
         config.agent = Some(agent.clone());
         config.address = addresses.master.clone();
+        config.proposed_address = addresses.proposed.clone();
         config.health = master_health;
         config.ready = master_ready;
         config.disk = disk.clone();
@@ -130,6 +131,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         let config = kubelet::Config {
             proxy: Some(link.clone()),
             pinned_masters: addresses.pinned_masters.clone(),
+            outer_address: addresses.outer.clone(),
             agent: Some(agent),
             policy: follower.policy.clone(),
             cluster_settings: follower.from_session.clone(),

@@ -41,6 +41,8 @@ pub struct Config {
     /// Addresses that the Node reports as InternalIP: at most one of each family, the primary one first. Those that
     /// are missing are detected.
     pub node_ips: Vec<std::net::IpAddr>,
+    /// The address that one-to-one NAT gives the machine. It replaces the detected InternalIP, and may change.
+    pub outer_address: tokio::sync::watch::Sender<Option<std::net::IpAddr>>,
     /// Addresses that the Node reports as ExternalIP: at most one of each family.
     pub external_ips: Vec<std::net::IpAddr>,
     /// TCP port of the kubelet's read-only API, or 0 to serve it only through the masters.

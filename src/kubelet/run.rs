@@ -177,8 +177,13 @@ impl Kubelet {
 
         let configured_masters = [config.masters.clone(), config.pinned_masters.borrow().clone()].concat();
         uplink.set_addresses(session::master_addresses(&checkpoint, &configured_masters));
-        let mut address =
-            NodeAddressTracker::new(host.clone(), uplink.clone(), &config.node_ips, &checkpoint.machine.address);
+        let mut address = NodeAddressTracker::new(
+            host.clone(),
+            uplink.clone(),
+            &config.node_ips,
+            config.outer_address.subscribe(),
+            &checkpoint.machine.address,
+        );
         address.start(checkpoint.is_dual_stack()).await;
 
         let ownership = NodeOwnership::new(host.machine_id(&config.data_dir), address.local(), &checkpoint);

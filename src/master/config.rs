@@ -91,6 +91,8 @@ pub struct Config {
     /// Overrides the two advertised addresses while the master runs. Read the current addresses with
     /// [`Config::member`].
     pub address: tokio::sync::watch::Sender<AddressChanges>,
+    /// Receives the outer address that a joining machine has found for this master, the cluster's only machine.
+    pub proposed_address: tokio::sync::watch::Sender<Option<IpAddr>>,
     /// The cluster's settings in effect. They follow the applied state from the moment that the store is open.
     pub cluster_settings: crate::settings::Channel,
     /// The Raft heartbeat interval and election timeouts.
@@ -168,6 +170,7 @@ impl Config {
             port_limits: ListenerConnectionLimits::default(),
             api_names: Vec::new(),
             address: Default::default(),
+            proposed_address: Default::default(),
             ready: Default::default(),
             virtual_ip_key: Default::default(),
             founder: String::new(),

@@ -1,13 +1,14 @@
 //! `hactl cluster join`: adds this machine to a cluster as a master, a node or both.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use daemon::installation::{ADMIN_KUBECONFIG, Installation};
 use daemon::prepare::{self, MachineJoinOptions};
-use daemon::settings::SettingFlags;
-use daemon::{advertise, systemd};
+use daemon::settings::{SettingFlags, Settings};
+use daemon::{advertise, nat, setting, systemd};
 
 use super::preflight::PreflightFlags;
 use super::recovery::next_steps;
@@ -15,7 +16,7 @@ use super::{init, node_role, readiness};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::flags::{self, DataDirFlag};
-use crate::cli::output::ProgressLine;
+use crate::cli::output::{ProgressLine, note};
 use crate::cli::version::warn_if_unoptimized;
 
 /// Timeout for a new master to catch up and become a Raft voter.
@@ -91,7 +92,7 @@ impl ClusterJoinArgs {
         let token =
             self.token.clone().context("--token is required; `hactl cluster token create` on a master prints one")?;
         rpc::token::JoinToken::parse(&token)?;
-        let options = MachineJoinOptions {
+        let mut options = MachineJoinOptions {
             data_dir: data_dir.clone(),
             name: name.clone(),
             address,
@@ -102,11 +103,19 @@ impl ClusterJoinArgs {
             flags: self.flags.clone(),
         };
         warn_if_unoptimized();
+        let outer = apply_nat(&mut options, self.advertise.as_deref(), &settings).await?;
+        let mut checked = options.clone();
+        if let Some(outer) = outer {
+            checked.flags.set(setting!(node_ip), outer.to_string());
+        }
         self.preflight
-            .run(&data_dir, |ignored| daemon::preflight::check_join(&options, self.foreground, ignored))
+            .run(&data_dir, |ignored| daemon::preflight::check_join(&checked, self.foreground, ignored))
             .await?;
         let progress = ProgressLine::start(format!("joining through {}", options.address));
         let installation = prepare::join_after_preflight(options).await?;
+        if let Some(outer) = outer {
+            advertise::set_outer_address(&data_dir, outer)?;
+        }
         progress.done("registered");
         let announce = async {
             announce(&data_dir, &installation).await?;
@@ -133,6 +142,30 @@ impl ClusterJoinArgs {
         let announce = readiness::wait(data_dir, &installation, !systemd::is_used(self.foreground), Duration::ZERO);
         init::serve(data_dir, &installation, self.foreground, &self.flags, announce).await
     }
+}
+
+/// Returns this machine's outer address behind one-to-one NAT, unless the user has chosen another, and makes a joining
+/// master advertise it. `given` is the value of `--advertise`.
+pub(super) async fn apply_nat(
+    options: &mut MachineJoinOptions,
+    given: Option<&str>,
+    settings: &Settings,
+) -> Result<Option<IpAddr>> {
+    let found = nat::detect(options, settings).await?;
+    if let Some(address) = found.master {
+        note(format!("the master is behind NAT, and announces {address} from now on"));
+    }
+
+    let Some(own) = found.own else { return Ok(None) };
+    let host = own.to_string();
+    if given.is_some_and(|given| given != host) || settings.node_ip.first().is_some_and(|given| *given != own) {
+        return Ok(None);
+    }
+    note(format!("this machine is behind NAT, and announces {own}"));
+    if options.master.is_some() {
+        options.master = Some(advertise::advertised_addresses(Some(host.as_str()), None, settings)?);
+    }
+    Ok(Some(own))
 }
 
 /// Waits until the installation's master, if it has one, is a Raft voter, and prints the result.

@@ -17,7 +17,7 @@ use super::host::{self, master_ports, public_port};
 use crate::error::{ErrorContextExt, Result};
 use crate::routes::{self, HostRoute};
 use crate::settings::{ClusterSettings, ResolvedSettings, SettingDefinition, find};
-use crate::{advertise, prepare, setting};
+use crate::{advertise, nat, prepare, setting};
 
 /// Clock offset from the master above which the preflight check warns.
 const CLOCK_WARNING: Duration = Duration::from_secs(5);
@@ -87,6 +87,8 @@ pub(super) async fn check(
         if !routes.iter().any(|route| route.interface.starts_with(&prefix)) {
             host::tunnel(&pod_network, preflight.findings).await;
             preflight.tunnel(&pod_network, &cluster, &routes).await;
+            let own = preflight.own_address(family, &cluster.reachable_members, &routes).await;
+            encryption(&pod_network, [own, cluster.node_address.parse().ok()], preflight.findings);
         }
     }
     if preflight.firewall.is_some() {
@@ -179,7 +181,7 @@ impl JoinPreflightContext<'_> {
         let Some(own) = self.own_address(family, &cluster.reachable_members, routes).await else { return };
         // Another program's port has been reported already.
         let Ok(socket) = UdpSocket::bind((family.unspecified(), port)).await else { return };
-        // Nodes need to accept the tunnel only from other nodes, and `auto` uses none within one link.
+        // Nodes need to accept the tunnel only from other nodes, and `auto` may need none within one link.
         let is_same_link = routes
             .iter()
             .any(|route| route.is_on_link && route.network.contains(&peer) && route.network.contains(&own));
@@ -271,6 +273,19 @@ impl JoinPreflightContext<'_> {
 
     fn report(&mut self, check: PreflightCheck, is_error: bool, message: String) {
         if is_error { self.findings.error(check, message) } else { self.findings.warning(check, message) }
+    }
+}
+
+/// Warns if pod traffic between two nodes, whose addresses may be unknown, would cross a public address in clear.
+fn encryption(pod_network: &str, nodes: [Option<IpAddr>; 2], findings: &mut PreflightFindings) {
+    if matches!(pod_network, "auto" | "vxlan" | "routes")
+        && let Some(address) = nodes.into_iter().flatten().find(|address| nat::is_public(*address))
+    {
+        let message = format!(
+            "pod traffic will cross the public address {address} unencrypted: to encrypt it, allow UDP port 51871 \
+             between all nodes, and run `hactl settings set pod-network=wireguard`"
+        );
+        findings.warning(PreflightCheck::Settings, message);
     }
 }
 
@@ -400,6 +415,19 @@ mod tests {
         let mut findings = PreflightFindings::default();
         check(&mut findings);
         (findings.messages(FindingStatus::Failed).len(), findings.messages(FindingStatus::Warning).len())
+    }
+
+    #[test]
+    fn only_clear_traffic_over_a_public_address_is_a_warning() {
+        for (mode, nodes, warnings) in [
+            ("auto", ["10.0.0.2", "203.0.113.1"], 1),
+            ("vxlan", ["2001:db8::2", ""], 1),
+            ("wireguard", ["203.0.113.2", "203.0.113.1"], 0),
+            ("auto", ["100.64.0.2", "fd00::1"], 0),
+        ] {
+            let nodes = nodes.map(|text| text.parse::<IpAddr>().ok());
+            assert_eq!(counts(|findings| encryption(mode, nodes, findings)), (0, warnings), "{nodes:?}");
+        }
     }
 
     #[test]

@@ -169,9 +169,11 @@ pub struct NodeAddressTracker {
     uplink: Arc<dyn MasterConnector>,
     configured: Option<IpAddr>,
     configured_secondary: Option<IpAddr>,
+    /// The address behind one-to-one NAT, which is announced in place of `local`.
+    outer: watch::Receiver<Option<IpAddr>>,
     /// The detected address of the other family, and the time at which it was last seen.
     secondary: Option<(IpAddr, Instant)>,
-    /// The address on this machine. It differs from the announced one only if `node-ip` is not on the machine.
+    /// The address on this machine. It differs from the announced one only if that is not on the machine.
     local: Option<IpAddr>,
     resolved: BTreeMap<String, Vec<IpAddr>>,
     resolved_at: Option<Instant>,
@@ -181,12 +183,19 @@ pub struct NodeAddressTracker {
 impl NodeAddressTracker {
     /// Creates a tracker. `configured` is the setting `node-ip`, and `saved` is the local address of the node's last
     /// session.
-    pub fn new(host: Arc<dyn Host>, uplink: Arc<dyn MasterConnector>, configured: &[IpAddr], checkpoint: &str) -> Self {
+    pub fn new(
+        host: Arc<dyn Host>,
+        uplink: Arc<dyn MasterConnector>,
+        configured: &[IpAddr],
+        outer: watch::Receiver<Option<IpAddr>>,
+        checkpoint: &str,
+    ) -> Self {
         Self {
             host,
             uplink,
             configured: configured.first().copied(),
             configured_secondary: configured.get(1).copied(),
+            outer,
             secondary: None,
             local: checkpoint.parse().ok(),
             resolved: BTreeMap::new(),
@@ -197,7 +206,7 @@ impl NodeAddressTracker {
 
     /// Returns the primary address to announce. It is the loopback address if the machine has never had another.
     pub fn primary(&self) -> IpAddr {
-        self.configured.or(self.local).unwrap_or(LOOPBACK)
+        self.configured.or(*self.outer.borrow()).or(self.local).unwrap_or(LOOPBACK)
     }
 
     /// Returns the addresses to announce, the primary one first.

@@ -93,7 +93,8 @@ impl Cluster for ClusterService {
         request: Request<pb::JoinRequest>,
     ) -> Result<Response<pb::CheckPeerPortResponse>, Status> {
         join_checks::check_fields(request.get_ref())?;
-        Ok(Response::new(self.registrar.probe_joiner(request.get_ref()).await?))
+        let source = request.extensions().get::<std::net::IpAddr>().copied();
+        Ok(Response::new(self.registrar.probe_joiner(request.get_ref(), source).await?))
     }
 
     async fn leave(&self, request: Request<pb::LeaveRequest>) -> Result<Response<pb::LeaveResponse>, Status> {

@@ -6,6 +6,7 @@
 //! registers everything, on the condition that the token still exists.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use cloud::identity::InstanceIdentityVerifier;
@@ -147,10 +148,17 @@ impl Registrar {
     }
 
     /// Probes the addresses that a machine which is about to join has given, and the peer ports of the members.
-    pub(super) async fn probe_joiner(&self, request: &pb::JoinRequest) -> Result<pb::CheckPeerPortResponse, Status> {
+    pub(super) async fn probe_joiner(
+        &self,
+        request: &pb::JoinRequest,
+        source: Option<IpAddr>,
+    ) -> Result<pb::CheckPeerPortResponse, Status> {
         let state = linearizable_read(&self.replica).await?;
         self.check_token(&state, request)?;
         rpc::version::check("the joining machine", request.wire_version, request.wire_needs)?;
+        if !request.master_outer_address.is_empty() {
+            self.propose_outer_address(&state, &request.master_outer_address)?;
+        }
         if !request.tunnel_probe_address.is_empty() {
             let address: std::net::SocketAddr = request.tunnel_probe_address.parse().map_err(invalid_argument)?;
             if !request.node || !crate::membership::tunnel_probe::is_tunnel_address(address) {
@@ -192,11 +200,23 @@ impl Registrar {
             api_error,
             tunnel_error: String::new(),
             tunnel_probe_missed: false,
+            observed_address: source.map(|source| source.to_canonical().to_string()).unwrap_or_default(),
             unix_ms: self.now().as_millisecond(),
             cluster_id: config.cluster_id.clone(),
             settings: self.settings_for(request, &state),
             node_address: own_node.as_ref().map(control::network::internal_ip).unwrap_or_default().to_owned(),
         })
+    }
+
+    /// Passes on the address that a joining machine has found for this one, unless others depend on the current one.
+    fn propose_outer_address(&self, state: &State, address: &str) -> Result<(), Status> {
+        let address = IpAddr::V4(address.parse().map_err(invalid_argument)?);
+        let has_other_nodes = state.list("", "nodes", None).any(|(key, _)| key.name != self.config.name.as_str());
+        if has_other_nodes || self.members.current().len() > 1 {
+            return Err(Status::failed_precondition("other machines use this master's address"));
+        }
+        self.config.proposed_address.send_replace(Some(address));
+        Ok(())
     }
 
     /// Returns the cluster's settings by name, for a machine whose token has been checked.

@@ -218,6 +218,7 @@ pub fn join_instance<'a>(
             replaces: options.replaces.clone().unwrap_or_default(),
             epoch: options.epoch,
             tunnel_probe_address: String::new(),
+            master_outer_address: String::new(),
             instance_identity,
             wire_version: rpc::version::WIRE,
             wire_needs: rpc::version::OLDEST,

@@ -45,6 +45,25 @@ async fn send(client: &Client, request: &pb::JoinRequest) -> Result<(String, u64
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_first_joiner_can_propose_an_address_for_the_master() {
+    let (one, mut client) = start_cluster().await;
+    let join = request(&mut client, "first", 0).await;
+    let probe = pb::JoinRequest {
+        master_outer_address: "203.0.113.1".into(),
+        api_address: String::new(),
+        peer_address: String::new(),
+        ..join.clone()
+    };
+    let response = client.check_peer_port(probe.clone()).await.expect("accepted").into_inner();
+    assert_eq!(response.observed_address, "127.0.0.1");
+    assert_eq!(*one.config.proposed_address.borrow(), Some([203, 0, 113, 1].into()));
+
+    send(&client, &join).await.expect("joined");
+    assert_eq!(client.check_peer_port(probe).await.expect_err("rejected").code(), tonic::Code::FailedPrecondition);
+    one.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_machine_returns_only_with_a_new_token_and_a_new_identity() {
     let (one, mut client) = start_cluster().await;
     for (name, nodes_max, master) in [("limited", 1, false), ("unlimited", 0, false), ("master", 0, true)] {

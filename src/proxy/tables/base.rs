@@ -35,6 +35,8 @@ pub const RESPONDED: &str = "responded";
 const CONTACT_TIMEOUT: &str = "400ms";
 /// Conntrack marks a connection as assured after its handshake, so later packets skip the chain.
 const RECORD_CONTACT: &str = "ct status & (assured | dnat) == dnat jump contacts";
+/// The ranges from which NAT gives machines their inner addresses.
+const PRIVATE_IPV4: &str = "{ 10.0.0.0/8, 100.64.0.0/10, 172.16.0.0/12, 192.168.0.0/16 }";
 /// The IPv6 addresses that the edge must not reach: loopback, link-local, and the metadata of AWS and Google Cloud.
 const PRIVATE_IPV6: &str = "{ ::1, fe80::/10, fd00:ec2::254, fd20:ce::254 }";
 
@@ -52,6 +54,7 @@ pub fn fragment(network: &NodeNetworkConfig, dead_siblings: usize, counts_bytes:
     }
     // The NAT chains must run before Docker's, which have priority -100.
     add_nat_chains(network, 101 + dead_siblings.min(40), &mut out);
+    add_outer_address_chain(network, &mut out);
     probe_service(network, &mut out);
     add_filter_chains(network, counts_bytes, &mut out);
     add_counter_chain(network, counts_bytes, &mut out);
@@ -120,6 +123,26 @@ fn add_nat_chains(network: &NodeNetworkConfig, negated_priority: usize, out: &mu
            oifname != "{bridge}" {destinations}masquerade"#
     );
     out.chain("nat-postrouting", &postrouting);
+}
+
+/// Keeps the machine's connections to its own public address behind NAT on the machine. The provider may not send them
+/// back, and the probes of `hostNetwork` pods would fail. A private address may have passed to another machine.
+fn add_outer_address_chain(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
+    if network.family() != IpFamily::V4 {
+        return;
+    }
+    out.set("own-address", "type ipv4_addr");
+    let rules = format!(
+        "type nat hook output priority -90
+         ip daddr != @own-address return
+         ip daddr {PRIVATE_IPV4} return
+         ip saddr != {PRIVATE_IPV4} return
+         fib daddr type local return
+         meta l4proto . th dport vmap @inside-ports
+         meta l4proto . th dport vmap @bound-host-ports
+         dnat to ip saddr"
+    );
+    out.chain("nat-outer-address", &rules);
 }
 
 /// Adds the ClusterIP of the health check, which leads to this node's probe. No Service can have the first address of
@@ -329,6 +352,11 @@ pub fn node(network: &NodeNetworkConfig, node: Option<&pb::NodeNetwork>) -> Nfta
         if let Some(address) = address {
             out.element(set, address);
         }
+    }
+    if subnet == Some(network.subnet)
+        && let Some(IpAddr::V4(address)) = node_address(node, network.family())
+    {
+        out.element("own-address", address);
     }
     // Packets that a machine sends through the tunnel come from the first address of its range.
     let tunnel = subnet.map(|subnet| subnet.network());

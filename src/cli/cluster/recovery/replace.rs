@@ -150,8 +150,7 @@ impl ReplaceMasterArgs {
                 data_dir.display()
             );
         };
-        let progress = ProgressLine::start(format!("replacing {dead}"));
-        let installation = prepare::join(MachineJoinOptions {
+        let mut options = MachineJoinOptions {
             data_dir: data_dir.to_owned(),
             name: prepare::machine_name(self.node_name.as_deref())?,
             address: from.clone(),
@@ -160,8 +159,13 @@ impl ReplaceMasterArgs {
             node: None,
             replaces: Some(dead.clone()),
             flags: self.flags.clone(),
-        })
-        .await?;
+        };
+        let outer = crate::cli::cluster::join::apply_nat(&mut options, self.advertise.as_deref(), &settings).await?;
+        let progress = ProgressLine::start(format!("replacing {dead}"));
+        let installation = prepare::join(options).await?;
+        if let Some(outer) = outer {
+            advertise::set_outer_address(data_dir, outer)?;
+        }
         progress.done("joined as a new member");
         crate::cli::flags::warn_of_conflicts(&self.flags, data_dir, &installation)?;
         Ok(installation)
