@@ -5,7 +5,7 @@ use super::*;
 type Client = pb::cluster_client::ClusterClient<tonic::transport::Channel>;
 
 async fn start_cluster() -> (RunningTestMaster, Client) {
-    let master = start_first_master().await;
+    let master = start_first_master_with(|config| config.name = "node-1".into()).await;
     let started = async {
         while !crate::config::BootstrapFile::load(&master.config.data_dir).expect("readable").started {
             master.wait_for_leader().await;

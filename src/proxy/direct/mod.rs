@@ -87,7 +87,7 @@ impl Prober {
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut buffer = [0; 128];
         loop {
-            let mut outgoing = Vec::new();
+            let mut outgoing = Vec::<(IpAddr, Probe)>::new();
             tokio::select! {
                 Ok(()) = neighbours.changed() => selector.set_neighbours(&neighbours.borrow_and_update()),
                 _ = rounds.tick() => {

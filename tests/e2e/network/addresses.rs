@@ -121,6 +121,50 @@ fn machines_follow_their_addresses_and_a_clone_is_rejected() {
 }
 
 #[test]
+#[ignore = "run by `make test-long SUITE=hosts`"]
+fn pods_stay_connected_through_a_filter_a_change_of_mode_and_nat() {
+    let lab = &NetworkTestLab::up(1, 3, &[]);
+    lab.kubectl.apply(PODS);
+    let [a, b, _] = ["a", "b", "host"].map(|name| lab.pod("default", name));
+    let containers = lab.sh("w1", CONTAINERS);
+    let expect_path = |is_direct: bool| {
+        for (machine, pod) in [("w1", &b), ("w2", &a)] {
+            eventually("the route changes", || {
+                let route = lab.sh(machine, &format!("ip route get {}", pod.1));
+                if route.contains("dev eth0") == is_direct { Ok(()) } else { Err(route) }
+            });
+        }
+        super::assert_bulk_transfer(&a, &b);
+    };
+
+    let filter = "add table bridge provider
+        add chain bridge provider sources { type filter hook prerouting priority 0; }
+        add rule bridge provider sources iifname w1 ip saddr 10.0.0.0/8 drop";
+    lab.sh("router", &format!("echo '{filter}' | nft -f -"));
+    expect_path(false);
+    lab.sh("router", "nft delete table bridge provider");
+    expect_path(true);
+    for mode in ["vxlan", "auto"] {
+        lab.sh("m1", &format!("{HACTL} settings set --data-dir {}/m1/data pod-network={mode}", lab.dir));
+        expect_path(mode == "auto");
+    }
+    assert_eq!(lab.sh("w1", CONTAINERS), containers, "no container was restarted");
+
+    let left = cluster(lab, "w3", "leave");
+    assert!(left.contains("left cluster"), "{left}");
+    let nat = "add table ip provider
+        add chain ip provider inward { type nat hook prerouting priority -100; }
+        add chain ip provider outward { type nat hook postrouting priority 100; }
+        add rule ip provider inward ip daddr 198.51.100.7 drop
+        add rule ip provider inward ip daddr 203.0.113.7 dnat to 198.51.100.7
+        add rule ip provider outward ip saddr 198.51.100.7 snat to 203.0.113.7";
+    lab.sh("router", &format!("echo '{nat}' | nft -f -"));
+    lab.on("w3").join(&lab.on("m1"), ::lab::Role::Node, &[]).expect("w3 joins");
+    lab.kubectl.wait_for("node/w3", &format!("{NODE_IP} {READY}"), "203.0.113.7 True");
+    lab.machine("w3").reach(&format!("{}:8080", a.1));
+}
+
+#[test]
 fn one_master_of_three_follows_its_address() {
     let lab = &NetworkTestLab::up(3, 0, &["--tls-san", "api.example"]);
     let endpoints = "{.subsets[*].addresses[*].ip}";
