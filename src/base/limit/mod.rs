@@ -1,10 +1,12 @@
 //! Shares a capacity between keys, such as users, namespaces or addresses, so that no key can take all of it.
 //!
-//! A [`Limiter`] rejects a key that has its share, and a [`FairSemaphore`] makes it wait.
+//! A [`Limiter`] rejects a key that has its share, and a [`FairSemaphore`] makes it wait. A [`FairMap`] takes capacity
+//! back, so that it also holds against many greedy keys that never release anything.
 //!
 //! **Invariant:** a [`Limiter`] keeps nothing of a key that holds no permit. A [`FairSemaphore`] removes idle keys
 //! whenever its table has doubled.
 
+mod map;
 mod semaphore;
 #[cfg(test)]
 mod tests;
@@ -13,6 +15,7 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub use map::FairMap;
 use metrics::Gauge;
 use parking_lot::Mutex;
 pub use semaphore::{FairPermit, FairSemaphore};
