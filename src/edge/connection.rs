@@ -44,8 +44,11 @@ const MAX_UNSENT_BYTES: u32 = 256 << 10;
 /// The TLS alert for a host without a certificate (RFC 6066, section 3). rustls has no way to send it.
 const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 const MAX_STREAMS: u32 = 128;
-const STREAM_WINDOW_BYTES: u32 = 128 << 10;
-const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
+/// How much of one upload an HTTP/2 client may send before the pod reads it, in bytes.
+pub const STREAM_WINDOW_BYTES: u32 = 128 << 10;
+/// It covers the windows of all streams, so that unread uploads block no other stream (RFC 9113, section 5.2). Each
+/// request is charged for its own window.
+const CONNECTION_WINDOW_BYTES: u32 = MAX_STREAMS * STREAM_WINDOW_BYTES;
 
 /// The listening socket that has accepted a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]

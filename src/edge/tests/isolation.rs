@@ -3,6 +3,7 @@
 use routing::Timeouts;
 
 use super::*;
+use crate::connection::STREAM_WINDOW_BYTES;
 use crate::exchange::STALL_TIMEOUT_S;
 
 /// Counts seconds until `task` has ended. Buffers take an unknown time to fill.
@@ -88,6 +89,27 @@ async fn unread_streams_delay_no_other_call_and_end_without_the_quiet_one() {
     edge.sweep(3600);
     events.send(Frame::data("event".into())).await.unwrap();
     assert_eq!(body.data().await.unwrap().unwrap(), "event");
+}
+
+#[tokio::test]
+async fn uploads_that_hold_their_whole_windows_delay_no_other_call() {
+    let mut edge = Fixture::with_pods(&["a"]);
+    let mut client = edge.http2(STRANGER).await;
+    let window = STREAM_WINDOW_BYTES as usize;
+    let mut stalled = Vec::new();
+    for _ in 0..32 {
+        let (response, mut upload) = client.send_request(request("POST /", &[GRPC], ()), false).unwrap();
+        let received = edge.receive().await;
+        // A reservation takes the connection's window as unread data does, whatever the buffers towards the pod hold.
+        upload.reserve_capacity(window);
+        eventually(|| upload.capacity() == window).await;
+        stalled.push((response, upload, received));
+    }
+
+    let (_response, mut upload) = client.send_request(request("POST /call", &[GRPC], ()), false).unwrap();
+    upload.send_data("call".into(), true).unwrap();
+    let mut call = edge.receive().await;
+    assert_eq!(in_time(call.body()).await, "call");
 }
 
 #[tokio::test]
