@@ -7,7 +7,7 @@
 //!
 //! Rejecting the newest connection would let the earliest clients lock out all others. A full stage instead closes the
 //! oldest connection of the client that has the most in it. A client is an IP address before authentication, and a user
-//! afterwards.
+//! afterwards. The users at one address, such as a node and its pods, share that address's limit in the same way.
 //!
 //! **Invariant:** a connection that is not authenticated never causes an authenticated one to be closed.
 
@@ -16,11 +16,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use apiserver::{ConcurrencyLimitError, PermitPool};
-use base::limit::{Limiter, Permit, Share};
+use base::limit::{FairMap, Permit};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
@@ -54,9 +55,7 @@ impl ConnectionAuthenticationStage {
 /// Tracks the open connections of one port and evicts connections when a limit is reached.
 pub struct ConnectionTracker {
     seats: PermitPool,
-    /// Connection slots per user and IP address. The address alone is not enough, because a node's pods share it with
-    /// each other and with the kubelet.
-    seats_per_user: Limiter,
+    max_per_address: AtomicUsize,
     /// One connection table per authentication stage, indexed by `ConnectionAuthenticationStage`.
     stages: Mutex<[StageConnections; 3]>,
 }
@@ -70,6 +69,8 @@ struct StageConnections {
     clients: HashMap<String, ClientConnections>,
     /// Clients in eviction order: the last one has the most connections and, among equals, the oldest connection.
     ranking: BTreeSet<EvictionRank>,
+    /// The IDs of the connections, by address and client.
+    addresses: HashMap<String, FairMap<String, u64, ()>>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -85,9 +86,10 @@ struct ClientConnections {
     budget: Arc<ResponseBudget>,
 }
 
-/// A tracked connection. It owns the connection's slots, so that an eviction frees them at once.
+/// A tracked connection. It owns the connection's slot, so that an eviction frees it at once.
 struct TrackedConnection {
-    seats: Vec<Permit>,
+    _seat: Permit,
+    address: String,
     evicted: CancellationToken,
 }
 
@@ -121,18 +123,70 @@ impl StageConnections {
         }
     }
 
+    fn insert(
+        &mut self,
+        stage: ConnectionAuthenticationStage,
+        client: &str,
+        entry: TrackedConnection,
+    ) -> (ConnectionTrackerSlot, Arc<ResponseBudget>) {
+        if self.len >= self.max {
+            self.evict(stage, None);
+        }
+        self.last_id += 1;
+        let id = self.last_id;
+        let client = client.to_owned();
+        self.addresses.entry(entry.address.clone()).or_default().insert(&client, id, ());
+        let budget = self.update(&client, |client| {
+            client.connections.insert(id, entry);
+            client.budget.clone()
+        });
+        (ConnectionTrackerSlot::Listed { stage, client, id }, budget)
+    }
+
+    fn remove(&mut self, client: &str, id: u64) -> Option<TrackedConnection> {
+        let entry = self.update(client, |client| client.connections.remove(&id))?;
+        let client = client.to_owned();
+        if let Some(clients) = self.addresses.get_mut(&entry.address) {
+            clients.remove(&client, &id);
+            if clients.is_empty() {
+                self.addresses.remove(&entry.address);
+            }
+        }
+        Some(entry)
+    }
+
+    /// Returns whether `user` may have one more of the `limit` connections of `address`. If the users there have all
+    /// that they may, it closes the oldest connection of the one that has the most.
+    fn make_room(&mut self, user: &str, address: &str, limit: usize) -> bool {
+        let Some(users) = self.addresses.get(address) else { return true };
+        let user = user.to_owned();
+        if users.count(&user) >= limit.div_ceil(2) {
+            return false;
+        }
+        if users.len() < max_authenticated(limit) {
+            return true;
+        }
+        let Some((largest, id)) = users.victim(&user) else { return false };
+        self.close(ConnectionAuthenticationStage::Authenticated, &largest, id);
+        true
+    }
+
     /// Closes the oldest connection of `client`, or of the client that has the most.
     fn evict(&mut self, stage: ConnectionAuthenticationStage, client: Option<&str>) {
         let largest = self.ranking.last().map(|rank| rank.client.as_str());
-        let Some(client) = client.or(largest).map(str::to_owned) else { return };
-        if let Some((_, entry)) = self.update(&client, |client| client.connections.pop_first()) {
+        let Some(rank) = client.or(largest).and_then(|client| self.rank(client)) else { return };
+        self.close(stage, &rank.client, rank.oldest.0);
+    }
+
+    fn close(&mut self, stage: ConnectionAuthenticationStage, client: &str, id: u64) {
+        if let Some(entry) = self.remove(client, id) {
             entry.evicted.cancel();
             metrics::counter!("hactl_connections_evicted_total", "stage" => stage.label()).increment(1);
         }
     }
 }
 
-/// A tenth of all connections stays free for handshakes, without which no administrator could connect.
+/// A tenth of a limit stays free for handshakes, without which no administrator, node or new user could connect.
 fn max_authenticated(total: usize) -> usize {
     total - total / 10
 }
@@ -143,7 +197,7 @@ impl ConnectionTracker {
         let limits = [MAX_HANDSHAKING_CONNECTIONS, MAX_ANONYMOUS_CONNECTIONS, max_authenticated(total.1)];
         Arc::new(Self {
             seats: PermitPool::new(total, per_address),
-            seats_per_user: Limiter::per_key(per_address.1.div_ceil(2)),
+            max_per_address: AtomicUsize::new(per_address.1),
             stages: Mutex::new(limits.map(|max| StageConnections { max, ..StageConnections::default() })),
         })
     }
@@ -151,7 +205,7 @@ impl ConnectionTracker {
     /// Changes the limits. It closes the users' connections above the total, so that administrators can still connect.
     pub fn resize(&self, total: usize, per_address: usize) {
         self.seats.resize(total, per_address);
-        self.seats_per_user.resize(usize::MAX, Share::Fixed(per_address.div_ceil(2)));
+        self.max_per_address.store(per_address, Ordering::Relaxed);
 
         let stage = ConnectionAuthenticationStage::Authenticated;
         let mut stages = self.stages();
@@ -173,8 +227,8 @@ impl ConnectionTracker {
             self.seats.try_acquire(&address)
         })?;
         let evicted = CancellationToken::new();
-        let entry = TrackedConnection { seats: vec![seat], evicted: evicted.clone() };
-        let (position, _) = self.insert(ConnectionAuthenticationStage::Handshaking, &address, entry);
+        let entry = TrackedConnection { _seat: seat, address: address.clone(), evicted: evicted.clone() };
+        let position = self.insert(ConnectionAuthenticationStage::Handshaking, &address, entry);
         let position = Mutex::new(position);
         Ok(Arc::new(OpenConnectionGuard {
             connections: self.clone(),
@@ -202,25 +256,25 @@ impl ConnectionTracker {
         stage: ConnectionAuthenticationStage,
         client: &str,
         entry: TrackedConnection,
-    ) -> (ConnectionTrackerSlot, Arc<ResponseBudget>) {
+    ) -> ConnectionTrackerSlot {
+        self.stages()[stage as usize].insert(stage, client, entry).0
+    }
+
+    /// Lists a connection as authenticated. Returns `None` if `user` has its share of the connection's address.
+    fn admit(&self, user: &str, entry: TrackedConnection) -> Option<(ConnectionTrackerSlot, Arc<ResponseBudget>)> {
+        let stage = ConnectionAuthenticationStage::Authenticated;
         let mut stages = self.stages();
         let table = &mut stages[stage as usize];
-        if table.len >= table.max {
-            table.evict(stage, None);
+        if !table.make_room(user, &entry.address, self.max_per_address.load(Ordering::Relaxed)) {
+            return None;
         }
-        table.last_id += 1;
-        let id = table.last_id;
-        let budget = table.update(client, |client| {
-            client.connections.insert(id, entry);
-            client.budget.clone()
-        });
-        (ConnectionTrackerSlot::Listed { stage, client: client.to_owned(), id }, budget)
+        Some(table.insert(stage, user, entry))
     }
 
     /// Removes a connection from its stage's table. Returns `None` if it was evicted or is exempt.
     fn remove(&self, position: &ConnectionTrackerSlot) -> Option<TrackedConnection> {
         let ConnectionTrackerSlot::Listed { stage, client, id } = position else { return None };
-        self.stages()[*stage as usize].update(client, |client| client.connections.remove(id))
+        self.stages()[*stage as usize].remove(client, *id)
     }
 
     fn stages(&self) -> MutexGuard<'_, [StageConnections; 3]> {
@@ -249,22 +303,19 @@ impl OpenConnectionGuard {
     pub fn set_anonymous(&self) {
         let mut position = self.position();
         if let Some(entry) = self.connections.remove(&position) {
-            *position = self.connections.insert(ConnectionAuthenticationStage::Anonymous, &self.address, entry).0;
+            *position = self.connections.insert(ConnectionAuthenticationStage::Anonymous, &self.address, entry);
         }
     }
 
-    /// Attributes the connection to its first user. Evicts it if the user has half of its address's connections.
+    /// Attributes the connection to its first user. Evicts it if the user has its share of its address's connections.
     pub fn set_user(&self, user: &str) {
         self.user.get_or_init(|| {
             let mut position = self.position();
             let entry = self.connections.remove(&position);
-            let seat = self.connections.seats_per_user.try_acquire(&format!("{user}@{}", self.address));
-            let (Some(mut entry), Ok(seat)) = (entry, seat) else {
+            let Some((listed, budget)) = entry.and_then(|entry| self.connections.admit(user, entry)) else {
                 self.evicted.cancel();
                 return Some(Arc::default());
             };
-            entry.seats.push(seat);
-            let (listed, budget) = self.connections.insert(ConnectionAuthenticationStage::Authenticated, user, entry);
             *position = listed;
             Some(budget)
         });
@@ -439,6 +490,29 @@ mod tests {
         all.extend((2..9).map(|host| open(host, "tenant")));
         all.push(open(9, "other"));
         assert_eq!(evicted(&all), [1, 2, 3]);
+    }
+
+    #[test]
+    fn any_number_of_greedy_tenants_leaves_room_for_their_node_and_its_other_pods() {
+        let connections = ConnectionTracker::new(("", 1000), ("", 100));
+        let open = |host: u8, user: &str| {
+            let connection = accept(&connections, host);
+            connection.set_user(user);
+            connection
+        };
+        let mut modest = vec![open(1, "node"), open(2, "tenant-0")];
+        let mut greedy = Vec::new();
+        for tenant in 0..20 {
+            greedy.extend((0..100).map(|_| open(1, &format!("tenant-{tenant}"))));
+            modest.push(open(1, &format!("other-{tenant}")));
+        }
+        modest.push(open(1, "node"));
+        assert!(evicted(&modest).is_empty());
+        assert_eq!(connections.seats.used(), 90 + 1);
+
+        drop(modest);
+        drop(greedy);
+        assert!(connections.stages().iter().all(|table| table.addresses.is_empty()));
     }
 
     #[tokio::test]
