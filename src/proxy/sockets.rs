@@ -3,13 +3,15 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
-use base::limit::{Limiter, Share};
+use base::limit::FairMap;
 use base::task;
+use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 const BACKLOG: i32 = 4096;
@@ -29,6 +31,55 @@ impl Drain {
     /// Spawns the work for one request or connection, and tracks it.
     pub fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         task::spawn(name, self.connections.track_future(work));
+    }
+}
+
+/// Shares a number of connections or queries between clients. One client gets at most half. When all are in use, the
+/// client that has the most loses its oldest, so a tenant with many pods cannot lock out another pod.
+pub struct Slots {
+    capacity: usize,
+    last_id: u64,
+    /// Removing an entry ends the work in its slot.
+    used: Arc<Mutex<FairMap<IpAddr, u64, DropGuard>>>,
+}
+
+/// One of the [`Slots`], released when dropped.
+pub struct Slot {
+    client: IpAddr,
+    id: u64,
+    evicted: CancellationToken,
+    used: Arc<Mutex<FairMap<IpAddr, u64, DropGuard>>>,
+}
+
+impl Slots {
+    /// Creates `capacity` free slots.
+    pub fn new(capacity: usize) -> Self {
+        Self { capacity, last_id: 0, used: Arc::default() }
+    }
+
+    /// Takes a slot for `client`. Returns `None` if it has its share.
+    pub fn acquire(&mut self, client: IpAddr) -> Option<Slot> {
+        let mut used = self.used.lock();
+        if used.count(&client) >= self.capacity.div_ceil(2) || !used.make_room(&client, self.capacity) {
+            return None;
+        }
+        self.last_id += 1;
+        let evicted = CancellationToken::new();
+        used.insert(&client, self.last_id, evicted.clone().drop_guard());
+        Some(Slot { client, id: self.last_id, evicted, used: self.used.clone() })
+    }
+}
+
+impl Slot {
+    /// Runs `work` until it ends or another client takes the slot.
+    pub async fn run(&self, work: impl Future) {
+        self.evicted.run_until_cancelled(work).await;
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.used.lock().remove(&self.client, &self.id);
     }
 }
 
@@ -63,30 +114,83 @@ pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(bound(address, Type::DGRAM, false)?.into())
 }
 
-/// Accepts connections forever and serves each in its own task. A connection over the limit is closed, and each
+/// Accepts connections forever and serves each in its own task. Clients share the limit as [`Slots`], and each
 /// connection's result is ignored.
 pub async fn serve<F>(listener: TcpListener, max_connections: usize, serve: impl Fn(TcpStream) -> F)
 where
     F: Future + Send + 'static,
 {
-    let limiter = Limiter::<IpAddr>::new(max_connections, Share::Half);
+    let mut slots = Slots::new(max_connections);
     loop {
         match listener.accept().await {
             Ok((stream, client)) => {
-                let Ok(permit) = limiter.try_acquire(&client.ip()) else { continue };
+                let Some(slot) = slots.acquire(client.ip()) else { continue };
                 if base::tcp::set_options(&stream, Duration::from_secs(30)).is_err() {
                     continue;
                 }
-                let served = serve(stream);
-                task::spawn("proxy-connection", async move {
-                    served.await;
-                    drop(permit);
-                });
+                let served = Box::pin(serve(stream));
+                task::spawn("proxy-connection", async move { slot.run(served).await });
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    async fn connect(client: u8, server: SocketAddr) -> TcpStream {
+        let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+        socket.bind(([127, 0, 0, client], 0).into()).expect("bound");
+        socket.connect(server).await.expect("connected")
+    }
+
+    async fn echo(mut stream: TcpStream) -> io::Result<u64> {
+        let (mut reader, mut writer) = stream.split();
+        tokio::io::copy(&mut reader, &mut writer).await
+    }
+
+    async fn is_served(stream: &mut TcpStream) -> bool {
+        stream.write_u8(0).await.is_ok() && stream.read_u8().await.is_ok()
+    }
+
+    #[tokio::test]
+    async fn many_greedy_clients_neither_lock_out_nor_displace_another() {
+        let listener = tcp(([127, 0, 0, 1], 0).into()).expect("a listener");
+        let server = listener.local_addr().expect("bound");
+        tokio::spawn(serve(listener, 16, echo));
+
+        let mut early = connect(1, server).await;
+        let mut greedy = Vec::new();
+        for client in 10..18 {
+            for _ in 0..8 {
+                greedy.push(connect(client, server).await);
+            }
+        }
+        let mut late = connect(2, server).await;
+        assert!(is_served(&mut late).await);
+        assert!(is_served(&mut early).await);
+
+        let mut open = 2;
+        for stream in &mut greedy {
+            open += usize::from(is_served(stream).await);
+        }
+        assert_eq!(open, 16);
+    }
+
+    #[test]
+    fn one_client_gets_half_of_the_slots_until_it_releases_one() {
+        let client = IpAddr::from([10, 0, 0, 1]);
+        let mut slots = Slots::new(8);
+        let mut held = Vec::from_iter(std::iter::from_fn(|| slots.acquire(client)));
+        assert_eq!(held.len(), 4);
+        held.pop();
+        assert!(slots.acquire(client).is_some());
     }
 }

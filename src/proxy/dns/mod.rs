@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::limit::{Limiter, Share};
 use futures::{SinkExt as _, StreamExt as _};
 use hickory_proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
@@ -27,7 +26,7 @@ use tokio_util::codec::LengthDelimitedCodec;
 use crate::feed::network_state::NetworkState;
 use crate::problems::ProxyProblemReporter;
 use crate::reachability::Suspects;
-use crate::sockets::{self, Drain};
+use crate::sockets::{self, Drain, Slots};
 use upstream::UpstreamDnsResolver;
 use zone::{LookupResult, TTL_S};
 
@@ -176,7 +175,7 @@ impl Server {
 
     /// Serves DNS over UDP. Send errors are ignored, because the client retries.
     async fn serve_udp(&self, upstream: &Arc<UpstreamDnsResolver>, socket: Arc<UdpSocket>) {
-        let limiter = Limiter::new(MAX_FORWARDED_QUERIES, Share::Half);
+        let mut slots = Slots::new(MAX_FORWARDED_QUERIES);
         let mut stopped = std::pin::pin!(self.drain.shutdown.cancelled());
         let mut bytes = [0; MAX_DATAGRAM_BYTES as usize];
         loop {
@@ -191,14 +190,14 @@ impl Server {
             };
             self.counters.queries.fetch_add(1, Ordering::Relaxed);
             if response.unresolved.is_some()
-                && let Ok(permit) = limiter.try_acquire(&client.ip())
+                && let Some(slot) = slots.acquire(client.ip())
             {
                 let upstream = upstream.clone();
                 let socket = socket.clone();
                 self.drain.spawn("dns-query", async move {
-                    response.complete(&upstream).await;
+                    // A query that loses its slot gets SERVFAIL.
+                    slot.run(Box::pin(response.complete(&upstream))).await;
                     let _ = socket.send_to(&response.into_datagram(), client).await;
-                    drop(permit);
                 });
             } else {
                 let _ = socket.send_to(&response.into_datagram(), client).await;
