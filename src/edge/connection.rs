@@ -85,7 +85,14 @@ pub async fn serve(worker: Arc<Worker>, stream: std::net::TcpStream, mut permit:
     };
     let is_tls = frontend.as_ref().map_or(socket == Socket::Https, |frontend| frontend.is_tls);
     let peer = Peer::new(address, is_tls);
-    let mut handler = Handler { activity: worker.watchdog.watch(permit), peer, frontend, server_name: None, worker };
+    let mut handler = Handler {
+        activity: worker.watchdog.watch(permit),
+        peer,
+        frontend,
+        server_name: None,
+        has_placeholder: false,
+        worker,
+    };
     if !is_tls {
         return Box::pin(serve_http(stream, handler)).await;
     }
@@ -123,19 +130,23 @@ async fn accept_tls(handler: &mut Handler, mut stream: TcpStream) -> Option<Tls>
         let table = table.load();
         let shared = table.shared_frontend(&name, Some(name.as_str()), || table.site(&name).is_some());
         if let Some(frontend) = handler.frontend.as_ref().or(shared.as_ref()) {
-            let listener = table.gateways.listener(frontend, &name)?;
-            match listener.protocol {
-                ListenerProtocol::Https => table.listener_site(listener, &name).cloned(),
-                ListenerProtocol::Passthrough => {
+            match table.gateways.listener(frontend, &name) {
+                Some(listener) if listener.protocol == ListenerProtocol::Https => {
+                    table.listener_site(listener, &name).cloned()
+                }
+                Some(listener) if listener.protocol == ListenerProtocol::Passthrough => {
                     let rule = table.gateways.find_passthrough(frontend, listener);
                     return Some(Tls::Passthrough { rule, stream, hello });
                 }
-                ListenerProtocol::Http | ListenerProtocol::Closed => None,
+                None if table.challenges.placeholder(&name).is_none() => return None,
+                _ => None,
             }
         } else {
             table.site(&name).cloned()
         }
     };
+    handler.has_placeholder = site.is_none();
+    let site = site.or_else(|| table.load().challenges.placeholder(&name).cloned());
     terminate(handler, StartHandshake::from_parts(accepted, stream), site).await.map(Tls::Terminated)
 }
 

@@ -40,6 +40,8 @@ pub struct Handler {
     pub frontend: Option<Frontend>,
     /// The name in its ClientHello, which may be empty. `None` without TLS.
     pub server_name: Option<String>,
+    /// Whether that name had no certificate, so that the connection serves only one ACME challenge.
+    pub has_placeholder: bool,
     /// The connection's entry in the watchdog.
     pub activity: Arc<Activity>,
 }
@@ -209,10 +211,17 @@ impl Handler {
         if path == HEALTH_PATH {
             return Err(LocalReply::new(StatusCode::OK, ""));
         }
-        if !self.peer.is_tls
-            && let Some(authorization) = table.challenge(&visit.host, path)
-        {
-            return Err(LocalReply { body: Some(authorization.clone()), ..LocalReply::new(StatusCode::OK, "") });
+        let challenge = table.challenges.response(&visit.host, path);
+        let reply =
+            challenge.map(|body| LocalReply { body: Some(body.clone()), ..LocalReply::new(StatusCode::OK, "") });
+        if self.has_placeholder {
+            let reply = reply
+                .unwrap_or_else(|| LocalReply::new(StatusCode::MISDIRECTED_REQUEST, "the host has no certificate yet"));
+            // A proxy in front must not reuse the connection for visitors.
+            return Err(reply.with_header(CONNECTION, HeaderValue::from_static("close")));
+        }
+        if let Some(reply) = reply {
+            return Err(reply);
         }
 
         let Some(frontend) = frontend else { return table.find(&visit.host, path) };

@@ -76,6 +76,8 @@ pub enum Trust {
     /// PEM text, with the rules of a `caBundle` in Kubernetes: it may hold the server's own certificate, and an empty
     /// text stands for the certificates of this machine.
     Bundle(String),
+    /// Every certificate is accepted. Only for requests that hold no secret.
+    Any,
 }
 
 impl Trust {
@@ -86,6 +88,7 @@ impl Trust {
     pub fn load(&self) -> Result<Arc<rustls::ClientConfig>, PkiError> {
         match self {
             Self::System => tls::web_client().map(Arc::new),
+            Self::Any => tls::backend_client(BackendTrust::Any, None),
             Self::File(path) => tls::web_client_trusting(path).map(Arc::new),
             Self::Bundle(pem) if pem.is_empty() => tls::backend_client(BackendTrust::system()?, None),
             Self::Bundle(pem) => match BackendTrust::from_pem(pem.as_bytes()) {

@@ -6,8 +6,8 @@ use state::{Key, Record};
 
 use super::{CONTROLLER_GRACE_MS, Cause, Cluster, kinds};
 
-/// A certificate is about to expire in the last sixth of its lifetime, when an automatic renewal is overdue, but for
-/// no longer than this.
+/// A certificate is about to expire in the last sixth of its lifetime, but for no longer than this. An automatic one is
+/// reported in its last quarter, when its renewal is overdue.
 const MAX_WARNING_S: i64 = 14 * 24 * 3600;
 
 /// What a master has found in a TLS Secret that hactl serves.
@@ -59,9 +59,12 @@ pub(super) fn cause(
         return Some(Cause::new(Code::InvalidSecret, message, remedy));
     };
 
-    let due = not_after - ((not_after - not_before) / 6).clamp(0, MAX_WARNING_S);
+    let lifetime_s = (not_after - not_before).max(0);
+    let warning_s = if uses_acme { lifetime_s / 4 } else { MAX_WARNING_S.min(lifetime_s / 6) };
+    let due = not_after - warning_s;
     let (code, condition, since) = match cluster.now_ms / 1000 {
         now if now >= not_after => (Code::CertificateExpired, "has expired", not_after),
+        now if now >= due && uses_acme => (Code::CertificateExpiring, "has not been renewed and will expire", due),
         now if now >= due => (Code::CertificateExpiring, "is about to expire", due),
         _ => return None,
     };

@@ -751,6 +751,13 @@ fn the_certificate_of_an_ingress_or_gateway_is_checked() {
             assert_eq!(describe(&observed_entry(&world, key, &observations, 0)), expected, "{key} {certificate:?}");
         }
     }
+
+    let automatic = [(parsed(90 * 24, 23 * 24), ""), (parsed(90 * 24, 22 * 24), "Warning CertificateExpiring")];
+    world.put(&with(world.object(&ingress), "metadata.annotations", json!({"hactl.io/acme": "true"})), &ingress);
+    for (certificate, expected) in automatic {
+        let observations = Observations { certificates: [(secret.clone(), certificate)].into(), ..Default::default() };
+        assert_eq!(describe(&observed_entry(&world, &ingress, &observations, 0)), expected, "{certificate:?}");
+    }
 }
 
 #[test]

@@ -181,7 +181,10 @@ impl Builder {
                 self.table.policies.insert(name, rpc::routes::decode_tls_policy(&item), self.system_roots.as_ref());
             }
             Item::Challenge(challenge) => {
-                self.table.challenges.insert(name.into(), challenge.key_authorization.into());
+                if let Err(error) = self.table.challenges.insert(name, &challenge.key_authorization) {
+                    let message = format!("failed to create a certificate for ACME challenges: {error}");
+                    self.telemetry.problem("", "ChallengeNotServed", message);
+                }
             }
             Item::Service(_) | Item::Policy(_) | Item::Pod(_) => {}
         }

@@ -5,6 +5,7 @@
 //! without a host, or default backend.
 
 mod builder;
+mod challenges;
 mod endpoints;
 mod gateway;
 mod host;
@@ -67,8 +68,8 @@ pub struct Table {
     pub gateways: gateway::Gateways,
     /// How Gateways must verify their backends.
     pub policies: policies::Policies,
-    /// The key authorizations by `HOST/TOKEN`.
-    challenges: HashMap<String, Arc<str>>,
+    /// The pending ACME challenges.
+    pub challenges: challenges::Challenges,
     /// The Ingresses by host. A wildcard has no `*`, so that it is a suffix of its hosts; the empty name is any host.
     hosts: HashMap<String, Arc<Host>>,
     secrets: HashMap<String, Arc<Secret>>,
@@ -166,12 +167,6 @@ impl Table {
     pub fn listener_site(&self, listener: &Listener, host: &str) -> Option<&Site> {
         let mut usable = listener.secrets.iter().filter_map(|name| self.secrets.get(name)?.site.as_ref().ok());
         usable.clone().find(|site| site.has_name(host)).or_else(|| usable.next())
-    }
-
-    /// Returns the key authorization of the pending ACME challenge at this URL.
-    pub fn challenge(&self, host: &str, path: &str) -> Option<&Arc<str>> {
-        let token = path.strip_prefix(ACME_CHALLENGES)?;
-        self.challenges.get(&format!("{host}/{token}"))
     }
 
     /// Returns whether `address` is in the /64 of a node, like the node's other IPv6 addresses and its neighbours.

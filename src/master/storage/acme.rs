@@ -45,6 +45,38 @@ pub struct Ledger {
     pub failed_hosts: BTreeMap<String, Failure>,
     /// All other failures, by the name of the Secret.
     pub failed_secrets: BTreeMap<String, Failure>,
+    /// The checks of the hosts that wait for a certificate.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub checks: BTreeMap<String, Check>,
+}
+
+impl Ledger {
+    /// Returns the hosts and the key authorizations that the nodes serve, for orders and for checks.
+    pub fn into_challenges(self) -> impl Iterator<Item = (String, String)> {
+        let checks = self.checks.into_iter().map(|(host, check)| (host, check.response));
+        self.orders.into_values().flat_map(|order| order.challenges).chain(checks)
+    }
+}
+
+/// A challenge that the leader makes up and requests itself, to learn whether a public name leads to the cluster.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct Check {
+    /// What the nodes serve, in the form of a key authorization.
+    pub response: String,
+    pub started_at: i64,
+    /// The last result. `None` before the first request.
+    pub destination: Option<Destination>,
+}
+
+/// Where a public name leads, as seen from the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Destination {
+    /// The response is that of the nodes.
+    Cluster,
+    /// A server responds with something else.
+    Elsewhere,
+    /// The name does not resolve, or nothing responds.
+    Unreachable,
 }
 
 /// An unfinished order. It is stored before the authority learns of it.
@@ -151,6 +183,11 @@ mod tests {
     fn the_stored_forms_never_change() {
         let account = json!({"url": "u", "key": "k", "email": null});
         assert_eq!(json!(Account::deserialize(&account).unwrap()), account);
+
+        for destination in [None, Some("Cluster"), Some("Elsewhere"), Some("Unreachable")] {
+            let check = json!({"response": "t.p", "started_at": 1, "destination": destination});
+            assert_eq!(json!(Check::deserialize(&check).unwrap()), check);
+        }
 
         for stage in ["Preparing", "Validating", "Finalizing"] {
             let failures = json!({"a": {"count": 1, "failed_at": 2, "retry_at": 3, "reason": "r"}});

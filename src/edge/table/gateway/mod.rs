@@ -15,7 +15,7 @@ use std::sync::Arc;
 use http::StatusCode;
 use http::request::Parts;
 use imbl::{HashMap, OrdMap};
-use routing::gateway::{Gateway, Listener, ListenerProtocol};
+use routing::gateway::{Gateway, HTTPS_PORT, Listener, ListenerProtocol};
 
 use super::host::{Route, Rule, SYSTEM_NAMESPACE, find_unambiguous};
 use super::matching::Meter;
@@ -79,15 +79,19 @@ impl Gateways {
         self.first_claim_from((Some(address), 0)).is_some_and(|(claim, _)| claim.destination.0 == Some(address))
     }
 
-    /// Returns the port that a client reaches at `address`, if it has an open listener.
+    /// Returns the port that a client reaches at `address`, if it has an open listener. Port 443 needs none, because
+    /// it serves the ACME challenges of listeners that wait for their certificate.
     pub fn frontend(&self, address: SocketAddr) -> Option<Frontend> {
         let (claim, port) = [Some(address.ip()), None].into_iter().find_map(|ip| {
             let destination = (ip, address.port().into());
             self.first_claim_from(destination).filter(|(claim, _)| claim.destination == destination)
         })?;
         let port = u16::try_from(*port).ok()?;
-        let open = self.listeners(&claim.gateway, port).find(|one| one.protocol != ListenerProtocol::Closed)?;
-        let is_tls = open.protocol != ListenerProtocol::Http;
+        let open = self.listeners(&claim.gateway, port).find(|one| one.protocol != ListenerProtocol::Closed);
+        if open.is_none() && port != HTTPS_PORT {
+            return None;
+        }
+        let is_tls = open.is_none_or(|open| open.protocol != ListenerProtocol::Http);
         Some(Frontend { gateway: claim.gateway.clone(), port, is_tls, server_name: String::new() })
     }
 

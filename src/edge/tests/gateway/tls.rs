@@ -175,3 +175,40 @@ async fn the_server_name_selects_a_gateway_on_the_port_of_the_ingresses() {
     stream.write_all(b"GET / HTTP/1.1\r\nhost: shop.test\r\n\r\n").await.unwrap();
     assert_eq!(status(&mut stream).await, 503);
 }
+
+#[tokio::test]
+async fn a_host_without_a_certificate_serves_only_its_challenges_over_tls() {
+    const CHALLENGE: &str = "/.well-known/acme-challenge/token";
+    let mut edge = Fixture::with_gateway(&[]);
+    edge.set("secret/a/tls", Item::Secret(issue("DNS:old.test").await.1));
+    edge.listeners(vec![listener("old.test", Https), listener("new.test", Closed)]);
+    edge.route("a/site", &site("/", Vec::new()));
+    for host in ["old.test", "new.test", "site"] {
+        let challenge = pb::Challenge { key_authorization: "token.print".into() };
+        edge.set(&format!("challenge/{host}/token"), Item::Challenge(challenge));
+    }
+
+    let client = TlsConnector::from(rpc::tls::pod_client().unwrap());
+    for (address, host, path, expected) in [
+        (edge.gateway, "old.test", CHALLENGE, 200),
+        (edge.gateway, "new.test", CHALLENGE, 200),
+        (edge.gateway, "new.test", "/", 421),
+        (edge.https, "site", CHALLENGE, 200),
+        (edge.https, "site", "/", 421),
+    ] {
+        let mut stream = client.connect(host.try_into().unwrap(), connect(VISITOR, address).await).await.unwrap();
+        stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n\r\n").as_bytes()).await.unwrap();
+        assert_eq!(status(&mut stream).await, expected, "{host}{path}");
+        if host != "old.test" {
+            in_time(stream.read_to_end(&mut Vec::new())).await.unwrap();
+        }
+    }
+    assert!(client.connect("sit".try_into().unwrap(), connect(VISITOR, edge.https).await).await.is_err());
+
+    let mut service = edge.gateway_service();
+    service.ports[0].port = 443;
+    edge.set("service/infra/main", Item::Service(service));
+    edge.listeners(vec![Listener { port: 443, ..listener("new.test", Closed) }]);
+    let handshake = client.connect("new.test".try_into().unwrap(), connect(VISITOR, edge.gateway).await).await;
+    assert!(handshake.is_ok(), "the port has no open listener yet");
+}

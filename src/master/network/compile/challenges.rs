@@ -21,7 +21,19 @@ impl FeedCompiler {
     /// Updates the challenges after a change of the Secret `key`, if that is a ledger.
     pub(super) fn compile_challenges(&mut self, key: &Key, current: Option<&Record>) {
         let Some(namespace) = acme::ledger_namespace(key) else { return };
-        for item in self.challenges.items.remove(namespace).unwrap_or_default() {
+        let mut challenges = BTreeMap::new();
+        match current.map(|stored| acme::decode::<Ledger>(stored, self.settings.encryptor.as_deref())) {
+            Some(Ok(ledger)) => {
+                for (host, response) in ledger.into_challenges() {
+                    challenges.insert(format!("challenge/{host}/{}", acme::token(&response)), response);
+                }
+            }
+            Some(Err(error)) => tracing::error!(%key, %error, "failed to read ACME challenges"),
+            None => {}
+        }
+
+        let previous = self.challenges.items.remove(namespace).unwrap_or_default();
+        for item in previous.into_iter().filter(|item| !challenges.contains_key(item)) {
             let users = self.challenges.users.entry(item.clone()).or_default();
             users.remove(namespace);
             if users.is_empty() {
@@ -30,13 +42,7 @@ impl FeedCompiler {
             }
         }
 
-        let Some(current) = current else { return };
-        let ledger: Ledger = match acme::decode(current, self.settings.encryptor.as_deref()) {
-            Ok(ledger) => ledger,
-            Err(error) => return tracing::error!(%key, %error, "failed to read ACME challenges"),
-        };
-        for (host, key_authorization) in ledger.orders.into_values().flat_map(|order| order.challenges) {
-            let item = format!("challenge/{host}/{}", acme::token(&key_authorization));
+        for (item, key_authorization) in challenges {
             self.items.set(&item, Some(Item::Challenge(pb::Challenge { key_authorization })));
             self.challenges.users.entry(item.clone()).or_default().insert(namespace.into());
             self.challenges.items.entry(namespace.into()).or_default().push(item);

@@ -30,7 +30,9 @@ const SOURCES: [(&str, &str); 2] = [(network::GROUP, "ingresses"), (gateway::GRO
 
 /// Maximum number of concurrent steps in the cluster, and in one namespace.
 const MAX_STEPS: usize = 16;
-const MAX_NAMESPACE_STEPS: usize = 4;
+const MAX_NAMESPACE_STEPS: usize = 8;
+/// Maximum number of a namespace's issuers that repeat their checks at once. They hold no slot of a step.
+const MAX_NAMESPACE_CHECKS: usize = 2;
 /// A step keeps its slot for at least this long, which limits the rate of requests to the authority.
 const MIN_STEP_TIME: Duration = Duration::from_secs(1);
 /// Interval at which ledgers are pruned, expired Events are recorded again, and a changed clock is noticed.
@@ -77,18 +79,24 @@ impl Controller {
 }
 
 /// The annotated objects of one namespace, and their issuers.
+#[derive(Default)]
 struct Namespace {
     sources: BTreeMap<Key, Source>,
     requests: Requests,
     /// The running issuers, by Secret. One without a sender ends after its current step.
     issuers: BTreeMap<Key, Option<watch::Sender<Request>>>,
-    slots: Arc<Semaphore>,
+    slots: Arc<Slots>,
 }
 
-impl Default for Namespace {
+/// Limits the concurrent work of one namespace.
+struct Slots {
+    steps: Semaphore,
+    checks: Semaphore,
+}
+
+impl Default for Slots {
     fn default() -> Self {
-        let slots = Arc::new(Semaphore::new(MAX_NAMESPACE_STEPS));
-        Self { sources: BTreeMap::new(), requests: Requests::default(), issuers: BTreeMap::new(), slots }
+        Self { steps: Semaphore::new(MAX_NAMESPACE_STEPS), checks: Semaphore::new(MAX_NAMESPACE_CHECKS) }
     }
 }
 
@@ -292,12 +300,12 @@ fn read_source(state: &State, results: Option<&FeedResults>, key: &Key) -> Optio
 }
 
 /// Takes the steps of an issuer until its Secret is no longer requested, and returns `secret`.
-async fn drive(mut issuer: Issuer, secret: Key, namespace: Arc<Semaphore>, cluster: Arc<Semaphore>) -> Key {
+async fn drive(mut issuer: Issuer, secret: Key, namespace: Arc<Slots>, cluster: Arc<Semaphore>) -> Key {
     let mut backoff = Backoff::new(MIN_STEP_TIME, RESYNC_INTERVAL);
     let name = secret.to_string();
     loop {
         // The semaphores are never closed.
-        let acquire = async { [namespace.acquire().await, cluster.acquire().await] };
+        let acquire = async { [namespace.steps.acquire().await, cluster.acquire().await] };
         let withdrawn = async { while issuer.requests.changed().await.is_ok() {} };
         let slots = tokio::select! {
             biased;
@@ -324,7 +332,7 @@ async fn drive(mut issuer: Issuer, secret: Key, namespace: Arc<Semaphore>, clust
 
         tokio::select! {
             () = next_step => {}
-            _ = issuer.requests.changed() => {}
+            () = issuer.changed(&namespace.checks) => {}
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! | Step | If the leader dies before its result is stored, the next one |
 //! |---|---|
+//! | Store checks for new hosts, which publishes them, and request them by name | requests them again |
 //! | Store the hosts and a new key, and charge the budget | begins the order |
 //! | Place the order, and store its URL | repeats the request, without another charge |
 //! | Store the challenges, which publishes them | reads the same ones |
@@ -12,7 +13,7 @@
 //! ACME has no idempotency key for a new order. Let's Encrypt returns the pending one. Another authority may keep a
 //! second order, which is never finalized.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use jiff::Timestamp;
 use rpc::pki::{CertifiedKeyPem, PkiError};
 use rpc::tls::ReloadableCertificate;
 use state::Key;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::client::{Authorizations, Client, Session};
 use super::plan::{self, Action, Advice, DAY_S, HOUR_S, Inputs, MINUTE_S, StepError};
@@ -31,7 +32,7 @@ use super::requests::Request;
 use super::secret::{self, Certificate};
 use super::store::{Observed, Store, StoreError};
 use super::transport;
-use crate::storage::acme::{Ledger, Order, Stage};
+use crate::storage::acme::{Check, Destination, Ledger, Order, Stage};
 
 /// The reason of the Events that say why no order is placed.
 pub const NOT_ORDERED: &str = "CertificateNotOrdered";
@@ -73,12 +74,21 @@ pub struct Issuer {
     /// The request of the current step.
     request: Request,
     cached: CachedAdvice,
+    /// The checks that failed in the last step, by host.
+    failed_checks: BTreeMap<String, Check>,
 }
 
 impl Issuer {
     /// Creates the issuer of the Secret `key`.
     pub fn new(shared: Arc<Shared>, key: Key, requests: watch::Receiver<Request>) -> Self {
-        Self { shared, key, requests, request: Request::default(), cached: CachedAdvice::default() }
+        Self {
+            shared,
+            key,
+            requests,
+            request: Request::default(),
+            cached: CachedAdvice::default(),
+            failed_checks: BTreeMap::new(),
+        }
     }
 
     /// Takes one step, and returns the seconds until the next one is due.
@@ -87,6 +97,7 @@ impl Issuer {
     /// Fails if the ledger cannot be read or written. All other failures are recorded in it.
     pub async fn step(&mut self) -> Result<i64, StoreError> {
         self.request = self.requests.borrow_and_update().clone();
+        self.failed_checks.clear();
         let observed = self.shared.store.observe(&self.key).await?;
         let current = match observed.secret.as_ref().map(secret::certificate).transpose() {
             Ok(current) => current,
@@ -115,17 +126,29 @@ impl Issuer {
             self.refresh_advice(current).await;
         }
 
-        let now = self.shared.store.now();
-        let advice = &self.cached.advice;
-        let ledger = &observed.ledger;
-        let inputs = Inputs { name: &self.key.name, request: &self.request, current, advice, ledger, now };
-        match inputs.reconcile() {
+        let mut ledger = observed.ledger.clone();
+        let hosts = self.inputs(current, &ledger).hosts_to_check();
+        if !plan::missing_checks(&ledger, &hosts).is_empty() {
+            let response = format!("{:032x}.check", rand::random::<u128>());
+            let check = Check { response, started_at: self.shared.store.now(), destination: None };
+            self.update(|ledger| plan::begin_checks(ledger, &hosts, &check)).await?;
+            return Ok(0);
+        }
+        self.check_names(&hosts, &mut ledger).await?;
+
+        let inputs = self.inputs(current, &ledger);
+        let now = inputs.now;
+        let action = inputs.reconcile();
+        if matches!(action, Action::WaitUntil(_)) {
+            self.report_checks().await;
+        }
+        match action {
             Action::WaitUntil(time) if current.is_some() => Ok(time.min(self.cached.fresh.end) - now),
             Action::WaitUntil(time) => Ok(time - now),
             Action::OverBudget => {
                 let message = format!(
                     "the namespace has reached its limit of {} orders in {} hours, or of {} hosts in unfinished orders",
-                    plan::MAX_ORDERS,
+                    plan::MAX_NEW_ORDERS,
                     plan::BUDGET_WINDOW_S / HOUR_S,
                     plan::MAX_PENDING_HOSTS
                 );
@@ -145,6 +168,55 @@ impl Issuer {
                 }
                 result
             }
+        }
+    }
+
+    fn inputs<'a>(&'a self, current: Option<&'a Certificate>, ledger: &'a Ledger) -> Inputs<'a> {
+        let now = self.shared.store.now();
+        Inputs { name: &self.key.name, request: &self.request, current, advice: &self.cached.advice, ledger, now }
+    }
+
+    /// Runs the checks of `hosts`, and records the results in the store and in `ledger`.
+    async fn check_names(&mut self, hosts: &BTreeSet<String>, ledger: &mut Ledger) -> Result<(), StoreError> {
+        let changes = self.shared.prober.changes(&checks_of(ledger, hosts)).await;
+        if !changes.is_empty() {
+            self.update(|stored| plan::record_checks(stored, &changes)).await?;
+            plan::record_checks(ledger, &changes);
+        }
+
+        self.failed_checks = checks_of(ledger, hosts);
+        self.failed_checks.retain(|_, check| check.destination != Some(Destination::Cluster));
+        Ok(())
+    }
+
+    /// Waits until the request or the Secret changes, or a check that failed in the last step has another result.
+    /// Each round of checks holds one of `slots`.
+    pub async fn changed(&mut self, slots: &Semaphore) {
+        let Self { shared, failed_checks, requests, .. } = self;
+        let has_checks = !failed_checks.is_empty();
+        let moved = async {
+            loop {
+                tokio::time::sleep(Duration::from_secs(plan::CHECK_INTERVAL_S.unsigned_abs())).await;
+                // The semaphore is never closed.
+                let _slot = slots.acquire().await;
+                if !shared.prober.changes(failed_checks).await.is_empty() {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            () = moved, if has_checks => {}
+            _ = requests.changed() => {}
+        }
+    }
+
+    async fn report_checks(&self) {
+        for (host, check) in self.failed_checks.iter().take(MAX_REPORTED_HOSTS) {
+            let finding = match check.destination {
+                Some(Destination::Elsewhere) => "another server responds",
+                _ => "the name does not resolve, or nothing responds",
+            };
+            self.warn(NOT_ORDERED, &format!("waiting for http://{host} to lead to this cluster: {finding}")).await;
         }
     }
 
@@ -361,4 +433,8 @@ impl Issuer {
             self.shared.store.record_event(subject, event_type, reason, message).await;
         }
     }
+}
+
+fn checks_of(ledger: &Ledger, hosts: &BTreeSet<String>) -> BTreeMap<String, Check> {
+    hosts.iter().filter_map(|host| Some((host.clone(), ledger.checks.get(host)?.clone()))).collect()
 }

@@ -10,17 +10,32 @@ use control::object::json::fnv32;
 
 use super::requests::Request;
 use super::secret::Certificate;
-use crate::storage::acme::{Failure, Ledger, Order, Stage};
+use crate::storage::acme::{Check, Destination, Failure, Ledger, Order, Stage};
 
 pub const MINUTE_S: i64 = 60;
 pub const HOUR_S: i64 = 60 * MINUTE_S;
 pub const DAY_S: i64 = 24 * HOUR_S;
 
-/// Maximum number of a namespace's orders within [`BUDGET_WINDOW_S`]: a tenth of Let's Encrypt's limit for an account.
-pub const MAX_ORDERS: usize = 30;
+/// Maximum number of a namespace's orders within [`BUDGET_WINDOW_S`]. Let's Encrypt allows an account 300.
+const MAX_ORDERS: usize = 180;
+/// From this number of orders on, the rest of the budget is kept for renewals.
+pub const MAX_NEW_ORDERS: usize = 150;
+/// From this number on, it is kept for hosts that are likely to pass.
+const MAX_DOUBTFUL_ORDERS: usize = 40;
+/// Number of failures after which a host is doubtful even though its check passes.
+const DOUBTFUL_FAILURES: u32 = 3;
+/// A host that fails its check is still ordered this long after the check began or an order failed, because the
+/// authority may see what the leader cannot. It leaves two of Let's Encrypt's five failures per hour unused.
+pub const UNCONFIRMED_DELAY_S: i64 = 20 * MINUTE_S;
+/// An unreachable host skips that delay while its namespace has fewer failed hosts and unfinished orders than this.
+/// Many networks cannot reach their own public address.
+pub const MAX_TRIALS: usize = 5;
+/// Interval at which a failing check is repeated.
+pub const CHECK_INTERVAL_S: i64 = 10;
 pub const BUDGET_WINDOW_S: i64 = 3 * HOUR_S;
-/// Maximum number of hosts in a namespace's unfinished orders. With the next two, it limits the size of a ledger.
+/// Maximum number of hosts in a namespace's unfinished orders. With the next three, it limits the size of a ledger.
 pub const MAX_PENDING_HOSTS: usize = 300;
+const MAX_CHECKS: usize = 1000;
 const MAX_FAILURES: usize = 200;
 const MAX_REASON_BYTES: usize = 400;
 /// Limit of a `Retry-After`, and the time for which an issued certificate waits for its Secret.
@@ -82,29 +97,77 @@ impl<'a> Inputs<'a> {
             return Action::Continue(order);
         }
 
-        let hosts = BTreeSet::from_iter(self.request.reachable.iter().filter(|host| self.may_try(host)).cloned());
+        let mut hosts = BTreeSet::from_iter(self.request.reachable.iter().filter(|host| self.may_try(host)).cloned());
+        let is_due = self.current.is_some_and(|current| self.now >= self.renewal_time(current));
+        let is_renewal = is_due && hosts.iter().any(|host| self.is_issued(host));
+        if is_renewal {
+            // An added host gets the next order, so that it cannot make this one fail.
+            hosts.retain(|host| self.is_issued(host));
+        }
+
         let is_needed = self.current.is_none_or(|current| {
-            self.now >= self.renewal_time(current)
-                || current.directory != self.ledger.directory
-                || !hosts.is_subset(&current.hosts)
+            is_due || current.directory != self.ledger.directory || !hosts.is_subset(&current.hosts)
         });
         if !is_needed || hosts.is_empty() || !required.is_subset(&hosts) {
             return Action::WaitUntil(self.next_change());
         }
-        if has_budget(self.ledger, hosts.len()) { Action::Begin(hosts) } else { Action::OverBudget }
+        let is_allowed = is_renewal || self.ledger.ordered_at.len() < MAX_NEW_ORDERS;
+        if is_allowed && has_budget(self.ledger, hosts.len()) { Action::Begin(hosts) } else { Action::OverBudget }
+    }
+
+    /// Returns the hosts whose public names must be checked before [`Self::reconcile`] decides.
+    pub fn hosts_to_check(&self) -> BTreeSet<String> {
+        let is_waiting = |failure: &Failure| failure.retry_at > self.now;
+        if self.ledger.orders.contains_key(self.name)
+            || self.ledger.failed_secrets.get(self.name).is_some_and(is_waiting)
+        {
+            return BTreeSet::new();
+        }
+
+        let needs_check = |host: &&String| match self.ledger.failed_hosts.get(*host) {
+            Some(failure) => !is_waiting(failure) || self.destination(host) != Some(Destination::Cluster),
+            None => !self.is_issued(host),
+        };
+        self.request.reachable.iter().filter(needs_check).cloned().collect()
     }
 
     /// Returns the hosts that a new certificate must have, because the current one still serves them.
     fn required_hosts(&self) -> BTreeSet<String> {
         let current = self.current.filter(|current| self.now < self.last_resort_time(current));
-        current.map(|current| &current.hosts & &self.request.hosts).unwrap_or_default()
+        self.request.hosts.iter().filter(|host| current.is_some_and(|current| current.covers(host))).cloned().collect()
     }
 
-    /// Hosts that have never worked get only half of the budget, so that they cannot starve the others.
+    /// Returns whether this authority has validated `host` for the current certificate.
+    fn is_issued(&self, host: &str) -> bool {
+        self.current.is_some_and(|current| current.directory == self.ledger.directory && current.hosts.contains(host))
+    }
+
+    fn destination(&self, host: &str) -> Option<Destination> {
+        self.ledger.checks.get(host)?.destination
+    }
+
+    /// Hosts that are likely to fail get only a part of the budget, so that they cannot starve the others.
     fn may_try(&self, host: &str) -> bool {
-        let Some(failure) = self.ledger.failed_hosts.get(host) else { return true };
-        let is_served = self.current.is_some_and(|current| current.hosts.contains(host));
-        failure.retry_at <= self.now && (is_served || self.ledger.ordered_at.len() < MAX_ORDERS / 2)
+        let is_confirmed = self.destination(host) == Some(Destination::Cluster);
+        let max_orders = match self.ledger.failed_hosts.get(host) {
+            None if is_confirmed || self.is_issued(host) => return true,
+            Some(failure) if is_confirmed && failure.count < DOUBTFUL_FAILURES => MAX_NEW_ORDERS,
+            _ => MAX_DOUBTFUL_ORDERS,
+        };
+        self.attempt_time(host) <= self.now && self.ledger.ordered_at.len() < max_orders
+    }
+
+    /// Returns the time before which `host` is not ordered.
+    fn attempt_time(&self, host: &str) -> i64 {
+        let Ledger { checks, failed_hosts, orders, .. } = self.ledger;
+        match (failed_hosts.get(host), self.destination(host)) {
+            (Some(failure), Some(Destination::Cluster)) => failure.retry_at,
+            (Some(failure), _) => failure.retry_at.max(failure.failed_at + UNCONFIRMED_DELAY_S),
+            (None, Some(Destination::Cluster)) => self.now,
+            (None, Some(Destination::Unreachable)) if failed_hosts.len() + orders.len() < MAX_TRIALS => self.now,
+            (None, Some(Destination::Unreachable)) if failed_hosts.len() < MAX_TRIALS => self.now + CHECK_INTERVAL_S,
+            (None, _) => checks.get(host).map_or(self.now, |check| check.started_at + UNCONFIRMED_DELAY_S),
+        }
     }
 
     fn renewal_time(&self, current: &Certificate) -> i64 {
@@ -115,7 +178,7 @@ impl<'a> Inputs<'a> {
                 // Every leader picks the same point. Wrong advice causes neither a loop nor an expiry.
                 let point = window.start + i64::from(fnv32(current.pem.as_bytes())) % (window.end - window.start);
                 let min_age = (lifetime / 3).min(6 * HOUR_S);
-                (point - current.validity.not_before).max(min_age).min(lifetime * 4 / 5)
+                (point - current.validity.not_before).max(min_age).min(lifetime * 7 / 10)
             }
         };
         current.validity.not_before + age - self.advice.clock_offset_s
@@ -124,11 +187,11 @@ impl<'a> Inputs<'a> {
     /// Returns the time from which a renewal gives up the hosts that fail, to save the others.
     fn last_resort_time(&self, current: &Certificate) -> i64 {
         let lifetime = current.validity.not_after - current.validity.not_before;
-        current.validity.not_after - (lifetime / 10).min(DAY_S) - self.advice.clock_offset_s
+        current.validity.not_after - (lifetime / 6).min(7 * DAY_S) - self.advice.clock_offset_s
     }
 
     fn next_change(&self) -> i64 {
-        let retries = self.request.hosts.iter().filter_map(|host| Some(self.ledger.failed_hosts.get(host)?.retry_at));
+        let retries = self.request.hosts.iter().map(|host| self.attempt_time(host));
         let renewals = self.current.into_iter().flat_map(|one| [self.renewal_time(one), self.last_resort_time(one)]);
         retries.chain(renewals).filter(|time| *time > self.now).min().unwrap_or(self.now + DAY_S)
     }
@@ -137,6 +200,30 @@ impl<'a> Inputs<'a> {
 fn has_budget(ledger: &Ledger, hosts: usize) -> bool {
     let pending: usize = ledger.orders.values().map(|order| order.hosts.len()).sum();
     ledger.ordered_at.len() < MAX_ORDERS && pending + hosts <= MAX_PENDING_HOSTS
+}
+
+/// Returns those of `hosts` that have no check, as far as the ledger has room for them.
+pub fn missing_checks(ledger: &Ledger, hosts: &BTreeSet<String>) -> Vec<String> {
+    let room = MAX_CHECKS.saturating_sub(ledger.checks.len());
+    hosts.iter().filter(|host| !ledger.checks.contains_key(*host)).take(room).cloned().collect()
+}
+
+/// Adds `check` for each of the [`missing_checks`].
+pub fn begin_checks(ledger: &mut Ledger, hosts: &BTreeSet<String>, check: &Check) {
+    for host in missing_checks(ledger, hosts) {
+        ledger.checks.insert(host, check.clone());
+    }
+}
+
+/// Records the results of checks. The failures of a host are forgotten when its name moves to the cluster.
+pub fn record_checks(ledger: &mut Ledger, results: &BTreeMap<String, Destination>) {
+    for (host, &destination) in results {
+        let Some(check) = ledger.checks.get_mut(host) else { continue };
+        let previous = check.destination.replace(destination);
+        if destination == Destination::Cluster && previous.is_some_and(|previous| previous != destination) {
+            ledger.failed_hosts.remove(host);
+        }
+    }
 }
 
 /// Charges and records a new order, unless it is recorded already or another one has just used up the budget.
@@ -152,6 +239,7 @@ pub fn complete(ledger: &mut Ledger, name: &str) {
     ledger.failed_secrets.remove(name);
     if let Some(order) = ledger.orders.remove(name) {
         ledger.failed_hosts.retain(|host, _| !order.hosts.contains(host));
+        ledger.checks.retain(|host, _| !order.hosts.contains(host));
     }
 }
 
@@ -163,6 +251,7 @@ pub fn prune(ledger: &mut Ledger, directory: &str, now: i64) {
 
     let is_recent = |time: i64, ttl_s: i64| (now - ttl_s..now + MAX_CLOCK_SKEW_S).contains(&time);
     ledger.ordered_at.retain(|time| is_recent(*time, BUDGET_WINDOW_S));
+    ledger.checks.retain(|_, check| is_recent(check.started_at, DAY_S));
     ledger.orders.retain(|_, order| {
         is_recent(order.updated_at, if order.stage == Stage::Finalizing { MAX_WAIT_S } else { HOUR_S })
     });

@@ -16,7 +16,7 @@ use state::Key;
 const CERT_MANAGER_ANNOTATIONS: [&str; 2] = ["cert-manager.io/issuer", "cert-manager.io/cluster-issuer"];
 
 /// Maximum number of automatic certificates in a namespace.
-const MAX_CERTIFICATES: usize = 100;
+const MAX_CERTIFICATES: usize = 1000;
 /// Maximum number of hosts in a certificate, as at Let's Encrypt.
 const MAX_HOSTS: usize = 100;
 /// Maximum number of addresses that are probed, and of objects that get Events, for one certificate.

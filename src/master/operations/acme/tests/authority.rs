@@ -1,5 +1,5 @@
 //! A fake certificate authority with renewal information, faults and a settable clock. It checks no signature, and it
-//! also stands in for the nodes, by serving the challenges in `served`.
+//! also stands in for the nodes, by serving the challenges in `served`, and as an HTTP proxy for all public names.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -22,6 +22,12 @@ pub struct Order {
     certificate: Option<String>,
 }
 
+pub enum Front {
+    OldServer,
+    /// Redirects to the same path at this origin.
+    Redirect(&'static str),
+}
+
 #[derive(Default)]
 pub struct Authority {
     pub address: String,
@@ -34,6 +40,8 @@ pub struct Authority {
     /// The responses to the next new orders.
     pub faults: VecDeque<Response<String>>,
     pub served: Vec<String>,
+    /// The responses for the public names that do not lead straight to the nodes.
+    pub fronts: BTreeMap<String, Front>,
     pub accounts: usize,
     pub validations: usize,
     /// The hosts of the deactivated authorizations.
@@ -61,7 +69,7 @@ impl Authority {
         let authority = Arc::new(Mutex::new(Self { address, now, ..Self::default() }));
 
         let shared = authority.clone();
-        let handler = move |uri: Uri, body: Bytes| std::future::ready(shared.lock().handle(uri.path(), &body));
+        let handler = move |uri: Uri, body: Bytes| std::future::ready(shared.lock().handle(&uri, &body));
         tokio::spawn(axum::serve(listener, axum::Router::new().fallback(handler)).into_future());
         authority
     }
@@ -70,7 +78,17 @@ impl Authority {
         format!("http://{}/{path}", self.address)
     }
 
-    fn handle(&mut self, path: &str, body: &[u8]) -> Response<String> {
+    fn handle(&mut self, uri: &Uri, body: &[u8]) -> Response<String> {
+        let path = uri.path();
+        match uri.host().and_then(|host| self.fronts.get(host)) {
+            Some(Front::OldServer) => return Response::new("welcome".into()),
+            Some(Front::Redirect(origin)) => {
+                let response = Response::builder().status(308).header("location", format!("{origin}{path}"));
+                return response.body(String::new()).unwrap();
+            }
+            None => {}
+        }
+
         let signed: Value = serde_json::from_slice(body).unwrap_or_default();
         let payload = serde_json::from_slice(&decode(&signed["payload"])).unwrap_or_default();
         let mut response = self.route(&Vec::from_iter(path.split('/').skip(1)), payload);

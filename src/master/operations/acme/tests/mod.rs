@@ -2,6 +2,7 @@
 //! also covers a failover between any two steps.
 
 mod authority;
+mod moves;
 mod orders;
 mod sources;
 
@@ -16,12 +17,14 @@ use objects::Kind;
 use objects::kinds::builtin::{INGRESS, NAMESPACE};
 use parking_lot::Mutex;
 use replica::Replica;
+use rpc::http_proxy::HttpProxyRules;
 use serde_json::{Value, json};
 use state::{Command, Key, StoreTransactionOp};
 use tokio::sync::watch;
 
 use super::client::Client;
 use super::issuer::{Issuer, Shared};
+use super::probe::Prober;
 use super::requests::Request;
 use super::secret;
 use super::store::{Observed, Store};
@@ -105,18 +108,28 @@ impl Cluster {
 
     /// Takes one step for the hosts in `names`, and returns the seconds until the next.
     async fn step(&self, names: &str) -> i64 {
-        if self.nodes_are_current {
-            let orders = self.observe().await.ledger.orders.into_values();
-            self.authority.lock().served = orders.flat_map(|order| order.challenges.into_values()).collect();
+        let mut ledger = self.observe().await.ledger;
+        if !self.nodes_are_current {
+            ledger.orders.clear();
         }
+        self.authority.lock().served = ledger.into_challenges().map(|(_, response)| response).collect();
 
         let addresses = [self.authority.lock().address.clone()].into();
         let subjects = vec![record::key(&INGRESS, "shop", "web")];
         let (_sender, requests) =
             watch::channel(Request { hosts: hosts(names), reachable: hosts(names), addresses, subjects });
         let client = Client::new(self.config.clone(), self.store());
-        let shared = Arc::new(Shared { store: self.store(), client, prober: Default::default() });
+        let proxy = self.authority.lock().url("");
+        let prober = Prober::new(HttpProxyRules::from_variables(|name| (name == "HTTP_PROXY").then(|| proxy.clone())));
+        let shared = Arc::new(Shared { store: self.store(), client, prober });
         Issuer::new(shared, self.secret.clone(), requests).step().await.unwrap()
+    }
+
+    /// Takes the steps that check the names and begin an order.
+    async fn begin(&self, names: &str) {
+        self.step(names).await;
+        self.step(names).await;
+        assert!(self.observe().await.ledger.orders.contains_key(&self.secret.name));
     }
 
     /// Takes the steps that are due, and returns the hosts of hactl's certificate.

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::authority::problem;
 use super::{Cluster, START, hosts};
-use crate::operations::acme::plan::{DAY_S, HOUR_S, MAX_ORDERS, MINUTE_S};
+use crate::operations::acme::plan::{DAY_S, HOUR_S, MAX_NEW_ORDERS, MINUTE_S};
 use crate::operations::acme::transport::ResponseHead;
 
 const A: &str = "a.test";
@@ -35,7 +35,7 @@ async fn a_certificate_takes_one_order_and_is_renewed_after_two_thirds() {
 #[tokio::test]
 async fn a_validation_is_deactivated_with_the_last_order_that_needs_it() {
     let mut cluster = Cluster::start().await;
-    cluster.step(B).await;
+    cluster.begin(B).await;
     cluster.secret.name = "second".into();
     assert_eq!(cluster.settle(BOTH).await, BOTH);
     assert_eq!(cluster.authority.lock().deactivated, hosts(A));
@@ -47,7 +47,7 @@ async fn a_validation_is_deactivated_with_the_last_order_that_needs_it() {
 
 #[tokio::test]
 async fn a_step_whose_result_is_lost_is_repeated_within_the_same_order() {
-    for stored_steps in 2..5 {
+    for stored_steps in 3..6 {
         let cluster = Cluster::start().await;
         for _ in 0..stored_steps {
             cluster.step(A).await;
@@ -73,7 +73,7 @@ async fn renewal_follows_the_advice_within_limits() {
 
     cluster.authority.lock().window = Some(START + 200 * DAY_S..START + 201 * DAY_S);
     cluster.authority.lock().faults.push_back(problem(409, "alreadyReplaced", "it has a replacement order"));
-    assert_eq!(cluster.orders_after(71 * DAY_S, A).await, 2);
+    assert_eq!(cluster.orders_after(62 * DAY_S, A).await, 2);
     assert_eq!(cluster.orders_after(DAY_S, A).await, 3);
     assert!(cluster.authority.lock().orders[2].request["replaces"].is_null());
 }
@@ -141,11 +141,11 @@ async fn a_slow_host_blocks_no_other_secret_and_times_out() {
 }
 
 #[tokio::test]
-async fn a_renewal_drops_a_failing_host_only_on_the_last_day() {
+async fn a_renewal_drops_a_failing_host_only_in_the_last_week() {
     let cluster = Cluster::start().await;
     cluster.settle(BOTH).await;
     cluster.authority.lock().failing_hosts = hosts(B);
-    for (days, expected) in [(60, BOTH), (88, BOTH), (89, A)] {
+    for (days, expected) in [(60, BOTH), (82, BOTH), (83, A)] {
         cluster.authority.lock().now = START + days * DAY_S;
         assert_eq!(cluster.settle(BOTH).await, expected, "day {days}");
     }
@@ -186,7 +186,7 @@ fn a_date_in_retry_after_is_relative_to_the_clock_of_the_authority() {
 #[tokio::test]
 async fn changes_of_the_hosts_and_of_the_directory_are_followed() {
     let mut cluster = Cluster::start().await;
-    for _ in 0..5 {
+    for _ in 0..6 {
         cluster.step(BOTH).await;
     }
     assert_eq!(cluster.settle(A).await, A, "a certificate for a lost host is not stored");
@@ -210,7 +210,7 @@ async fn a_secret_that_is_taken_over_during_a_renewal_is_left_alone() {
     ] {
         let cluster = Cluster::start().await;
         cluster.settle(A).await;
-        cluster.step(BOTH).await;
+        cluster.begin(BOTH).await;
         let mut secret = cluster.observe().await.secret.unwrap();
         meta::set(&mut secret, path, value);
         cluster.put(&SECRET, secret.clone()).await;
@@ -223,7 +223,7 @@ async fn a_secret_that_is_taken_over_during_a_renewal_is_left_alone() {
 
 #[tokio::test]
 async fn a_quota_causes_no_further_order() {
-    for (steps_before, orders) in [(0, 0), (2, 1)] {
+    for (steps_before, orders) in [(0, 0), (3, 1)] {
         let cluster = Cluster::start().await;
         for _ in 0..steps_before {
             cluster.step(A).await;
@@ -246,17 +246,30 @@ async fn the_budget_of_a_namespace_outlasts_its_secrets_and_prefers_hosts_that_w
     let mut cluster = Cluster::start().await;
     cluster.authority.lock().failing_hosts = hosts(B);
     cluster.settle(B).await;
-    cluster.store().update("shop", |ledger| ledger.ordered_at.resize(MAX_ORDERS - 2, START)).await.unwrap();
+    cluster.orders_after(2 * MINUTE_S, B).await;
+    assert_eq!(cluster.orders_after(4 * MINUTE_S, B).await, 3);
+    cluster.store().update("shop", |ledger| ledger.ordered_at.resize(MAX_NEW_ORDERS - 2, START)).await.unwrap();
     cluster.authority.lock().now += HOUR_S;
     for _ in 0..2 {
         assert_eq!(cluster.settle(BOTH).await, A);
         cluster.delete(&cluster.secret).await;
     }
     assert_eq!(cluster.settle(A).await, "");
-    cluster.assert_event("its limit of 30 orders in 3 hours");
+    cluster.assert_event("its limit of 150 orders in 3 hours");
 
     cluster.secret.namespace = "other".into();
     assert_eq!(cluster.settle("c.test").await, "c.test");
     cluster.secret.namespace = "shop".into();
-    assert_eq!(cluster.orders_after(2 * HOUR_S + 1, A).await, 5);
+    assert_eq!(cluster.orders_after(2 * HOUR_S + 1, A).await, 7);
+}
+
+#[tokio::test]
+async fn neither_an_added_host_nor_the_orders_of_new_sites_block_a_renewal() {
+    let cluster = Cluster::start().await;
+    cluster.settle(A).await;
+    let due = START + 60 * DAY_S;
+    cluster.authority.lock().now = due;
+    cluster.store().update("shop", |ledger| ledger.ordered_at.resize(MAX_NEW_ORDERS, due)).await.unwrap();
+    assert_eq!(cluster.orders_after(0, BOTH).await, 2);
+    assert_eq!(cluster.settle(BOTH).await, A);
 }
