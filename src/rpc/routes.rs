@@ -3,6 +3,7 @@
 //! **Invariant:** what this version cannot read of a later master's item is closed, so that no protection is lost.
 
 use routing::gateway::{BackendTlsPolicy, Gateway, RouteSet};
+use routing::host::Grant;
 use routing::{Filter, PathMatch, Route, Rule};
 use serde_json::Value;
 
@@ -26,6 +27,16 @@ pub fn encode_route_set(routes: &RouteSet) -> Item {
 /// Returns the feed item of a BackendTLSPolicy.
 pub fn encode_tls_policy(policy: &BackendTlsPolicy) -> Item {
     Item::BackendTlsPolicy(to_model(serde_json::to_vec(policy)))
+}
+
+/// Returns the feed item of a claimed host.
+pub fn encode_grant(grant: &Grant) -> Item {
+    Item::Host(to_model(serde_json::to_vec(grant)))
+}
+
+/// Returns the grant of a feed item. One that this version cannot read lists nobody.
+pub fn decode_grant(item: &pb::RoutingModel) -> Grant {
+    serde_json::from_slice(&item.json).unwrap_or_default()
 }
 
 /// Returns the Ingress of a feed item. If this version cannot read it, a closed route for its paths stands for it.
@@ -55,7 +66,7 @@ pub fn decode_tls_policy(item: &pb::RoutingModel) -> BackendTlsPolicy {
 }
 
 fn to_model(json: serde_json::Result<Vec<u8>>) -> pb::RoutingModel {
-    pb::RoutingModel { json: json.expect("the model has no maps").into() }
+    pb::RoutingModel { json: json.expect("all keys of the model are strings").into() }
 }
 
 fn without(item: &pb::RoutingModel, field: &str) -> Value {

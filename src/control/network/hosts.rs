@@ -1,7 +1,7 @@
 //! Gives each host to the namespace that [claimed](super::claims) it first, and removes it from the others.
 //!
 //! Claims are granted in order. The owner of the most specific name that covers a claim decides on it. Proxies receive
-//! only what remains, and know nothing about claims.
+//! what remains, and a [`Grant`] for each host, which keeps the broader routes of other namespaces from serving it.
 //!
 //! A lost claim is *overtaken* when a later one for its name is granted. The leader then moves it behind that one.
 //! Otherwise it would take the host from a running site as soon as its own obstacle went away.
@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::networking::v1::Ingress;
 use objects::{meta, typed};
 use routing::gateway::Attachment;
+use routing::host::Grant;
 use routing::{Listener, Route};
 use serde_json::Value;
 use state::{Key, Revision, State};
@@ -21,8 +22,8 @@ use super::gateway::cache::Cache;
 use super::ingress::names::{self, CERTIFICATE_PREFIX, DEFAULT_BACKEND};
 use crate::object::json;
 
-/// The names that an object claims, and with whom it shares them.
-#[derive(PartialEq)]
+/// The names that an object claims, and with whom it shares them. The default claims nothing.
+#[derive(Default, PartialEq)]
 pub struct Claimant {
     created: Revision,
     claims: Claims,
@@ -47,6 +48,10 @@ pub struct HostClaims {
     lost: BTreeMap<Key, BTreeSet<String>>,
     /// The lost names of each object that are overtaken, with the revision of the granted claim.
     overtaken: BTreeMap<Key, Claims>,
+    /// By host name or wildcard.
+    grants: BTreeMap<String, Grant>,
+    /// The names whose grants have changed since [`Self::take_changed_grants`].
+    changed_grants: BTreeSet<String>,
     has_changed: bool,
 }
 
@@ -76,6 +81,15 @@ pub fn conflict_message(name: &str) -> String {
         "{name:.253} is not served, because another namespace claimed it first; that namespace can share it with the \
          annotation {SHARE_ANNOTATION}"
     )
+}
+
+/// Returns whether a claimed name is a host or a wildcard, and not a path, a certificate or the default backend.
+fn is_host(name: &str) -> bool {
+    !(name.starts_with('/') || name.starts_with(CERTIFICATE_PREFIX) || name == DEFAULT_BACKEND)
+}
+
+fn qualified_name(key: &Key) -> String {
+    format!("{}/{}", key.namespace, key.name)
 }
 
 fn wildcard(host: &str) -> Option<String> {
@@ -173,6 +187,26 @@ impl Claimant {
 }
 
 impl Owners<'_> {
+    /// Returns whether `namespace` owns exactly `name`, or the owner's annotation shares it.
+    fn may_use(&self, namespace: &str, name: &str) -> bool {
+        let Some((&owned, &owner)) = self.namespaces.get_key_value(name) else { return false };
+        let mut lists = self.shares.get(&(owner, owned)).into_iter().flat_map(|shares| &shares.namespaces);
+        namespace == owner || lists.any(|list| list.contains(namespace) || list.contains("*"))
+    }
+
+    /// Adds the namespaces with which listeners share their names to `grants`.
+    fn add_admitted(&self, grants: &mut BTreeMap<String, Grant>) {
+        for (&(gateway, namespace), names) in &self.admitted {
+            for &name in names {
+                if self.may_use(&gateway.namespace, name)
+                    && let Some(grant) = grants.get_mut(name)
+                {
+                    grant.gateways.entry(qualified_name(gateway)).or_default().insert(namespace.to_owned());
+                }
+            }
+        }
+    }
+
     /// Returns whether the object `key` may use `name`.
     fn permit(&self, key: &Key, claimant: &Claimant, name: &str) -> bool {
         let covering = covering_names(name);
@@ -182,10 +216,7 @@ impl Owners<'_> {
         };
 
         let shares = self.shares.get(&(owner, owned));
-        let may_use = |namespace: &str| {
-            let mut lists = shares.into_iter().flat_map(|shares| &shares.namespaces);
-            namespace == owner || lists.any(|list| list.contains(namespace) || list.contains("*"))
-        };
+        let may_use = |namespace: &str| self.may_use(namespace, owned);
         let is_admitted = |gateway: &Key| {
             self.admitted.get(&(gateway, key.namespace.as_str())).is_some_and(|names| names.contains(owned))
         };
@@ -216,10 +247,24 @@ impl HostClaims {
 
         let lost = std::mem::take(&mut self.lost);
         let overtaken = std::mem::take(&mut self.overtaken);
+        let grants = std::mem::take(&mut self.grants);
         self.grant();
+
+        let names = grants.keys().chain(self.grants.keys());
+        self.changed_grants.extend(names.filter(|name| grants.get(*name) != self.grants.get(*name)).cloned());
         let differs =
             |key: &&Key| lost.get(*key) != self.lost.get(*key) || overtaken.get(*key) != self.overtaken.get(*key);
         lost.keys().chain(self.lost.keys()).filter(differs).cloned().collect()
+    }
+
+    /// Returns the grants that [`Self::resolve`] has changed since the last call, by name. `None`: it is released.
+    pub fn take_changed_grants(&mut self) -> Vec<(String, Option<&Grant>)> {
+        let mut changed = Vec::new();
+        for name in std::mem::take(&mut self.changed_grants) {
+            let grant = self.grants.get(&name);
+            changed.push((name, grant));
+        }
+        changed
     }
 
     /// Returns the overtaken claims of an object, for [`claims::postpone`].
@@ -251,7 +296,7 @@ impl HostClaims {
         Some(ResolvedIngress { route, conflict })
     }
 
-    /// Decides on all claims, and records those that are lost or overtaken.
+    /// Decides on all claims, and records those that are granted, lost or overtaken.
     fn grant(&mut self) {
         let mut claims = Vec::new();
         let mut owners = Owners::default();
@@ -280,6 +325,13 @@ impl HostClaims {
             }
 
             owners.namespaces.entry(name).or_insert(&key.namespace);
+            if is_host(name) {
+                let grant = self.grants.entry(name.to_owned()).or_default();
+                grant.namespaces.insert(key.namespace.clone());
+                for gateway in self.claimants[key].gateways.keys() {
+                    grant.gateways.entry(qualified_name(gateway)).or_default();
+                }
+            }
             if waiting.is_empty() || revision == PENDING {
                 continue;
             }
@@ -289,5 +341,6 @@ impl HostClaims {
                 }
             }
         }
+        owners.add_admitted(&mut self.grants);
     }
 }

@@ -136,7 +136,7 @@ async fn destination(cx: Context<'_>, auth: &ExternalAuth) -> Result<Destination
     // Any tenant can claim a host that no Ingress names, so another namespace's route counts only if DNS confirms it.
     let host = auth.host.as_ref().unwrap_or(&cx.visit.host);
     let is_web = matches!(auth.port, 80 | 443);
-    let is_own = table.is_owner(host, &cx.rule.route.namespace);
+    let is_own = table.is_named_by(host, &cx.rule.route.namespace);
     if auth.host.is_none() || (is_web && is_own) {
         return own_route(cx, host, target, *host == cx.rule.model.host);
     }

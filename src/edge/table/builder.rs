@@ -25,8 +25,8 @@ const MAX_PROBLEMS: usize = 4;
 struct Contribution {
     rules: Vec<Arc<Rule>>,
     certificates: Vec<String>,
-    /// The route's namespace, if that owns the host through it.
-    owner: Option<String>,
+    /// The route's namespace, if the route names the host.
+    namespace: Option<String>,
 }
 
 /// The creation time and the feed key of a route.
@@ -99,7 +99,7 @@ impl Builder {
                 self.telemetry.misconfigured(key, problems.join("; "));
             }
         }
-        self.table.gateways = self.gateways.build();
+        self.table.gateways = self.gateways.build(self.table.grants.clone());
         Ok(self.table.clone())
     }
 
@@ -126,6 +126,7 @@ impl Builder {
             "gateway" => self.gateways.remove_gateway(name),
             "httproute" | "grpcroute" | "tlsroute" => self.gateways.remove_routes(key),
             "backendtlspolicy" => self.table.policies.remove(name),
+            "host" => self.table.grants.set(name, None),
             "challenge" => {
                 self.table.challenges.remove(name);
             }
@@ -180,6 +181,7 @@ impl Builder {
             Item::BackendTlsPolicy(item) => {
                 self.table.policies.insert(name, rpc::routes::decode_tls_policy(&item), self.system_roots.as_ref());
             }
+            Item::Host(item) => self.table.grants.set(name, Some(rpc::routes::decode_grant(&item))),
             Item::Challenge(challenge) => {
                 if let Err(error) = self.table.challenges.insert(name, &challenge.key_authorization) {
                     let message = format!("failed to create a certificate for ACME challenges: {error}");
@@ -211,7 +213,7 @@ impl Builder {
         let mut hosts = BTreeMap::<String, Contribution>::new();
         for rule in rules.into_iter().flat_map(|rule| Rule::new(route.clone(), rule)) {
             let contribution = hosts.entry(rule.model.host.trim_start_matches('*').into()).or_default();
-            contribution.owner = (!rule.model.host.is_empty()).then(|| namespace.into());
+            contribution.namespace = (!rule.model.host.is_empty()).then(|| namespace.into());
             contribution.rules.push(Arc::new(rule));
         }
         for listener in &route.model.listeners {
@@ -219,7 +221,7 @@ impl Builder {
                 let contribution = hosts.entry(host.trim_start_matches('*').into()).or_default();
                 contribution.certificates.push(format!("{namespace}/{}", listener.secret));
                 if !host.is_empty() && !host.starts_with('*') {
-                    contribution.owner = Some(namespace.into());
+                    contribution.namespace = Some(namespace.into());
                 }
             }
         }
@@ -254,7 +256,7 @@ impl Builder {
 
         let mut host = Host::default();
         for ((_, key), contribution) in contributions {
-            host.owners.extend(contribution.owner.clone());
+            host.namespaces.extend(contribution.namespace.clone());
             host.certificates.extend(contribution.certificates.iter().cloned());
             for rule in &contribution.rules {
                 if !host.insert(rule) {

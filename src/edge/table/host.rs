@@ -182,8 +182,8 @@ impl fmt::Display for Rule {
 /// The rules and certificates of one host name, one wildcard, or any host.
 #[derive(Default)]
 pub struct Host {
-    /// The namespaces that name the host. The masters have removed those that have no right to it.
-    pub owners: BTreeSet<String>,
+    /// The namespaces whose Ingresses name the host. The masters have removed those that have no right to it.
+    pub namespaces: BTreeSet<String>,
     /// The names of its TLS Secrets, oldest first.
     pub certificates: Vec<String>,
     exact: BTreeMap<Vec<u8>, Arc<Rule>>,

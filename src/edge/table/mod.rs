@@ -1,13 +1,14 @@
 //! The routing table: from host and path to a rule, from host to a certificate, and from a Service to its pods. It is
 //! immutable, and [`Builder`] makes the next one at a cost proportional to the change.
 //!
-//! **Invariant:** a request for a host that some route names never falls through to another tenant's wildcard, rule
+//! **Invariant:** a request for a claimed host never falls through to another tenant's wildcard, rule
 //! without a host, or default backend.
 
 mod builder;
 mod challenges;
 mod endpoints;
 mod gateway;
+mod grants;
 mod host;
 mod matching;
 mod policies;
@@ -70,12 +71,18 @@ pub struct Table {
     pub policies: policies::Policies,
     /// The pending ACME challenges.
     pub challenges: challenges::Challenges,
+    grants: grants::Grants,
     /// The Ingresses by host. A wildcard has no `*`, so that it is a suffix of its hosts; the empty name is any host.
     hosts: HashMap<String, Arc<Host>>,
     secrets: HashMap<String, Arc<Secret>>,
     services: HashMap<String, Arc<[Arc<Endpoints>]>>,
     /// The addresses of the cluster's ranges, nodes and load balancers, by feed key.
     addresses: HashMap<String, Vec<IpNet>>,
+}
+
+/// Returns the first part of `NAMESPACE/NAME`.
+fn namespace_of(name: &str) -> &str {
+    name.split('/').next().unwrap_or_default()
 }
 
 impl Table {
@@ -87,12 +94,12 @@ impl Table {
 
     /// Returns whether a route names `host`, or a wildcard for it.
     pub fn has_host(&self, host: &str) -> bool {
-        self.hosts(host).any(|entry| !entry.owners.is_empty())
+        self.hosts(host).any(|entry| !entry.namespaces.is_empty())
     }
 
     /// Returns whether a route of `namespace` names exactly `host`.
-    pub fn is_owner(&self, host: &str, namespace: &str) -> bool {
-        self.hosts.get(host).is_some_and(|entry| entry.owners.contains(namespace))
+    pub fn is_named_by(&self, host: &str, namespace: &str) -> bool {
+        self.hosts.get(host).is_some_and(|entry| entry.namespaces.contains(namespace))
     }
 
     /// Returns the rule of an Ingress for a request.
@@ -105,15 +112,9 @@ impl Table {
     }
 
     fn search(&self, host: &str, path: &[u8]) -> Result<Option<&Arc<Rule>>, LocalReply> {
-        let mut owners = None;
+        let access = self.grants.access(host);
         for entry in self.hosts(host) {
-            if !entry.owners.is_empty() {
-                owners.get_or_insert(&entry.owners);
-            }
-            let is_allowed = |namespace: &str| {
-                namespace == SYSTEM_NAMESPACE || owners.is_none_or(|owners| owners.contains(namespace))
-            };
-            if let Some(rule) = entry.find(path, is_allowed)? {
+            if let Some(rule) = entry.find(path, |namespace| access.allows(namespace))? {
                 return Ok(Some(rule));
             }
         }
@@ -122,18 +123,17 @@ impl Table {
 
     /// Returns the most specific certificate. Another tenant's wildcard does not displace one of the host's owner.
     pub fn site(&self, host: &str) -> Option<&Site> {
-        let owners = self.hosts(host).map(|entry| &entry.owners).find(|owners| !owners.is_empty());
-        let is_owner = |namespace: &str| owners.is_some_and(|owners| owners.contains(namespace));
+        let access = self.grants.access(host);
         let mut usable = self.hosts(host).flat_map(|entry| &entry.certificates).filter_map(|name| {
             let site = self.secrets.get(name)?.site.as_ref().ok()?;
             Some((name.split_once('/')?.0, site))
         });
 
         let (namespace, closest) = usable.next()?;
-        if namespace == SYSTEM_NAMESPACE || is_owner(namespace) {
+        if namespace == SYSTEM_NAMESPACE || access.is_owner(namespace) {
             return Some(closest);
         }
-        Some(usable.find(|(namespace, _)| is_owner(namespace)).map_or(closest, |(_, site)| site))
+        Some(usable.find(|(namespace, _)| access.is_owner(namespace)).map_or(closest, |(_, site)| site))
     }
 
     /// Returns whether a route of `namespace`, or any route by name, asks for a certificate for `host`.

@@ -188,6 +188,15 @@ impl Fixture {
         self.worker.shared.table.store(table.into());
     }
 
+    /// Gives a name to `owner`, and on the Gateway `infra/main` also to `admitted`.
+    fn grant(&mut self, name: &str, owner: &str, admitted: &[&str]) {
+        let mut grant = routing::host::Grant { namespaces: [owner.to_owned()].into(), ..Default::default() };
+        for &namespace in admitted {
+            grant.gateways.entry("infra/main".into()).or_default().insert(namespace.into());
+        }
+        self.set(&format!("host/{name}"), rpc::routes::encode_grant(&grant));
+    }
+
     fn route(&mut self, name: &str, route: &Route) {
         self.set(&format!("ingress/{name}"), rpc::routes::encode_ingress(route));
     }

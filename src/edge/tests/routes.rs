@@ -48,6 +48,9 @@ async fn hosts_and_paths_match_as_kubernetes_documents() {
 #[tokio::test]
 async fn a_path_of_one_tenant_never_reaches_another() {
     let mut edge = Fixture::with_pods(&[]);
+    for (name, owner) in [("shop.b", "shop"), ("*.c", "shop"), ("*.b", "thief")] {
+        edge.grant(name, owner, &[]);
+    }
     edge.route("shop/web", &route(2, &[("shop.b", "/cart", "web"), ("*.c", "/cart", "web"), ("", "/app", "web")]));
     edge.route("thief/all", &route(1, &[("*.b", "/", "wildcard"), ("", "/", "any"), ("", "~/(app|very-long)", "any")]));
     edge.route("shop/pay", &route(2, &[("", "~/api/pay(/|$)(.*)", "web")]));
@@ -126,4 +129,20 @@ async fn slow_patterns_use_up_only_the_time_of_their_namespace() {
     let table = edge.worker.shared.table.load();
     assert!((0..2000).any(|_| table.find("a", &path).is_err_and(|reply| reply.status == 503)));
     check(&edge, &[("a/short", "a/slow"), (&format!("b{path}"), "b/slow")]);
+}
+
+#[tokio::test]
+async fn a_claimed_host_without_an_ingress_reaches_no_other_tenant() {
+    let mut edge = Fixture::with_pods(&[]);
+    let mut all = route(1, &[("", "/", "default"), ("*.b", "/", "wildcard")]);
+    all.rules[0].path = PathMatch::Default;
+    edge.route("thief/all", &all);
+    for (name, owner) in [("shop.b", "shop"), ("*.b", "thief"), ("*.c", "shop"), ("**.d.e", "shop")] {
+        edge.grant(name, owner, &[]);
+    }
+    check(&edge, &[("shop.b/", "404"), ("x.c/", "404"), ("x.y.d.e/", "404")]);
+    check(&edge, &[("x.y.c/", "thief/default"), ("d.e/", "thief/default")]);
+
+    edge.set("host/shop.b", None);
+    check(&edge, &[("shop.b/", "thief/wildcard")]);
 }

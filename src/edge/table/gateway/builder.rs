@@ -12,7 +12,9 @@ use super::index::{Index, Match};
 use super::sharing::Indexer;
 use super::{Claim, Gateways, VirtualHost};
 use crate::budget::Account;
+use crate::table::grants::Grants;
 use crate::table::host::Route;
+use crate::table::namespace_of;
 
 /// A Gateway, and one of its hosts.
 type HostKey = (String, String);
@@ -153,7 +155,8 @@ impl Builder {
     }
 
     /// Indexes the hosts that have changed, and returns the result.
-    pub fn build(&mut self) -> Gateways {
+    pub fn build(&mut self, grants: Grants) -> Gateways {
+        self.gateways.grants = grants;
         for key in std::mem::take(&mut self.changed_hosts) {
             let (gateway, name) = &key;
             self.changed_gateways.insert(gateway.clone());
@@ -183,10 +186,6 @@ impl Builder {
     }
 }
 
-fn namespace_of(name: &str) -> &str {
-    name.split('/').next().unwrap_or_default()
-}
-
 fn compile(key: &str, host: &str, mut model: routing::Route, account: &Arc<Account>) -> Vec<Arc<Match>> {
     let rules = std::mem::take(&mut model.rules);
     let route = Route::new(key, account.clone(), model);
@@ -210,7 +209,6 @@ fn build_host(contributions: &BTreeMap<RouteOrder, Contribution>) -> VirtualHost
         }
     }
     VirtualHost {
-        owners: contributions.keys().map(|order| namespace_of(&order.name).to_owned()).collect(),
         listeners: listeners.into_iter().map(|(name, matches)| (name.to_owned(), Index::new(matches))).collect(),
     }
 }

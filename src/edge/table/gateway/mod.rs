@@ -8,7 +8,7 @@ mod conditions;
 mod index;
 mod sharing;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ use http::request::Parts;
 use imbl::{HashMap, OrdMap};
 use routing::gateway::{Gateway, HTTPS_PORT, Listener, ListenerProtocol};
 
-use super::host::{Route, Rule, SYSTEM_NAMESPACE, find_unambiguous};
+use super::grants::Grants;
+use super::host::{Route, Rule, find_unambiguous};
 use super::matching::Meter;
 use crate::reply::LocalReply;
 pub use builder::Builder;
@@ -51,8 +52,6 @@ struct Claim {
 
 /// The routes of a Gateway that have one host name, one wildcard, or no host.
 struct VirtualHost {
-    /// The namespaces whose routes name the host, on any listener.
-    owners: BTreeSet<String>,
     /// The rules by the name of their listener.
     listeners: BTreeMap<String, Index>,
 }
@@ -67,6 +66,7 @@ pub struct Gateways {
     /// The routes by Gateway and host. A wildcard has no `*`; the empty name is any host.
     hosts: HashMap<String, HashMap<String, Arc<VirtualHost>>>,
     shared: sharing::Names,
+    grants: Grants,
 }
 
 impl Gateways {
@@ -147,24 +147,16 @@ impl Gateways {
         host: &str,
     ) -> impl Iterator<Item = (&'a Index, impl Fn(&Route) -> bool)> {
         let hosts = self.hosts.get(&frontend.gateway);
-        let exempt = [SYSTEM_NAMESPACE, frontend.gateway.split('/').next().unwrap_or_default()];
+        let access = self.grants.access(host);
         let is_passthrough = listener.protocol == ListenerProtocol::Passthrough;
         let wildcards = host.match_indices('.').map(move |(dot, _)| &host[dot..]);
 
-        let mut owners: Option<&BTreeSet<String>> = None;
         [host].into_iter().chain(wildcards).chain([""]).filter_map(move |name| {
-            let entry = hosts?.get(name)?;
-            let index = entry.listeners.get(&listener.name);
-            // A route on another listener cannot take this listener's own host from the routes that it admits.
-            let is_narrower = name.len() > listener.host.trim_start_matches('*').len();
-            if !name.is_empty() && (index.is_some() || is_narrower) {
-                owners.get_or_insert(&entry.owners);
-            }
+            let index = hosts?.get(name)?.listeners.get(&listener.name)?;
             let may_serve = move |route: &Route| {
-                let is_owner = owners.is_none_or(|owners| owners.contains(&route.namespace));
-                route.is_passthrough() == is_passthrough && (is_owner || exempt.contains(&route.namespace.as_str()))
+                route.is_passthrough() == is_passthrough && access.allows_route(&frontend.gateway, &route.namespace)
             };
-            Some((index?, may_serve))
+            Some((index, may_serve))
         })
     }
 }

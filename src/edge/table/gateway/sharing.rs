@@ -1,7 +1,7 @@
 //! Selects the Gateway for a host on the ports that Gateways without their own address share with the Ingresses.
 //!
 //! **Invariant:** only those who have the most specific name for a host can serve it, on both ports. The masters have
-//! removed the names of other namespaces.
+//! removed the names of other namespaces, and a Gateway with a broader name needs their grant.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -77,9 +77,10 @@ impl Table {
         for (depth, name) in [host].into_iter().chain(wildcards).chain([""]).enumerate() {
             // The wildcard of an Ingress covers one label.
             let has_ingress = name.is_empty() || (depth <= 1 && self.has_ingress_name(name));
-            match self.gateways.shared.get(name) {
+            let chosen = self.gateways.shared.get(name).and_then(|all| self.choose_gateway(all, host, server_name));
+            match chosen {
                 Some(_) if has_ingress && ingress_serves() => return None,
-                Some(candidates) => return self.choose_gateway(candidates, host, server_name),
+                Some(frontend) => return Some(frontend),
                 None if has_ingress => return None,
                 None => {}
             }
@@ -88,10 +89,10 @@ impl Table {
     }
 
     fn has_ingress_name(&self, name: &str) -> bool {
-        self.hosts.get(name).is_some_and(|entry| !entry.owners.is_empty())
+        self.hosts.get(name).is_some_and(|entry| !entry.namespaces.is_empty())
     }
 
-    /// Without a suitable listener, the first candidate gets the request and rejects it.
+    /// Without a suitable listener, the first candidate that may serve the host gets the request and rejects it.
     fn choose_gateway(
         &self,
         candidates: &OrdSet<Candidate>,
@@ -105,7 +106,9 @@ impl Table {
                 .listeners(&candidate.gateway, port)
                 .any(|listener| routing::host::covers(&listener.host, host))
         };
-        let chosen = candidates.iter().take(MAX_CANDIDATES).find(has_listener).or(candidates.get_min())?;
+        let access = self.grants.access(host);
+        let allowed = || candidates.iter().take(MAX_CANDIDATES).filter(move |one| access.allows_gateway(&one.gateway));
+        let chosen = allowed().find(has_listener).or_else(|| allowed().next())?;
         let server_name = server_name.unwrap_or_default().to_owned();
         Some(Frontend { gateway: chosen.gateway.clone(), port, is_tls, server_name })
     }

@@ -76,6 +76,9 @@ async fn a_host_stays_with_its_listener_and_its_tenant() {
     ] {
         edge.attach(&format!("httproute/{name}"), listener, host, route(path, Vec::new()));
     }
+    edge.grant("shop.test", "a", &[]);
+    edge.grant("secure.test", "a", &[]);
+    edge.grant("own.test", "infra", &["a"]);
     for (host, line, expected) in [
         ("test", "GET /", "any"),
         ("x.y.test", "GET /", "wildcard"),
@@ -131,5 +134,31 @@ async fn a_long_search_needs_the_time_of_its_namespace() {
         *found.route.account.matching_until.lock() += Duration::from_secs(3600);
         assert_eq!(find(&edge, "site", "GET /slow", &["x: "]), "503");
         assert_eq!(find(&edge, "site", "GET /", &["x: "]), "site");
+    }
+}
+
+#[tokio::test]
+async fn a_route_without_a_host_serves_a_claimed_one_only_with_a_grant() {
+    let mut edge = Fixture::with_gateway(&[]);
+    edge.attach("httproute/infra/redirect", "", "", catch_all());
+    edge.attach("httproute/b/guest", "", "", route("/login", Vec::new()));
+    for (owner, admitted, expected) in [("infra", "a", "redirect"), ("infra", "b", "guest"), ("b", "a", "guest")] {
+        edge.grant("shop.test", owner, &[admitted]);
+        assert_eq!(find(&edge, "shop.test", "GET /login", &[]), expected);
+        assert_eq!(find(&edge, "free.test", "GET /login", &[]), "guest");
+    }
+}
+
+#[tokio::test]
+async fn a_tls_route_without_a_host_gets_no_connection_for_a_claimed_one() {
+    let mut edge = Fixture::with_gateway(&[]);
+    edge.attach("tlsroute/b/guest", "", "", catch_all());
+    edge.grant("shop.test", "a", &[]);
+
+    let table = edge.worker.shared.table.load_full();
+    let mut frontend = table.gateways.frontend(edge.gateway).unwrap();
+    for (name, is_served) in [("shop.test", false), ("free.test", true)] {
+        frontend.server_name = name.into();
+        assert_eq!(table.gateways.find_passthrough(&frontend, &listener("", Passthrough)).is_some(), is_served);
     }
 }

@@ -62,3 +62,18 @@ async fn another_port_of_the_node_leads_to_a_gateway_only_if_it_is_published() {
         assert_eq!(frontend.is_some(), is_published);
     }
 }
+
+#[tokio::test]
+async fn a_claimed_host_that_nothing_serves_reaches_no_other_gateway() {
+    let mut edge = Fixture::with_pods(&[]);
+    edge.listeners(vec![Listener { port: 80, ..listener("", Http) }]);
+    edge.attach("httproute/infra/all", "", "", catch_all());
+    edge.share_ports("infra/main", true);
+    for (owner, admitted, is_served) in [("b", &[][..], false), ("b", &["b"], true), ("infra", &[], true)] {
+        edge.grant("shop.test", owner, admitted);
+        let table = edge.worker.shared.table.load_full();
+        for server_name in [None, Some("shop.test")] {
+            assert_eq!(table.shared_frontend("shop.test", server_name, || false).is_some(), is_served);
+        }
+    }
+}

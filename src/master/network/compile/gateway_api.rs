@@ -131,8 +131,9 @@ impl FeedCompiler {
         self.dependencies.set(key, take(&mut translation.dependencies));
 
         let mut claimant = Claimant::of_gateway_api(state, &self.cache, key, object);
-        if let Some((claimant, model)) = claimant.as_mut().zip(translation.model.as_ref()) {
-            claimant.attach(state, &self.cache, &model.attachments);
+        if let Some(model) = &translation.model {
+            // A route without host names claims nothing, but its listeners share theirs with it.
+            claimant.get_or_insert_default().attach(state, &self.cache, &model.attachments);
         }
         let model = translation.model.take().map(Model::Routes);
         let candidate = Candidate { record, model, claimant, certificates: BTreeMap::new() };

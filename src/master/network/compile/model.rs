@@ -9,7 +9,7 @@ use rpc::routes;
 use state::Key;
 
 /// Cost of each entry that the edge builds for a host or a path, in addition to the encoded size, in bytes.
-pub const ENTRY_BYTES: usize = 64;
+const ENTRY_BYTES: usize = 64;
 /// This many bytes of a compiled regular expression cost as much as one byte of the feed.
 const PATTERN_BYTES_PER_BYTE: usize = 4;
 

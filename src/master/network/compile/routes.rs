@@ -15,12 +15,15 @@ use routing::gateway::{Gateway, ListenerProtocol, RouteSet};
 use rpc::pb::feed_item::Item;
 use state::{Key, Record, Revision, State};
 
-use super::model::{ENTRY_BYTES, Model};
+use super::model::Model;
 use super::{FeedCompiler, byte_charge};
 use crate::network::budget::FeedCost;
 use crate::network::desired_status::{DesiredStatus, Translation};
 use crate::network::keys;
 use crate::network::results::CertificateUser;
+
+/// The cost of a claim and its grant, in addition to the name, in bytes.
+const GRANT_BYTES: usize = 128;
 
 /// A translated object that has yet to be charged to its namespace.
 pub(super) struct Candidate<'a> {
@@ -41,8 +44,9 @@ pub(super) struct Served {
 
 impl Candidate<'_> {
     fn charge(&self) -> FeedCost {
-        let names = self.claimant.iter().flat_map(Claimant::names).count();
-        let mut charge = byte_charge(self.record, self.model.as_ref().map_or(0, Model::cost) + names * ENTRY_BYTES);
+        let names = self.claimant.iter().flat_map(Claimant::names);
+        let grants: usize = names.map(|name| name.len() + GRANT_BYTES).sum();
+        let mut charge = byte_charge(self.record, self.model.as_ref().map_or(0, Model::cost) + grants);
         if self.model.as_ref().is_some_and(Model::has_priority) {
             charge.created = 0;
         }
@@ -127,6 +131,9 @@ impl FeedCompiler {
     pub(super) fn publish(&mut self, state: &State) {
         let mut changed = std::mem::take(&mut self.unpublished);
         changed.extend(self.hosts.resolve());
+        for (name, grant) in self.hosts.take_changed_grants() {
+            self.items.set(&format!("host/{name}"), grant.map(rpc::routes::encode_grant));
+        }
         for key in changed {
             let item = self.resolve_item(&key);
             if let Some(item_key) = keys::of_object(&key) {

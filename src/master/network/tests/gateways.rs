@@ -122,6 +122,13 @@ impl Fixture {
         }
     }
 
+    fn host_grant(&self, name: &str) -> Value {
+        match self.item(&format!("host/{name}")) {
+            Some(Item::Host(item)) => json!(rpc::routes::decode_grant(&item)),
+            _ => Value::Null,
+        }
+    }
+
     fn serves(&self, route: &str) -> bool {
         !self.route_set(route).attachments.is_empty()
     }
@@ -423,4 +430,33 @@ fn tiny_tls_policies_pay_for_their_tls_configurations() {
     let policies = cluster.compiler.results.statuses.iter().filter(|(key, _)| key.resource == TLS_POLICIES);
     let admitted = policies.filter(|(_, status)| status.is_admitted).count();
     assert!((990..1024).contains(&admitted), "{admitted}");
+}
+
+#[test]
+fn a_listeners_host_is_granted_only_to_the_routes_that_it_admits() {
+    let mut cluster = Fixture::with_gateway_api();
+    cluster.put(GATEWAYS, "a/front", listeners(&["", "shop.example", "*.example.com"]));
+    for (name, listener) in [("b/shop", "l1"), ("c/any", "l0"), ("c/wild", "l2")] {
+        let mut object = route("a/front", &[]);
+        object["spec"]["parentRefs"][0]["sectionName"] = listener.into();
+        cluster.put(ROUTES, name, object);
+    }
+    for (name, admitted) in [("shop.example", "b"), ("*.example.com", "c"), ("**.example.com", "c")] {
+        assert_eq!(cluster.host_grant(name), json!({"namespaces": ["a"], "gateways": {"a/front": [admitted]}}));
+    }
+
+    cluster.apply(StoreTransactionOp::delete(key(ROUTES, "b/shop")));
+    assert_eq!(cluster.host_grant("shop.example"), json!({"namespaces": ["a"], "gateways": {}}));
+    cluster.apply(StoreTransactionOp::delete(key(GATEWAYS, "a/front")));
+    assert!(cluster.host_grant("shop.example").is_null());
+}
+
+#[test]
+fn a_listener_grants_no_host_of_another_namespace() {
+    let mut cluster = Fixture::with_gateway_api();
+    cluster.admit("b/shop", rules(&[("shop.example", "/")]));
+    cluster.put(GATEWAYS, "c/own", listeners(&["shop.example"]));
+    cluster.put(ROUTES, "c/any", route("c/own", &[]));
+    cluster.put(ROUTES, "c/named", route("c/own", &["shop.example"]));
+    assert_eq!(cluster.host_grant("shop.example"), json!({"namespaces": ["b"], "gateways": {}}));
 }

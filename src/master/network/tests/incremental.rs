@@ -135,6 +135,6 @@ fn incremental_updates_and_diffs_match_a_full_compilation() {
         }
         assert_eq!(previous, compiler.items);
     }
-    let expected = "backendtlspolicy gateway grpcroute httproute ingress pod policy secret service slice tlsroute";
+    let expected = "backendtlspolicy gateway grpcroute host httproute ingress pod policy secret service slice tlsroute";
     assert_eq!(Vec::from_iter(kinds).join(" "), expected);
 }
