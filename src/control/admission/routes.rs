@@ -1,13 +1,13 @@
 //! Admission of hactl's Ingresses, Gateways and routes: records their [`claims`], and warns about what is not served.
 
 use k8s_openapi::api::networking::v1::Ingress;
-use objects::meta;
 use objects::typed::TypedJson as _;
+use objects::{crd, meta};
 use serde_json::Value;
-use state::State;
+use state::{Key, State};
 
 use super::{AdmissionError, AdmissionRequest};
-use crate::network::{self, claims, gateway};
+use crate::network::{self, ACME_ANNOTATION, CERT_MANAGER_ANNOTATIONS, INGRESS_CLASS, claims, gateway};
 use crate::object::{private, record};
 
 pub(super) fn record_claims(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
@@ -31,6 +31,11 @@ pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<Str
     let object = &*request.object;
     let messages = match request.kind.resource() {
         (network::GROUP, "ingresses") => ingress_warnings(object, state),
+        (gateway::GROUP, gateway::GATEWAYS) if gateway::is_builtin_gateway(state, object) => {
+            let mut messages = gateway::warnings(state, gateway::GATEWAYS, object);
+            messages.extend(cert_manager_warning(object, state));
+            messages
+        }
         (gateway::GROUP, resource) => gateway::warnings(state, resource, object),
         _ => return Vec::new(),
     };
@@ -42,10 +47,78 @@ pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<Str
 fn ingress_warnings(object: &Value, state: &State) -> Vec<String> {
     // `record_claims` rejects an Ingress that cannot be decoded.
     let Ok(ingress) = Ingress::from_json(object) else { return Vec::new() };
+    if network::lacks_ingress_class(state, &ingress) {
+        let reason = match network::ingress_class(&ingress) {
+            Some(class) => format!("IngressClass {class:.253} does not exist"),
+            None => "it has no ingressClassName".to_owned(),
+        };
+        return vec![format!("the Ingress is not served: {reason}; the built-in class is {INGRESS_CLASS}")];
+    }
     if !network::is_builtin_ingress(state, &ingress) {
         return Vec::new();
     }
 
     let translation = network::ingress::translate(state, &ingress);
-    [translation.errors, translation.warnings].concat()
+    let mut messages = [translation.errors, translation.warnings].concat();
+    messages.extend(cert_manager_warning(object, state));
+    messages
+}
+
+/// Returns a warning if the object waits for certificates from cert-manager, and that is not installed.
+fn cert_manager_warning(object: &Value, state: &State) -> Option<String> {
+    let mut names = CERT_MANAGER_ANNOTATIONS.into_iter().chain(["kubernetes.io/tls-acme"]);
+    let name = names.find(|name| !matches!(meta::annotation(object, name), "" | "false"))?;
+    let definition = Key::new(crd::RESOURCE.0, crd::RESOURCE.1, "", "certificates.cert-manager.io");
+    state.get(&definition).is_none().then(|| {
+        format!(
+            "annotation {name} has no effect: cert-manager is not installed, so it issues and renews no certificate; \
+             install it, or replace the annotation with {ACME_ANNOTATION}=true"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::harness::ControllerTestHarness;
+
+    fn create(world: &mut ControllerTestHarness, name: &str, class: &str) -> Value {
+        let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+        let spec = json!({"ingressClassName": class, "defaultBackend": backend});
+        let ingress = json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec});
+        let key = world.create(network::GROUP, "ingresses", ingress);
+        world.object(&key)
+    }
+
+    #[test]
+    fn the_class_of_k3s_is_served_unless_the_ingress_is_meant_for_a_real_traefik() {
+        let is_served =
+            |state: &State, object: &Value| network::is_builtin_ingress(state, &Ingress::from_json(object).unwrap());
+        let mut world = ControllerTestHarness::with_nodes(1);
+        let copied = create(&mut world, "copied", "traefik");
+        assert!(is_served(&world.state, &copied));
+        assert!(ingress_warnings(&copied, &world.state).is_empty());
+
+        let class = json!({"metadata": {"name": "traefik"}, "spec": {"controller": "traefik.io/ingress-controller"}});
+        let class = world.create(network::GROUP, "ingressclasses", class);
+        let foreign = create(&mut world, "foreign", "traefik");
+        assert!(!is_served(&world.state, &copied));
+        assert!(ingress_warnings(&foreign, &world.state).is_empty());
+
+        world.remove(&class);
+        assert!(!is_served(&world.state, &foreign));
+    }
+
+    #[test]
+    fn a_missing_class_or_cert_manager_is_named_in_a_warning() {
+        let mut world = ControllerTestHarness::with_nodes(1);
+        let chart = create(&mut world, "chart", "nginx");
+        assert!(ingress_warnings(&chart, &world.state)[0].contains("IngressClass nginx does not exist"));
+
+        let mut site = create(&mut world, "site", "hactl");
+        site["metadata"]["annotations"]["cert-manager.io/cluster-issuer"] = "letsencrypt".into();
+        assert!(ingress_warnings(&site, &world.state)[0].contains("cert-manager is not installed"));
+    }
 }

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{ContainerPort, Pod, Service, ServicePort};
 use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::selector::LabelSelector;
-use objects::typed::{self, items, text};
+use objects::typed::{self, text};
 use problem::Severity::{Degraded, Notice, Outage, Warning};
 use problem::{Code, Subject};
 use routing::{PathMatch, Port, Route, Rule};
@@ -577,12 +577,6 @@ fn explain_empty_selection(
 
 fn class_link(cluster: &Cluster<'_>, key: &Key, ingress: &Ingress) -> Link {
     let class = network::ingress_class(ingress);
-    let exists = class.is_some_and(|name| cluster.state.get(&Key::new(GROUP, "ingressclasses", "", name)).is_some());
-    // Other controllers may serve an Ingress that has no class, or only the annotation, without an IngressClass.
-    let balancer = ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref());
-    let is_adopted = balancer.is_some_and(|balancer| !items(&balancer.ingress).is_empty())
-        && ingress.spec.as_ref().is_some_and(|spec| spec.ingress_class_name.is_none());
-
     let problem =
         class.map_or("It has no ingressClassName".into(), |name| format!("IngressClass {name} does not exist"));
     let command = match typed::annotation(&ingress.metadata, "kubernetes.io/ingress.class") {
@@ -593,7 +587,7 @@ fn class_link(cluster: &Cluster<'_>, key: &Key, ingress: &Ingress) -> Link {
     };
     let remedy = format!("Install its controller, or use the built-in one: {command}");
     let cause = Cause::new(Code::MissingClass, format!("{problem}, so nothing serves this Ingress"), remedy);
-    Link::new("Class", class.unwrap_or("none"), (!exists && !is_adopted).then_some(cause))
+    Link::new("Class", class.unwrap_or("none"), network::lacks_ingress_class(cluster.state, ingress).then_some(cause))
 }
 
 /// An Ingress with its translation.

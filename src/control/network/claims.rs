@@ -116,7 +116,7 @@ fn hidden_record(stored: &Record) -> Claims {
 
 /// Returns the record for an Ingress that replaces `old`.
 pub fn record_for_ingress(state: &State, ingress: &Ingress, old: Option<&Ingress>) -> Claims {
-    if !super::is_builtin_ingress(state, ingress) {
+    if !super::has_builtin_class(state, ingress) {
         return Claims::new();
     }
 

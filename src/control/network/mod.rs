@@ -23,7 +23,7 @@ use serde_json::Value;
 pub use settings::network::{Cidrs, DnsUpstreams, IpRanges, NetworkSettingError};
 use state::{Key, State};
 
-use crate::object::{conditions, json, record};
+use crate::object::{conditions, json, private, record};
 
 /// The API group of Ingresses, IngressClasses and NetworkPolicies.
 pub const GROUP: &str = "networking.k8s.io";
@@ -35,10 +35,16 @@ pub const DNS_SERVICE: &str = "kube-dns";
 pub const INGRESS_SERVICE: &str = "hactl-ingress";
 /// The `spec.controller` of the IngressClasses that hactl implements.
 pub const INGRESS_CONTROLLER: &str = "hactl.io/ingress";
+/// Name of the built-in IngressClass.
+pub const INGRESS_CLASS: &str = "hactl";
+/// The class of k3s. While it does not exist, it is an alias of [`INGRESS_CLASS`].
+const K3S_CLASS: &str = "traefik";
 /// The older form of a Service's `spec.loadBalancerSourceRanges`, separated by commas.
 pub const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 /// The annotation of an Ingress or Gateway that asks for automatic certificates, with the value `true`.
 pub const ACME_ANNOTATION: &str = "hactl.io/acme";
+/// The annotations with which an Ingress or Gateway asks cert-manager for its certificates.
+pub const CERT_MANAGER_ANNOTATIONS: [&str; 2] = ["cert-manager.io/issuer", "cert-manager.io/cluster-issuer"];
 
 /// Cluster-wide settings for the pod network, load balancer addresses and DNS forwarding.
 #[derive(Clone, Debug, PartialEq)]
@@ -82,12 +88,39 @@ pub(crate) fn ingress_class(ingress: &Ingress) -> Option<&str> {
         .or_else(|| ingress.spec.as_ref()?.ingress_class_name.as_deref())
 }
 
-/// Returns whether hactl's own proxy serves this Ingress. An IngressClass that cannot be read names no controller.
+/// Returns whether hactl's own proxy serves this Ingress, which has passed admission.
+///
+/// The alias applies only to an Ingress with recorded [`claims`]. One that was written for a real Traefik is neither
+/// published nor given precedence for its hosts when that is uninstalled.
 pub fn is_builtin_ingress(state: &State, ingress: &Ingress) -> bool {
+    let is_recorded = typed::annotation(&ingress.metadata, private::CLAIMS).is_some();
+    has_builtin_class(state, ingress) && (is_recorded || !uses_alias(state, ingress))
+}
+
+/// An IngressClass that cannot be read names no controller.
+fn has_builtin_class(state: &State, ingress: &Ingress) -> bool {
     let is_builtin = |class: IngressClass| class.spec.is_some_and(|spec| text(&spec.controller) == INGRESS_CONTROLLER);
-    ingress_class(ingress)
-        .and_then(|class| state.get(&Key::new(GROUP, "ingressclasses", "", class)))
+    let name = if uses_alias(state, ingress) { Some(INGRESS_CLASS) } else { ingress_class(ingress) };
+    name.and_then(|name| state.get(&ingress_class_key(name)))
         .is_some_and(|class| record::decode(class).is_ok_and(is_builtin))
+}
+
+fn uses_alias(state: &State, ingress: &Ingress) -> bool {
+    ingress_class(ingress) == Some(K3S_CLASS) && state.get(&ingress_class_key(K3S_CLASS)).is_none()
+}
+
+fn ingress_class_key(name: &str) -> Key {
+    Key::new(GROUP, "ingressclasses", "", name)
+}
+
+/// Returns whether an Ingress names no existing class, and no controller is known to serve it nevertheless.
+pub(crate) fn lacks_ingress_class(state: &State, ingress: &Ingress) -> bool {
+    let exists = ingress_class(ingress).is_some_and(|name| state.get(&ingress_class_key(name)).is_some());
+    // Other controllers may serve an Ingress that has no class, or only the annotation, without an IngressClass.
+    let balancer = ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    let is_adopted = balancer.is_some_and(|balancer| !items(&balancer.ingress).is_empty())
+        && ingress.spec.as_ref().is_some_and(|spec| spec.ingress_class_name.is_none());
+    !(exists || is_adopted || is_builtin_ingress(state, ingress))
 }
 
 /// Returns the names of the backend Services of an Ingress.

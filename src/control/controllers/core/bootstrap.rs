@@ -164,7 +164,7 @@ fn ensure_priority_classes(state: &State, cx: &mut ReconcileContext, plan: &mut 
 fn ensure_default_classes(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) {
     if state.list(network::GROUP, "ingressclasses", None).next().is_none() {
         let spec = IngressClassSpec { controller: Some(network::INGRESS_CONTROLLER.into()), parameters: None };
-        let mut class = IngressClass { metadata: named("", "hactl"), spec: Some(spec) };
+        let mut class = IngressClass { metadata: named("", network::INGRESS_CLASS), spec: Some(spec) };
         typed::set_annotation(&mut class.metadata, "ingressclass.kubernetes.io/is-default-class", "true");
         plan.create((network::GROUP, "ingressclasses"), class.to_json(), cx);
     }

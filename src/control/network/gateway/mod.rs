@@ -29,6 +29,8 @@ use ring::digest::{SHA256, digest};
 use serde_json::Value;
 use state::{Key, State};
 
+use crate::object::{json, record};
+
 /// The API group of Gateway API.
 pub const GROUP: &str = "gateway.networking.k8s.io";
 /// The `spec.controllerName` of the GatewayClasses that hactl implements.
@@ -110,11 +112,38 @@ pub fn service_name(gateway: &str) -> String {
 /// BackendTLSPolicies, which name no controller.
 pub fn warnings(state: &State, resource: &str, object: &Value) -> Vec<String> {
     match (resource, RouteKind::from_resource(resource)) {
-        (_, Some(kind)) => route::translate(state, kind, object).warnings(),
-        (GATEWAYS, _) => listeners::translate(state, object, &|_| true).warnings(),
+        (_, Some(kind)) => {
+            let mut warnings = route::translate(state, kind, object).warnings();
+            warnings.extend(route::parents(object).iter().filter_map(|parent| missing_parent(state, parent)));
+            warnings
+        }
+        (GATEWAYS, _) => match missing_class(state, object) {
+            Some(class) => vec![format!(
+                "the Gateway is not served: GatewayClass {class:.253} does not exist; the built-in class is {CLASS}"
+            )],
+            None => listeners::translate(state, object, &|_| true).warnings(),
+        },
         (CLASSES, _) if class::is_builtin(object) => {
             Vec::from_iter(class::rejection(object).map(|problem| problem.warning("GatewayClass")))
         }
         _ => Vec::new(),
     }
+}
+
+/// Returns the name of a Gateway's class if that does not exist.
+fn missing_class<'a>(state: &State, gateway: &'a Value) -> Option<&'a str> {
+    let name = json::text(gateway, "spec.gatewayClassName");
+    let exists = state.get(&key(CLASSES, "", name)).is_some() || is_builtin_gateway(state, gateway);
+    (!exists).then_some(name)
+}
+
+/// Returns the warning for a route if its Gateway `parent`, or the class of that, does not exist.
+fn missing_parent(state: &State, parent: &Key) -> Option<String> {
+    let reason = match state.get(parent).map(|stored| record::parse(stored)) {
+        None => "does not exist",
+        Some(Ok(gateway)) if missing_class(state, &gateway).is_some() => "names a GatewayClass that does not exist",
+        Some(Ok(_)) => return None,
+        Some(Err(_)) => "cannot be read",
+    };
+    Some(format!("the route is not attached: Gateway {:.63}/{:.253} {reason}", parent.namespace, parent.name))
 }

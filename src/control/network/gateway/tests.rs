@@ -609,3 +609,16 @@ fn of_policies_for_one_target_the_older_and_then_the_first_by_name_wins() {
         assert_eq!(world.policy_findings(&policy), expected, "{policy}");
     }
 }
+
+#[test]
+fn a_missing_class_or_gateway_is_named_in_a_warning() {
+    let mut world = World::new();
+    let orphan = object("default/app", "parentRefs: [{name: absent}, {group: '', kind: Service, name: mesh}]");
+    let expected = "the route is not attached: Gateway default/absent does not exist";
+    assert_eq!(warnings(&world.0.state, "httproutes", &orphan), [expected]);
+
+    let copied = with(gateway(HTTP), "spec.gatewayClassName", json!("traefik"));
+    assert!(warnings(&world.0.state, GATEWAYS, &copied)[0].contains("GatewayClass traefik does not exist"));
+    world.put(GROUP, GATEWAYS, &copied);
+    assert!(warnings(&world.0.state, "httproutes", &route("{}"))[0].contains("names a GatewayClass"));
+}

@@ -1,4 +1,4 @@
-//! Reads ingress-nginx's annotations, and reports those of any controller that nothing has read.
+//! Reads the annotations of ingress-nginx and Traefik, and reports those of any controller that nothing has read.
 //!
 //! **Invariant:** an annotation is either read or reported, so none is ignored silently.
 
@@ -8,8 +8,8 @@ use std::fmt::Display;
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::dialects::{self, Effect, NGINX};
-use crate::network::{Cidrs, NetworkSettingError};
+use super::dialects::{self, Effect, NGINX, Schemes};
+use crate::network::{ACME_ANNOTATION, Cidrs, NetworkSettingError};
 
 /// Maximum number of errors, and of warnings, for one Ingress.
 const MAX_MESSAGES: usize = 16;
@@ -72,6 +72,21 @@ impl<'a> Annotations<'a> {
     /// Parses a whole number.
     pub fn number(&mut self, name: &str) -> Option<u32> {
         self.parse(name, |value| value.parse().map_err(|_| Expected("a whole number")))
+    }
+
+    /// Reads Traefik's annotations for entry points and TLS. Returns whether they exclude plain HTTP.
+    pub fn traefik_requires_https(&mut self) -> bool {
+        let uses_acme = self.all.get(ACME_ANNOTATION).is_some_and(|value| value == "true");
+        let mut is_required = false;
+        for (key, value) in self.all {
+            let Some(schemes) = dialects::schemes(key, value.trim()) else { continue };
+            self.read.insert(key);
+            is_required |= schemes != Schemes::Any;
+            if schemes == Schemes::HttpsWithAcme && !uses_acme {
+                self.warn(key, format!("for a certificate, name a Secret in spec.tls and add {ACME_ANNOTATION}=true"));
+            }
+        }
+        is_required
     }
 
     /// Closes the route because of an annotation.

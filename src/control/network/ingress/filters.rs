@@ -15,6 +15,9 @@ const CORS_METHODS: &str = "GET, PUT, POST, DELETE, PATCH, OPTIONS";
 const CORS_HEADERS: &str =
     "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
 const CORS_MAX_AGE_S: u32 = 1_728_000;
+/// Traefik has a self-signed certificate for this case.
+const NO_CERTIFICATE: &str = "the Ingress is served only over HTTPS, and spec.tls names no Secret: handshakes fail \
+                              unless another Ingress has a certificate for its hosts";
 
 /// Returns the filters of `ingress`, in the order of nginx's phases.
 pub fn read(state: &State, ingress: &Ingress, annotations: &mut Annotations<'_>) -> Vec<Filter> {
@@ -39,7 +42,13 @@ pub fn read(state: &State, ingress: &Ingress, annotations: &mut Annotations<'_>)
 
 fn require_https(ingress: &Ingress, annotations: &mut Annotations<'_>) -> Option<Filter> {
     let forbids_http = typed::annotation(&ingress.metadata, "kubernetes.io/ingress.allow-http") == Some("false");
-    let always = annotations.flag("force-ssl-redirect") == Some(true) || forbids_http;
+    let is_https_router = annotations.traefik_requires_https();
+    let mut certificates = ingress.spec.iter().flat_map(|spec| typed::items(&spec.tls));
+    if is_https_router && certificates.all(|tls| typed::text(&tls.secret_name).is_empty()) {
+        annotations.warnings.push(NO_CERTIFICATE.into());
+    }
+
+    let always = annotations.flag("force-ssl-redirect") == Some(true) || forbids_http || is_https_router;
     // Charts for ingress-nginx rely on its default. Traefik's and hactl's own is not to redirect.
     let redirects = annotations.flag("ssl-redirect").unwrap_or(ingress_class(ingress) == Some("nginx"));
     (always || redirects).then_some(Filter::RequireHttps { always })

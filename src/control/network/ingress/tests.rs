@@ -101,7 +101,7 @@ fn what_protects_nothing_leaves_the_route_open() {
     for (annotations, expected_warnings) in [
         ("cert-manager.io/cluster-issuer=a helm.sh/resource-policy=keep example.com/author=a", 0),
         ("whitelist-source-range=0.0.0.0/0,::/0 proxy-body-size=0", 0),
-        ("ssl-passthrough=false traefik.ingress.kubernetes.io/router.entrypoints=websecure", 2),
+        ("ssl-passthrough=false traefik.ingress.kubernetes.io/router.entrypoints=web,websecure", 1),
         ("proxy-body-size=8MB limit-rps=many cors-max-age=1", 3),
     ] {
         let Translation { route, warnings, .. } = translated("/", annotations);
@@ -168,4 +168,33 @@ fn an_auth_url_reaches_only_the_services_that_the_tenants_pods_can() {
         let outside = json!(translate(&world.state, &ingress("/", "auth-url=https://a.test")).route.filters[0]);
         assert_eq!(outside["server"]["Host"]["egress"] == json!([]), home == "default");
     }
+}
+
+#[test]
+fn what_traefik_serves_only_over_https_is_redirected() {
+    for (names, redirects, expected_warnings) in [
+        ("router.entrypoints=websecure", true, 0),
+        ("router.entrypoints=internal,websecure router.tls=false", true, 0),
+        ("router.entrypoints=web,websecure router.tls=True", true, 0),
+        ("frontend-entry-points=https", true, 0),
+        ("router.tls.certresolver=default", true, 1),
+        ("router.tls.domains.0.main=a.test", true, 1),
+        ("router.entrypoints=web router.tls=false", false, 0),
+    ] {
+        let annotations = Vec::from_iter(names.split(' ').map(|name| format!("traefik.ingress.kubernetes.io/{name}")));
+        let Translation { route, warnings, .. } = translated("/", &annotations.join(" "));
+        assert_eq!(
+            route.filters,
+            Vec::from_iter(redirects.then_some(Filter::RequireHttps { always: true })),
+            "{names}"
+        );
+        assert_eq!(warnings.len(), expected_warnings, "{names}");
+    }
+}
+
+#[test]
+fn a_site_that_relies_on_traefiks_own_certificate_gets_a_warning() {
+    let mut site = ingress("/", "traefik.ingress.kubernetes.io/router.tls=true");
+    site.spec.as_mut().unwrap().tls = None;
+    assert!(translate(&State::default(), &site).warnings[0].contains("spec.tls names no Secret"));
 }

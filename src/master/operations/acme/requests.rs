@@ -6,14 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use control::network::{ACME_ANNOTATION, gateway};
+use control::network::{ACME_ANNOTATION, CERT_MANAGER_ANNOTATIONS, gateway};
 use control::object::json::{items, text};
 use objects::meta;
 use serde_json::Value;
 use state::Key;
-
-/// The annotations with which an object asks cert-manager for the same Secrets.
-const CERT_MANAGER_ANNOTATIONS: [&str; 2] = ["cert-manager.io/issuer", "cert-manager.io/cluster-issuer"];
 
 /// Maximum number of automatic certificates in a namespace.
 const MAX_CERTIFICATES: usize = 1000;
