@@ -141,7 +141,7 @@ fn login_sources(data_dir: &Path, settings: &Settings) -> kubelet::LoginSources 
     dirs.extend(std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".docker")));
     dirs.push(PathBuf::from("/.docker"));
     kubelet::LoginSources {
-        docker_configs: dirs.iter().map(|dir| dir.join("config.json")).collect(),
+        login_files: dirs.iter().map(|dir| dir.join("config.json")).collect(),
         provider_config: settings.image_credential_provider_config.clone(),
         provider_bin_dir: settings.image_credential_provider_bin_dir.clone(),
     }

@@ -87,7 +87,7 @@ pub struct Config {
 #[derive(Clone, Debug, Default)]
 pub struct LoginSources {
     /// Paths of Docker's `config.json`. The first that exists is used.
-    pub docker_configs: Vec<PathBuf>,
+    pub login_files: Vec<PathBuf>,
     /// File or directory that configures the plugins (kubelet's `--image-credential-provider-config`).
     pub provider_config: Option<PathBuf>,
     /// Directory of the plugins (kubelet's `--image-credential-provider-bin-dir`).

@@ -77,7 +77,7 @@ fn read(sources: &LoginSources, cluster: &str, repository: &str) -> (Found, Vec<
     if !cluster.is_empty() {
         found.add(parse(cluster, &format!("the Secret kube-system/{SECRET}"), repository));
     }
-    if let Some(file) = sources.docker_configs.iter().find(|file| file.exists()) {
+    if let Some(file) = sources.login_files.iter().find(|file| file.exists()) {
         found.add(read_file(file, repository));
     }
 
@@ -99,7 +99,7 @@ fn read_file(file: &Path, repository: &str) -> Result<Vec<RegistryCredentials>, 
 
 fn parse(text: &str, origin: &str, repository: &str) -> Result<Vec<RegistryCredentials>, PullError> {
     let credentials = registry::config_credentials(text, repository);
-    credentials.ok_or_else(|| PullError::rejected(format!("{origin} holds no valid Docker configuration")))
+    credentials.ok_or_else(|| PullError::rejected(format!("{origin} holds no valid registry logins")))
 }
 
 #[cfg(test)]
@@ -116,7 +116,7 @@ mod tests {
         let missing = dir.path().join("missing");
         base::fs::replace(&file, r#"{"auths": {"r.io": {"auth": "dTpw"}, "r.io/app": {}}}"#, 0o600).expect("written");
         let logins = NodeLogins::new(LoginSources {
-            docker_configs: vec![missing.clone(), file],
+            login_files: vec![missing.clone(), file],
             provider_config: Some(missing.clone()),
             provider_bin_dir: Some(missing),
         });
