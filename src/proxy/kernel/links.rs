@@ -16,6 +16,7 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use ipnet::IpNet;
 use objects::ip::{IpFamily, PerFamily};
 use problem::Problem;
+use rpc::pb::Protocol;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags};
 use rtnetlink::packet_route::link::{InfoBridgePort, InfoPortData, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
@@ -30,6 +31,7 @@ use crate::channels::publish;
 use crate::direct::Prober;
 use crate::feed::network_state::NetworkState;
 use crate::mesh::{self, Machine, PodNetworkMode, PodNetworkPeer, PodRoutePlan, VXLAN_PORT};
+use crate::sync::stale_flows::ConntrackFlow;
 use crate::tables::{NodeNetworkConfig, gateway};
 
 /// The routing protocol number that marks hactl's routes. `ip route show proto 104` lists them.
@@ -436,6 +438,7 @@ impl PodRouteReconciler {
         let mut current = BTreeMap::from_iter(ours.filter_map(|route| Some((destination(route)?, route))));
 
         let mut unreachable = Vec::new();
+        let mut moved_to_tunnel = BTreeSet::new();
         for (subnet, peer) in peers {
             let link = if peer.tunnelled { tunnels.get(IpFamily::of(peer.machine)).copied() } else { uplink };
             let Some(link) = link else { continue };
@@ -445,13 +448,34 @@ impl PodRouteReconciler {
             let is_current = found == Some((Some(link), source)) && self.applied.1.get(subnet) == Some(peer);
             if !is_current && let Err(error) = self.add_route(*subnet, peer, link, source).await {
                 unreachable.push(format!("no route to {subnet} through {}: {error}", peer.machine));
+            } else if peer.tunnelled && found.is_some_and(|(old, _)| old == uplink) {
+                moved_to_tunnel.insert(*subnet);
             }
         }
         for route in current.into_values() {
             // If this fails, the next reconciliation retries.
             let _ = self.netlink.handle.route().del(route.clone()).execute().await;
         }
+        if !moved_to_tunnel.is_empty() {
+            self.delete_direct_flows(moved_to_tunnel).await;
+        }
         unreachable
+    }
+
+    /// Deletes the UDP flows that Services have sent to `subnets` from the machine's address. Their responses would
+    /// bypass the tunnel for as long as the client keeps sending.
+    async fn delete_direct_flows(&self, subnets: BTreeSet<IpNet>) {
+        let family = self.family();
+        let own = self.config.subnet;
+        let is_stale = move |flow: &ConntrackFlow| {
+            let is_translated = flow.frontend != flow.backend && !own.contains(&flow.client);
+            let has_moved =
+                IpNet::new(flow.backend.ip(), own.prefix_len()).is_ok_and(|to| subnets.contains(&to.trunc()));
+            flow.protocol == Protocol::Udp && is_translated && has_moved
+        };
+        if let Err(error) = task::blocking(move || super::conntrack::delete_flows(family, is_stale)).await {
+            tracing::warn!(%error, "failed to move UDP flows to the tunnel");
+        }
     }
 
     /// Gives the bridge its IPv6 addresses. Docker knows only the IPv4 one.

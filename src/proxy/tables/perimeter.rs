@@ -51,13 +51,17 @@ fn filter_rules(network: &NodeNetworkConfig) -> String {
     )
 }
 
-/// On a direct route, the kernel and `masquerade` may choose any address of the interface.
+/// On a direct route, the kernel and `masquerade` may choose any address of the interface. In the tunnel,
+/// `masquerade` would end its connections when their route moves to another interface.
 fn source_rules(network: &NodeNetworkConfig, source: IpAddr) -> String {
-    let NodeNetworkConfig { prefix, pods, .. } = network;
+    let NodeNetworkConfig { prefix, subnet, pods, .. } = network;
     let (ip, _) = network.family_keywords();
     let direct = format!(r#"{ip} daddr {pods} oifname != "{prefix}*" oifname != "lo""#);
+    let tunnelled = format!(r#"{ip} daddr {pods} oifname "{prefix}t*""#);
+    let tunnel_address = subnet.network();
     format!(
         "type nat hook postrouting priority 98
+         {tunnelled} ct mark & {MASQUERADE} != 0 snat to {tunnel_address} fully-random
          {direct} ct mark & {MASQUERADE} != 0 snat to {source} fully-random
          {direct} {ip} saddr != {pods} {ip} saddr != {source} fib saddr type local snat to {source} fully-random"
     )

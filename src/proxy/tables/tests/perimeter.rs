@@ -50,18 +50,18 @@ fn bind(family: IpFamily, address: &str) -> UdpSocket {
 
 /// Returns a socket for each of [`SOURCES`], on a machine that routes everything to the node. The node's interface
 /// prefers an address that the feed does not list.
-fn neighbour(family: IpFamily) -> [UdpSocket; 4] {
+fn neighbour(family: IpFamily, uplink: &str) -> [UdpSocket; 4] {
     let node = nix::unistd::gettid();
     let setup = format!(
-        "ip link add eth0 up type veth peer name uplink netns {node}
+        "ip link add eth0 up type veth peer name {uplink} netns {node}
          for address in {STRANGER}/24 {NODE} {POD} {UNASSIGNED}; do ip address add $address dev eth0; done
          for address in 2001:db8::9/64 2001:db8::2 fd00:244:0:1::5 fd00:244:0:9::5 fe80::9/64; do
              ip address add $address dev eth0 nodad
          done
-         nsenter -t {node} -n sh -ec 'ip link set uplink up
-             ip address add 192.0.2.7/24 dev uplink; ip address add 192.0.2.1/24 dev uplink
-             ip address add 2001:db8::7/64 dev uplink nodad; ip address add fe80::1/64 dev uplink nodad
-             ip address add 2001:db8::1/64 dev uplink nodad preferred_lft 0
+         nsenter -t {node} -n sh -ec 'ip link set {uplink} up
+             ip address add 192.0.2.7/24 dev {uplink}; ip address add 192.0.2.1/24 dev {uplink}
+             ip address add 2001:db8::7/64 dev {uplink} nodad; ip address add fe80::1/64 dev {uplink} nodad
+             ip address add 2001:db8::1/64 dev {uplink} nodad preferred_lft 0
              ip route replace default via {STRANGER}; ip -6 route replace default via 2001:db8::9
              while ip -6 address show scope global | grep -q tentative; do :; done'
          ip route add default via 192.0.2.1; ip -6 route add default via 2001:db8::1
@@ -88,7 +88,7 @@ fn check(mode: PodNetworkMode, admitted: &'static [&'static str]) {
             let network = NodeNetworkConfig { mode, ..test_network(family) };
             nft::NftRunner::default().run(&script(network, &inputs)).await?;
             let pod = in_dual_pod(3, move || bind(family, "10.244.0.3")).await;
-            let clients = neighbour(family);
+            let clients = neighbour(family, "uplink");
             let stranger = &clients[0];
 
             for (server, port) in [(pod, 30001), (bind(family, "10.244.0.1"), 30002)] {
@@ -127,12 +127,26 @@ fn a_node_reaches_other_nodes_pods_from_the_address_that_they_know() {
     for family in IpFamily::ALL {
         let ran = isolated(async move || {
             start_node(&inputs()).await;
-            let [stranger, _, pod, _] = neighbour(family);
+            let [stranger, _, pod, _] = neighbour(family, "uplink");
             let host = bind(family, "192.0.2.7");
             for (client, target) in [(&stranger, socket(family, "192.0.2.1:30003")), (&host, pod.local_addr()?)] {
                 client.send_to(b"request", target)?;
                 assert_eq!(pod.recv_from(&mut [0; 8])?.1.ip(), ip(family, "192.0.2.1"));
             }
+            Ok(())
+        });
+        ran.unwrap();
+    }
+}
+
+#[test]
+fn a_visitor_enters_the_tunnel_from_an_address_that_is_valid_on_every_path() {
+    for family in IpFamily::ALL {
+        let ran = isolated(async move || {
+            start_node(&inputs()).await;
+            let [stranger, _, pod, _] = neighbour(family, "hbencht");
+            stranger.send_to(b"request", socket(family, "192.0.2.1:30003"))?;
+            assert_eq!(pod.recv_from(&mut [0; 8])?.1.ip(), ip(family, "10.244.0.0"));
             Ok(())
         });
         ran.unwrap();
