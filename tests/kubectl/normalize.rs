@@ -53,6 +53,8 @@ const COLUMNS: &[(&str, &str)] = &[
 
 /// Prefix of progress lines, which are dropped because their number depends on timing.
 const PROGRESS_PREFIX: &str = "Waiting for ";
+/// Part of a warning that is dropped because only hactl gives it, as docs/reference/differences.md says.
+const MISSING_CLASS: &str = "the Ingress is not served: IngressClass none does not exist";
 
 /// Matches an entry of kubectl's own log anywhere in the output. An entry with an object spans several lines.
 static LOG: LazyLock<Regex> = LazyLock::new(|| {
@@ -126,7 +128,11 @@ pub fn replace_variable_parts(text: &str, replacements: &[(String, &str)]) -> St
 
 /// Returns the lines of `text`, with placeholders for variable parts and with tables formatted again.
 pub fn lines(text: &str, replacements: &[(String, &str)]) -> Vec<String> {
-    let all: Vec<&str> = text.lines().map(str::trim_end).filter(|line| !line.starts_with(PROGRESS_PREFIX)).collect();
+    let all: Vec<&str> = text
+        .lines()
+        .map(str::trim_end)
+        .filter(|line| !line.starts_with(PROGRESS_PREFIX) && !line.contains(MISSING_CLASS))
+        .collect();
     let mut out = Vec::new();
     let mut rest = &all[..];
     while let Some((first, behind)) = rest.split_first() {

@@ -26,6 +26,8 @@ use serde_json::{Map, Value, json};
 use super::{TestApiResponse, TestApiServer};
 
 const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/api/recorded");
+/// Part of a warning that only hactl gives, as docs/reference/differences.md says.
+const MISSING_CLASS: &str = "the Ingress is not served: IngressClass other does not exist";
 
 /// One request of a case file, with the response that Kubernetes gave.
 #[derive(Default)]
@@ -185,6 +187,7 @@ fn describe(response: &TestApiResponse, pointers: &[&str]) -> Vec<String> {
     let warnings = response.headers.get_all("warning").iter();
     lines.extend(warnings.map(|warning| format!("warning {}", String::from_utf8_lossy(warning.as_bytes()))));
     lines[first_warning..].sort();
+    lines.retain(|line| !line.contains(MISSING_CLASS));
     lines
 }
 
