@@ -209,6 +209,11 @@ impl Handler {
     ) -> Result<&'a Arc<Rule>, LocalReply> {
         let path = visit.target.path();
         if path == HEALTH_PATH {
+            // A node that reaches only its own pods passes, because it may be the last one alive.
+            let counts = &table.endpoint_counts;
+            if !counts.is_empty() && self.worker.shared.upstream.suspects_all(counts.keys()) {
+                return Err(LocalReply::new(StatusCode::SERVICE_UNAVAILABLE, "this node reaches no pods"));
+            }
             return Err(LocalReply::new(StatusCode::OK, ""));
         }
         let challenge = table.challenges.response(&visit.host, path);

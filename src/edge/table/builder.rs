@@ -113,7 +113,7 @@ impl Builder {
                 changes.services.insert(name.into());
             }
             "slice" => {
-                self.slices.remove(name);
+                self.remove_slice(name);
                 changes.services.extend(name.rsplit_once('/').map(|(service, _)| service.to_owned()));
             }
             "secret" => {
@@ -143,6 +143,17 @@ impl Builder {
         }
     }
 
+    fn remove_slice(&mut self, name: &str) {
+        let Some(slice) = self.slices.remove(name) else { return };
+        for endpoint in &slice.endpoints {
+            let Some(count) = self.table.endpoint_counts.get_mut(&endpoint.node) else { continue };
+            *count -= 1;
+            if *count == 0 {
+                self.table.endpoint_counts.remove(&endpoint.node);
+            }
+        }
+    }
+
     fn insert(&mut self, key: &str, name: &str, item: Item, changes: &mut Changes) {
         let namespace = name.split('/').next().unwrap_or_default();
         match item {
@@ -165,6 +176,9 @@ impl Builder {
                 self.ports.insert(name.into(), service.ports);
             }
             Item::Slice(slice) => {
+                for endpoint in slice.endpoints.iter().filter(|endpoint| !endpoint.node.is_empty()) {
+                    *self.table.endpoint_counts.entry(endpoint.node.clone()).or_default() += 1;
+                }
                 self.slices.insert(name.into(), Arc::new(slice));
             }
             Item::Secret(secret) => {

@@ -71,6 +71,8 @@ pub struct Table {
     pub policies: policies::Policies,
     /// The pending ACME challenges.
     pub challenges: challenges::Challenges,
+    /// The number of endpoints of Services on each node that has any.
+    pub endpoint_counts: HashMap<String, usize>,
     grants: grants::Grants,
     /// The Ingresses by host. A wildcard has no `*`, so that it is a suffix of its hosts; the empty name is any host.
     hosts: HashMap<String, Arc<Host>>,
@@ -112,8 +114,9 @@ impl Table {
     }
 
     fn search(&self, host: &str, path: &[u8]) -> Result<Option<&Arc<Rule>>, LocalReply> {
-        let access = self.grants.access(host);
+        let mut access = self.grants.access(host);
         for entry in self.hosts(host) {
+            access = access.or_named_by(&entry.namespaces);
             if let Some(rule) = entry.find(path, |namespace| access.allows(namespace))? {
                 return Ok(Some(rule));
             }
@@ -123,7 +126,8 @@ impl Table {
 
     /// Returns the most specific certificate. Another tenant's wildcard does not displace one of the host's owner.
     pub fn site(&self, host: &str) -> Option<&Site> {
-        let access = self.grants.access(host);
+        let granted = self.grants.access(host);
+        let access = self.hosts(host).fold(granted, |access, entry| access.or_named_by(&entry.namespaces));
         let mut usable = self.hosts(host).flat_map(|entry| &entry.certificates).filter_map(|name| {
             let site = self.secrets.get(name)?.site.as_ref().ok()?;
             Some((name.split_once('/')?.0, site))

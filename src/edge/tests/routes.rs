@@ -146,3 +146,11 @@ async fn a_claimed_host_without_an_ingress_reaches_no_other_tenant() {
     edge.set("host/shop.b", None);
     check(&edge, &[("shop.b/", "thief/wildcard")]);
 }
+
+#[tokio::test]
+async fn a_named_host_without_a_grant_reaches_no_other_tenant() {
+    let mut edge = Fixture::with_pods(&[]);
+    edge.route("shop/web", &route(2, &[("shop.b", "/cart", "web")]));
+    edge.route("thief/all", &route(1, &[("", "/", "any")]));
+    check(&edge, &[("shop.b/cart", "shop/web"), ("shop.b/login", "404"), ("free.b/login", "thief/any")]);
+}

@@ -145,6 +145,12 @@ impl Client {
         self.suspects.send_if_modified(|current| std::mem::replace(current, nodes) != *current);
     }
 
+    /// Returns whether all of `nodes` are routed around.
+    pub fn suspects_all<'a>(&self, mut nodes: impl Iterator<Item = &'a String>) -> bool {
+        let suspects = self.suspects.borrow();
+        nodes.all(|node| suspects.contains(node))
+    }
+
     /// Replaces the nodes whose pods are tried after the others.
     pub fn set_last_choices(&self, choices: LastChoices) {
         self.last_choices.send_replace(choices);

@@ -209,6 +209,7 @@ fn build_host(contributions: &BTreeMap<RouteOrder, Contribution>) -> VirtualHost
         }
     }
     VirtualHost {
+        namespaces: contributions.keys().map(|order| namespace_of(&order.name).to_owned()).collect(),
         listeners: listeners.into_iter().map(|(name, matches)| (name.to_owned(), Index::new(matches))).collect(),
     }
 }

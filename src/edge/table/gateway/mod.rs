@@ -8,7 +8,7 @@ mod conditions;
 mod index;
 mod sharing;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -52,6 +52,8 @@ struct Claim {
 
 /// The routes of a Gateway that have one host name, one wildcard, or no host.
 struct VirtualHost {
+    /// The namespaces whose routes name the host, on any listener.
+    namespaces: BTreeSet<String>,
     /// The rules by the name of their listener.
     listeners: BTreeMap<String, Index>,
 }
@@ -147,16 +149,22 @@ impl Gateways {
         host: &str,
     ) -> impl Iterator<Item = (&'a Index, impl Fn(&Route) -> bool)> {
         let hosts = self.hosts.get(&frontend.gateway);
-        let access = self.grants.access(host);
+        let mut access = self.grants.access(host);
         let is_passthrough = listener.protocol == ListenerProtocol::Passthrough;
         let wildcards = host.match_indices('.').map(move |(dot, _)| &host[dot..]);
 
         [host].into_iter().chain(wildcards).chain([""]).filter_map(move |name| {
-            let index = hosts?.get(name)?.listeners.get(&listener.name)?;
+            let entry = hosts?.get(name)?;
+            let index = entry.listeners.get(&listener.name);
+            // A route on another listener cannot take this listener's own host from the routes that it admits.
+            let is_narrower = name.len() > listener.host.trim_start_matches('*').len();
+            if !name.is_empty() && (index.is_some() || is_narrower) {
+                access = access.or_named_by(&entry.namespaces);
+            }
             let may_serve = move |route: &Route| {
                 route.is_passthrough() == is_passthrough && access.allows_route(&frontend.gateway, &route.namespace)
             };
-            Some((index, may_serve))
+            Some((index?, may_serve))
         })
     }
 }

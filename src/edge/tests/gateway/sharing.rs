@@ -77,3 +77,13 @@ async fn a_claimed_host_that_nothing_serves_reaches_no_other_gateway() {
         }
     }
 }
+
+#[tokio::test]
+async fn the_health_check_fails_only_while_no_pod_is_reachable() {
+    let edge = Fixture::with_pods(&["a", "b"]);
+    for (suspects, expected) in [(["a", "b"], 503), (["a", "c"], 200)] {
+        edge.worker.shared.upstream.set_suspects(suspects.map(String::from).into());
+        let mut stream = edge.write(VISITOR, "GET /.well-known/hactl/healthz HTTP/1.0\r\n\r\n").await;
+        assert_eq!(status(&mut stream).await, expected);
+    }
+}
