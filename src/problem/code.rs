@@ -325,6 +325,8 @@ codes! {
         HTTPPortInUse: Warning,
         /// Something else has only the HTTPS port, so a node serves no Ingress with TLS.
         HTTPSPortInUse: Warning,
+        /// Something else has a port that a Service of type LoadBalancer has on the nodes.
+        ServicePortInUse: Notice,
         /// The process that serves Ingresses keeps failing.
         EdgeFailing: Degraded,
     }

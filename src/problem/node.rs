@@ -7,6 +7,8 @@ pub const MAX_ANNOTATION_BYTES: usize = 16 << 10;
 
 /// Precedes the address that fills the connection table in the message of `ConntrackFull`. The masters add its pod.
 pub const CLIENT_PREFIX: &str = "the busiest client is ";
+/// Precedes a list such as `53/UDP, 5432/TCP` in the message of `ServicePortInUse`.
+pub const PORTS_PREFIX: &str = "a pod or a program uses these ports of LoadBalancer Services: ";
 
 /// The traffic of pods does not pass, or may not.
 pub const POD_NETWORK: &str = "PodNetworkProblem";

@@ -48,6 +48,8 @@ const MAX_NOTIFIED_INGRESSES: usize = 16;
 /// How long a published port stays with a program or pod that has released it, so that a restart does not hand its
 /// clients to a tenant.
 const RELEASE_DELAY: Duration = Duration::from_secs(15);
+/// Minimum time between two checks of all published ports, so that other changes do not pay for them.
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A host port that a Service uses, as a node port or a health check port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,6 +108,9 @@ pub struct PortTracker {
     yielded: BTreeMap<u16, String>,
     /// When each published port was last seen in use, within [`RELEASE_DELAY`].
     last_used: BTreeMap<(Protocol, u16), Instant>,
+    /// The Services with published ports, which are checked again from `next_probe` on.
+    published: BTreeSet<String>,
+    next_probe: Instant,
 }
 
 impl PortTracker {
@@ -130,12 +135,14 @@ impl PortTracker {
             claims: HostPortClaims::default(),
             yielded: BTreeMap::new(),
             last_used: BTreeMap::new(),
+            published: BTreeSet::new(),
+            next_probe: Instant::now(),
         }
     }
 
     /// Returns true if some port must be checked again even without a change of the network state.
     pub fn needs_recheck(&self) -> bool {
-        !self.waiting.is_empty()
+        !(self.waiting.is_empty() && self.published.is_empty() && self.last_used.is_empty())
     }
 
     /// Updates the set of free node ports from `view`, and returns the ports that a pod or another program uses.
@@ -148,6 +155,10 @@ impl PortTracker {
         let mut taken = BTreeSet::new();
         let before = self.node_ports.borrow().clone();
         let claims = self.link.port_claims.borrow().clone();
+        if claims != self.claims || Instant::now() >= self.next_probe {
+            self.next_probe = Instant::now() + PROBE_INTERVAL;
+            services.append(&mut self.published);
+        }
         if claims != self.claims {
             self.claims = claims;
             let claimed = before.iter().filter(|(_, ports)| ports.iter().any(|port| self.claimant(*port).is_some()));
@@ -170,10 +181,8 @@ impl PortTracker {
                     continue;
                 }
                 if self.is_published(&service, port) {
-                    self.waiting.insert(service.clone());
-                    if self.must_yield(&service, port) {
-                        taken.insert((port.protocol, port.number));
-                    }
+                    self.published.insert(service.clone());
+                    self.probe_published(&service, port);
                     continue;
                 }
                 match self.probe(port, is_ours) {
@@ -191,6 +200,8 @@ impl PortTracker {
         }
         self.publish(changed);
         self.report_yielded(yielded);
+        self.report_published();
+        taken.extend(self.last_used.keys().copied());
         taken
     }
 
@@ -243,19 +254,35 @@ impl PortTracker {
         ports.any(|one| one.is_published && one.protocol() == port.protocol && one.port == u32::from(port.number))
     }
 
-    /// Returns whether a pod or a program uses a published port, or has just done so. The Event does not name the user,
-    /// who may be another tenant.
-    fn must_yield(&mut self, service: &str, port: ServiceHostPort) -> bool {
+    /// Records if a pod or a program uses a published port. The Event does not name it, as it may be another tenant's.
+    fn probe_published(&mut self, service: &str, port: ServiceHostPort) {
         let key = (port.protocol, port.number);
+        // Two nodes of one machine would take each other's UDP probes for programs.
+        let is_shared = port.protocol == Protocol::Udp && self.shares_machine();
         let probed = match self.claimant(port) {
             Some(_) => Err(io::Error::from(io::ErrorKind::AddrInUse)),
-            None => port.bind(port.wildcard_address(), false).map(drop),
+            None => port.bind(port.wildcard_address(), is_shared).map(drop),
         };
         if let Err(error) = probed {
             port.report_in_use(&self.problems, &self.node, service, &error);
             self.last_used.insert(key, Instant::now());
         }
-        self.last_used.contains_key(&key)
+    }
+
+    /// Tells the masters which published ports this node does not serve. A conflict in IPv6 alone withdraws no node.
+    fn report_published(&self) {
+        if self.family != IpFamily::V4 {
+            return;
+        }
+        if self.last_used.is_empty() {
+            self.link.problems.clear(NodeCheck::ServicePort);
+            return;
+        }
+
+        let ports = self.last_used.keys().map(|(protocol, number)| format!("{number}/{}", protocol_name(*protocol)));
+        let message = format!("{}{}", problem::node::PORTS_PREFIX, Vec::from_iter(ports).join(", ").to_uppercase());
+        let remedy = "Free the ports, or change those of the Services";
+        self.link.problems.raise(NodeCheck::ServicePort, Problem::new(Code::ServicePortInUse, message, remedy));
     }
 
     /// Describes the user of one of the Ingress proxy's ports, or returns `None` if it is free.
@@ -358,9 +385,11 @@ impl PortTracker {
             return port.bind(port.held_address(), true).map(drop);
         }
         // The bind fails if any program has the port on any address. Only another node on the machine may share it.
-        let is_shared =
-            self.view.nodes("").any(|(name, _)| name != self.node && self.view.share_machine(name, &self.node));
-        port.bind(port.wildcard_address(), is_shared).map(drop)
+        port.bind(port.wildcard_address(), self.shares_machine()).map(drop)
+    }
+
+    fn shares_machine(&self) -> bool {
+        self.view.nodes("").any(|(name, _)| name != self.node && self.view.share_machine(name, &self.node))
     }
 }
 
@@ -599,8 +628,11 @@ fn a_program_takes_a_published_port_at_any_time_and_keeps_it_over_a_restart() {
         assert!(held.borrow().is_empty());
 
         let program = std::net::TcpListener::bind("0.0.0.0:2222")?;
+        tracker.next_probe = Instant::now();
         assert!(tracker.reconcile(&view).contains(&(Protocol::Tcp, 2222)));
+        assert!(tracker.link.problems.current().get(NodeCheck::ServicePort).unwrap().message.ends_with(" 2222/TCP"));
         drop(program);
+        tracker.next_probe = Instant::now();
         assert!(tracker.reconcile(&view).contains(&(Protocol::Tcp, 2222)));
         Ok(())
     });

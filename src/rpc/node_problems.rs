@@ -4,7 +4,8 @@
 //! summarizes them in Node conditions whose reasons are their codes, as with Kubernetes' node-problem-detector.
 //!
 //! **Invariant:** only the checks `Disk`, `Runtime` and `Loop` can make the node not Ready. `Clock` makes the scheduler
-//! prefer other nodes, and `IngressPort` withdraws the node from Ingresses. No taint or route depends on the others.
+//! prefer other nodes, `IngressPort` withdraws the node from Ingresses, and `ServicePort` from Services.
+//! No taint or route depends on the others.
 
 use std::time::Duration;
 
@@ -40,6 +41,8 @@ pub enum NodeCheck {
     RuntimeConfiguration,
     /// A pod or a program has a port of the built-in Ingress. The node's address is left out of the Ingresses' status.
     IngressPort,
+    /// A pod or a program has a published port. The node's address is left out of that Service's status.
+    ServicePort,
     /// The process that serves Ingresses keeps failing.
     Ingress,
     /// hactl cannot add the exception for pod traffic to the host's firewall.
@@ -84,7 +87,7 @@ impl NodeCheck {
             | Self::NetworkOverlap => node::POD_NETWORK,
             Self::Dns | Self::UpstreamDns => node::DNS,
             Self::Api | Self::MasterConnection => node::MASTER_CONNECTION,
-            Self::IngressPort | Self::Ingress => node::INGRESS,
+            Self::IngressPort | Self::ServicePort | Self::Ingress => node::INGRESS,
             Self::Clock => node::CLOCK,
             Self::Disk | Self::Volume | Self::Storage => node::DISK,
             Self::Runtime | Self::RuntimeConfiguration => node::RUNTIME,

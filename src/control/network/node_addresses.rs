@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Node;
 use objects::ip::{IpFamily, PerFamily};
-use objects::typed::{items, text};
-use problem::Code;
+use objects::typed::{self, items, text};
+use problem::{Code, Problem};
 use state::{Record, State};
 
 use crate::object::header::NodeHeader;
@@ -27,6 +27,8 @@ pub(crate) struct ServingNode {
     /// Whether the edge has the HTTP port. A pod or a program on the node may have taken it.
     has_http: bool,
     has_https: bool,
+    /// The published ports that a pod or a program has taken, such as `53/UDP`.
+    pub(crate) lost_ports: BTreeSet<String>,
 }
 
 impl ServingNode {
@@ -36,7 +38,8 @@ impl ServingNode {
             return None;
         }
 
-        let status = record::decode::<Node>(node).ok()?.status?;
+        let node = record::decode::<Node>(node).ok()?;
+        let status = node.status.as_ref()?;
         let raised = conditions::find(&status.conditions, problem::node::INGRESS).filter(|one| one.status == "True");
         let code = raised.map(|condition| Code::from_name(text(&condition.reason)));
         let addresses = |kind: &str| -> PerFamily<IpAddr> {
@@ -48,6 +51,7 @@ impl ServingNode {
             external: addresses("ExternalIP"),
             has_http: code != Some(Code::HTTPPortInUse),
             has_https: code != Some(Code::HTTPSPortInUse),
+            lost_ports: lost_ports(&node).unwrap_or_default(),
         })
     }
 
@@ -55,6 +59,15 @@ impl ServingNode {
     pub(crate) fn serves_site(&self, has_tls: bool) -> bool {
         self.has_http && (self.has_https || !has_tls)
     }
+}
+
+/// Returns `None` if the node reports no such problem, or its report cannot be read.
+fn lost_ports(node: &Node) -> Option<BTreeSet<String>> {
+    let report = typed::annotation(&node.metadata, problem::node::ANNOTATION)?;
+    let problems: Vec<Problem> = serde_json::from_str(report).ok()?;
+    let found = problems.iter().find(|one| one.code == Code::ServicePortInUse)?;
+    let ports = found.message.strip_prefix(problem::node::PORTS_PREFIX)?;
+    Some(ports.split(", ").map(String::from).collect())
 }
 
 /// Iterates over the serving nodes, by name.

@@ -127,12 +127,12 @@ fn service_type(service: &Value) -> &str {
     }
 }
 
-/// Returns whether the Service's type allows node ports.
 /// Returns whether a port is in the range from which node ports are allocated.
 pub(crate) fn is_node_port(port: u16) -> bool {
     port.checked_sub(FIRST_NODE_PORT).is_some_and(|offset| u32::from(offset) < NODE_PORT_COUNT)
 }
 
+/// Returns whether the Service's type allows node ports.
 fn has_node_ports(service: &Value) -> bool {
     matches!(service_type(service), "NodePort" | "LoadBalancer")
 }

@@ -6,6 +6,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressLoadBalancerIngress};
 use objects::typed::{self, DecodeError, TypedJson as _, items};
 use state::{ChangeEvent, Key, State};
 
+use super::published_ports::has_node_addresses;
 use crate::controllers::keys_of;
 use crate::network::node_addresses::{self, ServingNode};
 use crate::network::{self, GROUP, INGRESS_SERVICE, SYSTEM_NAMESPACE};
@@ -50,7 +51,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let point = |ip, hostname| IngressLoadBalancerIngress { ip, hostname, ports: None };
     let service: Service = record::decode(service)?;
     let points: Vec<_> = match network::load_balancer_ingress(&service) {
-        [] => {
+        // An Ingress without TLS may be served by more nodes than the Service lists.
+        listed if listed.is_empty() || has_node_addresses(&service) => {
             let has_tls = ingress.spec.as_ref().is_some_and(|spec| !items(&spec.tls).is_empty());
             let nodes = node_addresses::serving(state).filter(|node| node.serves_site(has_tls));
             let addresses = node_addresses::select(nodes, &network::service_families(&service));

@@ -21,6 +21,7 @@ use super::references::{self, Resolver};
 use super::status::{Problem, Update, accepted, condition};
 use super::types::{GatewayAddress, ListenerSpec};
 use super::{GROUP, RouteKind, class, service_name};
+use crate::controllers::network::published_ports;
 use crate::network::load_balancer_ingress;
 use crate::object::json::{items, text, time_ms};
 use crate::object::query;
@@ -502,6 +503,13 @@ impl Translation {
         // Which of several addresses are unusable is known only when one has been assigned.
         if assigned.is_empty() && self.requested.len() != 1 {
             return Err(not_assigned(format!("no address is assigned; {advice}")));
+        }
+
+        if published_ports::has_node_addresses(service) {
+            let served = published_ports::served_ports(service);
+            if let Some(port) = self.ports.iter().find(|port| served.iter().all(|one| one.number != **port)) {
+                return Err(not_assigned(format!("the nodes do not serve port {port}; {advice}")));
+            }
         }
 
         let is_assigned = |address: IpAddr| assigned.iter().any(|one| text(one, "value").parse() == Ok(address));

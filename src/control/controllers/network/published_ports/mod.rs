@@ -5,7 +5,7 @@
 //! A Service keeps its ports when a pool is set, because DNS records may still lead to the nodes.
 //!
 //! **Invariant:** a port is granted only while no other Service's condition has it. The exceptions are ports 80 and
-//! 443, which only Gateways get, and on which the edge tells them and the Ingresses apart by host.
+//! 443, which only Gateways and the Ingress Service get, and on which the edge tells them apart by host.
 
 #[cfg(test)]
 mod tests;
@@ -152,7 +152,7 @@ fn has_source_ranges(service: &Service) -> bool {
 }
 
 /// Returns whether this controller maintains the addresses in the Service's status.
-pub(super) fn has_node_addresses(service: &Service) -> bool {
+pub(crate) fn has_node_addresses(service: &Service) -> bool {
     !recorded_ports(service).is_empty()
         && network::load_balancer_ingress(service).iter().all(|point| text(&point.ip_mode) == "Proxy")
 }
@@ -198,10 +198,9 @@ fn is_enabled(settings: &Settings) -> bool {
 }
 
 fn grant(state: &State, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
-    // The nodes open the ports of the Ingress Service without a grant.
     let ingress_service = ingress::service_key();
     let all = state.list("", "services", None);
-    let mut services = Vec::from_iter(all.filter(|(key, service)| is_relevant(service) && **key != ingress_service));
+    let mut services = Vec::from_iter(all.filter(|(_, service)| is_relevant(service)));
     services.sort_by_key(|(_, service)| service.created);
 
     let mut grants = Grants::default();
@@ -222,10 +221,16 @@ fn grant(state: &State, cx: &mut ReconcileContext) -> Result<ReconcilePlan, Deco
         }
         let mut service = record::read::<Service>(current)?;
         let mut ports = served_ports(&service);
+        let misused = misused_ports(state, key);
+        if let Some(misused) = &misused {
+            ports.retain(|port| !misused.contains(&port.number));
+        }
         let new = &desired_ports(&service) - &ports;
         if is_enabled(&cx.settings) && !load_balancer::is_from_pool(&service) {
-            let may_share = new.iter().any(Port::is_shared) && can_share(state, key);
-            let allowed = new.iter().try_for_each(|port| check_port(port, &service, may_share, &cx.settings));
+            let may_share = |port: &Port| {
+                *key == ingress_service || misused.as_ref().is_some_and(|all| !all.contains(&port.number))
+            };
+            let allowed = new.iter().try_for_each(|port| check_port(port, &service, may_share(port), &cx.settings));
             if let Err(reason) = allowed.and_then(|()| grants.check(key, &new)) {
                 let message = format!(
                     "cannot use the nodes' addresses: {reason}. Change that, or set load-balancer-pool with `hactl \
@@ -245,15 +250,15 @@ fn grant(state: &State, cx: &mut ReconcileContext) -> Result<ReconcilePlan, Deco
     Ok(plan)
 }
 
-/// Returns whether the Service belongs to a readable Gateway that has the protocols of the Ingresses on their ports.
-fn can_share(state: &State, service: &Key) -> bool {
-    let Some(object) = gateway_of(state, service).and_then(|key| record::parse(state.get(key)?).ok()) else {
-        return false;
+/// Returns the shared ports on which the Service's Gateway has only listeners of the wrong protocol, or `None` if the
+/// Service has no readable Gateway.
+fn misused_ports(state: &State, service: &Key) -> Option<Vec<u16>> {
+    let object = record::parse(state.get(gateway_of(state, service)?)?).ok()?;
+    let is_misused = |port: &u16| {
+        let mut listeners = json::items(&object, "spec.listeners").iter().filter(|one| one["port"] == *port).peekable();
+        listeners.peek().is_some() && listeners.all(|one| (one["protocol"] == "HTTP") != (*port == HTTP_PORT))
     };
-    json::items(&object, "spec.listeners").iter().all(|listener| {
-        let other_port = if listener["protocol"] == "HTTP" { HTTPS_PORT } else { HTTP_PORT };
-        listener["port"] != other_port
-    })
+    Some([HTTP_PORT, HTTPS_PORT].into_iter().filter(is_misused).collect())
 }
 
 fn check_port(port: &Port, service: &Service, may_share: bool, settings: &Settings) -> Result<(), Rejection> {
@@ -314,18 +319,20 @@ fn update_addresses(state: &State, key: &Key, cx: &mut ReconcileContext) -> Resu
 
 fn serving_addresses(state: &State, key: &Key, service: &Service) -> Result<BTreeSet<IpAddr>, DecodeError> {
     let families = network::service_families(service);
+    let ports = recorded_ports(service);
+    let needed = BTreeSet::from_iter(ports.iter().map(ToString::to_string));
+    let has_ports = |node: &ServingNode| node.lost_ports.is_disjoint(&needed);
     let is_local = service.spec.as_ref().is_some_and(|spec| text(&spec.external_traffic_policy) == "Local");
-    if is_local && gateway_of(state, key).is_none() {
+    if is_local && *key != ingress::service_key() && gateway_of(state, key).is_none() {
         let names = endpoint_nodes(state, key)?;
         let nodes = names.iter().filter_map(|name| state.get(name)).filter_map(|node| ServingNode::read(node));
-        return Ok(node_addresses::select(nodes, &families));
+        return Ok(node_addresses::select(nodes.filter(has_ports), &families));
     }
 
-    let ports = recorded_ports(service);
     let is_site = ports.iter().any(Port::is_shared);
     let has_tls = ports.iter().any(|port| port.number == HTTPS_PORT);
     let nodes = node_addresses::serving(state).filter(|node| !is_site || node.serves_site(has_tls));
-    Ok(node_addresses::select(nodes, &families))
+    Ok(node_addresses::select(nodes.filter(has_ports), &families))
 }
 
 /// Returns the nodes on which a Service has a ready endpoint.

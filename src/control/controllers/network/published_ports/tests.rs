@@ -125,7 +125,7 @@ fn gateways_share_port_80_unless_they_restrict_their_clients() {
         service_key(&world.create(network::gateway::GROUP, network::gateway::GATEWAYS, named(name, spec.clone())))
     });
     world.settle_and_verify();
-    assert!(world.state.get(&ingress::service_key()).is_some());
+    assert_eq!(addresses(&world, &ingress::service_key()), BOTH);
     for key in &services {
         assert_eq!(addresses(&world, key), BOTH);
     }
@@ -134,4 +134,38 @@ fn gateways_share_port_80_unless_they_restrict_their_clients() {
     assert!(ports(&world, &services[0]).is_empty());
     world.settle_and_verify();
     assert!(addresses(&world, &services[0]).is_empty());
+}
+
+#[test]
+fn a_node_leaves_only_the_service_whose_port_it_has_lost() {
+    let mut world = world();
+    let lost = create(&mut world, "db", &[5432]);
+    let kept = create(&mut world, "other", &[432]);
+    let message = format!("{}432/UDP, 5432/TCP", problem::node::PORTS_PREFIX);
+    let report = json!([problem::Problem::new(problem::Code::ServicePortInUse, message, "")]);
+    let key = Key::node("node-1");
+    let mut node = world.object(&key);
+    node["metadata"]["annotations"][problem::node::ANNOTATION] = report.to_string().into();
+    world.put(&node, &key);
+    world.settle();
+    assert_eq!(addresses(&world, &lost), [BOTH[1]]);
+    assert_eq!(addresses(&world, &kept), BOTH);
+}
+
+#[test]
+fn an_edit_to_the_wrong_protocol_is_reported_and_costs_only_that_port() {
+    let mut world = world();
+    world.enable_gateway_api();
+    let http = |port: u16| json!({"name": format!("p{port}"), "port": port, "protocol": "HTTP"});
+    let tls = json!({"name": "tls", "port": 443, "protocol": "TLS", "tls": {"mode": "Passthrough"}});
+    let spec = json!({"gatewayClassName": "hactl", "listeners": [http(80), tls]});
+    let key = world.create(network::gateway::GROUP, network::gateway::GATEWAYS, named("a", spec));
+    let service = service_key(&key);
+    world.settle();
+    assert_eq!(ports(&world, &service), [80, 443]);
+
+    world.change(&key, "spec.listeners", json!([http(80), http(443)]));
+    world.settle();
+    assert_eq!(ports(&world, &service), [80]);
+    assert!(world.has_event(&service.name, "AllocationFailed"));
 }
