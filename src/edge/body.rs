@@ -11,6 +11,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 
+use crate::backlog::{Backlog, CountedBody};
 use crate::exchange::{Direction, Exchange, Failure};
 
 /// How long the rest of an unwanted upload is discarded. Closing at once would reset the connection, and the client
@@ -74,7 +75,7 @@ pub enum RequestBody {
 /// A request body that is still arriving.
 pub struct Upload {
     /// `None` after the end.
-    incoming: Option<Incoming>,
+    incoming: Option<CountedBody>,
     exchange: Arc<Exchange>,
     remaining_limit: u64,
     /// Whether the client sends the body. It may first wait for `100 Continue`.
@@ -83,10 +84,11 @@ pub struct Upload {
 
 impl RequestBody {
     /// Wraps `incoming` without reading it.
-    pub fn new(incoming: Incoming, exchange: &Arc<Exchange>, expects_continue: bool) -> Self {
+    pub fn new(incoming: Incoming, backlog: &Arc<Backlog>, exchange: &Arc<Exchange>, expects_continue: bool) -> Self {
         if incoming.is_end_stream() {
             return Self::Empty;
         }
+        let incoming = CountedBody::new(incoming, backlog.clone());
         let exchange = exchange.clone();
         let upload =
             Upload { incoming: Some(incoming), exchange, remaining_limit: u64::MAX, is_sent: !expects_continue };

@@ -153,6 +153,11 @@ impl Permit {
         self.bytes
     }
 
+    /// Returns an empty permit of the same client.
+    pub fn sibling(&self) -> Self {
+        Self { budget: self.budget.clone(), client: self.client.clone(), namespace: None, bytes: 0 }
+    }
+
     /// Adds to the permit. Returns false if the amount is not available.
     pub fn grow(&mut self, bytes: usize) -> bool {
         let limit = if self.client.excess() > 0 { self.budget.heavy_capacity() } else { self.budget.capacity };

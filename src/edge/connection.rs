@@ -23,6 +23,7 @@ use tokio_rustls::server::{StartHandshake, TlsStream};
 use tokio_util::io::InspectReader;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::backlog::Scanner;
 use crate::budget::{Permit, client_key};
 use crate::handler::Handler;
 use crate::table::Rule;
@@ -190,6 +191,14 @@ async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static
     let executor = StreamExecutor { activity: activity.clone(), slice: slice.clone() };
     let handler = Arc::new(handler);
     let service = hyper::service::service_fn(move |request| handler.clone().handle(request));
+
+    let mut scanner = Scanner::default();
+    let receiver = activity.clone();
+    let stream = InspectReader::new(stream, move |bytes: &[u8]| {
+        if let Some(frames) = scanner.scan(bytes) {
+            receiver.count_frames(frames, bytes.len());
+        }
+    });
 
     let mut builder = hyper_util::server::conn::auto::Builder::new(executor);
     builder.http1().max_buf_size(MAX_HEAD_BYTES).header_read_timeout(None);

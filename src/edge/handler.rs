@@ -164,7 +164,7 @@ impl Handler {
     ) -> Result<Routed, LocalReply> {
         let table = self.worker.shared.table.load();
         let (mut head, body) = request.into_parts();
-        let body = RequestBody::new(body, exchange, head.headers.contains_key(EXPECT));
+        let body = RequestBody::new(body, &self.activity.backlog, exchange, head.headers.contains_key(EXPECT));
 
         let address = client.address;
         let upgrade = head.extensions.remove().and_then(|client| Some((headers::upgrade(&head.headers)?, client)));

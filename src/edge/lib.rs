@@ -16,6 +16,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
 
+mod backlog;
 mod body;
 mod budget;
 mod connection;

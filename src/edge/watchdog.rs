@@ -7,6 +7,7 @@ use std::task::{Context, Waker};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
+use crate::backlog::Backlog;
 use crate::budget::Permit;
 use crate::exchange::{Exchange, Failure};
 
@@ -38,6 +39,8 @@ pub enum Order {
 pub struct Activity {
     /// The connection's memory.
     pub permit: Permit,
+    /// Its unread HTTP/2 frames.
+    pub backlog: Arc<Backlog>,
     state: Mutex<State>,
 }
 
@@ -82,6 +85,13 @@ impl Activity {
         }
     }
 
+    /// Adds to the [`Backlog`], and closes the connection if the memory is not available.
+    pub fn count_frames(&self, frames: usize, bytes: usize) {
+        if !self.backlog.add(frames, bytes) {
+            self.state.lock().give(Order::Close);
+        }
+    }
+
     /// Counts a request that the client gave up before its response.
     pub fn count_cancellation(&self) {
         let mut state = self.state.lock();
@@ -108,6 +118,7 @@ impl Activity {
     }
 
     fn sweep(&self, is_draining: bool) {
+        self.backlog.sweep();
         let exchanges = self.exchanges();
         // Only closing the connection frees a response that HTTP/1.1 has begun or that HTTP/2 has buffered.
         let is_stuck = !exchanges.is_empty() && exchanges.iter().all(|exchange| exchange.has_failed());
@@ -140,7 +151,8 @@ enum Victim {
 impl Watchdog {
     /// Watches a new connection for as long as the result is held.
     pub fn watch(&self, permit: Permit) -> Arc<Activity> {
-        let activity = Arc::new(Activity { permit, state: Mutex::default() });
+        let backlog = Arc::new(Backlog::new(permit.sibling()));
+        let activity = Arc::new(Activity { permit, backlog, state: Mutex::default() });
         self.0.lock().push(Arc::downgrade(&activity));
         activity
     }
