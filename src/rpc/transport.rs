@@ -65,10 +65,21 @@ impl ByteStreamTransport for TcpTransport {
     }
 
     async fn connect(&self, address: &str) -> io::Result<BoxedConnection> {
-        let stream = connect_any(Vec::from_iter(tokio::net::lookup_host(address).await?)).await?;
-        stream.set_nodelay(true)?;
-        Ok(Box::pin(stream))
+        connect_filtered(address, None).await
     }
+}
+
+/// Returns whether a connection to an address is allowed.
+pub type AddressFilter = fn(std::net::IpAddr) -> bool;
+
+/// Connects to `host:port` at an address that `filter` allows. There is one lookup, so the name cannot change between
+/// the check and the connection.
+pub(crate) async fn connect_filtered(address: &str, filter: Option<AddressFilter>) -> io::Result<BoxedConnection> {
+    let mut addresses = Vec::from_iter(tokio::net::lookup_host(address).await?);
+    addresses.retain(|address| filter.is_none_or(|is_allowed| is_allowed(address.ip())));
+    let stream = connect_any(addresses).await?;
+    stream.set_nodelay(true)?;
+    Ok(Box::pin(stream))
 }
 
 /// Like `TcpListener::bind`, whose backlog is only 128. `[::]` serves both families, whatever `net.ipv6.bindv6only` is.

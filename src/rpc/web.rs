@@ -28,6 +28,7 @@ use url::{Position, Url};
 use crate::http_proxy::{HttpProxyConnector, HttpProxyRules};
 use crate::pki::PkiError;
 use crate::tls::{self, BackendTrust};
+use crate::transport::AddressFilter;
 
 const USER_AGENT: &str = concat!("hactl/", env!("CARGO_PKG_VERSION"));
 const MAX_REDIRECTS: usize = 10;
@@ -112,12 +113,21 @@ pub struct Config {
     pub https_only: bool,
     /// Whether idle connections are kept for further requests, as they are by default.
     pub keep_alive: bool,
+    /// Limits the addresses of direct connections. By default all are allowed.
+    pub address_filter: Option<AddressFilter>,
 }
 
 impl Config {
     /// Returns the default settings with this timeout.
     pub fn new(timeout: Duration) -> Self {
-        Self { timeout, trust: Trust::System, proxies: HttpProxyRules::from_env(), https_only: false, keep_alive: true }
+        Self {
+            timeout,
+            trust: Trust::System,
+            proxies: HttpProxyRules::from_env(),
+            https_only: false,
+            keep_alive: true,
+            address_filter: None,
+        }
     }
 }
 
@@ -132,7 +142,7 @@ pub struct Client {
 impl Client {
     /// Creates a client. Its first request reads the trusted certificates.
     pub fn new(config: Config) -> Self {
-        let connector = HttpProxyConnector::new(config.proxies.clone());
+        let connector = HttpProxyConnector::new(config.proxies.clone()).with_filter(config.address_filter);
         Self { config, connector, pool: OnceCell::new() }
     }
 

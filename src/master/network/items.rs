@@ -142,7 +142,7 @@ pub fn service(service: &Value, is_gateway: bool) -> pb::Service {
 }
 
 /// Returns false for the addresses that would lead a proxy to its own node or to the cloud's metadata service.
-fn is_routable(address: IpAddr) -> bool {
+pub fn is_routable(address: IpAddr) -> bool {
     let address = address.to_canonical();
     let is_local = match address {
         IpAddr::V4(address) => address.is_link_local(),

@@ -50,6 +50,7 @@ use crate::server::request::require_node;
 use crate::sessions::{QuotaTier, SessionManager, WriteClass};
 pub use compile::secrets::SecretChecks;
 use compile::{FeedCompiler, FeedWarning};
+pub(crate) use items::is_routable;
 pub use results::FeedResults;
 use snapshot::FeedSnapshot;
 

@@ -16,7 +16,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tower::ServiceExt;
 
 use super::rules::{HttpProxyRules, HttpProxyScheme, HttpProxyServer, is_plain, port_of};
-use crate::transport::{BoxedConnection, ByteStreamTransport, TcpTransport, TransportListener, tls_handshake};
+use crate::transport::{
+    AddressFilter, BoxedConnection, ByteStreamTransport, TcpTransport, TransportListener, connect_filtered,
+    tls_handshake,
+};
 
 /// Timeout for connecting, including the handshake with the proxy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -26,26 +29,34 @@ const PROXY_HEAD_START: Duration = Duration::from_millis(300);
 /// Connects to each destination through the proxy that the rules select, or directly. TLS to the destination is left to
 /// the caller.
 #[derive(Clone, Debug, Default)]
-pub struct HttpProxyConnector(Arc<HttpProxyRules>);
+pub struct HttpProxyConnector {
+    rules: Arc<HttpProxyRules>,
+    filter: Option<AddressFilter>,
+}
 
 impl HttpProxyConnector {
     /// Creates a connector that selects proxies by `rules`.
     pub fn new(rules: HttpProxyRules) -> Self {
-        Self(Arc::new(rules))
+        Self { rules: Arc::new(rules), filter: None }
+    }
+
+    /// Limits the addresses of direct connections.
+    pub(crate) fn with_filter(self, filter: Option<AddressFilter>) -> Self {
+        Self { filter, ..self }
     }
 
     /// Returns the `Proxy-Authorization` header that each request to `destination` needs. Only plain HTTP requests need
     /// one, because the proxy forwards them instead of opening a tunnel.
     pub fn request_authorization(&self, destination: &Uri) -> Option<HeaderValue> {
         // A malformed proxy URL is reported by the connection attempt.
-        self.0.proxy_for(destination).ok()?.filter(|proxy| forwards(proxy, destination))?.authorization()
+        self.rules.proxy_for(destination).ok()?.filter(|proxy| forwards(proxy, destination))?.authorization()
     }
 
     async fn open(&self, destination: &Uri) -> io::Result<HttpProxyStream> {
         let address = format!("{}:{}", destination.host().unwrap_or_default(), port_of(destination));
-        let Some(proxy) = self.0.proxy_for(destination).map_err(io::Error::other)? else {
+        let Some(proxy) = self.rules.proxy_for(destination).map_err(io::Error::other)? else {
             return Ok(HttpProxyStream {
-                io: with_timeout(TcpTransport.connect(&address)).await?,
+                io: with_timeout(connect_filtered(&address, self.filter)).await?,
                 is_forwarded: false,
             });
         };
@@ -53,7 +64,7 @@ impl HttpProxyConnector {
         let opened =
             if is_forwarded { with_timeout(dial(proxy)).await } else { with_timeout(tunnel(proxy, &address)).await };
         let io = opened.map_err(|error| {
-            let advice = if self.0.has_exemptions() { "; if it needs no proxy, add it to NO_PROXY" } else { "" };
+            let advice = if self.rules.has_exemptions() { "; if it needs no proxy, add it to NO_PROXY" } else { "" };
             io::Error::new(error.kind(), format!("cannot reach {address} through the proxy {proxy}: {error}{advice}"))
         })?;
         Ok(HttpProxyStream { io, is_forwarded })
@@ -167,7 +178,7 @@ impl ByteStreamTransport for FallbackTransport {
     }
 
     async fn connect(&self, address: &str) -> io::Result<BoxedConnection> {
-        if matches!(self.0.0.proxy_for(&https_uri(address)?), Ok(None)) {
+        if matches!(self.0.rules.proxy_for(&https_uri(address)?), Ok(None)) {
             return TcpTransport.connect(address).await;
         }
         let proxied = ByteStreamTransport::connect(&self.0, address);

@@ -1,9 +1,10 @@
 //! Sends the authority's request in advance: to a public name before an order, and to the nodes before a validation.
 //!
 //! **Invariant:** a tenant controls a name and its redirects, so only the path of the challenge is ever requested, only
-//! at the default ports, and no part of a response is reported.
+//! at the default ports, never from loopback or a metadata service, and no part of a response is reported.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use http::{Request, Response, header};
@@ -13,6 +14,7 @@ use tokio::sync::Semaphore;
 use url::Url;
 
 use super::transport;
+use crate::network;
 use crate::storage::acme::{self, Check, Destination};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -22,6 +24,8 @@ const MAX_REDIRECTS: usize = 4;
 /// Maximum number of concurrent checks in the cluster, and for one certificate. Each lookup occupies a thread.
 const MAX_CHECKS: usize = 32;
 const MAX_CERTIFICATE_CHECKS: usize = 8;
+/// The metadata services of Azure and Alibaba Cloud, which are not link-local.
+const METADATA_SERVERS: [Ipv4Addr; 2] = [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200)];
 
 /// The result of a probe, from the best to the worst.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +39,8 @@ pub enum Outcome {
 
 /// Requests challenges.
 pub struct Prober {
-    client: web::Client,
+    node_client: web::Client,
+    name_client: web::Client,
     slots: Semaphore,
 }
 
@@ -51,7 +56,8 @@ impl Prober {
     pub fn new(proxies: HttpProxyRules) -> Self {
         let config =
             web::Config { proxies, trust: web::Trust::Any, keep_alive: false, ..web::Config::new(CHECK_TIMEOUT) };
-        Self { client: web::Client::new(config), slots: Semaphore::new(MAX_CHECKS) }
+        let name_client = web::Client::new(web::Config { address_filter: Some(may_be_site), ..config.clone() });
+        Self { node_client: web::Client::new(config), name_client, slots: Semaphore::new(MAX_CHECKS) }
     }
 
     /// Runs checks by host, and returns the destinations that differ from the recorded ones.
@@ -86,7 +92,7 @@ impl Prober {
         let mut url = Url::parse(&url).map_err(invalid)?;
         for _ in 0..=MAX_REDIRECTS {
             let request = Request::get(url.as_str()).body(web::Body::default()).map_err(invalid)?;
-            let response = self.client.send(request).await?;
+            let response = self.name_client.send(request).await?;
             if !response.status().is_redirection() {
                 return Ok(has_body(response, expected).await);
             }
@@ -116,9 +122,14 @@ impl Prober {
     async fn serves(&self, address: &str, host: &str, key_authorization: &str) -> Result<bool, web::Error> {
         let url = challenge_url(address, key_authorization);
         let request = Request::get(url).header(header::HOST, host).body(web::Body::default()).map_err(invalid)?;
-        let response = self.client.send(request).await?;
+        let response = self.node_client.send(request).await?;
         Ok(has_body(response, key_authorization).await)
     }
+}
+
+/// Private addresses are allowed, because a site on a LAN has one.
+fn may_be_site(address: IpAddr) -> bool {
+    network::is_routable(address) && !METADATA_SERVERS.map(IpAddr::V4).contains(&address.to_canonical())
 }
 
 fn challenge_url(authority: &str, key_authorization: &str) -> String {
@@ -139,6 +150,20 @@ fn redirect(url: &Url, location: &str) -> Option<Url> {
     target.set_query(url.query());
     let is_site = matches!(target.scheme(), "http" | "https") && target.domain().is_some() && target.port().is_none();
     (is_site && target.path() == url.path()).then_some(target)
+}
+
+#[tokio::test]
+async fn a_name_cannot_lead_to_loopback_or_a_metadata_service() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let host = format!("localhost:{}", listener.local_addr().unwrap().port());
+    assert_eq!(Prober::default().check(&host, "token.check").await, Destination::Unreachable);
+    assert_eq!(listener.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
+
+    for address in ["0.0.0.0", "::1", "169.254.169.254", "fd00:ec2::254", "::ffff:168.63.129.16"] {
+        assert!(!may_be_site(address.parse().unwrap()), "{address}");
+    }
+    assert!(may_be_site([10, 0, 0, 1].into()));
 }
 
 #[test]
