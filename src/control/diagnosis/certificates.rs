@@ -66,6 +66,12 @@ pub(super) fn cause(
         now if now >= not_after => (Code::CertificateExpired, "has expired", not_after),
         now if now >= due && uses_acme => (Code::CertificateExpiring, "has not been renewed and will expire", due),
         now if now >= due => (Code::CertificateExpiring, "is about to expire", due),
+        _ if uses_acme => {
+            let host = cluster.observations.missing_hosts.get(&(user.clone(), secret.clone()))?;
+            let message = format!("ACME has not issued a certificate for {host} in Secret {name}");
+            // The Secret's other hosts are served.
+            return Some(Cause::new(Code::CertificateNotIssued, message, remedy).with_severity(Severity::Warning));
+        }
         _ => return None,
     };
     let end = Timestamp::from_second(not_after).map_or_else(|_| not_after.to_string(), |end| end.to_string());

@@ -64,6 +64,8 @@ pub struct Observations {
     pub rates: RequestRates,
     /// The TLS Secrets that hactl serves, by their key. Other Secrets are only checked for existence.
     pub certificates: BTreeMap<Key, Certificate>,
+    /// A host that a certificate lacks, by the keys of the Ingress or Gateway and of the Secret.
+    pub missing_hosts: BTreeMap<(Key, Key), String>,
 }
 
 /// Returns an entry for each workload, pod without a workload, Ingress, Gateway, route, Service, claim and autoscaler

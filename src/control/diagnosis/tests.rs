@@ -733,8 +733,9 @@ fn the_certificate_of_an_ingress_or_gateway_is_checked() {
         key
     });
 
+    let now = world.now;
     let parsed = |lifetime_h: i64, left_h: i64| {
-        let not_after = world.now.as_second() + left_h * 3600;
+        let not_after = now.as_second() + left_h * 3600;
         Certificate::Parsed { not_before: not_after - lifetime_h * 3600, not_after }
     };
     for (certificate, expected) in [
@@ -758,6 +759,11 @@ fn the_certificate_of_an_ingress_or_gateway_is_checked() {
         let observations = Observations { certificates: [(secret.clone(), certificate)].into(), ..Default::default() };
         assert_eq!(describe(&observed_entry(&world, &ingress, &observations, 0)), expected, "{certificate:?}");
     }
+
+    let certificates = [(secret.clone(), parsed(90 * 24, 80 * 24))].into();
+    let missing_hosts = [((ingress.clone(), secret), "web.example".to_owned())].into();
+    let observations = Observations { certificates, missing_hosts, ..Default::default() };
+    assert_eq!(describe(&observed_entry(&world, &ingress, &observations, 0)), "Warning CertificateNotIssued");
 }
 
 #[test]

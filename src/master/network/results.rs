@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use imbl::OrdMap;
-use rpc::pki::CertificateValidity;
+use rpc::pki::{CertificateValidity, inspect};
 use state::{Key, Revision};
 
 use super::desired_status::DesiredStatus;
@@ -20,6 +20,8 @@ pub struct FeedResults {
     pub certificates: OrdMap<Key, CertificateUser>,
     /// The validity period of the first certificate of each Secret in the feed.
     pub expiries: OrdMap<Key, CertificateValidity>,
+    /// The names of the same certificates, in lower case. A change notifies no reader.
+    pub names: OrdMap<Key, BTreeSet<String>>,
     /// The readable objects of Gateway API that have a status.
     pub statuses: OrdMap<Key, DesiredStatus>,
 }
@@ -34,6 +36,21 @@ pub struct CertificateUser {
 }
 
 impl FeedResults {
+    /// Returns the first host that a served certificate lacks, by the keys of its user and its Secret.
+    pub fn missing_hosts(&self) -> BTreeMap<(Key, Key), String> {
+        let mut missing = BTreeMap::new();
+        for (key, user) in &self.certificates {
+            for (secret, hosts) in &user.secrets {
+                let Some(names) = self.names.get(secret) else { continue };
+                let mut hosts = hosts.iter().filter(|host| !host.is_empty() && !host.starts_with('*'));
+                if let Some(host) = hosts.find(|host| !inspect::covers(names, host)) {
+                    missing.insert((key.clone(), secret.clone()), host.clone());
+                }
+            }
+        }
+        missing
+    }
+
     /// Returns whether a reader of `old` must be notified of these results.
     pub(super) fn differ_from(&self, old: &Self) -> bool {
         old.revision == 0

@@ -117,8 +117,9 @@ impl DiagnosisCache {
             let started = Instant::now();
             let rates = cached.average(&flows, started);
             let certificates = cached.certificates(&state, &compiled, &settings);
+            let observations = Observations { rates, certificates, missing_hosts: compiled.missing_hosts() };
             let now = Timestamp::now();
-            let mut entries = diagnosis::diagnose(&state, &Observations { rates, certificates }, now.as_millisecond());
+            let mut entries = diagnosis::diagnose(&state, &observations, now.as_millisecond());
             cached.first_seen.begin_round(now.as_second());
             cached.first_seen.stamp_entries(&mut entries);
 

@@ -126,6 +126,11 @@ pub fn server_names(pem: &str, what: &str) -> Result<Vec<String>, PkiError> {
     Ok(names)
 }
 
+/// Returns whether a certificate with these [`server_names`] is valid for `host`, by name or by a wildcard.
+pub fn covers(names: &std::collections::BTreeSet<String>, host: &str) -> bool {
+    names.contains(host) || host.split_once('.').is_some_and(|(_, domain)| names.contains(&format!("*.{domain}")))
+}
+
 /// Returns the shortened SHA-256 fingerprint by which a CA certificate is displayed.
 pub fn short_fingerprint(certificate: &[u8]) -> String {
     let mut text = super::fingerprint(certificate);

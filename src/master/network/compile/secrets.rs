@@ -13,6 +13,9 @@ use state::{Key, Record, Revision, State};
 use super::{FeedCompiler, byte_charge, item_key};
 use crate::network::items;
 
+/// The names of a certificate with more than these are not kept. No automatic one has more.
+const MAX_NAMES: usize = 100;
+
 /// Remembers which TLS Secrets the edge can use. Checking a key takes milliseconds, and a Gateway is compiled again
 /// whenever its status is written.
 #[derive(Default)]
@@ -74,6 +77,11 @@ impl FeedCompiler {
         match item.as_ref().and_then(|item| pki::expiry(&item.certificate_pem, "tls.crt").ok()) {
             Some(validity) => self.results.expiries.insert(key.clone(), validity),
             None => self.results.expiries.remove(key),
+        };
+        let names = item.as_ref().and_then(|item| pki::inspect::server_names(&item.certificate_pem, "tls.crt").ok());
+        match names.filter(|names| names.len() <= MAX_NAMES) {
+            Some(names) => self.results.names.insert(key.clone(), names.iter().map(|one| one.to_lowercase()).collect()),
+            None => self.results.names.remove(key),
         };
         self.items.set(&item_key("secret", key), item.map(Item::Secret));
     }

@@ -42,8 +42,7 @@ impl Certificate {
 
     /// Returns whether it is valid for `host`, by name or by a wildcard.
     pub fn covers(&self, host: &str) -> bool {
-        self.hosts.contains(host)
-            || host.split_once('.').is_some_and(|(_, domain)| self.hosts.contains(&format!("*.{domain}")))
+        inspect::covers(&self.hosts, host)
     }
 }
 
