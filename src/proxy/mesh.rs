@@ -148,7 +148,7 @@ pub struct PodRoutePlan {
     pub peers: BTreeMap<IpNet, PodNetworkPeer>,
     /// One message for each node whose pods cannot be reached, with the reason.
     pub unreachable: Vec<String>,
-    /// The peers for which the tunnel can replace the direct route.
+    /// The peers with which this node agrees on the direct route or the tunnel.
     pub neighbours: Neighbours,
 }
 
@@ -202,11 +202,10 @@ pub fn plan(config: &NodeNetworkConfig, view: &NetworkState, own: &Machine, netw
             if config.mode == PodNetworkMode::Auto
                 && !node.hollow
                 && !primary.is_loopback()
-                && let Some(address) = direct
                 && let Some(tunnel_endpoint) = own.tunnel_endpoint(&peer)
                 && let Some(tunnel_source) = own.address(IpFamily::of(tunnel_endpoint))
             {
-                let neighbour = Neighbour { address, tunnel_source, tunnel_endpoint, is_tunnelled: false };
+                let neighbour = Neighbour { address: direct, tunnel_source, tunnel_endpoint, is_tunnelled: tunnelled };
                 plan.neighbours.insert(subnet.network(), neighbour);
             }
             plan.peers.insert(subnet.trunc(), PodNetworkPeer { machine, tunnelled, wireguard_key, subnets });
@@ -285,6 +284,9 @@ mod tests {
             );
             assert_eq!(Vec::from_iter(plan.peers.values().map(|peer| peer.tunnelled)), tunnelled, "{mode:?}");
             assert_eq!(plan.unreachable.len(), unreachable, "{plan:?}");
+            if mode == PodNetworkMode::Auto {
+                assert_eq!(Vec::from_iter(plan.neighbours.values().map(|one| one.address.is_none())), tunnelled);
+            }
         }
     }
 

@@ -4,6 +4,9 @@
 //! Probes travel between the first addresses of the pod CIDRs. They are sent past the routes to pods, and received
 //! before `rp_filter` applies, so either path can be tested while the other is in use.
 //!
+//! Two nodes may disagree on whether they share a link, as with NAT or different prefix lengths. The one without a
+//! direct route sends no requests, and responds that the path is blocked.
+//!
 //! **Invariant:** traffic moves only to a path that has responded. A neighbour that is dead, has no running proxy or
 //! does not know these probes keeps its route.
 
@@ -31,11 +34,11 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 /// Packets that wait for a dead machine's ARP response occupy the send buffer, and must not block the other probes.
 const SEND_BUFFER_BYTES: usize = 4 << 20;
 
-/// A node on this machine's link, which both a direct route and the tunnel may reach.
+/// A node that the tunnel reaches, and that may share a link with this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Neighbour {
-    /// Its address on the link.
-    pub address: IpAddr,
+    /// Its address on the link, or `None` if this machine has no direct route to it.
+    pub address: Option<IpAddr>,
     /// This machine's end of the tunnel.
     pub tunnel_source: IpAddr,
     /// The neighbour's end of the tunnel.
@@ -46,7 +49,7 @@ pub struct Neighbour {
 
 /// The neighbours, by the first address of their pod CIDR.
 pub type Neighbours = BTreeMap<IpAddr, Neighbour>;
-/// Whether each of the [`Neighbours`] needs the tunnel.
+/// Whether each of the [`Neighbours`] on the link needs the tunnel.
 pub type Choices = BTreeMap<IpAddr, bool>;
 
 /// Probes the neighbours in one pod family, and responds to them. Clones share the channels.
@@ -114,9 +117,13 @@ impl Prober {
     fn send(&self, raw: &Socket, to: IpAddr, probe: Probe) -> io::Result<usize> {
         let neighbour = self.neighbours.borrow().get(&to).copied().ok_or(io::ErrorKind::NotFound)?;
         let inner = packet::encode(probe, self.own, to);
+        let Some(address) = neighbour.address else {
+            // The route leads into the tunnel. Behind NAT, no socket could bind to the tunnel's source.
+            return raw.send_to(&inner, &SocketAddr::new(to, 0).into());
+        };
         if !probe.is_tunnelled {
             // The kernel takes this address as the next hop, whatever the packet's destination is.
-            return raw.send_to(&inner, &SocketAddr::new(neighbour.address, 0).into());
+            return raw.send_to(&inner, &SocketAddr::new(address, 0).into());
         }
 
         let headers =
@@ -163,7 +170,8 @@ mod tests {
             for address in [tunnel_endpoint, IpAddr::from(std::net::Ipv6Addr::LOCALHOST)] {
                 let prober = Prober::new(&test_network(IpFamily::of(address)));
                 let own = prober.own;
-                let neighbour = Neighbour { address, tunnel_source, tunnel_endpoint, is_tunnelled: false };
+                let neighbour =
+                    Neighbour { address: Some(address), tunnel_source, tunnel_endpoint, is_tunnelled: false };
                 publish(&prober.neighbours, Neighbours::from([(own, neighbour)]));
                 let receiver = open_receiver(IpFamily::of(own))?;
                 for is_tunnelled in [false, true] {

@@ -74,6 +74,8 @@ impl Path {
 #[derive(Default)]
 pub struct Selector {
     paths: BTreeMap<IpAddr, Path>,
+    /// The neighbours without a direct route, which have no entry in `paths`.
+    off_link: BTreeSet<IpAddr>,
     rotation: VecDeque<IpAddr>,
     /// The neighbours that have `watched_rounds`, each once.
     watched: VecDeque<IpAddr>,
@@ -84,10 +86,15 @@ pub struct Selector {
 impl Selector {
     /// Replaces the neighbours. A new one starts with the path of its route.
     pub fn set_neighbours(&mut self, neighbours: &Neighbours) {
-        self.paths.retain(|id, _| neighbours.contains_key(id));
-        self.rotation.retain(|id| neighbours.contains_key(id));
-        self.watched.retain(|id| neighbours.contains_key(id));
+        self.paths.retain(|id, _| neighbours.get(id).is_some_and(|neighbour| neighbour.address.is_some()));
+        self.rotation.retain(|id| self.paths.contains_key(id));
+        self.watched.retain(|id| self.paths.contains_key(id));
+        self.off_link.clear();
         for (id, neighbour) in neighbours {
+            if neighbour.address.is_none() {
+                self.off_link.insert(*id);
+                continue;
+            }
             if self.paths.contains_key(id) {
                 continue;
             }
@@ -138,6 +145,10 @@ impl Selector {
 
     /// Handles a probe, and returns the response if it is a neighbour's request. A request can only cause more probes.
     pub fn receive(&mut self, from: IpAddr, probe: Probe) -> Option<Probe> {
+        if probe.is_tunnelled && !probe.is_response && self.off_link.contains(&from) {
+            return Some(Probe { is_response: true, is_blocked: true, ..probe });
+        }
+
         let path = self.paths.get_mut(&from)?;
         if !probe.is_response {
             let response = Probe { is_response: true, is_blocked: path.is_blocked, ..probe };
@@ -174,7 +185,7 @@ mod tests {
     const OTHER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     fn node(is_tunnelled: bool) -> Selector {
-        let neighbour = Neighbour { address: OTHER, tunnel_source: OTHER, tunnel_endpoint: OTHER, is_tunnelled };
+        let neighbour = Neighbour { address: Some(OTHER), tunnel_source: OTHER, tunnel_endpoint: OTHER, is_tunnelled };
         let mut selector = Selector::default();
         selector.set_neighbours(&Neighbours::from([(OTHER, neighbour)]));
         selector
@@ -192,7 +203,7 @@ mod tests {
                 }
             }
         }
-        nodes.each_ref().map(|node| node.paths[&OTHER].needs_tunnel())
+        nodes.each_ref().map(|node| node.off_link.contains(&OTHER) || node.paths[&OTHER].needs_tunnel())
     }
 
     #[test]
@@ -224,6 +235,19 @@ mod tests {
             };
             assert_eq!(run(&mut nodes, 1, loses_a_fifth), [false; 2]);
         }
+    }
+
+    #[test]
+    fn a_node_without_a_direct_route_moves_the_other_to_the_tunnel() {
+        let mut nodes = [false; 2].map(node);
+        let neighbour = Neighbour { address: None, tunnel_source: OTHER, tunnel_endpoint: OTHER, is_tunnelled: true };
+        nodes[1].set_neighbours(&Neighbours::from([(OTHER, neighbour)]));
+        assert!(nodes[1].round().is_empty());
+        assert_eq!(run(&mut nodes, 2, |_, _| true), [true; 2]);
+        assert_eq!(run(&mut nodes, 100, |_, _| true), [true; 2]);
+
+        nodes[1].set_neighbours(&Neighbours::from([(OTHER, Neighbour { address: Some(OTHER), ..neighbour })]));
+        assert_eq!(run(&mut nodes, 42, |_, _| true), [false; 2]);
     }
 
     #[test]
