@@ -44,7 +44,28 @@ pub fn unknown_annotations(plural: &str, new: &Value, old: Option<&Value>) -> Ve
                 && ![OBSERVED_DIGESTS, RESTARTED_FOR, FENCING_OPT_IN].contains(key)
         });
         let new = unknown.filter(|key| before.is_none_or(|before| before.get(key).is_none()));
-        warnings.extend(new.map(|key| format!("{}[{key}]: unknown; there are {}", path.join("."), known.join(", "))));
+        warnings
+            .extend(new.map(|key| format!("{}[{key}]: unknown here; supported: {}", path.join("."), known.join(", "))));
+    }
+    warnings
+}
+
+/// Returns a warning for each place where a write adds [`AT_MOST_ONCE`] without effect: the labels, and the
+/// annotations of a workload, claim or volume. Other kinds are not checked, because an operator may pass it on.
+pub fn misplaced_opt_in(plural: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
+    let fields: &[&str] = match plural {
+        "pods" | "storageclasses" => &["labels"],
+        "deployments" | "statefulsets" | "persistentvolumeclaims" | "persistentvolumes" => &["labels", "annotations"],
+        _ => &[],
+    };
+    let mut warnings = Vec::new();
+    for &field in fields {
+        let path = ["metadata", field, AT_MOST_ONCE];
+        if meta::at(new, &path).is_some() && old.is_none_or(|old| meta::at(old, &path).is_none()) {
+            warnings.push(format!(
+                "metadata.{field}[{AT_MOST_ONCE}]: has no effect; annotate the StorageClass or the pod template"
+            ));
+        }
     }
     warnings
 }
@@ -75,6 +96,29 @@ impl ApiWarningRecorder {
             if let Ok(value) = HeaderValue::from_bytes(format!("299 - \"{quoted}\"").as_bytes()) {
                 headers.append(header::WARNING, value);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_misplaced_opt_in_gets_a_warning_when_it_is_added() {
+        for (plural, field, count) in [
+            ("storageclasses", "annotations", 0),
+            ("storageclasses", "labels", 1),
+            ("pods", "annotations", 0),
+            ("statefulsets", "annotations", 1),
+            ("persistentvolumeclaims", "annotations", 1),
+            ("clusters", "annotations", 0),
+        ] {
+            let object = json!({"metadata": {field: {AT_MOST_ONCE: "true"}}});
+            assert_eq!(misplaced_opt_in(plural, &object, None).len(), count, "{plural} {field}");
+            assert!(misplaced_opt_in(plural, &object, Some(&object)).is_empty());
         }
     }
 }

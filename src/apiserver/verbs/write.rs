@@ -246,6 +246,7 @@ pub async fn admit_with_options(
     call.audit_annotations.add(diagnostics.audit_annotations);
     if operation != AdmissionOperation::Delete && !matches!(admitted, Err(WriteAdmissionError::Invalid(_))) {
         call.warnings.add(crate::response::warnings::unknown_annotations(&call.kind.plural, object, old));
+        call.warnings.add(crate::response::warnings::misplaced_opt_in(&call.kind.plural, object, old));
     }
     call.warnings.add(diagnostics.warnings);
     admitted.map_err(|error| {
