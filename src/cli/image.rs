@@ -145,7 +145,9 @@ impl Archive {
         let path = folder.path().join("images.tar");
 
         let save = Command::new("docker", IMPORT_TIMEOUT).args(["save", "--output"]).arg(&path).arg("--").args(images);
-        save.run().await.with_context(|| format!("cannot get {source} from the local Docker; see `docker images`"))?;
+        save.run().await.with_context(|| {
+            format!("cannot get {source} from the local Docker (see `docker images`; write an archive as ./FILE)")
+        })?;
         line.done("done");
         Self::open(source, path, Some(folder)).await
     }

@@ -238,6 +238,7 @@ fn canonical_host(host: &str) -> &str {
 
 /// Checks a `host[:port]`. Without a dot or a port, a runtime would take it for an account at Docker Hub.
 fn check_host(host: &str) -> Result<(), Error> {
+    require(!host.contains('/'), host, "write only the host, without a scheme or a path")?;
     let is_valid = host.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '[')
         && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-:[]".contains(&byte))
         && (host.contains(['.', ':']) || host == "localhost");

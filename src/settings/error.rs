@@ -7,7 +7,7 @@ use crate::units::InvalidSettingValue;
 pub enum Error {
     /// No setting has this name.
     #[error(
-        "unknown setting `{name}`{}; docs/reference/settings.md lists them",
+        "unknown setting `{name}`{}; `hactl settings` lists them",
         .similar.map(|similar| format!(" (did you mean `{similar}`?)")).unwrap_or_default()
     )]
     Unknown {

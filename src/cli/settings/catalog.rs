@@ -27,6 +27,9 @@ impl ListSettingsArgs {
     /// Prints the matching settings as text or JSON.
     pub fn run(self) -> Result<()> {
         let word = self.word.as_deref().unwrap_or_default().to_lowercase();
+        anyhow::ensure!(!word.contains('='), "to change a setting, run `hactl settings set NAME=VALUE`");
+        // As a search word, `list` would show a few settings as if they were all.
+        let word = if matches!(word.as_str(), "list" | "ls") { String::new() } else { word };
         let chosen: Vec<&SettingDefinition> =
             definitions().iter().filter(|setting| matches_word(setting, &word)).collect();
         anyhow::ensure!(!chosen.is_empty(), "no setting is about `{word}`; `hactl settings` lists all");

@@ -387,7 +387,10 @@ impl Inspection<'_> {
             let error = detail.split_once("ErrImagePull: ").map_or(detail, |(_, error)| error);
             let message = format!("Image {} cannot be pulled: {error}", text(&spec.image));
             let commands = self.change("set image", &format!("{}=IMAGE", spec.name));
-            let remedy = format!("Correct the image: {commands}. A private registry needs imagePullSecrets");
+            let remedy = format!(
+                "Correct the image: {commands}. A private registry needs imagePullSecrets or the setting `registries`. \
+                 A local image needs `hactl image import` and `imagePullPolicy: IfNotPresent`"
+            );
             return Cause::new(Code::ErrImagePull, message, remedy);
         }
 

@@ -26,6 +26,11 @@ type Verdict = (PodOutcome, &'static str);
 const ON_FAILED_NODE: &str = "Its replacement is assigned to a failed node again, by spec.nodeName or by tolerations.";
 const UNFENCED: Verdict =
     (PodOutcome::WaitsForNode, "It runs at most once, but moves only when the node is known to be off.");
+const NOT_OPTED_IN: Verdict = (
+    PodOutcome::WaitsForNode,
+    "A StatefulSet pod or a ReadWriteOnce claim moves only when the node is known to be off. \
+     For automatic failover, opt in with hactl.io/at-most-once and recreate the pod; see docs/database.md.",
+);
 const STILL_ATTACHED: Verdict =
     (PodOutcome::WaitsForNode, "Its CSI volume stays attached to the node until that is known to be off.");
 
@@ -222,7 +227,7 @@ impl<'a> OutcomeClassifier<'a> {
         } else if (kind == ControllerKind::StatefulSet || header.has_claims())
             && outage::needs_confirmed_stop(state, key, pod)
         {
-            (WaitsForNode, "A StatefulSet pod or a ReadWriteOnce claim moves only when the node is known to be off.")
+            NOT_OPTED_IN
         } else if awaits_termination && header.fencing_lease_seconds().is_none() {
             (WaitsForNode, "With podReplacementPolicy Failed, it is replaced only when the node is known to be off.")
         } else if self.stays_attached(key, pod) {
