@@ -286,8 +286,29 @@ fn append(table: &mut Value, mut more: Value) {
     }
 }
 
+/// Returns the only response, or with `several` one List of all objects. As in kubectl, `managedFields` are omitted.
+fn printed_document(mut documents: Vec<Value>, several: bool) -> Value {
+    let mut whole = if several {
+        let items = Vec::from_iter(documents.iter().flat_map(single_objects));
+        serde_json::json!({ "apiVersion": "v1", "kind": "List", "items": items })
+    } else {
+        documents.remove(0)
+    };
+    omit_managed_fields(&mut whole);
+    if let Some(items) = whole.get_mut("items").and_then(Value::as_array_mut) {
+        items.iter_mut().for_each(omit_managed_fields);
+    }
+    whole
+}
+
+fn omit_managed_fields(object: &mut Value) {
+    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.retain(|field, _| field != "managedFields");
+    }
+}
+
 /// Prints objects as `json`, `yaml` or `name`. If `several` is set, JSON and YAML output wraps them in a List.
-pub fn print_objects(format: &str, mut documents: Vec<Value>, several: bool) -> Result<()> {
+pub fn print_objects(format: &str, documents: Vec<Value>, several: bool) -> Result<()> {
     if format == "name" {
         for document in &documents {
             let one = std::slice::from_ref(document);
@@ -306,10 +327,7 @@ pub fn print_objects(format: &str, mut documents: Vec<Value>, several: bool) -> 
         }
         return Ok(());
     }
-    let whole = match several {
-        false => documents.remove(0),
-        true => serde_json::json!({ "apiVersion": "v1", "kind": "List", "items": documents }),
-    };
+    let whole = printed_document(documents, several);
     if format == "yaml" {
         print!("{}", String::from_utf8(apiserver::codec::yaml::from_json(&serde_json::to_vec(&whole)?)?)?);
     } else {
@@ -366,6 +384,15 @@ mod tests {
         let list = serde_json::json!({"apiVersion": "v1", "kind": "PodList", "items": [{"metadata": {"name": "a"}}]});
         assert_eq!(single_objects(&list), std::slice::from_ref(&pod));
         assert_eq!(single_objects(&pod), std::slice::from_ref(&pod));
+    }
+
+    #[test]
+    fn several_lists_are_printed_as_one_without_managed_fields() {
+        let stored = serde_json::json!({"metadata": {"name": "a", "managedFields": []}});
+        let list = serde_json::json!({"apiVersion": "v1", "kind": "PodList", "items": [stored]});
+        let pod = serde_json::json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}});
+        assert_eq!(printed_document(vec![list; 2], true)["items"], serde_json::json!([pod, pod]));
+        assert_eq!(printed_document(vec![stored], false)["metadata"], pod["metadata"]);
     }
 
     #[test]
