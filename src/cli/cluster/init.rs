@@ -191,7 +191,7 @@ async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAdd
     println!("\nThe tokens in these commands are secret and valid for 24 hours.");
     println!("On two more machines, to add them as masters (add --node to run pods there too):");
     println!("  hactl cluster join {} --master --token {master}", master::shell_word(&info.api_address));
-    println!("On every machine that should run pods:");
+    println!("On any further machine, to add it as a node that only runs pods:");
     println!("  hactl cluster join {} --node --token {node}", master::shell_word(&info.api_address));
     init_secrets::create_recovery_key(&access).await
 }
