@@ -522,7 +522,7 @@ impl PullTask {
         errors.last().is_some_and(|error| error.kind == PullFailure::Unreachable || self.is_too_large())
     }
 
-    /// Calls [`Self::download`], unless the registry has recently responded with the status 429.
+    /// Calls [`Self::download_with_verdict`], unless the registry has recently responded with the status 429.
     async fn fetch_unless_limited(
         &self,
         name: &str,
@@ -536,7 +536,7 @@ impl PullTask {
             return Err(PullError { kind: PullFailure::RateLimited, message: message.to_owned() });
         }
 
-        let Err(error) = self.download(name, credentials).await else { return Ok(()) };
+        let Err(error) = self.download_with_verdict(name, credentials).await else { return Ok(()) };
         let kind = PullFailure::of(&error);
         if kind == PullFailure::RateLimited {
             let now = Instant::now();
@@ -550,6 +550,27 @@ impl PullTask {
             }
         }
         Err(PullError { kind, message: error.to_string() })
+    }
+
+    /// Calls [`Self::download`], and ensures that the registry has accepted credentials that gain a private image.
+    ///
+    /// Docker's classic image store completes the pull of a digest that it has without presenting the credentials.
+    async fn download_with_verdict(&self, name: &str, credentials: Option<RegistryCredentials>) -> runtime::Result<()> {
+        self.download(name, credentials.clone()).await?;
+        if registry::digest(name).is_none() {
+            return Ok(());
+        }
+
+        let store = &self.puller.store;
+        let has_access = self.puller.inspect(name).await?.is_some_and(|image| {
+            store.read_checkpoint(|checkpoint| {
+                checkpoint.images.may_use(&image, &self.repository, credentials.as_slice())
+            })
+        });
+        if has_access {
+            return Ok(());
+        }
+        self.puller.images.check_access(name, credentials).await
     }
 
     /// Asks the runtime for the image once, and publishes the progress.

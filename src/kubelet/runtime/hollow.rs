@@ -94,6 +94,8 @@ fn digest_reference(name: &str) -> String {
 pub(crate) enum RegistryFault {
     /// The pull fails with this message.
     Error(&'static str),
+    /// The registry rejects requests, but a pull succeeds from the runtime's cache.
+    HiddenRejection,
     /// The registry never responds.
     Silent,
     /// The download of this many bytes takes this long.
@@ -136,6 +138,18 @@ impl HollowRuntimeState {
     fn image(&self, name: &str) -> Option<RuntimeImage> {
         let matches = |image: &&RuntimeImage| image.id == name || image.digests.iter().any(|digest| digest == name);
         self.images.get(name).or_else(|| self.images.values().find(matches)).cloned()
+    }
+
+    /// Checks that the simulated registry has an image.
+    fn require_published(&self, name: &str, credentials: Option<RegistryCredentials>) -> Result<()> {
+        if !self.registry.iter().any(|known| known == name || known == "*" || digest_reference(known) == name) {
+            // A registry chooses its error, and may repeat what it was sent.
+            if let Some(credentials) = credentials {
+                return Err(Error::Rejected(format!("unauthorized: wrong password {}", credentials.password)));
+            }
+            return Err(Error::NotFound(format!("pull access denied for {name}, repository does not exist")));
+        }
+        Ok(())
     }
 
     /// Returns the ID of an image that must exist.
@@ -197,7 +211,7 @@ impl HollowRuntime {
         self.lock().pulls.push(image.to_owned());
         let fault = self.lock().registry_faults.get(image).copied();
         match fault {
-            None => {}
+            None | Some(RegistryFault::HiddenRejection) => {}
             Some(RegistryFault::Error(message)) => return Err(Error::Rejected(message.to_owned())),
             Some(RegistryFault::Silent) => std::future::pending::<()>().await,
             Some(RegistryFault::Slow(bytes, time)) => {
@@ -625,13 +639,7 @@ impl ImageService for HollowRuntime {
         #[cfg(test)]
         self.apply_registry_fault(name, &mut *progress).await?;
         let mut state = self.lock();
-        if !state.registry.iter().any(|known| known == name || known == "*" || digest_reference(known) == name) {
-            // A registry chooses its error, and may repeat what it was sent.
-            if let Some(credentials) = credentials {
-                return Err(Error::Rejected(format!("unauthorized: wrong password {}", credentials.password)));
-            }
-            return Err(Error::NotFound(format!("pull access denied for {name}, repository does not exist")));
-        }
+        state.require_published(name, credentials)?;
         let image = RuntimeImage {
             id: format!("sha256:{name}"),
             tags: vec![name.to_owned()],
@@ -642,6 +650,15 @@ impl ImageService for HollowRuntime {
         progress(image.size, image.size);
         state.images.insert(name.to_owned(), image);
         Ok(())
+    }
+
+    async fn check_access(&self, name: &str, credentials: Option<RegistryCredentials>) -> Result<()> {
+        let state = self.lock();
+        #[cfg(test)]
+        if matches!(state.registry_faults.get(name), Some(RegistryFault::HiddenRejection)) {
+            return Err(Error::Rejected("unauthorized: authentication required".to_owned()));
+        }
+        state.require_published(name, credentials)
     }
 
     async fn tag_image(&self, source: &str, name: &str) -> Result<()> {

@@ -8,6 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE;
 use bollard::models::ImageInspect;
 use bollard::query_parameters as query;
 use bytes::Bytes;
@@ -19,7 +21,7 @@ use nix::sys::signal::Signal;
 use tokio::net::UnixStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{DockerRuntime, REQUEST_TIMEOUT_SECONDS, pause, registry_cas};
+use super::{DockerRuntime, REQUEST_TIMEOUT_SECONDS, pause, pulls, registry_cas};
 use crate::runtime::images::registry;
 use crate::runtime::{
     ContainerConfig, Error, ExportRequest, ImageService, PullProgressCallback, RegistryCredentials, Result,
@@ -77,6 +79,13 @@ impl ImageService for DockerRuntime {
     ) -> Result<()> {
         self.download(name, credentials, progress).await?;
         self.remove_if_oversized(name).await
+    }
+
+    async fn check_access(&self, name: &str, credentials: Option<RegistryCredentials>) -> Result<()> {
+        let login = credentials.map(pulls::docker_credentials).unwrap_or_default();
+        let login = serde_json::to_vec(&login).map_err(|error| Error::Rejected(error.to_string()))?;
+        let manifest = self.read_within_limit("distribution", name, Some(URL_SAFE.encode(login))).await;
+        manifest.map_err(|error| pulls::explain(name, error))?.map(drop).ok_or_else(oversized)
     }
 
     async fn tag_image(&self, source: &str, name: &str) -> Result<()> {
@@ -180,17 +189,24 @@ impl DockerRuntime {
         Err(oversized())
     }
 
-    /// Inspects an image, or returns `None` if the response is too large. bollard would read all of it into memory.
+    /// Inspects an image, or returns `None` if the response is too large.
     async fn inspect_within_limit(&self, name: &str) -> Result<Option<ImageInspect>> {
+        let Some(body) = self.read_within_limit("images", name, None).await? else { return Ok(None) };
+        serde_json::from_slice(&body).map(Some).map_err(|error| Error::Rejected(error.to_string()))
+    }
+
+    /// Reads `/{api}/{name}/json`, or returns `None` if it is too large. bollard would read all of it into memory.
+    /// `login` is the header `X-Registry-Auth`.
+    async fn read_within_limit(&self, api: &str, name: &str, login: Option<String>) -> Result<Option<Bytes>> {
         let version = self.client_for(name).await?.client_version();
-        let request = get(self.host.trim_start_matches("unix://"), format!("/v{version}/images/{name}/json"));
+        let request = get(self.host.trim_start_matches("unix://"), format!("/v{version}/{api}/{name}/json"), login);
         let response = tokio::time::timeout(Duration::from_secs(REQUEST_TIMEOUT_SECONDS), request).await;
         let (status, body) = match response.map_err(|elapsed| self.unavailable(&elapsed))? {
             Err(error) if error.is::<LengthLimitError>() => return Ok(None),
             response => response.map_err(|error| self.unavailable(&error))?,
         };
         if status.is_success() {
-            return serde_json::from_slice(&body).map(Some).map_err(|error| Error::Rejected(error.to_string()));
+            return Ok(Some(body));
         }
         let error = serde_json::from_slice::<serde_json::Value>(&body).ok();
         let message = error.as_ref().and_then(|error| error["message"].as_str()).unwrap_or(status.as_str()).to_owned();
@@ -198,12 +214,19 @@ impl DockerRuntime {
     }
 }
 
-async fn get(socket: &str, path: String) -> std::result::Result<(http::StatusCode, Bytes), BoxError> {
+async fn get(
+    socket: &str,
+    path: String,
+    login: Option<String>,
+) -> std::result::Result<(http::StatusCode, Bytes), BoxError> {
     let stream = TokioIo::new(UnixStream::connect(socket).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
     // An error of the connection also fails the request.
     let _driver = AbortOnDropHandle::new(base::task::spawn("docker-connection", connection));
-    let request = http::Request::get(path).header("Host", "docker").body(Empty::<Bytes>::new())?;
+    let mut request = http::Request::get(path).header("Host", "docker").body(Empty::<Bytes>::new())?;
+    if let Some(login) = login {
+        request.headers_mut().insert("x-registry-auth", http::HeaderValue::from_str(&login)?);
+    }
     let (head, body) = sender.send_request(request).await?.into_parts();
     Ok((head.status, Limited::new(body, MAX_CONFIG_BYTES).collect().await?.to_bytes()))
 }
@@ -323,6 +346,7 @@ mod tests {
         for name in ["../containers/a/logs?stdout=1#", "../version", "a?b", "a#", "%2e%2e/a", "", "/a", "a b"] {
             let errors = [
                 docker.image_status(name).await.err(),
+                docker.check_access(name, None).await.err(),
                 docker.remove_image(name).await.err(),
                 docker.volume_path(name).await.err(),
                 docker.remove_volume(name).await.err(),
@@ -345,7 +369,7 @@ mod tests {
             client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.expect("written");
             while client.write_all(&[b' '; 1 << 16]).await.is_ok() {}
         });
-        let error = get(socket.to_str().expect("a path"), "/".to_owned()).await.expect_err("too large");
+        let error = get(socket.to_str().expect("a path"), "/".to_owned(), None).await.expect_err("too large");
         assert!(error.is::<LengthLimitError>());
     }
 }

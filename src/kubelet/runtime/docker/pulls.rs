@@ -121,12 +121,7 @@ impl DockerRuntime {
             tag: (!tagged).then(|| "latest".to_owned()),
             ..Default::default()
         };
-        let credentials = credentials.map(|c| bollard::auth::DockerCredentials {
-            username: Some(c.username),
-            password: Some(c.password),
-            serveraddress: Some(c.server),
-            ..Default::default()
-        });
+        let credentials = credentials.map(docker_credentials);
         let mut steps = Box::pin(client.create_image(Some(options), None, credentials));
         let mut layers: BTreeMap<String, LayerDownloadProgress> = BTreeMap::new();
         let mut download: Option<ImageDownloadHandle<'_>> = None;
@@ -164,6 +159,16 @@ impl DockerRuntime {
     }
 }
 
+/// Converts credentials for Docker's API.
+pub(super) fn docker_credentials(credentials: RegistryCredentials) -> bollard::auth::DockerCredentials {
+    bollard::auth::DockerCredentials {
+        username: Some(credentials.username),
+        password: Some(credentials.password),
+        serveraddress: Some(credentials.server),
+        ..Default::default()
+    }
+}
+
 /// Removes the query of each URL in a message. That of a registry's redirect can hold a signature for a private layer.
 fn without_queries(message: &str) -> String {
     let is_separator = |character: char| character == '"' || character.is_whitespace();
@@ -182,7 +187,7 @@ fn without_queries(message: &str) -> String {
 
 /// Prepares a pull error for the pod's owner: removes a quoted response body and the queries of URLs, and adds advice
 /// if Docker's configuration is the cause.
-fn explain(image: &str, mut error: Error) -> Error {
+pub(super) fn explain(image: &str, mut error: Error) -> Error {
     let (Error::Rejected(message) | Error::NotFound(message)) = &mut error else { return error };
     *message = without_queries(message);
     let repository = crate::runtime::images::registry::repository(image);

@@ -80,6 +80,23 @@ async fn a_renewed_secret_needs_no_registry_but_another_secret_does() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pull_from_the_cache_gives_no_right_to_a_private_image() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = node(&dir).await;
+    let image = format!("{APP}@{}", digest());
+    for uid in ["a", "b"] {
+        node.assign(false, &[("secrets", &login(uid, uid)), ("pods", &pod_of(uid, &image))]).await;
+        assert!(starts(&node, uid, 0).await, "the registry accepts the login {uid}");
+    }
+
+    runtime.set_registry_fault(&image, RegistryFault::HiddenRejection);
+    assert_eq!(pull(&node, &image).result().await.expect_err("anonymous").kind, PullFailure::Rejected);
+    node.assign(false, &[("secrets", &login("c", "wrong")), ("pods", &pod_of("c", &image))]).await;
+    assert!(!starts(&node, "c", 0).await);
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn large_downloads_are_shared_and_delay_only_each_other() {
     let dir = tempfile::tempdir().expect("a directory");
     let (runtime, mut node) = node(&dir).await;
