@@ -13,6 +13,8 @@ pub const NAMESPACE: &str = "kube-system";
 pub const NAME: &str = "hactl-settings";
 /// The lowest value to which a limit on the connections and streams of the API port can be changed.
 const MIN_PORT_LIMIT: usize = 50;
+/// The highest percentage to which an eviction threshold of all nodes can be changed.
+const MAX_EVICTION_PERCENT: u64 = 50;
 
 /// The cluster's settings and its defaults for machines, as text and as [`Settings`], to which it dereferences. The
 /// fields of [`Scope::Machine`] have their built-in defaults.
@@ -104,7 +106,7 @@ impl ClusterSettings {
     ///
     /// # Errors
     /// Fails if a setting that `init` fixed differs, unless it only gains an IPv6 range, or if a new limit could lock
-    /// out the administrators.
+    /// out the administrators or evict the pods of all nodes.
     pub fn check_change(&self, old: &Self) -> Result<(), Error> {
         for setting in definitions().iter().filter(|setting| setting.is_immutable) {
             let new = self.text(setting);
@@ -130,6 +132,18 @@ impl ClusterSettings {
         ] {
             let rule = format!("must be at least {MIN_PORT_LIMIT}, or nobody might be able to change it back");
             require(limit >= MIN_PORT_LIMIT || self.text(setting) == old.text(setting), setting, &rule)?;
+        }
+
+        for (setting, percent) in [
+            (setting!(eviction_hard_disk), self.eviction_hard_disk),
+            (setting!(eviction_hard_pids), Some(self.eviction_hard_pids)),
+        ] {
+            let rule = format!(
+                "is the share that must stay free: above {MAX_EVICTION_PERCENT}%, all nodes could evict their pods at \
+                 once. Use a lower value, or set it in a machine's own file"
+            );
+            let is_safe = percent.is_none_or(|percent| percent <= MAX_EVICTION_PERCENT);
+            require(is_safe || self.text(setting) == old.text(setting), setting, &rule)?;
         }
         Ok(())
     }
@@ -193,6 +207,16 @@ mod tests {
         let parsed = ClusterSettings::from_stored(&map("newer=1 auto-rebalance=nightly max-pods=7"));
         assert_eq!(parsed.max_pods, 7);
         assert_eq!(Vec::from_iter(parsed.ignored().iter().map(Error::name)), ["auto-rebalance", "newer"]);
+    }
+
+    #[test]
+    fn no_change_makes_all_nodes_evict() {
+        let parse = |pairs: &str| ClusterSettings::parse(&map(pairs)).expect(pairs);
+        for pairs in ["eviction-hard-disk=90%", "eviction-hard-pids=51%"] {
+            assert!(parse(pairs).check_change(&parse("")).is_err(), "{pairs}");
+            assert!(parse(pairs).check_change(&parse(pairs)).is_ok(), "{pairs}");
+        }
+        assert!(parse("eviction-hard-disk=50%").check_change(&parse("")).is_ok());
     }
 
     #[test]
