@@ -21,8 +21,7 @@ use crate::runtime::{ImageService, Result, RuntimeContainer, RuntimeContainerSta
 use crate::store::Store;
 use crate::store::pull_records::ImagePullRecords;
 
-/// Upstream: `ImageGCPeriod`. Disk pressure does not wait for it.
-const IMAGE_GC_INTERVAL: Duration = Duration::from_secs(300);
+const IMAGE_GC_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum share of the runtime's disk that spare copies take, in percent.
 const MAX_SPARE_PERCENT: u64 = 20;
 /// With the default thresholds, a disk with this much free space has capacity for spare copies, however large it is.
