@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use state::{ChangeEvent, Key, Record, Revision, State, WatchTopic};
 
 use crate::ReconcileContext;
+use crate::network::gateway;
 use crate::storage::CLAIMS;
 
 /// An index of fewer objects is built for each reconcile, so that ordinary workloads take no memory.
@@ -74,6 +75,8 @@ pub(crate) enum IndexScope {
     Pods,
     PodsAndNodes,
     PodsAndClaims,
+    /// Of all namespaces.
+    ServicesAndGateways,
     AllObjects,
 }
 
@@ -242,11 +245,19 @@ impl<'a> PodIndexReader<'a> {
             }))
         };
 
+        let all_events_of = |group: &'static str, resource: &'static str| {
+            let events = state.events_on(WatchTopic::resource(group, resource), revision).ok()?;
+            Some(events.filter(move |event| event.key.group == group && event.key.resource == resource))
+        };
+
         let namespace = self.key.namespace.as_str();
         Some(match scope {
             IndexScope::Pods => Box::new(events_of("pods", namespace)?),
             IndexScope::PodsAndNodes => Box::new(events_of("pods", namespace)?.chain(events_of("nodes", "")?)),
             IndexScope::PodsAndClaims => Box::new(events_of("pods", namespace)?.chain(events_of(CLAIMS, namespace)?)),
+            IndexScope::ServicesAndGateways => {
+                Box::new(all_events_of("", "services")?.chain(all_events_of(gateway::GROUP, gateway::GATEWAYS)?))
+            }
             IndexScope::AllObjects => Box::new(state.events_after(revision).ok()?),
         })
     }

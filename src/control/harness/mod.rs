@@ -31,13 +31,15 @@ use crate::{ReconcileContext, Services, WriteBatch, invariants};
 /// Number of reconciliations after which a test fails if the cluster has not settled.
 const MAX_RECONCILES: usize = 20_000;
 /// The controllers that use the index cache. Each of their plans is compared with one that is computed without it.
-const INDEXED_CONTROLLERS: [&str; 9] = [
+const INDEXED_CONTROLLERS: [&str; 11] = [
     "daemonset",
     "deployment",
     "disruption",
     "endpointslice",
     "gc",
     "job",
+    "loadbalancer",
+    "published-ports",
     "replicaset",
     "replicationcontroller",
     "statefulset",

@@ -14,6 +14,7 @@ mod tests;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
 use objects::ip::{IpFamily, PerFamily};
@@ -21,6 +22,7 @@ use objects::typed::{self, DecodeError, text};
 use state::{Key, Record, State};
 
 use super::published_ports::has_node_addresses;
+use crate::index_cache::{IndexChange, IndexScope, PodIndex, PodIndexReader};
 use crate::network::{self, IpRanges, node_addresses};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::ServiceHeader;
@@ -234,12 +236,37 @@ fn address(service: &Service) -> &str {
     network::load_balancer_ingress(service).first().map_or("", |first| text(&first.ip))
 }
 
-fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+/// The number of Services that may have an address from a pool.
+#[derive(Default)]
+struct PoolUsers(usize);
+
+impl PodIndex for PoolUsers {
+    type Inputs = ();
+    const SCOPE: IndexScope = IndexScope::ServicesAndGateways;
+
+    fn scan<'a>(_: &'a (), state: &'a State, _: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
+        state.list("", "services", None).collect()
+    }
+
+    fn apply(&mut self, _: &(), key: &Key, stored: &Arc<Record>, change: IndexChange) -> bool {
+        let is_service = key.resource == "services";
+        if is_service && is_load_balancer(stored) {
+            change.count_if(&mut self.0, std::str::from_utf8(&stored.body).is_ok_and(|body| body.contains(ASSIGNED)));
+        }
+        is_service
+    }
+}
+
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     if cx.settings.cloud.is_some() {
         return Ok(plan);
     }
     let pool = cx.settings.network.load_balancer_pool.clone();
+    if pool.is_empty() && PodIndexReader::new(state, key, cx).read::<PoolUsers, _>((), |users, _| users.0 == 0) {
+        return Ok(plan);
+    }
+
     // Each Service is decoded twice, so that those of all namespaces are never in memory together.
     let mut holders = BTreeMap::new();
     let mut services = Vec::new();

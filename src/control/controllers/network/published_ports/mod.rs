@@ -13,15 +13,17 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use objects::typed::{self, DecodeError, items, text};
 use routing::gateway::{HTTP_PORT, HTTPS_PORT};
 use state::{ChangeEvent, Key, Record, State};
 
-use super::gateway::gateway_of;
+use super::gateway::{gateway_of, service_key};
 use super::{ingress, load_balancer};
 use crate::admission::services::is_node_port;
+use crate::index_cache::{IndexChange, IndexScope, PodIndex, PodIndexReader};
 use crate::network::node_addresses::{self, ServingNode};
 use crate::network::{self, gateway};
 use crate::object::conditions::{self, StatusConditionFields};
@@ -43,7 +45,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "published-ports",
     watches: &[("", "services"), ("", "nodes"), SLICES, (gateway::GROUP, gateway::GATEWAYS)],
     keys,
-    reconcile: |state, key, cx| if key.name.is_empty() { grant(state, cx) } else { update_addresses(state, key, cx) },
+    reconcile,
     resync: |state| published(state).chain([Key::default()]).collect(),
 };
 
@@ -88,29 +90,70 @@ enum Rejection {
     Limit,
 }
 
-/// The exclusive ports that Services have.
+/// The ports that Services have.
 #[derive(Default)]
-struct Grants<'a> {
-    ports: BTreeSet<Port>,
-    /// Their number by namespace.
-    counts: BTreeMap<&'a str, usize>,
+struct Grants {
+    /// The number of Services with each exclusive port.
+    ports: BTreeMap<Port, usize>,
+    /// The number of exclusive ports by namespace.
+    counts: BTreeMap<String, usize>,
+    /// The number of grants of shared ports.
+    shared: usize,
 }
 
-impl<'a> Grants<'a> {
-    fn add(&mut self, key: &'a Key, ports: &BTreeSet<Port>) {
-        for port in ports.iter().filter(|port| !port.is_shared()) {
-            self.ports.insert(port.clone());
-            *self.counts.entry(key.namespace.as_str()).or_default() += 1;
+impl Grants {
+    fn update(&mut self, key: &Key, ports: &BTreeSet<Port>, change: IndexChange) {
+        for port in ports {
+            change.count_if(&mut self.shared, port.is_shared());
+            if !port.is_shared() {
+                change.count_in(&mut self.ports, port.clone());
+                change.count_in(&mut self.counts, key.namespace.clone());
+            }
         }
     }
 
-    fn check(&self, key: &Key, new: &BTreeSet<Port>) -> Result<(), Rejection> {
-        if let Some(port) = new.intersection(&self.ports).next() {
+    /// Checks that the `new` ports can be added to these grants and the `planned` ones.
+    fn check(&self, planned: &Self, key: &Key, new: &BTreeSet<Port>) -> Result<(), Rejection> {
+        let both = [self, planned];
+        if let Some(port) = new.iter().find(|port| both.iter().any(|grants| grants.ports.contains_key(*port))) {
             return Err(Rejection::InUse(port.clone()));
         }
-        let held = self.counts.get(key.namespace.as_str()).copied().unwrap_or(0);
+        let held: usize = both.iter().filter_map(|grants| grants.counts.get(&key.namespace)).sum();
         let added = new.iter().filter(|port| !port.is_shared()).count();
         if held + added > MAX_NAMESPACE_PORTS { Err(Rejection::Limit) } else { Ok(()) }
+    }
+}
+
+/// Lets a reconcile skip the Services that have their ports.
+#[derive(Default)]
+struct PortIndex {
+    recorded: Grants,
+    /// The Services that have not been seen with the right ports since they or their Gateways last changed.
+    unsettled: BTreeSet<Key>,
+}
+
+impl PodIndex for PortIndex {
+    /// Whether new ports are granted.
+    type Inputs = bool;
+    const SCOPE: IndexScope = IndexScope::ServicesAndGateways;
+
+    fn scan<'a>(_: &'a bool, state: &'a State, _: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
+        state.list("", "services", None).collect()
+    }
+
+    fn apply(&mut self, _: &bool, key: &Key, stored: &Arc<Record>, change: IndexChange) -> bool {
+        if key.group == gateway::GROUP {
+            self.unsettled.insert(service_key(key));
+            return false;
+        }
+        change.update_set_if(&mut self.unsettled, key, is_relevant(stored));
+        // A damaged Service stays unsettled, and fails the reconcile.
+        if may_have_ports(stored)
+            && let Ok(service) = record::decode::<Service>(stored)
+        {
+            self.recorded.update(key, &recorded_ports(&service), change);
+        }
+        true
     }
 }
 
@@ -197,22 +240,25 @@ fn is_enabled(settings: &Settings) -> bool {
     settings.cloud.is_none() && settings.network.load_balancer_pool.is_empty()
 }
 
-fn grant(state: &State, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    if !key.name.is_empty() {
+        return update_addresses(state, key, cx);
+    }
+    let reader = PodIndexReader::new(state, key, cx);
+    let enabled = is_enabled(&cx.settings);
+    reader.read::<PortIndex, _>(enabled, |index, _| grant(state, index, cx))
+}
+
+fn grant(state: &State, index: &mut PortIndex, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let ingress_service = ingress::service_key();
-    let all = state.list("", "services", None);
-    let mut services = Vec::from_iter(all.filter(|(_, service)| is_relevant(service)));
+    index.unsettled.retain(|key| state.get(key).is_some_and(|service| is_relevant(service)));
+    let unsettled = index.unsettled.clone();
+    let mut services = Vec::from_iter(unsettled.iter().filter_map(|key| Some((key, state.get(key)?))));
     services.sort_by_key(|(_, service)| service.created);
 
-    let mut grants = Grants::default();
-    let mut needs_edge = false;
-    for &(key, current) in services.iter().filter(|(_, service)| may_have_ports(service)) {
-        let ports = recorded_ports(&record::decode::<Service>(current)?);
-        needs_edge |= ports.iter().any(Port::is_shared);
-        grants.add(key, &ports);
-    }
-
+    let mut planned = Grants::default();
     let mut plan = ReconcilePlan::default();
-    if needs_edge && state.get(&ingress_service).is_none() {
+    if index.recorded.shared > 0 && state.get(&ingress_service).is_none() {
         ingress::create_service(&mut plan, cx);
     }
     for (key, current) in services {
@@ -226,24 +272,27 @@ fn grant(state: &State, cx: &mut ReconcileContext) -> Result<ReconcilePlan, Deco
             ports.retain(|port| !misused.contains(&port.number));
         }
         let new = &desired_ports(&service) - &ports;
-        if is_enabled(&cx.settings) && !load_balancer::is_from_pool(&service) {
+        let needs_ports = !new.is_empty() && is_enabled(&cx.settings) && !load_balancer::is_from_pool(&service);
+        if needs_ports {
             let may_share = |port: &Port| {
                 *key == ingress_service || misused.as_ref().is_some_and(|all| !all.contains(&port.number))
             };
             let allowed = new.iter().try_for_each(|port| check_port(port, &service, may_share(port), &cx.settings));
-            if let Err(reason) = allowed.and_then(|()| grants.check(key, &new)) {
+            if let Err(reason) = allowed.and_then(|()| index.recorded.check(&planned, key, &new)) {
                 let message = format!(
                     "cannot use the nodes' addresses: {reason}. Change that, or set load-balancer-pool with `hactl \
                      settings set`"
                 );
                 plan.writes.extend(event::warn_once(state, service.raw(), load_balancer::FAILED, &message, cx));
             } else {
-                grants.add(key, &new);
+                planned.update(key, &new, IndexChange::Add);
                 ports.extend(new);
             }
         }
         if ports != recorded_ports(&service) {
             record_ports(service.edit(), &ports, cx);
+        } else if !needs_ports {
+            index.unsettled.remove(key);
         }
         plan.writes.extend(service.changed().and_then(|service| write::update_status(key, current, &service, cx)));
     }
@@ -338,12 +387,11 @@ fn serving_addresses(state: &State, key: &Key, service: &Service) -> Result<BTre
 /// Returns the nodes on which a Service has a ready endpoint.
 fn endpoint_nodes(state: &State, service: &Key) -> Result<BTreeSet<Key>, DecodeError> {
     let mut nodes = BTreeSet::new();
-    for (_, slice) in state.list(SLICES.0, SLICES.1, Some(service.namespace.as_str())) {
-        if slice.header.labels.get(SERVICE_LABEL) == Some(service.name.as_str()) {
-            let slice = record::parse(slice)?;
-            let ready = json::items(&slice, "endpoints").iter().filter(|one| one["conditions"]["ready"] != false);
-            nodes.extend(ready.map(|endpoint| Key::node(json::text(endpoint, "nodeName"))));
-        }
+    let labels = [(SERVICE_LABEL, service.name.as_str())];
+    for (_, slice) in state.list_by_labels(SLICES.0, SLICES.1, &service.namespace, &labels) {
+        let slice = record::parse(slice)?;
+        let ready = json::items(&slice, "endpoints").iter().filter(|one| one["conditions"]["ready"] != false);
+        nodes.extend(ready.map(|endpoint| Key::node(json::text(endpoint, "nodeName"))));
     }
     Ok(nodes)
 }

@@ -169,3 +169,16 @@ fn an_edit_to_the_wrong_protocol_is_reported_and_costs_only_that_port() {
     assert_eq!(ports(&world, &service), [80]);
     assert!(world.has_event(&service.name, "AllocationFailed"));
 }
+
+#[test]
+fn a_new_service_costs_the_same_beside_many_others() {
+    let mut world = world();
+    let mut costs = Vec::new();
+    for port in 1000..1020 {
+        world.visits.clear();
+        let key = create(&mut world, &format!("port-{port}"), &[port]);
+        assert_eq!(ports(&world, &key), [port]);
+        costs.push(world.visits[CONTROLLER.name] + world.visits[load_balancer::CONTROLLER.name]);
+    }
+    assert!(costs[19] < costs[1] + 18, "{costs:?}");
+}
