@@ -5,6 +5,8 @@
 //!
 //! A lost claim is *overtaken* when a later one for its name is granted. The leader then moves it behind that one.
 //! Otherwise it would take the host from a running site as soon as its own obstacle went away.
+//!
+//! **Invariant:** deciding only on the names that a change affects has the same result as deciding on all.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +22,13 @@ use super::claims::{self, Claims, DEEP_WILDCARD_LABELS, PENDING, SHARE_ANNOTATIO
 use super::gateway;
 use super::gateway::cache::Cache;
 use super::ingress::names::{self, CERTIFICATE_PREFIX, DEFAULT_BACKEND};
+use crate::index_cache::IndexChange;
 use crate::object::json;
+
+/// The objects that have lost one name. One that is overtaken has the revision of the granted claim.
+type Losers = BTreeMap<Key, Option<Revision>>;
+/// For each name of a listener, the number of routes that it admits, by its Gateway and their namespace.
+type Admitted = BTreeMap<String, BTreeMap<(Key, String), usize>>;
 
 /// The names that an object claims, and with whom it shares them. The default claims nothing.
 #[derive(Default, PartialEq)]
@@ -44,15 +52,28 @@ pub struct ResolvedIngress {
 #[derive(Default)]
 pub struct HostClaims {
     claimants: BTreeMap<Key, Claimant>,
+    /// The objects that claim each name. No set is empty.
+    by_name: BTreeMap<String, BTreeSet<Key>>,
+    /// The claimed names, each after its [`sort_key`].
+    sorted: BTreeSet<(String, String)>,
+    admitted: Admitted,
     /// The names that each object has lost to another namespace. No set is empty.
     lost: BTreeMap<Key, BTreeSet<String>>,
-    /// The lost names of each object that are overtaken, with the revision of the granted claim.
-    overtaken: BTreeMap<Key, Claims>,
+    /// By name. No entry is empty.
+    losers: BTreeMap<String, Losers>,
     /// By host name or wildcard.
     grants: BTreeMap<String, Grant>,
     /// The names whose grants have changed since [`Self::take_changed_grants`].
     changed_grants: BTreeSet<String>,
-    has_changed: bool,
+    /// The names whose claims or admitted namespaces have changed since [`Self::resolve`].
+    changed_names: BTreeSet<String>,
+}
+
+/// The result of all claims of one name.
+#[derive(Default)]
+struct Decision {
+    grant: Option<Grant>,
+    losers: Losers,
 }
 
 /// Who else may use one name of one namespace.
@@ -71,8 +92,6 @@ struct Owners<'a> {
     namespaces: BTreeMap<&'a str, &'a str>,
     /// Keyed by namespace and name.
     shares: BTreeMap<(&'a str, &'a str), Shares<'a>>,
-    /// For a Gateway and a namespace, the names claimed by the listeners that admit one of the namespace's routes.
-    admitted: BTreeMap<(&'a Key, &'a str), BTreeSet<&'a str>>,
 }
 
 /// Returns the message of the Event about a name that belongs to another namespace.
@@ -107,6 +126,20 @@ fn covering_names(name: &str) -> Vec<String> {
         names.extend(name.match_indices('.').skip(skipped).map(|(at, _)| format!("**{}", &name[at..])));
     }
     names
+}
+
+/// Returns a text by which the paths below a path, and the hosts of a domain, have a common prefix.
+fn sort_key(name: &str) -> String {
+    if name.starts_with('/') { name.to_owned() } else { name.trim_start_matches('*').chars().rev().collect() }
+}
+
+/// Adds a member to the set of `key`, or removes it. The map has no empty sets.
+fn update_sets<K: Ord, V: Ord>(sets: &mut BTreeMap<K, BTreeSet<V>>, key: K, member: V, change: IndexChange) {
+    let mut set = sets.remove(&key).unwrap_or_default();
+    change.update_set(&mut set, member);
+    if !set.is_empty() {
+        sets.insert(key, set);
+    }
 }
 
 impl Claimant {
@@ -194,21 +227,18 @@ impl Owners<'_> {
         namespace == owner || lists.any(|list| list.contains(namespace) || list.contains("*"))
     }
 
-    /// Adds the namespaces with which listeners share their names to `grants`.
-    fn add_admitted(&self, grants: &mut BTreeMap<String, Grant>) {
-        for (&(gateway, namespace), names) in &self.admitted {
-            for &name in names {
-                if self.may_use(&gateway.namespace, name)
-                    && let Some(grant) = grants.get_mut(name)
-                {
-                    grant.gateways.entry(qualified_name(gateway)).or_default().insert(namespace.to_owned());
-                }
+    /// Adds the namespaces with which listeners share `name` to its grant.
+    fn add_admitted(&self, admitted: &Admitted, name: &str, grant: &mut Grant) {
+        let Some(counts) = admitted.get(name) else { return };
+        for (gateway, namespace) in counts.keys() {
+            if self.may_use(&gateway.namespace, name) {
+                grant.gateways.entry(qualified_name(gateway)).or_default().insert(namespace.clone());
             }
         }
     }
 
     /// Returns whether the object `key` may use `name`.
-    fn permit(&self, key: &Key, claimant: &Claimant, name: &str) -> bool {
+    fn permit(&self, admitted: &Admitted, key: &Key, claimant: &Claimant, name: &str) -> bool {
         let covering = covering_names(name);
         let Some((&owned, &owner)) = covering.iter().find_map(|name| self.namespaces.get_key_value(name.as_str()))
         else {
@@ -218,7 +248,7 @@ impl Owners<'_> {
         let shares = self.shares.get(&(owner, owned));
         let may_use = |namespace: &str| self.may_use(namespace, owned);
         let is_admitted = |gateway: &Key| {
-            self.admitted.get(&(gateway, key.namespace.as_str())).is_some_and(|names| names.contains(owned))
+            admitted.get(owned).is_some_and(|counts| counts.contains_key(&(gateway.clone(), key.namespace.clone())))
         };
         may_use(&key.namespace)
             || claimant.gateways.keys().any(|gateway| is_admitted(gateway) && may_use(&gateway.namespace))
@@ -232,29 +262,107 @@ impl HostClaims {
         if self.claimants.get(key) == claimant.as_ref() {
             return;
         }
-        match claimant {
-            Some(claimant) => self.claimants.insert(key.clone(), claimant),
-            None => self.claimants.remove(key),
-        };
-        self.has_changed = true;
+
+        // In this order, a namespace that stays admitted does not count as a change of the listener's name.
+        if let Some(new) = &claimant {
+            self.count_admitted(key, new, IndexChange::Add);
+        }
+        if let Some(old) = self.claimants.remove(key) {
+            self.count_admitted(key, &old, IndexChange::Remove);
+            self.index_names(key, &old, IndexChange::Remove);
+        }
+        if let Some(new) = claimant {
+            self.index_names(key, &new, IndexChange::Add);
+            self.claimants.insert(key.clone(), new);
+        }
     }
 
-    /// Returns the objects whose lost or overtaken names have changed. After a change it reads all claims once.
-    pub fn resolve(&mut self) -> BTreeSet<Key> {
-        if !std::mem::take(&mut self.has_changed) {
-            return BTreeSet::new();
+    fn count_admitted(&mut self, key: &Key, claimant: &Claimant, change: IndexChange) {
+        for (gateway, names) in &claimant.gateways {
+            for name in names {
+                let mut counts = self.admitted.remove(name).unwrap_or_default();
+                let before = counts.len();
+                change.count_in(&mut counts, (gateway.clone(), key.namespace.clone()));
+                if counts.len() != before {
+                    self.changed_names.insert(name.clone());
+                }
+                if !counts.is_empty() {
+                    self.admitted.insert(name.clone(), counts);
+                }
+            }
         }
+    }
 
-        let lost = std::mem::take(&mut self.lost);
-        let overtaken = std::mem::take(&mut self.overtaken);
-        let grants = std::mem::take(&mut self.grants);
-        self.grant();
+    fn index_names(&mut self, key: &Key, claimant: &Claimant, change: IndexChange) {
+        for name in claimant.claims.keys() {
+            update_sets(&mut self.by_name, name.clone(), key.clone(), change);
+            if change == IndexChange::Add || !self.by_name.contains_key(name) {
+                change.update_set(&mut self.sorted, (sort_key(name), name.clone()));
+            }
+            self.changed_names.insert(name.clone());
+        }
+    }
 
-        let names = grants.keys().chain(self.grants.keys());
-        self.changed_grants.extend(names.filter(|name| grants.get(*name) != self.grants.get(*name)).cloned());
-        let differs =
-            |key: &&Key| lost.get(*key) != self.lost.get(*key) || overtaken.get(*key) != self.overtaken.get(*key);
-        lost.keys().chain(self.lost.keys()).filter(differs).cloned().collect()
+    /// Returns the objects whose lost or overtaken names have changed. It reads the claims of the changed names, and
+    /// of those above and below them.
+    pub fn resolve(&mut self) -> BTreeSet<Key> {
+        let decisions = self.decide(&self.affected_names());
+        self.changed_names.clear();
+
+        let mut changed = BTreeSet::new();
+        for (name, Decision { grant, losers }) in decisions {
+            if self.grants.remove(&name) != grant {
+                self.changed_grants.insert(name.clone());
+            }
+            self.grants.extend(grant.map(|grant| (name.clone(), grant)));
+
+            let old = self.losers.remove(&name).unwrap_or_default();
+            for key in old.keys().chain(losers.keys()).filter(|key| old.get(*key) != losers.get(*key)) {
+                let change = if losers.contains_key(key) { IndexChange::Add } else { IndexChange::Remove };
+                update_sets(&mut self.lost, key.clone(), name.clone(), change);
+                changed.insert(key.clone());
+            }
+            if !losers.is_empty() {
+                self.losers.insert(name, losers);
+            }
+        }
+        changed
+    }
+
+    /// Returns the names on which the changes may lead to another decision, and all names below them.
+    fn affected_names(&self) -> BTreeSet<String> {
+        let mut affected = self.with_covered(&self.changed_names);
+        // Any claim below a lost one may overtake it.
+        let mut contested = self.with_covering(&affected);
+        contested.retain(|name| self.losers.contains_key(name));
+        affected.extend(self.with_covered(&contested));
+        affected
+    }
+
+    /// Returns `names` and the claimed names that begin with one of their paths or are in the domain of a wildcard.
+    fn with_covered(&self, names: &BTreeSet<String>) -> BTreeSet<String> {
+        let mut all = names.clone();
+        for name in names.iter().filter(|name| ["/", "*.", "**."].iter().any(|start| name.starts_with(*start))) {
+            let prefix = sort_key(name);
+            let following = self.sorted.range((prefix.clone(), String::new())..);
+            let covered = following.take_while(|(sorted, _)| sorted.starts_with(prefix.as_str()));
+            all.extend(covered.map(|(_, name)| name.clone()));
+        }
+        all
+    }
+
+    /// Returns `names` and the claimed names that cover them, directly or through others.
+    fn with_covering(&self, names: &BTreeSet<String>) -> BTreeSet<String> {
+        let mut all = names.clone();
+        let mut pending = Vec::from_iter(names.iter().cloned());
+        while let Some(name) = pending.pop() {
+            for covering in covering_names(&name) {
+                if self.by_name.contains_key(&covering) && all.insert(covering.clone()) {
+                    pending.push(covering);
+                }
+            }
+        }
+        all
     }
 
     /// Returns the grants that [`Self::resolve`] has changed since the last call, by name. `None`: it is released.
@@ -269,7 +377,11 @@ impl HostClaims {
 
     /// Returns the overtaken claims of an object, for [`claims::postpone`].
     pub fn overtaken(&self, key: &Key) -> Claims {
-        self.overtaken.get(key).cloned().unwrap_or_default()
+        let overtaken = |name: &String| {
+            let revision = self.losers.get(name)?.get(key).copied().flatten()?;
+            Some((name.clone(), revision))
+        };
+        self.lost.get(key).into_iter().flatten().filter_map(overtaken).collect()
     }
 
     /// Returns the host names of a Gateway or a route, as it spells them, that belong to another namespace.
@@ -296,17 +408,15 @@ impl HostClaims {
         Some(ResolvedIngress { route, conflict })
     }
 
-    /// Decides on all claims, and records those that are granted, lost or overtaken.
-    fn grant(&mut self) {
+    /// Decides on the claims of `names`, which include all claimed names below them.
+    fn decide(&self, names: &BTreeSet<String>) -> BTreeMap<String, Decision> {
+        let relevant = self.with_covering(names);
         let mut claims = Vec::new();
         let mut owners = Owners::default();
-        for (key, claimant) in &self.claimants {
-            for (gateway, names) in &claimant.gateways {
-                let admitted = owners.admitted.entry((gateway, key.namespace.as_str())).or_default();
-                admitted.extend(names.iter().map(String::as_str));
-            }
-            for (name, revision) in &claimant.claims {
-                claims.push(((*revision, claimant.created), (key, name.as_str())));
+        for name in &relevant {
+            for key in self.by_name.get(name).into_iter().flatten() {
+                let claimant = &self.claimants[key];
+                claims.push((claimant.claims[name], claimant.created, key, name.as_str()));
                 if !claimant.shared_with.is_empty() || !claimant.gateways.is_empty() {
                     let shares = owners.shares.entry((key.namespace.as_str(), name.as_str())).or_default();
                     shares.namespaces.extend(Some(&claimant.shared_with).filter(|list| !list.is_empty()));
@@ -314,19 +424,22 @@ impl HostClaims {
                 }
             }
         }
-        claims.sort_by_key(|(order, _)| *order);
+        claims.sort_unstable();
 
+        let mut decisions: BTreeMap<String, Decision> =
+            names.iter().map(|name| (name.clone(), Decision::default())).collect();
         let mut waiting = BTreeMap::<&str, Vec<&Key>>::new();
-        for ((revision, _), (key, name)) in claims {
-            if revision != UNRECORDED && !owners.permit(key, &self.claimants[key], name) {
-                self.lost.entry(key.clone()).or_default().insert(name.to_owned());
+        for (revision, _, key, name) in claims {
+            let decision = decisions.entry(name.to_owned()).or_default();
+            if revision != UNRECORDED && !owners.permit(&self.admitted, key, &self.claimants[key], name) {
+                decision.losers.insert(key.clone(), None);
                 waiting.entry(name).or_default().push(key);
                 continue;
             }
 
             owners.namespaces.entry(name).or_insert(&key.namespace);
             if is_host(name) {
-                let grant = self.grants.entry(name.to_owned()).or_default();
+                let grant = decision.grant.get_or_insert_default();
                 grant.namespaces.insert(key.namespace.clone());
                 for gateway in self.claimants[key].gateways.keys() {
                     grant.gateways.entry(qualified_name(gateway)).or_default();
@@ -337,10 +450,76 @@ impl HostClaims {
             }
             for covering in covering_names(name) {
                 for loser in waiting.remove(covering.as_str()).unwrap_or_default() {
-                    self.overtaken.entry(loser.clone()).or_default().insert(covering.clone(), revision);
+                    decisions.entry(covering.clone()).or_default().losers.insert(loser.clone(), Some(revision));
                 }
             }
         }
-        owners.add_admitted(&mut self.grants);
+
+        decisions.retain(|name, _| names.contains(name));
+        for (name, decision) in &mut decisions {
+            if let Some(grant) = &mut decision.grant {
+                owners.add_admitted(&self.admitted, name, grant);
+            }
+        }
+        decisions
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+
+    use super::*;
+
+    const HOSTS: [&str; 9] = ["a.b.c", "d.b.c", "e.a.b.c", "*.b.c", "*.a.b.c", "*.c", "/", "/a", "/a/b"];
+
+    fn key(index: u64) -> Key {
+        Key::new("", "claimants", (index % 3).to_string(), index.to_string())
+    }
+
+    /// Variant 0 is absent, 1 shares its names, and 2 is admitted by a listener for `*.b.c` of the first object.
+    fn claimant(host: &str, revision: Revision, variant: u8) -> Option<Claimant> {
+        let claims = claims::host_names(host).map(|name| (name, revision)).collect();
+        let mut claimant = Claimant::new(claims, if variant == 1 { "*" } else { "" }, 1);
+        if variant == 2 {
+            claimant.gateways.insert(key(0), claims::host_names("*.b.c").collect());
+        }
+        (variant != 0).then_some(claimant)
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn changes_lead_to_the_result_of_one_pass(steps in vec((0..8_u64, 0..HOSTS.len(), 0..9_u64, 0..5_u8), 1..24)) {
+            let mut stepwise = HostClaims::default();
+            let mut last = BTreeMap::new();
+            for (index, host, revision, variant) in steps {
+                stepwise.set(&key(index), claimant(HOSTS[host], revision, variant));
+                stepwise.resolve();
+                last.insert(key(index), claimant(HOSTS[host], revision, variant));
+            }
+
+            let mut at_once = HostClaims::default();
+            for (key, claimant) in last {
+                at_once.set(&key, claimant);
+            }
+            at_once.resolve();
+            assert_eq!(stepwise.grants, at_once.grants);
+            assert_eq!(stepwise.losers, at_once.losers);
+            assert_eq!(stepwise.lost, at_once.lost);
+            assert_eq!(stepwise.sorted, at_once.sorted);
+        }
+    }
+
+    #[test]
+    fn a_changed_route_affects_no_other_host_of_its_listener() {
+        let mut hosts = HostClaims::default();
+        hosts.set(&key(0), claimant("*.b.c", 1, 3));
+        for index in 1..4 {
+            hosts.set(&key(index), claimant(&format!("{index}.b.c"), 2, 2));
+        }
+        assert!(hosts.resolve().is_empty());
+
+        hosts.set(&key(1), claimant("new.b.c", 3, 2));
+        assert_eq!(Vec::from_iter(hosts.affected_names()), ["1.b.c", "new.b.c"]);
     }
 }
