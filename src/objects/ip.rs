@@ -123,6 +123,11 @@ impl DualCidr {
         std::iter::once(self.primary).chain(self.secondary)
     }
 
+    /// Returns the address of the cluster's DNS in this range of Services: the tenth, if there are that many.
+    pub fn dns_address(self) -> Option<IpAddr> {
+        self.primary.hosts().nth(9)
+    }
+
     /// Returns the families that have a range, the primary one first.
     pub fn families(self) -> impl Iterator<Item = IpFamily> {
         self.iter().map(|range| IpFamily::of(range.addr()))

@@ -106,7 +106,7 @@ impl ClusterSettings {
     ///
     /// # Errors
     /// Fails if a setting that `init` fixed differs, unless it only gains an IPv6 range, or if a new limit could lock
-    /// out the administrators or evict the pods of all nodes.
+    /// out the administrators or keep pods off all nodes.
     pub fn check_change(&self, old: &Self) -> Result<(), Error> {
         for setting in definitions().iter().filter(|setting| setting.is_immutable) {
             let new = self.text(setting);
@@ -123,6 +123,9 @@ impl ClusterSettings {
 
         let keeps_cloud = (self.pod_network == "cloud") == (old.pod_network == "cloud");
         require(keeps_cloud, setting!(pod_network), "cannot be changed to or from cloud")?;
+
+        let rule = "= 0 would let no node start a pod; use at least 1, or `kubectl cordon`";
+        require(self.max_pods > 0 || old.max_pods == 0, setting!(max_pods), rule)?;
 
         // These limits apply before a client is known, so no reserve can exempt an administrator.
         for (setting, limit) in [
@@ -191,6 +194,9 @@ mod tests {
             ("log=info,a[=debug", "name of a component"),
             ("listen-api=0.0.0.0:1", "belongs to one machine"),
             ("api-connections=0", "reject all clients"),
+            ("snapshot-interval=1ms", "at least 1s"),
+            ("dns-forward=10.96.0.10", "would loop"),
+            ("dns-forward=192.0.2.1,corp.example=10.43.0.10:53 service-cluster-ip-range=10.43.0.0/16", "would loop"),
             ("snapshot-dir=backups", "neither an absolute path"),
             ("virtual-ip=192.0.2.5 load-balancer-pool=192.0.2.1-9", "is in load-balancer-pool"),
             ("load-balancer-pool=10.96.0.1-9", "overlap"),
@@ -210,9 +216,9 @@ mod tests {
     }
 
     #[test]
-    fn no_change_makes_all_nodes_evict() {
+    fn no_change_keeps_pods_off_all_nodes() {
         let parse = |pairs: &str| ClusterSettings::parse(&map(pairs)).expect(pairs);
-        for pairs in ["eviction-hard-disk=90%", "eviction-hard-pids=51%"] {
+        for pairs in ["eviction-hard-disk=90%", "eviction-hard-pids=51%", "max-pods=0"] {
             assert!(parse(pairs).check_change(&parse("")).is_err(), "{pairs}");
             assert!(parse(pairs).check_change(&parse(pairs)).is_ok(), "{pairs}");
         }

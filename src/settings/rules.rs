@@ -9,6 +9,7 @@ use crate::{Error, SettingDefinition, Settings, setting};
 const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(10);
 const MIN_NODE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 const MIN_HISTORY_RETENTION: Duration = Duration::from_secs(300);
+const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
 /// More names could make the API's certificate too large for a TLS handshake.
 const MAX_TLS_SANS: usize = 200;
 /// Default number of automatic snapshots in the data directory, where they share the disk with the database.
@@ -125,6 +126,11 @@ impl Settings {
             require(!pool.overlaps(address.into()), setting!(virtual_ip), &rule)?;
         }
 
+        let own_dns = self.service_cluster_ip_range.dns_address();
+        let mut servers = self.dns_forward.iter().flat_map(|upstreams| upstreams.0.values().flatten());
+        let rule = "names the cluster's own DNS address, so queries would loop; name another server";
+        require(servers.all(|server| Some(server.ip()) != own_dns), setting!(dns_forward), rule)?;
+
         let has_proxies = self.ingress_trusted_proxies.as_ref().is_some_and(|proxies| !proxies.0.is_empty());
         let rule = "needs ingress-trusted-proxies, the addresses of the load balancers that send the header";
         require(self.ingress_proxy_protocol == "off" || has_proxies, setting!(ingress_proxy_protocol), rule)?;
@@ -154,6 +160,11 @@ impl Settings {
         require(self.api_connections > 0, setting!(api_connections), zero)?;
         require(self.api_connections_per_address > 0, setting!(api_connections_per_address), zero)?;
         require(self.tls_san.len() <= MAX_TLS_SANS, setting!(tls_san), &format!("takes at most {MAX_TLS_SANS} names"))?;
+        require(
+            self.snapshot_interval.is_zero() || self.snapshot_interval >= MIN_SNAPSHOT_INTERVAL,
+            setting!(snapshot_interval),
+            "must be at least 1s, or off",
+        )?;
         require(self.snapshot_retention != Some(0), setting!(snapshot_retention), "must be at least 1")?;
         require(
             self.history_retention >= MIN_HISTORY_RETENTION,

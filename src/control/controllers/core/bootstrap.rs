@@ -199,7 +199,7 @@ fn ensure_dns_service(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
     if state.get(&Key::new("", "services", network::SYSTEM_NAMESPACE, network::DNS_SERVICE)).is_some() {
         return;
     }
-    let tenth = cx.settings.service_cidr.primary.hosts().nth(9).map(|address| address.to_string());
+    let tenth = cx.settings.service_cidr.dns_address().map(|address| address.to_string());
     let spec = ServiceSpec {
         cluster_ip: tenth.filter(|address| state.allocation_holder(&format!("clusterip/{address}")).is_none()),
         ports: Some(vec![service_port("dns", "UDP", 53), service_port("dns-tcp", "TCP", 53)]),
