@@ -55,7 +55,7 @@ pub struct Config {
     pub capacity: NodeCapacityOverrides,
     /// The limits and thresholds, which the caller may change while the kubelet runs.
     pub policy: tokio::sync::watch::Sender<NodePolicy>,
-    /// The cluster's settings as a master last sent them to this process. Written by the kubelet.
+    /// The cluster's settings as a master last sent them to this process, without logins. Written by the kubelet.
     pub cluster_settings: tokio::sync::watch::Sender<Option<rpc::pb::ClusterSettings>>,
     /// Directory for plugins and the aliases of volumes (kubelet's `--root-dir`). `None` disables both.
     pub root_dir: Option<PathBuf>,

@@ -240,7 +240,8 @@ impl ChangeFlags {
                     // A machine needs a moment to find out that it cannot honour a value, so two reports must agree.
                     if awaited.is_empty() && operation.is_none() && was_settled {
                         progress.finish();
-                        return report.print(self.output.is_some());
+                        report.print(self.output.is_some())?;
+                        return check_honoured(&report);
                     }
                     let machines = Vec::from_iter(awaited.iter().cloned());
                     if restarts && !machines.is_empty() && idle_since.elapsed() >= RESTART_BEGIN_TIMEOUT {
@@ -267,6 +268,19 @@ fn check_still_stored(report: &Report, changes: &Changes) -> Result<()> {
         ensure!(
             report.response.values.get(name) == text.as_ref(),
             "{name} was changed again, by another user or after a failed restart; see `hactl cluster status`"
+        );
+    }
+    Ok(())
+}
+
+/// Fails if every machine that uses one of the settings reports a failure.
+fn check_honoured(report: &Report) -> Result<()> {
+    for setting in &report.settings {
+        let name = setting.name;
+        let groups = report.groups(setting);
+        ensure!(
+            groups.is_empty() || groups.iter().any(|group| group.state != State::Failed),
+            "the change is stored, but {name} is in effect on no machine; repair the cause, or set another value"
         );
     }
     Ok(())
@@ -325,5 +339,16 @@ mod tests {
         report.response.unknown.extend(["down", "restarting"].map(|name| (name.to_owned(), String::new())));
         let awaited = BTreeSet::from(["done", "restarting"].map(str::to_owned));
         assert_eq!(Vec::from_iter(pending(&report, &awaited, Duration::ZERO)), ["restarting"]);
+    }
+
+    #[test]
+    fn a_value_that_fails_everywhere_is_an_error() {
+        let setting = lookup("snapshot-dir").expect("a setting");
+        let mut report = Report { settings: vec![setting], response: Default::default() };
+        for (failure, is_honoured) in [("the folder is missing", false), ("", true)] {
+            let entry = pb::SettingReport { name: setting.name.into(), failure: failure.into(), ..Default::default() };
+            report.response.groups.push(pb::SettingGroup { machines: Vec::new(), report: Some(entry) });
+            assert_eq!(check_honoured(&report).is_ok(), is_honoured);
+        }
     }
 }

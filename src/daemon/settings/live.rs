@@ -96,7 +96,7 @@ impl Machine {
 
     fn uses(&self, setting: &SettingDefinition) -> bool {
         if setting.scope == Scope::Cluster || setting.section == setting!(listen_api).section {
-            return self.is_master;
+            return self.is_master || is_used_by_nodes(setting);
         }
         self.is_node || setting.section != setting!(max_pods).section
     }
@@ -116,6 +116,27 @@ impl Machine {
         }
         names
     }
+}
+
+/// Returns whether nodes act on a setting of the cluster.
+fn is_used_by_nodes(setting: &SettingDefinition) -> bool {
+    let used = [
+        setting!(pod_network),
+        setting!(dns_forward),
+        setting!(ingress_trusted_proxies),
+        setting!(ingress_proxy_protocol),
+        setting!(ingress_access_log),
+        setting!(registries),
+    ];
+    used.iter().any(|one| one.name == setting.name)
+}
+
+fn parse_received(received: pb::ClusterSettings) -> ClusterSettings {
+    let mut texts = BTreeMap::from_iter(received.values);
+    if let Some(registries) = received.registries.filter(|registries| !registries.config.is_empty()) {
+        texts.insert(setting!(registries).name.to_owned(), registries.config);
+    }
+    ClusterSettings::from_stored(&texts)
 }
 
 /// Returns the text of a setting unless it has the built-in default, and whose value applies.
@@ -198,7 +219,7 @@ impl Follower {
         let received = self.from_session.borrow().clone();
         let cluster = match (&self.from_master, received) {
             (Some(channel), _) => channel.current(),
-            (None, Some(received)) => Arc::new(ClusterSettings::from_stored(&BTreeMap::from_iter(received.values))),
+            (None, Some(received)) => Arc::new(parse_received(received)),
             (None, None) => return Ok(false),
         };
         let (policy, entries) = self.machine.evaluate(&cluster);
@@ -215,8 +236,10 @@ impl Follower {
 
         // A restart is reported as pending only once it would find the new values.
         if !self.machine.is_master {
-            master::settings::cache::save(&self.data_dir, cluster.texts())
-                .context("cannot save the cluster's settings")?;
+            let mut texts = cluster.texts().clone();
+            // The kubelet's checkpoint has them.
+            texts.remove(setting!(registries).name);
+            master::settings::cache::save(&self.data_dir, &texts).context("cannot save the cluster's settings")?;
         }
         self.report.entries.send_replace(entries);
         Ok(has_problem)
@@ -337,6 +360,23 @@ mod tests {
 
             receive(&node, right);
             assert!(node.node_problems.current().is_empty(), "{expected}");
+        }
+    }
+
+    #[test]
+    fn a_node_reports_the_cluster_settings_that_it_uses() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let node = node(dir.path(), "");
+        receive(&node, "dns-forward=192.0.2.1 event-ttl=2h");
+        assert_eq!(entry(&node, "dns-forward").value, "192.0.2.1");
+        assert!(node.report.current().iter().all(|entry| entry.name != "event-ttl"));
+
+        for (config, source) in [("mirrors: {}\n", Source::Cluster), ("", Source::Default)] {
+            let registries = Some(pb::Registries { config: config.to_owned(), logins: String::new() });
+            node.from_session.send_replace(Some(pb::ClusterSettings { values: Default::default(), registries }));
+            node.sync().expect("saved");
+            assert_eq!(entry(&node, "registries").value, config);
+            assert_eq!(entry(&node, "registries").source(), source);
         }
     }
 }

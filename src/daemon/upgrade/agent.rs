@@ -375,6 +375,10 @@ impl MachineAgent for LocalMachineAgent {
         self.run(AgentState::describe).await
     }
 
+    async fn settings(&self) -> Result<Vec<pb::SettingReport>, MachineError> {
+        Ok(self.0.context.settings_report.current())
+    }
+
     async fn stage(
         &self,
         request: pb::StageBinaryRequest,

@@ -497,3 +497,13 @@ async fn only_the_unit_reboots_its_machine_and_only_once() {
     machine.agent().reboot(boot).await.expect("ignored");
     assert_eq!(machine.host.state().reboots, 1);
 }
+
+#[tokio::test]
+async fn the_settings_are_reported_without_reading_the_binary() {
+    let machine = TestMachine::new();
+    fs::remove_file(&machine.host.program).expect("removed");
+    fs::create_dir(&machine.host.program).expect("created");
+    let agent = machine.agent();
+    agent.describe().await.expect_err("a directory has no checksum");
+    agent.settings().await.expect("reported");
+}

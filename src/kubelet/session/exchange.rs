@@ -293,7 +293,9 @@ impl<'a> Exchange<'a> {
             Some(Down::Redirect(address)) => self.on_redirect(address),
             Some(Down::Settings(mut settings)) => {
                 if let Some(registries) = settings.registries.take() {
+                    let config = registries.config.clone();
                     self.session.store.set_registries(registries);
+                    settings.registries = Some(pb::Registries { config, logins: String::new() });
                 }
                 self.session.cluster_settings.send_replace(Some(settings));
             }

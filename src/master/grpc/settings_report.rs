@@ -57,18 +57,13 @@ pub(super) async fn collect(machines: &Machines, names: &[String]) -> pb::Settin
 }
 
 async fn ask(agent: Arc<dyn MachineAgent>, deadline: Instant) -> Result<Vec<pb::SettingReport>, MachineError> {
-    let answer = tokio::time::timeout_at(deadline.min(Instant::now() + CALL_TIMEOUT), agent.describe()).await;
-    let mut description = answer.map_err(|_| MachineError::unavailable("it did not respond in time"))??;
-    if description.settings.is_empty() {
+    let answer = tokio::time::timeout_at(deadline.min(Instant::now() + CALL_TIMEOUT), agent.settings()).await;
+    let mut reports = answer.map_err(|_| MachineError::unavailable("it did not respond in time"))??;
+    if reports.is_empty() {
         return Err(MachineError::rejected("its version of hactl does not report settings"));
     }
 
-    description.settings.retain(|report| ::settings::find(&report.name).is_some());
-    description.settings.truncate(::settings::definitions().len());
-    for report in &mut description.settings {
-        if report.restart_pending && !description.upgrade_blocker.is_empty() {
-            report.failure = "hactl must be restarted by hand there".to_owned();
-        }
-    }
-    Ok(description.settings)
+    reports.retain(|report| ::settings::find(&report.name).is_some());
+    reports.truncate(::settings::definitions().len());
+    Ok(reports)
 }

@@ -13,7 +13,7 @@ use tonic::Code;
 use super::{RunningTestMaster, TIMEOUT, connect_with_retries};
 
 fn call(node: &str) -> impl futures::Stream<Item = pb::StreamFrame> + use<> {
-    let operation = Some(pb::machine_request::Operation::Describe(pb::DescribeMachineRequest {}));
+    let operation = Some(pb::machine_request::Operation::Describe(pb::DescribeMachineRequest::default()));
     let open = pb::StreamOpen {
         node: node.into(),
         user: "admin".into(),

@@ -87,6 +87,9 @@ pub trait MachineAgent: Debug + Send + Sync + 'static {
     /// Returns the machine's build, whether it can be upgraded, and the state of its last upgrade attempt.
     async fn describe(&self) -> Result<pb::MachineDescription, MachineError>;
 
+    /// Returns the settings in effect. Unlike [`Self::describe`], it waits for neither the disk nor systemd.
+    async fn settings(&self) -> Result<Vec<pb::SettingReport>, MachineError>;
+
     /// Stores and verifies a binary. If it is staged already, `content` is not read. A failure leaves no file behind.
     async fn stage(
         &self,

@@ -153,8 +153,15 @@ async fn upload(mut content: ByteStream, to_agent: &FrameSender) -> Result<(), M
 #[async_trait::async_trait]
 impl MachineAgent for RemoteMachineAgent {
     async fn describe(&self) -> Result<pb::MachineDescription, MachineError> {
-        match self.call(Operation::Describe(pb::DescribeMachineRequest {})).await? {
+        match self.call(Operation::Describe(pb::DescribeMachineRequest { settings_only: false })).await? {
             Some(Response::Description(description)) => Ok(description),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    async fn settings(&self) -> Result<Vec<pb::SettingReport>, MachineError> {
+        match self.call(Operation::Describe(pb::DescribeMachineRequest { settings_only: true })).await? {
+            Some(Response::Description(description)) => Ok(description.settings),
             _ => Err(unexpected_response()),
         }
     }
@@ -234,6 +241,10 @@ async fn dispatch(
     let operation =
         request.operation.ok_or_else(|| MachineError::rejected("its hactl does not know this operation"))?;
     let mut chunks = match operation {
+        Operation::Describe(request) if request.settings_only => {
+            let settings = agent.settings().await?;
+            return Ok(Some(Response::Description(pb::MachineDescription { settings, ..Default::default() })));
+        }
         Operation::Describe(_) => return Ok(Some(Response::Description(agent.describe().await?))),
         Operation::Stage(request) => return Ok(Some(Response::Staged(agent.stage(request, uploaded(input)).await?))),
         Operation::Activate(pb::ActivateBinaryRequest { fence, sha256 }) => {

@@ -271,6 +271,10 @@ impl MachineAgent for FakeAgent {
         self.cluster.world().describe(&self.name)
     }
 
+    async fn settings(&self) -> Result<Vec<pb::SettingReport>, MachineError> {
+        Ok(self.describe().await?.settings)
+    }
+
     async fn stage(&self, request: pb::StageBinaryRequest, _: ByteStream) -> Result<pb::StagedBinary, MachineError> {
         let mut world = self.connect()?;
         let machine = world.machine(&self.name);
