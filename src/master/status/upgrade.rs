@@ -98,6 +98,9 @@ pub fn summary(upgrade: &UpgradeRecord) -> String {
         UpgradePhase::Rebalancing => "rebalancing the pods".to_owned(),
         UpgradePhase::Succeeded if is_reboot => format!("{done} of {total} machines rebooted"),
         _ if is_reboot => format!("the reboot stopped after {done} of {total} machines: {}", header.failure),
+        UpgradePhase::Reconfiguring | UpgradePhase::Succeeded if is_restart && total == 0 => {
+            "no available machine needed a restart".to_owned()
+        }
         UpgradePhase::Reconfiguring => format!("{done} of {total} machines restarted"),
         UpgradePhase::Succeeded if is_restart => format!("{done} of {total} machines restarted"),
         UpgradePhase::RolledBack | UpgradePhase::Failed | UpgradePhase::Dismissed if is_restart => {

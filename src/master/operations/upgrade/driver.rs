@@ -130,7 +130,7 @@ impl UpgradeDriver {
         // A sweep must neither repeat a failure nor replace its report.
         let may_sweep = self.swept_at.elapsed() >= SWEEP_INTERVAL
             && !matches!(last.phase, UpgradePhase::RolledBack | UpgradePhase::Failed)
-            && (!settings.is_empty() || last.operation == Operation::Restart);
+            && (!settings.is_empty() || !last.previous_settings.is_empty() || last.operation == Operation::Restart);
         if !has_changed && !may_sweep {
             return;
         }
@@ -150,6 +150,12 @@ impl UpgradeDriver {
         }
 
         let now = (self.leader.now)();
+        if machines.is_empty() && last.operation == Operation::Reboot {
+            // The reboot has applied the values, and its report stays. A sweep finds the machines that it missed.
+            let header = UpgradeHeader { settings, previous_settings: last.settings.clone(), ..last };
+            self.propose(record::update_command(&state, &header, &[], now)).await;
+            return;
+        }
         let header = UpgradeHeader {
             id: uuid::Uuid::new_v4().to_string(),
             epoch: view.epoch,

@@ -407,3 +407,16 @@ async fn a_setting_with_which_a_machine_does_not_return_is_undone() {
     let stored = crate::settings::read(&simulation.state()).expect("settings");
     assert_eq!(Vec::from_iter(stored.texts().keys().map(String::as_str)), ["event-ttl"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_reboot_that_has_applied_a_setting_keeps_its_report() {
+    let mut simulation = UpgradeSimulation::new(1).await;
+    simulation.reboot().await;
+    simulation.change_settings().await;
+    for machine in simulation.cluster.world().machines.values_mut() {
+        machine.log = Some("trace".to_owned());
+    }
+
+    simulation.run_until(|simulation| simulation.record().header.settings.contains_key("log")).await;
+    assert_eq!(report::summary(&simulation.record()), "3 of 3 machines rebooted");
+}
