@@ -13,7 +13,10 @@ use futures::future::LocalBoxFuture;
 
 /// Parses the command line of `hactl` and runs the command. Exits the process if the arguments are invalid.
 pub fn run() -> std::process::ExitCode {
-    run_command(cli::HactlCli::parse().run())
+    match cli::HactlCli::try_parse() {
+        Ok(parsed) => run_command(parsed.run()),
+        Err(error) => cli::suggest_cluster_command(error, std::env::args_os().nth(1).as_deref()).exit(),
+    }
 }
 
 /// Sets up the process, runs `command` on a new runtime, and prints its error as one line.

@@ -25,7 +25,10 @@ mod version;
 mod what_if;
 mod workload;
 
+use std::ffi::OsStr;
+
 use anyhow::{Context, Result};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, Parser, Subcommand};
 use futures::future::LocalBoxFuture;
 
@@ -127,6 +130,20 @@ enum TopLevelCommand {
     ManPages(completion::ManPagesArgs),
 }
 
+/// Adds a suggestion to the error for an unknown `first` argument that is a command of `hactl cluster` or of k3s.
+pub(crate) fn suggest_cluster_command(mut error: clap::Error, first: Option<&OsStr>) -> clap::Error {
+    let name = match first.and_then(OsStr::to_str) {
+        Some("server") => "init",
+        Some("agent") => "join",
+        Some(name) if cluster::ClusterCommand::has_subcommand(name) && !TopLevelCommand::has_subcommand(name) => name,
+        _ => return error,
+    };
+    if error.kind() == ErrorKind::InvalidSubcommand {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(format!("cluster {name}")));
+    }
+    error
+}
+
 impl HactlCli {
     /// Runs the selected subcommand and returns its error, if any.
     ///
@@ -196,5 +213,14 @@ mod tests {
     #[test]
     fn every_command_has_examples_that_parse() {
         super::examples::assert_valid(&super::HactlCli::command());
+    }
+
+    #[test]
+    fn a_misplaced_command_gets_a_suggestion() {
+        for (word, expected) in [("init", "init"), ("server", "init"), ("agent", "join"), ("status", "status")] {
+            let error = super::HactlCli::command().try_get_matches_from(["hactl", word]).expect_err(word);
+            let text = super::suggest_cluster_command(error, Some(super::OsStr::new(word))).to_string();
+            assert!(text.contains(&format!("'cluster {expected}'")), "{text}");
+        }
     }
 }
