@@ -5,6 +5,7 @@
 //! always with the warning that the machine must be off.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use objects::kinds::{AWAITING_BOOT, builtin};
@@ -112,18 +113,20 @@ impl OutageState {
     }
 
     fn remedy(self, state: &State, node: &str) -> String {
-        let local = format!("In a local cluster, run `hactl local start {node}`");
         match self {
             Self::NotReady => format!("See `kubectl describe node {node}`, and run `hactl doctor` on that machine"),
-            Self::KubeletSilent | Self::NoEvidence => format!(
+            Self::KubeletSilent | Self::NoEvidence => local_remedy(state, node).unwrap_or_else(|| {
                 "Start hactl on that machine (`systemctl restart hactl`), or check that it reaches the masters' API \
-                 (by default port 6443). {local}"
-            ),
+                 (by default port 6443)"
+                    .to_owned()
+            }),
             Self::Frozen => "Check its memory and storage, or reboot it".to_owned(),
             Self::Unreachable if failover::is_in_boot_grace(state, node) => {
                 format!("Start the machine. To stop waiting, run `kubectl annotate node {node} {AWAITING_BOOT}-`")
             }
-            Self::Unreachable => format!("Start the machine, or repair its network. {local}"),
+            Self::Unreachable => {
+                local_remedy(state, node).unwrap_or_else(|| "Start the machine, or repair its network".to_owned())
+            }
             Self::OutOfService => format!("When the machine is back, run {}", untaint_command(node)),
         }
     }
@@ -135,6 +138,14 @@ impl OutageState {
             Self::KubeletSilent | Self::NoEvidence | Self::Frozen | Self::Unreachable => Code::NodeUnreachable,
         }
     }
+}
+
+/// Returns how to start a node of `hactl local`, which has a loopback address. `None` for any other or a damaged Node.
+fn local_remedy(state: &State, node: &str) -> Option<String> {
+    let object = record::parse(state.get(&Key::node(node))?).ok()?;
+    let primary = json::items(&object, "status.addresses").first()?;
+    let address = json::text(primary, "address").parse::<IpAddr>().ok()?;
+    address.is_loopback().then(|| format!("Start the node. In a local cluster, run `hactl local start {node}`"))
 }
 
 fn has_ready_node(state: &State) -> bool {

@@ -221,3 +221,17 @@ fn the_status_names_a_replacement_that_a_quota_rejects() {
     let blocked = Vec::from_iter(node.consequences.into_iter().map(|problem| problem.subject));
     assert_eq!(blocked, ["plain", "web"].map(|name| Subject::object("Deployment", "default", name)));
 }
+
+#[test]
+fn only_a_node_of_a_local_cluster_gets_the_local_remedy() {
+    for (address, is_local) in [("127.0.0.1", true), ("192.0.2.1", false)] {
+        let mut world = cluster();
+        let key = Key::node("node-1");
+        let addresses = json!([{"type": "InternalIP", "address": address}]);
+        world.put(&with(world.object(&key), "status.addresses", addresses), &key);
+        world.silence("node-1", true);
+
+        let problem = crate::node::outage::problems_of(&world.state, "node-1").remove(0);
+        assert_eq!(problem.remedy.contains("hactl local start node-1"), is_local, "{problem}");
+    }
+}
