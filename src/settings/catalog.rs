@@ -181,7 +181,7 @@ pub fn find(key: &str) -> Option<&'static SettingDefinition> {
 }
 
 /// Returns the name of a setting that `unknown` may be a misspelling of.
-pub fn similar_name(unknown: &str) -> Option<&'static str> {
+fn similar_name(unknown: &str) -> Option<&'static str> {
     let letters = |name: &str| -> String { name.to_lowercase().chars().filter(char::is_ascii_alphanumeric).collect() };
     let wanted = letters(unknown);
     definitions()
@@ -190,6 +190,13 @@ pub fn similar_name(unknown: &str) -> Option<&'static str> {
         .filter(|(_, known)| known.starts_with(&wanted) || wanted.starts_with(known))
         .min_by_key(|(_, known)| known.len().abs_diff(wanted.len()))
         .map(|(name, _)| name)
+}
+
+impl Error {
+    /// Creates the error for a name that is no setting.
+    pub fn unknown(name: &str) -> Self {
+        Self::Unknown { name: name.to_owned(), similar: similar_name(name) }
+    }
 }
 
 /// Implements [`setting!`](crate::setting), which checks at compile time that `field` exists.

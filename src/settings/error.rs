@@ -41,11 +41,6 @@ pub enum Error {
 }
 
 impl Error {
-    /// Creates the error for a name that is no setting.
-    pub fn unknown(name: &str) -> Self {
-        Self::Unknown { name: name.to_owned(), similar: crate::similar_name(name) }
-    }
-
     /// Returns the name of the setting, which is empty for [`Error::Definition`].
     pub fn name(&self) -> &str {
         match self {

@@ -13,7 +13,7 @@ pub mod network;
 mod rules;
 pub mod units;
 
-pub use catalog::{Scope, SettingDefinition, definition_of_field, definitions, find, similar_name};
+pub use catalog::{Scope, SettingDefinition, definition_of_field, definitions, find};
 pub use cluster::{ClusterSettings, NAME, NAMESPACE, with_restart_texts};
 pub use error::Error;
 pub use fields::Settings;
