@@ -123,6 +123,9 @@ impl ClusterSettings {
 
         let keeps_cloud = (self.pod_network == "cloud") == (old.pod_network == "cloud");
         require(keeps_cloud, setting!(pod_network), "cannot be changed to or from cloud")?;
+        let is_omitted = !self.texts.contains_key(setting!(pod_network).name);
+        let rule = "cannot be left out while it is wireguard, because that would end the encryption: name a mode";
+        require(!is_omitted || old.pod_network != "wireguard", setting!(pod_network), rule)?;
 
         let rule = "= 0 would let no node start a pod; use at least 1, or `kubectl cordon`";
         require(self.max_pods > 0 || old.max_pods == 0, setting!(max_pods), rule)?;
@@ -223,6 +226,14 @@ mod tests {
             assert!(parse(pairs).check_change(&parse(pairs)).is_ok(), "{pairs}");
         }
         assert!(parse("eviction-hard-disk=50%").check_change(&parse("")).is_ok());
+    }
+
+    #[test]
+    fn encryption_ends_only_on_request() {
+        let parse = |pairs: &str| ClusterSettings::parse(&map(pairs)).expect(pairs);
+        let encrypted = parse("pod-network=wireguard");
+        assert!(parse("event-ttl=5m").check_change(&encrypted).is_err());
+        assert!(parse("pod-network=auto").check_change(&encrypted).is_ok());
     }
 
     #[test]
