@@ -99,6 +99,8 @@ async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space()
     assert!(behind.contains("full disk"), "{behind}");
 
     small.heal(FULL).expect("healed");
+    // Until it has caught up, its backlog can still grow old enough to end its readiness again.
+    eventually_async("it catches up", async || get(&local, "master-1", "/api/v1/configmaps").await).await;
     local.serves("master-1").await;
     eventually("its disk is no longer reported", || local.cluster_status().check_absent(Code::DiskFull));
     create(&local, "master-1", "afterwards", "1").await.expect("create");
