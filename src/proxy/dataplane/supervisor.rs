@@ -482,12 +482,18 @@ impl DataplaneConnection {
         let view = channels.view.borrow().clone();
         let node_ports = channels.node_ports.borrow().clone();
         let old = std::mem::replace(&mut self.view, view.clone());
+        let view = blocking(move || view.update_since(&old)).await;
+
+        // A borrow lasts to the end of its statement, and a second one of its channel deadlocks with a waiting writer.
+        let feed_is_current = *channels.feed_is_current.borrow();
+        let rules_are_pending = !matches!(*channels.link.pod_network.borrow(), Some(Ok(_)));
+        let is_starting = !channels.link.starting_pods.borrow().is_empty();
         let update = SupervisorMessage {
-            view: blocking(move || view.update_since(&old)).await,
+            view,
             node_ports: protocol::diff_node_ports(&self.node_ports, &node_ports),
-            feed_is_current: *channels.feed_is_current.borrow(),
-            rules_are_pending: !matches!(*channels.link.pod_network.borrow(), Some(Ok(_))),
-            is_starting: !channels.link.starting_pods.borrow().is_empty(),
+            feed_is_current,
+            rules_are_pending,
+            is_starting,
             has_ipv6: has_ipv6(&channels.link),
             mtu: channels.link.pod_mtu(),
             collect_requests,
