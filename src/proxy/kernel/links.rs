@@ -21,7 +21,7 @@ use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags};
 use rtnetlink::packet_route::link::{InfoBridgePort, InfoPortData, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::neighbour::NeighbourFlags;
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteMetric};
 use rtnetlink::{Handle, LinkBridgePort, LinkUnspec, LinkVxlan, LinkWireguard, MulticastGroup, RouteMessageBuilder};
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
@@ -73,6 +73,11 @@ fn destination(route: &RouteMessage) -> Option<IpNet> {
 
 fn preferred_source(route: &RouteMessage) -> Option<IpAddr> {
     attribute!(route.attributes, RouteAttribute::PrefSource(address) => address).and_then(ip_address)
+}
+
+fn route_mtu(route: &RouteMessage) -> Option<u32> {
+    let metrics = attribute!(route.attributes, RouteAttribute::Metrics(metrics) => metrics)?;
+    attribute!(metrics, RouteMetric::Mtu(mtu) => *mtu)
 }
 
 fn has_gateway(route: &RouteMessage) -> bool {
@@ -434,6 +439,7 @@ impl PodRouteReconciler {
     ) -> Vec<String> {
         let local = own.address(self.family());
         let uplink = local.and_then(|local| snapshot.uplink(local)).map(|link| link.header.index);
+        let pod_mtu = self.inner_mtu(snapshot, self.node_address);
         let ours = snapshot.routes.iter().filter(|route| is_ours(route, self.config.pods));
         let mut current = BTreeMap::from_iter(ours.filter_map(|route| Some((destination(route)?, route))));
 
@@ -444,11 +450,15 @@ impl PodRouteReconciler {
             let Some(link) = link else { continue };
             // The kernel would prefer a temporary IPv6 address, which other nodes do not know.
             let source = if peer.tunnelled { None } else { local.filter(IpAddr::is_ipv6) };
-            let found = current.remove(subnet).map(|route| (interface(route), preferred_source(route)));
-            let is_current = found == Some((Some(link), source)) && self.applied.1.get(subnet) == Some(peer);
-            if !is_current && let Err(error) = self.add_route(*subnet, peer, link, source).await {
+            // After reassembly on the bridge, the kernel may fragment a packet anew to the route's MTU. The other node
+            // drops IPv6 fragments that exceed the pods' MTU.
+            let mtu = (!peer.tunnelled && self.family() == IpFamily::V6).then_some(pod_mtu);
+            let found =
+                current.remove(subnet).map(|route| (interface(route), preferred_source(route), route_mtu(route)));
+            let is_current = found == Some((Some(link), source, mtu)) && self.applied.1.get(subnet) == Some(peer);
+            if !is_current && let Err(error) = self.add_route(*subnet, peer, link, source, mtu).await {
                 unreachable.push(format!("no route to {subnet} through {}: {error}", peer.machine));
-            } else if peer.tunnelled && found.is_some_and(|(old, _)| old == uplink) {
+            } else if peer.tunnelled && found.is_some_and(|(old, ..)| old == uplink) {
                 moved_to_tunnel.insert(*subnet);
             }
         }
@@ -631,6 +641,7 @@ impl PodRouteReconciler {
         peer: &PodNetworkPeer,
         link: u32,
         source: Option<IpAddr>,
+        mtu: Option<u32>,
     ) -> Result<(), BoxError> {
         let route = route_to(subnet, link, source)?;
         let route = match self.config.mode {
@@ -651,7 +662,11 @@ impl PodRouteReconciler {
                 route.gateway(next_hop)?.onlink()
             }
         };
-        Ok(self.netlink.handle.route().add(route.build()).replace().execute().await?)
+        let mut route = route.build();
+        if let Some(mtu) = mtu {
+            route.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
+        }
+        Ok(self.netlink.handle.route().add(route).replace().execute().await?)
     }
 }
 
@@ -738,6 +753,7 @@ mod tests {
                 }
                 shell("ip route get fd00:244::2 | grep 'dev hbenchn0 .*src fd00:244::1 '")?;
                 shell("ip route get fd00:244:0:1::2 | grep 'via fd01::2 dev eth0 .*src fd01::1 '")?;
+                shell("ip -6 route show fd00:244:0:1::/64 | grep 'mtu 1450 '")?;
                 shell("ip route get fd00:244:0:2::2 | grep 'dev hbencht .*src fd00:244:: '")?;
                 shell("ip route get fd00:244:0:3::2 | grep 'dev hbencht6 .*src fd00:244:: '")?;
                 shell("ip route get fd00:96::a | grep 'src fd01::1 '")?;
