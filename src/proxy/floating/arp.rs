@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::packet::{BROADCAST, PADDING_BYTES, Packet, REPLY};
+use super::packet::{BROADCAST, PADDING_BYTES, Packet, REPLY, REQUEST};
 
 /// The EtherType, followed by the ARP header for IPv4 over Ethernet up to the low byte of the operation.
 const ARP: [u8; 9] = [8, 6, 0, 1, 8, 0, 6, 4, 0];
@@ -28,6 +28,11 @@ pub fn encode(packet: &Packet, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
 /// Parses an Ethernet frame. Missing padding counts as zeros.
 pub fn decode(frame: &[u8]) -> Option<Packet> {
     let (&operation, rest) = frame.get(12..)?.strip_prefix(&ARP)?.split_first()?;
+    // Other operations change no client's cache, and may pass a provider's filter, so they must not claim an address.
+    if operation != REQUEST && operation != REPLY {
+        return None;
+    }
+
     let party = |at: usize| {
         Some((*rest.get(at..)?.first_chunk::<6>()?, IpAddr::from(*rest.get(at + 6..)?.first_chunk::<4>()?)))
     };

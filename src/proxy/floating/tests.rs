@@ -611,3 +611,25 @@ fn machines_whose_keys_differ_agree_on_one_holder() {
     }
     assert!(elections.iter().any(Election::is_holding));
 }
+
+#[test]
+fn only_an_arp_request_or_reply_can_claim_an_address() {
+    for operation in 0..=u8::MAX {
+        let probe = Packet::broadcast(TAG, mac(0), ADDRESS, Message::Probe(None));
+        let frame = encode(&Packet { operation, sender: (mac(0), ADDRESS), ..probe }).unwrap();
+        assert_eq!(decode(&frame).is_some(), matches!(operation, 1 | 2), "operation {operation}");
+    }
+}
+
+#[test]
+fn a_stranger_that_cannot_forge_the_address_does_not_displace_its_holder() {
+    let candidate = Candidate { priority: 200, ..HEALTHY };
+    let tentative = Announcement { candidate, interval: MIN_INTERVAL, is_tentative: true, is_new: false };
+    for forged in [Message::Announcement(tentative), Message::Confirmation, Message::Probe(Some(200))] {
+        let now = Instant::now();
+        let mut election = Election::new(mac(1), HEALTHY, 0, now);
+        election.resume(now);
+        election.handle_unsigned(mac(0), forged, now);
+        assert!(election.is_holding(), "{forged:?}");
+    }
+}
