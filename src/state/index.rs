@@ -61,7 +61,7 @@ impl State {
     /// Updates only the secondary index entries that differ. Most changes affect only status and touch no entry.
     fn update_index(&mut self, key: &SharedKey, old: Option<&RecordHeader>, new: Option<&RecordHeader>) {
         if let (Some(old), Some(new)) = (old, new)
-            && has_same_index_keys(old, new)
+            && has_same_index_keys(key, old, new)
         {
             return;
         }
@@ -158,8 +158,8 @@ pub(crate) fn history_size(event: &ChangeEvent) -> u64 {
     OVERHEAD_BYTES + event.old.as_deref().map_or(0, size)
 }
 
-/// A hashed secondary index key: an object's UID, an owner, its node, a label, the label that its selector requires, or
-/// a PersistentVolumeClaim that it names.
+/// A hashed secondary index key: an object's UID, an owner, its node, a label, the label that its selector requires, a
+/// PersistentVolumeClaim that it names, or its being a load balancer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SecondaryIndexKey(u64);
 
@@ -199,10 +199,18 @@ impl SecondaryIndexKey {
     pub fn too_many_claims(namespace: &str) -> Self {
         Self(hash::index_key(b'm', &[namespace]))
     }
+
+    /// Returns the index key of the Services of type LoadBalancer.
+    pub fn load_balancer() -> Self {
+        Self(hash::index_key(b'b', &[LOAD_BALANCER]))
+    }
 }
 
 /// Header field of objects that select others by label: one `name=value` label that the selector requires, or `""`.
 const SELECTOR: &str = "selector";
+/// Header field of Services: their type.
+const SERVICE_TYPE: &str = "spec.type";
+const LOAD_BALANCER: &str = "LoadBalancer";
 /// Header field of pods: the names of their PersistentVolumeClaims, separated by commas.
 const VOLUME_CLAIMS: &str = "volume-claims";
 /// Maximum number of index entries for the claims of one pod, which can name any number of them.
@@ -248,7 +256,15 @@ fn index_keys(key: &Key, header: &RecordHeader) -> Vec<SecondaryIndexKey> {
     } else {
         all.extend(volume_claims(header).map(|name| SecondaryIndexKey::volume_claim(namespace, name)));
     }
+    if is_load_balancer(key, header) {
+        all.push(SecondaryIndexKey::load_balancer());
+    }
     all
+}
+
+/// Returns whether the object is a Service of type LoadBalancer.
+pub(crate) fn is_load_balancer(key: &Key, header: &RecordHeader) -> bool {
+    key.group.is_empty() && key.resource == "services" && header.fields.get(SERVICE_TYPE) == Some(LOAD_BALANCER)
 }
 
 /// Iterates over the names of a pod's PersistentVolumeClaims.
@@ -257,10 +273,11 @@ pub(crate) fn volume_claims(header: &RecordHeader) -> impl Iterator<Item = &str>
 }
 
 /// Returns whether two versions of an object have the same index keys, without computing the hashes.
-fn has_same_index_keys(old: &RecordHeader, new: &RecordHeader) -> bool {
+fn has_same_index_keys(key: &Key, old: &RecordHeader, new: &RecordHeader) -> bool {
     old.uid == new.uid
         && old.node == new.node
         && old.labels == new.labels
+        && is_load_balancer(key, old) == is_load_balancer(key, new)
         && old.fields.get(SELECTOR) == new.fields.get(SELECTOR)
         && old.fields.get(VOLUME_CLAIMS) == new.fields.get(VOLUME_CLAIMS)
         && old.owners.iter().map(|owner| &owner.uid).eq(new.owners.iter().map(|owner| &owner.uid))

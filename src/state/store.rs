@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use crate::index::{SecondaryIndex, SecondaryIndexKey, keys, keys_from, volume_claims};
+use crate::index::{SecondaryIndex, SecondaryIndexKey, is_load_balancer, keys, keys_from, volume_claims};
 use crate::key::{BorrowedObjectKey, SharedKey};
 use crate::namespace_quota::{QuotaUsageTotals, QuotasByNamespace};
 use crate::outcomes::{OutcomeIndex, OutcomeTable};
@@ -273,6 +273,12 @@ impl State {
         self.lookup_index(SecondaryIndexKey::node(node))
             .filter(move |(_, record)| record.header.node == node)
             .map(|(key, _)| key)
+    }
+
+    /// Iterates over the Services of type LoadBalancer of all namespaces, in key order, without visiting the others.
+    pub fn load_balancers(&self) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
+        self.lookup_index(SecondaryIndexKey::load_balancer())
+            .filter(|(key, record)| is_load_balancer(key, &record.header))
     }
 
     /// Iterates over the pods in any phase that name this PersistentVolumeClaim, in key order. The namespace is scanned

@@ -271,7 +271,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let mut holders = BTreeMap::new();
     let mut services = Vec::new();
     let mut requested = BTreeSet::new();
-    for (key, current) in state.list("", "services", None).filter(|(_, service)| is_load_balancer(service)) {
+    for (key, current) in state.load_balancers() {
         let service: Service = record::decode(current)?;
         let published = network::load_balancer_ingress(&service).iter();
         let held = PerFamily::<IpAddr>::from_iter(published.filter_map(|point| text(&point.ip).parse::<IpAddr>().ok()));

@@ -215,7 +215,7 @@ fn is_published(service: &Record) -> bool {
 }
 
 fn published(state: &State) -> impl Iterator<Item = Key> {
-    state.list("", "services", None).filter(|(_, service)| is_published(service)).map(|(key, _)| key.clone())
+    state.load_balancers().filter(|(_, service)| may_have_ports(service)).map(|(key, _)| key.clone())
 }
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {

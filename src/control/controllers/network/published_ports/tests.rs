@@ -182,3 +182,17 @@ fn a_new_service_costs_the_same_beside_many_others() {
     }
     assert!(costs[19] < costs[1] + 18, "{costs:?}");
 }
+
+#[test]
+fn a_change_of_a_node_visits_only_load_balancers() {
+    let mut world = world();
+    let services = Vec::from_iter((0..20).map(|index| {
+        world.create("", "services", named(&format!("plain-{index}"), json!({"ports": port_list(&[5432])})))
+    }));
+    world.change(&services[0], "spec.type", json!("LoadBalancer"));
+    world.settle();
+
+    let before = state::visits::count();
+    assert_eq!(Vec::from_iter(published(&world.state)), services[..1]);
+    assert!(state::visits::count() - before < 10);
+}
