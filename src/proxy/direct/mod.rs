@@ -16,8 +16,10 @@ mod selector;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
+use nix::errno::Errno;
 use objects::ip::IpFamily;
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
@@ -146,10 +148,34 @@ fn open_sender(own: IpAddr) -> io::Result<Socket> {
 }
 
 /// Opens a packet socket for all interfaces. It has the same system calls as a UDP socket.
+///
+/// It is bound to all protocols, because its filter then runs before the IP stack. Recent kernels serve a socket for
+/// one protocol after the IP stack, which must then clone every packet. A probe arrives twice on a bridge or a bond.
 fn open_receiver(family: IpFamily) -> io::Result<UdpSocket> {
-    let protocol = i32::from(packet::ether_type(family).to_be());
-    let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), Some(protocol.into()))?;
+    // Without a protocol, it receives nothing until it is bound.
+    let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None)?;
     socket.attach_filter(&packet::filter(family))?;
+    let fd = socket.as_raw_fd();
+
+    let enabled: libc::c_int = 1;
+    let length = size_of_val(&enabled) as libc::socklen_t;
+    // SAFETY: the pointer and the length are those of `enabled`.
+    Errno::result(unsafe {
+        libc::setsockopt(fd, libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, (&raw const enabled).cast(), length)
+    })?;
+
+    let address = libc::sockaddr_ll {
+        sll_family: libc::AF_PACKET as u16,
+        sll_protocol: (libc::ETH_P_ALL as u16).to_be(),
+        sll_ifindex: 0,
+        sll_hatype: 0,
+        sll_pkttype: 0,
+        sll_halen: 0,
+        sll_addr: [0; 8],
+    };
+    let length = size_of_val(&address) as libc::socklen_t;
+    // SAFETY: the pointer and the length are those of `address`.
+    Errno::result(unsafe { libc::bind(fd, (&raw const address).cast(), length) })?;
     UdpSocket::from_std(socket.into())
 }
 

@@ -13,6 +13,8 @@ use crate::reachability::PORT;
 const UDP: u8 = 17;
 const HOP_LIMIT: u8 = 64;
 const DATAGRAM_BYTES: u8 = 18;
+/// The offset from which a BPF program loads a packet's Ethernet type.
+const ETHER_TYPE_OFFSET: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_PROTOCOL) as u32;
 
 /// A request or its response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -77,7 +79,7 @@ pub fn decode(packet: &[u8], own: IpAddr) -> Option<(IpAddr, Probe)> {
 }
 
 /// Returns the Ethernet type of a family's packets.
-pub fn ether_type(family: IpFamily) -> u16 {
+fn ether_type(family: IpFamily) -> u16 {
     match family {
         IpFamily::V4 => libc::ETH_P_IP as u16,
         IpFamily::V6 => libc::ETH_P_IPV6 as u16,
@@ -95,7 +97,7 @@ pub fn vxlan_headers(vni: u32, from: IpAddr, to: IpAddr, family: IpFamily) -> Ve
 }
 
 /// Returns the BPF program that passes only UDP to the probes' port from an address that ends in 0, as no pod's does.
-pub fn filter(family: IpFamily) -> [SockFilter; 8] {
+pub fn filter(family: IpFamily) -> [SockFilter; 10] {
     use libc::{BPF_ABS, BPF_B, BPF_H, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET};
     let load = |size: u32, ipv4_offset: u32, ipv6_offset: u32| {
         let offset = if family == IpFamily::V4 { ipv4_offset } else { ipv6_offset };
@@ -104,6 +106,8 @@ pub fn filter(family: IpFamily) -> [SockFilter; 8] {
     let skip_unless = |value: u32, count: u8| SockFilter::new((BPF_JMP | BPF_JEQ) as u16, 0, count, value);
     let keep = |bytes: u32| SockFilter::new(BPF_RET as u16, 0, 0, bytes);
     [
+        load(BPF_H, ETHER_TYPE_OFFSET, ETHER_TYPE_OFFSET),
+        skip_unless(ether_type(family).into(), 7),
         load(BPF_B, 9, 6),
         skip_unless(UDP.into(), 5),
         load(BPF_B, 15, 23),
