@@ -1,4 +1,5 @@
 # Pod traffic between two nodes arrives completely and with its source address, and only encrypted packets carry it.
+# That also holds after a change to VXLAN and back, which restarts no pod.
 # Both nodes need the VM's kernel, so the second is a network namespace of the VM with a Docker daemon of its own.
 SECOND=203.0.113.2
 BYTES=1048576
@@ -52,12 +53,31 @@ END
 counted() { vm nft list counter netdev lab "$1" | sed -n 's/.* bytes //p'; }
 
 download="nsenter --net --target \$(pgrep -nfx '(sh -c )?sleep 86400') curl -sS $server:8080/file"
-expect "bytes that the client has received" "$(vm "$download | wc -c")" $BYTES
+# COUNTER: the one that must see the whole file.
+transfer() {
+    quietly vm nft reset counters table netdev lab
+    expect "bytes that the client has received" "$(vm "$download | wc -c")" $BYTES
+    local bytes
+    bytes=$(counted "$1")
+    [ "$bytes" -gt $BYTES ] || fail "the link has carried only $bytes $1 bytes"
+    say "$1 bytes on the link: $bytes"
+    [ "$1" = clear ] || expect "clear bytes of the pods on the link" "$(counted clear)" 0
+}
+transfer encrypted
 await "the server has seen the client's address" has_logged server "^$client:"
-encrypted=$(counted encrypted)
-[ "$encrypted" -gt $BYTES ] || fail "WireGuard has carried only $encrypted bytes"
-say "encrypted bytes on the link: $encrypted"
-expect "clear bytes of the pods on the link" "$(counted clear)" 0
+
+# MODE: also the type of its interface.
+change_to() {
+    for name in vm second; do await "the node $name is Ready" is_ready node/$name; done
+    quietly m1 hactl settings set "pod-network=$1"
+    await "both nodes use $1" vm "ip -o link show type $1 | grep UP; ip -n second -o link show type $1 | grep UP"
+    await "the client reaches the server" vm "$download --head --max-time 20"
+}
+change_to vxlan
+transfer clear
+change_to wireguard
+transfer encrypted
+for name in server client; do expect "restarts of $name" "$(restarts $name)" 0; done
 
 delete_pods
 vm systemctl stop second.slice
