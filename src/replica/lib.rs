@@ -130,6 +130,13 @@ impl Replica {
         StoreWatchCursor::new(self.clone(), filter, after)
     }
 
+    /// Waits until an object that matches `filter` may have changed after the revision `after`. Other writes do not
+    /// wake the caller. Cancel-safe.
+    pub async fn changed(&self, filter: WatchFilter, after: Revision) {
+        // The only error is a compacted history, which may have held such a change.
+        let _ = self.watch(filter, after).next().await;
+    }
+
     pub(crate) fn hub(&self) -> &WatchNotificationHub {
         self.0.hub()
     }
@@ -139,7 +146,8 @@ impl Replica {
         self.0.applied()
     }
 
-    /// Subscribes like [`Self::applied`], for a background loop that need not be woken for every write.
+    /// Subscribes like [`Self::applied`], for a background loop that reads many kinds but need not be woken for every
+    /// write. A loop that reads few objects uses [`Self::changed`].
     pub fn applied_rate_limited(&self) -> RevisionReceiver {
         RevisionReceiver::new(self.applied())
     }

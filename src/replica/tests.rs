@@ -58,6 +58,25 @@ fn revisions(batch: Option<WatchEventBatch>) -> Vec<u64> {
 }
 
 #[tokio::test]
+async fn changed_waits_for_its_object_or_for_the_loss_of_history() {
+    let replica = seeded_replica().await;
+    let has_changed = |key: Key, after: u64| {
+        let changed = pin!(replica.changed(WatchFilter::object(&key), after));
+        changed.poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    };
+    let revision = propose(&replica, vec![pod("a", "web", "", 1)]).await;
+    assert!(has_changed(Key::namespace("a"), 0));
+    assert!(has_changed(Key::new("", "pods", "a", "web"), 0));
+    assert!(!has_changed(Key::new("", "pods", "a", "web"), revision));
+    assert!(!has_changed(Key::new("", "pods", "a", "other"), 0));
+    assert!(!has_changed(Key::new("", "pods", "b", "web"), 0));
+
+    let compact = StoreTransactionOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) };
+    propose(&replica, vec![compact]).await;
+    assert!(has_changed(Key::new("", "pods", "b", "web"), 0));
+}
+
+#[tokio::test]
 async fn proposals_apply_at_once_and_in_order() {
     let replica = seeded_replica().await;
     let mut applied = replica.applied();

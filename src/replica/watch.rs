@@ -15,7 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use state::{ChangeEvent, CompactedError, Record, Revision, State, WatchTopic};
+use state::{ChangeEvent, CompactedError, Key, Record, Revision, State, WatchTopic};
 
 use crate::Replica;
 use crate::hub::WatchTopicSubscription;
@@ -48,6 +48,12 @@ impl WatchFilter {
     /// Creates a watch filter that matches all objects of a resource.
     pub fn resource(group: impl Into<String>, resource: impl Into<String>) -> Self {
         Self { group: group.into(), resource: resource.into(), ..Self::default() }
+    }
+
+    /// Creates a watch filter that matches one object.
+    pub fn object(key: &Key) -> Self {
+        let resource = Self::resource(key.group.as_str(), key.resource.as_str());
+        resource.in_namespace(key.namespace.as_str()).named(key.name.as_str())
     }
 
     /// Narrows the watch filter to one namespace.

@@ -36,6 +36,7 @@ use control::network::gateway;
 use control::object::event::{self, EventSpec};
 use control::object::record;
 use control::{ReconcileContext, Services, WriteBatch};
+use replica::watch::WatchFilter;
 use replica::{Replica, Term};
 use rpc::pb;
 use state::{Key, Revision, State};
@@ -48,6 +49,7 @@ use crate::config::Config;
 use crate::leader::LeaderContext;
 use crate::server::request::require_node;
 use crate::sessions::{QuotaTier, SessionManager, WriteClass};
+use crate::storage::records;
 pub use compile::secrets::SecretChecks;
 use compile::{FeedCompiler, FeedWarning};
 pub(crate) use items::is_routable;
@@ -182,13 +184,19 @@ impl FeedPublisher {
     /// Writes statuses and records of claims in `term`, once the cluster has Gateway API or an Ingress.
     pub async fn write_statuses(self: Arc<Self>, leader: LeaderContext, term: Term) {
         let definition = gateway::class::definition();
-        let mut applied = self.replica.applied_rate_limited();
         let has_ingress =
             |state: &state::State| state.list(control::network::GROUP, "ingresses", None).next().is_some();
         let is_needed = |state: &state::State| state.get(&definition).is_some() || has_ingress(state);
-        while !is_needed(&self.replica.local_state()) {
-            if applied.changed().await.is_err() {
-                return;
+        loop {
+            let state = self.replica.local_state();
+            if is_needed(&state) {
+                break;
+            }
+            let revision = state.revision();
+            drop(state);
+            tokio::select! {
+                () = self.replica.changed(WatchFilter::object(&definition), revision) => {}
+                () = self.replica.changed(WatchFilter::resource(control::network::GROUP, "ingresses"), revision) => {}
             }
         }
 
@@ -217,8 +225,15 @@ impl FeedPublisher {
         let settings = self.settings.borrow().clone();
         let mut applied = self.replica.applied_rate_limited();
         loop {
-            self.config.virtual_ip_key.send_replace(election_keys::for_virtual_ip(&settings));
-            if applied.changed().await.is_err() {
+            let revision = self.replica.local_state().revision();
+            let key = election_keys::for_virtual_ip(&settings);
+            let has_key = !key.is_empty();
+            self.config.virtual_ip_key.send_replace(key);
+
+            // A missing encryption key arrives without a change of its record, so every write is a reason to retry.
+            if has_key {
+                self.replica.changed(records::active_key_filter(), revision).await;
+            } else if applied.changed().await.is_err() {
                 return;
             }
         }

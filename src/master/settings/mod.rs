@@ -22,6 +22,7 @@ use ::settings::ClusterSettings;
 use control::cluster_settings;
 use control::object::record;
 use replica::Replica;
+use replica::watch::WatchFilter;
 use state::State;
 use tokio::sync::watch;
 
@@ -120,25 +121,18 @@ impl Channel {
         }
     }
 
-    /// Publishes every change of the ConfigMap until the replica stops.
+    /// Publishes every change of the ConfigMap until the future is dropped.
     pub(crate) async fn follow(self, replica: Replica) {
         catch_up(&replica).await;
         let key = cluster_settings::key();
-        let mut applied = replica.applied_rate_limited();
-        let mut published = None;
         loop {
             let state = replica.local_state();
-            let revision = state.get(&key).map(|stored| stored.revision);
-            if revision != published {
-                if let Some(stored) = read(&state) {
-                    self.publish(stored);
-                }
-                published = revision;
+            if let Some(stored) = read(&state) {
+                self.publish(stored);
             }
+            let revision = state.revision();
             drop(state);
-            if applied.changed().await.is_err() {
-                return;
-            }
+            replica.changed(WatchFilter::object(&key), revision).await;
         }
     }
 }

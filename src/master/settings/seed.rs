@@ -8,6 +8,7 @@ use control::cluster_settings;
 use control::object::record;
 use jiff::Timestamp;
 use objects::{ServedKindSet, meta};
+use replica::watch::WatchFilter;
 use replica::{Replica, Term};
 use serde_json::json;
 use state::{Command, CommandRejection, Key, Precondition, State, StoreTransactionOp};
@@ -57,11 +58,10 @@ fn failed(cause: impl std::fmt::Display) -> Error {
     Error::Invalid(format!("failed to store the cluster's settings: {cause}"))
 }
 
-/// Stores the leader's settings in effect whenever the cluster has none. Returns when the replica stops.
+/// Stores the leader's settings in effect whenever the cluster has none. Returns only if that fails.
 pub(crate) async fn run(channel: Channel, replica: Replica, term: Term) -> Result<(), Error> {
     let key = cluster_settings::key();
     let namespace = Key::namespace(key.namespace.as_str());
-    let mut applied = replica.applied_rate_limited();
     loop {
         let state = replica.local_state();
         if state.get(&key).is_none() && state.get(&namespace).is_some() {
@@ -72,9 +72,11 @@ pub(crate) async fn run(channel: Channel, replica: Replica, term: Term) -> Resul
                 Some(rejection) => return Err(failed(format!("{rejection:?}"))),
             }
         }
+        let revision = state.revision();
         drop(state);
-        if applied.changed().await.is_err() {
-            return Ok(());
+        tokio::select! {
+            () = replica.changed(WatchFilter::object(&key), revision) => {}
+            () = replica.changed(WatchFilter::object(&namespace), revision) => {}
         }
     }
 }

@@ -247,8 +247,12 @@ fn recovery_key() -> Key {
 
 /// Returns a watch filter that matches changes of the recovery key.
 pub fn recovery_key_filter() -> replica::watch::WatchFilter {
-    let key = recovery_key();
-    replica::watch::WatchFilter::resource(key.group, key.resource).named(key.name)
+    replica::watch::WatchFilter::object(&recovery_key())
+}
+
+/// Returns the watch filter for the record that names the active encryption key.
+pub fn active_key_filter() -> replica::watch::WatchFilter {
+    replica::watch::WatchFilter::object(&active_key_key())
 }
 
 /// Returns the keys that protect snapshot files, or `None` if the cluster has no recovery key.

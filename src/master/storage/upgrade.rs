@@ -298,9 +298,7 @@ pub fn update_command(
 
 /// Waits until the record is written after the revision `after`. It may return early.
 pub async fn changed(replica: &Replica, after: Revision) {
-    if let Err(error) = replica.watch(WatchFilter::resource(GROUP, HEADERS), after).next().await {
-        tracing::debug!(%error, "the watch of the upgrade record fell behind");
-    }
+    replica.changed(WatchFilter::resource(GROUP, HEADERS), after).await;
 }
 
 /// Returns a message as one line of limited length.

@@ -228,12 +228,9 @@ impl Saver {
             let message = "saves no automatic snapshots, because the cluster has no recovery key";
             let remedy = "Create one with `hactl cluster recovery-key rotate`, or set `snapshot-interval=off`";
             self.health.raise(Check::Snapshots, Problem::new(Code::SnapshotsFailing, message, remedy));
-            let mut changes = self.replica.watch(records::recovery_key_filter(), state.revision());
+            let revision = state.revision();
             drop(state);
-            if changes.next().await.is_err() {
-                // The watch fell behind compaction, or the replica is stopping.
-                tokio::time::sleep(MIN_ATTEMPT_INTERVAL).await;
-            }
+            self.replica.changed(records::recovery_key_filter(), revision).await;
         }
     }
 
