@@ -718,12 +718,12 @@ impl RaftMemberHandle {
 impl RaftInstance {
     /// Waits until a write to the log or the state fails, or a task or writer thread ends, and returns the reason.
     pub(crate) async fn failure(&self) -> String {
-        let mut metrics = self.raft.metrics();
+        let metrics = self.raft.metrics();
         tokio::select! {
-            stopped = metrics.wait_until(|metrics| metrics.running_state.is_err()) => match stopped {
-                Ok(metrics) => metrics.running_state.err().map(|error| error.to_string()).unwrap_or_default(),
-                Err(_) => "consensus has stopped".into(),
-            },
+            () = crate::raft::leadership::wait_until_stopped(&self.raft) => {
+                let error = metrics.borrow_watched().running_state.clone().err();
+                error.map_or_else(|| "consensus has stopped".to_owned(), |error| error.to_string())
+            }
             reason = self.store.failure() => reason,
             error = self.log.probe_until_failure(&self.disk.log) => error.to_string(),
             () = self.log.writer_stopped() => "the log thread has stopped".into(),

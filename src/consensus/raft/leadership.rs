@@ -76,6 +76,13 @@ pub async fn wait_for_term(raft: &RaftHandle, term: u64) {
     let _ = raft.metrics().wait_until(|metrics| metrics.current_term >= term).await;
 }
 
+/// Waits until openraft has stopped. Its metrics then hold the reason, unless it has panicked.
+pub async fn wait_until_stopped(raft: &RaftHandle) {
+    // All of openraft's channels close together. Unlike its metrics, this one does not change with every write.
+    let mut votes = raft.watch_vote_progress();
+    while votes.changed().await.is_ok() {}
+}
+
 /// The task that derives the published `Leadership` from openraft's metrics and the leader lease.
 pub struct LeadershipWatcher {
     /// Raft id of this member.

@@ -45,11 +45,9 @@ impl Rejoin {
     /// Runs until openraft stops, or until the log must be reopened, which the end of this task brings about.
     pub async fn run(self) {
         self.guard.metrics.get_or_init(|| self.raft.metrics());
-        let mut role = self.raft.server_metrics();
-        let stopped = async { while role.changed().await.is_ok() {} };
         tokio::select! {
             biased;
-            () = stopped => {}
+            () = crate::raft::leadership::wait_until_stopped(&self.raft) => {}
             () = self.save_changes() => tracing::warn!("reopening the log without the entries of a resumed leader"),
             never = self.rejoin_when_needed() => match never {},
         }
