@@ -14,7 +14,7 @@
 use std::sync::atomic::Ordering;
 
 use objects::kinds::builtin::{MUTATING_WEBHOOK_CONFIGURATION, VALIDATING_WEBHOOK_CONFIGURATION};
-use state::{Key, State};
+use state::{Key, Revision, State};
 
 use crate::context::RequestContext;
 use crate::response::status::Result;
@@ -46,7 +46,12 @@ where
         catch_up(call).await?;
     }
 
+    // If the state were held while the write commits, this thread would free what the consensus thread has replaced.
     let before = call.replica().local_state();
+    let applied = before.applied();
+    let inputs = webhook_inputs(call, &before);
+    drop(before);
+
     let result = write().await;
     let code = result.as_ref().err().map(|error| error.code);
     // A 429 sheds load, and the client retries it.
@@ -61,25 +66,35 @@ where
     let after = call.replica().local_state();
     let is_current = match &result {
         // In a busy cluster something always changes, and a webhook that times out would be awaited twice.
-        Err(error) if error.is_webhook_rejection => has_same_webhook_inputs(call, &before, &after),
-        _ => before.applied() == after.applied(),
+        Err(error) if error.is_webhook_rejection => inputs == webhook_inputs(call, &after),
+        _ => applied == after.applied(),
     };
     if is_current {
         return result;
     }
 
-    drop((result, before, after));
+    drop((result, after));
     write().await
 }
 
-/// Returns whether two states agree on the webhook configurations, the requested object and its namespace.
-fn has_same_webhook_inputs(call: &RequestContext, before: &State, after: &State) -> bool {
-    let inputs = |state: &State| {
-        let keys = [call.key(), Key::namespace(call.resource.namespace.as_str())];
-        let revisions = keys.map(|key| state.get(&key).map(|record| record.revision));
-        let kinds = [&*MUTATING_WEBHOOK_CONFIGURATION, &*VALIDATING_WEBHOOK_CONFIGURATION];
-        let hashes = kinds.map(|kind| state.resource_hash(&kind.group, &kind.plural));
-        (revisions, hashes)
-    };
-    inputs(before) == inputs(after)
+/// The parts of a state on which the response of an admission webhook depends.
+#[derive(PartialEq)]
+struct WebhookInputs {
+    /// The hashes of the mutating and of the validating configurations.
+    hashes: [u128; 2],
+    /// The revisions of the requested object and of its namespace.
+    revisions: [Option<Revision>; 2],
+}
+
+/// Returns `None` if the cluster has no admission webhook.
+fn webhook_inputs(call: &RequestContext, state: &State) -> Option<WebhookInputs> {
+    let kinds = [&*MUTATING_WEBHOOK_CONFIGURATION, &*VALIDATING_WEBHOOK_CONFIGURATION];
+    let hashes = kinds.map(|kind| state.resource_hash(&kind.group, &kind.plural));
+    if hashes == [0, 0] {
+        return None;
+    }
+
+    let keys = [call.key(), Key::namespace(call.resource.namespace.as_str())];
+    let revisions = keys.map(|key| state.get(&key).map(|record| record.revision));
+    Some(WebhookInputs { hashes, revisions })
 }

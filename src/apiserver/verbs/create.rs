@@ -90,6 +90,7 @@ pub async fn create_object(
 
         // The parsed object is many times as large as its record, and is not held while the write commits.
         drop(object);
+        drop(state);
         let preconditions = definition.into_iter().chain([Precondition::absent(put.key.clone())]).collect();
         let outcome = write::propose(call, &cx, preconditions, vec![StoreTransactionOp::put(put.clone())]).await?;
         match outcome.rejection {
