@@ -98,7 +98,7 @@ impl NodeCertificateManager {
                 .map_err(UnreadableCertificate)?;
         let client = tls::api_client(&dir.bundles().map_err(UnreadableCertificate)?.client, Some(&certificate))
             .map_err(UnreadableCertificate)?;
-        let masters = FailoverClient::new(config.masters.clone(), client);
+        let masters = FailoverClient::new(config.masters.clone(), tls::for_node(&client));
         let (told, seen) = watch::channel(None);
         let reported = watch::Sender::new(read_report(&dir).map_err(UnreadableCertificate)?);
         let known = CertificateChannels { masters: masters.clone(), trust_updates: told, report: reported.subscribe() };
@@ -164,7 +164,7 @@ impl NodeCertificateManager {
         }
         let client = tls::api_client(&bundles.client, Some(&self.certificate))?;
         self.dir.write_bundles(&bundles)?;
-        self.masters.set_tls(client);
+        self.masters.set_tls(tls::for_node(&client));
         tracing::info!("updated the trusted CA bundles");
         Ok(())
     }

@@ -5,6 +5,9 @@
 //!                └──────────────────────────────────────────▶ exempt       ◀─ certificate of an administrator or peer
 //! ```
 //!
+//! A handshake whose ClientHello announces a node continues in a stage of its own, so that the nodes of a failed master
+//! displace each other and not users.
+//!
 //! Rejecting the newest connection would let the earliest clients lock out all others. A full stage instead closes the
 //! oldest connection of the client that has the most in it. A client is an IP address before authentication, and a user
 //! afterwards. The users at one address, such as a node and its pods, share that address's limit in the same way.
@@ -28,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::server::response_budget::ResponseBudget;
 
-/// Maximum number of connections whose TLS handshake is not complete.
+/// Maximum number of connections whose TLS handshake is not complete, of nodes and of other clients each.
 const MAX_HANDSHAKING_CONNECTIONS: usize = 4096;
 /// Maximum number of connections that have presented neither a certificate nor a valid token.
 const MAX_ANONYMOUS_CONNECTIONS: usize = 512;
@@ -38,6 +41,7 @@ const MAX_HANDSHAKE_BYTES: usize = 16 << 10;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ConnectionAuthenticationStage {
     Handshaking,
+    NodeHandshaking,
     Anonymous,
     Authenticated,
 }
@@ -45,7 +49,7 @@ enum ConnectionAuthenticationStage {
 impl ConnectionAuthenticationStage {
     fn label(self) -> &'static str {
         match self {
-            Self::Handshaking => "handshaking",
+            Self::Handshaking | Self::NodeHandshaking => "handshaking",
             Self::Anonymous => "anonymous",
             Self::Authenticated => "authenticated",
         }
@@ -57,7 +61,7 @@ pub struct ConnectionTracker {
     seats: PermitPool,
     max_per_address: AtomicUsize,
     /// One connection table per authentication stage, indexed by `ConnectionAuthenticationStage`.
-    stages: Mutex<[StageConnections; 3]>,
+    stages: Mutex<[StageConnections; 4]>,
 }
 
 /// The connections in one authentication stage, grouped by client.
@@ -194,7 +198,12 @@ fn max_authenticated(total: usize) -> usize {
 impl ConnectionTracker {
     /// Creates a connection tracker. Each limit is paired with the setting name that labels it in `/metrics`.
     pub fn new(total: (&'static str, usize), per_address: (&'static str, usize)) -> Arc<Self> {
-        let limits = [MAX_HANDSHAKING_CONNECTIONS, MAX_ANONYMOUS_CONNECTIONS, max_authenticated(total.1)];
+        let limits = [
+            MAX_HANDSHAKING_CONNECTIONS,
+            MAX_HANDSHAKING_CONNECTIONS,
+            MAX_ANONYMOUS_CONNECTIONS,
+            max_authenticated(total.1),
+        ];
         Arc::new(Self {
             seats: PermitPool::new(total, per_address),
             max_per_address: AtomicUsize::new(per_address.1),
@@ -242,13 +251,13 @@ impl ConnectionTracker {
     fn evict_unauthenticated(&self, client: Option<&str>) {
         let mut stages = self.stages();
         let count = |stage: ConnectionAuthenticationStage| stages[stage as usize].count(client);
-        let stage =
-            if count(ConnectionAuthenticationStage::Anonymous) >= count(ConnectionAuthenticationStage::Handshaking) {
-                ConnectionAuthenticationStage::Anonymous
-            } else {
-                ConnectionAuthenticationStage::Handshaking
-            };
-        stages[stage as usize].evict(stage, client);
+        let mut fullest = ConnectionAuthenticationStage::Anonymous;
+        for stage in [ConnectionAuthenticationStage::NodeHandshaking, ConnectionAuthenticationStage::Handshaking] {
+            if count(stage) > count(fullest) {
+                fullest = stage;
+            }
+        }
+        stages[fullest as usize].evict(fullest, client);
     }
 
     fn insert(
@@ -277,7 +286,7 @@ impl ConnectionTracker {
         self.stages()[*stage as usize].remove(client, *id)
     }
 
-    fn stages(&self) -> MutexGuard<'_, [StageConnections; 3]> {
+    fn stages(&self) -> MutexGuard<'_, [StageConnections; 4]> {
         self.stages.lock()
     }
 }
@@ -299,11 +308,20 @@ pub struct OpenConnectionGuard {
 }
 
 impl OpenConnectionGuard {
+    /// Records that the ClientHello announces a node.
+    pub fn set_node_handshaking(&self) {
+        self.move_to(ConnectionAuthenticationStage::NodeHandshaking);
+    }
+
     /// Records that the TLS handshake is complete and the client has presented no certificate.
     pub fn set_anonymous(&self) {
+        self.move_to(ConnectionAuthenticationStage::Anonymous);
+    }
+
+    fn move_to(&self, stage: ConnectionAuthenticationStage) {
         let mut position = self.position();
         if let Some(entry) = self.connections.remove(&position) {
-            *position = self.connections.insert(ConnectionAuthenticationStage::Anonymous, &self.address, entry);
+            *position = self.connections.insert(stage, &self.address, entry);
         }
     }
 
@@ -446,6 +464,22 @@ mod tests {
         all.clear();
         assert_eq!(connections.seats.used(), 0);
         assert!(connections.stages().iter().all(|table| table.clients.is_empty() && table.ranking.is_empty()));
+    }
+
+    #[test]
+    fn reconnecting_nodes_displace_no_handshake_of_a_user() {
+        for (total, per_address) in [(10, 10_000), (10_000, 10), (10_000, 10_000)] {
+            let connections = ConnectionTracker::new(("", total), ("", per_address));
+            let user = accept(&connections, 1);
+            let mut nodes = Vec::new();
+            for _ in 0..=MAX_HANDSHAKING_CONNECTIONS {
+                let node = accept(&connections, 1);
+                node.set_node_handshaking();
+                nodes.push(node);
+            }
+            assert!(nodes[0].evicted.is_cancelled(), "{total} {per_address}");
+            assert!(!user.evicted.is_cancelled(), "{total} {per_address}");
+        }
     }
 
     #[test]

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Clients are unknown before the handshake, so the earlier steps are limited per IP address. A handshake permit covers
-//! only the server's work, not waiting for the client, so a client that stops halfway blocks nobody.
+//! only the server's work, not waiting for the client, so a client that stops halfway blocks nobody. Nodes have
+//! permits of their own, so that no user waits behind the nodes of a failed master.
 //!
 //! At a limit, unauthenticated connections are evicted in favour of new ones (see the `connections` module).
 //!
@@ -236,7 +237,10 @@ impl TlsListener {
             (self.profile.metric_label("api-connections"), limits.connections),
             (self.profile.metric_label("api-connections-per-address"), limits.connections_per_address),
         );
-        let limiter = TlsHandshakeLimiter::new(self.profile.metric_label("api-handshakes"), limits.handshakes);
+        let limiters = HandshakeLimiters {
+            nodes: TlsHandshakeLimiter::new(self.profile.metric_label("api-node-handshakes"), limits.handshakes),
+            others: TlsHandshakeLimiter::new(self.profile.metric_label("api-handshakes"), limits.handshakes),
+        };
         let connections = TaskTracker::new();
         let draining = CancellationToken::new();
         let drain_guard = draining.clone().drop_guard();
@@ -264,13 +268,13 @@ impl TlsListener {
             };
             let tls = self.tls.load();
             let identifier = self.identifier.clone();
-            let limiter = limiter.clone();
+            let limiters = limiters.clone();
             let handlers = handlers.clone();
             let draining = draining.clone();
             let profile = self.profile;
             connections.spawn(async move {
-                let handshake =
-                    tokio::time::timeout(limits.handshake_timeout, tls_handshake(stream, from, tls, limiter));
+                let handshake = tls_handshake(stream, from, tls, limiters, registration.clone());
+                let handshake = tokio::time::timeout(limits.handshake_timeout, handshake);
                 let handshake = registration.evicted.clone().run_until_cancelled_owned(handshake);
                 let (stream, is_bulk) = match run_on(handlers.bulk.clone(), handshake).await.flatten() {
                     Some(Ok(Ok(secured))) => secured,
@@ -306,17 +310,32 @@ async fn run_on<T: Send + 'static>(
     }
 }
 
+/// The handshake permits of one port, by what the ClientHello announces.
+#[derive(Clone)]
+struct HandshakeLimiters {
+    nodes: TlsHandshakeLimiter,
+    others: TlsHandshakeLimiter,
+}
+
 /// Completes the TLS handshake, and returns the stream and whether its client announced bulk traffic.
 async fn tls_handshake(
     stream: BoxedConnection,
     from: IpAddr,
     tls: Arc<ServerConfig>,
-    limiter: TlsHandshakeLimiter,
+    limiters: HandshakeLimiters,
+    registration: Arc<OpenConnectionGuard>,
 ) -> std::io::Result<(TlsStream<HandshakeStream<BoxedConnection>>, bool)> {
     // Acquire a permit only after the ClientHello, so that silent connections block nobody.
     let start_handshake =
         LazyConfigAcceptor::new(rustls::server::Acceptor::default(), HandshakeStream::new(stream)).await?;
     let is_bulk = rpc::tls::is_bulk(&start_handshake.client_hello());
+    let limiter = if rpc::tls::is_node(&start_handshake.client_hello()) {
+        registration.set_node_handshaking();
+        limiters.nodes
+    } else {
+        limiters.others
+    };
+
     let permit = limiter.acquire(from).await;
     let mut handshake = start_handshake.into_stream(tls);
     let mut stream = match tokio::time::timeout(MAX_HANDSHAKE_PERMIT_TIME, &mut handshake).await {

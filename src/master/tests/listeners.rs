@@ -24,6 +24,18 @@ async fn served_by(address: &str, name: &str, config: Arc<rustls::ClientConfig>)
     String::from_utf8_lossy(&body.to_bytes()).into_owned()
 }
 
+/// Opens a connection that sends a ClientHello and nothing else.
+async fn send_hello(address: &str, name: &str, config: Arc<rustls::ClientConfig>) -> tokio::net::TcpStream {
+    let name = rustls::pki_types::ServerName::try_from(name.to_owned()).expect("a name");
+    let mut hello = Vec::new();
+    let mut client = rustls::ClientConnection::new(config, name).expect("a client");
+    client.write_tls(&mut hello).expect("written");
+
+    let mut stream = tokio::net::TcpStream::connect(address).await.expect("connects");
+    stream.write_all(&hello).await.expect("sent");
+    stream
+}
+
 /// The TLS configurations of two masters, and the server's DNS name.
 struct PeerTlsFixture {
     server: Arc<rustls::ServerConfig>,
@@ -162,16 +174,35 @@ async fn a_stalled_handshake_blocks_no_other_client() {
     let stop = CancellationToken::new();
     tokio::spawn(port.serve(handlers(None), stop.clone()));
 
-    let name = rustls::pki_types::ServerName::try_from(peers.name.clone()).expect("a name");
-    let mut hello = Vec::new();
-    let mut client = rustls::ClientConnection::new(peers.client.clone(), name).expect("a client");
-    client.write_tls(&mut hello).expect("written");
-    let mut half = tokio::net::TcpStream::connect(&address).await.expect("connects");
-    half.write_all(&hello).await.expect("sent");
+    let mut half = send_hello(&address, &peers.name, peers.client.clone()).await;
     half.read_u8().await.expect("the server has done its part");
 
     assert!(!served_by(&address, &peers.name, peers.client.clone()).await.is_empty());
     stop.cancel();
+}
+
+#[tokio::test]
+async fn a_user_does_not_wait_behind_reconnecting_nodes() {
+    let peers = peers();
+    let limits = ListenerConnectionLimits {
+        connections: 1000,
+        connections_per_address: 1000,
+        handshakes: 1,
+        handshake_timeout: TIMEOUT * 10,
+        ..ListenerConnectionLimits::for_peer_port()
+    };
+    let port = peers.port(limits).await;
+    let address = port.address().expect("bound").to_string();
+    let mut nodes = Vec::new();
+    for _ in 0..100 {
+        nodes.push(send_hello(&address, &peers.name, tls::for_node(&peers.client)).await);
+    }
+    tokio::spawn(port.serve(handlers(None), CancellationToken::new()));
+    nodes[1].read_u8().await.expect("the queue of the nodes advances");
+
+    assert!(!served_by(&address, &peers.name, peers.client.clone()).await.is_empty());
+    let waiting = nodes.iter().filter(|node| node.try_read(&mut [0]).is_err()).count();
+    assert!(waiting > 10, "only {waiting} nodes are behind the user");
 }
 
 #[tokio::test]

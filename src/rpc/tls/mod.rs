@@ -39,6 +39,8 @@ const H2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
 /// An extra ALPN value with which a client announces that the connection carries bulk data.
 const BULK: &[u8] = b"hactl-bulk";
+/// An extra ALPN value with which a client announces that it is a node.
+const NODE: &[u8] = b"hactl-node";
 
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
@@ -308,14 +310,28 @@ pub fn peer_client(certificate: &ReloadableCertificate, bundles: &CaBundles) -> 
 /// Returns a copy of `config` that announces bulk traffic in the ClientHello, so that the server can choose where to
 /// serve the connection. A server that does not know the ALPN value ignores it.
 pub fn for_bulk(config: &ClientConfig) -> Arc<ClientConfig> {
+    announcing(config, BULK)
+}
+
+/// Like [`for_bulk`], but announces a node, whose handshakes a master queues apart from those of users.
+pub fn for_node(config: &ClientConfig) -> Arc<ClientConfig> {
+    announcing(config, NODE)
+}
+
+fn announcing(config: &ClientConfig, protocol: &[u8]) -> Arc<ClientConfig> {
     let mut config = config.clone();
-    config.alpn_protocols.insert(0, BULK.to_vec());
+    config.alpn_protocols.insert(0, protocol.to_vec());
     Arc::new(config)
 }
 
 /// Returns true if a ClientHello announces bulk traffic.
 pub fn is_bulk(hello: &ClientHello<'_>) -> bool {
     hello.alpn().is_some_and(|mut protocols| protocols.any(|protocol| protocol == BULK))
+}
+
+/// Returns true if a ClientHello announces a node. Any client can do that, so it must grant no privilege.
+pub fn is_node(hello: &ClientHello<'_>) -> bool {
+    hello.alpn().is_some_and(|mut protocols| protocols.any(|protocol| protocol == NODE))
 }
 
 /// Returns the TLS client configuration for the masters' API port, with a node certificate, a user certificate or none.

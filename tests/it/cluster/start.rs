@@ -144,6 +144,7 @@ async fn every_limit_is_exported_as_a_metric() {
         ("api-streaming-sessions", "1000"),
         ("api-streaming-sessions-per-user", "200"),
         ("api-handshakes", "256"),
+        ("api-node-handshakes", "256"),
         ("api-handshake-timeout", "10s"),
         ("api-header-timeout", "30s"),
         ("api-idle-timeout", "5m"),
