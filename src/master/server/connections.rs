@@ -26,7 +26,7 @@ use std::task::{Context, Poll, ready};
 use apiserver::{ConcurrencyLimitError, PermitPool};
 use base::limit::{FairMap, Permit};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
 use crate::server::response_budget::ResponseBudget;
@@ -386,12 +386,14 @@ impl Drop for OpenConnectionGuard {
 pub struct HandshakeStream<S> {
     stream: S,
     bytes_left: Option<usize>,
+    /// A byte that `closed` has read, and that the next read returns.
+    peeked: Option<u8>,
 }
 
 impl<S> HandshakeStream<S> {
     /// Wraps a newly accepted stream with the handshake size limit in force.
     pub fn new(stream: S) -> Self {
-        Self { stream, bytes_left: Some(MAX_HANDSHAKE_BYTES) }
+        Self { stream, bytes_left: Some(MAX_HANDSHAKE_BYTES), peeked: None }
     }
 
     /// Removes the size limit once the TLS handshake is complete.
@@ -400,8 +402,26 @@ impl<S> HandshakeStream<S> {
     }
 }
 
+impl<S: AsyncRead + Unpin> HandshakeStream<S> {
+    /// Completes with the reason when the client closes the connection, unless it sends more data first. Cancel safe.
+    pub async fn closed(&mut self) -> io::Error {
+        let next = self.read_u8().await;
+        match next {
+            Ok(byte) => self.peeked = Some(byte),
+            Err(error) => return error,
+        }
+        std::future::pending().await
+    }
+}
+
 impl<S: AsyncRead + Unpin> AsyncRead for HandshakeStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if buffer.remaining() > 0
+            && let Some(byte) = self.peeked.take()
+        {
+            buffer.put_slice(&[byte]);
+            return Poll::Ready(Ok(()));
+        }
         if self.bytes_left == Some(0) {
             return Poll::Ready(Err(io::Error::other(format!("the handshake exceeds {MAX_HANDSHAKE_BYTES} bytes"))));
         }
@@ -440,8 +460,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for HandshakeStream<S> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt;
-
     use super::*;
 
     fn accept(connections: &Arc<ConnectionTracker>, host: u8) -> Arc<OpenConnectionGuard> {
@@ -547,6 +565,16 @@ mod tests {
         drop(modest);
         drop(greedy);
         assert!(connections.stages().iter().all(|table| table.addresses.is_empty()));
+    }
+
+    #[tokio::test]
+    async fn waiting_for_the_end_of_a_connection_loses_no_data() {
+        let mut stream = HandshakeStream::new(b"early".as_slice());
+        assert!(futures::FutureExt::now_or_never(stream.closed()).is_none());
+
+        let mut data = String::new();
+        stream.read_to_string(&mut data).await.expect("the data");
+        assert_eq!(data, "early");
     }
 
     #[tokio::test]

@@ -326,7 +326,7 @@ async fn tls_handshake(
     registration: Arc<OpenConnectionGuard>,
 ) -> std::io::Result<(TlsStream<HandshakeStream<BoxedConnection>>, bool)> {
     // Acquire a permit only after the ClientHello, so that silent connections block nobody.
-    let start_handshake =
+    let mut start_handshake =
         LazyConfigAcceptor::new(rustls::server::Acceptor::default(), HandshakeStream::new(stream)).await?;
     let is_bulk = rpc::tls::is_bulk(&start_handshake.client_hello());
     let limiter = if rpc::tls::is_node(&start_handshake.client_hello()) {
@@ -336,7 +336,12 @@ async fn tls_handshake(
         limiters.others
     };
 
-    let permit = limiter.acquire(from).await;
+    // A node that waits also tries other masters, and abandons all attempts but one.
+    let permit = tokio::select! {
+        biased;
+        error = start_handshake.io.closed() => return Err(error),
+        permit = limiter.acquire(from) => permit,
+    };
     let mut handshake = start_handshake.into_stream(tls);
     let mut stream = match tokio::time::timeout(MAX_HANDSHAKE_PERMIT_TIME, &mut handshake).await {
         Ok(secured) => secured?,

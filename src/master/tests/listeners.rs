@@ -206,6 +206,18 @@ async fn a_user_does_not_wait_behind_reconnecting_nodes() {
 }
 
 #[tokio::test]
+async fn an_abandoned_handshake_gets_no_response() {
+    let peers = peers();
+    let port = peers.port(ListenerConnectionLimits::for_peer_port()).await;
+    let address = port.address().expect("bound").to_string();
+    let mut client = send_hello(&address, &peers.name, peers.client.clone()).await;
+    client.shutdown().await.expect("closed");
+
+    tokio::spawn(port.serve(handlers(None), CancellationToken::new()));
+    assert!(client.read_u8().await.is_err(), "the server has computed its part");
+}
+
+#[tokio::test]
 async fn a_connection_ends_with_the_ca_of_its_certificate() {
     let peers = peers();
     let limits = ListenerConnectionLimits {
