@@ -238,10 +238,11 @@ pub async fn connect_any(servers: &[SocketAddr], delay: impl Fn(usize) -> Durati
     base::dial::first_success_with_retries(servers.len(), attempt, delay).await.ok()
 }
 
-/// Copies bytes in both directions until either connection ends or the server's machine stops responding.
-pub async fn relay(mut client: TcpStream, server: TcpStream) {
+/// Copies bytes in both directions until either connection ends or the machine at either end stops responding.
+pub async fn relay(client: TcpStream, server: TcpStream) {
     // Neither side's errors matter here: either way both connections end.
-    if let Ok(mut server) = client.set_nodelay(true).and(base::tcp::KeepaliveTcpStream::new(server, KEEPALIVE_INTERVAL))
+    if let Ok(mut client) = base::tcp::KeepaliveTcpStream::new(client, crate::sockets::CLIENT_KEEPALIVE_INTERVAL)
+        && let Ok(mut server) = base::tcp::KeepaliveTcpStream::new(server, KEEPALIVE_INTERVAL)
     {
         let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
     }

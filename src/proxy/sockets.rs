@@ -114,6 +114,9 @@ pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(bound(address, Type::DGRAM, false)?.into())
 }
 
+/// Keepalive interval of accepted connections.
+pub const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+
 /// Accepts connections forever and serves each in its own task. Clients share the limit as [`Slots`], and each
 /// connection's result is ignored.
 pub async fn serve<F>(listener: TcpListener, max_connections: usize, serve: impl Fn(TcpStream) -> F)
@@ -125,7 +128,7 @@ where
         match listener.accept().await {
             Ok((stream, client)) => {
                 let Some(slot) = slots.acquire(client.ip()) else { continue };
-                if base::tcp::set_options(&stream, Duration::from_secs(30)).is_err() {
+                if base::tcp::set_options(&stream, CLIENT_KEEPALIVE_INTERVAL).is_err() {
                     continue;
                 }
                 let served = Box::pin(serve(stream));

@@ -199,7 +199,7 @@ async fn handshake(
     let listener = TcpTransport.listen("127.0.0.1:0").await.expect("listens");
     let address = listener.local_address().expect("address").to_string();
     let serve = async {
-        let (stream, _) = listener.accept().await.map_err(|e| e.to_string())?;
+        let (stream, _) = listener.accept(None).await.map_err(|e| e.to_string())?;
         let stream = TlsAcceptor::from(server).accept(stream).await.map_err(|e| e.to_string())?;
         identifier
             .identify(stream.get_ref().1.peer_certificates(), crate::pki::unix_now())

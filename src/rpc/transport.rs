@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::dial::ATTEMPT_DELAY;
+use base::tcp::KeepaliveTcpStream;
 use nix::sys::socket::{setsockopt, sockopt};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
@@ -41,13 +42,14 @@ pub trait ByteStreamTransport: Send + Sync + 'static {
 /// A listening socket of a [`ByteStreamTransport`].
 #[async_trait::async_trait]
 pub trait TransportListener: Send + Sync + 'static {
-    /// Waits for the next connection, and returns it with the client's address.
-    async fn accept(&self) -> io::Result<(BoxedConnection, SocketAddr)>;
+    /// Waits for the next connection, and returns it with the client's address. With a `keepalive` interval, the
+    /// connection notices a dead client as [`KeepaliveTcpStream`] does.
+    async fn accept(&self, keepalive: Option<Duration>) -> io::Result<(BoxedConnection, SocketAddr)>;
     /// Returns the address that the listener is bound to.
     fn local_address(&self) -> io::Result<SocketAddr>;
 }
 
-/// The TCP transport, with `TCP_NODELAY`. Keepalive is left to HTTP/2 pings.
+/// The TCP transport, with `TCP_NODELAY`. Outgoing connections leave keepalive to HTTP/2 pings.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TcpTransport;
 
@@ -104,8 +106,12 @@ async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
 
 #[async_trait::async_trait]
 impl TransportListener for TcpListener {
-    async fn accept(&self) -> io::Result<(BoxedConnection, SocketAddr)> {
+    async fn accept(&self, keepalive: Option<Duration>) -> io::Result<(BoxedConnection, SocketAddr)> {
         let (stream, from) = TcpListener::accept(self).await?;
+        if let Some(interval) = keepalive {
+            let stream: BoxedConnection = Box::pin(KeepaliveTcpStream::new(stream, interval)?);
+            return Ok((stream, from));
+        }
         stream.set_nodelay(true)?;
         Ok((Box::pin(stream), from))
     }

@@ -158,6 +158,9 @@ pub struct PortProfile {
     closes_on_certificate_expiry: bool,
     /// HTTP/2 receive window of one stream, in bytes.
     stream_window_bytes: u32,
+    /// The TCP keepalive interval, for a port that serves HTTP/1.1 and upgraded connections, which have no HTTP/2
+    /// pings. A vanished client is noticed after about three intervals.
+    tcp_keepalive: Option<Duration>,
 }
 
 impl PortProfile {
@@ -189,6 +192,7 @@ pub const API: PortProfile = PortProfile {
     exports_limits: true,
     closes_on_certificate_expiry: true,
     stream_window_bytes: 256 << 10,
+    tcp_keepalive: Some(Duration::from_secs(30)),
 };
 /// The profile of the peer port. Certificate expiry closes no connection there, because membership is checked on every
 /// call and the connections are always in use.
@@ -198,6 +202,7 @@ pub const PEER: PortProfile = PortProfile {
     exports_limits: false,
     closes_on_certificate_expiry: false,
     stream_window_bytes: 1 << 20,
+    tcp_keepalive: None,
 };
 
 impl TlsListener {
@@ -247,7 +252,7 @@ impl TlsListener {
         loop {
             let accepted = tokio::select! {
                 () = shutdown.cancelled() => break,
-                accepted = self.listener.accept() => accepted,
+                accepted = self.listener.accept(self.profile.tcp_keepalive) => accepted,
             };
             let (stream, from) = match accepted {
                 Ok((stream, from)) => (stream, from.ip().to_canonical()),

@@ -282,3 +282,26 @@ async fn a_master_without_a_leader_does_not_accept_a_deleted_node() {
     let node = rpc::AuthenticatedCertIdentity::Node { cluster_id: "c".into(), name: "n".into(), uid: "u".into() };
     assert!(crate::server::revocation::identity_check(replica, "c".into())(&node).is_err());
 }
+
+#[tokio::test]
+async fn the_api_port_probes_silent_clients() {
+    let master = start_first_master_with(|_| {}).await;
+    let address = master.addresses.api;
+    let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
+    let client = connect_tls(&transport, &address.to_string(), tls::API_NAME, master.admin_tls(), TIMEOUT).await;
+    let _client = client.expect("connects");
+
+    // The second column is the local address, and the sixth the pending timer, of which 2 is the keepalive timer.
+    let port = format!(":{:04X}", address.port());
+    let has_keepalive = |line: &str| {
+        let columns = Vec::from_iter(line.split_whitespace());
+        columns[1].ends_with(port.as_str()) && columns[5].starts_with("02:")
+    };
+    let probed = async {
+        let mut polls = tokio::time::interval(Duration::from_millis(50));
+        while !std::fs::read_to_string("/proc/thread-self/net/tcp").expect("the sockets").lines().any(has_keepalive) {
+            polls.tick().await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, probed).await.expect("the connection has a keepalive timer");
+}
