@@ -78,7 +78,10 @@ pub async fn run_upkeep(handle: PrometheusHandle, shutdown: CancellationToken) {
     loop {
         tokio::select! {
             () = shutdown.cancelled() => return,
-            _ = every.tick() => handle.run_upkeep(),
+            _ = every.tick() => {
+                let handle = handle.clone();
+                base::task::blocking(move || handle.run_upkeep()).await;
+            }
         }
     }
 }
