@@ -54,6 +54,7 @@ pub use discovery::master_addresses::MASTERS_HEADER;
 pub use filters::authn::TokenAuthenticatedCallback;
 pub use filters::limits::{ApiServerLimits, ConcurrencyLimitError, PermitPool, hold_until_sent, user_limit_key};
 pub use health::exposition::kubelet_metrics;
+pub use health::object_metrics::{OBJECT_METRICS, ObjectMetrics};
 pub use metrics_api::usage::{
     CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, ResourceUsageSource,
 };

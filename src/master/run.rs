@@ -493,6 +493,8 @@ fn spawn_monitoring(
     if let Some(prometheus) = extensions.prometheus.clone() {
         let stop = tasks.stop_token();
         tasks.restarting("metrics-upkeep", move || server::metrics::run_upkeep(prometheus.clone(), stop.clone()));
+        let replica = store.replica.clone();
+        tasks.restarting("object-metrics-upkeep", move || server::metrics::run_object_upkeep(replica.clone()));
     }
 
     let cluster_api = operations.cluster_api.clone();

@@ -14,6 +14,7 @@ use objects::{Kind, ServedKindSet};
 use parking_lot::RwLock;
 
 use crate::health::exposition::HealthCheckCounters;
+use crate::health::object_metrics::OBJECT_METRICS;
 use crate::metrics_api::usage;
 use crate::request::negotiate;
 use crate::request::query::{self, QueryParams};
@@ -34,6 +35,8 @@ pub struct RequestMetricLabels<'a> {
     resource: Cow<'a, str>,
     subresource: &'static str,
     scope: &'static str,
+    /// Whether a CustomResourceDefinition defines the resource. It is not a label.
+    is_custom: bool,
 }
 
 impl<'a> RequestMetricLabels<'a> {
@@ -81,7 +84,9 @@ impl<'a> RequestMetricLabels<'a> {
     /// Derives the metric labels of a resource request. They are empty for a resource that is not served.
     fn from_resource(kinds: &'a ServedKindSet, request: &ResourceRequestInfo) -> Self {
         let ResourceRequestInfo { group, version, resource: plural, subresource, .. } = request;
-        let served = if let Some((kind, view)) = kinds.by_version(group, version, plural) {
+        let stored = kinds.by_version(group, version, plural);
+        let is_custom = stored.is_some_and(|(kind, _)| kind.is_custom());
+        let served = if let Some((kind, view)) = stored {
             let (group, version) = view.map_or((&*kind.group, &*kind.version), |view| (view.group, view.version));
             Some((group, version, &*kind.plural, subresource_label(kind, subresource)))
         } else if let Some(review) = kinds.review(group, version, plural) {
@@ -99,13 +104,22 @@ impl<'a> RequestMetricLabels<'a> {
             () => "cluster",
         };
         let [group, version, resource] = [group, version, resource].map(Cow::Borrowed);
-        Self { group, version, resource, subresource, scope, ..Self::default() }
+        Self { group, version, resource, subresource, scope, is_custom, ..Self::default() }
     }
 
     fn into_owned(self) -> RequestMetricLabels<'static> {
-        let Self { verb, dry_run, group, version, resource, subresource, scope } = self;
+        let Self { verb, dry_run, group, version, resource, subresource, scope, is_custom } = self;
         let [group, version, resource] = [group, version, resource].map(|value| Cow::Owned(value.into_owned()));
-        RequestMetricLabels { verb, dry_run, group, version, resource, subresource, scope }
+        RequestMetricLabels { verb, dry_run, group, version, resource, subresource, scope, is_custom }
+    }
+
+    /// Calls `create`, which registers series with these labels. Those of a custom resource end with its definition.
+    fn register<T>(&self, create: impl FnOnce() -> T) -> T {
+        if !self.is_custom {
+            return create();
+        }
+        let name = format!("{}.{}", self.resource, self.group);
+        OBJECT_METRICS.with_owner(&control::registry::definition_key(&name), &name, create)
     }
 
     /// Returns the common labels of a request, followed by the metric-specific labels in `more`.
@@ -136,7 +150,7 @@ impl WatchGuard {
     /// Increments the gauge of open watches for the requested resource.
     pub fn new(kinds: &ServedKindSet, request: &ResourceRequestInfo) -> Self {
         let series = RequestMetricLabels { verb: "WATCH", ..RequestMetricLabels::from_resource(kinds, request) };
-        let gauge = metrics::gauge!("apiserver_longrunning_requests", series.labels(&[]));
+        let gauge = series.register(|| metrics::gauge!("apiserver_longrunning_requests", series.labels(&[])));
         gauge.increment(1.0);
         Self(gauge)
     }
@@ -151,11 +165,18 @@ impl Drop for WatchGuard {
 /// The counters and latency histograms of completed requests. Metric handles are cached per label set and status code.
 #[derive(Default)]
 pub struct RequestMetrics {
-    handles: RwLock<HashMap<(RequestMetricLabels<'static>, u16), RequestMetricHandles>>,
+    handles: RwLock<HandleCache>,
     /// The gauges of mutating and of read-only requests in flight.
     inflight: OnceLock<[Gauge; 2]>,
     /// The results of the health endpoints, for `/metrics/slis`.
     pub health_checks: HealthCheckCounters,
+}
+
+#[derive(Default)]
+struct HandleCache {
+    /// The generation of [`OBJECT_METRICS`] in which the handles of custom resources are valid.
+    generation: u64,
+    by_series: HashMap<(RequestMetricLabels<'static>, u16), RequestMetricHandles>,
 }
 
 /// Counts one request in `apiserver_current_inflight_requests` until it is dropped.
@@ -196,14 +217,23 @@ impl RequestMetrics {
         let key = (series, code);
         let guard = self.handles.read();
         // Shortening the lifetime of the keys allows a lookup without copying the labels.
-        let known: &HashMap<(RequestMetricLabels<'_>, u16), RequestMetricHandles> = &guard;
-        if let Some(handles) = known.get(&key) {
+        let known: &HashMap<(RequestMetricLabels<'_>, u16), RequestMetricHandles> = &guard.by_series;
+        if guard.generation == OBJECT_METRICS.generation()
+            && let Some(handles) = known.get(&key)
+        {
             return handles.record(verb, elapsed);
         }
         drop(guard);
         let mut all = self.handles.write();
-        let entry = all.entry((key.0.into_owned(), code));
-        entry.or_insert_with_key(|(series, _)| RequestMetricHandles::new(series, code)).record(verb, elapsed);
+        let generation = OBJECT_METRICS.generation();
+        if all.generation != generation {
+            all.generation = generation;
+            all.by_series.retain(|(series, _), _| !series.is_custom);
+        }
+        let entry = all.by_series.entry((key.0.into_owned(), code));
+        let handles =
+            entry.or_insert_with_key(|(series, _)| series.register(|| RequestMetricHandles::new(series, code)));
+        handles.record(verb, elapsed);
     }
 }
 
@@ -242,6 +272,28 @@ mod tests {
     use http::header;
 
     use super::*;
+
+    #[test]
+    fn series_of_a_custom_resource_end_with_its_definition_and_can_start_again() {
+        let new_recorder = || metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+        OBJECT_METRICS.install(new_recorder);
+        let process = new_recorder().handle();
+        let requests = RequestMetrics::default();
+        let series = RequestMetricLabels {
+            group: "deleted.test".into(),
+            resource: "things".into(),
+            is_custom: true,
+            ..Default::default()
+        };
+        for _ in 0..2 {
+            requests.record(series.clone(), StatusCode::OK, Duration::ZERO);
+            assert!(OBJECT_METRICS.render(&process).contains("deleted.test"));
+            OBJECT_METRICS.run_upkeep(&|owner| owner.name != "things.deleted.test");
+            assert!(!OBJECT_METRICS.render(&process).contains("deleted.test"));
+        }
+        requests.record(RequestMetricLabels::default(), StatusCode::OK, Duration::ZERO);
+        assert_eq!(requests.handles.read().by_series.len(), 1);
+    }
 
     #[test]
     fn anonymous_requests_name_no_resource() {
@@ -291,7 +343,7 @@ mod tests {
             let route = RequestInfo::parse(&method, uri.path(), query.flag("watch"));
             let mut headers = HeaderMap::new();
             headers.insert(header::CONTENT_TYPE, "application/apply-patch+yaml".parse().expect("a header"));
-            let RequestMetricLabels { verb, dry_run, group, version, resource, subresource, scope } =
+            let RequestMetricLabels { verb, dry_run, group, version, resource, subresource, scope, .. } =
                 RequestMetricLabels::from_request(ServedKindSet::builtin(), &route, &method, Some(&query), &headers);
             let got = format!("{verb} {group}/{version} {resource}/{subresource} {scope} {dry_run}");
             assert_eq!(got, want, "{method} {target}");

@@ -1,6 +1,7 @@
 //! Handlers for `/healthz`, `/livez`, `/readyz`, `/version`, `/metrics` and `/metrics/slis`.
 
 pub mod exposition;
+pub mod object_metrics;
 
 use std::fmt::Write as _;
 
@@ -27,7 +28,8 @@ pub fn serve(server: &ApiServer, path: &str, query: &QueryParams) -> Option<Resp
                 let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
                 metrics::gauge!("hactl_tasks").set(tasks as f64);
                 let state = server.config.replica.local_state();
-                metrics_response(exposition::master_metrics(&handle.render(), &state, &version_labels(server)))
+                let recorded = object_metrics::OBJECT_METRICS.render(handle);
+                metrics_response(exposition::master_metrics(&recorded, &state, &version_labels(server)))
             }
             None => StatusCode::NOT_FOUND.into_response(),
         }),

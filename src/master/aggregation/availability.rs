@@ -90,7 +90,8 @@ async fn check(
         tracing::info!(apiservice = key.name, available, reason, "the availability of an APIService changed");
         if api.is_available && !available {
             let labels = [("name", key.name.to_string()), ("reason", availability.reason.to_owned())];
-            metrics::counter!("aggregator_unavailable_apiservice_total", &labels).increment(1);
+            let register = || metrics::counter!("aggregator_unavailable_apiservice_total", &labels);
+            apiserver::OBJECT_METRICS.with_owner(&key, &key.name, register).increment(1);
         }
         // A write that fails is repeated by the next check.
         leader.write_all(term, "apiservice-availability", vec![intent]).await;

@@ -142,12 +142,17 @@ impl TrackedWebhook {
         vec![metrics::Label::new("name", self.id.name.clone()), metrics::Label::new("type", phase)]
     }
 
+    /// Calls `create`, which registers a series that ends with the webhook's configuration.
+    fn register<T>(&self, create: impl FnOnce() -> T) -> T {
+        apiserver::OBJECT_METRICS.with_owner(&self.id.configuration_key(), &self.id.name, create)
+    }
+
     fn count_fail_open(&self) {
-        metrics::counter!("apiserver_admission_webhook_fail_open_count", self.labels()).increment(1);
+        self.register(|| metrics::counter!("apiserver_admission_webhook_fail_open_count", self.labels())).increment(1);
     }
 
     fn count_overload(&self, operation: &'static str) {
-        metrics::counter!("hactl_admission_webhook_skipped_calls_total", self.labels()).increment(1);
+        self.register(|| metrics::counter!("hactl_admission_webhook_skipped_calls_total", self.labels())).increment(1);
         self.count_rejection(operation, "calling_webhook_error", 429);
     }
 
@@ -157,7 +162,7 @@ impl TrackedWebhook {
         labels.push(metrics::Label::new("error_type", error_type));
         // As in Kubernetes, larger codes are truncated to bound the number of series.
         labels.push(metrics::Label::new("rejection_code", code.min(600).to_string()));
-        metrics::counter!("apiserver_admission_webhook_rejection_count", labels).increment(1);
+        self.register(|| metrics::counter!("apiserver_admission_webhook_rejection_count", labels)).increment(1);
     }
 }
 
@@ -244,10 +249,11 @@ impl WebhookCallPermit for TrackedWebhookCall {
         let mut labels = self.webhook.labels();
         labels.push(metrics::Label::new("operation", self.operation));
         labels.push(metrics::Label::new("rejected", is_rejected.to_string()));
-        metrics::histogram!("apiserver_admission_webhook_admission_duration_seconds", labels.clone())
+        self.webhook
+            .register(|| metrics::histogram!("apiserver_admission_webhook_admission_duration_seconds", labels.clone()))
             .record(elapsed.as_secs_f64());
         labels.push(metrics::Label::new("code", code.to_string()));
-        metrics::counter!("apiserver_admission_webhook_request_total", labels).increment(1);
+        self.webhook.register(|| metrics::counter!("apiserver_admission_webhook_request_total", labels)).increment(1);
     }
 }
 

@@ -8,7 +8,9 @@ mod table;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use apiserver::OBJECT_METRICS;
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
+use replica::Replica;
 use tokio_util::sync::CancellationToken;
 
 use self::table::ALL;
@@ -27,6 +29,8 @@ const LIFETIME_BUCKETS: &[f64] =
     &[0.0, 1800.0, 3600.0, 7200.0, 21.6e3, 43.2e3, 86.4e3, 172.8e3, 345.6e3, 604.8e3, 2592e3, 7776e3, 15552e3, 31104e3];
 /// Interval at which recorded samples are drained into histogram buckets, which frees their memory.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(15);
+/// The prefixes of the metrics that can have series in [`OBJECT_METRICS`].
+const OBJECT_PREFIXES: &[&str] = &["aggregator_", "apiserver_", "hactl_admission_"];
 
 static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
 
@@ -35,41 +39,49 @@ static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
 pub fn install() -> Option<PrometheusHandle> {
     RECORDER
         .get_or_init(|| {
-            let mut builder = PrometheusBuilder::new().set_buckets(BUCKETS).ok()?;
-            for metric in ALL {
-                let buckets = match metric.kind {
-                    Counts => COUNT_BUCKETS,
-                    LongSeconds => LONG_BUCKETS,
-                    Lifetimes => LIFETIME_BUCKETS,
-                    Counter | Gauge | Seconds => continue,
-                };
-                builder = builder.set_buckets_for_metric(Matcher::Full(metric.name.into()), buckets).ok()?;
-            }
-            let recorder = builder.build_recorder();
+            let recorder = new_recorder(|_| true);
             let handle = recorder.handle();
             metrics::set_global_recorder(recorder).ok()?;
-            for metric in ALL {
-                match metric.kind {
-                    Counter => metrics::describe_counter!(metric.name, metric.help),
-                    Gauge => metrics::describe_gauge!(metric.name, metric.help),
-                    Seconds | LongSeconds | Lifetimes | Counts => {
-                        metrics::describe_histogram!(metric.name, metric.help)
-                    }
-                }
-            }
+            OBJECT_METRICS
+                .install(|| new_recorder(|name| OBJECT_PREFIXES.iter().any(|prefix| name.starts_with(prefix))));
             Some(handle)
         })
         .clone()
 }
 
+/// Creates a recorder with the buckets and help texts of the metrics whose names `includes` accepts.
+fn new_recorder(includes: fn(&str) -> bool) -> PrometheusRecorder {
+    let included = || ALL.iter().filter(move |metric| includes(metric.name));
+    let mut builder = PrometheusBuilder::new().set_buckets(BUCKETS).expect("the buckets are not empty");
+    for metric in included() {
+        let buckets = match metric.kind {
+            Counts => COUNT_BUCKETS,
+            LongSeconds => LONG_BUCKETS,
+            Lifetimes => LIFETIME_BUCKETS,
+            Counter | Gauge | Seconds => continue,
+        };
+        let matcher = Matcher::Full(metric.name.into());
+        builder = builder.set_buckets_for_metric(matcher, buckets).expect("the buckets are not empty");
+    }
+    let recorder = builder.build_recorder();
+    for metric in included() {
+        metrics::with_local_recorder(&recorder, || match metric.kind {
+            Counter => metrics::describe_counter!(metric.name, metric.help),
+            Gauge => metrics::describe_gauge!(metric.name, metric.help),
+            Seconds | LongSeconds | Lifetimes | Counts => metrics::describe_histogram!(metric.name, metric.help),
+        });
+    }
+    recorder
+}
+
 /// Renders this process's metrics in the Prometheus text format, installing the recorder if necessary.
 pub fn render() -> String {
-    install().map(|handle| handle.render()).unwrap_or_default()
+    install().map(|handle| OBJECT_METRICS.render(&handle)).unwrap_or_default()
 }
 
 /// Renders the metrics of this process that a kubelet serves. Blocks.
 pub fn render_node_metrics() -> String {
-    apiserver::kubelet_metrics(&render())
+    apiserver::kubelet_metrics(&install().map(|handle| handle.render()).unwrap_or_default())
 }
 
 /// Periodically drains recorded samples into histogram buckets, until `shutdown`.
@@ -83,6 +95,15 @@ pub async fn run_upkeep(handle: PrometheusHandle, shutdown: CancellationToken) {
                 base::task::blocking(move || handle.run_upkeep()).await;
             }
         }
+    }
+}
+
+/// Periodically removes the series of deleted objects and drains the samples of the others, until it is dropped.
+pub async fn run_object_upkeep(replica: Replica) {
+    loop {
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
+        // A state that was read earlier could lack an object whose series have just been registered.
+        OBJECT_METRICS.run_upkeep(&|key| replica.local_state().get(key).is_some());
     }
 }
 
