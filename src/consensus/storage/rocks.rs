@@ -55,6 +55,8 @@ const BACKGROUND_THREADS: i32 = 2;
 const SYNC_BYTES: u64 = 512 << 10;
 /// Maximum number of open files per database. By default RocksDB keeps every SST file open.
 const MAX_OPEN_FILES: i32 = 64;
+/// Size at which a `MANIFEST`, which grows with every flush and compaction, is rewritten. The default is 1 GiB.
+const MAX_MANIFEST_BYTES: usize = 1 << 20;
 
 /// The RocksDB storage backend. There is one per process, and its databases share a block cache.
 pub struct RocksDbBackend {
@@ -90,6 +92,7 @@ impl RocksDbBackend {
         options.set_compression_type(DBCompressionType::Lz4);
         options.set_keep_log_file_num(2);
         options.set_max_log_file_size(1 << 20);
+        options.set_max_manifest_file_size(MAX_MANIFEST_BYTES);
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
         options.set_wal_recovery_mode(recovery);
@@ -401,5 +404,24 @@ impl InPlaceFile for OsFile {
             self.file.sync_data()?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_manifest_is_replaced() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let db = RocksDbBackend::new().database(dir.path(), RaftDatabaseKind::State).expect("opens");
+        let current = || fs::read_to_string(dir.path().join("CURRENT")).expect("the name of the manifest");
+        let first = current();
+        // Each flush adds the first and the last key of its file to the manifest.
+        for _ in 0..8 {
+            let put = DatabaseWriteOp::Put(vec![1; MAX_MANIFEST_BYTES / 8], Vec::new());
+            db.write(vec![put], WriteDurability::Synced).expect("written");
+        }
+        assert_ne!(current(), first);
     }
 }
