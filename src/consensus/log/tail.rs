@@ -1,4 +1,4 @@
-//! An in-memory cache of the newest log entries, limited in bytes, and of frequently read log metadata.
+//! An in-memory cache of the newest log entries, limited in bytes and number, and of frequently read log metadata.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -7,6 +7,10 @@ use parking_lot::Mutex;
 
 use crate::raft::types::{LogId, RaftLogEntry, RaftVote};
 use crate::raft::wire::entry_len;
+
+/// Maximum number of cached entries, unless more are unsynced. An entry shares the buffer in which it was received, so
+/// a small one can keep many times its own size in memory.
+pub const MAX_ENTRIES: usize = 512;
 
 /// In-memory cache of the newest Raft log entries, the vote and the log positions.
 pub struct TailCache {
@@ -86,11 +90,11 @@ impl TailCache {
         inner.entries.push_back(entry);
     }
 
-    /// Marks the entries up to `index` as synced, and evicts the oldest synced entries above the size limit.
+    /// Marks the entries up to `index` as synced, and evicts the oldest synced entries above the limits.
     pub fn mark_synced(&self, index: u64) {
         let mut inner = self.inner.lock();
         inner.unsynced = inner.unsynced.max(index + 1);
-        while inner.bytes > self.max_bytes {
+        while inner.bytes > self.max_bytes || inner.entries.len() > MAX_ENTRIES {
             match inner.entries.front() {
                 Some(entry) if entry.log_id.index < inner.unsynced => inner.drop_front(),
                 _ => break,

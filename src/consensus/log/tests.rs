@@ -45,6 +45,17 @@ async fn fill(storage: Arc<dyn StorageBackend>, dir: &Path, n: u64) -> Vec<u8> {
     before_last
 }
 
+#[test]
+fn the_tail_keeps_a_limited_number_of_synced_entries() {
+    let cache = TailCache::new(None, None, None, None, TAIL_BYTES);
+    let end = tail::MAX_ENTRIES as u64 + 10;
+    (0..end).for_each(|index| cache.push(entry(index)));
+    for (synced, on_disk) in [(2, 0..3), (end - 1, 0..10)] {
+        cache.mark_synced(synced);
+        assert_eq!(cache.read(0, end, usize::MAX).on_disk, on_disk);
+    }
+}
+
 fn wal(dir: &Path) -> PathBuf {
     let files = fs::read_dir(dir.join("log")).expect("a directory");
     let mut logs: Vec<PathBuf> = files
