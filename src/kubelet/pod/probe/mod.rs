@@ -1,8 +1,9 @@
 //! Runs readiness, liveness and startup probes, one task per probe of a running container, like `pkg/kubelet/prober`.
 //!
-//! Results go to the pod's worker, which acts on them. `check` executes a single probe.
+//! Results go to the pod's worker, which acts on them. `check` executes a single probe, and `schedule` says when.
 
 mod check;
+mod schedule;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use tokio::task::AbortHandle;
 
 pub use check::resolve_port;
 use check::{ProbeAction, ProbeOutcome};
+use schedule::{Schedule, Trigger};
 
 use crate::probe::ProbeKind;
 use crate::probe::counters::ProbeResultRecorder;
@@ -136,8 +138,13 @@ pub fn start(
     let mut tracker = ProbeThresholdTracker::new(success_threshold, positive(probe.failure_threshold, 3));
     let period = Duration::from_secs(u64::from(positive(probe.period_seconds, 10)));
     let timeout = Duration::from_secs(u64::from(positive(probe.timeout_seconds, 1)));
-    let delay =
-        Duration::from_secs(u64::from(positive(probe.initial_delay_seconds, 0))).saturating_sub(target.since_start);
+    let delay = Duration::from_secs(u64::from(positive(probe.initial_delay_seconds, 0)));
+    let min_pause = match (kind, &check) {
+        (ProbeKind::Liveness, _) => None,
+        (_, ProbeAction::Exec(_)) => Some(schedule::MIN_EXEC_PAUSE),
+        _ => Some(schedule::MIN_NETWORK_PAUSE),
+    };
+    let mut schedule = Schedule::new(delay, period, target.since_start, min_pause);
     let container = target.spec.name.clone();
     let container_id = target.id.to_owned();
     let execs = matches!(check, ProbeAction::Exec(_)).then(|| target.execs.clone());
@@ -145,11 +152,8 @@ pub fn start(
     let task = base::task::spawn(
         "probe",
         Suspect::current().attach(async move {
-            tokio::time::sleep(delay).await;
-            let mut ticks = tokio::time::interval(period);
-            ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             loop {
-                ticks.tick().await;
+                let trigger = schedule.wait().await;
                 let attempts = async {
                     let _permit = OptionFuture::from(execs.as_deref().map(Semaphore::acquire)).await;
                     let started = tokio::time::Instant::now();
@@ -160,13 +164,19 @@ pub fn start(
                         }
                     }
                     let (result, event) = classify_outcome(kind, outcome);
-                    results.record(result, started.elapsed());
+                    if trigger == Trigger::Periodic || result == Some(true) {
+                        results.record(result, started.elapsed());
+                    }
                     (result, event)
                 };
                 // A panic is no result, so it neither restarts the container nor changes its readiness.
                 let caught = catch_panic("probe", &container_id, attempts).await;
                 let (result, event) = caught.unwrap_or_else(|panic| (None, Some(("InternalError", panic.to_string()))));
+                schedule.record(result);
                 if result != Some(true) {
+                    if trigger == Trigger::Extra {
+                        continue;
+                    }
                     metrics::counter!("hactl_kubelet_probe_failures_total", "kind" => kind.name()).increment(1);
                 }
                 let verdict = result.and_then(|result| tracker.observe(result));

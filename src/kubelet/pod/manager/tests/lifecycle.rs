@@ -175,3 +175,40 @@ async fn readiness_is_reported_while_the_runtime_hangs() {
     node.status("a", "an unready pod", |status| condition(status, "Ready") == "False").await;
     assert_eq!(runtime.all_running().len(), 2);
 }
+
+#[tokio::test]
+async fn a_new_container_is_ready_before_the_second_period_of_its_probe() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (_, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+    socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
+    let target = json!({"host": "127.0.0.1", "port": socket.local_addr().expect("an address").port()});
+    let mut spec = sample();
+    spec["containers"][0]["readinessProbe"] = json!({"tcpSocket": target, "periodSeconds": 3600});
+    node.assign(true, &[("pods", &pod("a", spec))]).await;
+    node.until("a failed probe", |write| has_reason(write, "Unhealthy").then_some(())).await;
+
+    let _listener = socket.listen(8).expect("a listener");
+    node.ready("a").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn extra_runs_of_a_startup_probe_do_not_count_as_failures() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (_, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let mut spec = sample();
+    spec["containers"][0]["startupProbe"] =
+        json!({"exec": {"command": ["false"]}, "periodSeconds": 10, "failureThreshold": 3});
+    let started = tokio::time::Instant::now();
+    node.assign(true, &[("pods", &pod("a", spec))]).await;
+
+    node.until("the container's end", |write| has_reason(write, "Killing").then_some(())).await;
+    assert!(started.elapsed() >= Duration::from_secs(20), "{:?}", started.elapsed());
+}
+
+/// Returns whether a write is an Event with this reason.
+fn has_reason(write: &W, reason: &str) -> bool {
+    let W::Event(event) = write else { return false };
+    let event: Value = serde_json::from_slice(event).expect("an event");
+    event["reason"] == reason
+}
