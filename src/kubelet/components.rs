@@ -32,7 +32,9 @@ use crate::stats::disk_usage::DiskUsageMeter;
 use crate::stats::endpoint::StatsSources;
 use crate::store::Store;
 use crate::streams::StreamingServer;
-use crate::util::limiter::{MAX_NAMESPACE_OPERATIONS, MAX_NODE_OPERATIONS};
+use crate::util::limiter::{
+    MAX_NAMESPACE_OPERATIONS, MAX_NAMESPACE_SANDBOX_STARTS, MAX_NODE_OPERATIONS, MAX_NODE_SANDBOX_STARTS,
+};
 use crate::volumes::csi::{CsiPlugin, CsiPluginConfig};
 use crate::volumes::manager::VolumeManager;
 use crate::volumes::plugins;
@@ -152,6 +154,7 @@ impl Components {
             volumes,
             unpacker,
             operations,
+            sandbox_starts: FairSemaphore::new(MAX_NODE_SANDBOX_STARTS, MAX_NAMESPACE_SANDBOX_STARTS),
             tokens,
             host,
             name_prefix,

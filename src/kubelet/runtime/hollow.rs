@@ -123,6 +123,8 @@ struct HollowRuntimeState {
     test_error: Option<Error>,
     /// The time that a test container takes.
     test_delay: Duration,
+    /// The time that the start of a sandbox takes.
+    sandbox_delay: Option<Duration>,
     /// Listing the containers of the pod with this uid panics, with the lock held.
     #[cfg(test)]
     panicking_pod: Option<String>,
@@ -256,6 +258,12 @@ impl HollowRuntime {
     #[cfg(test)]
     pub fn delay_test_containers(&self, delay: Duration) {
         self.lock().test_delay = delay;
+    }
+
+    /// Makes the start of each further sandbox take this long.
+    #[cfg(test)]
+    pub fn delay_sandboxes(&self, delay: Duration) {
+        self.lock().sandbox_delay = Some(delay);
     }
 
     /// Makes the worker of this pod panic, until it is called with `None`.
@@ -431,6 +439,10 @@ impl RuntimeService for HollowRuntime {
         before_start: Option<SandboxStartHook<'_>>,
     ) -> std::result::Result<String, RunSandboxError> {
         self.wait_until_responsive().await;
+        let delay = self.lock().sandbox_delay;
+        if let Some(delay) = delay {
+            tokio::time::sleep(delay).await;
+        }
         let spec = ContainerConfig { name: config.name.clone(), labels: config.labels.clone(), ..Default::default() };
         let id = self.insert(&spec, String::new(), config.network.clone()).map_err(RunSandboxError::Create)?;
         if let Some(hook) = before_start {

@@ -10,6 +10,11 @@ pub const MAX_NAMESPACE_OPERATIONS: usize = 8;
 /// Maximum number of concurrent container runtime operations on the node. It leaves capacity next to a namespace whose
 /// calls hang.
 pub const MAX_NODE_OPERATIONS: usize = 12;
+/// Maximum number of sandboxes of one namespace that hold or await an operation's slot. Slots are granted in order, so
+/// without this limit no container of a burst of pods would start before the last sandbox.
+pub const MAX_NAMESPACE_SANDBOX_STARTS: usize = MAX_NAMESPACE_OPERATIONS / 2;
+/// Maximum number of sandboxes on the node that hold or await an operation's slot.
+pub const MAX_NODE_SANDBOX_STARTS: usize = MAX_NODE_OPERATIONS / 2;
 
 /// Takes one of a namespace's slots until the result is dropped, and at most for `limit`, so that an operation which
 /// hangs does not hold up other pods.

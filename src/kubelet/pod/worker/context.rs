@@ -50,6 +50,8 @@ pub struct PodWorkerContext {
     pub unpacker: Arc<ImageUnpacker>,
     /// Limits concurrent container runtime operations, in total and per namespace.
     pub operations: Arc<FairSemaphore>,
+    /// Limits the share of `operations` that sandboxes take. It is acquired first.
+    pub sandbox_starts: FairSemaphore,
     /// Tells the health checks how container starts progress.
     pub starts: Arc<StartTracker>,
     /// The node's current problems.

@@ -15,6 +15,8 @@ use crate::util::limiter;
 const SANDBOX_FAILED: &str = "FailedCreatePodSandBox";
 /// Maximum time for which a start occupies a slot of the concurrent runtime operations. It may wait for a hung volume.
 const MAX_START_SLOT_TIME: Duration = Duration::from_secs(30);
+/// Maximum time for which a sandbox counts towards the limit of sandbox starts, so that a hung one lets others pass.
+const MAX_SANDBOX_TURN_TIME: Duration = Duration::from_secs(5);
 
 /// The sandbox, target container and restart state with which a container is started.
 pub struct ContainerStartParams<'a> {
@@ -60,6 +62,8 @@ impl PodWorker {
         let mut config = container::sandbox_config(&context.name_prefix, pod, network, attempt, &source)
             .map_err(reported_as(SANDBOX_FAILED))?;
         config.volumes = volumes;
+
+        let _turn = limiter::acquire_for(&context.sandbox_starts, podspec::namespace(pod), MAX_SANDBOX_TURN_TIME).await;
         let _slot = limiter::acquire_for(&context.operations, podspec::namespace(pod), MAX_START_SLOT_TIME).await;
         let _pending = context.starts.calls.begin();
         let started = context.runtime.run_pod_sandbox(&config, self.guard_registration()).await;

@@ -212,3 +212,16 @@ fn has_reason(write: &W, reason: &str) -> bool {
     let event: Value = serde_json::from_slice(event).expect("an event");
     event["reason"] == reason
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_first_pods_of_a_burst_do_not_wait_for_the_sandboxes_of_the_others() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    runtime.delay_sandboxes(Duration::from_secs(3));
+    let pods = Vec::from_iter((0..30).map(|number| pod(&format!("p{number}"), sample())));
+    node.assign(true, &Vec::from_iter(pods.iter().map(|one| ("pods", one)))).await;
+
+    node.until("a started container", |write| has_reason(write, "Started").then_some(())).await;
+    let sandboxes = runtime.all_running().iter().filter(|one| one.is_sandbox()).count();
+    assert!(sandboxes < 15, "{sandboxes} sandboxes came first");
+}
