@@ -101,6 +101,9 @@ impl PodWorker {
         })?;
         if let Some(digest) = image.digest_for(image_name) {
             self.digests.insert(image.id.clone(), digest.clone());
+        } else {
+            // Otherwise the status that reports the start would wait for another inspection.
+            self.digests.entry(image.id.clone()).or_insert_with(|| image.id.clone());
         }
         let read_only = self.context.volumes.publish(pod).await.map_err(reported_as(CONFIG_ERROR))?;
         // Not all volumes of the pod: this container may be the FUSE daemon of another one.

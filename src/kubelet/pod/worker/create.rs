@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1 as core;
 use super::PodWorker;
 use super::error::{ContainerStartFailure, reported_as};
 use crate::devices::{self, Devices};
-use crate::runtime::{Error, RunSandboxError, SandboxNetwork, SandboxStartHook};
+use crate::runtime::{Error, RunSandboxError, SandboxNetwork, SandboxStartHook, label};
 use crate::spec::{container, podspec};
 use crate::util::limiter;
 
@@ -66,6 +66,11 @@ impl PodWorker {
         let _turn = limiter::acquire_for(&context.sandbox_starts, podspec::namespace(pod), MAX_SANDBOX_TURN_TIME).await;
         let _slot = limiter::acquire_for(&context.operations, podspec::namespace(pod), MAX_START_SLOT_TIME).await;
         let _pending = context.starts.calls.begin();
+        let is_new = attempt == 0 && self.state.attempts.is_empty();
+        let pulls_early = is_new && !self.state.failures.contains_key(label::SANDBOX);
+        if pulls_early {
+            self.start_first_pulls(pod);
+        }
         let started = context.runtime.run_pod_sandbox(&config, self.guard_registration()).await;
         context.starts.record(started.is_ok());
 
@@ -73,6 +78,11 @@ impl PodWorker {
             context.proxy.sandbox_started(pod);
             return Ok(());
         };
+        if pulls_early {
+            // Their results would hide this failure in the status, and be outdated when a sandbox finally runs.
+            self.image_requests.clear();
+            self.state.images.clear();
+        }
         match (&error, &config.network) {
             (RunSandboxError::Start(Error::AddressInUse(_)), Some(network)) => {
                 self.handle_address_conflict(network).await

@@ -1,14 +1,17 @@
 //! Starts and cancels the image pulls of a pod, and remembers which image each container may use.
 
+use std::sync::Arc;
+
 use base::task::catch_panic;
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1 as core;
 use objects::quarantine::Suspect;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{DesiredState, PodWorker};
 use crate::plan::{self, ImagePullState, PodGoal};
 use crate::runtime::RuntimeContainer;
-use crate::spec::{podspec, security};
+use crate::spec::{podspec, roles, security};
 
 /// The latest request for a container's image.
 pub struct ImagePullRequest {
@@ -27,8 +30,18 @@ pub struct ImagePullResult {
 }
 
 impl PodWorker {
-    pub(super) fn start_pull(&mut self, desired: &DesiredState, containers: &[RuntimeContainer], container: &str) {
-        let Some(pod) = desired.pod.clone() else { return };
+    /// Requests the images that a pod without any containers needs as soon as its sandbox runs.
+    pub(super) fn start_first_pulls(&mut self, pod: &Arc<core::Pod>) {
+        if let Some(init) = roles::init_containers(pod).first() {
+            self.start_pull(pod.clone(), &[], &init.name);
+            return;
+        }
+        for container in roles::main_containers(pod) {
+            self.start_pull(pod.clone(), &[], &container.name);
+        }
+    }
+
+    pub(super) fn start_pull(&mut self, pod: Arc<core::Pod>, containers: &[RuntimeContainer], container: &str) {
         let Some(spec) = podspec::find_container(&pod, container) else { return };
         let reference = spec.image.clone().unwrap_or_default();
         let tries = match self.state.images.get(container) {

@@ -384,7 +384,9 @@ impl PodWorker {
             tracing::debug!(pod = %self.uid, ?action, "executing pod action");
             let result = match action {
                 PodSyncAction::Pull { container } => {
-                    self.start_pull(desired, containers, container);
+                    if let Some(pod) = &desired.pod {
+                        self.start_pull(pod.clone(), containers, container);
+                    }
                     Ok(())
                 }
                 PodSyncAction::CreateSandbox { attempt } => {

@@ -225,3 +225,20 @@ async fn the_first_pods_of_a_burst_do_not_wait_for_the_sandboxes_of_the_others()
     let sandboxes = runtime.all_running().iter().filter(|one| one.is_sandbox()).count();
     assert!(sandboxes < 15, "{sandboxes} sandboxes came first");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_image_is_pulled_once_while_the_sandbox_starts() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    runtime.delay_sandboxes(Duration::from_secs(10));
+    runtime.publish("app:1");
+    let one = pod("a", json!({"containers": [{"name": "web", "image": "app:1", "imagePullPolicy": "Always"}]}));
+    node.assign(true, &[("pods", &one)]).await;
+
+    node.until("a pulled image", |write| has_reason(write, "Pulled").then_some(())).await;
+    assert!(runtime.all_running().is_empty());
+    // The masters send the pod again with its first status.
+    node.assign(false, &[("pods", &one)]).await;
+    node.ready("a").await;
+    assert_eq!(runtime.pull_count("app:1"), 1);
+}
