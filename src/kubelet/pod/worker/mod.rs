@@ -382,6 +382,7 @@ impl PodWorker {
         for action in &plan.actions {
             let find = |id: &str| containers.iter().find(|container| container.id == id);
             tracing::debug!(pod = %self.uid, ?action, "executing pod action");
+            let started = tokio::time::Instant::now();
             let result = match action {
                 PodSyncAction::Pull { container } => {
                     if let Some(pod) = &desired.pod {
@@ -442,6 +443,7 @@ impl PodWorker {
                 }
                 PodSyncAction::Release => self.release(desired, containers.is_empty()).await,
             };
+            tracing::debug!(pod = %self.uid, ?action, elapsed = ?started.elapsed(), "executed pod action");
             if let Err(error) = result {
                 tracing::warn!(pod = %self.uid, ?action, %error, "pod action failed; retrying");
                 retry = true;
