@@ -42,6 +42,7 @@ pub fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
             json!({
                 "name": node.name, "ready": node.ready, "version": node.version, "pods": node.pods,
                 "certificateExpires": node.certificate_expires, "roundTripUs": node_round_trips.get(node.name.as_str()),
+                "unschedulable": node.unschedulable,
             })
         })
         .collect();

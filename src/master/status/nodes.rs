@@ -28,6 +28,7 @@ pub fn node_summaries(state: &State) -> Vec<pb::NodeSummary> {
                 pods: u32::try_from(state.on_node(&key.name).count()).unwrap_or(u32::MAX),
                 certificate_expires: certificate.as_ref().map_or(0, |certificate| certificate.not_after),
                 certificate,
+                unschedulable: NodeHeader::new(record).is_unschedulable(),
             }
         })
         .collect()

@@ -141,9 +141,10 @@ pub fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
         let mut rows =
             vec![["NODE", "READY", "PODS", "VERSION", "CERTIFICATE", "ROUND TRIP"].map(str::to_owned).to_vec()];
         for node in &status.nodes {
+            let cordon = if node.unschedulable { ",cordoned" } else { "" };
             rows.push(vec![
                 node.name.clone(),
-                readiness(&node.ready),
+                format!("{}{cordon}", readiness(&node.ready)),
                 node.pods.to_string(),
                 node.version.clone(),
                 format_time_left(node.certificate_expires, now),
@@ -199,8 +200,8 @@ pub fn render_problems(status: &pb::ClusterStatusResponse, now: i64) -> String {
 fn paint(column: usize, cell: &str) -> String {
     match (column, cell) {
         (1, "leader" | "yes") => success(cell),
-        (1, "learner" | "candidate" | "unknown") => warning(cell),
-        (1, "unreachable" | "no") | (2.., "expired") => failure(cell),
+        (1, "learner" | "candidate" | "unknown" | "yes,cordoned" | "unknown,cordoned") => warning(cell),
+        (1, "unreachable" | "no" | "no,cordoned") | (2.., "expired") => failure(cell),
         _ => cell.to_owned(),
     }
 }
@@ -275,6 +276,16 @@ mod tests {
         };
         let text = render(&status, 0);
         assert!(!text.contains(['\x1b', '\u{9b}']) && !text.contains("\nforged"), "{text:?}");
+    }
+
+    #[test]
+    fn a_cordon_is_shown_beside_the_readiness() {
+        for unschedulable in [false, true] {
+            let nodes = vec![pb::NodeSummary { ready: "true".into(), unschedulable, ..Default::default() }];
+            let status = pb::ClusterStatusResponse { nodes, ..Default::default() };
+            assert_eq!(render(&status, 0).contains("yes,cordoned"), unschedulable);
+            assert_eq!(to_json(&status)["nodes"][0]["unschedulable"], unschedulable);
+        }
     }
 
     #[test]
