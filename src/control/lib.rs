@@ -100,6 +100,8 @@ pub struct Settings {
     pub masters: Vec<std::net::SocketAddr>,
     /// Those of `masters` that cannot serve. They stay listed as not ready, so that Prometheus still finds them.
     pub unready_masters: Vec<std::net::SocketAddr>,
+    /// The names of all masters, which are also those of their Nodes. Empty while they are unknown.
+    pub master_names: Vec<String>,
     /// PEM certificates with which clients verify the API server. They are published in the ConfigMap
     /// `kube-root-ca.crt` of every namespace.
     pub root_ca_pem: String,
@@ -124,6 +126,7 @@ impl Default for Settings {
             event_ttl: Duration::from_secs(3600),
             masters: Vec::new(),
             unready_masters: Vec::new(),
+            master_names: Vec::new(),
             root_ca_pem: String::new(),
             mount_tokens: false,
         }

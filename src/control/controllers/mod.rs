@@ -59,6 +59,7 @@ pub const ALL: &[Controller] = &[
     network::service_addresses::CONTROLLER,
     network::gateway_class::CONTROLLER,
     network::gateway::CONTROLLER,
+    node::master_label::CONTROLLER,
 ];
 
 /// Returns the keys of all objects of a resource.

@@ -46,12 +46,15 @@ impl Refresher {
                 );
                 self.peers.forget(removed.id);
             }
+            let master_names = Vec::from_iter(members.iter().map(|member| member.name.clone()));
             before = members;
             let root_ca_pem = self.trust.bundles().client;
             self.settings.send_if_modified(|settings| {
-                let differs = settings.root_ca_pem != root_ca_pem;
+                let differs = settings.root_ca_pem != root_ca_pem || settings.master_names != master_names;
                 if differs {
-                    Arc::make_mut(settings).root_ca_pem = root_ca_pem;
+                    let settings = Arc::make_mut(settings);
+                    settings.root_ca_pem = root_ca_pem;
+                    settings.master_names = master_names;
                 }
                 differs
             });

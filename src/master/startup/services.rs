@@ -77,6 +77,7 @@ impl Services {
         let settings = Arc::new(control::Services {
             settings: control::Settings {
                 masters,
+                master_names: addresses.members().into_iter().map(|member| member.name).collect(),
                 root_ca_pem: trust.bundles().client,
                 mount_tokens: true,
                 ..control::Settings::default().with_cluster(&config.cluster_settings.current())
