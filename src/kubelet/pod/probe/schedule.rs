@@ -91,7 +91,7 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    /// Returns the times of a minute's periodic and extra runs in milliseconds, with a delay of 2 s and a period of 10 s.
+    /// Returns the times of a minute's periodic and extra runs in milliseconds. The delay is 2 s, the period 10 s.
     async fn runs(since_start: Duration, duration: Duration, passes: fn(u128) -> bool) -> (Vec<u128>, Vec<u128>) {
         let started = Instant::now();
         let period = Duration::from_secs(10);

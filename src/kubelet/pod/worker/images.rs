@@ -93,7 +93,11 @@ impl PodWorker {
     pub(super) fn handle_pull_result(&mut self, ImagePullResult { container, reference, id }: ImagePullResult) {
         let request = self.image_requests.get_mut(&container).filter(|request| request.reference == reference);
         let Some(request) = request else { return };
-        let state = id.map(|id| request.id = Some(id)).err().unwrap_or(ImagePullState::Ready);
+        let mut state = id.map(|id| request.id = Some(id)).err().unwrap_or(ImagePullState::Ready);
+        if let ImagePullState::Failed { at, .. } = &mut state {
+            // The result may have waited for a sandbox, and the status shows the error only briefly from this time.
+            *at = Timestamp::now();
+        }
         self.state.images.insert(container, state);
     }
 
