@@ -54,17 +54,21 @@ impl Report {
 
 /// The file that keeps a member's report across restarts: `length(4)` and a framed [`Report`]. It fits into one disk
 /// sector, so it is overwritten in place. All methods block.
-pub struct ReportFile(Box<dyn InPlaceFile>);
+pub struct ReportFile {
+    file: Box<dyn InPlaceFile>,
+    /// The content that this handle has synced. What `load` returns may still be only in the page cache.
+    synced: Option<Report>,
+}
 
 impl ReportFile {
     /// Opens or creates the file.
     pub fn open(storage: &dyn StorageBackend, data_dir: &Path) -> Result<Self, Error> {
-        storage.in_place_file(&data_dir.join(FILE_NAME)).map(Self)
+        storage.in_place_file(&data_dir.join(FILE_NAME)).map(|file| Self { file, synced: None })
     }
 
     /// Returns the stored report, or `None` if the file is empty or damaged.
     pub fn load(&self) -> Result<Option<Report>, Error> {
-        let Some(bytes) = self.0.load()? else { return Ok(None) };
+        let Some(bytes) = self.file.load()? else { return Ok(None) };
         let report = decode(&bytes);
         if report.is_none() {
             tracing::warn!("log.acknowledged is damaged; the other masters will send its content again");
@@ -72,12 +76,20 @@ impl ReportFile {
         Ok(report)
     }
 
-    /// Writes and syncs `report`.
+    /// Writes and syncs `report`, unless it is on disk already.
     pub fn store(&mut self, report: &Report) -> Result<(), Error> {
+        if self.synced.as_ref() == Some(report) {
+            return Ok(());
+        }
         let framed = wire::encode_framed(report);
         let mut bytes = (framed.len() as u32).to_le_bytes().to_vec();
         bytes.extend_from_slice(&framed);
-        self.0.store(&bytes, WriteDurability::Synced)
+
+        // After a failure, the content is unknown.
+        self.synced = None;
+        self.file.store(&bytes, WriteDurability::Synced)?;
+        self.synced = Some(report.clone());
+        Ok(())
     }
 }
 
@@ -91,6 +103,21 @@ fn decode(bytes: &[u8]) -> Option<Report> {
 mod tests {
     use super::*;
     use crate::raft::types::log_id;
+    use crate::storage::RaftDatabaseKind;
+    use crate::storage::sim::SimulatedDisk;
+
+    #[test]
+    fn a_report_is_written_again_only_after_a_change_or_a_failure() {
+        let disk = SimulatedDisk::new();
+        let mut file = ReportFile::open(&disk, Path::new("/data")).expect("opens");
+        let report = Report { author: 1, ..Report::default() };
+        file.store(&report).expect("the disk works");
+
+        disk.fail_syncs(RaftDatabaseKind::Log);
+        file.store(&report).expect("needs no write");
+        assert!(file.store(&Report { author: 1, rolled_back: true, ..Report::default() }).is_err());
+        assert!(file.store(&report).is_err());
+    }
 
     #[test]
     fn a_report_and_its_message_do_not_affect_each_other() {
