@@ -72,6 +72,11 @@ pub trait Host: Send + Sync + 'static {
     async fn check_disk(&self, _dir: &Path, _sync: bool) -> io::Result<()> {
         Ok(())
     }
+    /// Returns whether `dir` is known to permit writes and to have ample space. It writes nothing, but may wait for the
+    /// disk.
+    async fn is_writable(&self, _dir: &Path) -> bool {
+        false
+    }
     /// Returns whether two directories are known to be on one file system. It may wait for their disks.
     async fn is_same_file_system(&self, _dirs: [PathBuf; 2]) -> bool {
         false
@@ -104,6 +109,9 @@ pub struct LinuxHost {
 const DEFAULT_PID_MAX: u64 = 32_768;
 /// One block. A smaller file may fit into its inode even on a full disk.
 const DISK_CHECK_BYTES: usize = 4096;
+/// Some file systems reject writes before their free space reaches zero, so below these only a write can tell.
+const AMPLE_BYTES: u64 = 256 << 20;
+const AMPLE_INODES: u64 = 1024;
 
 /// Returns how many threads the kernel allows on this machine. The value is read once.
 pub fn max_threads() -> u64 {
@@ -126,6 +134,17 @@ impl Host for LinuxHost {
         let devices = crate::util::blocking::call(move || dirs.map(|dir| dir.metadata().map(|found| found.dev())));
         // `check_disk` reports a directory that cannot be read.
         matches!(devices.await, Ok([Ok(first), Ok(second)]) if first == second)
+    }
+
+    async fn is_writable(&self, dir: &Path) -> bool {
+        let dir = dir.to_owned();
+        let checked = crate::util::blocking::call(move || {
+            // Both can differ within a file system, through a read-only bind mount or a project quota.
+            let is_permitted = nix::unistd::access(dir.as_path(), nix::unistd::AccessFlags::W_OK).is_ok();
+            is_permitted && filesystem_stats(&dir).is_some_and(|disk| disk.has_ample_space())
+        });
+        // `check_disk` reports the cause.
+        matches!(checked.await, Ok(true))
     }
 
     async fn check_disk(&self, dir: &Path, sync: bool) -> io::Result<()> {
@@ -224,6 +243,12 @@ struct FilesystemStats {
     inodes_free: u64,
 }
 
+impl FilesystemStats {
+    fn has_ample_space(&self) -> bool {
+        self.free_bytes >= AMPLE_BYTES && (self.inodes == 0 || self.inodes_free >= AMPLE_INODES)
+    }
+}
+
 /// Returns the size and free space of the file system that contains `path`.
 fn filesystem_stats(path: &Path) -> Option<FilesystemStats> {
     let stat = nix::sys::statvfs::statvfs(path).ok()?;
@@ -278,6 +303,16 @@ impl NodePressure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ample_space_needs_bytes_and_any_limited_inodes() {
+        for (free_bytes, inodes, inodes_free, expected) in
+            [(1 << 30, 9000, 5000, true), (1 << 30, 0, 0, true), (1 << 30, 9000, 3, false), (8192, 0, 0, false)]
+        {
+            let disk = FilesystemStats { bytes: 1 << 40, free_bytes, inodes, inodes_free };
+            assert_eq!(disk.has_ample_space(), expected, "{free_bytes} bytes, {inodes_free} of {inodes} inodes");
+        }
+    }
 
     #[test]
     fn busy_time_excludes_idle_time() {

@@ -1,6 +1,6 @@
-//! Reports the disks of the data directory and of the container runtime's directories. A file is created in each,
-//! which reveals a full or read-only one. In the data directory, it is synced only if the [`SyncMonitor`] has no recent
-//! sync.
+//! Reports the disks of the data directory and of the container runtime's directories. Each round creates a file on
+//! each file system, which reveals a full or read-only one. Syncing a new file commits the file system's journal and
+//! wears the disk, so recent fast syncs in the [`SyncMonitor`] count instead.
 //!
 //! **Invariant:** one write is in flight at a time and has no timeout, so a disk that hangs blocks only one thread.
 
@@ -13,8 +13,8 @@ use base::disk_latency::SyncMonitor;
 use base::health::{Progress, Stall};
 use problem::{Code, Problem};
 use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
 
 use super::Monitor;
 
@@ -23,17 +23,22 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const STALL_LIMIT: Duration = Duration::from_secs(15);
 const SLOW_WRITE: Duration = base::disk_latency::SATURATED;
+/// A disk whose syncs all take less is far from the latency at which the runtime's time limits begin to grow.
+const FAST_WRITE: Duration = Duration::from_millis(50);
 /// The time for which all writes must fail or be slow before that is reported.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
 const CHECK_DEVICE: &str = "Check the device with `dmesg`";
 
 /// Checks the directories forever, and publishes the duration of each round's slowest write as `latency`.
+/// `requests` starts a round at once, which times a new file on each of the runtime's file systems.
 pub(super) async fn run(
     monitor: &Monitor,
     runtime_dirs: watch::Receiver<Vec<PathBuf>>,
     latency: watch::Sender<Duration>,
+    requests: &Notify,
 ) {
     let mut disks = BTreeMap::<PathBuf, Disk>::new();
+    let mut is_requested = false;
     loop {
         let mut dirs = runtime_dirs.borrow().clone();
         dirs.insert(0, monitor.data_dir.clone());
@@ -41,11 +46,15 @@ pub(super) async fn run(
 
         let mut slowest = Duration::ZERO;
         let mut delay = CHECK_INTERVAL;
-        let mut checked = Vec::new();
+        let mut file_systems = Vec::<FileSystem>::new();
         for dir in &dirs {
             let disk = disks.entry(dir.clone()).or_insert_with(|| Disk::new(&monitor.problems, dir));
-            let syncs = disk.find_syncs(monitor, dir, &checked).await;
-            slowest = slowest.max(disk.check(monitor, dir, &syncs).await);
+            let index = disk.find_or_add_file_system(monitor, dir, &mut file_systems).await;
+            let file_system = &mut file_systems[index];
+            disk.check(monitor, dir, file_system, is_requested).await;
+            slowest = slowest.max(disk.latency);
+
+            let syncs = &file_system.syncs;
             // The interval begins at the sync, so that relying on an earlier one delays no detection.
             if syncs.has_synced_within(SLOW_WRITE) {
                 delay = delay.min(CHECK_INTERVAL.saturating_sub(syncs.since_sync()));
@@ -58,12 +67,20 @@ pub(super) async fn run(
             if syncs.is_on_probation() {
                 delay = RETRY_INTERVAL;
             }
-            checked.push((dir.clone(), syncs));
         }
 
         latency.send_replace(slowest);
-        sleep(delay).await;
+        is_requested = timeout(delay, requests.notified()).await.is_ok();
     }
+}
+
+/// What one round has done on a file system.
+struct FileSystem {
+    /// The first directory on it.
+    dir: PathBuf,
+    syncs: SyncMonitor,
+    is_written: bool,
+    is_synced: bool,
 }
 
 /// The checks of one directory.
@@ -74,6 +91,8 @@ struct Disk {
     own_syncs: SyncMonitor,
     /// The start of the current series of writes that failed or were slow.
     bad_since: Option<Instant>,
+    /// The duration of a synced write at the last check.
+    latency: Duration,
 }
 
 impl Disk {
@@ -86,34 +105,53 @@ impl Disk {
 
         let writes = Progress::default();
         problems.watch(&format!("writes to {dir}"), &writes, stall);
-        Self { problems: problems.about(&dir.to_string()), writes, own_syncs: SyncMonitor::default(), bad_since: None }
+        Self {
+            problems: problems.about(&dir.to_string()),
+            writes,
+            own_syncs: SyncMonitor::default(),
+            bad_since: None,
+            latency: Duration::ZERO,
+        }
     }
 
-    /// Returns the monitor of the file system of `dir`, given those of the directories before it.
-    async fn find_syncs(&self, monitor: &Monitor, dir: &Path, checked: &[(PathBuf, SyncMonitor)]) -> SyncMonitor {
-        if dir == monitor.data_dir {
-            return monitor.disk.clone();
-        }
+    /// Returns the index of the file system of `dir` in `known`.
+    async fn find_or_add_file_system(&self, monitor: &Monitor, dir: &Path, known: &mut Vec<FileSystem>) -> usize {
         let _pending = self.writes.begin();
-        for (other, syncs) in checked {
-            if monitor.host.is_same_file_system([dir.to_owned(), other.clone()]).await {
-                return syncs.clone();
+        for (index, other) in known.iter().enumerate() {
+            if monitor.host.is_same_file_system([dir.to_owned(), other.dir.clone()]).await {
+                return index;
             }
         }
-        self.own_syncs.clone()
+        let syncs = if dir == monitor.data_dir { monitor.disk.clone() } else { self.own_syncs.clone() };
+        known.push(FileSystem { dir: dir.to_owned(), syncs, is_written: false, is_synced: false });
+        known.len() - 1
     }
 
-    /// Writes to `dir` and updates its condition. Returns the duration of a synced write.
-    async fn check(&mut self, monitor: &Monitor, dir: &Path, syncs: &SyncMonitor) -> Duration {
+    /// Updates the condition and the latency of `dir`. It writes only what `file_system` has not proved yet.
+    async fn check(&mut self, monitor: &Monitor, dir: &Path, file_system: &mut FileSystem, is_requested: bool) {
+        let syncs = file_system.syncs.clone();
+        // The runtime's time limits grow with this latency. On a busy disk, its new files can take far longer than a
+        // sync of the Raft log, so the log's syncs count only while nothing is slow.
+        let is_fast = self.latency < FAST_WRITE && syncs.stats().is_some_and(|stats| stats.max < FAST_WRITE);
+        let is_in_doubt = is_requested || !is_fast || self.bad_since.is_some();
+        let needs_timing = is_in_doubt && dir != monitor.data_dir && !file_system.is_synced;
+
         // A stall ends with a write that is in time, so that a very slow disk does not make the node's readiness flap.
         let pending = self.writes.begin();
         let (result, started) = loop {
             let started = Instant::now();
             let is_idle = !syncs.has_synced_within(SLOW_WRITE);
-            // The runtime's time limits grow with this latency. Its new files wait for the file system's journal, so
-            // on a busy disk they take far longer than a sync of the Raft log.
-            let needs_sync = is_idle || dir != monitor.data_dir;
-            let result = monitor.host.check_disk(dir, needs_sync).await;
+            let needs_sync = is_idle || needs_timing;
+            let is_covered = file_system.is_written && !needs_sync && self.bad_since.is_none();
+            let result = if is_covered && monitor.host.is_writable(dir).await {
+                Ok(())
+            } else {
+                monitor.host.check_disk(dir, needs_sync).await
+            };
+            if result.is_ok() {
+                file_system.is_written = true;
+                file_system.is_synced |= needs_sync;
+            }
             if is_idle && result.is_ok() {
                 syncs.record_sync(started.elapsed());
             }
@@ -143,7 +181,7 @@ impl Disk {
         } else {
             self.bad_since.get_or_insert(started);
         }
-        latency
+        self.latency = latency;
     }
 }
 

@@ -103,8 +103,9 @@ impl Monitor {
     pub async fn run(self) {
         let runtime_dirs = watch::Sender::default();
         let disk_latency = watch::Sender::default();
-        let disks = disk::run(&self, runtime_dirs.subscribe(), disk_latency.clone());
-        let checker = runtime::Checker::new(&self, runtime_dirs, disk_latency.subscribe());
+        let disk_requests = tokio::sync::Notify::new();
+        let disks = disk::run(&self, runtime_dirs.subscribe(), disk_latency.clone(), &disk_requests);
+        let checker = runtime::Checker::new(&self, runtime_dirs, disk_latency.subscribe(), &disk_requests);
         tokio::join!(disks, checker.run());
     }
 }

@@ -11,7 +11,7 @@ use base::health::{Progress, Stall};
 use futures::future::BoxFuture;
 use problem::{Code, Problem};
 use rpc::node_problems::NodeCheck;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
 use super::Monitor;
@@ -83,6 +83,8 @@ pub(super) struct Checker<'a> {
     /// Receives the runtime's storage directories.
     dirs: watch::Sender<Vec<PathBuf>>,
     disk_latency: watch::Receiver<Duration>,
+    /// Requests a new measurement of `disk_latency`.
+    disk_requests: &'a Notify,
     queries: Calls,
     tests: Calls,
     /// The result of the last check of the components.
@@ -96,6 +98,7 @@ impl<'a> Checker<'a> {
         monitor: &'a Monitor,
         dirs: watch::Sender<Vec<PathBuf>>,
         disk_latency: watch::Receiver<Duration>,
+        disk_requests: &'a Notify,
     ) -> Self {
         let problem = fault(monitor, Code::RuntimeStalled, "the container runtime completes no work");
         let stall = Stall { limit: STALL_LIMIT, kind: NodeCheck::Runtime, problem };
@@ -112,7 +115,7 @@ impl<'a> Checker<'a> {
 
         // A task that failed may have left it raised.
         monitor.problems.clear(NodeCheck::Runtime);
-        Self { monitor, dirs, disk_latency, queries, tests, components: Ok(()), failures: 0 }
+        Self { monitor, dirs, disk_latency, disk_requests, queries, tests, components: Ok(()), failures: 0 }
     }
 
     pub(super) async fn run(mut self) {
@@ -154,7 +157,17 @@ impl<'a> Checker<'a> {
         is_new_fault
     }
 
+    /// Updates the disk's latency, on which the time limit of a test container depends.
+    async fn measure_disk(&mut self) {
+        self.disk_latency.mark_unchanged();
+        self.disk_requests.notify_one();
+        if tokio::time::timeout(base::disk_latency::SATURATED, self.disk_latency.changed()).await.is_err() {
+            tracing::debug!("the disk check is late; using the previous latency for the test container");
+        }
+    }
+
     async fn test_start(&mut self) {
+        self.measure_disk().await;
         let Monitor { starts, problems, .. } = self.monitor;
         starts.has_failed.store(false, Ordering::Relaxed);
 

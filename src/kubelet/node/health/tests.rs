@@ -32,6 +32,8 @@ struct FaultyHost {
     is_one_file_system: AtomicBool,
     /// The number of syncs in the data dir.
     syncs: AtomicU32,
+    /// Whether each file, in any directory, was synced.
+    files: Mutex<Vec<bool>>,
 }
 
 #[async_trait]
@@ -48,7 +50,13 @@ impl Host for FaultyHost {
         self.is_one_file_system.load(Ordering::Relaxed)
     }
 
+    async fn is_writable(&self, dir: &Path) -> bool {
+        let fault = *self.fault.lock();
+        dir != Path::new(fault.dir) || fault.error.is_none()
+    }
+
     async fn check_disk(&self, dir: &Path, sync: bool) -> io::Result<()> {
+        self.files.lock().push(sync);
         self.syncs.fetch_add(u32::from(sync && dir == Path::new(DATA_DIR)), Ordering::Relaxed);
         let fault = *self.fault.lock();
         if dir != Path::new(fault.dir) {
@@ -151,6 +159,22 @@ async fn the_data_dir_is_synced_once_per_round_and_only_without_real_work() {
     }
     assert_eq!(node.host.syncs.load(Ordering::Relaxed), 0);
     assert_eq!(node.monitor.problems.current().get(NodeCheck::Disk).map(|problem| problem.code), Some(Code::DiskFull));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_system_gets_one_sync_per_round_and_none_while_the_log_is_fast() {
+    for (log_millis, expected) in [(None, vec![true]), (Some(1), vec![false]), (Some(80), vec![false, true])] {
+        let node = Node::start().await;
+        node.host.is_one_file_system.store(true, Ordering::Relaxed);
+        node.host.files.lock().clear();
+        for _ in 0..12 {
+            if let Some(millis) = log_millis {
+                node.monitor.disk.record_sync(Duration::from_millis(millis));
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(*node.host.files.lock(), expected, "{log_millis:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
