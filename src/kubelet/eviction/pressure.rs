@@ -264,7 +264,10 @@ impl EvictionManager {
     }
 
     fn observe(&self, disks: &[PathBuf], thresholds: EvictionThresholds) -> Vec<(NodePressure, Shortage)> {
-        disks.iter().flat_map(|disk| shortages(self.host.stats(disk), thresholds)).collect()
+        // Memory and process IDs are the same for every disk.
+        let first = disks.first().map(|disk| self.host.stats(disk));
+        let others = disks.iter().skip(1).map(|disk| self.host.disk_stats(disk));
+        first.into_iter().chain(others).flat_map(|stats| shortages(stats, thresholds)).collect()
     }
 
     /// Returns the worst shortage of a resource on any of the disks.
@@ -602,6 +605,7 @@ mod tests {
             (PLENTY, None),
             (HostStats { memory_free_bytes: Some(5), ..PLENTY }, Some((NodePressure::Memory, (100 << 20, 5)))),
             (HostStats { memory_free_bytes: None, ..PLENTY }, None),
+            (HostStats { disk_bytes: 1000, disk_free_bytes: 1000, ..HostStats::default() }, None),
             (HostStats { disk_free_bytes: 99, ..PLENTY }, Some((NodePressure::Disk, (100, 99)))),
             (HostStats { inodes: 1000, inodes_free: 49, ..PLENTY }, Some((NodePressure::Disk, (50, 49)))),
             (HostStats { processes: 91, ..PLENTY }, Some((NodePressure::Processes, (10, 9)))),

@@ -57,6 +57,10 @@ pub struct HostSystemIdentifiers {
 pub trait Host: Send + Sync + 'static {
     /// Returns the machine's current resource statistics. Disk values refer to the file system of `data_dir`.
     fn stats(&self, data_dir: &Path) -> HostStats;
+    /// Like [`Self::stats`], but may leave all values other than those of the disk at their defaults.
+    fn disk_stats(&self, dir: &Path) -> HostStats {
+        self.stats(dir)
+    }
     /// Returns the machine's identifiers and kernel version.
     fn identity(&self) -> HostSystemIdentifiers;
     /// Returns the [`crate::machine_id`]. `None` turns the detection of copies off.
@@ -187,23 +191,33 @@ impl Host for LinuxHost {
     }
 
     fn stats(&self, data_dir: &Path) -> HostStats {
+        // Counting reads several cgroup files, and the node's capacity is fixed at its start anyway.
+        static CORES: std::sync::LazyLock<usize> =
+            std::sync::LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
         let memory = read("/proc/meminfo");
         let kib = |name: &str| {
             let line = memory.lines().find_map(|line| line.strip_prefix(name))?;
             line.split_whitespace().next()?.parse::<u64>().ok()
         };
-        let disk = filesystem_stats(data_dir).unwrap_or_default();
         HostStats {
-            cores: std::thread::available_parallelism().map_or(1, usize::from) as u64,
+            cores: *CORES as u64,
             memory_bytes: kib("MemTotal:").unwrap_or(0) * 1024,
             memory_free_bytes: kib("MemAvailable:").map(|kib| kib * 1024),
+            processes: read("/proc/loadavg").split(['/', ' ']).nth(4).and_then(|n| n.parse().ok()).unwrap_or(0),
+            max_processes: read_max_threads(),
+            cpu_busy: busy_time(&read("/proc/stat")),
+            ..self.disk_stats(data_dir)
+        }
+    }
+
+    fn disk_stats(&self, dir: &Path) -> HostStats {
+        let disk = filesystem_stats(dir).unwrap_or_default();
+        HostStats {
             disk_bytes: disk.bytes,
             disk_free_bytes: disk.free_bytes,
             inodes: disk.inodes,
             inodes_free: disk.inodes_free,
-            processes: read("/proc/loadavg").split(['/', ' ']).nth(4).and_then(|n| n.parse().ok()).unwrap_or(0),
-            max_processes: read_max_threads(),
-            cpu_busy: busy_time(&read("/proc/stat")),
+            ..HostStats::default()
         }
     }
 
