@@ -7,6 +7,7 @@
 # `make release` sets this to HACTL_RELEASE_URL.
 release_url=''
 
+kubectl_releases=https://dl.k8s.io/release
 unit_dir=/etc/systemd/system
 # The name under which an uninstalled machine keeps its unit, which systemd ignores. The package uses the same name.
 removed_unit=$unit_dir/hactl.service.removed
@@ -19,7 +20,8 @@ Installs hactl with its shell completions and man pages. If this machine already
 
   --from URL|FOLDER   The release files [default: the folder of this script if they are there${release_url:+, or $release_url}]
   --prefix DIR        Install DIR/bin/hactl [default: /usr/local]
-  -y, --yes           Install Docker, nftables and iptables from the distribution without asking, if they are missing
+  -y, --yes           Install what is missing without asking: Docker, nftables and iptables from the distribution,
+                      and kubectl from the Kubernetes project
   --no-dependencies   Do not look for them
   --force             Install even if the binary seems unable to read the data dir
   --uninstall         Stop and remove hactl; containers, data and configuration stay
@@ -230,6 +232,34 @@ offer_packages() {
     fi
 }
 
+# Installs the latest kubectl of the Kubernetes version that hactl implements. Fails without changing anything.
+install_kubectl() {
+    minor=$(say "$build" | json_field kubernetes)
+    transfer "$kubectl_releases/stable-${minor#v}.txt" "$work/kubectl.version" || return 1
+    kubectl_url=$kubectl_releases/$(cat "$work/kubectl.version")/bin/linux/${file##*-}/kubectl
+    say "Getting $kubectl_url"
+    transfer "$kubectl_url.sha256" "$work/kubectl.sha256" || return 1
+    transfer "$kubectl_url" "$work/kubectl" || return 1
+    if [ "$(checksum "$work/kubectl")" != "$(cat "$work/kubectl.sha256")" ]; then
+        warn "$kubectl_url does not match its checksum"
+        return 1
+    fi
+    chmod 755 "$work/kubectl" && sync "$work/kubectl" && mv "$work/kubectl" "$prefix/bin/kubectl"
+}
+
+# hactl works without kubectl, so a machine without Internet access gets only a warning.
+offer_kubectl() {
+    if [ "$dependencies" = ignore ] || have kubectl || [ -e "$prefix/bin/kubectl" ]; then return; fi
+    say "The guides use kubectl, which this machine lacks."
+    if [ "$dependencies" = ask ] && ! confirm "Download it from $kubectl_releases to $prefix/bin now?"; then
+        say "To install it, see https://kubernetes.io/docs/tasks/tools/, or run this script again with --yes."
+    elif install_kubectl; then
+        say "Installed $prefix/bin/kubectl. On a master, it works after \`export KUBECONFIG=\$(hactl cluster kubeconfig)\`."
+    else
+        warn "hactl is installed, but kubectl is not; see https://kubernetes.io/docs/tasks/tools/"
+    fi
+}
+
 # Prints the path of the unit that an uninstallation has put aside, if the machine still belongs to its cluster.
 find_removed_unit() {
     if [ "$prefix" != /usr/local ] || [ ! -f "$removed_unit" ] || [ -e "$unit_dir/hactl.service" ]; then return; fi
@@ -290,8 +320,13 @@ install_hactl() {
         *:"$prefix/bin":*) ;;
         *) warn "$prefix/bin is not in the PATH" ;;
     esac
-    # A machine of a cluster has what its roles need.
-    if [ -z "$(unit_command)$(find_removed_unit)" ]; then offer_packages; fi
+    # A machine of a cluster has what its roles need, and its upgrade asks no questions.
+    if [ -z "$(unit_command)$(find_removed_unit)" ]; then
+        offer_packages
+        offer_kubectl
+    elif [ "$dependencies" = install ]; then
+        offer_kubectl
+    fi
     start_unit $is_changed
 }
 

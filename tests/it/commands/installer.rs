@@ -25,7 +25,7 @@ fn fake_binary(version: &str, supported: u32, stored: u32) -> String {
     format!(
         r#"#!/bin/sh
 case $1 in
-    version) echo '{{"version":"{version}","dataFormat":2,"stateVersion":{supported}}}' ;;
+    version) echo '{{"version":"{version}","kubernetes":"v1.36","dataFormat":2,"stateVersion":{supported}}}' ;;
     cluster) printf '{{\n  "stateVersion": %s,\n  "supportedVersion": %s\n}}\n' 0 0 {stored} {supported} ;;
     completion) echo "$2" ;;
     man-pages) mkdir -p "$2" && touch "$2/hactl.1" "$2/hactl-get.1" ;;
@@ -246,6 +246,38 @@ fn the_installer_restarts_a_running_unit_only_for_a_new_binary() {
     assert!(fixture.ok(&format!("{INSTALL} release")).contains("Restarted hactl"));
     assert!(fixture.ok(&format!("{INSTALL} release")).contains("is up to date"));
     assert_eq!(fixture.read("log"), "restart hactl.service\n");
+}
+
+#[test]
+fn the_installer_adds_a_verified_kubectl_only_with_consent() {
+    let fixture = InstallerFixture::new();
+    for tool in ["dockerd", "nft", "iptables"] {
+        fixture.tool(tool, "");
+    }
+    fixture.ok("sed -i -e '/^ *PATH=/d' -e 's/^kubectl_releases=.*/kubectl_releases=upstream/' release/install.sh");
+    fixture.ok(&InstallerFixture::only_tools("setsid"));
+    let installs = |option: &str| {
+        fixture.ok(&format!("PATH=$PWD/tools; setsid --wait sh release/install.sh --prefix $PWD/prefix {option}"));
+        fixture.path("prefix/bin/kubectl").exists()
+    };
+    assert!(!installs("--yes"), "the download fails");
+    fixture.assert_installed();
+
+    let kubectl = format!("upstream/v1.36.2/bin/linux/{}/kubectl", BINARY.trim_start_matches("hactl-linux-"));
+    fixture.write("upstream/stable-1.36.txt", "v1.36.2");
+    fixture.write(&kubectl, "genuine");
+    fixture.write(&format!("{kubectl}.sha256"), "0");
+    assert!(!installs("--yes"), "the checksum differs");
+
+    fixture.ok(&format!("sha256sum {kubectl} | cut -d' ' -f1 >{kubectl}.sha256"));
+    assert!(!installs(""));
+    assert!(!installs("--no-dependencies"));
+    assert!(installs("--yes"));
+    assert_eq!(fixture.read("prefix/bin/kubectl"), "genuine");
+
+    fixture.write("prefix/bin/kubectl", "the user's own");
+    assert!(installs("--yes"));
+    assert_eq!(fixture.read("prefix/bin/kubectl"), "the user's own");
 }
 
 #[test]
