@@ -10,6 +10,11 @@ use super::{AdmissionError, AdmissionRequest};
 use crate::network::{self, ACME_ANNOTATION, CERT_MANAGER_ANNOTATIONS, INGRESS_CLASS, claims, gateway};
 use crate::object::{private, record};
 
+/// The prefix of the annotations that Traefik reads from a Service.
+const TRAEFIK_SERVICE_PREFIX: &str = "traefik.ingress.kubernetes.io/service.";
+/// Maximum number of warnings about the annotations of one Service.
+const MAX_SERVICE_WARNINGS: usize = 16;
+
 pub(super) fn record_claims(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let object = &mut *request.object;
     if request.kind.group == gateway::GROUP {
@@ -30,6 +35,7 @@ pub(super) fn record_claims(request: &mut AdmissionRequest<'_>, state: &State) -
 pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<String> {
     let object = &*request.object;
     let messages = match request.kind.resource() {
+        ("", "services") => service_warnings(object, state),
         (network::GROUP, "ingresses") => ingress_warnings(object, state),
         (gateway::GROUP, gateway::GATEWAYS) if gateway::is_builtin_gateway(state, object) => {
             let mut messages = gateway::warnings(state, gateway::GATEWAYS, object);
@@ -62,6 +68,24 @@ fn ingress_warnings(object: &Value, state: &State) -> Vec<String> {
     let mut messages = [translation.errors, translation.warnings].concat();
     messages.extend(cert_manager_warning(object, state));
     messages
+}
+
+/// Returns a warning for each of Traefik's annotations on a Service, unless Traefik's IngressClass exists.
+fn service_warnings(object: &Value, state: &State) -> Vec<String> {
+    let class = Key::new(network::GROUP, "ingressclasses", "", network::K3S_CLASS);
+    if state.get(&class).is_some() {
+        return Vec::new();
+    }
+
+    let warnings = meta::annotations(object).into_keys().filter_map(|name| {
+        let advice = match name.strip_prefix(TRAEFIK_SERVICE_PREFIX)? {
+            "serversscheme" => "set the port's appProtocol, such as https or kubernetes.io/h2c",
+            "sticky.cookie" => "add nginx.ingress.kubernetes.io/affinity=cookie to the Ingress",
+            _ => "hactl does not use it",
+        };
+        Some(format!("annotation {name} has no effect: {advice}"))
+    });
+    warnings.take(MAX_SERVICE_WARNINGS).collect()
 }
 
 /// Returns a warning if the object waits for certificates from cert-manager, and that is not installed.
@@ -109,6 +133,20 @@ mod tests {
 
         world.remove(&class);
         assert!(!is_served(&world.state, &foreign));
+    }
+
+    #[test]
+    fn traefik_annotations_of_a_service_get_a_warning_unless_traefik_is_installed() {
+        let mut world = ControllerTestHarness::with_nodes(1);
+        let annotations = json!({"traefik.ingress.kubernetes.io/service.serversscheme": "https", "team": "shop"});
+        let service = json!({"metadata": {"annotations": annotations}});
+        let messages = service_warnings(&service, &world.state);
+        assert_eq!(messages.len(), 1);
+        assert!(messages[0].contains("appProtocol"));
+
+        let class = json!({"metadata": {"name": "traefik"}, "spec": {"controller": "traefik.io/ingress-controller"}});
+        world.create(network::GROUP, "ingressclasses", class);
+        assert!(service_warnings(&service, &world.state).is_empty());
     }
 
     #[test]

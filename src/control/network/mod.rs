@@ -38,7 +38,7 @@ pub const INGRESS_CONTROLLER: &str = "hactl.io/ingress";
 /// Name of the built-in IngressClass.
 pub const INGRESS_CLASS: &str = "hactl";
 /// The class of k3s. While it does not exist, it is an alias of [`INGRESS_CLASS`].
-const K3S_CLASS: &str = "traefik";
+pub(crate) const K3S_CLASS: &str = "traefik";
 /// The older form of a Service's `spec.loadBalancerSourceRanges`, separated by commas.
 pub const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 /// The annotation of an Ingress or Gateway that asks for automatic certificates, with the value `true`.
