@@ -1,6 +1,7 @@
 define HELP
 make cluster     start 3 masters, 2 nodes and a sample application here; OPTIMIZED=1 uses the optimized binary
 make chaos       kill, partition and freeze real masters under load, and check the results
+make compare     put the same loads on hactl and on Kubernetes, and print the results
 make test        run the tests; SUITE=control selects a crate, and FILTER=text selects tests by name
 make clean       remove the cluster of `make cluster`
 make build       build the optimized binary
@@ -32,7 +33,7 @@ MINUTES_release = 30
 # The cluster's processes need root, because they use Docker and write firewall rules.
 ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 
-.PHONY: help setup build cluster chaos test-fast test test-long lint doc deny fuzz bench release image clean
+.PHONY: help setup build cluster chaos test-fast test test-long lint doc deny fuzz bench compare release image clean
 # The tests measure times, so no two targets may run side by side.
 .NOTPARALLEL:
 
@@ -95,6 +96,11 @@ fuzz:
 
 bench: build
 	cargo build --locked --release --package hactl --package hactl-bench --bin hactl-bench
+
+compare: $(if $(BINARY),,build)
+	@sh deploy/setup compare
+	@$(ROOT) python3 tests/compare/run --binary $(or $(BINARY),$(CARGO_TARGET_DIR)/release/hactl) \
+		$(if $(KUBERNETES),--kubernetes $(KUBERNETES)) $(if $(PARTS),--parts $(PARTS)) $(if $(filter 1,$(SHORT)),--short)
 
 release:
 	@sh deploy/setup compiler packaging $(if $(BINARY),,rocksdb)
