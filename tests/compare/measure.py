@@ -103,11 +103,14 @@ class Comparison:
 
         `@INDEX@` cycles through `objects` values. Failed requests do not count for the rate, and the row names them.
         """
+        # wrk takes only whole seconds, and a few handshakes do not need one.
+        connect_s = 1 if connections > 16 else 0
+
         def load(cluster):
-            command = ["wrk", "-t1", f"-c{connections}", f"-d{self.load_s}s", "--timeout=30s"]
+            command = ["wrk", "-t1", f"-c{connections}", f"-d{connect_s + self.load_s}s", "--timeout=30s"]
             command += [f"--header={name}: {value}" for name, value in cluster.headers(request).items()]
             command += ["--script", Path(__file__).with_name("load.lua"), f"https://{cluster.address}", "--"]
-            command += [request.method, request.path, request.text(), f"n{time.monotonic_ns()}-", objects]
+            command += [request.method, request.path, request.text(), f"n{time.monotonic_ns()}-", objects, connect_s]
             with background(cluster):
                 return json.loads(output(*command).splitlines()[-1])
 
@@ -119,6 +122,6 @@ class Comparison:
         for cluster, loads in zip(self.clusters, results):
             if failed := sum(result["failed"] for result in loads):
                 label += f" (**{failed:,} failed on {cluster.name}**)"
-        rates = [median(result["rate"] for result in loads) for loads in results]
+        rates = [median(run["succeeded"] / (run["elapsed_s"] - connect_s) for run in loads) for loads in results]
         p99s = [median(result["p99_ms"] for result in loads) for loads in results]
         self.print_row(COLUMNS + P99_COLUMNS, [label, *cells(rates, "/s"), *cells(p99s, " ms")])
