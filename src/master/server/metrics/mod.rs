@@ -102,8 +102,9 @@ pub async fn run_upkeep(handle: PrometheusHandle, shutdown: CancellationToken) {
 pub async fn run_object_upkeep(replica: Replica) {
     loop {
         tokio::time::sleep(UPKEEP_INTERVAL).await;
+        let replica = replica.clone();
         // A state that was read earlier could lack an object whose series have just been registered.
-        OBJECT_METRICS.run_upkeep(&|key| replica.local_state().get(key).is_some());
+        base::task::blocking(move || OBJECT_METRICS.run_upkeep(&|key| replica.local_state().get(key).is_some())).await;
     }
 }
 
