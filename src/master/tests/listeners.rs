@@ -206,10 +206,12 @@ async fn a_user_does_not_wait_behind_reconnecting_nodes() {
 }
 
 #[tokio::test]
-async fn an_abandoned_handshake_gets_no_response() {
+async fn a_handshake_abandoned_in_the_queue_gets_no_response() {
     let peers = peers();
-    let port = peers.port(ListenerConnectionLimits::for_peer_port()).await;
+    let port =
+        peers.port(ListenerConnectionLimits { handshakes: 1, ..ListenerConnectionLimits::for_peer_port() }).await;
     let address = port.address().expect("bound").to_string();
+    let _permit_holder = send_hello(&address, &peers.name, peers.client.clone()).await;
     let mut client = send_hello(&address, &peers.name, peers.client.clone()).await;
     client.shutdown().await.expect("closed");
 
