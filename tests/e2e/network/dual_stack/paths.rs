@@ -294,6 +294,9 @@ impl Scene {
 
         receive(&receiver.udp, &name, WAIT_TIMEOUT).with_context(|| format!("nothing arrived from pod {name}"))?;
         ensure!(receive(&receiver.denied, &name, DROP_TIMEOUT).is_err(), "a denied datagram arrived");
+
+        // If the machine lost power while the pod still ran, the status would report a failed pod.
+        cluster.kubectl.try_run(&format!("delete pod {name} --wait=false"), &[]).map_err(|error| anyhow!(error))?;
         Ok(())
     }
 }
