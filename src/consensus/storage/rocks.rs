@@ -424,4 +424,22 @@ mod tests {
         }
         assert_ne!(current(), first);
     }
+
+    #[test]
+    fn the_files_of_purged_log_entries_are_deleted() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let backend = RocksDbBackend::default();
+        let db = backend.open(dir.path(), RaftDatabaseKind::Log, DBRecoveryMode::PointInTime).expect("opens");
+        for index in 1..=2 * L0_COMPACTION_TRIGGER {
+            let mut batch = WriteBatch::default();
+            batch.put(index.to_be_bytes(), b"entry");
+            batch.delete_range(0_i32.to_be_bytes(), index.to_be_bytes());
+            db.write(batch).expect("written");
+            db.flush().expect("flushed");
+            db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).expect("compacted");
+        }
+        let files = backend.files(dir.path()).expect("listed");
+        let tables = files.iter().filter(|(name, _)| name.ends_with(".sst")).count();
+        assert!(tables < L0_COMPACTION_TRIGGER as usize, "{files:?}");
+    }
 }
