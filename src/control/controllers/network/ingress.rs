@@ -53,6 +53,11 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let points: Vec<_> = match network::load_balancer_ingress(&service) {
         // An Ingress without TLS may be served by more nodes than the Service lists.
         listed if listed.is_empty() || has_node_addresses(&service) => {
+            // The masters may be the ones cut off. An empty list would delete the DNS records.
+            if node_addresses::serving(state).next().is_none() {
+                return Ok(plan);
+            }
+
             let has_tls = ingress.spec.as_ref().is_some_and(|spec| !items(&spec.tls).is_empty());
             let nodes = node_addresses::serving(state).filter(|node| node.serves_site(has_tls));
             let addresses = node_addresses::select(nodes, &network::service_families(&service));
@@ -90,8 +95,30 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::harness::ControllerTestHarness;
+    use crate::harness::{ControllerTestHarness, named, with};
     use crate::object::json;
+
+    #[test]
+    fn the_last_address_stays_while_no_node_is_ready() {
+        let mut world = ControllerTestHarness::with_nodes(2);
+        let nodes = [("node-1", "192.0.2.1"), ("node-2", "192.0.2.2")].map(|(name, address)| {
+            let key = Key::node(name);
+            let addresses = json!([{"type": "InternalIP", "address": address}]);
+            world.put(&with(world.object(&key), "status.addresses", addresses), &key);
+            key
+        });
+        let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+        let spec = json!({"ingressClassName": "hactl", "defaultBackend": backend});
+        let ingress = world.create(GROUP, "ingresses", named("site", spec));
+        world.settle();
+
+        for node in &nodes {
+            let conditions = json!([{"type": "Ready", "status": "False"}]);
+            world.put(&with(world.object(node), "status.conditions", conditions), node);
+            world.settle();
+            assert_eq!(world.object(&ingress)["status"]["loadBalancer"]["ingress"], json!([{"ip": "192.0.2.2"}]));
+        }
+    }
 
     #[test]
     fn the_status_omits_nodes_that_have_lost_a_needed_port() {
