@@ -37,6 +37,9 @@ const GRANTED: &str = "hactl.io/PortsOnNodes";
 const MACHINE_PORTS: [u16; 11] = [22, 68, 546, 6442, 6443, 6444, 6445, 8472, 10250, 10256, 51871];
 /// Maximum number of ports of one namespace, besides 80 and 443. Every node checks each of them continually.
 const MAX_NAMESPACE_PORTS: usize = 64;
+/// The remedy for a Service that asks for a port of the edge, and belongs to no Gateway.
+const EDGE_REMEDY: &str = "Publish a site with an Ingress, run another Ingress controller with host ports and a \
+                           ClusterIP Service, choose another port";
 const SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
@@ -279,8 +282,10 @@ fn grant(state: &State, index: &mut PortIndex, cx: &mut ReconcileContext) -> Res
             };
             let allowed = new.iter().try_for_each(|port| check_port(port, &service, may_share(port), &cx.settings));
             if let Err(reason) = allowed.and_then(|()| index.recorded.check(&planned, key, &new)) {
+                let lacks_gateway = matches!(reason, Rejection::Edge(_)) && misused.is_none();
+                let remedy = if lacks_gateway { EDGE_REMEDY } else { "Change that" };
                 let message = format!(
-                    "cannot use the nodes' addresses: {reason}. Change that, or set load-balancer-pool with `hactl \
+                    "cannot use the nodes' addresses: {reason}. {remedy}, or set load-balancer-pool with `hactl \
                      settings set`"
                 );
                 plan.writes.extend(event::warn_once(state, service.raw(), load_balancer::FAILED, &message, cx));

@@ -51,6 +51,16 @@ fn a_service_with_a_reserved_port_or_too_many_stays_pending() {
 }
 
 #[test]
+fn only_a_service_on_a_port_of_the_edge_is_advised_to_use_host_ports() {
+    let mut world = world();
+    for (name, port, expected) in [("controller", 443, true), ("ssh", 22, false)] {
+        create(&mut world, name, &[port]);
+        let events = world.events_about(name);
+        assert_eq!(events.iter().any(|(_, message)| message.contains("host ports")), expected, "{events:?}");
+    }
+}
+
+#[test]
 fn no_edit_takes_the_port_of_another_service() {
     let mut world = world();
     let older = create(&mut world, "older", &[1000]);
