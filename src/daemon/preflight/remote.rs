@@ -181,13 +181,6 @@ impl JoinPreflightContext<'_> {
         let Some(own) = self.own_address(family, &cluster.reachable_members, routes).await else { return };
         // Another program's port has been reported already.
         let Ok(socket) = UdpSocket::bind((family.unspecified(), port)).await else { return };
-        // Nodes need to accept the tunnel only from other nodes, and `auto` may need none within one link.
-        let is_same_link = routes
-            .iter()
-            .any(|route| route.is_on_link && route.network.contains(&peer) && route.network.contains(&own));
-        if pod_network == "auto" && is_same_link {
-            return;
-        }
 
         let local = SocketAddr::new(own, port);
         let remote = SocketAddr::new(peer, port);
@@ -200,22 +193,13 @@ impl JoinPreflightContext<'_> {
             }
         };
         self.untested.pop();
-        if !result.incoming {
-            let message = format!(
-                "UDP packets from the node at {peer} do not arrive at {local}, so their pods could not reach \
-                 each other: allow UDP port {port} between all nodes, also in security groups, or correct --node-ip{}",
-                self.open_command((port, "udp"))
-            );
-            self.findings.error(PreflightCheck::Tunnel, message);
-        }
-        if !result.outgoing {
-            let message = format!(
-                "UDP packets from this machine do not arrive at the node at {remote}, so their pods could not \
-                 reach each other: allow UDP port {port} in that machine's firewall (with ufw: `ufw allow \
-                 {port}/udp`) and in security groups"
-            );
-            self.findings.error(PreflightCheck::Tunnel, message);
-        }
+
+        let is_same_link = routes
+            .iter()
+            .any(|route| route.is_on_link && route.network.contains(&peer) && route.network.contains(&own));
+        let is_fallback = pod_network == "auto" && is_same_link;
+        let open_command = self.open_command((port, "udp"));
+        result.report(local, remote, &open_command, is_fallback, self.findings);
     }
 
     /// Returns the address of this family that the node will announce, unless that is only known once it runs.
@@ -303,6 +287,46 @@ fn master_on_link<'a>(members: &'a [pb::MemberInfo], routes: &[HostRoute]) -> Op
 struct TunnelProbeResult {
     incoming: bool,
     outgoing: bool,
+}
+
+impl TunnelProbeResult {
+    /// Records each closed direction. That is only a warning if the tunnel is the fallback for a direct route, because
+    /// the nodes find out later whether their link carries pod addresses.
+    fn report(
+        &self,
+        local: SocketAddr,
+        remote: SocketAddr,
+        open_command: &str,
+        is_fallback: bool,
+        findings: &mut PreflightFindings,
+    ) {
+        let port = local.port();
+        let peer = remote.ip();
+        let condition = if is_fallback { " if the network filters pod addresses, as many providers do" } else { "" };
+        let mut messages = Vec::new();
+        if !self.incoming {
+            messages.push(format!(
+                "UDP packets from the node at {peer} do not arrive at {local}, so their pods could not reach each \
+                 other{condition}: allow UDP port {port} between all nodes, also in security groups, or correct \
+                 --node-ip{open_command}"
+            ));
+        }
+        if !self.outgoing {
+            messages.push(format!(
+                "UDP packets from this machine do not arrive at the node at {remote}, so their pods could not reach \
+                 each other{condition}: allow UDP port {port} in that machine's firewall (with ufw: `ufw allow \
+                 {port}/udp`) and in security groups"
+            ));
+        }
+
+        for message in messages {
+            if is_fallback {
+                findings.warning(PreflightCheck::Tunnel, message);
+            } else {
+                findings.error(PreflightCheck::Tunnel, message);
+            }
+        }
+    }
 }
 
 /// A reason why the tunnel's port could not be tested.
@@ -415,6 +439,21 @@ mod tests {
         let mut findings = PreflightFindings::default();
         check(&mut findings);
         (findings.messages(FindingStatus::Failed).len(), findings.messages(FindingStatus::Warning).len())
+    }
+
+    #[test]
+    fn a_closed_tunnel_is_only_a_warning_where_a_direct_route_may_work() {
+        let local = SocketAddr::from(([192, 0, 2, 2], 8472));
+        let remote = SocketAddr::from(([192, 0, 2, 1], 8472));
+        for (incoming, outgoing, is_fallback, expected) in [
+            (true, true, true, (0, 0)),
+            (true, false, true, (0, 1)),
+            (false, false, true, (0, 2)),
+            (false, true, false, (1, 0)),
+        ] {
+            let result = TunnelProbeResult { incoming, outgoing };
+            assert_eq!(counts(|findings| result.report(local, remote, "", is_fallback, findings)), expected);
+        }
     }
 
     #[test]
