@@ -272,6 +272,12 @@ impl Builder {
         for ((_, key), contribution) in contributions {
             host.namespaces.extend(contribution.namespace.clone());
             host.certificates.extend(contribution.certificates.iter().cloned());
+            if let Some(rule) = contribution.rules.first()
+                && !name.is_empty()
+                && !rule.route.model.listeners.is_empty()
+            {
+                host.tls_routes.push(rule.route.clone());
+            }
             for rule in &contribution.rules {
                 if !host.insert(rule) {
                     problems

@@ -186,6 +186,8 @@ pub struct Host {
     pub namespaces: BTreeSet<String>,
     /// The names of its TLS Secrets, oldest first.
     pub certificates: Vec<String>,
+    /// The Ingresses that have a rule for the name and any TLS Secret, oldest first.
+    pub tls_routes: Vec<Arc<Route>>,
     exact: BTreeMap<Vec<u8>, Arc<Rule>>,
     /// A prefix has no final slash.
     prefixes: BTreeMap<Vec<u8>, Arc<Rule>>,

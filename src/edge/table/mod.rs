@@ -29,6 +29,7 @@ use crate::reply::LocalReply;
 pub use builder::Builder;
 pub use endpoints::{Endpoint, Endpoints};
 pub use gateway::Frontend;
+use grants::Access;
 pub use host::Rule;
 use host::{Host, SYSTEM_NAMESPACE, find_unambiguous};
 pub use policies::{TlsPolicy, connectors};
@@ -36,6 +37,8 @@ pub use secret::{Secret, User};
 
 /// An ACME server must reach this path over plain HTTP before the host has a certificate.
 pub const ACME_CHALLENGES: &str = "/.well-known/acme-challenge/";
+/// Maximum number of entries of `spec.tls` that are searched for a certificate that is valid for a host.
+const MAX_SEARCHED_CERTIFICATES: usize = 32;
 
 /// The cluster's settings for the edge.
 #[derive(Clone, Default)]
@@ -124,10 +127,31 @@ impl Table {
         Ok(None)
     }
 
-    /// Returns the most specific certificate. Another tenant's wildcard does not displace one of the host's owner.
+    /// Returns the certificate that is listed for `host`, unless only another one of the host's Ingresses is valid for
+    /// it. Manifests for Traefik and ingress-nginx often omit `spec.tls[].hosts`, because those read the certificates.
     pub fn site(&self, host: &str) -> Option<&Site> {
         let granted = self.grants.access(host);
         let access = self.hosts(host).fold(granted, |access, entry| access.or_named_by(&entry.namespaces));
+        let listed = self.listed_site(host, access);
+        if listed.is_some_and(|site| site.has_name(host)) {
+            return listed;
+        }
+        self.unlisted_site(host, access).or(listed)
+    }
+
+    /// Returns a certificate that is valid for `host`, from an Ingress of its owners that has a rule for it.
+    fn unlisted_site(&self, host: &str, access: Access<'_>) -> Option<&Site> {
+        let routes = self.hosts(host).flat_map(|entry| &entry.tls_routes);
+        let owned = routes.filter(|route| access.is_owner(&route.namespace));
+        let names = owned.flat_map(|route| {
+            route.model.listeners.iter().map(move |listener| format!("{}/{}", route.namespace, listener.secret))
+        });
+        let secrets = names.take(MAX_SEARCHED_CERTIFICATES).filter_map(|name| self.secrets.get(&name));
+        secrets.filter_map(|secret| secret.site.as_ref().ok()).find(|site| site.has_name(host))
+    }
+
+    /// Returns the most specific certificate. Another tenant's wildcard does not displace one of the host's owner.
+    fn listed_site(&self, host: &str, access: Access<'_>) -> Option<&Site> {
         let mut usable = self.hosts(host).flat_map(|entry| &entry.certificates).filter_map(|name| {
             let site = self.secrets.get(name)?.site.as_ref().ok()?;
             Some((name.split_once('/')?.0, site))

@@ -67,6 +67,37 @@ async fn a_site_is_served_with_any_key_and_a_wrong_one_is_named() {
     assert!(edge.problems().contains("tls.key is not the key of the first certificate"));
 }
 
+#[tokio::test]
+async fn a_host_that_is_not_listed_gets_the_valid_certificate_of_its_own_ingress() {
+    let mut edge = Fixture::with_pods(&[]);
+    for (name, host, listed, subject) in [
+        ("a/first", "first.test", None, "first.test"),
+        ("a/second", "second.test", None, "second.test"),
+        ("a/www", "www.shop.test", Some("shop.test"), "*.shop.test"),
+        ("a/wrong", "wrong.test", None, "other.test"),
+        ("b/broad", "*.test", Some("broad.test"), "wrong.test"),
+    ] {
+        let issued = rpc::pki::authority::self_signed_server(subject, Duration::from_secs(60), 0).unwrap();
+        let rpc::pki::CertifiedKeyPem { certificate_pem, key_pem } = issued;
+        let secret = pb::RouteSecret { certificate_pem, key_pem, passwords: Vec::new() };
+        edge.set(&format!("secret/{name}"), Item::Secret(secret));
+
+        let hosts = Vec::from_iter(listed.map(String::from));
+        let listeners = vec![Listener { hosts, secret: name.split_once('/').unwrap().1.into() }];
+        edge.route(name, &Route { listeners, rules: vec![rule(host, "/", "web")], ..Route::default() });
+    }
+
+    let table = edge.worker.shared.table.load();
+    for (host, subject) in [
+        ("first.test", "first.test"),
+        ("second.test", "second.test"),
+        ("www.shop.test", "www.shop.test"),
+        ("wrong.test", "first.test"),
+    ] {
+        assert!(table.site(host).unwrap().has_name(subject), "{host}");
+    }
+}
+
 /// The kubelet's probes have the same TLS configuration.
 #[tokio::test]
 async fn a_pod_may_have_any_certificate() {
