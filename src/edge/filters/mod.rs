@@ -172,9 +172,16 @@ pub async fn apply(
 }
 
 fn require_https(Context { table, visit, rule, .. }: Context<'_>, always: bool) -> Result<(), LocalReply> {
-    let is_exempt = visit.client.is_tls || visit.target.path().starts_with(ACME_CHALLENGES);
-    if is_exempt || !(always || table.load().has_listener(&visit.host, &rule.route.namespace)) {
+    if visit.client.is_tls || !(always || table.load().has_listener(&visit.host, &rule.route.namespace)) {
         return Ok(());
+    }
+
+    // An authority follows the redirect if the host has a certificate, so a site's other rules need no exception then.
+    if visit.target.path().starts_with(ACME_CHALLENGES) {
+        let is_solver = rule.directory.starts_with(ACME_CHALLENGES.trim_end_matches('/'));
+        if is_solver || table.load().site(&visit.host).is_none() {
+            return Ok(());
+        }
     }
     Err(LocalReply::redirect(StatusCode::PERMANENT_REDIRECT, format!("https://{}{}", visit.host, visit.target)))
 }

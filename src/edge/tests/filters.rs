@@ -35,6 +35,21 @@ async fn a_host_with_a_certificate_is_redirected_to_its_own_name() {
 }
 
 #[tokio::test]
+async fn only_a_rule_for_challenges_gets_plain_requests_once_the_host_has_a_certificate() {
+    let mut edge = Fixture::with_pods(&["a"]);
+    let issued = rpc::pki::authority::self_signed_server("site", Duration::from_secs(60), 0).unwrap();
+    let rpc::pki::CertifiedKeyPem { certificate_pem, key_pem } = issued;
+    edge.set("secret/a/tls", Item::Secret(pb::RouteSecret { certificate_pem, key_pem, passwords: Vec::new() }));
+
+    for (path, expected) in [("/", 308), ("/.well-known/acme-challenge/", 200), ("=/.well-known/acme-challenge/x", 200)]
+    {
+        let listeners = vec![Listener { hosts: vec!["site".into()], secret: "tls".into() }];
+        edge.route("a/site", &Route { listeners, ..site(path, vec![Filter::RequireHttps { always: true }]) });
+        assert_eq!(edge.visit(VISITOR, "GET /.well-known/acme-challenge/x", &[]).await.status, expected, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn a_preflight_needs_no_access_and_names_only_an_allowed_origin() {
     for (allowed, origin, expected) in [
         ("*", "https://evil.test", Some("*")),
