@@ -8,7 +8,7 @@ use state::State;
 
 use super::annotations::{Annotations, Expected, header_value, list, ranges, token};
 use super::auth;
-use crate::network::ingress_class;
+use crate::network::{K3S_CLASS, ingress_class};
 
 const BURST_MULTIPLIER: u32 = 5;
 const CORS_METHODS: &str = "GET, PUT, POST, DELETE, PATCH, OPTIONS";
@@ -16,8 +16,8 @@ const CORS_HEADERS: &str =
     "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
 const CORS_MAX_AGE_S: u32 = 1_728_000;
 /// Traefik has a self-signed certificate for this case.
-const NO_CERTIFICATE: &str = "the Ingress is served only over HTTPS, and spec.tls names no Secret: handshakes fail \
-                              unless another Ingress has a certificate for its hosts";
+const NO_CERTIFICATE: &str = "the Ingress asks for HTTPS, and spec.tls names no Secret: handshakes fail unless another \
+                              Ingress has a certificate for its hosts";
 
 /// Returns the filters of `ingress`, in the order of nginx's phases.
 pub fn read(state: &State, ingress: &Ingress, annotations: &mut Annotations<'_>) -> Vec<Filter> {
@@ -43,8 +43,9 @@ pub fn read(state: &State, ingress: &Ingress, annotations: &mut Annotations<'_>)
 fn require_https(ingress: &Ingress, annotations: &mut Annotations<'_>) -> Option<Filter> {
     let forbids_http = typed::annotation(&ingress.metadata, "kubernetes.io/ingress.allow-http") == Some("false");
     let is_https_router = annotations.traefik_requires_https();
-    let mut certificates = ingress.spec.iter().flat_map(|spec| typed::items(&spec.tls));
-    if is_https_router && certificates.all(|tls| typed::text(&tls.secret_name).is_empty()) {
+    let entries = ingress.spec.as_ref().map(|spec| typed::items(&spec.tls)).unwrap_or_default();
+    let expects_traefik_tls = is_https_router || (ingress_class(ingress) == Some(K3S_CLASS) && !entries.is_empty());
+    if expects_traefik_tls && entries.iter().all(|tls| typed::text(&tls.secret_name).is_empty()) {
         annotations.warnings.push(NO_CERTIFICATE.into());
     }
 

@@ -198,3 +198,18 @@ fn a_site_that_relies_on_traefiks_own_certificate_gets_a_warning() {
     site.spec.as_mut().unwrap().tls = None;
     assert!(translate(&State::default(), &site).warnings[0].contains("spec.tls names no Secret"));
 }
+
+#[test]
+fn a_tls_entry_without_a_secret_gets_a_warning_only_in_traefiks_class() {
+    let without_secret = json!([{"hosts": ["a.test"]}]);
+    for (class, tls, expected) in [
+        ("traefik", without_secret.clone(), 1),
+        ("traefik", json!([{"secretName": "tls"}]), 0),
+        ("traefik", json!([]), 0),
+        ("hactl", without_secret, 0),
+    ] {
+        let spec = json!({"ingressClassName": class, "tls": tls});
+        let site: Ingress = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
+        assert_eq!(translate(&State::default(), &site).warnings.len(), expected, "{spec}");
+    }
+}
