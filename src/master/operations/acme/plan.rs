@@ -32,6 +32,8 @@ pub const UNCONFIRMED_DELAY_S: i64 = 20 * MINUTE_S;
 pub const MAX_TRIALS: usize = 5;
 /// Interval at which a failing check is repeated.
 pub const CHECK_INTERVAL_S: i64 = 10;
+/// The time after which a check is replaced, unless its host has failed.
+const CHECK_TTL_S: i64 = DAY_S;
 pub const BUDGET_WINDOW_S: i64 = 3 * HOUR_S;
 /// Maximum number of hosts in a namespace's unfinished orders. With the next three, it limits the size of a ledger.
 pub const MAX_PENDING_HOSTS: usize = 300;
@@ -193,7 +195,10 @@ impl<'a> Inputs<'a> {
     fn next_change(&self) -> i64 {
         let retries = self.request.hosts.iter().map(|host| self.attempt_time(host));
         let renewals = self.current.into_iter().flat_map(|one| [self.renewal_time(one), self.last_resort_time(one)]);
-        retries.chain(renewals).filter(|time| *time > self.now).min().unwrap_or(self.now + DAY_S)
+        // The nodes stop serving an expired check, so it would miss a move.
+        let checks = self.request.hosts.iter().filter_map(|host| self.ledger.checks.get(host));
+        let expiries = checks.map(|check| check.started_at + CHECK_TTL_S + 1);
+        retries.chain(renewals).chain(expiries).filter(|time| *time > self.now).min().unwrap_or(self.now + DAY_S)
     }
 }
 
@@ -251,13 +256,16 @@ pub fn prune(ledger: &mut Ledger, directory: &str, now: i64) {
 
     let is_recent = |time: i64, ttl_s: i64| (now - ttl_s..now + MAX_CLOCK_SKEW_S).contains(&time);
     ledger.ordered_at.retain(|time| is_recent(*time, BUDGET_WINDOW_S));
-    ledger.checks.retain(|_, check| is_recent(check.started_at, DAY_S));
     ledger.orders.retain(|_, order| {
         is_recent(order.updated_at, if order.stage == Stage::Finalizing { MAX_WAIT_S } else { HOUR_S })
     });
     for failures in [&mut ledger.failed_hosts, &mut ledger.failed_secrets] {
         failures.retain(|_, failure| failure.failed_at < now + MAX_CLOCK_SKEW_S && failure.retry_at > now - DAY_S);
     }
+
+    // Only the previous result tells that a failed host has moved.
+    let Ledger { checks, failed_hosts, .. } = ledger;
+    checks.retain(|host, check| is_recent(check.started_at, CHECK_TTL_S) || failed_hosts.contains_key(host));
 }
 
 /// The reason why a step failed, named for what follows.

@@ -35,6 +35,21 @@ async fn a_host_is_ordered_when_its_name_moves_whatever_has_failed_before() {
 }
 
 #[tokio::test]
+async fn a_move_is_noticed_a_day_after_the_check_began() {
+    let cluster = Cluster::start().await;
+    cluster.authority.lock().fronts.insert(A.into(), Front::OldServer);
+    cluster.authority.lock().failing_hosts = hosts(A);
+    cluster.settle(A).await;
+    assert_eq!(cluster.orders_after(plan::DAY_S - 10, A).await, 1);
+    assert_eq!(cluster.step(A).await, 11, "the issuer wakes when the check expires");
+
+    cluster.authority.lock().now += 11;
+    cluster.authority.lock().fronts.clear();
+    cluster.authority.lock().failing_hosts.clear();
+    assert_eq!(cluster.settle(A).await, A);
+}
+
+#[tokio::test]
 async fn a_name_that_only_the_authority_sees_is_issued_late_and_renewed_on_time() {
     let cluster = Cluster::start().await;
     cluster.authority.lock().fronts.insert(B.into(), Front::Redirect("http://b.shop.test"));
