@@ -5,6 +5,7 @@ use problem::{Code, Severity};
 use state::{Key, Record};
 
 use super::{CONTROLLER_GRACE_MS, Cause, Cluster, kinds};
+use crate::network::ACME_ANNOTATION;
 
 /// A certificate is about to expire in the last sixth of its lifetime, but for no longer than this. An automatic one is
 /// reported in its last quarter, when its renewal is overdue.
@@ -22,6 +23,17 @@ pub enum Certificate {
         /// The end, in Unix seconds.
         not_after: i64,
     },
+}
+
+/// Explains an Ingress that asks for HTTPS and names no Secret. It is a notice, because another one may have the
+/// certificate.
+pub(super) fn unnamed_secret(ingress: &Key) -> Cause {
+    let message = "It asks for HTTPS but names no Secret, so handshakes fail unless another Ingress has a certificate";
+    let remedy = format!(
+        "Set secretName in spec.tls, and add the annotation {ACME_ANNOTATION}=true for an automatic certificate: {}",
+        kinds::edit(ingress)
+    );
+    Cause::new(Code::InvalidSecret, message, remedy).with_severity(Severity::Notice)
 }
 
 /// Returns what is wrong with the TLS Secret of the Ingress or Gateway `user`, whose record is `stored`.

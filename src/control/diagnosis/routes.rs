@@ -103,7 +103,8 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>) -> Vec<
         let events = cluster.events(key, stored, &[routing::BACKEND_REFUSED]);
         let uses_acme = typed::annotation(&ingress.metadata, network::ACME_ANNOTATION) == Some("true");
         let class = class_link(cluster, key, &ingress);
-        sites.push(Site { cluster, key, stored, class, route, rejection, events, uses_acme });
+        let lacks_certificate = ingress::lacks_certificate(&ingress);
+        sites.push(Site { cluster, key, stored, class, route, rejection, events, uses_acme, lacks_certificate });
     }
 
     if !sites.is_empty() {
@@ -600,6 +601,7 @@ struct Site<'a> {
     rejection: Option<Cause>,
     events: Vec<Evidence>,
     uses_acme: bool,
+    lacks_certificate: bool,
 }
 
 impl Site<'_> {
@@ -656,6 +658,9 @@ impl Site<'_> {
 
         let mut found = Vec::from_iter(chains.iter().flat_map(|chain| causes(chain)).chain(self.rejection.clone()));
         found.extend(self.route.secrets().filter(|name| !name.is_empty()).filter_map(check_secret));
+        if self.lacks_certificate && resolved.is_some() {
+            found.push(certificates::unnamed_secret(self.key));
+        }
         let hosts = Vec::from_iter(BTreeSet::from_iter(self.route.rules.iter().map(host_of)));
         Entry { traffic: total_traffic(rates), targets, ..entry_of(self.key, hosts.join(", "), chains, found) }
     }

@@ -386,6 +386,13 @@ fn the_broken_link_of_an_ingress_is_found() {
 }
 
 #[test]
+fn a_site_that_relies_on_traefiks_certificate_is_a_notice() {
+    let annotations = json!({"traefik.ingress.kubernetes.io/router.tls.certresolver": "letsencrypt"});
+    let (world, ingress) = create_site(with(site(), "ingresses.metadata.annotations", annotations));
+    assert_eq!(verdict(&world, &ingress, 60), "Notice InvalidSecret");
+}
+
+#[test]
 fn a_host_conflict_does_not_name_the_other_namespace() {
     let (mut world, first) = create_site(site());
     let copy = with(site()["ingresses"].take(), "metadata.namespace", json!("kube-public"));

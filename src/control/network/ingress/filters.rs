@@ -40,12 +40,18 @@ pub fn read(state: &State, ingress: &Ingress, annotations: &mut Annotations<'_>)
     filters
 }
 
+/// Returns whether `ingress` asks for HTTPS in Traefik's way, but names no TLS Secret.
+pub fn lacks_certificate(ingress: &Ingress) -> bool {
+    let entries = ingress.spec.as_ref().map(|spec| typed::items(&spec.tls)).unwrap_or_default();
+    let is_https_router = Annotations::new(&ingress.metadata).traefik_requires_https();
+    let expects_tls = is_https_router || (ingress_class(ingress) == Some(K3S_CLASS) && !entries.is_empty());
+    expects_tls && entries.iter().all(|tls| typed::text(&tls.secret_name).is_empty())
+}
+
 fn require_https(ingress: &Ingress, annotations: &mut Annotations<'_>) -> Option<Filter> {
     let forbids_http = typed::annotation(&ingress.metadata, "kubernetes.io/ingress.allow-http") == Some("false");
     let is_https_router = annotations.traefik_requires_https();
-    let entries = ingress.spec.as_ref().map(|spec| typed::items(&spec.tls)).unwrap_or_default();
-    let expects_traefik_tls = is_https_router || (ingress_class(ingress) == Some(K3S_CLASS) && !entries.is_empty());
-    if expects_traefik_tls && entries.iter().all(|tls| typed::text(&tls.secret_name).is_empty()) {
+    if lacks_certificate(ingress) {
         annotations.warnings.push(NO_CERTIFICATE.into());
     }
 

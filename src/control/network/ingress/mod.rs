@@ -22,6 +22,7 @@ use routing::{Backend, Filter, Listener, PathMatch, Port, Route, Rule};
 use state::State;
 
 use annotations::Annotations;
+pub(crate) use filters::lacks_certificate;
 pub use reachability::dependencies;
 
 /// Maximum number of regular expressions in one Ingress.
