@@ -27,7 +27,7 @@ use super::{
     CONTROLLER_GRACE_MS, Cause, Cluster, Entry, Evidence, Link, RequestRate, Target, certificates, gateways, kinds,
     pods, unreadable, worst,
 };
-use crate::controllers::network::endpointslice;
+use crate::controllers::network::{endpointslice, load_balancer};
 use crate::network::gateway::RouteKind;
 use crate::network::hosts::{Claimant, HostClaims, ResolvedIngress};
 use crate::network::ingress::{self, Translation};
@@ -449,7 +449,12 @@ impl<'a> Backend<'a> {
         if address.is_none() && !chains.is_empty() {
             let created_ms = typed::time_ms(&self.service.metadata.creation_timestamp);
             let is_new = created_ms.is_some_and(|created_ms| cluster.elapsed_ms(created_ms) < CONTROLLER_GRACE_MS);
-            let message = "No load balancer has given this Service an address";
+            let mut message = "No load balancer has given this Service an address".to_owned();
+            if let Some(stored) = cluster.state.get(self.key)
+                && let Some(event) = cluster.events(self.key, stored, &[load_balancer::FAILED.1]).first()
+            {
+                message = format!("{message}: {}", event.message);
+            }
             let cause = Cause::new(Code::NoAddress, message, kinds::read_events(self.key));
             found.push(cause.with_severity(if is_new { Notice } else { Warning }));
         }

@@ -393,6 +393,14 @@ fn a_site_that_relies_on_traefiks_certificate_is_a_notice() {
 }
 
 #[test]
+fn a_pending_load_balancer_shows_why_it_has_no_address() {
+    let (world, _) = create_site(with(site(), "services.spec.type", json!("LoadBalancer")));
+    let service = Key::new("", "services", "default", "web");
+    let cause = entry(&world, &service, &RequestRates::new(), 600).cause.expect("a cause");
+    assert!(cause.problem.message.contains("host ports"), "{}", cause.problem.message);
+}
+
+#[test]
 fn a_host_conflict_does_not_name_the_other_namespace() {
     let (mut world, first) = create_site(site());
     let copy = with(site()["ingresses"].take(), "metadata.namespace", json!("kube-public"));

@@ -31,7 +31,7 @@ use crate::{Controller, ReconcileContext, ReconcilePlan};
 use sharing::{Conflict, Usage};
 
 /// The component and the reason of the Event about a request that cannot be met.
-pub(super) const FAILED: (&str, &str) = ("service-controller", "AllocationFailed");
+pub(crate) const FAILED: (&str, &str) = ("service-controller", "AllocationFailed");
 /// Condition type that marks a Service's address as allocated from the pool, so that a node announces it.
 const ASSIGNED: &str = "hactl.io/AddressFromPool";
 
