@@ -54,7 +54,11 @@ pub(super) fn cause(
     if cluster.state.get(secret).is_none() {
         if !uses_acme {
             let message = format!("Secret {name} does not exist");
-            return Some(Cause::new(Code::InvalidSecret, message, format!("Create it: `{create}`")));
+            let remedy = format!(
+                "Create it: `{create}`. For an automatic certificate, add the annotation {ACME_ANNOTATION}=true \
+                 instead, and remove those of cert-manager"
+            );
+            return Some(Cause::new(Code::InvalidSecret, message, remedy));
         }
         let message = format!("ACME has not yet issued Secret {name}");
         let is_late = cluster.elapsed_ms(stored.header.creation_ms) > CONTROLLER_GRACE_MS;

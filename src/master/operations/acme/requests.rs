@@ -60,7 +60,9 @@ impl Source {
             return rejected("ACME is off: the cluster needs the settings acme-directory and acme-accept-terms");
         };
         if let Some(name) = CERT_MANAGER_ANNOTATIONS.iter().find(|name| !meta::annotation(object, name).is_empty()) {
-            return rejected(&format!("the annotation {name} leaves the certificates to cert-manager"));
+            return rejected(&format!(
+                "the annotation {name} leaves the certificates to cert-manager; remove it to use hactl's"
+            ));
         }
 
         let mut source = Self { created, ..Self::default() };
