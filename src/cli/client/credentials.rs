@@ -138,7 +138,8 @@ impl KubeconfigFlags {
             }
             format!(
                 "no credentials found: give --kubeconfig, set $KUBECONFIG, or run this on a master (looked for {}, {} \
-                 and ~/.kube/config); `hactl local up` creates a cluster on this machine",
+                 and ~/.kube/config); `hactl cluster init` or `hactl cluster join` sets up a server, and \
+                 `hactl local up` a cluster for trying hactl",
                 own.display(),
                 local.display()
             )

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail};
+use control::network::gateway;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{APIResource, APIResourceList};
 use serde_json::Value;
 
@@ -143,7 +144,13 @@ impl DiscoveredApiResources {
             .iter()
             .find(|resource| resource.group == group && resource.version == version && resource.kind == kind);
         found.with_context(|| {
-            format!("the server has no {kind} in {api}; check `apiVersion` and `kind` of the manifest")
+            let has_group = self.0.iter().any(|resource| resource.group == group);
+            let remedy = if group == gateway::GROUP && !has_group {
+                "run `hactl cluster enable gateway-api` first"
+            } else {
+                "check `apiVersion` and `kind` of the manifest"
+            };
+            format!("the server has no {kind} in {api}; {remedy}")
         })
     }
 }
