@@ -615,6 +615,28 @@ fn a_port_of_an_external_address_belongs_to_one_namespace() {
 }
 
 #[test]
+fn an_external_address_takes_no_reserved_or_published_port_of_a_machine() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    let key = state::Key::node("node-1");
+    let addresses = json!([{"type": "InternalIP", "address": "192.0.2.1"}]);
+    world.put(&crate::harness::with(world.object(&key), "status.addresses", addresses), &key);
+    world.settings.masters.push("192.0.2.2:6443".parse().expect("an address"));
+    world.settings.network.external_ips = "192.0.2.0/24".parse().expect("a range");
+    let mut database = service("db", json!({"type": "LoadBalancer", "ports": [{"port": 5432}]}));
+    database["metadata"]["namespace"] = "kube-public".into();
+    world.create("", "services", database);
+    world.settle();
+
+    for (port, is_reserved) in [(22, true), (443, true), (6444, true), (30_080, true), (5432, true), (8080, false)] {
+        for (address, is_machine) in [("192.0.2.1", true), ("192.0.2.2", true), ("192.0.2.3", false)] {
+            let spec = json!({"externalIPs": [address], "ports": [{"port": port}]});
+            let result = create(&world, ("", "services"), service("a", spec));
+            assert_eq!(result.is_err(), is_reserved && is_machine, "{address}:{port}");
+        }
+    }
+}
+
+#[test]
 fn an_external_address_that_is_no_longer_allowed_stays_but_gains_no_port() {
     let mut world = ControllerTestHarness::new();
     world.settings.network.external_ips = "192.0.2.1".parse().expect("a range");

@@ -7,6 +7,7 @@
 
 mod families;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -18,7 +19,9 @@ use state::State;
 
 use super::{AdmissionError, AdmissionRequest};
 use crate::controllers::network::load_balancer;
+use crate::controllers::network::published_ports::{self, Port};
 use crate::network::addresses::may_have_external_ips;
+use crate::network::node_addresses;
 use crate::object::header::ServiceHeader;
 use crate::object::record;
 
@@ -45,7 +48,7 @@ pub(super) fn allocate(request: &mut AdmissionRequest<'_>, state: &State) -> Res
 
 /// Validates `spec.externalIPs`. A Service can intercept all cluster traffic to such an address (CVE-2020-8554), so the
 /// operator configures which ones are allowed. A port of an allowed address belongs to one namespace, and addresses
-/// that hactl assigns are reserved.
+/// that hactl assigns are reserved. At a machine's address, so are its own ports and those that the nodes publish.
 pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let service = &*request.object;
     let network = &request.settings.network;
@@ -79,12 +82,14 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
     let mut taken = BTreeSet::new();
     // These may no longer be in the pool.
     let mut assigned = BTreeSet::new();
+    let mut published = BTreeSet::new();
     let others = state.list("", "services", None).filter(|(key, _)| key.namespace != meta::namespace(service));
     for (_, other) in others {
         if ServiceHeader::new(other).is_load_balancer()
             && let Ok(other) = record::decode(other)
         {
             assigned.extend(load_balancer::assigned_addresses(&other));
+            published.extend(published_ports::served_ports(&other));
         }
         if !may_have_external_ips(other) {
             continue;
@@ -103,7 +108,32 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
         taken.extend(external_addresses(&other).into_iter().filter(collides));
     }
     reject_first(&|address| is_new_use(address) && assigned.contains(&address), "is reserved for a load balancer")?;
-    reject_first(&|address| taken.contains(&address), "is used with the same port by a Service of another namespace")
+    reject_first(&|address| taken.contains(&address), "is used with the same port by a Service of another namespace")?;
+
+    let nodes = LazyCell::new(|| node_addresses::owners(state));
+    let is_machine = |address: IpAddr| {
+        request.settings.masters.iter().any(|master| master.ip() == address) || nodes.contains_key(&address)
+    };
+    for &(protocol, number) in &ports {
+        // Validation has rejected a larger number.
+        let Ok(port) = u16::try_from(number).map(|number| Port { number, protocol: protocol.into() }) else { continue };
+        let users = if port.is_shared() {
+            "Ingresses and Gateways"
+        } else if published_ports::is_reserved(port.number, request.settings) {
+            "the machine itself"
+        } else if published.contains(&port) {
+            "a Service of another namespace"
+        } else {
+            continue;
+        };
+
+        let is_new_port = new_ports.contains(&(protocol, number));
+        reject_first(
+            &|address| (is_new_port || !old_addresses.contains(&address)) && is_machine(address),
+            &format!("belongs to a machine, on which port {port} is reserved for {users}"),
+        )?;
+    }
+    Ok(())
 }
 
 /// Returns the external IPs. Validation has rejected malformed ones.

@@ -315,13 +315,18 @@ fn misused_ports(state: &State, service: &Key) -> Option<Vec<u16>> {
     Some([HTTP_PORT, HTTPS_PORT].into_iter().filter(is_misused).collect())
 }
 
+/// Returns whether no Service may use this port at a machine's address.
+pub(crate) fn is_reserved(number: u16, settings: &Settings) -> bool {
+    let is_api = settings.masters.iter().any(|master| master.port() == number);
+    is_api || MACHINE_PORTS.contains(&number) || is_node_port(number)
+}
+
 fn check_port(port: &Port, service: &Service, may_share: bool, settings: &Settings) -> Result<(), Rejection> {
-    let is_api = settings.masters.iter().any(|master| master.port() == port.number);
     if load_balancer::requests_address(service) {
         Err(Rejection::Address)
     } else if port.protocol == "SCTP" {
         Err(Rejection::Sctp)
-    } else if is_api || MACHINE_PORTS.contains(&port.number) || is_node_port(port.number) {
+    } else if is_reserved(port.number, settings) {
         Err(Rejection::Reserved(port.clone()))
     } else if port.is_shared() && !may_share {
         Err(Rejection::Edge(port.clone()))
