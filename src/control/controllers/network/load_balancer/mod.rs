@@ -316,7 +316,11 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
                 errors.extend(allocated.err());
             }
             errors.retain(|error| addresses.is_empty() || !is_tolerated(&service, error));
-            publish(service.edit(), &addresses, cx);
+            // Until the pool has an address for it, a Service that the nodes serve keeps theirs, and its DNS records.
+            let stays_on_nodes = addresses.is_empty() && !is_from_pool(&service) && has_node_addresses(&service);
+            if !stays_on_nodes {
+                publish(service.edit(), &addresses, cx);
+            }
         }
 
         // Both families may fail alike.

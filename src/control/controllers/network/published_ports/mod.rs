@@ -2,7 +2,8 @@
 //!
 //! Ports are granted under one key, and recorded in a condition that tenants cannot write. Each Service's addresses are
 //! reconciled under its own key. They have the mode `Proxy`, so that no node intercepts traffic to another machine.
-//! A Service keeps its ports when a pool is set, because DNS records may still lead to the nodes.
+//! A Service keeps its ports when a pool is set, because DNS records may still lead to the nodes. It keeps their
+//! addresses too while the pool has none for it.
 //!
 //! **Invariant:** a port is granted only while no other Service's condition has it. The exceptions are ports 80 and
 //! 443, which only Gateways and the Ingress Service get, and on which the edge tells them apart by host.
@@ -354,7 +355,7 @@ fn update_addresses(state: &State, key: &Key, cx: &mut ReconcileContext) -> Resu
     let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key).filter(|service| is_published(service)) else { return Ok(plan) };
     let mut service = record::read::<Service>(current)?;
-    if !is_enabled(&cx.settings) || !has_node_addresses(&service) {
+    if cx.settings.cloud.is_some() || !has_node_addresses(&service) {
         return Ok(plan);
     }
 

@@ -117,6 +117,23 @@ fn a_later_pool_closes_no_port_and_assigns_no_address_of_a_node() {
 }
 
 #[test]
+fn a_service_for_which_a_later_pool_has_no_address_follows_the_nodes() {
+    let mut world = world();
+    let first = create(&mut world, "db", &[5432]);
+    let second = create(&mut world, "cache", &[6379]);
+    world.settings.network.load_balancer_pool = "192.0.2.9".parse().expect("a pool");
+    world.become_leader();
+    world.settle_and_verify();
+    assert_eq!(addresses(&world, &first), ["192.0.2.9"]);
+    assert_eq!(addresses(&world, &second), BOTH);
+
+    let node = Key::node("node-1");
+    world.put(&with(world.object(&node), "status.conditions", json!([{"type": "Ready", "status": "False"}])), &node);
+    world.settle();
+    assert_eq!(addresses(&world, &second), [BOTH[1]]);
+}
+
+#[test]
 fn another_load_balancer_takes_over() {
     let mut world = world();
     let key = create(&mut world, "db", &[5432]);
