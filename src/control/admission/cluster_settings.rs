@@ -3,7 +3,7 @@
 //!
 //! The settings decide who can sign in and where snapshots go, so the right to edit ConfigMaps is not enough.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use objects::{FieldError, FieldErrorType, meta};
 use serde_json::Value;
@@ -110,6 +110,10 @@ fn check_data(request: &AdmissionRequest<'_>, state: &State) -> Result<(), setti
     if new.pod_network == "wireguard" && old.pod_network != "wireguard" {
         check_wireguard(state)?;
     }
+    let has_ipv6 = new.cluster_ranges().iter().any(|(_, range)| range.addr().is_ipv6());
+    if new.pod_network == "routes" && old.pod_network != "routes" && has_ipv6 {
+        check_ipv6_routes(state)?;
+    }
 
     let old_ranges = old.cluster_ranges();
     for (name, range) in new.cluster_ranges().into_iter().filter(|range| !old_ranges.contains(range)) {
@@ -137,6 +141,22 @@ fn check_wireguard(state: &State) -> Result<(), settings::Error> {
         };
         let rule = format!("cannot become wireguard while node {} {obstacle}", key.name);
         return Err(settings::Error::Constraint { name: "pod-network", rule });
+    }
+    Ok(())
+}
+
+/// Checks that every node has an IPv6 address, without which no direct route leads to its pods' IPv6 addresses.
+fn check_ipv6_routes(state: &State) -> Result<(), settings::Error> {
+    let has_ipv6 = |node: Value| network::internal_ips(&node).any(|address| address.parse::<Ipv6Addr>().is_ok());
+    for (key, node) in state.list("", "nodes", None).filter(|(_, node)| !NodeHeader::new(node).has_taint(HOLLOW)) {
+        if !record::parse(node).is_ok_and(has_ipv6) {
+            let rule = format!(
+                "cannot become routes in a dual-stack cluster while node {} has no IPv6 address: add one to its \
+                 node-ip",
+                key.name
+            );
+            return Err(settings::Error::Constraint { name: "pod-network", rule });
+        }
     }
     Ok(())
 }
@@ -208,11 +228,13 @@ mod tests {
             "cluster-cidr": "10.244.0.0/14,fd00:9::/56",
             "service-cluster-ip-range": "10.96.0.0/16,fd00:2::/112",
         });
+        let routes = crate::harness::with(dual.clone(), "pod-network", json!("routes"));
         for (object, expected) in [
             (json!({"data": {"event-ttl": "6"}}), "data[event-ttl]"),
             (json!({"data": {"cluster-cidr": "10.8.0.0/16"}}), "fixed it at 10.244.0.0/14"),
             (json!({"data": {"pod-network": "wireguard"}}), "node n1 has no WireGuard"),
             (json!({"data": {"authentication-config": "kind: Pod"}}), "data[authentication-config]"),
+            (json!({"data": routes}), "node n1 has no IPv6 address"),
             (json!({"data": dual}), "a machine's address fd00:9::1"),
             (json!({"binaryData": {"event-ttl": "MWg="}}), "binaryData"),
             (json!({"immutable": true}), "immutable"),
