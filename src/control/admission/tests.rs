@@ -595,16 +595,16 @@ fn a_port_of_an_external_address_belongs_to_one_namespace() {
     world.settings.network.load_balancer_pool = "192.0.2.10-20".parse().expect("a range");
     let external =
         |address: &str, port: u16| service("a", json!({"externalIPs": [address], "ports": [{"port": port}]}));
-    let mut first = external("192.0.2.1", 80);
+    let mut first = external("192.0.2.3", 80);
     first["metadata"]["namespace"] = "kube-public".into();
     world.create("", "services", first);
     for (address, port, expected) in
-        [("192.0.2.1", 80, "another namespace"), ("192.0.2.10", 80, "reserved"), ("198.51.100.1", 80, "external-ips")]
+        [("192.0.2.3", 80, "another namespace"), ("192.0.2.10", 80, "reserved"), ("198.51.100.1", 80, "external-ips")]
     {
         let error = create(&world, ("", "services"), external(address, port)).expect_err(expected).to_string();
         assert!(error.contains(expected), "{error}");
     }
-    let old = create(&world, ("", "services"), external("192.0.2.1", 81)).expect("another port is free");
+    let old = create(&world, ("", "services"), external("192.0.2.3", 81)).expect("another port is free");
     let update = |new: &Value, old| {
         admit(&world, &admin(), AdmissionOperation::Update, ("", "services"), new.clone(), Some(old), 7)
     };
@@ -639,8 +639,8 @@ fn an_external_address_takes_no_reserved_or_published_port_of_a_machine() {
 #[test]
 fn an_external_address_that_is_no_longer_allowed_stays_but_gains_no_port() {
     let mut world = ControllerTestHarness::new();
-    world.settings.network.external_ips = "192.0.2.1".parse().expect("a range");
-    let spec = json!({"externalIPs": ["192.0.2.1"], "ports": [{"port": 80}]});
+    world.settings.network.external_ips = "192.0.2.3".parse().expect("a range");
+    let spec = json!({"externalIPs": ["192.0.2.3"], "ports": [{"port": 80}]});
     let old = create(&world, ("", "services"), service("a", spec)).expect("allowed");
     world.settings.network.external_ips = Default::default();
     for (field, is_admitted) in [("targetPort", true), ("port", false)] {
