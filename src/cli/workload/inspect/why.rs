@@ -12,6 +12,7 @@ use control::scheduler::SchedulingExplanation;
 use futures::AsyncReadExt;
 use problem::{Code, Problem, Severity};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::cli::output::{self, printable};
 use crate::cli::workload::client::{ConfigFlags, is_code, percent_encode, read, request, try_request, user_error};
@@ -64,20 +65,29 @@ impl WhyArgs {
         };
         ensure!(!name.is_empty(), "the name is empty; write KIND/NAME, such as `deployment/web`");
         let object = resource.display_name(name);
-        read(&client, &resource.object_path(namespace, &percent_encode(name))).await?;
+        let stored = read(&client, &resource.object_path(namespace, &percent_encode(name))).await?;
 
         let explanation = Explanation::fetch(&client, resource, namespace, name).await?.with_context(|| {
             format!("{} are not diagnosed; `hactl describe {object}` shows conditions and Events", resource.plural)
         })?;
+        let cordon = describe_cordon(&stored, name);
         let text = if self.output.is_some() {
             format!("{}\n", serde_json::to_string_pretty(&explanation)?)
         } else if explanation.problems.is_empty() {
-            format!("No problem was found in {object}.\n{}", explanation.render())
+            format!("No problem was found in {object}.\n{}{cordon}", explanation.render())
         } else {
-            explanation.render()
+            format!("{}{cordon}", explanation.render())
         };
         output::print_all(text.as_bytes())
     }
+}
+
+/// Returns a line about the cordon of a Node, and otherwise nothing. A cordon is deliberate, so it is not a problem.
+fn describe_cordon(object: &Value, name: &str) -> String {
+    if object["spec"]["unschedulable"] != true {
+        return String::new();
+    }
+    format!("Note: the node is cordoned, so it takes no new pods. To allow them, run `kubectl uncordon {name}`.\n")
 }
 
 /// The fields that are read from `/hactl/v1/applications` for one object.
@@ -293,6 +303,13 @@ mod tests {
 
         assert!(text.starts_with("[Outage] NodeUnreachable"), "{text}");
         assert!(text.find("NodeFailure").unwrap() < text.find("FailoverBlocked").unwrap(), "{text}");
+    }
+
+    #[test]
+    fn a_cordoned_node_gets_a_note() {
+        let cordoned = serde_json::json!({"spec": {"unschedulable": true}});
+        assert!(describe_cordon(&cordoned, "a").contains("`kubectl uncordon a`"));
+        assert_eq!(describe_cordon(&serde_json::json!({"spec": {}}), "a"), "");
     }
 
     #[test]
