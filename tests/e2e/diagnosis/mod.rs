@@ -34,6 +34,8 @@ fn every_view_names_the_same_cause_and_its_remedy_works() {
 
     let error = text(&local.hactl(&["why", "deployment/"]).stderr);
     assert!(error.contains("the name is empty"), "{error}");
+    let error = text(&local.hactl(&["why", VICTIM]).stderr);
+    assert!(error.contains("not found") && error.contains(&format!("`node/{VICTIM}`")), "{error}");
 
     let table = Vec::from_iter(faults::of_workloads().into_iter().chain(faults::of_routes()));
     kubectl.create(&Vec::from_iter(table.iter().flat_map(|fault| fault.objects.clone())));

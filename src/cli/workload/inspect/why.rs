@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use control::diagnosis::{self, Cause, LogSource};
 use control::scheduler::SchedulingExplanation;
 use futures::AsyncReadExt;
@@ -59,13 +59,22 @@ impl WhyArgs {
         let client = self.scope.client().await?;
         let namespace = self.scope.namespace(&client);
         let catalog = DiscoveredApiResources::load(&client).await?;
+        let is_bare_name = matches!(self.what.as_slice(), [word] if !word.contains('/'));
         let (resource, name) = match self.what.as_slice() {
-            [pod] if !pod.contains('/') => (catalog.find("pods")?, pod.as_str()),
+            [pod] if is_bare_name => (catalog.find("pods")?, pod.as_str()),
             words => catalog.resolve_object(words)?,
         };
         ensure!(!name.is_empty(), "the name is empty; write KIND/NAME, such as `deployment/web`");
         let object = resource.display_name(name);
-        let stored = read(&client, &resource.object_path(namespace, &percent_encode(name))).await?;
+        let path = resource.object_path(namespace, &percent_encode(name));
+        let stored = match try_request(&client, request("GET", &path, "application/json", None)?).await? {
+            Ok(stored) => stored,
+            Err(error) if is_bare_name && is_code(&error, 404) => {
+                let error = user_error(error);
+                bail!("{error}; for another kind, write KIND/NAME, such as `deployment/{name}` or `node/{name}`");
+            }
+            Err(error) => return Err(user_error(error)),
+        };
 
         let explanation = Explanation::fetch(&client, resource, namespace, name).await?.with_context(|| {
             format!("{} are not diagnosed; `hactl describe {object}` shows conditions and Events", resource.plural)
