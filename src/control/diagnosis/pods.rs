@@ -306,8 +306,13 @@ impl Inspection<'_> {
 
         // Further sentences of kube-scheduler's wording say only that preemption does not help.
         let obstacles = text(&scheduled.message).split(". ").next()?;
+        let node_remedy = if obstacles.contains("node(s) were unschedulable") {
+            "Uncordon a node with `kubectl uncordon NODE`, add one"
+        } else {
+            "Add or repair a node"
+        };
         let remedy = format!(
-            "Add or repair a node, or change what the pod asks for: {}. `hactl why {}` checks each node",
+            "{node_remedy}, or change what the pod asks for: {}. `hactl why {}` checks each node",
             self.change("edit", ""),
             kinds::arguments(self.key)
         );

@@ -731,6 +731,19 @@ fn a_ready_node_that_is_out_of_service_explains_a_pending_pod() {
 }
 
 #[test]
+fn the_remedy_of_a_pending_pod_mentions_a_cordon() {
+    for is_cordoned in [false, true] {
+        let mut world = World::with_nodes(2);
+        world.change(&Key::node("node-1"), "spec.unschedulable", json!(is_cordoned));
+        let waiting = world.create("", "pods", pod("db", json!({"nodeSelector": {"disk": "none"}})));
+        world.settle();
+
+        let remedy = entry(&world, &waiting, &RequestRates::new(), 60).cause.expect("a cause").problem.remedy;
+        assert_eq!(remedy.contains("`kubectl uncordon NODE`"), is_cordoned, "{remedy}");
+    }
+}
+
+#[test]
 fn the_certificate_of_an_ingress_or_gateway_is_checked() {
     let tls = json!([{"hosts": ["web.example"], "secretName": "a"}]);
     let (mut world, ingress) = create_site(with(site(), "ingresses.spec.tls", tls));
