@@ -15,7 +15,7 @@ use futures::future::LocalBoxFuture;
 pub fn run() -> std::process::ExitCode {
     match cli::HactlCli::try_parse() {
         Ok(parsed) => run_command(parsed.run()),
-        Err(error) => cli::suggest_cluster_command(error, std::env::args_os().nth(1).as_deref()).exit(),
+        Err(error) => cli::suggest_command(error, &Vec::from_iter(std::env::args_os().skip(1))).exit(),
     }
 }
 

@@ -25,7 +25,7 @@ mod version;
 mod what_if;
 mod workload;
 
-use std::ffi::OsStr;
+use std::ffi::OsString;
 
 use anyhow::{Context, Result};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -130,18 +130,49 @@ enum TopLevelCommand {
     ManPages(completion::ManPagesArgs),
 }
 
-/// Adds a suggestion to the error for an unknown `first` argument that is a command of `hactl cluster` or of k3s.
-pub(crate) fn suggest_cluster_command(mut error: clap::Error, first: Option<&OsStr>) -> clap::Error {
-    let name = match first.and_then(OsStr::to_str) {
-        Some("server") => "init",
-        Some("agent") => "join",
-        Some(name) if cluster::ClusterCommand::has_subcommand(name) && !TopLevelCommand::has_subcommand(name) => name,
-        _ => return error,
-    };
-    if error.kind() == ErrorKind::InvalidSubcommand {
-        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(format!("cluster {name}")));
+/// Common commands of kubectl that hactl does not have.
+const KUBECTL_COMMANDS: [&str; 8] = ["annotate", "cordon", "drain", "edit", "label", "patch", "taint", "uncordon"];
+
+/// Corrects the suggestion in a usage error if the `arguments` belong to `hactl cluster`, kubectl or k3s. They do not
+/// include the name of the program.
+pub(crate) fn suggest_command(mut error: clap::Error, arguments: &[OsString]) -> clap::Error {
+    let words = Vec::from_iter(arguments.iter().map_while(|argument| argument.to_str()));
+    let is_server_flag =
+        matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(flag)) if flag == "--server");
+    match (error.kind(), words.as_slice()) {
+        (ErrorKind::InvalidSubcommand, [name, ..]) if KUBECTL_COMMANDS.contains(name) => {
+            replace_suggestions(&mut error, format!("use 'kubectl {name}'; hactl has only some of kubectl's commands"));
+        }
+        (ErrorKind::InvalidSubcommand, [name, ..]) => {
+            if let Some(name) = cluster_command(name) {
+                error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(format!("cluster {name}")));
+            }
+        }
+        (ErrorKind::UnknownArgument, ["cluster", "init" | "join", ..]) if is_server_flag => {
+            let tip = "give the master's address without a flag: 'hactl cluster join ADDRESS --token TOKEN'";
+            replace_suggestions(&mut error, tip.to_owned());
+        }
+        _ => {}
     }
     error
+}
+
+/// Returns the command of `hactl cluster` that is meant by an unknown top-level command, which may be one of k3s.
+fn cluster_command(name: &str) -> Option<&str> {
+    match name {
+        "server" => Some("init"),
+        "agent" => Some("join"),
+        _ if cluster::ClusterCommand::has_subcommand(name) && !TopLevelCommand::has_subcommand(name) => Some(name),
+        _ => None,
+    }
+}
+
+/// Replaces the similar names that clap suggests with `tip`. The usage line is removed, because it may repeat them.
+fn replace_suggestions(error: &mut clap::Error, tip: String) {
+    for kind in [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg, ContextKind::Usage] {
+        error.remove(kind);
+    }
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
 }
 
 impl HactlCli {
@@ -216,11 +247,22 @@ mod tests {
     }
 
     #[test]
-    fn a_misplaced_command_gets_a_suggestion() {
-        for (word, expected) in [("init", "init"), ("server", "init"), ("agent", "join"), ("status", "status")] {
-            let error = super::HactlCli::command().try_get_matches_from(["hactl", word]).expect_err(word);
-            let text = super::suggest_cluster_command(error, Some(super::OsStr::new(word))).to_string();
-            assert!(text.contains(&format!("'cluster {expected}'")), "{text}");
+    fn a_misplaced_command_gets_one_suggestion() {
+        for (line, expected) in [
+            ("init", "'cluster init'"),
+            ("server", "'cluster init'"),
+            ("agent", "'cluster join'"),
+            ("status", "'cluster status'"),
+            ("cordon node-1", "'kubectl cordon'"),
+            ("drain node-1", "'kubectl drain'"),
+            ("cluster join --server https://192.0.2.10:6443", "'hactl cluster join ADDRESS"),
+            ("cluster init --server=https://192.0.2.10:6443", "'hactl cluster join ADDRESS"),
+        ] {
+            let words = Vec::from_iter(format!("hactl {line}").split(' ').map(super::OsString::from));
+            let error = super::HactlCli::command().try_get_matches_from(&words).expect_err(line);
+            let text = super::suggest_command(error, &words[1..]).to_string();
+            assert!(text.contains(expected), "{text}");
+            assert_eq!(text.matches("tip:").count(), 1, "{text}");
         }
     }
 }
