@@ -206,11 +206,13 @@ fn paint(column: usize, cell: &str) -> String {
     }
 }
 
-/// Returns the line that says how many more masters may be lost. Empty for a single master, and without a quorum, which
-/// is among the problems.
+/// Returns the line that says how many more masters may be lost. Empty without a quorum, which is among the problems.
 fn describe_tolerance(members: &[pb::MemberStatus]) -> String {
     match failures_tolerated(members) {
-        tolerated if tolerated < 0 || members.len() < 2 => String::new(),
+        ..0 => String::new(),
+        _ if members.len() == 1 => {
+            "A single master is not redundant. Three masters survive the loss of one.\n".to_owned()
+        }
         0 => "The quorum would not survive the loss of another master.\n".to_owned(),
         1 => "The quorum would survive the loss of 1 more master.\n".to_owned(),
         tolerated => format!("The quorum would survive the loss of {tolerated} more masters.\n"),
@@ -327,6 +329,7 @@ mod tests {
         assert!(!has_majority(&status), "one of two is not a majority");
         let three = [true, true, false].map(|reachable| member(3, "c", "follower", reachable)).to_vec();
         assert_eq!(describe_tolerance(&three), "The quorum would not survive the loss of another master.\n");
+        assert!(describe_tolerance(&three[..1]).starts_with("A single master is not redundant."));
         assert!(has_majority(&pb::ClusterStatusResponse { members: three, ..Default::default() }));
     }
 
