@@ -12,12 +12,27 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::runtime::RuntimeContainer;
 
+/// The result of a container's inspection.
+pub struct Inspection {
+    /// Docker's state string in the listing that caused the inspection.
+    pub listed_state: String,
+    /// The inspected container.
+    pub container: RuntimeContainer,
+}
+
+/// The latest inspection of a container.
+struct Entry {
+    number: u64,
+    /// `None` until Docker has responded.
+    result: Option<Inspection>,
+}
+
 #[derive(Default)]
 struct CacheState {
-    /// Docker's state string and the inspection result, by container ID.
-    entries: HashMap<String, (String, RuntimeContainer)>,
-    /// Counts invalidations, so that an inspection which raced with one is not cached.
-    generation: u64,
+    /// The entries by container ID.
+    entries: HashMap<String, Entry>,
+    /// The number of inspections that have begun.
+    inspections: u64,
 }
 
 /// A cache of container inspection results that Docker's events invalidate.
@@ -51,9 +66,7 @@ impl InspectCache {
 
     /// Invalidates the entry of a container that has changed or is about to change.
     pub fn invalidate(&self, id: &str) {
-        let mut state_guard = self.lock();
-        state_guard.generation += 1;
-        state_guard.entries.remove(id);
+        self.lock().entries.remove(id);
     }
 
     /// Returns the cached inspection result if it is still valid for the listed `state`.
@@ -61,19 +74,27 @@ impl InspectCache {
         if self.listeners.load(Ordering::SeqCst) == 0 {
             return None;
         }
-        self.lock().entries.get(id).filter(|(seen, _)| seen == state).map(|(_, container)| container.clone())
+        let state_guard = self.lock();
+        let inspection = state_guard.entries.get(id)?.result.as_ref()?;
+        (inspection.listed_state == state).then(|| inspection.container.clone())
     }
 
-    /// Returns the current invalidation count, to be read before an inspection and passed to `insert`.
-    pub fn generation(&self) -> u64 {
-        self.lock().generation
-    }
-
-    /// Caches an inspection result, unless an invalidation has happened since `generation` was read.
-    pub fn insert(&self, generation: u64, state: &str, container: &RuntimeContainer) {
+    /// Records that an inspection of the container begins, and returns its number for [`Self::insert`].
+    pub fn begin(&self, id: &str) -> u64 {
         let mut state_guard = self.lock();
-        if state_guard.generation == generation {
-            state_guard.entries.insert(container.id.clone(), (state.to_owned(), container.clone()));
+        state_guard.inspections += 1;
+        let number = state_guard.inspections;
+        state_guard.entries.insert(id.to_owned(), Entry { number, result: None });
+        number
+    }
+
+    /// Caches the result of the inspection `number`, unless its entry has been invalidated or replaced since it began.
+    pub fn insert(&self, number: u64, inspection: Inspection) {
+        let mut state_guard = self.lock();
+        if let Some(entry) = state_guard.entries.get_mut(&inspection.container.id)
+            && entry.number == number
+        {
+            entry.result = Some(inspection);
         }
     }
 
@@ -111,10 +132,14 @@ mod tests {
         }
     }
 
+    fn running(id: &str) -> Inspection {
+        Inspection { listed_state: "running".to_owned(), container: container(id) }
+    }
+
     #[test]
     fn entry_is_valid_until_it_is_invalidated() {
         let cache = Arc::new(InspectCache::default());
-        let inspect = |id: &str| cache.insert(cache.generation(), "running", &container(id));
+        let inspect = |id: &str| cache.insert(cache.begin(id), running(id));
         inspect("a");
         assert_eq!(cache.get("a", "running"), None, "there is no event subscription");
         let listening = cache.listen();
@@ -126,14 +151,32 @@ mod tests {
         cache.invalidate("a");
         assert_eq!(cache.get("a", "running"), None);
         assert!(cache.get("b", "running").is_some());
-        let generation = cache.generation();
-        cache.invalidate("c");
-        cache.insert(generation, "running", &container("c"));
-        assert_eq!(cache.get("c", "running"), None, "invalidated during the inspection");
         cache.retain(&["a".to_owned()]);
         assert_eq!(cache.get("b", "running"), None);
         inspect("a");
         drop(listening);
         assert_eq!(cache.get("a", "running"), None);
+    }
+
+    #[test]
+    fn an_inspection_is_discarded_only_if_its_container_may_have_changed() {
+        let cache = Arc::new(InspectCache::default());
+        let unsubscribed = cache.begin("a");
+        let _listening = cache.listen();
+        cache.insert(unsubscribed, running("a"));
+        assert_eq!(cache.get("a", "running"), None, "it began before the subscription");
+
+        let outdated = cache.begin("a");
+        cache.invalidate("a");
+        cache.insert(outdated, running("a"));
+        assert_eq!(cache.get("a", "running"), None, "invalidated during the inspection");
+
+        let current = cache.begin("a");
+        cache.insert(outdated, running("a"));
+        assert_eq!(cache.get("a", "running"), None, "a later inspection does not make it valid again");
+
+        cache.invalidate("b");
+        cache.insert(current, running("a"));
+        assert!(cache.get("a", "running").is_some(), "the event of another container has no effect");
     }
 }

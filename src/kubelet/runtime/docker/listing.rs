@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::inspect_cache::Inspection;
 use super::{DockerRuntime, LABEL_PREFIX, to_container};
 use crate::runtime::{Error, Result, RuntimeContainer, RuntimeContainerState, label};
 
@@ -48,7 +49,7 @@ impl DockerRuntime {
                 continue;
             }
 
-            let generation = self.inspect_cache.generation();
+            let number = self.inspect_cache.begin(&id);
             let response = match pod_uid {
                 Some(_) => self.client().await?.inspect_container(&id, None).await.map(Some).map_err(|e| self.error(e)),
                 None => self.inspect_until(&id, deadline).await,
@@ -56,8 +57,8 @@ impl DockerRuntime {
             match response {
                 Ok(Some(inspected)) => {
                     let container = to_container(inspected);
-                    self.inspect_cache.insert(generation, &state, &container);
-                    containers.push(container);
+                    containers.push(container.clone());
+                    self.inspect_cache.insert(number, Inspection { listed_state: state, container });
                 }
                 Ok(None) => containers.push(from_summary(summary, &state)),
                 Err(Error::NotFound(_)) => {}
