@@ -1,8 +1,8 @@
 //! Caches the results of Docker's container inspection, so that syncing a pod costs one list call instead of one call
 //! per container.
 //!
-//! **Invariant:** a cached result is used only while Docker's events are being received, only if the listing shows the
-//! same state, and never if an event for that container arrived after the inspection began.
+//! **Invariant:** a cached result is used only while Docker's events are being received, and never if an event for that
+//! container arrived after the inspection began. A listing uses it only if it shows the same state.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,11 +13,14 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::runtime::RuntimeContainer;
 
 /// The result of a container's inspection.
+#[derive(Clone)]
 pub struct Inspection {
     /// Docker's state string in the listing that caused the inspection.
     pub listed_state: String,
     /// The inspected container.
     pub container: RuntimeContainer,
+    /// The PID of the container's main process, which is 0 unless it runs.
+    pub pid: i32,
 }
 
 /// The latest inspection of a container.
@@ -70,13 +73,13 @@ impl InspectCache {
     }
 
     /// Returns the cached inspection result if it is still valid for the listed `state`.
-    pub fn get(&self, id: &str, state: &str) -> Option<RuntimeContainer> {
+    pub fn get(&self, id: &str, state: &str) -> Option<Inspection> {
         if self.listeners.load(Ordering::SeqCst) == 0 {
             return None;
         }
         let state_guard = self.lock();
         let inspection = state_guard.entries.get(id)?.result.as_ref()?;
-        (inspection.listed_state == state).then(|| inspection.container.clone())
+        (inspection.listed_state == state).then(|| inspection.clone())
     }
 
     /// Records that an inspection of the container begins, and returns its number for [`Self::insert`].
@@ -133,7 +136,7 @@ mod tests {
     }
 
     fn running(id: &str) -> Inspection {
-        Inspection { listed_state: "running".to_owned(), container: container(id) }
+        Inspection { listed_state: "running".to_owned(), container: container(id), pid: 7 }
     }
 
     #[test]
@@ -141,21 +144,21 @@ mod tests {
         let cache = Arc::new(InspectCache::default());
         let inspect = |id: &str| cache.insert(cache.begin(id), running(id));
         inspect("a");
-        assert_eq!(cache.get("a", "running"), None, "there is no event subscription");
+        assert!(cache.get("a", "running").is_none(), "there is no event subscription");
         let listening = cache.listen();
-        assert_eq!(cache.get("a", "running"), None, "cached before the subscription");
+        assert!(cache.get("a", "running").is_none(), "cached before the subscription");
         inspect("a");
         inspect("b");
         assert!(cache.get("a", "running").is_some());
-        assert_eq!(cache.get("a", "exited"), None, "the listed state differs");
+        assert!(cache.get("a", "exited").is_none(), "the listed state differs");
         cache.invalidate("a");
-        assert_eq!(cache.get("a", "running"), None);
+        assert!(cache.get("a", "running").is_none());
         assert!(cache.get("b", "running").is_some());
         cache.retain(&["a".to_owned()]);
-        assert_eq!(cache.get("b", "running"), None);
+        assert!(cache.get("b", "running").is_none());
         inspect("a");
         drop(listening);
-        assert_eq!(cache.get("a", "running"), None);
+        assert!(cache.get("a", "running").is_none());
     }
 
     #[test]
@@ -164,16 +167,16 @@ mod tests {
         let unsubscribed = cache.begin("a");
         let _listening = cache.listen();
         cache.insert(unsubscribed, running("a"));
-        assert_eq!(cache.get("a", "running"), None, "it began before the subscription");
+        assert!(cache.get("a", "running").is_none(), "it began before the subscription");
 
         let outdated = cache.begin("a");
         cache.invalidate("a");
         cache.insert(outdated, running("a"));
-        assert_eq!(cache.get("a", "running"), None, "invalidated during the inspection");
+        assert!(cache.get("a", "running").is_none(), "invalidated during the inspection");
 
         let current = cache.begin("a");
         cache.insert(outdated, running("a"));
-        assert_eq!(cache.get("a", "running"), None, "a later inspection does not make it valid again");
+        assert!(cache.get("a", "running").is_none(), "a later inspection does not make it valid again");
 
         cache.invalidate("b");
         cache.insert(current, running("a"));

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::inspect_cache::Inspection;
-use super::{DockerRuntime, LABEL_PREFIX, to_container};
+use super::{DockerRuntime, LABEL_PREFIX, main_pid, to_container};
 use crate::runtime::{Error, Result, RuntimeContainer, RuntimeContainerState, label};
 
 /// Time that a listing of the whole node spends on inspections.
@@ -45,7 +45,7 @@ impl DockerRuntime {
             let Some(id) = summary.id.clone() else { continue };
             let state = summary.state.as_ref().map(ToString::to_string).unwrap_or_default();
             if let Some(inspected) = self.inspect_cache.get(&id, &state) {
-                containers.push(inspected);
+                containers.push(inspected.container);
                 continue;
             }
 
@@ -56,9 +56,10 @@ impl DockerRuntime {
             };
             match response {
                 Ok(Some(inspected)) => {
+                    let pid = main_pid(&inspected);
                     let container = to_container(inspected);
                     containers.push(container.clone());
-                    self.inspect_cache.insert(number, Inspection { listed_state: state, container });
+                    self.inspect_cache.insert(number, Inspection { listed_state: state, container, pid });
                 }
                 Ok(None) => containers.push(from_summary(summary, &state)),
                 Err(Error::NotFound(_)) => {}
@@ -188,6 +189,28 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert!(tokio::join!(has_details(None), serve_all()).0);
+    }
+
+    #[tokio::test]
+    async fn the_pid_of_a_listed_container_needs_no_further_inspection() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let socket = dir.path().join("socket");
+        let engine = UnixListener::bind(&socket).expect("a socket");
+        let docker = DockerRuntime::new(socket.to_str().expect("a path"), "c", "n");
+        let _listening = docker.inspect_cache.listen();
+        let serve = async {
+            respond(next_request(&engine).await, json!({"ApiVersion": "1.44"})).await;
+            respond(next_request(&engine).await, json!([{"Id": "a", "State": "running"}])).await;
+            respond(next_request(&engine).await, json!({"Id": "a", "State": {"Status": "running", "Pid": 7}})).await;
+        };
+        tokio::join!(docker.list_inspected(Some("pod")), serve).0.expect("a list");
+
+        // From here on, every call to Docker fails.
+        drop(engine);
+        let client = docker.client().await.expect("a client");
+        assert_eq!(docker.main_process(client, "a").await.expect("cached"), (7, "a".to_owned()));
+        docker.inspect_cache.invalidate("a");
+        assert!(docker.main_process(client, "a").await.is_err());
     }
 
     #[test]

@@ -214,11 +214,14 @@ impl DockerRuntime {
         Ok(limits.unwrap_or_default())
     }
 
-    /// Returns the PID of a container's main process, which is 0 unless it runs, and the container's full ID.
+    /// Returns the PID of a container's main process, which is 0 unless it runs, and the container's full ID. The
+    /// process may have ended since, so check the PID with [`is_in_container`] before its use.
     async fn main_process(&self, client: &Client, container: &str) -> Result<(i32, String)> {
+        if let Some(cached) = self.inspect_cache.get(container, "running") {
+            return Ok((cached.pid, cached.container.id));
+        }
         let inspect = client.inspect_container(container, None).await.map_err(|e| self.error(e))?;
-        let pid = inspect.state.and_then(|state| state.pid).and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
-        Ok((pid, inspect.id.unwrap_or_default()))
+        Ok((main_pid(&inspect), inspect.id.unwrap_or_default()))
     }
 
     /// Creates a container. `sandbox` is the default value unless it is a pod's pause container.
@@ -317,6 +320,12 @@ fn timestamp(text: Option<&str>) -> Option<Timestamp> {
     let at: Timestamp = text?.parse().ok()?;
     // Docker writes the year 1 for "never".
     (at.as_second() > 0).then_some(at)
+}
+
+/// Returns the PID of an inspected container's main process, which is 0 unless it runs.
+fn main_pid(inspect: &ContainerInspectResponse) -> i32 {
+    let pid = inspect.state.as_ref().and_then(|state| state.pid);
+    pid.and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0)
 }
 
 fn to_container(inspect: ContainerInspectResponse) -> RuntimeContainer {
