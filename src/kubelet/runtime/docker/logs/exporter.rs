@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::cri_file::{self, CriLogPaths};
@@ -27,6 +28,8 @@ pub struct CriLogExporter {
     directories: PodLogDirectories,
     data_root: PathBuf,
     containers: Mutex<BTreeMap<String, Arc<Mutex<ExportedContainerLog>>>>,
+    /// Notified when a container is added.
+    added: Notify,
     /// The time at which each container that has files was first missing from a listing.
     missing_since: Mutex<BTreeMap<String, Instant>>,
 }
@@ -51,7 +54,13 @@ impl CriLogExporter {
         for directory in [&directories.checkpoints, &directories.pods, &directories.containers] {
             std::fs::create_dir_all(directory).map_err(|error| with_path(directory, error))?;
         }
-        Ok(Self { directories, data_root, containers: Mutex::default(), missing_since: Mutex::default() })
+        Ok(Self {
+            directories,
+            data_root,
+            containers: Mutex::default(),
+            added: Notify::new(),
+            missing_since: Mutex::default(),
+        })
     }
 
     /// Returns the directory of the Docker Engine whose logs are exported.
@@ -64,7 +73,19 @@ impl CriLogExporter {
         if let Some(paths) = CriLogPaths::new(&self.directories, id, label) {
             let log = || Arc::new(Mutex::new(ExportedContainerLog { paths, copied: None, is_failing: false }));
             self.containers.lock().entry(id.to_owned()).or_insert_with(log);
+            self.added.notify_one();
         }
+    }
+
+    /// Waits until there is a log to export. Only one task may wait at a time.
+    pub async fn wait_for_containers(&self) {
+        while self.is_empty() {
+            self.added.notified().await;
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.containers.lock().is_empty()
     }
 
     /// Copies one batch of each log that has grown. Returns whether any log may have more.

@@ -83,10 +83,15 @@ impl DockerRuntime {
                 next_reconcile = Instant::now() + if error.is_some() { RETRY_INTERVAL } else { RECONCILE_INTERVAL };
                 last_error = error;
             }
-            let is_busy = match self.log_exporter() {
-                Some(exporter) => blocking::call(move || exporter.copy_all()).await.unwrap_or(false),
-                None => false,
+
+            let Some(exporter) = self.log_exporter() else {
+                tokio::time::sleep_until(next_reconcile).await;
+                continue;
             };
+            if tokio::time::timeout_at(next_reconcile, exporter.wait_for_containers()).await.is_err() {
+                continue;
+            }
+            let is_busy = blocking::call(move || exporter.copy_all()).await.unwrap_or(false);
             tokio::time::sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
         }
     }

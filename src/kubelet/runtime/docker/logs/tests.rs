@@ -199,6 +199,24 @@ fn a_full_file_is_rotated_and_one_rotated_file_is_kept() {
 }
 
 #[test]
+fn the_exporter_waits_only_while_it_has_no_container() {
+    let log = TestLog::new();
+    let exporter = CriLogExporter::new(log.directories(), log.root.path().to_owned()).expect("an exporter");
+    let labels = labels("web", "app");
+    let mut waiting = Box::pin(exporter.wait_for_containers());
+    assert!(waiting.as_mut().now_or_never().is_none());
+
+    exporter.add(ID, |name| labels.get(name));
+    assert!(waiting.now_or_never().is_some());
+    assert!(exporter.wait_for_containers().now_or_never().is_some());
+
+    let now = Instant::now();
+    exporter.reconcile(&[], now).expect("reconcile");
+    exporter.reconcile(&[], now + RETENTION).expect("reconcile");
+    assert!(exporter.wait_for_containers().now_or_never().is_none());
+}
+
+#[test]
 fn files_outlive_their_container_for_a_while_and_those_of_other_nodes_stay() {
     let mut log = TestLog::new();
     let start = || CriLogExporter::new(log.directories(), log.root.path().to_owned()).expect("an exporter");
