@@ -104,10 +104,11 @@ impl Installation {
     /// # Errors
     /// Fails if the file is missing, unreadable or corrupt, or if the directory has another format.
     pub fn load(data_dir: &Path) -> Result<Self> {
-        let header: FormatHeader = Self::read(data_dir)?;
+        let text = Self::read(data_dir)?;
+        let header: FormatHeader = Self::decode(data_dir, &text)?;
         match header.format.cmp(&DATA_FORMAT) {
             Ordering::Less => Err(DataDirError::OlderFormat(data_dir.to_owned()).into()),
-            Ordering::Equal => Self::read(data_dir),
+            Ordering::Equal => Self::decode(data_dir, &text),
             Ordering::Greater => Err(DataDirError::NewerFormat(data_dir.to_owned()).into()),
         }
     }
@@ -118,12 +119,13 @@ impl Installation {
     /// # Errors
     /// Fails if the file is missing, unreadable or corrupt, or if the directory has a newer format.
     pub fn load_for_removal(data_dir: &Path) -> Result<Self> {
-        let header: FormatHeader = Self::read(data_dir)?;
+        let text = Self::read(data_dir)?;
+        let header: FormatHeader = Self::decode(data_dir, &text)?;
         if header.format >= DATA_FORMAT {
             return Self::load(data_dir);
         }
 
-        let mut installation: Self = Self::read(data_dir)?;
+        let mut installation: Self = Self::decode(data_dir, &text)?;
         let cluster_cidr = setting!(cluster_cidr).name;
         let kept = [setting!(docker_host).name, cluster_cidr];
         installation.settings.retain(|name, _| kept.contains(&name.as_str()));
@@ -136,20 +138,22 @@ impl Installation {
         Ok(installation)
     }
 
-    fn read<T: DeserializeOwned>(data_dir: &Path) -> Result<T> {
+    fn read(data_dir: &Path) -> Result<Vec<u8>> {
         let path = data_dir.join(FILE);
-        let text = match std::fs::read(&path) {
-            Ok(text) => text,
+        match std::fs::read(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                return Err(DataDirError::NotInstalled(data_dir.to_owned()).into());
+                Err(DataDirError::NotInstalled(data_dir.to_owned()).into())
             }
-            Err(error) => return Err(error).with_context(|| format!("cannot read {}; are you root?", path.display())),
-        };
-        serde_json::from_slice(&text).with_context(|| {
+            result => result.with_context(|| format!("cannot read {}; are you root?", path.display())),
+        }
+    }
+
+    fn decode<T: DeserializeOwned>(data_dir: &Path, text: &[u8]) -> Result<T> {
+        serde_json::from_slice(text).with_context(|| {
             format!(
                 "{} is damaged; restore it. If another master serves, you can instead move everything out of the data \
                  dir except `volumes`, which holds the data of claims, and join this machine again under the same name",
-                path.display()
+                data_dir.join(FILE).display()
             )
         })
     }
