@@ -221,8 +221,9 @@ async fn busiest_client() -> Option<IpAddr> {
 
 /// Reports a full conntrack table, with which the kernel drops new connections. Never returns.
 pub async fn check_conntrack(channels: &Channels) {
-    let read = |name: &'static str| async move {
-        let text = tokio::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).await;
+    // Reading these counters does not block.
+    let read = |name: &str| {
+        let text = std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
         text.inspect_err(|error| tracing::debug!(%error, name, "failed to read a conntrack figure"))
             .ok()?
             .trim()
@@ -233,7 +234,7 @@ pub async fn check_conntrack(channels: &Channels) {
     let mut next_search = Instant::now();
     loop {
         // A limit of 0 means that there is none.
-        if let (Some(count), Some(limit @ 1..)) = (read("count").await, read("max").await) {
+        if let (Some(count), Some(limit @ 1..)) = (read("count"), read("max")) {
             match count.saturating_mul(100) / limit {
                 CONNTRACK_FULL_PERCENT.. => {
                     count_failure("conntrack");

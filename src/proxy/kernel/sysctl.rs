@@ -49,7 +49,8 @@ pub async fn prepare(family: IpFamily) -> Result<(), Error> {
         IpFamily::V4 => "/proc/sys/net/bridge/bridge-nf-call-iptables",
         IpFamily::V6 => "/proc/sys/net/bridge/bridge-nf-call-ip6tables",
     };
-    if tokio::fs::metadata(bridged).await.is_err() {
+    // A lookup in `/proc/sys` does not block.
+    if !Path::new(bridged).exists() {
         // A failure shows up when the sysctl is written below.
         let _ = Command::new("modprobe", MODPROBE_TIMEOUT).arg("br_netfilter").output().await;
     }
