@@ -233,9 +233,14 @@ pub async fn read(family: IpFamily) -> (Vec<FirewallTable>, Result<(), Error>) {
             result = result.and(read_nftables(keyword, name, &mut tables).await);
         }
     }
-    for name in legacy_tables(family).await {
-        // A host without the tool has such tables when a container has loaded the module, and they are empty.
-        let Some(program) = iptables_program(family, Variant::Legacy).await else { break };
+
+    let legacy = legacy_tables(family).await;
+    if legacy.is_empty() {
+        return (tables, result);
+    }
+    // A host without the tool has such tables when a container has loaded the module, and they are empty.
+    let Some(program) = iptables_program(family, Variant::Legacy).await else { return (tables, result) };
+    for name in legacy {
         match list_iptables(program, name, None).await {
             Ok(listing) => tables.extend(listing.map(|listing| FirewallTable::parse_iptables(program, name, &listing))),
             Err(error) => result = result.and(Err(error)),
