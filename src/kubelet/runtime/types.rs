@@ -299,6 +299,8 @@ pub struct PodSandboxConfig {
     pub sysctls: BTreeMap<String, String>,
     /// Runtime volumes that stay mounted on the node while the sandbox runs. Missing ones are created.
     pub volumes: Vec<RuntimeNamedVolume>,
+    /// The CPU weight with which the sandbox starts, as in [`CgroupResources`].
+    pub cpu_shares: Option<i64>,
     /// The runtime handler from the pod's RuntimeClass, or empty for the default.
     pub runtime_handler: String,
 }

@@ -73,8 +73,18 @@ pub fn sandbox_config(
         host_ipc: flag(pod, |spec| spec.host_ipc),
         sysctls: security::sysctls(pod),
         volumes: Vec::new(),
+        cpu_shares: sandbox_cpu_shares(pod),
         runtime_handler: runtime_handler(pod, source)?,
     })
+}
+
+/// Returns the highest CPU weight of the pod's containers.
+///
+/// The runtime sets a sandbox up inside the sandbox's cgroup. Kubernetes gives that cgroup the lowest weight, but puts
+/// it below the pod's cgroup. There is none here, so the lowest weight would starve the start on a busy node.
+fn sandbox_cpu_shares(pod: &core::Pod) -> Option<i64> {
+    let containers = roles::main_containers(pod).iter().chain(roles::init_containers(pod));
+    containers.filter_map(|container| resources(container).cpu_shares).max()
 }
 
 /// Returns the runtime handler of the pod's RuntimeClass, or an empty string for the default handler.
@@ -244,6 +254,18 @@ mod tests {
         );
         assert_eq!(spec.labels[label::BACK_OFF_STEP], "3");
         assert_eq!(spec.processes, PidNamespaceMode::Private);
+    }
+
+    #[test]
+    fn sandbox_has_the_highest_cpu_weight_of_its_containers() {
+        let weight = |pod: &core::Pod| sandbox_config("abcd", pod, None, 0, &EmptySource).expect("a spec").cpu_shares;
+        assert_eq!(weight(&pod(json!({}))), Some(2));
+        let mut pod = pod(json!({"requests": {"cpu": "250m"}}));
+        assert_eq!(weight(&pod), Some(256));
+
+        let init = json!([{"name": "migrate", "resources": {"requests": {"cpu": "1"}}}]);
+        pod.spec.as_mut().expect("spec").init_containers = serde_json::from_value(init).expect("containers");
+        assert_eq!(weight(&pod), Some(1024));
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub(super) fn container_config(sandbox: &PodSandboxConfig, image: String) -> Con
         labels: sandbox.labels.clone(),
         processes: if sandbox.host_pid { PidNamespaceMode::Host } else { PidNamespaceMode::Private },
         host_ipc: sandbox.host_ipc,
-        resources: CgroupResources { cpu_shares: Some(2), ..CgroupResources::default() },
+        resources: CgroupResources { cpu_shares: sandbox.cpu_shares, ..CgroupResources::default() },
         runtime_handler: sandbox.runtime_handler.clone(),
         ..ContainerConfig::default()
     }

@@ -18,6 +18,7 @@ fn the_pause_container_carries_the_settings_of_its_sandbox() {
         host_pid: true,
         sysctls: [("net.ipv4.tcp_syncookies".into(), "1".into())].into(),
         volumes: vec![RuntimeNamedVolume { name: "data".into(), driver: None, options: BTreeMap::new() }],
+        cpu_shares: Some(256),
         runtime_handler: "runsc".into(),
         ..PodSandboxConfig::default()
     };
@@ -31,7 +32,7 @@ fn the_pause_container_carries_the_settings_of_its_sandbox() {
         ("/HostConfig/NetworkMode", json!("pods")),
         ("/HostConfig/IpcMode", json!("shareable")),
         ("/HostConfig/PidMode", json!("host")),
-        ("/HostConfig/CpuShares", json!(2)),
+        ("/HostConfig/CpuShares", json!(256)),
         ("/HostConfig/Runtime", json!("runsc")),
         ("/HostConfig/Sysctls/net.ipv4.tcp_syncookies", json!("1")),
         ("/HostConfig/PortBindings/80~1tcp/0/HostPort", json!("8080")),
