@@ -49,5 +49,5 @@ fn masters_that_take_a_silent_node_for_dead_are_caught() {
     println!("{printed}");
     assert_eq!(code, Some(1));
     assert!(printed.contains("BROKEN  applications are undisturbed"));
-    assert!(printed.contains("pod web-"), "the eviction is what broke it");
+    assert!(printed.contains("pod web-"), "a stand-in was created for a pod that served");
 }
