@@ -36,11 +36,13 @@ pub async fn check_no_leaks(local: &LocalTestCluster, kubectl: &KubectlWithConte
         let left = count_processes(&id, ECHO_COMMAND);
         if left == 0 { Ok(()) } else { Err(format!("{left} run")) }
     });
-    let before = eventually("it is quiet", || {
-        let one = resource_counts(local, kubectl);
-        let other = resource_counts(local, kubectl);
-        if one == other && one["streams of the node"] == 1 { Ok(one) } else { Err(format!("{one:?} {other:?}")) }
+    eventually("the first streams have ended", || {
+        let now = resource_counts(local, kubectl);
+        let free = masters.iter().all(|master| now[&format!("streams of {master}")] == 0);
+        // The node's one stream carries its metrics.
+        if free && now["streams of the node"] == 1 { Ok(()) } else { Err(format!("{now:?}")) }
     });
+    let before = median_counts(local, kubectl);
 
     let (mut execs, mut forwards) = open(local, &masters, EXECS, FORWARDS).await;
     assert_eq!(count_processes(&id, ECHO_COMMAND), EXECS);
@@ -166,6 +168,18 @@ async fn until_end(from: &mut (impl AsyncRead + Unpin)) {
     let ended = tokio::time::timeout(crate::support::WAIT_TIMEOUT, from.read_to_end(&mut rest)).await;
     // An error also counts as the end of the stream.
     drop(ended.expect("the stream ends"));
+}
+
+/// Returns the median of each count over several samples. Probes and pooled connections come and go in an idle cluster,
+/// so two samples seldom agree in all counts.
+fn median_counts(local: &LocalTestCluster, kubectl: &KubectlWithContext<'_>) -> BTreeMap<String, usize> {
+    const SAMPLES: usize = 5;
+    let mut samples = BTreeMap::<String, Vec<usize>>::new();
+    for (what, count) in (0..SAMPLES).flat_map(|_| resource_counts(local, kubectl)) {
+        samples.entry(what).or_default().push(count);
+    }
+    let median = |mut counts: Vec<usize>| *counts.select_nth_unstable(SAMPLES / 2).1;
+    samples.into_iter().map(|(what, counts)| (what, median(counts))).collect()
 }
 
 /// Returns the numbers of streams, tasks, sockets and pipes that the masters and the node hold.
