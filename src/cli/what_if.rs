@@ -82,7 +82,7 @@ async fn fetch(access: &KubeconfigFlags, target: &FailureTarget) -> Result<Value
     };
     let path = format!("/hactl/v1/what-if?{parameter}={}", percent_encode(name));
     let selected = access.config().await?;
-    let (_, addresses) = access.context_and_addresses()?;
+    let (_, addresses) = access.context_and_addresses().await?;
     let mut first_error = None;
     for (at, address) in addresses.iter().enumerate() {
         let mut config = selected.clone();

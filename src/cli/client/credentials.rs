@@ -19,6 +19,9 @@ use rpc::transport::ByteStreamTransport;
 use super::api::{self, client};
 use crate::cli::local_dir;
 
+/// Timeout for reading the list of masters from a disk that may hang.
+const DISK_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Flags that select the cluster and the credentials for a command.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct KubeconfigFlags {
@@ -196,17 +199,12 @@ impl KubeconfigFlags {
         client(self.config().await?)
     }
 
-    /// Returns the addresses and credentials for hactl's gRPC calls, from every kubeconfig entry of the selected
-    /// cluster.
+    /// Returns the credentials for hactl's gRPC calls, and the address of each known master of the selected cluster.
     pub async fn masters(&self) -> Result<ConnectionInfo> {
         let (kubeconfig, path) = self.read()?;
         let mut masters = ConnectionInfo::from_kubeconfig(&kubeconfig, self.context.as_deref())
             .with_context(|| format!("cannot use {}", path.display()))?;
-        for address in &self.extra_masters {
-            if !masters.addresses.contains(address) {
-                masters.addresses.push(address.clone());
-            }
-        }
+        self.add_unlisted_masters(&path, &mut masters.addresses).await;
         Ok(masters)
     }
 
@@ -215,7 +213,7 @@ impl KubeconfigFlags {
     ///
     /// # Errors
     /// Fails if the kubeconfig is missing, or lacks the context or its cluster.
-    pub fn context_and_addresses(&self) -> Result<(String, Vec<String>)> {
+    pub async fn context_and_addresses(&self) -> Result<(String, Vec<String>)> {
         let (kubeconfig, path) = self.read()?;
         let selected = || {
             let name = self.context.as_ref().or(kubeconfig.current_context.as_ref())?;
@@ -224,8 +222,24 @@ impl KubeconfigFlags {
         };
         let (name, cluster) = selected().with_context(|| format!("{} selects no cluster", path.display()))?;
         let mut addresses = cluster_addresses(&kubeconfig, cluster)?;
-        addresses.extend_from_slice(&self.extra_masters);
+        self.add_unlisted_masters(&path, &mut addresses).await;
         Ok((name.clone(), addresses))
+    }
+
+    /// Appends the extra masters to `addresses`. If `kubeconfig` is in a master's data directory, also appends the
+    /// masters that are recorded there, because the kubeconfig lacks those that joined later.
+    async fn add_unlisted_masters(&self, kubeconfig: &Path, addresses: &mut Vec<String>) {
+        let kubeconfig = kubeconfig.to_owned();
+        let read = base::task::blocking(move || {
+            let data_dir = kubeconfig.parent().filter(|dir| Installation::exists(dir));
+            data_dir.map(master::last_known_masters).unwrap_or_default()
+        });
+        let recorded = tokio::time::timeout(DISK_TIMEOUT, read).await.unwrap_or_default();
+        for address in self.extra_masters.iter().chain(&recorded) {
+            if !addresses.contains(address) {
+                addresses.push(address.clone());
+            }
+        }
     }
 }
 

@@ -61,7 +61,7 @@ impl UiArgs {
             .with_context(|| format!("cannot listen on 127.0.0.1:{port}; choose another --port"))?;
         let access = self.access.with_local_master();
         let config = access.config().await?;
-        let (context, addresses) = access.context_and_addresses()?;
+        let (context, addresses) = access.context_and_addresses().await?;
         let page_config = json!({"mode": "proxy", "context": context, "namespace": config.default_namespace});
         let masters = MasterSelector::new(config, addresses)?;
         masters.connect().await?;

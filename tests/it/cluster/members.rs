@@ -213,6 +213,22 @@ async fn the_first_master_finds_the_others_when_its_database_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn commands_on_a_stopped_first_master_use_the_masters_that_joined_later() {
+    let local = LocalTestCluster::up(3, 0);
+    local.ok(&["local", "kill", "master-1"]);
+    local.serves("master-2").await;
+    local.serves("master-3").await;
+
+    let data = local.dir().join("master-1");
+    let data = data.to_str().expect("UTF-8");
+    assert!(local.ok(&["get", "namespaces", "--data-dir", data]).contains("kube-system"));
+    assert!(local.ok(&["cluster", "status", "--data-dir", data]).contains("master-3"));
+    local.ok(&["cluster", "token", "list", "--data-dir", data]);
+    let rejected = local.fails(&["what-if", "node/absent", "--data-dir", data]);
+    assert!(rejected.contains("absent"), "{rejected}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_joining_master_that_knows_only_a_follower_finds_the_leader() {
     let local = LocalTestCluster::up_with(3, 0, &["--service-cluster-ip-range", "10.55.0.0/16"]);
     local.ok(&["local", "kill", "master-2"]);

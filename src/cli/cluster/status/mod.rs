@@ -5,7 +5,6 @@ pub(crate) mod round_trips;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use daemon::installation::Installation;
 use master::status_json::{failures_tolerated, node_round_trips_us, to_json, verdict};
 use rpc::pb;
 use rpc::problem::decode;
@@ -17,8 +16,6 @@ use crate::cli::output::{self, colored_table, failure, printable, success, warni
 /// Time to wait for a leader election in progress; a healthy cluster elects a leader sooner.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Timeout for reading the list of masters from a disk that may hang.
-const DISK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Show the masters, the nodes, the leader and any problems
 #[derive(Debug, clap::Args)]
@@ -46,9 +43,6 @@ impl ClusterStatusArgs {
     /// Fails if there is no leader or, with `--strict`, if the cluster reports any problem.
     pub async fn run(mut self) -> Result<()> {
         self.access = self.access.with_local_master();
-        let known = last_known_masters(&self.access).await;
-        self.access.extra_masters.extend(known);
-
         let mut status = self.fetch_after_election().await?;
         mark_unconfirmed_nodes(&mut status);
         if self.output.is_some() {
@@ -75,18 +69,6 @@ impl ClusterStatusArgs {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-}
-
-/// Returns the API addresses that are recorded beside the kubeconfig, which lacks the masters that joined later. The
-/// list is empty unless that folder is the readable data dir of a master.
-async fn last_known_masters(access: &KubeconfigFlags) -> Vec<String> {
-    // A missing kubeconfig is reported when it is used.
-    let Ok(kubeconfig) = access.path() else { return Vec::new() };
-    let read = base::task::blocking(move || {
-        let data_dir = kubeconfig.parent().filter(|dir| Installation::exists(dir));
-        data_dir.map(master::last_known_masters).unwrap_or_default()
-    });
-    tokio::time::timeout(DISK_TIMEOUT, read).await.unwrap_or_default()
 }
 
 /// Marks the readiness of all nodes as unknown if there is no leader, because only the leader records node failures.
