@@ -160,6 +160,13 @@ pub async fn serve(
     }
 }
 
+/// Prints the path of a master's kubeconfig, and the command that makes kubectl use it.
+pub(super) fn print_kubeconfig(path: &Path) {
+    let path = path.display();
+    println!("kubeconfig: {path}");
+    println!("To use it with kubectl: export KUBECONFIG={path}");
+}
+
 /// Waits until the first master is leader, then prints the kubeconfig's path and the join commands.
 async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAddr>) -> Result<()> {
     let kubeconfig = data_dir.join(ADMIN_KUBECONFIG);
@@ -182,7 +189,7 @@ async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAdd
     let node = init_secrets::create_token(&access, false, "printed by init, for nodes").await?;
     let info =
         status.members.first().and_then(|member| member.member.as_ref()).context("the status names no master")?;
-    println!("kubeconfig: {}", kubeconfig.display());
+    print_kubeconfig(&kubeconfig);
     if let Some(address) = virtual_api {
         println!(
             "It points to this master. For one that uses the virtual IP {address}: hactl cluster kubeconfig -o FILE"

@@ -194,6 +194,6 @@ pub async fn announce(data_dir: &Path, installation: &Installation) -> Result<()
     }
     progress.done("done");
     println!("{} is a master of cluster {}", installation.name, installation.cluster_id);
-    println!("kubeconfig: {}", data_dir.join(ADMIN_KUBECONFIG).display());
+    init::print_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG));
     Ok(())
 }

@@ -90,7 +90,7 @@ async fn watch_problems(reader: &NodeReader, node: &Value, duration: Duration) -
     if duration.is_zero() {
         return found;
     }
-    let mut progress = ProgressLine::start("waiting for the node's network checks");
+    let mut progress = ProgressLine::start(format!("waiting {} s for the node's network checks", duration.as_secs()));
     let started = Instant::now();
     while started.elapsed() < duration {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -155,6 +155,7 @@ pub fn print_expected_nodes(data_dir: &Path, api: &str, nodes: &[String]) {
 fn print_absent_node_commands(data_dir: &Path, api: &str, nodes: &[String]) {
     println!("On each of them that still exists:");
     println!("  hactl cluster set-address --master {}", master::shell_word(api));
+    println!("A node that last joined after this master's data was saved must leave and join again instead.");
     print_delete_command(data_dir, &nodes.join(" "));
 }
 
