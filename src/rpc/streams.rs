@@ -1,5 +1,8 @@
-//! The channel numbers in the `StreamFrame` messages of exec, attach and port forwarding. They match Kubernetes' remote
-//! command protocol.
+//! The limits and channel numbers of the `StreamFrame` messages of exec, attach and port forwarding. The numbers match
+//! Kubernetes' remote command protocol.
+
+/// Maximum size of the data in one frame, in bytes.
+pub const MAX_FRAME_BYTES: usize = 32 * 1024;
 
 /// Stream channel for standard input, or forwarded bytes, sent to the node.
 pub const STDIN: u32 = 0;

@@ -79,7 +79,9 @@ fn exec_logs_and_port_forward_work_through_every_master() {
         exit_codes(&KubectlWithContext { local: &local, program: &programs[0], context: &master });
     }
     for master in local.masters() {
-        node_endpoints_are_proxied(&KubectlWithContext { local: &local, program: &programs[0], context: &master });
+        let kubectl = KubectlWithContext { local: &local, program: &programs[0], context: &master };
+        node_endpoints_are_proxied(&kubectl);
+        exec_process_ends_when_its_client_leaves_unread_input(&kubectl);
     }
     for (round, program) in programs.iter().enumerate() {
         let kubectl = KubectlWithContext { local: &local, program, context: "local" };
@@ -243,6 +245,25 @@ fn exec_process_ends_when_its_client_disconnects(kubectl: &KubectlWithContext<'_
     eventually("it has ended", || if sleeps() == 0 { Ok(()) } else { Err("it runs") });
 }
 
+/// The end of a stream must overtake the input that fills all queues on its way.
+fn exec_process_ends_when_its_client_leaves_unread_input(kubectl: &KubectlWithContext<'_>) {
+    let id = container(kubectl);
+    let sleeps = || count_processes(&id, "sleep 4322");
+    let mut command = kubectl.command(&["exec", "-i", "two", "-c", "tools", "--", "sleep", "4322"]);
+    command.stdin(std::fs::File::open("/dev/zero").expect("zeros")).stdout(Stdio::null()).stderr(Stdio::null());
+    let client = ChildGuard(command.spawn().expect("run kubectl"));
+    eventually("it runs", || if sleeps() == 1 { Ok(()) } else { Err("it does not") });
+    let mut last = 0;
+    eventually("the client has stopped sending", || {
+        let now = bytes_written_by(&client.0.id().to_string()).unwrap_or_default();
+        let is_blocked = now > 1 << 20 && now == last;
+        last = now;
+        if is_blocked { Ok(()) } else { Err(format!("{now} bytes")) }
+    });
+    drop(client);
+    eventually("it has ended", || if sleeps() == 0 { Ok(()) } else { Err("it runs") });
+}
+
 fn stalled_clients_do_not_block_others(kubectl: &KubectlWithContext<'_>) {
     let clients: Vec<ChildGuard> = (0..8)
         .map(|_| {
@@ -285,7 +306,10 @@ fn count_processes(id: &str, line: &str) -> usize {
 fn bytes_written(id: &str, line: &str) -> Vec<u64> {
     let all = run("docker", &["top", id, "-eo", "pid,args"]);
     let pids = all.lines().filter(|program| program.ends_with(line)).filter_map(|line| line.split_whitespace().next());
-    let printed = pids.filter_map(|pid| std::fs::read_to_string(format!("/proc/{pid}/io")).ok());
-    let bytes = printed.filter_map(|io| io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok()));
-    bytes.collect()
+    pids.filter_map(bytes_written_by).collect()
+}
+
+fn bytes_written_by(pid: &str) -> Option<u64> {
+    let io = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+    io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok())
 }

@@ -21,8 +21,6 @@ const STDERR: u8 = 2;
 const STATUS: u8 = 3;
 const RESIZE: u8 = 4;
 
-/// Maximum size of one chunk of stdin that is sent to the node, in bytes.
-const MAX_CHUNK_BYTES: usize = 32 * 1024;
 /// Maximum size of a terminal resize message, in bytes. A real one has about 30.
 const MAX_RESIZE_BYTES: usize = 1024;
 /// Time limit for a SPDY client to open all of its streams.
@@ -58,13 +56,6 @@ fn parse_resize(bytes: &[u8]) -> Option<PodStreamInput> {
     Some(PodStreamInput::Resize { width: side("Width")?, height: side("Height")? })
 }
 
-async fn send_stdin(input: &mut PodInputSink, mut bytes: Bytes) -> Result<(), StreamError> {
-    while !bytes.is_empty() {
-        input.send(PodStreamInput::Data(bytes.split_to(bytes.len().min(MAX_CHUNK_BYTES)))).await?;
-    }
-    Ok(())
-}
-
 /// Serves exec or attach over a WebSocket until the process exits or the client disconnects.
 pub async fn over_websocket(socket: WebSocket, stdio: RemoteCommandStdio, pod_stream: PodStream) {
     let protocol = ChannelProtocol::of(&socket);
@@ -74,7 +65,7 @@ pub async fn over_websocket(socket: WebSocket, stdio: RemoteCommandStdio, pod_st
         while let Some(Ok(message)) = from.next().await {
             let sent = match protocol.parse(message) {
                 Some(ChannelMessage::Malformed) => return,
-                Some(ChannelMessage::Data(STDIN, bytes)) => send_stdin(&mut input, bytes).await,
+                Some(ChannelMessage::Data(STDIN, bytes)) => input.send(PodStreamInput::Data(bytes)).await,
                 Some(ChannelMessage::End(STDIN)) => input.send(PodStreamInput::End).await,
                 Some(ChannelMessage::Data(RESIZE, bytes)) => match parse_resize(&bytes) {
                     Some(size) => input.send(size).await,
@@ -252,7 +243,7 @@ async fn forward_input(
     loop {
         let sent = tokio::select! {
             event = next(&mut stdin) => match event {
-                Some(SpdyStreamEvent::Data(bytes)) => send_stdin(&mut input, bytes).await,
+                Some(SpdyStreamEvent::Data(bytes)) => input.send(PodStreamInput::Data(bytes)).await,
                 Some(SpdyStreamEvent::End) => {
                     stdin = None;
                     input.send(PodStreamInput::End).await

@@ -13,6 +13,7 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
+use rpc::streams::MAX_FRAME_BYTES;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -23,10 +24,9 @@ use crate::stats::endpoint::StatsSources;
 use crate::store::Store;
 use crate::util::stream_limiter::StreamLimiter;
 
-use sessions::FrameChannels;
+use sessions::{FrameChannels, INPUT_WINDOW_FRAMES};
 
 const MAX_QUEUED_FRAMES: usize = 16;
-const MAX_FRAME_BYTES: usize = 32 * 1024;
 const LINGER: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// The parts of the kubelet that serve streams.
@@ -51,7 +51,7 @@ pub struct StreamingServer {
 pub async fn serve(server: Arc<StreamingServer>, channel: Channel, request: pb::StreamRequest) {
     let Some(open) = request.open else { return };
     let (up, outgoing) = mpsc::channel(MAX_QUEUED_FRAMES);
-    let (incoming, down) = mpsc::channel(MAX_QUEUED_FRAMES);
+    let (incoming, down) = mpsc::channel(INPUT_WINDOW_FRAMES as usize);
     let mut call = tonic::Request::new(ReceiverStream::new(outgoing));
     let Ok(id) = request.id.parse() else { return };
     call.metadata_mut().insert("hactl-stream", id);
@@ -80,7 +80,7 @@ pub async fn serve(server: Arc<StreamingServer>, channel: Channel, request: pb::
     tokio::select! {
         () = sending => {}
         () = calling => {}
-        // Detects the end of the call even while a frame is blocked on a process that does not read its input.
+        // Detects a broken call even while the input is blocked, as that of the machine's agent can be.
         () = taken.closed() => {}
     }
 }

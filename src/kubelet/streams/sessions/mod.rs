@@ -5,7 +5,8 @@
 //!            frames up: data, EOF, stderr      ◀─┘             last: the exit code
 //! ```
 //!
-//! **Invariant:** an exec command is killed when its stream ends, for whatever reason.
+//! **Invariant:** an exec command is killed when its stream ends, for whatever reason. The queue of input has room
+//! for all frames that the master has credit for, so unread input blocks neither the end of its stream nor other streams.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +14,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use rpc::pb;
-use rpc::streams::{DATA, RESIZE, STATUS, STDERR, STDIN};
+use rpc::streams::{DATA, MAX_FRAME_BYTES, RESIZE, STATUS, STDERR, STDIN};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{MAX_FRAME_BYTES, StreamingServer, internal_error, stream_error};
+use super::{StreamingServer, internal_error, stream_error};
 use crate::runtime::{
     AttachedStreams, Error, ExecStdioSelection, ProcessOutputChunk, RuntimeContainer, RuntimeContainerState,
     RuntimeService, TerminalResizeTarget, label,
@@ -29,6 +30,10 @@ use crate::util::address::primary_ip;
 
 /// Timeout for the TLS handshake with a pod.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of frames that a master may send before a session has read any.
+pub const INPUT_WINDOW_FRAMES: u32 = 32;
+/// A session renews the master's credit whenever it has read this many frames.
+const CREDIT_FRAMES: u32 = INPUT_WINDOW_FRAMES / 4;
 
 /// The channels for both directions of one stream between the kubelet and a master.
 pub struct FrameChannels {
@@ -45,11 +50,35 @@ type StreamSessionError = pb::StreamError;
 
 impl FrameChannels {
     async fn started(&self) -> Result<(), MasterDisconnected> {
-        self.send(pb::StreamFrame { started: true, ..Default::default() }).await
+        self.send(pb::StreamFrame { started: true, credit: INPUT_WINDOW_FRAMES, ..Default::default() }).await
     }
 
     async fn send(&self, frame: pb::StreamFrame) -> Result<(), MasterDisconnected> {
         self.up.send(frame).await.map_err(|_| MasterDisconnected)
+    }
+}
+
+/// Reads a session's input, and gives the master credit for what it has read.
+struct InputReader<'a> {
+    down: &'a mut mpsc::Receiver<pb::StreamFrame>,
+    up: &'a mpsc::Sender<pb::StreamFrame>,
+    uncredited: u32,
+}
+
+impl<'a> InputReader<'a> {
+    fn new(down: &'a mut mpsc::Receiver<pb::StreamFrame>, up: &'a mpsc::Sender<pb::StreamFrame>) -> Self {
+        Self { down, up, uncredited: 0 }
+    }
+
+    /// Returns the next frame, or `None` if the master has closed the stream.
+    async fn next(&mut self) -> Option<pb::StreamFrame> {
+        if self.uncredited == CREDIT_FRAMES {
+            self.up.send(pb::StreamFrame { credit: CREDIT_FRAMES, ..Default::default() }).await.ok()?;
+            self.uncredited = 0;
+        }
+        let frame = self.down.recv().await?;
+        self.uncredited += 1;
+        Some(frame)
     }
 }
 
@@ -178,7 +207,7 @@ async fn relay_streams(
     };
     tokio::select! {
         result = sending => result,
-        () = forward_input(runtime, terminal, input, &mut frames.down) => Err(None),
+        () = forward_input(runtime, terminal, input, InputReader::new(&mut frames.down, up)) => Err(None),
     }
 }
 
@@ -187,10 +216,10 @@ async fn forward_input(
     runtime: &dyn RuntimeService,
     terminal: TerminalResizeTarget<'_>,
     input: std::pin::Pin<Box<dyn AsyncWrite + Send>>,
-    down: &mut mpsc::Receiver<pb::StreamFrame>,
+    mut frames: InputReader<'_>,
 ) {
     let mut input = Some(input);
-    while let Some(frame) = down.recv().await {
+    while let Some(frame) = frames.next().await {
         match (frame.channel, frame.size) {
             (STDIN, _) if frame.eof => {
                 if let Some(mut input) = input.take() {
@@ -294,7 +323,8 @@ async fn relay_connection(
             .map_err(|_| MasterDisconnected)
     };
     let receiving = async {
-        while let Some(frame) = frames.down.recv().await {
+        let mut input = InputReader::new(&mut frames.down, up);
+        while let Some(frame) = input.next().await {
             if frame.channel != STDIN {
                 continue;
             }

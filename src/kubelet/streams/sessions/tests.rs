@@ -99,7 +99,7 @@ fn data_frame(data: &'static [u8]) -> pb::StreamFrame {
 }
 
 fn started() -> pb::StreamFrame {
-    pb::StreamFrame { started: true, ..Default::default() }
+    pb::StreamFrame { started: true, credit: INPUT_WINDOW_FRAMES, ..Default::default() }
 }
 
 #[tokio::test]
@@ -123,6 +123,25 @@ async fn exec_and_attach_relay_input_output_and_exit_code() {
     assert_eq!(master.receive().await, data_frame(b"there"));
     master.send(b"", true).await;
     assert_eq!(master.finish().await.expect("ended"), final_frame(Some(0)));
+}
+
+#[tokio::test]
+async fn input_that_has_been_read_is_credited() {
+    let (_, server) = node().await;
+    for open in [exec("web", "cat"), connect(80)] {
+        let mut master = MasterEnd::open(&server, open);
+        assert_eq!(master.receive().await, started());
+        for _ in 0..CREDIT_FRAMES {
+            master.send(b"x", false).await;
+        }
+        let credit = loop {
+            let frame = master.receive().await;
+            if frame.data.is_empty() {
+                break frame.credit;
+            }
+        };
+        assert_eq!(credit, CREDIT_FRAMES);
+    }
 }
 
 #[tokio::test]
