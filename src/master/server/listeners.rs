@@ -528,8 +528,9 @@ async fn serve_connection(
         .max_header_list_size(MAX_HEADER_BYTES)
         .initial_stream_window_size(profile.stream_window_bytes)
         .initial_connection_window_size(window_bytes);
-    let connection = server
-        .serve_connection_with_upgrades(TokioIo::new(WriteTimeoutStream::new(stream, limits.stall_timeout)), service);
+    let upgraded = CancellationToken::new();
+    let stream = WriteTimeoutStream::new(stream, limits.stall_timeout, upgraded.clone());
+    let connection = server.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(connection);
     // A client can ignore GOAWAY, so revocation and expiry must still apply afterwards.
     let dismissed = async {
@@ -578,7 +579,8 @@ async fn serve_connection(
         tracing::debug!(%error, "connection ended");
     }
     // The connection may have been upgraded to another protocol. Its tasks end under the same conditions and are
-    // awaited here.
+    // awaited here. Its client may pause: over SPDY, kubectl would report a closed connection as a success.
+    upgraded.cancel();
     api_connection.tasks.close();
     tokio::select! {
         () = api_connection.tasks.wait() => return,

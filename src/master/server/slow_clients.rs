@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Watches and log streams are not tracked, because they hold only a position and no buffered response. Their clients
-//! may pause indefinitely while they acknowledge HTTP/2 pings.
+//! may pause indefinitely while they acknowledge HTTP/2 pings. So may those of exec, attach and port-forward.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,6 +25,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep};
+use tokio_util::sync::CancellationToken;
 
 /// Size of the chunks in which a response is passed to the connection, in bytes. Smaller responses are not tracked.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -134,16 +135,17 @@ pub struct WriteTimeoutStream<S> {
     timeout: Duration,
     /// The timer that runs while a write is blocked.
     timer: Option<Pin<Box<Sleep>>>,
+    lifted: CancellationToken,
 }
 
 impl<S> WriteTimeoutStream<S> {
-    /// Wraps a stream so that a write fails after being blocked for `limit`.
-    pub fn new(stream: S, limit: Duration) -> Self {
-        Self { stream, timeout: limit, timer: None }
+    /// Wraps a stream so that a write fails after being blocked for `limit`, until `lifted` is cancelled.
+    pub fn new(stream: S, limit: Duration, lifted: CancellationToken) -> Self {
+        Self { stream, timeout: limit, timer: None, lifted }
     }
 
     fn timed<T>(&mut self, cx: &mut Context<'_>, outcome: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        if outcome.is_ready() {
+        if outcome.is_ready() || self.lifted.is_cancelled() {
             self.timer = None;
             return outcome;
         }
@@ -235,15 +237,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_blocked_write_waits_once_the_timeout_is_lifted() {
+        let (near, mut far) = tokio::io::duplex(16);
+        let lifted = CancellationToken::new();
+        let mut socket = WriteTimeoutStream::new(near, LIMIT, lifted.clone());
+        let writer = tokio::spawn(async move { socket.write_all(&[1; 32]).await });
+        tokio::time::sleep(LIMIT / 2).await;
+        lifted.cancel();
+        tokio::time::sleep(LIMIT * 2).await;
+        far.read_exact(&mut [0; 32]).await.expect("all bytes");
+        writer.await.expect("no panic").expect("written");
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_blocked_write_times_out() {
         let (near, mut far) = tokio::io::duplex(16);
-        let mut socket = WriteTimeoutStream::new(near, LIMIT);
+        let mut socket = WriteTimeoutStream::new(near, LIMIT, CancellationToken::new());
         socket.write_all(&[1; 16]).await.expect("it fits");
         let error = socket.write_all(&[2; 16]).await.expect_err("nobody reads");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
 
         let (near, mut other) = tokio::io::duplex(16);
-        let mut socket = WriteTimeoutStream::new(near, LIMIT);
+        let mut socket = WriteTimeoutStream::new(near, LIMIT, CancellationToken::new());
         let slow = tokio::spawn(async move {
             let mut bytes = [0; 16];
             for _ in 0..4 {
