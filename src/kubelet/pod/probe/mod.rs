@@ -140,9 +140,10 @@ pub fn start(
     let timeout = Duration::from_secs(u64::from(positive(probe.timeout_seconds, 1)));
     let delay = Duration::from_secs(u64::from(positive(probe.initial_delay_seconds, 0)));
     let min_pause = match (kind, &check) {
-        (ProbeKind::Liveness, _) => None,
-        (_, ProbeAction::Exec(_)) => Some(schedule::MIN_EXEC_PAUSE),
-        _ => Some(schedule::MIN_NETWORK_PAUSE),
+        // An early success of a startup probe, as on a temporary server, would start the liveness probe too soon.
+        (ProbeKind::Liveness | ProbeKind::Startup, _) => None,
+        (ProbeKind::Readiness, ProbeAction::Exec(_)) => Some(schedule::MIN_EXEC_PAUSE),
+        (ProbeKind::Readiness, _) => Some(schedule::MIN_NETWORK_PAUSE),
     };
     let mut schedule = Schedule::new(delay, period, target.since_start, min_pause);
     let container = target.spec.name.clone();

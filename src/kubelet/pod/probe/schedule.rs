@@ -1,5 +1,5 @@
-//! Decides when a probe runs: once per period, and in between while a new container has not passed it yet. Kubernetes
-//! likewise runs readiness probes out of turn while a container is not Ready.
+//! Decides when a probe runs: once per period, and a readiness probe also in between while a new container has not
+//! passed it yet. Kubernetes likewise runs readiness probes out of turn while a container is not Ready.
 //!
 //! **Invariant:** no run precedes the initial delay, and extra runs never bring a periodic run forward.
 

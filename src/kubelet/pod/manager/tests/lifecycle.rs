@@ -192,18 +192,22 @@ async fn a_new_container_is_ready_before_the_second_period_of_its_probe() {
     node.ready("a").await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn extra_runs_of_a_startup_probe_do_not_count_as_failures() {
+#[tokio::test]
+async fn a_startup_probe_runs_only_once_per_period() {
     let dir = tempfile::tempdir().expect("a directory");
     let (_, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+    socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
+    let target = json!({"host": "127.0.0.1", "port": socket.local_addr().expect("an address").port()});
     let mut spec = sample();
-    spec["containers"][0]["startupProbe"] =
-        json!({"exec": {"command": ["false"]}, "periodSeconds": 10, "failureThreshold": 3});
+    spec["containers"][0]["startupProbe"] = json!({"tcpSocket": target, "periodSeconds": 3});
     let started = tokio::time::Instant::now();
     node.assign(true, &[("pods", &pod("a", spec))]).await;
+    node.until("a failed probe", |write| has_reason(write, "Unhealthy").then_some(())).await;
 
-    node.until("the container's end", |write| has_reason(write, "Killing").then_some(())).await;
-    assert!(started.elapsed() >= Duration::from_secs(20), "{:?}", started.elapsed());
+    let _listener = socket.listen(8).expect("a listener");
+    node.ready("a").await;
+    assert!(started.elapsed() >= Duration::from_secs(3), "{:?}", started.elapsed());
 }
 
 /// Returns whether a write is an Event with this reason.
