@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use base::backoff::Backoff;
 use daemon::installation::Installation;
 use daemon::prepare::{self, ClusterInitOptions, MachineJoinOptions};
 use daemon::settings::SettingFlags;
@@ -20,8 +21,10 @@ use crate::cli::client::{admin, api};
 use crate::cli::output::{ProgressLine, note, pluralize, print_warning};
 use crate::cli::{flags, local_dir, recovery_key};
 
-/// Interval between checks of a condition that `up` waits for. A check of the status commits a write.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The first and the longest delay between checks of a condition that `up` waits for. Most conditions hold soon, and a
+/// check of the status commits a write.
+const FIRST_POLL_DELAY: Duration = Duration::from_millis(20);
+const MAX_POLL_DELAY: Duration = Duration::from_millis(250);
 /// How many lines of a failed process's log are shown.
 const TAIL_LINES: usize = 15;
 /// Lifetime of the join tokens that `up` creates. They are revoked right after use, and expire on their own if `up` is
@@ -370,6 +373,7 @@ impl UpArgs {
     ) -> Result<()> {
         let since = Instant::now();
         let mut progress = ProgressLine::start(what);
+        let mut backoff = Backoff::new(FIRST_POLL_DELAY, MAX_POLL_DELAY);
         loop {
             let missing = check().await?;
             let Some(missing) = missing else {
@@ -386,7 +390,7 @@ impl UpArgs {
                 bail!("{what} took longer than {} s ({missing}); {tail}", self.timeout);
             }
             progress.update(&missing);
-            tokio::time::sleep(POLL_INTERVAL).await;
+            backoff.wait().await;
         }
     }
 }
