@@ -228,6 +228,17 @@ fn an_empty_stand_in_loses_its_traffic_to_the_original() {
 }
 
 #[test]
+fn an_empty_stand_in_keeps_its_traffic_until_a_path_has_recovered() {
+    let broken = |fault: Fault, until: u64| {
+        let samples = [(0, "a@n1"), (20, "a@n1! b@n2"), (36, "a@n1 b@n2"), (until, "a@n1")];
+        Run::new(Application { storage: Storage::EmptyDir, ..web() }, &samples).only("n1", fault, 35).broken_strictly()
+    };
+    assert_eq!(broken(Fault::CutInbound, 44), NONE);
+    assert_eq!(broken(Fault::CutInbound, 50), [EMPTY]);
+    assert_eq!(broken(Fault::Cut, 44), [EMPTY]);
+}
+
+#[test]
 fn pods_and_traffic_leave_a_machine_that_alone_is_dead() {
     let run = |at: u64, pods: &str| Run::new(web(), &[(0, "a@n1"), (at, pods), (40, "a@n1")]);
     assert_eq!(run(24, "a@n1! b@n2?").broken_strictly(), NONE);

@@ -61,9 +61,12 @@ impl Judge<'_> {
     }
 
     /// Returns whether a machine may still count as degraded for a path fault that has ended.
+    ///
+    /// An inbound cut is such a fault, because the machine's heartbeats still arrive.
     fn is_path_recovering(&self, machine: &str, at: Duration) -> bool {
         self.history.spans.iter().any(|span| {
-            matches!(span.event, Event::Fault(_, Fault::CutPair(_) | Fault::DropLargeFrames | Fault::Loss(_)))
+            let Event::Fault(_, fault) = &span.event else { return false };
+            matches!(fault, Fault::CutInbound | Fault::CutPair(_) | Fault::DropLargeFrames | Fault::Loss(_))
                 && span.hits(machine)
                 && (span.end..=span.end + PATH_RECOVERY_TIME + EPISODE_GAP).contains(&at)
         })
