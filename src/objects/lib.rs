@@ -19,6 +19,7 @@ pub mod extreme;
 mod field_ref;
 pub mod ip;
 pub mod kinds;
+pub mod local_data;
 pub mod meta;
 pub mod names;
 pub mod patch;

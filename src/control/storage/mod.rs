@@ -8,15 +8,14 @@ pub(crate) mod fence;
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{
-    NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, ObjectReference, PersistentVolume, PersistentVolumeClaim,
-};
+use k8s_openapi::api::core::v1::{NodeSelector, ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 pub(crate) use objects::kinds::SELECTED_NODE;
 use objects::kinds::{CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM};
+use objects::local_data::{self, LocalData};
 use objects::selector::LabelSelector;
-use objects::typed::{self, TypedApiObject, items, text};
+use objects::typed::{self, DecodeError, TypedApiObject, items, text};
 use objects::{meta, quantity};
 use serde_json::Value;
 use state::{Key, Record, State, StringMap};
@@ -171,25 +170,29 @@ fn class_name(claim: &PersistentVolumeClaim) -> &str {
     typed::annotation(&claim.metadata, CLASS_ANNOTATION).filter(|name| !name.is_empty()).unwrap_or_else(in_spec)
 }
 
+/// Returns what a bound pod has on its node and would lack on another. See [`objects::local_data`].
+///
+/// # Errors
+/// Fails if the pod is unreadable.
+pub fn local_data(state: &State, key: &Key, pod: &Record) -> Result<Option<LocalData>, DecodeError> {
+    let is_local_claim = |name: &str| is_on_node(state, &claim_key(&key.namespace, name), &pod.header.node);
+    Ok(local_data::find(&record::decode(pod)?, is_local_claim))
+}
+
 /// Returns whether the pod has a claim whose volume is accessible from `node` only, so that no other node could run
-/// it. Neither a damaged nor an ephemeral volume pins a pod.
+/// it. An ephemeral volume pins no pod. This is [`LocalData::Claim`], also for a pod that is not bound.
 pub fn is_pinned(state: &State, pod: &Record, node: &str) -> bool {
     let Some(key) = state.by_uid(&pod.header.uid) else { return false };
+    claims_of(&key.namespace, pod).any(|claim| !is_ephemeral(state, &claim, pod) && is_on_node(state, &claim, node))
+}
+
+/// Returns whether a claim is bound to a volume that only the named node can access.
+fn is_on_node(state: &State, claim: &Key, node: &str) -> bool {
+    let volume_key = state.get(claim).and_then(|claim| volume_of(claim));
+    let Some(volume) = volume_key.and_then(|key| state.get(&key)) else { return false };
     let hostname = state.get(&Key::node(node)).and_then(|node| node.header.labels.get(HOSTNAME)).unwrap_or(node);
-    let requires = |requirements: &Option<Vec<NodeSelectorRequirement>>, key: &str, value: &str| {
-        items(requirements).iter().any(|one| one.key == key && one.operator == "In" && items(&one.values) == [value])
-    };
-    let selects_only_node = |term: &NodeSelectorTerm| {
-        requires(&term.match_fields, "metadata.name", node) || requires(&term.match_expressions, HOSTNAME, hostname)
-    };
-    let is_local = |volume: PersistentVolume| {
-        let terms = required_nodes(&volume).map(|selector| &selector.node_selector_terms);
-        terms.is_some_and(|terms| !terms.is_empty() && terms.iter().all(selects_only_node))
-    };
-    let claims = claims_of(&key.namespace, pod).filter(|claim| !is_ephemeral(state, claim, pod));
-    let mut volumes = claims.filter_map(|claim| state.get(&volume_of(state.get(&claim)?)?));
     // A volume that cannot be read may be local, and an eviction cannot be undone.
-    volumes.any(|volume| record::decode(volume).map_or(true, is_local))
+    record::decode(volume).map_or(true, |volume| local_data::is_on_node(&volume, node, hostname))
 }
 
 /// Returns whether a node can discard pending NFS writes, or `None` without a readable report. Parses the Node.

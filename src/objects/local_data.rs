@@ -1,0 +1,194 @@
+//! The one definition of *local data*: what a pod has on its node, and a pod on another node would not have.
+//!
+//! | Volume | Is local data |
+//! |---|---|
+//! | a claim that only one node can access | always |
+//! | an `emptyDir`, an ephemeral claim or a `hostPath` | unless it is scratch space |
+//! | any other | never |
+//!
+//! A volume is *scratch space* if containers write to it only in temporary folders, or if the pod says so with the
+//! annotations of the cluster autoscaler (`cluster-autoscaler/utils/drain`). Unlike there, an `emptyDir` in memory can
+//! be data, because it outlasts a network fault.
+//!
+//! **Invariant:** failover, shutdown, drain, `hactl what-if` and `hactl why` all ask [`find`].
+
+use std::fmt;
+use std::path::{Component, Path};
+
+use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, PersistentVolume, Pod, PodSpec, Volume};
+
+/// Pod annotation. `true` makes all its volumes scratch space. `false` says that it keeps data, wherever that is.
+pub const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
+/// Pod annotation with the names of the volumes that are scratch space, separated by commas.
+pub const SAFE_TO_EVICT_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
+/// The folders whose contents a program must be able to do without, according to the Filesystem Hierarchy Standard 3.0
+/// (sections 3.15, 3.18, 5.5, 5.9, 5.13 and 5.15), and POSIX shared memory.
+const TEMPORARY_FOLDERS: [&str; 7] = ["/tmp", "/run", "/var/tmp", "/var/cache", "/var/lock", "/var/run", "/dev/shm"];
+const HOSTNAME: &str = "kubernetes.io/hostname";
+
+/// Where a pod keeps local data. It prints as a clause about the pod, such as `it keeps data in the volume db`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LocalData {
+    /// The claim with this name, which only one node can access. The pod can run nowhere else.
+    Claim(String),
+    /// The `hostPath` volume with this name. The data outlasts the pod.
+    HostPath(String),
+    /// The `emptyDir` or ephemeral claim with this volume name. The data is deleted with the pod.
+    Volume(String),
+    /// No volume is known to have data, but [`SAFE_TO_EVICT`] is `false`.
+    Declared,
+}
+
+impl LocalData {
+    /// Returns the annotation, as `key: "value"`, that declares this to be scratch space, or `None` if none can.
+    pub fn opt_out(&self) -> Option<String> {
+        match self {
+            Self::Claim(_) => None,
+            Self::HostPath(_) | Self::Volume(_) | Self::Declared => Some(format!("{SAFE_TO_EVICT}: \"true\"")),
+        }
+    }
+}
+
+impl fmt::Display for LocalData {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Claim(name) => write!(out, "its claim {name} is on its node"),
+            Self::HostPath(name) => write!(out, "it writes to the hostPath volume {name}"),
+            Self::Volume(name) => write!(out, "it keeps data in the volume {name}"),
+            Self::Declared => write!(out, "it is annotated as not safe to evict"),
+        }
+    }
+}
+
+/// Returns a pod's local data, or `None` if it has none. Of several, it returns the first variant of [`LocalData`].
+///
+/// `is_local_claim` gets the name of a claim in the pod's namespace, and says whether its volume [`is_on_node`].
+pub fn find(pod: &Pod, is_local_claim: impl Fn(&str) -> bool) -> Option<LocalData> {
+    let spec = pod.spec.as_ref()?;
+    let volumes = spec.volumes.as_deref().unwrap_or_default();
+    let mut claims = volumes.iter().filter_map(|volume| volume.persistent_volume_claim.as_ref());
+    if let Some(claim) = claims.find(|claim| is_local_claim(&claim.claim_name)) {
+        return Some(LocalData::Claim(claim.claim_name.clone()));
+    }
+
+    let annotation = |key: &str| pod.metadata.annotations.as_ref()?.get(key).map(String::as_str);
+    let is_safe_to_evict = annotation(SAFE_TO_EVICT);
+    if is_safe_to_evict == Some("true") {
+        return None;
+    }
+
+    let scratch = annotation(SAFE_TO_EVICT_VOLUMES).unwrap_or_default();
+    let is_declared_scratch = |volume: &Volume| scratch.split(',').any(|name| name.trim() == volume.name);
+    let with_data = || volumes.iter().filter(|volume| !is_declared_scratch(volume) && is_written(spec, volume));
+    if let Some(volume) = with_data().find(|volume| volume.host_path.is_some()) {
+        return Some(LocalData::HostPath(volume.name.clone()));
+    }
+    if let Some(volume) = with_data().find(|volume| volume.empty_dir.is_some() || volume.ephemeral.is_some()) {
+        return Some(LocalData::Volume(volume.name.clone()));
+    }
+    if is_safe_to_evict == Some("false") { Some(LocalData::Declared) } else { None }
+}
+
+/// Returns whether a volume's node affinity selects only the node with this name and this `kubernetes.io/hostname`.
+pub fn is_on_node(volume: &PersistentVolume, name: &str, hostname: &str) -> bool {
+    let affinity = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref());
+    let Some(selector) = affinity.and_then(|affinity| affinity.required.as_ref()) else { return false };
+    selects_only_node(selector, name, hostname)
+}
+
+/// Returns whether each term of a selector requires the node with this name and this `kubernetes.io/hostname`.
+pub fn selects_only_node(selector: &NodeSelector, name: &str, hostname: &str) -> bool {
+    let requires = |requirements: &Option<Vec<NodeSelectorRequirement>>, key: &str, value: &str| {
+        let mut requirements = requirements.iter().flatten();
+        requirements
+            .any(|one| one.key == key && one.operator == "In" && one.values.as_deref().unwrap_or_default() == [value])
+    };
+    let terms = &selector.node_selector_terms;
+    !terms.is_empty()
+        && terms.iter().all(|term| {
+            requires(&term.match_fields, "metadata.name", name) || requires(&term.match_expressions, HOSTNAME, hostname)
+        })
+}
+
+/// Returns whether a container can write to the volume outside the temporary folders.
+fn is_written(spec: &PodSpec, volume: &Volume) -> bool {
+    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let mut mounts = containers.flat_map(|container| container.volume_mounts.iter().flatten());
+    mounts.any(|mount| mount.name == volume.name && mount.read_only != Some(true) && !is_temporary(&mount.mount_path))
+}
+
+fn is_temporary(path: &str) -> bool {
+    // The runtime resolves a relative path from the root.
+    let path = Path::new("/").join(path);
+    let leaves_folder = path.components().any(|component| component == Component::ParentDir);
+    !leaves_folder && TEMPORARY_FOLDERS.iter().any(|folder| path.starts_with(folder))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Returns the local data of a pod that has this mount of the volume `v`. Only the claim `local` is on its node.
+    fn check(mut volume: Value, mut mount: Value, annotations: &Value) -> Option<LocalData> {
+        volume["name"] = "v".into();
+        mount["name"] = "v".into();
+        let spec = json!({"volumes": [volume], "containers": [{"name": "c", "volumeMounts": [mount]}]});
+        let pod = json!({"metadata": {"annotations": annotations}, "spec": spec});
+        find(&serde_json::from_value(pod).expect("a pod"), |claim| claim == "local")
+    }
+
+    #[test]
+    fn temporary_folders_and_read_only_mounts_hold_no_data() {
+        for (path, is_read_only, has_data) in [
+            ("/data", false, true),
+            ("/data", true, false),
+            ("/tmp", false, false),
+            ("tmp/", false, false),
+            ("/var/cache/nginx", false, false),
+            ("/var/run/postgresql", false, false),
+            ("/dev/shm", false, false),
+            ("/tmpdata", false, true),
+            ("/tmp/../data", false, true),
+            ("/var", false, true),
+            ("/app/tmp", false, true),
+        ] {
+            let mount = json!({"mountPath": path, "readOnly": is_read_only});
+            for volume in [json!({"emptyDir": {"medium": "Memory"}}), json!({"hostPath": {"path": "/srv"}})] {
+                assert_eq!(check(volume, mount.clone(), &json!({})).is_some(), has_data, "{mount}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_source_and_the_annotations_decide() {
+        let claim = |name: &str| json!({"persistentVolumeClaim": {"claimName": name}});
+        let empty_dir = || json!({"emptyDir": {}});
+        let own = || Some(LocalData::Volume("v".into()));
+        for (volume, annotations, expected) in [
+            (empty_dir(), json!({}), own()),
+            (json!({"ephemeral": {}}), json!({}), own()),
+            (json!({"hostPath": {"path": "/srv"}}), json!({}), Some(LocalData::HostPath("v".into()))),
+            (json!({"configMap": {"name": "c"}}), json!({}), None),
+            (claim("shared"), json!({}), None),
+            (claim("local"), json!({SAFE_TO_EVICT: "true"}), Some(LocalData::Claim("local".into()))),
+            (empty_dir(), json!({SAFE_TO_EVICT: "true"}), None),
+            (empty_dir(), json!({SAFE_TO_EVICT_VOLUMES: "u, v"}), None),
+            (empty_dir(), json!({SAFE_TO_EVICT_VOLUMES: "vv"}), own()),
+            (claim("shared"), json!({SAFE_TO_EVICT: "false"}), Some(LocalData::Declared)),
+        ] {
+            let found = check(volume.clone(), json!({"mountPath": "/data"}), &annotations);
+            assert_eq!(found, expected, "{volume} {annotations}");
+        }
+    }
+
+    #[test]
+    fn one_mount_outside_the_temporary_folders_is_enough() {
+        let container = |path: &str| json!([{"name": "c", "volumeMounts": [{"name": "v", "mountPath": path}]}]);
+        let volumes = json!([{"name": "v", "emptyDir": {}}]);
+        let spec = json!({"volumes": volumes, "containers": container("/tmp"), "initContainers": container("/data")});
+        let pod = serde_json::from_value(json!({"spec": spec})).expect("a pod");
+        assert_eq!(find(&pod, |_| false), Some(LocalData::Volume("v".into())));
+    }
+}
