@@ -194,8 +194,7 @@ fn render_pods(report: &WhatIfReport) -> String {
     let mut rows = vec![["POD", "OWNER", "NODE", "OUTCOME", "TO", "AFTER", "WHY"].map(str::to_owned).to_vec()];
     let mut reasons = Vec::new();
     for pod in &report.pods {
-        let is_obvious = pod.outcome == PodOutcome::Moves && pod.to.is_some() && pod.pulls.is_empty();
-        if !is_obvious && !reasons.contains(&&pod.reason) {
+        if !reasons.contains(&&pod.reason) {
             reasons.push(&pod.reason);
         }
         let reason = reasons.iter().position(|reason| **reason == pod.reason);
@@ -279,9 +278,10 @@ mod tests {
              further master failures tolerated: 0",
             "Pods: 1 DoesNotFit, 2 Moves",
             "n/big Evil [2J/x a DoesNotFit - - [1]",
-            "n/web - a Moves b 10s -",
+            "n/web - a Moves b 10s [2]",
             "... and 1 more pod with no worse outcome",
             "[1] No room.",
+            "[2] Replaced.",
             "Sites: 2 would go down or be interrupted",
             "web.example ingress n/www n/web partly interrupted",
             "... and 1 more site",

@@ -158,9 +158,9 @@ function Claims({ claims, count }) {
   `;
 }
 
-function prediction({ outcome, to, afterSeconds, reason, pulls }) {
+function prediction({ to, afterSeconds, reason }) {
   const move = to && html`<p>To ${nodeLink(to)}${afterSeconds != null && ` after ${duration(afterSeconds)}`}</p>`;
-  return html`${move}${!(move && outcome === "Moves" && !pulls) && sentence(reason)}`;
+  return html`${move}${sentence(reason)}`;
 }
 
 const POD_COLUMNS = [
