@@ -10,7 +10,7 @@ use super::{
     Cause, Cluster, Evidence, LogSource, claim_cause, deletion_cause, kinds, nodes, unreadable, volumes, workloads,
     worst,
 };
-use crate::node::{fencing_lease, outlook, problems};
+use crate::node::{fencing_lease, outage, outlook, problems};
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
 use crate::object::{conditions, record};
 use crate::replacement;
@@ -108,7 +108,13 @@ impl Inspection<'_> {
         let node = self.cluster.state.get(&Key::node(&header.node));
         if !pod.is_ready() && !header.node.is_empty() && !node.is_some_and(|node| NodeHeader::new(node).is_ready()) {
             let name = kinds::word(&header.node);
-            let remedy = format!("Bring the node back. `hactl why node/{name}` says how, and what releases its pods");
+            let mut remedy =
+                format!("Bring the node back. `hactl why node/{name}` says how, and what releases its pods");
+            if !pod.is_active()
+                && let Some(advice) = outage::advice_for(self.cluster.state, self.key, self.stored)
+            {
+                remedy = format!("Bring the node back; `hactl why node/{name}` says how. {advice}");
+            }
             let message = match outlook::describe(self.cluster.state, self.key, self.stored) {
                 None => format!("Its node {name} is not Ready"),
                 Some(outlook) => format!("Its node {name} is not Ready. {outlook}"),

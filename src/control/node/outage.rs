@@ -7,8 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use objects::kinds::{AWAITING_BOOT, builtin};
+use objects::typed::text;
 use problem::{Code, Problem, Subject};
 use serde_json::Value;
 use state::{Key, Record, State};
@@ -18,7 +21,7 @@ use crate::node::health::status;
 use crate::node::problems::reported;
 use crate::node::taints::OUT_OF_SERVICE;
 use crate::node::{failover, fencing_lease, outlook};
-use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
+use crate::object::header::{JobHeader, NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{json, quarantine, query, record};
 use crate::storage::{self, SharingMode};
 
@@ -165,10 +168,12 @@ enum WaitReason {
     FencingLease,
     /// The pod's identity or claim moves only when the old pod is known to have stopped.
     Unconfirmed,
+    /// The pod is terminating, and its controller creates the next one only when it is known to have stopped.
+    Termination,
 }
 
 impl WaitReason {
-    const ALL: [Self; 3] = [Self::Unconfirmed, Self::LocalVolume, Self::FencingLease];
+    const ALL: [Self; 4] = [Self::Unconfirmed, Self::Termination, Self::LocalVolume, Self::FencingLease];
 
     /// Returns why a pod waits for this node, if it does. The pod is bound to the node or to none.
     fn for_pod(state: &State, key: &Key, pod: &Record, node: &str) -> Option<Self> {
@@ -190,11 +195,19 @@ impl WaitReason {
             || controller.is_some_and(|owner| owner.resource == "statefulsets")
             || storage::claims_of(&key.namespace, pod)
                 .any(|claim| is_exclusive(state, &claim) && !storage::is_ephemeral(state, &claim, pod));
-        is_stateful.then_some(Self::Unconfirmed)
+        if is_stateful {
+            return Some(Self::Unconfirmed);
+        }
+        if delays_successor(state, pod) { Some(Self::Termination) } else { None }
     }
 
     /// Returns what the operator can do, or `None` where the description of the node says it all.
     fn advice(self, node: &str, outage: OutageState) -> Option<String> {
+        let rule = if self == Self::Termination {
+            "A Deployment with the strategy Recreate, or a Job with podReplacementPolicy Failed, creates its next pod"
+        } else {
+            "A StatefulSet pod or a ReadWriteOnce claim moves"
+        };
         match (self, outage) {
             (Self::LocalVolume, OutageState::Unreachable | OutageState::OutOfService) => Some(format!(
                 "A pod with a local volume cannot move: its data is on {node}, and it resumes when that machine \
@@ -208,23 +221,25 @@ impl WaitReason {
                  are detached"
                     .to_owned(),
             ),
-            (Self::Unconfirmed, OutageState::Unreachable) => Some(format!(
-                "A StatefulSet pod or a ReadWriteOnce claim moves only when the old pod is known to have stopped. Only \
+            (Self::Unconfirmed | Self::Termination, OutageState::Unreachable) => Some(format!(
+                "{rule} only when the old pod is known to have stopped. Only \
                  if the machine is really off (otherwise two pods may write the same data), run `kubectl taint node \
                  {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. When the machine is back, run {}",
                 untaint_command(node)
             )),
-            (Self::Unconfirmed, OutageState::Frozen | OutageState::NotReady) => Some(format!(
-                "A StatefulSet pod or a ReadWriteOnce claim moves only when the old pod is known to have stopped. \
+            (Self::Unconfirmed | Self::Termination, OutageState::Frozen | OutageState::NotReady) => Some(format!(
+                "{rule} only when the old pod is known to have stopped. \
                  Repair or reboot the machine. Or switch it off, and only when it is really off (otherwise two pods \
                  may write the same data), run `kubectl taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. \
                  When the machine is back, run {}",
                 untaint_command(node)
             )),
-            (Self::Unconfirmed, OutageState::KubeletSilent | OutageState::NoEvidence) => Some(format!(
-                "A StatefulSet pod or a ReadWriteOnce claim moves only when the old pod is known to have stopped, \
+            (Self::Unconfirmed | Self::Termination, OutageState::KubeletSilent | OutageState::NoEvidence) => {
+                Some(format!(
+                    "{rule} only when the old pod is known to have stopped, \
                  which hactl on {node} must confirm: run `systemctl restart hactl` there"
-            )),
+                ))
+            }
             (Self::LocalVolume, OutageState::Frozen | OutageState::NotReady) => {
                 Some(format!("A pod with a local volume cannot move: it resumes when {node} is repaired"))
             }
@@ -241,6 +256,36 @@ pub(crate) fn needs_confirmed_stop(state: &State, key: &Key, pod: &Record) -> bo
 /// Returns whether an eviction alone would not move a bound pod.
 pub(super) fn is_stateful(state: &State, key: &Key, pod: &Record) -> bool {
     WaitReason::for_pod(state, key, pod, &pod.header.node).is_some()
+}
+
+/// Returns whether a pod is terminating, and its controller waits for its end. An unreadable controller does nothing.
+fn delays_successor(state: &State, pod: &Record) -> bool {
+    let controller = |owned: &Record, resource: &str| {
+        let owner = state.by_uid(query::controller_of(owned)?)?;
+        if query::is_builtin(owner, resource) { state.get(owner) } else { None }
+    };
+    if pod.header.deletion_ms == 0 {
+        return false;
+    }
+    if let Some(job) = controller(pod, "jobs") {
+        let Ok(Job { spec: Some(spec), .. }) = record::decode(job) else { return false };
+        return JobHeader::new(job).outcome().is_none() && text(&spec.pod_replacement_policy) == "Failed";
+    }
+
+    let Some(set) = controller(pod, "replicasets") else { return false };
+    let Some(deployment) = controller(set, "deployments") else { return false };
+    let Ok(ReplicaSet { spec: Some(set), .. }) = record::decode(set) else { return false };
+    let Ok(Deployment { spec: Some(spec), status, .. }) = record::decode(deployment) else { return false };
+    let recreates = spec.strategy.is_some_and(|strategy| text(&strategy.type_) == "Recreate");
+    let has_pods = status.and_then(|status| status.replicas).is_some_and(|pods| pods > 0);
+    recreates && set.replicas == Some(0) && spec.replicas != Some(0) && !has_pods
+}
+
+/// Returns what releases a bound pod that waits for its failed node, without the last full stop.
+pub(crate) fn advice_for(state: &State, key: &Key, pod: &Record) -> Option<String> {
+    let node = &pod.header.node;
+    let outage = OutageState::from_node(state.get(&Key::node(node))?)?;
+    WaitReason::for_pod(state, key, pod, node)?.advice(node, outage)
 }
 
 /// Whether the access modes of a claim keep pods on different nodes from sharing it.
@@ -431,7 +476,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::harness::{ControllerTestHarness, deployment, named, with};
+    use crate::harness::{ControllerTestHarness, deployment, job_spec, named, with};
     use crate::scheduler::explain;
 
     const RELEASE: &str = "`kubectl taint node node-1 node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`";
@@ -516,6 +561,34 @@ mod tests {
             assert_eq!(world.pods()[0].1.header.node, "node-2", "{resource}");
             assert_eq!(codes(&world), [Code::NodeOutOfService]);
             assert!(problems(&world.state)[0].remedy.contains(UNTAINT));
+        }
+    }
+
+    #[test]
+    fn a_controller_that_waits_for_a_terminating_pod_is_explained_and_released() {
+        let deployment = with(deployment("app", 1), "spec.strategy", json!({"type": "Recreate"}));
+        let job = named("app", job_spec(json!({"podReplacementPolicy": "Failed"})));
+        for (group, resource, object) in [("apps", "deployments", deployment), ("batch", "jobs", job)] {
+            let mut world = ControllerTestHarness::with_nodes(1);
+            let workload = world.create(group, resource, object);
+            world.settle();
+            world.create("", "nodes", crate::harness::node("node-2"));
+            world.silence("node-1", true);
+            world.advance(Duration::from_secs(400));
+            if resource == "deployments" {
+                assert_eq!(codes(&world), [Code::NodeUnreachable], "the failover waits for nothing");
+                world.change(&workload, "spec.template.metadata.annotations", json!({"version": "2"}));
+                let now_ms = world.cx().now_ms();
+                let entry = crate::diagnosis::diagnose_object(&world.state, &workload, now_ms);
+                let remedy = entry.cause.expect("a cause").problem.remedy;
+                assert!(remedy.contains(RELEASE), "{remedy}");
+            }
+            assert_eq!(world.state.on_node("node-2").count(), 0, "{resource}");
+            assert!(problems(&world.state)[0].consequences[0].remedy.contains(RELEASE), "{resource}");
+
+            mark_out_of_service(&mut world);
+            world.advance(Duration::from_secs(60));
+            assert_eq!(world.state.on_node("node-2").count(), 1, "{resource}");
         }
     }
 
