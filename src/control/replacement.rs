@@ -8,20 +8,23 @@
 //! | `Rebalance` | the descheduler | the descheduler, within the PodDisruptionBudget |
 //!
 //! The mark is a status condition, which neither a kubelet's report nor a user without access to `pods/status` changes.
-//! A stand-in has an annotation instead. Users can set that, but it grants nothing and is read only among the pods of
-//! one controller.
+//! A stand-in has an annotation instead, until the move is final. Users can set that, but it grants nothing.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::core::v1::{PodTemplateSpec, ReplicationController};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::kinds::pod_fields;
+use objects::local_data::LocalData;
 use objects::meta;
+use objects::typed::{DecodeError, text};
 use serde_json::Value;
 use state::{Key, Record, State};
 
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::PodHeader;
-use crate::object::{json, query, record, write};
+use crate::object::{query, record, write};
 use crate::storage::{self, SharingMode};
 use crate::{ReconcileContext, WriteBatch};
 
@@ -29,14 +32,6 @@ use crate::{ReconcileContext, WriteBatch};
 pub const CONDITION: &str = pod_fields::REPLACING;
 /// The annotation of a stand-in, whose value is the [`replica_name`] of its original.
 pub const STAND_IN_FOR: &str = pod_fields::STAND_IN_FOR;
-/// The reason of [`CONDITION`] on a stand-in that gets no traffic. Such a pod still counts as a replica.
-pub const STANDBY: &str = "Standby";
-/// The reason of [`CONDITION`] on an earlier stand-in that gets no traffic. It counts as [`Reason::NodeReturned`].
-pub const RETURNED_STANDBY: &str = "ReturnedStandby";
-const STANDBY_MESSAGE: &str =
-    "The pod's original gets the traffic, because it has local data or this pod may be starting";
-/// Time for which a pod must be Ready after its node's return. At first, its status may date from before a reboot.
-pub const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Time after which a container without a readiness or startup probe is taken to serve.
 pub const WARM_UP_TIME: Duration = Duration::from_secs(60);
 
@@ -80,45 +75,25 @@ pub fn mark(key: &Key, pod: &Record, reason: Reason, cx: &ReconcileContext) -> O
         // The transition time is that of the reason.
         remove_mark(&mut object);
     }
-    set_mark(&mut object, reason.as_str(), reason.message(), cx);
+    let condition =
+        StatusConditionFields { kind: CONDITION, status: "True", reason: reason.as_str(), message: reason.message() };
+    conditions::set_on_pod(&mut object, &condition, cx.now);
     write::update_status(key, pod, &object, cx)
 }
 
 /// Returns the write after which a pod counts as a replica again, or `None` if it has no mark or is unreadable.
 ///
 /// A lost pod keeps the condition with the status `False`, so that its ReplicaSet prefers it to an unready replacement.
-/// A pod on standby stays on standby.
 pub fn unmark(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
     let reason = PodHeader::new(pod).replacement_reason()?;
     let mut object = record::parse(pod).ok()?;
-    if PodHeader::new(pod).is_on_standby() {
-        set_mark(&mut object, STANDBY, STANDBY_MESSAGE, cx);
-    } else if reason != Reason::Rebalance {
+    if reason != Reason::Rebalance {
         let condition = StatusConditionFields { kind: CONDITION, status: "False", reason: "NodeReturned", message: "" };
         conditions::set_on_pod(&mut object, &condition, cx.now);
     } else {
         remove_mark(&mut object);
     }
     write::update_status(key, pod, &object, cx)
-}
-
-/// Returns the write that takes an unmarked or returned pod out of its Services or back, or `None` if it changes
-/// nothing or the pod is unreadable.
-pub(crate) fn set_standby(key: &Key, pod: &Record, is_on_standby: bool, cx: &ReconcileContext) -> Option<WriteBatch> {
-    let mut object = record::parse(pod).ok()?;
-    let returned = Reason::NodeReturned;
-    let has_returned = PodHeader::new(pod).replacement_reason() == Some(returned);
-    match (is_on_standby, has_returned) {
-        (true, true) => set_mark(&mut object, RETURNED_STANDBY, STANDBY_MESSAGE, cx),
-        (true, false) => set_mark(&mut object, STANDBY, STANDBY_MESSAGE, cx),
-        (false, true) => set_mark(&mut object, returned.as_str(), returned.message(), cx),
-        (false, false) => remove_mark(&mut object),
-    }
-    write::update_status(key, pod, &object, cx)
-}
-
-fn set_mark(pod: &mut Value, reason: &str, message: &str, cx: &ReconcileContext) {
-    conditions::set_on_pod(pod, &StatusConditionFields { kind: CONDITION, status: "True", reason, message }, cx.now);
 }
 
 fn remove_mark(pod: &mut Value) {
@@ -168,16 +143,10 @@ pub(crate) fn stand_in_of<'a>(state: &'a State, key: &Key, pod: &'a Record) -> O
 /// Describes a pod's part in a move that is not final, for `hactl why`.
 pub(crate) fn explain(state: &State, key: &Key, pod: &Record) -> Option<String> {
     let header = PodHeader::new(pod);
-    if header.is_awaited() && !header.is_lost() && !header.is_on_standby() {
+    if header.is_awaited() && !header.is_lost() {
         return Some(format!("{}.", Reason::NodeReturned.message()));
     }
     let original = original_of(state, &key.namespace, pod)?;
-    if header.is_on_standby() {
-        return Some(format!(
-            "It is on standby for pod {original}. {STANDBY_MESSAGE}. Give `kubectl exec` and `kubectl logs` the name \
-             of a pod, because they may choose this one for the workload."
-        ));
-    }
     Some(format!(
         "It stands in for pod {original}, whose node failed, and preempts nothing while that pod may stay. To make \
          the move final and give up that pod's local data, run `kubectl delete pod {original} -n {} --wait=false`.",
@@ -185,23 +154,8 @@ pub(crate) fn explain(state: &State, key: &Key, pod: &Record) -> Option<String> 
     ))
 }
 
-/// Returns whether a pod, given as JSON, has data that a pod on another node would not have.
-pub fn keeps_local_data(pod: &Value) -> bool {
-    let is_own = |volume: &Value| volume["emptyDir"].is_object() || volume["ephemeral"].is_object();
-    json::items(pod, "spec.volumes").iter().any(is_own) || writes_to_host(pod)
-}
-
-/// Returns whether a container of a parsed pod mounts a `hostPath` volume for writing.
-pub(crate) fn writes_to_host(pod: &Value) -> bool {
-    let volumes = json::items(pod, "spec.volumes").iter().filter(|volume| volume["hostPath"].is_object());
-    let names = BTreeSet::from_iter(volumes.map(|volume| json::text(volume, "name")));
-    let containers = json::items(pod, "spec.initContainers").iter().chain(json::items(pod, "spec.containers"));
-    let mut mounts = containers.flat_map(|container| json::items(container, "volumeMounts"));
-    mounts.any(|mount| mount["readOnly"] != true && names.contains(json::text(mount, "name")))
-}
-
 /// Why a second copy of a pod is unsafe or useless. The text is a clause about the pod.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OverlapError {
     /// Nothing would create the copy.
     #[error("it has no controller")]
@@ -221,18 +175,34 @@ pub enum OverlapError {
     /// The Deployment allows no extra pod.
     #[error("its Deployment has maxSurge 0")]
     NoSurge,
-    /// The copy would find an empty directory.
-    #[error("it writes to a hostPath")]
-    HostPath,
-    /// Only the pod's node can access one of its volumes.
-    #[error("its volume is on its node")]
-    LocalVolume,
+    /// The pod has data that outlasts it, and the copy would lack.
+    #[error("{0}")]
+    PersistentData(LocalData),
+    /// The copy would accept writes that are lost with it. Only several replicas declare that any copy will do.
+    #[error("it is the only replica and {0}")]
+    OnlyReplica(LocalData),
     /// A claim is not known to allow pods on several nodes.
     #[error("its claim allows only one writer")]
     ExclusiveClaim,
     /// A record is damaged.
     #[error("it or its controller is unreadable")]
     Unreadable,
+}
+
+impl From<DecodeError> for OverlapError {
+    fn from(_: DecodeError) -> Self {
+        Self::Unreadable
+    }
+}
+
+impl OverlapError {
+    /// Returns sentences, without the last full stop, that say why the pod gets no stand-in, and how to opt in.
+    pub(crate) fn explain(&self) -> String {
+        let refusal = format!("It gets no stand-in, because {self}");
+        let (Self::PersistentData(data) | Self::OnlyReplica(data)) = self else { return refusal };
+        let Some(annotation) = data.opt_out() else { return refusal };
+        format!("{refusal}. If the pod can do without that data, annotate its template with `{annotation}`")
+    }
 }
 
 /// Returns whether [`check_overlap`] succeeds.
@@ -248,41 +218,58 @@ pub fn check_overlap(state: &State, key: &Key, pod: &Record) -> Result<(), Overl
     if PodHeader::new(pod).is_at_most_once() {
         return Err(OverlapError::AtMostOnce);
     }
-    check_owners(state, key, pod)?;
-    if storage::is_pinned(state, pod, &pod.header.node) {
-        return Err(OverlapError::LocalVolume);
+    let replicas = check_owners(state, key, pod)?;
+
+    let data = storage::local_data(state, key, pod)?;
+    if let Some(data @ (LocalData::Claim(_) | LocalData::HostPath(_))) = data {
+        return Err(OverlapError::PersistentData(data));
     }
     if !storage::claims_of(&key.namespace, pod).all(|claim| claim_allows_overlap(state, &claim, pod)) {
         return Err(OverlapError::ExclusiveClaim);
     }
-    if writes_to_host(&parse(pod)?) { Err(OverlapError::HostPath) } else { Ok(()) }
+    match data {
+        Some(data) if replicas <= 1 => Err(OverlapError::OnlyReplica(data)),
+        _ => Ok(()),
+    }
 }
 
-fn parse(object: &Record) -> Result<Value, OverlapError> {
-    record::parse(object).or(Err(OverlapError::Unreadable))
-}
-
-fn check_owners(state: &State, key: &Key, pod: &Record) -> Result<(), OverlapError> {
+/// Returns the number of replicas of the pod's workload, if that allows an extra pod on another node.
+fn check_owners(state: &State, key: &Key, pod: &Record) -> Result<i32, OverlapError> {
     let controller = |owned: &Record, resource: &str| {
         let owner = state.by_uid(query::controller_of(owned)?)?;
         if owner.namespace == key.namespace && query::is_builtin(owner, resource) { state.get(owner) } else { None }
     };
     query::controller_of(pod).ok_or(OverlapError::NoController)?;
-    let set = controller(pod, "replicasets").or_else(|| controller(pod, "replicationcontrollers"));
-    let set = set.ok_or(OverlapError::OtherController)?;
-    if !json::text(&parse(set)?, "spec.template.spec.nodeName").is_empty() {
-        return Err(OverlapError::NamedNode);
+    if let Some(owner) = controller(pod, "replicationcontrollers") {
+        let spec = record::decode::<ReplicationController>(owner)?.spec.unwrap_or_default();
+        check_template(spec.template.as_ref())?;
+        return spec.replicas.ok_or(OverlapError::Unreadable);
     }
 
-    let Some(deployment) = controller(set, "deployments") else { return Ok(()) };
-    let deployment = parse(deployment)?;
-    let strategy = &deployment["spec"]["strategy"];
-    if strategy["type"] == "Recreate" {
+    let set = controller(pod, "replicasets").ok_or(OverlapError::OtherController)?;
+    let spec = record::decode::<ReplicaSet>(set)?.spec.unwrap_or_default();
+    check_template(spec.template.as_ref())?;
+    let Some(deployment) = controller(set, "deployments") else { return spec.replicas.ok_or(OverlapError::Unreadable) };
+
+    let spec = record::decode::<Deployment>(deployment)?.spec.unwrap_or_default();
+    let strategy = spec.strategy.unwrap_or_default();
+    if text(&strategy.type_) == "Recreate" {
         return Err(OverlapError::Recreate);
     }
-    let surge = &strategy["rollingUpdate"]["maxSurge"];
-    let amount = surge.as_i64().or_else(|| surge.as_str()?.strip_suffix('%')?.parse().ok());
-    if amount == Some(0) { Err(OverlapError::NoSurge) } else { Ok(()) }
+    let surge = match strategy.rolling_update.and_then(|update| update.max_surge) {
+        Some(IntOrString::Int(pods)) => Some(pods),
+        Some(IntOrString::String(percent)) => percent.trim_end_matches('%').parse().ok(),
+        None => None,
+    };
+    if surge == Some(0) {
+        return Err(OverlapError::NoSurge);
+    }
+    spec.replicas.ok_or(OverlapError::Unreadable)
+}
+
+fn check_template(template: Option<&PodTemplateSpec>) -> Result<(), OverlapError> {
+    let spec = template.and_then(|template| template.spec.as_ref());
+    if spec.is_some_and(|spec| !text(&spec.node_name).is_empty()) { Err(OverlapError::NamedNode) } else { Ok(()) }
 }
 
 fn claim_allows_overlap(state: &State, key: &Key, pod: &Record) -> bool {

@@ -164,7 +164,7 @@ pub(crate) fn from_pods<'a>(
         let by_name = ports_by_name(&spec);
         Some(ServiceEndpointPod {
             address: PodHeader::new(pod).address_in(family)?.to_string(),
-            ready: PodHeader::new(pod).is_ready() && !PodHeader::new(pod).is_on_standby(),
+            ready: PodHeader::new(pod).is_ready(),
             terminating: pod.header.deletion_ms != 0,
             hostname: (spec.subdomain == key.name && !spec.hostname.is_empty()).then(|| spec.hostname.clone()),
             ports: ports.iter().filter_map(|port| resolve(port, &by_name)).collect(),
@@ -225,7 +225,6 @@ fn is_same_backend(old: &Record, new: &Record) -> bool {
     let after = PodHeader::new(new);
     (before.pod_ip(), before.phase(), before.is_ready()) == (after.pod_ip(), after.phase(), after.is_ready())
         && (old.header.deletion_ms == 0) == (new.header.deletion_ms == 0)
-        && before.is_on_standby() == after.is_on_standby()
         && before.pod_ips() == after.pod_ips()
         && old.header.node == new.header.node
         && old.header.labels == new.header.labels

@@ -6,8 +6,8 @@ use state::{Key, Record, State};
 use crate::controllers::node::deadlines;
 use crate::node::outage;
 use crate::object::header::PodHeader;
-use crate::object::{query, record};
-use crate::replacement;
+use crate::object::query;
+use crate::{replacement, storage};
 
 /// Returns sentences, without the last full stop, about the pod's stand-in or eviction. `None` if the pod has ended,
 /// or may get a stand-in and needs none yet.
@@ -21,7 +21,7 @@ pub(crate) fn describe(state: &State, key: &Key, pod: &Record) -> Option<String>
     }
 
     let cause = replacement::check_overlap(state, key, pod).err()?;
-    let mut sentences = vec![format!("It gets no stand-in, because {cause}")];
+    let mut sentences = vec![cause.explain()];
     sentences.extend(describe_eviction(state, key, pod));
     Some(sentences.join(". "))
 }
@@ -34,7 +34,7 @@ fn describe_stand_in(state: &State, key: &Key, pod: &Record) -> String {
         Some((key, _)) => format!("Its stand-in {} is not Ready yet", key.name),
         None => "It gets a stand-in".to_owned(),
     };
-    let keeps_data = record::parse(pod).is_ok_and(|object| replacement::keeps_local_data(&object));
+    let keeps_data = matches!(storage::local_data(state, key, pod), Ok(Some(_)));
     let ending = if keeps_data { ", because it has local data" } else { " and is steady" };
     format!("{stand_in}. The pod stays if its node returns in time{ending}")
 }

@@ -15,7 +15,7 @@ use crate::node::taints::OUT_OF_SERVICE;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, query, record};
 use crate::replacement;
-use crate::storage::csi;
+use crate::storage::{self, csi};
 
 /// Time in milliseconds after which Kubernetes taints a silent node: its default `--node-monitor-grace-period`.
 pub(crate) const UPSTREAM_GRACE_PERIOD_MS: i64 = 50_000;
@@ -46,9 +46,9 @@ pub(super) fn has_ended(state: &State, (key, node): (&Key, &Record), silence: Du
         || state.on_node(&key.name).filter_map(|pod| state.get(pod)).any(|pod| is_failing_over(pod))
 }
 
-/// Returns whether a pod holds data, in a claim or on its host, and gets neither a stand-in nor a fencing lease.
+/// Returns whether a pod holds data, in a claim or on its node, and gets neither a stand-in nor a fencing lease.
 pub(crate) fn covers(state: &State, key: &Key, pod: &Record) -> bool {
-    let holds_data = has_claim(pod) || record::parse(pod).is_ok_and(|pod| replacement::writes_to_host(&pod));
+    let holds_data = has_claim(pod) || matches!(storage::local_data(state, key, pod), Ok(Some(_)));
     holds_data && fencing_lease::duration(pod).is_none() && !replacement::can_overlap(state, key, pod)
 }
 

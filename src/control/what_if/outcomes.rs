@@ -31,6 +31,7 @@ const NOT_OPTED_IN: Verdict = (
     "A StatefulSet pod or a ReadWriteOnce claim moves only when the node is known to be off. \
      For automatic failover, opt in with hactl.io/at-most-once and recreate the pod; see docs/database.md.",
 );
+const EVICTIONS_HALTED: Verdict = (PodOutcome::WaitsForNode, "It is not evicted, because too few nodes remain Ready.");
 const STILL_ATTACHED: Verdict =
     (PodOutcome::WaitsForNode, "Its CSI volume stays attached to the node until that is known to be off.");
 
@@ -166,10 +167,10 @@ impl<'a> OutcomeClassifier<'a> {
             && let Err(volume) = fence::check_pod(state, pod.key, pod.record)
         {
             reason = format!("{reason} Its {volume}.");
-        } else if after.is_some()
+        } else if (after.is_some() || verdict == Some(EVICTIONS_HALTED))
             && let Err(cause) = replacement::check_overlap(state, pod.key, pod.record)
         {
-            reason = format!("{reason} It gets no stand-in, because {cause}.");
+            reason = format!("{reason} {}.", cause.explain());
         }
         PodPrediction {
             namespace: pod.key.namespace.clone(),
@@ -209,7 +210,7 @@ impl<'a> OutcomeClassifier<'a> {
         } else if tolerates_failure {
             (WaitsForNode, "It tolerates an unreachable node for an hour or longer, so it is not evicted.")
         } else if self.are_stand_ins_halted || (self.are_evictions_halted && !can_overlap(state, key, pod)) {
-            (WaitsForNode, "It is not evicted, because too few nodes remain Ready.")
+            EVICTIONS_HALTED
         } else if kind == ControllerKind::None {
             (Lost, "It is evicted, and it has no controller that would replace it.")
         } else if self.has_inaccessible_volume(key, pod) {

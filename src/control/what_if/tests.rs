@@ -170,6 +170,7 @@ fn each_kind_of_pod_gets_its_outcome_and_it_comes_true() {
 
 #[test]
 fn only_pods_that_get_a_stand_in_move_early() {
+    const OPT_IN: &str = "with `cluster-autoscaler.kubernetes.io/safe-to-evict: \"true\"`.";
     let mounting = |name: &str, source: Value, read_only: bool| {
         let mut spec = with(requesting("0"), "volumes", json!([with(source, "name", "v".into())]));
         spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v", "readOnly": read_only}]);
@@ -181,12 +182,20 @@ fn only_pods_that_get_a_stand_in_move_early() {
     let mut init = mounting("init", host.clone(), true);
     init["spec"]["template"]["spec"]["initContainers"] =
         json!([{"name": "i", "image": "i", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}]);
+    let store = |name: &str| mounting(name, json!({"emptyDir": {}}), false);
+    let mut scratch = store("scratch");
+    scratch["spec"]["template"]["spec"]["containers"][0]["volumeMounts"][0]["mountPath"] = "/tmp".into();
+    let annotations = json!({objects::local_data::SAFE_TO_EVICT: "true"});
+    let opted_in = with(store("cache"), "spec.template.metadata.annotations", annotations);
     let cases = [
-        (mounting("scratch", json!({"emptyDir": {}}), false), 10, "replaces it."),
+        (scratch, 10, "replaces it."),
+        (with(store("several"), "spec.replicas", 2.into()), 10, "replaces it."),
+        (opted_in, 10, "replaces it."),
+        (store("only"), 350, OPT_IN),
         (mounting("reader", host.clone(), true), 10, "replaces it."),
         (strategy("small", surging("1%".into())), 10, "replaces it."),
-        (mounting("writer", host, false), 350, "hostPath."),
-        (init, 350, "hostPath."),
+        (mounting("writer", host, false), 350, OPT_IN),
+        (init, 350, OPT_IN),
         (strategy("zero", surging(0.into())), 350, "maxSurge 0."),
         (strategy("percent", surging("0%".into())), 350, "maxSurge 0."),
         (strategy("recreate", json!({"type": "Recreate"})), 350, "Recreate."),
@@ -516,9 +525,9 @@ fn a_pod_moves_only_to_a_node_with_a_free_device() {
 }
 
 #[test]
-fn a_returned_pod_moves_to_its_stand_in_and_its_service_recovers() {
+fn a_returned_pod_moves_to_its_stand_in_which_keeps_its_service_up() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create("apps", "deployments", workload("web", 1, json!({"volumes": [{"name": "v", "emptyDir": {}}]})));
+    world.create("apps", "deployments", deployment("web", 1));
     expose(&mut world, "web");
     world.settle();
     world.create("", "nodes", node("node-2"));
@@ -532,5 +541,5 @@ fn a_returned_pod_moves_to_its_stand_in_and_its_service_recovers() {
     let report = predict(&world, FailureTarget::Node("node-1".into()));
     let pods = Vec::from_iter(report.pods.iter().map(|pod| (pod.outcome, pod.to.as_deref())));
     assert_eq!(pods, [(Moves, Some("node-2"))]);
-    assert_eq!(Vec::from_iter(report.services.iter().map(|service| service.recovers)), [true]);
+    assert!(report.services.is_empty(), "{:?}", report.services);
 }

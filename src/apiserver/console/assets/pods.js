@@ -33,7 +33,6 @@ export function podStatus({ metadata, spec, status = {} }) {
   if (text === "Running" && condition("Ready")?.status !== "True") text = "NotReady";
   const replacing = condition("hactl.io/Replacing");
   if (replacing?.status === "True" && replacing.reason === "NodeFailure" && !finished) text = "NodeLost";
-  if (replacing?.status === "True" && replacing.reason?.endsWith("Standby") && text === "Running") text = "Standby";
   if (metadata.deletionTimestamp && !finished) text = status.reason === "NodeLost" ? "Unknown" : "Terminating";
 
   return {

@@ -176,10 +176,8 @@ fn claim_and_count_pods<T: PodTemplateWorkload>(
         if set.is_alive() {
             vacancies = sync_vacancies(set, &displaced, desired.saturating_sub(counts.available));
             if counts.active <= desired && desired > 0 {
-                // Both may write the same pod. A change of the first kind triggers the next plan.
-                if !stand_ins::sync_standby(set, &displaced, &index.standby) {
-                    stand_ins::resolve(set, &displaced);
-                }
+                stand_ins::resolve(set, &displaced);
+                stand_ins::promote(set, index.successors(set.state));
             } else if counts.available >= desired {
                 set.delete_all(index.moving.iter().cloned());
             }

@@ -53,10 +53,8 @@ pub struct ReplicaSetPodIndex {
     pub claimed: ClaimedPods,
     /// The active pods that are marked because of a node failure, by replica name and creation revision.
     originals: BTreeSet<(String, Revision, Key)>,
-    /// The active pods without a mark that were created as stand-ins, in the same order.
+    /// The active pods without a mark that are annotated as stand-ins, in the same order.
     stand_ins: BTreeSet<(String, Revision, Key)>,
-    /// The active pods that are on standby.
-    pub standby: BTreeSet<Key>,
     /// The pods that are being replaced to rebalance the ReplicaSet, and are not terminating.
     pub moving: BTreeSet<Key>,
     /// The numbers of pods, as of the last call of [`Self::advance`].
@@ -80,6 +78,16 @@ impl ReplicaSetPodIndex {
             replica.stand_in = stand_in.and_then(|(_, _, key)| Some((key, state.get(key)?)));
         }
         by_name.into_values().collect()
+    }
+
+    /// Returns the stand-ins whose originals are all gone, so that the move is final.
+    pub fn successors<'a>(&'a self, state: &'a State) -> impl Iterator<Item = KeyedRecord<'a>> {
+        let has_original = |name: &String| {
+            let first = self.originals.range((name.clone(), 0, Key::default())..).next();
+            first.is_some_and(|(other, ..)| other == name)
+        };
+        let alone = self.stand_ins.iter().filter(move |(name, ..)| !has_original(name));
+        alone.filter_map(|(_, _, key)| Some((key, state.get(key)?)))
     }
 
     /// Counts the pods that have become available by `now_ms`, and returns the time at which the next one will.
@@ -120,9 +128,6 @@ impl PodIndex for ReplicaSetPodIndex {
             change.count_if(&mut counts.terminating, !header.is_finished());
             change.count_if(&mut counts.stopping, fencing_lease::is_exclusive(pod));
             return true;
-        }
-        if header.is_on_standby() {
-            change.update_set(&mut self.standby, key.clone());
         }
         let entry = || (replacement::replica_name(key, pod).to_owned(), pod.created, key.clone());
         if let Some(reason) = header.replacement_reason() {

@@ -5,32 +5,34 @@
 //! | the machine is unsteady, the pod keeps no data there, and the stand-in serves | the original is deleted |
 //! | the machine is away | both stay, until the node lifecycle controller evicts the original |
 //! | it returned 300 s ago | the stand-in is deleted, unless it alone serves and the original keeps no data |
-//! | it is unsteady, and the pod keeps no data there | both stay; a stand-in without a node only for 30 s |
-//! | the original has served for 10 s (30 s if unsteady), or the stand-in has no node | the stand-in is deleted |
+//! | the stand-in has no node, or the original is Ready and no Service selects it | the stand-in is deleted |
+//! | the machine is unsteady, and the pod keeps no data there | both stay |
+//! | the original has served for 10 s | the stand-in is deleted |
 //!
 //! A pod that has a node is deleted only just after a heartbeat from the node of the pod that stays.
 //!
 //! **Invariant:** one command deletes a stand-in and unmarks its original, so the ReplicaSet never sees a surplus for
 //! which it could delete another pod.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::Pod;
+use objects::typed::{self, items};
 use state::{Key, Record, State};
 
 use super::kinds::PodTemplateWorkload;
 use super::workload::{KeyedRecord, WorkloadReconciler};
+use crate::network::backends;
 use crate::node::health::{Health, Verdict, confirm_alive};
 use crate::object::header::PodHeader;
-use crate::object::{json, record, write};
-use crate::replacement::{self, SETTLE_TIME, WARM_UP_TIME};
-use crate::{WriteBatch, disruption, eviction};
+use crate::object::{conditions, json, record, write};
+use crate::replacement::{self, STAND_IN_FOR, WARM_UP_TIME};
+use crate::{WriteBatch, disruption, eviction, storage};
 
+/// Time for which a pod must be Ready after its node's return. At first, its status may date from before a reboot.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Time after a machine's return at which only one of the two pods is kept, whatever their state.
 const MAX_OVERLAP: Duration = Duration::from_secs(300);
-/// Time after which an unsteady machine's return counts as lasting, so that quick flapping reuses one stand-in.
-const UNSTEADY_SETTLE_TIME: Duration = Duration::from_secs(30);
 /// Interval for reading Nodes and PodDisruptionBudgets again, whose changes do not trigger a ReplicaSet.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -59,57 +61,20 @@ enum Survivor {
     StandIn,
 }
 
-/// Keeps each stand-in out of its Services while a predecessor serves, if it lacks that pod's data or may still be
-/// starting. `current` has the pods that are on standby now. Returns whether a write was added.
-pub fn sync_standby(
+/// Adds the writes that make stand-ins ordinary pods, which their nodes no longer evict first.
+pub fn promote<'a>(
     set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
-    replicas: &[Replica<'_>],
-    current: &BTreeSet<Key>,
-) -> bool {
-    let mut desired = BTreeSet::new();
-    for replica in replicas {
-        let mut pods = replica.originals.clone();
-        pods.retain(|(_, pod)| !PodHeader::new(pod).is_lost());
-        let Some(newest) = replica.stand_in else {
-            // This plan already restores or deletes these pods.
-            desired.extend(pods.iter().filter_map(|&(key, _)| current.get(key)).cloned());
-            continue;
-        };
-
-        pods.push(newest);
-        for (at, &(key, stand_in)) in pods.iter().enumerate() {
-            if pods[..at].iter().any(|&(_, older)| needs_standby(set, older, stand_in)) {
-                desired.insert(key.clone());
-            }
+    successors: impl Iterator<Item = KeyedRecord<'a>>,
+) {
+    for (key, pod) in successors {
+        if !set.has_budget() {
+            return;
         }
+        // An unreadable pod cannot be changed.
+        let Ok(mut object) = record::parse(pod) else { continue };
+        json::remove_entry(&mut object, "metadata.annotations", STAND_IN_FOR);
+        set.plan.writes.extend(write::update(key, pod, &object, set.cx));
     }
-
-    let state = set.state;
-    let before = set.plan.writes.len();
-    let changed = desired.symmetric_difference(current);
-    let writes =
-        changed.filter_map(|key| replacement::set_standby(key, state.get(key)?, desired.contains(key), set.cx));
-    set.plan.writes.extend(writes);
-    set.plan.writes.len() > before
-}
-
-fn needs_standby(
-    set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
-    original: &Record,
-    stand_in: &Record,
-) -> bool {
-    if stand_in.header.node.is_empty() || !PodHeader::new(original).is_ready() {
-        return false;
-    }
-    let Ok(object) = record::parse(original) else { return false };
-    let start_ms = unprobed_start_ms(original, &object);
-    let is_ahead = start_ms.is_some_and(|at_ms| at_ms < stand_in.header.creation_ms);
-    if replacement::keeps_local_data(&object) {
-        return is_ahead || start_ms.is_none_or(|at_ms| has_passed(set, at_ms, WARM_UP_TIME));
-    }
-
-    let Ok(object) = record::parse(stand_in) else { return false };
-    is_ahead && unprobed_start_ms(stand_in, &object).is_some_and(|at_ms| !has_passed(set, at_ms, WARM_UP_TIME))
 }
 
 /// Adds the writes that end the overlaps that are decided.
@@ -121,7 +86,7 @@ pub fn resolve(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>, repli
         }
 
         let mut originals = replica.originals.iter().enumerate();
-        let decided = originals.find_map(|(at, (_, original))| Some((at, choose_survivor(set, original, stand_in)?)));
+        let decided = originals.find_map(|(at, &original)| Some((at, choose_survivor(set, original, stand_in)?)));
         let Some((at, survivor)) = decided else { continue };
         let kept: &Record = if matches!(survivor, Survivor::StandIn) { stand_in } else { replica.originals[at].1 };
         if !stand_in.header.node.is_empty() && !confirm_alive(&kept.header.node, &mut set.plan, set.cx) {
@@ -168,7 +133,7 @@ pub fn restore(
 /// Returns which pod remains, or `None` while both do.
 fn choose_survivor(
     set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
-    original: &Record,
+    (key, original): KeyedRecord<'_>,
     stand_in: &Record,
 ) -> Option<Survivor> {
     if state::mutants::is_chosen("stand-in-is-final") && set.is_available(stand_in) {
@@ -179,69 +144,83 @@ fn choose_survivor(
     if header.is_lost() && !home.is_unsteady {
         return None;
     }
-
-    // An unreadable pod may keep data, and cannot be unmarked.
-    let object = record::parse(original).ok()?;
-    let is_disposable = !replacement::keeps_local_data(&object);
-    let is_better_placed = verdict(set.state, stand_in).is_none_or(|node| !node.is_unsteady);
-    let should_move = home.is_unsteady && is_disposable && is_better_placed;
-    let is_home_ready = home.health <= Health::Degraded;
     if !header.is_lost() {
         set.plan.requeue_after(POLL_INTERVAL);
     }
+
+    // An unreadable pod may keep data, and cannot be unmarked.
+    let pod = record::decode::<Pod>(original).ok()?;
+    let is_disposable = storage::local_data(set.state, key, original).ok()?.is_none();
+    let has_service = !backends::services_selecting(set.state, &key.namespace, [Some(original), None]).is_empty();
+    let is_better_placed = verdict(set.state, stand_in).is_none_or(|node| !node.is_unsteady);
+    let should_move = home.is_unsteady && is_disposable && is_better_placed;
+    if should_move && can_succeed(set, original, stand_in, has_service) {
+        return Some(Survivor::StandIn);
+    }
+    let is_home_ready = home.health <= Health::Degraded;
     if header.is_lost() || !(is_home_ready || header.is_ready()) {
-        return (should_move && can_succeed(set, original, stand_in)).then_some(Survivor::StandIn);
+        return None;
     }
 
-    let mark = json::condition(&object, replacement::CONDITION)?;
-    let returned_ms = json::time_ms(mark, "lastTransitionTime").unwrap_or(original.header.creation_ms);
+    let mark = conditions::find(&pod.status.as_ref()?.conditions, replacement::CONDITION)?;
+    let returned_ms = typed::time_ms(&mark.last_transition_time).unwrap_or(original.header.creation_ms);
     if has_passed(set, returned_ms, MAX_OVERLAP) {
-        let is_superseded = is_disposable && !header.is_ready() && can_succeed(set, original, stand_in);
+        let is_superseded = is_disposable && !header.is_ready() && can_succeed(set, original, stand_in, has_service);
         return Some(if is_superseded { Survivor::StandIn } else { Survivor::OverdueOriginal });
     }
-    if stand_in.header.node.is_empty() {
-        return (!should_move || has_passed(set, returned_ms, UNSTEADY_SETTLE_TIME)).then_some(Survivor::Original);
+    // An overlap protects only the clients of a Service. Any other pod would do its work twice.
+    if stand_in.header.node.is_empty() || (!has_service && header.is_ready()) {
+        return Some(Survivor::Original);
     }
     if should_move {
-        return can_succeed(set, original, stand_in).then_some(Survivor::StandIn);
+        return None;
     }
 
-    let settle_time = if home.is_unsteady { UNSTEADY_SETTLE_TIME } else { SETTLE_TIME };
     let is_confirmed = is_home_ready
         && set.is_available(original)
-        && has_passed(set, returned_ms, settle_time)
-        && has_passed(set, header.ready_since_ms().unwrap_or(returned_ms), settle_time);
-    let is_ahead = unprobed_start_ms(original, &object).is_none_or(|start_ms| {
+        && has_passed(set, returned_ms, SETTLE_TIME)
+        && has_passed(set, header.ready_since_ms().unwrap_or(returned_ms), SETTLE_TIME);
+    let is_ahead = unprobed_start_ms(original, &pod).is_none_or(|start_ms| {
         start_ms < stand_in.header.creation_ms
             || !PodHeader::new(stand_in).is_ready()
             || has_passed(set, start_ms, WARM_UP_TIME)
     });
-    (is_confirmed && is_ahead).then_some(Survivor::Original)
+    if is_confirmed && is_ahead { Some(Survivor::Original) } else { None }
 }
 
 fn verdict(state: &State, pod: &Record) -> Option<Verdict> {
     state.get(&Key::node(&pod.header.node)).map(|node| Verdict::of(node))
 }
 
-/// Returns whether the gate allows the move, the pod is available, and its containers without probes have warmed up.
-fn can_succeed(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>, original: &Record, pod: &Record) -> bool {
-    if !set.is_available(pod) || disruption::check_move(set.state, original, pod).is_err() {
+/// Returns whether the gate allows the move and the stand-in is available. If it has a Service, its containers without
+/// probes must also have warmed up.
+fn can_succeed(
+    set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
+    original: &Record,
+    stand_in: &Record,
+    has_service: bool,
+) -> bool {
+    if !set.is_available(stand_in) || disruption::check_move(set.state, original, stand_in).is_err() {
         return false;
     }
-    let Ok(object) = record::parse(pod) else { return false };
-    unprobed_start_ms(pod, &object).is_none_or(|start_ms| has_passed(set, start_ms, WARM_UP_TIME))
+    if !has_service {
+        return true;
+    }
+    let Ok(pod) = record::decode::<Pod>(stand_in) else { return false };
+    unprobed_start_ms(stand_in, &pod).is_none_or(|start_ms| has_passed(set, start_ms, WARM_UP_TIME))
 }
 
 /// Returns when the last container without a readiness or startup probe started, in Unix milliseconds, or `None` if
 /// all have such a probe. The pod's creation is the lower limit, because its node's clock may be behind.
-fn unprobed_start_ms(pod: &Record, object: &Value) -> Option<i64> {
-    let statuses = json::items(object, "status.containerStatuses");
-    let containers = json::items(object, "spec.containers").iter();
-    let unprobed = containers.filter(|one| one["readinessProbe"].is_null() && one["startupProbe"].is_null());
+fn unprobed_start_ms(stored: &Record, pod: &Pod) -> Option<i64> {
+    let statuses = pod.status.as_ref().map_or(&[][..], |status| items(&status.container_statuses));
+    let containers = pod.spec.as_ref()?.containers.iter();
+    let unprobed = containers.filter(|one| one.readiness_probe.is_none() && one.startup_probe.is_none());
     let starts = unprobed.map(|container| {
-        let status = statuses.iter().find(|status| status["name"] == container["name"]);
-        let started_ms = status.and_then(|status| json::time_ms(status, "state.running.startedAt"));
-        started_ms.unwrap_or(i64::MIN).max(pod.header.creation_ms)
+        let status = statuses.iter().find(|status| status.name == container.name);
+        let running = status.and_then(|status| status.state.as_ref()?.running.as_ref());
+        let started_ms = running.and_then(|running| typed::time_ms(&running.started_at));
+        started_ms.unwrap_or(i64::MIN).max(stored.header.creation_ms)
     });
     starts.max()
 }

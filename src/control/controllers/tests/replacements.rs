@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use objects::local_data::SAFE_TO_EVICT;
 use serde_json::{Value, json};
 use state::Key;
 
@@ -12,7 +13,7 @@ use crate::object::header::PodHeader;
 use crate::object::json;
 use crate::replacement::{self, Reason};
 
-/// A cluster with one workload on `node-1` and an empty `node-2`, in which new pods do not start.
+/// A cluster with one workload on `node-1`, the Service `web`, and an empty `node-2`, in which new pods do not start.
 struct Cluster {
     world: ControllerTestHarness,
     workload: Key,
@@ -24,6 +25,7 @@ impl Cluster {
     fn new(group: &str, resource: &str, object: Value) -> Self {
         let mut world = ControllerTestHarness::with_nodes(1);
         let workload = world.create(group, resource, object);
+        world.create("", "services", named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
         world.settle();
         let original = world.pods().remove(0).0;
 
@@ -54,10 +56,23 @@ impl Cluster {
 
     /// Returns a cluster in which the original, with these fields in its spec, is lost and has a Ready stand-in.
     fn with_stand_in(spec: Value) -> Self {
-        let mut cluster = Self::with_field("spec.template.spec", pod("", spec)["spec"].take());
-        cluster.world.broken_images.clear();
-        assert_eq!(cluster.fail(), "lost");
-        cluster
+        Self::with_field("spec.template.spec", pod("", spec)["spec"].take()).start_stand_ins()
+    }
+
+    /// Like [`Self::with_stand_in`], for two replicas with local data.
+    fn with_data() -> Self {
+        let spec = pod("", empty_dir("/data"))["spec"].take();
+        Self::new("apps", "deployments", with(deployment("web", 2), "spec.template.spec", spec)).start_stand_ins()
+    }
+
+    fn start_stand_ins(mut self) -> Self {
+        self.world.broken_images.clear();
+        assert_eq!(self.fail(), "lost");
+        self
+    }
+
+    fn delete_service(&mut self) {
+        self.world.delete(&Key::new("", "services", "default", "web"));
     }
 
     fn reconnect_unsteady(&mut self) {
@@ -106,7 +121,10 @@ impl Cluster {
     }
 
     fn replacement(&self) -> Key {
-        self.world.state.on_node("node-2").next().expect("a replacement").clone()
+        let state = &self.world.state;
+        let mut pods = state.on_node("node-2").map(|key| (key, state.get(key).expect("a pod")));
+        let found = pods.find(|(key, pod)| replacement::replica_name(key, pod) == self.original.name);
+        found.expect("a replacement").0.clone()
     }
 
     fn explain_original(&self) -> String {
@@ -137,14 +155,19 @@ fn a_lost_pod_stays_although_its_stand_in_is_available() {
     assert_eq!(cluster.counts(), (0, 1));
 }
 
-fn scratch() -> Value {
-    json!({"volumes": [{"name": "v", "emptyDir": {"medium": "Memory"}}]})
+/// Returns the fields of a pod with an `emptyDir` at this path.
+fn empty_dir(path: &str) -> Value {
+    json!({
+        "volumes": [{"name": "v", "emptyDir": {"medium": "Memory"}}],
+        "containers": [{"name": "c", "image": "image:1", "volumeMounts": [{"name": "v", "mountPath": path}]}],
+    })
 }
 
 #[test]
 fn only_the_stand_ins_are_drained_after_a_return_even_by_a_new_leader() {
     let mut world = ControllerTestHarness::with_nodes(3);
     world.create("apps", "deployments", deployment("web", 6));
+    world.create("", "services", named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
     let budget = json!({"maxUnavailable": 0, "selector": {"matchLabels": {"app": "web"}}});
     world.create("policy", "poddisruptionbudgets", named("web", budget));
     world.settle();
@@ -164,7 +187,7 @@ fn only_the_stand_ins_are_drained_after_a_return_even_by_a_new_leader() {
     world.settle_and_verify();
 }
 
-/// Returns the nodes of the ready endpoints of the Service `web`.
+/// Returns the nodes of the ready endpoints of the Service `web`, sorted.
 fn serving(cluster: &mut Cluster) -> Vec<String> {
     cluster.world.settle();
     cluster.world.advance(Duration::from_secs(2));
@@ -172,96 +195,84 @@ fn serving(cluster: &mut Cluster) -> Vec<String> {
     slices.retain(|(key, _)| key.name.starts_with("web"));
     let endpoints = slices.iter().flat_map(|(_, slice)| json::items(slice, "endpoints"));
     let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] == true);
-    Vec::from_iter(ready.map(|endpoint| json::text(endpoint, "nodeName").to_owned()))
+    let mut nodes = Vec::from_iter(ready.map(|endpoint| json::text(endpoint, "nodeName").to_owned()));
+    nodes.sort();
+    nodes
 }
 
 #[test]
-fn a_pod_with_data_keeps_one_stand_in_on_standby_until_it_has_served_for_30_seconds() {
-    let mut cluster = Cluster::with_stand_in(scratch());
-    let service = named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]}));
-    cluster.world.create("", "services", service);
-    let stand_in = cluster.replacement();
-    for seconds in [15, 22] {
-        cluster.reconnect_unsteady();
-        assert_eq!(cluster.after(seconds), "returned");
-        assert_eq!(serving(&mut cluster), ["node-1"]);
-        let state = &cluster.world.state;
-        let why = crate::scheduler::explain(state, &stand_in, state.get(&stand_in).expect("the stand-in")).summary;
-        assert!(why.contains(&format!("on standby for pod {}", cluster.original.name)), "{why}");
+fn the_only_replica_gets_no_stand_in_if_it_keeps_local_data() {
+    let spec = pod("", empty_dir("/data"))["spec"].take();
+    let set = with(deployment("web", 1), "spec.template.spec", spec);
+    let controller = with(set.clone(), "spec.selector", json!({"app": "web"}));
+    for (group, resource, object) in
+        [("apps", "deployments", set.clone()), ("apps", "replicasets", set), ("", "replicationcontrollers", controller)]
+    {
+        let mut cluster = Cluster::new(group, resource, named("web", object["spec"].clone()));
+        assert_eq!(cluster.fail(), "not ready", "{resource}");
+        let why = cluster.explain_original();
+        assert!(why.contains("the only replica") && why.contains(SAFE_TO_EVICT), "{why}");
 
-        assert_eq!(cluster.fail(), "lost");
-        assert_eq!(serving(&mut cluster), ["node-2"]);
-        assert_eq!(cluster.replacement(), stand_in);
+        assert_eq!(cluster.after(290), "not ready", "{resource}");
+        assert_eq!(cluster.counts(), (0, 1), "{resource}");
+        cluster.reconnect();
+        assert_eq!(cluster.after(1), "ready", "{resource}");
     }
+}
+
+#[test]
+fn the_only_replica_gets_a_stand_in_if_it_has_only_scratch_space() {
+    let mut cluster = Cluster::with_stand_in(empty_dir("/tmp"));
+    assert_eq!(serving(&mut cluster), ["node-2"]);
+}
+
+#[test]
+fn a_stand_in_is_an_ordinary_endpoint_beside_its_original() {
+    let mut cluster = Cluster::with_data();
+    assert_eq!(serving(&mut cluster), ["node-2", "node-2"]);
 
     cluster.reconnect_unsteady();
-    assert_eq!(cluster.after(27), "returned");
-    assert_eq!(cluster.after(7), "ready");
+    assert_eq!(serving(&mut cluster), ["node-1", "node-1", "node-2", "node-2"]);
+    assert_eq!(cluster.after(10), "ready");
+    assert_eq!(serving(&mut cluster), ["node-1", "node-1"]);
+}
+
+#[test]
+fn an_isolated_pod_gets_a_stand_in_until_its_machine_recovers() {
+    let mut cluster = Cluster::with_replicas(1);
+    cluster.world.broken_images.clear();
+    assert_eq!(cluster.after(5), "ready");
+
+    let taints = |cause: &str| json!([{"key": DEGRADED, "value": cause, "effect": "PreferNoSchedule"}]);
+    cluster.world.change(&Key::node("node-1"), "spec.taints", taints("unreachable"));
+    assert!(serving(&mut cluster).contains(&"node-2".to_owned()));
+
+    cluster.world.change(&Key::node("node-1"), "spec.taints", taints("recovering"));
+    assert_eq!(cluster.after(12), "ready");
+    assert_eq!(serving(&mut cluster), ["node-1"]);
+}
+
+#[test]
+fn without_a_service_an_overlap_ends_as_soon_as_the_original_is_ready() {
+    let mut cluster = Cluster::with_stand_in(json!({}));
+    cluster.delete_service();
+    cluster.report_restart("False");
+    cluster.reconnect();
+    assert_eq!(cluster.after(30), "returned");
+
+    cluster.report_restart("True");
+    assert_eq!(cluster.after(0), "ready");
     assert_eq!(cluster.counts(), (0, 1));
 }
 
 #[test]
-fn an_isolated_pod_with_data_takes_the_traffic_back_while_its_machine_is_still_degraded() {
-    let mut cluster = Cluster::with_field("spec.template.spec", pod("", scratch())["spec"].take());
+fn without_a_service_a_pod_leaves_an_unsteady_machine_without_a_warm_up() {
+    let mut cluster = Cluster::with_replicas(1);
     cluster.world.broken_images.clear();
-    let service = named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]}));
-    cluster.world.create("", "services", service);
-    assert_eq!(cluster.after(5), "ready");
-
-    let taints = |cause: &str| json!([{"key": DEGRADED, "value": cause, "effect": "PreferNoSchedule"}]);
-    for _ in 0..2 {
-        cluster.world.change(&Key::node("node-1"), "spec.taints", taints("unreachable"));
-        assert!(serving(&mut cluster).contains(&"node-2".to_owned()));
-        cluster.world.change(&Key::node("node-1"), "spec.taints", taints("recovering"));
-        assert_eq!(serving(&mut cluster), ["node-1"]);
-    }
-}
-
-#[test]
-fn a_new_stand_in_without_probes_gets_no_traffic_while_its_original_serves() {
-    let endings: [fn(&mut Cluster); 3] = [
-        |cluster| cluster.report_restart("False"),
-        |cluster| cluster.world.delete(&cluster.original),
-        |cluster| cluster.world.advance(replacement::WARM_UP_TIME),
-    ];
-    for end_standby in endings {
-        let mut cluster = Cluster::with_stand_in(json!({}));
-        let service = named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]}));
-        cluster.world.create("", "services", service);
-        assert_eq!(serving(&mut cluster), ["node-2"]);
-
-        cluster.reconnect_unsteady();
-        assert_eq!(serving(&mut cluster), ["node-1"]);
-        end_standby(&mut cluster);
-        assert_eq!(serving(&mut cluster), ["node-2"]);
-    }
-}
-
-#[test]
-fn an_earlier_stand_in_that_returns_gets_traffic_only_while_the_original_does_not_serve() {
-    for (crashes, expected) in [(false, "node-1"), (true, "node-2")] {
-        let mut cluster = Cluster::with_stand_in(scratch());
-        let service = named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]}));
-        cluster.world.create("", "services", service);
-        cluster.world.create("", "nodes", node("node-3"));
-        cluster.world.silence("node-2", true);
-        assert_eq!(cluster.after(6), "lost");
-        assert_eq!(serving(&mut cluster), ["node-3"]);
-
-        cluster.reconnect_unsteady();
-        cluster.world.dead_nodes.remove("node-2");
-        cluster.world.observe("node-2", 0, None);
-        assert_eq!(serving(&mut cluster), ["node-1"]);
-        assert_eq!(cluster.counts(), (0, 3));
-
-        if crashes {
-            cluster.report_restart("False");
-        }
-        for _ in 0..8 {
-            assert_eq!(serving(&mut cluster), [expected]);
-        }
-        assert_eq!(cluster.counts(), (0, 2));
-    }
+    cluster.delete_service();
+    cluster.reconnect_unsteady();
+    assert_eq!(cluster.fail(), "deleted");
+    assert_eq!(cluster.counts(), (0, 1));
 }
 
 #[test]
@@ -276,13 +287,14 @@ fn a_rebooted_pod_without_probes_gets_time_to_start() {
 
 #[test]
 fn an_original_that_is_never_ready_again_stays_only_for_its_data() {
-    for (spec, outcome) in [(json!({}), "deleted"), (scratch(), "not ready")] {
-        let mut cluster = Cluster::with_stand_in(spec);
+    for (mut cluster, outcome, pods) in
+        [(Cluster::with_stand_in(empty_dir("/tmp")), "deleted", 1), (Cluster::with_data(), "not ready", 2)]
+    {
         cluster.reconnect();
         assert_eq!(cluster.after(5), "returned");
         cluster.report_restart("False");
         assert_eq!([290, 10].map(|seconds| cluster.after(seconds)), ["returned", outcome]);
-        assert_eq!(cluster.counts(), (0, 1));
+        assert_eq!(cluster.counts(), (0, pods));
     }
 }
 
@@ -325,7 +337,7 @@ fn a_slow_stand_in_keeps_starting_while_an_unsteady_machine_comes_and_goes() {
 
 #[test]
 fn a_new_leader_waits_50_seconds_before_it_evicts() {
-    let mut cluster = Cluster::with_stand_in(scratch());
+    let mut cluster = Cluster::with_data();
     assert_eq!(cluster.after(330), "lost");
 
     cluster.world.term += 1;
@@ -336,7 +348,7 @@ fn a_new_leader_waits_50_seconds_before_it_evicts() {
 
 #[test]
 fn short_absences_do_not_add_up_to_an_eviction() {
-    let mut cluster = Cluster::with_stand_in(scratch());
+    let mut cluster = Cluster::with_data();
     for _ in 0..3 {
         assert_eq!(cluster.after(290), "lost");
         cluster.reconnect();
@@ -353,9 +365,15 @@ fn deleting_the_original_makes_the_stand_in_ordinary() {
     };
     assert!(why(&cluster.world).contains(&format!("stands in for pod {}", cluster.original.name)));
 
+    let is_annotated = |world: &ControllerTestHarness| {
+        PodHeader::new(world.state.get(&key).expect("the stand-in")).stand_in_for().is_some()
+    };
+    assert!(is_annotated(&cluster.world));
+
     cluster.world.delete(&cluster.original);
     cluster.reconnect();
     assert_eq!(cluster.after(60), "deleted");
+    assert!(!is_annotated(&cluster.world), "its node would evict it first");
     assert_eq!(why(&cluster.world), "It is on node node-2.");
 }
 
@@ -597,7 +615,7 @@ fn a_recreate_rollout_waits_until_a_lost_pod_has_stopped() {
 
 #[test]
 fn a_stand_in_stays_if_the_machine_of_its_original_is_cut_off_again_but_still_ready() {
-    let mut cluster = Cluster::with_stand_in(scratch());
+    let mut cluster = Cluster::with_data();
     let stand_in = cluster.replacement();
     cluster.reconnect();
     assert_eq!(cluster.after(8), "returned");
@@ -622,8 +640,7 @@ fn a_move_is_final_only_after_a_heartbeat_from_the_machine_of_the_stand_in() {
 
 #[test]
 fn the_explanation_of_a_lost_pod_names_its_stand_in_and_says_when_the_pod_stays() {
-    for (spec, needs_steady_node) in [(json!({}), true), (scratch(), false)] {
-        let cluster = Cluster::with_stand_in(spec);
+    for (cluster, needs_steady_node) in [(Cluster::with_stand_in(json!({})), true), (Cluster::with_data(), false)] {
         let why = cluster.explain_original();
         assert!(why.contains(&format!("{} is Ready on node node-2", cluster.replacement().name)), "{why}");
         assert_eq!(why.contains("and is steady"), needs_steady_node, "{why}");

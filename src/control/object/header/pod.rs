@@ -8,7 +8,7 @@ use objects::{meta, quantity};
 
 use super::{is_true, non_empty, parsed, text};
 use crate::object::record;
-use crate::replacement::{RETURNED_STANDBY, Reason, STANDBY};
+use crate::replacement::Reason;
 
 /// The finalizer that keeps a pod until its Job has counted it.
 pub const JOB_TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
@@ -77,9 +77,6 @@ impl<'a> PodHeader<'a> {
     /// Returns why the pod is being replaced, if it is. A terminating pod keeps its reason.
     pub fn replacement_reason(self) -> Option<Reason> {
         let stored = text(self.0, pod_fields::REPLACING);
-        if stored == RETURNED_STANDBY {
-            return Some(Reason::NodeReturned);
-        }
         [Reason::NodeFailure, Reason::NodeReturned, Reason::Rebalance]
             .into_iter()
             .find(|reason| reason.as_str() == stored)
@@ -93,11 +90,6 @@ impl<'a> PodHeader<'a> {
     /// Returns whether the pod is active and has left its place to a stand-in, in a move that is not final.
     pub fn is_awaited(self) -> bool {
         self.is_active() && matches!(self.replacement_reason(), Some(Reason::NodeFailure | Reason::NodeReturned))
-    }
-
-    /// Returns whether the pod is a stand-in that gets no traffic, because its original serves.
-    pub fn is_on_standby(self) -> bool {
-        matches!(text(self.0, pod_fields::REPLACING), STANDBY | RETURNED_STANDBY)
     }
 
     /// Returns the name of the pod for which this one was created as a stand-in. That pod may be gone.

@@ -156,7 +156,7 @@ impl<'a> Drain<'a> {
         if serves && let Some(reason) = self.missing_replica(&workload)? {
             return Ok(Action::Wait(reason));
         }
-        let has_data = replacement::keeps_local_data(&object) || storage::is_pinned(state, pod, self.node);
+        let has_data = storage::local_data(state, key, pod)?.is_some();
         if has_data || pod.created > self.revision || self.is_owned_by(pod, "daemonsets") {
             return Ok(stay);
         }

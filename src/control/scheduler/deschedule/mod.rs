@@ -37,7 +37,7 @@ use super::{MAX_PASS_COST, Scheduler, attempt_cost, filters};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{event, json, quarantine, query, record, write};
 use crate::replacement::{self, Reason};
-use crate::{ReconcileContext, WriteBatch, disruption, eviction, timers};
+use crate::{ReconcileContext, WriteBatch, disruption, eviction, storage, timers};
 
 /// The source of the descheduler's Events.
 const COMPONENT: &str = "default-scheduler";
@@ -110,7 +110,7 @@ impl Scheduler {
             workload.pods.retain(|(_, pod)| PodHeader::new(pod).allows_descheduling());
         }
         let planned = self.find_move(state, &workload)?;
-        if !planned.info.deschedule && replacement::keeps_local_data(&record::parse(planned.current).ok()?) {
+        if !planned.info.deschedule && storage::local_data(state, planned.key, planned.current).ok()?.is_some() {
             return None;
         }
         let target = record::parse(state.get(&Key::node(&self.cache.nodes[planned.to].name))?).ok()?;

@@ -8,9 +8,8 @@ use super::Move;
 use super::obstacle::Obstacle;
 use super::workload::{Workload, active_pods, public_key};
 use crate::object::header::NodeHeader;
-use crate::object::record;
 use crate::scheduler::{MAX_PASS_COST, Scheduler};
-use crate::{ReconcileContext, WriteBatch, replacement};
+use crate::{ReconcileContext, WriteBatch, storage};
 
 /// The controllers whose pods are replicas of each other.
 const CONTROLLERS: [(&str, &str); 3] =
@@ -195,9 +194,9 @@ pub fn start(state: &State, scope: &Scope, cx: &mut ReconcileContext) -> Report 
 
 /// Like [`start`] for the whole cluster, but leaves out the workloads whose pods would lose local data.
 pub fn start_stateless(state: &State, cx: &mut ReconcileContext) -> Report {
-    let is_stateless = |pod: &Record| record::parse(pod).is_ok_and(|pod| !replacement::keeps_local_data(&pod));
+    let is_stateless = |key: &Key, pod: &Record| matches!(storage::local_data(state, key, pod), Ok(None));
     let mut selected = Vec::from_iter(workloads(state, controllers(state, &Scope::Cluster)));
-    selected.retain(|workload| workload.pods.iter().all(|(_, pod)| is_stateless(pod)));
+    selected.retain(|workload| workload.pods.iter().all(|(key, pod)| is_stateless(key, pod)));
     start_moves(state, selected, cx)
 }
 

@@ -114,8 +114,8 @@ fn the_annotation_and_the_setting_decide_what_moves_automatically() {
         (annotated(web(), "false"), true, "aaa"),
         (recreated(web()), true, "aaa"),
         (annotated(recreated(web()), "true"), false, "abc"),
-        (pinned("volumes", json!([{"name": "v", "emptyDir": {}}])), true, "aaa"),
-        (annotated(pinned("volumes", json!([{"name": "v", "emptyDir": {}}])), "true"), false, "abc"),
+        (with_local_data(web()), true, "aaa"),
+        (annotated(with_local_data(web()), "true"), false, "abc"),
         (pinned("nodeName", json!("a")), true, "aaa"),
         (pinned("nodeSelector", json!({"kubernetes.io/hostname": "a"})), true, "aaa"),
         (pinned("schedulerName", json!("hactl-pack")), true, "aaa"),
@@ -372,7 +372,8 @@ fn drain_first_node(world: &mut ControllerTestHarness) -> Option<String> {
     drain::step(&world.state, "a", 0, &mut cx).expect("readable").waiting_for
 }
 
-fn with_local_data(web: Value) -> Value {
+fn with_local_data(mut web: Value) -> Value {
+    web["spec"]["template"]["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
     with(web, "spec.template.spec.volumes", json!([{"name": "data", "emptyDir": {}}]))
 }
 

@@ -176,12 +176,6 @@ fn is_lost(pod: &Pod<'_>) -> bool {
         .is_some_and(|mark| mark.status.as_str() == "True" && mark.reason.as_str() == "NodeFailure")
 }
 
-fn is_on_standby(pod: &Pod<'_>) -> bool {
-    condition(pod, pod_fields::REPLACING).is_some_and(|mark| {
-        mark.status.as_str() == "True" && matches!(mark.reason.as_str(), "Standby" | "ReturnedStandby")
-    })
-}
-
 fn summarize(pod: &Pod<'_>) -> PodStatusSummary {
     let phase = pod.status.phase.as_str();
     let status_reason = pod.status.reason.as_str();
@@ -217,8 +211,6 @@ fn summarize(pod: &Pod<'_>) -> PodStatusSummary {
         }
     } else if is_lost(pod) && !matches!(phase, "Succeeded" | "Failed") {
         summary.reason = "NodeLost".to_owned();
-    } else if is_on_standby(pod) && summary.reason == "Running" {
-        summary.reason = "Standby".to_owned();
     }
     summary
 }
@@ -377,14 +369,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_running_pod_with_a_true_mark_is_on_standby() {
+    fn only_a_pod_that_is_marked_for_a_node_failure_is_lost() {
         for (phase, status, reason, expected) in [
-            ("Running", "True", "Standby", "Standby"),
-            ("Running", "True", "ReturnedStandby", "Standby"),
-            ("Running", "False", "Standby", "Running"),
+            ("Running", "False", "NodeFailure", "Running"),
             ("Running", "True", "NodeReturned", "Running"),
             ("Running", "True", "NodeFailure", "NodeLost"),
-            ("Pending", "True", "Standby", "Pending"),
+            ("Pending", "True", "NodeFailure", "NodeLost"),
         ] {
             let mark = json!({"type": pod_fields::REPLACING, "status": status, "reason": reason});
             let mut pod = json!({"metadata": {}, "spec": {}, "status": {"phase": phase, "conditions": [mark]}});
