@@ -4,9 +4,11 @@
 //! ```text
 //! below a threshold ─► set the condition ─► (disk: remove unused images) ─► measure twice ─► evict if it helps
 //! ```
-//! `relief` selects the pods whose stop helps. Among them, the order is that of Kubernetes.
-//! Pods that exceed their requests are evicted first, then those of lower priority, then those that
-//! exceed their requests the most. **Invariant:** one pod at a time is evicted per condition, and no critical one.
+//! `relief` selects the pods whose stop helps. Among them, stand-ins come first, and then the order is that of
+//! Kubernetes: pods that exceed their requests, then those of lower priority, then those that exceed their requests
+//! the most.
+//!
+//! **Invariant:** one pod at a time is evicted per condition, and no critical one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +19,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use objects::kinds::pod_fields::STAND_IN_FOR;
 use objects::quantity::{self, Quantity};
 use objects::typed;
 use parking_lot::Mutex;
@@ -128,6 +131,7 @@ struct EvictionCandidate {
     /// The namespace and name of the pod.
     name: String,
     priority: i32,
+    is_stand_in: bool,
     /// Name, usage and request of each container.
     containers: Vec<(String, u64, u64)>,
 }
@@ -142,6 +146,7 @@ impl EvictionCandidate {
             name: format!("pod {}", self.name),
             used: self.containers.iter().map(|(_, used, _)| *used).fold(0, u64::saturating_add),
             excess: u64::try_from(self.usage_above_requests().max(0)).unwrap_or(u64::MAX),
+            is_stand_in: self.is_stand_in,
             is_persistent: false,
             host_path: None,
             details: describe_usage(resource, &self),
@@ -154,6 +159,7 @@ impl EvictionCandidate {
 fn rank(ranking: &mut [EvictionCandidate]) {
     ranking.sort_by_key(|pod_usage| {
         (
+            !pod_usage.is_stand_in,
             pod_usage.usage_above_requests() <= 0,
             pod_usage.priority,
             Reverse(pod_usage.usage_above_requests()),
@@ -570,6 +576,7 @@ impl ActivePod {
             uid: uid.to_owned(),
             name: name.unwrap_or_else(|| uid.to_owned()),
             priority: self.priority,
+            is_stand_in: typed::annotation(metadata, STAND_IN_FOR).is_some(),
             containers: containers.collect(),
         }
     }
@@ -648,6 +655,7 @@ mod tests {
             uid: uid.to_owned(),
             name: uid.to_owned(),
             priority,
+            is_stand_in: uid == "stand-in",
             containers: vec![("c".to_owned(), used, requested)],
         };
         let mut ranking = [
@@ -656,10 +664,11 @@ mod tests {
             pod_usage("greedy", 0, 500, 100),
             pod_usage("greediest", 0, 600, 100),
             pod_usage("exact", -5, 10, 10),
+            pod_usage("stand-in", 100, 10, 20),
         ];
         rank(&mut ranking);
         let order: Vec<&str> = ranking.iter().map(|pod_usage| pod_usage.uid.as_str()).collect();
-        assert_eq!(order, ["greediest", "greedy", "important", "exact", "modest"]);
+        assert_eq!(order, ["stand-in", "greediest", "greedy", "important", "exact", "modest"]);
         let shortage = Shortage { resource: MEMORY, threshold: 100 << 20, available: 85_432 << 10, capacity: 1 << 30 };
         let text = eviction_message(shortage, &pod_usage("x", 0, 3 << 20, 1 << 20).into_consumer(MEMORY));
         assert_eq!(

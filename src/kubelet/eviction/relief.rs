@@ -4,6 +4,7 @@
 //! |---|---|
 //! | a pod's own memory, processes or files | it is a major user, and the major users together can end the shortage |
 //! | the same, or a claim or host path, whose data stays | it grows so fast that nothing would be left |
+//! | a stand-in | another pod would be stopped, and there would be no shortage without the stand-ins |
 //! | anything outside of pods | never |
 
 use std::path::PathBuf;
@@ -48,6 +49,8 @@ pub struct Consumer {
     pub used: u64,
     /// The part of `used` that exceeds the pod's requests.
     pub excess: u64,
+    /// Whether it is a pod that runs here only because another node has failed.
+    pub is_stand_in: bool,
     /// Whether the usage outlasts the pod.
     pub is_persistent: bool,
     /// Its directory if it is a host path, to which programs other than the pod may write.
@@ -63,7 +66,7 @@ pub struct Sample {
     pub at: Instant,
     /// The scarce resource.
     pub shortage: Shortage,
-    /// Its consumers. The pods are in Kubernetes' order of eviction.
+    /// Its consumers. The pods are in their order of eviction.
     pub consumers: Vec<Consumer>,
 }
 
@@ -82,7 +85,18 @@ impl Sample {
         let chosen = self.major_user(baseline).or_else(|| self.runaway(baseline));
         // The caller evicts one pod at a time.
         Proposal { is_confirmed: previous.is_some(), helps: chosen.is_some(), is_within_limit: true }.check()?;
-        chosen.ok_or(Refusal::NoGain)
+        let chosen = chosen.ok_or(Refusal::NoGain)?;
+        Ok(self.displacing_stand_in().unwrap_or(chosen))
+    }
+
+    /// Returns the largest stand-in, however small, if there would be no shortage without the stand-ins.
+    fn displacing_stand_in(&self) -> Option<&Consumer> {
+        let stand_ins = self.consumers.iter().filter(|one| one.is_stand_in && one.pod.is_some());
+        let missing = self.shortage.threshold.saturating_sub(self.shortage.available);
+        if sum(stand_ins.clone().map(|one| one.used)) < missing {
+            return None;
+        }
+        stand_ins.max_by_key(|one| one.used)
     }
 
     /// Returns whether a pod only makes room: it keeps to its requests, or another exceeds them twice as much.
@@ -207,6 +221,7 @@ mod tests {
                 pod: (!name.ends_with("critical")).then(|| name.to_owned()),
                 used: used[round] << 20,
                 excess: if name == "guaranteed" { 0 } else { used[round] << 20 },
+                is_stand_in: name.starts_with("stand-in"),
                 is_persistent: name.starts_with("claim") || name.starts_with('/'),
                 host_path: name.starts_with('/').then(|| name.into()),
                 details: String::new(),
@@ -238,6 +253,10 @@ mod tests {
             ([600; 2], vec![("small", [70; 2]); 100], Some("small")),
             ([100; 2], [vec![("large", [900; 2])], vec![("small", [70; 2]); 90]].concat(), Some("large")),
             ([700, 600], vec![("web", [900; 2])], None),
+            ([780; 2], vec![("stand-in", [30; 2]), ("db", [7000; 2])], Some("stand-in")),
+            ([760; 2], vec![("stand-in a", [20; 2]), ("stand-in b", [30; 2]), ("db", [7000; 2])], Some("stand-in b")),
+            ([600; 2], vec![("stand-in", [30; 2]), ("hog", [7000; 2])], Some("hog")),
+            ([780; 2], vec![("stand-in", [30; 2]), ("claim", [7000; 2])], None),
             ([700, 600], vec![("logger", [900, 1000]), ("/logs", [900, 1001])], Some("logger")),
             ([700, 600], vec![("web", [900, 901]), ("/data", [900, 999])], Some("/data")),
         ] {
