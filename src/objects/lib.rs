@@ -32,6 +32,7 @@ pub mod schedule;
 pub mod schema;
 pub mod schemas;
 pub mod selector;
+pub mod sharing;
 pub mod size;
 pub mod typed;
 pub mod workload_images;

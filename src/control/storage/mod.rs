@@ -15,6 +15,7 @@ pub(crate) use objects::kinds::SELECTED_NODE;
 use objects::kinds::{CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM};
 use objects::local_data::{self, LocalData};
 use objects::selector::LabelSelector;
+pub(crate) use objects::sharing::SharingMode;
 use objects::typed::{self, DecodeError, TypedApiObject, items, text};
 use objects::{meta, quantity};
 use serde_json::Value;
@@ -252,31 +253,6 @@ fn attaches_to_one_node(state: &State, claim: &Key) -> bool {
     let Some(volume) = state.get(claim).and_then(|claim| state.get(&volume_of(claim)?)) else { return false };
     let Ok(Some(volume)) = csi::CsiVolume::from_record(volume) else { return false };
     volume.requires_attach(state) && !volume.allows_multi_attach
-}
-
-/// Which pods may use a PersistentVolumeClaim at the same time, according to its access modes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SharingMode {
-    OnePod,
-    OneNode,
-    Any,
-}
-
-impl SharingMode {
-    /// Derives the sharing rule from a claim's `spec.accessModes`.
-    pub fn from_claim(claim: &PersistentVolumeClaim) -> Self {
-        let has = |mode: &str| claim.spec.iter().flat_map(|spec| items(&spec.access_modes)).any(|one| one == mode);
-        match () {
-            () if has("ReadWriteOncePod") => Self::OnePod,
-            () if has("ReadWriteOnce") && !has("ReadWriteMany") => Self::OneNode,
-            () => Self::Any,
-        }
-    }
-
-    /// Returns whether a pod may use the claim on `node` while another pod uses it on the node `holder`.
-    pub fn allows(self, holder: &str, node: &str) -> bool {
-        self == Self::Any || (self == Self::OneNode && holder == node)
-    }
 }
 
 /// Returns the `claimRef` with which a PersistentVolume refers to this claim.
