@@ -63,7 +63,7 @@ pub const MAY_IMPORT: &[(&str, &[&str])] = &[
             "state",
         ],
     ),
-    ("kubelet", &["base", "objects", "rpc"]),
+    ("kubelet", &["base", "objects", "rpc", "state"]),
     ("edge", &["base", "routing", "rpc"]),
     ("proxy", &["base", "edge", "objects", "rpc"]),
     ("daemon", &["base", "cloud", "control", "kubelet", "master", "objects", "proxy", "rpc", "settings", "state"]),

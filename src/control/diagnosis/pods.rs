@@ -23,6 +23,8 @@ const SETUP_GRACE_MS: i64 = 10_000;
 const PROBE_GRACE_MS: i64 = 30_000;
 /// A start or a termination that takes longer than this is stuck.
 pub(super) const SLOW_MS: i64 = 300_000;
+/// Time for which a pod may wait unnoticed for an earlier pod to stop. It is twice the default grace period.
+const PREDECESSOR_GRACE_MS: i64 = 60_000;
 /// The exit codes after SIGKILL and SIGTERM.
 const KILLED: [i32; 2] = [137, 143];
 /// The exit codes of a container whose machine or container runtime has stopped.
@@ -365,6 +367,7 @@ impl Inspection<'_> {
         if let Some(waiting) = &state.waiting {
             return match text(&waiting.reason) {
                 "PodInitializing" => None,
+                "WaitingForPredecessor" => Some(self.predecessor(text(&waiting.message))),
                 "" | "ContainerCreating" => last_crash.map(|run| ended(run, false)),
                 "CrashLoopBackOff" if last_run.is_some() => last_run.map(|run| ended(run, false)),
                 reason => Some(self.start_failure(subject, spec, reason, text(&waiting.message))),
@@ -390,6 +393,19 @@ impl Inspection<'_> {
         let failure = failure.or_else(|| (probed_ms > SLOW_MS).then(|| "Readiness probe failed".into()))?;
         let message = format!("{subject} is not Ready. {failure}");
         Some(self.program_failure(Code::ProbeFailed, &message, "readinessProbe", log_of(status, false)))
+    }
+
+    /// Explains that the node has not started the pod because another must stop first. `message` names that pod.
+    fn predecessor(&self, message: &str) -> Cause {
+        if self.cluster.elapsed_ms(self.readiness_changed_ms()) < PREDECESSOR_GRACE_MS {
+            return Cause::new(Code::Starting, message, "");
+        }
+        let remedy = format!(
+            "Wait for the grace period of that pod. If it has passed, check the node with `hactl why node/{}`, and \
+             repair its storage or reboot it",
+            kinds::word(&self.stored.header.node)
+        );
+        Cause::new(Code::SlowStart, message, remedy)
     }
 
     /// Explains why a container was not started. `reason` and `detail` are from its status.

@@ -55,6 +55,8 @@ fn a_pod_explains_its_workload_although_others_are_ready() {
         (waiting("ContainerCreating"), None, 60, "Notice Starting"),
         (waiting("ContainerCreating"), None, 600, "Degraded SlowStart"),
         (waiting("ContainerCreating"), Some(("FailedMount", "no ConfigMap")), 60, "Degraded FailedMount"),
+        (waiting("WaitingForPredecessor"), None, 10, "Notice Starting"),
+        (waiting("WaitingForPredecessor"), None, 90, "Degraded SlowStart"),
         (waiting("ImagePullBackOff"), None, 0, "Degraded ErrImagePull"),
         (waiting("CreateContainerConfigError"), None, 0, "Degraded CreateContainerConfigError"),
         (after(&back_off, 1, "Error"), unready, 0, "Degraded ContainerCrashed"),

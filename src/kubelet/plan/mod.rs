@@ -104,6 +104,8 @@ pub struct PodWorkerState {
     pub pending_resize: Option<crate::plan::allocation::InsufficientResource>,
     /// Whether the pod needs a fencing lease and has none.
     pub lacks_lease: bool,
+    /// Set while the pod's sandbox must not start: a message that names the pod which must stop first.
+    pub predecessor: Option<String>,
     /// Set while the guard is terminating the pod: the time until its lease expires.
     pub lease_grace_left: Option<std::time::Duration>,
     /// IDs of the containers that existed when the pod lost its fencing lease. Their exit does not count as a crash.
@@ -294,7 +296,7 @@ fn plan_running_pod(inputs: &PlanInputs<'_>, pod: &core::Pod, plan: &mut PodSync
                 }
             }
         }
-        _ if inputs.worker_state.lacks_lease => {}
+        _ if inputs.worker_state.lacks_lease || inputs.worker_state.predecessor.is_some() => {}
         old => replace_sandbox(inputs, pod, old.copied(), plan),
     }
 }

@@ -43,7 +43,7 @@ pub fn is_static(pod: &core::Pod) -> bool {
 }
 
 /// Returns the UIDs of static pods whose manifest was removed or changed and that are still terminating.
-pub fn terminating_uids(store: &Store) -> Vec<String> {
+fn terminating_uids(store: &Store) -> Vec<String> {
     let current = store.objects_of(STATIC_PODS);
     let is_leaving = |uid: &&String| uid.ends_with(UID_SUFFIX) && current.iter().all(|pod| pod.uid != **uid);
     store.read_checkpoint(|checkpoint| checkpoint.pods.keys().filter(is_leaving).cloned().collect())

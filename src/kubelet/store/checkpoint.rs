@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::client::tokens::CachedToken;
 use crate::plan::StopProgress;
 use crate::store::history::RunHistory;
+use crate::store::leaving::LeavingPod;
 use crate::store::pod_failure::PodFailure;
 use crate::store::pull_records::ImagePullRecords;
 use crate::util::json_text::{self, JsonText};
@@ -207,6 +208,9 @@ pub struct KubeletCheckpoint {
     pub objects: Vec<CachedObject>,
     /// Persistent state of each pod, by UID.
     pub pods: BTreeMap<String, PodCheckpoint>,
+    /// The pods that must stop and may still run, by UID.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub leaving: BTreeMap<String, LeavingPod>,
     /// Records of the images that this kubelet has pulled.
     #[serde(default)]
     pub images: ImagePullRecords,

@@ -4,6 +4,7 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod history;
+pub(crate) mod leaving;
 pub(crate) mod pod_failure;
 pub(crate) mod pull_records;
 pub(crate) mod withheld;
@@ -44,6 +45,8 @@ pub struct Store {
     pub volumes_changed: Notify,
     /// Signalled after each assignment that has changed an object, and after each request to fail a pod.
     pub objects_changed: watch::Sender<()>,
+    /// Signalled when a pod is no longer leaving, so that its successor may start.
+    pub pod_left: watch::Sender<()>,
     /// The masters' time, by which the pods' tokens must be valid.
     pub master_clock: MasterClock,
     /// The pods that a node shutdown keeps stopped, by UID, each with the start and seconds of its grace period. It is
@@ -71,6 +74,8 @@ impl Store {
         max_pods: u32,
     ) -> Self {
         let objects = checkpoint.objects.drain(..).map(|object| (key(&object), object)).collect();
+        // Pods whose spec is not known are found again by their containers, if those still run.
+        checkpoint.leaving.retain(|_, pod| pod.held.is_some());
         let mut addresses = PodIpAllocator::default();
         for (uid, record) in &checkpoint.pods {
             if let Some(address) = record.address {
@@ -86,6 +91,7 @@ impl Store {
             pod_failed: Notify::new(),
             volumes_changed: Notify::new(),
             objects_changed: watch::Sender::new(()),
+            pod_left: watch::Sender::new(()),
             master_clock: MasterClock::default(),
             suspended: watch::Sender::default(),
             probe_metrics: ProbeMetricsRegistry::default(),

@@ -32,6 +32,8 @@ const NODE_RESIZE_ERROR: &str = "NodeResizeError";
 /// The conditions of a claim that end with its expansion.
 const RESIZE_CONDITIONS: [&str; 4] =
     ["ControllerResizeError", "FileSystemResizePending", NODE_RESIZE_ERROR, "Resizing"];
+/// The access modes from which a node learns whether a claim has a single writer.
+const ACCESS_MODES: [&str; 3] = ["ReadWriteOnce", "ReadWriteOncePod", "ReadWriteMany"];
 
 /// Caches the decoded PersistentVolumes of a node, each with its revision. `None` is a volume of no external driver.
 #[derive(Default)]
@@ -94,10 +96,12 @@ pub(super) fn claim_for_node(key: &Key, claim: &Record) -> Value {
         json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid, "controller": true})
     });
     let conditions = RESIZE_CONDITIONS.iter().filter(|kind| json::condition_status(&stored, kind) == "True");
+    let modes = json::items(&stored, "spec.accessModes");
+    let modes = ACCESS_MODES.iter().filter(|mode| modes.iter().any(|one| one == **mode));
     let mut reduced = json!({
         "metadata": {"name": key.name, "namespace": key.namespace, "uid": claim.header.uid,
             "ownerReferences": Vec::from_iter(owner)},
-        "spec": {"volumeName": storage::volume_of(claim).map(|volume| volume.name)},
+        "spec": {"accessModes": Vec::from_iter(modes), "volumeName": storage::volume_of(claim).map(|one| one.name)},
         "status": {"conditions": Vec::from_iter(conditions.map(|kind| json!({"type": kind, "status": "True"})))},
     });
     for map in ["capacity", "allocatedResources", "allocatedResourceStatuses"] {

@@ -2,7 +2,7 @@
 //!
 //! **Invariants:** assignments older than the last applied one are ignored. A pod that is not marked deleted is stopped
 //! only because an assignment removed it or a full assignment omits it. Containers of unknown pods are left alone until
-//! a full assignment has arrived.
+//! a full assignment has arrived. A pod is recorded as leaving before any pod of the same assignment starts.
 
 mod sync_loop;
 
@@ -19,18 +19,20 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use crate::node::ownership::NodeOwnership;
 use crate::plan::PodGoal;
-use crate::pod::static_pods;
 use crate::pod::worker::{DesiredState, PodWorkerContext, supervise};
 use crate::runtime::{self, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
 use crate::store::checkpoint::{CachedObject, STATIC_PODS};
-use crate::store::{Store, key};
+use crate::store::leaving::{Departure, LeavingPod};
+use crate::store::{Store, key, withheld};
 use crate::util::json_text::JsonText;
 pub use sync_loop::CHECKPOINT_START_DELAY;
 use sync_loop::SyncLoop;
 
-/// Grace period for an orphaned pod, in seconds, if the labels of its containers specify none.
-const ORPHAN_GRACE_SECONDS: i64 = 30;
+/// The shortest grace period of a deletion, in seconds. As in Kubernetes, a preStop hook gets it even if it is forced.
+const MIN_GRACE_SECONDS: i64 = 1;
+/// The limit of a grace period that leaves the pod its own.
+const NO_GRACE_LIMIT: i64 = i64::MAX;
 
 struct PodWorkerHandle {
     desired: watch::Sender<DesiredState>,
@@ -102,13 +104,22 @@ impl PodManager {
         alive: BTreeSet<String>,
         startup_delay: Duration,
     ) {
+        self.stop_removed_pods();
         self.start_workers(|uid| alive.contains(uid));
         self.set_static_pods(self.context.store.objects_of(STATIC_PODS));
-        for uid in static_pods::terminating_uids(&self.context.store) {
-            self.stop_orphan(&uid, ORPHAN_GRACE_SECONDS);
-        }
 
         SyncLoop::new(self, assignments, static_pods, startup_delay).run().await;
+    }
+
+    /// Continues to stop the pods that were removed before the kubelet restarted.
+    fn stop_removed_pods(&mut self) {
+        let removed = self.context.store.read_checkpoint(|checkpoint| {
+            let leaving = checkpoint.leaving.iter().filter(|(_, pod)| pod.held.is_some()).map(|(uid, _)| uid);
+            BTreeSet::from_iter(checkpoint.pods.keys().chain(leaving).cloned())
+        });
+        for uid in removed.difference(&self.assigned()) {
+            self.stop_orphan(uid, NO_GRACE_LIMIT);
+        }
     }
 
     /// Publishes the result of a check of the container runtime. Returns whether it differs from the last one.
@@ -144,10 +155,15 @@ impl PodManager {
 
     /// Starts workers for the pods of the current assignment whose UID matches `which`.
     fn start_workers(&mut self, which: impl Fn(&str) -> bool) {
-        for object in self.context.store.pods() {
-            if which(&object.uid) {
-                self.update_pod(&object);
-            }
+        let pods = self.context.store.pods();
+        self.update_pods(pods.iter().filter(|object| which(&object.uid)).collect());
+    }
+
+    /// Updates the deleted pods first, so that their successors find them leaving.
+    fn update_pods(&mut self, mut pods: Vec<&CachedObject>) {
+        pods.sort_by_cached_key(|object| object.metadata().deletion_timestamp.is_none());
+        for object in pods {
+            self.update_pod(object);
         }
     }
 
@@ -157,7 +173,7 @@ impl PodManager {
             self.context.store.objects_of(STATIC_PODS).iter().filter(|old| pods.iter().all(|new| new.uid != old.uid))
         {
             self.context.store.update_checkpoint(|_, objects| objects.remove(&key(old)));
-            self.remove_pod(old);
+            self.remove_pod(old, Departure::Deleted, &[]);
             self.context.store.objects_changed.send_replace(());
         }
         for pod in pods {
@@ -185,6 +201,9 @@ impl PodManager {
         if full {
             self.context.proxy.session_opened(assignment.revision);
         }
+        // After a start in a new epoch, the revision is 0 and the objects are those of the old one.
+        let (epoch, revision) = self.context.store.position();
+        let is_new_epoch = epoch < assignment.epoch || revision == 0;
         let was_awaited = self.context.store.read_checkpoint(|checkpoint| checkpoint.awaits_assignment);
         let (fresh, removed) = self.context.store.update_checkpoint(|checkpoint, objects| {
             // Only a restore from a snapshot can take the IPv6 range away.
@@ -202,19 +221,14 @@ impl PodManager {
         let mut namespaces = BTreeSet::new();
         for object in fresh.iter().chain(&removed) {
             let resource = object.resource.as_str();
-            if matches!(
-                resource,
-                "configmaps" | "secrets" | "persistentvolumeclaims" | crate::store::withheld::RESOURCE
-            ) {
+            if matches!(resource, "configmaps" | "secrets" | "persistentvolumeclaims" | withheld::RESOURCE) {
                 namespaces.insert(object.namespace.clone());
             }
         }
         for object in removed.iter().filter(|object| object.resource == "pods") {
-            self.remove_pod(object);
+            self.remove_pod(object, departure(object, is_new_epoch, &removed), &removed);
         }
-        for object in fresh.iter().filter(|object| object.resource == "pods") {
-            self.update_pod(object);
-        }
+        self.update_pods(fresh.iter().filter(|object| object.resource == "pods").collect());
         if fresh.iter().any(|object| object.resource == "persistentvolumes") {
             self.context.store.volumes_changed.notify_one();
         }
@@ -230,43 +244,60 @@ impl PodManager {
             self.objects_changed(Some(&namespaces));
         }
         if full {
-            self.stop_unassigned();
             self.needs_orphan_cleanup = true;
         }
         true
     }
 
-    /// Stops a pod. A quarantined one may have containers but no worker.
-    fn remove_pod(&mut self, pod: &CachedObject) {
-        self.unassign(&pod.uid);
-        let has_worker = self.workers.get(&pod.uid).is_some_and(|handle| !handle.task.is_finished());
-        if !has_worker && pod.is_quarantined() {
-            let grace_seconds = pod.metadata().deletion_grace_period_seconds.unwrap_or(ORPHAN_GRACE_SECONDS);
-            self.stop_orphan(&pod.uid, grace_seconds);
-        }
+    /// Stops a pod that is no longer assigned, or is quarantined. `removed` holds the objects that left with it.
+    fn remove_pod(&mut self, object: &CachedObject, departure: Departure, removed: &[CachedObject]) {
+        let leaving = match object.decode() {
+            Ok(pod) => LeavingPod::new(&pod, departure, &self.context.store, removed),
+            Err(_) => LeavingPod::unknown(&object.namespace, &object.name),
+        };
+        self.mark_leaving(&object.uid, leaving);
+        self.context.outbox.forget(&object.uid);
+
+        let limit = match departure {
+            Departure::ForceDeleted => MIN_GRACE_SECONDS,
+            Departure::Deleted | Departure::Lost => {
+                object.metadata().deletion_grace_period_seconds.unwrap_or(NO_GRACE_LIMIT)
+            }
+        };
+        let Some(handle) = self.workers.get_mut(&object.uid).filter(|handle| !handle.task.is_finished()) else {
+            return self.stop_orphan(&object.uid, limit);
+        };
+        let since = *handle.stopping.get_or_insert_with(Timestamp::now);
+        handle.desired.send_modify(|desired| {
+            let grace = match (desired.desired_state, &desired.pod) {
+                (PodGoal::Stop { grace_seconds, .. }, _) => grace_seconds,
+                (PodGoal::Run, Some(pod)) => roles::grace_seconds(pod),
+                (PodGoal::Run, None) => limit,
+            };
+            desired.desired_state = PodGoal::Stop { grace_seconds: grace.min(limit).max(MIN_GRACE_SECONDS), since };
+            desired.assigned = false;
+        });
     }
 
-    fn unassign(&mut self, uid: &str) {
-        self.context.outbox.forget(uid);
-        if let Some(handle) = self.workers.get_mut(uid) {
-            let since = *handle.stopping.get_or_insert_with(Timestamp::now);
-            handle.desired.send_modify(|desired| {
-                let grace = match (desired.desired_state, &desired.pod) {
-                    (PodGoal::Stop { grace_seconds, .. }, _) => grace_seconds,
-                    (PodGoal::Run, Some(pod)) => roles::grace_seconds(pod),
-                    (PodGoal::Run, None) => ORPHAN_GRACE_SECONDS,
-                };
-                desired.desired_state = PodGoal::Stop { grace_seconds: grace, since };
-                desired.assigned = false;
-            });
-        }
+    /// Records a pod as leaving, unless its worker has already seen it stop. The worker must be told afterwards.
+    fn mark_leaving(&self, uid: &str, pod: LeavingPod) {
+        let was_told = self.workers.get(uid).is_some_and(|one| one.stopping.is_some() && !one.task.is_finished());
+        self.context.store.update_checkpoint(|checkpoint, _| {
+            if !was_told || checkpoint.leaving.contains_key(uid) {
+                checkpoint.leaving.insert(uid.to_owned(), pod);
+            }
+        });
     }
 
     /// Passes the newest pod object to the pod's worker, starting the worker if needed.
     fn update_pod(&mut self, object: &CachedObject) {
+        let deleted = object.metadata().deletion_timestamp.is_some();
+        if !deleted {
+            self.context.store.clear_leaving(&object.uid);
+        }
         if object.is_quarantined() {
-            if object.metadata().deletion_timestamp.is_some() {
-                self.remove_pod(object);
+            if deleted {
+                self.remove_pod(object, Departure::Deleted, &[]);
             }
             return;
         }
@@ -288,13 +319,16 @@ impl PodManager {
         let ended =
             matches!(pod.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"));
         // Skip a pod that is being deleted: it may have been released already, and must not get a new checkpoint.
-        let deleted = pod.metadata.deletion_timestamp.is_some();
         if ended && !deleted && !self.context.store.pod_checkpoint(&object.uid).finished {
             let mut record = self.context.store.pod_checkpoint(&object.uid);
             record.finished = true;
             self.context.store.set_pod_checkpoint(&object.uid, record);
         }
+        if deleted {
+            self.mark_leaving(&object.uid, LeavingPod::new(&pod, Departure::Deleted, &self.context.store, &[]));
+        }
         let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or_else(|| roles::grace_seconds(&pod));
+        let grace = grace.max(MIN_GRACE_SECONDS);
         let earlier = self.workers.get(&object.uid).filter(|handle| !handle.task.is_finished());
         let stopping = deleted.then(|| earlier.and_then(|handle| handle.stopping).unwrap_or_else(Timestamp::now));
         let changed = earlier.is_none_or(|handle| !handle.has_same_config(&pod));
@@ -314,6 +348,8 @@ impl PodManager {
                     desired.generation = handle.desired.borrow().generation;
                 }
                 handle.stopping = stopping;
+                // The worker of an orphaned pod has none.
+                handle.namespace.clone_from(&object.namespace);
                 handle.desired.send_replace(desired);
             }
             None => self.spawn(&object.uid, &object.namespace, stopping, desired),
@@ -333,35 +369,23 @@ impl PodManager {
         self.context.store.pods().into_iter().map(|object| object.uid).collect()
     }
 
-    /// Stops the pods that a full assignment omits.
-    fn stop_unassigned(&mut self) {
-        let assigned = self.assigned();
-        let unassigned: Vec<String> = self.workers.keys().filter(|uid| !assigned.contains(*uid)).cloned().collect();
-        for uid in unassigned {
-            self.unassign(&uid);
-        }
-    }
-
     /// Stops pods that have containers, files or a checkpoint on this node, but neither an assignment nor a worker.
     fn stop_orphans(&mut self, containers: &[RuntimeContainer], uids_on_disk: Vec<String>) {
         let assigned = self.assigned();
-        let mut orphans: BTreeMap<String, i64> =
-            uids_on_disk.into_iter().map(|uid| (uid, ORPHAN_GRACE_SECONDS)).collect();
-        // A record holds an address even if the pod has neither files nor containers.
+        let mut orphans = BTreeSet::from_iter(uids_on_disk);
+        // A record holds an address or delays a successor even if the pod has neither files nor containers.
         self.context.store.read_checkpoint(|checkpoint| {
-            orphans.extend(checkpoint.pods.keys().map(|uid| (uid.clone(), ORPHAN_GRACE_SECONDS)))
+            orphans.extend(checkpoint.pods.keys().chain(checkpoint.leaving.keys()).cloned())
         });
-        for container in containers {
-            let grace = container.label(label::GRACE).parse().unwrap_or(ORPHAN_GRACE_SECONDS);
-            orphans.insert(container.label(label::POD_UID).to_owned(), grace);
-        }
-        orphans.retain(|uid, _| !assigned.contains(uid) && !self.workers.contains_key(uid));
-        for (uid, grace_seconds) in orphans {
+        orphans.extend(containers.iter().map(|container| container.label(label::POD_UID).to_owned()));
+        orphans.retain(|uid| !assigned.contains(uid) && !self.workers.contains_key(uid));
+        for uid in orphans {
             tracing::info!(pod = uid, "removing a pod that no master assigns to this node");
-            self.stop_orphan(&uid, grace_seconds);
+            self.stop_orphan(&uid, NO_GRACE_LIMIT);
         }
     }
 
+    /// Stops a pod from the labels of its containers, with its own grace period or `grace_seconds` if that is shorter.
     fn stop_orphan(&mut self, uid: &str, grace_seconds: i64) {
         let since = Timestamp::now();
         let order = PodGoal::Stop { grace_seconds, since };
@@ -374,6 +398,22 @@ impl PodManager {
         };
         self.spawn(uid, "", Some(since), desired);
     }
+}
+
+/// Returns why a pod has left the assignment, together with the objects in `removed`.
+///
+/// Within an epoch, the masters remove an unfinished pod only when its grace period is zero: by the user's choice, or
+/// because this node has reported its end. So the removal is all that a node needs to learn, however late.
+fn departure(pod: &CachedObject, is_new_epoch: bool, removed: &[CachedObject]) -> Departure {
+    if is_new_epoch {
+        return Departure::Lost;
+    }
+
+    // Any deletion removes a finished pod at once, and so it does a quarantined one, whose objects are withheld.
+    let is_withheld = removed.iter().any(|object| object.resource == withheld::RESOURCE && object.uid == pod.uid);
+    let Ok(core::Pod { status, .. }) = pod.decode() else { return Departure::Deleted };
+    let is_finished = matches!(status.and_then(|status| status.phase).as_deref(), Some("Succeeded" | "Failed"));
+    if is_withheld || is_finished { Departure::Deleted } else { Departure::ForceDeleted }
 }
 
 type ObjectsByKey = BTreeMap<(String, String, String), CachedObject>;
@@ -427,7 +467,10 @@ fn merge_assignment(objects: &mut ObjectsByKey, assignment: pb::Assignment) -> (
 }
 
 /// Reserves the IP addresses of running sandboxes before any new address is allocated. Returns the UIDs of their pods.
+///
+/// A running pod that the checkpoint lacks counts as leaving until it is assigned or has stopped.
 pub fn adopt(store: &Store, containers: &[RuntimeContainer]) -> BTreeSet<String> {
+    let assigned = BTreeSet::from_iter(store.pods().into_iter().map(|object| object.uid));
     let mut alive = BTreeSet::new();
     for sandbox in containers.iter().filter(|container| container.is_sandbox()) {
         let uid = sandbox.label(label::POD_UID);
@@ -437,6 +480,12 @@ pub fn adopt(store: &Store, containers: &[RuntimeContainer]) -> BTreeSet<String>
         }
         if let Ok(address) = sandbox.label(label::ADDRESS).parse::<Ipv4Addr>() {
             store.reserve_address(uid, address);
+        }
+        if !assigned.contains(uid) {
+            let unknown = LeavingPod::unknown(sandbox.label(label::POD_NAMESPACE), sandbox.label(label::POD_NAME));
+            store.update_checkpoint(|checkpoint, _| {
+                checkpoint.leaving.entry(uid.to_owned()).or_insert(unknown);
+            });
         }
         alive.insert(uid.to_owned());
     }

@@ -8,7 +8,7 @@ use super::{PodStatusInputs, whole_seconds};
 use crate::plan::{self, ImagePullState, PodGoal};
 use crate::runtime::{ContainerRole, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
-use crate::store::history;
+use crate::store::{history, leaving};
 
 /// Maximum total size of the termination messages in a pod's status, in bytes, shared equally between its containers.
 const MAX_POD_MESSAGE_BYTES: usize = 12 * 1024;
@@ -138,8 +138,12 @@ fn default_waiting_reason(inputs: &PodStatusInputs<'_>) -> &'static str {
     if roles::init_containers(inputs.pod).is_empty() { "ContainerCreating" } else { "PodInitializing" }
 }
 
-/// Returns the waiting reason and message if a missing lease, a failed pull or a failed start blocks the container.
+/// Returns the waiting reason and message if another pod, a missing lease, or a failed pull or start blocks the
+/// container.
 fn waiting(inputs: &PodStatusInputs<'_>, desired: &core::Container) -> Option<(String, String)> {
+    if let Some(message) = &inputs.worker_state.predecessor {
+        return Some((leaving::WAITING_REASON.to_owned(), message.clone()));
+    }
     if inputs.worker_state.lacks_lease {
         let (reason, message) = crate::fencing::lease::WAITING_FOR_LEASE;
         return Some((reason.to_owned(), message.to_owned()));

@@ -9,12 +9,14 @@ use k8s_openapi::api::core::v1 as core;
 use super::PodWorker;
 use crate::eviction::pressure;
 use crate::fencing::lease::{self, FencingLeaseError};
+use crate::plan::PodGoal;
 use crate::plan::allocation::PodResourceAllocation;
 use crate::pod::admission::{self, PodAdmitResult};
 use crate::pod::static_pods;
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, security};
 use crate::store::checkpoint::FitResult;
+use crate::store::leaving::WAITING_REASON;
 use crate::store::pod_failure::PodFailure;
 
 /// Interval at which a deferred resize or a delayed rejection is checked again.
@@ -95,6 +97,19 @@ impl PodWorker {
             self.mark_failed(pod, failure);
         }
         None
+    }
+
+    /// Finds the leaving pod for which a pod without running containers must wait.
+    pub(super) fn sync_predecessor(&mut self, pod: &core::Pod, goal: PodGoal, containers: &[RuntimeContainer]) {
+        let is_running = containers.iter().any(|one| one.state == RuntimeContainerState::Running);
+        let is_starting = goal == PodGoal::Run && !self.state.finished && !is_running;
+        let predecessor = if is_starting { self.context.store.predecessor(pod) } else { None };
+        if predecessor != self.state.predecessor
+            && let Some(message) = &predecessor
+        {
+            self.context.recorder.record_pod_event(pod, None, "Normal", WAITING_REASON, message);
+        }
+        self.state.predecessor = predecessor;
     }
 
     fn report_wait(&mut self, pod: &core::Pod, message: &str) {

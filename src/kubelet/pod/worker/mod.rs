@@ -66,6 +66,22 @@ pub struct DesiredState {
     pub generation: u64,
 }
 
+impl DesiredState {
+    /// Returns the goal. The grace period of an orphaned pod is at most its own, which its containers' labels hold.
+    fn goal(&self, containers: &[RuntimeContainer]) -> PodGoal {
+        let mut goal = self.desired_state;
+        if self.pod.is_none()
+            && let PodGoal::Stop { grace_seconds, .. } = &mut goal
+        {
+            let own = containers.iter().find_map(|container| container.label(label::GRACE).parse().ok());
+            *grace_seconds = own.unwrap_or(ORPHAN_GRACE_SECONDS).min(*grace_seconds);
+        }
+        goal
+    }
+}
+
+/// Grace period for an orphaned pod, in seconds, if the labels of its containers specify none.
+const ORPHAN_GRACE_SECONDS: i64 = 30;
 /// Retry delay after a container runtime error, or after a failed action that has no back-off of its own.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time for which a worker waits for a further update of a pod whose image has changed. A client's next write would
@@ -174,6 +190,7 @@ impl PodWorker {
         let mut previous: Option<Arc<core::Pod>> = None;
         let mut master_clock_jumps = self.context.store.master_clock.jumps();
         let mut suspensions = self.context.store.suspended.subscribe();
+        let mut departures = self.context.store.pod_left.subscribe();
         loop {
             let desired = self.desired.borrow_and_update().clone();
             let pods = std::mem::replace(&mut previous, desired.pod.clone()).zip(desired.pod.as_ref());
@@ -196,9 +213,14 @@ impl PodWorker {
             }
             let has_lease = self.context.leases.until_termination(&self.uid).is_some();
             let wait = if self.released { None } else { Box::pin(self.sync_pod_timed(&desired)).await };
-            // Exit at once: a static pod may return with the same UID, and then needs a new worker.
-            if self.released && !desired.assigned {
-                return;
+            if self.released {
+                // Read first, because the manager marks a pod as leaving before it unassigns it.
+                let is_assigned = self.desired.borrow().assigned;
+                self.context.store.clear_leaving(&self.uid);
+                // Exit at once: a static pod may return with the same UID, and then needs a new worker.
+                if !is_assigned {
+                    return;
+                }
             }
             let wait = if self.released { None } else { wait.into_iter().chain(self.renew_tokens(&desired)).min() };
             let sleep = async {
@@ -213,6 +235,7 @@ impl PodWorker {
                 () = sleep => {}
                 () = self.wake.notified() => {}
                 Ok(()) = suspensions.changed() => {}
+                Ok(()) = departures.changed(), if self.state.predecessor.is_some() => {}
                 () = self.context.leases.wait_for_lease(&self.uid, !has_lease), if self.guarded => {}
                 changed = self.desired.changed() => {
                     // The kubelet is stopping. Containers keep running.
@@ -310,6 +333,7 @@ impl PodWorker {
             {
                 return Some(requeue_after);
             }
+            self.sync_predecessor(pod, desired.desired_state, &containers);
             self.sync_fencing_lease(pod, &containers).await;
             Box::pin(self.sync_mounts(pod, desired.desired_state, &containers)).await;
         }
@@ -317,7 +341,7 @@ impl PodWorker {
         let start_time = self.start_time(desired.pod.as_deref());
         let plan = plan::compute_pod_actions(&PlanInputs {
             pod: desired.pod.as_deref(),
-            desired_state: self.timers.goal(desired.desired_state, clock),
+            desired_state: self.timers.goal(desired.goal(&containers), clock),
             containers: &containers,
             worker_state: &self.state,
             start_time: self.timers.start_time(start_time, clock),
@@ -337,6 +361,11 @@ impl PodWorker {
             tracing::warn!(pod = %self.uid, %error, "failed to complete the pod's NFS writes; retrying");
             self.save_checkpoint();
             return Some(RETRY_DELAY);
+        }
+        // A successor need not wait for the removal of volumes, which may depend on a driver that is itself waiting.
+        let has_exited = containers.iter().all(|one| one.state == RuntimeContainerState::Exited);
+        if desired.desired_state != PodGoal::Run && has_exited {
+            self.context.store.clear_leaving(&self.uid);
         }
         // After the containers of a terminating pod are removed, keep the last status, which shows how they exited.
         let is_status_final =

@@ -260,3 +260,27 @@ async fn a_node_with_a_new_pod_does_not_wait_for_other_reconnecting_nodes() {
         kubelet.until(|kubelet| kubelet.has("pods/web")).await;
     }
 }
+
+/// A node takes the removal of an unfinished pod for a forced deletion.
+#[tokio::test(start_paused = true)]
+async fn a_pod_stays_assigned_during_its_grace_period_even_beyond_the_budget() {
+    let terminating = (0..30).map(|at| {
+        let mut pod = pod("tenant", &format!("p{at}"), "Running");
+        pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        pod["metadata"]["deletionGracePeriodSeconds"] = json!(300);
+        let mut command = put("pods", &pod);
+        if let Some(state::op::OpKind::Put(put)) = &mut command.ops[0].kind {
+            put.body = [&put.body[..], &vec![b' '; MEGABYTE]].concat().into();
+        }
+        command
+    });
+    let waiting = put("pods", &pod("tenant", "waiting", "Pending"));
+    let mut node = AssignmentTestKubelet::connect(terminating.chain([waiting])).await;
+    node.until(|_| true).await;
+    assert_eq!((node.count("pods/"), node.has("pods/waiting")), (30, false));
+
+    let ops = vec![StoreTransactionOp::delete(Key::new("", "pods", "tenant", "p0"))];
+    node.write(Command { ops, ..Command::default() }).await;
+    node.until(|node| !node.has("pods/p0")).await;
+    assert_eq!(node.count("pods/"), 29);
+}

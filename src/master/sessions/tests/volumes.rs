@@ -156,3 +156,23 @@ async fn only_the_node_of_a_volume_reports_its_creation() {
         assert_eq!(volume["metadata"]["annotations"][VOLUME_CREATED] == "true", code == 200);
     }
 }
+
+#[test]
+fn a_node_learns_whether_a_claim_has_a_single_writer() {
+    use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+    use objects::sharing::SharingMode;
+
+    let mut state = cluster();
+    let key = Key::new("", "persistentvolumeclaims", "tenant", "data");
+    for (modes, expected) in [
+        (json!(["ReadWriteOncePod"]), SharingMode::OnePod),
+        (json!(["ReadWriteOnce", "ReadOnlyMany"]), SharingMode::OneNode),
+        (json!(["ReadWriteOnce", "ReadWriteMany"]), SharingMode::Any),
+    ] {
+        let metadata = json!({"name": "data", "namespace": "tenant", "uid": "claim"});
+        store(&mut state, "persistentvolumeclaims", &json!({"metadata": metadata, "spec": {"accessModes": modes}}));
+        let sent = crate::sessions::volumes::claim_for_node(&key, state.get(&key).expect("stored"));
+        let sent: PersistentVolumeClaim = serde_json::from_value(sent).expect("a claim");
+        assert_eq!(SharingMode::from_claim(&sent), expected);
+    }
+}

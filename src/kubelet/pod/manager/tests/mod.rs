@@ -26,6 +26,7 @@ mod history;
 mod images;
 mod lifecycle;
 mod power_cut;
+mod predecessors;
 mod pressure;
 mod secrets;
 mod shutdown;
