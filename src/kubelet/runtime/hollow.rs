@@ -3,7 +3,7 @@
 //!
 //! Containers run until they are signalled or a test calls `exit_container`. The command `cat` echoes its input, `true`
 //! succeeds at once and `false` fails. Every port echoes what it receives, and one port is reachable only on the pod's
-//! loopback interface. An init container exits at once unless it runs `cat`.
+//! loopback interface. An init container exits at once unless it runs `cat`. See also [`LINGER`] and [`IS_READY`].
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -41,6 +41,10 @@ pub static PROFILE: ContainerRuntimeConventions = ContainerRuntimeConventions {
 const ECHO_BUFFER_BYTES: usize = 64 * 1024;
 /// The port of a hollow pod that is reachable only on its loopback interface.
 pub const PRIVATE_PORT: u16 = 1;
+/// The program that ignores all signals but SIGKILL. Its test ends it; see [`HollowRuntime::stopping_since`].
+pub const LINGER: &str = "linger";
+/// The probe command that fails in a container until [`HollowRuntime::set_ready`] has been called for it.
+pub const IS_READY: &str = "is-ready";
 
 /// What containers use of their machine.
 #[derive(Clone, Copy, Debug, Default)]
@@ -60,6 +64,9 @@ struct HollowContainer {
     secondary_address: Option<Ipv6Addr>,
     sandbox_id: Option<String>,
     command: Vec<String>,
+    /// The time of the first signal that it has ignored.
+    stopping_since: Option<Timestamp>,
+    is_ready: bool,
 }
 
 impl HollowContainer {
@@ -295,6 +302,18 @@ impl HollowRuntime {
         let _ = self.events.send(event);
     }
 
+    /// Returns when a container that runs [`LINGER`] was first asked to stop.
+    pub fn stopping_since(&self, id: &str) -> Option<Timestamp> {
+        self.lock().containers.get(id)?.stopping_since
+    }
+
+    /// Makes [`IS_READY`] succeed in a container.
+    pub fn set_ready(&self, id: &str) {
+        if let Some(entry) = self.lock().containers.get_mut(id) {
+            entry.is_ready = true;
+        }
+    }
+
     /// Returns the running containers, even while the runtime hangs.
     pub fn all_running(&self) -> Vec<RuntimeContainer> {
         self.lock()
@@ -349,7 +368,16 @@ impl HollowRuntime {
         let command = [spec.entrypoint.clone(), spec.args.clone()].into_iter().flatten().flatten().collect();
         let pod_uid = container.label(label::POD_UID).to_owned();
         let sandbox_id = spec.sandbox_id.clone();
-        let entry = HollowContainer { container, pod_uid, network, secondary_address: None, sandbox_id, command };
+        let entry = HollowContainer {
+            container,
+            pod_uid,
+            network,
+            secondary_address: None,
+            sandbox_id,
+            command,
+            stopping_since: None,
+            is_ready: false,
+        };
         state.containers.insert(id.clone(), entry);
         Ok(id)
     }
@@ -539,6 +567,13 @@ impl RuntimeService for HollowRuntime {
     }
 
     async fn signal_container(&self, id: &str, signal: &str) -> Result<()> {
+        if signal != "SIGKILL"
+            && let Some(entry) = self.lock().containers.get_mut(id)
+            && entry.command == [LINGER]
+        {
+            entry.stopping_since.get_or_insert_with(Timestamp::now);
+            return Ok(());
+        }
         self.exit_container(id, if signal == "SIGKILL" { 137 } else { 0 });
         Ok(())
     }
@@ -555,6 +590,10 @@ impl RuntimeService for HollowRuntime {
         self.running(id)?;
         if let Some(error) = missing_program(command) {
             return Err(Error::Rejected(error));
+        }
+        if command == [IS_READY] {
+            let is_ready = self.lock().containers.get(id).is_some_and(|entry| entry.is_ready);
+            return Ok(ExecResult { code: i64::from(!is_ready), output: String::new() });
         }
         Ok(ExecResult { code: i64::from(code(command)), output: String::new() })
     }
