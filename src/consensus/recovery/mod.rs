@@ -67,7 +67,11 @@ pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> 
     })
 }
 
-fn read_offline_state_from(
+/// Like [`read_offline_state`], on any storage.
+///
+/// # Errors
+/// The same.
+pub fn read_offline_state_from(
     storage: &dyn StorageBackend,
     data_dir: &Path,
     cluster_id: &str,
@@ -157,7 +161,11 @@ pub fn start_new_epoch(
     start_new_epoch_on(RocksDbBackend::new(), data_dir, cluster_id, member, state, beginning, commands)
 }
 
-fn start_new_epoch_on(
+/// Like [`start_new_epoch`], on any storage.
+///
+/// # Errors
+/// The same.
+pub fn start_new_epoch_on(
     storage: Arc<dyn StorageBackend>,
     data_dir: &Path,
     cluster_id: &str,
