@@ -128,6 +128,7 @@ pub(crate) fn node_config(
         handles_shutdown: true,
         interrupted: Default::default(),
         restart: Default::default(),
+        pod_tester: Default::default(),
         disk: Default::default(),
         is_installed: false,
         started: Default::default(),

@@ -96,8 +96,8 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
 
     let mut follower = Follower::new(data_dir, installation, flags, &settings, &master_health, &link.problems);
     let restart = kubelet::RestartNotifier::default();
-    let agent =
-        LocalMachineAgent::start(data_dir, &installation.cluster_id, &follower, commit, &link, &restart, &tasks);
+    let agent = LocalMachineAgent::start(data_dir, installation, &follower, commit, &link, &restart, &tasks);
+    let pod_tester = agent.pod_tester();
     let retry = agent.restart_request();
     follow_settings_trial(&tasks, data_dir, trial, &retry);
     let agent: Arc<dyn rpc::machine::MachineAgent> = Arc::new(agent);
@@ -136,6 +136,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
             policy: follower.policy.clone(),
             cluster_settings: follower.from_session.clone(),
             restart: restart.clone(),
+            pod_tester,
             is_installed: notifier.is_some(),
             disk,
             ..node_config(data_dir, installation, role, &settings)

@@ -28,6 +28,7 @@ use crate::network::bridge_manager::{PodBridge, PodBridgeError};
 use crate::network::proxy::ProxyClient;
 use crate::pod::worker::PodWorkerContext;
 use crate::runtime::{ContainerRuntimeServices, short_hash};
+use crate::spec::podspec::TEST_UID_PREFIX;
 use crate::stats::disk_usage::DiskUsageMeter;
 use crate::stats::endpoint::StatsSources;
 use crate::store::Store;
@@ -158,6 +159,7 @@ impl Components {
             tokens,
             host,
             name_prefix,
+            test_pod_uid: format!("{TEST_UID_PREFIX}{:016x}", rand::random::<u64>()),
         });
         Self { workers, storage, garbage_collector, eviction, csi, disks, host_ips, shutting_down }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::client::pod_test::PodTester;
 use crate::client::restart_announcement::RestartNotifier;
 
 /// Default minimum of free disk space, as in the kubelet.
@@ -71,6 +72,8 @@ pub struct Config {
     pub interrupted: std::sync::Arc<tokio::sync::Notify>,
     /// Lets the caller announce a restart before it stops the kubelet.
     pub restart: RestartNotifier,
+    /// Lets the caller ask for a test pod.
+    pub pod_tester: PodTester,
     /// The monitor of the file system of `data_dir`, which the roles of one machine share.
     pub disk: base::disk_latency::SyncMonitor,
     /// Whether the node is the machine's service. Only such a node gives advice on the runtime's configuration.

@@ -47,6 +47,7 @@ mod tests;
 pub mod util;
 mod volumes;
 
+pub use client::pod_test::PodTester;
 pub use client::restart_announcement::RestartNotifier;
 pub use client::uplink::{ConnectError, IncomingMasterMessages, MasterConnector};
 pub use config::{

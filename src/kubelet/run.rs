@@ -33,7 +33,7 @@ use crate::node::{self, MachineInfo};
 use crate::plugins::watcher;
 use crate::pod::manager::{CHECKPOINT_START_DELAY, PodManager, adopt};
 use crate::pod::worker::PodWorkerContext;
-use crate::pod::{checkpoint_writer, quarantine, static_pods};
+use crate::pod::{checkpoint_writer, quarantine, static_pods, test_pod};
 use crate::runtime;
 use crate::session::{self, KubeletSession};
 use crate::stats::server::ApiListener;
@@ -380,6 +380,10 @@ impl Kubelet {
         let store = workers.store.clone();
         let problems = self.problems.clone();
         tasks.restarting("pod-quarantine", move || quarantine::report(store.clone(), problems.clone()));
+
+        let context = workers.clone();
+        let tester = self.config.pod_tester.clone();
+        tasks.restarting("test-pod", move || test_pod::run(context.clone(), tester.clone()));
 
         let bridge = PodBridgeManager {
             network: workers.network.clone(),

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use base::task::{self, Supervisor};
 use futures::StreamExt;
-use kubelet::RestartNotifier;
+use kubelet::{PodTester, RestartNotifier};
 use parking_lot::Mutex;
 use rpc::link::{DataplaneHealth, ProxyLink};
 use rpc::machine::{ByteStream, FileStream, MachineAgent, MachineError, MachineErrorKind, VersionInfo};
@@ -27,6 +27,7 @@ use super::host::{SystemdHost, UpgradeHost};
 use super::settings_trial;
 use super::staging::{self, Staging};
 use crate::error::{Error, ErrorContextExt};
+use crate::installation::Installation;
 use crate::settings::ResolvedSettings;
 use crate::settings::live::{Follower, Report};
 use crate::systemd;
@@ -108,6 +109,7 @@ pub(super) struct AgentContext {
     /// The installed binary, or the reason why this installation can never be upgraded.
     pub binary: Result<InstalledBinary, MachineError>,
     pub dataplane: watch::Receiver<DataplaneHealth>,
+    pub is_node: bool,
 }
 
 /// The agent of this machine.
@@ -128,6 +130,7 @@ struct AgentState {
     /// The time at which this process started a reboot.
     rebooting_since: Mutex<Option<Instant>>,
     restart_request: CancellationToken,
+    pod_tester: PodTester,
 }
 
 /// Finds the binary that the unit of this data directory runs. Blocks.
@@ -144,7 +147,7 @@ impl LocalMachineAgent {
     /// tells `restart` so until it is. Blocks briefly.
     pub fn start(
         data_dir: &Path,
-        cluster_id: &str,
+        installation: &Installation,
         settings: &Follower,
         commit: &str,
         link: &ProxyLink,
@@ -155,12 +158,13 @@ impl LocalMachineAgent {
         let agent = Self::new(AgentContext {
             binary: find_binary(&data_dir),
             data_dir,
-            cluster_id: cluster_id.to_owned(),
+            cluster_id: installation.cluster_id.clone(),
             build: VersionInfo::local(env!("CARGO_PKG_VERSION"), commit, state::VERSION),
             settings: settings.started().clone(),
             settings_report: settings.report.clone(),
             host: Arc::new(SystemdHost),
             dataplane: link.dataplane.subscribe(),
+            is_node: installation.node.is_some(),
         });
         if let Err(error) = remove_file(&agent.0.directory.file(INCOMING)) {
             tracing::warn!(error = base::error::chain(&error), "failed to remove an incomplete binary");
@@ -186,7 +190,7 @@ impl LocalMachineAgent {
         let started = Instant::now();
         let is_main_process = OnceLock::new();
         let staging = tokio::sync::Mutex::new(());
-        Self(Arc::new(AgentState {
+        let state = AgentState {
             context,
             directory,
             started,
@@ -195,7 +199,18 @@ impl LocalMachineAgent {
             staging,
             rebooting_since: Mutex::default(),
             restart_request: CancellationToken::new(),
-        }))
+            pod_tester: PodTester::default(),
+        };
+        // An unreadable record is reported by `describe`.
+        if matches!(state.step(), Ok(Some(Step::Install | Step::Verify))) {
+            state.test_pod();
+        }
+        Self(Arc::new(state))
+    }
+
+    /// Returns the handle through which the agent asks this machine's kubelet for test pods.
+    pub fn pod_tester(&self) -> PodTester {
+        self.0.pod_tester.clone()
     }
 
     /// Returns the token whose cancellation asks this process to execute itself again.
@@ -244,6 +259,12 @@ impl LocalMachineAgent {
 impl AgentState {
     fn step(&self) -> Result<Option<Step>, Error> {
         Ok(self.directory.load()?.attempt.map(|attempt| attempt.step))
+    }
+
+    fn test_pod(&self) {
+        if self.context.is_node {
+            self.pod_tester.request();
+        }
     }
 
     /// Returns the installed binary, or a `Rejected` error with the reason why it cannot be upgraded now.
@@ -351,6 +372,7 @@ impl AgentState {
             program: binary.map(|binary| binary.path.display().to_string()).unwrap_or_default(),
             instance: self.instance,
             boot: if self.may_reboot()? { context.host.boot()? } else { String::new() },
+            pod_test: self.pod_tester.result(),
             settings: context.settings_report.current(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         })
@@ -388,6 +410,10 @@ impl MachineAgent for LocalMachineAgent {
             Some(blocker) if !request.for_distribution => return Err(blocker),
             blocker => blocker.is_none(),
         };
+        if !request.for_distribution {
+            // The leader compares the new binary's result with this one.
+            self.0.test_pod();
+        }
         // The task outlives a cancelled call in order to clean up.
         let state = self.0.clone();
         let cancelled = CancellationToken::new();

@@ -188,6 +188,7 @@ struct TestMachine {
     host: Arc<FakeHost>,
     directory: UpgradeDirectory,
     dataplane: watch::Sender<DataplaneHealth>,
+    is_node: bool,
 }
 
 impl TestMachine {
@@ -197,7 +198,8 @@ impl TestMachine {
         fs::write(&program, binary("old")).expect("written");
         let state = Mutex::new(FakeHostState { running: "old".into(), ..Default::default() });
         let directory = UpgradeDirectory::beside(&program);
-        Self { root, host: Arc::new(FakeHost { program, state }), directory, dataplane: Default::default() }
+        let host = Arc::new(FakeHost { program, state });
+        Self { root, host, directory, dataplane: Default::default(), is_node: true }
     }
 
     /// Returns the agent of a process that starts now.
@@ -212,6 +214,7 @@ impl TestMachine {
             host: self.host.clone(),
             binary: InstalledBinary::open(self.host.program.clone()).map_err(Into::into),
             dataplane: self.dataplane.subscribe(),
+            is_node: self.is_node,
         })
     }
 
@@ -367,6 +370,25 @@ async fn only_the_new_binary_with_a_working_dataplane_is_confirmed() {
     let attempt = machine.attempt().await;
     assert!(attempt.phase() == Phase::RolledBack && attempt.failure.contains("dataplane"), "{attempt:?}");
     assert_eq!(attempt.log, ["hactl hangs"]);
+}
+
+#[tokio::test]
+async fn a_node_runs_a_test_pod_with_the_old_and_with_the_unconfirmed_binary() {
+    let is_testing = async |agent: &RemoteMachineAgent| agent.describe().await.expect("described").pod_test.is_some();
+    for is_node in [true, false] {
+        let machine = TestMachine { is_node, ..TestMachine::new() };
+        let old = machine.agent();
+        stage(&old, &binary("good"), true).await.expect("uploaded");
+        assert!(!is_testing(&old).await, "an upload starts no upgrade");
+        stage(&old, &binary("good"), false).await.expect("staged");
+        assert_eq!(is_testing(&old).await, is_node);
+
+        machine.activate("good").await;
+        machine.start_new_binary();
+        assert_eq!(is_testing(&machine.agent()).await, is_node);
+        machine.run_watchdog(None);
+        assert!(!is_testing(&machine.agent()).await, "a confirmed binary has nothing to prove");
+    }
 }
 
 #[tokio::test]

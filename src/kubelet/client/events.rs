@@ -37,6 +37,7 @@ struct EventRecorderState {
     events: BTreeMap<String, AggregatedEvent>,
     /// Rate limit of each pod: the remaining burst and the time of the last refill.
     budgets: BTreeMap<String, (u32, Timestamp)>,
+    test_pod_warning: Option<String>,
 }
 
 /// Aggregates and rate limits the kubelet's Events, and queues them for the masters.
@@ -54,6 +55,13 @@ impl EventRecorder {
 
     /// Records an Event about a pod, or about one of its containers. `kind` is `Normal` or `Warning`.
     pub fn record_pod_event(&self, pod: &core::Pod, container: Option<&str>, kind: &str, reason: &str, message: &str) {
+        if podspec::is_test(pod) {
+            if kind == "Warning" {
+                self.state.lock().test_pod_warning = Some(format!("{reason}: {message}"));
+            }
+            return;
+        }
+
         let mut object = json!({
             "apiVersion": "v1",
             "kind": "Pod",
@@ -70,6 +78,11 @@ impl EventRecorder {
             object["fieldPath"] = json!(format!("spec.{list}{{{container}}}"));
         }
         self.record(object, podspec::namespace(pod), podspec::name(pod), kind, reason, message);
+    }
+
+    /// Returns the newest warning about the test pod since the last call. Its Events are not sent to the masters.
+    pub fn take_test_pod_warning(&self) -> Option<String> {
+        self.state.lock().test_pod_warning.take()
     }
 
     /// Records an Event about this Node. `kind` is `Normal` or `Warning`.

@@ -16,6 +16,14 @@ const MAX_CPU_MILLIS: i64 = 100_000_000;
 /// The share of the node's threads that one pod may use.
 const POD_THREADS_PERCENT: u64 = 50;
 
+/// The beginning of the UID of a pod that the kubelet runs as a test. The masters do not know such a pod.
+pub const TEST_UID_PREFIX: &str = "test-pod-";
+
+/// Returns whether the kubelet runs this pod as a test.
+pub fn is_test(pod: &core::Pod) -> bool {
+    uid(pod).starts_with(TEST_UID_PREFIX)
+}
+
 /// Returns the pod as a JSON object whose only field is `spec`.
 pub fn to_json(pod: &core::Pod) -> Value {
     let spec = pod.spec.as_ref().map_or(Value::Null, core::PodSpec::to_json);

@@ -365,8 +365,10 @@ impl PodManager {
         self.workers.insert(uid.to_owned(), handle);
     }
 
+    /// Returns the UIDs of the pods that are not orphans. The test pod has a worker of its own.
     fn assigned(&self) -> BTreeSet<String> {
-        self.context.store.pods().into_iter().map(|object| object.uid).collect()
+        let pods = self.context.store.pods().into_iter().map(|object| object.uid);
+        pods.chain([self.context.test_pod_uid.clone()]).collect()
     }
 
     /// Stops pods that have containers, files or a checkpoint on this node, but neither an assignment nor a worker.

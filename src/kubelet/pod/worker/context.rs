@@ -76,6 +76,8 @@ pub struct PodWorkerContext {
     pub admissions: Mutex<RejectionBackoff>,
     /// Short hash of cluster ID and node UID that prefixes container names.
     pub name_prefix: String,
+    /// The UID of this process's test pods.
+    pub test_pod_uid: String,
     /// Selects the work that is done for each pod.
     pub options: Options,
 }

@@ -211,7 +211,7 @@ impl PodWorker {
             Some((_, at)) => now.duration_since(*at).as_secs().abs() >= RESEND_SECONDS && !has_status(pod, &status),
             None => !has_status(pod, &status),
         };
-        if !due {
+        if !due || podspec::is_test(pod) {
             return;
         }
         let Ok(json) = serde_json::to_vec(&status) else { return };
