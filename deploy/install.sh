@@ -293,7 +293,8 @@ install_hactl() {
     ! is_packaged || refuse "hactl is installed as a package, which $program would hide. Install the new .deb instead, or" \
         "first run \`apt-get remove hactl\`"
     if is_run_by_unit && systemctl --quiet is-active hactl-upgrade.service; then
-        refuse "\`hactl cluster upgrade\` is upgrading this machine; try again when it has ended"
+        refuse "\`hactl cluster upgrade\` is upgrading this machine; try again when it has ended. If the masters cannot" \
+            "end it, first run \`systemctl stop hactl-upgrade\`"
     fi
     # Beside the target, because a rename works only within one file system, and /tmp may forbid running programs.
     if ! mkdir -p "$prefix/bin" || ! work=$(mktemp -d "$prefix/bin/.hactl-install.XXXXXX"); then

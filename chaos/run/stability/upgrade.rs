@@ -128,10 +128,20 @@ async fn checksum(cluster: &StabilityTestCluster, name: &str) -> Result<String> 
     Ok(cluster.lab.workstation(&script).await?.trim().to_owned())
 }
 
-/// Waits until an upgrade can start, and returns the masters in the order of the plan. The last one is the leader.
+/// Waits until a dry run succeeds with an output that is `wanted`, and returns that.
+async fn wait_for_plan(cluster: &StabilityTestCluster, what: &str, wanted: impl Fn(&str) -> bool) -> Result<String> {
+    let dry_run = async || {
+        let plan = UpgradeCommand::spawn(cluster, &format!("--to {NEW} --dry-run"))?.expect_success().await?;
+        ensure!(wanted(&plan), "the plan is: {plan}");
+        Ok(plan)
+    };
+    eventually(what, dry_run).await
+}
+
+/// Waits until all machines are healthy, and returns the masters in the order of the plan. The last one is the leader.
 async fn planned_masters(cluster: &StabilityTestCluster) -> Result<Vec<String>> {
-    let dry_run = async || UpgradeCommand::spawn(cluster, &format!("--to {NEW} --dry-run"))?.expect_success().await;
-    let plan = eventually("the plan has no errors", dry_run).await?;
+    let is_healthy = |plan: &str| !plan.contains("is not upgraded") && !plan.contains("need not be healthy");
+    let plan = wait_for_plan(cluster, "the plan has only healthy machines", is_healthy).await?;
     let names = plan.lines().filter_map(|row| row.split(' ').next());
     Ok(names.filter(|name| MACHINES.contains(name)).map(str::to_owned).collect())
 }
@@ -144,9 +154,7 @@ async fn full_disk(cluster: &StabilityTestCluster) -> Result<()> {
                   cp /usr/local/bin/hactl /run/full && mount --bind /run/full /usr/local/bin && \
                   systemctl restart hactl";
     lab.shell(SPARE_NODE, shrink).await?;
-    let texts = ["the upgrade cannot start", "MiB of disk space"];
-    let refuse = async || UpgradeCommand::spawn(cluster, &flags)?.expect_failure(&texts).await;
-    eventually("the plan names the full disk", refuse).await?;
+    wait_for_plan(cluster, "the plan names the full disk", |plan| plan.contains("MiB of disk space")).await?;
     lab.shell(SPARE_NODE, "umount -l /usr/local/bin && systemctl restart hactl").await?;
     planned_masters(cluster).await?;
 
@@ -164,8 +172,8 @@ async fn unplugged(cluster: &StabilityTestCluster) -> Result<()> {
     command.read_until("The upgrade has started").await?;
     cluster.lab.inject(SPARE_NODE, lab::Fault::Unplug).await?;
     command.expect_failure(&["error: the upgrade"]).await?;
-    let again = UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?;
-    again.expect_failure(&["the upgrade cannot start", &format!("--skip {SPARE_NODE}")]).await?;
+    let skipped = format!("{SPARE_NODE} is not upgraded");
+    wait_for_plan(cluster, "the plan skips the machine", |plan| plan.contains(&skipped)).await?;
     cluster.lab.heal(SPARE_NODE, lab::Fault::Unplug).await?;
     planned_masters(cluster).await.map(drop)
 }

@@ -177,8 +177,14 @@ pub struct MachineUpgradeRecord {
     pub state: MachineUpgradeState,
     /// The reason why the machine is skipped or was not rolled back.
     pub detail: String,
-    /// Whether the administrator named the machine with `--skip`. Such a master may be down while others restart.
+    /// Whether the administrator named the machine with `--skip`. Such a master may be down while others reboot.
     pub skip_requested: bool,
+    /// What was wrong with the machine's master before the upgrade restarted it; empty if nothing was.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub master_problem: String,
+    /// The same for its node, which includes a test pod that did not pass.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub node_problem: String,
     /// The ID of the upgraded process that the leader saw last.
     pub instance: u64,
     /// The ID of the boot that a reboot ends.

@@ -207,10 +207,11 @@ fn check_upgrade_access(local: &LocalTestCluster, node_kubeconfig: &str, audit_l
     let plan = text(&output.stdout);
     let errors = text(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{errors}");
-    for (machine, action) in [("intruder", "cannot be upgraded"), ("other", "--skip"), ("master-1", "systemd")] {
+    for (machine, action) in [("intruder", "skip: it "), ("other", "--skip"), ("master-1", "systemd")] {
         assert!(plan.lines().any(|row| row.starts_with(machine) && row.contains(action)), "{machine}: {plan}");
     }
-    for expected in [env!("CARGO_PKG_VERSION"), "is not verified", "--skip intruder", "there is no machine \"nobody\""]
+    for expected in
+        [env!("CARGO_PKG_VERSION"), "is not verified", "intruder is not upgraded", "there is no machine \"nobody\""]
     {
         assert!(errors.contains(expected), "{expected}: {errors}");
     }

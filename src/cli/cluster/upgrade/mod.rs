@@ -50,7 +50,7 @@ const CONTINUES: &str = "the masters continue the upgrade without this command; 
   # Upgrade from a folder of release files, which also serves mixed architectures
   hactl cluster upgrade --to ./dist
 
-  # Leave out a machine that is down
+  # Leave out a machine
   hactl cluster upgrade --to ./dist --skip worker-3
 
   # Follow an upgrade that is running
@@ -62,7 +62,7 @@ pub struct ClusterUpgradeArgs {
     /// The SHA-256 checksum of the binary; repeat it for several binaries [default: from SHA256SUMS beside the binary]
     #[arg(long, value_name = "CHECKSUM", requires = "to", value_parser = source::parse_checksum)]
     sha256: Vec<String>,
-    /// Machines to leave as they are, such as one that is down
+    /// Machines to leave as they are
     #[arg(long, value_name = "NAME", value_delimiter = ',', requires = "to")]
     skip: Vec<String>,
     /// Verify the binary and print the plan, but change nothing
@@ -99,7 +99,11 @@ impl ClusterUpgradeArgs {
         let client = UpgradeClient::new(&self.access).await?;
         let mut last = client.status().await?;
         if last.operation() != pb::RollingOperation::Upgrade {
-            ensure!(!is_running(&last), "the machines are being restarted: {}", printable(&last.summary));
+            ensure!(
+                !is_running(&last),
+                "the machines are being restarted ({}); wait, or stop that with `hactl cluster reboot --cancel`",
+                printable(&last.summary)
+            );
             ensure!(!self.cancel, "no upgrade is running");
             last = pb::UpgradeStatus::default();
         }

@@ -27,6 +27,11 @@ const MAX_LAG_REVISIONS: u64 = 1000;
 /// Timeout for a machine's description outside the leader's loop.
 pub const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The problem of a node that no master hears from, which is worse than any other.
+pub const NO_SESSION: &str = "has no node session with a master";
+/// The problem of a node whose Node still records an announced restart.
+pub const RESTART_PENDING: &str = "has not finished restarting";
+
 /// A machine's response to a request for its description.
 pub type DescriptionResult = Result<pb::MachineDescription, MachineError>;
 
@@ -57,14 +62,9 @@ impl MachineView {
 
     /// Returns the reason why the machine is unhealthy, as a phrase that follows its name.
     pub fn problem(&self) -> Option<String> {
-        self.problem_before_confirmation()
-            .or_else(|| self.restart_pending.then(|| "has not finished restarting".into()))
-    }
-
-    /// Like [`Self::problem`], but accepts a pending restart.
-    pub fn problem_before_confirmation(&self) -> Option<String> {
+        let restart = self.restart_pending.then_some(RESTART_PENDING);
         match &self.description {
-            Some(Ok(_)) => self.master_problem.or(self.node_problem).map(str::to_owned),
+            Some(Ok(_)) => self.master_problem.or(self.node_problem).or(restart).map(str::to_owned),
             Some(Err(error)) if error.kind != MachineErrorKind::Unavailable => Some(format!("reports: {error}")),
             _ => Some("does not respond".to_owned()),
         }
@@ -230,7 +230,7 @@ fn master_problem(status: Option<&pb::MemberStatusResponse>, term: u64, revision
 fn node_problem(state: &State, name: &str, sessions: &BTreeSet<&str>) -> Option<&'static str> {
     let node = NodeHeader::new(state.get(&Key::node(name))?);
     if !sessions.contains(name) {
-        Some("has no node session with a master")
+        Some(NO_SESSION)
     } else if !node.is_ready() {
         Some("is not Ready")
     } else {

@@ -316,6 +316,11 @@ impl UpgradeDecision<'_> {
         Some(format!("{} {}", machine.name, self.observed(machine)?.problem()?))
     }
 
+    /// Describes in which way a machine is worse than before its restart.
+    fn regression(self, machine: &MachineUpgradeRecord) -> Option<String> {
+        Some(format!("{} {}", machine.name, self.observed(machine)?.regression(machine)?))
+    }
+
     /// Describes why a restarted machine does not pass the health check.
     fn health_check(self, machine: &MachineUpgradeRecord, settling_time: Duration) -> Option<String> {
         let name = &machine.name;
@@ -324,17 +329,10 @@ impl UpgradeDecision<'_> {
             Some(own) if own.sha256 != self.target_checksum(machine) => {
                 Some(format!("{name} has not started the new binary"))
             }
-            Some(own) => {
-                let observed = self.observed(machine)?;
-                let problem = if machine.state == Restarting {
-                    observed.problem_before_confirmation()
-                } else {
-                    observed.problem()
-                };
-                let is_settling = Duration::from_millis(own.uptime_ms) < settling_time;
-                let settling = is_settling.then(|| format!("must stay up for {} s", settling_time.as_secs()));
-                Some(format!("{name} {}", problem.or(settling)?))
+            Some(own) if Duration::from_millis(own.uptime_ms) < settling_time => {
+                self.regression(machine).or(Some(format!("{name} must stay up for {} s", settling_time.as_secs())))
             }
+            Some(_) => self.regression(machine),
         }
     }
 
@@ -347,22 +345,44 @@ impl UpgradeDecision<'_> {
             return self.check_restarted(machine);
         }
         // These checks run again before the activation, which a later leader may make.
-        let obstacle = watched(self.upgrade)
-            .find_map(|upgraded| self.health_check(upgraded, SETTLING_TIME))
-            .or_else(|| self.problem(machine))
-            .or_else(|| self.unhealthy_voter(machine))
-            .or_else(|| self.quorum_risk(machine));
-        if let Some(obstacle) = obstacle {
-            return self.wait_or_fail(UNAVAILABLE_TIMEOUT, obstacle);
+        if let Some(problem) = watched(self.upgrade).find_map(|upgraded| self.health_check(upgraded, SETTLING_TIME)) {
+            return self.wait_or_fail(UNAVAILABLE_TIMEOUT, problem);
         }
+        let Some(observed) = self.observed(machine).filter(|observed| observed.described().is_some()) else {
+            return self.wait_or_fail(UNAVAILABLE_TIMEOUT, self.problem(machine).unwrap_or_default());
+        };
+        let is_overdue = self.waited >= UNAVAILABLE_TIMEOUT;
+        if let Some(risk) = self.quorum_risk(machine) {
+            // The binary is not at fault, and a rollback would undo the repair of the other machines.
+            if is_overdue && machine.state == Staged && self.has_unrepaired_voter() {
+                return self.update(machine.with_state(Skipped, &risk));
+            }
+            return self.wait_or_fail(UNAVAILABLE_TIMEOUT, risk);
+        }
+        if let Some(problem) = observed.unsettled()
+            && machine.state == Staged
+            && !is_overdue
+        {
+            return UpgradeStep::Wait(format!("{} {problem}", machine.name));
+        }
+
         let step = match self.successor(machine, Upgraded) {
             Some(successor) => UpgradeStep::TransferLeadership(successor),
-            None if machine.state == Staged => return self.update(machine.with_state(Restarting, "")),
+            None if machine.state == Staged => {
+                return self.update(observed.with_problems(machine.with_state(Restarting, "")));
+            }
             None => {
                 UpgradeStep::Activate { machine: machine.name.clone(), sha256: self.target_checksum(machine).into() }
             }
         };
         self.call(&machine.name, step)
+    }
+
+    /// Returns whether a voter is unhealthy after its upgrade, as it was before.
+    fn has_unrepaired_voter(self) -> bool {
+        let mut unhealthy_before = self.upgrade.in_state(Upgraded).filter(|machine| !machine.master_problem.is_empty());
+        unhealthy_before
+            .any(|machine| self.observed(machine).is_some_and(|now| now.voter && now.master_problem.is_some()))
     }
 
     /// Returns the step that records a restart of an upgraded machine, which its watchdog tolerates for longer.
@@ -396,7 +416,11 @@ impl UpgradeDecision<'_> {
             }
             _ => {
                 let is_first = self.upgrade.in_state(Upgraded).next().is_none();
+                let has_failed = machine.node_problem.is_empty()
+                    && self.description(machine).is_some_and(|own| own.sha256 == self.target_checksum(machine))
+                    && self.observed(machine).is_some_and(MachineView::has_failed_pod_test);
                 match self.health_check(machine, if is_first { FIRST_SETTLING_TIME } else { SETTLING_TIME }) {
+                    Some(problem) if has_failed => self.fail(&problem),
                     Some(problem) => self.wait_or_fail(RESTART_TIMEOUT, problem),
                     None => self.call(name, UpgradeStep::Confirm(name.clone())),
                 }
@@ -433,7 +457,7 @@ impl UpgradeDecision<'_> {
         self.upgrade.machines.iter().find(|machine| machine.name == name)
     }
 
-    /// Describes an unhealthy voter that forbids upgrading this master. Those named with `--skip` do not.
+    /// Describes an unhealthy voter that forbids rebooting or reconfiguring this master. Those named with `--skip` do not.
     pub(super) fn unhealthy_voter(self, machine: &MachineUpgradeRecord) -> Option<String> {
         self.other_voters(machine).into_iter().find_map(|(name, voter)| {
             let problem =
@@ -496,7 +520,7 @@ impl UpgradeDecision<'_> {
         // A machine whose new binary hangs returns only after its watchdog's timeout.
         let is_overdue = self.waited >= if machine.state == Upgraded { UNAVAILABLE_TIMEOUT } else { RESTART_TIMEOUT };
         if self.runs_previous_binary(machine) {
-            return match self.problem(machine) {
+            return match self.regression(machine) {
                 Some(problem) if !is_overdue => UpgradeStep::Wait(problem),
                 problem => self.update(machine.with_state(Restored, &problem.unwrap_or_default())),
             };

@@ -399,7 +399,8 @@ impl UpgradeDriver {
             return Ok(());
         }
         for (name, master) in &view.machines {
-            if master.member_id.is_none() || master.master_problem.is_some() {
+            // An unhealthy master may still have taken the upload.
+            if master.member_id.is_none() {
                 continue;
             }
             let source = self.cluster.agent(name);

@@ -6,8 +6,8 @@
 //!   leader       driver: record + cluster ─▶ decide ─▶ a call to an agent, or a write of the record
 //!   any master   record ─▶ report                   status, problems and the gauge
 //! ```
-//! `plan`, `decide`, `reboot` and `restart` are pure. The agent on each machine (`rpc::machine`) replaces the binary.
-//! The record is in `storage::upgrade`, and the report in `status::upgrade`.
+//! `plan`, `decide`, `health`, `reboot` and `restart` are pure. The agent on each machine (`rpc::machine`) replaces the
+//! binary. The record is in `storage::upgrade`, and the report in `status::upgrade`.
 //!
 //! **Invariant:** the record states that a machine will be restarted before its agent is told so, and at most one
 //! machine is restarted at a time.
@@ -15,6 +15,7 @@
 mod cluster;
 mod decide;
 mod driver;
+mod health;
 mod plan;
 mod reboot;
 mod restart;

@@ -44,7 +44,11 @@ pub fn plan(request: &pb::UpgradeRequest, view: &ClusterView) -> UpgradePlan {
         plan.errors.push(format!("--skip: there is no machine {:?}; `hactl cluster status` lists them", label(name)));
     }
     let mut machines: Vec<_> = view.machines.iter().collect();
-    machines.sort_by_key(|(name, machine)| (machine.member_id.is_some(), **name == view.leader));
+    // An unhealthy master is the one whose restart the quorum can afford, and a node is the first to show a fault.
+    machines.sort_by_key(|(name, machine)| {
+        let is_healthy_master = machine.member_id.is_some() && machine.master_problem.is_none();
+        (machine.member_id.is_some(), **name == view.leader, is_healthy_master, !machine.node)
+    });
     for (name, machine) in machines {
         plan.add_machine(name, machine, skip.contains(name.as_str()), request);
     }
@@ -109,38 +113,46 @@ impl UpgradePlan {
             |binary: &pb::UpgradeBinary| machine.described().is_some_and(|own| own.sha256 == binary.sha256);
         if !skip && binary.is_some_and(is_current) && !is_busy(machine) {
             record.state = MachineUpgradeState::UpToDate;
-        } else if let Some(reason) = skip_reason(machine, skip, request.reboot) {
+        } else if let Some(reason) = skip_reason(machine, binary, skip, request.reboot) {
             record = record.with_state(MachineUpgradeState::Skipped, &reason);
             self.warnings.push(format!("{name} is not {}: {}", participle(request), record.detail));
         } else if let Some(obstacle) = obstacle(machine, &record.architecture, binary, request.reboot) {
             record.detail = bounded(&obstacle);
             self.errors.push(format!("{name} {}, or leave it out with --skip {name}", record.detail));
+        } else if let Some(problem) = machine.problem() {
+            self.warnings.push(format!("{name} {problem}, so it need not be healthy after its restart"));
         }
         self.machines.push(record);
     }
 
     /// Checks that every voter to be upgraded can restart without the loss of the quorum.
     fn check_quorum(&mut self, view: &ClusterView, reboot: bool) {
-        let restarts_voter = self.machines.iter().any(|record| {
-            record.state == MachineUpgradeState::Pending
-                && view.machines.get(&record.name).is_some_and(|machine| machine.voter)
-        });
-        if !restarts_voter {
+        let pending = self.machines.iter().filter(|record| record.state == MachineUpgradeState::Pending);
+        let pending = pending.filter_map(|record| view.machines.get(&record.name));
+        let restarted = Vec::from_iter(pending.filter(|machine| machine.voter));
+        if restarted.is_empty() {
             return;
         }
+        // An upgrade begins with the unhealthy masters, and may repair them.
+        let repairable = if reboot { 0 } else { restarted.iter().filter(|one| one.master_problem.is_some()).count() };
         let voters = view.voters().count();
         let healthy = view.voters().filter(|(_, machine)| machine.master_problem.is_none()).count();
         if voters == 1 {
             let warning = "there is only one master, so the API pauses while it restarts";
             let pods = if reboot { "pods on other machines" } else { "pods" };
             self.warnings.insert(0, format!("{warning}; {pods} keep running"));
-        } else if healthy <= voters / 2 + 1 {
+        } else if healthy + repairable <= voters / 2 + 1 {
             let remedy = if healthy == voters { "add a third master" } else { "repair or replace the others" };
+            let by_hand = if reboot { "" } else { ", or leave the masters out with --skip and upgrade them by hand" };
             self.errors.push(format!(
-                "{healthy} of {voters} masters are healthy, so restarting one would lose the quorum; {remedy} first"
+                "{healthy} of {voters} masters are healthy, so restarting one would lose the quorum; {remedy} \
+                 first{by_hand}"
             ));
         }
-        // The leader waits for these, although it does not upgrade them.
+        if !reboot {
+            return;
+        }
+        // The leader waits for these, although it does not reboot them.
         for record in self.machines.iter().filter(|record| record.state != MachineUpgradeState::Pending) {
             let machine = view.machines.get(&record.name).filter(|machine| machine.voter && !record.skip_requested);
             if let Some(problem) = machine.and_then(|machine| machine.master_problem) {
@@ -155,13 +167,31 @@ fn participle(request: &pb::UpgradeRequest) -> &'static str {
     if request.reboot { "rebooted" } else { "upgraded" }
 }
 
-fn skip_reason(machine: &MachineView, skip_requested: bool, reboot: bool) -> Option<String> {
+fn skip_reason(
+    machine: &MachineView,
+    binary: Option<&pb::UpgradeBinary>,
+    skip_requested: bool,
+    reboot: bool,
+) -> Option<String> {
     match &machine.description {
         _ if skip_requested => Some("it was named with --skip".to_owned()),
         Some(Ok(description)) if reboot => description.boot.is_empty().then(|| NO_REBOOT.to_owned()),
-        Some(Ok(description)) => Some(description.upgrade_blocker.clone()).filter(|blocker| !blocker.is_empty()),
-        _ => None,
+        _ if reboot => None,
+        Some(Ok(description)) if !description.upgrade_blocker.is_empty() => Some(description.upgrade_blocker.clone()),
+        Some(Ok(description)) => lack_of_space(description, binary?),
+        _ => Some(format!("it {}", machine.problem()?)),
     }
+}
+
+fn lack_of_space(machine: &pb::MachineDescription, binary: &pb::UpgradeBinary) -> Option<String> {
+    if machine.free_bytes >= binary.size_bytes || machine.staged.contains(&binary.sha256) {
+        return None;
+    }
+    Some(format!(
+        "it has {} MiB of disk space for a binary of {} MiB, not counting its disk-reserve; free some space",
+        machine.free_bytes >> 20,
+        binary.size_bytes.div_ceil(1 << 20)
+    ))
 }
 
 /// Returns whether the watchdog of an earlier upgrade is still at work on a machine.
@@ -177,26 +207,16 @@ fn obstacle(
     binary: Option<&pb::UpgradeBinary>,
     reboot: bool,
 ) -> Option<String> {
-    if let Some(problem) = machine.problem() {
+    if reboot && let Some(problem) = machine.problem() {
         return Some(format!("{problem}; repair it"));
     }
     if is_busy(machine) {
         return Some("is still finishing an earlier upgrade; try again in two minutes".to_owned());
     }
-    if reboot {
-        return None;
-    }
-    let Some(binary) = binary else {
+    if !reboot && binary.is_none() {
         return Some(format!("needs a binary for the architecture {architecture}; add one with --to"));
-    };
-    let description = machine.described()?;
-    (description.free_bytes < binary.size_bytes && !description.staged.contains(&binary.sha256)).then(|| {
-        format!(
-            "has {} MiB of disk space for a binary of {} MiB, not counting its disk-reserve; free some space",
-            description.free_bytes >> 20,
-            binary.size_bytes.div_ceil(1 << 20)
-        )
-    })
+    }
+    None
 }
 
 fn wire_requirement(view: &ClusterView) -> WireRequirement {

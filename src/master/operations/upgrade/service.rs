@@ -206,7 +206,7 @@ fn running(state: &State) -> Option<UpgradeRecord> {
 fn already_running(upgrade: &UpgradeRecord) -> String {
     if upgrade.header.operation != Operation::Upgrade {
         return format!(
-            "{} is running ({}); wait for its end",
+            "{} is running ({}); wait for its end, or stop it with `hactl cluster reboot --cancel`",
             report::title(&upgrade.header),
             report::summary(upgrade)
         );

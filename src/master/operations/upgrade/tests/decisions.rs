@@ -7,9 +7,9 @@ use rpc::pb;
 use rpc::pb::upgrade_attempt::Phase;
 use serde_json::json;
 
-use super::fake::{FakeWorld, STATE_VERSION, checksum};
+use super::fake::{FakeWorld, Fault, NewBinary, STATE_VERSION, checksum};
 use super::{cluster, request};
-use crate::operations::upgrade::cluster::ClusterView;
+use crate::operations::upgrade::cluster::{ClusterView, MachineView, NO_SESSION};
 use crate::operations::upgrade::decide::{UpgradeDecision, UpgradeStep, machines_to_describe};
 use crate::operations::upgrade::plan::plan;
 use crate::status::upgrade as report;
@@ -40,13 +40,17 @@ fn a_plan_names_every_unmet_precondition() {
         (3, |_, _| {}, "", ""),
         (1, |_, _| {}, "", "the API pauses"),
         (2, |_, _| {}, "2 of 2 masters are healthy, so restarting one would lose the quorum; add a third", ""),
-        (3, |world, _| world.machine("n1").down = true, "n1 does not respond; repair it, or leave it out with", ""),
+        (3, |world, _| world.machine("n1").down = true, "", "n1 is not upgraded: it does not respond"),
+        (3, |world, _| world.machine("n1").fault = Some(Fault::Node), "", "n1 is not Ready, so it need not be"),
+        (3, |world, _| world.machine("m2").fault = Some(Fault::Master), "", "so it need not be healthy"),
+        (3, |world, _| world.machine("m2").down = true, "and upgrade them by hand", "m2 is not upgraded"),
+        (5, |world, _| world.machine("m2").down = true, "", "m2 is not upgraded: it does not respond"),
         (3, |world, _| world.is_cloud = true, "", "still install the earlier binary"),
         (3, skip_m2, "2 of 3 masters are healthy", "m2 is not upgraded"),
         (5, skip_m2, "", "m2 is not upgraded: it was named with --skip"),
         (3, |_, request| request.skip.push("x".into()), "there is no machine \"x\"", ""),
         (3, |world, _| world.machine("n2").architecture = "arm64", "n2 needs a binary for the architecture arm64", ""),
-        (3, |_, request| request.binaries[0].size_bytes = 3 << 29, "has 1024 MiB of disk space for a binary", ""),
+        (3, |_, request| request.binaries[0].size_bytes = 3 << 29, "", "n1 is not upgraded: it has 1024 MiB of"),
         (3, |_, request| request.binaries[0].sha256 = "../x".into(), "invalid checksum or size", ""),
         (3, |_, request| request.binaries.extend_from_within(..), "two binaries for amd64", ""),
         (3, |_, request| request.binaries.clear(), "no binary was given", ""),
@@ -117,6 +121,11 @@ fn each_state_has_one_next_step() {
     let leader = [Upgraded, Upgraded, Upgraded, Upgraded, Staged];
     let nothing: fn(&mut FakeWorld) = |_| {};
     let m3_down: fn(&mut FakeWorld) = |world| world.machine("m3").down = true;
+    let m2_unhealthy: fn(&mut FakeWorld) = |world| world.machine("m2").fault = Some(Fault::Master);
+    let starts_no_pod: fn(&mut FakeWorld) = |world| {
+        activated(world, "n1", Phase::Activating);
+        world.machine("n1").new_binary = NewBinary::StartsNoPod;
+    };
     type Case = (UpgradePhase, [MachineUpgradeState; 5], fn(&mut FakeWorld), u64, &'static str);
     let cases: &[Case] = &[
         (Upgrading, [Staged; 5], nothing, 0, "Upgrading: n1 Restarting"),
@@ -127,8 +136,13 @@ fn each_state_has_one_next_step() {
         (Upgrading, first, |world| activated(world, "n1", Phase::RolledBack), 0, "RollingBack: the new binary failed"),
         (Upgrading, first, |world| world.machine("n1").down = true, 49, "Wait(\"n1 is not back"),
         (Upgrading, first, |world| world.machine("n1").down = true, 50, "RollingBack: n1 is not back"),
-        (Upgrading, follower, m3_down, 29, "Wait(\"m3 does not respond as a master, so m2 cannot be restarted"),
-        (Upgrading, follower, m3_down, 30, "RollingBack: m3 does not respond"),
+        (Upgrading, follower, m3_down, 29, "Wait(\"restarting m2 would lose the quorum"),
+        (Upgrading, follower, m3_down, 30, "RollingBack: restarting m2 would lose the quorum"),
+        (Upgrading, [Staged; 5], |world| world.machine("n1").down = true, 30, "RollingBack: n1 does not respond"),
+        (Upgrading, [Staged; 5], |world| world.machine("n1").fault = Some(Fault::Node), 0, "Upgrading: n1 Restarting"),
+        (Upgrading, follower, m2_unhealthy, 29, "Wait(\"m2 does not respond as a master"),
+        (Upgrading, follower, m2_unhealthy, 30, "Upgrading: m2 Restarting"),
+        (Upgrading, first, starts_no_pod, 0, "RollingBack: n1 cannot run a test pod: no sandbox"),
         (Upgrading, follower, |world| world.machine("n1").runs_new = false, 0, "RollingBack: n1 no longer runs"),
         (Upgrading, leader, nothing, 0, "TransferLeadership(2)"),
         (Upgrading, [Upgraded; 5], nothing, 0, "CleaningUp: "),
@@ -148,6 +162,46 @@ fn each_state_has_one_next_step() {
     let after = |error| decide(Upgrading, first, nothing, 0, Some(error));
     assert!(after(MachineError::unavailable("busy")).starts_with("Activate"));
     assert_eq!(after(MachineError::failed("read-only")), "RollingBack: cannot upgrade n1: read-only");
+}
+
+#[test]
+fn a_restarted_machine_must_be_no_worse_than_before() {
+    use pb::pod_test::Phase::{Failed, Passed, Running};
+    let machine = |master_problem, node_problem, test: Option<pb::pod_test::Phase>| {
+        let pod_test = test.map(|phase| pb::PodTest { phase: phase.into(), failure: String::new() });
+        let description = Some(Ok(pb::MachineDescription { pod_test, ..Default::default() }));
+        MachineView { master_problem, node_problem, description, ..Default::default() }
+    };
+    let healthy = machine(None, None, Some(Passed));
+    let untested = machine(None, None, None);
+    let testing = machine(None, None, Some(Running));
+    let starts_no_pod = machine(None, None, Some(Failed));
+    let not_ready = machine(None, Some("is not Ready"), Some(Passed));
+    let silent = machine(None, Some(NO_SESSION), Some(Passed));
+    let full = machine(Some("has a full disk"), None, Some(Passed));
+    let down = MachineView::default();
+
+    for (before, after, is_worse) in [
+        (&healthy, &healthy, false),
+        (&healthy, &untested, false),
+        (&healthy, &testing, true),
+        (&healthy, &starts_no_pod, true),
+        (&healthy, &not_ready, true),
+        (&healthy, &full, true),
+        (&untested, &starts_no_pod, true),
+        (&testing, &starts_no_pod, false),
+        (&starts_no_pod, &not_ready, false),
+        (&not_ready, &starts_no_pod, false),
+        (&not_ready, &silent, true),
+        (&not_ready, &full, true),
+        (&not_ready, &down, true),
+        (&silent, &silent, false),
+        (&full, &full, false),
+        (&full, &starts_no_pod, true),
+    ] {
+        let record = before.with_problems(MachineUpgradeRecord::default());
+        assert_eq!(after.regression(&record).is_some(), is_worse, "{before:?}, then {after:?}");
+    }
 }
 
 #[test]

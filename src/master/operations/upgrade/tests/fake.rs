@@ -20,6 +20,7 @@ const RESTART_TIME: Duration = Duration::from_secs(1);
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that a slow machine needs to stop a binary that hangs.
 const KILL_TIME: Duration = Duration::from_secs(25);
+const POD_TEST_TIMEOUT: Duration = Duration::from_secs(40);
 const CRASH_INTERVAL: Duration = Duration::from_secs(12);
 
 /// Returns the checksum of the old or the new binary of an architecture.
@@ -38,8 +39,21 @@ pub enum NewBinary {
     /// It runs but never responds.
     Hangs,
     NeverReady,
+    /// Its node is Ready, but its test pod fails.
+    StartsNoPod,
+    /// It is an older build, which runs no test pod.
+    HasNoPodTest,
     /// The watchdog times out at the moment of the confirmation.
     MissesConfirmation,
+}
+
+/// What is wrong with a machine before the upgrade.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Fault {
+    /// The node is not Ready, and its test pod fails.
+    Node,
+    /// The master has stopped replicating.
+    Master,
 }
 
 /// One simulated machine.
@@ -50,6 +64,10 @@ pub struct FakeMachine {
     pub runs_new: bool,
     pub new_binary: NewBinary,
     pub down: bool,
+    pub is_master_only: bool,
+    pub fault: Option<Fault>,
+    /// Whether the new binary ends the fault.
+    pub is_repairable: bool,
     pub blocker: &'static str,
     /// Whether staging fails although the description reports free space.
     pub disk_fills: bool,
@@ -79,6 +97,23 @@ impl FakeMachine {
 
     fn has(&self, behaviour: NewBinary) -> bool {
         self.runs_new && self.new_binary == behaviour
+    }
+
+    fn suffers(&self, fault: Fault) -> bool {
+        self.fault == Some(fault) && !(self.runs_new && self.is_repairable)
+    }
+
+    fn pod_test(&self) -> Option<pb::PodTest> {
+        if self.is_master_only || self.has(NewBinary::HasNoPodTest) {
+            return None;
+        }
+        let fails = self.has(NewBinary::StartsNoPod) || self.suffers(Fault::Node);
+        let phase = match self.uptime() {
+            uptime if uptime < POD_TEST_TIMEOUT && fails => pb::pod_test::Phase::Running,
+            _ if fails => pb::pod_test::Phase::Failed,
+            _ => pb::pod_test::Phase::Passed,
+        };
+        Some(pb::PodTest { phase: phase.into(), failure: if fails { "no sandbox" } else { "" }.into() })
     }
 
     /// Returns whether hactl is running.
@@ -145,6 +180,7 @@ impl FakeWorld {
     /// Returns the names of the masters that are running.
     pub fn running_masters(&self) -> Vec<String> {
         let running = self.machines.iter().filter(|(_, machine)| machine.member_id.is_some() && machine.is_up());
+        let running = running.filter(|(_, machine)| !machine.suffers(Fault::Master));
         running.map(|(name, _)| name.clone()).collect()
     }
 
@@ -183,6 +219,7 @@ impl FakeWorld {
                 ..Default::default()
             }],
             boot: machine.boots.to_string(),
+            pod_test: machine.pod_test(),
             ..Default::default()
         })
     }
@@ -191,12 +228,14 @@ impl FakeWorld {
     pub fn view(&self) -> ClusterView {
         let machines = self.machines.iter().map(|(name, machine)| {
             let is_master = machine.member_id.is_some();
+            let is_replicating = machine.is_up() && !machine.suffers(Fault::Master);
+            let is_ready = !machine.has(NewBinary::NeverReady) && !machine.suffers(Fault::Node);
             let view = MachineView {
                 member_id: machine.member_id,
                 voter: is_master,
-                node: true,
-                master_problem: (is_master && !machine.is_up()).then_some("does not respond as a master"),
-                node_problem: machine.has(NewBinary::NeverReady).then_some("is not Ready"),
+                node: !machine.is_master_only,
+                master_problem: (is_master && !is_replicating).then_some("does not respond as a master"),
+                node_problem: (!is_ready).then_some("is not Ready"),
                 restart_pending: machine.phase() == Some(Phase::Activating),
                 description: None,
             };
@@ -211,7 +250,8 @@ impl FakeWorld {
     fn record_restart(&mut self, sign: char, name: &str) {
         if self.machine(name).member_id.is_some() && self.masters() > 1 {
             assert_ne!(self.leader, name, "the leader must hand over first");
-            assert!(self.running_masters().len() - 1 > self.masters() / 2, "restarting {name} loses the quorum");
+            let others = self.running_masters().iter().filter(|other| *other != name).count();
+            assert!(others > self.masters() / 2, "restarting {name} loses the quorum");
         }
         self.restarts.push(format!("{sign}{name}"));
         self.changes += 1;

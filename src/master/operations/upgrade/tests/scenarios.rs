@@ -11,7 +11,7 @@ use state::{Command, Key, PutObjectOp, State, StoreTransactionOp};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::fake::{FakeCluster, FakeMachine, FakeWorld, NewBinary, STATE_VERSION};
+use super::fake::{FakeCluster, FakeMachine, FakeWorld, Fault, NewBinary, STATE_VERSION};
 use super::{cluster, request};
 use crate::leader::LeaderContext;
 use crate::operations::upgrade::cluster::skipped_state_versions;
@@ -210,6 +210,7 @@ async fn a_faulty_binary_is_rolled_back_everywhere() {
         (3, "m1", NewBinary::CrashesAtOnce, "+n1 +n2 +m2 +m3 +m1 -m3 -m2 -n2 -n1", "failed on m1"),
         (1, "m1", NewBinary::CrashesAtOnce, "+n1 +n2 +m1 -n2 -n1", "failed on m1"),
         (1, "m1", NewBinary::NeverReady, "+n1 +n2 +m1 -m1 -n2 -n1", "m1 is not Ready (waited 50 s)"),
+        (3, "n1", NewBinary::StartsNoPod, "+n1 -n1", "n1 cannot run a test pod: no sandbox"),
         (3, "m2", NewBinary::Hangs, "+n1 +n2 +m2 -n2 -n1", "m2 is not back after its restart (waited 50 s)"),
         (3, "n2", NewBinary::MissesConfirmation, "+n1 +n2 -n1", "failed on n2: it was not confirmed"),
         (3, "n1", NewBinary::CrashesLater, "", "keeps restarting on n1"),
@@ -222,6 +223,69 @@ async fn a_faulty_binary_is_rolled_back_everywhere() {
         assert!(summary.contains(failure), "{summary}");
         assert!(restarts.is_empty() || simulation.restarts() == restarts, "{failure}: {}", simulation.restarts());
         assert!(simulation.upgraded().is_empty() && !simulation.has_staged_files(), "{failure}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn masters_that_are_not_nodes_are_rolled_back_when_the_first_node_starts_no_pod() {
+    for (node, restarts) in [("m3", "+m3 -m3"), ("m1", "+m2 +m3 +m1 -m1 -m3 -m2")] {
+        let mut simulation = UpgradeSimulation::new(3).await;
+        simulation.change(|world| {
+            world.machines.retain(|_, machine| machine.member_id.is_some());
+            for (name, machine) in &mut world.machines {
+                machine.is_master_only = name != node;
+                machine.new_binary = NewBinary::StartsNoPod;
+            }
+        });
+        simulation.start().await;
+        assert_eq!(simulation.finish().await, UpgradePhase::RolledBack);
+        assert_eq!((simulation.restarts().as_str(), simulation.upgraded().as_str()), (restarts, ""));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_without_a_ready_node_is_upgraded_whether_or_not_that_repairs_it() {
+    for (masters, is_repairable, new_binary) in
+        [(1, true, NewBinary::Works), (3, true, NewBinary::HasNoPodTest), (3, false, NewBinary::Works)]
+    {
+        let mut simulation = UpgradeSimulation::new(masters).await;
+        simulation.unstable = true;
+        for machine in simulation.cluster.world().machines.values_mut() {
+            machine.fault = Some(Fault::Node);
+            machine.is_repairable = is_repairable;
+            machine.new_binary = new_binary;
+        }
+        simulation.start().await;
+        assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+        assert!(simulation.cluster.world().machines.values().all(|machine| machine.runs_new));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_was_broken_before_does_not_vouch_for_the_binary() {
+    let mut simulation = UpgradeSimulation::new(3).await;
+    simulation.change(|world| {
+        world.machine("n1").fault = Some(Fault::Node);
+        world.machines.values_mut().for_each(|machine| machine.new_binary = NewBinary::StartsNoPod);
+    });
+    simulation.start().await;
+    assert_eq!(simulation.finish().await, UpgradePhase::RolledBack);
+    assert_eq!(simulation.restarts(), "+n1 +n2 -n2 -n1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unhealthy_master_is_the_first_and_the_others_follow_if_the_quorum_allows_it() {
+    for (masters, is_repairable, restarts) in
+        [(3, true, "+n1 +n2 +m3 +m2 +m1"), (3, false, "+n1 +n2 +m3"), (5, false, "+n1 +n2 +m3 +m2 +m4 +m5 +m1")]
+    {
+        let mut simulation = UpgradeSimulation::new(masters).await;
+        simulation.change(|world| {
+            world.machine("m3").fault = Some(Fault::Master);
+            world.machine("m3").is_repairable = is_repairable;
+        });
+        simulation.start().await;
+        assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+        assert_eq!(simulation.restarts(), restarts);
     }
 }
 
@@ -302,9 +366,6 @@ async fn machines_that_cannot_be_upgraded_are_skipped_and_hold_the_state_version
     });
     let mut request = request(&["amd64", "arm64"]);
     request.skip.push("n1".into());
-    let rejected = simulation.operations.start(&request, "admin").await.expect_err("m2 is down");
-    assert!(rejected.message().contains("--skip m2") && record::revision(&simulation.state()) == 0, "{rejected}");
-    request.skip.push("m2".into());
     simulation.operations.start(&request, "admin").await.expect("starts");
     assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
     assert_eq!((simulation.restarts().as_str(), simulation.has_staged_files()), ("+m3 +m4 +m5", false));
