@@ -457,7 +457,7 @@ impl UpgradeDecision<'_> {
         self.upgrade.machines.iter().find(|machine| machine.name == name)
     }
 
-    /// Describes an unhealthy voter that forbids rebooting or reconfiguring this master. Those named with `--skip` do not.
+    /// Describes an unhealthy voter that forbids a reboot or a restart for settings. Those named with `--skip` do not.
     pub(super) fn unhealthy_voter(self, machine: &MachineUpgradeRecord) -> Option<String> {
         self.other_voters(machine).into_iter().find_map(|(name, voter)| {
             let problem =
