@@ -60,13 +60,14 @@ pub use membership::fence::known_epoch;
 pub use membership::tunnel_probe::TUNNEL_PROBE;
 pub use operations::backup::auto::check_name as check_snapshot_name;
 pub use operations::upgrade::versions::StateVersionUpgrader;
+pub use operations::upgrade::{ClusterView, MachineView, UpgradeDriver, UpgradeOperations, UpgradeTarget};
 pub use peers::port_probe::connect as probe_tcp;
 pub use pki::trust::{RenewalOptions, renew_offline};
 pub use run::run;
 pub use server::metrics::{
     install as install_metrics, render as render_process_metrics, render_node_metrics, run_upkeep as run_metrics_upkeep,
 };
-pub use status::json as status_json;
+pub use status::{describe_objects, json as status_json};
 pub use storage::fsync_latency::measure_fsync_latency;
 pub use storage::limits::StoreLimits;
 

@@ -51,7 +51,7 @@ use tokio::sync::watch;
 
 pub(crate) use deferred_writes::DeferringWriter;
 pub use heartbeats::NodeHeartbeats;
-pub(crate) use panic_isolation::{catch_panic, poll_in_place};
+pub(crate) use panic_isolation::{catch_panic, offload, poll_in_place};
 pub use reachability::ReachabilityExchange;
 pub use tasks::Task;
 

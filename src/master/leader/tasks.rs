@@ -29,7 +29,7 @@ where
     }
 
     /// Keeps the task running until the term changes. For work that takes minutes and fences its own effects.
-    pub(crate) fn surviving_lease_lapses(self) -> Self {
+    pub fn surviving_lease_lapses(self) -> Self {
         Self { survives_lease_lapses: true, ..self }
     }
 

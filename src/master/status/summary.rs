@@ -118,7 +118,7 @@ pub fn verdict(status: &pb::ClusterStatusResponse) -> String {
     }
 }
 
-fn describe_health(status: &pb::ClusterStatusResponse) -> String {
+pub(super) fn describe_health(status: &pb::ClusterStatusResponse) -> String {
     let problems = decode(&status.problems);
     let starting = status.counts.iter().filter(|count| count.code == Code::Starting.as_str());
     let starting = match starting.map(|count| count.total).sum::<u64>() {

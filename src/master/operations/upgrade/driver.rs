@@ -24,7 +24,7 @@ use super::decide::{self, RecordUpdate, UpgradeDecision, UpgradeStep};
 use super::reboot::PodWork;
 use super::restart;
 use crate::error::Error;
-use crate::leader::LeaderContext;
+use crate::leader::{LeaderContext, offload};
 use crate::status::upgrade as report;
 use crate::storage::upgrade::{
     self as record, MachineUpgradeRecord, MachineUpgradeState, Operation, TargetBinary, UpgradeHeader, UpgradePhase,
@@ -272,7 +272,7 @@ impl UpgradeDriver {
         let state = self.leader.replica.local_state();
         let mut cx = self.leader.context();
         let began = Instant::now();
-        let progress = base::task::blocking(move || work.step(&state, started.saturating_mul(1000), &mut cx)).await;
+        let progress = offload(move || work.step(&state, started.saturating_mul(1000), &mut cx)).await;
         let cost = began.elapsed();
 
         // The next step plans a failed write again.

@@ -24,6 +24,6 @@ mod service;
 mod tests;
 pub(crate) mod versions;
 
-pub use cluster::LiveCluster;
+pub use cluster::{ClusterView, LiveCluster, MachineView, UpgradeTarget};
 pub use driver::UpgradeDriver;
-pub use service::UpgradeService;
+pub use service::{UpgradeOperations, UpgradeService};

@@ -161,6 +161,15 @@ impl UpgradeOperations {
         Ok(UpgradeRecord { header, machines: plan.machines })
     }
 
+    /// Returns the status of the running or last operation.
+    ///
+    /// # Errors
+    /// Fails if there is no leader.
+    pub async fn status(&self) -> Result<pb::UpgradeStatus, Status> {
+        let upgrade = UpgradeRecord::load(&*self.read().await?);
+        Ok(upgrade.as_ref().map(report::status).unwrap_or_default())
+    }
+
     /// Rolls the running upgrade back, or dismisses a failed one.
     ///
     /// # Errors
@@ -302,8 +311,7 @@ impl ClusterUpgrade for UpgradeService {
 
     async fn status(&self, request: Request<pb::UpgradeStatusRequest>) -> Result<Response<pb::UpgradeStatus>, Status> {
         require_admin(&request)?;
-        let upgrade = UpgradeRecord::load(&*self.operations.read().await?);
-        Ok(Response::new(upgrade.as_ref().map(report::status).unwrap_or_default()))
+        Ok(Response::new(self.operations.status().await?))
     }
 
     async fn cancel(&self, request: Request<pb::CancelUpgradeRequest>) -> Result<Response<pb::UpgradeStatus>, Status> {
