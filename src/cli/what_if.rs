@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use control::what_if::{FailureTarget, PodOutcome, QuorumPrediction, WhatIfReport};
+use control::what_if::{FailureTarget, QuorumPrediction, WhatIfReport};
 use serde_json::Value;
 
 use crate::cli::client::api;
