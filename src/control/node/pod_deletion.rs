@@ -43,3 +43,9 @@ pub fn delete_orphaned_pod(key: &Key, pod: &Record, cx: &ReconcileContext) -> Op
     }
     write::update_status(key, pod, &object, cx)
 }
+
+/// Returns whether a graceful node shutdown has ended or rejected a finished pod. An unreadable one gives no reason.
+pub(crate) fn was_shut_down(pod: &Record) -> bool {
+    let Ok(pod) = record::decode::<k8s_openapi::api::core::v1::Pod>(pod) else { return false };
+    matches!(pod.status.and_then(|status| status.reason).as_deref(), Some("Terminated" | "NodeShutdown"))
+}

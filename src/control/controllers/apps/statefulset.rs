@@ -2,11 +2,12 @@
 //! `pkg/controller/statefulset`.
 //!
 //! Unlike Kubernetes, it replaces a pod that never became ready on a reverted template without waiting for it
-//! (Kubernetes issue 67250).
+//! (Kubernetes issue 67250), and a pod that a node shutdown has ended without waiting for lower ordinals.
 //!
 //! **Invariant:** each identity is a pod name, so it has at most one pod. The next pod is created only when the
 //! previous one is gone, which means that it is known to have stopped.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -23,6 +24,8 @@ use super::history::{DecodedControllerRevision, REVISION_HASH_LABEL, REVISIONS};
 use super::statefulset_pods::{DesiredPods, POD_NAME_LABEL, PodCounts, StatefulSetPodIndex, StatefulSetPodInputs};
 use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, WorkloadReconciler};
 use crate::controllers::keys_of;
+use crate::node::pod_deletion::was_shut_down;
+use crate::object::conditions::{self, Condition, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
 use crate::scheduler::MAX_CLAIMS;
@@ -33,6 +36,11 @@ const STATEFUL_SETS: (&str, &str) = ("apps", "statefulsets");
 const POD_INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
 /// Interval for retrying a pod whose claim is being deleted or whose name is taken by another pod.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The condition of an OrderedReady set whose pods a node shutdown has ended. Its message lists their ordinals, because
+/// nothing else remembers them between the deletion of a pod and the creation of the next.
+const RECREATING: &str = "hactl.io/RecreatingPods";
+/// Maximum number of ordinals in that condition. The lowest come first.
+const MAX_RECREATED_PODS: usize = 64;
 
 /// The controller that manages the pods and claims of StatefulSets.
 pub const CONTROLLER: Controller = Controller {
@@ -248,6 +256,8 @@ impl StatefulSetReconciler<'_, '_> {
     /// and updating.
     fn create_missing_pods(&mut self) -> bool {
         let inputs = self.inputs;
+        self.recreate_shut_down_pods();
+
         let mut ordinal = self.pods.next_unsettled(inputs.desired.ordinals.start);
         while ordinal < inputs.desired.ordinals.end {
             let may_continue = match inputs.pod(self.workload.state, ordinal) {
@@ -268,6 +278,48 @@ impl StatefulSetReconciler<'_, '_> {
             ordinal = self.pods.next_unsettled(ordinal + 1);
         }
         true
+    }
+
+    /// Replaces the pods that a node shutdown has ended, out of order. After a power cut they would restart together,
+    /// and a lower one may need them to become ready (cockroachdb/cockroach-operator#262).
+    fn recreate_shut_down_pods(&mut self) {
+        let state = self.workload.state;
+        let inputs = self.inputs;
+        let stored = conditions::find(&self.workload.status.conditions, RECREATING);
+        let listed = stored.map_or("", |condition| condition.spec().message).split(' ');
+        let mut recorded = BTreeSet::from_iter(listed.filter_map(|ordinal| ordinal.parse::<usize>().ok()));
+        recorded.retain(|ordinal| {
+            let is_replaced = inputs.pod(state, *ordinal).is_some_and(|(_, pod)| PodHeader::new(pod).is_active());
+            inputs.desired.ordered && inputs.desired.ordinals.contains(ordinal) && !is_replaced
+        });
+
+        // The caller handles the first unsettled ordinal.
+        let first = self.pods.next_unsettled(inputs.desired.ordinals.start);
+        for &ordinal in recorded.range(first + 1..) {
+            match inputs.pod(state, ordinal) {
+                _ if !self.workload.has_budget() => break,
+                Some((key, pod)) => self.delete_if_failed((&key, pod), ordinal),
+                None if self.create_pod(ordinal) => {}
+                None => break,
+            }
+        }
+
+        if inputs.desired.ordered {
+            let finished = self.pods.finished.range(first + 1..).take(MAX_RECREATED_PODS);
+            let is_ended = |ordinal: &&usize| inputs.pod(state, **ordinal).is_some_and(|(_, pod)| was_shut_down(pod));
+            recorded.extend(finished.filter(is_ended));
+        }
+        let conditions = &mut self.workload.status.conditions;
+        if recorded.is_empty() {
+            conditions::remove(conditions, RECREATING);
+            return;
+        }
+        let ordinals = Vec::from_iter(recorded.iter().take(MAX_RECREATED_PODS).map(usize::to_string));
+        let message = &format!("Recreating the pods with the ordinals {}", ordinals.join(" "));
+        let condition = StatusConditionFields { kind: RECREATING, status: "True", reason: "NodeShutdown", message };
+        if conditions::set(conditions, &condition, self.workload.cx.now).is_some() {
+            self.workload.plan.requeue_after(RETRY_INTERVAL);
+        }
     }
 
     /// Deletes an unavailable pod that has finished, is stuck or has lost a claim, so that it is created again.

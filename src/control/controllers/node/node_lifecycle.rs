@@ -28,7 +28,7 @@ use super::pod_health::ReadinessPolicy;
 use crate::controllers::keys_of;
 use crate::disruption::serving::{self, EvictionGate};
 use crate::node::health::{self, Degradation, STATUS_UNKNOWN_REASON};
-use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
+use crate::node::pod_deletion::{delete_orphaned_pod, force_delete, was_shut_down};
 use crate::node::taints::{NOT_READY, UNREACHABLE, is_out_of_service, replaceable_since_ms, sync_taints, taints_of};
 use crate::node::timers::Timers;
 use crate::node::{fencing_lease, placement};
@@ -232,9 +232,7 @@ fn delete_shut_down(state: &State, key: &Key, pod: &Record, cx: &ReconcileContex
         return None;
     }
 
-    let object = record::parse(pod).ok()?;
-    let is_shut_down = matches!(object["status"]["reason"].as_str(), Some("Terminated" | "NodeShutdown"));
-    if is_shut_down { write::delete(key, pod, cx) } else { None }
+    if was_shut_down(pod) { write::delete(key, pod, cx) } else { None }
 }
 
 /// Marks for replacement or evicts the pods whose deadline for a `NoExecute` taint has passed.

@@ -396,6 +396,25 @@ fn crash(world: &mut ControllerTestHarness) {
 }
 
 #[test]
+fn the_pods_that_a_shutdown_has_ended_return_without_waiting_for_each_other() {
+    for (reason, expected) in [("Terminated", 3), ("NodeShutdown", 3), ("Evicted", 1)] {
+        let mut world = ControllerTestHarness::with_nodes(2);
+        let db = create_workload(&mut world, "statefulsets", "db", json!({"replicas": 3}));
+        world.settle();
+
+        // No new pod becomes ready, as if it needed a peer. The new ordinal has never run, and must wait.
+        world.broken_images.insert("image:1".into());
+        for (key, _) in world.pods() {
+            world.put(&with(world.object(&key), "status", json!({"phase": "Failed", "reason": reason})), &key);
+        }
+        world.change(&db, "spec.replicas", 4.into());
+        world.advance(MINUTE);
+        assert_eq!(world.pods().iter().filter(|(_, pod)| PodHeader::new(pod).is_active()).count(), expected);
+        assert!(json::items(&world.object(&db), "status.conditions").is_empty(), "{reason}");
+    }
+}
+
+#[test]
 fn a_stateful_set_whose_only_pod_crashes_accepts_a_fixed_template() {
     let mut world = ControllerTestHarness::with_nodes(1);
     let db = create_workload(&mut world, "statefulsets", "db", json!({"replicas": 1}));
