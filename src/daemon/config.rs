@@ -127,6 +127,7 @@ pub(crate) fn node_config(
         pod_logs_dir: Some(settings.pod_logs_dir.clone()),
         handles_shutdown: true,
         interrupted: Default::default(),
+        planned_stop: Default::default(),
         restart: Default::default(),
         pod_tester: Default::default(),
         disk: Default::default(),

@@ -70,6 +70,8 @@ pub struct Config {
     pub handles_shutdown: bool,
     /// Notified when the cloud provider is about to terminate this machine.
     pub interrupted: std::sync::Arc<tokio::sync::Notify>,
+    /// Lets the caller stop the pods before a reboot. It needs `handles_shutdown`.
+    pub planned_stop: crate::PlannedStop,
     /// Lets the caller announce a restart before it stops the kubelet.
     pub restart: RestartNotifier,
     /// Lets the caller ask for a test pod.

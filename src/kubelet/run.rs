@@ -523,6 +523,7 @@ impl Kubelet {
         let shutting_down = self.components.shutting_down.clone();
         let policy = self.config.policy.subscribe();
         let interrupted = self.config.interrupted.clone();
+        let planned_stop = self.config.planned_stop.clone();
         tasks.restarting("node-shutdown", move || {
             node::shutdown::run(
                 storage.clone(),
@@ -530,6 +531,7 @@ impl Kubelet {
                 policy.clone(),
                 interrupted.clone(),
                 notice.clone(),
+                planned_stop.clone(),
             )
         });
     }

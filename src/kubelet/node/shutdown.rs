@@ -5,15 +5,20 @@
 //! If the machine may return, a pod is only suspended: it becomes not ready, its containers stop, and it keeps its
 //! volumes and runs again after the boot. Pods that must end in order to move fail, as in Kubernetes.
 //!
+//! A [`PlannedStop`] comes before a reboot that hactl itself starts. It has no deadline, and the node stays Ready, so
+//! that nothing fails over however long it takes.
+//!
 //! systemd-logind announces a shutdown and waits while a delay inhibitor is held. SIGPWR or a cloud termination notice
 //! also start one. Stopping only the kubelet leaves pods running. Static pods are left to the container runtime and run
 //! again after the boot.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::io;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base::command::Command;
@@ -21,6 +26,7 @@ use futures::StreamExt;
 use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1 as core;
+use objects::local_data::{self, LocalData};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
@@ -30,7 +36,10 @@ use tokio::time::Instant;
 use crate::config::NodePolicy;
 use crate::eviction;
 use crate::eviction::limits::StorageLimitEnforcer;
-use crate::spec::roles;
+use crate::runtime::RuntimeContainerState;
+use crate::spec::env::ObjectSource;
+use crate::spec::{podspec, roles};
+use crate::store::Store;
 use crate::store::pod_failure::PodFailure;
 use crate::volumes::csi::PLUGINS_REGISTRY;
 use crate::volumes::plugins::Mounter;
@@ -49,6 +58,55 @@ const MAX_UNMOUNT_RESERVE: Duration = Duration::from_secs(5);
 /// Time after a suspended pod's grace period at which its containers are killed without its worker.
 const KILL_DELAY: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time after the last request for a planned stop at which the pods run again. It outlasts an election.
+const PLANNED_STOP_TTL: Duration = Duration::from_secs(20);
+/// Time beyond its grace period for which a planned stop waits for a pod and its volumes.
+const PLANNED_UNMOUNT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Limit of a grace period in seconds, so that a deadline cannot overflow. It is more than 60 years.
+const MAX_GRACE_SECONDS: i64 = i32::MAX as i64;
+
+/// Stops the pods of a node before a reboot, in the order of a shutdown, each with its whole grace period. Those that
+/// restart are suspended, because a drain has moved all that should move. Clones share one state.
+#[derive(Clone, Debug, Default)]
+pub struct PlannedStop {
+    requests: watch::Sender<()>,
+    has_stopped: Arc<AtomicBool>,
+}
+
+impl PlannedStop {
+    /// Starts the stop or keeps it up. Returns whether the pods have stopped, or no kubelet handles shutdowns here.
+    ///
+    /// The pods run again 20 seconds after the last call, so that neither a cancellation nor a loss of the masters
+    /// leaves them stopped.
+    pub fn request(&self) -> bool {
+        let has_kubelet = self.requests.send(()).is_ok();
+        !has_kubelet || self.has_stopped.load(Ordering::Relaxed)
+    }
+
+    /// Serves the requests. If the future is dropped, suspended pods stay so.
+    pub(crate) async fn serve(&self, storage: &StorageLimitEnforcer) -> Infallible {
+        let mut requests = self.requests.subscribe();
+        loop {
+            self.has_stopped.store(false, Ordering::Relaxed);
+            storage.store.suspended.send_if_modified(|pods| !std::mem::take(pods).is_empty());
+            // The channel never closes, because `self` has a sender.
+            let _ = requests.changed().await;
+
+            tracing::warn!("stopping pods for a planned reboot");
+            let stop = async {
+                stop_pods(storage).await;
+                tokio::time::sleep(STATUS_FLUSH_DELAY).await;
+                self.has_stopped.store(true, Ordering::Relaxed);
+                std::future::pending().await
+            };
+            let expiry = async { while tokio::time::timeout(PLANNED_STOP_TTL, requests.changed()).await.is_ok() {} };
+            tokio::select! {
+                () = stop => {}
+                () = expiry => tracing::warn!("the planned reboot is no longer requested; resuming pods"),
+            }
+        }
+    }
+}
 
 /// Waits for machine shutdowns and terminates the pods. A `notice` replaces SIGPWR and systemd-logind.
 ///
@@ -60,14 +118,15 @@ pub async fn run(
     policy: watch::Receiver<NodePolicy>,
     interrupted: Arc<tokio::sync::Notify>,
     notice: Option<Arc<tokio::sync::Notify>>,
+    planned: PlannedStop,
 ) -> io::Result<()> {
     let mut power = if notice.is_none() { Some(signal(SignalKind::from_raw(libc::SIGPWR))?) } else { None };
     // An earlier run of this task may have failed during a shutdown.
     shutting_down.send_if_modified(std::mem::take);
 
     loop {
-        storage.store.suspended.send_if_modified(|pods| !std::mem::take(pods).is_empty());
         let (inhibitor, limit, may_return) = tokio::select! {
+            never = planned.serve(&storage) => match never {},
             Some(_) = OptionFuture::from(power.as_mut().map(|power| power.recv())) => (None, None, true),
             Some(()) = OptionFuture::from(notice.as_ref().map(|notice| notice.notified())) => (None, None, true),
             () = interrupted.notified() => (None, None, false),
@@ -104,7 +163,12 @@ struct ShutdownPod {
 }
 
 /// Lists the pods that may have running containers or mounted volumes, except static pods.
-fn list_pods(storage: &StorageLimitEnforcer, may_return: bool) -> Vec<ShutdownPod> {
+///
+/// `may_wait` gets the UID, the object and the mounters of a pod that restarts, and says whether it is suspended.
+fn list_pods(
+    storage: &StorageLimitEnforcer,
+    may_wait: impl Fn(&str, &core::Pod, &[Mounter]) -> bool,
+) -> Vec<ShutdownPod> {
     let store = &storage.store;
     let mut unassigned = store.read_checkpoint(|checkpoint| BTreeSet::from_iter(checkpoint.pods.keys().cloned()));
     for object in store.pods() {
@@ -128,13 +192,17 @@ fn list_pods(storage: &StorageLimitEnforcer, may_return: bool) -> Vec<ShutdownPo
         let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let mut host_paths = volumes.filter_map(|volume| volume.host_path.as_ref());
+        let is_deleted = pod.metadata.deletion_timestamp.is_some();
+        let policy = pod.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref());
+        let restarts = !is_finished && !is_deleted && matches!(policy, None | Some("Always"));
+        let grace_seconds = pod.metadata.deletion_grace_period_seconds.unwrap_or_else(|| roles::grace_seconds(&pod));
         pods.push(ShutdownPod {
+            resumes: restarts && may_wait(&object.uid, &pod, &mounters),
             uid: object.uid,
             // A later group of finished pods would only shorten the time of the running ones.
             priority: if is_finished { priority.min(0) } else { priority },
-            grace_seconds: roles::grace_seconds(&pod),
-            is_deleted: pod.metadata.deletion_timestamp.is_some(),
-            resumes: may_return && !is_finished && can_resume(&pod, &mounters),
+            grace_seconds: grace_seconds.clamp(0, MAX_GRACE_SECONDS),
+            is_deleted,
             is_driver: host_paths.any(|host| Path::new(&host.path).ends_with(PLUGINS_REGISTRY)),
             mounters,
         });
@@ -142,17 +210,32 @@ fn list_pods(storage: &StorageLimitEnforcer, may_return: bool) -> Vec<ShutdownPo
     pods
 }
 
-/// Returns whether a pod waits for the boot. An attached volume or a StatefulSet's identity moves only when its pod has
-/// ended, so such a pod fails, unless only its identity is at stake and it has data on this node.
-fn can_resume(pod: &core::Pod, mounters: &[Mounter]) -> bool {
+fn local_data_of(store: &Store, pod: &core::Pod) -> Option<LocalData> {
+    let objects = store.source(podspec::namespace(pod));
+    let node = &store.node_name;
+    local_data::find(pod, |claim| objects.volume(claim).is_some_and(|one| local_data::is_on_node(&one, node, node)))
+}
+
+/// Returns whether a pod fails, because an attached volume or a StatefulSet's identity moves only when its pod has
+/// ended. That gains nothing for a pod that could only return to `node`, and an identity is not worth local data.
+fn must_end(pod: &core::Pod, mounters: &[Mounter], data: Option<&LocalData>, node: &str) -> bool {
+    let mut owners = pod.metadata.owner_references.iter().flatten();
+    let Some(owner) = owners.find(|owner| owner.controller == Some(true)) else { return false };
+    if owner.kind == "DaemonSet" || matches!(data, Some(LocalData::Claim(_))) || selects_only(pod, node) {
+        return false;
+    }
+
+    let may_be_attached = mounters.iter().any(|mounter| *mounter != Mounter::Kubelet);
+    may_be_attached || (owner.kind == "StatefulSet" && data.is_none())
+}
+
+/// Returns whether the node selector or the required node affinity of a pod names only this node.
+fn selects_only(pod: &core::Pod, node: &str) -> bool {
     let Some(spec) = &pod.spec else { return false };
-    let has_identity = pod.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "StatefulSet");
-    let mut volumes = spec.volumes.iter().flatten();
-    let has_data = volumes.any(|one| one.empty_dir.is_some() || one.host_path.is_some() || one.ephemeral.is_some());
-    matches!(spec.restart_policy.as_deref(), None | Some("Always"))
-        && pod.metadata.deletion_timestamp.is_none()
-        && mounters.iter().all(|mounter| *mounter == Mounter::Kubelet)
-        && (has_data || !has_identity)
+    let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
+    let required = affinity.and_then(|one| one.required_during_scheduling_ignored_during_execution.as_ref());
+    spec.node_selector.as_ref().is_some_and(|labels| labels.contains_key("kubernetes.io/hostname"))
+        || required.is_some_and(|selector| local_data::selects_only_node(selector, node, node))
 }
 
 /// Groups pods by rising priority. A driver follows all pods with CSI volumes, because many have no priority class.
@@ -173,7 +256,11 @@ fn group_pods(pods: Vec<ShutdownPod>) -> Vec<Vec<ShutdownPod>> {
 /// the remaining time. What it has not finished by then continues beside the later groups. Unless the machine
 /// `may_return`, all pods fail.
 pub async fn terminate_pods(storage: &StorageLimitEnforcer, deadline: Instant, may_return: bool) {
-    let groups = group_pods(list_pods(storage, may_return));
+    let store = &storage.store;
+    let groups = group_pods(list_pods(storage, |uid, pod, mounters| {
+        let is_suspended = store.suspended.borrow().contains_key(uid);
+        may_return && (is_suspended || !must_end(pod, mounters, local_data_of(store, pod).as_ref(), &store.node_name))
+    }));
     let mut pending = FuturesUnordered::new();
     for (index, group) in groups.iter().enumerate() {
         let share = || deadline.saturating_duration_since(Instant::now()).div_f64((groups.len() - index) as f64);
@@ -186,6 +273,16 @@ pub async fn terminate_pods(storage: &StorageLimitEnforcer, deadline: Instant, m
         for pod in group {
             pending.push(terminate_pod(storage, pod, share));
         }
+        wait_for_pods(&mut pending, share).await;
+    }
+}
+
+/// Like [`terminate_pods`], but each group takes the time that it needs, and all pods that restart are suspended.
+async fn stop_pods(storage: &StorageLimitEnforcer) {
+    for group in group_pods(list_pods(storage, |_, _, _| true)) {
+        let longest = group.iter().map(|pod| pod.grace_seconds.unsigned_abs()).max().unwrap_or(0);
+        let share = Duration::from_secs(longest) + PLANNED_UNMOUNT_TIMEOUT;
+        let mut pending = FuturesUnordered::from_iter(group.iter().map(|pod| terminate_pod(storage, pod, share)));
         wait_for_pods(&mut pending, share).await;
     }
 }
@@ -224,12 +321,25 @@ async fn terminate_pod(storage: &StorageLimitEnforcer, pod: &ShutdownPod, share:
 
     if !pod.resumes && !pod.mounters.is_empty() {
         unmount_volumes(storage, &pod.uid).await;
+    } else if pod.mounters.contains(&Mounter::Driver)
+        && let Err(error) = unmount_suspended(storage, &pod.uid).await
+    {
+        tracing::warn!(pod = pod.uid, %error, "failed to unmount a pod's volumes for the shutdown");
     }
+}
+
+/// Unmounts the volumes of a suspended pod while their driver runs. If the pod resumes, a new sandbox mounts them.
+async fn unmount_suspended(storage: &StorageLimitEnforcer, uid: &str) -> Result<(), Box<dyn std::error::Error>> {
+    let containers = storage.runtime.list_containers(Some(uid)).await?;
+    for container in containers.iter().filter(|container| container.state == RuntimeContainerState::Running) {
+        storage.runtime.signal_container(&container.id, "SIGKILL").await?;
+    }
+    Ok(storage.volumes.unmount(uid).await?)
 }
 
 /// Asks a pod's worker to keep its containers stopped, and waits until they are.
 async fn suspend_pod(storage: &StorageLimitEnforcer, uid: &str, grace_seconds: i64) -> crate::runtime::Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(grace_seconds.max(0).unsigned_abs()) + KILL_DELAY;
+    let deadline = Instant::now() + Duration::from_secs(grace_seconds.unsigned_abs()) + KILL_DELAY;
     storage.store.suspended.send_modify(|pods| {
         pods.insert(uid.to_owned(), (jiff::Timestamp::now(), grace_seconds));
     });
@@ -297,4 +407,45 @@ async fn property(name: &str) -> io::Result<String> {
     let output = command.run().await.map_err(io::Error::other)?;
     let value = output.split_whitespace().nth(1).map(str::to_owned);
     value.ok_or_else(|| io::Error::other(format!("busctl printed no value for {name}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_shutdown_ends_only_the_pods_that_must_end_in_order_to_move() {
+        let selector = json!({"nodeSelector": {"kubernetes.io/hostname": "n"}});
+        let affinity = |hosts: &[&str]| {
+            let expression = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": hosts});
+            let required = json!({"nodeSelectorTerms": [{"matchExpressions": [expression]}]});
+            json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}}})
+        };
+        let claim = Some(LocalData::Claim("data".into()));
+        let volume = Some(LocalData::Volume("data".into()));
+        for (kind, mut spec, mounter, data, expected) in [
+            ("ReplicaSet", json!({}), Mounter::Kubelet, &None, false),
+            ("ReplicaSet", json!({}), Mounter::Driver, &None, true),
+            ("ReplicaSet", json!({}), Mounter::Runtime, &claim, false),
+            ("StatefulSet", json!({}), Mounter::Kubelet, &None, true),
+            ("StatefulSet", json!({}), Mounter::Kubelet, &claim, false),
+            ("StatefulSet", json!({}), Mounter::Kubelet, &volume, false),
+            ("StatefulSet", json!({}), Mounter::Driver, &claim, false),
+            ("StatefulSet", json!({}), Mounter::Driver, &volume, true),
+            ("StatefulSet", selector, Mounter::Driver, &None, false),
+            ("StatefulSet", affinity(&["n"]), Mounter::Driver, &None, false),
+            ("StatefulSet", affinity(&["n", "other"]), Mounter::Driver, &None, true),
+            ("DaemonSet", json!({}), Mounter::Driver, &None, false),
+            ("", json!({}), Mounter::Driver, &None, false),
+        ] {
+            spec["containers"] = json!([]);
+            let owner =
+                json!({"apiVersion": "v", "kind": kind, "name": "o", "uid": "o", "controller": !kind.is_empty()});
+            let object = json!({"metadata": {"ownerReferences": [owner]}, "spec": spec});
+            let pod = serde_json::from_value(object.clone()).expect("a pod");
+            assert_eq!(must_end(&pod, &[mounter], data.as_ref(), "n"), expected, "{object} {data:?}");
+        }
+    }
 }

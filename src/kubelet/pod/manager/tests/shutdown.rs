@@ -4,6 +4,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::*;
+use crate::PlannedStop;
 use crate::eviction::limits::StorageLimitEnforcer;
 use crate::volumes::VolumeError;
 use crate::volumes::manager::VolumeManager;
@@ -36,7 +37,7 @@ impl VolumePlugin for SlowDriver {
 
     async fn unpublish(&self, uid: &str) -> Result<(), VolumeError> {
         tokio::time::sleep(self.delay).await;
-        if !self.store.pod_checkpoint("driver").finished {
+        if !self.store.pod_checkpoint("driver").finished && !self.store.suspended.borrow().contains_key("driver") {
             self.unmounted.lock().insert(uid.to_owned());
         }
         Ok(())
@@ -49,15 +50,37 @@ async fn volumes_are_unmounted_before_their_driver_stops() {
     let cases: [(&[i32], u64, usize); 5] =
         [(&[0], 3, 1), (&[10], 3, 1), (&[-5, 0, 20], 3, 3), (&[0], 20, 1), (&[0, 5], 3600, 0)];
     for (priorities, delay_seconds, expected) in cases {
-        for is_deleted in [false, true] {
-            let unmounted = shut_down(priorities, Duration::from_secs(delay_seconds), is_deleted).await;
-            assert_eq!(unmounted, expected, "{priorities:?}, {delay_seconds} s, deleted: {is_deleted}");
+        for stop in [Stop::Shutdown, Stop::ShutdownAfterDeletion] {
+            let unmounted = shut_down(priorities, Duration::from_secs(delay_seconds), stop).await;
+            assert_eq!(unmounted, expected, "{priorities:?}, {delay_seconds} s, {stop:?}");
         }
     }
 }
 
-/// Shuts down a node whose driver has the priority 10. Returns the number of pods whose volume was unmounted.
-async fn shut_down(priorities: &[i32], delay: Duration, is_deleted: bool) -> usize {
+#[tokio::test(start_paused = true)]
+async fn a_planned_stop_waits_for_unmounts_that_a_shutdown_could_not() {
+    assert_eq!(shut_down(&[0, 5], Duration::from_secs(50), Stop::Planned).await, 2);
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Stop {
+    Shutdown,
+    ShutdownAfterDeletion,
+    Planned,
+}
+
+/// Requests a planned stop, as the leader does, until the pods have stopped.
+async fn request_until_stopped(planned: &PlannedStop) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        if planned.request() {
+            return;
+        }
+    }
+}
+
+/// Stops a node whose driver has the priority 10. Returns the number of pods whose volume was unmounted.
+async fn shut_down(priorities: &[i32], delay: Duration, stop: Stop) -> usize {
     let dir = tempfile::tempdir().expect("a directory");
     let (runtime, bridge) = hollow();
     runtime.ensure_bridge(&bridge).await.expect("a bridge");
@@ -92,16 +115,25 @@ async fn shut_down(priorities: &[i32], delay: Duration, is_deleted: bool) -> usi
         node.assign(false, &[("pods", &user)]).await;
         node.ready(&uid).await;
     }
-    if is_deleted {
+    if stop == Stop::ShutdownAfterDeletion {
         node.assign(true, &[("pods", &driver)]).await;
         // The paused clock moves only when the assignment has been applied.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 
-    let deadline = Instant::now() + Duration::from_secs(30);
-    crate::node::shutdown::terminate_pods(&storage, deadline, false).await;
-    assert!(Instant::now() <= deadline + Duration::from_millis(1));
-    assert!(storage.store.pod_checkpoint("driver").is_terminated());
+    if stop == Stop::Planned {
+        let planned = PlannedStop::default();
+        tokio::select! {
+            never = planned.serve(&storage) => match never {},
+            () = request_until_stopped(&planned) => {}
+        }
+        assert_eq!(storage.store.suspended.borrow().len(), priorities.len() + 1);
+    } else {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        crate::node::shutdown::terminate_pods(&storage, deadline, false).await;
+        assert!(Instant::now() <= deadline + Duration::from_millis(1));
+        assert!(storage.store.pod_checkpoint("driver").is_terminated());
+    }
     node.stop().await;
     unmounted.lock().len()
 }
@@ -126,4 +158,41 @@ async fn a_reboot_suspends_a_server_and_fails_a_pod_that_runs_once() {
     node.shared.store.suspended.send_modify(|pods| pods.clear());
     assert_eq!(node.ready("server").await["containerStatuses"][0]["restartCount"], 1);
     node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_planned_stop_keeps_a_pod_through_the_shutdown_and_ends_without_requests() {
+    for is_rebooted in [false, true] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+        let mut member = pod("db", sample());
+        member["spec"]["terminationGracePeriodSeconds"] = json!(3600);
+        member["metadata"]["ownerReferences"] =
+            json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db", "uid": "set", "controller": true}]);
+        node.assign(true, &[("pods", &member)]).await;
+        node.ready("db").await;
+
+        let storage = node.parts.storage.clone();
+        let planned = PlannedStop::default();
+        let leader = async {
+            request_until_stopped(&planned).await;
+            assert_eq!(storage.store.suspended.borrow()["db"].1, 3600);
+            assert!(!runtime.list_containers(None).await.expect("a list").iter().any(crate::eviction::is_running_app));
+            if !is_rebooted {
+                let mut suspended = storage.store.suspended.subscribe();
+                let resumed = tokio::time::timeout(Duration::from_secs(21), suspended.wait_for(|pods| pods.is_empty()));
+                assert!(resumed.await.is_ok());
+            }
+        };
+        tokio::select! {
+            never = planned.serve(&storage) => match never {},
+            () = leader => {}
+        }
+
+        if is_rebooted {
+            crate::node::shutdown::terminate_pods(&storage, Instant::now() + Duration::from_secs(30), true).await;
+        }
+        assert!(!storage.store.pod_checkpoint("db").finished);
+        node.stop().await;
+    }
 }
