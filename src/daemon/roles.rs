@@ -99,6 +99,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     let agent = LocalMachineAgent::start(data_dir, installation, &follower, commit, &link, &restart, &tasks);
     let pod_tester = agent.pod_tester();
     let retry = agent.restart_request();
+    let planned_stop = agent.planned_stop();
     follow_settings_trial(&tasks, data_dir, trial, &retry);
     let agent: Arc<dyn rpc::machine::MachineAgent> = Arc::new(agent);
     let addresses = HostAddressWatcher::new(data_dir, installation, &settings);
@@ -136,6 +137,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
             policy: follower.policy.clone(),
             cluster_settings: follower.from_session.clone(),
             restart: restart.clone(),
+            planned_stop,
             pod_tester,
             is_installed: notifier.is_some(),
             disk,

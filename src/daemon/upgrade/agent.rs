@@ -130,6 +130,7 @@ struct AgentState {
     /// The time at which this process started a reboot.
     rebooting_since: Mutex<Option<Instant>>,
     restart_request: CancellationToken,
+    planned_stop: kubelet::PlannedStop,
     pod_tester: PodTester,
 }
 
@@ -182,6 +183,11 @@ impl LocalMachineAgent {
         agent
     }
 
+    /// Returns the handle through which this agent stops the kubelet's pods before a reboot.
+    pub fn planned_stop(&self) -> kubelet::PlannedStop {
+        self.0.planned_stop.clone()
+    }
+
     pub(super) fn new(context: AgentContext) -> Self {
         let directory = match &context.binary {
             Ok(binary) => UpgradeDirectory::beside(&binary.path),
@@ -199,6 +205,7 @@ impl LocalMachineAgent {
             staging,
             rebooting_since: Mutex::default(),
             restart_request: CancellationToken::new(),
+            planned_stop: kubelet::PlannedStop::default(),
             pod_tester: PodTester::default(),
         };
         // An unreadable record is reported by `describe`.
@@ -325,7 +332,10 @@ impl AgentState {
             return Err(MachineError::rejected("hactl is not its systemd unit, or it has `remote-upgrade: false`"));
         }
         let mut since = self.rebooting_since.lock();
-        if self.context.host.boot()? == boot && since.is_none_or(|since| since.elapsed() >= SHUTDOWN_TIME) {
+        if self.context.host.boot()? != boot || since.is_some_and(|since| since.elapsed() < SHUTDOWN_TIME) {
+            return Ok(());
+        }
+        if self.planned_stop.request() {
             tracing::warn!("rebooting this machine at the request of the leader");
             self.context.host.reboot()?;
             *since = Some(Instant::now());

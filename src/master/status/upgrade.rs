@@ -139,7 +139,7 @@ pub fn summary(upgrade: &UpgradeRecord) -> String {
     if header.waiting_for.is_empty() { step } else { format!("{step}: {}", header.waiting_for) }
 }
 
-fn names<'a>(names: impl Iterator<Item = &'a str>) -> String {
+pub fn names<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let names: Vec<&str> = names.collect();
     match names.split_at_checked(MAX_NAMES) {
         Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),

@@ -190,6 +190,9 @@ pub struct MachineUpgradeRecord {
     /// The ID of the boot that a reboot ends.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub boot: String,
+    /// The time that the machine's pods may take to stop before its reboot.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub stop_seconds: u64,
     /// The number of restarts that the leader has seen since it confirmed the new binary.
     pub restarts: u32,
     /// Whether a failed rollback is resumed when it becomes possible.
@@ -199,6 +202,10 @@ pub struct MachineUpgradeRecord {
     /// The fields that a later build wrote.
     #[serde(flatten)]
     pub unknown: UnknownFields,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl MachineUpgradeRecord {

@@ -116,7 +116,8 @@ pub trait MachineAgent: Debug + Send + Sync + 'static {
     /// the watchdog is activating or rolling back.
     async fn discard(&self, fence: pb::UpgradeFence) -> Result<(), MachineError>;
 
-    /// Starts an orderly reboot. Nothing happens unless `boot` is that of the machine's current description.
+    /// Stops the pods, each within its own grace period, or starts an orderly reboot once they have stopped. They run
+    /// again unless the call is repeated. Nothing happens unless `boot` is that of the machine's current description.
     async fn reboot(&self, boot: String) -> Result<(), MachineError>;
 
     /// Restarts hactl with other values of the cluster's settings, or keeps those that it was restarted with.

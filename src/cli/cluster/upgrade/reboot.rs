@@ -32,7 +32,7 @@ pub struct RebootArgs {
     /// Machines to leave as they are, such as one that is down
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     skip: Vec<String>,
-    /// Print the plan, but change nothing
+    /// Print what would happen to the machines and their pods, but change nothing
     #[arg(long)]
     dry_run: bool,
     /// Show the running or last reboot, without waiting for its end
@@ -88,9 +88,13 @@ impl RebootArgs {
         plan.warnings.iter().for_each(|warning| print_warning(printable(warning)));
         let errors: Vec<String> = plan.errors.iter().map(|error| printable(error)).collect();
         ensure!(errors.is_empty(), "the reboot cannot start, and nothing was changed:\n  {}", errors.join("\n  "));
+        let blockers = Vec::from_iter(plan.drain_errors.iter().map(|error| printable(error)));
         if self.dry_run {
+            ensure!(blockers.is_empty(), "the reboot would stop at a drain:\n  {}", blockers.join("\n  "));
             return print_all(b"This was a dry run. Nothing was changed.\n").map(|()| None);
         }
+        // As with `kubectl drain`, the budget may change while the drain waits.
+        blockers.into_iter().for_each(print_warning);
 
         let started = client.start(&request).await?;
         note("The reboot has started, and continues if this command ends. `hactl cluster reboot --status` shows it.");
@@ -104,13 +108,14 @@ async fn cancel(client: &UpgradeClient, last: &pb::UpgradeStatus) -> Result<()> 
     if ended.id.is_empty() {
         return print_all(b"The report of the failure is dismissed.\n");
     }
-    print_all(b"Cancelled. A machine that is already shutting down still reboots.\n")
+    print_all(b"Cancelled. Stopped pods run again. A machine that is already shutting down still reboots.\n")
 }
 
 fn print_machines(machines: &[pb::UpgradeMachine]) -> Result<()> {
     let mut rows = vec![vec!["MACHINE".to_owned(), "STATE".to_owned()]];
     for machine in machines {
         let state = match machine.state() {
+            State::Pending if !machine.detail.is_empty() => format!("pending; {}", printable(&machine.detail)),
             State::Pending | State::Staged => "pending".to_owned(),
             State::Upgraded => "done".to_owned(),
             _ => report::describe_state(machine),

@@ -1,34 +1,39 @@
-//! Prepares a node for a reboot, from which it is expected to return.
+//! Prepares a node for a reboot, from which it is expected to return. It is `kubectl drain --ignore-daemonsets`, except
+//! that a pod gets its replacement first if it can, and that a pod stays if that is better for it.
 //!
 //! | A pod that | Is |
 //! |---|---|
-//! | has local data, has no controller, or fits on no other node | left in place, and stops with the machine |
-//! | can run beside its replacement | moved, as for rebalancing |
-//! | cannot | evicted |
+//! | has no controller, a local claim, or data that is deleted with it | left to stop with the machine |
+//! | has other local data, has opted out, has failed to move, or fits nowhere else | evicted if a budget needs it |
+//! | has none of these | moved as for rebalancing, or else evicted |
+//!
+//! [`step`] carries out one [`Plan`], and [`forecast`] describes it.
 //!
 //! **Invariant:** a pod that serves stops only within its PodDisruptionBudget, and not while another replica is
 //! recovering. That includes the pods that stop with the machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use objects::typed::DecodeError;
-use state::{Key, Record, Revision, State};
+use objects::kinds::annotations::DESCHEDULE;
+use objects::local_data::LocalData;
+use objects::typed::{self, DecodeError};
+use serde_json::Value;
+use state::{Key, Record, State};
 
+use super::baseline::{Baseline, pods_on};
 use super::obstacle::Obstacle;
 use super::workload::Workload;
-use super::{Move, evict};
+use super::{Move, evict, has_elapsed};
 use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{json, query, record, write};
-use crate::scheduler::{Scheduler, filters};
+use crate::object::{conditions, json, query, record, write};
+use crate::scheduler::pod::PodBeingScheduled;
+use crate::scheduler::{POD_SCHEDULED, Scheduler, scores};
 use crate::{ReconcileContext, WriteBatch, eviction, replacement, storage};
 
-const ANNOTATIONS: &str = "metadata.annotations";
-/// Node annotation with the revision at which the drain began. A later pod has ignored the cordon, as its replacement
-/// would.
-const DRAIN_REVISION: &str = "hactl.io/drain-revision";
-/// Node annotation that is present if the drain, and not a user, has cordoned the node.
-const CORDONED: &str = "hactl.io/cordoned-for-reboot";
+/// Time in milliseconds for which a drain waits for a staying pod to finish, if a power cut would lose its work too.
+const COMPLETION_TIMEOUT_MS: i64 = 600_000;
 
 /// The result of one step.
 #[derive(Debug, Default)]
@@ -37,6 +42,25 @@ pub struct Progress {
     pub writes: Vec<WriteBatch>,
     /// Why another step is needed; `None` when the work is done.
     pub waiting_for: Option<String>,
+    /// Whether a pod is using its grace period, so that no timeout must run.
+    pub is_within_grace: bool,
+    /// The time that the grace periods of the staying pods take, if they stop in the order of their priorities.
+    pub stop_seconds: u64,
+}
+
+/// What the drain of one node would do now. Pods are named `namespace/name`, and those of DaemonSets are left out.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Forecast {
+    /// The pods that stop only when their replacement is available.
+    pub moved: Vec<String>,
+    /// The pods that stop first, and are then replaced.
+    pub evicted: Vec<String>,
+    /// The pods that are down until the machine is back.
+    pub staying: Vec<String>,
+    /// What the drain waits for, and may get without the user.
+    pub warnings: Vec<String>,
+    /// Why the drain would not end, each with its remedy.
+    pub errors: Vec<String>,
 }
 
 /// Cordons the named node, or starts to move its next pods. `started_ms` is the start of the whole operation in Unix
@@ -49,23 +73,43 @@ pub fn step(state: &State, node: &str, started_ms: i64, cx: &mut ReconcileContex
     let Some(current) = state.get(&key) else { return Ok(Progress::default()) };
     let mut object = record::parse(current)?;
     let is_cordoned = NodeHeader::new(current).is_unschedulable();
-    let recorded = json::entry(&object, ANNOTATIONS, DRAIN_REVISION).and_then(|text| text.parse::<Revision>().ok());
-    if is_cordoned && let Some(revision) = recorded {
-        let mut scheduler = Scheduler::default();
+    if is_cordoned && let Some(baseline) = Baseline::read(&object) {
+        let scheduler = &mut Scheduler::default();
         scheduler.sync_cache(state);
-        return Drain { state, node, started_ms, revision, scheduler }.run(cx);
+        return Drain { state, node, started_ms, baseline, scheduler }.run(cx);
     }
 
-    json::set_entry(&mut object, ANNOTATIONS, DRAIN_REVISION, state.revision().to_string().into());
-    if !is_cordoned {
-        json::set(&mut object, "spec.unschedulable", true.into());
-        json::set_entry(&mut object, ANNOTATIONS, CORDONED, "true".into());
-    }
+    let mut baseline = Baseline::observe(state, node, cx.now_ms())?;
+    baseline.owns_cordon = !is_cordoned;
+    baseline.write(&mut object);
+    json::set(&mut object, "spec.unschedulable", true.into());
     let writes = Vec::from_iter(write::update_spec(&key, current, &mut object, cx));
-    Ok(Progress { writes, waiting_for: Some(format!("{node} is not cordoned yet")) })
+    Ok(Progress { writes, waiting_for: Some(format!("{node} is not cordoned yet")), ..Progress::default() })
 }
 
-/// Ends the drain of the named node. A user's cordon stays.
+/// Uncordons the named node after its reboot, and waits for the pods and CSI drivers that served there before.
+///
+/// # Errors
+/// Fails if the Node or its CSINode is unreadable.
+pub fn resume(state: &State, node: &str, cx: &ReconcileContext) -> Result<Progress, DecodeError> {
+    let key = Key::node(node);
+    let Some(current) = state.get(&key) else { return Ok(Progress::default()) };
+    let mut object = record::parse(current)?;
+    let Some(mut baseline) = Baseline::read(&object) else { return Ok(Progress::default()) };
+    if baseline.owns_cordon {
+        baseline.owns_cordon = false;
+        baseline.write(&mut object);
+        json::remove(&mut object, "spec.unschedulable");
+        return Ok(uncordoning(&key, current, object, cx));
+    }
+
+    match baseline.missing(state, node)? {
+        None => uncordon(state, node, cx),
+        waiting_for => Ok(Progress { waiting_for, ..Progress::default() }),
+    }
+}
+
+/// Ends the drain of the named node without waiting for its pods. A user's cordon stays.
 ///
 /// # Errors
 /// Fails if the Node is unreadable.
@@ -73,191 +117,394 @@ pub fn uncordon(state: &State, node: &str, cx: &ReconcileContext) -> Result<Prog
     let key = Key::node(node);
     let Some(current) = state.get(&key) else { return Ok(Progress::default()) };
     let mut object = record::parse(current)?;
-    if json::entry(&object, ANNOTATIONS, DRAIN_REVISION).is_none() {
-        return Ok(Progress::default());
-    }
+    let Some(baseline) = Baseline::read(&object) else { return Ok(Progress::default()) };
 
-    if json::entry(&object, ANNOTATIONS, CORDONED).is_some() {
+    if baseline.owns_cordon {
         json::remove(&mut object, "spec.unschedulable");
     }
-    json::remove_entry(&mut object, ANNOTATIONS, CORDONED);
-    json::remove_entry(&mut object, ANNOTATIONS, DRAIN_REVISION);
-    let writes = Vec::from_iter(write::update_spec(&key, current, &mut object, cx));
-    Ok(Progress { writes, waiting_for: Some(format!("{node} is still cordoned")) })
+    Baseline::remove(&mut object);
+    Ok(uncordoning(&key, current, object, cx))
 }
 
-/// What happens to one pod.
-enum Action {
-    Stay,
-    Leave(WriteBatch),
-    /// The reason is a phrase that follows the pod's name.
-    Wait(String),
+fn uncordoning(key: &Key, current: &Record, mut node: Value, cx: &ReconcileContext) -> Progress {
+    let writes = Vec::from_iter(write::update_spec(key, current, &mut node, cx));
+    Progress { writes, waiting_for: Some(format!("{} is being uncordoned", key.name)), ..Progress::default() }
 }
 
-struct Drain<'a> {
+/// Returns what a drain that began at `now_ms`, in Unix milliseconds, would do on each of the named nodes. Each
+/// forecast is for the pods that the node has now.
+pub fn forecast(state: &State, nodes: &[String], now_ms: i64) -> Vec<Forecast> {
+    let scheduler = &mut Scheduler::default();
+    scheduler.sync_cache(state);
+
+    let mut forecasts = Vec::new();
+    for node in nodes {
+        let plan = Baseline::observe(state, node, now_ms)
+            .and_then(|baseline| Drain { state, node, started_ms: now_ms, baseline, scheduler }.plan());
+        scheduler.cache.forget_assumed();
+        forecasts.push(match plan {
+            Ok(plan) => plan.describe(),
+            Err(error) => Forecast { errors: vec![format!("an object {error}; delete it")], ..Forecast::default() },
+        });
+    }
+    forecasts
+}
+
+fn name(key: &Key) -> String {
+    format!("{}/{}", key.namespace, key.name)
+}
+
+/// An active pod of the drained node.
+struct DrainedPod<'a> {
+    key: &'a Key,
+    current: &'a Record,
+    object: Pod,
+    /// The key of its controller.
+    owner: Option<&'a Key>,
+    /// Its controller, if that would replace it on another node.
+    workload: Option<Workload<'a>>,
+}
+
+impl DrainedPod<'_> {
+    fn is_owned_by(&self, resource: &str) -> bool {
+        self.owner.is_some_and(|owner| query::is_builtin(owner, resource))
+    }
+
+    fn has_operator(&self) -> bool {
+        self.owner.is_some_and(|owner| !matches!(owner.group.as_str(), "" | "apps" | "batch"))
+    }
+
+    /// Returns whether the pod's stop is a disruption. As in `kubectl drain`, the pods of DaemonSets do not count.
+    fn serves(&self) -> bool {
+        PodHeader::new(self.current).is_ready() && !self.is_owned_by("daemonsets")
+    }
+
+    fn restart_policy(&self) -> Option<&str> {
+        self.object.spec.as_ref()?.restart_policy.as_deref()
+    }
+
+    /// Returns whether the pod is meant to finish, and would be ended by a shutdown.
+    fn runs_to_completion(&self) -> bool {
+        let is_server = matches!(self.restart_policy(), None | Some("Always"));
+        !is_server && (self.owner.is_none() || self.is_owned_by("jobs"))
+    }
+}
+
+/// Why a pod stays.
+struct Stay {
+    /// A clause about the pod.
+    reason: String,
+    /// The annotation with which it would leave.
+    opt_out: Option<String>,
+    /// Whether its eviction would lose nothing.
+    is_evictable: bool,
+}
+
+impl Stay {
+    fn required(reason: &str) -> Self {
+        Self { reason: reason.to_owned(), opt_out: None, is_evictable: false }
+    }
+
+    fn preferred(reason: &str) -> Self {
+        Self { is_evictable: true, ..Self::required(reason) }
+    }
+}
+
+/// A PodDisruptionBudget that does not allow a pod to stop.
+struct Blocker {
+    /// The pod, the budget and the reason.
+    message: String,
+    remedy: String,
+    /// Whether an operator may lift the budget when it sees the cordon, as those of Longhorn and CloudNativePG do.
+    has_operator: bool,
+    /// Whether the pod may be one that serves the node's attached volumes, such as an instance manager of Longhorn.
+    may_serve_volumes: bool,
+}
+
+/// What happens to the active pods of one node.
+#[derive(Default)]
+struct Plan<'a> {
+    /// The pods that leave, each with its move if another node fits it.
+    leaving: Vec<(DrainedPod<'a>, Option<Move<'a>>)>,
+    staying: Vec<(DrainedPod<'a>, Stay)>,
+    blockers: Vec<Blocker>,
+}
+
+impl Plan<'_> {
+    fn describe(self) -> Forecast {
+        let mut forecast = Forecast::default();
+        for (pod, planned) in &self.leaving {
+            let is_moved = planned.as_ref().is_some_and(|planned| planned.can_overlap);
+            let names = if is_moved { &mut forecast.moved } else { &mut forecast.evicted };
+            names.push(name(pod.key));
+        }
+        for (pod, _) in self.staying.iter().filter(|(pod, _)| !pod.is_owned_by("daemonsets")) {
+            forecast.staying.push(name(pod.key));
+            if pod.runs_to_completion() {
+                forecast.warnings.push(format!("the drain waits for pod {} to finish", name(pod.key)));
+            }
+        }
+        for Blocker { message, remedy, has_operator, .. } in self.blockers {
+            if has_operator {
+                forecast.warnings.push(format!("{message}; the drain waits for its operator to change that"));
+            } else {
+                forecast.errors.push(format!("{message}; {remedy}"));
+            }
+        }
+        forecast
+    }
+
+    fn stop_seconds(&self) -> u64 {
+        let mut longest = BTreeMap::new();
+        for (pod, _) in &self.staying {
+            let Some(spec) = &pod.object.spec else { continue };
+            // CSI drivers stop after the other pods of their priority.
+            let group = longest.entry((spec.priority, pod.is_owned_by("daemonsets"))).or_insert(0);
+            *group = spec.termination_grace_period_seconds.unwrap_or(0).max(*group);
+        }
+        longest.into_values().fold(0, |sum, seconds: i64| sum.saturating_add(seconds.unsigned_abs()))
+    }
+}
+
+struct Drain<'a, 'b> {
     state: &'a State,
     node: &'a str,
     started_ms: i64,
-    revision: Revision,
-    scheduler: Scheduler,
+    baseline: Baseline,
+    scheduler: &'b mut Scheduler,
 }
 
-impl<'a> Drain<'a> {
-    fn run(mut self, cx: &mut ReconcileContext) -> Result<Progress, DecodeError> {
+impl<'a> Drain<'a, '_> {
+    /// Decides about each pod. The scheduler's cache counts the replacements afterwards.
+    fn plan(&mut self) -> Result<Plan<'a>, DecodeError> {
         let state = self.state;
-        let mut progress = Progress::default();
-        let mut leaving = BTreeSet::new();
+        let mut plan = Plan::default();
         let mut staying = Vec::new();
-        for key in state.on_node(self.node) {
-            let Some(pod) = state.get(key) else { continue };
-            let pod: &Record = pod;
-            let owner = query::controller_of(pod);
-            if PodHeader::new(pod).is_finished() || PodHeader::new(pod).is_mirror() || leaving.contains(&owner) {
-                continue;
-            }
-            let reason = match self.decide(key, pod, cx)? {
-                Action::Stay => {
-                    staying.push((key, pod));
-                    continue;
-                }
-                Action::Leave(batch) => {
-                    progress.writes.push(batch);
-                    leaving.insert(owner);
-                    "is moving".to_owned()
-                }
-                Action::Wait(reason) => reason,
+        for (key, current) in pods_on(state, self.node).filter(|(_, pod)| pod.header.deletion_ms == 0) {
+            let controller = query::controller_of(current);
+            let pod = DrainedPod {
+                key,
+                current,
+                object: record::decode(current)?,
+                owner: controller.and_then(|uid| state.by_uid(uid)),
+                workload: controller.and_then(|uid| Workload::read(state, uid)),
             };
-            progress.waiting_for = Some(format!("pod {}/{} {reason}", key.namespace, key.name));
+            if let Some(stay) = self.reason_to_stay(&pod)? {
+                staying.push((pod, stay));
+            } else if let Some(mut planned) = self.find_move(&pod) {
+                planned.can_overlap = self.can_overlap(&pod, &planned);
+                plan.leaving.push((pod, Some(planned)));
+            } else {
+                staying.push((pod, Stay::preferred("it fits on no other node")));
+            }
         }
 
-        if progress.waiting_for.is_none() {
-            progress.waiting_for = self.exceeded_budget(&staying, cx)?;
+        // The staying pods stop at once. Those that have no choice use the budgets first.
+        staying.sort_by_key(|(_, stay)| stay.is_evictable);
+        let mut charged = BTreeMap::new();
+        for (pod, stay) in staying {
+            let blocker = self.charge(&pod, Some(&stay), &mut charged)?;
+            if blocker.is_some()
+                && stay.is_evictable
+                && let Some(planned) = self.find_move(&pod)
+            {
+                plan.leaving.push((pod, Some(planned)));
+            } else {
+                plan.blockers.extend(blocker);
+                plan.staying.push((pod, stay));
+            }
         }
+        for (pod, planned) in &plan.leaving {
+            if !planned.as_ref().is_some_and(|planned| planned.can_overlap) {
+                // Evictions take turns, so each has the whole budget.
+                plan.blockers.extend(self.charge(pod, None, &mut BTreeMap::new())?);
+            }
+        }
+
+        // Such a budget lasts until the node's volumes are detached (longhorn/longhorn-manager#707).
+        if plan.blockers.iter().any(|blocker| blocker.may_serve_volumes) {
+            let holds_volume = |(pod, stay): &mut (DrainedPod<'a>, Stay)| {
+                stay.is_evictable && PodHeader::new(pod.current).has_claims()
+            };
+            plan.leaving.extend(plan.staying.extract_if(.., holds_volume).map(|(pod, _)| (pod, None)));
+        }
+        Ok(plan)
+    }
+
+    fn reason_to_stay(&self, pod: &DrainedPod<'_>) -> Result<Option<Stay>, DecodeError> {
+        let Some(workload) = &pod.workload else {
+            return Ok(Some(Stay::required("no controller would replace it on another node")));
+        };
+        if pod.is_owned_by("daemonsets") || pod.current.created > self.baseline.revision {
+            return Ok(Some(Stay::required("it ignores the cordon")));
+        }
+
+        if let Some(data) = storage::local_data(self.state, pod.key, pod.current)? {
+            let mut volumes = pod.object.spec.iter().flat_map(|spec| typed::items(&spec.volumes));
+            let owns_volume = volumes.any(|volume| volume.empty_dir.is_some() || volume.ephemeral.is_some());
+            let is_evictable = !owns_volume && !matches!(data, LocalData::Claim(_));
+            return Ok(Some(Stay { reason: data.to_string(), opt_out: data.opt_out(), is_evictable }));
+        }
+        if typed::annotation(&pod.object.metadata, DESCHEDULE) == Some("false") {
+            return Ok(Some(Stay::preferred("it has opted out of moves")));
+        }
+        let failure = workload.failure().filter(|(since_ms, _)| *since_ms >= self.started_ms);
+        Ok(failure.map(|(_, failure)| Stay::preferred(failure.message)))
+    }
+
+    /// Reserves another node for the pod's replacement, in a move without overlap. Returns `None` if none fits.
+    fn find_move(&mut self, pod: &DrainedPod<'a>) -> Option<Move<'a>> {
+        let scheduler = &mut *self.scheduler;
+        let from = *scheduler.cache.by_name.get(self.node)?;
+        let placed = PodBeingScheduled::from_record(self.state, &mut scheduler.cache, pod.key, pod.current).ok()?;
+
+        scheduler.cache.count(from, &placed.info, -1);
+        let mut fits = scheduler.find_feasible_nodes(&placed);
+        fits.retain(|(node, _)| *node != from);
+        let best = scores::best(&placed, &scheduler.cache, &fits);
+        scheduler.cache.count(from, &placed.info, 1);
+
+        let (to, _) = best?;
+        scheduler.cache.assume(self.state, to, placed.info.clone());
+        Some(Move { key: pod.key, current: pod.current, info: placed.info, from, to, can_overlap: false })
+    }
+
+    fn can_overlap(&mut self, pod: &DrainedPod<'_>, planned: &Move<'_>) -> bool {
+        let state = self.state;
+        pod.workload.as_ref().is_some_and(|workload| workload.is_moving || workload.instability(state).is_none())
+            && replacement::can_overlap(state, pod.key, pod.current)
+            && !matches!(self.scheduler.obstacle(state, planned), Some(Obstacle::Refused(_)))
+    }
+
+    /// Counts the stop of a pod in `charged`, by the key of its budget, or returns why the budget does not allow it.
+    fn charge(
+        &self,
+        pod: &DrainedPod<'_>,
+        stay: Option<&Stay>,
+        charged: &mut BTreeMap<&'a Key, i32>,
+    ) -> Result<Option<Blocker>, DecodeError> {
+        if !pod.serves() {
+            return Ok(None);
+        }
+        let budgets = eviction::budgets_of(self.state, &pod.key.namespace, pod.current);
+        let Some(&(key, stored)) = budgets.first() else { return Ok(None) };
+        let budget = record::decode::<PodDisruptionBudget>(stored)?;
+        let observed = budget.status.as_ref().and_then(|status| status.observed_generation).unwrap_or(0);
+        let allowed = if observed < stored.header.generation { 0 } else { eviction::disruptions_allowed(&budget) };
+        let count = charged.entry(key).or_default();
+        if budgets.len() == 1 && *count < allowed {
+            *count += 1;
+            return Ok(None);
+        }
+
+        let subject = match stay {
+            Some(stay) => format!("pod {} stays, because {}, and", name(pod.key), stay.reason),
+            None => format!("pod {} must stop before it is replaced, and", name(pod.key)),
+        };
+        let refusal = match *count {
+            _ if budgets.len() > 1 => "it has more than one PodDisruptionBudget".to_owned(),
+            0 => format!("the PodDisruptionBudget {} allows no disruption", key.name),
+            count => format!("the PodDisruptionBudget {} allows only {count} of the node's pods to stop", key.name),
+        };
+        let mut remedy = format!("relax the budget with `kubectl edit pdb {} -n {}`", key.name, key.namespace);
+        if let Some(annotation) = stay.and_then(|stay| stay.opt_out.as_ref()) {
+            remedy = format!("{remedy}, or give up that data with the pod annotation `{annotation}`");
+        }
+        Ok(Some(Blocker {
+            message: format!("{subject} {refusal}"),
+            remedy,
+            has_operator: pod.has_operator() || !stored.header.owners.is_empty(),
+            may_serve_volumes: pod.has_operator() && !PodHeader::new(pod.current).has_claims(),
+        }))
+    }
+
+    fn run(mut self, cx: &mut ReconcileContext) -> Result<Progress, DecodeError> {
+        let plan = self.plan()?;
+        let mut progress = Progress { stop_seconds: plan.stop_seconds(), ..Progress::default() };
+        let mut waiting = Vec::new();
+
+        for (key, pod) in pods_on(self.state, self.node).filter(|(_, pod)| pod.header.deletion_ms != 0) {
+            progress.is_within_grace |= pod.created <= self.baseline.revision && pod.header.deletion_ms > cx.now_ms();
+            waiting.push(format!("pod {} is stopping", name(key)));
+        }
+
+        let mut started = BTreeSet::new();
+        for (pod, planned) in plan.leaving {
+            let Some(workload) = pod.workload.as_ref().filter(|workload| !started.contains(workload.key)) else {
+                continue;
+            };
+            if let Some(reason) = self.recovering_replica(&pod)? {
+                waiting.push(reason);
+            } else if let Some(batch) = self.start(&pod, workload, planned, cx) {
+                progress.writes.push(batch);
+                started.insert(workload.key);
+                waiting.push(format!("pod {} is moving", name(pod.key)));
+            } else if pod.serves() {
+                waiting.push(format!("pod {} waits for its turn to move", name(pod.key)));
+            }
+        }
+
+        let is_overdue = has_elapsed(self.baseline.started_ms, COMPLETION_TIMEOUT_MS, cx);
+        for (pod, stay) in &plan.staying {
+            let outlasts_power_cut = pod.restart_policy() == Some("OnFailure") && !stay.is_evictable;
+            if pod.runs_to_completion() && (!is_overdue || outlasts_power_cut) {
+                waiting.push(format!("pod {} has not finished", name(pod.key)));
+            }
+            waiting.extend(self.recovering_replica(pod)?);
+        }
+
+        // While other pods are on their way, a budget is more likely to be their effect than the cause.
+        let mut blockers = plan.blockers.into_iter().map(|blocker| format!("{}; {}", blocker.message, blocker.remedy));
+        let is_busy = progress.is_within_grace || !progress.writes.is_empty();
+        let reason = waiting.into_iter().next();
+        progress.waiting_for = if is_busy { reason } else { blockers.next().or(reason) };
         Ok(progress)
     }
 
-    fn decide(&mut self, key: &'a Key, pod: &'a Record, cx: &mut ReconcileContext) -> Result<Action, DecodeError> {
-        let state = self.state;
-        if pod.header.deletion_ms != 0 {
-            return Ok(Action::Wait("is stopping".to_owned()));
-        }
-        let object = record::parse(pod)?;
-        let is_job = self.is_owned_by(pod, "jobs");
-        let owner = query::controller_of(pod);
-        // A shutdown would end such a pod, and its work or its data would be lost.
-        let must_finish = (is_job || owner.is_none()) && json::text(&object, "spec.restartPolicy") != "Always";
-        let stay = if must_finish { Action::Wait("has not finished".to_owned()) } else { Action::Stay };
-
-        let Some(workload) = owner.and_then(|uid| Workload::read(state, uid)) else { return Ok(stay) };
-        if workload.is_moving {
-            return Ok(Action::Wait("waits for a replacement to become available".to_owned()));
-        }
-        let serves = PodHeader::new(pod).is_ready() && !is_job;
-        if serves && let Some(reason) = self.missing_replica(&workload)? {
-            return Ok(Action::Wait(reason));
-        }
-        let has_data = storage::local_data(state, key, pod)?.is_some();
-        if has_data || pod.created > self.revision || self.is_owned_by(pod, "daemonsets") {
-            return Ok(stay);
-        }
-        if let Some((since_ms, failure)) = workload.failure()
-            && since_ms >= self.started_ms
-        {
-            let is_needed = serves && !self.serves_elsewhere(&workload);
-            return Ok(if is_needed { Action::Wait(format!("cannot move: {}", failure.message)) } else { stay });
-        }
-
-        let can_overlap = workload.instability(state).is_none() && replacement::can_overlap(state, key, pod);
-        let Some(planned) = self.find_move(key, pod, can_overlap) else { return Ok(stay) };
-        Ok(self.start(&workload, planned, cx))
-    }
-
-    /// Starts the replacement first if that is possible, and otherwise evicts the pod.
-    fn start(&mut self, workload: &Workload<'_>, planned: Move<'_>, cx: &mut ReconcileContext) -> Action {
-        if planned.can_overlap {
-            match self.scheduler.obstacle(self.state, &planned) {
-                None => {
-                    let marked = self.scheduler.start_move(self.state, workload, planned, cx);
-                    return marked.map_or_else(|| Action::Wait("cannot be moved".to_owned()), Action::Leave);
-                }
-                Some(Obstacle::Busy) => return Action::Wait("waits for other pods to move".to_owned()),
-                Some(Obstacle::Refused(_)) => {}
+    /// Returns the write that starts a pod's replacement or evicts it, or `None` if it must wait.
+    fn start(
+        &mut self,
+        pod: &DrainedPod<'_>,
+        workload: &Workload<'_>,
+        planned: Option<Move<'_>>,
+        cx: &mut ReconcileContext,
+    ) -> Option<WriteBatch> {
+        let scheduler = &mut *self.scheduler;
+        match planned {
+            _ if workload.is_moving => None,
+            Some(planned) if !planned.can_overlap => {
+                evict(self.state, pod.key, pod.current, &scheduler.cache.nodes[planned.to].name, cx)
             }
+            Some(planned) if scheduler.obstacle(self.state, &planned).is_some() => None,
+            Some(planned) => scheduler.start_move(self.state, workload, planned, cx),
+            None => evict(self.state, pod.key, pod.current, "another node", cx),
+        }
+    }
+
+    /// Describes a replica that has stopped serving during the operation, and must serve before this pod stops.
+    fn recovering_replica(&self, pod: &DrainedPod<'_>) -> Result<Option<String>, DecodeError> {
+        let Some(workload) = &pod.workload else { return Ok(None) };
+        if !pod.serves() || pod.is_owned_by("jobs") {
+            return Ok(None);
+        }
+        let desired = json::size(&workload.object, "spec.replicas");
+        if workload.pods.len() < self.baseline.replicas(&workload.current.header.uid).min(desired) {
+            return Ok(Some(format!("pod {} waits for a missing replica", name(pod.key))));
         }
 
-        let target = &self.scheduler.cache.nodes[planned.to].name;
-        let Some(evicted) = evict(self.state, planned.key, planned.current, target, cx) else {
-            return Action::Wait("is protected by a PodDisruptionBudget".to_owned());
-        };
-        self.scheduler.cache.assume(self.state, planned.to, planned.info);
-        Action::Leave(evicted)
-    }
-
-    /// Returns `None` if no other node would take the pod's replacement, or if it tolerates the cordon.
-    fn find_move(&mut self, key: &'a Key, current: &'a Record, can_overlap: bool) -> Option<Move<'a>> {
-        let scheduler = &mut self.scheduler;
-        let from = *scheduler.cache.by_name.get(self.node)?;
-        let pod = scheduler.read_running(self.state, key, current)?;
-
-        scheduler.cache.count(from, &pod.info, -1);
-        let may_return = filters::all_failures(&pod, &scheduler.cache, from).next().is_none();
-        let best = if may_return { None } else { scheduler.best_node(&pod, None) };
-        scheduler.cache.count(from, &pod.info, 1);
-        Some(Move { key, current, info: pod.info, from, to: best?, can_overlap })
-    }
-
-    fn is_owned_by(&self, pod: &Record, resource: &str) -> bool {
-        let owner = query::controller_of(pod).and_then(|uid| self.state.by_uid(uid));
-        owner.is_some_and(|owner| query::is_builtin(owner, resource))
-    }
-
-    fn serves_elsewhere(&self, workload: &Workload<'_>) -> bool {
-        workload.pods.iter().any(|(_, pod)| pod.header.node != self.node && PodHeader::new(pod).is_ready())
-    }
-
-    /// Describes a replica that must serve before one on this node stops.
-    fn missing_replica(&self, workload: &Workload<'_>) -> Result<Option<String>, DecodeError> {
-        // The replicas of a custom resource need not be its own pods.
-        let counts_pods = matches!(workload.key.group.as_str(), "" | "apps");
-        if counts_pods && workload.pods.len() < json::size(&workload.object, "spec.replicas") {
-            return Ok(Some(format!("waits for the missing replicas of {}", workload.key.name)));
-        }
-
-        let is_redundant = self.serves_elsewhere(workload);
-        for &(key, pod) in &workload.pods {
-            let header = PodHeader::new(pod);
-            if pod.header.node == self.node || header.is_lost() || (header.is_ready() && !header.is_awaited()) {
+        for &(key, replica) in &workload.pods {
+            let header = PodHeader::new(replica);
+            if replica.header.node == self.node || header.is_lost() || (header.is_ready() && !header.is_awaited()) {
                 continue;
             }
-            let object = record::parse(pod)?;
-            let changed_ms =
-                json::condition(&object, "Ready").and_then(|ready| json::time_ms(ready, "lastTransitionTime"));
-            let since_ms = changed_ms.or_else(|| json::time_ms(&object, "metadata.creationTimestamp"));
-            if !is_redundant || since_ms.is_none_or(|since_ms| since_ms >= self.started_ms) {
-                return Ok(Some(format!("waits for the replica {} to serve", key.name)));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Describes a budget that does not allow all of these pods to stop at once. As in `kubectl drain`, the pods of
-    /// DaemonSets do not count.
-    fn exceeded_budget(&self, pods: &[(&Key, &Record)], cx: &ReconcileContext) -> Result<Option<String>, DecodeError> {
-        let mut stopping = BTreeMap::<&Key, i32>::new();
-        for &(key, pod) in pods {
-            if !PodHeader::new(pod).is_ready() || self.is_owned_by(pod, "daemonsets") {
-                continue;
-            }
-            for (budget_key, budget) in eviction::budgets_of(self.state, &key.namespace, pod) {
-                let count = stopping.entry(budget_key).or_default();
-                *count += 1;
-                let allowed = eviction::disruptions_allowed(&record::decode::<PodDisruptionBudget>(budget)?);
-                if *count > allowed || eviction::decrement_budget(self.state, key, pod, cx).is_err() {
-                    return Ok(Some(format!(
-                        "pod {}/{} cannot move, and the PodDisruptionBudget {} does not allow it to stop",
-                        key.namespace, key.name, budget_key.name
-                    )));
-                }
+            let object = record::parse(replica)?;
+            let scheduled = conditions::find_on_pod(&object, POD_SCHEDULED);
+            // It may need this node.
+            let is_unschedulable = scheduled.is_some_and(|scheduled| scheduled.status == "False");
+            let ready = conditions::find_on_pod(&object, "Ready");
+            let changed_ms = ready.and_then(|ready| typed::time_ms(&ready.last_transition_time));
+            if !is_unschedulable && changed_ms.unwrap_or(replica.header.creation_ms) >= self.started_ms {
+                return Ok(Some(format!("pod {} waits for the replica {} to serve", name(pod.key), key.name)));
             }
         }
         Ok(None)

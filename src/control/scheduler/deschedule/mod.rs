@@ -12,6 +12,7 @@
 //! **Invariant:** one pod of a controller moves at a time, and only if all of that controller's pods are ready. It is
 //! evicted only for a strictly better node, so that moves end, and only within its PodDisruptionBudget.
 
+mod baseline;
 pub mod drain;
 mod finish;
 mod obstacle;
@@ -202,11 +203,7 @@ impl Scheduler {
         if !node.is_ready() || node.restarting_instance().is_some() || node.is_unschedulable() {
             return None;
         }
-        self.read_running(state, key, current)
-    }
 
-    /// Like [`Self::read_movable`], whatever the state of the pod's node.
-    fn read_running<'a>(&mut self, state: &'a State, key: &Key, current: &Record) -> Option<PodBeingScheduled<'a>> {
         let object = record::parse(current).ok()?;
         if json::entry(&object, "metadata.annotations", DESCHEDULE) == Some("false") {
             return None;

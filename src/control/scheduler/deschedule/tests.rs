@@ -364,54 +364,201 @@ fn no_pod_is_stopped_for_its_placement_during_a_failover() {
 
 /// Drains the node `a` as far as possible, and returns what the drain still waits for.
 fn drain_first_node(world: &mut ControllerTestHarness) -> Option<String> {
-    for _ in 0..4 {
-        assert!(run(world, |state, cx| drain::step(state, "a", 0, cx).expect("readable").writes) <= 1);
-        run(world, |state, cx| Scheduler::default().finish_moves(state, cx));
+    for _ in 0..5 {
+        run(world, |state, cx| drain::step(state, "a", 0, cx).expect("readable").writes);
+        run(world, finish);
     }
-    let mut cx = world.cx();
-    drain::step(&world.state, "a", 0, &mut cx).expect("readable").waiting_for
+    drain_step(world).waiting_for
 }
 
-fn with_local_data(mut web: Value) -> Value {
-    web["spec"]["template"]["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
-    with(web, "spec.template.spec.volumes", json!([{"name": "data", "emptyDir": {}}]))
+fn drain_step(world: &mut ControllerTestHarness) -> drain::Progress {
+    let mut cx = world.cx();
+    drain::step(&world.state, "a", 0, &mut cx).expect("readable")
+}
+
+fn forecast(world: &mut ControllerTestHarness) -> drain::Forecast {
+    let now_ms = world.cx().now_ms();
+    drain::forecast(&world.state, &["a".to_owned()], now_ms).remove(0)
+}
+
+/// Takes the steps that follow the reboot of `a`, and returns what they still wait for.
+fn resume_first_node(world: &mut ControllerTestHarness) -> Option<String> {
+    for _ in 0..2 {
+        run(world, |state, cx| drain::resume(state, "a", cx).expect("readable").writes);
+    }
+    let cx = world.cx();
+    drain::resume(&world.state, "a", &cx).expect("readable").waiting_for
+}
+
+fn with_volume(web: Value, volume: Value, path: &str) -> Value {
+    let mut web = with(web, "spec.template.spec.volumes", json!([with(volume, "name", "v".into())]));
+    web["spec"]["template"]["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": path}]);
+    web
+}
+
+fn with_local_data(web: Value) -> Value {
+    with_volume(web, json!({"emptyDir": {}}), "/data")
+}
+
+fn only_on_first_node(web: Value) -> Value {
+    with(web, "spec.template.spec.nodeSelector", json!({"kubernetes.io/hostname": "a"}))
+}
+
+fn set_ready(world: &mut ControllerTestHarness, key: &Key, status: &str) {
+    let mut pod = world.object(key);
+    let ready = json!({"type": "Ready", "status": status, "lastTransitionTime": world.cx().time()});
+    pod["status"]["conditions"] = json!([ready]);
+    world.put(&pod, key);
+    world.settle();
 }
 
 #[test]
-fn a_drain_keeps_budgets_and_local_data() {
+fn a_drain_keeps_budgets_and_local_data_and_does_what_its_forecast_says() {
     let web = || deployment("web", 2);
-    let tolerant = with(web(), "spec.template.spec.tolerations", json!([{"operator": "Exists"}]));
-    for (workload, min_available, nodes, is_blocked) in [
-        (web(), 2, "bc", false),
-        (recreated(web()), 1, "bc", false),
-        (recreated(web()), 2, "aa", true),
-        (with_local_data(web()), 0, "aa", false),
-        (with_local_data(web()), 1, "aa", true),
-        (tolerant, 0, "aa", false),
+    let on_host = || with_volume(web(), json!({"hostPath": {"path": "/srv"}}), "/data");
+    let scratch = || with_volume(web(), json!({"emptyDir": {}}), "/tmp");
+    // The workload, its budget, the number of pods that stay, and a part of the reason that blocks the drain.
+    for (workload, min_available, staying, blocked_by) in [
+        (web(), 2, 0, None),
+        (scratch(), 2, 0, None),
+        (recreated(web()), 1, 0, None),
+        (recreated(scratch()), 1, 0, None),
+        (recreated(web()), 2, 2, Some("allows no disruption")),
+        (with_local_data(web()), 0, 2, None),
+        (with_local_data(web()), 1, 2, Some("safe-to-evict")),
+        (on_host(), 0, 2, None),
+        (on_host(), 1, 1, None),
+        (annotated(web(), "false"), 0, 2, None),
+        (annotated(web(), "false"), 1, 1, None),
+        (only_on_first_node(web()), 0, 2, None),
+        (only_on_first_node(web()), 1, 2, Some("fits on no other node")),
     ] {
         let mut world = crowded(workload.clone());
         add_budget(&mut world, min_available);
+        let forecast = forecast(&mut world);
         let waiting_for = drain_first_node(&mut world);
-        assert_eq!(waiting_for.is_some(), is_blocked, "{workload}: {waiting_for:?}");
-        assert_eq!(placement(&world), nodes, "{workload}");
+
+        assert_eq!(placement(&world).matches('a').count(), staying, "{workload}");
+        assert_eq!(forecast.errors.first(), waiting_for.as_ref(), "{workload}");
+        match blocked_by {
+            Some(reason) => assert!(waiting_for.is_some_and(|text| text.contains(reason)), "{forecast:?}"),
+            None => assert_eq!((waiting_for, forecast.staying.len()), (None, staying), "{workload}"),
+        }
+    }
+}
+
+#[test]
+fn a_drain_waits_for_a_recovering_replica_but_not_for_one_that_has_no_node() {
+    let mut world = crowded(recreated(deployment("web", 2)));
+    world.dead_nodes.extend(["b", "c"].map(str::to_owned));
+    assert!(drain_first_node(&mut world).is_some_and(|reason| reason.contains("waits for the replica")));
+    assert_eq!(placement(&world).matches('a').count(), 1);
+
+    let mut web = only_on_first_node(deployment("web", 2));
+    web["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "3"}});
+    assert_eq!(drain_first_node(&mut crowded(web)), None);
+}
+
+#[test]
+fn a_pod_that_fails_to_move_stays_and_does_not_block_the_drain() {
+    let mut world = crowded(deployment("web", 1));
+    world.dead_nodes.extend(["b", "c"].map(str::to_owned));
+    assert!(drain_first_node(&mut world).is_some());
+
+    world.advance(Duration::from_secs(601));
+    assert_eq!(drain_first_node(&mut world), None);
+    assert_eq!(world.pods().iter().filter(|(_, pod)| pod.header.node == "a").count(), 1);
+}
+
+#[test]
+fn a_drain_allows_for_long_grace_periods() {
+    let slow = |web: Value| with(web, "spec.template.spec.terminationGracePeriodSeconds", 3600.into());
+    let mut world = crowded(slow(with_local_data(deployment("web", 2))));
+    assert_eq!(drain_first_node(&mut world), None);
+    assert_eq!(drain_step(&mut world).stop_seconds, 3600);
+
+    let mut world = crowded(slow(recreated(deployment("web", 1))));
+    world.dead_nodes.insert("a".into());
+    drain_first_node(&mut world);
+    for (seconds, is_within_grace) in [(3500, true), (200, false)] {
+        world.advance(Duration::from_secs(seconds));
+        let progress = drain_step(&mut world);
+        assert!(progress.waiting_for.is_some());
+        assert_eq!(progress.is_within_grace, is_within_grace);
+    }
+}
+
+#[test]
+fn a_pod_that_runs_to_completion_blocks_a_drain_only_if_it_would_outlast_a_power_cut() {
+    for (policy, blocks) in [("Never", false), ("OnFailure", true)] {
+        let mut world = crowded(deployment("web", 0));
+        world.create("", "pods", pod("task", json!({"nodeName": "a", "restartPolicy": policy})));
+        world.settle();
+        assert_eq!(forecast(&mut world).warnings.len(), 1);
+        assert!(drain_first_node(&mut world).is_some());
+
+        world.advance(Duration::from_secs(602));
+        assert_eq!(drain_first_node(&mut world).is_some(), blocks, "{policy}");
     }
 }
 
 #[test]
 fn a_drain_removes_only_its_own_cordon() {
     for is_cordoned in [false, true] {
-        let key = Key::node("a");
-        let mut world = crowded(deployment("web", 1));
-        if is_cordoned {
-            world.change(&key, "spec.unschedulable", json!(true));
+        for is_cancelled in [false, true] {
+            let key = Key::node("a");
+            let mut world = crowded(deployment("web", 1));
+            if is_cordoned {
+                world.change(&key, "spec.unschedulable", json!(true));
+            }
+            let annotations = world.object(&key)["metadata"]["annotations"].clone();
+            assert_eq!(drain_first_node(&mut world), None);
+            assert_ne!(placement(&world), "a");
+
+            if is_cancelled {
+                run(&mut world, |state, cx| drain::uncordon(state, "a", cx).expect("readable").writes);
+            } else {
+                assert_eq!(resume_first_node(&mut world), None);
+            }
+            assert_eq!(world.object(&key)["spec"]["unschedulable"].as_bool().unwrap_or(false), is_cordoned);
+            assert_eq!(world.object(&key)["metadata"]["annotations"], annotations);
         }
-        assert_eq!(drain_first_node(&mut world), None);
-        assert_ne!(placement(&world), "a");
-        for writes in [1, 0] {
-            assert_eq!(run(&mut world, |state, cx| drain::uncordon(state, "a", cx).expect("readable").writes), writes);
-        }
-        assert_eq!(world.object(&key)["spec"]["unschedulable"].as_bool().unwrap_or(false), is_cordoned);
     }
+}
+
+/// Compare longhorn/longhorn#5781.
+#[test]
+fn a_node_is_back_when_the_pods_and_drivers_that_served_there_serve_again() {
+    let mut world = crowded(deployment("web", 0));
+    world.broken_images.insert("broken".into());
+    let containers = json!([{"name": "c", "image": "broken"}]);
+    world.create("", "pods", pod("broken", json!({"nodeName": "a", "containers": containers})));
+    let mut daemons = deployment("driver", 0)["spec"].take();
+    daemons.as_object_mut().expect("a spec").remove("replicas");
+    world.create("apps", "daemonsets", named("driver", daemons));
+    let drivers = json!([{"name": "example.com", "nodeID": "a"}]);
+    let registration = json!({"metadata": {"name": "a"}, "spec": {"drivers": drivers}});
+    let registration = world.create("storage.k8s.io", "csinodes", registration);
+    world.settle();
+    assert_eq!(drain_first_node(&mut world), None);
+
+    let mut pods = world.pods().into_iter();
+    let (driver, _) = pods.find(|(key, pod)| key.name != "broken" && pod.header.node == "a").expect("a pod");
+    let assert_waits = |world: &mut ControllerTestHarness, name: &str| {
+        let waiting_for = resume_first_node(world);
+        assert!(waiting_for.as_ref().is_some_and(|reason| reason.contains(name)), "{waiting_for:?}");
+        assert_ne!(world.object(&Key::node("a"))["spec"]["unschedulable"], true);
+    };
+    world.advance(Duration::from_secs(60));
+    assert_waits(&mut world, &driver.name);
+    set_ready(&mut world, &driver, "False");
+    assert_waits(&mut world, &driver.name);
+
+    set_ready(&mut world, &driver, "True");
+    world.change(&registration, "spec.drivers", json!([]));
+    assert_waits(&mut world, "example.com");
+    world.change(&registration, "spec.drivers", drivers);
+    assert_eq!(resume_first_node(&mut world), None);
 }
 
 #[test]

@@ -75,7 +75,7 @@ pub enum UpgradeStep {
     Reboot { machine: String, boot: String },
     /// Make this call to a machine, and then take the step `then`, if there is one.
     ApplySettings { machine: String, request: pb::ApplySettingsRequest, then: Option<Box<UpgradeStep>> },
-    /// Take one step of this work, and pass what it waits for to [`UpgradeDecision::after_pod_work`].
+    /// Take one step of this work, and pass its progress to [`UpgradeDecision::after_pod_work`].
     Pods(PodWork),
     /// Transfer leadership to this member.
     TransferLeadership(u64),

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use control::cluster_settings;
 use control::object::event::{EventSpec, record_event};
+use control::scheduler::drain::Progress;
 use replica::Term;
 use rpc::machine::{MachineAgent, MachineError};
 use rpc::pb;
@@ -205,8 +206,11 @@ impl UpgradeDriver {
             },
             UpgradeStep::Discard(machines) => decision.after_cleanup(&self.discard(&fence, machines).await),
             UpgradeStep::Pods(work) => {
-                let waiting_for = self.work_on_pods(work.clone(), upgrade.header.started).await;
-                decision.after_pod_work(work, waiting_for)
+                let progress = self.work_on_pods(work.clone(), upgrade.header.started).await;
+                if progress.is_within_grace {
+                    self.stalled_since = None;
+                }
+                decision.after_pod_work(work, progress)
             }
             step => step,
         };
@@ -229,7 +233,7 @@ impl UpgradeDriver {
                 self.cluster.agent(&machine).activate(fence, sha256).await.map(drop)
             }
             UpgradeStep::Reboot { machine, boot } => {
-                tracing::info!(machine, "rebooting a machine");
+                tracing::debug!(machine, "requesting the reboot of a machine");
                 self.cluster.agent(&machine).reboot(boot).await
             }
             UpgradeStep::ApplySettings { machine, request, then } => {
@@ -267,21 +271,22 @@ impl UpgradeDriver {
         Some(POLL_INTERVAL)
     }
 
-    /// Takes one step of the work, and returns what it still waits for. `started` is in Unix seconds.
-    async fn work_on_pods(&self, work: PodWork, started: i64) -> Option<String> {
+    /// Takes one step of the work, and proposes its writes. `started` is in Unix seconds.
+    async fn work_on_pods(&self, work: PodWork, started: i64) -> Progress {
         let state = self.leader.replica.local_state();
         let mut cx = self.leader.context();
         let began = Instant::now();
-        let progress = offload(move || work.step(&state, started.saturating_mul(1000), &mut cx)).await;
+        let started_ms = started.saturating_mul(1000);
+        let mut progress = offload(move || work.step(&state, started_ms, &mut cx)).await;
         let cost = began.elapsed();
 
         // The next step plans a failed write again.
-        self.leader.write_all(self.term, COMPONENT, progress.writes).await;
+        self.leader.write_all(self.term, COMPONENT, std::mem::take(&mut progress.writes)).await;
         if progress.waiting_for.is_some() {
             // A step reads all pods, so a large cluster gets fewer steps.
             tokio::time::sleep(POLL_INTERVAL + cost).await;
         }
-        progress.waiting_for
+        progress
     }
 
     /// Writes the record, and returns whether the write was applied. If not, the next step decides again.

@@ -24,6 +24,8 @@ pub struct UpgradePlan {
     pub errors: Vec<String>,
     /// The consequences that the administrator should know.
     pub warnings: Vec<String>,
+    /// The reasons why the drain of a reboot would not end, each with its remedy. They do not prevent the start.
+    pub drain_errors: Vec<String>,
 }
 
 /// Plans an upgrade of a cluster whose machines have been asked for their descriptions.
@@ -57,13 +59,17 @@ pub fn plan(request: &pb::UpgradeRequest, view: &ClusterView) -> UpgradePlan {
         let reason = plan.machines.first().map(|first| format!(" ({}: {})", first.name, first.detail));
         plan.errors.push(format!("no machine can be {}{}", participle(request), reason.unwrap_or_default()));
     }
-    for messages in [&mut plan.errors, &mut plan.warnings] {
-        if let Some(more @ 1..) = messages.len().checked_sub(MAX_MESSAGES) {
-            messages.truncate(MAX_MESSAGES);
-            messages.push(format!("and {more} more"));
-        }
-    }
+    truncate(&mut plan.errors);
+    truncate(&mut plan.warnings);
     plan
+}
+
+/// Replaces the messages of a plan that exceed the limit by their number.
+pub fn truncate(messages: &mut Vec<String>) {
+    if let Some(more @ 1..) = messages.len().checked_sub(MAX_MESSAGES) {
+        messages.truncate(MAX_MESSAGES);
+        messages.push(format!("and {more} more"));
+    }
 }
 
 impl UpgradePlan {

@@ -3,8 +3,10 @@
 //! ```text
 //!   the cluster    Rebooting ─▶ Rebalancing ─▶ Succeeded
 //!                      └──────▶ RollingBack, which only uncordons ─▶ Failed
-//!   each machine   Pending ─▶ Draining ─▶ Restarting ─▶ Upgraded ─▶ uncordoned
+//!   each machine   Pending ─▶ Draining ─▶ Restarting ─▶ Upgraded ─▶ uncordoned, and serving again
 //! ```
+//! While a machine is `Restarting`, the leader repeats its call. Its pods stay stopped only as long as that lasts.
+//!
 //! **Invariant:** a machine counts as rebooted only when it is healthy in another boot than the recorded one.
 
 use std::time::Duration;
@@ -15,10 +17,13 @@ use control::scheduler::rebalance::{self, Outcome};
 use state::State;
 
 use super::decide::{UpgradeDecision, UpgradeStep, watched};
+use super::plan::{self, UpgradePlan};
+use crate::status::upgrade as report;
 use crate::storage::upgrade::MachineUpgradeState::{Draining, Pending, Restarting, Upgraded};
-use crate::storage::upgrade::{MachineUpgradeRecord, UpgradePhase, UpgradeRecord};
+use crate::storage::upgrade::{MachineUpgradeRecord, UpgradePhase, UpgradeRecord, bounded};
 
-/// Time for each of a drain, a reboot and the rebalancing. It exceeds the time that one pod gets to move.
+/// Time for each of a drain, a reboot, the return of the pods and the rebalancing, besides the pods' grace periods. It
+/// exceeds the time that one pod gets to move.
 const STEP_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Time for which hactl must have run after a boot, so that the status of the node and its pods is from that boot.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
@@ -28,7 +33,9 @@ const SETTLING_TIME: Duration = Duration::from_secs(15);
 pub enum PodWork {
     /// Cordon and drain this machine.
     Drain(Box<MachineUpgradeRecord>),
-    /// Remove the drain's cordon from this machine.
+    /// Uncordon this machine after its reboot, and wait until it serves again.
+    Resume(Box<MachineUpgradeRecord>),
+    /// Remove the drain's cordon from this machine, because the reboot has stopped.
     Uncordon(Box<MachineUpgradeRecord>),
     /// Spread the replicas of all workloads.
     Rebalance,
@@ -39,10 +46,11 @@ impl PodWork {
     pub fn step(&self, state: &State, started_ms: i64, cx: &mut ReconcileContext) -> Progress {
         let result = match self {
             Self::Drain(machine) => drain::step(state, &machine.name, started_ms, cx),
+            Self::Resume(machine) => drain::resume(state, &machine.name, cx),
             Self::Uncordon(machine) => drain::uncordon(state, &machine.name, cx),
             Self::Rebalance => Ok(rebalance_step(state, cx)),
         };
-        result.unwrap_or_else(|error| Progress { writes: Vec::new(), waiting_for: Some(error.to_string()) })
+        result.unwrap_or_else(|error| Progress { waiting_for: Some(error.to_string()), ..Progress::default() })
     }
 }
 
@@ -56,6 +64,33 @@ fn rebalance_step(state: &State, cx: &mut ReconcileContext) -> Progress {
         progress.writes.extend(entry.write);
     }
     progress
+}
+
+/// Returns the time within which a machine must stop its pods and be back.
+fn timeout(machine: &MachineUpgradeRecord) -> Duration {
+    STEP_TIMEOUT.saturating_add(Duration::from_secs(machine.stop_seconds))
+}
+
+/// Adds to the plan of a reboot what happens to the pods of each machine. `now_ms` is in Unix milliseconds.
+pub fn add_forecasts(plan: &mut UpgradePlan, state: &State, now_ms: i64) {
+    let drained = Vec::from_iter(plan.machines.iter_mut().filter(|one| one.state == Pending && one.detail.is_empty()));
+    let names = Vec::from_iter(drained.iter().map(|machine| machine.name.clone()));
+    for (machine, forecast) in drained.into_iter().zip(drain::forecast(state, &names, now_ms)) {
+        let groups = [
+            ("down until the boot", &forecast.staying),
+            ("restarted elsewhere", &forecast.evicted),
+            ("replaced first", &forecast.moved),
+        ];
+        let parts = groups.iter().filter(|(_, pods)| !pods.is_empty());
+        let parts = parts.map(|(fate, pods)| format!("{fate}: {}", report::names(pods.iter().map(String::as_str))));
+        machine.detail = bounded(&Vec::from_iter(parts).join("; "));
+
+        let located = |message: &String| format!("{}: {message}", machine.name);
+        plan.warnings.extend(forecast.warnings.iter().map(located));
+        plan.drain_errors.extend(forecast.errors.iter().map(located));
+    }
+    plan::truncate(&mut plan.warnings);
+    plan::truncate(&mut plan.drain_errors);
 }
 
 /// Returns the machine whose turn it is. The leader is last, wherever the plan had it.
@@ -77,7 +112,8 @@ impl UpgradeDecision<'_> {
             machine.state == Upgraded || (has_failed && matches!(machine.state, Draining | Restarting))
         };
         if let Some(machine) = self.upgrade.machines.iter().find(|machine| !machine.cleaned && is_over(machine)) {
-            return UpgradeStep::Pods(PodWork::Uncordon(Box::new(machine.clone())));
+            let work = if has_failed { PodWork::Uncordon } else { PodWork::Resume };
+            return UpgradeStep::Pods(work(Box::new(machine.clone())));
         }
         if has_failed {
             return self.write(UpgradePhase::Failed, None, Vec::new());
@@ -104,15 +140,16 @@ impl UpgradeDecision<'_> {
             return self.fail(&format!("cannot reboot {}: {error}", machine.name));
         }
 
-        // These checks and the drain run again before the call, which a later leader may make.
+        // These checks run again before each call. The drain does not, because it would count the stopping pods.
         let obstacle = watched(self.upgrade)
             .chain([machine])
             .find_map(|one| self.problem(one))
             .or_else(|| self.unhealthy_voter(machine))
             .or_else(|| self.quorum_risk(machine));
         match obstacle {
-            Some(obstacle) => self.wait_or_fail(STEP_TIMEOUT, obstacle),
+            Some(obstacle) => self.wait_or_fail(timeout(machine), obstacle),
             None if machine.state == Pending => self.update(machine.with_state(Draining, "")),
+            None if machine.state == Restarting => self.reboot_drained(machine),
             None => UpgradeStep::Pods(PodWork::Drain(Box::new(machine.clone()))),
         }
     }
@@ -128,18 +165,23 @@ impl UpgradeDecision<'_> {
             Some(_) => self.problem(machine),
         };
         match problem {
-            Some(problem) => self.wait_or_fail(STEP_TIMEOUT, problem),
+            Some(problem) => self.wait_or_fail(timeout(machine), problem),
             None => self.update(machine.with_state(Upgraded, "")),
         }
     }
 
-    /// Returns the step that follows [`UpgradeStep::Pods`]. `waiting_for` is `None` if the work is done.
-    pub fn after_pod_work(self, work: PodWork, waiting_for: Option<String>) -> UpgradeStep {
-        match (work, waiting_for) {
-            (_, Some(condition)) if self.waited < STEP_TIMEOUT => UpgradeStep::Wait(condition),
+    /// Returns the step that follows [`UpgradeStep::Pods`]. The writes of `progress` are ignored.
+    pub fn after_pod_work(self, work: PodWork, progress: Progress) -> UpgradeStep {
+        match (work, progress.waiting_for) {
+            (_, Some(condition)) if self.waited < STEP_TIMEOUT || progress.is_within_grace => {
+                UpgradeStep::Wait(condition)
+            }
             (PodWork::Drain(machine), Some(reason)) => self.fail(&format!("cannot drain {}: {reason}", machine.name)),
-            (PodWork::Drain(machine), None) => self.reboot_drained(&machine),
-            (PodWork::Uncordon(machine), failure) => {
+            (PodWork::Drain(machine), None) => {
+                self.reboot_drained(&MachineUpgradeRecord { stop_seconds: progress.stop_seconds, ..*machine })
+            }
+            (PodWork::Resume(_), Some(reason)) => self.fail(&reason),
+            (PodWork::Resume(machine) | PodWork::Uncordon(machine), failure) => {
                 let phase = if failure.is_some() { UpgradePhase::RollingBack } else { self.upgrade.header.phase };
                 self.write(phase, failure.as_deref(), vec![MachineUpgradeRecord { cleaned: true, ..*machine }])
             }
@@ -149,7 +191,7 @@ impl UpgradeDecision<'_> {
     }
 
     fn reboot_drained(self, machine: &MachineUpgradeRecord) -> UpgradeStep {
-        if self.waited >= STEP_TIMEOUT {
+        if self.waited >= timeout(machine) {
             return self.fail(&format!("the reboot of {} does not begin", machine.name));
         }
         if let Some(successor) = self.successor(machine, Upgraded) {

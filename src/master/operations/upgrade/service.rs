@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::cluster::{ClusterView, DESCRIBE_TIMEOUT, LiveCluster, UpgradeTarget};
 use super::plan::{self, UpgradePlan};
+use crate::leader::offload;
 use crate::machines::Machines;
 use crate::server::audit_layer::add_audit_details;
 use crate::server::request::{caller, require_admin};
@@ -79,7 +80,16 @@ impl UpgradeOperations {
         } else if request.reboot && record::holds_state_version(&state) {
             plan.errors.push(UNRESOLVED.to_owned());
         }
-        Ok(plan)
+        if !request.reboot || !plan.errors.is_empty() {
+            return Ok(plan);
+        }
+
+        let now_ms = (self.now)().as_millisecond();
+        let forecast = offload(move || {
+            super::reboot::add_forecasts(&mut plan, &state, now_ms);
+            plan
+        });
+        Ok(forecast.await)
     }
 
     /// Starts an upgrade or a reboot, or returns the running one if it does what the request asks for.
@@ -260,8 +270,10 @@ impl UpgradeService {
 impl ClusterUpgrade for UpgradeService {
     async fn plan(&self, request: Request<pb::UpgradeRequest>) -> Result<Response<pb::UpgradePlan>, Status> {
         require_admin(&request)?;
-        let UpgradePlan { machines, errors, warnings, .. } = self.operations.plan(request.get_ref()).await?;
-        Ok(Response::new(pb::UpgradePlan { machines: machines.iter().map(Into::into).collect(), errors, warnings }))
+        let UpgradePlan { machines, errors, warnings, drain_errors, .. } =
+            self.operations.plan(request.get_ref()).await?;
+        let machines = machines.iter().map(Into::into).collect();
+        Ok(Response::new(pb::UpgradePlan { machines, errors, warnings, drain_errors }))
     }
 
     async fn upload(

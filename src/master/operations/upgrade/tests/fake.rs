@@ -83,6 +83,8 @@ pub struct FakeMachine {
     pub rejects_settings: bool,
     /// Whether the machine accepts a reboot, but only hactl restarts.
     pub ignores_reboots: bool,
+    /// The time until which the machine's pods are stopping, so that a call does not reboot it yet.
+    pub stopping_until: Option<Instant>,
 }
 
 impl FakeMachine {
@@ -392,6 +394,9 @@ impl MachineAgent for FakeAgent {
     async fn reboot(&self, boot: String) -> Result<(), MachineError> {
         let mut world = self.connect()?;
         assert!(world.machines.values().all(FakeMachine::is_up), "one at a time");
+        if world.machine(&self.name).stopping_until.is_some_and(|until| Instant::now() < until) {
+            return Ok(());
+        }
         world.record_restart('*', &self.name);
         let machine = world.machine(&self.name);
         assert_eq!(boot, machine.boots.to_string());

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use control::{SeedGenerator, Services};
 use futures::FutureExt as _;
+use objects::kinds::builtin;
 use replica::memory::{self, TestControls};
 use rpc::pb;
+use serde_json::json;
 use state::{Command, Key, PutObjectOp, State, StoreTransactionOp};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -439,6 +441,68 @@ async fn a_reboot_stops_at_a_machine_that_does_not_return_in_a_new_boot() {
         let mut status = pb::ClusterStatusResponse::default();
         report::add_to_cluster_status(&mut status, &simulation.state());
         assert_eq!(status.problems[0].code, problem::Code::RestartFailed.as_str());
+    }
+}
+
+impl UpgradeSimulation {
+    async fn store(&self, kind: &objects::Kind, object: &serde_json::Value) {
+        let put = control::object::record::put(kind, object).expect("valid");
+        let command = Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() };
+        assert_eq!(self.operations.replica.propose(command).await.expect("applies").rejection, None);
+    }
+
+    /// Stores the Node `n1`, and a pod there that needs an hour to stop and is Ready since the given time.
+    async fn store_slow_pod(&self, ready_since: &str) {
+        if self.state().get(&Key::node("n1")).is_none() {
+            self.store(&builtin::NODE, &json!({"metadata": {"name": "n1", "uid": "n1"}, "spec": {}})).await;
+        }
+        let containers = json!([{"name": "c", "image": "db"}]);
+        let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": ready_since});
+        let pod = json!({
+            "metadata": {"name": "db", "namespace": "default", "uid": "db"},
+            "spec": {"nodeName": "n1", "terminationGracePeriodSeconds": 3600, "containers": containers},
+            "status": {"phase": "Running", "conditions": [ready]},
+        });
+        self.store(&builtin::POD, &pod).await;
+    }
+
+    /// Lets `minutes` pass at once, and then gives the leader time to act.
+    async fn skip_minutes(&mut self, minutes: u64) {
+        tokio::time::advance(Duration::from_secs(minutes * 60)).await;
+        let skipped = Instant::now();
+        self.run_until(|_| skipped.elapsed() > Duration::from_secs(5)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reboot_waits_for_a_slow_pod_to_stop_and_to_serve_again() {
+    for returns in [true, false] {
+        let mut simulation = UpgradeSimulation::new(1).await;
+        simulation.store_slow_pod("2026-01-01T00:00:00Z").await;
+        let request = pb::UpgradeRequest { reboot: true, ..Default::default() };
+        let plan = simulation.operations.plan(&request).await.expect("a plan");
+        assert_eq!(plan.machines[0].detail, "down until the boot: default/db");
+
+        let stopped_at = Instant::now() + Duration::from_secs(3600);
+        simulation.change(|world| world.machine("n1").stopping_until = Some(stopped_at));
+        simulation.reboot().await;
+        simulation.run_until(|simulation| !simulation.record().machines[0].boot.is_empty()).await;
+        for minutes in [0, 58] {
+            simulation.skip_minutes(minutes).await;
+            assert_eq!((simulation.phase(), simulation.restarts().as_str()), (UpgradePhase::Rebooting, ""));
+        }
+
+        simulation.run_until(|simulation| simulation.record().header.waiting_for.contains("default/db")).await;
+        assert_eq!(simulation.restarts(), "*n1", "the pod's status is from before the reboot");
+        if returns {
+            simulation.store_slow_pod("2026-01-01T01:00:00Z").await;
+            assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+        } else {
+            simulation.skip_minutes(15).await;
+            assert_eq!((simulation.finish().await, simulation.restarts().as_str()), (UpgradePhase::Failed, "*n1"));
+        }
+        let node = control::object::record::parse(simulation.state().get(&Key::node("n1")).expect("a Node"));
+        assert_ne!(node.expect("readable")["spec"]["unschedulable"], true);
     }
 }
 

@@ -1,0 +1,125 @@
+//! Records what a node served before its drain, so that a reboot waits for that to return, and for nothing else.
+//!
+//! **Invariant:** a status from before the reboot never counts as a return. No clocks are compared for that.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use objects::typed::DecodeError;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use state::{Key, Record, Revision, State};
+
+use crate::object::header::PodHeader;
+use crate::object::{json, query, record};
+use crate::storage::csi;
+
+const ANNOTATIONS: &str = "metadata.annotations";
+/// Node annotation with a [`Baseline`] as JSON.
+const ANNOTATION: &str = "hactl.io/reboot";
+
+/// A node at the start of its drain.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Baseline {
+    /// The revision at the start. A later pod has ignored the cordon, as its replacement would.
+    pub revision: Revision,
+    /// The time of the start, in Unix milliseconds.
+    pub started_ms: i64,
+    /// Whether the node's cordon is the drain's, and not a user's.
+    pub owns_cordon: bool,
+    /// The workloads whose pods on the node were all Ready, by [`workload_uid`].
+    workloads: BTreeMap<String, ServingWorkload>,
+    /// The names of the registered CSI drivers.
+    drivers: BTreeSet<String>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ServingWorkload {
+    /// The number of its active pods in the cluster.
+    replicas: usize,
+    /// The transition times of the Ready conditions of its pods on the node, in Unix milliseconds.
+    ready_since_ms: BTreeSet<i64>,
+}
+
+/// Returns the UID of a pod's controller, or its own if it has none.
+fn workload_uid(pod: &Record) -> &str {
+    query::controller_of(pod).unwrap_or(&pod.header.uid)
+}
+
+/// Iterates over the pods of a node that have not finished, except static pods.
+pub fn pods_on<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a Key, &'a Record)> {
+    let pods = state.on_node(node).filter_map(|key| Some((key, &**state.get(key)?)));
+    pods.filter(|(_, pod)| !PodHeader::new(pod).is_finished() && !PodHeader::new(pod).is_mirror())
+}
+
+fn registered_drivers(state: &State, node: &str) -> Result<BTreeSet<String>, DecodeError> {
+    let Some(stored) = state.get(&csi::key(csi::NODES, node)) else { return Ok(BTreeSet::new()) };
+    let object = record::parse(stored)?;
+    Ok(json::items(&object, "spec.drivers").iter().map(|driver| json::text(driver, "name").to_owned()).collect())
+}
+
+impl Baseline {
+    /// Observes the named node at `now_ms`, in Unix milliseconds.
+    ///
+    /// # Errors
+    /// Fails if its CSINode is unreadable.
+    pub fn observe(state: &State, node: &str, now_ms: i64) -> Result<Self, DecodeError> {
+        let mut workloads = BTreeMap::<String, ServingWorkload>::new();
+        let mut broken = BTreeSet::new();
+        for (_, pod) in pods_on(state, node).filter(|(_, pod)| pod.header.deletion_ms == 0) {
+            let uid = workload_uid(pod);
+            if !PodHeader::new(pod).is_ready() {
+                broken.insert(uid);
+            }
+            let workload = workloads.entry(uid.to_owned()).or_insert_with(|| ServingWorkload {
+                replicas: super::workload::active_pods(state, uid).count(),
+                ready_since_ms: BTreeSet::new(),
+            });
+            workload.ready_since_ms.extend(PodHeader::new(pod).ready_since_ms());
+        }
+        workloads.retain(|uid, _| !broken.contains(uid.as_str()));
+
+        let drivers = registered_drivers(state, node)?;
+        Ok(Self { revision: state.revision(), started_ms: now_ms, owns_cordon: false, workloads, drivers })
+    }
+
+    /// Reads the baseline of a Node. Returns `None` if it has none, or if a user has made it unreadable.
+    pub fn read(node: &Value) -> Option<Self> {
+        serde_json::from_str(json::entry(node, ANNOTATIONS, ANNOTATION)?).ok()
+    }
+
+    /// Stores the baseline in a Node.
+    pub fn write(&self, node: &mut Value) {
+        json::set_entry(node, ANNOTATIONS, ANNOTATION, serde_json::json!(self).to_string().into());
+    }
+
+    /// Removes the baseline from a Node.
+    pub fn remove(node: &mut Value) {
+        json::remove_entry(node, ANNOTATIONS, ANNOTATION);
+    }
+
+    /// Returns the number of pods that the controller with this UID had, or 0 if it did not serve on the node.
+    pub fn replicas(&self, uid: &str) -> usize {
+        self.workloads.get(uid).map_or(0, |workload| workload.replicas)
+    }
+
+    /// Describes a pod or a CSI driver that has served on the node, and has not returned since the reboot.
+    ///
+    /// # Errors
+    /// Fails if the node's CSINode is unreadable.
+    pub fn missing(&self, state: &State, node: &str) -> Result<Option<String>, DecodeError> {
+        for (key, pod) in pods_on(state, node).filter(|(_, pod)| pod.header.deletion_ms == 0) {
+            let Some(workload) = self.workloads.get(workload_uid(pod)) else { continue };
+            let header = PodHeader::new(pod);
+            let is_stale = header.ready_since_ms().is_some_and(|since_ms| workload.ready_since_ms.contains(&since_ms));
+            if !header.is_ready() || is_stale {
+                return Ok(Some(format!("pod {}/{} is not Ready again on {node}", key.namespace, key.name)));
+            }
+        }
+
+        let registered = registered_drivers(state, node)?;
+        let driver = self.drivers.difference(&registered).next();
+        Ok(driver.map(|driver| format!("the CSI driver {driver} is not registered again on {node}")))
+    }
+}
