@@ -161,6 +161,8 @@ fn three_machines_reboot_without_a_failed_request() {
     let lab = &Lab::new(Backend::Systemd, HACTL).expect("a lab");
     let machines = start(lab);
     let cache = ready_pods(lab, "cache", 1);
+    let plan = eventually("the plan has no errors", || hactl(lab, &["cluster", "reboot", "--dry-run"]));
+    assert!(plan.contains("down until the boot: default/cache-") && plan.contains("replaced first:"), "{plan}");
 
     let mut booted = under_load(lab, &machines, || reboot(lab, &machines));
     booted.sort();
