@@ -108,8 +108,9 @@ pub struct PodWorkerState {
     pub predecessor: Option<String>,
     /// Set while the guard is terminating the pod: the time until its lease expires.
     pub lease_grace_left: Option<std::time::Duration>,
-    /// IDs of the containers that existed when the pod lost its fencing lease. Their exit does not count as a crash.
-    pub fenced: BTreeSet<String>,
+    /// IDs of the containers that existed when the pod lost its fencing lease or its mounts, or when the machine
+    /// stopped. Their exit does not count as a crash.
+    pub interrupted: BTreeSet<String>,
     /// Whether the pod was terminated because it exceeded `activeDeadlineSeconds`. Checkpointed.
     pub deadline_exceeded: bool,
     /// The highest attempt number ever observed for each container, by name. Checkpointed.
@@ -421,7 +422,7 @@ fn reconcile_container(
         RuntimeContainerState::Exited if changed => {
             return start(inputs, &desired.name, current.attempt() + 1, 0, blocked, plan);
         }
-        RuntimeContainerState::Exited if inputs.worker_state.fenced.contains(&current.id) => {
+        RuntimeContainerState::Exited if inputs.worker_state.interrupted.contains(&current.id) => {
             return start(inputs, &desired.name, current.attempt() + 1, 0, blocked, plan);
         }
         RuntimeContainerState::Exited => {

@@ -109,7 +109,7 @@ fn restart_waiting_reason(
     // Keep `CrashLoopBackOff` until the next instance runs, unless another error blocks it after the back-off.
     if will_restart
         && wait > 0
-        && !inputs.worker_state.fenced.contains(&exited.id)
+        && !inputs.worker_state.interrupted.contains(&exited.id)
         && (at > inputs.now || waiting.is_none())
     {
         let message = format!(

@@ -234,7 +234,7 @@ impl PodWorker {
         self.state.lease_grace_left = if self.state.lacks_lease { leases.until_expiry(&self.uid) } else { None };
         let is_interrupted = leases.take_late_renewal(&self.uid) || self.state.lacks_lease;
         if is_interrupted {
-            self.state.fenced = containers.iter().map(|one| one.id.clone()).collect();
+            self.state.interrupted = containers.iter().map(|one| one.id.clone()).collect();
         }
         if was_granted && is_interrupted {
             let text =

@@ -317,10 +317,15 @@ impl PodWorker {
             // The previous kubelet process may have left subPath mounts behind.
             self.unmount_sub_paths(pod).await;
         }
+        // A sandbox outlasts the crashes of its containers and a restart of hactl, but not a reboot.
+        let has_booted = !self.recovered && containers.iter().all(|one| one.state != RuntimeContainerState::Running);
         self.redact_start_errors(&mut containers).await;
         self.merge_history(desired.pod.as_deref(), &mut containers, now).await;
         self.prune_state(&containers);
         self.correct_timestamps(&mut containers, clock);
+        if has_booted || self.state.suspended.is_some() {
+            self.state.interrupted = containers.iter().map(|one| one.id.clone()).collect();
+        }
         if let Some(pod) = &desired.pod {
             let is_leaving = pod.metadata.deletion_timestamp.is_some() || self.state.suspended.is_some();
             if is_leaving && self.context.proxy.is_routed(&self.uid) {

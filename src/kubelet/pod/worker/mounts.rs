@@ -65,7 +65,7 @@ impl PodWorker {
             self.context.recorder.record_pod_event(pod, None, "Warning", "FailedMount", &error.to_string());
         }
         if self.state.has_stale_mounts {
-            self.state.fenced = containers.iter().map(|one| one.id.clone()).collect();
+            self.state.interrupted = containers.iter().map(|one| one.id.clone()).collect();
         }
     }
 

@@ -254,6 +254,9 @@ impl PodWorker {
 
     /// Records a `BackOff` Event for an exited container whose restart is delayed.
     fn record_back_off_event(&self, pod: &core::Pod, exited: &RuntimeContainer) {
+        if self.state.interrupted.contains(&exited.id) {
+            return;
+        }
         let (_, wait, _) = plan::back_off(exited);
         let name = exited.label(label::CONTAINER);
         if wait > 0 && podspec::find_container(pod, name).is_some_and(|desired| plan::restarts(pod, exited, &desired)) {

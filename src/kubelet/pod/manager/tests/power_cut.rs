@@ -82,6 +82,41 @@ async fn emptied_files_are_repaired_after_a_boot_and_under_running_containers() 
     }
 }
 
+#[tokio::test]
+async fn repeated_reboots_are_no_crash_loop() {
+    for is_orderly in [false, true] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+        node.assign(true, &[("pods", &pod("a", sample()))]).await;
+        node.ready("a").await;
+        let is_running = |write: &W| {
+            let text = format!("{write:?}");
+            assert!(!text.contains("BackOff"), "orderly: {is_orderly}: {text}");
+            let W::PodStatus(status) = write else { return None };
+            let status: Value = serde_json::from_slice(&status.status_json).expect("a status");
+            let state = &status["containerStatuses"][0]["state"];
+            assert_ne!(state["waiting"]["reason"], "CrashLoopBackOff", "orderly: {is_orderly}");
+            Some(state["running"].is_object())
+        };
+
+        for _ in 0..3 {
+            if is_orderly {
+                let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
+                crate::node::shutdown::terminate_pods(&node.parts.storage, deadline, true).await;
+                node.until("a stopped container", |write| is_running(write).filter(|runs| !runs)).await;
+            }
+            let checkpoint = stop_kubelet(node).await;
+            for container in runtime.all_running() {
+                runtime.exit_container(&container.id, 255);
+            }
+
+            node = start(runtime.clone(), "c", hollow().1, dir.path(), checkpoint, Duration::ZERO).await;
+            node.until("a running container", |write| is_running(write).filter(|runs| *runs)).await;
+        }
+        node.stop().await;
+    }
+}
+
 /// A node whose kubelet has stopped, and whose pod `a` mounts an image volume.
 struct ImageVolumeNode {
     dir: tempfile::TempDir,
