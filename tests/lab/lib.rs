@@ -23,6 +23,7 @@ mod host;
 mod link;
 mod machine;
 mod network;
+mod operator;
 mod systemd;
 
 use std::io::Write as _;

@@ -68,6 +68,16 @@ impl Lab {
         // A link where possible, because unoptimized programs have hundreds of megabytes.
         Ok(std::fs::hard_link(&from, &to).or_else(|_| std::fs::copy(&from, &to).map(drop))?)
     }
+
+    /// Enables a planted bug of hactl's debug build on all systemd machines. Call it before the first is added.
+    ///
+    /// # Errors
+    /// When a file cannot be written, and the second time.
+    pub fn provide_mutant(&self, name: &str) -> Result<()> {
+        let file = self.dir().join("mutant.conf");
+        std::fs::write(&file, format!("[Manager]\nDefaultEnvironment=HACTL_MUTANT={name}\n"))?;
+        self.provide(&file, "/etc/systemd/system.conf.d/mutant.conf")
+    }
 }
 
 impl Machine {
@@ -172,8 +182,11 @@ impl Machine {
         Ok(roots)
     }
 
-    /// Returns the host's ID of the machine's process 1.
-    pub(crate) fn init_pid(&self) -> Result<u32> {
+    /// Returns the host's ID of a systemd machine's process 1, which differs after each boot.
+    ///
+    /// # Errors
+    /// When the machine is off, or has only begun to boot.
+    pub fn init_pid(&self) -> Result<u32> {
         // `unshare` exits together with process 1, whose ID may then be reused.
         ensure!(self.daemon_pid("console").is_some(), "{} is off", self.name());
         Ok(std::fs::read_to_string(self.dir().join("pid"))?.trim().parse()?)

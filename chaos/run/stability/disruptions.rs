@@ -8,8 +8,8 @@ use futures::future::try_join_all;
 use super::cluster::StabilityTestCluster;
 use super::record::{ExemptionCause, ExemptionWindow, now};
 use super::upgrade::UpgradeTestStep;
-use crate::run::targets::Target as _;
-use crate::run::targets::systemd::{MACHINES, RECOVERY_KEY};
+use crate::run::targets::systemd::MACHINES;
+use crate::run::targets::{Target as _, blocking};
 use crate::run::wait::eventually;
 
 /// Script that kills hactl with SIGKILL and waits until the process is gone.
@@ -129,18 +129,10 @@ impl DisruptionRunner<'_> {
     /// machine's hactl.
     async fn restore(&mut self) -> Result<()> {
         let lab = &self.cluster.lab;
-        let [first, others @ ..] = MACHINES;
-        lab.shell(first, "hactl cluster snapshot save /root/all.snapshot").await?;
+        blocking(lab.machine(MACHINES[0])?, lab::Machine::save_snapshot).await?;
         lab.workstation("kubectl create configmap newer-than-the-snapshot").await?;
-        let restore = format!(
-            "hactl cluster snapshot restore /root/all.snapshot --recovery-key-file {RECOVERY_KEY} --yes --start"
-        );
         let ends = self.open(ExemptionCause::ApiServerEnds);
-        for (machine, command) in
-            [(first, restore.as_str())].into_iter().chain(others.map(|m| (m, "hactl cluster replace")))
-        {
-            lab.shell(machine, command).await?;
-        }
+        lab.restore_snapshot().await?;
         self.exemptions[ends].to = now();
         // Fails if the ConfigMap still exists, that is, if nothing was restored.
         let create = async || lab.workstation("kubectl create configmap newer-than-the-snapshot").await;

@@ -22,8 +22,6 @@ pub const CHAOS_PROGRAM: &str = "/usr/local/bin/chaos";
 pub const POSTGRES_ARCHIVE: &str = "/opt/postgres.tar";
 /// The name under which that image is imported. It has the C and C++ libraries that the chaos binary needs.
 pub const POSTGRES_IMAGE: &str = "hactl.local/postgres:17";
-/// Path on the first machine of the recovery key that `init` printed.
-pub const RECOVERY_KEY: &str = "/root/recovery.key";
 
 const PROGRAM: &str = "/usr/local/bin/hactl";
 
@@ -79,6 +77,19 @@ impl SystemdTarget {
         .await
     }
 
+    /// Restores the last snapshot that the first machine has saved, and replaces the other masters.
+    ///
+    /// # Errors
+    /// When a command fails.
+    pub async fn restore_snapshot(&self) -> Result<()> {
+        blocking(self.lab()?, |lab| {
+            let [first, others @ ..] = MACHINES;
+            lab.restore_snapshot(lab.machine(first)?.as_ref())?;
+            others.into_iter().try_for_each(|name| lab.machine(name)?.replace_master())
+        })
+        .await
+    }
+
     /// Returns the lab's directory on this host.
     pub fn dir(&self) -> &Path {
         &self.dir
@@ -121,9 +132,7 @@ pub fn provide_files(lab: &Lab) -> Result<()> {
     lab.provide(&std::env::current_exe()?, CHAOS_PROGRAM)?;
     lab.provide(&lab::images("stable")?.join("postgres.tar"), POSTGRES_ARCHIVE)?;
     if let Ok(mutant) = std::env::var("HACTL_MUTANT") {
-        let file = lab.dir().join("mutant.conf");
-        std::fs::write(&file, format!("[Manager]\nDefaultEnvironment=HACTL_MUTANT={mutant}\n"))?;
-        lab.provide(&file, "/etc/systemd/system.conf.d/mutant.conf")?;
+        lab.provide_mutant(&mutant)?;
     }
     Ok(())
 }
@@ -147,10 +156,7 @@ impl Target for SystemdTarget {
         blocking(self.lab()?, move |lab| lab.start(&topology)).await?;
         try_join_all(MACHINES.map(|machine| self.check_machine(machine))).await?;
 
-        let first = MACHINES[0];
-        let key = blocking(self.machine(first)?, Machine::recovery_key).await?;
-        self.shell(first, &format!("echo {} >{RECOVERY_KEY}", shell_quote(&key))).await?;
-        let kubeconfig = self.shell(first, "cat \"$(hactl cluster kubeconfig)\"").await?;
+        let kubeconfig = self.shell(MACHINES[0], "cat \"$(hactl cluster kubeconfig)\"").await?;
         tokio::fs::write(self.kubeconfig(), kubeconfig).await.context("cannot write the kubeconfig")
     }
 

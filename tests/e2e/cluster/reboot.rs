@@ -16,9 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs hactl beside the machines, where it uses any master.
 fn hactl(lab: &Lab, arguments: &[&str]) -> Result<String, String> {
-    let mut command = Command::new(HACTL);
-    command.args(arguments).env("KUBECONFIG", lab.kubeconfig()).env("HOME", lab.dir());
-    lab::run(&mut command).map_err(|error| format!("{error:#}"))
+    lab::run(&mut lab.hactl(arguments)).map_err(|error| format!("{error:#}"))
 }
 
 fn get(lab: &Lab, arguments: &[&str]) -> serde_json::Value {
