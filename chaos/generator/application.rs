@@ -13,19 +13,29 @@ pub const CONTAINER: &str = "app";
 pub const PORT: u16 = 8080;
 /// Where an application's volume is mounted.
 pub const DATA_PATH: &str = "/data";
+/// Follows the name of an application that needs a peer in the name of its headless Service, which also publishes pods
+/// that are not Ready. The pod `db-1` has the DNS name `db-1.db-peers.default.svc.cluster.local`.
+pub const PEERS_SUFFIX: &str = "-peers";
+/// The grace period of a pod that stops at once.
+const MIN_GRACE_SECONDS: u64 = 2;
 
-/// A Deployment or StatefulSet, with a Service.
+/// A Deployment, StatefulSet or DaemonSet, with a Service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Application {
     /// Has no hyphen, so it is the part of a pod's name before the first one.
     pub name: String,
-    /// Number of pods.
+    /// Number of pods. For a DaemonSet it is the number of nodes.
     pub replicas: usize,
     /// Seconds from the start of a container until it serves.
     pub start_seconds: u64,
+    /// Seconds from the first SIGTERM until a container exits, also if it does not serve yet.
+    pub stop_seconds: u64,
+    /// Whether a container whose volume has served before waits, after `start_seconds`, until it reaches a running
+    /// container of another replica, which need not serve. Such an application is a StatefulSet with a probe.
+    pub needs_peer: bool,
     /// Whether it has a readiness probe. Without one, it is Ready before it serves.
     pub has_probe: bool,
-    /// The volume at [`DATA_PATH`].
+    /// Its volume, which is at [`DATA_PATH`] if it has data.
     pub storage: Storage,
     /// How its pods are replaced.
     pub strategy: Strategy,
@@ -47,12 +57,27 @@ pub enum Storage {
     /// It has no volume.
     #[default]
     Stateless,
+    /// An `emptyDir` at `/tmp`, which holds no data.
+    Scratch,
     /// An `emptyDir`.
     EmptyDir,
     /// The `hostPath` `/var/tmp/chaos/NAME`.
     HostPath,
     /// A ReadWriteOnce claim of the default class, which is local to a node.
     Claim,
+    /// Such a claim for each pod of a StatefulSet.
+    ClaimTemplate,
+}
+
+impl Storage {
+    /// Returns whether there is a volume at [`DATA_PATH`].
+    pub fn has_data(self) -> bool {
+        !matches!(self, Self::Stateless | Self::Scratch)
+    }
+
+    pub(super) fn is_claim(self) -> bool {
+        matches!(self, Self::Claim | Self::ClaimTemplate)
+    }
 }
 
 /// How an application's pods are replaced.
@@ -67,6 +92,8 @@ pub enum Strategy {
     Recreate,
     /// A StatefulSet.
     Stateful,
+    /// A DaemonSet.
+    Daemon,
 }
 
 /// A resource of a node that a hog exhausts.
@@ -91,14 +118,26 @@ impl Application {
         pod.split('-').next() == Some(self.name.as_str())
     }
 
-    /// Returns the API path of the collection that holds its Deployment or StatefulSet.
-    pub fn collection(&self) -> String {
-        let resource = if self.strategy == Strategy::Stateful { "statefulsets" } else { "deployments" };
-        format!("/apis/apps/v1/namespaces/{NAMESPACE}/{resource}")
+    /// Returns its pods' grace period in seconds, which is enough for them to stop.
+    pub(super) fn grace_seconds(&self) -> u64 {
+        MIN_GRACE_SECONDS.max(2 * self.stop_seconds)
     }
 
-    /// Returns its objects in the order of their creation, each after the API path of its collection. All have the
-    /// application's name. `container` is that of [`super::Runner::container`].
+    fn kind(&self) -> &'static str {
+        match self.strategy {
+            Strategy::Surge | Strategy::NoSurge | Strategy::Recreate => "Deployment",
+            Strategy::Stateful => "StatefulSet",
+            Strategy::Daemon => "DaemonSet",
+        }
+    }
+
+    /// Returns the API path of the collection that holds its workload.
+    pub fn collection(&self) -> String {
+        format!("/apis/apps/v1/namespaces/{NAMESPACE}/{}s", self.kind().to_lowercase())
+    }
+
+    /// Returns its objects in the order of their creation, each after the API path of its collection. All but the
+    /// headless Service have the application's name. `container` is that of [`super::Runner::container`].
     pub fn manifests(&self, container: Value, node_cpu_millis: u64) -> Vec<(String, Value)> {
         let object = |version: &str, kind: &str, mut fields: Value| {
             fields["apiVersion"] = json!(version);
@@ -110,14 +149,22 @@ impl Application {
 
         let spec = json!({"selector": {"app": self.name}, "ports": [{"port": PORT}]});
         let service = object("v1", "Service", json!({"spec": spec}));
-        let mut manifests = vec![(format!("/api/v1/namespaces/{NAMESPACE}/services"), service)];
+        let services = format!("/api/v1/namespaces/{NAMESPACE}/services");
+        let mut manifests = vec![(services.clone(), service)];
+        let peers = format!("{}{PEERS_SUFFIX}", self.name);
+        if self.needs_peer {
+            let spec = json!({"selector": {"app": self.name}, "clusterIP": "None", "publishNotReadyAddresses": true});
+            let mut service = object("v1", "Service", json!({"spec": spec}));
+            service["metadata"]["name"] = json!(peers);
+            manifests.push((services, service));
+        }
         if self.priority > 0 {
             let class = object("scheduling.k8s.io/v1", "PriorityClass", json!({"value": self.priority}));
             manifests.push(("/apis/scheduling.k8s.io/v1/priorityclasses".to_owned(), class));
         }
+        let claim_spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}}});
         if self.storage == Storage::Claim {
-            let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}}});
-            let claim = object("v1", "PersistentVolumeClaim", json!({"spec": spec}));
+            let claim = object("v1", "PersistentVolumeClaim", json!({"spec": claim_spec}));
             manifests.push((format!("/api/v1/namespaces/{NAMESPACE}/persistentvolumeclaims"), claim));
         }
         if self.has_budget {
@@ -128,26 +175,34 @@ impl Application {
 
         let pod = self.pod_spec(container, node_cpu_millis);
         let template = json!({"metadata": {"labels": {"app": self.name}}, "spec": pod});
-        let mut spec = json!({"replicas": self.replicas, "selector": selector, "template": template});
+        let mut spec = json!({"selector": selector, "template": template});
+        if self.strategy != Strategy::Daemon {
+            spec["replicas"] = json!(self.replicas);
+        }
+        if self.storage == Storage::ClaimTemplate {
+            spec["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": claim_spec}]);
+        }
         match self.strategy {
-            Strategy::Surge => {}
+            Strategy::Surge | Strategy::Daemon => {}
             Strategy::NoSurge => spec["strategy"] = json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}),
             Strategy::Recreate => spec["strategy"] = json!({"type": "Recreate"}),
-            Strategy::Stateful => spec["serviceName"] = json!(self.name),
+            Strategy::Stateful => spec["serviceName"] = json!(peers),
         }
-        let kind = if self.strategy == Strategy::Stateful { "StatefulSet" } else { "Deployment" };
-        manifests.push((self.collection(), object("apps/v1", kind, json!({"spec": spec}))));
+        manifests.push((self.collection(), object("apps/v1", self.kind(), json!({"spec": spec}))));
         manifests
     }
 
     fn pod_spec(&self, mut container: Value, node_cpu_millis: u64) -> Value {
-        let mut spec = json!({"terminationGracePeriodSeconds": 2});
+        let mut spec = json!({"terminationGracePeriodSeconds": self.grace_seconds()});
         container["name"] = json!(CONTAINER);
         if self.cpu_percent > 0 {
             container["resources"]["requests"]["cpu"] = json!(format!("{}m", node_cpu_millis * self.cpu_percent / 100));
         }
+        if self.storage != Storage::Stateless {
+            let path = if self.storage.has_data() { DATA_PATH } else { "/tmp" };
+            container["volumeMounts"] = json!([{"name": "data", "mountPath": path}]);
+        }
         if let Some(volume) = self.volume() {
-            container["volumeMounts"] = json!([{"name": "data", "mountPath": DATA_PATH}]);
             spec["volumes"] = json!([volume]);
         }
         if self.priority > 0 {
@@ -164,8 +219,8 @@ impl Application {
 
     fn volume(&self) -> Option<Value> {
         match self.storage {
-            Storage::Stateless => None,
-            Storage::EmptyDir => Some(json!({"name": "data", "emptyDir": {}})),
+            Storage::Stateless | Storage::ClaimTemplate => None,
+            Storage::Scratch | Storage::EmptyDir => Some(json!({"name": "data", "emptyDir": {}})),
             Storage::HostPath => {
                 let path = format!("/var/tmp/chaos/{}", self.name);
                 Some(json!({"name": "data", "hostPath": {"path": path, "type": "DirectoryOrCreate"}}))
@@ -180,6 +235,8 @@ impl fmt::Display for Application {
         write!(out, "{}: {} × {:?}, {:?}", self.name, self.replicas, self.storage, self.strategy)?;
         let properties = [
             (self.start_seconds > 0).then(|| format!("starts in {} s", self.start_seconds)),
+            (self.stop_seconds > 0).then(|| format!("stops in {} s", self.stop_seconds)),
+            self.needs_peer.then(|| "needs a peer".to_owned()),
             (!self.has_probe).then(|| "no probe".to_owned()),
             (self.priority > 0).then(|| format!("priority {}", self.priority)),
             self.has_budget.then(|| "disruption budget".to_owned()),

@@ -41,7 +41,6 @@ impl Plan {
         let mut actions = vec![
             Action::Rollout(choose(random, &plan.applications[..count]).name),
             Action::Drain(choose(random, &nodes)),
-            Action::Upgrade,
         ];
         actions.retain(|_| one_in(random, 5));
         if one_in(random, 6) {
@@ -57,6 +56,9 @@ impl Plan {
         // Four in five plans have such a length, so a third of all get a chain.
         if CHAIN_PLAN_SECONDS.contains(&length(&plan)) && random.between(0, 5) < 2 {
             add_chain(random, &mut plan);
+        }
+        if one_in(random, 2) {
+            add_operator(random, &mut plan);
         }
         plan.steps.sort_by_key(|step| step.at);
         plan
@@ -90,13 +92,13 @@ fn machines(random: &mut SeededRng, most: u64) -> Vec<Machine> {
 fn application(random: &mut SeededRng, name: &str, nodes: &[String]) -> Application {
     let mut application = Application::new(name);
     if one_in(random, 2) {
-        application.storage = choose(random, &[Storage::EmptyDir, Storage::HostPath, Storage::Claim]);
+        application.storage = choose(random, &[Storage::Scratch, Storage::EmptyDir, Storage::HostPath, Storage::Claim]);
     }
     if one_in(random, 3) {
         application.strategy = choose(random, &[Strategy::NoSurge, Strategy::Recreate, Strategy::Stateful]);
     }
     // Replicas would share the other volumes.
-    if matches!(application.storage, Storage::Stateless | Storage::EmptyDir) {
+    if matches!(application.storage, Storage::Stateless | Storage::Scratch | Storage::EmptyDir) {
         application.replicas = random.between(1, 4) as usize;
     }
     if one_in(random, 4) {
@@ -106,6 +108,77 @@ fn application(random: &mut SeededRng, name: &str, nodes: &[String]) -> Applicat
     application.has_probe = !one_in(random, 3);
     application.has_budget = one_in(random, 4);
     application
+}
+
+/// Adds one or two steps of the operator, and the applications that such steps endanger.
+fn add_operator(random: &mut SeededRng, plan: &mut Plan) {
+    let writer = writer(random);
+    let deletable = [writer.name.clone(), writer.name.clone(), plan.applications[0].name.clone()];
+    plan.applications.push(writer);
+    if one_in(random, 2) {
+        plan.applications.push(Application { replicas: random.between(2, 4) as usize, ..members() });
+    }
+    if one_in(random, 3) {
+        let start_seconds = choose(random, &[3, 30]);
+        plan.applications.push(Application { start_seconds, ..daemon(plan.nodes().count()) });
+    }
+
+    let masters = Vec::from_iter(plan.masters().map(|master| master.name.clone()));
+    for _ in 0..random.between(1, 3) {
+        let master = choose(random, &masters);
+        let application = choose(random, &deletable);
+        let mut actions = vec![
+            Action::Shutdown,
+            Action::ForceDelete(application.clone()),
+            Action::Restore { master: master.clone(), application },
+        ];
+        // Two masters lose their quorum while one restarts, so hactl refuses that.
+        if masters.len() != 2 {
+            actions.extend([Action::Reboot, Action::Upgrade, Action::Downgrade]);
+        }
+        if masters.len() >= 2 {
+            actions.push(Action::Recover(master.clone()));
+        }
+        if masters.len() >= 3 {
+            actions.push(Action::Replace(master));
+        }
+
+        let action = choose(random, &actions);
+        if action == Action::Reboot {
+            // Replicas with data stop together with their machine, which a budget would forbid for good.
+            for application in plan.applications.iter_mut().filter(|one| one.storage.has_data() && one.replicas > 1) {
+                application.has_budget = false;
+            }
+        }
+        let seconds = match action {
+            Action::Shutdown | Action::Downgrade | Action::Recover(_) => random.between(5, 30),
+            // The old pods may still be stopping, or the new ones may serve.
+            Action::Restore { .. } => random.between(5, 75),
+            _ => 0,
+        };
+        plan.steps.push(Step { at: random.between(0, START_WINDOW_SECONDS), seconds, action });
+    }
+}
+
+/// Returns a single writer that stops slowly, also for longer than a shutdown allows.
+fn writer(random: &mut SeededRng) -> Application {
+    let kinds = [
+        (Strategy::Stateful, Storage::ClaimTemplate),
+        (Strategy::Stateful, Storage::Stateless),
+        (Strategy::Recreate, Storage::Claim),
+    ];
+    let (strategy, storage) = choose(random, &kinds);
+    Application { strategy, storage, stop_seconds: choose(random, &[10, 20, 45]), ..Application::new("db") }
+}
+
+/// Returns two members of a StatefulSet that need each other. No step may delete them, or they would deadlock.
+pub(super) fn members() -> Application {
+    let application = Application { strategy: Strategy::Stateful, ..Application::new("ring") };
+    Application { replicas: 2, storage: Storage::ClaimTemplate, needs_peer: true, ..application }
+}
+
+pub(super) fn daemon(nodes: usize) -> Application {
+    Application { strategy: Strategy::Daemon, replicas: nodes, ..Application::new("agent") }
 }
 
 fn hog(random: &mut SeededRng) -> Application {
@@ -222,6 +295,16 @@ mod tests {
             assert!(chain.len() >= 2 && chain.iter().all(|step| step.seconds > 0), "{plan}");
             assert!(plan.is_valid() && length(&plan) == end, "{plan}");
         }
+    }
+
+    #[test]
+    fn every_kind_of_step_is_drawn() {
+        let steps = (0..100).flat_map(|seed| Plan::draw(seed, 6).steps);
+        let kinds = std::collections::BTreeSet::from_iter(steps.map(|step| step.action.kind()));
+        assert_eq!(
+            Vec::from_iter(kinds).join(","),
+            "downgrade,drain,fault,forced deletion,hog,reboot,recover,replace,restore,rollout,shutdown,upgrade"
+        );
     }
 
     #[test]

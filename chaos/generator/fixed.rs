@@ -1,6 +1,6 @@
 //! Short plans for known outages. They expose the injected bugs with every seed.
 
-use super::draw::LARGE_PERCENT;
+use super::draw::{LARGE_PERCENT, daemon, members};
 use super::{Action, Application, Fault, Machine, Plan, Resource, Step, Storage, Strategy};
 
 /// A plan with a name.
@@ -28,6 +28,13 @@ pub const FIXED_PLANS: &[FixedPlan] = &[
         about: "hactl is down for 385 s on a node of a full cluster",
         plan: no_successor,
     },
+    FixedPlan { name: "restore", about: "a snapshot has older pods of a writer that stops slowly", plan: restore },
+    FixedPlan { name: "reboots", about: "all machines shut down at once, and then reboot in turn", plan: reboots },
+    FixedPlan {
+        name: "masters",
+        about: "three masters go through a downgrade, a replacement and a recovery",
+        plan: masters,
+    },
 ];
 
 impl Plan {
@@ -52,6 +59,8 @@ fn on_three_nodes(applications: Vec<Application>, steps: Vec<Step>) -> Plan {
 fn local_data() -> Plan {
     let applications = vec![
         Application { storage: Storage::EmptyDir, ..on("n1", "cache") },
+        Application { storage: Storage::EmptyDir, replicas: 2, ..on("n1", "caches") },
+        Application { storage: Storage::Scratch, ..on("n1", "scratch") },
         Application { storage: Storage::HostPath, ..on("n1", "files") },
         Application { storage: Storage::Claim, ..on("n1", "database") },
         Application { strategy: Strategy::NoSurge, ..on("n1", "single") },
@@ -88,4 +97,35 @@ fn full_claim() -> Plan {
     let hog = Application { hog: Some(Resource::Disk), storage: Storage::Claim, priority: 1000, ..on("n1", "hog") };
     let exhaust = Step { at: 0, seconds: 45, action: Action::Exhaust(hog.name.clone()) };
     on_three_nodes(vec![on("n1", "web"), hog], vec![exhaust])
+}
+
+fn writer(stop_seconds: u64) -> Application {
+    Application {
+        strategy: Strategy::Stateful,
+        storage: Storage::ClaimTemplate,
+        stop_seconds,
+        ..Application::new("db")
+    }
+}
+
+fn restore() -> Plan {
+    let restore = Action::Restore { master: "m1".to_owned(), application: "db".to_owned() };
+    let steps = vec![
+        Step { at: 0, seconds: 20, action: restore },
+        Step { at: 55, seconds: 0, action: Action::ForceDelete("db".to_owned()) },
+    ];
+    Plan { machines: Machine::cluster(1, true, 0), applications: vec![writer(12)], steps }
+}
+
+fn reboots() -> Plan {
+    let applications = vec![writer(45), members(), Application { start_seconds: 30, ..daemon(2) }];
+    let steps =
+        vec![Step { at: 0, seconds: 5, action: Action::Shutdown }, Step { at: 80, seconds: 0, action: Action::Reboot }];
+    Plan { machines: Machine::cluster(1, true, 1), applications, steps }
+}
+
+fn masters() -> Plan {
+    let actions = [Action::Downgrade, Action::Replace("m2".to_owned()), Action::Recover("m3".to_owned())];
+    let steps = Vec::from_iter((0..).zip(actions).map(|(at, action)| Step { at, seconds: 5, action }));
+    Plan { machines: Machine::cluster(3, false, 1), applications: vec![writer(12)], steps }
 }

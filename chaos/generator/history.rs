@@ -6,18 +6,20 @@ use std::time::Duration;
 use control::object::json;
 use serde_json::Value;
 
-use super::Fault;
+use super::{Command, Fault, Outcome, PEERS_SUFFIX, Tally};
 
 /// The annotation that a rollout adds to a pod template.
 pub(super) const UPDATED: &str = "updated";
 /// Maximum number of lines in a timeline.
-const MAX_TIMELINE_LINES: usize = 350;
+const MAX_TIMELINE_LINES: usize = 600;
 
 /// The cluster at one moment.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Observation {
     /// The applications' running containers on all machines, including those that are cut off or frozen.
     pub instances: Vec<Instance>,
+    /// By machine, a value that differs after each boot, such as the process ID of its init. One that is off is absent.
+    pub boots: BTreeMap<String, u64>,
     /// `None` if no master serves.
     pub api: Option<ApiView>,
 }
@@ -33,9 +35,18 @@ pub struct Instance {
     pub uid: String,
     /// Whether it has finished starting. A fault that only keeps clients from it does not count.
     pub is_serving: bool,
-    /// Identifies the data in its volume, such as a random token that it writes if it finds none. `None` if it has no
-    /// volume or does not serve yet.
+    /// Whether it has received SIGTERM. That does not change the other fields.
+    pub is_stopping: bool,
+    /// Identifies the data in its volume, such as a random token that it writes if it finds none. `None` unless
+    /// it serves and [`super::Storage::has_data`].
     pub data: Option<String>,
+}
+
+impl Instance {
+    /// Returns whether it has finished starting and has not begun to stop.
+    pub(super) fn serves(&self) -> bool {
+        self.is_serving && !self.is_stopping
+    }
 }
 
 /// What the API says.
@@ -53,7 +64,13 @@ impl ApiView {
     /// Reads Pods, Nodes and EndpointSlices.
     pub fn new(pods: &[Value], nodes: &[Value], slices: &[Value]) -> Self {
         let mut endpoints = BTreeMap::new();
-        for endpoint in slices.iter().flat_map(|slice| json::items(slice, "endpoints")) {
+        let is_for_peers = |slice: &Value| {
+            let service = slice["metadata"]["labels"]["kubernetes.io/service-name"].as_str();
+            service.is_some_and(|name| name.ends_with(PEERS_SUFFIX))
+        };
+        for endpoint in
+            slices.iter().filter(|slice| !is_for_peers(slice)).flat_map(|slice| json::items(slice, "endpoints"))
+        {
             let target = &endpoint["targetRef"];
             // An absent condition means ready.
             if target["kind"] == "Pod" && endpoint["conditions"]["ready"] != false {
@@ -160,8 +177,14 @@ pub struct History {
     pub(super) samples: Vec<Sample>,
     /// What was done to the cluster, in the order of the starts.
     pub(super) spans: Vec<Span>,
-    /// The uids of the pods that a drain has or may have evicted.
+    /// The uids of the pods that the user has or may have evicted or deleted.
     pub(super) evicted: BTreeSet<String>,
+    /// Those of them whose grace period the user has or may have set to zero.
+    pub(super) forced: BTreeSet<String>,
+    /// The times at which the status said that nothing is wrong, although the cluster was not as desired.
+    pub(super) ok_statuses: Vec<Duration>,
+    /// The steps that were carried out, and the commands that were refused.
+    pub tally: Tally,
     /// The time of the last observation.
     pub(super) end: Duration,
     /// Whether a master served at that time.
@@ -174,7 +197,10 @@ pub struct History {
 #[derive(Clone, Debug)]
 pub(super) struct Sample {
     pub at: Duration,
+    /// The time of the observation before, at which the previous sample still held.
+    pub after: Duration,
     pub instances: Vec<Instance>,
+    pub boots: BTreeMap<String, u64>,
     pub api: ApiView,
 }
 
@@ -194,26 +220,37 @@ pub(super) enum Event {
     Drain(String),
     Rollout(String),
     Exhaust(String),
+    /// The pod with this uid was deleted by force.
+    ForceDelete(String),
+    /// One attempt at a command.
+    Command(Command, Outcome),
+    /// A restore or recovery, from the time of its state until the last master has been replaced.
+    NewEpoch,
 }
 
 impl Sample {
-    /// Returns the state of each node, pod, endpoint and container, by its name.
+    /// Returns the state of each machine, node, pod, endpoint and container, by its name.
     fn describe(&self) -> BTreeMap<String, String> {
         let nodes = self.api.nodes.iter().map(|node| (format!("node {}", node.name), node.describe()));
         let pods = self.api.pods.iter().map(|pod| (format!("pod {}", pod.name), pod.describe()));
         let containers = self.instances.iter().map(|instance| {
-            let state = if instance.is_serving { "serves" } else { "starts" };
-            (format!("container of {} on {}", instance.pod, instance.machine), state.to_owned())
+            let state = match instance {
+                Instance { is_stopping: true, .. } => "stops",
+                Instance { is_serving: true, .. } => "serves",
+                _ => "starts",
+            };
+            (format!("container of {} ({:.4}) on {}", instance.pod, instance.uid, instance.machine), state.to_owned())
         });
         let endpoints = self.api.endpoints.values().map(|pod| (format!("endpoint {pod}"), "ready".to_owned()));
-        nodes.chain(pods).chain(endpoints).chain(containers).collect()
+        let machines = self.boots.iter().map(|(name, boot)| (format!("machine {name}"), format!("boot {boot}")));
+        machines.chain(nodes).chain(pods).chain(endpoints).chain(containers).collect()
     }
 }
 
 impl History {
     pub(super) fn record(&mut self, at: Duration, observation: Observation) {
-        let Observation { mut instances, api } = observation;
-        self.end = at;
+        let Observation { mut instances, boots, api } = observation;
+        let after = std::mem::replace(&mut self.end, at);
         self.has_api = api.is_some();
         if api.is_none() {
             self.api_gaps.push(at);
@@ -222,12 +259,12 @@ impl History {
 
         let last = self.samples.last();
         let Some(api) = api.or_else(|| last.map(|last| last.api.clone())) else { return };
-        if last.is_none_or(|last| last.instances != instances || last.api != api) {
-            self.samples.push(Sample { at, instances, api });
+        if last.is_none_or(|last| last.instances != instances || last.boots != boots || last.api != api) {
+            self.samples.push(Sample { at, after, instances, boots, api });
         }
     }
 
-    /// Returns a line for each step and for each change of a node, pod, endpoint or container, up to 350.
+    /// Returns a line for each step and for each change of a machine, node, pod, endpoint or container, up to 600.
     pub fn timeline(&self) -> String {
         let mut lines = Vec::new();
         for span in &self.spans {

@@ -15,13 +15,15 @@ mod oracle;
 mod plan;
 mod runner;
 mod shrink;
+mod tally;
 
-pub use application::{Application, CONTAINER, DATA_PATH, NAMESPACE, PORT, Resource, Storage, Strategy};
+pub use application::{Application, CONTAINER, DATA_PATH, NAMESPACE, PEERS_SUFFIX, PORT, Resource, Storage, Strategy};
 pub use execute::execute;
 pub use fixed::{FIXED_PLANS, FixedPlan};
 pub use history::{ApiView, History, Instance, NodeView, Observation, PodView};
 pub use oracle::{Margins, Violation, check};
 pub use plan::{Action, Fault, Machine, Plan, Step};
-pub use runner::Runner;
+pub use runner::{Command, Outcome, Runner};
 pub(crate) use shrink::minimize;
 pub use shrink::shrink;
+pub use tally::Tally;

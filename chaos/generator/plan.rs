@@ -15,7 +15,8 @@ pub struct Plan {
     pub machines: Vec<Machine>,
     /// All but the hogs serve before the first step.
     pub applications: Vec<Application>,
-    /// Steps may overlap. A fault waits while its machine has another.
+    /// Steps may overlap. A fault waits while its machine has another, and steps with `hactl cluster` wait for each
+    /// other. A restore or recovery does not overlap with a rollout, drain or hog, which it would undo.
     pub steps: Vec<Step>,
 }
 
@@ -37,7 +38,7 @@ pub struct Machine {
 pub struct Step {
     /// Seconds from the moment at which all applications serve.
     pub at: u64,
-    /// Seconds until the action is undone. A rollout and an upgrade take as long as they need.
+    /// Seconds until the action is undone. An action that is not undone takes as long as it needs.
     pub seconds: u64,
     /// What happens.
     pub action: Action,
@@ -61,12 +62,33 @@ pub enum Action {
     SwitchOff,
     /// The pod template of this application changes, unless it has changed already.
     Rollout(String),
-    /// This node is cordoned and its pods are evicted. It is uncordoned at the end.
+    /// This node is cordoned and its pods are evicted, except for those of DaemonSets and those that need a peer. It is
+    /// uncordoned at the end.
     Drain(String),
-    /// hactl restarts gracefully on one machine after another.
-    Upgrade,
     /// This application, which is a hog, is created. It is deleted at the end.
     Exhaust(String),
+    /// A Ready pod of this application is deleted with a grace period of zero.
+    ForceDelete(String),
+    /// All machines shut down at once, as by a UPS, and boot at the end. Runners see a [`Fault::Reboot`] of each.
+    Shutdown,
+    /// The masters reboot one machine after another.
+    Reboot,
+    /// The masters install the next build on one machine after another.
+    Upgrade,
+    /// They do the same, and at the end they install the first build again.
+    Downgrade,
+    /// A snapshot is saved, and the pods of an application are deleted. At the end the snapshot is restored, and all
+    /// other masters are replaced.
+    Restore {
+        /// The master that restores the snapshot.
+        master: String,
+        /// The application whose pods are then newer than the snapshot.
+        application: String,
+    },
+    /// All masters but this one lose power, and it recovers the cluster. At the end they boot and are replaced.
+    Recover(String),
+    /// This master is replaced by a new member on the same machine.
+    Replace(String),
 }
 
 /// A fault of one machine.
@@ -103,6 +125,26 @@ impl Machine {
             |number: u64| Self { name: format!("m{number}"), is_master: true, is_node: are_masters_nodes, zone: None };
         let worker = |number: u64| Self { name: format!("n{number}"), is_master: false, is_node: true, zone: None };
         (1..=masters).map(master).chain((1..=workers).map(worker)).collect()
+    }
+}
+
+impl Action {
+    /// Returns the name under which it is counted, such as `reboot`.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Fault { .. } | Self::SwitchOff => "fault",
+            Self::Rollout(_) => "rollout",
+            Self::Drain(_) => "drain",
+            Self::Exhaust(_) => "hog",
+            Self::ForceDelete(_) => "forced deletion",
+            Self::Shutdown => "shutdown",
+            Self::Reboot => "reboot",
+            Self::Upgrade => "upgrade",
+            Self::Downgrade => "downgrade",
+            Self::Restore { .. } => "restore",
+            Self::Recover(_) => "recover",
+            Self::Replace(_) => "replace",
+        }
     }
 }
 
@@ -153,6 +195,11 @@ impl Plan {
         self.machines.iter().filter(|machine| machine.is_master)
     }
 
+    /// Returns whether the machine with this name is a master.
+    pub fn is_master(&self, name: &str) -> bool {
+        self.masters().any(|master| master.name == name)
+    }
+
     /// Returns the application with this name.
     pub fn application(&self, name: &str) -> Option<&Application> {
         self.applications.iter().find(|application| application.name == name)
@@ -164,8 +211,14 @@ impl Plan {
         let is_valid = |step: &Step| match &step.action {
             Action::Fault { machine, fault: Fault::CutPair(other), .. } => exists(machine) && exists(other),
             Action::Fault { machine, .. } | Action::Drain(machine) => exists(machine),
-            Action::Rollout(name) | Action::Exhaust(name) => self.application(name).is_some(),
-            Action::SwitchOff | Action::Upgrade => true,
+            Action::Rollout(name) | Action::Exhaust(name) | Action::ForceDelete(name) => {
+                self.application(name).is_some()
+            }
+            Action::Restore { master, application } => {
+                self.is_master(master) && self.application(application).is_some()
+            }
+            Action::Recover(master) | Action::Replace(master) => self.is_master(master),
+            Action::SwitchOff | Action::Shutdown | Action::Reboot | Action::Upgrade | Action::Downgrade => true,
         };
         self.masters().next().is_some() && self.nodes().next().is_some() && self.steps.iter().all(is_valid)
     }
@@ -202,8 +255,17 @@ impl fmt::Display for Step {
             Action::SwitchOff => write!(out, "the switch is off for {seconds} s"),
             Action::Rollout(application) => write!(out, "rollout of {application}"),
             Action::Drain(node) => write!(out, "drain of {node} for {seconds} s"),
-            Action::Upgrade => write!(out, "upgrade"),
             Action::Exhaust(application) => write!(out, "{application} runs for {seconds} s"),
+            Action::ForceDelete(application) => write!(out, "forced deletion of a pod of {application}"),
+            Action::Shutdown => write!(out, "all machines shut down for {seconds} s"),
+            Action::Reboot => write!(out, "reboot of the cluster"),
+            Action::Upgrade => write!(out, "upgrade"),
+            Action::Downgrade => write!(out, "upgrade, and downgrade after {seconds} s"),
+            Action::Restore { master, application } => {
+                write!(out, "snapshot, new pods of {application}, and restore on {master} after {seconds} s")
+            }
+            Action::Recover(master) => write!(out, "recovery from {master}, which is alone for {seconds} s"),
+            Action::Replace(master) => write!(out, "replacement of {master}"),
         }
     }
 }

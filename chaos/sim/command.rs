@@ -122,10 +122,12 @@ impl SimulationArgs {
             format!("{seeds} seeds, {hours:.2} virtual hours in {wall:.1} s, {cost}; {failed} failed")
         };
         let mut done = 0;
+        let mut steps = generator::Tally::default();
         while let Some(report) = reports.next().await {
             let report = report?;
             virtual_seconds += report.virtual_seconds;
             cpu_seconds += report.cpu_seconds;
+            steps.add(&report.steps);
             println!("{}", line(&report));
             if !report.violations.is_empty() {
                 self.print_failure(&report)?;
@@ -137,6 +139,9 @@ impl SimulationArgs {
             }
         }
         println!("{}", totals(done, virtual_seconds, cpu_seconds, failed.len()));
+        if !steps.is_empty() {
+            println!("carried out: {steps}");
+        }
         if let Some(report) = failed.first() {
             let arguments = match self.plan(report.seed)? {
                 Some(plan) if !self.no_shrink => self.shrink_plan(plan, report).await?.arguments(report.seed, None),

@@ -20,10 +20,9 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Method, Request};
 use http_body_util::BodyExt as _;
-use master::StateVersionUpgrader;
-use master::StoreLimits;
 use master::leader::{LeaderContext, NodeHeartbeats, Task};
 use master::sessions::{SessionDependencies, SessionManager};
+use master::{StateVersionUpgrader, StoreLimits, UpgradeDriver};
 use replica::Replica;
 use rpc::pb;
 use serde_json::Value;
@@ -129,7 +128,7 @@ impl SimControlPlane {
     ) -> Arc<Self> {
         let mut random = cluster.random();
         let replica = &consensus.replica();
-        let addresses = cluster.master_ids();
+        let addresses = Vec::from_iter(cluster.master_ids().into_iter().map(|id| cluster.net.machine(id)));
         let socket = |id: &u64| SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, *id as u8)), 6443);
         let settings = Arc::new(Services {
             settings: ::control::Settings { masters: addresses.iter().map(socket).collect(), ..Default::default() },
@@ -147,7 +146,7 @@ impl SimControlPlane {
             replica: replica.clone(),
             heartbeats: heartbeats.clone(),
             cluster_id: CLUSTER_ID.into(),
-            epoch: 1,
+            epoch: cluster.epoch(id),
             masters: masters.subscribe(),
             trust: trust.subscribe(),
             cluster_settings: Default::default(),
@@ -218,6 +217,12 @@ impl SimControlPlane {
 
             let raise = Arc::new(raise);
             Task::new("state-version", move |_| raise.clone().run()).spawn(&tasks, &replica);
+            if let Some(machines) = cluster.plan_machines.get() {
+                let target = machines.target(id);
+                let context = leader.clone();
+                let drive = move |term| UpgradeDriver::new(target.clone(), context.clone(), term).run();
+                Task::new("upgrade", drive).surviving_lease_lapses().spawn(&tasks, &replica);
+            }
             tokio::join!(
                 leader.run(tasks.clone()),
                 reporting.report(&cluster, id, &replica, &masters, &shutdown),
@@ -241,7 +246,7 @@ impl SimControlPlane {
                 () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(REPORT_INTERVAL) => {}
             }
-            let now: Vec<String> = cluster.master_ids().into_iter().map(address).collect();
+            let now = cluster.master_addresses();
             masters.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
             let report = self.heartbeats.report(self.sessions.nodes());
             let leader = replica.leadership().borrow().leader.filter(|leader| *leader != id);

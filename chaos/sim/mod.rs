@@ -41,7 +41,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::SeededRng;
-use crate::generator::Plan;
+use crate::generator::{Plan, Tally};
 use checkers::SimulationChecker;
 use cluster::SimCluster;
 use faults::SimFault;
@@ -106,6 +106,8 @@ pub struct SimulationReport {
     pub cpu_seconds: f64,
     /// The size of the failover plan, if one ran instead of faults and clients.
     pub plan: Option<String>,
+    /// The steps of that plan that were carried out.
+    pub steps: Tally,
     /// The injected faults, each as its index and name, such as `3:kill`.
     pub faults: Vec<String>,
     /// The injected faults that had an effect.
@@ -229,6 +231,7 @@ async fn simulate(options: &SimulationOptions) -> SimulationReport {
         virtual_seconds,
         cpu_seconds: entropy::cpu_seconds() - began,
         plan: options.plan.as_ref().map(Plan::summary),
+        steps: fault_log.steps,
         faults: fault_log.all,
         effective: fault_log.effective,
         over_quota: cluster.over_quota(),
@@ -246,6 +249,8 @@ async fn simulate(options: &SimulationOptions) -> SimulationReport {
 struct InjectedFaultLog {
     all: Vec<String>,
     effective: Vec<String>,
+    /// The steps of a plan, which has no other faults.
+    steps: Tally,
 }
 
 /// Runs the simulation from the creation of the cluster until it has converged after the faults.
@@ -257,7 +262,7 @@ async fn run_phases(
     fault_log: &mut InjectedFaultLog,
 ) {
     if let Some(plan) = &options.plan {
-        return run_plan(cluster, plan).await;
+        return run_plan(cluster, plan, fault_log).await;
     }
 
     let drill = drills::ALL.iter().find(|drill| options.drill.as_deref() == Some(drill.name));
@@ -311,9 +316,10 @@ async fn run_phases(
 }
 
 /// Runs a failover plan, and then checks the masters.
-async fn run_plan(cluster: &Arc<SimCluster>, plan: &Plan) {
-    if let Err(error) = failover::run(cluster, plan).await {
-        return cluster.checker.report_violation("a plan can be carried out", format!("{error:#}"));
+async fn run_plan(cluster: &Arc<SimCluster>, plan: &Plan, fault_log: &mut InjectedFaultLog) {
+    match failover::run(cluster, plan).await {
+        Ok(steps) => fault_log.steps = steps,
+        Err(error) => return cluster.checker.report_violation("a plan can be carried out", format!("{error:#}")),
     }
     if let Err(reason) = converge(cluster).await {
         return cluster.checker.report_violation("a healed cluster converges", reason);

@@ -140,6 +140,7 @@ pub const ALL: &[MutationTestBug] = &[
     exposed_by_drill("flapping-node", "health-forgets", "a machine's faults earn no penalty"),
     exposed_by_drill("flapping-master", "observer-never-doubts", "a cut-off observer blames all other machines"),
     exposed_by_drill("no-successor", "gate-is-open", "the gate allows every disruption"),
+    exposed_by_drill("restore", "no-wait-for-predecessor", "a pod starts beside one with its name or claim"),
 ];
 
 /// Activates the named bug in this process.

@@ -47,6 +47,8 @@ pub struct SimNetwork {
 struct SimNetworkState {
     random: SeededRng,
     hosts: BTreeMap<u64, PeerEndpoint>,
+    /// For each member that has replaced another on the same machine, the id of that machine's first member.
+    machines: BTreeMap<u64, u64>,
     /// Number of faults that currently block each direction.
     blocked: BTreeMap<(u64, u64), u32>,
     /// The masters that cannot call another master's peer port, as `(caller, callee)`.
@@ -62,6 +64,17 @@ struct SimNetworkState {
     /// Number of times that a message found each direction blocked.
     blocked_counts: BTreeMap<(u64, u64), u64>,
     fault_counts: NetworkFaultCounts,
+}
+
+impl SimNetworkState {
+    fn machine(&self, id: u64) -> u64 {
+        self.machines.get(&id).copied().unwrap_or(id)
+    }
+
+    /// Returns the direction under which the faults between two ids are recorded.
+    fn direction(&self, from: u64, to: u64) -> (u64, u64) {
+        (self.machine(from), self.machine(to))
+    }
 }
 
 /// Numbers of simulated messages that have been delayed, lost or duplicated so far.
@@ -86,6 +99,7 @@ impl SimNetwork {
         let inner = SimNetworkState {
             random,
             hosts: BTreeMap::new(),
+            machines: BTreeMap::new(),
             blocked: BTreeMap::new(),
             blocked_calls: BTreeSet::new(),
             slow: BTreeMap::new(),
@@ -106,6 +120,16 @@ impl SimNetwork {
     /// Makes a master process reachable under its member id.
     pub fn listen(&self, id: u64, peers: RaftPeerService, shutdown: CancellationToken) {
         self.lock().hosts.insert(id, PeerEndpoint { peers, shutdown });
+    }
+
+    /// Puts a new member on the machine whose first member had the id `machine`. The faults of its links apply to it.
+    pub fn attach(&self, id: u64, machine: u64) {
+        self.lock().machines.insert(id, machine);
+    }
+
+    /// Returns the id of the first member on a member's machine.
+    pub fn machine(&self, id: u64) -> u64 {
+        self.lock().machine(id)
     }
 
     /// Makes a master refuse connections.
@@ -199,7 +223,8 @@ impl SimNetwork {
 
     /// Returns whether a message of `bytes` is currently too large for the way from `from` to `to`.
     pub fn is_too_large(&self, from: u64, to: u64, bytes: usize) -> bool {
-        self.lock().size_limits.get(&(from, to)).is_some_and(|limit| bytes > *limit)
+        let inner = self.lock();
+        inner.size_limits.get(&inner.direction(from, to)).is_some_and(|limit| bytes > *limit)
     }
 
     /// Sets the packet loss on all links, per thousand packets.
@@ -215,7 +240,7 @@ impl SimNetwork {
     /// Returns the packet loss from `from` to `to`, per thousand packets.
     pub fn loss_rate(&self, from: u64, to: u64) -> u64 {
         let inner = self.lock();
-        inner.link_losses.get(&(from, to)).copied().unwrap_or(0).max(inner.lost_per_mille)
+        inner.link_losses.get(&inner.direction(from, to)).copied().unwrap_or(0).max(inner.lost_per_mille)
     }
 
     /// Sets the share of calls that are delivered twice, per thousand.
@@ -244,7 +269,8 @@ impl SimNetwork {
 
     /// Returns the number of faults that block messages from `from` to `to`.
     pub fn blocks(&self, from: u64, to: u64) -> u32 {
-        self.lock().blocked.get(&(from, to)).copied().unwrap_or(0)
+        let inner = self.lock();
+        inner.blocked.get(&inner.direction(from, to)).copied().unwrap_or(0)
     }
 
     fn host(&self, id: u64) -> Option<PeerEndpoint> {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use chaos::generator::FIXED_PLANS;
+use chaos::generator::{FIXED_PLANS, Plan};
 use chaos::sim::{SimulationReport, drills, faults, mutants};
 
 /// Number of simulations that run in parallel.
@@ -106,7 +106,10 @@ fn master_drills_pass_with_nodes_and_new_seeds() {
 #[test]
 fn fixed_plans_do_no_harm_and_settle() {
     for plan in FIXED_PLANS {
-        assert_passes("--seed 1 --timings 16", &["--drill", plan.name]);
+        let report = assert_passes("--seed 1 --timings 16", &["--drill", plan.name]);
+        for step in Plan::fixed(plan.name).expect("it exists").steps {
+            assert!(report.steps.done(step.action.kind()) > 0, "{}: {step}", plan.name);
+        }
     }
 }
 
@@ -143,7 +146,7 @@ fn a_seed_gives_the_same_trace_byte_for_byte() {
 
 #[test]
 fn a_hung_disk_a_rollback_and_a_plan_are_deterministic() {
-    for drill in ["disk-hung", "rollback-election", "local-data"] {
+    for drill in ["disk-hung", "rollback-election", "restore"] {
         let digest = || assert_passes(LIGHT_DRILL, &["--drill", drill]).digest;
         assert_eq!(digest(), digest(), "{drill}");
     }

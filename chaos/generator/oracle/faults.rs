@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::Judge;
-use crate::generator::Fault;
 use crate::generator::history::{Event, Span};
+use crate::generator::{Command, Fault};
 
 /// The time in which the masters must act on the failure or return of a machine, without margins.
 pub(super) const REACTION_TIME: Duration = Duration::from_secs(15);
@@ -22,11 +22,15 @@ impl Span {
         self.start <= end && start <= self.end
     }
 
-    /// Returns whether it is a fault or restart of this machine.
+    /// Returns whether it is a fault of this machine, or may restart it or its hactl.
     pub(super) fn hits(&self, name: &str) -> bool {
         match &self.event {
             Event::Fault(machine, Fault::CutPair(other)) => machine == name || other == name,
             Event::Fault(machine, _) | Event::Restart(machine) => machine == name,
+            Event::Command(Command::SaveSnapshot(_), _) => false,
+            Event::Command(command, _) => command.machine().is_none_or(|machine| machine == name),
+            // Each node may still follow the old epoch.
+            Event::NewEpoch => true,
             _ => false,
         }
     }
@@ -36,10 +40,6 @@ impl Judge<'_> {
     /// Returns [`REACTION_TIME`] with all margins.
     pub(super) fn reaction_time(&self) -> Duration {
         REACTION_TIME + self.margins.load + self.margins.election
-    }
-
-    pub(super) fn is_master(&self, machine: &str) -> bool {
-        self.plan.masters().any(|master| master.name == machine)
     }
 
     /// Returns whether a machine has no fault or restart between two times.
@@ -68,7 +68,7 @@ impl Judge<'_> {
         else {
             return self.reaction_time();
         };
-        let election = if self.is_master(machine) { self.margins.election } else { Duration::ZERO };
+        let election = if self.plan.is_master(machine) { self.margins.election } else { Duration::ZERO };
         PROOF_TIME + self.margins.load + election
     }
 

@@ -12,7 +12,7 @@ use crate::generator::history::{Event, Sample, Span};
 use crate::generator::{Application, Fault, Instance, PodView, Storage, Strategy};
 
 /// The parts of an observation may differ in age by this much.
-const OBSERVATION_SKEW: Duration = Duration::from_secs(2);
+pub(super) const OBSERVATION_SKEW: Duration = Duration::from_secs(2);
 /// From this many replicas on, the default rolling update may stop a pod before it starts one.
 const MIN_REPLICAS_WITH_UNAVAILABILITY: usize = 4;
 
@@ -26,34 +26,38 @@ impl Judge<'_> {
         }
 
         let lost = first.iter().find(|original| {
-            let is_owed = self.application.storage == Storage::Claim || !self.is_released(original, self.history.end);
+            let is_owed = self.application.storage.is_claim() || !self.is_released(original, self.history.end);
             original.data.is_some() && is_owed && last.iter().all(|instance| instance.data != original.data)
         })?;
         Some(format!("the data of {} is not with {}", names(&[*lost]), names(&last)))
     }
 
     pub fn find_overlap(&self) -> Option<String> {
-        let samples = &self.history.samples;
-        let ends = samples.iter().skip(1).map(|next| next.at).chain([self.history.end]);
-        let mut since = None;
-        for (sample, end) in samples.iter().zip(ends) {
-            if !self.overlaps(sample) {
-                since = None;
-                continue;
-            }
-            let start = *since.get_or_insert(sample.at);
-            if end > start + OBSERVATION_SKEW {
-                return Some(format!("{} run together at {:.1?}", names(&self.instances(sample)), sample.at));
+        let (sample, _) = self.lasting(|sample| self.overlaps(sample)).into_iter().next()?;
+        Some(format!("{} run together at {:.1?}", names(&self.instances(sample)), sample.at))
+    }
+
+    /// Returns the first sample and the end of each period in which a condition certainly held.
+    pub(super) fn lasting(&self, holds: impl Fn(&Sample) -> bool) -> Vec<(&Sample, Duration)> {
+        let mut periods = Vec::new();
+        let mut first = None;
+        for sample in &self.history.samples {
+            if holds(sample) {
+                first.get_or_insert(sample);
+            } else if let Some(first) = first.take() {
+                periods.push((first, sample.at));
             }
         }
-        None
+        periods.extend(first.map(|first| (first, self.history.end)));
+        periods.retain(|(first, end)| *end > first.at + OBSERVATION_SKEW);
+        periods
     }
 
     pub fn find_needless_stop(&self) -> Option<String> {
         let samples = &self.history.samples;
         for (before, after) in samples.iter().zip(samples.iter().skip(1)) {
             for instance in self.instances(before) {
-                if instance.is_serving && !serves(after, instance) && !self.may_stop(instance, after) {
+                if instance.serves() && !serves(after, instance) && !self.may_stop(instance, after) {
                     return Some(format!("{} was stopped at {:.1?}", names(&[instance]), after.at));
                 }
             }
@@ -76,8 +80,10 @@ impl Judge<'_> {
     }
 
     fn overlaps(&self, sample: &Sample) -> bool {
-        let Application { strategy, storage, replicas, .. } = *self.application;
-        let all = self.instances(sample);
+        let Application { strategy, replicas, .. } = *self.application;
+        let mut all = self.instances(sample);
+        // Only its own node can wait for a pod that the masters have forgotten, which `planned` checks.
+        all.retain(|one| !self.history.forced.contains(&one.uid) && !self.is_lost_with_epoch(one, sample.at));
         if BTreeSet::from_iter(all.iter().map(|instance| &instance.pod)).len() < all.len() {
             return true;
         }
@@ -87,14 +93,22 @@ impl Judge<'_> {
             return true;
         }
 
-        let is_exclusive = strategy != Strategy::Surge || matches!(storage, Storage::HostPath | Storage::Claim);
-        is_exclusive && all.iter().filter(|instance| !self.is_released(instance, sample.at)).count() > replicas
+        all.retain(|one| !self.is_released(one, sample.at) && !self.is_moved_by_reboot(one, sample.at));
+        self.is_exclusive() && all.len() > replicas
+    }
+
+    /// Returns whether its pods must get no stand-in.
+    pub(super) fn is_exclusive(&self) -> bool {
+        let Application { strategy, storage, replicas, .. } = *self.application;
+        let is_interchangeable = !storage.has_data() || (storage == Storage::EmptyDir && replicas > 1);
+        strategy != Strategy::Surge || !is_interchangeable
     }
 
     fn may_stop(&self, instance: &Instance, after: &Sample) -> bool {
         let at = after.at;
-        if self.outages(instance).any(|span| span.start <= at && at <= span.end + OBSERVATION_SKEW)
+        if self.outages(&instance.machine).any(|span| span.start <= at && at <= span.end + OBSERVATION_SKEW)
             || self.is_evictable(instance, at)
+            || self.may_stop_for_reboot(instance, at)
             || (self.is_outdated(instance, at) && self.may_roll(at))
         {
             return true;
@@ -117,7 +131,7 @@ impl Judge<'_> {
         let Application { replicas, has_probe, .. } = *self.application;
         let at = sample.at;
         let mut others = self.instances(sample);
-        others.retain(|other| other.uid != stopped.uid && other.is_serving);
+        others.retain(|other| other.uid != stopped.uid && other.serves());
 
         // A pod that clients reach must not give way to pods that they do not reach.
         let is_unreachable = |other: &&Instance| self.is_known_unreachable(&other.machine, at);
@@ -130,28 +144,29 @@ impl Judge<'_> {
         missing.sort_by(|left, right| left.uid.cmp(&right.uid));
         missing.dedup_by(|left, right| left.uid == right.uid);
         missing.retain(|pod| pod.uid != stopped.uid && others.iter().all(|other| other.uid != pod.uid));
-        missing.retain(|pod| self.is_released(pod, at) || self.has_crashed(pod, at));
+        missing
+            .retain(|pod| self.is_released(pod, at) || self.has_crashed(pod, at) || self.may_stop_for_reboot(pod, at));
         if others.len() + missing.len() < replicas {
             return false;
         }
 
         // The last serving pod may go only if the masters cannot know that it is the last.
         let is_recent = |span: &Span| span.start <= at && at <= span.start + self.notice_time(span).min(REACTION_TIME);
-        let is_unnoticed = missing.iter().any(|pod| self.outages(pod).any(is_recent));
+        let is_unnoticed = missing.iter().any(|pod| self.outages(&pod.machine).any(is_recent));
         !others.is_empty() || !has_probe || is_unnoticed
     }
 
-    /// Returns the times for which an instance's machine was off.
-    pub(super) fn outages(&self, instance: &Instance) -> impl Iterator<Item = &Span> {
+    /// Returns the times for which a fault kept a machine off.
+    pub(super) fn outages(&self, name: &str) -> impl Iterator<Item = &Span> {
         self.history.spans.iter().filter(move |span| match &span.event {
-            Event::Fault(machine, Fault::PowerLoss | Fault::Reboot) => *machine == instance.machine,
+            Event::Fault(machine, Fault::PowerLoss | Fault::Reboot) => machine == name,
             _ => false,
         })
     }
 
     /// Returns whether an instance ran when its machine went off, before `at`.
     fn has_crashed(&self, instance: &Instance, at: Duration) -> bool {
-        self.outages(instance).filter(|span| span.start <= at).any(|span| {
+        self.outages(&instance.machine).filter(|span| span.start <= at).any(|span| {
             let before = self.history.samples.iter().rfind(|sample| sample.at <= span.start);
             before.is_some_and(|sample| sample.instances.iter().any(|one| one.uid == instance.uid))
         })
@@ -162,7 +177,7 @@ impl Judge<'_> {
         self.is_outdated(instance, at) || self.is_evictable(instance, at)
     }
 
-    fn is_updated(&self, instance: &Instance) -> bool {
+    pub(super) fn is_updated(&self, instance: &Instance) -> bool {
         self.pods().any(|pod| pod.uid == instance.uid && pod.is_updated)
     }
 
@@ -184,6 +199,7 @@ impl Judge<'_> {
 
     fn is_evictable(&self, instance: &Instance, at: Duration) -> bool {
         self.history.evicted.contains(&instance.uid)
+            || self.is_lost_with_epoch(instance, at)
             || self.is_preemptible(at)
             || (self.had_long_absence(&instance.machine, at) && !self.is_eviction_useless())
     }
@@ -195,7 +211,7 @@ impl Judge<'_> {
         };
         let large = self.plan.applications.iter().filter(|application| application.cpu_percent >= LARGE_PERCENT);
         let is_full = large.map(|application| application.replicas).sum::<usize>() >= self.plan.nodes().count();
-        is_full && self.application.cpu_percent >= LARGE_PERCENT && !self.is_master(victim)
+        is_full && self.application.cpu_percent >= LARGE_PERCENT && !self.plan.is_master(victim)
     }
 
     /// Returns whether the user or a long absence has made a pod of higher priority look for room.
@@ -213,9 +229,9 @@ impl Judge<'_> {
 }
 
 fn serves(sample: &Sample, instance: &Instance) -> bool {
-    sample.instances.iter().any(|one| one.uid == instance.uid && one.is_serving)
+    sample.instances.iter().any(|one| one.uid == instance.uid && one.serves())
 }
 
-fn names(instances: &[&Instance]) -> String {
+pub(super) fn names(instances: &[&Instance]) -> String {
     Vec::from_iter(instances.iter().map(|instance| format!("{} on {}", instance.pod, instance.machine))).join(" and ")
 }

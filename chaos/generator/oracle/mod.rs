@@ -1,8 +1,9 @@
 //! Judges a run: a failover is no worse than doing nothing ([`harm`]), it is quick and moves the traffic
-//! ([`traffic`]), and the cluster settles ([`settling`]).
+//! ([`traffic`]), planned work is no worse than a power cut ([`planned`]), and the cluster settles ([`settling`]).
 
 mod faults;
 mod harm;
+mod planned;
 pub(super) mod settling;
 #[cfg(test)]
 mod tests;
@@ -17,12 +18,18 @@ const DATA: &str = "a pod keeps its local data";
 const ONCE: &str = "nothing runs twice that must not";
 const SERVING: &str = "a serving pod is stopped only when another serves in its place";
 const TRAFFIC: &str = "an application that serves gets traffic";
-const EMPTY: &str = "an empty stand-in gets no traffic beside its original";
 const FAILOVER: &str = "pods leave a dead machine in time";
 const CHURN: &str = "the number of new pods is bounded";
 const MEMORY: &str = "a flapping machine is judged unsteady";
 const BLAME: &str = "a sound machine is not judged unsteady";
 const SETTLES: &str = "the cluster settles";
+const WRITER: &str = "two pods with one name or claim never run at once on a node";
+const GRACE: &str = "a pod gets its own grace period";
+const FORCED: &str = "a pod that is deleted by force is gone in seconds";
+const RETURNS: &str = "what would return after a power cut returns";
+const ORDER: &str = "a reboot goes on only when the last machine serves";
+const STATUS: &str = "the status shows what is wrong";
+const ACCEPTS: &str = "a command succeeds on a sound cluster";
 
 /// What a runner adds to the time limits, which are those of idle machines with default settings.
 #[derive(Clone, Copy, Debug, Default)]
@@ -62,15 +69,21 @@ pub fn check(plan: &Plan, history: &History, margins: Margins) -> Vec<Violation>
     for application in &plan.applications {
         if application.hog.is_none() {
             let judge = Judge { plan, history, application, margins };
+            found.push((WRITER, judge.find_second_writer()));
             found.push((DATA, judge.find_lost_data()));
             found.push((ONCE, judge.find_overlap()));
             found.push((SERVING, judge.find_needless_stop()));
             found.push((TRAFFIC, judge.find_missing_traffic()));
-            found.push((EMPTY, judge.find_empty_endpoint()));
             found.push((FAILOVER, judge.find_late_failover()));
+            found.push((GRACE, judge.find_early_kill()));
+            found.push((FORCED, judge.find_late_kill()));
+            found.push((RETURNS, judge.find_missing_return()));
+            found.push((ORDER, judge.find_hasty_reboot()));
+            found.push((STATUS, judge.find_false_status()));
         }
         found.push((CHURN, settling::find_churn(plan, history, application)));
     }
+    found.push((ACCEPTS, planned::find_needless_refusal(history)));
     found.push((MEMORY, settling::find_forgotten_flapping(plan, history)));
     found.push((BLAME, settling::find_false_blame(plan, history)));
     found.push((SETTLES, settling::find_unrest(plan, history)));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use control::node::health::UNSTEADY;
 
 use crate::generator::history::{Event, Sample};
-use crate::generator::{Action, Application, Fault, History, Plan, Step, Storage};
+use crate::generator::{Action, Application, Command, Fault, History, Plan, Step};
 
 /// The time without any change after which a cluster is at rest.
 const QUIET_PERIOD: Duration = Duration::from_secs(20);
@@ -59,7 +59,7 @@ fn find_wrong_pods(history: &History, last: &Sample, application: &Application) 
         if is_rolled_out && !pod.is_updated {
             return Some(format!("pod {} has the old template", pod.name));
         }
-        if !last.instances.iter().any(|instance| instance.uid == pod.uid && instance.is_serving) {
+        if !last.instances.iter().any(|instance| instance.uid == pod.uid && instance.serves()) {
             return Some(format!("pod {} does not serve", pod.name));
         }
     }
@@ -79,16 +79,21 @@ fn find_wrong_pods(history: &History, last: &Sample, application: &Application) 
 
 /// Describes an application that got more pods than the steps explain.
 pub(super) fn find_churn(plan: &Plan, history: &History, application: &Application) -> Option<String> {
-    let can_leave = application.storage == Storage::Stateless && application.cpu_percent == 0;
+    let can_leave = !application.storage.has_data() && application.cpu_percent == 0;
     let generations = |step: &Step| match &step.action {
         Action::Fault { .. } if can_leave && plainly_flapping(plan).is_some() => FLAPS,
         Action::Fault { times, .. } => times + 1,
         Action::Exhaust(name) if *name == application.name => 1 + step.seconds / HOG_INTERVAL_SECONDS,
         Action::Rollout(name) if *name != application.name => 0,
-        Action::Upgrade => 0,
-        Action::SwitchOff | Action::Rollout(_) | Action::Drain(_) | Action::Exhaust(_) => 2,
+        Action::ForceDelete(name) => u64::from(*name == application.name),
+        Action::Upgrade | Action::Downgrade | Action::Replace(_) | Action::Reboot => 0,
+        Action::SwitchOff | Action::Shutdown | Action::Restore { .. } | Action::Recover(_) => 2,
+        Action::Rollout(_) | Action::Drain(_) | Action::Exhaust(_) => 2,
     };
-    let most = application.replicas * (1 + plan.steps.iter().map(generations).sum::<u64>() as usize);
+    // A reboot may move a pod from each node, and then spreads the pods.
+    let reboots = history.spans.iter().filter(|span| matches!(span.event, Event::Command(Command::Reboot, _)));
+    let moves = reboots.count() * (plan.nodes().count() + 1);
+    let most = application.replicas * (1 + moves + plan.steps.iter().map(generations).sum::<u64>() as usize);
 
     let pods = history.samples.iter().flat_map(|sample| &sample.api.pods);
     let count = BTreeSet::from_iter(pods.filter(|pod| application.owns(&pod.name)).map(|pod| &pod.uid)).len();

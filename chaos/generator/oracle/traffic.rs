@@ -2,30 +2,22 @@
 
 use std::time::Duration;
 
-use control::node::health::EPISODE_GAP;
-
 use super::Judge;
 use super::faults::REACTION_TIME;
 use crate::generator::history::{Event, Sample, Span};
-use crate::generator::{Application, Fault, Instance, PodView, Storage, Strategy};
+use crate::generator::{Application, Instance, PodView};
 
 /// The interval at which a lasting condition is evaluated.
 const STEP: Duration = Duration::from_millis(500);
 /// The view of the API counts as stale for this long before and after an observation without one.
 const STALE_TIME: Duration = Duration::from_secs(2);
-/// The time in which a stand-in must lose its traffic to a Ready original.
-const HANDOVER_TIME: Duration = Duration::from_secs(5);
-/// The time in which the mesh sees that a path works again.
-const PATH_RECOVERY_TIME: Duration = Duration::from_secs(3);
-/// The time for which nobody can know whether a restarted container without a probe serves.
-const WARM_UP_TIME: Duration = Duration::from_secs(60);
 
 impl Judge<'_> {
     pub(super) fn find_missing_traffic(&self) -> Option<String> {
         let limit = self.reaction_time();
         let since = self.find_lasting(limit, |sample, at| {
             let mut serving = self.instances(sample);
-            serving.retain(|one| one.is_serving && self.is_sound(&one.machine, at, at));
+            serving.retain(|one| one.serves() && self.is_sound(&one.machine, at, at));
             serving.iter().any(|one| active_pod(sample, one).is_some())
                 && !serving.iter().any(|one| sample.api.endpoints.contains_key(&one.uid))
         })?;
@@ -33,50 +25,9 @@ impl Judge<'_> {
         Some(format!("{name} serves, but at none of its ready endpoints, for {limit:.1?} from {since:.1?}"))
     }
 
-    pub(super) fn find_empty_endpoint(&self) -> Option<String> {
-        if self.application.storage != Storage::EmptyDir {
-            return None;
-        }
-        let originals = self.instances(self.history.samples.first()?);
-        let mut limit = HANDOVER_TIME + self.margins.load;
-        if !self.application.has_probe && originals.iter().any(|original| self.outages(original).next().is_some()) {
-            limit += WARM_UP_TIME;
-        }
-
-        let since = self.find_lasting(limit, |sample, at| {
-            let is_intact = |original: &Instance| {
-                sample.instances.contains(original)
-                    && self.is_sound(&original.machine, at, at)
-                    && !self.is_path_recovering(&original.machine, at)
-                    && active_pod(sample, original).is_some_and(|pod| pod.is_ready)
-            };
-            let mut others = self.instances(sample);
-            others.retain(|other| originals.iter().all(|original| original.uid != other.uid));
-            others.iter().any(|one| sample.api.endpoints.contains_key(&one.uid) && self.is_sound(&one.machine, at, at))
-                && originals.iter().copied().all(is_intact)
-                && !self.is_rolled_out(self.application, at)
-        })?;
-        let name = &self.application.name;
-        Some(format!("{name} has an empty endpoint beside all its originals, for {limit:.1?} from {since:.1?}"))
-    }
-
-    /// Returns whether a machine may still count as degraded for a path fault that has ended.
-    ///
-    /// An inbound cut is such a fault, because the machine's heartbeats still arrive.
-    fn is_path_recovering(&self, machine: &str, at: Duration) -> bool {
-        self.history.spans.iter().any(|span| {
-            let Event::Fault(_, fault) = &span.event else { return false };
-            matches!(fault, Fault::CutInbound | Fault::CutPair(_) | Fault::DropLargeFrames | Fault::Loss(_))
-                && span.hits(machine)
-                && (span.end..=span.end + PATH_RECOVERY_TIME + EPISODE_GAP).contains(&at)
-        })
-    }
-
     pub(super) fn find_late_failover(&self) -> Option<String> {
-        let Application { strategy, storage, cpu_percent, .. } = *self.application;
-        let may_overlap = strategy == Strategy::Surge && matches!(storage, Storage::Stateless | Storage::EmptyDir);
         // Only a pod without a request certainly has room elsewhere.
-        if !may_overlap || cpu_percent > 0 {
+        if self.is_exclusive() || self.application.cpu_percent > 0 {
             return None;
         }
         self.history.spans.iter().find_map(|span| self.find_delay(span))
@@ -84,7 +35,7 @@ impl Judge<'_> {
 
     fn find_delay(&self, span: &Span) -> Option<String> {
         let Event::Fault(machine, _) = &span.event else { return None };
-        let limit = if self.is_master(machine) { self.reaction_time() } else { REACTION_TIME + self.margins.load };
+        let limit = if self.plan.is_master(machine) { self.reaction_time() } else { REACTION_TIME + self.margins.load };
         let deadline = span.start + limit;
         let victim = self.lone_victim(span, deadline)?;
         if span.end < deadline || self.is_rolled_out(self.application, deadline) {
@@ -138,7 +89,8 @@ impl Judge<'_> {
     fn is_calm(&self, at: Duration) -> bool {
         let mut active = self.history.spans.iter().filter(|span| span.overlaps(at, at));
         active.all(|span| {
-            matches!(span.event, Event::Rollout(_) | Event::Drain(_)) || self.lone_victim(span, at).is_some()
+            matches!(span.event, Event::Rollout(_) | Event::Drain(_) | Event::ForceDelete(_))
+                || self.lone_victim(span, at).is_some()
         })
     }
 
@@ -146,7 +98,7 @@ impl Judge<'_> {
         self.history.api_gaps.iter().all(|gap| gap.abs_diff(at) > STALE_TIME)
     }
 
-    fn sample_at(&self, at: Duration) -> Option<&Sample> {
+    pub(super) fn sample_at(&self, at: Duration) -> Option<&Sample> {
         let samples = &self.history.samples;
         samples[..samples.partition_point(|sample| sample.at <= at)].last()
     }

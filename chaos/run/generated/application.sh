@@ -1,5 +1,11 @@
 # An application of a generated plan. runner.rs sets its variables and reads its files in /dev, which no disk fault reaches.
-trap 'exit 0' TERM
+stop() {
+    trap '' TERM
+    : >/dev/stopping
+    [ "$STOP_SECONDS" = 0 ] || sleep "$STOP_SECONDS"
+    exit 0
+}
+trap stop TERM
 echo "$POD_NAME $POD_UID" >/dev/instance
 
 # Leaves 200 MiB, and refuses any file system that is larger than a lab machine's own disk.
@@ -30,6 +36,19 @@ exhaust_connections() {
     done
 }
 
+await_peer() {
+    while :; do
+        for peer in $PEERS; do
+            [ "${peer%%.*}" != "$POD_NAME" ] || continue
+            if timeout 5 wget -qO /dev/null "http://$peer:$PEER_PORT/"; then return; fi
+        done
+        sleep 1
+    done
+}
+
+mkdir /dev/www
+echo served >/dev/www/index.html
+[ -z "$PEERS" ] || httpd -p "$PEER_PORT" -h /dev/www
 if [ -d "$DATA" ] && [ ! -e "$DATA/marker" ]; then
     # Of the pods that share a volume, the first one decides.
     cat /proc/sys/kernel/random/uuid >"$DATA/$POD_UID"
@@ -37,10 +56,14 @@ if [ -d "$DATA" ] && [ ! -e "$DATA/marker" ]; then
 fi
 [ -z "$HOG" ] || "exhaust_$HOG" &
 
+# Only `wait` lets the shell handle a signal at once.
 sleep "$START_SECONDS" &
 wait $!
-mkdir /dev/www
-echo served >/dev/www/index.html
+if [ -n "$PEERS" ] && [ -e "$DATA/member" ]; then
+    await_peer &
+    wait $!
+fi
+[ ! -d "$DATA" ] || [ -z "$PEERS" ] || : >"$DATA/member"
 httpd -p "$PORT" -h /dev/www
 : >/dev/serving
 sleep 86400 &

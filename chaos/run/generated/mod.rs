@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::targets::find_program;
 use super::trials::cluster::{Cluster, OBSERVER};
-use crate::generator::{Plan, Violation, check, execute, shrink};
+use crate::generator::{Plan, Tally, Violation, check, execute, shrink};
 use runner::LabRunner;
 
 /// After this many plans in a row without a verdict, the host or the binary is taken to be unusable.
@@ -52,6 +52,12 @@ enum Outcome {
     Violated,
     /// The plan could not be set up or carried out.
     Error,
+}
+
+/// What a plan that was carried out has shown.
+struct Verdict {
+    violations: Vec<Violation>,
+    steps: Tally,
 }
 
 impl Args {
@@ -107,17 +113,17 @@ impl Args {
         let result = attempt(program, &plan, &dir).await;
         let size = format!("{}, {:.0?}", plan.summary(), began.elapsed());
 
-        let violation = match result.as_deref() {
-            Ok([]) => {
-                println!("{name}: ok ({size})");
-                return Outcome::Passed;
-            }
-            Ok([first, ..]) => first,
+        let verdict = match result {
+            Ok(verdict) => verdict,
             Err(error) => {
                 println!("{name}: ERROR ({size}): {error:#}");
                 print_report(&dir).await;
                 return Outcome::Error;
             }
+        };
+        let Some(violation) = verdict.violations.first() else {
+            println!("{name}: ok ({size}): {}", verdict.steps);
+            return Outcome::Passed;
         };
         println!("{name}: VIOLATION ({size}): {violation}");
         print_report(&dir).await;
@@ -130,8 +136,8 @@ impl Args {
     }
 }
 
-/// Runs a plan on a new cluster, and returns its violations. Unless it passes, `dir` gets the evidence.
-async fn attempt(program: &Path, plan: &Plan, dir: &Path) -> Result<Vec<Violation>> {
+/// Runs a plan on a new cluster. Unless it passes, `dir` gets the evidence.
+async fn attempt(program: &Path, plan: &Plan, dir: &Path) -> Result<Verdict> {
     let runner = match LabRunner::install(program, plan).await {
         Ok(runner) => runner,
         Err(error) => {
@@ -140,7 +146,11 @@ async fn attempt(program: &Path, plan: &Plan, dir: &Path) -> Result<Vec<Violatio
         }
     };
 
-    let history = match execute(plan, &runner).await {
+    let executed = tokio::select! {
+        history = execute(plan, &runner) => history,
+        Err(error) = runner.boot_rebooted_machines() => Err(error),
+    };
+    let history = match executed {
         Ok(history) => history,
         Err(error) => {
             save_evidence(dir, plan, &runner.cluster, &format!("{error:#}")).await?;
@@ -155,7 +165,7 @@ async fn attempt(program: &Path, plan: &Plan, dir: &Path) -> Result<Vec<Violatio
         save_evidence(dir, plan, &runner.cluster, &findings).await?;
     }
     remove(runner.cluster).await;
-    Ok(violations)
+    Ok(Verdict { violations, steps: history.tally })
 }
 
 /// Removes a cluster. A failure is only printed, so that it hides no verdict.
@@ -169,8 +179,8 @@ async fn shrink_failure(program: &Path, plan: Plan, invariant: &str, dir: &Path)
     let mut attempts = 0_u32;
     let fails = async |candidate: Plan| {
         attempts += 1;
-        let violations = attempt(program, &candidate, &dir.join(format!("attempt-{attempts}"))).await?;
-        anyhow::Ok(violations.iter().any(|violation| violation.invariant == invariant))
+        let verdict = attempt(program, &candidate, &dir.join(format!("attempt-{attempts}"))).await?;
+        anyhow::Ok(verdict.violations.iter().any(|violation| violation.invariant == invariant))
     };
     let shrunk = shrink(plan, fails).await?;
 

@@ -1,6 +1,9 @@
-//! Installs a plan's cluster on systemd machines, injects its faults, and observes its containers from the host.
+//! Installs a plan's cluster on systemd machines, injects its faults, runs its commands, and observes its containers
+//! from the host.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::process::Stdio;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -11,15 +14,17 @@ use http::{Method, Request, StatusCode};
 use lab::Direction::{Inbound, Outbound};
 use lab::{Disk, Lab, Machine, ProcessSignal, Role, Spec, Topology, unless_gone};
 use serde_json::{Value, json};
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::generator::{
-    Action, ApiView, Application, DATA_PATH, Fault, Instance, Margins, NAMESPACE, Observation, PORT, Plan, Resource,
-    Runner, Storage,
+    Action, ApiView, Application, Command, DATA_PATH, Fault, Instance, Margins, NAMESPACE, Observation, Outcome,
+    PEERS_SUFFIX, PORT, Plan, Resource, Runner, Storage,
 };
 use crate::run::targets::blocking;
 use crate::run::targets::systemd::{POSTGRES_ARCHIVE, provide_files};
 use crate::run::trials::cluster::{Cluster, OBSERVER, list};
+use crate::run::wait::WAIT_TIMEOUT;
 
 /// The machines share a few busy cores, and a fault takes seconds to inject and to end.
 pub const MARGINS: Margins = Margins { load: Duration::from_secs(30), election: Duration::ZERO };
@@ -32,6 +37,21 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const VIEW_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The other masters are asked too if the one that responded last takes longer than this.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
+/// The port on which a member responds to its peers, also before it serves.
+const PEER_PORT: u16 = 7000;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than the 15 minutes after which the masters give up on a machine.
+const ROLLING_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+/// How often the machines are checked for a reboot.
+const BOOT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Whether a machine boots again when it has ended by itself, as a container does when it reboots.
+#[derive(Clone, Copy, PartialEq)]
+enum Power {
+    On,
+    /// A fault keeps it off.
+    Off,
+}
 
 /// The cluster of one plan.
 pub struct LabRunner {
@@ -39,6 +59,10 @@ pub struct LabRunner {
     plan: Plan,
     /// The index of the master that responded last.
     serving_master: AtomicUsize,
+    /// By machine. The lock is held during a boot, and while a fault begins or ends.
+    power: BTreeMap<String, Mutex<Power>>,
+    /// The masters that a restore or recovery has left behind, until `hactl cluster replace` is first tried on them.
+    outdated: parking_lot::Mutex<BTreeSet<String>>,
 }
 
 impl LabRunner {
@@ -48,11 +72,94 @@ impl LabRunner {
         let script = format!("archive={POSTGRES_ARCHIVE} image={IMAGE}\n{}", include_str!("image.sh"));
         try_join_all(plan.nodes().map(|node| cluster.sh(&node.name, &script))).await?;
 
-        let runner = Self { cluster, plan: plan.clone(), serving_master: AtomicUsize::new(0) };
+        let power = plan.machines.iter().map(|machine| (machine.name.clone(), Mutex::new(Power::On))).collect();
+        let outdated = parking_lot::Mutex::default();
+        let runner = Self { cluster, plan: plan.clone(), serving_master: AtomicUsize::new(0), power, outdated };
         for machine in &plan.machines {
             runner.limit_resources(&machine.name).await?;
         }
         Ok(runner)
+    }
+
+    /// Boots each machine that the masters have rebooted. Returns only with an error.
+    pub async fn boot_rebooted_machines(&self) -> Result<()> {
+        try_join_all(self.power.keys().map(|machine| self.boot_after_reboots(machine))).await.map(drop)
+    }
+
+    async fn boot_after_reboots(&self, machine: &str) -> Result<()> {
+        loop {
+            sleep(BOOT_INTERVAL).await;
+            let power = self.power[machine].lock().await;
+            if *power == Power::On {
+                self.boot_if_ended(machine).await?;
+            }
+        }
+    }
+
+    /// The caller holds the machine's lock in `power`.
+    async fn boot_if_ended(&self, machine: &str) -> Result<()> {
+        let has_booted = blocking(self.cluster.lab.machine(machine)?, Machine::boot_if_ended).await;
+        if has_booted.with_context(|| format!("failed to boot {machine}"))? {
+            self.limit_resources(machine).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs an operation on a machine that the masters may be rebooting. If it fails while the machine shuts down, it
+    /// is repeated after the boot. The caller holds the machine's lock in `power`.
+    async fn on_running<T: Send + 'static>(&self, name: &str, operation: fn(&Machine) -> Result<T>) -> Result<T> {
+        let machine = self.cluster.lab.machine(name)?;
+        self.boot_if_ended(name).await?;
+        let error = match blocking(machine.clone(), operation).await {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
+
+        let await_end = |machine: &Machine| {
+            lab::wait_for("the machine reboots", WAIT_TIMEOUT, || {
+                ensure!(machine.init_pid().is_err(), "it keeps running");
+                Ok(())
+            })
+        };
+        blocking(machine.clone(), await_end).await.context(error)?;
+        self.boot_if_ended(name).await?;
+        blocking(machine, operation).await
+    }
+
+    /// Runs a command of a guide on a master.
+    async fn run_on(&self, master: &str, command: fn(&Lab, &Machine) -> Result<()>) -> Result<Outcome> {
+        let machine = self.cluster.lab.machine(master)?;
+        Ok(match blocking(self.cluster.lab.clone(), move |lab| command(lab, &machine)).await {
+            Ok(()) => Outcome::Done,
+            Err(error) => Outcome::Refused(format!("{error:#}")),
+        })
+    }
+
+    /// Runs a command that makes `master` the only master, in a new epoch.
+    async fn begin_epoch(&self, master: &str, command: fn(&Lab, &Machine) -> Result<()>) -> Result<Outcome> {
+        let outcome = self.run_on(master, command).await?;
+        if outcome == Outcome::Done {
+            let others = self.plan.masters().filter(|other| other.name != master);
+            *self.outdated.lock() = others.map(|other| other.name.clone()).collect();
+        }
+        Ok(outcome)
+    }
+
+    async fn replace(&self, master: &str) -> Result<Outcome> {
+        if self.outdated.lock().remove(master) {
+            return self.run_on(master, |_, master| master.replace_master()).await;
+        }
+
+        // hactl refuses to replace a master that runs and is healthy.
+        let stop_and_replace = |_: &Lab, master: &Machine| {
+            master.signal(ProcessSignal::Terminate)?;
+            let replaced = master.replace_master();
+            if replaced.is_err() {
+                master.start_hactl()?;
+            }
+            replaced
+        };
+        self.run_on(master, stop_and_replace).await
     }
 
     /// Gives a machine that has booted the limits that the plan's applications exhaust.
@@ -117,8 +224,11 @@ impl Runner for LabRunner {
             Some(Resource::Connections) => "connections",
         };
         let script = format!(
-            "export DATA={DATA_PATH} PORT={PORT} LIMIT={RESOURCE_LIMIT} HOG={hog} START_SECONDS={}\n{}",
+            "export DATA={DATA_PATH} PORT={PORT} LIMIT={RESOURCE_LIMIT} HOG={hog} START_SECONDS={} STOP_SECONDS={}\n\
+             export PEER_PORT={PEER_PORT} PEERS='{}'\n{}",
             application.start_seconds,
+            application.stop_seconds,
+            member_names(application).join(" "),
             include_str!("application.sh"),
         );
         let field = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
@@ -143,10 +253,16 @@ impl Runner for LabRunner {
     }
 
     async fn inject(&self, machine: &str, fault: &Fault) -> Result<()> {
-        if *fault == Fault::Kill {
-            let victim = self.cluster.lab.machine(machine)?;
-            return blocking(victim, |victim| victim.signal(ProcessSignal::Kill)).await;
+        let mut power = self.power[machine].lock().await;
+        if matches!(fault, Fault::PowerLoss | Fault::Reboot) {
+            *power = Power::Off;
         }
+        match fault {
+            Fault::Kill => return self.on_running(machine, |victim| victim.signal(ProcessSignal::Kill)).await,
+            Fault::Reboot => return self.on_running(machine, |victim| victim.inject(lab::Fault::Reboot)).await,
+            _ => {}
+        }
+
         let parts = self.lab_faults(fault)?;
         for part in parts {
             self.cluster.inject(machine, part).await?;
@@ -155,8 +271,10 @@ impl Runner for LabRunner {
     }
 
     async fn heal(&self, machine: &str, fault: &Fault) -> Result<()> {
+        let mut power = self.power[machine].lock().await;
+        *power = Power::On;
         if *fault == Fault::Kill {
-            return blocking(self.cluster.lab.machine(machine)?, Machine::start_hactl).await;
+            return self.on_running(machine, Machine::start_hactl).await;
         }
         let parts = self.lab_faults(fault)?;
         for part in parts {
@@ -168,8 +286,33 @@ impl Runner for LabRunner {
         Ok(())
     }
 
+    async fn operate(&self, command: &Command) -> Result<Outcome> {
+        let lab = &self.cluster.lab;
+        let outcome = match command {
+            Command::Reboot => follow(lab.hactl(&["cluster", "reboot"])).await,
+            Command::Upgrade => follow(lab.upgrade_command(&blocking(lab.clone(), Lab::next_build).await?)).await,
+            Command::Downgrade => follow(lab.upgrade_command(lab.first_build())).await,
+            Command::SaveSnapshot(master) => self.run_on(master, |_, master| master.save_snapshot()).await,
+            Command::Restore(master) => self.begin_epoch(master, Lab::restore_snapshot).await,
+            Command::Recover(master) => self.begin_epoch(master, |_, master| master.recover()).await,
+            Command::Replace(master) => self.replace(master).await,
+        }?;
+        if let Outcome::Refused(reason) = &outcome {
+            eprintln!("{command:?} was refused: {reason}");
+        }
+        Ok(outcome)
+    }
+
+    async fn is_status_ok(&self) -> Result<bool> {
+        let status = output_within(self.cluster.lab.hactl(&["cluster", "status"]), STATUS_TIMEOUT).await?;
+        let Some(status) = status else { return Ok(false) };
+        let printed = String::from_utf8_lossy(&status.stdout);
+        Ok(printed.contains("Nothing is wrong.") || printed.contains("Nothing is wrong, but"))
+    }
+
     async fn restart(&self, machine: &str) -> Result<()> {
-        self.cluster.sh(machine, "systemctl restart hactl").await.map(drop)
+        let _power = self.power[machine].lock().await;
+        self.on_running(machine, |machine| machine.sh("systemctl restart hactl").map(drop)).await
     }
 
     async fn lower_disk_reserve(&self, master: &str) -> Result<bool> {
@@ -183,10 +326,46 @@ impl Runner for LabRunner {
 
     async fn observe(&self) -> Result<Observation> {
         let api = self.view().await;
+        let mut boots = BTreeMap::new();
+        for name in self.power.keys() {
+            // This fails for a machine that is off.
+            if let Ok(pid) = self.cluster.lab.machine(name)?.init_pid() {
+                boots.insert(name.clone(), u64::from(pid));
+            }
+        }
+
         let plan = self.plan.clone();
         let instances = blocking(self.cluster.lab.clone(), move |lab| read_instances(lab, &plan)).await?;
-        Ok(Observation { instances, api })
+        Ok(Observation { instances, boots, api })
     }
+}
+
+/// Runs a command that follows the masters' work on one machine after another.
+async fn follow(command: std::process::Command) -> Result<Outcome> {
+    Ok(match output_within(command, ROLLING_TIMEOUT).await? {
+        Some(output) if output.status.success() => Outcome::Done,
+        Some(output) => Outcome::Refused(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
+        None => Outcome::Refused(format!("the command did not end within {ROLLING_TIMEOUT:?}")),
+    })
+}
+
+/// Runs a command. Kills it after `limit`, and then returns `None`.
+async fn output_within(command: std::process::Command, limit: Duration) -> Result<Option<std::process::Output>> {
+    let mut command = tokio::process::Command::from(command);
+    match timeout(limit, command.stdin(Stdio::null()).kill_on_drop(true).output()).await {
+        Ok(output) => Ok(Some(output.context("failed to run hactl")?)),
+        Err(_) => Ok(None),
+    }
+}
+
+/// Returns the DNS names of all replicas if the application needs a peer, and otherwise none.
+fn member_names(application: &Application) -> Vec<String> {
+    if !application.needs_peer {
+        return Vec::new();
+    }
+    let name = &application.name;
+    let domain = format!("{name}{PEERS_SUFFIX}.{NAMESPACE}.svc.cluster.local");
+    (0..application.replicas).map(|ordinal| format!("{name}-{ordinal}.{domain}")).collect()
 }
 
 fn exhausts(plan: &Plan, resource: Resource) -> bool {
@@ -232,6 +411,7 @@ fn read_instances(lab: &Lab, plan: &Plan) -> Result<Vec<Instance>> {
 fn read_instance(plan: &Plan, machine: &str, root: &Path) -> Result<Option<Instance>> {
     let read = |path: &str| unless_gone(std::fs::read_to_string(root.join(path.trim_start_matches('/'))));
     let is_serving = read("/dev/serving")?.is_some();
+    let is_stopping = read("/dev/stopping")?.is_some();
     let marker = if is_serving { read(&format!("{DATA_PATH}/marker"))? } else { None };
     // This comes last, because it proves that the container still ran when the other files were missing.
     let Some(identity) = read("/dev/instance")? else { return Ok(None) };
@@ -241,8 +421,15 @@ fn read_instance(plan: &Plan, machine: &str, root: &Path) -> Result<Option<Insta
     let application = application.with_context(|| format!("pod {pod} belongs to no application"))?;
     let data = match marker {
         Some(marker) => Some(marker.trim().to_owned()),
-        None if is_serving && application.storage != Storage::Stateless => Some("erased".to_owned()),
+        None if is_serving && application.storage.has_data() => Some("erased".to_owned()),
         None => None,
     };
-    Ok(Some(Instance { machine: machine.to_owned(), pod: pod.to_owned(), uid: uid.to_owned(), is_serving, data }))
+    Ok(Some(Instance {
+        machine: machine.to_owned(),
+        pod: pod.to_owned(),
+        uid: uid.to_owned(),
+        is_serving,
+        is_stopping,
+        data,
+    }))
 }

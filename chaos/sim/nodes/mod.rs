@@ -15,7 +15,7 @@ use kubelet::runtime::hollow::HollowRuntime;
 use kubelet::runtime::{ContainerRuntimeServices, RuntimeContainer, RuntimeContainerState, RuntimeService as _, label};
 use kubelet::{
     Config, ConnectError, Host, HostStats, HostSystemIdentifiers, IncomingMasterMessages, KubeletDependencies,
-    MasterConnector, NodeCapacityOverrides, RestartNotifier,
+    MasterConnector, NodeCapacityOverrides, PlannedStop, RestartNotifier,
 };
 use parking_lot::{Mutex, MutexGuard};
 use rpc::client::FailoverClient;
@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::cluster::SimCluster;
-use super::control_plane::{self, CLUSTER_ID};
+use super::control_plane::CLUSTER_ID;
 use super::network::NARROW_LINK_BYTES;
 use super::workloads::steady;
 use crate::controllers::STATEFUL_CONTAINER;
@@ -48,7 +48,6 @@ const PING_ROUND_TRIP: Duration = Duration::from_millis(1);
 /// The packet loss from which the probe mesh reports a path, per thousand.
 const REPORTED_LOSS: u64 = 100;
 const MAX_PATH_FAULTS: usize = 16;
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// All nodes of a simulated cluster, by network id.
 #[derive(Default)]
@@ -220,6 +219,7 @@ impl Host for SimHost {
 struct SimKubeletProcess {
     uplink: Arc<SimConnector>,
     restart: RestartNotifier,
+    planned_stop: PlannedStop,
     shutdown_notice: Arc<Notify>,
     shutdown: CancellationToken,
     task: tokio::task::JoinHandle<()>,
@@ -361,7 +361,7 @@ impl SimCluster {
         node.machine.is_off.store(false, Ordering::Relaxed);
         let shutdown_notice = Arc::new(Notify::new());
         let shutdown = CancellationToken::new();
-        let addresses = self.master_ids().into_iter().map(control_plane::address).collect::<Vec<_>>();
+        let addresses = self.master_addresses();
         let config = Config {
             data_dir: node.data_dir.clone(),
             cluster_id: CLUSTER_ID.into(),
@@ -374,7 +374,6 @@ impl SimCluster {
             handles_shutdown: true,
             capacity: NodeCapacityOverrides { cpu_millis: Some(4000), memory_bytes: Some(8 << 30) },
             policy: tokio::sync::watch::Sender::new(kubelet::NodePolicy {
-                shutdown_grace: SHUTDOWN_GRACE,
                 pressure: kubelet::EvictionThresholds {
                     transition_period: Duration::from_secs(20),
                     ..kubelet::EvictionThresholds::default()
@@ -384,6 +383,7 @@ impl SimCluster {
             ..Config::default()
         };
         let restart = config.restart.clone();
+        let planned_stop = config.planned_stop.clone();
         let uplink = Arc::new(SimConnector {
             world: self.clone(),
             node: id,
@@ -416,7 +416,7 @@ impl SimCluster {
                 cluster.checker.report_violation("a kubelet runs", format!("{}: {error}", name(id)));
             }
         });
-        node.running = Some(SimKubeletProcess { uplink, restart, shutdown_notice, shutdown, task });
+        node.running = Some(SimKubeletProcess { uplink, restart, planned_stop, shutdown_notice, shutdown, task });
     }
 
     /// Makes a running kubelet announce a restart, as on SIGTERM. Returns whether the masters acknowledged it.
@@ -427,6 +427,12 @@ impl SimCluster {
         let acknowledged = restart.announce().await;
         self.trace.log(format_args!("{}'s restart is acknowledged: {acknowledged}", name(id)));
         acknowledged
+    }
+
+    /// Asks a kubelet to stop its pods for a reboot, and returns whether they have stopped.
+    pub fn request_planned_stop(&self, id: u64) -> bool {
+        let nodes = self.nodes.lock();
+        nodes.get(&id).and_then(|node| node.running.as_ref()).is_some_and(|running| running.planned_stop.request())
     }
 
     /// Tells a running kubelet that its machine shuts down.
@@ -497,7 +503,7 @@ impl SimCluster {
             }
             // If all masters that the kubelet knew were replaced while it was partitioned, restart it with the current
             // ones, as an operator would.
-            let masters: Vec<String> = self.master_ids().into_iter().map(control_plane::address).collect();
+            let masters = self.master_addresses();
             if self.nodes.known_masters(id).is_some_and(|known| !known.iter().any(|one| masters.contains(one))) {
                 self.kill_node(id);
             }
@@ -562,7 +568,8 @@ impl MasterConnector for SimConnector {
         let mut up = Some(up);
         for _ in 0..addresses.len() {
             let address = &addresses[self.next.load(Ordering::Relaxed) % addresses.len()];
-            let id = address.trim_start_matches('m').split(':').next().and_then(|id| id.parse().ok()).unwrap_or(0);
+            let machine = address.trim_start_matches('m').split(':').next().and_then(|id| id.parse().ok()).unwrap_or(0);
+            let id = self.world.member_on(machine);
             let arrived = tokio::time::timeout(CONNECT_TIMEOUT, net.deliver(self.node, id, "hello", 0)).await;
             let process = self.world.process(id).filter(|_| matches!(arrived, Ok(Ok(()))));
             let Some((process, up)) = process.and_then(|process| Some((process, up.take()?))) else {

@@ -1,5 +1,7 @@
 //! Carries out a plan on a runner, and records what happens.
 
+mod operator;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -8,11 +10,12 @@ use futures::future::try_join_all;
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tokio::sync::{MutexGuard, RwLock};
 use tokio::time::{Instant, sleep};
 
 use super::history::{Event, Span, UPDATED};
 use super::oracle::settling;
-use super::{Action, Application, Fault, History, NAMESPACE, Plan, PodView, Resource, Runner, Step};
+use super::{Action, Application, Command, Fault, History, NAMESPACE, Plan, PodView, Resource, Runner, Step, Strategy};
 
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -22,8 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1200);
 const SETUP_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout after the last step. It covers the five minutes of a pressure condition, and then a slow rollout.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(500);
-/// The time between the restarts of two machines in an upgrade.
-const UPGRADE_PAUSE: Duration = Duration::from_secs(5);
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Deploys the applications, runs the steps, and waits until the cluster has settled or 500 s have passed.
 /// The applications stay in the cluster.
@@ -42,10 +44,20 @@ pub async fn execute(plan: &Plan, runner: &dyn Runner) -> Result<History> {
     let history = Mutex::new(wait_for_applications(plan, runner).await?);
 
     let turns = plan.machines.iter().map(|machine| (machine.name.clone(), tokio::sync::Mutex::new(()))).collect();
-    let execution = Execution { plan, runner, node_cpu_millis, start: Instant::now(), history, turns };
+    let execution = Execution {
+        plan,
+        runner,
+        node_cpu_millis,
+        start: Instant::now(),
+        history,
+        turns,
+        operator: tokio::sync::Mutex::new(()),
+        epoch: RwLock::new(()),
+    };
     tokio::select! {
         biased;
         result = execution.observe() => result?,
+        result = execution.watch_status() => result?,
         result = execution.run() => result?,
     }
     Ok(execution.history.into_inner())
@@ -92,7 +104,7 @@ async fn send(runner: &dyn Runner, method: Method, path: &str, body: Option<&Val
         match response.as_ref().map(StatusCode::as_u16) {
             Ok(200..300) => return Ok(()),
             Ok(409) if method == Method::POST => return Ok(()),
-            Ok(404) if method == Method::DELETE => return Ok(()),
+            Ok(404 | 409) if method == Method::DELETE => return Ok(()),
             Ok(400 | 415 | 422) => bail!("{method} {path} is invalid: {response:?}"),
             _ => ensure!(Instant::now() < deadline, "{method} {path} keeps failing: {response:?}"),
         }
@@ -106,8 +118,12 @@ struct Execution<'a> {
     node_cpu_millis: u64,
     start: Instant,
     history: Mutex<History>,
-    /// The lock that a fault or restart holds, by machine.
+    /// The lock that a fault, restart or local command holds, by machine.
     turns: BTreeMap<String, tokio::sync::Mutex<()>>,
+    /// The lock that a step with commands holds.
+    operator: tokio::sync::Mutex<()>,
+    /// A restore or recovery holds it for writing, and a step that it would undo for reading.
+    epoch: RwLock<()>,
 }
 
 impl Execution<'_> {
@@ -117,6 +133,17 @@ impl Execution<'_> {
             sleep(OBSERVATION_INTERVAL).await;
             let observation = self.runner.observe().await?;
             self.history.lock().record(self.start.elapsed(), observation);
+        }
+    }
+
+    /// Records when the status says that nothing is wrong although something may be, and returns only with an error.
+    async fn watch_status(&self) -> Result<()> {
+        loop {
+            sleep(STATUS_INTERVAL).await;
+            let has_defect = settling::find_defect(self.plan, &self.history.lock()).is_some();
+            if has_defect && self.runner.is_status_ok().await? {
+                self.history.lock().ok_statuses.push(self.start.elapsed());
+            }
         }
     }
 
@@ -137,6 +164,7 @@ impl Execution<'_> {
     async fn step(&self, step: &Step) -> Result<()> {
         sleep(Duration::from_secs(step.at)).await;
         let duration = Duration::from_secs(step.seconds);
+        let kind = step.action.kind();
         match &step.action {
             Action::Fault { machine, fault, times, pause } => {
                 self.fault(machine, fault, duration).await?;
@@ -145,21 +173,29 @@ impl Execution<'_> {
                     self.fault(machine, fault, duration).await?;
                 }
             }
-            Action::SwitchOff => {
-                let cut = Fault::Cut;
-                try_join_all(self.turns.keys().map(|machine| self.fault(machine, &cut, duration))).await?;
+            Action::SwitchOff => self.fault_all(&Fault::Cut, duration).await?,
+            Action::Shutdown => self.fault_all(&Fault::Reboot, duration).await?,
+            Action::Rollout(name) => {
+                let _epoch = self.epoch.read().await;
+                self.record(Event::Rollout(name.clone()), self.roll_out(name)).await?;
             }
-            Action::Upgrade => {
-                for (machine, turn) in &self.turns {
-                    let _turn = turn.lock().await;
-                    self.record(Event::Restart(machine.clone()), self.runner.restart(machine)).await?;
-                    sleep(UPGRADE_PAUSE).await;
-                }
+            Action::Drain(node) => {
+                let _epoch = self.epoch.read().await;
+                self.record(Event::Drain(node.clone()), self.drain(node, duration)).await?;
             }
-            Action::Rollout(name) => self.record(Event::Rollout(name.clone()), self.roll_out(name)).await?,
-            Action::Drain(node) => self.record(Event::Drain(node.clone()), self.drain(node, duration)).await?,
-            Action::Exhaust(name) => self.record(Event::Exhaust(name.clone()), self.exhaust(name, duration)).await?,
+            Action::Exhaust(name) => {
+                let _epoch = self.epoch.read().await;
+                self.record(Event::Exhaust(name.clone()), self.exhaust(name, duration)).await?;
+            }
+            Action::ForceDelete(name) => self.delete_by_force(name).await?,
+            Action::Reboot => self.operate(kind, Command::Reboot).await?,
+            Action::Upgrade => self.operate(kind, Command::Upgrade).await?,
+            Action::Replace(master) => self.operate(kind, Command::Replace(master.clone())).await?,
+            Action::Downgrade => self.downgrade(kind, duration).await?,
+            Action::Restore { master, application } => self.restore(kind, master, application, duration).await?,
+            Action::Recover(master) => self.recover(kind, master, duration).await?,
         }
+        self.history.lock().tally.count_done(kind);
         Ok(())
     }
 
@@ -168,15 +204,28 @@ impl Execution<'_> {
         let start = self.start.elapsed();
         work.await.with_context(|| format!("{event:?} failed"))?;
 
-        let mut history = self.history.lock();
-        history.spans.push(Span { start, end: self.start.elapsed(), event });
-        history.spans.sort_by_key(|span| span.start);
+        self.add_span(start, event);
         Ok(())
     }
 
-    async fn fault(&self, machine: &str, fault: &Fault, duration: Duration) -> Result<()> {
+    /// Records an event that ends now.
+    fn add_span(&self, start: Duration, event: Event) {
+        let mut history = self.history.lock();
+        history.spans.push(Span { start, end: self.start.elapsed(), event });
+        history.spans.sort_by_key(|span| span.start);
+    }
+
+    async fn wait_for_turn(&self, machine: &str) -> Result<MutexGuard<'_, ()>> {
         let turn = self.turns.get(machine).with_context(|| format!("there is no machine {machine}"))?;
-        let _turn = turn.lock().await;
+        Ok(turn.lock().await)
+    }
+
+    async fn fault_all(&self, fault: &Fault, duration: Duration) -> Result<()> {
+        try_join_all(self.turns.keys().map(|machine| self.fault(machine, fault, duration))).await.map(drop)
+    }
+
+    async fn fault(&self, machine: &str, fault: &Fault, duration: Duration) -> Result<()> {
+        let _turn = self.wait_for_turn(machine).await?;
         let work = async {
             self.runner.inject(machine, fault).await?;
             sleep(duration).await;
@@ -213,7 +262,7 @@ impl Execution<'_> {
     async fn restore_writes(&self) -> Result<()> {
         for master in self.plan.masters() {
             let name = &master.name;
-            let _turn = self.turns[name].lock().await;
+            let _turn = self.wait_for_turn(name).await?;
             if self.runner.lower_disk_reserve(name).await? {
                 self.record(Event::Restart(name.clone()), self.runner.restart(name)).await?;
             }
@@ -227,7 +276,7 @@ impl Execution<'_> {
 
         let deadline = Instant::now() + duration;
         while Instant::now() < deadline {
-            for pod in self.pods_on(node) {
+            for pod in self.pods(|pod| pod.node == node && self.is_drained(pod)) {
                 self.evict(pod).await;
             }
             sleep(RETRY_INTERVAL).await;
@@ -235,10 +284,17 @@ impl Execution<'_> {
         send(self.runner, Method::PATCH, &path, Some(&json!({"spec": {"unschedulable": false}}))).await
     }
 
-    fn pods_on(&self, node: &str) -> Vec<PodView> {
+    /// Returns whether a drain evicts a pod. Members that need a peer would deadlock, also on Kubernetes.
+    fn is_drained(&self, pod: &PodView) -> bool {
+        let stays = |application: &Application| application.strategy == Strategy::Daemon || application.needs_peer;
+        !self.plan.applications.iter().any(|application| application.owns(&pod.name) && stays(application))
+    }
+
+    /// Returns the selected pods of the last observation that are not being deleted.
+    fn pods(&self, is_selected: impl Fn(&PodView) -> bool) -> Vec<PodView> {
         let history = self.history.lock();
         let pods = history.samples.last().into_iter().flat_map(|sample| &sample.api.pods);
-        pods.filter(|pod| pod.node == node && !pod.is_deleted).cloned().collect()
+        pods.filter(|pod| is_selected(pod) && !pod.is_deleted).cloned().collect()
     }
 
     async fn evict(&self, pod: PodView) {

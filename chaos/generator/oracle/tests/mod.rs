@@ -1,5 +1,7 @@
 //! Tests the oracle on histories that are known to be right or wrong.
 
+mod planned;
+
 use std::time::Duration;
 
 use control::node::health::UNSTEADY;
@@ -28,24 +30,37 @@ fn web() -> Application {
 }
 
 /// Reads pods such as `a@n1 b@n2?`. One with a question mark still starts, and the pod `new` has a new template.
-/// One with an exclamation mark serves, but is no ready endpoint.
+/// One with an exclamation mark serves, but is no ready endpoint, and one with a tilde stops. A pod's name has
+/// only the first letter of its uid, so `a1` and `a2` have one name.
 fn observation(application: &Application, pods: &str) -> Observation {
     let node = |name: &str| NodeView { name: name.to_owned(), is_ready: true, ..NodeView::default() };
     let mut api = ApiView { nodes: ["m1", "n1", "n2"].map(node).into(), ..ApiView::default() };
     let mut instances = Vec::new();
     for word in pods.split_whitespace() {
-        let (uid, machine) = word.trim_end_matches(['?', '!']).split_once('@').expect("a pod and its machine");
-        let pod = format!("web-{uid}");
+        let (uid, machine) = word.trim_end_matches(['?', '!', '~']).split_once('@').expect("a pod and its machine");
+        let pod = format!("web-{uid:.1}");
         let is_serving = !word.ends_with('?');
-        let data = (application.storage != Storage::Stateless).then(|| uid.to_owned());
-        if !word.ends_with(['?', '!']) {
+        let data = match application.storage {
+            Storage::Stateless | Storage::Scratch => None,
+            Storage::ClaimTemplate => Some(pod.clone()),
+            _ => Some(uid.to_owned()),
+        };
+        let is_stopping = word.ends_with('~');
+        if !word.ends_with(['?', '!', '~']) {
             api.endpoints.insert(uid.to_owned(), pod.clone());
         }
         let view = PodView { name: pod.clone(), uid: uid.to_owned(), ..PodView::default() };
         api.pods.push(PodView { is_ready: is_serving, is_updated: uid == "new", ..view });
-        instances.push(Instance { machine: machine.to_owned(), pod, uid: uid.to_owned(), is_serving, data });
+        instances.push(Instance {
+            machine: machine.to_owned(),
+            pod,
+            uid: uid.to_owned(),
+            is_serving,
+            is_stopping,
+            data,
+        });
     }
-    Observation { instances, api: Some(api) }
+    Observation { instances, api: Some(api), ..Observation::default() }
 }
 
 impl Run {
@@ -53,6 +68,7 @@ impl Run {
     fn new(application: Application, samples: &[(u64, &str)]) -> Self {
         let mut history = History::default();
         for (second, pods) in samples {
+            history.end = Duration::from_secs(*second).saturating_sub(Duration::from_millis(500));
             history.record(Duration::from_secs(*second), observation(&application, pods));
         }
         history.end = Duration::from_secs(1000);
@@ -127,10 +143,12 @@ fn a_remaining_stand_in_is_a_defect_even_for_an_unsteady_machine() {
 #[test]
 fn only_a_long_absence_or_a_drain_may_cost_data() {
     let cache = || Application { storage: Storage::EmptyDir, ..web() };
+    let caches = || Application { replicas: 2, ..cache() };
     let cut = || Event::Fault("n1".into(), Fault::Cut);
-    assert_eq!(Run::new(cache(), RETURN).broken(), NONE);
-    assert_eq!(Run::new(cache(), MOVE).with(cut(), 280).broken(), [DATA]);
-    assert_eq!(Run::new(cache(), MOVE).with(cut(), 320).broken(), NONE);
+    let ending = |pods| [(0, "a@n1 c@m1"), (20, "a@n1 b@n2 c@m1"), (340, pods)];
+    assert_eq!(Run::new(caches(), &ending("a@n1 c@m1")).broken(), NONE);
+    assert_eq!(Run::new(caches(), &ending("b@n2 c@m1")).with(cut(), 280).broken(), [DATA]);
+    assert_eq!(Run::new(caches(), &ending("b@n2 c@m1")).with(cut(), 320).broken(), NONE);
 
     let mut drained = Run::new(cache(), HASTY_MOVE);
     drained.history.evicted.insert("a".into());
@@ -155,7 +173,10 @@ fn an_exclusive_pod_gets_no_stand_in() {
     for strategy in [Strategy::NoSurge, Strategy::Recreate, Strategy::Stateful] {
         assert_eq!(Run::new(Application { strategy, ..web() }, RETURN).broken(), [ONCE]);
     }
-    assert_eq!(Run::new(Application { storage: Storage::HostPath, ..web() }, RETURN).broken(), [ONCE]);
+    for storage in [Storage::HostPath, Storage::EmptyDir] {
+        assert_eq!(Run::new(Application { storage, ..web() }, RETURN).broken(), [ONCE]);
+    }
+    assert_eq!(Run::new(Application { storage: Storage::Scratch, ..web() }, RETURN).broken(), NONE);
 }
 
 #[test]
@@ -217,28 +238,6 @@ fn a_serving_pod_becomes_an_endpoint() {
 }
 
 #[test]
-fn an_empty_stand_in_loses_its_traffic_to_the_original() {
-    let broken = |storage: Storage, pods: &str| {
-        let samples = [(0, "a@n1"), (20, "a@n1! b@n2"), (36, pods), (46, "a@n1")];
-        Run::new(Application { storage, ..web() }, &samples).broken_strictly()
-    };
-    assert_eq!(broken(Storage::EmptyDir, "a@n1 b@n2!"), NONE);
-    assert_eq!(broken(Storage::EmptyDir, "a@n1 b@n2"), [EMPTY]);
-    assert_eq!(broken(Storage::Stateless, "a@n1 b@n2"), NONE);
-}
-
-#[test]
-fn an_empty_stand_in_keeps_its_traffic_until_a_path_has_recovered() {
-    let broken = |fault: Fault, until: u64| {
-        let samples = [(0, "a@n1"), (20, "a@n1! b@n2"), (36, "a@n1 b@n2"), (until, "a@n1")];
-        Run::new(Application { storage: Storage::EmptyDir, ..web() }, &samples).only("n1", fault, 35).broken_strictly()
-    };
-    assert_eq!(broken(Fault::CutInbound, 44), NONE);
-    assert_eq!(broken(Fault::CutInbound, 50), [EMPTY]);
-    assert_eq!(broken(Fault::Cut, 44), [EMPTY]);
-}
-
-#[test]
 fn pods_and_traffic_leave_a_machine_that_alone_is_dead() {
     let run = |at: u64, pods: &str| Run::new(web(), &[(0, "a@n1"), (at, pods), (40, "a@n1")]);
     assert_eq!(run(24, "a@n1! b@n2?").broken_strictly(), NONE);
@@ -250,6 +249,13 @@ fn pods_and_traffic_leave_a_machine_that_alone_is_dead() {
     assert_eq!(late().with(Event::Fault("n2".into(), Fault::Cut), 20).broken_strictly(), NONE);
     assert_eq!(late().only("n1", Fault::Kill, 35).broken_strictly(), NONE);
     assert_eq!(Run::new(web(), &[(0, "a@m1")]).only("m1", Fault::Cut, 100).broken_strictly(), NONE);
+}
+
+#[test]
+fn scratch_space_fails_over_and_the_only_copy_of_data_does_not() {
+    let broken = |storage: Storage| Run::new(Application { storage, ..web() }, &[(0, "a@n1")]).broken_strictly();
+    assert_eq!(broken(Storage::Scratch), [FAILOVER]);
+    assert_eq!(broken(Storage::EmptyDir), NONE);
 }
 
 #[test]

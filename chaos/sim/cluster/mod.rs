@@ -9,9 +9,11 @@
 //!
 //! **Invariant:** at most one living process per machine.
 
+mod epochs;
+
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use consensus::storage::StorageBackend as _;
@@ -25,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::checkers::SimulationChecker;
 use super::control_plane::SimControlPlane;
 use super::entropy;
+use super::failover::SimMachines;
 use super::network::SimNetwork;
 use super::nodes::SimNodes;
 use super::observe;
@@ -57,6 +60,8 @@ pub struct SimCluster {
     pub healed: CancellationToken,
     pub nodes: SimNodes,
     pub stability: StaticStabilityChecker,
+    /// The machines of a plan, which the masters can reboot and upgrade.
+    pub plan_machines: OnceLock<Arc<SimMachines>>,
     machines: Mutex<BTreeMap<u64, SimMasterMachine>>,
     /// The clock errors of masters, by member id.
     clocks: Mutex<BTreeMap<u64, ClockSkew>>,
@@ -92,6 +97,8 @@ struct SimMasterMachine {
     disk: SimulatedDisk,
     /// The newest state version that the installed hactl supports.
     version: u32,
+    /// Counts the restores and recoveries before the member's creation, from 1.
+    epoch: u64,
     process: Option<SimMasterProcess>,
     /// Whether a process is being started.
     starting: bool,
@@ -142,6 +149,7 @@ impl SimCluster {
             healed: CancellationToken::new(),
             nodes: SimNodes::default(),
             stability: StaticStabilityChecker::default(),
+            plan_machines: OnceLock::new(),
             machines: Mutex::default(),
             clocks: Mutex::default(),
             snapshot_entries,
@@ -160,6 +168,11 @@ impl SimCluster {
     /// seed decides.
     pub async fn bootstrap(self: &Arc<Self>, masters: u64, is_newest: bool) {
         let version = if is_newest { NEXT_VERSION } else { self.first_version };
+        self.bootstrap_version(masters, version).await;
+    }
+
+    /// Creates a cluster of `masters` voters that support this state version.
+    pub async fn bootstrap_version(self: &Arc<Self>, masters: u64, version: u32) {
         self.add_machine(1, version);
         self.start(1).await;
         let first = self.process(1).expect("the first master starts");
@@ -253,10 +266,15 @@ impl SimCluster {
         self.random.lock().fork()
     }
 
+    fn next_member_id(&self) -> u64 {
+        self.machines().keys().max().map_or(1, |id| id + 1)
+    }
+
     fn add_machine(&self, id: u64, version: u32) {
         let machine = SimMasterMachine {
             disk: SimulatedDisk::non_blocking(),
             version,
+            epoch: self.newest_epoch(),
             process: None,
             starting: false,
             damaged: false,
@@ -282,6 +300,11 @@ impl SimCluster {
     /// Returns the ids of the masters that are members or are about to join.
     pub fn master_ids(&self) -> Vec<u64> {
         self.machines().iter().filter(|(_, machine)| !machine.retired).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the API addresses of those masters.
+    pub fn master_addresses(&self) -> Vec<String> {
+        self.master_ids().into_iter().map(|id| super::control_plane::address(self.net.machine(id))).collect()
     }
 
     /// Returns the running process of a master, if there is one.
@@ -502,16 +525,8 @@ impl SimCluster {
 
     /// Removes a master and then adds a new machine and member in its place.
     pub async fn replace(self: &Arc<Self>, id: u64) {
-        let fresh = {
-            let mut machines = self.machines();
-            let fresh = machines.keys().max().map_or(1, |id| id + 1);
-            if let Some(machine) = machines.get_mut(&id) {
-                machine.retired = true;
-                machine.disk.discard();
-                self.end_process(id, machine);
-            }
-            fresh
-        };
+        let fresh = self.next_member_id();
+        self.retire(id);
         self.trace.log(format_args!("m{fresh} takes the place of m{id}"));
         self.change_membership(id, "remove", |consensus| async move { consensus.remove(id).await }).await;
         self.add_machine(fresh, NEXT_VERSION);
@@ -522,18 +537,23 @@ impl SimCluster {
 
     /// Adds a new machine and member, and only then removes the master `id`. Call [`Self::begin_replacing`] first.
     pub async fn add_then_remove(self: &Arc<Self>, id: u64) {
-        let fresh = self.machines().keys().max().map_or(1, |id| id + 1);
+        let fresh = self.next_member_id();
         self.trace.log(format_args!("m{fresh} relieves m{id}"));
         self.add_machine(fresh, NEXT_VERSION);
         self.start(fresh).await;
         self.join(fresh).await;
         self.change_membership(id, "remove", |consensus| async move { consensus.remove(id).await }).await;
+        self.retire(id);
+        self.replacing.store(false, Ordering::Relaxed);
+    }
+
+    /// Ends a member for good, and erases its disk.
+    fn retire(&self, id: u64) {
         if let Some(machine) = self.machines().get_mut(&id) {
             machine.retired = true;
             machine.disk.discard();
             self.end_process(id, machine);
         }
-        self.replacing.store(false, Ordering::Relaxed);
     }
 
     /// Adds a started master as a learner and promotes it to voter.
@@ -549,7 +569,8 @@ impl SimCluster {
     {
         let mut random = self.random();
         loop {
-            let processes: Vec<_> = self.processes().into_iter().filter(|(id, _)| *id != about).collect();
+            let mut processes = self.processes();
+            processes.retain(|(id, _)| *id != about && self.epoch(*id) == self.newest_epoch());
             if let Some((id, process)) = random.pick(&processes) {
                 let changed = tokio::select! {
                     () = process.shutdown.cancelled() => None,
