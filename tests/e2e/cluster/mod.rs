@@ -3,6 +3,7 @@
 pub(crate) mod certificates;
 pub(crate) mod compose;
 pub(crate) mod csi;
+pub(crate) mod database;
 pub(crate) mod disaster_recovery;
 pub(crate) mod failures;
 pub(crate) mod hosts;
