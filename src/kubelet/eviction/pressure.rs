@@ -419,21 +419,22 @@ impl EvictionManager {
         }
         eviction::count(signal);
         eviction::evict(&*self.runtime, &self.store, uid, eviction_message(shortage, consumer)).await?;
-        if is_disk(resource) {
-            // Free the space before the next check, or another pod is evicted. Writable layers are freed only by
-            // removing their containers.
-            let storage = self.storage.clone();
-            let uid = uid.clone();
-            wait_for_removal(async move {
-                let mut removed = Ok(());
-                for container in storage.runtime.list_containers(Some(&uid)).await? {
+
+        // Free the volumes, also those in memory, before the next check. Otherwise another pod is evicted.
+        let storage = self.storage.clone();
+        let uid = uid.clone();
+        wait_for_removal(async move {
+            let mut removed = Ok(());
+            for container in storage.runtime.list_containers(Some(&uid)).await? {
+                // Writable layers are freed only by removing their containers, which also removes their logs.
+                if is_disk(resource) || container.is_sandbox() {
                     removed = removed.and(storage.runtime.remove(&container).await);
                 }
-                storage.drop_volumes(&uid).await?;
-                Ok(removed?)
-            })
-            .await;
-        }
+            }
+            storage.drop_volumes(&uid).await?;
+            Ok(removed?)
+        })
+        .await;
         Ok(())
     }
 
@@ -515,11 +516,11 @@ async fn devices_of(paths: Vec<PathBuf>) -> Result<BTreeSet<u64>> {
 async fn wait_for_removal(removal: impl Future<Output = Result<()>> + Send + 'static) {
     let task = base::task::spawn("disk-removal", async move {
         if let Err(error) = removal.await {
-            tracing::warn!(%error, "failed to free disk space");
+            tracing::warn!(%error, "failed to free disk space or memory");
         }
     });
     if tokio::time::timeout(REMOVAL_TIMEOUT, task).await.is_err() {
-        tracing::info!("freeing disk space continues in the background");
+        tracing::info!("freeing disk space or memory continues in the background");
     }
 }
 

@@ -3,6 +3,7 @@
 use super::*;
 use crate::config::{EvictionThresholds, NodePolicy};
 use crate::eviction::pressure::EvictionManager;
+use crate::eviction::relief::{Consumer, Shortage};
 use crate::host::{Host, HostStats, HostSystemIdentifiers};
 use crate::runtime::hollow::HollowUsage;
 
@@ -82,4 +83,26 @@ async fn pressure_evicts_one_pod_if_that_helps_and_names_the_consumer() {
         assert_eq!(manager.problems.current().is_empty(), evicted_for.is_some(), "{short:?}");
         node.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_eviction_for_memory_frees_the_volumes_before_the_next_check() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (_runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let mut spec = sample();
+    spec["volumes"] = json!([{"name": "heap", "emptyDir": {}}]);
+    spec["containers"][0]["volumeMounts"] = json!([{"name": "heap", "mountPath": "/tmp"}]);
+    node.assign(true, &[("pods", &pod("a", spec))]).await;
+    node.ready("a").await;
+    let manager = node.parts.eviction.clone();
+    let volume = manager.storage.volumes.pod_dir("a").volumes().join("heap");
+    assert!(volume.exists());
+
+    let shortage = Shortage { resource: "memory", threshold: 2, available: 1, capacity: 10 };
+    let consumer = Consumer { pod: Some("a".into()), ..Consumer::default() };
+    manager.evict(shortage, &consumer).await.expect("an eviction");
+    assert!(!volume.exists());
+    let containers = manager.runtime.list_containers(Some("a")).await.expect("a list");
+    assert!(containers.iter().any(|container| !container.is_sandbox()), "its log is kept");
+    node.stop().await;
 }
