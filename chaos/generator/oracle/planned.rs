@@ -82,18 +82,20 @@ impl Judge<'_> {
 
     /// Returns the time that a container must get for a stop between two times.
     fn owed_time(&self, instance: &Instance, start: Duration, end: Duration) -> Duration {
-        let had = |fault: Fault| {
+        let find = |fault: Fault| {
             let event = Event::Fault(instance.machine.clone(), fault);
-            self.history.spans.iter().any(|span| span.event == event && span.overlaps(start, end))
+            self.history.spans.iter().find(|span| span.event == event && span.overlaps(start, end))
         };
-        if self.history.forced.contains(&instance.uid) || had(Fault::PowerLoss) {
+        if self.history.forced.contains(&instance.uid) || find(Fault::PowerLoss).is_some() {
             return Duration::ZERO;
         }
 
         let mut owed = Duration::from_secs(self.application.stop_seconds);
-        if had(Fault::Reboot) {
+        if let Some(shutdown) = find(Fault::Reboot) {
             let priorities = BTreeSet::from_iter(self.plan.applications.iter().map(|one| one.priority));
-            owed = owed.min(SHUTDOWN_GRACE / priorities.len() as u32);
+            // A share counts from the start of the shutdown, and a busy machine sends SIGTERM later.
+            let delay = start.saturating_sub(shutdown.start).min(self.margins.load);
+            owed = owed.min((SHUTDOWN_GRACE / priorities.len() as u32).saturating_sub(delay));
         }
         owed.saturating_sub(OBSERVATION_SKEW)
     }

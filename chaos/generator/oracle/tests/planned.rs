@@ -84,6 +84,17 @@ fn only_a_shutdown_or_the_loss_of_power_shortens_a_grace_period() {
 }
 
 #[test]
+fn a_busy_machine_may_spend_part_of_a_shutdown_before_sigterm() {
+    let shutdown = |killed: u64| {
+        let samples = [(0, "a@n1"), (20, "a@n1~"), (killed, ""), (90, "a@n1")];
+        run(writer(), &samples, Event::Fault("n1".into(), Fault::Reboot), 90)
+    };
+    assert_eq!(shutdown(40).broken(), NONE);
+    assert_eq!(shutdown(40).broken_strictly(), [GRACE]);
+    assert_eq!(shutdown(33).broken(), [GRACE]);
+}
+
+#[test]
 fn a_forced_deletion_ends_a_pod_at_once() {
     let run = |gone: u64| {
         let samples = [(0, "a1@n1"), (11, "a1@n1~"), (gone, "a2@n1")];
