@@ -388,7 +388,7 @@ impl SnapshotRestoreArgs {
             pluralize(new_epoch.objects, "object")
         );
         println!(
-            "epoch {} (was {}), revision {} (was {})",
+            "epoch {} (the snapshot's: {}), revision {} (the snapshot's: {})",
             new_epoch.epoch, saved.epoch, new_epoch.revision, saved.revision
         );
         println!("new snapshots use this snapshot's recovery key; if you had replaced that key, rotate it again");
@@ -467,9 +467,11 @@ impl SnapshotRestoreArgs {
         }
         let device = data_dir.metadata()?.dev();
         for path in replace::DATABASE_ENTRIES.iter().chain(&DATABASE_KEYS).map(|name| data_dir.join(name)) {
-            if path.symlink_metadata().is_ok_and(|entry| entry.is_symlink() || entry.dev() != device) {
+            // On overlayfs, a file has another device than its directory.
+            let is_mount_point = |entry: &std::fs::Metadata| entry.is_dir() && entry.dev() != device;
+            if path.symlink_metadata().is_ok_and(|entry| entry.is_symlink() || is_mount_point(&entry)) {
                 bail!(
-                    "{} is a mount point or a symbolic link and cannot be moved aside; restore on another master",
+                    "{} is a mount point or a symbolic link and cannot be moved aside; restore on another machine",
                     path.display()
                 );
             }
