@@ -98,6 +98,9 @@ pub(crate) fn refusal_despite_extra_pod(state: &State, namespace: &str, pod: &Re
     is_refused.then(|| rejection_message(&key.name, &status))
 }
 
+/// The reason of the `DisruptionTarget` condition of an evicted pod.
+const EVICTION_REASON: &str = "EvictionByEvictionAPI";
+
 /// Returns the `DisruptionTarget` condition for a pod that is about to be deleted for this reason.
 pub(crate) fn disruption_target<'a>(reason: &'a str, message: &'a str) -> StatusConditionFields<'a> {
     StatusConditionFields { kind: "DisruptionTarget", status: "True", reason, message }
@@ -105,7 +108,13 @@ pub(crate) fn disruption_target<'a>(reason: &'a str, message: &'a str) -> Status
 
 /// Sets the `DisruptionTarget` condition on a pod that is about to be evicted.
 pub fn set_disruption_target(pod: &mut Value, cx: &ReconcileContext) {
-    conditions::set_on_pod(pod, &disruption_target("EvictionByEvictionAPI", "Eviction API: evicting"), cx.now);
+    conditions::set_on_pod(pod, &disruption_target(EVICTION_REASON, "Eviction API: evicting"), cx.now);
+}
+
+/// Returns whether a pod has been evicted, as by a drain. An unreadable one gives no reason.
+pub(crate) fn was_evicted(pod: &Record) -> bool {
+    let Ok(pod) = record::parse(pod) else { return false };
+    conditions::find_on_pod(&pod, "DisruptionTarget").is_some_and(|one| one.reason.as_deref() == Some(EVICTION_REASON))
 }
 
 /// Returns the PodDisruptionBudgets that select the pod, and damaged ones that may.

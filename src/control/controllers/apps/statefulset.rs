@@ -2,7 +2,7 @@
 //! `pkg/controller/statefulset`.
 //!
 //! Unlike Kubernetes, it replaces a pod that never became ready on a reverted template without waiting for it
-//! (Kubernetes issue 67250), and a pod that a node shutdown has ended without waiting for lower ordinals.
+//! (Kubernetes issue 67250), and a pod that a drain or a node shutdown has ended without waiting for lower ordinals.
 //!
 //! **Invariant:** each identity is a pod name, so it has at most one pod. The next pod is created only when the
 //! previous one is gone, which means that it is known to have stopped.
@@ -24,6 +24,7 @@ use super::history::{DecodedControllerRevision, REVISION_HASH_LABEL, REVISIONS};
 use super::statefulset_pods::{DesiredPods, POD_NAME_LABEL, PodCounts, StatefulSetPodIndex, StatefulSetPodInputs};
 use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, WorkloadReconciler};
 use crate::controllers::keys_of;
+use crate::eviction::was_evicted;
 use crate::node::pod_deletion::was_shut_down;
 use crate::object::conditions::{self, Condition, StatusConditionFields};
 use crate::object::header::PodHeader;
@@ -36,7 +37,7 @@ const STATEFUL_SETS: (&str, &str) = ("apps", "statefulsets");
 const POD_INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
 /// Interval for retrying a pod whose claim is being deleted or whose name is taken by another pod.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The condition of an OrderedReady set whose pods a node shutdown has ended. Its message lists their ordinals, because
+/// The condition of an OrderedReady set whose pods planned work has ended. Its message lists their ordinals, because
 /// nothing else remembers them between the deletion of a pod and the creation of the next.
 const RECREATING: &str = "hactl.io/RecreatingPods";
 /// Maximum number of ordinals in that condition. The lowest come first.
@@ -256,7 +257,7 @@ impl StatefulSetReconciler<'_, '_> {
     /// and updating.
     fn create_missing_pods(&mut self) -> bool {
         let inputs = self.inputs;
-        self.recreate_shut_down_pods();
+        self.recreate_interrupted_pods();
 
         let mut ordinal = self.pods.next_unsettled(inputs.desired.ordinals.start);
         while ordinal < inputs.desired.ordinals.end {
@@ -280,9 +281,9 @@ impl StatefulSetReconciler<'_, '_> {
         true
     }
 
-    /// Replaces the pods that a node shutdown has ended, out of order. After a power cut they would restart together,
-    /// and a lower one may need them to become ready (cockroachdb/cockroach-operator#262).
-    fn recreate_shut_down_pods(&mut self) {
+    /// Replaces the pods that a drain or a node shutdown has ended, out of order. After a power cut they would restart
+    /// together, and a lower one may need them to become ready (cockroachdb/cockroach-operator#262).
+    fn recreate_interrupted_pods(&mut self) {
         let state = self.workload.state;
         let inputs = self.inputs;
         let stored = conditions::find(&self.workload.status.conditions, RECREATING);
@@ -305,9 +306,12 @@ impl StatefulSetReconciler<'_, '_> {
         }
 
         if inputs.desired.ordered {
-            let finished = self.pods.finished.range(first + 1..).take(MAX_RECREATED_PODS);
-            let is_ended = |ordinal: &&usize| inputs.pod(state, **ordinal).is_some_and(|(_, pod)| was_shut_down(pod));
-            recorded.extend(finished.filter(is_ended));
+            // The first unsettled ordinal counts too, because a lower pod may become unready once that one is gone.
+            for &ordinal in self.pods.inactive.range(inputs.desired.ordinals.start + 1..).take(MAX_RECREATED_PODS) {
+                if inputs.pod(state, ordinal).is_some_and(|(_, pod)| was_shut_down(pod) || was_evicted(pod)) {
+                    recorded.insert(ordinal);
+                }
+            }
         }
         let conditions = &mut self.workload.status.conditions;
         if recorded.is_empty() {
@@ -316,7 +320,7 @@ impl StatefulSetReconciler<'_, '_> {
         }
         let ordinals = Vec::from_iter(recorded.iter().take(MAX_RECREATED_PODS).map(usize::to_string));
         let message = &format!("Recreating the pods with the ordinals {}", ordinals.join(" "));
-        let condition = StatusConditionFields { kind: RECREATING, status: "True", reason: "NodeShutdown", message };
+        let condition = StatusConditionFields { kind: RECREATING, status: "True", reason: "Disruption", message };
         if conditions::set(conditions, &condition, self.workload.cx.now).is_some() {
             self.workload.plan.requeue_after(RETRY_INTERVAL);
         }

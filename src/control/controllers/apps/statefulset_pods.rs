@@ -178,8 +178,8 @@ pub struct StatefulSetPodIndex {
     pub outdated_unready: BTreeSet<usize>,
     /// The wanted pods that do not count as an update in progress: available new ones, and ready old ones.
     pub serving: RangeSet,
-    /// The wanted pods that have finished.
-    pub finished: BTreeSet<usize>,
+    /// The wanted pods that have finished or are terminating.
+    pub inactive: BTreeSet<usize>,
     /// The claims whose owner references may be wrong. The controller removes those that it finds correct.
     pub unchecked_claims: BTreeSet<Key>,
     /// Whether the set may scale down, which an OrderedReady one may only while all wanted pods are available.
@@ -264,7 +264,7 @@ impl StatefulSetPodIndex {
         };
         self.settled.set(ordinal, is_added && is_settled);
         change.count_if(&mut self.counts.wanted_available, is_available);
-        change.update_set_if(&mut self.finished, &ordinal, header.is_finished());
+        change.update_set_if(&mut self.inactive, &ordinal, !header.is_active());
         change.update_set_if(&mut self.stuck, &ordinal, desired.is_stuck(ordinal, record, false));
         change.update_set_if(&mut self.unscheduled, &ordinal, !is_available && record.header.node.is_empty());
 

@@ -415,6 +415,33 @@ fn the_pods_that_a_shutdown_has_ended_return_without_waiting_for_each_other() {
 }
 
 #[test]
+fn an_evicted_member_returns_although_a_lower_one_is_unready_without_it() {
+    for (is_evicted, expected) in [(true, 2), (false, 1)] {
+        let mut world = ControllerTestHarness::with_nodes(2);
+        create_workload(&mut world, "statefulsets", "db", json!({"replicas": 2}));
+        world.settle();
+        let [first, second] = ["db-0", "db-1"].map(|name| Key::new("", "pods", "default", name));
+
+        // A finalizer stands for the time that the pod needs to stop.
+        let cx = world.cx();
+        let mut pod = with(world.object(&second), "metadata.finalizers", json!(["example.com/stopping"]));
+        if is_evicted {
+            crate::eviction::set_disruption_target(&mut pod, &cx);
+        }
+        world.put(&pod, &second);
+        world.delete(&second);
+        world.settle();
+
+        world.broken_images.insert("image:1".into());
+        let unready = json!([{"type": "Ready", "status": "False"}]);
+        world.put(&with(world.object(&first), "status.conditions", unready), &first);
+        world.remove(&second);
+        world.advance(MINUTE);
+        assert_eq!(world.pods().len(), expected, "evicted: {is_evicted}");
+    }
+}
+
+#[test]
 fn a_stateful_set_whose_only_pod_crashes_accepts_a_fixed_template() {
     let mut world = ControllerTestHarness::with_nodes(1);
     let db = create_workload(&mut world, "statefulsets", "db", json!({"replicas": 1}));
