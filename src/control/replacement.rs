@@ -149,7 +149,8 @@ pub(crate) fn explain(state: &State, key: &Key, pod: &Record) -> Option<String> 
     let original = original_of(state, &key.namespace, pod)?;
     Some(format!(
         "It stands in for pod {original}, whose node failed, and preempts nothing while that pod may stay. To make \
-         the move final and give up that pod's local data, run `kubectl delete pod {original} -n {} --wait=false`.",
+         the move final and give up any local data of that pod, run `kubectl delete pod {original} -n {} \
+         --wait=false`.",
         key.namespace
     ))
 }
@@ -201,7 +202,10 @@ impl OverlapError {
         let refusal = format!("It gets no stand-in, because {self}");
         let (Self::PersistentData(data) | Self::OnlyReplica(data)) = self else { return refusal };
         let Some(annotation) = data.opt_out() else { return refusal };
-        format!("{refusal}. If the pod can do without that data, annotate its template with `{annotation}`")
+        format!(
+            "{refusal}. If the pod can do without that data, annotate its template with `{annotation}`, which replaces \
+             the pod and lets a reboot move it"
+        )
     }
 }
 
@@ -220,7 +224,7 @@ pub fn check_overlap(state: &State, key: &Key, pod: &Record) -> Result<(), Overl
     }
     let replicas = check_owners(state, key, pod)?;
 
-    let data = storage::local_data(state, key, pod)?;
+    let data = storage::local_data(state, key, pod)?.into_iter().next();
     if let Some(data @ (LocalData::Claim(_) | LocalData::HostPath(_))) = data {
         return Err(OverlapError::PersistentData(data));
     }

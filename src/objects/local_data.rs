@@ -10,7 +10,7 @@
 //! annotations of the cluster autoscaler (`cluster-autoscaler/utils/drain`). Unlike there, an `emptyDir` in memory can
 //! be data, because it outlasts a network fault.
 //!
-//! **Invariant:** failover, shutdown, drain, `hactl what-if` and `hactl why` all ask [`find`].
+//! **Invariant:** failover, shutdown, drain, `hactl what-if` and `hactl why` all ask [`list`].
 
 use std::fmt;
 use std::path::{Component, Path};
@@ -26,8 +26,8 @@ pub const SAFE_TO_EVICT_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-t
 const TEMPORARY_FOLDERS: [&str; 7] = ["/tmp", "/run", "/var/tmp", "/var/cache", "/var/lock", "/var/run", "/dev/shm"];
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
-/// Where a pod keeps local data. It prints as a clause about the pod, such as `it keeps data in the volume db`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Where a pod keeps local data. It prints as a clause about the pod, such as `it keeps data in the volume "db"`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LocalData {
     /// The claim with this name, which only one node can access. The pod can run nowhere else.
     Claim(String),
@@ -35,6 +35,8 @@ pub enum LocalData {
     HostPath(String),
     /// The `emptyDir` or ephemeral claim with this volume name. The data is deleted with the pod.
     Volume(String),
+    /// The `emptyDir` in memory with this name. The data is deleted with the pod, and by a reboot.
+    Memory(String),
     /// No volume is known to have data, but [`SAFE_TO_EVICT`] is `false`.
     Declared,
 }
@@ -44,49 +46,71 @@ impl LocalData {
     pub fn opt_out(&self) -> Option<String> {
         match self {
             Self::Claim(_) => None,
-            Self::HostPath(_) | Self::Volume(_) | Self::Declared => Some(format!("{SAFE_TO_EVICT}: \"true\"")),
+            Self::HostPath(_) | Self::Volume(_) | Self::Memory(_) | Self::Declared => {
+                Some(format!("{SAFE_TO_EVICT}: \"true\""))
+            }
         }
+    }
+
+    /// Returns whether a pod that stays on its node still has the data after a reboot.
+    pub fn outlasts_reboot(&self) -> bool {
+        !matches!(self, Self::Memory(_))
     }
 }
 
 impl fmt::Display for LocalData {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Claim(name) => write!(out, "its claim {name} is on its node"),
-            Self::HostPath(name) => write!(out, "it writes to the hostPath volume {name}"),
-            Self::Volume(name) => write!(out, "it keeps data in the volume {name}"),
+            Self::Claim(name) => write!(out, "its claim {name:?} is on its node"),
+            Self::HostPath(name) => write!(out, "it writes to the hostPath volume {name:?}"),
+            Self::Volume(name) | Self::Memory(name) => write!(out, "it keeps data in the volume {name:?}"),
             Self::Declared => write!(out, "it is annotated as not safe to evict"),
         }
     }
 }
 
-/// Returns a pod's local data, or `None` if it has none. Of several, it returns the first variant of [`LocalData`].
+/// Returns a pod's local data in the order of the variants of [`LocalData`], so the most lasting comes first.
 ///
 /// `is_local_claim` gets the name of a claim in the pod's namespace, and says whether its volume [`is_on_node`].
-pub fn find(pod: &Pod, is_local_claim: impl Fn(&str) -> bool) -> Option<LocalData> {
-    let spec = pod.spec.as_ref()?;
-    let volumes = spec.volumes.as_deref().unwrap_or_default();
-    let mut claims = volumes.iter().filter_map(|volume| volume.persistent_volume_claim.as_ref());
-    if let Some(claim) = claims.find(|claim| is_local_claim(&claim.claim_name)) {
-        return Some(LocalData::Claim(claim.claim_name.clone()));
-    }
-
+pub fn list(pod: &Pod, is_local_claim: impl Fn(&str) -> bool) -> Vec<LocalData> {
+    let Some(spec) = &pod.spec else { return Vec::new() };
     let annotation = |key: &str| pod.metadata.annotations.as_ref()?.get(key).map(String::as_str);
-    let is_safe_to_evict = annotation(SAFE_TO_EVICT);
-    if is_safe_to_evict == Some("true") {
-        return None;
-    }
+    let is_scratch = |volume: &Volume| {
+        let mut declared = annotation(SAFE_TO_EVICT_VOLUMES).unwrap_or_default().split(',');
+        annotation(SAFE_TO_EVICT) == Some("true")
+            || declared.any(|name| name.trim() == volume.name)
+            || !is_written(spec, volume)
+    };
 
-    let scratch = annotation(SAFE_TO_EVICT_VOLUMES).unwrap_or_default();
-    let is_declared_scratch = |volume: &Volume| scratch.split(',').any(|name| name.trim() == volume.name);
-    let with_data = || volumes.iter().filter(|volume| !is_declared_scratch(volume) && is_written(spec, volume));
-    if let Some(volume) = with_data().find(|volume| volume.host_path.is_some()) {
-        return Some(LocalData::HostPath(volume.name.clone()));
+    let mut found = Vec::new();
+    for volume in spec.volumes.iter().flatten() {
+        if let Some(claim) = &volume.persistent_volume_claim {
+            if is_local_claim(&claim.claim_name) {
+                found.push(LocalData::Claim(claim.claim_name.clone()));
+            }
+        } else if !is_scratch(volume) {
+            found.extend(data_in(volume));
+        }
     }
-    if let Some(volume) = with_data().find(|volume| volume.empty_dir.is_some() || volume.ephemeral.is_some()) {
-        return Some(LocalData::Volume(volume.name.clone()));
+    if annotation(SAFE_TO_EVICT) == Some("false") {
+        found.push(LocalData::Declared);
     }
-    if is_safe_to_evict == Some("false") { Some(LocalData::Declared) } else { None }
+    found.sort();
+    found
+}
+
+/// Returns what a volume holds if it is neither a claim nor scratch space.
+fn data_in(volume: &Volume) -> Option<LocalData> {
+    let name = volume.name.clone();
+    if volume.host_path.is_some() {
+        Some(LocalData::HostPath(name))
+    } else if volume.empty_dir.as_ref().is_some_and(|source| source.medium.as_deref() == Some("Memory")) {
+        Some(LocalData::Memory(name))
+    } else if volume.empty_dir.is_some() || volume.ephemeral.is_some() {
+        Some(LocalData::Volume(name))
+    } else {
+        None
+    }
 }
 
 /// Returns whether a volume's node affinity selects only the node with this name and this `kubernetes.io/hostname`.
@@ -136,7 +160,7 @@ mod tests {
         mount["name"] = "v".into();
         let spec = json!({"volumes": [volume], "containers": [{"name": "c", "volumeMounts": [mount]}]});
         let pod = json!({"metadata": {"annotations": annotations}, "spec": spec});
-        find(&serde_json::from_value(pod).expect("a pod"), |claim| claim == "local")
+        list(&serde_json::from_value(pod).expect("a pod"), |claim| claim == "local").pop()
     }
 
     #[test]
@@ -169,6 +193,7 @@ mod tests {
         for (volume, annotations, expected) in [
             (empty_dir(), json!({}), own()),
             (json!({"ephemeral": {}}), json!({}), own()),
+            (json!({"emptyDir": {"medium": "Memory"}}), json!({}), Some(LocalData::Memory("v".into()))),
             (json!({"hostPath": {"path": "/srv"}}), json!({}), Some(LocalData::HostPath("v".into()))),
             (json!({"configMap": {"name": "c"}}), json!({}), None),
             (claim("shared"), json!({}), None),
@@ -189,6 +214,6 @@ mod tests {
         let volumes = json!([{"name": "v", "emptyDir": {}}]);
         let spec = json!({"volumes": volumes, "containers": container("/tmp"), "initContainers": container("/data")});
         let pod = serde_json::from_value(json!({"spec": spec})).expect("a pod");
-        assert_eq!(find(&pod, |_| false), Some(LocalData::Volume("v".into())));
+        assert_eq!(list(&pod, |_| false), [LocalData::Volume("v".into())]);
     }
 }

@@ -34,7 +34,7 @@ fn describe_stand_in(state: &State, key: &Key, pod: &Record) -> String {
         Some((key, _)) => format!("Its stand-in {} is not Ready yet", key.name),
         None => "It gets a stand-in".to_owned(),
     };
-    let keeps_data = matches!(storage::local_data(state, key, pod), Ok(Some(_)));
+    let keeps_data = storage::local_data(state, key, pod).is_ok_and(|data| !data.is_empty());
     let ending = if keeps_data { ", because it has local data" } else { " and is steady" };
     format!("{stand_in}. The pod stays if its node returns in time{ending}")
 }

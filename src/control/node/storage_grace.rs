@@ -48,7 +48,7 @@ pub(super) fn has_ended(state: &State, (key, node): (&Key, &Record), silence: Du
 
 /// Returns whether a pod holds data, in a claim or on its node, and gets neither a stand-in nor a fencing lease.
 pub(crate) fn covers(state: &State, key: &Key, pod: &Record) -> bool {
-    let holds_data = has_claim(pod) || matches!(storage::local_data(state, key, pod), Ok(Some(_)));
+    let holds_data = has_claim(pod) || storage::local_data(state, key, pod).is_ok_and(|data| !data.is_empty());
     holds_data && fencing_lease::duration(pod).is_none() && !replacement::can_overlap(state, key, pod)
 }
 

@@ -175,9 +175,9 @@ fn class_name(claim: &PersistentVolumeClaim) -> &str {
 ///
 /// # Errors
 /// Fails if the pod is unreadable.
-pub fn local_data(state: &State, key: &Key, pod: &Record) -> Result<Option<LocalData>, DecodeError> {
+pub fn local_data(state: &State, key: &Key, pod: &Record) -> Result<Vec<LocalData>, DecodeError> {
     let is_local_claim = |name: &str| is_on_node(state, &claim_key(&key.namespace, name), &pod.header.node);
-    Ok(local_data::find(&record::decode(pod)?, is_local_claim))
+    Ok(local_data::list(&record::decode(pod)?, is_local_claim))
 }
 
 /// Returns whether the pod has a claim whose volume is accessible from `node` only, so that no other node could run

@@ -170,7 +170,7 @@ fn each_kind_of_pod_gets_its_outcome_and_it_comes_true() {
 
 #[test]
 fn only_pods_that_get_a_stand_in_move_early() {
-    const OPT_IN: &str = "with `cluster-autoscaler.kubernetes.io/safe-to-evict: \"true\"`.";
+    const OPT_IN: &str = "safe-to-evict: \"true\"`, which replaces the pod and lets a reboot move it.";
     let mounting = |name: &str, source: Value, read_only: bool| {
         let mut spec = with(requesting("0"), "volumes", json!([with(source, "name", "v".into())]));
         spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v", "readOnly": read_only}]);

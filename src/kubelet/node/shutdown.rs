@@ -194,7 +194,7 @@ fn list_pods(
         let mut host_paths = volumes.filter_map(|volume| volume.host_path.as_ref());
         let is_deleted = pod.metadata.deletion_timestamp.is_some();
         let policy = pod.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref());
-        let restarts = !is_finished && !is_deleted && matches!(policy, None | Some("Always"));
+        let restarts = !is_finished && !is_deleted && policy != Some("Never");
         let grace_seconds = pod.metadata.deletion_grace_period_seconds.unwrap_or_else(|| roles::grace_seconds(&pod));
         pods.push(ShutdownPod {
             resumes: restarts && may_wait(&object.uid, &pod, &mounters),
@@ -210,14 +210,18 @@ fn list_pods(
     pods
 }
 
+/// Returns the first of the local data that a pod would still have after the boot.
 fn local_data_of(store: &Store, pod: &core::Pod) -> Option<LocalData> {
     let objects = store.source(podspec::namespace(pod));
     let node = &store.node_name;
-    local_data::find(pod, |claim| objects.volume(claim).is_some_and(|one| local_data::is_on_node(&one, node, node)))
+    let is_local_claim =
+        |claim: &str| objects.volume(claim).is_some_and(|one| local_data::is_on_node(&one, node, node));
+    local_data::list(pod, is_local_claim).into_iter().find(LocalData::outlasts_reboot)
 }
 
-/// Returns whether a pod fails, because an attached volume or a StatefulSet's identity moves only when its pod has
-/// ended. That gains nothing for a pod that could only return to `node`, and an identity is not worth local data.
+/// Returns whether a pod fails, because an attached volume, a StatefulSet's identity or a Job's work moves only when
+/// its pod has ended. That gains nothing for a pod that could only return to `node`, and only a volume's move is worth
+/// local data.
 fn must_end(pod: &core::Pod, mounters: &[Mounter], data: Option<&LocalData>, node: &str) -> bool {
     let mut owners = pod.metadata.owner_references.iter().flatten();
     let Some(owner) = owners.find(|owner| owner.controller == Some(true)) else { return false };
@@ -226,7 +230,7 @@ fn must_end(pod: &core::Pod, mounters: &[Mounter], data: Option<&LocalData>, nod
     }
 
     let may_be_attached = mounters.iter().any(|mounter| *mounter != Mounter::Kubelet);
-    may_be_attached || (owner.kind == "StatefulSet" && data.is_none())
+    may_be_attached || (matches!(owner.kind.as_str(), "StatefulSet" | "Job") && data.is_none())
 }
 
 /// Returns whether the node selector or the required node affinity of a pod names only this node.
@@ -437,6 +441,8 @@ mod tests {
             ("StatefulSet", selector, Mounter::Driver, &None, false),
             ("StatefulSet", affinity(&["n"]), Mounter::Driver, &None, false),
             ("StatefulSet", affinity(&["n", "other"]), Mounter::Driver, &None, true),
+            ("Job", json!({}), Mounter::Kubelet, &None, true),
+            ("Job", json!({}), Mounter::Kubelet, &claim, false),
             ("DaemonSet", json!({}), Mounter::Driver, &None, false),
             ("", json!({}), Mounter::Driver, &None, false),
         ] {

@@ -150,7 +150,7 @@ fn choose_survivor(
 
     // An unreadable pod may keep data, and cannot be unmarked.
     let pod = record::decode::<Pod>(original).ok()?;
-    let is_disposable = storage::local_data(set.state, key, original).ok()?.is_none();
+    let is_disposable = storage::local_data(set.state, key, original).ok()?.is_empty();
     let has_service = !backends::services_selecting(set.state, &key.namespace, [Some(original), None]).is_empty();
     let is_better_placed = verdict(set.state, stand_in).is_none_or(|node| !node.is_unsteady);
     let should_move = home.is_unsteady && is_disposable && is_better_placed;

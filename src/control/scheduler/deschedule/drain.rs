@@ -32,7 +32,7 @@ use crate::scheduler::pod::PodBeingScheduled;
 use crate::scheduler::{POD_SCHEDULED, Scheduler, scores};
 use crate::{ReconcileContext, WriteBatch, eviction, replacement, storage};
 
-/// Time in milliseconds for which a drain waits for a staying pod to finish, if a power cut would lose its work too.
+/// Time in milliseconds for which a drain waits for a staying pod to finish.
 const COMPLETION_TIMEOUT_MS: i64 = 600_000;
 
 /// The result of one step.
@@ -179,13 +179,10 @@ impl DrainedPod<'_> {
         PodHeader::new(self.current).is_ready() && !self.is_owned_by("daemonsets")
     }
 
-    fn restart_policy(&self) -> Option<&str> {
-        self.object.spec.as_ref()?.restart_policy.as_deref()
-    }
-
-    /// Returns whether the pod is meant to finish, and would be ended by a shutdown.
+    /// Returns whether the pod is meant to finish, so that a stop loses its work.
     fn runs_to_completion(&self) -> bool {
-        let is_server = matches!(self.restart_policy(), None | Some("Always"));
+        let policy = self.object.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref());
+        let is_server = matches!(policy, None | Some("Always"));
         !is_server && (self.owner.is_none() || self.is_owned_by("jobs"))
     }
 }
@@ -339,10 +336,11 @@ impl<'a> Drain<'a, '_> {
             return Ok(Some(Stay::required("it ignores the cordon")));
         }
 
-        if let Some(data) = storage::local_data(self.state, pod.key, pod.current)? {
-            let mut volumes = pod.object.spec.iter().flat_map(|spec| typed::items(&spec.volumes));
-            let owns_volume = volumes.any(|volume| volume.empty_dir.is_some() || volume.ephemeral.is_some());
-            let is_evictable = !owns_volume && !matches!(data, LocalData::Claim(_));
+        let mut all = storage::local_data(self.state, pod.key, pod.current)?;
+        all.retain(LocalData::outlasts_reboot);
+        let binding = all.iter().find(|data| matches!(data, LocalData::Claim(_) | LocalData::Volume(_)));
+        if let Some(data) = binding.or(all.first()) {
+            let is_evictable = binding.is_none();
             return Ok(Some(Stay { reason: data.to_string(), opt_out: data.opt_out(), is_evictable }));
         }
         if typed::annotation(&pod.object.metadata, DESCHEDULE) == Some("false") {
@@ -445,9 +443,8 @@ impl<'a> Drain<'a, '_> {
         }
 
         let is_overdue = has_elapsed(self.baseline.started_ms, COMPLETION_TIMEOUT_MS, cx);
-        for (pod, stay) in &plan.staying {
-            let outlasts_power_cut = pod.restart_policy() == Some("OnFailure") && !stay.is_evictable;
-            if pod.runs_to_completion() && (!is_overdue || outlasts_power_cut) {
+        for (pod, _) in &plan.staying {
+            if pod.runs_to_completion() && !is_overdue {
                 waiting.push(format!("pod {} has not finished", name(pod.key)));
             }
             waiting.extend(self.recovering_replica(pod)?);
@@ -472,12 +469,13 @@ impl<'a> Drain<'a, '_> {
         let scheduler = &mut *self.scheduler;
         match planned {
             _ if workload.is_moving => None,
-            Some(planned) if !planned.can_overlap => {
-                evict(self.state, pod.key, pod.current, &scheduler.cache.nodes[planned.to].name, cx)
+            Some(planned) if planned.can_overlap => {
+                if scheduler.obstacle(self.state, &planned).is_some() {
+                    return None;
+                }
+                scheduler.start_move(self.state, workload, planned, cx)
             }
-            Some(planned) if scheduler.obstacle(self.state, &planned).is_some() => None,
-            Some(planned) => scheduler.start_move(self.state, workload, planned, cx),
-            None => evict(self.state, pod.key, pod.current, "another node", cx),
+            Some(_) | None => evict(self.state, pod.key, pod.current, "it is drained for a reboot", cx),
         }
     }
 

@@ -118,7 +118,8 @@ impl Scheduler {
             Err(refusal @ Refusal::NoGain) => return Step::GiveUp(refusal.to_string()),
             Err(_) => return Step::Wait,
         }
-        match evict(state, key, current, &new.header.node, cx) {
+        let reason = format!("its replacement is available on {}", new.header.node);
+        match evict(state, key, current, &reason, cx) {
             Some(evicted) => Step::Evict(evicted.if_unchanged(new_key, new)),
             None if has_been_ready(new, min_ready_ms + BUDGET_TIMEOUT_MS, cx) => {
                 Step::GiveUp("a PodDisruptionBudget forbids its eviction".to_owned())

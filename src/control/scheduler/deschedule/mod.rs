@@ -111,7 +111,7 @@ impl Scheduler {
             workload.pods.retain(|(_, pod)| PodHeader::new(pod).allows_descheduling());
         }
         let planned = self.find_move(state, &workload)?;
-        if !planned.info.deschedule && storage::local_data(state, planned.key, planned.current).ok()?.is_some() {
+        if !planned.info.deschedule && !storage::local_data(state, planned.key, planned.current).ok()?.is_empty() {
             return None;
         }
         let target = record::parse(state.get(&Key::node(&self.cache.nodes[planned.to].name))?).ok()?;
@@ -133,7 +133,8 @@ impl Scheduler {
         if let Err(refusal) = disruption::check_optimization(state, cx.now_ms()) {
             return warn_of_failure(state, &workload, &format!("pod {} stays: {refusal}", planned.key.name), cx);
         }
-        let evicted = evict(state, planned.key, planned.current, &self.cache.nodes[planned.to].name, cx)?;
+        let reason = format!("{} suits it better", self.cache.nodes[planned.to].name);
+        let evicted = evict(state, planned.key, planned.current, &reason, cx)?;
         self.cache.assume(state, planned.to, planned.info);
         Some(evicted)
     }
@@ -151,7 +152,8 @@ impl Scheduler {
         Arc::make_mut(&mut info.properties).moving = true;
         self.cache.assume(state, planned.to, Arc::new(info));
 
-        let message = format!("Starting a replacement, because {} suits it better", self.cache.nodes[planned.to].name);
+        let message =
+            format!("Starting a replacement, for which {} is the best node", self.cache.nodes[planned.to].name);
         let subject = event::subject(planned.key, planned.current, cx)?;
         let recorded = event::record_normal_event(state, &subject, (COMPONENT, "Rebalancing"), &message, cx);
         Some(marked.if_unchanged(workload.key, workload.current).and(workload.set_failure(None, cx)).and(recorded))
@@ -324,12 +326,12 @@ fn has_elapsed(since_ms: i64, delay_ms: i64, cx: &ReconcileContext) -> bool {
     delay_ms == 0 || timers::delay_end_ms(since_ms, delay_ms, cx.now_ms()) <= cx.now_ms()
 }
 
-/// Returns the eviction of a pod in favour of the node `to`, or `None` while its PodDisruptionBudget forbids it.
-fn evict(state: &State, key: &Key, current: &Record, to: &str, cx: &mut ReconcileContext) -> Option<WriteBatch> {
+/// Returns the eviction of a pod, or `None` while its PodDisruptionBudget forbids it. `reason` ends the Event.
+fn evict(state: &State, key: &Key, current: &Record, reason: &str, cx: &mut ReconcileContext) -> Option<WriteBatch> {
     let charge = eviction::decrement_budget(state, key, current, cx).ok()?;
     let evicted = write::delete_with(key, current, cx, |pod| eviction::set_disruption_target(pod, cx))?;
 
-    let message = format!("Evicted from node {}: {to} suits it better", current.header.node);
+    let message = format!("Evicted from node {}: {reason}", current.header.node);
     let subject = event::subject(key, current, cx)?;
     let recorded = event::record_normal_event(state, &subject, (COMPONENT, "Descheduled"), &message, cx);
     Some(evicted.and(charge).and(recorded))

@@ -194,7 +194,7 @@ pub fn start(state: &State, scope: &Scope, cx: &mut ReconcileContext) -> Report 
 
 /// Like [`start`] for the whole cluster, but leaves out the workloads whose pods would lose local data.
 pub fn start_stateless(state: &State, cx: &mut ReconcileContext) -> Report {
-    let is_stateless = |key: &Key, pod: &Record| matches!(storage::local_data(state, key, pod), Ok(None));
+    let is_stateless = |key: &Key, pod: &Record| storage::local_data(state, key, pod).is_ok_and(|data| data.is_empty());
     let mut selected = Vec::from_iter(workloads(state, controllers(state, &Scope::Cluster)));
     selected.retain(|workload| workload.pods.iter().all(|(key, pod)| is_stateless(key, pod)));
     start_moves(state, selected, cx)

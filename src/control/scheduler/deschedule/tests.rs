@@ -8,6 +8,7 @@ use state::{Key, State};
 use super::drain;
 use super::rebalance::{self, Outcome, Scope};
 use crate::harness::{ControllerTestHarness, deployment, named, node, pod, with};
+use crate::object::json;
 use crate::scheduler::Scheduler;
 use crate::{ReconcileContext, WriteBatch};
 
@@ -416,6 +417,13 @@ fn set_ready(world: &mut ControllerTestHarness, key: &Key, status: &str) {
 fn a_drain_keeps_budgets_and_local_data_and_does_what_its_forecast_says() {
     let web = || deployment("web", 2);
     let on_host = || with_volume(web(), json!({"hostPath": {"path": "/srv"}}), "/data");
+    let on_host_with = |path: &str| {
+        let mut workload = on_host();
+        let spec = &mut workload["spec"]["template"]["spec"];
+        json::list(spec, "volumes").push(json!({"name": "own", "emptyDir": {}}));
+        json::list(&mut spec["containers"][0], "volumeMounts").push(json!({"name": "own", "mountPath": path}));
+        workload
+    };
     let scratch = || with_volume(web(), json!({"emptyDir": {}}), "/tmp");
     // The workload, its budget, the number of pods that stay, and a part of the reason that blocks the drain.
     for (workload, min_available, staying, blocked_by) in [
@@ -428,6 +436,9 @@ fn a_drain_keeps_budgets_and_local_data_and_does_what_its_forecast_says() {
         (with_local_data(web()), 1, 2, Some("safe-to-evict")),
         (on_host(), 0, 2, None),
         (on_host(), 1, 1, None),
+        (on_host_with("/tmp"), 1, 1, None),
+        (on_host_with("/store"), 1, 2, Some("in the volume \"own\"")),
+        (with_volume(web(), json!({"emptyDir": {"medium": "Memory"}}), "/data"), 2, 0, None),
         (annotated(web(), "false"), 0, 2, None),
         (annotated(web(), "false"), 1, 1, None),
         (only_on_first_node(web()), 0, 2, None),
@@ -489,8 +500,8 @@ fn a_drain_allows_for_long_grace_periods() {
 }
 
 #[test]
-fn a_pod_that_runs_to_completion_blocks_a_drain_only_if_it_would_outlast_a_power_cut() {
-    for (policy, blocks) in [("Never", false), ("OnFailure", true)] {
+fn a_drain_waits_ten_minutes_for_a_pod_that_runs_to_completion() {
+    for policy in ["Never", "OnFailure"] {
         let mut world = crowded(deployment("web", 0));
         world.create("", "pods", pod("task", json!({"nodeName": "a", "restartPolicy": policy})));
         world.settle();
@@ -498,7 +509,7 @@ fn a_pod_that_runs_to_completion_blocks_a_drain_only_if_it_would_outlast_a_power
         assert!(drain_first_node(&mut world).is_some());
 
         world.advance(Duration::from_secs(602));
-        assert_eq!(drain_first_node(&mut world).is_some(), blocks, "{policy}");
+        assert_eq!(drain_first_node(&mut world), None, "{policy}");
     }
 }
 

@@ -157,7 +157,7 @@ impl UpgradeDecision<'_> {
     fn check_rebooted(self, machine: &MachineUpgradeRecord) -> UpgradeStep {
         let name = &machine.name;
         let problem = match self.description(machine) {
-            None => Some(format!("{name} is not back after its reboot")),
+            None => Some(format!("{name} is not back yet after its reboot")),
             Some(own) if own.boot.is_empty() => Some(format!("{name} no longer accepts reboots")),
             Some(own) if Duration::from_millis(own.uptime_ms) < SETTLING_TIME => {
                 Some(format!("{name} must stay up for {} s", SETTLING_TIME.as_secs()))

@@ -142,7 +142,7 @@ async fn shut_down(priorities: &[i32], delay: Duration, stop: Stop) -> usize {
 async fn a_reboot_suspends_a_server_and_fails_a_pod_that_runs_once() {
     let dir = tempfile::tempdir().expect("a directory");
     let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
-    for (uid, policy) in [("server", "Always"), ("once", "Never")] {
+    for (uid, policy) in [("server", "Always"), ("task", "OnFailure"), ("once", "Never")] {
         let mut spec = sample();
         spec["restartPolicy"] = json!(policy);
         node.assign(uid == "server", &[("pods", &pod(uid, spec))]).await;
@@ -154,9 +154,12 @@ async fn a_reboot_suspends_a_server_and_fails_a_pod_that_runs_once() {
     assert_eq!(status["phase"], "Running");
     assert!(!runtime.list_containers(None).await.expect("a list").iter().any(crate::eviction::is_running_app));
     assert!(node.shared.store.pod_checkpoint("once").finished);
+    assert!(!node.shared.store.pod_checkpoint("task").finished);
 
-    node.shared.store.suspended.send_modify(|pods| pods.clear());
-    assert_eq!(node.ready("server").await["containerStatuses"][0]["restartCount"], 1);
+    for uid in ["server", "task"] {
+        node.shared.store.suspended.send_modify(|pods| pods.retain(|suspended, _| suspended != uid));
+        assert_eq!(node.ready(uid).await["containerStatuses"][0]["restartCount"], 1, "{uid}");
+    }
     node.stop().await;
 }
 
