@@ -47,6 +47,7 @@ mod tests;
 pub mod util;
 mod volumes;
 
+pub use client::planned_stop::PlannedStop;
 pub use client::pod_test::PodTester;
 pub use client::restart_announcement::RestartNotifier;
 pub use client::uplink::{ConnectError, IncomingMasterMessages, MasterConnector};
@@ -58,7 +59,6 @@ pub use error::Error;
 pub use host::{Host, HostStats, HostSystemIdentifiers, LinuxHost, interfaces, machine_id};
 pub use image::import::import_images;
 pub use node::ownership::is_copy;
-pub use node::shutdown::PlannedStop;
 pub use run::{run, run_with_certificates, run_with_dependencies};
 pub use runtime::network::bridge_interface;
 pub use store::checkpoint::checkpointed_masters;

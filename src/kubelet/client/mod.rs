@@ -2,6 +2,7 @@
 
 pub(crate) mod events;
 pub(crate) mod outbox;
+pub(crate) mod planned_stop;
 pub(crate) mod pod_test;
 pub(crate) mod restart_announcement;
 pub(crate) mod tokens;

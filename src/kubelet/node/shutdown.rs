@@ -18,7 +18,6 @@ use std::io;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base::command::Command;
@@ -33,6 +32,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::client::planned_stop::PlannedStop;
 use crate::config::NodePolicy;
 use crate::eviction;
 use crate::eviction::limits::StorageLimitEnforcer;
@@ -65,45 +65,27 @@ const PLANNED_UNMOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit of a grace period in seconds, so that a deadline cannot overflow. It is more than 60 years.
 const MAX_GRACE_SECONDS: i64 = i32::MAX as i64;
 
-/// Stops the pods of a node before a reboot, in the order of a shutdown, each with its whole grace period. Those that
-/// restart are suspended, because a drain has moved all that should move. Clones share one state.
-#[derive(Clone, Debug, Default)]
-pub struct PlannedStop {
-    requests: watch::Sender<()>,
-    has_stopped: Arc<AtomicBool>,
-}
+/// Serves the requests for a planned stop. The pods stop in the order of a shutdown, each with its whole grace period.
+/// Those that restart are suspended, because a drain has moved all that should move. If the future is dropped, they
+/// stay so.
+pub(crate) async fn serve_planned_stops(planned: &PlannedStop, storage: &StorageLimitEnforcer) -> Infallible {
+    let mut requests = planned.subscribe();
+    loop {
+        planned.set_stopped(false);
+        storage.store.suspended.send_if_modified(|pods| !std::mem::take(pods).is_empty());
+        requests.changed().await.expect("`planned` is a sender");
 
-impl PlannedStop {
-    /// Starts the stop or keeps it up. Returns whether the pods have stopped, or no kubelet handles shutdowns here.
-    ///
-    /// The pods run again 20 seconds after the last call, so that neither a cancellation nor a loss of the masters
-    /// leaves them stopped.
-    pub fn request(&self) -> bool {
-        let has_kubelet = self.requests.send(()).is_ok();
-        !has_kubelet || self.has_stopped.load(Ordering::Relaxed)
-    }
-
-    /// Serves the requests. If the future is dropped, suspended pods stay so.
-    pub(crate) async fn serve(&self, storage: &StorageLimitEnforcer) -> Infallible {
-        let mut requests = self.requests.subscribe();
-        loop {
-            self.has_stopped.store(false, Ordering::Relaxed);
-            storage.store.suspended.send_if_modified(|pods| !std::mem::take(pods).is_empty());
-            // The channel never closes, because `self` has a sender.
-            let _ = requests.changed().await;
-
-            tracing::warn!("stopping pods for a planned reboot");
-            let stop = async {
-                stop_pods(storage).await;
-                tokio::time::sleep(STATUS_FLUSH_DELAY).await;
-                self.has_stopped.store(true, Ordering::Relaxed);
-                std::future::pending().await
-            };
-            let expiry = async { while tokio::time::timeout(PLANNED_STOP_TTL, requests.changed()).await.is_ok() {} };
-            tokio::select! {
-                () = stop => {}
-                () = expiry => tracing::warn!("the planned reboot is no longer requested; resuming pods"),
-            }
+        tracing::warn!("stopping pods for a planned reboot");
+        let stop = async {
+            stop_pods(storage).await;
+            tokio::time::sleep(STATUS_FLUSH_DELAY).await;
+            planned.set_stopped(true);
+            std::future::pending().await
+        };
+        let expiry = async { while tokio::time::timeout(PLANNED_STOP_TTL, requests.changed()).await.is_ok() {} };
+        tokio::select! {
+            () = stop => {}
+            () = expiry => tracing::warn!("the planned reboot is no longer requested; resuming pods"),
         }
     }
 }
@@ -126,7 +108,7 @@ pub async fn run(
 
     loop {
         let (inhibitor, limit, may_return) = tokio::select! {
-            never = planned.serve(&storage) => match never {},
+            never = serve_planned_stops(&planned, &storage) => match never {},
             Some(_) = OptionFuture::from(power.as_mut().map(|power| power.recv())) => (None, None, true),
             Some(()) = OptionFuture::from(notice.as_ref().map(|notice| notice.notified())) => (None, None, true),
             () = interrupted.notified() => (None, None, false),

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 use super::*;
 use crate::PlannedStop;
 use crate::eviction::limits::StorageLimitEnforcer;
+use crate::node::shutdown::serve_planned_stops;
 use crate::volumes::VolumeError;
 use crate::volumes::manager::VolumeManager;
 use crate::volumes::plugins::{BoundVolume, Mounter, VolumePlugin, VolumePublishTarget};
@@ -124,7 +125,7 @@ async fn shut_down(priorities: &[i32], delay: Duration, stop: Stop) -> usize {
     if stop == Stop::Planned {
         let planned = PlannedStop::default();
         tokio::select! {
-            never = planned.serve(&storage) => match never {},
+            never = serve_planned_stops(&planned, &storage) => match never {},
             () = request_until_stopped(&planned) => {}
         }
         assert_eq!(storage.store.suspended.borrow().len(), priorities.len() + 1);
@@ -188,7 +189,7 @@ async fn a_planned_stop_keeps_a_pod_through_the_shutdown_and_ends_without_reques
             }
         };
         tokio::select! {
-            never = planned.serve(&storage) => match never {},
+            never = serve_planned_stops(&planned, &storage) => match never {},
             () = leader => {}
         }
 
