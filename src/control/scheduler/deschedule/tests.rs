@@ -10,7 +10,7 @@ use super::rebalance::{self, Outcome, Scope};
 use crate::harness::{ControllerTestHarness, deployment, named, node, pod, with};
 use crate::object::json;
 use crate::scheduler::Scheduler;
-use crate::{ReconcileContext, WriteBatch};
+use crate::{ReconcileContext, WriteBatch, storage};
 
 /// Returns a cluster in which the Deployment runs on the node `a`, and `b` and `c` are empty.
 fn crowded(web: Value) -> ControllerTestHarness {
@@ -510,6 +510,43 @@ fn a_drain_waits_ten_minutes_for_a_pod_that_runs_to_completion() {
 
         world.advance(Duration::from_secs(602));
         assert_eq!(drain_first_node(&mut world), None, "{policy}");
+    }
+}
+
+#[test]
+fn a_pod_that_fits_nowhere_else_releases_its_volume_if_a_storage_operator_waits_for_that() {
+    for has_budget in [false, true] {
+        let mut world = crowded(deployment("web", 0));
+        let parameters = json!({"driver": "plugin", "shared": "true"});
+        let driver = objects::kinds::DOCKER_DRIVER;
+        let class = json!({"metadata": {"name": "net"}, "provisioner": driver, "parameters": parameters});
+        world.create(storage::CLASSES.0, storage::CLASSES.1, class);
+        let requests = json!({"requests": {"storage": "1Gi"}});
+        let claim = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "net", "resources": requests});
+        world.create("", storage::CLAIMS, named("data", claim));
+        let volume = json!({"persistentVolumeClaim": {"claimName": "data"}});
+        world.create("apps", "deployments", with_volume(only_on_first_node(deployment("db", 1)), volume, "/data"));
+
+        // The Lease stands for the custom resource that controls the pod which serves the node's volumes.
+        let owner = world.create("coordination.k8s.io", "leases", named("web", json!({})));
+        let uid = world.object(&owner)["metadata"]["uid"].clone();
+        let reference = json!({
+            "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "name": "web", "uid": uid, "controller": true,
+        });
+        let manager = only_on_first_node(deployment("web", 1))["spec"]["template"]["spec"].take();
+        world.create("", "pods", with(pod("web", manager), "metadata.ownerReferences", json!([reference])));
+        world.settle();
+        if has_budget {
+            add_budget(&mut world, 1);
+        }
+
+        assert!(forecast(&mut world).errors.is_empty(), "the operator may lift its budget");
+        assert_eq!(drain_first_node(&mut world).is_some(), has_budget);
+        assert_eq!(placement(&world), if has_budget { "a" } else { "aa" });
+        if has_budget {
+            world.delete(&Key::new("policy", "poddisruptionbudgets", "default", "web"));
+            assert_eq!(drain_first_node(&mut world), None);
+        }
     }
 }
 
