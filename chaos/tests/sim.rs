@@ -146,7 +146,7 @@ fn a_seed_gives_the_same_trace_byte_for_byte() {
 
 #[test]
 fn a_hung_disk_a_rollback_and_a_plan_are_deterministic() {
-    for drill in ["disk-hung", "rollback-election", "restore"] {
+    for drill in ["disk-hung", "rollback-election", "local-data", "restore"] {
         let digest = || assert_passes(LIGHT_DRILL, &["--drill", drill]).digest;
         assert_eq!(digest(), digest(), "{drill}");
     }
