@@ -9,7 +9,9 @@ use anyhow::{Context, Result};
 
 use crate::{Lab, Machine, run, shell_quote};
 
+/// The path of the snapshot on a lab machine.
 const SNAPSHOT: &str = "/root/all.snapshot";
+/// The path of the recovery key on a lab machine.
 const RECOVERY_KEY: &str = "/root/recovery.key";
 
 impl Lab {
