@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use base::disk_latency::SyncMonitor;
 use base::health::Conditions;
+use objects::kinds::SHUTDOWN_MESSAGE;
 use problem::Code;
 use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
 use tokio::sync::watch;
@@ -69,7 +70,7 @@ pub fn verdict(health: &NodeHealth) -> Option<NotReady> {
         return Some(NotReady { reason: RUNTIME_NOT_READY, message: error.to_string() });
     }
     if health.shutting_down {
-        return Some(NotReady { reason: "KubeletNotReady", message: "node is shutting down".to_owned() });
+        return Some(NotReady { reason: "KubeletNotReady", message: SHUTDOWN_MESSAGE.to_owned() });
     }
 
     let error = health.network_error.as_ref()?;

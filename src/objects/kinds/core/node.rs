@@ -28,6 +28,8 @@ pub const PENALTY: &str = "hactl.io/penalty";
 pub const RESTARTING: &str = "hactl.io/restarting";
 /// The reason of a Ready condition that is Unknown to hactl, but still has the status `True` for other clients.
 pub const STATUS_LATE_REASON: &str = "NodeStatusLate";
+/// The message of the Ready condition during a graceful node shutdown. As in Kubernetes, no field shows this state.
+pub const SHUTDOWN_MESSAGE: &str = "node is shutting down";
 const TAINTS_ANNOTATION: &str = "scheduler.alpha.kubernetes.io/taints";
 const AVOID_PODS_ANNOTATION: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
 /// Fields of dynamic kubelet configuration, a feature that Kubernetes has removed.
