@@ -115,7 +115,7 @@ impl PodView {
             node: json::text(pod, "spec.nodeName").to_owned(),
             is_ready: json::condition_status(pod, "Ready") == "True",
             is_deleted: pod["metadata"]["deletionTimestamp"].is_string(),
-            is_marked: json::condition_status(pod, control::replacement::CONDITION) == "True",
+            is_marked: json::condition_status(pod, control::failover::replica::CONDITION) == "True",
             is_updated: pod["metadata"]["annotations"][UPDATED].is_string(),
             end_reason: has_ended.then(|| json::text(pod, "status.reason").to_owned()),
             disruption: disruption.map_or("", |condition| json::text(condition, "reason")).to_owned(),

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::node::health;
-use control::node::taints::OUT_OF_SERVICE;
+use control::failover::health;
+use control::failover::health::taints::OUT_OF_SERVICE;
 use control::object::header::NodeHeader;
 use futures::future::BoxFuture;
 use http::Method;

@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::node::fencing_lease;
+use control::failover::fence::lease;
+use control::failover::replica;
 use control::object::header::{NodeHeader, PodHeader};
 use control::object::{json, record};
-use control::replacement;
 use kubelet::runtime::{RuntimeContainer, label};
 use parking_lot::{Mutex, MutexGuard};
 use state::{ChangeEvent, Key, Record, State};
@@ -175,7 +175,7 @@ impl CheckerState {
         // Without a fault of the machine, "unreachable" is a false verdict and no reason to leave a pod unprotected.
         let is_recovering =
             faults.iter().any(|fault| fault.active > 0 || NodeHeader::new(node).pods_unreachable_since_ms().is_some());
-        (fencing_lease::duration(pod).is_none() && !is_recovering).then(|| TrackedPod {
+        (lease::duration(pod).is_none() && !is_recovering).then(|| TrackedPod {
             key: key.clone(),
             node: pod.header.node.clone(),
             container_ids,
@@ -216,11 +216,11 @@ impl CheckerState {
 
     /// Returns whether the original or the stand-in of a deleted pod is Ready in its place.
     fn is_relieved(&self, key: &Key, pod: &Record) -> bool {
-        let replica = replacement::replica_name(key, pod);
+        let replica = replica::replica_name(key, pod);
         self.state.list("", "pods", Some(key.namespace.as_str())).any(|(other_key, other)| {
             let header = PodHeader::new(other);
             other_key != key
-                && replacement::replica_name(other_key, other) == replica
+                && replica::replica_name(other_key, other) == replica
                 && header.is_active()
                 && header.is_ready()
         })

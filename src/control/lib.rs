@@ -42,8 +42,8 @@ pub mod cloud;
 pub mod cluster_settings;
 pub mod controllers;
 pub mod diagnosis;
-pub mod disruption;
 pub mod eviction;
+pub mod failover;
 #[cfg(test)]
 mod harness;
 pub mod images;
@@ -56,7 +56,6 @@ pub mod network;
 pub mod node;
 pub mod object;
 pub mod registry;
-pub mod replacement;
 pub mod scheduler;
 pub mod storage;
 #[cfg(test)]
@@ -217,9 +216,9 @@ pub struct ReconcileContext {
     /// The indexes that earlier reconciles have built. With `None`, each reconcile builds those that it needs.
     pub index_cache: Option<Arc<index_cache::PodIndexCache>>,
     /// The monotonic timers of the node lifecycle. With `None`, its deadlines follow the wall clock.
-    pub timers: Option<node::timers::TimerStore>,
+    pub timers: Option<timers::monotonic::TimerStore>,
     /// The leader's record of heartbeats. With `None`, only its Node says whether a machine is alive.
-    pub heartbeats: Option<Arc<dyn node::health::HeartbeatAges>>,
+    pub heartbeats: Option<Arc<dyn failover::health::HeartbeatAges>>,
 }
 
 impl ReconcileContext {

@@ -1,4 +1,4 @@
-//! The rule for stopping a pod that nobody has asked to stop. The leader applies it in `control::disruption`, and a
+//! The rule for stopping a pod that nobody has asked to stop. The leader applies it in `control::failover::gate`, and a
 //! node under pressure applies it alone.
 
 use std::fmt;

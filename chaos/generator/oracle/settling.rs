@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use control::node::health::UNSTEADY;
+use control::failover::health::UNSTEADY;
 
 use crate::generator::history::{Event, Sample};
 use crate::generator::{Action, Application, Command, Fault, History, Plan, Step};

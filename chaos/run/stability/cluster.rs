@@ -60,7 +60,7 @@ impl StabilityTestCluster {
                 let mut taints = node.spec.and_then(|spec| spec.taints).unwrap_or_default();
                 taints.retain(|taint| !taint.key.ends_with("-pressure") && taint.key != SPARE_TAINT);
                 // The disruptions follow each other faster than a penalty decays.
-                taints.retain(|taint| taint.key != control::node::health::UNSTEADY);
+                taints.retain(|taint| taint.key != control::failover::health::UNSTEADY);
                 ensure!(taints.is_empty(), "{name} has {taints:?}");
             }
             Ok(())

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
-use control::node::health::{DEGRADED, UNSTEADY};
+use control::failover::health::{DEGRADED, UNSTEADY};
 use control::object::json::text;
 use http::Method;
 use lab::{Backend, Disk, Fault, Lab, Role, Spec, Topology};

@@ -290,7 +290,7 @@ mod tests {
     #[test]
     fn a_marked_pod_gets_one_replacement() {
         let mut lost = Record::clone(&pod("a").expect("a record"));
-        lost.header.fields.insert(control::replacement::CONDITION, "NodeFailure");
+        lost.header.fields.insert(control::failover::replica::CONDITION, "NodeFailure");
         let lost = Some(Arc::new(lost));
         let created = |name: &'static str| ("pods", name, None, pod(name));
         let scaled = || ("replicasets", "s", None, set(1));

@@ -4,7 +4,7 @@
 //! permission does not depend on the object.
 
 use control::diagnosis::{self, Cause, Entry, supersedes};
-use control::node::outage;
+use control::failover::outage;
 use problem::{Code, Problem};
 use state::{Key, State};
 

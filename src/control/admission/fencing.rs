@@ -8,10 +8,9 @@ use serde_json::Value;
 use state::State;
 
 use super::{AdmissionError, AdmissionRequest, default_storage_class};
-use crate::node::fencing_opt_in;
+use crate::failover::fence::{self, Fence, LONGHORN_DRIVER, NoFence, UnfencedVolume, opt_in};
 use crate::object::header::{ClaimHeader, VolumeHeader};
 use crate::object::{json, record};
-use crate::storage::fence::{self, Fence, LONGHORN_DRIVER, NoFence, UnfencedVolume};
 use crate::storage::{self, CLASSES, csi};
 
 /// Maximum number of Nodes whose support for the NFS fence is checked for one request.
@@ -25,7 +24,7 @@ const LONGHORN_TIMEOUT_SECONDS: u64 = 8;
 pub(super) fn at_most_once(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let pod = &mut *request.object;
     let Some(old) = request.old else {
-        fencing_opt_in::apply(pod, state, request.settings);
+        opt_in::apply(pod, state, request.settings);
         return Ok(());
     };
 
@@ -64,8 +63,8 @@ pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<Str
     let opts_in = match meta::annotation(pod, AT_MOST_ONCE) {
         "" => {
             !meta::annotation(pod, FENCING_LEASE_SECONDS).is_empty()
-                || fencing_opt_in::is_requested_by_volumes(state, namespace, pod)
-                || templates.iter().any(|claim| fencing_opt_in::is_requested_by_class(state, storage_class(claim)))
+                || opt_in::is_requested_by_volumes(state, namespace, pod)
+                || templates.iter().any(|claim| opt_in::is_requested_by_class(state, storage_class(claim)))
         }
         value => value == "true",
     };

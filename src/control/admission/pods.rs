@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use state::{Key, Record, State};
 
 use super::{AdmissionError, AdmissionRequest};
-use crate::node::taints::{NOT_READY, UNREACHABLE, added_toleration_seconds};
+use crate::failover::health::taints::{NOT_READY, UNREACHABLE, added_toleration_seconds};
 use crate::object::{pod_edit, quarantine, record};
 
 /// The ServiceAccount that a controller creates in every namespace.

@@ -9,9 +9,9 @@ use serde_json::Value;
 use state::State;
 
 use super::{AdmissionError, AdmissionRequest, settings_retention};
+use crate::failover::health::taints::added_toleration_seconds;
 use crate::network::addresses::{self, Source};
 use crate::network::{ClusterNetworkSettings, node_addresses};
-use crate::node::taints::added_toleration_seconds;
 use crate::object::header::ClaimHeader;
 use crate::{Settings, cluster_settings, storage};
 

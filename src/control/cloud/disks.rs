@@ -27,8 +27,9 @@ use super::model::{CloudDisk, CloudError, CloudErrorKind, DesiredCloudResource};
 use super::spec::NamespaceCloudResourceLimits;
 use super::{ObservedCloudState, has_finalizer, nodes, read_or_warn, warn};
 use crate::controllers::storage::provision;
-use crate::node::taints::is_out_of_service;
-use crate::node::{fencing_lease, placement};
+use crate::failover::fence::lease;
+use crate::failover::health::taints::is_out_of_service;
+use crate::node::placement;
 use crate::object::header::{ClaimHeader, NodeHeader};
 use crate::object::write;
 use crate::storage::{self, CLAIMS, SharingMode, csi};
@@ -331,7 +332,7 @@ impl DiskVolume<'_> {
             Some(node) => nodes::instance_id(node) == self.disk.instance,
             None => self.observed.instance(name).is_some_and(|instance| instance.id == self.disk.instance),
         };
-        self.state.pods_with_claim(claim).any(|(_, pod)| fencing_lease::is_fenced(pod) && is_holder(&pod.header.node))
+        self.state.pods_with_claim(claim).any(|(_, pod)| lease::is_fenced(pod) && is_holder(&pod.header.node))
     }
 
     /// Returns the Node that the disk is attached to, and whether that Node's status is up to date.

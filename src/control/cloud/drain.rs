@@ -20,11 +20,12 @@ use super::node_groups::{self, PoolState, PoolsByName, sum_over_group};
 use super::spec::CloudClusterSpec;
 use super::{COMPONENT, ObservedCloudState, read_or_warn, set_taint};
 use crate::controllers::storage::provision;
+use crate::failover::gate;
 use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{event, query, record, write};
 use crate::scheduler::AutoscalerSchedulingSimulator;
-use crate::{ReconcileContext, WriteBatch, disruption, eviction, storage, timers};
+use crate::{ReconcileContext, WriteBatch, eviction, storage, timers};
 
 /// The Cluster Autoscaler's scale-down taint. This and the next two keys are reused because Helm charts know them.
 const TAINT: &str = "ToBeDeletedByClusterAutoscaler";
@@ -347,7 +348,7 @@ impl ScaleDownPlanner<'_> {
         let mut writes = Vec::new();
         let mut budget = MAX_IDLE_CANDIDATES;
         let mut evicts = false;
-        let gate = disruption::check_optimization(self.state, cx.now_ms());
+        let gate = gate::check_optimization(self.state, cx.now_ms());
         for (node, group, percent) in nodes {
             let spare = spare.entry(node.group()).or_default();
             let may_go = *spare > 0

@@ -15,8 +15,9 @@ use super::journal::{self, CloudResourcePhase};
 use super::model::{CloudInstance, DesiredCloudResource, MachineTypeInfo, PodCidrRoute};
 use super::spec::{CloudClusterSpec, NodeGroupSpec};
 use super::{COMPONENT, ObservedCloudState, digest, read_or_warn, set_taint, taints, warn};
-use crate::node::pod_deletion::delete_orphaned_pod;
-use crate::node::{fencing_lease, placement};
+use crate::failover::fence::lease;
+use crate::failover::replica::pod_deletion::delete_orphaned_pod;
+use crate::node::placement;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::NodeHeader;
 use crate::object::{event, write};
@@ -75,7 +76,7 @@ fn delete(state: &State, key: &Key, current: &Record, cx: &mut ReconcileContext)
         .and_then(|node| event::record_normal_event(state, &node, (COMPONENT, "DeletingNode"), &message, cx));
     let pods = state
         .on_node(&key.name)
-        .filter_map(|key| Some((key, state.get(key).filter(|pod| fencing_lease::duration(pod).is_some())?)));
+        .filter_map(|key| Some((key, state.get(key).filter(|pod| lease::duration(pod).is_some())?)));
     pods.map(|(key, pod)| delete_orphaned_pod(key, pod, cx))
         .chain([event])
         .fold(write::remove(key, current), WriteBatch::and)
@@ -105,7 +106,7 @@ fn initialize(
     if cx.settings.network.mode == "cloud" {
         let none = StatusConditionFields { kind: NO_NETWORK, status: "True", reason: "NoRouteCreated", message: "" };
         set_condition(node, &none, cx);
-        crate::node::taints::sync_taints(node, cx);
+        crate::failover::health::taints::sync_taints(node, cx);
     }
     set_taint(node, UNINITIALIZED, false);
     Some(())

@@ -419,7 +419,8 @@ fn a_disk_waits_for_a_terminating_pod_until_its_node_is_out_of_service() {
         (cluster.disk().unwrap().instance, &cluster.world.object(&next)["spec"]["nodeName"]),
         (home.clone(), &Value::Null)
     );
-    let taint = json!({"key": crate::node::taints::OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"});
+    let taint =
+        json!({"key": crate::failover::health::taints::OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"});
     cluster.world.edit(&Key::node(&home), |node| json::list(node, "spec.taints").push(taint));
     cluster.run_rounds(1);
     assert!(cluster.disk().is_some_and(|disk| disk.force && disk.instance != home));

@@ -8,8 +8,8 @@ use objects::quantity;
 use state::{Key, Record, State};
 
 use super::Cluster;
+use crate::failover::health::taints::{NOT_READY, OUT_OF_SERVICE, UNREACHABLE};
 use crate::node::placement;
-use crate::node::taints::{NOT_READY, OUT_OF_SERVICE, UNREACHABLE};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::record;
 

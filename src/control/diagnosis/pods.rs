@@ -10,10 +10,12 @@ use super::{
     Cause, Cluster, Evidence, LogSource, claim_cause, deletion_cause, kinds, nodes, unreadable, volumes, workloads,
     worst,
 };
-use crate::node::{fencing_lease, outage, outlook, problems};
+use crate::failover::fence::lease;
+use crate::failover::outage::{self, outlook};
+use crate::failover::replica;
+use crate::node::problems;
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
 use crate::object::{conditions, record};
-use crate::replacement;
 
 /// A container that has run this long is not in a crash loop. The kubelet resets its back-off after the same time.
 const STABLE_RUN_MS: i64 = 600_000;
@@ -100,7 +102,7 @@ impl Inspection<'_> {
             return Some(self.failure().at_most(Warning));
         }
 
-        if fencing_lease::is_fenced(self.stored)
+        if lease::is_fenced(self.stored)
             && let Some(cause) = volumes::cause(self.cluster, self.key, self.stored)
             && cause.problem.severity != Notice
         {
@@ -122,7 +124,7 @@ impl Inspection<'_> {
                 Some(outlook) => format!("Its node {name} is not Ready. {outlook}"),
             };
             let mut cause = Cause::new(Code::NodeFailure, message, remedy);
-            let stand_in = replacement::stand_in_of(self.cluster.state, self.key, self.stored);
+            let stand_in = replica::stand_in_of(self.cluster.state, self.key, self.stored);
             if stand_in.is_some_and(|(_, stand_in)| PodHeader::new(stand_in).is_ready()) {
                 cause = cause.at_most(Warning);
             }

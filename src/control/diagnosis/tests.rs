@@ -722,7 +722,7 @@ fn a_dead_node_is_named_only_by_the_pods_that_it_could_run() {
 #[test]
 fn a_ready_node_that_is_out_of_service_explains_a_pending_pod() {
     let mut world = World::with_nodes(2);
-    let taints = json!([{"key": crate::node::taints::OUT_OF_SERVICE, "effect": "NoExecute"}]);
+    let taints = json!([{"key": crate::failover::health::taints::OUT_OF_SERVICE, "effect": "NoExecute"}]);
     world.change(&Key::node("node-1"), "spec.taints", taints);
     let waiting = world.create("", "pods", pod("db", json!({"nodeSelector": {"kubernetes.io/hostname": "node-1"}})));
     world.settle();

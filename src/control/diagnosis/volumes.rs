@@ -9,7 +9,7 @@ use problem::Severity::Notice;
 use state::{Key, Record};
 
 use super::{CONTROLLER_GRACE_MS, Cause, Cluster, kinds, worst};
-use crate::node::taints::OUT_OF_SERVICE;
+use crate::failover::health::taints::OUT_OF_SERVICE;
 use crate::object::header::{AttachmentHeader, NodeHeader};
 use crate::object::{json, record};
 use crate::storage;

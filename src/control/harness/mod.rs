@@ -19,9 +19,9 @@ use crate::admission::{
     WriteUnderAdmission,
 };
 use crate::controllers::ALL;
+use crate::failover::health;
+use crate::failover::health::evidence::Evidence;
 use crate::index_cache::PodIndexCache;
-use crate::node::health;
-use crate::node::health::evidence::Evidence;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{json as read, record, write};
@@ -59,7 +59,7 @@ pub struct ControllerTestHarness {
     pub visits: BTreeMap<&'static str, u64>,
     queue: BTreeSet<(usize, Key)>,
     timers: BTreeMap<(usize, Key), Timestamp>,
-    eviction_timers: crate::node::timers::TimerStore,
+    eviction_timers: crate::timers::monotonic::TimerStore,
     /// By how much the wall clock has been stepped in total, in milliseconds.
     clock_steps_ms: i64,
     /// Nodes whose kubelet is dead.

@@ -32,7 +32,7 @@ pub fn reported(name: &str, node: &Value) -> Vec<Problem> {
 
 /// Adds the pod's name to a report that one of the node's addresses fills the connection table. The proxy, which finds
 /// the address, does not know all pods.
-pub(super) fn name_client(state: &State, node: &str, problem: &mut Problem) {
+pub(crate) fn name_client(state: &State, node: &str, problem: &mut Problem) {
     let Some((_, address)) = problem.message.rsplit_once(CLIENT_PREFIX) else { return };
     let has_address = |pod: PodHeader<'_>| {
         !pod.is_finished() && !pod.uses_host_network() && pod.addresses().any(|own| own == address)

@@ -18,11 +18,11 @@ use super::topology::{CountSelector, DomainCounts};
 use super::volumes::VolumeNodeConflict::{
     InUse, NoCapacity, NoVolume, NodeAffinityMismatch, StaleMount, TooManyDisks, ZoneMismatch,
 };
-use crate::node::taints::{NOT_READY, UNREACHABLE};
-use crate::node::{outage, placement};
+use crate::failover::health::taints::{NOT_READY, UNREACHABLE};
+use crate::failover::{outage, replica};
+use crate::node::placement;
 use crate::object::header::PodHeader;
 use crate::object::record;
-use crate::replacement;
 use crate::storage::SharingMode;
 
 /// The response of the `pods/why` subresource, which explains why a pod is or is not scheduled.
@@ -88,7 +88,7 @@ pub fn explain(state: &State, key: &Key, current: &Record) -> SchedulingExplanat
         Some(outage) => outage,
         None => summary,
     };
-    let summary = match replacement::explain(state, key, current) {
+    let summary = match replica::explain(state, key, current) {
         Some(role) => format!("{summary}\n{role}"),
         None => summary,
     };

@@ -10,8 +10,8 @@ use super::node::{NodeInfo, NodeSchedulingProperties, PodResourceRequests, Reque
 use super::pod::PodBeingScheduled;
 use super::topology::DomainCounts;
 use super::volumes;
+use crate::failover::health::taints::{NOT_READY, UNSCHEDULABLE};
 use crate::node::placement;
-use crate::node::taints::{NOT_READY, UNSCHEDULABLE};
 
 /// The reason why a filter rejects a node for a pod. It is formatted as text only when needed.
 pub enum SchedulerFilterFailure<'a> {

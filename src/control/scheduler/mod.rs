@@ -36,13 +36,14 @@ use std::sync::Arc;
 use serde_json::Value;
 use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
 
-use crate::node::{fencing_opt_in, placement};
+use crate::failover::fence::opt_in;
+use crate::node::placement;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::PodHeader;
 use crate::object::{pod_edit, quarantine, query, record, write};
-use crate::storage::csi;
-use crate::{ReconcileContext, WriteBatch, budget, eviction, storage};
+use crate::storage::{self, csi};
+use crate::{ReconcileContext, WriteBatch, budget, eviction};
 use cache::{EquallyPreferredNodes, SchedulerCache};
 pub use deschedule::{drain, rebalance};
 use explain::UnschedulableSummary;
@@ -159,7 +160,7 @@ impl SchedulerPanicTracker {
 
 /// Returns whether a pod must preempt nothing, because the pod for which it stands in may stay.
 fn is_stand_in(state: &State, pod: &PodBeingScheduled<'_>, current: &Record) -> bool {
-    crate::replacement::original_of(state, &pod.info.namespace, current).is_some()
+    crate::failover::replica::original_of(state, &pod.info.namespace, current).is_some()
         && !state::mutants::is_chosen("stand-in-preempts")
 }
 
@@ -648,7 +649,7 @@ impl Scheduler {
                 let node = &self.cache.nodes[*node].name;
                 pod_edit::set_node_name(object, node);
                 pod_edit::copy_topology_labels(object, node, state);
-                fencing_opt_in::apply(object, state, &cx.settings);
+                opt_in::apply(object, state, &cx.settings);
                 pod_edit::set_nominated_node(object, PodHeader::new(current).nominated_node().filter(|at| at == node));
                 (
                     SchedulingDecision::Bind(node.clone()),

@@ -15,10 +15,10 @@ use serde_json::Value;
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 use state::{Key, Record, StringMap};
 
+use crate::failover::replica::Reason;
 use crate::images::image_id;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, query, record};
-use crate::replacement::Reason;
 
 /// Pod capacity of a node that reports none.
 const DEFAULT_MAX_PODS: i64 = 110;

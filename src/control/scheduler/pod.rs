@@ -155,7 +155,7 @@ pub fn equivalence_class(pod: &PodInfo, object: &Value) -> String {
     let constraints = to_json(&placement::SCHEDULING_FIELDS.map(|field| &object["spec"][field]));
     let namespace = &pod.namespace;
     // Whether a stand-in may preempt depends on its original.
-    let original = &object["metadata"]["annotations"][crate::replacement::STAND_IN_FOR];
+    let original = &object["metadata"]["annotations"][crate::failover::replica::STAND_IN_FOR];
     cache_key(namespace, &format!("{namespace} {labels:?} {:?} {constraints} {original}", pod.request))
 }
 

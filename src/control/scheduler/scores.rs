@@ -10,9 +10,9 @@ use super::images::has_replica;
 use super::node::NodeInfo;
 use super::pod::PodBeingScheduled;
 use super::topology::CountSelector;
-use crate::node::health::{DEGRADED, UNSTEADY};
+use crate::failover::health::taints::{NOT_READY, UNREACHABLE};
+use crate::failover::health::{DEGRADED, UNSTEADY};
 use crate::node::placement;
-use crate::node::taints::{NOT_READY, UNREACHABLE};
 use crate::object::header::PodHeader;
 
 /// The range of image bytes on a node over which the image locality score rises from 0 to 100, as in Kubernetes.

@@ -48,7 +48,7 @@ fn a_last_choice_is_used_only_if_no_other_node_fits() {
     let on_a = json!({"matchExpressions": [{"key": HOST, "operator": "In", "values": ["a"]}]});
     let preferred = json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": on_a}]});
     let spec = json!({"tolerations": [{"operator": "Exists"}], "affinity": {"nodeAffinity": preferred}});
-    for key in [crate::node::health::UNSTEADY, crate::node::health::DEGRADED] {
+    for key in [crate::failover::health::UNSTEADY, crate::failover::health::DEGRADED] {
         let marked = |name: &str| with(node(name), "spec.taints", json!([{"key": key, "effect": "PreferNoSchedule"}]));
         let full = with(node("b"), "status.allocatable.pods", "0".into());
         for (other, expected) in [(node("b"), "b"), (full, "a"), (marked("b"), "a")] {

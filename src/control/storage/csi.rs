@@ -11,7 +11,7 @@ use objects::typed::{DecodeError, items, text};
 use serde_json::Value;
 use state::{Key, Record, State};
 
-use crate::node::fencing_lease;
+use crate::failover::fence::lease;
 use crate::object::header::{CsiDriverHeader, PodHeader, VolumeHeader};
 use crate::object::{json, record};
 
@@ -122,7 +122,7 @@ fn volumes_of_pods(state: &State, node: &str, is_selected: fn(&Record) -> bool) 
 
 /// Returns whether a pod keeps its volumes attached, which it does until it has finished or is fenced.
 pub(crate) fn holds_volumes(pod: &Record) -> bool {
-    !PodHeader::new(pod).is_finished() && !fencing_lease::is_fenced(pod)
+    !PodHeader::new(pod).is_finished() && !lease::is_fenced(pod)
 }
 
 /// Returns the PersistentVolumes that the pods of a node keep attached.
@@ -132,7 +132,7 @@ pub(crate) fn volumes_on_node(state: &State, node: &str) -> BTreeSet<Key> {
 
 /// Returns the PersistentVolumes of the fenced pods of a node.
 pub(crate) fn fenced_volumes(state: &State, node: &str) -> BTreeSet<Key> {
-    volumes_of_pods(state, node, fencing_lease::is_fenced)
+    volumes_of_pods(state, node, lease::is_fenced)
 }
 
 /// Returns the `status.volumesInUse` of a parsed Node.

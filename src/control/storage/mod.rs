@@ -4,7 +4,6 @@
 //! The PersistentVolume controller decides when to bind, and the kubelet mounts volumes.
 
 pub mod csi;
-pub(crate) mod fence;
 
 use std::sync::Arc;
 

@@ -27,11 +27,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use state::{Key, Record, State};
 
+use crate::Services;
 use crate::controllers::node::eviction_limiter::RATE_WINDOW_MS;
+use crate::failover::replica;
 use crate::node::placement::ZONE;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::query;
-use crate::{Services, replacement};
 use outcomes::OutcomeClassifier;
 pub use report::{
     ImagePull, LostClaim, PodOutcome, PodPrediction, QuorumPrediction, RegistryOutcome, ServicePrediction,
@@ -128,7 +129,7 @@ fn add_returned<'a>(
 ) {
     for key in failed.iter().copied().flat_map(|node| state.on_node(node)) {
         let Some(record) = state.get(key).filter(|pod| !PodHeader::new(pod).is_lost()) else { continue };
-        let Some((stand_in_key, stand_in)) = replacement::stand_in_of(state, key, record) else { continue };
+        let Some((stand_in_key, stand_in)) = replica::stand_in_of(state, key, record) else { continue };
         let node = &stand_in.header.node;
         let replacement = match affected.iter().find(|pod| pod.key == stand_in_key) {
             Some(pod) => pod.replacement.clone(),

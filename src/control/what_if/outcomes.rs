@@ -11,14 +11,16 @@ use state::{Key, Record, State};
 
 use super::simulation::HORIZON_MS;
 use super::{AffectedPod, PodOutcome, PodPrediction, ReplacementProgress};
-use crate::node::taints::{self, UNREACHABLE};
-use crate::node::{fencing_lease, outage, placement};
+use crate::failover::fence::{self, lease};
+use crate::failover::health::taints::{self, UNREACHABLE};
+use crate::failover::outage;
+use crate::failover::replica::{self, can_overlap};
+use crate::node::placement;
 use crate::object::header::{AttachmentHeader, NodeHeader, PodHeader};
 use crate::object::{json, query, record};
-use crate::replacement::can_overlap;
+use crate::scheduler;
+use crate::storage;
 use crate::storage::csi::{self, CsiVolume};
-use crate::storage::fence;
-use crate::{replacement, scheduler, storage};
 
 /// An outcome with its reason.
 type Verdict = (PodOutcome, &'static str);
@@ -168,7 +170,7 @@ impl<'a> OutcomeClassifier<'a> {
         {
             reason = format!("{reason} Its {volume}.");
         } else if (after.is_some() || verdict == Some(EVICTIONS_HALTED))
-            && let Err(cause) = replacement::check_overlap(state, pod.key, pod.record)
+            && let Err(cause) = replica::check_overlap(state, pod.key, pod.record)
         {
             reason = format!("{reason} {}.", cause.explain());
         }
@@ -220,7 +222,7 @@ impl<'a> OutcomeClassifier<'a> {
         } else if names_failed_node {
             (DoesNotFit, ON_FAILED_NODE)
         } else if header.is_at_most_once()
-            && (fencing_lease::duration(pod).is_none() || fence::check_pod(state, key, pod).is_err())
+            && (lease::duration(pod).is_none() || fence::check_pod(state, key, pod).is_err())
         {
             UNFENCED
         } else if header.is_at_most_once() && fence::is_detach_blocked(state, key, pod) {
@@ -262,7 +264,7 @@ impl<'a> OutcomeClassifier<'a> {
     /// Returns whether a volume of the pod can be attached to one node only, and is attached to a failed one.
     /// The volumes of a pod with a fencing lease are detached when that has expired.
     fn stays_attached(&self, key: &Key, pod: &Record) -> bool {
-        if fencing_lease::duration(pod).is_some() {
+        if lease::duration(pod).is_some() {
             return false;
         }
         inherited_volumes(self.state, key, pod).into_iter().any(|(key, volume)| {

@@ -19,14 +19,14 @@ use crate::controllers::batch::job;
 use crate::controllers::core::resource_quota;
 use crate::controllers::node::{eviction_limiter, node_lifecycle};
 use crate::controllers::storage::{ephemeral, persistent_volume};
-use crate::node::fencing_lease::{self, LeaseExpiryTracker};
-use crate::node::health::{self, NodeLivenessObservations};
-use crate::node::{pod_deletion, taints};
+use crate::failover::fence;
+use crate::failover::fence::lease::{self, LeaseExpiryTracker};
+use crate::failover::health::{self, NodeLivenessObservations, taints};
+use crate::failover::replica::pod_deletion;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{LeaseHeader, NodeHeader, PodHeader};
 use crate::object::{json, query, record, write};
 use crate::scheduler::{Scheduler, SchedulingDecision};
-use crate::storage::fence;
 use crate::{Controller, ReconcileContext, SeedGenerator, Services, WriteBatch, budget};
 
 /// The simulated time after the failure, in milliseconds.
@@ -164,7 +164,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
     pub fn run(&mut self, has_remote_master: bool) {
         let mut doubt_ends_ms = self.fail_nodes(has_remote_master);
         let fenced = self.affected.iter().filter(|pod| {
-            pod.replacement != ReplacementProgress::NotSimulated && fencing_lease::duration(pod.record).is_some()
+            pod.replacement != ReplacementProgress::NotSimulated && lease::duration(pod.record).is_some()
         });
         let fenced = Vec::from_iter(fenced.map(|pod| pod.key));
         let mut tracker = LeaseExpiryTracker::default();
@@ -186,9 +186,8 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
                 self.settle();
             }
             let mut pods = fenced.iter().filter_map(|key| self.state.get(key));
-            let awaits_lease = pods.any(|pod| {
-                pod.header.deletion_ms != 0 && fencing_lease::duration(pod).is_some() && !fencing_lease::is_fenced(pod)
-            });
+            let awaits_lease =
+                pods.any(|pod| pod.header.deletion_ms != 0 && lease::duration(pod).is_some() && !lease::is_fenced(pod));
             let next_ms = self
                 .timers
                 .values()
@@ -377,10 +376,10 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
 
     /// Removes a fenced pod as if its storage system had detached its volumes at once, unless another pod keeps one.
     fn detach_volumes(&mut self, key: &Key, cx: &ReconcileContext) {
-        let Some(pod) = self.state.get(key).filter(|pod| fencing_lease::awaits_removal(pod)) else { return };
+        let Some(pod) = self.state.get(key).filter(|pod| lease::awaits_removal(pod)) else { return };
         self.work += BASE_WORK;
         if !fence::is_detach_blocked(&self.state, key, pod)
-            && let Some(removal) = fencing_lease::remove(key, pod, cx)
+            && let Some(removal) = lease::remove(key, pod, cx)
         {
             self.write(removal, cx, false);
         }

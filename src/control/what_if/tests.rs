@@ -11,11 +11,11 @@ use state::Key;
 use super::PodOutcome::{DoesNotFit, Lost, Moves, NoQuorum, NodeBound, PinnedByVolume, Preempted, WaitsForNode};
 use super::{FailureTarget, MasterPlacement, UnknownTargetError, WhatIfReport, simulate};
 use crate::controllers::network::endpointslice::{GROUP, SERVICE_NAME};
+use crate::failover::fence::lease::LeaseExpiryTracker;
+use crate::failover::health::taints::UNREACHABLE;
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
 use crate::network::{self, gateway};
-use crate::node::fencing_lease::LeaseExpiryTracker;
 use crate::node::placement::ZONE;
-use crate::node::taints::UNREACHABLE;
 use crate::object::json;
 use crate::storage::{CLAIMS, HOSTNAME, VOLUMES, volume_of};
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use base::health::{Pending, Progress, Registry, Stall};
 use base::task::Supervisor;
 use consensus::{DISK_STALL_LIMIT, RaftMemberHandle};
-use control::node::health::{Health, Verdict as NodeVerdict};
+use control::failover::health::{Health, Verdict as NodeVerdict};
 use problem::{Code, Problem};
 use state::{Key, State};
 

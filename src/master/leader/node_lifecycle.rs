@@ -1,11 +1,11 @@
 //! The leader's node lifecycle loop: at least once a second, it checks node heartbeats and the fencing leases of pods.
 //!
-//! It collects the observations for `control::node::health`, which decides, and writes the result.
+//! It collects the observations for `control::failover::health`, which decides, and writes the result.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::node::health::{self, Model, NodeChange, NodeLivenessObservations, Now, Observations};
+use control::failover::health::{self, Model, NodeChange, NodeLivenessObservations, Now, Observations};
 use control::node::node_lease;
 use control::{ReconcileContext, Services, WriteBatch};
 use jiff::Timestamp;
@@ -144,7 +144,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
     let mut checked = Instant::now();
     let mut ticker = tokio::time::interval(MAX_MONITOR_PERIOD);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut fence = control::node::fencing_lease::LeaseExpiryTracker::default();
+    let mut fence = control::failover::fence::lease::LeaseExpiryTracker::default();
     let started = Instant::now();
     // Results from before a lapse of the leader's lease are too old to act on.
     leader.heartbeats.reachability().clear();
@@ -180,7 +180,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
             match catch_panic("leader", "fencing", || fence.reconcile(&state, started.elapsed(), &mut context)) {
                 Some(fenced) => writes.extend(fenced),
                 // A new fencing state waits for every lease to expire again, which is safe.
-                None => fence = control::node::fencing_lease::LeaseExpiryTracker::default(),
+                None => fence = control::failover::fence::lease::LeaseExpiryTracker::default(),
             }
             writes
         });
@@ -380,7 +380,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_reply_to_a_ping_is_no_evidence_that_pods_serve() {
-        use control::node::health::evidence::Evidence::{Frozen, Missing, Serving};
+        use control::failover::health::evidence::Evidence::{Frozen, Missing, Serving};
 
         for (serving, expected) in [(None, Missing), (Some(true), Serving), (Some(false), Frozen)] {
             let state = cluster(2);

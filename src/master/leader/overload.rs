@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::node::health::MIN_LATE_NODES;
+use control::failover::health::MIN_LATE_NODES;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -97,7 +97,7 @@ impl OverloadMonitor {
     }
 
     /// Ends a period of measurement and returns its delay. `late_nodes` is the number of this master's nodes whose last
-    /// heartbeat is older than [`control::node::health::LATE_AFTER`].
+    /// heartbeat is older than [`control::failover::health::LATE_AFTER`].
     pub fn finish_period(&self, late_nodes: usize) -> Duration {
         let mut state = self.state();
         let round_trips = std::mem::take(&mut state.round_trips);

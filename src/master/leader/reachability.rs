@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::node::health::evidence::{Protocol, RemoteProbe};
-use control::node::health::{MAX_PATH_FAULTS, MAX_PATH_REPORTS, PathFault, PathReport, ProbeOrder, ProbeResult};
+use control::failover::health::evidence::{Protocol, RemoteProbe};
+use control::failover::health::{MAX_PATH_FAULTS, MAX_PATH_REPORTS, PathFault, PathReport, ProbeOrder, ProbeResult};
 use parking_lot::Mutex;
 use rpc::pb;
 use rpc::pb::path_fault::Kind;

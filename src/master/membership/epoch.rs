@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use consensus::recovery;
-use control::node::fencing_lease;
+use control::failover::fence::lease;
 use futures::future::BoxFuture;
 use rpc::pki::{
     ApiServerSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, DataEncryptionKeys, NodeSubject,
@@ -371,13 +371,13 @@ pub fn probe_other_members<'a>(
 
 const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Returns the commands that record a restart on every Node with a fenced pod; see [`fencing_lease::assume_extended`].
+/// Returns the commands that record a restart on every Node with a fenced pod; see [`lease::assume_extended`].
 fn assume_leases_extended(state: &State, now: jiff::Timestamp) -> Result<Vec<Command>, Error> {
     let failed =
         |cause: &dyn std::fmt::Display| Error::Invalid(format!("failed to extend the fencing leases: {cause}"));
     let settings = control::Services::default().without_dynamic_admission();
     let cx = control::ReconcileContext::new(state, now, 0, settings.into());
-    let intents = fencing_lease::assume_extended(state, &cx).map_err(|cause| failed(&cause))?;
+    let intents = lease::assume_extended(state, &cx).map_err(|cause| failed(&cause))?;
     let admit = |intent| {
         let command = control::admission::admit_now(intent, state, &cx).map_err(|cause| failed(&cause))?;
         Ok(Command { time_ms: cx.now_ms(), system: true, ..command })

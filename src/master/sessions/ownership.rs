@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use control::node::health;
+use control::failover::health;
 use control::object::header::{NodeHeader, PodHeader};
 use control::object::{event, json, quarantine, record, write};
 use parking_lot::{Mutex, MutexGuard};
@@ -186,7 +186,7 @@ fn takeover_delay(state: &State, name: &str, node: &Record) -> Duration {
     let pods = || state.on_node(name).filter_map(|key| state.get(key));
     let extension = NodeHeader::new(node).restarting_instance().map_or(Duration::ZERO, |_| health::RESTART_GRACE);
     let lease =
-        pods().filter_map(|pod| control::node::fencing_lease::duration(pod)).max().map(|lease| lease + extension);
+        pods().filter_map(|pod| control::failover::fence::lease::duration(pod)).max().map(|lease| lease + extension);
     let lease = lease.map_or(Duration::ZERO, |lease| lease + lease / 100 + LEASE_MARGIN);
     let may_run = NodeHeader::new(node).pods_unreachable_since_ms().is_none()
         && pods().any(|pod| !PodHeader::new(pod).is_finished());

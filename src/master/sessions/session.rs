@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base::task;
 use bytes::Bytes;
-use control::node::health;
+use control::failover::health;
 use control::object::header::NodeHeader;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
@@ -215,7 +215,7 @@ impl Session {
             return None;
         }
 
-        let leases = Vec::from_iter(control::node::fencing_lease::leases_for_node(&state, &self.name));
+        let leases = Vec::from_iter(control::failover::fence::lease::leases_for_node(&state, &self.name));
         let is_extended = heartbeat.restarting
             && NodeHeader::new(state.get(&Key::node(&self.name))?).restarting_instance()
                 == Some(self.instance.as_str());

@@ -247,7 +247,7 @@ impl Reporter {
         let settings = self.sessions.settings();
         let check = task::blocking(move || {
             let nodes = node_summaries(&state);
-            let mut problems = control::node::outage::problems(&state);
+            let mut problems = control::failover::outage::problems(&state);
             problems.extend(nodes.iter().filter_map(|node| nodes::certificate_problem(node, now)));
             problems.extend(address_problems::describe(&state, changed_at.map(|at| (api_address.as_str(), at))));
             problems.extend(addresses::notices(addresses::in_use(&state), &settings.network));
@@ -265,7 +265,7 @@ impl Reporter {
 /// [`Reporter`]. `now_ms` is Unix time. Pure; its cost grows with the cluster.
 pub fn describe_objects(state: &state::State, now_ms: i64) -> String {
     let applications = control::diagnosis::diagnose(state, &Default::default(), now_ms);
-    let problems = control::node::outage::problems(state);
+    let problems = control::failover::outage::problems(state);
     summary::describe_health(&conclude(Default::default(), problems, Vec::new(), &applications))
 }
 

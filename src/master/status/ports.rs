@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use control::node::health::Degradation;
+use control::failover::health::Degradation;
 use futures::future::join_all;
 use problem::{Code, Problem, Severity, Subject};
 use rpc::pb;

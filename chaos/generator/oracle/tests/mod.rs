@@ -4,7 +4,7 @@ mod planned;
 
 use std::time::Duration;
 
-use control::node::health::UNSTEADY;
+use control::failover::health::UNSTEADY;
 
 use super::*;
 use crate::generator::history::{Event, Span};

@@ -141,7 +141,7 @@ fn apply_binding(
         meta::set(&mut pod, &["metadata", "labels", &key], value.into());
     }
     pod_edit::copy_topology_labels(&mut pod, meta::text(binding, &["target", "name"]), state);
-    control::node::fencing_opt_in::apply(&mut pod, state, &cx.settings);
+    control::failover::fence::opt_in::apply(&mut pod, state, &cx.settings);
     let mut conditions = meta::list(&pod, &["status", "conditions"]).to_vec();
     conditions.retain(|condition| condition["type"] != "PodScheduled");
     conditions.push(json!({"type": "PodScheduled", "status": "True", "lastTransitionTime": cx.time()}));

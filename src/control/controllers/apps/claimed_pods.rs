@@ -7,7 +7,7 @@ use objects::selector::LabelSelector;
 use state::{Key, Record, State};
 
 use super::workload::{KeyedRecord, PODS};
-use crate::disruption::back_off;
+use crate::failover::gate::back_off;
 use crate::index_cache::IndexChange;
 use crate::object::header::PodHeader;
 use crate::object::query;

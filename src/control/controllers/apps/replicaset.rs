@@ -1,7 +1,7 @@
 //! The ReplicaSet and ReplicationController controllers, which create and delete pods to match `spec.replicas` and
 //! count them in the status. Counterpart of `pkg/controller/replicaset`.
 //!
-//! **Invariant:** a pod counts until it has finished, is terminating or is marked for [`crate::replacement`],
+//! **Invariant:** a pod counts until it has finished, is terminating or is marked for [`crate::failover::replica`],
 //! and only then is it replaced. A key is reconciled again only after its last plan is applied, so no pod is created
 //! twice. An at-most-once pod is not replaced until it has stopped. A replica has at most one unmarked stand-in.
 
@@ -21,10 +21,10 @@ use super::workload::{self, CreateError, PODS, WorkloadReconciler};
 use crate::admission::{AdmissionError, WriteAdmissionError};
 use crate::budget::MAX_PLAN_COMMANDS;
 use crate::controllers::keys_of;
+use crate::failover::replica::STAND_IN_FOR;
 use crate::object::conditions::{self, Condition as _, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::query;
-use crate::replacement::STAND_IN_FOR;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// API group and resource name of ReplicaSets.

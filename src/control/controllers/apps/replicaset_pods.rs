@@ -11,11 +11,11 @@ use state::{Key, Record, Revision, State};
 use super::claimed_pods::{ClaimedPods, PodClaimRule};
 use super::stand_ins::Replica;
 use super::workload::{KeyedRecord, PODS};
+use crate::failover::fence::lease;
+use crate::failover::replica::{self, Reason};
 use crate::index_cache::{IndexChange, PodIndex};
-use crate::node::fencing_lease;
 use crate::object::header::{PodHeader, PodPhase};
 use crate::object::query;
-use crate::replacement::{self, Reason};
 use crate::timers;
 
 /// The numbers of a ReplicaSet's pods in each state.
@@ -126,10 +126,10 @@ impl PodIndex for ReplicaSetPodIndex {
         let counts = &mut self.counts;
         if !header.is_active() {
             change.count_if(&mut counts.terminating, !header.is_finished());
-            change.count_if(&mut counts.stopping, fencing_lease::is_exclusive(pod));
+            change.count_if(&mut counts.stopping, lease::is_exclusive(pod));
             return true;
         }
-        let entry = || (replacement::replica_name(key, pod).to_owned(), pod.created, key.clone());
+        let entry = || (replica::replica_name(key, pod).to_owned(), pod.created, key.clone());
         if let Some(reason) = header.replacement_reason() {
             match reason {
                 Reason::NodeFailure | Reason::NodeReturned => change.update_set(&mut self.originals, entry()),
@@ -292,7 +292,7 @@ impl PodIndex for ExclusivePodCounts {
     fn apply(&mut self, selector: &LabelSelector, _: &Key, pod: &Arc<Record>, change: IndexChange) -> bool {
         let is_selected = query::is_selected(selector, pod);
         if is_selected
-            && fencing_lease::is_exclusive(pod)
+            && lease::is_exclusive(pod)
             && let Some(uid) = query::controller_of(pod)
         {
             change.count_in(&mut self.by_controller, uid.to_owned());

@@ -22,12 +22,13 @@ use state::{Key, Record, State};
 
 use super::kinds::PodTemplateWorkload;
 use super::workload::{KeyedRecord, WorkloadReconciler};
+use crate::failover::gate;
+use crate::failover::health::{Health, Verdict, confirm_alive};
+use crate::failover::replica::{self, STAND_IN_FOR, WARM_UP_TIME};
 use crate::network::backends;
-use crate::node::health::{Health, Verdict, confirm_alive};
 use crate::object::header::PodHeader;
 use crate::object::{conditions, json, record, write};
-use crate::replacement::{self, STAND_IN_FOR, WARM_UP_TIME};
-use crate::{WriteBatch, disruption, eviction, storage};
+use crate::{WriteBatch, eviction, storage};
 
 /// Time for which a pod must be Ready after its node's return. At first, its status may date from before a reboot.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
@@ -38,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The pods that exist for one replica after a node failure.
 pub struct Replica<'a> {
-    /// The name that these pods share. See [`replacement::replica_name`].
+    /// The name that these pods share. See [`replica::replica_name`].
     pub name: &'a str,
     /// The marked pods, oldest first. There are several if the node of a stand-in has failed too.
     pub originals: Vec<KeyedRecord<'a>>,
@@ -123,7 +124,7 @@ pub fn restore(
     charge: Option<WriteBatch>,
 ) {
     let (key, original) = replica.originals[at];
-    let Some(mut batch) = replacement::unmark(key, original, set.cx) else { return };
+    let Some(mut batch) = replica::unmark(key, original, set.cx) else { return };
     for (key, pod) in replica.originals[at + 1..].iter().chain(&replica.stand_in) {
         batch = batch.and(write::delete(key, pod, set.cx));
     }
@@ -162,7 +163,7 @@ fn choose_survivor(
         return None;
     }
 
-    let mark = conditions::find(&pod.status.as_ref()?.conditions, replacement::CONDITION)?;
+    let mark = conditions::find(&pod.status.as_ref()?.conditions, replica::CONDITION)?;
     let returned_ms = typed::time_ms(&mark.last_transition_time).unwrap_or(original.header.creation_ms);
     if has_passed(set, returned_ms, MAX_OVERLAP) {
         let is_superseded = is_disposable && !header.is_ready() && can_succeed(set, original, stand_in, has_service);
@@ -200,7 +201,7 @@ fn can_succeed(
     stand_in: &Record,
     has_service: bool,
 ) -> bool {
-    if !set.is_available(stand_in) || disruption::check_move(set.state, original, stand_in).is_err() {
+    if !set.is_available(stand_in) || gate::check_move(set.state, original, stand_in).is_err() {
         return false;
     }
     if !has_service {

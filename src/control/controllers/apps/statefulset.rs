@@ -25,7 +25,7 @@ use super::statefulset_pods::{DesiredPods, POD_NAME_LABEL, PodCounts, StatefulSe
 use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, WorkloadReconciler};
 use crate::controllers::keys_of;
 use crate::eviction::was_evicted;
-use crate::node::pod_deletion::was_shut_down;
+use crate::failover::replica::pod_deletion::was_shut_down;
 use crate::object::conditions::{self, Condition, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};

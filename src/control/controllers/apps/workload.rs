@@ -22,9 +22,9 @@ use super::claimed_pods::{ClaimedPods, PodClaimRule};
 use super::kinds::{PodTemplateWorkload, WorkloadApiObject};
 use super::template_hash;
 use crate::admission::{AdmissionError, WriteAdmissionError};
-use crate::disruption::back_off::{self, Eviction, History};
+use crate::failover::fence::opt_in;
+use crate::failover::gate::back_off::{self, Eviction, History};
 use crate::index_cache::PodIndexReader;
-use crate::node::fencing_opt_in;
 use crate::object::header::PodHeader;
 use crate::object::{event, query, record, write};
 use crate::{ReconcileContext, ReconcilePlan, WriteBatch};
@@ -338,7 +338,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     /// Returns whether the workload's pods run at most once.
     pub fn is_at_most_once(&self) -> bool {
         T::template(self.spec())
-            .is_some_and(|template| fencing_opt_in::is_requested_by_workload(self.state, self.key, template))
+            .is_some_and(|template| opt_in::is_requested_by_workload(self.state, self.key, template))
     }
 
     /// Returns the workload's objects of a resource, after adopting matching orphans and releasing objects that no

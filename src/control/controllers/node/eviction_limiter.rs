@@ -1,4 +1,4 @@
-//! Releases failed nodes for the replacement and eviction of their pods, as far as [`crate::disruption`] allows:
+//! Releases failed nodes for the replacement and eviction of their pods, as far as [`crate::failover::gate`] allows:
 //! `node-eviction-limit` nodes of the cluster every ten seconds. A node that has not been seen since all masters
 //! started first gets 300 s to boot. While evictions are halted, nodes are released only for stand-ins.
 //!
@@ -12,12 +12,13 @@ use objects::kinds::EVICTABLE_SINCE;
 use objects::typed::{self, DecodeError};
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::disruption::{Census, FAILURE_RETENTION_MS};
-use crate::node::taints::{self, REPLACEABLE};
-use crate::node::timers::Timers;
-use crate::node::{failover, placement};
+use crate::failover::gate::{Census, FAILURE_RETENTION_MS};
+use crate::failover::health::taints::{self, REPLACEABLE};
+use crate::failover::outage::blocked;
+use crate::node::placement;
 use crate::object::header::NodeHeader;
 use crate::object::{event, query, record};
+use crate::timers::monotonic::Timers;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// The period in milliseconds to which `node-eviction-limit` applies.
@@ -44,7 +45,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
         ("nodes", _) => query::changes(event, |node| {
             let header = NodeHeader::new(node);
             let times =
-                [header.evictable_since_ms(), header.pods_unreachable_since_ms(), failover::awaited_since_ms(node)];
+                [header.evictable_since_ms(), header.pods_unreachable_since_ms(), blocked::awaited_since_ms(node)];
             (header.is_ready(), zone(node), times, header.has_taint(REPLACEABLE))
         }),
         (_, Some(pod)) if !pod.header.node.is_empty() && query::changes(event, |pod| &pod.header.node) => {
@@ -66,9 +67,9 @@ fn booting_nodes<'a>(
 ) -> BTreeSet<&'a Key> {
     let mut booting = BTreeSet::new();
     for (key, node) in state.list("", "nodes", None) {
-        let Some(stored_ms) = failover::awaited_since_ms(node) else { continue };
+        let Some(stored_ms) = blocked::awaited_since_ms(node) else { continue };
         let since_ms = timers.corrected_ms(&node.header.uid, stored_ms);
-        if !plan.is_due(since_ms.saturating_add(failover::BOOT_GRACE_MS), cx) {
+        if !plan.is_due(since_ms.saturating_add(blocked::BOOT_GRACE_MS), cx) {
             booting.insert(key);
         }
     }

@@ -10,11 +10,11 @@ use objects::kinds::annotations::FENCING_LEASE_SECONDS;
 use objects::typed::DecodeError;
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::node::fencing_lease;
+use crate::failover::fence::{self, lease};
 use crate::object::header::AttachmentHeader;
 use crate::object::{event, json, query, record, write};
 use crate::storage::csi::{ATTACHMENTS, DRIVERS};
-use crate::storage::{self, CLAIMS, VOLUMES, fence};
+use crate::storage::{self, CLAIMS, VOLUMES};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// Interval at which a fenced pod is checked, for the changes that are not watched: of other pods and of cloud disks.
@@ -30,7 +30,7 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 fn is_managed(pod: &Record) -> bool {
-    fencing_lease::duration(pod).is_some() || fencing_lease::is_fenced(pod)
+    lease::duration(pod).is_some() || lease::is_fenced(pod)
 }
 
 fn resync(state: &State) -> Vec<Key> {
@@ -59,15 +59,15 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let Some(pod) = state.get(key) else { return Ok(plan) };
-    if fencing_lease::awaits_removal(pod) {
+    if lease::awaits_removal(pod) {
         if fence::claims_to_detach(state, key, pod).is_empty() {
-            plan.writes.extend(fencing_lease::remove(key, pod, cx));
+            plan.writes.extend(lease::remove(key, pod, cx));
         } else {
             plan.requeue_after(DETACH_POLL_INTERVAL);
         }
         return Ok(plan);
     }
-    if fencing_lease::duration(pod).is_none() {
+    if lease::duration(pod).is_none() {
         return Ok(plan);
     }
 
@@ -92,8 +92,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::failover::health::taints::OUT_OF_SERVICE;
     use crate::harness::{ControllerTestHarness, deployment, named, pod};
-    use crate::node::taints::OUT_OF_SERVICE;
     use crate::object::header::PodHeader;
 
     /// Creates the StatefulSet `db` with one pod, and returns that pod.
@@ -114,7 +114,7 @@ mod tests {
     }
 
     fn has_lease(world: &ControllerTestHarness, key: &Key) -> bool {
-        fencing_lease::duration(&record(world, key)).is_some()
+        lease::duration(&record(world, key)).is_some()
     }
 
     /// Powers off the pod's machine, lets an hour pass, and returns the node's key.
@@ -137,7 +137,7 @@ mod tests {
         ] {
             let mut world = ControllerTestHarness::with_nodes(2);
             let key = stateful_pod(&mut world, annotations.clone(), has_local_claim);
-            let actual = (has_lease(&world, &key), fencing_lease::is_exclusive(&record(&world, &key)));
+            let actual = (has_lease(&world, &key), lease::is_exclusive(&record(&world, &key)));
             assert_eq!(actual, (fenced, exclusive), "{annotations}, local claim: {has_local_claim}");
             world.settle_and_verify();
         }

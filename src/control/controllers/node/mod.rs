@@ -1,9 +1,7 @@
 //! Controllers for node lifecycle, eviction rate limits, pod CIDRs, fencing leases and the masters' label.
 
-pub(crate) mod deadlines;
 pub(crate) mod eviction_limiter;
 pub(crate) mod fencing;
 pub(crate) mod master_label;
 pub(crate) mod node_ipam;
 pub mod node_lifecycle;
-mod pod_health;

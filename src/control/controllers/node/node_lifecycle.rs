@@ -23,20 +23,23 @@ use objects::typed::{self, DecodeError, TypedApiObject};
 use serde_json::Value;
 use state::{ChangeEvent, Key, Record, State};
 
-use super::deadlines::{DeadlinePolicy, TaintedPod};
-use super::pod_health::ReadinessPolicy;
 use crate::controllers::keys_of;
-use crate::disruption::serving::{self, EvictionGate};
-use crate::node::health::{self, Degradation, STATUS_UNKNOWN_REASON};
-use crate::node::pod_deletion::{delete_orphaned_pod, force_delete, was_shut_down};
-use crate::node::taints::{NOT_READY, UNREACHABLE, is_out_of_service, replaceable_since_ms, sync_taints, taints_of};
-use crate::node::timers::Timers;
-use crate::node::{fencing_lease, placement};
+use crate::failover::fence::lease;
+use crate::failover::gate::serving::{self, EvictionGate};
+use crate::failover::health::taints::{
+    NOT_READY, UNREACHABLE, is_out_of_service, replaceable_since_ms, sync_taints, taints_of,
+};
+use crate::failover::health::{self, Degradation, STATUS_UNKNOWN_REASON};
+use crate::failover::replica::deadlines::{DeadlinePolicy, TaintedPod};
+use crate::failover::replica::pod_deletion::{delete_orphaned_pod, force_delete, was_shut_down};
+use crate::failover::replica::pod_health::ReadinessPolicy;
+use crate::failover::replica::{self, Reason};
+use crate::node::placement;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
 use crate::object::{quarantine, query, record, write};
-use crate::replacement::{self, Reason};
+use crate::timers::monotonic::Timers;
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, eviction};
 
 /// Pods smaller than this many bytes are handled before all others.
@@ -114,7 +117,7 @@ fn remove_orphaned_pods(state: &State, key: &Key, cx: &ReconcileContext) -> Reco
     let mut plan = ReconcilePlan::default();
     let mut pods = small_pods_first(state, &key.name);
     // Pods with a fencing lease may still be running. The fencing tracker removes them.
-    pods.retain(|(_, pod)| fencing_lease::duration(pod).is_none());
+    pods.retain(|(_, pod)| lease::duration(pod).is_none());
     let mut timers = Timers::load(key, cx);
     pods.retain(|(_, pod)| {
         let created_ms = timers.corrected_ms(&pod.header.uid, pod.header.creation_ms);
@@ -211,15 +214,15 @@ fn sync_pod_readiness(key: &Key, pod: &Record, is_down: bool, cx: &ReconcileCont
 /// Marks a pod that other nodes cannot reach as lost.
 fn mark_isolated(state: &State, key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
     let header = PodHeader::new(pod);
-    let needs_stand_in = header.is_active() && !header.is_lost() && replacement::can_overlap(state, key, pod);
-    if needs_stand_in { replacement::mark(key, pod, Reason::NodeFailure, cx) } else { None }
+    let needs_stand_in = header.is_active() && !header.is_lost() && replica::can_overlap(state, key, pod);
+    if needs_stand_in { replica::mark(key, pod, Reason::NodeFailure, cx) } else { None }
 }
 
 /// Marks a lost pod as returned if it or its node is Ready again. Halted evictions and a new leader leave it lost.
 fn mark_returned(key: &Key, pod: &Record, node: NodeHeader<'_>, cx: &ReconcileContext) -> Option<WriteBatch> {
     let header = PodHeader::new(pod);
     let has_returned = header.is_lost() && (node.is_ready() || header.is_ready());
-    if has_returned { replacement::mark(key, pod, Reason::NodeReturned, cx) } else { None }
+    if has_returned { replica::mark(key, pod, Reason::NodeReturned, cx) } else { None }
 }
 
 /// Deletes a replica that a shutdown of its node has ended. Other controllers delete or count their own failed pods.
@@ -304,7 +307,7 @@ fn evict(
 }
 
 fn mark_lost(state: &State, pod: &TaintedPod<'_>, cx: &mut ReconcileContext) -> Option<WriteBatch> {
-    let marked = replacement::mark(pod.key, pod.record, Reason::NodeFailure, cx)?;
+    let marked = replica::mark(pod.key, pod.record, Reason::NodeFailure, cx)?;
     let message = Reason::NodeFailure.message();
     let spec = EventSpec { component: "node-controller", event_type: "Normal", reason: "Replacing", message };
     Some(marked.and(event::record_event(state, &pod.object, &spec, cx)))

@@ -21,14 +21,14 @@ use serde_json::{Value, json};
 use state::{ChangeEvent, Key, Precondition, Record, State};
 
 use crate::controllers::keys_of;
-use crate::node::fencing_lease::is_fenced;
-use crate::node::taints::{OUT_OF_SERVICE, is_out_of_service};
-use crate::node::timers::Timers;
+use crate::failover::fence::lease::is_fenced;
+use crate::failover::health::taints::{OUT_OF_SERVICE, is_out_of_service};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{AttachmentHeader, NodeHeader, PodHeader, VolumeHeader};
 use crate::object::{json, query, record, write};
 use crate::storage::csi::{self, ATTACHMENTS, CONTROLLER_MANAGED, CsiVolume, DRIVERS};
 use crate::storage::{self, CLAIMS, VOLUMES};
+use crate::timers::monotonic::Timers;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const COMPONENT: &str = "attachdetach-controller";

@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use state::Key;
 
+use crate::failover::health::taints::{OUT_OF_SERVICE, UNREACHABLE};
 use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
-use crate::node::taints::{OUT_OF_SERVICE, UNREACHABLE};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::json;
 use crate::storage::{self, CLAIMS, CLASSES, SELECTED_NODE, VOLUMES, csi};

@@ -5,11 +5,11 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use state::Key;
 
+use crate::failover::health::NodeLivenessObservations;
+use crate::failover::outage;
+use crate::failover::replica::{self, Reason};
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
-use crate::node::health::NodeLivenessObservations;
-use crate::node::outage;
 use crate::object::header::PodHeader;
-use crate::replacement::{self, Reason};
 
 /// Adds `node-2`, and lets ten seconds pass after `node-1` has died.
 fn fail_over(world: &mut ControllerTestHarness) {
@@ -61,7 +61,7 @@ fn the_pods_of_an_isolated_ready_node_have_one_stand_in_until_its_repair() {
         if has_other_node {
             world.create("", "nodes", node("node-2"));
         }
-        let taint = json!({"key": crate::node::health::DEGRADED, "value": cause, "effect": "PreferNoSchedule"});
+        let taint = json!({"key": crate::failover::health::DEGRADED, "value": cause, "effect": "PreferNoSchedule"});
         world.change(&Key::node("node-1"), "spec.taints", json!([taint]));
         world.advance(Duration::from_secs(600));
         assert_eq!(["node-1", "node-2"].map(|name| pods_on(&world, name, "web")), expected, "{cause}");
@@ -233,7 +233,7 @@ fn the_advised_taint_releases_a_stateful_pod_that_is_not_terminating() {
         assert_eq!(pods_on(&world, "node-1", "db"), 1);
         assert!(outage::problems(&world.state)[0].consequences[0].remedy.contains("=nodeshutdown:NoExecute"));
 
-        let taint = json!({"key": crate::node::taints::OUT_OF_SERVICE, "effect": effect});
+        let taint = json!({"key": crate::failover::health::taints::OUT_OF_SERVICE, "effect": effect});
         world.edit(&Key::node("node-1"), |node| node["spec"]["taints"].as_array_mut().expect("taints").push(taint));
         world.settle();
         world.advance(Duration::from_secs(seconds));
@@ -250,7 +250,7 @@ fn a_waiting_workload_does_not_take_the_quota_of_a_lost_pod() {
     world.silence("node-1", true);
 
     let (key, lost) = world.pods().remove(0);
-    let mark = replacement::mark(&key, &lost, Reason::NodeFailure, &world.cx()).expect("a write");
+    let mark = replica::mark(&key, &lost, Reason::NodeFailure, &world.cx()).expect("a write");
     world.write(mark);
     // This name is reconciled first.
     world.create("apps", "replicasets", named("a", deployment("a", 1)["spec"].clone()));

@@ -6,8 +6,8 @@ use problem::{Code, Problem, Subject};
 use serde_json::json;
 use state::Key;
 
+use crate::failover::health::evidence::Evidence;
 use crate::harness::{ControllerTestHarness, deployment, with};
-use crate::node::health::evidence::Evidence;
 use crate::object::header::PodHeader;
 
 /// Returns two nodes, each with a pod of `web`, which has an HTTP readiness probe, and one of `plain`, which has none.
@@ -165,7 +165,7 @@ fn a_stall_of_all_nodes_evicts_nothing() {
 
 #[track_caller]
 fn assert_status(world: &ControllerTestHarness, code: Code, parts: &[&str]) {
-    let all = crate::node::outage::problems(&world.state);
+    let all = crate::failover::outage::problems(&world.state);
     let mut texts = all.iter().flat_map(Problem::flatten).filter(|one| one.code == code).map(Problem::to_string);
     assert!(texts.any(|text| parts.iter().all(|part| text.contains(*part))), "{code} {parts:?}: {all:#?}");
 }
@@ -201,7 +201,7 @@ fn the_status_names_a_replacement_that_fits_on_no_node_until_it_does() {
 
     world.change(&Key::node("node-2"), "spec.unschedulable", false.into());
     world.advance(Duration::from_secs(10));
-    assert_eq!(crate::node::outage::problems(&world.state).iter().flat_map(Problem::flatten).count(), 1);
+    assert_eq!(crate::failover::outage::problems(&world.state).iter().flat_map(Problem::flatten).count(), 1);
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn the_status_names_a_replacement_that_a_quota_rejects() {
         &["is blocked", "exceeded quota", "`kubectl edit resourcequota -n default`"],
     );
 
-    let node = crate::node::outage::problems(&world.state).remove(0);
+    let node = crate::failover::outage::problems(&world.state).remove(0);
     let blocked = Vec::from_iter(node.consequences.into_iter().map(|problem| problem.subject));
     assert_eq!(blocked, ["plain", "web"].map(|name| Subject::object("Deployment", "default", name)));
 }
@@ -231,7 +231,7 @@ fn only_a_node_of_a_local_cluster_gets_the_local_remedy() {
         world.put(&with(world.object(&key), "status.addresses", addresses), &key);
         world.silence("node-1", true);
 
-        let problem = crate::node::outage::problems_of(&world.state, "node-1").remove(0);
+        let problem = crate::failover::outage::problems_of(&world.state, "node-1").remove(0);
         assert_eq!(problem.remedy.contains("hactl local start node-1"), is_local, "{problem}");
     }
 }

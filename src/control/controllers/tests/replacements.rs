@@ -6,12 +6,12 @@ use objects::local_data::SAFE_TO_EVICT;
 use serde_json::{Value, json};
 use state::Key;
 
+use crate::failover::health::taints::{NOT_READY, OUT_OF_SERVICE, UNREACHABLE};
+use crate::failover::health::{DEGRADED, UNSTEADY};
+use crate::failover::replica::{self, Reason};
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
-use crate::node::health::{DEGRADED, UNSTEADY};
-use crate::node::taints::{NOT_READY, OUT_OF_SERVICE, UNREACHABLE};
 use crate::object::header::PodHeader;
 use crate::object::json;
-use crate::replacement::{self, Reason};
 
 /// A cluster with one workload on `node-1`, the Service `web`, and an empty `node-2`, in which new pods do not start.
 struct Cluster {
@@ -123,7 +123,7 @@ impl Cluster {
     fn replacement(&self) -> Key {
         let state = &self.world.state;
         let mut pods = state.on_node("node-2").map(|key| (key, state.get(key).expect("a pod")));
-        let found = pods.find(|(key, pod)| replacement::replica_name(key, pod) == self.original.name);
+        let found = pods.find(|(key, pod)| replica::replica_name(key, pod) == self.original.name);
         found.expect("a replacement").0.clone()
     }
 
@@ -529,7 +529,7 @@ fn a_pod_that_is_being_rebalanced_counts_in_the_status_until_it_is_scaled_down()
     let before = cluster.world.object(&cluster.workload);
     let cx = cluster.world.cx();
     let original = cluster.world.state.get(&cluster.original).expect("the pod exists");
-    let mark = replacement::mark(&cluster.original, original, Reason::Rebalance, &cx);
+    let mark = replica::mark(&cluster.original, original, Reason::Rebalance, &cx);
     cluster.world.write(mark.expect("a change"));
 
     assert_eq!(cluster.after(0), "ready");

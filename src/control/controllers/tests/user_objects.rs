@@ -10,8 +10,8 @@ use crate::admission::{
 };
 use crate::auth::authorizer::RequestAuthorizer;
 use crate::controllers::apps::template_hash::without_hash_label;
+use crate::failover::fence::lease;
 use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
-use crate::node::fencing_lease;
 use crate::object::{private, record, write};
 
 /// Creates or replaces an object as the API server does for the field manager `user`.
@@ -212,7 +212,7 @@ fn a_fenced_pod_shows_only_its_own_annotations_and_its_kubelet_gets_the_lease() 
         let assigned: Value = serde_json::from_slice(&private::json(stored)).expect("JSON");
         assert_eq!(served(&world, &key)["metadata"]["annotations"], annotations);
         assert_eq!(assigned["metadata"]["annotations"]["hactl.io/grant-seconds"], seconds);
-        assert!(fencing_lease::duration(stored).is_some());
+        assert!(lease::duration(stored).is_some());
     }
 }
 

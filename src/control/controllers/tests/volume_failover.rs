@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 use state::{Key, Record};
 
 use crate::admission::{self, AdmissionOperation, AdmissionRequest};
+use crate::failover::fence::lease::{self, LeaseExpiryTracker};
+use crate::failover::fence::{self, Fence};
+use crate::failover::health::taints::OUT_OF_SERVICE;
+use crate::failover::outage;
 use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
-use crate::node::fencing_lease::{self, LeaseExpiryTracker};
-use crate::node::outage;
-use crate::node::taints::OUT_OF_SERVICE;
 use crate::object::json;
-use crate::storage::fence::{self, Fence};
 use crate::storage::{CLAIMS, CLASSES, VOLUMES, csi};
 use crate::what_if::{self, FailureTarget, MasterPlacement, PodOutcome};
 
@@ -116,7 +116,7 @@ impl Cluster {
     }
 
     fn has_lease(&self, pod: &Key) -> bool {
-        fencing_lease::duration(&self.record(pod)).is_some()
+        lease::duration(&self.record(pod)).is_some()
     }
 
     fn attachment(&self, node: &str) -> Option<Key> {
@@ -218,7 +218,7 @@ fn a_successor_is_created_only_after_the_detach_even_under_a_new_leader() {
         let (mut cluster, writer) = Cluster::with_writer(resource, csi_source(DRIVER), mode);
         cluster.assert_predicts(&writer, PodOutcome::Moves, "");
         cluster.fail();
-        assert!(fencing_lease::is_fenced(&cluster.record(&writer)));
+        assert!(lease::is_fenced(&cluster.record(&writer)));
         cluster.world.become_leader();
         cluster.world.settle();
         assert_eq!(cluster.pod_nodes(), [OLD], "{resource} {mode}");
@@ -244,7 +244,7 @@ fn a_node_that_returns_during_the_detach_gets_no_lease_and_starts_no_successor()
     let (mut cluster, writer) = Cluster::with_writer("deployments", csi_source(DRIVER), RWX);
     cluster.fail();
     cluster.world.report_silence(&[(OLD, 0)]);
-    assert_eq!(fencing_lease::leases_for_node(&cluster.world.state, OLD).count(), 0);
+    assert_eq!(lease::leases_for_node(&cluster.world.state, OLD).count(), 0);
     cluster.set(&writer, "status.phase", "Failed".into());
     assert_eq!(cluster.pod_nodes(), [OLD]);
 
@@ -426,7 +426,7 @@ fn a_pod_that_precedes_its_claim_of_the_default_class_gets_its_lease_with_its_no
     let events = cluster.world.state.events_after(revision).expect("recent events");
     let mut versions = events.filter(|event| event.key == early).filter_map(|event| event.new.as_deref());
     let bound = versions.find(|pod| !pod.header.node.is_empty()).expect("a binding");
-    assert!(fencing_lease::duration(bound).is_some());
+    assert!(lease::duration(bound).is_some());
 }
 
 #[test]

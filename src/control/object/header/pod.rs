@@ -7,8 +7,8 @@ use objects::kinds::pod_fields;
 use objects::{meta, quantity};
 
 use super::{is_true, non_empty, parsed, text};
+use crate::failover::replica::Reason;
 use crate::object::record;
-use crate::replacement::Reason;
 
 /// The finalizer that keeps a pod until its Job has counted it.
 pub const JOB_TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";

@@ -26,11 +26,12 @@ use super::baseline::{Baseline, pods_on};
 use super::obstacle::Obstacle;
 use super::workload::Workload;
 use super::{Move, evict, has_elapsed};
+use crate::failover::replica;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, json, query, record, write};
 use crate::scheduler::pod::PodBeingScheduled;
 use crate::scheduler::{POD_SCHEDULED, Scheduler, scores};
-use crate::{ReconcileContext, WriteBatch, eviction, replacement, storage};
+use crate::{ReconcileContext, WriteBatch, eviction, storage};
 
 /// Time in milliseconds for which a drain waits for a staying pod to finish.
 const COMPLETION_TIMEOUT_MS: i64 = 600_000;
@@ -370,7 +371,7 @@ impl<'a> Drain<'a, '_> {
     fn can_overlap(&mut self, pod: &DrainedPod<'_>, planned: &Move<'_>) -> bool {
         let state = self.state;
         pod.workload.as_ref().is_some_and(|workload| workload.is_moving || workload.instability(state).is_none())
-            && replacement::can_overlap(state, pod.key, pod.current)
+            && replica::can_overlap(state, pod.key, pod.current)
             && !matches!(self.scheduler.obstacle(state, planned), Some(Obstacle::Refused(_)))
     }
 

@@ -4,13 +4,14 @@ use state::{Key, Record, State};
 
 use super::workload::{Failure, Workload, is_on_ready_node};
 use super::{FAILED_REBALANCE, MAX_MOVES, NODE_FAILED, evict, has_elapsed, warn_of_failure};
-use crate::disruption::{self, Refusal};
+use crate::failover::gate::{self, Refusal};
+use crate::failover::replica;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, quarantine, query, record, write};
 use crate::scheduler::node::PodInfo;
 use crate::scheduler::pod::PodBeingScheduled;
 use crate::scheduler::{POD_SCHEDULED, Scheduler};
-use crate::{ReconcileContext, WriteBatch, replacement};
+use crate::{ReconcileContext, WriteBatch};
 
 /// Time that a replacement gets to become Ready. It is the default `progressDeadlineSeconds` of a Deployment.
 const READY_TIMEOUT_MS: i64 = 600_000;
@@ -53,9 +54,9 @@ impl Scheduler {
 
         let workload = query::controller_of(current).and_then(|owner| Workload::read(state, owner));
         let _scope = suspect.enter();
-        let Some(workload) = workload else { return replacement::unmark(key, current, cx) };
-        if workload.key.namespace != key.namespace || !replacement::can_overlap(state, key, current) {
-            return replacement::unmark(key, current, cx);
+        let Some(workload) = workload else { return replica::unmark(key, current, cx) };
+        if workload.key.namespace != key.namespace || !replica::can_overlap(state, key, current) {
+            return replica::unmark(key, current, cx);
         }
 
         let step = self.next_step(state, &workload, (key, current), cx);
@@ -72,7 +73,7 @@ impl Scheduler {
 
         let message = format!("pod {} stays on {}: {cause}", key.name, current.header.node);
         let recorded = warn_of_failure(state, &workload, &message, cx);
-        let unmarked = replacement::unmark(key, current, cx)?.and(delete_replacement(&workload, cx));
+        let unmarked = replica::unmark(key, current, cx)?.and(delete_replacement(&workload, cx));
         Some(unmarked.and(workload.set_failure(Some(Failure { reason, message: &message }), cx)).and(recorded))
     }
 
@@ -113,7 +114,7 @@ impl Scheduler {
         if !replicas.iter().all(|(_, pod)| has_been_ready(pod, min_ready_ms, cx)) {
             return Step::Wait;
         }
-        match disruption::check_move(state, current, new) {
+        match gate::check_move(state, current, new) {
             Ok(()) => {}
             Err(refusal @ Refusal::NoGain) => return Step::GiveUp(refusal.to_string()),
             Err(_) => return Step::Wait,
@@ -172,7 +173,7 @@ fn has_been_ready(pod: &Record, duration_ms: i64, cx: &ReconcileContext) -> bool
 /// Returns whether the move of a marked pod has timed out, or has no known start.
 fn is_overdue(workload: &Workload<'_>, pod: &Record, cx: &ReconcileContext) -> bool {
     let Ok(pod) = record::parse(pod) else { return true };
-    let mark = json::condition(&pod, replacement::CONDITION);
+    let mark = json::condition(&pod, replica::CONDITION);
     let since_ms = mark.and_then(|mark| json::time_ms(mark, "lastTransitionTime"));
     since_ms.is_none_or(|since_ms| has_elapsed(since_ms, READY_TIMEOUT_MS + min_ready_ms(workload), cx))
 }

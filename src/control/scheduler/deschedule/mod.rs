@@ -35,10 +35,11 @@ use super::node::PodInfo;
 use super::pod::PodBeingScheduled;
 use super::scores::{self, FeasibleNode, NodePreferenceScore};
 use super::{MAX_PASS_COST, Scheduler, attempt_cost, filters};
+use crate::failover::gate;
+use crate::failover::replica::{self, Reason};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{event, json, quarantine, query, record, write};
-use crate::replacement::{self, Reason};
-use crate::{ReconcileContext, WriteBatch, disruption, eviction, storage, timers};
+use crate::{ReconcileContext, WriteBatch, eviction, storage, timers};
 
 /// The source of the descheduler's Events.
 const COMPONENT: &str = "default-scheduler";
@@ -130,7 +131,7 @@ impl Scheduler {
         if !planned.info.deschedule {
             return None;
         }
-        if let Err(refusal) = disruption::check_optimization(state, cx.now_ms()) {
+        if let Err(refusal) = gate::check_optimization(state, cx.now_ms()) {
             return warn_of_failure(state, &workload, &format!("pod {} stays: {refusal}", planned.key.name), cx);
         }
         let reason = format!("{} suits it better", self.cache.nodes[planned.to].name);
@@ -147,7 +148,7 @@ impl Scheduler {
         planned: Move<'_>,
         cx: &mut ReconcileContext,
     ) -> Option<WriteBatch> {
-        let marked = replacement::mark(planned.key, planned.current, Reason::Rebalance, cx)?;
+        let marked = replica::mark(planned.key, planned.current, Reason::Rebalance, cx)?;
         let mut info = Arc::unwrap_or_clone(planned.info);
         Arc::make_mut(&mut info.properties).moving = true;
         self.cache.assume(state, planned.to, Arc::new(info));
@@ -184,9 +185,9 @@ impl Scheduler {
             let _scope = suspect.enter();
             self.cache.cost += attempt_cost(state, key);
             let Some(pod) = self.read_movable(state, key, current) else { continue };
-            let can_overlap = replacement::can_overlap(state, key, current);
+            let can_overlap = replica::can_overlap(state, key, current);
             if let Some(to) = self.find_better_node(&pod, from, can_overlap)
-                && disruption::may_gain(state, &current.header.node, &self.cache.nodes[to].name)
+                && gate::may_gain(state, &current.header.node, &self.cache.nodes[to].name)
             {
                 return Some(Move { key, current, info: pod.info, from, to, can_overlap });
             }

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 use state::{Key, Record, State};
 
+use crate::failover::replica::Reason;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, quarantine, query, record, write};
-use crate::replacement::Reason;
 use crate::{ReconcileContext, WriteBatch};
 
 /// The type of the controller's condition that says when and why its last move failed.

@@ -8,10 +8,10 @@ use serde_json::Value;
 use state::{Key, Record, State};
 
 use super::{Workload, is_ready, lists_all, usable_ids};
+use crate::failover::replica::Reason;
 use crate::images::{self, ImageRecord, PodMove};
 use crate::object::header::{PodHeader, PodPhase};
 use crate::object::{event, json, quarantine, query, record, write};
-use crate::replacement::Reason;
 use crate::scheduler::Scheduler;
 use crate::{ReconcileContext, WriteBatch, eviction, timers};
 

@@ -16,14 +16,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use control::Services;
+use control::failover::health::Verdict;
 use control::network::dns_records::{self, DnsRecords};
 use control::network::gateway::cache::Cache;
 use control::network::hosts::HostClaims;
 use control::network::{GROUP, SYSTEM_NAMESPACE, gateway};
-use control::node::health::Verdict;
 use control::object::header::PodHeader;
 use control::object::{quarantine, query, record};
-use rpc::pb::{self, feed_item::Item};
+use rpc::pb;
+use rpc::pb::feed_item::Item;
 use state::{ChangeEvent, Key, Record, Revision, State};
 
 use super::budget::{self, FeedBudget, FeedCost, ITEM_OVERHEAD_BYTES};

@@ -127,7 +127,7 @@ async fn the_hello_of_a_failed_node_is_no_heartbeat() {
     let mut state = cluster();
     let node = json!({
         "metadata": {"name": "failed", "uid": "failed"},
-        "spec": {"taints": [{"key": control::node::health::UNSTEADY, "effect": "PreferNoSchedule"}]},
+        "spec": {"taints": [{"key": control::failover::health::UNSTEADY, "effect": "PreferNoSchedule"}]},
         "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]},
     });
     store(&mut state, "nodes", &node);

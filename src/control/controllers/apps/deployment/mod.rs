@@ -33,8 +33,8 @@ use super::template_hash;
 use super::workload::{CreateError, KeyedRecord, WorkloadReconciler, resolve_int_or_percent};
 use crate::admission::WriteAdmissionError;
 use crate::controllers::keys_of;
+use crate::failover::fence::lease;
 use crate::index_cache::{IndexChange, PodIndex, PodIndexReader};
-use crate::node::fencing_lease;
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, budget};
@@ -331,7 +331,7 @@ impl PodIndex for UnfinishedPodCount {
 
     fn apply(&mut self, uid: &Self::Inputs, _: &Key, pod: &Arc<Record>, change: IndexChange) -> bool {
         let is_owned = pod.header.owners.iter().any(|owner| owner.uid == *uid);
-        let is_unfinished = !PodHeader::new(pod).is_finished() || fencing_lease::occupies_node(pod);
+        let is_unfinished = !PodHeader::new(pod).is_finished() || lease::occupies_node(pod);
         change.count_if(&mut self.0, is_owned && is_unfinished);
         is_owned
     }

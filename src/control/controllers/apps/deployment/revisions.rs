@@ -24,7 +24,7 @@ pub const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 pub const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 /// Annotations of a Deployment that are not copied to its ReplicaSets.
 const NOT_COPIED: [&str; 11] = [
-    crate::disruption::back_off::ANNOTATION,
+    crate::failover::gate::back_off::ANNOTATION,
     OBSERVED_DIGESTS,
     private::UNDONE,
     private::KEPT,

@@ -11,8 +11,8 @@ use super::{completion_index, has_succeeded};
 use crate::controllers::apps::claimed_pods::{ClaimedPods, PodClaimRule};
 use crate::controllers::apps::workload::KeyedRecord;
 use crate::controllers::range_set::RangeSet;
+use crate::failover::fence::lease;
 use crate::index_cache::{IndexChange, PodIndex};
-use crate::node::fencing_lease;
 use crate::object::header::PodHeader;
 
 /// The properties of a Job on which [`JobPodIndex`] depends.
@@ -154,11 +154,11 @@ impl PodIndex for JobPodIndex {
 
         // `may_run` parses the pod, so it is called only once for each version.
         let is_terminating = match change {
-            IndexChange::Add => header.may_run() || fencing_lease::occupies_node(pod),
+            IndexChange::Add => header.may_run() || lease::occupies_node(pod),
             IndexChange::Remove => self.terminating.contains(key),
         };
         change.update_set_if(&mut self.terminating, key, is_terminating);
-        if is_terminating && (inputs.waits_for_failure || fencing_lease::is_exclusive(pod)) {
+        if is_terminating && (inputs.waits_for_failure || lease::is_exclusive(pod)) {
             change.count_if(&mut self.awaited, true);
             self.awaited_indexes.apply(index, change);
         } else if header.is_tracked_by_job() {

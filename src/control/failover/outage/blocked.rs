@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use problem::{Code, Problem, Subject};
 use state::{Key, Record, State};
 
-use crate::disruption::{Census, Refusal, serving};
-use crate::node::taints::is_out_of_service;
+use crate::failover::gate::{Census, Refusal, serving};
+use crate::failover::health::taints::is_out_of_service;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, event, json, query, record};
 

@@ -8,7 +8,7 @@ use problem::disruption::{Proposal, Refusal};
 use state::{Key, Record, State};
 
 use super::decide;
-use crate::node::health::{Health, Verdict};
+use crate::failover::health::{Health, Verdict};
 use crate::node::placement::ZONE;
 use crate::object::header::NodeHeader;
 

@@ -13,11 +13,12 @@ use objects::meta;
 use serde_json::Value;
 use state::{Key, Record, State};
 
-use super::csi::{self, CsiVolume};
 use crate::cloud::disks;
-use crate::node::fencing_lease;
+use crate::failover::fence::lease;
 use crate::object::header::{AttachmentHeader, ClaimHeader, CsiDriverHeader, VolumeHeader};
 use crate::object::{json, record};
+use crate::storage;
+use crate::storage::csi::{self, CsiVolume};
 
 /// The name of Longhorn's CSI driver.
 pub(crate) const LONGHORN_DRIVER: &str = "driver.longhorn.io";
@@ -136,7 +137,7 @@ pub(crate) fn of_driver(state: &State, driver: &str, attributes: &Value, modes: 
 /// # Errors
 /// Fails unless the node has reported that it can.
 pub(crate) fn check_kernel(name: &str, node: &Record) -> Result<(), NoFence> {
-    match super::node_can_fence(node) {
+    match storage::node_can_fence(node) {
         Some(true) => Ok(()),
         Some(false) => Err(NoFence::Kernel(name.into())),
         None => Err(NoFence::Unreported(name.into())),
@@ -208,8 +209,10 @@ pub(crate) fn claim_name(volume: &Value) -> Option<&str> {
 /// Returns why there is none.
 pub(crate) fn of_volume(state: &State, namespace: &str, volume: &Value) -> Result<Fence, NoFence> {
     if let Some(name) = claim_name(volume) {
-        return match state.get(&super::claim_key(namespace, name)).map(|claim| ClaimHeader::new(claim)) {
-            Some(claim) if !claim.is_pending() => of_persistent_volume(state, &super::volume_key(claim.volume_name())),
+        return match state.get(&storage::claim_key(namespace, name)).map(|claim| ClaimHeader::new(claim)) {
+            Some(claim) if !claim.is_pending() => {
+                of_persistent_volume(state, &storage::volume_key(claim.volume_name()))
+            }
             _ => Ok(Fence::Unneeded),
         };
     }
@@ -263,13 +266,13 @@ pub(crate) fn check_pod(state: &State, key: &Key, pod: &Record) -> Result<(), Un
 /// A detach that is a fence must have ended. Any other must only have begun, because without the fenced pod it would
 /// wait for the node to unmount the volume.
 pub(crate) fn claims_to_detach(state: &State, key: &Key, pod: &Record) -> Vec<Key> {
-    let claims = super::claims_of(&key.namespace, pod);
+    let claims = storage::claims_of(&key.namespace, pod);
     let Ok(object) = parse(pod) else { return claims.collect() };
     let written = BTreeSet::from_iter(writable_volumes(&object).into_iter().filter_map(claim_name));
     let node = pod.header.node.as_str();
 
     Vec::from_iter(claims.filter(|claim| {
-        let Some(volume) = state.get(claim).and_then(|claim| super::volume_of(claim)) else { return false };
+        let Some(volume) = state.get(claim).and_then(|claim| storage::volume_of(claim)) else { return false };
         let is_fence = written.contains(claim.name.as_str())
             && !matches!(of_persistent_volume(state, &volume), Ok(Fence::Node | Fence::Unneeded));
         match attachment(state, &volume, node) {
@@ -287,13 +290,13 @@ pub(crate) fn is_detach_blocked(state: &State, key: &Key, pod: &Record) -> bool 
 
 /// Returns whether a pod without a fencing lease uses a claim on a node, which keeps its volume attached there.
 fn has_unleased_user(state: &State, claim: &Key, node: &str) -> bool {
-    super::pods_using(state, claim).any(|(_, pod)| pod.header.node == node && fencing_lease::duration(pod).is_none())
+    storage::pods_using(state, claim).any(|(_, pod)| pod.header.node == node && lease::duration(pod).is_none())
 }
 
 /// Returns whether a pod that is not about to be fenced uses a claim on a node.
 fn has_staying_user(state: &State, claim: &Key, node: &str) -> bool {
     has_unleased_user(state, claim, node)
-        || super::pods_using(state, claim).any(|(_, pod)| pod.header.node == node && pod.header.deletion_ms == 0)
+        || storage::pods_using(state, claim).any(|(_, pod)| pod.header.node == node && pod.header.deletion_ms == 0)
 }
 
 /// The state of a volume's attachment to a node.

@@ -6,8 +6,8 @@ use problem::{Code, Problem};
 use serde_json::json;
 
 use super::*;
+use crate::failover::outage;
 use crate::harness::{ControllerTestHarness, deployment, node, pod, with};
-use crate::node::outage;
 use crate::node::placement::ZONE;
 use crate::object::header::NodeHeader;
 

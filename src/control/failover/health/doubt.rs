@@ -7,7 +7,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Node;
 use state::{Key, State};
 
-use crate::disruption::is_mass_failure;
+use crate::failover::gate::is_mass_failure;
 use crate::node::placement::ZONE;
 use crate::object::header::NodeHeader;
 use crate::object::record;

@@ -10,6 +10,10 @@
 //! The mark is a status condition, which neither a kubelet's report nor a user without access to `pods/status` changes.
 //! A stand-in has an annotation instead, until the move is final. Users can set that, but it grants nothing.
 
+pub(crate) mod deadlines;
+pub mod pod_deletion;
+pub(crate) mod pod_health;
+
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use state::Key;
 
 use super::*;
+use crate::failover::outage;
 use crate::harness::{ControllerTestHarness, pod};
-use crate::node::outage;
 use crate::node::placement::ZONE;
 
 const SECOND: Duration = Duration::from_secs(1);

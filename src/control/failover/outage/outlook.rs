@@ -3,11 +3,11 @@
 use jiff::Timestamp;
 use state::{Key, Record, State};
 
-use crate::controllers::node::deadlines;
-use crate::node::outage;
+use crate::failover::outage;
+use crate::failover::replica::{self, deadlines};
 use crate::object::header::PodHeader;
 use crate::object::query;
-use crate::{replacement, storage};
+use crate::storage;
 
 /// Returns sentences, without the last full stop, about the pod's stand-in or eviction. `None` if the pod has ended,
 /// or may get a stand-in and needs none yet.
@@ -20,14 +20,14 @@ pub(crate) fn describe(state: &State, key: &Key, pod: &Record) -> Option<String>
         return Some(describe_stand_in(state, key, pod));
     }
 
-    let cause = replacement::check_overlap(state, key, pod).err()?;
+    let cause = replica::check_overlap(state, key, pod).err()?;
     let mut sentences = vec![cause.explain()];
     sentences.extend(describe_eviction(state, key, pod));
     Some(sentences.join(". "))
 }
 
 fn describe_stand_in(state: &State, key: &Key, pod: &Record) -> String {
-    let stand_in = match replacement::stand_in_of(state, key, pod) {
+    let stand_in = match replica::stand_in_of(state, key, pod) {
         Some((key, pod)) if PodHeader::new(pod).is_ready() => {
             format!("Its stand-in {} is Ready on node {}", key.name, pod.header.node)
         }

@@ -7,9 +7,11 @@
 //!   has skipped does not count towards it: [`ClockStep`].
 //!
 //! These rules keep nothing per object. Evictions count from timestamps that cannot be rewritten, such as a pod's
-//! creation, so they use [`crate::node::timers`].
+//! creation, so they use [`crate::timers::monotonic`].
 //!
 //! All times are in Unix milliseconds.
+
+pub mod monotonic;
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;

@@ -23,10 +23,11 @@ use objects::kinds::{AWAITING_BOOT, EVIDENCE, PODS_UNREACHABLE, RESTARTING, STAT
 use objects::typed::{self, DecodeError, TypedApiObject};
 use state::{Key, Record, State};
 
-use crate::node::health::evidence::Evidence;
-use crate::node::health::marks::Marks;
-use crate::node::taints::{UNREACHABLE, sync_taints};
-use crate::node::{node_lease, storage_grace};
+use crate::failover::health::evidence::Evidence;
+use crate::failover::health::marks::Marks;
+use crate::failover::health::storage_grace;
+use crate::failover::health::taints::{UNREACHABLE, sync_taints};
+use crate::node::node_lease;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader};
@@ -290,7 +291,7 @@ pub fn pod_addresses(state: &State, node: &str) -> PingTargets {
         let header = PodHeader::new(pod);
         // A pod that is starting or terminating can have an address and no sandbox.
         let is_serving = header.is_active() && header.is_ready();
-        (crate::node::fencing_lease::duration(pod).is_some(), !is_serving, header.uses_host_network())
+        (crate::failover::fence::lease::duration(pod).is_some(), !is_serving, header.uses_host_network())
     });
     let is_host_network = pods.first().is_some_and(|pod| PodHeader::new(pod).uses_host_network());
     let alike = pods.iter().map(|pod| PodHeader::new(pod)).filter(|pod| pod.uses_host_network() == is_host_network);

@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::typed::{items, text};
 use state::{Key, Record, State};
 
-use crate::node::fencing_lease;
+use crate::failover::fence::lease;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, record};
 
@@ -150,7 +150,7 @@ pub fn select_probes(state: &State, node: &str) -> Vec<RemoteProbe> {
     for key in state.on_node(node) {
         let Some(pod) = state.get(key) else { continue };
         // A fenced pod stops when its kubelet is silent.
-        if PodHeader::new(pod).is_active() && fencing_lease::duration(pod).is_none() {
+        if PodHeader::new(pod).is_active() && lease::duration(pod).is_none() {
             let count = counts.entry(key.namespace.as_str()).or_default();
             *count += 1;
             pods.push((*count, key, pod));

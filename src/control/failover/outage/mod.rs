@@ -4,6 +4,9 @@
 //! **Invariant:** the out-of-service taint is never recommended for a silent node whose pods may still serve, and
 //! always with the warning that the machine must be off.
 
+pub(crate) mod blocked;
+pub(crate) mod outlook;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -16,11 +19,11 @@ use problem::{Code, Problem, Subject};
 use serde_json::Value;
 use state::{Key, Record, State};
 
-use crate::node::health::evidence::Evidence;
-use crate::node::health::status;
-use crate::node::problems::reported;
-use crate::node::taints::OUT_OF_SERVICE;
-use crate::node::{failover, fencing_lease, outlook};
+use crate::failover::fence::{self, lease};
+use crate::failover::health::evidence::Evidence;
+use crate::failover::health::status;
+use crate::failover::health::taints::OUT_OF_SERVICE;
+use crate::node::problems::{self, reported};
 use crate::object::header::{JobHeader, NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{json, quarantine, query, record};
 use crate::storage::{self, SharingMode};
@@ -104,11 +107,11 @@ impl OutageState {
             }
             Self::OutOfService => "is not ready and marked out of service",
         };
-        if self != Self::Unreachable || !failover::is_in_boot_grace(state, node) {
+        if self != Self::Unreachable || !blocked::is_in_boot_grace(state, node) {
             return text.to_owned();
         }
 
-        let seconds = failover::BOOT_GRACE_MS / 1000;
+        let seconds = blocked::BOOT_GRACE_MS / 1000;
         format!(
             "{text}. It has not been seen since the masters started, and has {seconds} s to boot before its pods are \
              replaced"
@@ -124,7 +127,7 @@ impl OutageState {
                     .to_owned()
             }),
             Self::Frozen => "Check its memory and storage, or reboot it".to_owned(),
-            Self::Unreachable if failover::is_in_boot_grace(state, node) => {
+            Self::Unreachable if blocked::is_in_boot_grace(state, node) => {
                 format!("Start the machine. To stop waiting, run `kubectl annotate node {node} {AWAITING_BOOT}-`")
             }
             Self::Unreachable => {
@@ -187,11 +190,11 @@ impl WaitReason {
             return claim_holder(state, key, pod, node)
                 .and_then(|(key, holder)| Self::for_pod(state, key, holder, node));
         }
-        if fencing_lease::occupies_node(pod) && storage::fence::check_pod(state, key, pod).is_ok() {
+        if lease::occupies_node(pod) && fence::check_pod(state, key, pod).is_ok() {
             return Some(Self::FencingLease);
         }
         let controller = query::controller_of(pod).and_then(|uid| state.by_uid(uid));
-        let is_stateful = fencing_lease::is_exclusive(pod)
+        let is_stateful = lease::is_exclusive(pod)
             || controller.is_some_and(|owner| owner.resource == "statefulsets")
             || storage::claims_of(&key.namespace, pod)
                 .any(|claim| is_exclusive(state, &claim) && !storage::is_ephemeral(state, &claim, pod));
@@ -332,8 +335,8 @@ pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
                 if outage.holds_up(pod) { reason.and_then(|reason| reason.advice(node, outage)) } else { None };
             let mut advice = advice.map(|advice| format!("\n{advice}.")).unwrap_or_default();
             if reason == Some(WaitReason::Unconfirmed)
-                && fencing_lease::is_exclusive(pod)
-                && let Err(volume) = storage::fence::check_pod(state, key, pod)
+                && lease::is_exclusive(pod)
+                && let Err(volume) = fence::check_pod(state, key, pod)
             {
                 advice = format!("\nIt does not fail over automatically, because {volume}.{advice}");
             }
@@ -367,7 +370,7 @@ fn problems_where(state: &State, is_wanted: impl Fn(&str) -> bool) -> Vec<Proble
         let mut network = status::faulty_network(name, stored);
         let mut unsteady = status::unsteady(name, stored);
         for report in reports.iter_mut().filter(|report| report.code == Code::ConntrackFull) {
-            super::problems::name_client(state, name, report);
+            problems::name_client(state, name, report);
         }
         match OutageState::from_node(stored) {
             Some(outage) => {
@@ -440,7 +443,7 @@ fn blocked_failovers(state: &State) -> BTreeMap<&str, Vec<Problem>> {
     for (key, outage) in failed.into_iter().take(MAX_NODES) {
         blocked.insert(&key.name, waiting_pods(state, &key.name, outage, &pending));
     }
-    for (node, problem) in failover::halted_evictions(state).into_iter().chain(failover::blocked_replacements(state)) {
+    for (node, problem) in blocked::halted_evictions(state).into_iter().chain(blocked::blocked_replacements(state)) {
         blocked.entry(node).or_default().push(problem);
     }
     blocked

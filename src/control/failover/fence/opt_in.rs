@@ -10,10 +10,10 @@ use objects::typed::{self, items};
 use serde_json::Value;
 use state::{Key, State};
 
-use crate::Settings;
+use crate::failover::fence::io;
 use crate::object::header::{ClaimHeader, VolumeHeader};
 use crate::object::json;
-use crate::storage::{self, fence};
+use crate::{Settings, storage};
 
 /// Gives a pod that opts in the annotations of a fencing lease. The pod must be in the write that creates or binds it.
 pub fn apply(pod: &mut Value, state: &State, settings: &Settings) {
@@ -50,7 +50,7 @@ pub(crate) fn is_requested_by_workload(state: &State, workload: &Key, template: 
 
 /// Returns whether a pod or pod template uses a claim whose class opts in.
 pub(crate) fn is_requested_by_volumes(state: &State, namespace: &str, pod: &Value) -> bool {
-    let mut claims = json::items(pod, "spec.volumes").iter().filter_map(fence::claim_name);
+    let mut claims = json::items(pod, "spec.volumes").iter().filter_map(io::claim_name);
     claims.any(|claim| is_requested_by_claim(state, namespace, claim))
 }
 

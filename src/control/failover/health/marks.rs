@@ -11,7 +11,7 @@ use problem::damping::Penalty;
 use state::{Key, Record, State};
 
 use super::verdict::{DEGRADED, UNSTEADY};
-use crate::node::taints::taints_of;
+use crate::failover::health::taints::taints_of;
 use crate::object::event::{self, EventSpec};
 use crate::object::header::NodeHeader;
 use crate::object::{record, write};

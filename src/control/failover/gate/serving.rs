@@ -7,9 +7,9 @@ use state::{Key, Record, State};
 
 use super::decide;
 use crate::ReconcileContext;
-use crate::node::health::evidence::Evidence;
-use crate::node::health::{Health, Verdict};
-use crate::node::{fencing_lease, taints};
+use crate::failover::fence::lease;
+use crate::failover::health::evidence::Evidence;
+use crate::failover::health::{Health, Verdict, taints};
 use crate::object::header::PodHeader;
 use crate::object::query;
 use crate::scheduler::AutoscalerSchedulingSimulator;
@@ -42,7 +42,7 @@ impl<'a> EvictionGate<'a> {
     /// # Errors
     /// Fails if the pod is known to serve, and has no controller or fits on no other node.
     pub fn check(&mut self, key: &Key, pod: &Record, cx: &mut ReconcileContext) -> Result<(), Refusal> {
-        let is_ordered = taints::is_out_of_service(self.node) || fencing_lease::duration(pod).is_some();
+        let is_ordered = taints::is_out_of_service(self.node) || lease::duration(pod).is_some();
         if is_ordered || !is_serving(self.node, pod) {
             return Ok(());
         }

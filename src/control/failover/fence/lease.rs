@@ -23,12 +23,12 @@ use objects::kinds::annotations::FENCED;
 use objects::typed::DecodeError;
 use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
 
-use crate::node::health;
-use crate::node::pod_deletion::{delete_orphaned_pod, force_delete};
+use crate::failover::fence::io;
+use crate::failover::health;
+use crate::failover::replica::pod_deletion::{delete_orphaned_pod, force_delete};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{json, record, write};
-use crate::storage::fence;
 use crate::{ReconcileContext, WriteBatch};
 
 /// Extra wait after a fencing lease expires, so that the node's guard process can notice and kill the pod.
@@ -220,13 +220,13 @@ fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) 
         None => Precondition::absent(node),
     };
     // Deleting a Node releases its pods, also those without a fence.
-    if state.get(&Key::node(&pod.header.node)).is_some() && fence::check_pod(state, key, pod).is_err() {
+    if state.get(&Key::node(&pod.header.node)).is_some() && io::check_pod(state, key, pod).is_err() {
         return None;
     }
 
     let mut message =
         format!("Fencing lease on node {} has expired: the pod has stopped and can be replaced", pod.header.node);
-    let intent = if fence::claims_to_detach(state, key, pod).is_empty() {
+    let intent = if io::claims_to_detach(state, key, pod).is_empty() {
         remove(key, pod, cx)?
     } else {
         message.push_str(" when its volumes are detached");

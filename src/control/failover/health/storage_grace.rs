@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use state::{Key, Record, State};
 
-use crate::node::fencing_lease;
-use crate::node::taints::OUT_OF_SERVICE;
+use crate::failover::fence::lease;
+use crate::failover::health::taints::OUT_OF_SERVICE;
+use crate::failover::replica;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, query, record};
-use crate::replacement;
 use crate::storage::{self, csi};
 
 /// Time in milliseconds after which Kubernetes taints a silent node: its default `--node-monitor-grace-period`.
@@ -38,9 +38,8 @@ fn has_driver(state: &State, node: &str) -> bool {
 
 /// Returns whether storage systems must learn of a node's silence: it has lasted as long as Kubernetes waits, or a
 /// volume is failing over, which some allow only from a Node that is not Ready.
-pub(super) fn has_ended(state: &State, (key, node): (&Key, &Record), silence: Duration) -> bool {
-    let is_failing_over =
-        |pod: &Record| pod.header.deletion_ms != 0 && fencing_lease::occupies_node(pod) && has_claim(pod);
+pub(crate) fn has_ended(state: &State, (key, node): (&Key, &Record), silence: Duration) -> bool {
+    let is_failing_over = |pod: &Record| pod.header.deletion_ms != 0 && lease::occupies_node(pod) && has_claim(pod);
     silence > Duration::from_millis(UPSTREAM_GRACE_PERIOD_MS.unsigned_abs())
         || NodeHeader::new(node).has_taint(OUT_OF_SERVICE)
         || state.on_node(&key.name).filter_map(|pod| state.get(pod)).any(|pod| is_failing_over(pod))
@@ -49,7 +48,7 @@ pub(super) fn has_ended(state: &State, (key, node): (&Key, &Record), silence: Du
 /// Returns whether a pod holds data, in a claim or on its node, and gets neither a stand-in nor a fencing lease.
 pub(crate) fn covers(state: &State, key: &Key, pod: &Record) -> bool {
     let holds_data = has_claim(pod) || storage::local_data(state, key, pod).is_ok_and(|data| !data.is_empty());
-    holds_data && fencing_lease::duration(pod).is_none() && !replacement::can_overlap(state, key, pod)
+    holds_data && lease::duration(pod).is_none() && !replica::can_overlap(state, key, pod)
 }
 
 fn has_claim(pod: &Record) -> bool {

@@ -15,7 +15,9 @@ mod probation;
 mod probe_history;
 mod readiness;
 pub(crate) mod status;
+pub(crate) mod storage_grace;
 mod suspects;
+pub mod taints;
 #[cfg(test)]
 mod tests;
 mod verdict;

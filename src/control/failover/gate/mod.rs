@@ -22,7 +22,7 @@ pub use problem::disruption::Refusal;
 use state::{Key, Record, State};
 
 pub(crate) use self::census::{Census, FAILURE_RETENTION_MS, check_optimization, is_mass_failure};
-use crate::node::health::{Health, Verdict};
+use crate::failover::health::{Health, Verdict};
 use crate::object::header::PodHeader;
 
 /// Decides whether the pod `original` may be stopped because the pod `successor` serves in its place. Such a move takes

@@ -19,21 +19,23 @@ use serde_json::Value;
 use state::{Key, Record, State};
 
 use super::pod_health::EvictionPolicy;
-use crate::node::health::{Health, Verdict};
-use crate::node::storage_grace::{self, UPSTREAM_GRACE_PERIOD_MS};
-use crate::node::taints::{self, NOT_READY, UNREACHABLE, toleration_ms};
-use crate::node::timers::Timers;
-use crate::node::{fencing_lease, placement};
+use crate::failover::fence::lease;
+use crate::failover::health::storage_grace::{self, UPSTREAM_GRACE_PERIOD_MS};
+use crate::failover::health::taints::{self, NOT_READY, UNREACHABLE, toleration_ms};
+use crate::failover::health::{Health, Verdict};
+use crate::failover::replica;
+use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, query, record};
-use crate::{Settings, replacement, storage};
+use crate::timers::monotonic::Timers;
+use crate::{Settings, storage};
 
 /// Time in milliseconds by which stand-ins start sooner on an unsteady machine. Its pods would otherwise never leave it
 /// if each absence ends within the default `pod-eviction-timeout`.
 const UNSTEADY_ADVANCE_MS: i64 = 5_000;
 
 /// An active pod on a node with `NoExecute` taints.
-pub(super) struct TaintedPod<'a> {
+pub(crate) struct TaintedPod<'a> {
     pub key: &'a Key,
     pub record: &'a Record,
     pub object: Value,
@@ -42,14 +44,14 @@ pub(super) struct TaintedPod<'a> {
 }
 
 /// The times at which one taint acts on a pod, in Unix milliseconds.
-pub(super) struct Deadlines {
+pub(crate) struct Deadlines {
     /// When the pod is marked for replacement, if it can be.
     pub replace_ms: Option<i64>,
     pub evict_ms: i64,
 }
 
 /// Computes the deadlines of the pods of one node.
-pub(super) struct DeadlinePolicy<'a> {
+pub(crate) struct DeadlinePolicy<'a> {
     state: &'a State,
     health: EvictionPolicy<'a>,
     is_out_of_service: bool,
@@ -64,7 +66,7 @@ pub(super) struct DeadlinePolicy<'a> {
 }
 
 impl<'a> DeadlinePolicy<'a> {
-    pub(super) fn new(state: &'a State, node: &'a Record, settings: &Settings, timers: &mut Timers) -> Self {
+    pub(crate) fn new(state: &'a State, node: &'a Record, settings: &Settings, timers: &mut Timers) -> Self {
         Self {
             state,
             health: EvictionPolicy::new(node, timers),
@@ -78,7 +80,7 @@ impl<'a> DeadlinePolicy<'a> {
     }
 
     /// Returns the deadlines for a taint that counts from `since_ms`, or `None` if the pod stays.
-    pub(super) fn deadlines(
+    pub(crate) fn deadlines(
         &self,
         pod: &TaintedPod<'_>,
         taint: &Taint,
@@ -103,7 +105,7 @@ impl<'a> DeadlinePolicy<'a> {
         let after = |delay_ms: i64| start_ms.saturating_add(delay_ms).max(earliest_ms);
 
         let is_hasty = state::mutants::is_chosen("hasty-eviction");
-        if is_hasty || self.is_out_of_service || fencing_lease::duration(pod.record).is_some() {
+        if is_hasty || self.is_out_of_service || lease::duration(pod.record).is_some() {
             return Some(Deadlines { replace_ms: None, evict_ms: after(failover_ms) });
         }
 
@@ -115,7 +117,7 @@ impl<'a> DeadlinePolicy<'a> {
             let seen_ms = timers.first_seen_ms(&format!("term-{}", self.state.applied().term), added_ms);
             evict_ms = evict_ms.max(upstream_ms).max(seen_ms.saturating_add(UPSTREAM_GRACE_PERIOD_MS));
         }
-        if !PodHeader::new(pod.record).is_lost() && !replacement::can_overlap(self.state, pod.key, pod.record) {
+        if !PodHeader::new(pod.record).is_lost() && !replica::can_overlap(self.state, pod.key, pod.record) {
             return Some(Deadlines { replace_ms: None, evict_ms });
         }
 

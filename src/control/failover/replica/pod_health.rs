@@ -21,12 +21,13 @@ use objects::typed;
 use serde_json::Value;
 use state::{Key, Record, State};
 
+use crate::failover::fence::lease;
+use crate::failover::health::evidence::{Evidence, RemoteProbe};
+use crate::failover::health::{self, storage_grace};
 use crate::network::backends;
-use crate::node::health::evidence::{Evidence, RemoteProbe};
-use crate::node::timers::Timers;
-use crate::node::{fencing_lease, health, storage_grace};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{conditions, query, record};
+use crate::timers::monotonic::Timers;
 
 /// Time in milliseconds for which a pod may be not ready on a node that reports itself not Ready. When all nodes are
 /// slow, the others report that meanwhile, which halts evictions.
@@ -38,7 +39,7 @@ const PENDING_TOLERATION_MS: i64 = 30_000;
 const LAST_ENDPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Selects the pods of one node that must be marked not ready.
-pub(super) struct ReadinessPolicy<'a> {
+pub(crate) struct ReadinessPolicy<'a> {
     state: &'a State,
     node: &'a Record,
     /// For each Service that has been checked, whether it has an endpoint that is known to serve.
@@ -46,12 +47,12 @@ pub(super) struct ReadinessPolicy<'a> {
 }
 
 impl<'a> ReadinessPolicy<'a> {
-    pub(super) fn new(state: &'a State, node: &'a Record) -> Self {
+    pub(crate) fn new(state: &'a State, node: &'a Record) -> Self {
         Self { state, node, served: BTreeMap::new() }
     }
 
     /// Returns whether a pod of the node must get no traffic, whatever its kubelet has last reported.
-    pub(super) fn is_down(&mut self, key: &Key, pod: &Record) -> bool {
+    pub(crate) fn is_down(&mut self, key: &Key, pod: &Record) -> bool {
         let header = NodeHeader::new(self.node);
         if header.is_status_late() && storage_grace::covers(self.state, key, pod) {
             return false;
@@ -59,7 +60,7 @@ impl<'a> ReadinessPolicy<'a> {
 
         let is_unreachable = !header.is_ready() && header.pods_unreachable_since_ms().is_some();
         // The guard stops a pod that has lost its fencing lease, whatever the node's other pods do.
-        let is_fenced_off = fencing_lease::duration(pod).is_some() && header.is_unknown();
+        let is_fenced_off = lease::duration(pod).is_some() && header.is_unknown();
         if is_unreachable || is_fenced_off {
             return true;
         }
@@ -73,7 +74,7 @@ impl<'a> ReadinessPolicy<'a> {
     }
 
     /// Returns when to decide again. Changes of the pods of other nodes do not enqueue this node.
-    pub(super) fn requeue_after(&self) -> Option<Duration> {
+    pub(crate) fn requeue_after(&self) -> Option<Duration> {
         (!self.served.is_empty()).then_some(LAST_ENDPOINT_INTERVAL)
     }
 
@@ -103,7 +104,7 @@ fn is_served(state: &State, key: &Key) -> bool {
 }
 
 /// Decides how soon the pods of one failed node may be evicted.
-pub(super) struct EvictionPolicy<'a> {
+pub(crate) struct EvictionPolicy<'a> {
     node: &'a Record,
     is_stalled: bool,
     /// Since when the node's pods are unreachable, in Unix milliseconds.
@@ -111,7 +112,7 @@ pub(super) struct EvictionPolicy<'a> {
 }
 
 impl<'a> EvictionPolicy<'a> {
-    pub(super) fn new(node: &'a Record, timers: &mut Timers) -> Self {
+    pub(crate) fn new(node: &'a Record, timers: &mut Timers) -> Self {
         let stored_ms = NodeHeader::new(node).pods_unreachable_since_ms();
         Self {
             node,
@@ -123,7 +124,7 @@ impl<'a> EvictionPolicy<'a> {
     /// Returns the earliest time at which a pod may be evicted, however short its toleration, or `None` if it stays.
     /// The node failed at `since_ms`, and a pod that is known to be down waits for `wait_ms`. Times are in Unix
     /// milliseconds.
-    pub(super) fn earliest_ms(
+    pub(crate) fn earliest_ms(
         &self,
         (pod, object): (&Record, &Value),
         since_ms: i64,
@@ -131,7 +132,7 @@ impl<'a> EvictionPolicy<'a> {
         timers: &mut Timers,
     ) -> Option<i64> {
         // An opted-in pod is evicted promptly in any case: its user prefers failover to waiting.
-        if fencing_lease::duration(pod).is_some() {
+        if lease::duration(pod).is_some() {
             return Some(since_ms);
         }
 

@@ -5,7 +5,7 @@ use objects::kinds::RESTARTING;
 use objects::typed::{self, items};
 use state::Record;
 
-use crate::node::health::REACHABLE_TOLERATION;
+use crate::failover::health::REACHABLE_TOLERATION;
 use crate::node::placement::tolerates;
 use crate::object::conditions;
 use crate::object::header::NodeHeader;
