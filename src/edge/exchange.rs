@@ -13,9 +13,9 @@ use tokio::task::AbortHandle;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::budget::{Account, Permit, TRANSFER_BYTES};
+use crate::counter::{Counter, Record};
 use crate::reply::LocalReply;
 use crate::table::Rule;
-use crate::telemetry::{Counter, Record};
 
 /// How long a transfer may make no progress. All of nginx's timeouts for transfers have this default.
 pub const STALL_TIMEOUT_S: u32 = 60;

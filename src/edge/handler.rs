@@ -14,11 +14,11 @@ use routing::Protocol;
 
 use crate::body::{Chunk, RequestBody};
 use crate::budget::{HEADER_OVERHEAD_BYTES, POD_WINDOW_BYTES, REQUEST_BYTES, TRANSFER_BYTES};
+use crate::counter::AccessEntry;
 use crate::exchange::{Direction, Exchange, Failure, Sender};
 use crate::filters::{self, ResponseHeaders, affinity};
 use crate::reply::LocalReply;
 use crate::table::{Endpoints, Frontend, Rule, Table};
-use crate::telemetry::AccessEntry;
 use crate::upstream::{Call, ResponseBody, Server, Transport};
 use crate::visit::{Peer, Visit};
 use crate::watchdog::Activity;

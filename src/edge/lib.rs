@@ -20,6 +20,7 @@ mod backlog;
 mod body;
 mod budget;
 mod connection;
+mod counter;
 mod exchange;
 mod filters;
 mod handler;

@@ -10,11 +10,11 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use crate::budget::REQUEST_BYTES;
+use crate::counter::AccessEntry;
 use crate::exchange::{Direction, Exchange, Failure};
 use crate::handler::Handler;
 use crate::reply::LocalReply;
 use crate::table::Rule;
-use crate::telemetry::AccessEntry;
 use crate::tunnel;
 use crate::worker::Shared;
 

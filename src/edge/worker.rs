@@ -10,9 +10,10 @@ use arc_swap::ArcSwap;
 use tokio::runtime::Handle;
 
 use crate::budget::{Accounts, Budget, CONNECTION_BYTES, Permit, TRANSFER_BYTES};
+use crate::counter::Counter;
 use crate::filters;
 use crate::table::Table;
-use crate::telemetry::{Counter, Telemetry};
+use crate::telemetry::Telemetry;
 use crate::time_slice::TimeSlice;
 use crate::upstream::{self, Pool};
 use crate::watchdog::Watchdog;
