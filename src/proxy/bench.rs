@@ -18,10 +18,10 @@ use tokio::sync::watch;
 
 use crate::feed::network_state::NetworkState;
 use crate::kernel::{monitor::NftablesMonitor, nft::NftRunner};
-use crate::mesh::PodNetworkMode;
+use crate::network::{NodeNetworkConfig, PodNetworkMode, gateway};
 use crate::problems::ProxyProblemReporter;
 use crate::sync::{self, NftablesSyncer};
-use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, gateway, table_name};
+use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, table_name};
 use crate::{dns, sockets};
 
 type Result<T> = std::result::Result<T, base::error::BoxError>;

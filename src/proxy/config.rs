@@ -4,8 +4,7 @@ use objects::ip::IpFamily;
 use rpc::link::interface_prefix;
 
 use crate::feed::network_state::{NetworkState, node_subnet};
-use crate::mesh::PodNetworkMode;
-use crate::tables::NodeNetworkConfig;
+use crate::network::{NodeNetworkConfig, PodNetworkMode};
 
 /// Configuration of the node proxy.
 #[derive(Clone, Debug)]

@@ -25,8 +25,9 @@ use crate::kernel::links::{HostNetworkWatcher, PodRouteReconciler};
 use crate::kernel::monitor::NftablesMonitor;
 use crate::kernel::nft::NftRunner;
 use crate::kernel::sysctl;
+use crate::network::{NodeNetworkConfig, gateway};
 use crate::tables::dns_fallback::DNS_SERVICE;
-use crate::tables::{DataplanePorts, NodeNetworkConfig, family_keyword, gateway, table_name};
+use crate::tables::{DataplanePorts, family_keyword, table_name};
 use crate::{Config, Error, feed, health, routes, sync, traffic};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

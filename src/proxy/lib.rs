@@ -36,6 +36,8 @@ mod ingress;
 mod kernel;
 pub mod local_forwarder;
 mod mesh;
+mod network;
+mod passive_hints;
 mod ports;
 mod priority;
 mod problems;

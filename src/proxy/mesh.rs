@@ -9,55 +9,29 @@ use objects::ip::{IpFamily, PerFamily};
 use problem::{Code, Problem};
 
 use crate::digest::digest;
-use crate::direct::{Neighbour, Neighbours};
 use crate::feed::network_state::{NetworkState, node_subnet};
-use crate::tables::NodeNetworkConfig;
+use crate::network::{NodeNetworkConfig, PodNetworkMode};
 
 /// UDP port of VXLAN tunnels. It is the Linux default, which flannel also uses; Docker's overlay networks use 4789.
 pub const VXLAN_PORT: u16 = 8472;
 /// UDP port of WireGuard tunnels.
 pub const WIREGUARD_PORT: u16 = 51871;
 
-/// The way pod traffic travels between machines, chosen by the setting `pod-network`.
+/// A node that the tunnel reaches, and that may share a link with this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PodNetworkMode {
-    /// Uses direct routes to machines on the same link if it carries pod addresses, and VXLAN otherwise.
-    Auto,
-    /// Uses direct routes only, so all machines must share a link.
-    Routes,
-    /// Sends all pod traffic between machines through VXLAN.
-    Vxlan,
-    /// Sends all pod traffic between machines through encrypted WireGuard tunnels.
-    WireGuard,
-    /// Sets up no routes; the operator or the cloud routes pod traffic.
-    None,
+pub struct Neighbour {
+    /// Its address on the link, or `None` if this machine has no direct route to it.
+    pub address: Option<IpAddr>,
+    /// This machine's end of the tunnel.
+    pub tunnel_source: IpAddr,
+    /// The neighbour's end of the tunnel.
+    pub tunnel_endpoint: IpAddr,
+    /// Whether its route uses the tunnel.
+    pub is_tunnelled: bool,
 }
 
-impl PodNetworkMode {
-    /// Parses a value of the setting `pod-network`.
-    pub fn from_name(name: &str) -> Option<Self> {
-        let all = [
-            ("auto", Self::Auto),
-            ("routes", Self::Routes),
-            ("vxlan", Self::Vxlan),
-            ("wireguard", Self::WireGuard),
-            ("cloud", Self::None),
-            ("none", Self::None),
-        ];
-        all.into_iter().find(|(known, _)| *known == name).map(|(_, mode)| mode)
-    }
-
-    /// Returns the tunnel overhead per packet, in bytes. `Auto` always reserves it, because pods keep their MTU and a
-    /// machine on another link may join later. `underlay` is the family of the outer packets.
-    pub fn overhead(self, underlay: IpFamily) -> u32 {
-        match self {
-            Self::Auto | Self::Vxlan if underlay == IpFamily::V6 => 70,
-            Self::Auto | Self::Vxlan => 50,
-            Self::WireGuard => 80,
-            Self::Routes | Self::None => 0,
-        }
-    }
-}
+/// The neighbours, by the first address of their pod CIDR.
+pub type Neighbours = BTreeMap<IpAddr, Neighbour>;
 
 /// Returns the UDP port on which nodes may receive tunnelled packets with this value of the setting `pod-network`.
 pub fn tunnel_port(pod_network: &str) -> Option<u16> {

@@ -33,6 +33,7 @@ use tokio::sync::watch;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::feed::network_state::{NetworkState, ServiceIndexKey, node_address, parse_in_family};
+use crate::ingress::INGRESS_SERVICE;
 use crate::problems::ProxyProblemReporter;
 use crate::tables::services::{needs_ingress_ports, node_ports};
 use crate::tables::{loopback, protocol_name};
@@ -41,8 +42,6 @@ use crate::{forward, ingress, sockets};
 const MAX_CONNECTIONS: usize = 1024;
 /// Maximum number of connection attempts for one relayed connection. The kernel chooses an endpoint for each.
 const MAX_RELAY_ATTEMPTS: usize = 4;
-/// The Service that stands for the edge processes. The masters create it with the first Ingress.
-pub const INGRESS_SERVICE: &str = "kube-system/hactl-ingress";
 /// Maximum number of Ingresses that get an Event when the Ingress proxy loses a host port.
 const MAX_NOTIFIED_INGRESSES: usize = 16;
 /// How long a published port stays with a program or pod that has released it, so that a restart does not hand its
@@ -561,80 +560,86 @@ fn health_check_response(
         .body(body.to_string())
 }
 
-#[test]
-fn a_failing_edge_fails_the_health_checks_of_its_services() {
-    for (builtin, expected) in [(Builtin::Gateway, 503), (Builtin::Ingress, 503), (Builtin::Dns, 200)] {
-        let mut view = NetworkState::default();
-        view.set("service/a/b", Some(Item::Service(pb::Service { builtin: builtin.into(), ..Default::default() })));
-        let status =
-            |edge: ingress::Status| health_check_response(&view, &edge, "here", "a/b", IpFamily::V4).unwrap().status();
-        assert_eq!(status(ingress::Status::Starting).as_u16(), 200);
-        assert_eq!(status(ingress::Status::Failing(String::new())).as_u16(), expected);
-    }
-}
-
-#[test]
-fn a_restart_yields_a_node_port_only_to_a_program_that_bound_it_first() {
+#[cfg(test)]
+mod tests {
+    use super::*;
     use crate::bench::{isolated, service};
 
-    let mut web = service("10.96.0.5");
-    web.ports[0].node_port = 30080;
-    web.cluster_ips.push("fd00:96::5".into());
-    let mut view = NetworkState::default();
-    view.set("service/a/web", Some(Item::Service(web)));
+    #[test]
+    fn a_failing_edge_fails_the_health_checks_of_its_services() {
+        for (builtin, expected) in [(Builtin::Gateway, 503), (Builtin::Ingress, 503), (Builtin::Dns, 200)] {
+            let mut view = NetworkState::default();
+            view.set("service/a/b", Some(Item::Service(pb::Service { builtin: builtin.into(), ..Default::default() })));
+            let status = |edge: ingress::Status| {
+                health_check_response(&view, &edge, "here", "a/b", IpFamily::V4).unwrap().status()
+            };
+            assert_eq!(status(ingress::Status::Starting).as_u16(), 200);
+            assert_eq!(status(ingress::Status::Failing(String::new())).as_u16(), expected);
+        }
+    }
 
-    // A program can bind the wildcard address of a held port only while no dataplane runs.
-    for (program, was_held, has_dataplane, is_yielded) in [
-        ("192.0.2.1:30080", false, false, true),
-        ("192.0.2.1:30080", true, true, false),
-        ("0.0.0.0:30080", true, false, true),
-        ("[fd00::1]:30080", false, false, true),
-        ("[fd00::1]:30080", true, true, false),
-        ("[::]:30080", true, false, true),
-    ] {
-        let view = view.clone();
-        let taken = isolated(async move || {
-            let address: SocketAddr = program.parse()?;
-            let family = IpFamily::of(address.ip());
+    #[test]
+    fn a_restart_yields_a_node_port_only_to_a_program_that_bound_it_first() {
+        let mut web = service("10.96.0.5");
+        web.ports[0].node_port = 30080;
+        web.cluster_ips.push("fd00:96::5".into());
+        let mut view = NetworkState::default();
+        view.set("service/a/web", Some(Item::Service(web)));
+
+        // A program can bind the wildcard address of a held port only while no dataplane runs.
+        for (program, was_held, has_dataplane, is_yielded) in [
+            ("192.0.2.1:30080", false, false, true),
+            ("192.0.2.1:30080", true, true, false),
+            ("0.0.0.0:30080", true, false, true),
+            ("[fd00::1]:30080", false, false, true),
+            ("[fd00::1]:30080", true, true, false),
+            ("[::]:30080", true, false, true),
+        ] {
+            let view = view.clone();
+            let taken = isolated(async move || {
+                let address: SocketAddr = program.parse()?;
+                let family = IpFamily::of(address.ip());
+                let held = watch::Sender::new(NodePorts::new());
+                let (problems, _) = ProxyProblemReporter::new();
+                let tracker =
+                    || PortTracker::new(Arc::default(), held.clone(), problems.clone(), "here".into(), family);
+                if was_held {
+                    tracker().reconcile(&view);
+                }
+
+                let local = SocketAddr::new(loopback(family), address.port());
+                let _dataplane = has_dataplane.then(|| sockets::listening(local)).transpose()?;
+                let socket = sockets::bound(address, Type::STREAM, false)?;
+                socket.listen(1)?;
+                Ok(tracker().reconcile(&view))
+            });
+            assert_eq!(taken.unwrap().contains(&(Protocol::Tcp, 30080)), is_yielded, "{program}, held: {was_held}");
+        }
+    }
+
+    #[test]
+    fn a_program_takes_a_published_port_at_any_time_and_keeps_it_over_a_restart() {
+        let ports = vec![pb::Port { port: 2222, is_published: true, ..Default::default() }];
+        let mut view = NetworkState::default();
+        view.set("service/a/git", Some(Item::Service(pb::Service { ports, ..service("10.96.0.5") })));
+        let ran = isolated(async move || {
             let held = watch::Sender::new(NodePorts::new());
             let (problems, _) = ProxyProblemReporter::new();
-            let tracker = || PortTracker::new(Arc::default(), held.clone(), problems.clone(), "here".into(), family);
-            if was_held {
-                tracker().reconcile(&view);
-            }
+            let mut tracker = PortTracker::new(Arc::default(), held.clone(), problems, "here".into(), IpFamily::V4);
+            assert!(tracker.reconcile(&view).is_empty());
+            assert!(held.borrow().is_empty());
 
-            let local = SocketAddr::new(loopback(family), address.port());
-            let _dataplane = has_dataplane.then(|| sockets::listening(local)).transpose()?;
-            let socket = sockets::bound(address, Type::STREAM, false)?;
-            socket.listen(1)?;
-            Ok(tracker().reconcile(&view))
+            let program = std::net::TcpListener::bind("0.0.0.0:2222")?;
+            tracker.next_probe = Instant::now();
+            assert!(tracker.reconcile(&view).contains(&(Protocol::Tcp, 2222)));
+            assert!(
+                tracker.link.problems.current().get(NodeCheck::ServicePort).unwrap().message.ends_with(" 2222/TCP")
+            );
+            drop(program);
+            tracker.next_probe = Instant::now();
+            assert!(tracker.reconcile(&view).contains(&(Protocol::Tcp, 2222)));
+            Ok(())
         });
-        assert_eq!(taken.unwrap().contains(&(Protocol::Tcp, 30080)), is_yielded, "{program}, held: {was_held}");
+        ran.unwrap();
     }
-}
-
-#[test]
-fn a_program_takes_a_published_port_at_any_time_and_keeps_it_over_a_restart() {
-    use crate::bench::{isolated, service};
-
-    let ports = vec![pb::Port { port: 2222, is_published: true, ..Default::default() }];
-    let mut view = NetworkState::default();
-    view.set("service/a/git", Some(Item::Service(pb::Service { ports, ..service("10.96.0.5") })));
-    let ran = isolated(async move || {
-        let held = watch::Sender::new(NodePorts::new());
-        let (problems, _) = ProxyProblemReporter::new();
-        let mut tracker = PortTracker::new(Arc::default(), held.clone(), problems, "here".into(), IpFamily::V4);
-        assert!(tracker.reconcile(&view).is_empty());
-        assert!(held.borrow().is_empty());
-
-        let program = std::net::TcpListener::bind("0.0.0.0:2222")?;
-        tracker.next_probe = Instant::now();
-        assert!(tracker.reconcile(&view).contains(&(Protocol::Tcp, 2222)));
-        assert!(tracker.link.problems.current().get(NodeCheck::ServicePort).unwrap().message.ends_with(" 2222/TCP"));
-        drop(program);
-        tracker.next_probe = Instant::now();
-        assert!(tracker.reconcile(&view).contains(&(Protocol::Tcp, 2222)));
-        Ok(())
-    });
-    ran.unwrap();
 }

@@ -29,10 +29,10 @@ use crate::feed::network_state::NetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::{self, NodePortServers, NodePorts};
 use crate::problems::ProxyProblemReporter;
-use crate::reachability::{self, Hints, Observations, Suspects, passive};
+use crate::reachability::{self, Hints, Observations, Suspects};
 use crate::sockets::Drain;
 use crate::traffic::IngressTrafficCounters;
-use crate::{Error, child, dns, floating, forward, ingress, traffic};
+use crate::{Error, child, dns, floating, forward, ingress, passive_hints, traffic};
 
 /// How long a replaced server keeps its open connections. Watches and WebSockets never end by themselves.
 const REPLACED_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -250,7 +250,8 @@ impl DataplaneControlServer {
             avoided,
         };
 
-        let hints = passive::run(self.table.clone(), self.view.subscribe(), self.hints.clone(), self.problems.clone());
+        let hints =
+            passive_hints::run(self.table.clone(), self.view.subscribe(), self.hints.clone(), self.problems.clone());
         tasks.essential("dataplane-hints", hints);
 
         let server = dns::Server {

@@ -36,10 +36,11 @@ use crate::config::network_config;
 use crate::dns::DnsCounters;
 use crate::feed::network_state::NetworkState;
 use crate::floating::FloatingIpState;
+use crate::network::gateway;
 use crate::ports::NodePorts;
 use crate::problems::ProxyProblemReporter;
 use crate::reachability::{Observations, Suspects};
-use crate::tables::{DataplanePorts, gateway, table_name};
+use crate::tables::{DataplanePorts, table_name};
 use crate::traffic::IngressTrafficCounters;
 use crate::{Config, Error};
 

@@ -29,28 +29,13 @@ use tokio::time::MissedTickBehavior;
 use self::packet::Probe;
 use self::selector::Selector;
 use crate::channels::publish;
-use crate::mesh::{self, VXLAN_PORT};
-use crate::tables::NodeNetworkConfig;
+use crate::mesh::{self, Neighbours, VXLAN_PORT};
+use crate::network::NodeNetworkConfig;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 /// Packets that wait for a dead machine's ARP response occupy the send buffer, and must not block the other probes.
 const SEND_BUFFER_BYTES: usize = 4 << 20;
 
-/// A node that the tunnel reaches, and that may share a link with this machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Neighbour {
-    /// Its address on the link, or `None` if this machine has no direct route to it.
-    pub address: Option<IpAddr>,
-    /// This machine's end of the tunnel.
-    pub tunnel_source: IpAddr,
-    /// The neighbour's end of the tunnel.
-    pub tunnel_endpoint: IpAddr,
-    /// Whether its route uses the tunnel.
-    pub is_tunnelled: bool,
-}
-
-/// The neighbours, by the first address of their pod CIDR.
-pub type Neighbours = BTreeMap<IpAddr, Neighbour>;
 /// Whether each of the [`Neighbours`] on the link needs the tunnel.
 pub type Choices = BTreeMap<IpAddr, bool>;
 
@@ -183,6 +168,7 @@ fn open_receiver(family: IpFamily) -> io::Result<UdpSocket> {
 mod tests {
     use super::*;
     use crate::bench::{isolated, shell, test_network};
+    use crate::mesh::Neighbour;
 
     #[test]
     fn the_kernel_delivers_probes_on_both_paths_in_both_families() {

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
+use super::Choices;
 use super::packet::Probe;
-use super::{Choices, Neighbours};
+use crate::mesh::Neighbours;
 
 /// The number of neighbours that a round probes in rotation.
 const ROTATED: usize = 2;
@@ -179,7 +180,7 @@ impl Selector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::direct::Neighbour;
+    use crate::mesh::Neighbour;
 
     /// Each of the two nodes knows the other by this address.
     const OTHER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);

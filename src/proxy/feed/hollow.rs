@@ -8,8 +8,7 @@ use rpc::client::FailoverClient;
 use rpc::pb;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 
-use super::Follower;
-use crate::traffic::MEASUREMENT_INTERVAL;
+use super::{Follower, TRAFFIC_INTERVAL};
 
 /// Maximum number of connections that the hollow proxies of one process open at a time. They share a thread, and would
 /// otherwise all time out together.
@@ -53,9 +52,9 @@ impl HollowProxy {
         };
 
         let report_traffic = async {
-            let window_ms = MEASUREMENT_INTERVAL.as_millis() as u32;
+            let window_ms = TRAFFIC_INTERVAL.as_millis() as u32;
             loop {
-                tokio::time::sleep(MEASUREMENT_INTERVAL).await;
+                tokio::time::sleep(TRAFFIC_INTERVAL).await;
                 traffic.send_replace(Some(pb::Traffic { window_ms, ..Default::default() }));
             }
         };

@@ -25,6 +25,8 @@ use crate::channels::publish;
 use crate::feed::hollow::HollowProxy;
 use crate::feed::network_state::NetworkState;
 
+/// The time between two traffic reports to a master.
+pub const TRAFFIC_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_MESSAGE_BYTES: usize = 256 << 20;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The network feed switches to another master when a ping gets no response within this time. It must switch before the

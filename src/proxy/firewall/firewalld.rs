@@ -19,7 +19,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use super::command;
 use super::ruleset::FirewallTable;
 use crate::Error;
-use crate::tables::NodeNetworkConfig;
+use crate::network::NodeNetworkConfig;
 
 const CONFIG_DIR: &str = "/etc/firewalld";
 const FIREWALL_CMD: &str = "firewall-cmd";

@@ -29,7 +29,8 @@ use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
 use tokio::sync::Notify;
 
 use crate::Error;
-use crate::tables::{NodeNetworkConfig, table_name};
+use crate::network::NodeNetworkConfig;
+use crate::tables::table_name;
 pub use detect::{HostFirewall, PortAndProtocol, closed_ports, detect};
 use plan::FirewallEdit;
 use ruleset::{Backend, FirewallTable};

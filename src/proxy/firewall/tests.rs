@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use super::*;
-use crate::mesh::PodNetworkMode;
+use crate::network::PodNetworkMode;
 
 const BRIDGE: &str = "h012345n6789abc";
 const NFT_EXCEPTION: &str = r#"ct mark & 0x00001000 == 0x00001000 accept comment "hactl-h012345n6789abc""#;

@@ -19,8 +19,8 @@ use super::{FAILING_INTERVAL, NetworkHealthChecker, count_failure, masters};
 use crate::feed::network_state::node_subnet;
 use crate::firewall::{self, HostFirewall};
 use crate::kernel::links::tunnel_name;
-use crate::mesh::{PodNetworkMode, VXLAN_PORT, WIREGUARD_PORT};
-use crate::tables::NodeNetworkConfig;
+use crate::mesh::{VXLAN_PORT, WIREGUARD_PORT};
+use crate::network::{NodeNetworkConfig, PodNetworkMode};
 
 /// The maximum number of faults of each kind that are explained.
 const MAX_FAULTS: usize = 3;

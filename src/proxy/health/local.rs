@@ -19,8 +19,9 @@ use super::{
 use crate::feed::network_state::parse_valid;
 use crate::firewall::{self, HostFirewall};
 use crate::kernel::conntrack;
+use crate::network::NodeNetworkConfig;
 use crate::tables::dns_fallback::DNS_SERVICE;
-use crate::tables::{NodeNetworkConfig, PROBE_PORT, family_keyword};
+use crate::tables::{PROBE_PORT, family_keyword};
 
 const API_SERVICE: &str = "default/kubernetes";
 const API_NAME: &str = "kubernetes.default.svc.cluster.local.";

@@ -35,8 +35,8 @@ use tokio::time::Instant;
 use crate::dns::DnsCounters;
 use crate::feed::network_state::NetworkState;
 use crate::kernel::links::RtnetlinkConnection;
+use crate::network::NodeNetworkConfig;
 use crate::reachability::Observations;
-use crate::tables::NodeNetworkConfig;
 use namespace::{ConnectivityProbeNetns, PodBridge};
 
 /// The time between two attempts of a check that passes.

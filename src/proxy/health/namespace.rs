@@ -27,7 +27,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::probes;
 use crate::Error;
 use crate::kernel::links::RtnetlinkConnection;
-use crate::tables::{NodeNetworkConfig, PROBE_PORT, gateway, probe_address};
+use crate::network::{NodeNetworkConfig, gateway};
+use crate::tables::{PROBE_PORT, probe_address};
 
 /// The probe's interface inside its namespace.
 const INTERFACE: &str = "eth0";

@@ -6,7 +6,6 @@
 
 mod access_log;
 mod process;
-pub mod responses;
 
 use std::convert::Infallible;
 use std::io;
@@ -25,15 +24,16 @@ use tokio::time::Instant;
 use crate::channels::publish;
 use crate::child::with_timeout;
 use crate::feed::network_state::NetworkState;
-use crate::ports::INGRESS_SERVICE;
 use crate::problems::ProxyProblemReporter;
 use crate::reachability::{Hints, Suspects};
 use crate::sockets::Drain;
-use crate::traffic::IngressTrafficCounters;
+use crate::traffic::{IngressTrafficCounters, responses};
 use access_log::AccessLog;
 use process::Process;
 pub use process::Sockets;
 
+/// The Service that stands for the edge processes. The masters create it with the first Ingress.
+pub const INGRESS_SERVICE: &str = "kube-system/hactl-ingress";
 /// An edge without a report for this many seconds is killed, which breaks its connections.
 const REPORT_TIMEOUT_S: u32 = 10;
 const MAX_REPORT_BYTES: u32 = 32 << 20;

@@ -13,7 +13,6 @@ use rtnetlink::packet_core::{DefaultNla, NLA_F_NESTED};
 use rtnetlink::sys::{Socket, protocols::NETLINK_NETFILTER};
 
 use super::netfilter::{dump, nested, parse_address, send};
-use crate::sync::stale_flows::ConntrackFlow;
 
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
@@ -26,6 +25,23 @@ const SOURCE: [[u16; 2]; 3] = [[1, 1], [1, 3], [2, 2]];
 const DESTINATION: [[u16; 2]; 3] = [[1, 2], [1, 4], [2, 3]];
 const PROTOCOL: [u16; 2] = [2, 1];
 const STATUS_SEEN_REPLY: u32 = 1 << 1;
+
+/// One conntrack entry.
+#[derive(Clone, Copy, Debug)]
+pub struct ConntrackFlow {
+    /// Transport protocol of the flow.
+    pub protocol: Protocol,
+    /// Source address of the flow.
+    pub client: IpAddr,
+    /// The destination before translation.
+    pub frontend: SocketAddr,
+    /// The destination after translation.
+    pub backend: SocketAddr,
+    /// The flow's connection mark, which the nftables rules set.
+    pub mark: u32,
+    /// Whether the backend has sent a packet.
+    pub replied: bool,
+}
 
 /// kube-proxy's `--conntrack-max-per-core`, `--conntrack-min` and upper limit, in entries.
 const ENTRIES_PER_CORE: usize = 32_768;

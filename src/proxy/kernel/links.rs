@@ -26,13 +26,13 @@ use rtnetlink::{Handle, LinkBridgePort, LinkUnspec, LinkVxlan, LinkWireguard, Mu
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::conntrack::ConntrackFlow;
 use crate::Error;
 use crate::channels::publish;
 use crate::direct::Prober;
 use crate::feed::network_state::NetworkState;
-use crate::mesh::{self, Machine, PodNetworkMode, PodNetworkPeer, PodRoutePlan, VXLAN_PORT};
-use crate::sync::stale_flows::ConntrackFlow;
-use crate::tables::{NodeNetworkConfig, gateway};
+use crate::mesh::{self, Machine, PodNetworkPeer, PodRoutePlan, VXLAN_PORT};
+use crate::network::{NodeNetworkConfig, PodNetworkMode, gateway};
 
 /// The routing protocol number that marks hactl's routes. `ip route show proto 104` lists them.
 const PROTOCOL: u8 = 104;

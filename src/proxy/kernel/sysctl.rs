@@ -18,7 +18,7 @@ use objects::ip::IpFamily;
 
 use super::links::tunnel_name;
 use crate::Error;
-use crate::tables::NodeNetworkConfig;
+use crate::network::NodeNetworkConfig;
 
 const MODPROBE_TIMEOUT: Duration = Duration::from_secs(60);
 const IPV6_INTERFACES: &str = "/proc/sys/net/ipv6/conf";

@@ -18,7 +18,7 @@ use super::doubt::SelfDoubt;
 use super::observations::{MAX_REPORTED_FAULTS, Observations};
 use super::peer::{INTERVAL, Node, NodeId, Peer, Probe, Response, Verdict};
 use super::sampler::{Faults, IDLE_ROUNDS, Part, Sample, Sampler};
-use crate::tables::gateway;
+use crate::network::gateway;
 
 /// The maximum number of nodes that one alert names.
 pub const MAX_ALERTED_NODES: usize = 32;

@@ -10,7 +10,6 @@ mod doubt;
 mod driver;
 mod hints;
 mod observations;
-pub mod passive;
 mod peer;
 mod sampler;
 mod suspects;
@@ -18,6 +17,7 @@ mod suspects;
 mod tests;
 mod transport;
 
+use crate::feed::network_state::NetworkState;
 pub use driver::{Channels, run};
 pub use hints::Hints;
 pub use observations::Observations;
@@ -29,3 +29,10 @@ pub const PORT: u16 = 6445;
 /// A port that the node's rules translate to [`PORT`], because firewalld 2.2 admits only translated connections. UDP
 /// cannot rely on it alone: a flow that starts before the rules exist is never translated.
 pub const TRANSLATED_PORT: u16 = 6442;
+/// In a cluster of up to this size, the detector probes every node all the time.
+pub const FULLY_PROBED_NODES: usize = 5;
+
+/// Returns whether the cluster is so large that the detector needs hints from unanswered Service connections.
+pub fn needs_passive_hints(view: &NetworkState) -> bool {
+    view.nodes("").nth(FULLY_PROBED_NODES).is_some()
+}

@@ -30,14 +30,13 @@ use crate::kernel::conntrack;
 use crate::kernel::monitor::{Change, NftablesMonitor};
 use crate::kernel::netfilter;
 use crate::kernel::{nft::NftRunner, sysctl};
+use crate::network::NodeNetworkConfig;
 use crate::ports::{NodePorts, PortTracker};
 use crate::problems::ProxyProblemReporter;
 use crate::reachability::Suspects;
 use crate::sync::stale_flows::PendingConntrackCleanup;
 use crate::tables::services::HostConflicts;
-use crate::tables::{
-    DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, dns_fallback, family_keyword, table_name,
-};
+use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, dns_fallback, family_keyword, table_name};
 
 /// Delay after a failed sync, between checks of ports that are in use, and between repairs, so that the proxy does not
 /// race with a program that keeps undoing them.

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use base::task::blocking;
 
 use crate::kernel::nft::NftRunner;
-use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, namespace_of};
+use crate::network::NodeNetworkConfig;
+use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, namespace_of};
 
 /// Returns the namespaces whose rules `nft --check` rejects. It is empty if the failure has another cause.
 pub async fn rejected_namespaces(

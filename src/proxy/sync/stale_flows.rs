@@ -16,30 +16,15 @@ use rpc::link::LocalPods;
 use rpc::pb::{Endpoint, Protocol};
 
 use crate::feed::network_state::{NetworkState, node_subnet};
+use crate::kernel::conntrack::ConntrackFlow;
+use crate::network::{NodeNetworkConfig, gateway};
 use crate::reachability::Suspects;
+use crate::tables::pod_address;
 use crate::tables::services::ServiceFrontend;
-use crate::tables::{NodeNetworkConfig, gateway, pod_address};
 
 /// The connection marks `SERVICE` and `MASQUERADE` of the rules, as numbers.
 const SERVICE_MARK: u32 = 0x2000;
 const MASQUERADE_MARK: u32 = 0x4000;
-
-/// One conntrack entry.
-#[derive(Clone, Copy, Debug)]
-pub struct ConntrackFlow {
-    /// Transport protocol of the flow.
-    pub protocol: Protocol,
-    /// Source address of the flow.
-    pub client: IpAddr,
-    /// The destination before translation.
-    pub frontend: SocketAddr,
-    /// The destination after translation.
-    pub backend: SocketAddr,
-    /// The flow's connection mark, which the nftables rules set.
-    pub mark: u32,
-    /// Whether the backend has sent a packet.
-    pub replied: bool,
-}
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ServiceFrontendKey {

@@ -9,8 +9,8 @@ use crate::config::network_config;
 use crate::feed::network_state::NetworkState;
 use crate::kernel::monitor::{Change, NftablesMonitor};
 use crate::kernel::nft::NftRunner;
+use crate::network::NodeNetworkConfig;
 use crate::problems::ProxyProblemReporter;
-use crate::tables::NodeNetworkConfig;
 use crate::tables::underlay::{UnderlayRules, is_needed, table_name};
 use crate::{Config, Error};
 

@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 
 use objects::ip::IpFamily;
 
+use super::DataplanePorts;
 use super::base::{ADMITTED, SERVICE};
 use super::table::NftablesFragment;
-use super::{DataplanePorts, NodeNetworkConfig, gateway};
+use crate::network::{NodeNetworkConfig, gateway};
 use crate::reachability;
 
 /// Returns the chains that set [`ADMITTED`] on the input and output hooks.

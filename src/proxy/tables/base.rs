@@ -8,11 +8,10 @@ use rpc::link::LocalPods;
 use rpc::pb;
 
 use super::table::NftablesFragment;
-use super::{
-    MAX_POD_ADDRESSES, NodeNetworkConfig, PROBE_PORT, family_keyword, gateway, link, pod_address, probe_address,
-};
+use super::{MAX_POD_ADDRESSES, PROBE_PORT, family_keyword, link, pod_address, probe_address};
 use crate::feed::network_state::{node_address, node_subnet};
-use crate::mesh::{self, PodNetworkMode, VXLAN_PORT};
+use crate::mesh::{self, VXLAN_PORT};
+use crate::network::{NodeNetworkConfig, PodNetworkMode, gateway};
 use crate::reachability::{PORT as DETECTOR_PORT, TRANSLATED_PORT};
 
 /// Connection mark for traffic of the cluster, which Docker's rules and the host firewall must let pass.
@@ -255,7 +254,7 @@ fn add_counter_chain(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut 
     out.chain("tally", &format!("{rules}ct state new ct mark & {NO_ENDPOINTS} != 0 ct status & dnat == 0 goto refuse"));
 }
 
-/// Returns the chain that records which nodes respond to new connections, for `reachability::passive`. It is empty
+/// Returns the chain that records which nodes respond to new connections, for `passive_hints`. It is empty
 /// unless `is_needed`.
 pub fn contacts(network: &NodeNetworkConfig, is_needed: bool) -> NftablesFragment {
     let mut out = NftablesFragment::default();

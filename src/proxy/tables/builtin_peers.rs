@@ -11,10 +11,11 @@ use ipnet::IpNet;
 use rpc::pb::{self, Protocol};
 
 use super::dns_fallback::{self, FALLBACK_MARK};
-use super::{DataplanePorts, NodeNetworkConfig, gateway, protocol_name};
+use super::{DataplanePorts, protocol_name};
 use crate::digest::digest;
 use crate::feed::network_state::{NetworkState, parse_valid};
 use crate::forward::{self, API_SERVICE_PORT};
+use crate::network::{NodeNetworkConfig, gateway};
 
 /// One port of the dataplane, as a peer of egress rules.
 pub struct BuiltinPeer {

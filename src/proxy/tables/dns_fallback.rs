@@ -14,8 +14,9 @@ use rpc::pb::Builtin;
 
 use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
-use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, family_keyword, gateway};
+use super::{DataplanePorts, NftablesRuleInputs, family_keyword};
 use crate::feed::network_state::{NetworkState, node_subnet, parse_valid};
+use crate::network::{NodeNetworkConfig, gateway};
 
 /// The Service that the dataplane's DNS server serves.
 pub const DNS_SERVICE: &str = "kube-system/kube-dns";

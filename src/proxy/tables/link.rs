@@ -8,7 +8,8 @@ use objects::ip::IpFamily;
 use rpc::link::LocalPods;
 
 use super::table::NftablesFragment;
-use super::{NodeNetworkConfig, pod_address, probe_address};
+use super::{pod_address, probe_address};
+use crate::network::NodeNetworkConfig;
 
 /// Matches neighbour discovery, which has this hop limit only until it is routed (RFC 4861, section 7.1).
 const NEIGHBOUR_DISCOVERY: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } ip6 hoplimit 255";

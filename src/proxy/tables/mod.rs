@@ -31,8 +31,8 @@ use rpc::pb::{Builtin, Protocol};
 use rpc::service_cost::ServiceCost;
 
 use crate::feed::network_state::{ChangedKeys, NetworkState, ServiceIndexKey};
-use crate::mesh::PodNetworkMode;
-use crate::reachability::{Suspects, passive};
+use crate::network::NodeNetworkConfig;
+use crate::reachability::{Suspects, needs_passive_hints};
 pub use base::{ADMITTED, CONTACTED, COUNTERS, RESPONDED};
 #[cfg(test)]
 pub use base::{MASQUERADE, SERVICE};
@@ -64,25 +64,6 @@ fn catch_panic<T>(key: &str, problems: &mut RuleProblems, work: impl FnOnce(&mut
         problems.insert(key.to_owned(), ("InternalError", "an internal error keeps it out of the rules".to_owned()));
     }
     result.ok()
-}
-
-/// The network configuration of one node. The address family of `subnet` is that of its nftables table.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeNetworkConfig {
-    /// Name of the Node object.
-    pub node: String,
-    /// Name of the node's pod bridge.
-    pub bridge: String,
-    /// The name prefix of all network interfaces of the cluster.
-    pub prefix: String,
-    /// The node's pod CIDR.
-    pub subnet: IpNet,
-    /// The pod CIDR of the whole cluster.
-    pub pods: IpNet,
-    /// The cluster's Service CIDR.
-    pub services: IpNet,
-    /// The way pod traffic travels between machines.
-    pub mode: PodNetworkMode,
 }
 
 /// The ports on the node's gateway address at which the dataplane process listens.
@@ -128,11 +109,6 @@ pub fn pod_address(pod: &LocalPod, family: IpFamily) -> Option<IpAddr> {
     pod.addresses().find(|address| IpFamily::of(*address) == family)
 }
 
-/// Returns a node's own address in its pod CIDR, which is the pods' default gateway.
-pub fn gateway(subnet: IpNet) -> IpAddr {
-    nth(subnet, 1).unwrap_or(subnet.network())
-}
-
 /// Returns the address of a node's probe: the last host address of its IPv4 pod range, which no pod gets, or the
 /// same offset in its IPv6 range.
 pub fn probe_address(subnet: IpNet) -> IpAddr {
@@ -153,20 +129,10 @@ pub fn protocol_name(protocol: Protocol) -> &'static str {
 }
 
 impl NodeNetworkConfig {
-    /// Returns the family of the ranges.
-    pub fn family(&self) -> IpFamily {
-        IpFamily::of(self.subnet.addr())
-    }
-
     /// Returns the nftables keywords for the node's address family and its address type.
     fn family_keywords(&self) -> (&'static str, &'static str) {
         let family = self.family();
         (family_keyword(family), if family == IpFamily::V4 { "ipv4_addr" } else { "ipv6_addr" })
-    }
-
-    /// Returns true if `address` has the same IP family as the node's pod CIDR.
-    pub fn is_same_family(&self, address: IpAddr) -> bool {
-        IpFamily::of(address) == self.family()
     }
 
     /// Formats the CIDRs of the node's address family as an nftables set literal, merging those that overlap. Returns
@@ -423,7 +389,7 @@ impl NftablesRuleSet {
             self.table.set_fragment(&format!("node/{name}"), base::node(&self.network, view.node(name)));
         }
         self.table.set_fragment("perimeter", perimeter::fragment(&self.network, view));
-        self.table.set_fragment("contacts", base::contacts(&self.network, passive::is_needed(view)));
+        self.table.set_fragment("contacts", base::contacts(&self.network, needs_passive_hints(view)));
 
         let own = self.network.node.as_str();
         let changes_count =

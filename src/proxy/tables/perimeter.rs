@@ -8,9 +8,8 @@ use objects::ip::IpFamily;
 
 use super::base::MASQUERADE;
 use super::table::NftablesFragment;
-use super::{NodeNetworkConfig, gateway};
 use crate::feed::network_state::{NetworkState, node_address};
-use crate::mesh::PodNetworkMode;
+use crate::network::{NodeNetworkConfig, PodNetworkMode, gateway};
 
 /// Returns the chain `perimeter`, for packets to the pod network that arrive on no interface of the cluster, and the
 /// chain that gives this node's connections a source address that the other nodes accept.

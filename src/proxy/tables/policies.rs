@@ -14,8 +14,9 @@ use rpc::pb::{self, Protocol};
 
 use super::builtin_peers::{self, BuiltinPeer};
 use super::table::NftablesFragment;
-use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, RuleProblems, pod_address, protocol_name};
+use super::{DataplanePorts, NftablesRuleInputs, RuleProblems, pod_address, protocol_name};
 use crate::feed::network_state::parse_valid;
+use crate::network::NodeNetworkConfig;
 
 fn group_set(id: u64) -> String {
     format!("group-{id:016x}")

@@ -10,10 +10,11 @@ use rpc::service_cost::ServiceCost;
 
 use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
-use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, gateway, loopback, protocol_name};
+use super::{DataplanePorts, NftablesRuleInputs, loopback, protocol_name};
 use crate::digest::digest;
 use crate::feed::network_state::{NetworkState, ServiceIndexKey, parse_valid, usable_targets};
 use crate::forward::published_address;
+use crate::network::{NodeNetworkConfig, gateway};
 
 /// Name prefix of the sets that hold the clients with session affinity to one endpoint.
 pub const AFFINITY_SET_PREFIX: &str = "clients-";

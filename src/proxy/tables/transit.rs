@@ -2,8 +2,9 @@
 //!
 //! For IPv4, Docker enables forwarding and sets a drop policy.
 
+use super::ADMITTED;
 use super::table::NftablesFragment;
-use super::{ADMITTED, NodeNetworkConfig};
+use crate::network::NodeNetworkConfig;
 
 /// Returns the chain that drops routed packets that belong to no cluster on this machine.
 pub fn fragment(network: &NodeNetworkConfig) -> NftablesFragment {

@@ -5,10 +5,10 @@
 
 use objects::ip::IpFamily;
 
+use super::base;
 use super::table::{DesiredNftablesTable, NftablesFragment};
-use super::{NodeNetworkConfig, base};
 use crate::feed::network_state::{NetworkState, node_address};
-use crate::mesh::PodNetworkMode;
+use crate::network::{NodeNetworkConfig, PodNetworkMode};
 
 /// Returns the name of the `ip6` table of the node that has this pod bridge.
 pub fn table_name(bridge: &str) -> String {

@@ -20,6 +20,7 @@ use self::fixtures::{both, ip, socket};
 use super::*;
 use crate::bench::{isolated, service, slice, test_network, test_network_config};
 use crate::kernel::nft;
+use crate::network::PodNetworkMode;
 
 #[test]
 fn backends_are_chosen_as_kube_proxy_does() {

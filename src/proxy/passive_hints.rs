@@ -13,29 +13,22 @@ use objects::ip::IpFamily;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::Hints;
 use crate::feed::network_state::NetworkState;
 use crate::kernel::netfilter;
 use crate::problems::ProxyProblemReporter;
+use crate::reachability::{Hints, needs_passive_hints};
 use crate::tables::{CONTACTED, RESPONDED};
 
 /// This is shorter than the timeout of the sets, so that a single connection attempt is seen.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that stays silent is reported again after this time. One-way UDP traffic never gets a response.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
-/// In a cluster of up to this size, the detector probes every node all the time.
-const FULLY_PROBED_NODES: usize = 5;
-
-/// Returns whether the cluster is so large that the detector needs these hints.
-pub fn is_needed(view: &NetworkState) -> bool {
-    view.nodes("").nth(FULLY_PROBED_NODES).is_some()
-}
 
 /// Reads the sets of the nftables table `table`, and reports silent nodes to `hints`. Never returns.
 pub async fn run(table: String, mut view: watch::Receiver<NetworkState>, hints: Hints, problems: ProxyProblemReporter) {
     let mut reported = BTreeSet::new();
     let mut cleared_at = Instant::now();
-    while view.wait_for(is_needed).await.is_ok() {
+    while view.wait_for(needs_passive_hints).await.is_ok() {
         tokio::time::sleep(POLL_INTERVAL).await;
         if cleared_at.elapsed() >= REPEAT_INTERVAL {
             reported.clear();
@@ -86,6 +79,7 @@ mod tests {
     use super::*;
     use crate::bench::{isolated, service, slice, test_network_config};
     use crate::kernel::nft::NftRunner;
+    use crate::reachability::FULLY_PROBED_NODES;
     use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, table_name};
 
     #[test]

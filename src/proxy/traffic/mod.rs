@@ -4,6 +4,8 @@
 //! Connections are always counted. Counting bytes slows down every packet, so the kernel does it only while someone
 //! reads them.
 
+pub mod responses;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,13 +21,13 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::channels::publish;
+use crate::feed::TRAFFIC_INTERVAL;
 use crate::feed::network_state::{NetworkState, ServiceIndexKey, node_subnet};
-use crate::ingress::responses::ResponseCounts;
 use crate::kernel::netfilter;
-use crate::tables::{COUNTERS, NodeNetworkConfig, table_name};
+use crate::network::NodeNetworkConfig;
+use crate::tables::{COUNTERS, table_name};
+use responses::ResponseCounts;
 
-/// The time between two traffic reports to a master.
-pub const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(3);
 /// How long bytes are counted after the last sign of a reader. It outlasts a scrape interval and a master's restart.
 const BYTE_COUNTING_PERIOD: Duration = Duration::from_secs(600);
 /// How long a measurement waits for the dataplane's counts. Later ones go into the next.
@@ -131,7 +133,7 @@ pub async fn run(channels: Channels, network: NodeNetworkConfig) {
     let mut scrapes = channels.link.metrics_read.subscribe();
     let mut read_at = None;
     loop {
-        tokio::time::sleep(MEASUREMENT_INTERVAL).await;
+        tokio::time::sleep(TRAFFIC_INTERVAL).await;
         channels.requests.collect().await;
         let window_ms =
             std::mem::replace(&mut since, Instant::now()).elapsed().as_millis().try_into().unwrap_or(u32::MAX);
