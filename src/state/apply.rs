@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::index::size;
 use crate::key::SharedKey;
+use crate::replace::size;
 use crate::{
     AppliedCommandEffects, ChangeEvent, Command, CommandOutcome, CommandRejection, Key, Precondition, PreconditionKind,
     ProposalId, PutObjectOp, RaftEntryId, Record, RecordHeader, Revision, State, StoreTransactionOp, op,
@@ -48,7 +48,7 @@ impl State {
             Err(rejection) => self.rejected(rejection),
         };
         if let Some(id) = id {
-            applied.recorded_outcome = Some(self.record_outcome(id, &applied.outcome));
+            applied.recorded_outcome = Some(self.outcomes.record(id, &applied.outcome));
         }
         applied
     }
@@ -164,7 +164,10 @@ impl State {
         }
         self.check_allocations(&put.key, old, &put.header)?;
         check_binding(&put.key, old.map_or("", |old| old.node.as_str()), &put.header.node)?;
-        self.check_namespace_quota(&put.key, old, &put.header)
+        match self.quotas.exceeded_by(&put.key, old, &put.header, false) {
+            Some(exceeded) => Err(CommandRejection::QuotaExceeded(exceeded)),
+            None => Ok(()),
+        }
     }
 
     /// Enforces the store's byte quota. Users cannot create objects beyond the quota or grow them beyond half of the

@@ -7,8 +7,8 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::index::history_size;
 use crate::key::SharedKey;
+use crate::replace::history_size;
 use crate::{ChangeEvent, CompactedError, Key, Record, Revision, State, WatchTopic, visits};
 
 impl State {

@@ -24,6 +24,7 @@ pub mod mutants;
 pub mod namespace_quota;
 mod outcomes;
 mod record;
+mod replace;
 mod store;
 mod string_map;
 pub mod visits;

@@ -25,7 +25,7 @@ use equivalent::{Comparable, Equivalent};
 use imbl::OrdMap;
 
 use crate::key::SharedKey;
-use crate::{CommandRejection, Key, RecordHeader, State};
+use crate::{Key, RecordHeader};
 
 /// Prefix of the header fields that hold an object's quota usage. The resource name follows it.
 pub const USAGE_PREFIX: &str = "uses/";
@@ -127,7 +127,7 @@ pub struct ExceededQuotaLimit {
 
 /// Key under which quota usage is summed: a namespace, a resource and a combination of scope tags.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct UsageKey {
+struct UsageKey {
     namespace: Arc<str>,
     resource: Arc<str>,
     scope_tags: Arc<str>,
@@ -148,10 +148,14 @@ impl Comparable<UsageKey> for UsageKeyRef<'_> {
     }
 }
 
-/// Total quota usage per namespace, resource and scope tags. Entries with zero usage are removed.
-pub(crate) type QuotaUsageTotals = OrdMap<UsageKey, u128>;
-/// The quota objects of each namespace with their limits, in key order.
-pub(crate) type QuotasByNamespace = OrdMap<Arc<str>, Arc<Vec<(SharedKey, QuotaLimits)>>>;
+/// The limits and the usage of all namespaces. Derived from the objects and never stored.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct NamespaceQuotas {
+    /// The quota objects of each namespace with their limits, in key order.
+    limits: OrdMap<Arc<str>, Arc<Vec<(SharedKey, QuotaLimits)>>>,
+    /// Total usage per namespace, resource and scope tags. Entries with zero usage are removed.
+    usage: OrdMap<UsageKey, u128>,
+}
 
 /// Iterates over the quota usage in a record header, which does not include the object count.
 pub fn usage(header: &RecordHeader) -> impl Iterator<Item = (&str, u64)> + Clone {
@@ -176,47 +180,31 @@ pub fn is_exempt(scope_tags: &str) -> bool {
     scope_tags.split(',').any(|tag| tag == EXEMPT_TAG)
 }
 
-impl State {
+impl NamespaceQuotas {
     /// Iterates over the quota objects of a namespace and their limits, in key order.
-    pub fn namespace_quotas<'a>(
-        &'a self,
-        namespace: &str,
-    ) -> impl Iterator<Item = (&'a Key, &'a QuotaLimits)> + use<'a> {
-        self.quotas.get(namespace).into_iter().flat_map(|all| all.iter()).map(|(key, limits)| (&**key, limits))
+    pub fn list<'a>(&'a self, namespace: &str) -> impl Iterator<Item = (&'a Key, &'a QuotaLimits)> + use<'a> {
+        self.limits.get(namespace).into_iter().flat_map(|all| all.iter()).map(|(key, limits)| (&**key, limits))
     }
 
-    /// Returns the total usage of a resource by the namespace's objects that are in the quota's scope and not exempt.
-    pub fn quota_used(&self, namespace: &str, limits: &QuotaLimits, resource: &str) -> u64 {
-        self.sum_usage(namespace, limits, resource, false)
-    }
-
-    fn sum_usage(&self, namespace: &str, limits: &QuotaLimits, resource: &str, includes_exempt: bool) -> u64 {
+    /// Returns the total usage of a resource by the namespace's objects that are in the quota's scope.
+    pub fn used(&self, namespace: &str, limits: &QuotaLimits, resource: &str, includes_exempt: bool) -> u64 {
         let is_counted = |tags: &str| limits.matches_scope(tags) && (includes_exempt || !is_exempt(tags));
 
-        let from = self.quota_usage.range(UsageKeyRef(namespace, resource, "")..);
+        let from = self.usage.range(UsageKeyRef(namespace, resource, "")..);
         let of_resource = from.take_while(|(slot, _)| *slot.namespace == *namespace && *slot.resource == *resource);
         let sum: u128 = of_resource.filter(|(slot, _)| is_counted(&slot.scope_tags)).map(|(_, total)| *total).sum();
         u64::try_from(sum).unwrap_or(u64::MAX)
     }
 
-    /// Returns the first quota whose limits a put of this header would exceed, if any.
-    pub fn exceeded_quota(&self, key: &Key, header: &RecordHeader) -> Option<QuotaExceeded> {
-        self.quota_exceeded_by_change(key, self.get(key).map(|record| &record.header), header, false)
-    }
-
-    /// Like [`Self::exceeded_quota`], but exempt objects count too.
-    pub fn exceeded_quota_with_exempt(&self, key: &Key, header: &RecordHeader) -> Option<QuotaExceeded> {
-        self.quota_exceeded_by_change(key, self.get(key).map(|record| &record.header), header, true)
-    }
-
-    fn quota_exceeded_by_change(
+    /// Returns the first quota whose limits the change from `old` to `new` would exceed, if any.
+    pub fn exceeded_by(
         &self,
         key: &Key,
         old: Option<&RecordHeader>,
         new: &RecordHeader,
         includes_exempt: bool,
     ) -> Option<QuotaExceeded> {
-        let quotas = self.quotas.get(key.namespace.as_str())?;
+        let quotas = self.limits.get(key.namespace.as_str())?;
         let counted = count_resource(key);
         let usage_of = |header: &RecordHeader, resource: &str| {
             let used = usage(header).find(|(used, _)| *used == resource).map_or(0, |(_, amount)| amount);
@@ -235,8 +223,7 @@ impl State {
                     continue;
                 }
                 // An exempt object could otherwise grow into the same free quota again and again.
-                let total =
-                    self.sum_usage(&key.namespace, limits, resource, includes_exempt || is_exempt(scope_tags(new)));
+                let total = self.used(&key.namespace, limits, resource, includes_exempt || is_exempt(scope_tags(new)));
                 if u128::from(total) + requested > u128::from(*limit) {
                     let requested = u64::try_from(requested).unwrap_or(u64::MAX);
                     parts.push(ExceededQuotaLimit { name: name.clone(), requested, used: total, limit: *limit });
@@ -246,24 +233,8 @@ impl State {
         })
     }
 
-    /// Rejects a change that would exceed a quota limit of its namespace.
-    pub(crate) fn check_namespace_quota(
-        &self,
-        key: &Key,
-        old: Option<&RecordHeader>,
-        new: &RecordHeader,
-    ) -> Result<(), CommandRejection> {
-        self.quota_exceeded_by_change(key, old, new, false)
-            .map_or(Ok(()), |exceeded| Err(CommandRejection::QuotaExceeded(exceeded)))
-    }
-
     /// Updates usage totals and quota limits when one version of a namespaced object replaces another.
-    pub(crate) fn update_quota_accounting(
-        &mut self,
-        key: &SharedKey,
-        old: Option<&RecordHeader>,
-        new: Option<&RecordHeader>,
-    ) {
+    pub fn update(&mut self, key: &SharedKey, old: Option<&RecordHeader>, new: Option<&RecordHeader>) {
         let unchanged =
             |old: &RecordHeader, new: &RecordHeader| scope_tags(old) == scope_tags(new) && usage(old).eq(usage(new));
         if !old.zip(new).is_some_and(|(old, new)| unchanged(old, new)) {
@@ -277,7 +248,7 @@ impl State {
         let old = old.and_then(QuotaLimits::from_header);
         let new = new.and_then(QuotaLimits::from_header);
         if old != new {
-            self.set_quota_limits(key, new);
+            self.set_limits(key, new);
         }
     }
 
@@ -290,11 +261,11 @@ impl State {
 
     fn adjust_usage(&mut self, key: &Key, class: &str, resource: &str, change: impl FnOnce(u128) -> u128) {
         let lookup = UsageKeyRef(&key.namespace, resource, class);
-        match self.quota_usage.get_mut(&lookup) {
+        match self.usage.get_mut(&lookup) {
             Some(total) => {
                 *total = change(*total);
                 if *total == 0 {
-                    self.quota_usage.remove(&lookup);
+                    self.usage.remove(&lookup);
                 }
             }
             None => {
@@ -305,21 +276,21 @@ impl State {
                         resource: resource.into(),
                         scope_tags: class.into(),
                     };
-                    self.quota_usage.insert(slot, total);
+                    self.usage.insert(slot, total);
                 }
             }
         }
     }
 
-    fn set_quota_limits(&mut self, key: &SharedKey, limits: Option<QuotaLimits>) {
+    fn set_limits(&mut self, key: &SharedKey, limits: Option<QuotaLimits>) {
         let namespace = key.namespace.as_str();
-        let mut all: Vec<_> = self.quotas.get(namespace).map_or_else(Vec::new, |all| all.to_vec());
+        let mut all: Vec<_> = self.limits.get(namespace).map_or_else(Vec::new, |all| all.to_vec());
         all.retain(|(other, _)| other != key);
         all.extend(limits.map(|limits| (key.clone(), limits)));
         all.sort_by(|(one, _), (other, _)| one.cmp(other));
         match all.is_empty() {
-            true => drop(self.quotas.remove(namespace)),
-            false => drop(self.quotas.insert(namespace.into(), Arc::new(all))),
+            true => drop(self.limits.remove(namespace)),
+            false => drop(self.limits.insert(namespace.into(), Arc::new(all))),
         }
     }
 }

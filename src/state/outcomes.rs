@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use imbl::OrdMap;
 use siphasher::sip::SipHasher13;
 
-use crate::{CommandOutcome, ProposalId, State};
+use crate::{CommandOutcome, ProposalId};
 
 /// Maximum number of proposal outcomes that the state retains for deduplication.
 pub const MAX_OUTCOMES: usize = 65_536;
@@ -23,8 +23,17 @@ pub struct RecordedProposalOutcome {
     pub evicted: Option<u64>,
 }
 
+/// The outcomes of the most recent proposals.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct OutcomeTable {
+    pub entries: Entries,
+    /// Sequence number of the next entry.
+    pub next: u64,
+    index: OutcomeIndex,
+}
+
 /// Proposal outcomes in the order they were applied, keyed by an increasing sequence number.
-pub(crate) type OutcomeTable = OrdMap<u64, (ProposalId, Arc<CommandOutcome>)>;
+type Entries = OrdMap<u64, (ProposalId, Arc<CommandOutcome>)>;
 
 /// A lazily built index from proposal ID to sequence number in the outcome table.
 ///
@@ -32,7 +41,7 @@ pub(crate) type OutcomeTable = OrdMap<u64, (ProposalId, Arc<CommandOutcome>)>;
 /// never do. A hash map is used because IDs are random, so a persistent or ordered map would cost a path copy or cache
 /// misses per ID.
 #[derive(Debug, Default)]
-pub(crate) struct OutcomeIndex(OnceLock<SequenceNumbers>);
+struct OutcomeIndex(OnceLock<SequenceNumbers>);
 
 /// Map from proposal ID to outcome sequence number. A fixed hash key is safe, because only masters choose the IDs.
 #[expect(clippy::disallowed_types, reason = "used only for lookups, so nothing depends on its order")]
@@ -51,38 +60,43 @@ impl PartialEq for OutcomeIndex {
 }
 
 impl OutcomeIndex {
-    fn get_or_build(&self, outcomes: &OutcomeTable) -> &SequenceNumbers {
+    fn get_or_build(&self, outcomes: &Entries) -> &SequenceNumbers {
         self.0.get_or_init(|| outcomes.iter().map(|(number, (proposal, _))| (*proposal, *number)).collect())
     }
 
-    fn get_or_build_mut(&mut self, outcomes: &OutcomeTable) -> &mut SequenceNumbers {
+    fn get_or_build_mut(&mut self, outcomes: &Entries) -> &mut SequenceNumbers {
         self.get_or_build(outcomes);
         self.0.get_mut().expect("the index was built above")
     }
 }
 
-impl State {
-    /// Returns the outcome of a proposal if it was applied recently enough to be still retained.
-    pub fn outcome_of(&self, proposal: ProposalId) -> Option<&CommandOutcome> {
-        let number = self.proposal_index.get_or_build(&self.outcomes).get(&proposal)?;
-        self.outcomes.get(number).map(|(_, outcome)| outcome.as_ref())
+impl OutcomeTable {
+    /// Returns the outcome of a proposal if it is still retained.
+    pub fn get(&self, proposal: ProposalId) -> Option<&CommandOutcome> {
+        let number = self.index.get_or_build(&self.entries).get(&proposal)?;
+        self.entries.get(number).map(|(_, outcome)| outcome.as_ref())
     }
 
-    pub(crate) fn record_outcome(&mut self, proposal: ProposalId, outcome: &CommandOutcome) -> RecordedProposalOutcome {
-        let number = self.proposals_next;
-        self.proposals_next += 1;
-        self.insert_outcome(number, proposal, outcome.clone());
-        let evicted = (self.outcomes.len() > MAX_OUTCOMES).then(|| number - MAX_OUTCOMES as u64);
-        if let Some((oldest, _)) = evicted.and_then(|oldest| self.outcomes.remove(&oldest)) {
-            self.proposal_index.get_or_build_mut(&self.outcomes).remove(&oldest);
+    /// Appends an outcome, and evicts the oldest one if the table is full.
+    pub fn record(&mut self, proposal: ProposalId, outcome: &CommandOutcome) -> RecordedProposalOutcome {
+        let number = self.next;
+        self.next += 1;
+        self.insert(number, proposal, outcome.clone());
+        if self.entries.len() <= MAX_OUTCOMES {
+            return RecordedProposalOutcome { number, proposal, evicted: None };
         }
-        RecordedProposalOutcome { number, proposal, evicted }
+
+        let oldest = number - MAX_OUTCOMES as u64;
+        if let Some((evicted, _)) = self.entries.remove(&oldest) {
+            self.index.get_or_build_mut(&self.entries).remove(&evicted);
+        }
+        RecordedProposalOutcome { number, proposal, evicted: Some(oldest) }
     }
 
     /// Inserts an outcome into the table. Returns false if the proposal already had one.
-    pub(crate) fn insert_outcome(&mut self, number: u64, proposal: ProposalId, outcome: CommandOutcome) -> bool {
-        let new = self.proposal_index.get_or_build_mut(&self.outcomes).insert(proposal, number).is_none();
-        self.outcomes.insert(number, (proposal, Arc::new(outcome)));
+    pub fn insert(&mut self, number: u64, proposal: ProposalId, outcome: CommandOutcome) -> bool {
+        let new = self.index.get_or_build_mut(&self.entries).insert(proposal, number).is_none();
+        self.entries.insert(number, (proposal, Arc::new(outcome)));
         new
     }
 }

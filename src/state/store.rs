@@ -8,10 +8,11 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::index::{SecondaryIndex, SecondaryIndexKey, is_load_balancer, keys, keys_from, volume_claims};
 use crate::key::{BorrowedObjectKey, SharedKey};
-use crate::namespace_quota::{QuotaUsageTotals, QuotasByNamespace};
-use crate::outcomes::{OutcomeIndex, OutcomeTable};
+use crate::namespace_quota::{NamespaceQuotas, QuotaExceeded, QuotaLimits};
+use crate::outcomes::OutcomeTable;
 use crate::{
-    ChangeEvent, CommandOutcome, Key, Record, RecordedProposalOutcome, Revision, StringMap, WatchTopic, visits,
+    ChangeEvent, CommandOutcome, Key, ProposalId, Record, RecordHeader, RecordedProposalOutcome, Revision, StringMap,
+    WatchTopic, visits,
 };
 
 /// The term and index that identify an entry in the Raft log.
@@ -67,11 +68,8 @@ pub struct State {
     pub(crate) namespace_bytes: OrdMap<Arc<str>, u64>,
     /// The hash of each resource's objects, for the resources that have any. Derived and never stored.
     pub(crate) resource_hashes: OrdMap<WatchTopic, u128>,
-    pub(crate) quota_usage: QuotaUsageTotals,
-    pub(crate) quotas: QuotasByNamespace,
+    pub(crate) quotas: NamespaceQuotas,
     pub(crate) outcomes: OutcomeTable,
-    pub(crate) proposal_index: OutcomeIndex,
-    pub(crate) proposals_next: u64,
     pub(crate) revision: Revision,
     pub(crate) compacted: Revision,
     pub(crate) version: u32,
@@ -96,11 +94,8 @@ impl Default for State {
             collection_sizes: OrdMap::new(),
             namespace_bytes: OrdMap::new(),
             resource_hashes: OrdMap::new(),
-            quota_usage: QuotaUsageTotals::new(),
-            quotas: QuotasByNamespace::new(),
-            outcomes: OrdMap::new(),
-            proposal_index: OutcomeIndex::default(),
-            proposals_next: 0,
+            quotas: NamespaceQuotas::default(),
+            outcomes: OutcomeTable::default(),
             revision: 0,
             compacted: 0,
             version: crate::INITIAL_VERSION,
@@ -378,5 +373,33 @@ impl State {
     /// Returns the number of objects of all resources in a namespace.
     pub fn namespace_object_count(&self, namespace: &str) -> u64 {
         self.namespace_object_counts.get(namespace).copied().unwrap_or(0)
+    }
+
+    /// Iterates over the quota objects of a namespace and their limits, in key order.
+    pub fn namespace_quotas<'a>(
+        &'a self,
+        namespace: &str,
+    ) -> impl Iterator<Item = (&'a Key, &'a QuotaLimits)> + use<'a> {
+        self.quotas.list(namespace)
+    }
+
+    /// Returns the total usage of a resource by the namespace's objects that are in the quota's scope and not exempt.
+    pub fn quota_used(&self, namespace: &str, limits: &QuotaLimits, resource: &str) -> u64 {
+        self.quotas.used(namespace, limits, resource, false)
+    }
+
+    /// Returns the first quota whose limits a put of this header would exceed, if any.
+    pub fn exceeded_quota(&self, key: &Key, header: &RecordHeader) -> Option<QuotaExceeded> {
+        self.quotas.exceeded_by(key, self.get(key).map(|record| &record.header), header, false)
+    }
+
+    /// Like [`Self::exceeded_quota`], but exempt objects count too.
+    pub fn exceeded_quota_with_exempt(&self, key: &Key, header: &RecordHeader) -> Option<QuotaExceeded> {
+        self.quotas.exceeded_by(key, self.get(key).map(|record| &record.header), header, true)
+    }
+
+    /// Returns the outcome of a proposal if it was applied recently enough to be still retained.
+    pub fn outcome_of(&self, proposal: ProposalId) -> Option<&CommandOutcome> {
+        self.outcomes.get(proposal)
     }
 }

@@ -26,8 +26,11 @@ impl State {
         assert!(self.events.is_empty() && self.compacted == self.revision, "the state still has history");
         let meta = std::iter::once(codec::meta(self));
         let objects = self.objects.iter().map(|(key, record)| codec::version_row(key, record.revision, Some(record)));
-        let outcomes =
-            self.outcomes.iter().map(|(number, (proposal, outcome))| codec::outcome_row(*number, *proposal, outcome));
+        let outcomes = self
+            .outcomes
+            .entries
+            .iter()
+            .map(|(number, (proposal, outcome))| codec::outcome_row(*number, *proposal, outcome));
         meta.chain(objects).chain(outcomes).filter_map(|row| match row {
             codec::DatabaseRowWrite::Put(key, value) => Some((key, value)),
             codec::DatabaseRowWrite::Delete(_) => None,

@@ -73,7 +73,7 @@ pub fn meta(state: &State) -> DatabaseRowWrite {
         version: state.version,
         applied_term: state.applied.term,
         applied_index: state.applied.index,
-        proposals_next: state.proposals_next,
+        proposals_next: state.outcomes.next,
         hash: Bytes::copy_from_slice(&state.hash.to_be_bytes()),
         quota: state.quota,
     };
@@ -93,7 +93,7 @@ pub fn dump(state: &State) -> Vec<(Vec<u8>, Vec<u8>)> {
     for (key, record) in state.objects.iter().filter(|(_, record)| record.revision <= state.compacted) {
         all.push(version_row(key, record.revision, Some(record)));
     }
-    for (number, (proposal, outcome)) in &state.outcomes {
+    for (number, (proposal, outcome)) in &state.outcomes.entries {
         all.push(outcome_row(*number, *proposal, outcome));
     }
     let mut rows: Vec<_> = all
@@ -218,7 +218,7 @@ pub const FIRST_OUTCOME: &[u8] = &[OUTCOME];
 
 /// Returns the row key of the oldest outcome that the state retains, or `None` if no outcome has been evicted yet.
 pub fn first_outcome(state: &State) -> Option<Vec<u8>> {
-    let (first, _) = state.outcomes.get_min()?;
+    let (first, _) = state.outcomes.entries.get_min()?;
     (*first > 0).then(|| outcome_key(*first))
 }
 

@@ -73,7 +73,7 @@ impl StateLoader {
         self.state.version = meta.version;
         self.state.quota = meta.quota;
         self.state.applied = RaftEntryId { term: meta.applied_term, index: meta.applied_index };
-        self.state.proposals_next = meta.proposals_next;
+        self.state.outcomes.next = meta.proposals_next;
         self.hash = Some(meta.hash);
         Ok(())
     }
@@ -128,10 +128,10 @@ impl StateLoader {
         };
         let id = u128::from_be_bytes(id);
         // The outcome was evicted from the table, but the storage layer has not deleted its row yet.
-        if number.saturating_add(MAX_OUTCOMES as u64) < self.state.proposals_next {
+        if number.saturating_add(MAX_OUTCOMES as u64) < self.state.outcomes.next {
             return Ok(());
         }
-        if !self.state.insert_outcome(number, id, outcome) {
+        if !self.state.outcomes.insert(number, id, outcome) {
             return corrupt(format!("outcome {number} has a duplicate proposal id"));
         }
         Ok(())
@@ -162,10 +162,14 @@ impl StateLoader {
         if crate::mutants::is_chosen("reused-revision") {
             state.forget_last_deletions();
         }
-        let outcomes = state.proposals_next.min(MAX_OUTCOMES as u64);
-        let first = state.outcomes.get_min().map_or(0, |(number, _)| *number);
-        if state.outcomes.len() as u64 != outcomes || first != state.proposals_next - outcomes {
-            return corrupt(format!("{} outcomes from {first}, of {}", state.outcomes.len(), state.proposals_next));
+        let outcomes = state.outcomes.next.min(MAX_OUTCOMES as u64);
+        let first = state.outcomes.entries.get_min().map_or(0, |(number, _)| *number);
+        if state.outcomes.entries.len() as u64 != outcomes || first != state.outcomes.next - outcomes {
+            return corrupt(format!(
+                "{} outcomes from {first}, of {}",
+                state.outcomes.entries.len(),
+                state.outcomes.next
+            ));
         }
         Ok(state)
     }

@@ -14,10 +14,10 @@ fn put_with_usage(short: &str, uses: &[(&str, &str)]) -> StoreTransactionOp {
 }
 
 fn rejection_of(state: &mut State, ops: Vec<StoreTransactionOp>) -> Option<CommandRejection> {
-    let before = (state.revision(), state.hash(), state.quota_usage.clone());
+    let before = (state.revision(), state.hash(), state.quotas.clone());
     let refusal = apply(state, &command(ops)).outcome.rejection;
     if refusal.is_some() {
-        assert_eq!((state.revision(), state.hash(), state.quota_usage.clone()), before, "nothing is left behind");
+        assert_eq!((state.revision(), state.hash(), state.quotas.clone()), before, "nothing is left behind");
     }
     refusal
 }

@@ -34,7 +34,7 @@ fn rejection_is_recorded_as_an_outcome() {
 fn a_command_without_an_id_is_not_remembered() {
     let mut state = State::default();
     assert_eq!(apply(&mut state, &command(vec![test_object("@a").put()])).recorded_outcome, None);
-    assert_eq!(state.outcomes.len(), 0);
+    assert_eq!(state.outcomes.entries.len(), 0);
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn oldest_outcome_is_evicted_first() {
     }
     let row = apply(&mut state, &proposed(1 << 100, vec![])).recorded_outcome.expect("has an id");
     assert_eq!((row.number, row.evicted), (MAX_OUTCOMES as u64, Some(0)));
-    assert_eq!(state.outcomes.len(), MAX_OUTCOMES);
+    assert_eq!(state.outcomes.entries.len(), MAX_OUTCOMES);
     assert_eq!((state.outcome_of(1), state.outcome_of(2).is_some()), (None, true));
     let copy = state.clone();
     assert_eq!(
