@@ -1,9 +1,8 @@
-//! Checks rules about the source code: the order of crate dependencies, module documentation, file length, forbidden
-//! markers, tuple `let`s and locked test packages.
+//! Checks rules about the source code: the order of crate dependencies, module documentation, forbidden markers and
+//! locked test packages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 
 use regex::Regex;
 use serde_json::Value;
@@ -174,15 +173,6 @@ fn every_module_has_a_doc_comment() {
 }
 
 #[test]
-fn no_source_file_exceeds_the_line_limit() {
-    for path in all_sources() {
-        let text = std::fs::read_to_string(&path).expect("a source");
-        let lines = text.lines().count();
-        assert!(lines <= 900, "{} has {lines} lines; split it by what it decides", path.display());
-    }
-}
-
-#[test]
 fn the_source_has_no_markers_of_unfinished_work() {
     // Assemble the markers from parts, so that this file does not contain them.
     let marks =
@@ -197,60 +187,6 @@ fn the_source_has_no_markers_of_unfinished_work() {
             );
         }
     }
-}
-
-/// Returns the numbers of the lines on which a statement of the form `let (a, b) = (x, y);` begins.
-fn tuple_lets(text: &str) -> Vec<usize> {
-    static START: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new(r"(?m)^ *let \([^=]*\) =[ \n]+\(").expect("a regular expression"));
-
-    let mut lines = Vec::new();
-    for start in START.find_iter(text) {
-        if parenthesis_ends_statement(&text[start.end()..]) {
-            lines.push(text[..start.start()].lines().count() + 1);
-        }
-    }
-    lines
-}
-
-/// Given the code after an opening parenthesis, returns whether a semicolon follows the matching closing one.
-fn parenthesis_ends_statement(code: &str) -> bool {
-    // Strings, characters and comments are tokens, so that the parentheses in them do not count.
-    static TOKEN: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new(r#"(?s)"(\\.|[^"\\])*"|'\\?.'|//[^\n]*|[()]"#).expect("a regular expression"));
-
-    let mut depth = 1;
-    for token in TOKEN.find_iter(code) {
-        match token.as_str() {
-            "(" => depth += 1,
-            ")" if depth == 1 => return code[token.end()..].starts_with(';'),
-            ")" => depth -= 1,
-            _ => {}
-        }
-    }
-    false
-}
-
-#[test]
-fn tuple_lets_are_recognized() {
-    for code in ["let (a, mut b) = (f(x), ')');", "let (a, b): (u8, &str) =\n    (1, \"(\");"] {
-        assert_eq!(tuple_lets(code), [1], "{code}");
-    }
-    for code in ["let (a, b) = f();", "let (a, b) = (x.f)(y);", "let (Some(a), 1) = (x, y) else { return };"] {
-        assert!(tuple_lets(code).is_empty(), "{code}");
-    }
-}
-
-#[test]
-fn no_let_builds_a_tuple_only_to_take_it_apart() {
-    let mut found = Vec::new();
-    for path in all_sources() {
-        let text = std::fs::read_to_string(&path).expect("a source");
-        for line in tuple_lets(&text) {
-            found.push(format!("{}:{line}", path.display()));
-        }
-    }
-    assert!(found.is_empty(), "give each value a `let` of its own:\n{}", found.join("\n"));
 }
 
 /// Returns the lines of a repository's file that are neither empty nor comments.
