@@ -37,7 +37,7 @@ const KEY_FILES: [&str; 25] = [
     "kubelet/saved.damaged",
     "proxy/key",
     "proxy/feed",
-    crate::diagnostics::node_report::FILE,
+    crate::node_report::FILE,
     "proxy/wireguard.key",
     "proxy/dataplane.sock",
     "proxy/access.log",
@@ -47,12 +47,12 @@ const KEY_FILES: [&str; 25] = [
 const SECCOMP_PROFILES: &str = "kubelet/seccomp";
 /// All other entries that hactl creates in a data dir, except `volumes`.
 const OTHER_ENTRIES: [&str; 28] = [
-    crate::upgrade::settings_trial::FILE,
+    SETTINGS_TRIAL,
     master::settings::cache::FILE,
     "address.json",
     "admin.kubeconfig",
     objects::quarantine::CRASH_LOG,
-    crate::process::crash_log::LAST_FAILURE,
+    LAST_FAILURE,
     "founder",
     "join.nonce",
     "log",
@@ -82,6 +82,10 @@ const OTHER_ENTRIES: [&str; 28] = [
 pub const RESTORE_MARKER: &str = "restoring";
 /// Marker file left next to files that hactl did not create, so that a later join accepts the non-empty data directory.
 pub const FORMER_DATA_DIR_MARKER: &str = "former-data-dir";
+/// The file in the data dir with the error that ended the last process. Unlike the log, masters do not exchange it.
+pub(crate) const LAST_FAILURE: &str = "last-failure";
+/// The file that holds the settings with which this machine restarts on trial.
+pub(crate) const SETTINGS_TRIAL: &str = "settings-trial.json";
 /// The default directory of automatic snapshots. Emptying the data directory keeps it, because it may hold the last
 /// copy of the cluster.
 pub const AUTO_SNAPSHOTS: &str = master::snapshot::DEFAULT_DIR;

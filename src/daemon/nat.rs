@@ -14,7 +14,6 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::time::timeout;
 
 use crate::error::{ErrorContextExt, Result};
-use crate::prepare::MachineJoinOptions;
 use crate::settings::{ClusterSettings, Settings};
 
 /// Time to wait for a probe after the master has confirmed sending it.
@@ -40,13 +39,10 @@ pub struct OuterAddresses {
 ///
 /// # Errors
 /// Fails if this machine's addresses cannot be read.
-pub fn detect<'a>(
-    options: &'a MachineJoinOptions,
-    settings: &'a Settings,
-) -> LocalBoxFuture<'a, Result<OuterAddresses>> {
+pub fn detect(request: master::ClusterJoinOptions, settings: &Settings) -> LocalBoxFuture<'_, Result<OuterAddresses>> {
     Box::pin(async move {
         let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
-        let found = find(options.request(String::new()), settings, &interfaces).await;
+        let found = find(request, settings, &interfaces).await;
         Ok(found.unwrap_or_default())
     })
 }

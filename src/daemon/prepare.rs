@@ -55,7 +55,7 @@ pub struct MachineJoinOptions {
 
 impl MachineJoinOptions {
     /// Builds the join request for the masters. `nonce` identifies this machine if it retries.
-    pub(crate) fn request(&self, nonce: String) -> master::ClusterJoinOptions {
+    pub fn request(&self, nonce: String) -> master::ClusterJoinOptions {
         let master = self.master.clone().map(|(advertise_api, advertise_peer)| master::MasterJoinOptions {
             name: self.name.clone(),
             advertise_api,

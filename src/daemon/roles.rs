@@ -17,12 +17,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::advertise::{HostAddressWatcher, listen_addresses};
 use crate::config::{master_config, node_config, proxy_config};
-use crate::diagnostics::node_report;
 use crate::error::{DataDirError, Error, ErrorContextExt, Result};
 use crate::installation::{Installation, InstalledNodeConfig};
+use crate::live_settings::Follower;
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
+use crate::node_report;
 use crate::process::{cancel_on_signal, crash_log, health, init_logging, raise_open_file_limit, reexec};
-use crate::settings::live::Follower;
 use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::upgrade::LocalMachineAgent;
 use crate::upgrade::settings_trial::{self, Start};

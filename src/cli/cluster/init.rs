@@ -121,7 +121,7 @@ pub async fn serve(
     announce: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     if systemd::is_used(foreground) || data_dir == Path::new(daemon::installation::DEFAULT_DATA_DIR) {
-        match daemon::settings::create_default_files(installation) {
+        match daemon::settings::create_default_files(&installation.settings, installation.master.is_some()) {
             Ok(true) => note(format!("settings: {}", daemon::settings::DEFAULT_CONFIG_FILE)),
             Ok(false) => {}
             // hactl runs without these files, for example where /etc is read-only.

@@ -151,7 +151,7 @@ pub(super) async fn apply_nat(
     given: Option<&str>,
     settings: &Settings,
 ) -> Result<Option<IpAddr>> {
-    let found = nat::detect(options, settings).await?;
+    let found = nat::detect(options.request(String::new()), settings).await?;
     if let Some(address) = found.master {
         note(format!("the master is behind NAT, and announces {address} from now on"));
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use daemon::installation::{ADMIN_KUBECONFIG, Installation};
-use daemon::{advertise, cleanup, lock, roles, systemd};
+use daemon::{advertise, cleanup, lock, roles, uninstall};
 use rpc::pb;
 use rpc::pb::cluster_client::ClusterClient;
 use rpc::pki;
@@ -81,7 +81,7 @@ impl ClusterLeaveArgs {
             ));
         }
         let progress = ProgressLine::start("stopping");
-        systemd::remove(&data_dir)?;
+        uninstall::remove_unit(&data_dir)?;
         lock::stop_daemon(&data_dir).await?;
         progress.done("stopped");
         if let Some(node) = &installation.node {

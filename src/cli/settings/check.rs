@@ -27,7 +27,7 @@ impl CheckArgs {
     /// Fails if the file would prevent the start, and warns of values that the cluster overrides.
     pub fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        for conflict in daemon::settings::check_file(self.file, &data_dir)? {
+        for conflict in daemon::settings_check::check_file(self.file, &data_dir)? {
             print_warning(conflict.to_string());
         }
         println!("the settings are valid");

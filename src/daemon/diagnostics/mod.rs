@@ -3,7 +3,6 @@
 //! **Invariant:** only the sources that this file names are read, and all their text passes the [`SecretRedactor`].
 //! Keys, kubeconfigs, stored objects, the kubelet's checkpoint and the environments of processes are not among them.
 
-pub(crate) mod node_report;
 mod redact;
 
 use std::io::{self, Read, Seek, SeekFrom};

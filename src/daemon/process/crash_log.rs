@@ -19,11 +19,10 @@ use objects::quarantine::{self, LEDGER, Ledger, Suspect, Witness};
 use problem::{Code, Problem};
 use tokio_util::sync::CancellationToken;
 
+use crate::cleanup::LAST_FAILURE;
 use crate::error::{Error, ErrorContextExt, Result};
 use crate::systemd::watchdog;
 
-/// The file in the data dir with the error that ended the last process. Unlike the log, masters do not exchange it.
-pub(crate) const LAST_FAILURE: &str = "last-failure";
 /// The time for which the status mentions a restart.
 const REPORT_TIME: Duration = Duration::from_secs(10 * 60);
 /// The same for a restart by the watchdog. It has ended a fault that the status has reported already.

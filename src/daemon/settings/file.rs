@@ -5,8 +5,8 @@ use std::path::Path;
 
 use serde_yaml::Value;
 
-use super::error::SettingsError;
 use super::find;
+use crate::error::SettingsError;
 
 /// Path of the settings file when `--config` is not given.
 pub const DEFAULT_CONFIG_FILE: &str = "/etc/hactl/hactl.yaml";

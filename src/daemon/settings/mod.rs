@@ -8,10 +8,7 @@
 //! **Invariant:** an unknown or invalid setting prevents startup, and the error names its flag, variable or line. No
 //! value is silently replaced.
 
-mod check;
-mod error;
 mod file;
-pub(crate) mod live;
 #[cfg(test)]
 mod page;
 mod resolve;
@@ -20,8 +17,6 @@ mod template;
 mod tests;
 
 pub use ::settings::{ClusterSettings, Scope, SettingDefinition, Settings, definitions, find, units};
-pub use check::check_file;
-pub use error::SettingsError;
 pub use file::{DEFAULT_CONFIG_FILE, DEFAULT_MANIFESTS_DIR};
 pub use resolve::{Conflict, ResolvedSettings, SettingFlags};
 pub use template::create_default_files;

@@ -9,9 +9,9 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use objects::ip::DualCidr;
 
-use super::error::SettingsError;
 use super::file::{self, DEFAULT_CONFIG_FILE, SettingValues, UnparsedSettingValue};
 use super::{ClusterSettings, Scope, SettingDefinition, Settings, definitions, find};
+use crate::error::SettingsError;
 
 /// The origin of the values that `init` or `join` recorded.
 const RECORDED: &str = "hactl.json in the data dir";
@@ -80,7 +80,7 @@ impl clap::FromArgMatches for SettingFlags {
 
 impl SettingFlags {
     /// Returns flags that set nothing and select this settings file, or else the default one.
-    pub(super) fn with_file(config: Option<PathBuf>) -> Self {
+    pub(crate) fn with_file(config: Option<PathBuf>) -> Self {
         Self { config, ..Self::default() }
     }
 

@@ -9,7 +9,6 @@ use std::path::Path;
 use super::file::{DEFAULT_CONFIG_FILE, DEFAULT_MANIFESTS_DIR};
 use super::{Scope, SettingDefinition, definitions};
 use crate::error::{ErrorContextExt, Result};
-use crate::installation::Installation;
 
 /// Width in columns to which the descriptions are wrapped.
 const WIDTH: usize = 100;
@@ -30,15 +29,15 @@ const INTRODUCTION: &str = "\
 # These are the common settings, with their defaults. `hactl settings` lists all.
 ";
 
-/// Creates the settings file and, on a master, the manifests folder, unless they exist. Returns whether it wrote the
-/// file.
+/// Creates the settings file and, on a master, the manifests folder, unless they exist. `recorded` holds the settings
+/// in the data directory, by name. Returns whether it wrote the file.
 ///
 /// # Errors
 /// Fails if one of them cannot be created.
-pub fn create_default_files(installation: &Installation) -> Result<bool> {
-    let is_written = create(Path::new(DEFAULT_CONFIG_FILE), &render(&installation.settings))
+pub fn create_default_files(recorded: &BTreeMap<String, String>, is_master: bool) -> Result<bool> {
+    let is_written = create(Path::new(DEFAULT_CONFIG_FILE), &render(recorded))
         .with_context(|| format!("cannot write {DEFAULT_CONFIG_FILE}"))?;
-    if installation.master.is_some() {
+    if is_master {
         // Manifests may hold Secrets.
         let created = DirBuilder::new().recursive(true).mode(0o700).create(DEFAULT_MANIFESTS_DIR);
         created.with_context(|| format!("cannot create {DEFAULT_MANIFESTS_DIR}"))?;

@@ -4,6 +4,7 @@ use std::time::Duration;
 use clap::{Args, FromArgMatches};
 
 use super::*;
+use crate::error::SettingsError;
 use crate::setting;
 
 fn command() -> clap::Command {

@@ -210,16 +210,13 @@ pub fn start(data_dir: &Path) -> Result<bool> {
     Ok(true)
 }
 
-/// Stops and removes the unit of this data directory, if there is one, and the files of its upgrades.
-///
-/// # Errors
-/// Fails if the unit file cannot be accessed, or `systemctl` fails.
-pub fn remove(data_dir: &Path) -> Result<()> {
-    let Some(program) = installed_program(data_dir)? else { return Ok(()) };
-    // The watchdog of an upgrade would start hactl again, and a running hactl may install another watchdog.
-    crate::upgrade::remove_watchdog()?;
-    systemctl(&["disable", "--now", "hactl.service"])?;
-    crate::upgrade::uninstall(&program)?;
+/// Stops the unit, and keeps it from starting at boot.
+pub(crate) fn disable() -> Result<()> {
+    systemctl(&["disable", "--now", "hactl.service"])
+}
+
+/// Removes the files of the unit, which must be [disabled](disable).
+pub(crate) fn remove_files() -> Result<()> {
     std::fs::remove_file(UNIT).with_context(|| format!("cannot remove {UNIT}"))?;
     environment::remove()?;
     let drop_in = Path::new(LOGIND_DIR).join(LOGIND.0);

@@ -28,8 +28,8 @@ use super::settings_trial;
 use super::staging::{self, Staging};
 use crate::error::{Error, ErrorContextExt};
 use crate::installation::Installation;
+use crate::live_settings::{Follower, Report};
 use crate::settings::ResolvedSettings;
-use crate::settings::live::{Follower, Report};
 use crate::systemd;
 
 /// The folder of the data directory in which a master that cannot be upgraded keeps binaries for other machines.

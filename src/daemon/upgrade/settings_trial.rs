@@ -11,11 +11,10 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::directory::remove_file;
+use crate::cleanup::SETTINGS_TRIAL;
 use crate::error::{ErrorContextExt, Result};
 use crate::settings::{ClusterSettings, ResolvedSettings};
 
-/// The name of the trial's file in the data directory.
-pub const FILE: &str = "settings-trial.json";
 /// Time within which the leader must confirm the values. It stays below the 2 minutes of an announced restart.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -31,7 +30,8 @@ struct Trial {
 impl Trial {
     fn save(&self, data_dir: &Path) -> Result<()> {
         let bytes = serde_json::to_vec(self).context("cannot encode the trial of settings")?;
-        base::fs::replace_private(&data_dir.join(FILE), bytes).with_context(|| format!("cannot write {FILE}"))
+        base::fs::replace_private(&data_dir.join(SETTINGS_TRIAL), bytes)
+            .with_context(|| format!("cannot write {SETTINGS_TRIAL}"))
     }
 }
 
@@ -53,7 +53,7 @@ pub(super) fn prepare(data_dir: &Path, values: Texts, previous: Texts) -> Result
 
 /// Ends the trial, so that the cluster's values apply. Blocks.
 pub(super) fn end(data_dir: &Path) -> Result<()> {
-    remove_file(&data_dir.join(FILE))
+    remove_file(&data_dir.join(SETTINGS_TRIAL))
 }
 
 /// Applies a trial, if there is one, to the settings of a starting process. Blocks briefly.
@@ -61,11 +61,12 @@ pub(super) fn end(data_dir: &Path) -> Result<()> {
 /// # Errors
 /// Fails if the trial cannot be read or recorded. `settings` are usable nevertheless.
 pub fn begin(data_dir: &Path, settings: &mut ResolvedSettings) -> Result<Start> {
-    let bytes = match std::fs::read(data_dir.join(FILE)) {
+    let bytes = match std::fs::read(data_dir.join(SETTINGS_TRIAL)) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Start::Ordinary),
-        read => read.with_context(|| format!("cannot read {FILE}"))?,
+        read => read.with_context(|| format!("cannot read {SETTINGS_TRIAL}"))?,
     };
-    let mut trial = serde_json::from_slice::<Trial>(&bytes).with_context(|| format!("cannot parse {FILE}"))?;
+    let mut trial =
+        serde_json::from_slice::<Trial>(&bytes).with_context(|| format!("cannot parse {SETTINGS_TRIAL}"))?;
     let cluster = settings.cluster()?;
     let is_change = trial.values != trial.previous;
     if trial.has_started && (!is_change || cluster.restart_texts() != trial.values) {
@@ -88,7 +89,7 @@ pub fn begin(data_dir: &Path, settings: &mut ResolvedSettings) -> Result<Start> 
 /// Cancels `restart` if the trial has not ended in time.
 pub async fn expire(data_dir: PathBuf, restart: CancellationToken) {
     tokio::time::sleep(CONFIRMATION_TIMEOUT).await;
-    if base::task::blocking(move || data_dir.join(FILE).exists()).await {
+    if base::task::blocking(move || data_dir.join(SETTINGS_TRIAL).exists()).await {
         tracing::warn!("no master confirmed the new settings; restarting with the previous ones");
         restart.cancel();
     }

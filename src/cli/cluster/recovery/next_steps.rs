@@ -78,7 +78,7 @@ pub fn install_unit(data_dir: &Path, installation: &Installation, flags: &Settin
         && data_dir == Path::new(DEFAULT_DATA_DIR)
         && systemd::check(data_dir, false).is_ok()
     {
-        daemon::settings::create_default_files(installation)?;
+        daemon::settings::create_default_files(&installation.settings, installation.master.is_some())?;
         systemd::environment::write(data_dir, installation, flags)?;
         systemd::install_disabled(data_dir)?;
     }

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail};
 use daemon::installation::{self, ADMIN_KUBECONFIG, Installation, InstalledMasterConfig};
 use daemon::prepare::{self, MachineJoinOptions};
 use daemon::settings::SettingFlags;
-use daemon::{advertise, cleanup, config, lock, systemd};
+use daemon::{advertise, cleanup, config, lock, systemd, uninstall};
 use rpc::pb;
 use rpc::pb::cluster_client::ClusterClient;
 use rpc::pki;
@@ -239,7 +239,7 @@ impl ReplaceMasterArgs {
         };
         if self.foreground || self.no_start {
             // The systemd unit must not also start this master.
-            systemd::remove(data_dir)?;
+            uninstall::remove_unit(data_dir)?;
         }
         let member_id = joined.member_id.context("the masters gave no member id")?;
         let previous_keys = pki::PkiDir::new(&data_dir.join(aside_name(&current)));

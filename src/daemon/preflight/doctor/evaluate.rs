@@ -11,7 +11,7 @@ use problem::{Code, Severity};
 
 use super::NEEDS_ROOT;
 use super::observe::{AUTHORITY, CertificateFile, CgroupSupport, DiskUsage, MasterProbe, Rejection, UnitState};
-use crate::diagnostics::node_report::NodeSelfReport;
+use crate::node_report::NodeSelfReport;
 use crate::preflight::findings::{FindingStatus, PreflightCheck, PreflightFindings};
 use crate::preflight::{host, remote};
 

@@ -20,9 +20,9 @@ use futures::future::{BoxFuture, FutureExt, LocalBoxFuture, join_all};
 
 use super::findings::{FindingStatus, PreflightCheck, PreflightFindings};
 use super::{host, remote};
-use crate::diagnostics::node_report::{self, NodeSelfReport};
 use crate::error::Result;
 use crate::installation::Installation;
+use crate::node_report::{self, NodeSelfReport};
 use crate::prepare::{self, MachineJoinOptions};
 use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::{advertise, config, docker_host, routes, systemd};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::{Conflict, SettingFlags};
 use crate::config::check_master_settings;
 use crate::error::{DataDirError, Error, Result};
 use crate::installation::Installation;
+use crate::settings::{Conflict, SettingFlags};
 
 /// Checks `file`, or else the default file, together with what `data_dir` records. Without an installation, the file
 /// is checked as that of a first master. Returns the values that the cluster overrides. Blocks.

@@ -20,11 +20,11 @@ use rpc::node_problems::{NodeCheck, NodeProblemRegistry};
 use rpc::pb::{self, setting_report::Source};
 use tokio::sync::watch;
 
-use super::{ClusterSettings, ResolvedSettings, Scope, SettingDefinition, SettingFlags, definitions, find};
 use crate::config::node_policy;
 use crate::error::{ErrorContextExt, Result};
 use crate::installation::Installation;
 use crate::setting;
+use crate::settings::{ClusterSettings, ResolvedSettings, Scope, SettingDefinition, SettingFlags, definitions, find};
 
 /// Interval at which the settings file is read again while a value is ignored.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
