@@ -19,7 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
 use crate::api_client::{OPERATION_TIMEOUT, unavailable};
-use crate::providers::{CloudLocationDefaults, CloudProviderDescriptor};
+use crate::descriptor::{CloudLocationDefaults, CloudProviderDescriptor};
 use crate::{CloudApiClient, CloudProvider, Result};
 
 /// The descriptor of external providers, about which hactl assumes nothing.

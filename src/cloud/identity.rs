@@ -14,11 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::cloud::CloudSettings;
-use control::cloud::model::{CloudError, CloudErrorKind};
+use control::cloud::model::CloudErrorKind;
 use tokio::sync::Semaphore;
 
-use crate::agent::CloudMetadataClient;
-use crate::{CloudApiClient, Result};
+use crate::attestation::{InstanceAttestationScheme, VerifiedCloudInstance, VerifyIdentityError};
+use crate::{CloudApiClient, Result, providers};
 
 /// Maximum size of an instance identity proof, in bytes. Azure's is the largest: about 9 KiB with two intermediate
 /// certificates.
@@ -27,60 +27,13 @@ pub const MAX_PROOF_BYTES: usize = 16 * 1024;
 const MAX_CONCURRENT_VERIFICATIONS: usize = 8;
 /// Timeout for verifying one identity proof, including the wait for a permit. A whole join may take 15 s.
 const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of seconds for which an expired identity proof is still accepted, to tolerate clock skew.
-pub(crate) const MAX_CLOCK_SKEW_SECONDS: i64 = 120;
-
-/// An instance that has proven its identity, exists now, is not stopping and carries the cluster's id.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VerifiedCloudInstance {
-    /// The provider's id that no other instance ever has, even if it gets the same name.
-    pub unique_id: String,
-    /// Name of the instance's Node or master.
-    pub name: String,
-    /// Name of the instance's pool; empty for a master.
-    pub pool: String,
-}
-
-/// The reason why an instance identity proof was not accepted.
-#[derive(Debug, thiserror::Error)]
-pub enum VerifyIdentityError {
-    /// The proof is wrong. The text is safe to show to the caller.
-    #[error("{0}")]
-    Rejected(&'static str),
-    /// The request to the cloud failed. The error may name the account, so it belongs in the log only.
-    #[error(transparent)]
-    Provider(#[from] CloudError),
-}
-
-pub(crate) const MALFORMED: VerifyIdentityError = VerifyIdentityError::Rejected("the proof is malformed");
-pub(crate) const BAD_SIGNATURE: VerifyIdentityError =
-    VerifyIdentityError::Rejected("the proof is not signed by the provider");
-pub(crate) const OTHER_CHALLENGE: VerifyIdentityError =
-    VerifyIdentityError::Rejected("the proof was made for another join");
-pub(crate) const EXPIRED: VerifyIdentityError = VerifyIdentityError::Rejected("the proof has expired");
-pub(crate) const NOT_A_MEMBER: VerifyIdentityError =
-    VerifyIdentityError::Rejected("the instance is not a running machine of this cluster");
-
-/// A cloud provider's scheme for creating and verifying instance identity proofs.
-#[async_trait::async_trait]
-pub trait InstanceAttestationScheme: Send + Sync {
-    /// Runs on the new machine and returns a proof that is valid for `challenge` only. It needs no credentials.
-    async fn prove(&self, metadata: &CloudMetadataClient, challenge: &str) -> Result<String>;
-    /// Runs on a master and returns the instance that created `proof`, which is untrusted input of at most
-    /// `MAX_PROOF_BYTES`.
-    async fn verify(
-        &self,
-        proof: &str,
-        challenge: &str,
-    ) -> std::result::Result<VerifiedCloudInstance, VerifyIdentityError>;
-}
 
 /// Returns the instance identity scheme of the configured provider, or `None` if it has none. Makes no request.
 pub(crate) fn scheme_for_provider(settings: &CloudSettings) -> Option<Arc<dyn InstanceAttestationScheme>> {
     crate::install_crypto_provider();
     // Verification only reads, so it does not need the leader's lease.
     let calls = CloudApiClient::with_lease(|| true);
-    let provider = crate::providers::ALL.iter().find(|provider| provider.name == settings.provider)?;
+    let provider = providers::ALL.iter().find(|provider| provider.name == settings.provider)?;
     provider.identity.map(|scheme| scheme(settings, calls))
 }
 
@@ -99,7 +52,7 @@ pub fn challenge(pin: &str, nonce: &str) -> String {
 /// # Errors
 /// Fails if the provider has no instance identity, or if the request to the metadata server fails.
 pub async fn prove(settings: &CloudSettings, challenge: &str) -> Result<String> {
-    match scheme_for_provider(settings).zip(CloudMetadataClient::for_provider(&settings.provider)) {
+    match scheme_for_provider(settings).zip(providers::metadata_client(&settings.provider)) {
         Some((identity, metadata)) => identity.prove(&metadata, challenge).await,
         None => Err(CloudErrorKind::Invalid
             .with_message(format!("cloud provider {:?} has no instance identity", settings.provider))),
@@ -143,9 +96,4 @@ impl InstanceIdentityVerifier {
             |_| CloudErrorKind::Unavailable.with_message("the verification of an instance identity timed out");
         tokio::time::timeout(VERIFICATION_TIMEOUT, verification).await.map_err(timed_out)?
     }
-}
-
-/// Tells whether `text` can be one segment of a URL's path without changing the rest of the URL.
-pub(crate) fn is_path_segment(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }

@@ -19,17 +19,20 @@
 
 pub mod agent;
 mod api_client;
+pub mod attestation;
 #[cfg(feature = "aws")]
 mod aws;
 #[cfg(feature = "azure")]
 mod azure;
 pub mod contract;
 mod controller;
+pub mod descriptor;
 pub mod environment;
 pub mod external;
 #[cfg(feature = "gcp")]
 mod gcp;
 pub mod identity;
+pub mod metadata;
 pub mod providers;
 #[cfg(test)]
 mod tests;
@@ -94,7 +97,7 @@ fn install_crypto_provider() {
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
-fn validate_settings(provider: &providers::CloudProviderDescriptor, settings: &CloudSettings) -> Result<()> {
+fn validate_settings(provider: &descriptor::CloudProviderDescriptor, settings: &CloudSettings) -> Result<()> {
     let CloudSettings { cluster, region, project, .. } = settings;
     let is_name = |text: &str| objects::names::subdomain(text).is_empty() && !text.contains('.');
     Err(CloudErrorKind::Invalid.with_message(match () {

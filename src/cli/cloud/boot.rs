@@ -75,7 +75,7 @@ impl CloudBootArgs {
     }
 
     async fn name(&self, settings: &ResolvedSettings) -> Result<String> {
-        match cloud::agent::CloudMetadataClient::for_provider(&settings.cloud_provider) {
+        match cloud::providers::metadata_client(&settings.cloud_provider) {
             Some(metadata) if self.master.is_none() => {
                 Ok(cloud::retry_transient(STEP_TIMEOUT, || metadata.name()).await?)
             }

@@ -8,9 +8,9 @@ use control::cloud::annotations::AnnotationKind::{
 use control::cloud::annotations::{AnnotationKind, LoadBalancerCapabilities};
 
 use super::AwsProvider;
-use crate::agent::{CloudMetadataClient, CloudMetadataService};
+use crate::descriptor::{CloudLocationDefaults, CloudProviderDescriptor};
 use crate::environment::CloudEnvironmentVariables;
-use crate::providers::{CloudLocationDefaults, CloudProviderDescriptor};
+use crate::metadata::{CloudMetadataClient, CloudMetadataService};
 use crate::{Result, ignore_not_found};
 
 /// The descriptor of Amazon Web Services.

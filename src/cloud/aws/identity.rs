@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 use super::query::{FORM, STS};
 use super::{AwsProvider, machines};
 use crate::Result;
-use crate::agent::CloudMetadataClient;
 use crate::api_client::unavailable;
-use crate::identity::{
+use crate::attestation::{
     BAD_SIGNATURE, InstanceAttestationScheme, MALFORMED, NOT_A_MEMBER, VerifiedCloudInstance, VerifyIdentityError,
     is_path_segment,
 };
+use crate::metadata::CloudMetadataClient;
 
 const CREDENTIALS_PATH: &str = "latest/meta-data/identity-credentials/ec2/security-credentials/ec2-instance";
 const ACTION: &str = "GetCallerIdentity";

@@ -10,9 +10,9 @@ use control::object::json::{items, text};
 
 use super::AzureProvider;
 use crate::Result;
-use crate::agent::{CloudMetadataClient, CloudMetadataService, node_name};
 use crate::api_client::unavailable;
-use crate::providers::{CloudLocationDefaults, CloudProviderDescriptor};
+use crate::descriptor::{CloudLocationDefaults, CloudProviderDescriptor};
+use crate::metadata::{CloudMetadataClient, CloudMetadataService, node_name};
 
 /// The descriptor of Microsoft Azure.
 pub static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor {

@@ -20,12 +20,12 @@ use x509_parser::oid_registry::OID_PKIX_ACCESS_DESCRIPTOR_CA_ISSUERS;
 use super::AzureProvider;
 use super::machines::{MACHINES, pool_of};
 use crate::Result;
-use crate::agent::{CloudMetadataClient, node_name};
 use crate::api_client::{self, unavailable};
-use crate::identity::{
+use crate::attestation::{
     BAD_SIGNATURE, EXPIRED, InstanceAttestationScheme, MALFORMED, MAX_CLOCK_SKEW_SECONDS, NOT_A_MEMBER,
     OTHER_CHALLENGE, VerifiedCloudInstance, VerifyIdentityError, is_path_segment,
 };
+use crate::metadata::{CloudMetadataClient, node_name};
 
 const SIGNER_DOMAIN: &str = "metadata.azure.com";
 const MAX_INTERMEDIATES: usize = 4;

@@ -62,7 +62,7 @@ impl AzureProvider {
             let stopped = matches!(power, Some("stopped" | "deallocated"));
             CloudInstance {
                 id: format!("azure://{}", self.id(MACHINES, text(machine, "name"))),
-                name: crate::agent::node_name(text(machine, "name")),
+                name: crate::metadata::node_name(text(machine, "name")),
                 pool: pool_of(machine),
                 zone: format!("{}-{}", self.settings.region, machine["zones"][0].as_str().unwrap_or("0")),
                 machine_type: text(machine, "properties.hardwareProfile.vmSize").into(),

@@ -7,9 +7,9 @@ use control::cloud::annotations::{AnnotationKind, LoadBalancerCapabilities};
 
 use super::GcpProvider;
 use crate::Result;
-use crate::agent::{CloudMetadataClient, CloudMetadataService};
+use crate::descriptor::{CloudLocationDefaults, CloudProviderDescriptor};
 use crate::environment::CloudEnvironmentVariables;
-use crate::providers::{CloudLocationDefaults, CloudProviderDescriptor};
+use crate::metadata::{CloudMetadataClient, CloudMetadataService};
 
 /// The descriptor of Google Cloud.
 pub static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor {

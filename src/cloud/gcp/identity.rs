@@ -11,12 +11,12 @@ use tokio::time::Instant;
 
 use super::GcpProvider;
 use crate::Result;
-use crate::agent::CloudMetadataClient;
 use crate::api_client::{classify_status, unavailable};
-use crate::identity::{
+use crate::attestation::{
     BAD_SIGNATURE, EXPIRED, InstanceAttestationScheme, MALFORMED, MAX_CLOCK_SKEW_SECONDS, NOT_A_MEMBER,
     OTHER_CHALLENGE, VerifiedCloudInstance, VerifyIdentityError, is_path_segment,
 };
+use crate::metadata::CloudMetadataClient;
 
 const ISSUER: &str = "https://accounts.google.com";
 const KEYS_HOST: &str = "https://www.googleapis.com";

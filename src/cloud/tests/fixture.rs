@@ -16,7 +16,7 @@ use replica::memory::TestControls;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
-use crate::agent::CloudMetadataClient;
+use crate::metadata::CloudMetadataClient;
 use crate::{CloudApiClient, CloudController, CloudControllerDependencies, CloudProvider, from_config};
 
 /// The process and address of the fake cloud server, which exits with this process.
@@ -150,7 +150,8 @@ impl Fixture {
     /// Returns the metadata server of a machine. `flaw` names what it gets wrong in the machine's identity.
     pub fn metadata(&self, machine: &str, flaw: &str) -> CloudMetadataClient {
         let server = format!("{}/metadata-of/{machine}/{flaw}", self.settings.endpoint);
-        CloudMetadataClient::with_server(&self.settings.provider, server)
+        let service = crate::providers::find(&self.settings.provider).unwrap().metadata.unwrap();
+        CloudMetadataClient::with_server(service, server)
     }
 
     /// Returns the fake cloud's own view of its resources.

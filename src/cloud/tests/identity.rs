@@ -6,7 +6,8 @@ use control::cloud::model::{CloudInstancePool, CloudMachineSpec, DesiredCloudRes
 use serde_json::json;
 
 use super::Fixture;
-use crate::identity::{self, InstanceAttestationScheme, VerifiedCloudInstance, VerifyIdentityError, challenge};
+use crate::attestation::{InstanceAttestationScheme, VerifiedCloudInstance, VerifyIdentityError};
+use crate::identity::{self, challenge};
 
 /// A cluster with a master and two nodes.
 struct TestCluster {

@@ -6,7 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use cloud::identity::{InstanceIdentityVerifier, VerifyIdentityError};
+use cloud::attestation::VerifyIdentityError;
+use cloud::identity::InstanceIdentityVerifier;
 use replica::Replica;
 use rpc::pb;
 use serde::{Deserialize, Serialize};
@@ -176,8 +177,9 @@ pub fn nonce_fingerprint(request: &pb::JoinRequest) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use cloud::agent::CloudMetadataClient;
-    use cloud::identity::{InstanceAttestationScheme, MAX_PROOF_BYTES, VerifiedCloudInstance, challenge};
+    use cloud::attestation::{InstanceAttestationScheme, VerifiedCloudInstance};
+    use cloud::identity::{MAX_PROOF_BYTES, challenge};
+    use cloud::metadata::CloudMetadataClient;
     use jiff::Timestamp;
     use tonic::Code;
 
