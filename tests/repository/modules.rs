@@ -32,8 +32,7 @@ const KUBELET: &[&[&str]] = &[
 ];
 
 /// The crates in which some modules use each other. Do not add to this list.
-const WITH_CYCLES: &[&str] =
-    &["apiserver", "cloud", "consensus", "control", "daemon", "edge", "objects", "proxy", "state"];
+const WITH_CYCLES: &[&str] = &["apiserver", "consensus", "control", "objects"];
 
 #[test]
 fn modules_follow_the_layering() {
