@@ -7,17 +7,19 @@
 //! Stop ─► BeginTermination, PreStop ─► Signal ─► grace ─► Kill ─► Remove ─► Release
 //! ```
 //!
-//! Submodules cover init containers, termination, resizing, restart policies and back-off. The pod worker executes the
-//! actions.
+//! Submodules cover init containers, termination, resizing, restart policies and back-off. `housekeeping` adds the
+//! steps for the pod as a whole. The pod worker executes the plan.
 //!
 //! **Invariants:** after a plan's actions are executed, the next plan is empty. Restart count and back-off are stored
 //! in container labels, so a restarted kubelet continues where it stopped. A finished pod never runs again.
 
 pub(crate) mod allocation;
 mod back_off;
+mod housekeeping;
 mod init;
 mod resize;
 mod restart;
+mod state;
 mod termination;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,12 +32,16 @@ use crate::spec::podspec::{self, spec_hash};
 use crate::spec::roles;
 
 pub use back_off::{MAX_BACK_OFF_STEP, add_seconds, back_off, pull_retry_at, retry_at};
+pub use housekeeping::{AliasGoal, DEFERRED_RETRY_INTERVAL, Housekeeping, RETRY_DELAY, has_ended};
 pub use init::has_initialized;
 pub use restart::{restarts, restarts_after};
+pub use state::{DrainState, ImagePullState, LeaseState, PodProgress, PodSyncFailure, PodWorkerState};
 pub use termination::{ContainerKillReason, LifecycleHookState, StopProgress};
 
 /// Seconds for which a failed pull is reported as `ErrImagePull` before the reason becomes `ImagePullBackOff`.
 pub const PULL_ERROR_SHOWN_SECONDS: i64 = 2;
+/// Grace period for an orphaned pod, in seconds, if the labels of its containers specify none.
+const ORPHAN_GRACE_SECONDS: i64 = 30;
 
 /// Whether a pod should run or terminate on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,100 +52,26 @@ pub enum PodGoal {
     Stop { grace_seconds: i64, since: Timestamp },
 }
 
-/// Progress of the image pull for one container.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ImagePullState {
-    /// The image is being pulled or checked.
-    Pulling,
-    /// The image is available on the node.
-    Ready,
-    /// The pull has failed `tries` times, most recently at `at`.
-    Failed { reason: &'static str, message: String, at: Timestamp, tries: u32 },
-}
-
-/// A failed attempt to create a sandbox, start a container or resize it, kept for status and back-off.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PodSyncFailure {
-    /// Machine-readable reason, such as `FailedMount`.
-    pub reason: &'static str,
-    /// Human-readable description of the failure.
-    pub message: String,
-    /// Time of the latest failed attempt.
-    pub at: Timestamp,
-    /// Number of consecutive failed attempts.
-    pub attempts: u32,
-}
-
-/// The state of a pod that its worker tracks because the container runtime does not report it.
-#[derive(Debug, Clone, Default)]
-pub struct PodWorkerState {
-    /// Whether proxies may still send traffic to the pod. Set once the pod is terminating.
-    pub draining: Option<bool>,
-    /// The last time at which the deleted pod was still a ready endpoint in this node's rules.
-    pub last_routed: Option<Timestamp>,
-    /// Image pull states, by container name.
-    pub images: BTreeMap<String, ImagePullState>,
-    /// Failed actions, by container name. A sandbox failure is stored under `label::SANDBOX`, a resize failure under
-    /// the container's ID.
-    pub failures: BTreeMap<String, PodSyncFailure>,
-    /// IDs of the running containers that have passed their startup probe or have none.
-    pub started: BTreeSet<String>,
-    /// IDs of the containers that are ready.
-    pub ready: BTreeSet<String>,
-    /// Running containers that must be stopped, with the reason, by container ID.
-    pub unhealthy: BTreeMap<String, ContainerKillReason>,
-    /// Progress of the postStart hooks, by container ID. Checkpointed.
-    pub post_start: BTreeMap<String, LifecycleHookState>,
-    /// Progress of container terminations, by container ID. Checkpointed.
-    pub terminations: BTreeMap<String, StopProgress>,
-    /// Whether the pod has reached a terminal phase. Checkpointed.
-    pub finished: bool,
-    /// The time and grace period in seconds, if the node has failed the pod, for example by eviction. Checkpointed.
-    pub failed_by_node: Option<(Timestamp, i64)>,
-    /// The time and grace period in seconds, while a node shutdown keeps the pod's containers stopped.
-    pub suspended: Option<(Timestamp, i64)>,
-    /// Resources applied to running containers by in-place resize, by container ID. Checkpointed.
-    pub resized: BTreeMap<String, core::ResourceRequirements>,
-    /// The insufficient resource that keeps a requested resize pending.
-    pub pending_resize: Option<crate::plan::allocation::InsufficientResource>,
-    /// Whether the pod needs a fencing lease and has none.
-    pub lacks_lease: bool,
-    /// Set while the pod's sandbox must not start: a message that names the pod which must stop first.
-    pub predecessor: Option<String>,
-    /// Set while the guard is terminating the pod: the time until its lease expires.
-    pub lease_grace_left: Option<std::time::Duration>,
-    /// IDs of the containers that existed when the pod lost its fencing lease or its mounts, or when the machine
-    /// stopped. Their exit does not count as a crash.
-    pub interrupted: BTreeSet<String>,
-    /// Whether the pod was terminated because it exceeded `activeDeadlineSeconds`. Checkpointed.
-    pub deadline_exceeded: bool,
-    /// The highest attempt number ever observed for each container, by name. Checkpointed.
-    pub attempts: BTreeMap<String, u32>,
-    /// Whether another program restarted the newest sandbox, which has cut the pod's containers off the network.
-    pub sandbox_restarted: bool,
-    /// Whether the pod's volumes must be mounted again, which needs a new sandbox.
-    pub has_stale_mounts: bool,
-}
-
-impl PodWorkerState {
-    /// Applies `correct` to all times from which back-offs and grace periods count.
-    pub fn correct_timestamps(&mut self, correct: impl Fn(Timestamp) -> Timestamp) {
-        let failures = self.failures.values_mut().map(|failure| &mut failure.at);
-        let endings =
-            self.terminations.values_mut().flat_map(|ending| ending.signalled.iter_mut().chain([&mut ending.since]));
-        let pulls = self.images.values_mut().filter_map(|image| match image {
-            ImagePullState::Failed { at, .. } => Some(at),
-            _ => None,
-        });
-        let failed = self.failed_by_node.iter_mut().map(|(at, _)| at);
-        failures.chain(endings).chain(pulls).chain(failed).for_each(|at| *at = correct(*at));
+impl PodGoal {
+    /// Returns the goal of a pod without an object. Its grace period is at most its own, which its containers' labels
+    /// hold.
+    pub fn for_orphan(self, containers: &[RuntimeContainer]) -> PodGoal {
+        match self {
+            PodGoal::Run => PodGoal::Run,
+            PodGoal::Stop { grace_seconds, since } => {
+                let own = containers.iter().find_map(|container| container.label(label::GRACE).parse::<i64>().ok());
+                PodGoal::Stop { grace_seconds: own.unwrap_or(ORPHAN_GRACE_SECONDS).min(grace_seconds), since }
+            }
+        }
     }
+}
 
-    /// Returns whether a running container has completed its postStart hook or has none.
-    pub fn is_post_start_done(&self, container: &RuntimeContainer) -> bool {
-        container.label(label::POST_START).is_empty()
-            || self.post_start.get(&container.id) == Some(&LifecycleHookState::Ended)
-    }
+/// Returns whether a pod that should run already has a terminal phase, which is final even if this node did not cause
+/// it. After a restore, the masters can accept the last status of a pod whose deletion they have lost, while the pod is
+/// being started again.
+pub fn is_reported_finished(pod: &core::Pod, goal: PodGoal) -> bool {
+    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    goal == PodGoal::Run && matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 /// The inputs from which the next actions for one pod are computed.
@@ -152,6 +84,10 @@ pub struct PlanInputs<'a> {
     pub containers: &'a [RuntimeContainer],
     /// The state that the pod worker tracks in addition to the containers.
     pub worker_state: &'a PodWorkerState,
+    /// The facts from the pod's checkpoint.
+    pub progress: PodProgress<'a>,
+    /// Whether the pod's volumes must be mounted again, which needs a new sandbox.
+    pub has_stale_mounts: bool,
     /// Time at which this node admitted the pod. `activeDeadlineSeconds` counts from it.
     pub start_time: Timestamp,
     /// The current wall-clock time.
@@ -196,6 +132,8 @@ pub struct PodSyncPlan {
     pub finished: bool,
     /// Whether the pod has exceeded `activeDeadlineSeconds`.
     pub deadline_exceeded: bool,
+    /// The steps for the pod as a whole, which precede the actions.
+    pub housekeeping: Housekeeping,
 }
 
 impl PodSyncPlan {
@@ -222,11 +160,12 @@ pub fn latest(containers: &[RuntimeContainer]) -> BTreeMap<&str, &RuntimeContain
 /// Computes the next actions for one pod.
 pub fn compute_pod_actions(inputs: &PlanInputs<'_>) -> PodSyncPlan {
     let mut plan = PodSyncPlan::default();
-    let running = || inputs.containers.iter().filter(|container| container.state == RuntimeContainerState::Running);
+    let lease = inputs.worker_state.lease;
+    let running = || inputs.containers.iter().filter(|container| container.is_running());
     match (inputs.desired_state, inputs.pod) {
-        _ if inputs.worker_state.lease_grace_left.is_some() => {}
+        _ if matches!(lease, LeaseState::Expiring { .. }) => {}
         // The guard kills these containers too. This covers the case that the guard itself was killed.
-        _ if inputs.worker_state.lacks_lease && running().next().is_some() => {
+        _ if lease == LeaseState::Missing && running().next().is_some() => {
             running().for_each(|container| plan.push(PodSyncAction::Kill { id: container.id.clone() }));
         }
         (PodGoal::Stop { grace_seconds, since }, _) => {
@@ -242,12 +181,13 @@ pub fn compute_pod_actions(inputs: &PlanInputs<'_>) -> PodSyncPlan {
         // Leave containers without a pod object alone: a later assignment may still include their pod.
         (PodGoal::Run, None) => {}
     }
+    plan.housekeeping = housekeeping::compute(inputs, &plan);
     plan
 }
 
 fn plan_running_pod(inputs: &PlanInputs<'_>, pod: &core::Pod, plan: &mut PodSyncPlan) {
     let newest = latest(inputs.containers);
-    let over = inputs.worker_state.finished || is_finished(pod, inputs.worker_state, &newest);
+    let over = inputs.progress.finished || is_finished(pod, inputs.progress, &newest);
     plan.deadline_exceeded = !over && check_active_deadline(inputs, pod, plan);
     plan.finished = over || plan.deadline_exceeded;
     if plan.finished {
@@ -265,7 +205,7 @@ fn plan_running_pod(inputs: &PlanInputs<'_>, pod: &core::Pod, plan: &mut PodSync
         return;
     }
     if let Some((since, grace_seconds)) = inputs.worker_state.suspended {
-        if termination::terminate_all(inputs, since, grace_seconds, plan) && inputs.worker_state.has_stale_mounts {
+        if termination::terminate_all(inputs, since, grace_seconds, plan) && inputs.has_stale_mounts {
             // If the pod resumes, a new sandbox mounts its volumes again.
             for sandbox in inputs.containers.iter().filter(|c| c.state == RuntimeContainerState::Running) {
                 plan.push(PodSyncAction::Kill { id: sandbox.id.clone() });
@@ -274,7 +214,7 @@ fn plan_running_pod(inputs: &PlanInputs<'_>, pod: &core::Pod, plan: &mut PodSync
         return;
     }
     remove_old(inputs, &newest, plan);
-    let needs_new_sandbox = inputs.worker_state.sandbox_restarted || inputs.worker_state.has_stale_mounts;
+    let needs_new_sandbox = inputs.worker_state.sandbox_restarted || inputs.has_stale_mounts;
     match newest.get(label::SANDBOX) {
         Some(sandbox) if sandbox.state == RuntimeContainerState::Running && !needs_new_sandbox => {
             for desired in podspec::ephemeral(pod) {
@@ -297,17 +237,17 @@ fn plan_running_pod(inputs: &PlanInputs<'_>, pod: &core::Pod, plan: &mut PodSync
                 }
             }
         }
-        _ if inputs.worker_state.lacks_lease || inputs.worker_state.predecessor.is_some() => {}
+        _ if inputs.worker_state.lease.is_lacking() || inputs.worker_state.predecessor.is_some() => {}
         old => replace_sandbox(inputs, pod, old.copied(), plan),
     }
 }
 
 /// Returns whether all main containers have exited, or an init container has failed, and will not be restarted.
-fn is_finished(pod: &core::Pod, worker_state: &PodWorkerState, newest: &BTreeMap<&str, &RuntimeContainer>) -> bool {
+fn is_finished(pod: &core::Pod, progress: PodProgress<'_>, newest: &BTreeMap<&str, &RuntimeContainer>) -> bool {
     let ended = |desired: &core::Container| {
         let current =
             newest.get(desired.name.as_str()).filter(|current| current.state == RuntimeContainerState::Exited)?;
-        (!should_restart(worker_state, pod, desired, current)).then_some(current.effective_exit_code())
+        (!should_restart(progress, pod, desired, current)).then_some(current.effective_exit_code())
     };
     roles::main_containers(pod).iter().all(|main| ended(main).is_some())
         || roles::init_containers(pod).iter().any(|init| ended(init).is_some_and(|code| code != 0))
@@ -315,22 +255,22 @@ fn is_finished(pod: &core::Pod, worker_state: &PodWorkerState, newest: &BTreeMap
 
 /// Returns whether the container was stopped in order to be recreated from a changed spec. Its exit code is then
 /// irrelevant.
-pub fn is_replaced(worker_state: &PodWorkerState, desired: &core::Container, ended: &RuntimeContainer) -> bool {
-    worker_state.terminations.contains_key(&ended.id)
-        && (ended.label(label::SPEC_HASH) != spec_hash(desired) || resize::needs_restart(worker_state, desired, ended))
+pub fn is_replaced(progress: PodProgress<'_>, desired: &core::Container, ended: &RuntimeContainer) -> bool {
+    progress.terminations.contains_key(&ended.id)
+        && (ended.label(label::SPEC_HASH) != spec_hash(desired) || resize::needs_restart(progress, desired, ended))
 }
 
 /// Whether an exited container is started again. One that the kubelet stopped, for a failed probe or a new sandbox, has
 /// not completed, whatever its exit code.
 pub fn should_restart(
-    worker_state: &PodWorkerState,
+    progress: PodProgress<'_>,
     pod: &core::Pod,
     desired: &core::Container,
     ended: &RuntimeContainer,
 ) -> bool {
-    let was_stopped = ended.role() == ContainerRole::Main && worker_state.terminations.contains_key(&ended.id);
+    let was_stopped = ended.role() == ContainerRole::Main && progress.terminations.contains_key(&ended.id);
     restarts(pod, ended, desired)
-        || is_replaced(worker_state, desired, ended)
+        || is_replaced(progress, desired, ended)
         || (was_stopped && restart::restarts_when_unhealthy(pod, desired))
 }
 
@@ -404,13 +344,13 @@ fn reconcile_container(
 ) -> bool {
     let Some(current) = current else {
         // The container was never created, or another program removed it, which counts as a restart.
-        let attempt = inputs.worker_state.attempts.get(&desired.name).map_or(0, |seen| seen + 1);
+        let attempt = inputs.progress.attempts.get(&desired.name).map_or(0, |seen| seen + 1);
         return start(inputs, &desired.name, attempt, 0, blocked, plan);
     };
     let changed = current.label(label::SPEC_HASH) != spec_hash(desired)
         || match current.state {
-            RuntimeContainerState::Running => resize::needs_restart(inputs.worker_state, desired, current),
-            _ => is_replaced(inputs.worker_state, desired, current),
+            RuntimeContainerState::Running => resize::needs_restart(inputs.progress, desired, current),
+            _ => is_replaced(inputs.progress, desired, current),
         };
     match current.state {
         // A kubelet died between creation and start.
@@ -418,7 +358,7 @@ fn reconcile_container(
         RuntimeContainerState::Running => {
             return reconcile_running_container(inputs, pod, desired, current, changed, plan);
         }
-        RuntimeContainerState::Exited if !should_restart(inputs.worker_state, pod, desired, current) => return false,
+        RuntimeContainerState::Exited if !should_restart(inputs.progress, pod, desired, current) => return false,
         RuntimeContainerState::Exited if changed => {
             return start(inputs, &desired.name, current.attempt() + 1, 0, blocked, plan);
         }
@@ -449,7 +389,7 @@ fn reconcile_running_container(
 ) -> bool {
     let reason =
         inputs.worker_state.unhealthy.get(&current.id).copied().or(changed.then_some(ContainerKillReason::SpecChanged));
-    let begun = inputs.worker_state.terminations.get(&current.id).cloned();
+    let begun = inputs.progress.terminations.get(&current.id).cloned();
     let ending =
         begun.or_else(|| reason.map(|reason| StopProgress::new(inputs.now, reason.grace_seconds(pod, desired))));
     if let Some(ending) = ending {
@@ -458,8 +398,8 @@ fn reconcile_running_container(
         return false;
     }
     resize::in_place(inputs, desired, current, plan);
-    let hooked = !inputs.worker_state.is_post_start_done(current);
-    if hooked && !inputs.worker_state.post_start.contains_key(&current.id) {
+    let hooked = !inputs.progress.is_post_start_done(current);
+    if hooked && !inputs.worker_state.post_starting.contains(&current.id) {
         plan.push(PodSyncAction::PostStart { id: current.id.clone() });
     }
     hooked
@@ -473,7 +413,7 @@ fn reconcile_ephemeral_container(
     plan: &mut PodSyncPlan,
 ) {
     match current {
-        None if !inputs.worker_state.attempts.contains_key(name) => {
+        None if !inputs.progress.attempts.contains_key(name) => {
             start(inputs, name, 0, 0, false, plan);
         }
         Some(current) if current.state == RuntimeContainerState::Created => {

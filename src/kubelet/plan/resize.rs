@@ -2,10 +2,10 @@
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::{PlanInputs, PodSyncAction, PodSyncPlan, PodWorkerState, retry_at};
+use super::{PlanInputs, PodProgress, PodSyncAction, PodSyncPlan, retry_at};
 use crate::runtime::{RuntimeContainer, label};
 
-impl PodWorkerState {
+impl PodProgress<'_> {
     /// Returns the resources that the container was created with or last resized to, or `None` if its label is
     /// unreadable.
     pub fn resources(&self, container: &RuntimeContainer) -> Option<core::ResourceRequirements> {
@@ -21,18 +21,14 @@ impl PodWorkerState {
     }
 }
 
-pub(super) fn needs_restart(
-    worker_state: &PodWorkerState,
-    desired: &core::Container,
-    current: &RuntimeContainer,
-) -> bool {
+pub(super) fn needs_restart(progress: PodProgress<'_>, desired: &core::Container, current: &RuntimeContainer) -> bool {
     let mut policies =
         desired.resize_policy.iter().flatten().filter(|policy| policy.restart_policy == "RestartContainer");
     policies.any(|policy| {
         let of = |all: core::ResourceRequirements| {
             [all.requests, all.limits].map(|list| list?.remove(&policy.resource_name))
         };
-        worker_state.resources(current).is_some_and(|has| of(has) != of(desired.resources.clone().unwrap_or_default()))
+        progress.resources(current).is_some_and(|has| of(has) != of(desired.resources.clone().unwrap_or_default()))
     })
 }
 
@@ -42,7 +38,7 @@ pub(super) fn in_place(
     current: &RuntimeContainer,
     plan: &mut PodSyncPlan,
 ) {
-    if !inputs.worker_state.needs_resize(desired, current) {
+    if !inputs.progress.needs_resize(desired, current) {
         return;
     }
     match inputs.worker_state.failures.get(&current.id).map(retry_at).filter(|at| *at > inputs.now) {

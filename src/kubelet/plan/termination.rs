@@ -11,14 +11,14 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1 as core;
 use serde::{Deserialize, Serialize};
 
-use super::{PlanInputs, PodSyncAction, PodSyncPlan, add_seconds, restart};
+use super::{DrainState, PlanInputs, PodSyncAction, PodSyncPlan, add_seconds, restart};
 use crate::runtime::{ContainerRole, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
 
 /// Minimum time between a container's stop signal and SIGKILL, in seconds.
 const MIN_GRACE_SECONDS: i64 = 2;
 
-/// The progress of a container's postStart or preStop hook.
+/// The progress of a container's preStop hook.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LifecycleHookState {
     /// The hook has not been started yet.
@@ -112,22 +112,32 @@ pub(super) fn terminate_all(
 ) -> bool {
     let running: Vec<&RuntimeContainer> =
         inputs.containers.iter().filter(|c| c.state == RuntimeContainerState::Running && !c.is_sandbox()).collect();
-    let last_routed = inputs.worker_state.last_routed;
-    let limit = add_seconds(since, (grace_seconds / 4).clamp(DRAIN_SECONDS, MAX_DRAIN_SECONDS));
-    let drained = add_seconds(last_routed.unwrap_or(since), DRAIN_SECONDS).min(limit);
-    let drains = inputs.worker_state.draining == Some(true) && inputs.now < drained && !running.is_empty();
-    if drains {
-        plan.requeue_by(drained);
-        if last_routed == Some(inputs.now) {
-            plan.requeue_by(inputs.now.checked_add(DRAIN_POLL_INTERVAL).unwrap_or(drained));
-        }
-    }
+    let drains = !running.is_empty() && wait_for_drain(inputs, since, grace_seconds, plan);
     for container in &running {
         let waits = drains || running.iter().any(|other| stops_before(other.role(), container.role()));
         let message = || format!("Stopping container {}", container.label(label::CONTAINER));
         terminate_container(inputs, container, StopProgress::new(since, grace_seconds), message, waits, plan);
     }
     running.is_empty()
+}
+
+/// Returns whether proxies may still send traffic to the pod, and if so requeues it for the next check.
+fn wait_for_drain(inputs: &PlanInputs<'_>, since: Timestamp, grace_seconds: i64, plan: &mut PodSyncPlan) -> bool {
+    let last_routed = match inputs.worker_state.drain {
+        DrainState::Serving | DrainState::Unneeded => return false,
+        DrainState::Draining { last_routed } => last_routed,
+    };
+    let limit = add_seconds(since, (grace_seconds / 4).clamp(DRAIN_SECONDS, MAX_DRAIN_SECONDS));
+    let drained = add_seconds(last_routed.unwrap_or(since), DRAIN_SECONDS).min(limit);
+    if inputs.now >= drained {
+        return false;
+    }
+
+    plan.requeue_by(drained);
+    if last_routed == Some(inputs.now) {
+        plan.requeue_by(inputs.now.checked_add(DRAIN_POLL_INTERVAL).unwrap_or(drained));
+    }
+    true
 }
 
 /// Returns whether a container with role `other` must stop before one with `role`. A sidecar outlives the main
@@ -151,7 +161,7 @@ pub(super) fn terminate_container(
     plan: &mut PodSyncPlan,
 ) {
     let id = || container.id.clone();
-    let known = inputs.worker_state.terminations.get(&container.id);
+    let known = inputs.progress.terminations.get(&container.id);
     if known.is_none() {
         plan.push(PodSyncAction::BeginTermination { id: id(), termination: requested.clone(), message: message() });
     }

@@ -17,6 +17,7 @@ use crate::pod::status;
 use crate::runtime::{ContainerConfig, RuntimeContainer, RuntimeContainerState};
 use crate::spec::env::{self, DownwardApiValues, NodeResourceAmounts, ObjectSource};
 use crate::spec::{container, dns, roles, security};
+use crate::store::checkpoint::PodCheckpoint;
 
 struct ExtremeObjects(Vec<ExtremeObject>);
 
@@ -88,6 +89,7 @@ fn created(index: usize, spec: &ContainerConfig, state: RuntimeContainerState) -
 fn plan_and_report(pod: &core::Pod, containers: &[RuntimeContainer]) {
     let grace_seconds = pod.metadata.deletion_grace_period_seconds.unwrap_or_else(|| roles::grace_seconds(pod));
     let memory = &PodWorkerState::default();
+    let checkpoint = PodCheckpoint::default();
     let empty = &BTreeMap::new();
     let previous = pod.status.as_ref();
     let begun = previous.and_then(|status| status.start_time.as_ref()).map_or(NOW, |start| start.0);
@@ -97,6 +99,8 @@ fn plan_and_report(pod: &core::Pod, containers: &[RuntimeContainer]) {
             desired_state: order,
             containers,
             worker_state: memory,
+            progress: checkpoint.progress(),
+            has_stale_mounts: false,
             start_time: begun,
             now: NOW,
         });
@@ -106,6 +110,7 @@ fn plan_and_report(pod: &core::Pod, containers: &[RuntimeContainer]) {
             desired_state: order,
             containers,
             worker_state: memory,
+            progress: checkpoint.progress(),
             messages: empty,
             digests: empty,
             previous,

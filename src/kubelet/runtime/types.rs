@@ -189,6 +189,10 @@ impl RuntimeContainer {
     pub fn numeric_label(&self, name: &str) -> u32 {
         self.label(name).parse().unwrap_or(0)
     }
+    /// Returns whether the container is running, paused or restarting.
+    pub fn is_running(&self) -> bool {
+        self.state == RuntimeContainerState::Running
+    }
     /// Returns whether this is a pod's sandbox.
     pub fn is_sandbox(&self) -> bool {
         self.label(label::CONTAINER) == label::SANDBOX

@@ -15,7 +15,7 @@ use rpc::pki::encryption::FileEncryptionKey;
 use serde::{Deserialize, Serialize};
 
 use crate::client::tokens::CachedToken;
-use crate::plan::StopProgress;
+use crate::plan::{PodProgress, StopProgress};
 use crate::store::history::RunHistory;
 use crate::store::leaving::LeavingPod;
 use crate::store::pod_failure::PodFailure;
@@ -151,6 +151,19 @@ pub struct PodCheckpoint {
 }
 
 impl PodCheckpoint {
+    /// Returns the facts on which the pod's plan and status depend.
+    pub fn progress(&self) -> PodProgress<'_> {
+        PodProgress {
+            finished: self.finished,
+            deadline_exceeded: self.deadline_exceeded,
+            has_terminal_status: self.has_terminal_status(),
+            attempts: &self.attempts,
+            post_started: &self.post_started,
+            terminations: &self.terminations,
+            resized: &self.resized,
+        }
+    }
+
     /// Returns the pod's own addresses, the primary one first. A pod on the host network has none.
     pub fn addresses(&self) -> Vec<IpAddr> {
         let Some(primary) = self.address else { return Vec::new() };

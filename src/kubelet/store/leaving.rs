@@ -15,9 +15,6 @@ use super::Store;
 use super::checkpoint::CachedObject;
 use crate::spec::{podspec, security};
 
-/// The waiting reason of the containers of a pod that waits for a leaving pod.
-pub const WAITING_REASON: &str = "WaitingForPredecessor";
-
 /// Why a pod must stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Departure {

@@ -65,15 +65,22 @@ impl Kind {
         }
     }
 
-    /// Builds the `autoscaling/v1` Scale of an object.
-    pub fn scale(&self, object: &Value) -> Value {
-        let paths = self.scale.as_ref();
-        let observed = paths.and_then(|paths| meta::int(object, &segments(&paths.status_replicas)));
-        let selector = match paths.and_then(|paths| paths.label_selector.as_ref()) {
+    /// Returns the observed number of replicas of an object. It is zero if unset or if the kind cannot be scaled.
+    pub fn observed_replicas(&self, object: &Value) -> i64 {
+        self.scale.as_ref().and_then(|paths| meta::int(object, &segments(&paths.status_replicas))).unwrap_or(0)
+    }
+
+    /// Returns the label selector of an object's pods as its Scale has it, such as `app=web`. It may be empty.
+    pub fn pod_selector(&self, object: &Value) -> String {
+        match self.scale.as_ref().and_then(|paths| paths.label_selector.as_ref()) {
             Some(path) => meta::text(object, &segments(path)).to_owned(),
             None if self.is_custom() => String::new(),
             None => (self.strategy().selector)(object).to_string(),
-        };
+        }
+    }
+
+    /// Builds the `autoscaling/v1` Scale of an object.
+    pub fn scale(&self, object: &Value) -> Value {
         let mut metadata = Map::new();
         for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
             if let Some(value) = meta::at(object, &["metadata", field]) {
@@ -85,7 +92,7 @@ impl Kind {
             "apiVersion": "autoscaling/v1",
             "metadata": metadata,
             "spec": {"replicas": self.replicas(object)},
-            "status": {"replicas": observed.unwrap_or(0), "selector": selector},
+            "status": {"replicas": self.observed_replicas(object), "selector": self.pod_selector(object)},
         });
         super::decode::normalize(&mut scale, "autoscaling/v1", "Scale");
         scale

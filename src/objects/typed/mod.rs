@@ -116,7 +116,7 @@ typed_json! {
     policy::v1 { PodDisruptionBudget }
     rbac::v1 { ClusterRole, ClusterRoleBinding, Role, RoleBinding }
     scheduling::v1 { PriorityClass }
-    storage::v1 { StorageClass }
+    storage::v1 { CSINode, StorageClass, VolumeAttachment }
 }
 
 /// The metadata of an object of any kind. Upstream: `metav1.PartialObjectMetadata`.

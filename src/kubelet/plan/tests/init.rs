@@ -97,5 +97,7 @@ fn new_sandbox_runs_the_init_containers_again() {
     case(before()).check("remove a0, remove side0, remove b0");
     let counted = |name: &str| (name.to_owned(), 0);
     let again = case(vec![of_before(container("web", 0, Exited))]);
-    again.with_state(|memory| memory.attempts.extend(["a", "side", "b", "web"].map(counted))).check("run a1/0");
+    again
+        .with_checkpoint(|checkpoint| checkpoint.attempts.extend(["a", "side", "b", "web"].map(counted)))
+        .check("run a1/0");
 }

@@ -1,8 +1,10 @@
 //! Table tests for pod planning: each case lists the observed containers and the expected actions.
 
 use super::*;
+use crate::store::checkpoint::PodCheckpoint;
 use serde_json::{Value, json};
 
+mod housekeeping;
 mod init;
 mod termination;
 
@@ -69,6 +71,7 @@ struct TestCase {
     desired_state: PodGoal,
     containers: Vec<RuntimeContainer>,
     worker_state: PodWorkerState,
+    checkpoint: PodCheckpoint,
 }
 
 impl TestCase {
@@ -78,6 +81,7 @@ impl TestCase {
             desired_state: PodGoal::Run,
             containers,
             worker_state: PodWorkerState::default(),
+            checkpoint: PodCheckpoint::default(),
         }
     }
     /// Creates a case with a running sandbox and these containers.
@@ -106,15 +110,24 @@ impl TestCase {
         change(&mut self.worker_state);
         self
     }
-    fn check(self, expect: &str) {
-        let plan = compute_pod_actions(&PlanInputs {
+    fn with_checkpoint(mut self, change: impl FnOnce(&mut PodCheckpoint)) -> TestCase {
+        change(&mut self.checkpoint);
+        self
+    }
+    fn plan(&self) -> PodSyncPlan {
+        compute_pod_actions(&PlanInputs {
             pod: Some(&self.pod),
             desired_state: self.desired_state,
             containers: &self.containers,
             worker_state: &self.worker_state,
+            progress: self.checkpoint.progress(),
+            has_stale_mounts: false,
             start_time: at(NOW - 100),
             now: at(NOW),
-        });
+        })
+    }
+    fn check(self, expect: &str) {
+        let plan = self.plan();
         let mut words: Vec<String> = plan
             .actions
             .iter()
@@ -231,13 +244,13 @@ fn after_a_reboot_ordinary_pods_start_and_finished_ones_do_not() {
     let killed = || vec![container("S", 0, Exited), exited("web", 0, 255)];
     TestCase::new(killed()).check("remove S0, sandbox1");
     TestCase::new(killed()).policy("Never").check("finished");
-    TestCase::new(vec![]).policy("Never").with_state(|memory| memory.finished = true).check("finished");
+    TestCase::new(vec![]).policy("Never").with_checkpoint(|checkpoint| checkpoint.finished = true).check("finished");
 }
 
 #[test]
 fn a_finished_pod_loses_a_container_that_has_not_started() {
     let containers = vec![exited("web", 0, 1), container("web", 1, Created)];
-    let case = TestCase::with_sandbox(containers).with_state(|memory| memory.finished = true);
+    let case = TestCase::with_sandbox(containers).with_checkpoint(|checkpoint| checkpoint.finished = true);
     case.check("kill S0, remove web1, finished");
 }
 
@@ -245,11 +258,14 @@ fn a_finished_pod_loses_a_container_that_has_not_started() {
 fn containers_without_a_pod_object_are_left_alone() {
     let containers = [container("S", 0, Running), container("web", 0, Running)];
     let memory = &PodWorkerState::default();
+    let checkpoint = PodCheckpoint::default();
     let given = PlanInputs {
         pod: None,
         desired_state: PodGoal::Run,
         containers: &containers,
         worker_state: memory,
+        progress: checkpoint.progress(),
+        has_stale_mounts: false,
         start_time: at(NOW),
         now: at(NOW),
     };
@@ -270,8 +286,8 @@ fn an_ephemeral_container_runs_once() {
     planned(&[container("debugger", 0, Exited)]).check("");
     // It is not restarted after another program removed it either.
     planned(&[])
-        .with_state(|memory| {
-            memory.attempts.insert("debugger".to_owned(), 0);
+        .with_checkpoint(|checkpoint| {
+            checkpoint.attempts.insert("debugger".to_owned(), 0);
         })
         .check("");
 }
@@ -295,15 +311,40 @@ fn a_replaced_container_that_was_started_from_outside_is_killed() {
 
 #[test]
 fn a_container_that_the_kubelet_stopped_for_a_restart_has_not_completed() {
-    let stopped = |memory: &mut PodWorkerState| {
-        memory.terminations.insert("web0".to_owned(), StopProgress::new(at(NOW - 6), 30));
+    let stopped = |checkpoint: &mut PodCheckpoint| {
+        checkpoint.terminations.insert("web0".to_owned(), StopProgress::new(at(NOW - 6), 30));
     };
     let old_image = labelled(exited("web", 0, 0), label::SPEC_HASH, "old");
     TestCase::with_sandbox(vec![old_image])
         .policy("Never")
         .image(ImagePullState::Ready)
-        .with_state(stopped)
+        .with_checkpoint(stopped)
         .check("run web1/0");
     let case = TestCase::with_sandbox(vec![exited("web", 0, 0)]).policy("OnFailure").image(ImagePullState::Ready);
-    case.with_state(stopped).check("run web1/1");
+    case.with_checkpoint(stopped).check("run web1/1");
+}
+
+#[test]
+fn an_orphan_gets_at_most_its_own_grace_period() {
+    let stop = |grace_seconds| PodGoal::Stop { grace_seconds, since: at(NOW) };
+    for (own, requested, expected) in [("10", 60, 10), ("90", 60, 60), ("", 60, 30), ("", 5, 5)] {
+        let containers = [labelled(container("web", 0, Running), label::GRACE, own)];
+        assert_eq!(stop(requested).for_orphan(&containers), stop(expected), "{own:?} of {requested}");
+    }
+    assert_eq!(PodGoal::Run.for_orphan(&[]), PodGoal::Run);
+}
+
+#[test]
+fn a_terminal_phase_from_the_masters_finishes_a_pod_that_should_run() {
+    let stop = PodGoal::Stop { grace_seconds: 30, since: at(NOW) };
+    for (phase, goal, expected) in [
+        ("Running", PodGoal::Run, false),
+        ("Succeeded", PodGoal::Run, true),
+        ("Failed", PodGoal::Run, true),
+        ("Failed", stop, false),
+    ] {
+        let mut pod = pod(json!({}));
+        pod.status.get_or_insert_default().phase = Some(phase.to_owned());
+        assert_eq!(is_reported_finished(&pod, goal), expected, "{phase}, {goal:?}");
+    }
 }

@@ -77,7 +77,7 @@ fn resize_in_progress(inputs: &PodStatusInputs<'_>) -> Option<PodConditionValue>
     let behind = roles::long_running_containers(inputs.pod).find_map(|desired| {
         newest
             .get(desired.name.as_str())
-            .filter(|one| one.state == RuntimeContainerState::Running && inputs.worker_state.needs_resize(desired, one))
+            .filter(|one| one.state == RuntimeContainerState::Running && inputs.progress.needs_resize(desired, one))
     })?;
     Some(
         inputs

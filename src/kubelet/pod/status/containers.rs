@@ -3,12 +3,13 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use objects::kinds::WAITING_FOR_PREDECESSOR;
 
 use super::{PodStatusInputs, whole_seconds};
 use crate::plan::{self, ImagePullState, PodGoal};
 use crate::runtime::{ContainerRole, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
-use crate::store::{history, leaving};
+use crate::store::history;
 
 /// Maximum total size of the termination messages in a pod's status, in bytes, shared equally between its containers.
 const MAX_POD_MESSAGE_BYTES: usize = 12 * 1024;
@@ -34,7 +35,7 @@ pub fn status(
     };
     let waiting = waiting(inputs, desired);
     let Some(current) = current else {
-        let attempts = inputs.worker_state.attempts.get(&desired.name).copied().unwrap_or(0);
+        let attempts = inputs.progress.attempts.get(&desired.name).copied().unwrap_or(0);
         status.restart_count = i32::try_from(attempts).unwrap_or(i32::MAX);
         let (reason, message) = waiting.unwrap_or_else(|| (default_waiting_reason(inputs).to_owned(), String::new()));
         status.state = Some(waiting_state(&reason, &message));
@@ -48,7 +49,7 @@ pub fn status(
     status.last_state = before.filter(|c| c.state == RuntimeContainerState::Exited).map(|c| terminated(inputs, c));
     // A container is reported as waiting until its postStart hook has completed.
     if current.state == RuntimeContainerState::Created
-        || (current.state == RuntimeContainerState::Running && !inputs.worker_state.is_post_start_done(current))
+        || (current.state == RuntimeContainerState::Running && !inputs.progress.is_post_start_done(current))
     {
         status.state = Some(waiting_state(default_waiting_reason(inputs), ""));
         return status;
@@ -59,7 +60,7 @@ pub fn status(
         Some(digest) => format!("{}-pullable://{digest}", inputs.runtime.name),
         None => inputs.runtime.qualify(&current.image_id),
     };
-    status.resources = inputs.worker_state.resources(current);
+    status.resources = inputs.progress.resources(current);
     let signal = desired.lifecycle.as_ref().and_then(|hooks| hooks.stop_signal.as_ref());
     status.stop_signal = signal.map(|_| current.stop_signal.clone());
     if current.state == RuntimeContainerState::Running {
@@ -85,7 +86,7 @@ pub fn status(
 
 /// Returns the terminated status of a finished pod's removed container, taken from the previous pod status.
 fn last_reported_status(inputs: &PodStatusInputs<'_>, name: &str) -> Option<core::ContainerStatus> {
-    let reported = inputs.previous.filter(|_| inputs.worker_state.finished)?;
+    let reported = inputs.previous.filter(|_| inputs.progress.finished)?;
     let all = [&reported.container_statuses, &reported.init_container_statuses, &reported.ephemeral_container_statuses];
     let mut status = all.into_iter().flatten().flatten().find(|status| status.name == name)?.clone();
     // In a finished pod, a container is no longer waiting.
@@ -103,8 +104,8 @@ fn restart_waiting_reason(
     exited: &RuntimeContainer,
     waiting: Option<(String, String)>,
 ) -> Option<(String, String)> {
-    let is_active = inputs.desired_state == PodGoal::Run && !inputs.worker_state.finished;
-    let will_restart = is_active && plan::should_restart(inputs.worker_state, inputs.pod, desired, exited);
+    let is_active = inputs.desired_state == PodGoal::Run && !inputs.progress.finished;
+    let will_restart = is_active && plan::should_restart(inputs.progress, inputs.pod, desired, exited);
     let (at, wait, _) = plan::back_off(exited);
     // Keep `CrashLoopBackOff` until the next instance runs, unless another error blocks it after the back-off.
     if will_restart
@@ -142,9 +143,9 @@ fn default_waiting_reason(inputs: &PodStatusInputs<'_>) -> &'static str {
 /// container.
 fn waiting(inputs: &PodStatusInputs<'_>, desired: &core::Container) -> Option<(String, String)> {
     if let Some(message) = &inputs.worker_state.predecessor {
-        return Some((leaving::WAITING_REASON.to_owned(), message.clone()));
+        return Some((WAITING_FOR_PREDECESSOR.to_owned(), message.clone()));
     }
-    if inputs.worker_state.lacks_lease {
+    if inputs.worker_state.lease.is_lacking() {
         let (reason, message) = crate::fencing::lease::WAITING_FOR_LEASE;
         return Some((reason.to_owned(), message.to_owned()));
     }

@@ -13,7 +13,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::plan::{self, PodGoal, PodWorkerState};
+use crate::plan::{self, PodGoal, PodProgress, PodWorkerState};
 use crate::runtime::{ContainerRuntimeConventions, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
 
@@ -33,6 +33,8 @@ pub struct PodStatusInputs<'a> {
     pub containers: &'a [RuntimeContainer],
     /// The state that the pod worker tracks in addition to the containers.
     pub worker_state: &'a PodWorkerState,
+    /// The facts from the pod's checkpoint.
+    pub progress: PodProgress<'a>,
     /// Termination messages by container id.
     pub messages: &'a BTreeMap<String, String>,
     /// Registry digests by image id.
@@ -96,7 +98,7 @@ fn pod_ips(inputs: &PodStatusInputs<'_>, has_sandbox: bool) -> Option<Vec<core::
     if has_sandbox && !inputs.pod_ips.is_empty() {
         return Some(inputs.pod_ips.iter().map(|ip| core::PodIP { ip: ip.to_string() }).collect());
     }
-    if inputs.worker_state.finished { inputs.previous?.pod_ips.clone() } else { None }
+    if inputs.progress.finished { inputs.previous?.pod_ips.clone() } else { None }
 }
 
 fn whole_seconds(at: Timestamp) -> Timestamp {
@@ -125,9 +127,8 @@ fn container_progress(
     let own = inputs.containers.iter().filter(|container| container.label(label::CONTAINER) == desired.name);
     let current = own.max_by_key(|container| container.attempt());
     let exited = current.filter(|current| current.state == RuntimeContainerState::Exited);
-    let restarts =
-        exited.is_some_and(|current| plan::should_restart(inputs.worker_state, inputs.pod, desired, current));
-    let vanished = current.is_none() && inputs.worker_state.attempts.contains_key(&desired.name);
+    let restarts = exited.is_some_and(|current| plan::should_restart(inputs.progress, inputs.pod, desired, current));
+    let vanished = current.is_none() && inputs.progress.attempts.contains_key(&desired.name);
     let code = match (state.running, state.terminated, last.terminated) {
         (Some(_), ..) => return ContainerProgress::Running,
         (_, Some(end), _) | (_, None, Some(end)) => Some(end.exit_code),
@@ -152,7 +153,7 @@ fn phase(
         let reason_and_message = end.reason.clone().zip(end.message.clone());
         return (end.phase.clone().unwrap_or_default(), reason_and_message);
     }
-    if inputs.worker_state.deadline_exceeded {
+    if inputs.progress.deadline_exceeded {
         // Report `Failed` only after the containers have stopped, because a controller then creates a replacement.
         if inputs.containers.iter().any(|one| one.state == RuntimeContainerState::Running && !one.is_sandbox()) {
             let before = inputs.previous.and_then(|status| status.phase.clone());

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::plan::ImagePullState;
+use crate::store::checkpoint::PodCheckpoint;
 use serde_json::json;
 
 const NOW: i64 = 1_000_000;
@@ -62,6 +63,7 @@ fn check(
         desired_state: order,
         containers,
         worker_state: &worker_state,
+        progress: PodCheckpoint::default().progress(),
         messages: &BTreeMap::new(),
         digests: &BTreeMap::new(),
         previous: None,
@@ -162,6 +164,7 @@ fn an_ephemeral_container_has_a_status_of_its_own_and_changes_no_other() {
             desired_state: PodGoal::Run,
             containers: &containers,
             worker_state: &worker_state,
+            progress: PodCheckpoint::default().progress(),
             messages: &BTreeMap::new(),
             digests: &BTreeMap::new(),
             previous: None,
@@ -187,18 +190,20 @@ fn an_ephemeral_container_has_a_status_of_its_own_and_changes_no_other() {
 fn summarize_status(
     spec: serde_json::Value,
     containers: Vec<RuntimeContainer>,
-    change: impl FnOnce(&mut PodWorkerState),
+    change: impl FnOnce(&mut PodWorkerState, &mut PodCheckpoint),
 ) -> String {
     let pod = json!({"metadata": {"name": "p", "namespace": "default", "uid": "u"}, "spec": spec,
         "status": {"conditions": [{"type": "example.com/up", "status": "False"}]}});
     let mut worker_state = PodWorkerState::default();
-    change(&mut worker_state);
+    let mut checkpoint = PodCheckpoint::default();
+    change(&mut worker_state, &mut checkpoint);
     let status = generate_pod_status(&PodStatusInputs {
         runtime: &crate::runtime::docker::PROFILE,
         pod: &serde_json::from_value(pod).expect("a pod"),
         desired_state: PodGoal::Run,
         containers: &containers,
         worker_state: &worker_state,
+        progress: checkpoint.progress(),
         messages: &BTreeMap::from([("web0".to_owned(), "last words".to_owned())]),
         digests: &BTreeMap::new(),
         previous: None,
@@ -239,7 +244,7 @@ fn status_reflects_init_containers_and_sidecars() {
     let a = |state, code| with_role(container("a", 0, state, code), "init");
     let side = || with_role(container("side", 0, RuntimeContainerState::Running, 0), "sidecar/1");
     let unready = "ContainersNotReady: containers with unready status: [side web]";
-    let nothing = |_: &mut PodWorkerState| {};
+    let nothing = |_: &mut PodWorkerState, _: &mut PodCheckpoint| {};
     assert_eq!(
         summarize_status(spec("Always"), vec![sandbox(), a(RuntimeContainerState::Running, 0)], nothing),
         format!(
@@ -247,7 +252,7 @@ fn status_reflects_init_containers_and_sidecars() {
         )
     );
     let prepared = "Pending, a*=Completed, side*=running, web=PodInitializing, ContainersNotReady: containers with unready status: [web]";
-    let up = |worker_state: &mut PodWorkerState| {
+    let up = |worker_state: &mut PodWorkerState, _: &mut PodCheckpoint| {
         worker_state.started.insert("side0".to_owned());
         worker_state.ready.insert("side0".to_owned());
     };
@@ -274,7 +279,7 @@ fn status_reflects_init_containers_and_sidecars() {
     let done = summarize_status(
         spec("Never"),
         vec![sandbox(), a(RuntimeContainerState::Exited, 0), ended, web()],
-        |worker_state| worker_state.finished = true,
+        |_, checkpoint| checkpoint.finished = true,
     );
     assert!(
         done.starts_with("Succeeded, a*=Completed, side=OOMKilled, web=Completed last words, PodCompleted"),
@@ -285,7 +290,7 @@ fn status_reflects_init_containers_and_sidecars() {
 #[test]
 fn status_reflects_hooks_readiness_gates_and_deadlines() {
     let web = || container("web", 0, RuntimeContainerState::Running, 0);
-    let up = |worker_state: &mut PodWorkerState| {
+    let up = |worker_state: &mut PodWorkerState, _: &mut PodCheckpoint| {
         worker_state.started.insert("web0".to_owned());
         worker_state.ready.insert("web0".to_owned());
     };
@@ -301,9 +306,10 @@ fn status_reflects_hooks_readiness_gates_and_deadlines() {
         gated,
         "Running, web*=running, ReadinessGatesNotReady: the status of pod readiness gate \"example.com/up\" is not \"True\", but False, corresponding condition of pod readiness gate \"other\" does not exist."
     );
-    let exceeded = |worker_state: &mut PodWorkerState| {
-        up(worker_state);
-        (worker_state.finished, worker_state.deadline_exceeded) = (true, true);
+    let exceeded = |worker_state: &mut PodWorkerState, checkpoint: &mut PodCheckpoint| {
+        up(worker_state, checkpoint);
+        checkpoint.finished = true;
+        checkpoint.deadline_exceeded = true;
     };
     assert_eq!(summarize_status(plain.clone(), vec![sandbox(), web()], exceeded), "Running, web*=running");
     let ended =
@@ -326,7 +332,8 @@ fn terminated_state_is_kept_after_containers_are_removed() {
             pod: &serde_json::from_value(pod.clone()).expect("a pod"),
             desired_state: PodGoal::Run,
             containers: &[],
-            worker_state: &PodWorkerState { finished: true, ..PodWorkerState::default() },
+            worker_state: &PodWorkerState::default(),
+            progress: PodCheckpoint { finished: true, ..PodCheckpoint::default() }.progress(),
             messages: &BTreeMap::new(),
             digests: &BTreeMap::new(),
             previous: Some(&previous),

@@ -6,55 +6,58 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::PodWorker;
-use crate::plan::{PodSyncAction, PodSyncPlan};
-use crate::runtime::{RuntimeContainer, RuntimeContainerState};
+use super::PodWorkerContext;
+use crate::plan::AliasGoal;
 
-impl PodWorker {
-    /// Mounts the aliases of a running pod that lacks them. Removes those that must not outlive the sandbox before
-    /// `plan` stops it.
-    pub(super) async fn sync_aliases(
-        &mut self,
-        pod: Option<&Arc<core::Pod>>,
-        containers: &[RuntimeContainer],
-        plan: &PodSyncPlan,
-    ) {
-        let sandbox = containers.iter().find(|one| one.is_sandbox() && one.state == RuntimeContainerState::Running);
-        // Fencing must not wait for a disk.
-        if sandbox.is_some() && self.state.lacks_lease {
-            return;
-        }
+/// The result of the last update of the aliases.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum State {
+    /// No update has succeeded, or a mount has failed since.
+    #[default]
+    Unknown,
+    Mounted,
+    Removed,
+}
 
-        let stops_sandbox = |action: &PodSyncAction| match action {
-            PodSyncAction::Kill { id } | PodSyncAction::Remove { id } => sandbox.is_some_and(|one| one.id == *id),
-            _ => false,
-        };
-        let keeps_running = sandbox.is_some() && !plan.actions.iter().any(stops_sandbox);
-        if self.has_aliases == Some(keeps_running) {
-            return;
-        }
+/// The aliases of one pod's volumes.
+#[derive(Default)]
+pub struct Aliases {
+    state: State,
+}
 
-        if !keeps_running {
-            match self.context.volumes.remove_runtime_aliases(&self.uid).await {
-                Ok(()) => self.has_aliases = Some(false),
-                Err(error) => {
-                    tracing::warn!(pod = %self.uid, %error, "failed to unmount the pod's volumes in root-dir")
+impl Aliases {
+    /// Mounts or removes the aliases, unless that has been done.
+    pub async fn sync(&mut self, context: &PodWorkerContext, uid: &str, pod: Option<&Arc<core::Pod>>, goal: AliasGoal) {
+        match goal {
+            AliasGoal::Unchanged => {}
+            AliasGoal::Mounted => {
+                if self.state != State::Mounted
+                    && let Some(pod) = pod
+                {
+                    self.mount(context, uid, pod).await;
                 }
             }
-        } else if let Some(pod) = pod
-            // The start of a container mounts them, after it has published the claims.
-            && containers.iter().any(|container| !container.is_sandbox())
-        {
-            self.mount_aliases(pod).await;
+            AliasGoal::Removed => {
+                if self.state != State::Removed {
+                    self.remove(context, uid).await;
+                }
+            }
         }
     }
 
     /// Mounts the missing aliases. The pod's sandbox must be running.
-    pub(super) async fn mount_aliases(&mut self, pod: &Arc<core::Pod>) {
-        self.has_aliases = None;
-        match self.context.volumes.mount_aliases(pod).await {
-            Ok(()) => self.has_aliases = Some(true),
-            Err(error) => tracing::warn!(pod = %self.uid, %error, "failed to mount the pod's volumes in root-dir"),
+    pub async fn mount(&mut self, context: &PodWorkerContext, uid: &str, pod: &Arc<core::Pod>) {
+        self.state = State::Unknown;
+        match context.volumes.mount_aliases(pod).await {
+            Ok(()) => self.state = State::Mounted,
+            Err(error) => tracing::warn!(pod = %uid, %error, "failed to mount the pod's volumes in root-dir"),
+        }
+    }
+
+    async fn remove(&mut self, context: &PodWorkerContext, uid: &str) {
+        match context.volumes.remove_runtime_aliases(uid).await {
+            Ok(()) => self.state = State::Removed,
+            Err(error) => tracing::warn!(pod = %uid, %error, "failed to unmount the pod's volumes in root-dir"),
         }
     }
 }

@@ -1,11 +1,19 @@
 //! The failures of a pod worker's actions.
 
 use std::fmt::Display;
+use std::time::Duration;
 
 use crate::client::tokens::TokenFetchError;
 use crate::fencing::lease::FencingLeaseError;
 use crate::runtime;
 use crate::volumes::VolumeError;
+
+/// The reason for a failure to create a sandbox that has no more specific one.
+pub const SANDBOX_FAILED: &str = "FailedCreatePodSandBox";
+
+/// Ends a sync early. The next one starts after this delay at the latest.
+#[derive(Debug)]
+pub struct Postponed(pub Duration);
 
 /// The failure of a pod action that is logged and retried.
 #[derive(Debug, thiserror::Error)]
@@ -31,6 +39,17 @@ pub enum ActionError {
     /// A background task of the pod panicked.
     #[error(transparent)]
     Panicked(#[from] tokio::task::JoinError),
+}
+
+/// The reason why a container was not resized in place.
+#[derive(Debug, thiserror::Error)]
+pub enum ContainerResizeError {
+    /// The container uses more memory than its new limit in bytes.
+    #[error("attempting to set container {container:?} memory limit ({limit}) below current usage")]
+    BelowUsage { container: String, limit: i64 },
+    /// The call to the container runtime failed.
+    #[error(transparent)]
+    Runtime(#[from] runtime::Error),
 }
 
 /// A failure to start a sandbox or container, as the pod's status and Events show it.

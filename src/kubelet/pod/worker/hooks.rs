@@ -1,13 +1,18 @@
-//! Runs the lifecycle hooks of a pod's containers in the background and records their results.
+//! Runs the lifecycle hooks of a pod's containers in the background and records their progress.
 
-use base::task::catch_panic;
-use objects::quarantine::Suspect;
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::PodWorker;
-use crate::plan::{ContainerKillReason, LifecycleHookState};
+use base::task::catch_panic;
+use k8s_openapi::api::core::v1 as core;
+use objects::quarantine::Suspect;
+use tokio::task::JoinSet;
+
+use super::PodWorkerContext;
+use super::facts::PodFacts;
+use crate::plan::LifecycleHookState;
 use crate::pod::hook::{self, LifecycleHookError, LifecycleHookKind};
-use crate::runtime::{RuntimeContainer, label};
+use crate::runtime::RuntimeContainer;
 use crate::spec::podspec;
 use crate::util::address::primary_ip;
 
@@ -16,26 +21,42 @@ pub const POST_START_TIMEOUT: Duration = Duration::MAX;
 
 /// The result of running one lifecycle hook of a container.
 pub struct LifecycleHookResult {
-    container: RuntimeContainer,
-    kind: LifecycleHookKind,
-    result: Result<(), LifecycleHookError>,
+    /// The container whose hook has run.
+    pub container: RuntimeContainer,
+    /// Which of its hooks has run.
+    pub kind: LifecycleHookKind,
+    /// The error may contain secrets.
+    pub result: Result<(), LifecycleHookError>,
 }
 
-impl PodWorker {
-    pub(super) fn start_hook(
+/// The running hooks of one pod. Dropping it cancels them.
+#[derive(Default)]
+pub struct Hooks {
+    running: JoinSet<LifecycleHookResult>,
+}
+
+impl Hooks {
+    /// Starts a hook of a container. `pod` is `None` for an orphan.
+    pub fn start(
         &mut self,
-        container: Option<&RuntimeContainer>,
+        context: &Arc<PodWorkerContext>,
+        facts: &mut PodFacts,
+        pod: Option<&core::Pod>,
+        container: &RuntimeContainer,
         kind: LifecycleHookKind,
         timeout: Duration,
     ) {
-        let Some(container) = container.cloned() else { return };
-        self.set_hook_state(&container.id, kind, LifecycleHookState::Running);
-        // Only a pod on the host's network may have the node call the node's own address.
-        let on_host = self.desired.borrow().pod.as_deref().is_none_or(podspec::host_network);
-        let address = self.checkpoint.address.map(|address| address.to_string());
-        let address = address.or_else(|| on_host.then(|| primary_ip(&self.context.host_ips()))).unwrap_or_default();
-        let context = self.context.clone();
-        self.hooks.spawn(Suspect::current().attach(async move {
+        record_start(facts, &container.id, kind);
+        let address = match facts.checkpoint.address {
+            Some(address) => address.to_string(),
+            // Only a pod on the host's network may have the node call the node's own address.
+            None if pod.is_none_or(podspec::host_network) => primary_ip(&context.host_ips()),
+            None => String::new(),
+        };
+
+        let context = context.clone();
+        let container = container.clone();
+        self.running.spawn(Suspect::current().attach(async move {
             let hook = hook::run(context.runtime.as_ref(), kind, &container, &address, timeout);
             let result =
                 catch_panic("lifecycle_hook", &container.id, hook).await.unwrap_or_else(|panic| Err(panic.into()));
@@ -43,43 +64,35 @@ impl PodWorker {
         }));
     }
 
-    fn set_hook_state(&mut self, id: &str, kind: LifecycleHookKind, hook: LifecycleHookState) {
-        match kind {
-            LifecycleHookKind::PostStart => {
-                self.state.post_start.insert(id.to_owned(), hook);
-            }
-            LifecycleHookKind::PreStop => {
-                if let Some(termination) = self.state.terminations.get_mut(id) {
-                    termination.hook = hook;
-                }
-            }
-        }
+    /// Waits for a hook to end. Returns `None` at once if none is running.
+    pub async fn next_result(&mut self) -> Option<LifecycleHookResult> {
+        // A task fails only if it is cancelled, because it catches its panics.
+        self.running.join_next().await?.ok()
     }
+}
 
-    pub(super) async fn handle_hook_result(
-        &mut self,
-        LifecycleHookResult { container, kind, result }: LifecycleHookResult,
-    ) {
-        let name = container.label(label::CONTAINER);
-        // The hook's output may contain secrets, so it appears only in the pod's status and not in Events.
-        let event = |reason: &str, message: &str| {
-            if let Some(pod) = &self.desired.borrow().pod {
-                self.context.recorder.record_pod_event(pod, Some(name), "Warning", reason, message);
-            }
-        };
-        match (kind, result) {
-            (LifecycleHookKind::PostStart, Err(reason)) => {
-                event("FailedPostStartHook", "PostStartHook failed");
-                let message = self.redact(name, &reason.to_string()).await;
-                self.record_failure(name, "PostStartHookError", message);
-                self.state.unhealthy.insert(container.id.clone(), ContainerKillReason::PostStart);
-            }
-            (kind, result) => {
-                if result.is_err() {
-                    event("FailedPreStopHook", "PreStopHook failed");
-                }
-                self.set_hook_state(&container.id, kind, LifecycleHookState::Ended);
-            }
+fn record_start(facts: &mut PodFacts, id: &str, kind: LifecycleHookKind) {
+    match kind {
+        LifecycleHookKind::PostStart => {
+            facts.state.post_starting.insert(id.to_owned());
         }
+        LifecycleHookKind::PreStop => set_pre_stop(facts, id, LifecycleHookState::Running),
+    }
+}
+
+/// Records that the container with this ID no longer waits for a hook.
+pub fn record_end(facts: &mut PodFacts, id: &str, kind: LifecycleHookKind) {
+    match kind {
+        LifecycleHookKind::PostStart => {
+            facts.state.post_starting.remove(id);
+            facts.checkpoint.post_started.insert(id.to_owned());
+        }
+        LifecycleHookKind::PreStop => set_pre_stop(facts, id, LifecycleHookState::Ended),
+    }
+}
+
+fn set_pre_stop(facts: &mut PodFacts, id: &str, hook: LifecycleHookState) {
+    if let Some(termination) = facts.checkpoint.terminations.get_mut(id) {
+        termination.hook = hook;
     }
 }

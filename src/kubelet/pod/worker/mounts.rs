@@ -7,19 +7,78 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 
+use super::PodWorkerContext;
 use super::error::ActionError;
-use super::{PodWorker, PodWorkerContext};
-use crate::plan::PodGoal;
-use crate::runtime::{RuntimeContainer, RuntimeContainerState};
+use crate::spec::podspec;
 
-fn may_have_mounts(pod: &core::Pod) -> bool {
+/// The remote mounts of one pod.
+#[derive(Default)]
+pub struct Mounts {
+    /// Once set, it is cleared only by unmounting the volumes.
+    is_stale: bool,
+}
+
+impl Mounts {
+    /// Returns whether the pod's volumes must be mounted again.
+    pub fn is_stale(&self) -> bool {
+        self.is_stale
+    }
+
+    /// Records whether the mounts have outlived a lease.
+    pub fn ask_guard(&mut self, context: &PodWorkerContext, uid: &str) {
+        self.is_stale |= context.leases.has_stale_mounts(uid);
+    }
+
+    /// Records the result of [`check`].
+    pub fn record_check(&mut self, result: &Result<(), ActionError>) {
+        self.is_stale |= matches!(result, Err(ActionError::StaleMount));
+    }
+
+    /// Completes the NFS writes of a pod that has ended, or discards them when its lease ends.
+    ///
+    /// # Errors
+    /// Fails if writes may still be pending.
+    pub async fn finish_writes(&mut self, context: &PodWorkerContext, uid: &str) -> Result<(), ActionError> {
+        if !context.leases.has_nfs_mounts(uid) {
+            return Ok(());
+        }
+        let Err(error) = context.leases.release_mounts(uid).await else { return Ok(()) };
+        tracing::debug!(pod = %uid, %error, "failed to flush the pod's NFS mounts; unmounting them");
+        // Other pods may keep the connection busy. A superblock that the kernel has freed has no pending writes.
+        self.is_stale = true;
+        self.drop_stale(context, uid).await
+    }
+
+    /// Unmounts the pod's volumes if they are stale. None of its containers may be running.
+    ///
+    /// # Errors
+    /// Fails if a volume stays mounted or has pending writes.
+    pub async fn drop_stale(&mut self, context: &PodWorkerContext, uid: &str) -> Result<(), ActionError> {
+        if !self.is_stale {
+            return Ok(());
+        }
+        // An unmount would send the pending writes.
+        context.leases.discard_writes(uid).await?;
+        context.volumes.unmount(uid).await?;
+        context.leases.release_mounts(uid).await?;
+        self.is_stale = false;
+        Ok(())
+    }
+}
+
+/// Returns whether any volume of the pod may be an NFS or CSI mount.
+pub fn may_have_mounts(pod: &core::Pod) -> bool {
     pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|volume| {
         let has_claim = volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some();
         has_claim || volume.nfs.is_some() || volume.csi.is_some()
     })
 }
 
-async fn check(context: Arc<PodWorkerContext>, uid: String) -> Result<(), ActionError> {
+/// Checks the pod's mounts, and registers them with the guard if the pod has a lease.
+///
+/// # Errors
+/// Fails if no container may start on them.
+pub async fn check(context: Arc<PodWorkerContext>, uid: String) -> Result<(), ActionError> {
     let mut mounts = context.volumes.remote_mounts(&uid).await?;
     if mounts.is_empty() {
         return Ok(());
@@ -38,71 +97,9 @@ async fn check(context: Arc<PodWorkerContext>, uid: String) -> Result<(), Action
     Ok(context.leases.register_mounts(&uid, inspection).await?)
 }
 
-impl PodWorker {
-    /// Checks the pod's mounts, and registers them with the guard if the pod has a lease.
-    ///
-    /// # Errors
-    /// Fails if no container may start on them.
-    pub(super) async fn check_mounts(&mut self, pod: &core::Pod) -> Result<(), ActionError> {
-        if !may_have_mounts(pod) {
-            return Ok(());
-        }
-        let checking = Box::pin(check(self.context.clone(), self.uid.clone()));
-        let result = self.while_probing(checking).await;
-        self.state.has_stale_mounts |= matches!(result, Err(ActionError::StaleMount));
-        result
-    }
-
-    /// Finds out whether the pod must stop because its mounts are stale.
-    pub(super) async fn sync_mounts(&mut self, pod: &core::Pod, goal: PodGoal, containers: &[RuntimeContainer]) {
-        self.state.has_stale_mounts |= self.context.leases.has_stale_mounts(&self.uid);
-        // Fencing must not wait for a disk.
-        let is_stopping = self.state.has_stale_mounts || self.state.lacks_lease || self.state.finished;
-        if !is_stopping
-            && !self.has_ended(goal, containers)
-            && let Err(error) = self.check_mounts(pod).await
-        {
-            self.context.recorder.record_pod_event(pod, None, "Warning", "FailedMount", &error.to_string());
-        }
-        if self.state.has_stale_mounts {
-            self.state.interrupted = containers.iter().map(|one| one.id.clone()).collect();
-        }
-    }
-
-    /// Returns whether none of the pod's containers runs or will run again. Its sandbox may.
-    pub(super) fn has_ended(&self, goal: PodGoal, containers: &[RuntimeContainer]) -> bool {
-        let is_running = containers.iter().any(|one| one.state == RuntimeContainerState::Running && !one.is_sandbox());
-        !is_running && (self.state.finished || goal != PodGoal::Run)
-    }
-
-    /// Completes the NFS writes of a pod that has ended, or discards them when its lease ends.
-    ///
-    /// # Errors
-    /// Fails if writes may still be pending.
-    pub(super) async fn finish_writes(&mut self) -> Result<(), ActionError> {
-        if !self.context.leases.has_nfs_mounts(&self.uid) {
-            return Ok(());
-        }
-        let Err(error) = self.context.leases.release_mounts(&self.uid).await else { return Ok(()) };
-        tracing::debug!(pod = %self.uid, %error, "failed to flush the pod's NFS mounts; unmounting them");
-        // Other pods may keep the connection busy. A superblock that the kernel has freed has no pending writes.
-        self.state.has_stale_mounts = true;
-        self.drop_stale_mounts().await
-    }
-
-    /// Unmounts the pod's volumes if they are stale. None of its containers may be running.
-    ///
-    /// # Errors
-    /// Fails if a volume stays mounted or has pending writes.
-    pub(super) async fn drop_stale_mounts(&mut self) -> Result<(), ActionError> {
-        if !self.state.has_stale_mounts {
-            return Ok(());
-        }
-        // An unmount would send the pending writes.
-        self.context.leases.discard_writes(&self.uid).await?;
-        self.context.volumes.unmount(&self.uid).await?;
-        self.context.leases.release_mounts(&self.uid).await?;
-        self.state.has_stale_mounts = false;
-        Ok(())
+/// Removes the node's mounts of the pod's subPaths, which a started container no longer needs.
+pub async fn unmount_sub_paths(context: &PodWorkerContext, pod: &Arc<core::Pod>) {
+    if let Err(error) = context.volumes.unmount_sub_paths(pod).await {
+        tracing::warn!(pod = podspec::name(pod), %error, "failed to unmount the pod's subPaths on the node");
     }
 }

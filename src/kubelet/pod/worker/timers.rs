@@ -3,11 +3,14 @@
 //! They count from wall-clock times, because those come from the runtime and survive a restart. A worker sleeps on the
 //! monotonic clock, and moves these times along with any step before it plans.
 
+use std::collections::BTreeMap;
+
 use base::clock_step::Detector;
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::Instant;
 
 use crate::plan::PodGoal;
+use crate::runtime::RuntimeContainer;
 
 /// The wall clock at one sync.
 #[derive(Clone, Copy)]
@@ -48,6 +51,8 @@ pub struct Timers {
     last: Option<(Timestamp, Instant)>,
     start: Corrected,
     stop: Corrected,
+    /// Exit times of containers by ID, limited to the time at which each exit was observed.
+    exit_times: BTreeMap<String, Timestamp>,
 }
 
 impl Timers {
@@ -71,6 +76,17 @@ impl Timers {
     /// Returns the time from which `activeDeadlineSeconds` counts, given the pod's `status.startTime`.
     pub fn start_time(&mut self, recorded: Option<Timestamp>, clock: Reading) -> Timestamp {
         recorded.map_or(clock.now, |recorded| self.start.get(recorded, clock))
+    }
+
+    /// Corrects the containers' exit times if the clock was set back.
+    pub fn correct_exit_times(&mut self, containers: &mut [RuntimeContainer], clock: Reading) {
+        self.exit_times.retain(|id, _| containers.iter().any(|container| container.id == *id));
+        for container in containers {
+            let Some(finished) = &mut container.finished else { continue };
+            let end = self.exit_times.entry(container.id.clone()).or_insert(*finished);
+            *end = clock.correct(*end).min(*end);
+            *finished = *end;
+        }
     }
 
     /// Returns the goal with the corrected start of its grace period.

@@ -4,6 +4,7 @@
 //! arrives.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::backoff::Backoff;
@@ -12,11 +13,12 @@ use k8s_openapi::api::core::v1 as core;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::PodWorkerContext;
 use super::error::ActionError;
-use super::{DesiredState, PodWorker};
+use super::facts::PodFacts;
 use crate::client::tokens::{self, CachedToken};
-use crate::plan::PodGoal;
-use crate::spec::podspec;
+use crate::store::Store;
+use crate::store::checkpoint::PodCheckpoint;
 
 /// Time for which a pod's first token request is retried while the masters elect a leader or catch up. The pod waits
 /// meanwhile.
@@ -25,7 +27,8 @@ const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-type TokenRenewalResult = Result<BTreeMap<String, CachedToken>, ActionError>;
+/// The renewed tokens, by expiration and audience.
+pub type TokenRenewalResult = Result<BTreeMap<String, CachedToken>, ActionError>;
 
 /// The in-flight renewal of a pod's ServiceAccount tokens, and the back-off before the next one.
 #[derive(Default)]
@@ -44,85 +47,80 @@ impl TokenRenewal {
         self.request = None;
         response
     }
-}
-
-fn until(at: Timestamp, now: Timestamp) -> Duration {
-    Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO)
-}
-
-impl PodWorker {
-    /// Fetches the pod's tokens that have never been issued.
-    pub(super) async fn fetch_tokens(&mut self, pod: &core::Pod) -> Result<(), ActionError> {
-        let (mut missing, _) = tokens::due(pod, &self.checkpoint.tokens, self.epoch(), Timestamp::now(), None);
-        missing.retain(|desired| !self.checkpoint.tokens.contains_key(&desired.key()));
-        if !missing.is_empty() {
-            let fresh = self.context.tokens.fetch(pod, &missing, INITIAL_FETCH_TIMEOUT).await?;
-            self.store_tokens(fresh);
-        }
-        Ok(())
-    }
 
     /// Starts renewing the tokens that are due. Returns the delay until the next renewal.
-    pub(super) fn renew_tokens(&mut self, desired: &DesiredState) -> Option<Duration> {
-        let pod = desired.pod.as_ref().filter(|_| desired.desired_state == PodGoal::Run && !self.state.finished)?;
-        if self.renewal.request.is_some() {
+    pub fn start_due(
+        &mut self,
+        context: &Arc<PodWorkerContext>,
+        checkpoint: &PodCheckpoint,
+        pod: &Arc<core::Pod>,
+    ) -> Option<Duration> {
+        if self.request.is_some() {
             return None;
         }
         let now = Timestamp::now();
-        let master_now = self.context.store.master_clock.now();
-        let (mut due, next) = tokens::due(pod, &self.checkpoint.tokens, self.epoch(), now, master_now);
-        if self.checkpoint.address.is_none() {
+        let master_now = context.store.master_clock.now();
+        let (mut due, next) = tokens::due(pod, &checkpoint.tokens, epoch(&context.store), now, master_now);
+        if checkpoint.address.is_none() {
             // The sandbox has not been created yet. Its creation fetches the missing tokens.
-            due.retain(|desired| self.checkpoint.tokens.contains_key(&desired.key()));
+            due.retain(|desired| checkpoint.tokens.contains_key(&desired.key()));
         }
         if due.is_empty() {
             return next.map(|at| until(at, now));
         }
-        if let Some(retry_at) = self.renewal.not_before.filter(|retry_at| *retry_at > Instant::now()) {
+        if let Some(retry_at) = self.not_before.filter(|retry_at| *retry_at > Instant::now()) {
             return Some(retry_at.saturating_duration_since(Instant::now()));
         }
-        let context = self.context.clone();
+        let context = context.clone();
         let pod = pod.clone();
-        self.renewal.request = Some(AbortOnDropHandle::new(base::task::spawn("token-renewal", async move {
+        self.request = Some(AbortOnDropHandle::new(base::task::spawn("token-renewal", async move {
             Ok(context.tokens.fetch(&pod, &due, Duration::ZERO).await?)
         })));
         None
     }
 
-    pub(super) async fn handle_renewal_result(&mut self, response: TokenRenewalResult) {
-        let pod = self.desired.borrow().pod.clone();
-        let Some(pod) = pod.filter(|_| !self.state.finished) else { return };
-        let done = match response {
-            Ok(fresh) => {
-                self.store_tokens(fresh);
-                self.refresh_volumes(&pod).await.map_err(ActionError::from)
-            }
-            Err(reason) => Err(reason),
-        };
-
-        let delay = match done {
-            // Also delay after a success, so that a wrong clock cannot cause a busy loop.
-            Ok(()) => {
-                self.renewal.backoff = None;
-                MIN_RENEWAL_INTERVAL
-            }
-            Err(reason) => {
-                tracing::warn!(pod = podspec::name(&pod), %reason, "failed to renew the pod's ServiceAccount tokens");
-                let initial = || Backoff::new(MIN_RENEWAL_INTERVAL, MAX_RETRY_DELAY).with_seed(rand::random());
-                self.renewal.backoff.get_or_insert_with(initial).next_delay()
-            }
-        };
-        self.renewal.not_before = Some(Instant::now() + delay);
+    /// Delays the next renewal even after a success, so that a wrong clock cannot cause a busy loop.
+    pub fn record_success(&mut self) {
+        self.backoff = None;
+        self.not_before = Some(Instant::now() + MIN_RENEWAL_INTERVAL);
     }
 
-    fn epoch(&self) -> u64 {
-        self.context.store.position().0
+    /// Delays the next renewal by the back-off.
+    pub fn record_failure(&mut self) {
+        let initial = || Backoff::new(MIN_RENEWAL_INTERVAL, MAX_RETRY_DELAY).with_seed(rand::random());
+        let delay = self.backoff.get_or_insert_with(initial).next_delay();
+        self.not_before = Some(Instant::now() + delay);
     }
+}
 
-    fn store_tokens(&mut self, mut fresh: BTreeMap<String, CachedToken>) {
-        let epoch = self.epoch();
-        fresh.values_mut().for_each(|token| token.epoch = epoch);
-        self.checkpoint.tokens.extend(fresh);
-        self.context.store.set_pod_checkpoint(&self.uid, self.checkpoint.clone());
+/// Fetches the pod's tokens that have never been issued.
+pub async fn fetch_missing(
+    context: &PodWorkerContext,
+    facts: &mut PodFacts,
+    pod: &core::Pod,
+) -> Result<(), ActionError> {
+    let held = &facts.checkpoint.tokens;
+    let (mut missing, _) = tokens::due(pod, held, epoch(&context.store), Timestamp::now(), None);
+    missing.retain(|desired| !held.contains_key(&desired.key()));
+    if !missing.is_empty() {
+        let fresh = context.tokens.fetch(pod, &missing, INITIAL_FETCH_TIMEOUT).await?;
+        save(&context.store, facts, fresh);
     }
+    Ok(())
+}
+
+/// Saves tokens that were just issued in the checkpoint, from which the pod's volumes read them.
+pub fn save(store: &Store, facts: &mut PodFacts, mut fresh: BTreeMap<String, CachedToken>) {
+    let epoch = epoch(store);
+    fresh.values_mut().for_each(|token| token.epoch = epoch);
+    facts.checkpoint.tokens.extend(fresh);
+    facts.save(store);
+}
+
+fn epoch(store: &Store) -> u64 {
+    store.position().0
+}
+
+fn until(at: Timestamp, now: Timestamp) -> Duration {
+    Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO)
 }

@@ -69,7 +69,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         event_fields::REASON,
         "reportingComponent",
         "source",
-        "type",
+        event_fields::TYPE,
     ],
     columns: COLUMNS,
     strategy: KindStrategy {
@@ -87,6 +87,8 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 pub mod event_fields {
     /// The Event's reason.
     pub const REASON: &str = "reason";
+    /// The Event's type, `Normal` or `Warning`.
+    pub const TYPE: &str = "type";
     /// The UID of the object that the Event is about.
     pub const INVOLVED_UID: &str = "involvedObject.uid";
     /// The time at which the Event last occurred, in milliseconds since the Unix epoch; 0 if unknown.
@@ -104,7 +106,7 @@ fn fields(object: &Value, fields: &mut HeaderFields) {
         source => source,
     };
     fields.insert("source".into(), source.into());
-    for field in ["reportingComponent", "type"] {
+    for field in ["reportingComponent", event_fields::TYPE] {
         fields.insert(field.into(), meta::text(object, &[field]).into());
     }
     let seen = last_seen(object).map_or(0, |time| time.as_millisecond());

@@ -1,7 +1,8 @@
 //! Tests that a pod waits for the pod whose place it takes, and which grace period that pod gets.
 
+use objects::kinds::WAITING_FOR_PREDECESSOR;
+
 use super::*;
-use crate::store::leaving::WAITING_REASON;
 
 const GRACE_SECONDS: i64 = 3600;
 
@@ -42,7 +43,8 @@ impl PodManagerFixture {
     }
 
     async fn waiting(&self, uid: &str) {
-        let waits = |status: &Value| status["containerStatuses"][0]["state"]["waiting"]["reason"] == WAITING_REASON;
+        let waits =
+            |status: &Value| status["containerStatuses"][0]["state"]["waiting"]["reason"] == WAITING_FOR_PREDECESSOR;
         self.status(uid, "a pod that waits for its predecessor", waits).await;
     }
 

@@ -41,6 +41,8 @@ pub(crate) use spec::{validate_optional_enum, validate_tolerations};
 pub use unsupported::exempted_pod_fields;
 pub(crate) use warnings::{deprecated_node_label, name_warning, warnings as template_warnings};
 
+/// The waiting reason of the containers of a pod that its node does not start before another pod has stopped.
+pub const WAITING_FOR_PREDECESSOR: &str = "WaitingForPredecessor";
 /// API verbs of streaming subresources. WebSocket clients use GET and SPDY clients use POST.
 const STREAM_VERBS: &[&str] = &["create", "get"];
 

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::PodWorker;
-use super::error::{ContainerStartFailure, reported_as};
 use crate::devices::{self, Devices};
-use crate::runtime::{Error, RunSandboxError, SandboxNetwork, SandboxStartHook, label};
+use crate::pod::worker::error::{ContainerStartFailure, SANDBOX_FAILED, reported_as};
+use crate::pod::worker::{PodWorker, lease, network, token_renewal};
+use crate::runtime::{Error, RunSandboxError, label};
 use crate::spec::{container, podspec};
 use crate::util::limiter;
 
-const SANDBOX_FAILED: &str = "FailedCreatePodSandBox";
 /// Maximum time for which a start occupies a slot of the concurrent runtime operations. It may wait for a hung volume.
 const MAX_START_SLOT_TIME: Duration = Duration::from_secs(30);
 /// Maximum time for which a sandbox counts towards the limit of sandbox starts, so that a hung one lets others pass.
@@ -36,28 +35,21 @@ impl PodWorker {
         pod: &Arc<core::Pod>,
         attempt: u32,
     ) -> Result<(), ContainerStartFailure> {
-        if let Some(reason) = self.context.store.withheld_reason(pod).filter(|_| self.state.attempts.is_empty()) {
+        let context = self.context.clone();
+        let has_never_run = self.facts.checkpoint.attempts.is_empty();
+        if has_never_run && let Some(reason) = context.store.withheld_reason(pod) {
             return Err(ContainerStartFailure::new("FailedMount", reason));
         }
-        self.drop_stale_mounts().await.map_err(reported_as("FailedMount"))?;
-        self.fetch_tokens(pod).await.map_err(reported_as("FailedMount"))?;
-        let volumes = self.context.volumes.set_up(pod).await.map_err(reported_as("FailedMount"))?;
+        self.mounts.drop_stale(&context, &self.facts.uid).await.map_err(reported_as("FailedMount"))?;
+        token_renewal::fetch_missing(&context, &mut self.facts, pod).await.map_err(reported_as("FailedMount"))?;
+        let volumes = context.volumes.set_up(pod).await.map_err(reported_as("FailedMount"))?;
         if let Err(error) = self.check_mounts(pod).await {
             // A new mount that has joined a broken NFS client would keep that client alive.
-            self.drop_stale_mounts().await.map_err(reported_as("FailedMount"))?;
+            self.mounts.drop_stale(&context, &self.facts.uid).await.map_err(reported_as("FailedMount"))?;
             return Err(ContainerStartFailure::new("FailedMount", error));
         }
-        let network = if podspec::host_network(pod) { None } else { Some(self.allocate_network().await?) };
-        let address = network.as_ref().map(|network| network.address);
-        if self.checkpoint.address != address {
-            self.checkpoint.address = address;
-            self.context.store.set_pod_checkpoint(&self.uid, self.checkpoint.clone());
-        }
-        // Announced now, so that the proxy writes the rules of both families while the sandbox starts.
-        self.checkpoint.secondary_address = self.secondary_network().map(|network| network.address.addr());
-        self.context.proxy.announce(pod, &self.checkpoint);
 
-        let context = self.context.clone();
+        let network = network::assign_addresses(&context, &mut self.facts, pod).await?;
         let source = context.store.source(podspec::namespace(pod));
         let mut config = container::sandbox_config(&context.name_prefix, pod, network, attempt, &source)
             .map_err(reported_as(SANDBOX_FAILED))?;
@@ -66,12 +58,12 @@ impl PodWorker {
         let _turn = limiter::acquire_for(&context.sandbox_starts, podspec::namespace(pod), MAX_SANDBOX_TURN_TIME).await;
         let _slot = limiter::acquire_for(&context.operations, podspec::namespace(pod), MAX_START_SLOT_TIME).await;
         let _pending = context.starts.calls.begin();
-        let is_new = attempt == 0 && self.state.attempts.is_empty();
-        let pulls_early = is_new && !self.state.failures.contains_key(label::SANDBOX);
+        let pulls_early = attempt == 0 && has_never_run && !self.facts.state.failures.contains_key(label::SANDBOX);
         if pulls_early {
-            self.start_first_pulls(pod);
+            self.images.start_first(&context, &mut self.facts.state.images, pod);
         }
-        let started = context.runtime.run_pod_sandbox(&config, self.guard_registration()).await;
+        let hook = lease::sandbox_hook(&context, &self.facts);
+        let started = context.runtime.run_pod_sandbox(&config, hook).await;
         context.starts.record(started.is_ok());
 
         let Err(error) = started else {
@@ -80,66 +72,16 @@ impl PodWorker {
         };
         if pulls_early {
             // Their results would hide this failure in the status, and be outdated when a sandbox finally runs.
-            self.image_requests.clear();
-            self.state.images.clear();
+            self.images.cancel_all(&mut self.facts.state.images);
         }
-        match (&error, &config.network) {
-            (RunSandboxError::Start(Error::AddressInUse(_)), Some(network)) => {
-                self.handle_address_conflict(network).await
-            }
-            _ if matches!(error.cause(), Error::NetworkMissing(_)) => context.bridge.missing.notify_one(),
-            _ => {}
+        if let RunSandboxError::Start(Error::AddressInUse(_)) = &error
+            && let Some(network) = &config.network
+        {
+            network::handle_address_conflict(&context, &mut self.facts, network).await;
+        } else if matches!(error.cause(), Error::NetworkMissing(_)) {
+            context.bridge.missing.notify_one();
         }
         Err(ContainerStartFailure::new(SANDBOX_FAILED, error))
-    }
-
-    /// Waits for the pod bridge and allocates the pod's address on it. The pod keeps a previous address if possible.
-    async fn allocate_network(&self) -> Result<SandboxNetwork, ContainerStartFailure> {
-        let not_ready =
-            |reason| ContainerStartFailure::new("NetworkNotReady", format!("network is not ready: {reason}"));
-        let bridge = self.context.bridge.wait().await.map_err(not_ready)?;
-        if let Some(previous) = self.checkpoint.address.filter(|previous| bridge.subnet.contains(previous)) {
-            self.context.store.reserve_address(&self.uid, previous);
-        }
-        let address = self.context.store.allocate_address(&self.uid, bridge.subnet).ok_or_else(|| {
-            let message = format!(
-                "Failed to create pod sandbox: no IP addresses available in the node's pod CIDR {}; the pod starts \
-                 when another pod on this node ends",
-                bridge.subnet
-            );
-            ContainerStartFailure::new(SANDBOX_FAILED, message)
-        })?;
-        Ok(SandboxNetwork { bridge: bridge.name, address })
-    }
-
-    /// Returns the hook that registers the sandbox of an at-most-once pod with the guard before it starts.
-    fn guard_registration(&self) -> Option<SandboxStartHook<'static>> {
-        if !self.guarded {
-            return None;
-        }
-        let leases = self.context.leases.clone();
-        let uid = self.uid.clone();
-        Some(Box::new(move |id| {
-            Box::pin(async move {
-                leases.register_container(&uid, &id).await.map_err(|error| Error::Rejected(error.to_string()))
-            })
-        }))
-    }
-
-    /// Frees or avoids an address that is in use, so that the next attempt succeeds. After a crash the runtime may hold
-    /// it for a removed container, or a foreign container may be attached to the bridge.
-    async fn handle_address_conflict(&mut self, network: &SandboxNetwork) {
-        let address = network.address;
-        match self.context.network.free_address(&network.bridge, address).await {
-            Ok(true) => tracing::info!(%address, "freed a pod IP address held by a stale endpoint"),
-            Ok(false) => {
-                tracing::warn!(%address, "pod IP address is used by another container; skipping it");
-                self.context.store.avoid_address(address);
-                self.checkpoint.address = None;
-                self.context.store.set_pod_checkpoint(&self.uid, self.checkpoint.clone());
-            }
-            Err(error) => tracing::warn!(%address, %error, "failed to find the container that uses a pod IP address"),
-        }
     }
 
     async fn allocate_devices(
@@ -162,10 +104,11 @@ impl PodWorker {
         desired: &core::Container,
         params: ContainerStartParams<'_>,
     ) -> Result<(), ContainerStartFailure> {
-        if self.guarded {
+        let is_guarded = self.facts.state.lease.is_guarded();
+        if is_guarded {
             self.context.leases.check_can_kill(params.sandbox_id).await.map_err(reported_as("CreateContainerError"))?;
         }
-        self.prepare_network(pod, params.sandbox_id).await?;
+        self.network.prepare(&self.context, &mut self.facts, pod, params.sandbox_id).await?;
         // A plugin that hangs must not occupy a slot of the runtime's operations.
         let devices = self.allocate_devices(pod, desired, params.sandbox_id).await?;
         let spec = self.configure(pod, desired, params, &devices).await?;
@@ -185,7 +128,9 @@ impl PodWorker {
         };
         self.context.recorder.record_pod_event(pod, Some(&desired.name), "Normal", "Created", "Container created");
         self.check_mounts(pod).await.map_err(reported_as("RunContainerError"))?;
-        self.check_may_start(&id).await.map_err(reported_as("RunContainerError"))?;
+        if is_guarded {
+            context.leases.register_container(&self.facts.uid, &id).await.map_err(reported_as("RunContainerError"))?;
+        }
 
         let started = runtime.start_container(&id).await;
         // From here on, the container holds its devices.
@@ -193,13 +138,7 @@ impl PodWorker {
         context.starts.record(started.is_ok());
         match started {
             Ok(()) => {
-                self.context.recorder.record_pod_event(
-                    pod,
-                    Some(&desired.name),
-                    "Normal",
-                    "Started",
-                    "Container started",
-                );
+                context.recorder.record_pod_event(pod, Some(&desired.name), "Normal", "Started", "Container started");
                 Ok(())
             }
             // The runtime is unavailable. When it is back, the next sync finds the created container and replaces it.

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::PodWorker;
 use super::create::ContainerStartParams;
-use super::error::{ContainerStartFailure, reported_as};
 use crate::devices::Devices;
+use crate::pod::worker::error::{ContainerStartFailure, reported_as};
+use crate::pod::worker::{PodWorker, network};
 use crate::runtime::{ContainerConfig, ContainerDevice, ContainerMount, RuntimeImage};
 use crate::spec::container::{self, ContainerCreateContext};
 use crate::spec::security::{self, SecurityContextInputs};
@@ -92,28 +92,28 @@ impl PodWorker {
     ) -> Result<ContainerConfig, ContainerStartFailure> {
         let image_name = desired.image.as_deref().unwrap_or_default();
         // The tag may have moved since the pod's right to the image was checked.
-        let image_id = self.image_requests.get(&desired.name).and_then(|request| request.id.as_deref());
-        let image_id = image_id
+        let image_id = self
+            .images
+            .pulled_id(&desired.name)
             .ok_or_else(|| ContainerStartFailure::new("ErrImagePull", format!("image {image_name} was not pulled")))?;
         let image = self.context.images.image_status(image_id).await.map_err(reported_as("ImageInspectError"))?;
         let image = image.ok_or_else(|| {
             ContainerStartFailure::new("ErrImagePull", format!("image {image_name} was removed after the pull"))
         })?;
-        if let Some(digest) = image.digest_for(image_name) {
-            self.digests.insert(image.id.clone(), digest.clone());
-        } else {
-            // Otherwise the status that reports the start would wait for another inspection.
-            self.digests.entry(image.id.clone()).or_insert_with(|| image.id.clone());
-        }
+        self.status.record_image(&image, image_name);
         let read_only = self.context.volumes.publish(pod).await.map_err(reported_as(CONFIG_ERROR))?;
         // Not all volumes of the pod: this container may be the FUSE daemon of another one.
         let paths = self.context.volumes.external_paths(pod, desired);
         self.while_probing(volumes::stalls::require_response(paths)).await.map_err(reported_as(CONFIG_ERROR))?;
-        self.mount_aliases(pod).await;
+        self.aliases.mount(&self.context, &self.facts.uid, pod).await;
         self.context.volumes.check_modes(pod, desired).map_err(reported_as(CONFIG_ERROR))?;
-        let downward_api = self.downward_api_values(pod);
+        let downward_api = env::DownwardApiValues {
+            pod_ips: network::pod_ips(&self.context, &self.facts.checkpoint, pod),
+            host_ips: self.context.host_ips(),
+            node: self.context.store.allocatable(),
+        };
         let environment = Arc::new(self.environment(pod, desired, &downward_api, devices).await?);
-        self.secrets.insert(desired.name.clone(), environment.secrets.clone());
+        self.secrets.record(&desired.name, environment.secrets.clone());
         let context = self.context.clone();
         let pod_in = pod.clone();
         let mut wanted_in = desired.clone();
@@ -122,7 +122,7 @@ impl PodWorker {
             mount.read_only = Some(true);
         }
         let image_volumes = self.image_volumes(pod, desired, &image).await?;
-        let addresses = self.checkpoint.addresses();
+        let addresses = self.facts.checkpoint.addresses();
         let has_ipv6 = context
             .runtime
             .has_ipv6_address(sandbox_id, Ipv6Addr::LOCALHOST)
