@@ -139,7 +139,11 @@ fn is_ready(pod: &Record) -> bool {
 
 fn pod_uids(cluster: &SimCluster, is_selected: impl Fn(&Record) -> bool) -> BTreeSet<String> {
     let state = cluster.stability.state();
-    state.list("", "pods", None).filter(|(_, pod)| is_selected(pod)).map(|(_, pod)| pod.header.uid.clone()).collect()
+    state
+        .list(state::resource::PODS, None)
+        .filter(|(_, pod)| is_selected(pod))
+        .map(|(_, pod)| pod.header.uid.clone())
+        .collect()
 }
 
 /// Returns the running containers of the pods with these uids.

@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use state::{Command, StoreTransactionOp};
+use state::{Command, Resource, StoreTransactionOp};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -456,7 +456,7 @@ fn check_controllers(state: &state::State) -> Result<(), String> {
     let all = |group: &str, resource: &str| {
         Vec::from_iter(
             state
-                .list(group, resource, None)
+                .list(Resource::new(group, resource), None)
                 .map(|(_, record)| ::control::object::record::parse(record).expect("readable")),
         )
     };

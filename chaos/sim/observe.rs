@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use replica::watch::WatchFilter;
-use state::ChangeEvent;
+use state::{ChangeEvent, Resource};
 
 use super::checkers::SimWatchEvent;
 use super::cluster::{SimCluster, SimMasterProcess};
@@ -117,8 +117,9 @@ async fn observe_states(cluster: &SimCluster, process: &SimMasterProcess) {
 
 /// Watches a resource through one process, resuming from the watcher's previous position.
 async fn follow(cluster: &SimCluster, follower: &str, process: &SimMasterProcess, resource: &str) {
-    let mut watcher =
-        process.replica.watch(WatchFilter::resource(GROUP, resource), cluster.checker.watch_position(follower));
+    let mut watcher = process
+        .replica
+        .watch(WatchFilter::resource(Resource::new(GROUP, resource)), cluster.checker.watch_position(follower));
     loop {
         match watcher.next().await {
             Ok(batch) => {
@@ -128,7 +129,7 @@ async fn follow(cluster: &SimCluster, follower: &str, process: &SimMasterProcess
             Err(_) => {
                 let compacted = process.replica.local_state().compacted();
                 cluster.checker.record_watch_gap(follower, compacted);
-                watcher = process.replica.watch(WatchFilter::resource(GROUP, resource), compacted);
+                watcher = process.replica.watch(WatchFilter::resource(Resource::new(GROUP, resource)), compacted);
             }
         }
     }

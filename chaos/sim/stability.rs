@@ -15,6 +15,7 @@ use control::object::header::{NodeHeader, PodHeader};
 use control::object::{json, record};
 use kubelet::runtime::{RuntimeContainer, label};
 use parking_lot::{Mutex, MutexGuard};
+use state::resource::PODS;
 use state::{ChangeEvent, Key, Record, State};
 use tokio::time::Instant;
 
@@ -217,7 +218,7 @@ impl CheckerState {
     /// Returns whether the original or the stand-in of a deleted pod is Ready in its place.
     fn is_relieved(&self, key: &Key, pod: &Record) -> bool {
         let replica = replica::replica_name(key, pod);
-        self.state.list("", "pods", Some(key.namespace.as_str())).any(|(other_key, other)| {
+        self.state.list(PODS, Some(key.namespace.as_str())).any(|(other_key, other)| {
             let header = PodHeader::new(other);
             other_key != key
                 && replica::replica_name(other_key, other) == replica

@@ -17,6 +17,7 @@ use hactl::cli::client::credentials::KubeconfigFlags;
 use hactl::cli::output::ProgressLine;
 use hyper::Method;
 use serde_json::{Value, json};
+use state::resource::PODS;
 use state::{Command, RaftEntryId, State, StoreTransactionOp};
 use tokio_util::sync::CancellationToken;
 
@@ -152,7 +153,7 @@ fn in_memory(nodes: usize, pods: usize) -> Result<()> {
         Ok(full.settle()?.0)
     });
     let took = median(times.collect::<Result<_>>()?);
-    let victims = full.root.list("", "pods", None).filter(|(_, pod)| pod.header.deletion_ms != 0).count();
+    let victims = full.root.list(PODS, None).filter(|(_, pod)| pod.header.deletion_ms != 0).count();
     ensure!(victims == PREEMPTIONS, "{victims} pods were preempted for {PREEMPTIONS}");
     println!(
         "{:<7} alone, one preemption in a full cluster: {took:.1?} (aim: {TARGET_PREEMPTION_TIME:?})",
@@ -196,7 +197,7 @@ impl SchedulerBenchCluster {
     }
 
     fn create(&mut self, resource: &str, object: Value) -> Result<()> {
-        let intent = write::create(("", resource), object, &mut self.cx);
+        let intent = write::create(state::Resource::new("", resource), object, &mut self.cx);
         let command = admit_now(intent, &self.root, &self.cx)?;
         self.apply(&command);
         Ok(())

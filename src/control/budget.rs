@@ -11,7 +11,8 @@
 
 use std::collections::BTreeSet;
 
-use state::{Command, PutObjectOp, QuotaExceeded, Record, State, op};
+use state::resource::PODS;
+use state::{Command, PutObjectOp, QuotaExceeded, Record, Resource, State, op};
 
 use crate::WriteBatch;
 use crate::object::header::PodHeader;
@@ -188,8 +189,8 @@ pub fn check_share(state: &State, put: &PutObjectOp) -> Result<(), BudgetExceede
 /// Returns whether the object is a pod whose controller has lost a pod to a node failure.
 fn replaces_lost_pod(state: &State, put: &PutObjectOp) -> bool {
     let Some(owner) = put.header.owners.iter().find(|owner| owner.controller) else { return false };
-    query::is_builtin(&put.key, "pods")
-        && query::controlled_by(state, owner.uid.as_str(), ("", "pods")).any(|(_, pod)| PodHeader::new(pod).is_lost())
+    Resource::of(&put.key) == PODS
+        && query::controlled_by(state, owner.uid.as_str(), PODS).any(|(_, pod)| PodHeader::new(pod).is_lost())
 }
 
 /// Keeps the quota that lost pods have freed for their replacements, until all of those exist. Like [`check_share`],
@@ -198,7 +199,7 @@ fn replaces_lost_pod(state: &State, put: &PutObjectOp) -> bool {
 /// # Errors
 /// Returns the quota that another new pod would exceed if lost pods counted.
 pub fn check_reserved_quota(state: &State, put: &PutObjectOp) -> Result<(), QuotaExceeded> {
-    if !query::is_builtin(&put.key, "pods") || state.get(&put.key).is_some() {
+    if Resource::of(&put.key) != PODS || state.get(&put.key).is_some() {
         return Ok(());
     }
     let Some(exceeded) = state.exceeded_quota_with_exempt(&put.key, &put.header) else { return Ok(()) };
@@ -207,7 +208,7 @@ pub fn check_reserved_quota(state: &State, put: &PutObjectOp) -> Result<(), Quot
         return Ok(());
     }
 
-    let pods = state.list("", "pods", Some(put.key.namespace.as_str()));
+    let pods = state.list(PODS, Some(put.key.namespace.as_str()));
     let lost = pods.filter(|(_, pod)| PodHeader::new(pod).is_lost() && PodHeader::new(pod).is_active());
     let owners = BTreeSet::from_iter(lost.filter_map(|(_, pod)| query::controller_of(pod)));
     if owners.into_iter().any(|owner| lacks_replicas(state, owner)) { Err(exceeded) } else { Ok(()) }
@@ -215,9 +216,9 @@ pub fn check_reserved_quota(state: &State, put: &PutObjectOp) -> Result<(), Quot
 
 /// Returns whether the controller with this UID has yet to create a pod. An unreadable one creates none.
 fn lacks_replicas(state: &State, uid: &str) -> bool {
-    let owner = state.by_uid(uid).and_then(|key| record::parse(state.get(key)?).ok());
+    let owner = state.by_uid(uid).and_then(|key| record::parse_or_skip(state.get(key)?));
     let desired = owner.and_then(|owner| owner["spec"]["replicas"].as_u64()).unwrap_or(0);
-    let pods = query::controlled_by(state, uid, ("", "pods")).map(|(_, pod)| PodHeader::new(pod));
+    let pods = query::controlled_by(state, uid, PODS).map(|(_, pod)| PodHeader::new(pod));
     desired > pods.filter(|pod| pod.is_active() && !pod.is_lost()).count() as u64
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use objects::registries::Registries;
 use serde_json::Value;
 use settings::{ClusterSettings, setting};
+use state::resource::CONFIG_MAPS;
 use state::{Command, Key, SetQuotaOp, State, StoreTransactionOp, op};
 
 use crate::Settings;
@@ -18,7 +19,7 @@ pub const CHANGED_BY: &str = "hactl.io/last-changed-by";
 
 /// Returns the key of the ConfigMap.
 pub fn key() -> Key {
-    Key::new("", "configmaps", settings::NAMESPACE, settings::NAME)
+    CONFIG_MAPS.key(settings::NAMESPACE, settings::NAME)
 }
 
 /// Returns the `data` of the ConfigMap in JSON form: the text of each setting by name.

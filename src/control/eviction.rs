@@ -13,15 +13,14 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatu
 use objects::selector::LabelSelector;
 use objects::typed::{DecodeError, TypedApiObject};
 use serde_json::Value;
+use state::resource::DISRUPTION_BUDGETS;
 use state::{Key, Record, State};
 
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
 use crate::{ReconcileContext, WriteBatch};
 
-pub(crate) const GROUP: &str = "policy";
-pub(crate) const BUDGETS: &str = "poddisruptionbudgets";
 /// The condition type of a PodDisruptionBudget that tells whether any disruption is allowed.
 pub(crate) const DISRUPTION_ALLOWED: &str = "DisruptionAllowed";
 /// The reason of the `DisruptionAllowed` condition when the controller cannot compute the budget's status.
@@ -90,7 +89,7 @@ pub(crate) fn refusal_despite_extra_pod(state: &State, namespace: &str, pod: &Re
         return Some("its pods have more than one PodDisruptionBudget".to_owned());
     }
 
-    let status = record::decode::<PodDisruptionBudget>(current).ok()?.status?;
+    let status = record::decode_or_skip::<PodDisruptionBudget>(current)?.status?;
     let condition = conditions::find(&status.conditions, DISRUPTION_ALLOWED)?;
     let is_refused = condition.reason == SYNC_FAILED
         || status.current_healthy.unwrap_or(0) < status.desired_healthy.unwrap_or(0)
@@ -103,7 +102,7 @@ const EVICTION_REASON: &str = "EvictionByEvictionAPI";
 
 /// Returns the `DisruptionTarget` condition for a pod that is about to be deleted for this reason.
 pub(crate) fn disruption_target<'a>(reason: &'a str, message: &'a str) -> StatusConditionFields<'a> {
-    StatusConditionFields { kind: "DisruptionTarget", status: "True", reason, message }
+    StatusConditionFields { kind: "DisruptionTarget", status: ConditionStatus::True, reason, message }
 }
 
 /// Sets the `DisruptionTarget` condition on a pod that is about to be evicted.
@@ -113,16 +112,15 @@ pub fn set_disruption_target(pod: &mut Value, cx: &ReconcileContext) {
 
 /// Returns whether a pod has been evicted, as by a drain. An unreadable one gives no reason.
 pub(crate) fn was_evicted(pod: &Record) -> bool {
-    let Ok(pod) = record::parse(pod) else { return false };
+    let Some(pod) = record::parse_or_skip(pod) else { return false };
     conditions::find_on_pod(&pod, "DisruptionTarget").is_some_and(|one| one.reason.as_deref() == Some(EVICTION_REASON))
 }
 
 /// Returns the PodDisruptionBudgets that select the pod, and damaged ones that may.
 pub(crate) fn budgets_of<'a>(state: &'a State, namespace: &str, pod: &Record) -> Vec<(&'a Key, &'a Arc<Record>)> {
-    let mut found = state.selector_candidates(GROUP, BUDGETS, namespace, &pod.header.labels);
-    found.retain(|(_, budget)| match record::decode(budget) {
-        Ok(budget) => query::is_selected(&selector(&budget), pod),
-        Err(_) => true,
+    let mut found = state.selector_candidates(DISRUPTION_BUDGETS, namespace, &pod.header.labels);
+    found.retain(|(_, budget)| {
+        record::decode_or_skip(budget).is_none_or(|budget| query::is_selected(&selector(&budget), pod))
     });
     found
 }
@@ -171,12 +169,7 @@ pub(crate) fn set_allowed_condition(
     message: &str,
     cx: &ReconcileContext,
 ) {
-    let desired = StatusConditionFields {
-        kind: DISRUPTION_ALLOWED,
-        status: if is_allowed { "True" } else { "False" },
-        reason,
-        message,
-    };
+    let desired = StatusConditionFields { kind: DISRUPTION_ALLOWED, status: is_allowed.into(), reason, message };
     conditions::set(&mut status.conditions, &desired, cx.now);
     let observed_generation = Some(status.observed_generation.unwrap_or(0));
     let condition = status.conditions.iter_mut().flatten().find(|condition| condition.type_ == DISRUPTION_ALLOWED);

@@ -8,18 +8,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use objects::workload_images::{CopyState, RESOURCE, RunningImage, WorkloadImages};
+use objects::workload_images::{CopyState, RunningImage, WorkloadImages};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use state::{Key, Precondition, PutObjectOp, Record, RecordHeader, State};
+use state::{Key, Precondition, PutObjectOp, Record, RecordHeader, Resource, State};
 
 use crate::WriteBatch;
 use crate::object::{json, query, record, write};
 
 /// The API group of the records.
 pub(crate) const GROUP: &str = "hactl.io";
+/// The resource of the records that [`key`] names.
+pub const WORKLOAD_IMAGES: Resource<'static> = Resource::new(GROUP, objects::workload_images::RESOURCE);
 /// The resource of the records that [`signal_key`] names.
-pub(crate) const SIGNALS: &str = "sparesignals";
+pub(crate) const SIGNALS: Resource<'static> = Resource::new(GROUP, "sparesignals");
 /// The label with the node of the spare copy.
 const SPARE_LABEL: &str = "spare";
 /// The header field with the workload's namespace.
@@ -77,13 +79,13 @@ pub struct PodMove {
 
 /// Returns the key of the record of the controller with this UID.
 pub fn key(uid: &str) -> Key {
-    Key::new(GROUP, RESOURCE, "", uid)
+    WORKLOAD_IMAGES.key("", uid)
 }
 
 /// Returns the key of a record that changes whenever one of a node's spare copies does. The node's session watches it,
 /// so that a change wakes no other session.
 pub fn signal_key(node: &str) -> Key {
-    Key::new(GROUP, SIGNALS, "", node)
+    SIGNALS.key("", node)
 }
 
 /// Returns the namespace of a stored record's workload.
@@ -93,7 +95,7 @@ pub fn namespace_of(stored: &Record) -> &str {
 
 /// Returns the stored records whose spare copy belongs on a node.
 pub fn copies_on<'a>(state: &'a State, node: &str) -> Vec<(&'a Key, &'a Arc<Record>)> {
-    state.list_by_labels(GROUP, RESOURCE, "", &[(SPARE_LABEL, node)])
+    state.list_by_labels(WORKLOAD_IMAGES, "", &[(SPARE_LABEL, node)])
 }
 
 /// Returns the stored record of the workload of a pod in `namespace`.

@@ -12,11 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use state::{ChangeEvent, Key, Record, Revision, State, WatchTopic};
+use state::resource::{CLAIMS, NODES, PODS, SERVICES};
+use state::{ChangeEvent, Key, Record, Resource, Revision, State, WatchTopic};
 
 use crate::ReconcileContext;
 use crate::network::gateway;
-use crate::storage::CLAIMS;
 
 /// An index of fewer objects is built for each reconcile, so that ordinary workloads take no memory.
 const MIN_CACHED_OBJECTS: usize = 64;
@@ -234,29 +234,32 @@ impl<'a> PodIndexReader<'a> {
         scope: IndexScope,
     ) -> Option<Box<dyn Iterator<Item = &'a Arc<ChangeEvent>> + 'a>> {
         let state = self.state;
-        let events_of = |resource: &'static str, namespace: &'a str| {
+        let events_of = |resource: Resource<'static>, namespace: &'a str| {
             let topic = match namespace {
-                "" => WatchTopic::resource("", resource),
-                _ => WatchTopic::namespace("", resource, namespace),
+                "" => WatchTopic::resource(resource),
+                _ => WatchTopic::namespace(resource, namespace),
             };
             // Topics are hashes, which can collide.
-            Some(state.events_on(topic, revision).ok()?.filter(move |event| {
-                event.key.group.is_empty() && event.key.resource == resource && event.key.namespace == namespace
-            }))
+            Some(
+                state
+                    .events_on(topic, revision)
+                    .ok()?
+                    .filter(move |event| Resource::of(&event.key) == resource && event.key.namespace == namespace),
+            )
         };
 
-        let all_events_of = |group: &'static str, resource: &'static str| {
-            let events = state.events_on(WatchTopic::resource(group, resource), revision).ok()?;
-            Some(events.filter(move |event| event.key.group == group && event.key.resource == resource))
+        let all_events_of = |resource: Resource<'static>| {
+            let events = state.events_on(WatchTopic::resource(resource), revision).ok()?;
+            Some(events.filter(move |event| Resource::of(&event.key) == resource))
         };
 
         let namespace = self.key.namespace.as_str();
         Some(match scope {
-            IndexScope::Pods => Box::new(events_of("pods", namespace)?),
-            IndexScope::PodsAndNodes => Box::new(events_of("pods", namespace)?.chain(events_of("nodes", "")?)),
-            IndexScope::PodsAndClaims => Box::new(events_of("pods", namespace)?.chain(events_of(CLAIMS, namespace)?)),
+            IndexScope::Pods => Box::new(events_of(PODS, namespace)?),
+            IndexScope::PodsAndNodes => Box::new(events_of(PODS, namespace)?.chain(events_of(NODES, "")?)),
+            IndexScope::PodsAndClaims => Box::new(events_of(PODS, namespace)?.chain(events_of(CLAIMS, namespace)?)),
             IndexScope::ServicesAndGateways => {
-                Box::new(all_events_of("", "services")?.chain(all_events_of(gateway::GROUP, gateway::GATEWAYS)?))
+                Box::new(all_events_of(SERVICES)?.chain(all_events_of(gateway::GATEWAYS)?))
             }
             IndexScope::AllObjects => Box::new(state.events_after(revision).ok()?),
         })

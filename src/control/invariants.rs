@@ -7,15 +7,15 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::ResourceQuota;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use objects::quota;
 use objects::typed::TypedJson;
-use objects::{ServedKindSet, crd};
-use state::{ChangeEvent, Key, QuotaLimits, Record, Revision, State, namespace_quota};
+use objects::{ServedKindSet, quota};
+use state::resource::{CRDS, DEPLOYMENTS, DISRUPTION_BUDGETS, PODS, REPLICA_SETS, RESOURCE_QUOTAS};
+use state::{ChangeEvent, Key, QuotaLimits, Record, Resource, Revision, State, namespace_quota};
 
 use crate::controllers::core::garbage_collector;
 use crate::eviction;
 use crate::object::header::PodHeader;
-use crate::object::{query, record};
+use crate::object::{query, record, resource_of};
 use crate::registry::{self, KindRegistry};
 
 /// A violation of one cluster invariant.
@@ -120,7 +120,7 @@ fn created_without_definition(state: &State, event: &ChangeEvent) -> Option<Inva
 fn quota_violations(state: &State, namespace: &str, events: &[&Arc<ChangeEvent>]) -> Vec<String> {
     let kinds = KindRegistry::default().kinds(state);
     let namespaced = kinds.all().filter(|kind| kind.namespaced);
-    let all = namespaced.flat_map(|kind| state.list(&kind.group, &kind.plural, Some(namespace)));
+    let all = namespaced.flat_map(|kind| state.list(resource_of(kind), Some(namespace)));
     let mut objects: BTreeMap<&Key, &Arc<Record>> = all.collect();
     let events: Vec<&&Arc<ChangeEvent>> = events.iter().filter(|event| event.key.namespace == namespace).collect();
     let put = |objects: &mut BTreeMap<_, _>, key, record| match record {
@@ -175,10 +175,10 @@ fn total_usage(objects: &BTreeMap<&Key, &Arc<Record>>, quota: &QuotaLimits, reso
 /// Checks each object of a resource as its struct. An object that cannot be decoded is a violation.
 fn check_each<T: TypedJson>(
     state: &State,
-    (group, resource): (&str, &str),
+    resource: Resource<'_>,
     check: impl Fn(&Key, &Record, T) -> Option<String>,
 ) -> Vec<String> {
-    let found = state.list(group, resource, None).filter_map(|(key, current)| match record::decode(current) {
+    let found = state.list(resource, None).filter_map(|(key, current)| match record::decode(current) {
         Ok(object) => check(key, current, object),
         Err(error) => Some(format!("{key} {error}")),
     });
@@ -186,7 +186,7 @@ fn check_each<T: TypedJson>(
 }
 
 fn quota_status_is_current(state: &State) -> Vec<String> {
-    check_each(state, ("", "resourcequotas"), |key, current, object: ResourceQuota| {
+    check_each(state, RESOURCE_QUOTAS, |key, current, object: ResourceQuota| {
         let limits = QuotaLimits::from_header(&current.header).filter(|_| current.header.deletion_ms == 0)?;
         let reported = object.status.and_then(|status| status.used).unwrap_or_default();
         limits.limits.iter().find_map(|limit| {
@@ -199,9 +199,9 @@ fn quota_status_is_current(state: &State) -> Vec<String> {
 }
 
 fn disruption_budgets_are_safe(state: &State) -> Vec<String> {
-    check_each(state, (eviction::GROUP, eviction::BUDGETS), |key, _, budget: PodDisruptionBudget| {
+    check_each(state, DISRUPTION_BUDGETS, |key, _, budget: PodDisruptionBudget| {
         let selector = eviction::selector(&budget);
-        let pods = state.list("", "pods", Some(&key.namespace)).filter(|(_, pod)| query::is_selected(&selector, pod));
+        let pods = state.list(PODS, Some(&key.namespace)).filter(|(_, pod)| query::is_selected(&selector, pod));
         let healthy = pods.filter(|(_, pod)| pod.header.deletion_ms == 0 && PodHeader::new(pod).is_ready()).count();
         let status = budget.status?;
         let allowed = status.disruptions_allowed.unwrap_or(0);
@@ -270,7 +270,7 @@ fn custom_objects_are_defined(state: &State) -> Vec<String> {
     let mut stored_versions = BTreeMap::new();
     let mut found = Vec::new();
     for (key, object) in state.iter().filter(|(key, _)| is_custom(key)) {
-        let versions = stored_versions.entry((&key.group, &key.resource)).or_insert_with(|| {
+        let versions = stored_versions.entry(Resource::of(key)).or_insert_with(|| {
             let definition =
                 state.get(&definition_of(key)).and_then(|record| registry::parse_definition(record, None).ok());
             definition.map(|definition| definition.stored_versions).unwrap_or_default()
@@ -296,14 +296,14 @@ fn definitions_are_established(state: &State) -> Vec<String> {
         registry::definition_status::update(&mut new, Some(&old), state, jiff::Timestamp::UNIX_EPOCH);
         !objects::meta::semantic_eq(&new["status"], &old["status"])
     };
-    let definitions = state.list(crd::RESOURCE.0, crd::RESOURCE.1, None);
+    let definitions = state.list(CRDS, None);
     definitions.filter(|(_, record)| is_outdated(record)).map(|(key, _)| key.to_string()).collect()
 }
 
 /// A terminating pod may outlive its node until its finalizers are removed.
 fn nodes_exist(state: &State) -> Vec<String> {
     state
-        .list("", "pods", None)
+        .list(PODS, None)
         .filter(|(_, pod)| !pod.header.node.is_empty() && state.get(&Key::node(&pod.header.node)).is_none())
         .filter(|(_, pod)| pod.header.deletion_ms == 0 || pod.header.finalizers.is_empty())
         .map(|(key, pod)| format!("{key} on {}", pod.header.node))
@@ -321,7 +321,7 @@ fn owners_exist(state: &State) -> Vec<String> {
 }
 
 fn replicas_reached(state: &State) -> Vec<String> {
-    check_each(state, ("apps", "replicasets"), |key, current, replica_set: ReplicaSet| {
+    check_each(state, REPLICA_SETS, |key, current, replica_set: ReplicaSet| {
         let desired = replica_set.spec.and_then(|spec| spec.replicas).unwrap_or(1);
         let pods = state.dependents(&current.header.uid).filter(|(key, _)| key.resource == "pods");
         let active =
@@ -332,7 +332,7 @@ fn replicas_reached(state: &State) -> Vec<String> {
 }
 
 fn deployments_complete(state: &State) -> Vec<String> {
-    check_each(state, ("apps", "deployments"), |key, current, deployment: Deployment| {
+    check_each(state, DEPLOYMENTS, |key, current, deployment: Deployment| {
         let spec = deployment.spec.unwrap_or_default();
         let status = deployment.status.unwrap_or_default();
         if current.header.deletion_ms != 0 || spec.paused == Some(true) {
@@ -393,6 +393,7 @@ fn deletions_stay(event: &ChangeEvent) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use state::resource::CONFIG_MAPS;
     use state::{Command, RaftEntryId, StoreTransactionOp};
 
     use super::*;
@@ -431,9 +432,9 @@ mod tests {
         // The state machine has rejected `c`, so the event that the check must find is forged.
         let forged = Arc::new(ChangeEvent {
             revision: state.revision() + 1,
-            key: Key::new("", "configmaps", "x", "c"),
+            key: CONFIG_MAPS.key("x", "c"),
             old: None,
-            new: state.get(&Key::new("", "configmaps", "x", "a")).cloned(),
+            new: state.get(&CONFIG_MAPS.key("x", "a")).cloned(),
         });
         let mut events: Vec<&Arc<ChangeEvent>> = state.events_after(0).into_iter().flatten().collect();
         events.push(&forged);

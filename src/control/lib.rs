@@ -27,7 +27,7 @@ use objects::ServedKindSet;
 use objects::ip::DualCidr;
 use objects::typed::DecodeError;
 use serde_json::Value;
-use state::{ChangeEvent, Key, Record, State};
+use state::{ChangeEvent, Key, Record, Resource, State};
 
 use crate::object::write;
 pub use crate::object::write::WriteBatch;
@@ -239,10 +239,10 @@ impl ReconcileContext {
 
     /// Returns the reason why admission has just rejected this key's creation of an object of `resource`, if it has. A
     /// controller that then creates no such object reports the rejection itself, for example in a condition.
-    pub fn rejected_create(&self, resource: (&str, &str)) -> Option<&admission::WriteAdmissionError> {
+    pub fn rejected_create(&self, resource: Resource<'_>) -> Option<&admission::WriteAdmissionError> {
         let admission::WriteAdmissionRejection { key, operation, error } = self.rejection.as_ref()?;
         let is_create = *operation == admission::AdmissionOperation::Create;
-        if is_create && (key.group.as_str(), key.resource.as_str()) == resource { Some(error) } else { None }
+        if is_create && Resource::of(key) == resource { Some(error) } else { None }
     }
 
     /// Returns the next pseudo-random number of the seeded sequence (splitmix64).
@@ -292,7 +292,7 @@ pub struct ReconcilePlan {
 
 impl ReconcilePlan {
     /// Adds the creation of an object, unless the plan is full.
-    pub fn create(&mut self, resource: (&str, &str), object: Value, cx: &mut ReconcileContext) {
+    pub fn create(&mut self, resource: Resource<'_>, object: Value, cx: &mut ReconcileContext) {
         self.writes.push(write::create(resource, object, cx));
     }
 
@@ -353,8 +353,8 @@ const DAMAGED_RECORD_RETRY_DELAY: Duration = Duration::from_secs(10);
 pub struct Controller {
     /// Name of the controller, as shown in logs, metrics and Events.
     pub name: &'static str,
-    /// The (group, resource) pairs whose changes trigger the controller. An empty list means all resources.
-    pub watches: &'static [(&'static str, &'static str)],
+    /// The resources whose changes trigger the controller. An empty list means all resources.
+    pub watches: &'static [Resource<'static>],
     /// Maps a watch event to the keys to enqueue. The event itself is never passed to the reconcile function.
     pub keys: fn(&State, &ChangeEvent) -> Vec<Key>,
     /// Computes the plan that moves the object at one key towards its desired state. It fails if a record that it
@@ -405,8 +405,8 @@ impl Controller {
     }
 
     /// Returns whether changes to this resource trigger the controller.
-    pub fn watches(&self, group: &str, resource: &str) -> bool {
-        self.watches.is_empty() || self.watches.iter().any(|(g, r)| *g == group && *r == resource)
+    pub fn watches(&self, resource: Resource<'_>) -> bool {
+        self.watches.is_empty() || self.watches.contains(&resource)
     }
 }
 

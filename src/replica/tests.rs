@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use proptest::prelude::*;
+use state::resource::{NODES, PODS};
 use state::{
-    Command, CommandRejection, CompactHistoryOp, Key, Precondition, PutObjectOp, RecordHeader, State,
+    Command, CommandRejection, CompactHistoryOp, Key, Precondition, PutObjectOp, RecordHeader, Resource, State,
     StoreTransactionOp, op,
 };
 
@@ -42,7 +43,7 @@ async fn seeded_replica() -> Replica {
 }
 
 fn pods() -> WatchFilter {
-    WatchFilter::resource("", "pods")
+    WatchFilter::resource(PODS)
 }
 
 /// Polls the watcher once and returns its next batch if one is ready.
@@ -145,8 +146,8 @@ async fn filters_select_matching_events() {
         (pods().on_node("n1"), 0, vec![7, 8, 10]),
         (pods().on_node("n1").named("y"), 0, vec![7]),
         (pods().on_node(""), 0, vec![5, 6, 8, 9]),
-        (WatchFilter::resource("", "nodes").named("n1"), 4, vec![11]),
-        (WatchFilter::resource("apps", "pods"), 0, vec![]),
+        (WatchFilter::resource(NODES).named("n1"), 4, vec![11]),
+        (WatchFilter::resource(Resource::new("apps", "pods")), 0, vec![]),
     ];
     for (filter, after, expected) in cases {
         let mut watcher = replica.watch(filter.clone(), after);
@@ -160,7 +161,7 @@ async fn filters_select_matching_events() {
 async fn only_watchers_of_the_topic_are_woken() {
     let replica = seeded_replica().await;
     let filters =
-        [pods(), pods().in_namespace("a"), pods().named("x"), pods().on_node("n1"), WatchFilter::resource("", "nodes")];
+        [pods(), pods().in_namespace("a"), pods().named("x"), pods().on_node("n1"), WatchFilter::resource(NODES)];
     let mut watchers: Vec<_> = filters.into_iter().map(|filter| replica.watch(filter, 4)).collect();
     let cases = [
         (pod("a", "x", "", 1), [true, true, true, false, false]),

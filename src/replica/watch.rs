@@ -15,7 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use state::{ChangeEvent, CompactedError, Key, Record, Revision, State, WatchTopic};
+use state::{ChangeEvent, CompactedError, Key, Record, Resource, Revision, State, WatchTopic};
 
 use crate::Replica;
 use crate::hub::WatchTopicSubscription;
@@ -46,13 +46,13 @@ pub struct WatchFilter {
 
 impl WatchFilter {
     /// Creates a watch filter that matches all objects of a resource.
-    pub fn resource(group: impl Into<String>, resource: impl Into<String>) -> Self {
-        Self { group: group.into(), resource: resource.into(), ..Self::default() }
+    pub fn resource(resource: Resource<'_>) -> Self {
+        Self { group: resource.group.into(), resource: resource.name.into(), ..Self::default() }
     }
 
     /// Creates a watch filter that matches one object.
     pub fn object(key: &Key) -> Self {
-        let resource = Self::resource(key.group.as_str(), key.resource.as_str());
+        let resource = Self::resource(Resource::of(key));
         resource.in_namespace(key.namespace.as_str()).named(key.name.as_str())
     }
 
@@ -84,13 +84,12 @@ impl WatchFilter {
 
     /// Returns the narrowest watch topic that contains every matching event.
     fn topic(&self) -> WatchTopic {
-        let group = self.group.as_str();
-        let resource = self.resource.as_str();
+        let resource = Resource::new(&self.group, &self.resource);
         match (&self.name, &self.node, &self.namespace) {
-            (Some(name), _, _) => WatchTopic::name(group, resource, name),
-            (_, Some(node), _) if !node.is_empty() => WatchTopic::node(group, resource, node),
-            (_, _, Some(namespace)) if !namespace.is_empty() => WatchTopic::namespace(group, resource, namespace),
-            _ => WatchTopic::resource(group, resource),
+            (Some(name), _, _) => WatchTopic::name(resource, name),
+            (_, Some(node), _) if !node.is_empty() => WatchTopic::node(resource, node),
+            (_, _, Some(namespace)) if !namespace.is_empty() => WatchTopic::namespace(resource, namespace),
+            _ => WatchTopic::resource(resource),
         }
     }
 }

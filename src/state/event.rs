@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::{Key, Record, Revision, hash};
+use crate::{Key, Record, Resource, Revision, hash};
 
 /// One change to a stored object, as watchers see it. At least one of `old` and `new` is set.
 #[derive(Clone, Debug, PartialEq)]
@@ -40,18 +40,17 @@ impl ChangeEvent {
 
     /// Iterates over the watch topics that this event belongs to: its resource, namespace, name and nodes.
     pub fn topics(&self) -> impl Iterator<Item = WatchTopic> + use<> {
-        let group = self.key.group.as_str();
-        let resource = self.key.resource.as_str();
+        let resource = Resource::of(&self.key);
         let node = |record: &Option<Arc<Record>>| {
             let node = record.as_ref().map_or("", |record| record.header.node.as_str());
-            (!node.is_empty()).then(|| WatchTopic::node(group, resource, node))
+            (!node.is_empty()).then(|| WatchTopic::node(resource, node))
         };
         let old = node(&self.old);
         let new = node(&self.new);
         [
-            Some(WatchTopic::resource(group, resource)),
-            (!self.key.namespace.is_empty()).then(|| WatchTopic::namespace(group, resource, &self.key.namespace)),
-            Some(WatchTopic::name(group, resource, &self.key.name)),
+            Some(WatchTopic::resource(resource)),
+            (!self.key.namespace.is_empty()).then(|| WatchTopic::namespace(resource, &self.key.namespace)),
+            Some(WatchTopic::name(resource, &self.key.name)),
             old,
             new.filter(|new| old != Some(*new)),
         ]
@@ -70,26 +69,26 @@ pub struct WatchTopic(u64);
 
 impl WatchTopic {
     /// Returns the watch topic of all objects of a resource.
-    pub fn resource(group: &str, resource: &str) -> Self {
-        Self::from_parts(b'r', group, resource, "")
+    pub fn resource(resource: Resource<'_>) -> Self {
+        Self::from_parts(b'r', resource, "")
     }
 
     /// Returns the watch topic of a resource's objects in one namespace.
-    pub fn namespace(group: &str, resource: &str, namespace: &str) -> Self {
-        Self::from_parts(b's', group, resource, namespace)
+    pub fn namespace(resource: Resource<'_>, namespace: &str) -> Self {
+        Self::from_parts(b's', resource, namespace)
     }
 
     /// Returns the watch topic of a resource's objects with this name, in any namespace.
-    pub fn name(group: &str, resource: &str, name: &str) -> Self {
-        Self::from_parts(b'n', group, resource, name)
+    pub fn name(resource: Resource<'_>, name: &str) -> Self {
+        Self::from_parts(b'n', resource, name)
     }
 
     /// Returns the watch topic of a resource's objects that are bound to this node before or after a change.
-    pub fn node(group: &str, resource: &str, node: &str) -> Self {
-        Self::from_parts(b'o', group, resource, node)
+    pub fn node(resource: Resource<'_>, node: &str) -> Self {
+        Self::from_parts(b'o', resource, node)
     }
 
-    fn from_parts(kind: u8, group: &str, resource: &str, rest: &str) -> Self {
-        Self(hash::index_key(kind, &[group, resource, rest]))
+    fn from_parts(kind: u8, resource: Resource<'_>, rest: &str) -> Self {
+        Self(hash::index_key(kind, &[resource.group, resource.name, rest]))
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::key::SharedKey;
 use crate::replace::history_size;
-use crate::{ChangeEvent, CompactedError, Key, Record, Revision, State, WatchTopic, visits};
+use crate::{ChangeEvent, CompactedError, Key, Record, Resource, Revision, State, WatchTopic, visits};
 
 impl State {
     /// Iterates over the change events after `revision`, in order.
@@ -45,7 +45,7 @@ impl State {
     /// # Errors
     /// Fails if `revision` has been compacted.
     pub fn get_at(&self, key: &Key, revision: Revision) -> Result<Option<Arc<Record>>, CompactedError> {
-        let topic = WatchTopic::name(&key.group, &key.resource, &key.name);
+        let topic = WatchTopic::name(Resource::of(key), &key.name);
         let mut later = self.events_on(topic, revision)?;
         Ok(match later.find(|event| event.key == *key) {
             Some(event) => event.old.clone(),
@@ -61,15 +61,14 @@ impl State {
     /// Fails if `revision` has been compacted.
     pub fn list_at<'a>(
         &'a self,
-        group: &str,
-        resource: &str,
+        resource: Resource<'_>,
         namespace: Option<&str>,
         after: Option<&Key>,
         revision: Revision,
     ) -> Result<impl Iterator<Item = (&'a Key, &'a Arc<Record>)> + use<'a>, CompactedError> {
         self.check_not_compacted(revision)?;
-        let mut current = self.list_after(group, resource, namespace, after).peekable();
-        let deletions = (revision < self.revision).then(|| self.deletions_after(group, resource, namespace, after));
+        let mut current = self.list_after(resource, namespace, after).peekable();
+        let deletions = (revision < self.revision).then(|| self.deletions_after(resource, namespace, after));
         let mut deletions = deletions.into_iter().flatten().peekable();
 
         // A key that was deleted and created again has several chains, but at most one has a version at `revision`.
@@ -92,12 +91,11 @@ impl State {
     /// Iterates in key order over the deletions in the range of keys that [`list_after`](Self::list_after) covers.
     fn deletions_after<'a>(
         &'a self,
-        group: &str,
-        resource: &str,
+        resource: Resource<'_>,
         namespace: Option<&str>,
         after: Option<&Key>,
     ) -> impl Iterator<Item = &'a ChangeEvent> + use<'a> {
-        let first = Key::new(group, resource, namespace.unwrap_or(""), "");
+        let first = resource.key(namespace.unwrap_or(""), "");
         let is_one_namespace = namespace.is_some();
         let start = SharedKey::new(after.map_or(&first, |after| after.max(&first)).clone());
         let entries = self.deletions.range((start, Revision::MAX)..).inspect(|_| visits::increment());

@@ -3,7 +3,8 @@
 use imbl::OrdSet;
 
 use crate::key::SharedKey;
-use crate::{Key, RecordHeader, hash, visits};
+use crate::resource::SERVICES;
+use crate::{Key, RecordHeader, Resource, hash, visits};
 
 /// A hashed secondary index key: an object's UID, an owner, its node, a label, the label that its selector requires, a
 /// PersistentVolumeClaim that it names, or its being a load balancer.
@@ -27,14 +28,14 @@ impl SecondaryIndexKey {
     }
 
     /// Returns the index key of a resource's objects in a namespace that have this label.
-    pub fn label(group: &str, resource: &str, namespace: &str, label: (&str, &str)) -> Self {
-        Self(hash::index_key(b'l', &[group, resource, namespace, label.0, label.1]))
+    pub fn label(resource: Resource<'_>, namespace: &str, label: (&str, &str)) -> Self {
+        Self(hash::index_key(b'l', &[resource.group, resource.name, namespace, label.0, label.1]))
     }
 
     /// Returns the index key of the objects whose selector requires the label `pair` (`name=value`), or no label if it
     /// is `""`.
-    pub fn selector(group: &str, resource: &str, namespace: &str, pair: &str) -> Self {
-        Self(hash::index_key(b's', &[group, resource, namespace, pair]))
+    pub fn selector(resource: Resource<'_>, namespace: &str, pair: &str) -> Self {
+        Self(hash::index_key(b's', &[resource.group, resource.name, namespace, pair]))
     }
 
     /// Returns the index key of the pods that name this PersistentVolumeClaim.
@@ -119,11 +120,10 @@ fn index_keys(key: &Key, header: &RecordHeader) -> Vec<SecondaryIndexKey> {
     if !header.node.is_empty() {
         all.push(SecondaryIndexKey::node(&header.node));
     }
-    let group = &key.group;
-    let resource = &key.resource;
+    let resource = Resource::of(key);
     let namespace = &key.namespace;
-    all.extend(header.labels.iter().map(|label| SecondaryIndexKey::label(group, resource, namespace, label)));
-    all.extend(header.fields.get(SELECTOR).map(|pair| SecondaryIndexKey::selector(group, resource, namespace, pair)));
+    all.extend(header.labels.iter().map(|label| SecondaryIndexKey::label(resource, namespace, label)));
+    all.extend(header.fields.get(SELECTOR).map(|pair| SecondaryIndexKey::selector(resource, namespace, pair)));
     if volume_claims(header).count() > MAX_INDEXED_CLAIMS {
         all.push(SecondaryIndexKey::too_many_claims(namespace));
     } else {
@@ -137,7 +137,7 @@ fn index_keys(key: &Key, header: &RecordHeader) -> Vec<SecondaryIndexKey> {
 
 /// Returns whether the object is a Service of type LoadBalancer.
 pub(crate) fn is_load_balancer(key: &Key, header: &RecordHeader) -> bool {
-    key.group.is_empty() && key.resource == "services" && header.fields.get(SERVICE_TYPE) == Some(LOAD_BALANCER)
+    Resource::of(key) == SERVICES && header.fields.get(SERVICE_TYPE) == Some(LOAD_BALANCER)
 }
 
 /// Iterates over the names of a pod's PersistentVolumeClaims.

@@ -25,6 +25,7 @@ pub mod namespace_quota;
 mod outcomes;
 mod record;
 mod replace;
+pub mod resource;
 mod store;
 mod string_map;
 pub mod visits;
@@ -43,6 +44,7 @@ pub use key::Key;
 pub use namespace_quota::{ExceededQuotaLimit, QuotaExceeded, QuotaLimit, QuotaLimits};
 pub use outcomes::{MAX_OUTCOMES, RecordedProposalOutcome};
 pub use record::{Record, RecordHeader, StoredOwnerReference};
+pub use resource::Resource;
 pub use store::{AppliedCommandEffects, CompactedError, RaftEntryId, State};
 pub use string_map::StringMap;
 

@@ -7,7 +7,7 @@ use imbl::OrdMap;
 use prost::Message;
 
 use crate::key::{BorrowedObjectKey, SharedKey};
-use crate::{ChangeEvent, Key, PutObjectOp, Record, RecordHeader, State, WatchTopic, hash, index};
+use crate::{ChangeEvent, Key, PutObjectOp, Record, RecordHeader, Resource, State, WatchTopic, hash, index};
 
 /// Bytes charged per object or event in addition to its content, for keys, pointers and index entries.
 const OVERHEAD_BYTES: u64 = 256;
@@ -49,7 +49,7 @@ impl State {
 
     fn add_to_hashes(&mut self, key: &Key, difference: u128) {
         self.hash = self.hash.wrapping_add(difference);
-        let resource = WatchTopic::resource(&key.group, &key.resource);
+        let resource = WatchTopic::resource(Resource::of(key));
         match self.resource_hashes.get_mut(&resource) {
             Some(sum) if sum.wrapping_add(difference) == 0 => drop(self.resource_hashes.remove(&resource)),
             Some(sum) => *sum = sum.wrapping_add(difference),
@@ -76,9 +76,9 @@ impl State {
     }
 
     fn update_collection_sizes(&mut self, key: &Key, one_more: bool) {
-        let Key { group, resource, namespace, .. } = key;
-        let in_namespace = (!namespace.is_empty()).then(|| WatchTopic::namespace(group, resource, namespace));
-        for topic in in_namespace.into_iter().chain([WatchTopic::resource(group, resource)]) {
+        let Key { namespace, .. } = key;
+        let in_namespace = (!namespace.is_empty()).then(|| WatchTopic::namespace(Resource::of(key), namespace));
+        for topic in in_namespace.into_iter().chain([WatchTopic::resource(Resource::of(key))]) {
             match (one_more, self.collection_sizes.get_mut(&topic)) {
                 (true, Some(size)) => *size += 1,
                 (true, None) => drop(self.collection_sizes.insert(topic, 1)),

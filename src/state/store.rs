@@ -10,9 +10,10 @@ use crate::index::{SecondaryIndex, SecondaryIndexKey, is_load_balancer, keys, ke
 use crate::key::{BorrowedObjectKey, SharedKey};
 use crate::namespace_quota::{NamespaceQuotas, QuotaExceeded, QuotaLimits};
 use crate::outcomes::OutcomeTable;
+use crate::resource::PODS;
 use crate::{
-    ChangeEvent, CommandOutcome, Key, ProposalId, Record, RecordHeader, RecordedProposalOutcome, Revision, StringMap,
-    WatchTopic, visits,
+    ChangeEvent, CommandOutcome, Key, ProposalId, Record, RecordHeader, RecordedProposalOutcome, Resource, Revision,
+    StringMap, WatchTopic, visits,
 };
 
 /// The term and index that identify an entry in the Raft log.
@@ -153,8 +154,8 @@ impl State {
     /// Returns the hash of one resource's current objects without visiting them; 0 if there are none. Two states have
     /// the same objects of the resource if the hashes are equal, so it is the key for caching what is derived from
     /// them.
-    pub fn resource_hash(&self, group: &str, resource: &str) -> u128 {
-        self.resource_hashes.get(&WatchTopic::resource(group, resource)).copied().unwrap_or(0)
+    pub fn resource_hash(&self, resource: Resource<'_>) -> u128 {
+        self.resource_hashes.get(&WatchTopic::resource(resource)).copied().unwrap_or(0)
     }
 
     /// Returns the total size of all current objects, in bytes.
@@ -196,22 +197,20 @@ impl State {
     /// Iterates over a resource's objects in key order, in one namespace or, with `None`, in all namespaces.
     pub fn list<'a>(
         &'a self,
-        group: &str,
-        resource: &str,
+        resource: Resource<'_>,
         namespace: Option<&str>,
     ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> + use<'a> {
-        self.list_after(group, resource, namespace, None)
+        self.list_after(resource, namespace, None)
     }
 
     /// Iterates like [`list`](Self::list), but starts after the key `after`. Used for pagination.
     pub fn list_after<'a>(
         &'a self,
-        group: &str,
-        resource: &str,
+        resource: Resource<'_>,
         namespace: Option<&str>,
         after: Option<&Key>,
     ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> + use<'a> {
-        let want = Key::new(group, resource, namespace.unwrap_or(""), "");
+        let want = resource.key(namespace.unwrap_or(""), "");
         let one = namespace.is_some();
         let start = match after.filter(|after| **after >= want) {
             Some(after) => Bound::Excluded(BorrowedObjectKey::new(after)),
@@ -225,10 +224,10 @@ impl State {
 
     /// Returns the number of objects that [`list`](Self::list) yields, without visiting them. It is too high if two
     /// [`WatchTopic`]s collide, so use it only as an estimate.
-    pub fn collection_size(&self, group: &str, resource: &str, namespace: Option<&str>) -> usize {
+    pub fn collection_size(&self, resource: Resource<'_>, namespace: Option<&str>) -> usize {
         let topic = match namespace {
-            Some(namespace) if !namespace.is_empty() => WatchTopic::namespace(group, resource, namespace),
-            _ => WatchTopic::resource(group, resource),
+            Some(namespace) if !namespace.is_empty() => WatchTopic::namespace(resource, namespace),
+            _ => WatchTopic::resource(resource),
         };
         self.collection_sizes.get(&topic).copied().unwrap_or(0)
     }
@@ -253,12 +252,11 @@ impl State {
     pub fn dependents_of_resource<'a>(
         &'a self,
         uid: &'a str,
-        group: &'a str,
-        resource: &'a str,
+        resource: Resource<'a>,
     ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
-        let start = SharedKey::new(Key::new(group, resource, "", ""));
+        let start = SharedKey::new(resource.key("", ""));
         keys_from(&self.index, SecondaryIndexKey::owner(uid), start)
-            .take_while(move |key| key.group == group && key.resource == resource)
+            .take_while(move |key| Resource::of(key) == resource)
             .filter_map(|key| Some((key, self.get(key)?)))
             .filter(move |(_, record)| record.header.owners.iter().any(|owner| owner.uid == uid))
     }
@@ -282,11 +280,11 @@ impl State {
         let namespace = claim.namespace.as_str();
         let is_indexed = keys(&self.index, SecondaryIndexKey::too_many_claims(namespace)).next().is_none();
         let indexed = is_indexed.then(|| self.lookup_index(SecondaryIndexKey::volume_claim(namespace, &claim.name)));
-        let scanned = (!is_indexed).then(|| self.list("", "pods", Some(namespace)));
+        let scanned = (!is_indexed).then(|| self.list(PODS, Some(namespace)));
 
         let candidates = indexed.into_iter().flatten().chain(scanned.into_iter().flatten());
         candidates
-            .filter(move |(key, _)| key.group.is_empty() && key.resource == "pods" && key.namespace == namespace)
+            .filter(move |(key, _)| Resource::of(key) == PODS && key.namespace == namespace)
             .filter(move |(_, pod)| volume_claims(&pod.header).any(|name| name == claim.name))
     }
 
@@ -294,25 +292,23 @@ impl State {
     /// order. The cost depends on the rarest label. An empty label list matches nothing.
     pub fn list_by_labels<'a>(
         &'a self,
-        group: &'a str,
-        resource: &'a str,
+        resource: Resource<'a>,
         namespace: &'a str,
         labels: &[(&str, &str)],
     ) -> Vec<(&'a Key, &'a Arc<Record>)> {
-        self.list_by_labels_after(group, resource, namespace, labels, None).collect()
+        self.list_by_labels_after(resource, namespace, labels, None).collect()
     }
 
     /// Iterates over the result of [`list_by_labels`](Self::list_by_labels), starting after the key `after`.
     pub fn list_by_labels_after<'a>(
         &'a self,
-        group: &str,
-        resource: &str,
+        resource: Resource<'_>,
         namespace: &str,
         labels: &[(&str, &str)],
         after: Option<&Key>,
     ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
         let start = after.cloned().map_or_else(SharedKey::first, SharedKey::new);
-        let entries = labels.iter().map(|label| SecondaryIndexKey::label(group, resource, namespace, *label));
+        let entries = labels.iter().map(|label| SecondaryIndexKey::label(resource, namespace, *label));
         let mut scans: Vec<_> = entries.map(|entry| keys_from(&self.index, entry, start.clone())).collect();
 
         // Advance all index scans in lockstep until the shortest one ends. A key that is in all of them is the greatest
@@ -325,7 +321,7 @@ impl State {
             greatest
         });
         candidates
-            .filter(move |key| key.group == group && key.resource == resource && key.namespace == namespace)
+            .filter(move |key| Resource::of(key) == resource && key.namespace == namespace)
             .filter(move |key| Some(*key) != after)
             .filter_map(|key| Some((key, self.get(key)?)))
             .filter(|(_, record)| labels.iter().all(|(name, value)| record.header.labels.get(name) == Some(value)))
@@ -335,15 +331,14 @@ impl State {
     /// `selector` header field is one of the labels or empty. The caller must check the full selector in the body.
     pub fn selector_candidates(
         &self,
-        group: &str,
-        resource: &str,
+        resource: Resource<'_>,
         namespace: &str,
         labels: &StringMap,
     ) -> Vec<(&Key, &Arc<Record>)> {
         let pairs = labels.iter().map(|(name, value)| format!("{name}={value}")).chain([String::new()]);
         let mut found: Vec<_> = pairs
-            .flat_map(|pair| self.lookup_index(SecondaryIndexKey::selector(group, resource, namespace, &pair)))
-            .filter(|(key, _)| key.group == group && key.resource == resource && key.namespace == namespace)
+            .flat_map(|pair| self.lookup_index(SecondaryIndexKey::selector(resource, namespace, &pair)))
+            .filter(|(key, _)| Resource::of(key) == resource && key.namespace == namespace)
             .collect();
         found.sort_unstable_by_key(|(key, _)| *key);
         found.dedup_by_key(|(key, _)| *key);

@@ -15,6 +15,7 @@ use control::object::record;
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
 use serde_json::Value;
+use state::resource::{ENDPOINT_SLICES, NODES, PODS};
 use state::{Key, Revision, State};
 use tokio::time::timeout;
 
@@ -101,9 +102,9 @@ impl<'a> SimRunner<'a> {
     }
 
     fn api_view(&self, state: &State) -> ApiView {
-        let pods = || state.list("", "pods", Some(NAMESPACE));
-        let nodes = || state.list("", "nodes", None);
-        let slices = || state.list("discovery.k8s.io", "endpointslices", Some(NAMESPACE));
+        let pods = || state.list(PODS, Some(NAMESPACE));
+        let nodes = || state.list(NODES, None);
+        let slices = || state.list(ENDPOINT_SLICES, Some(NAMESPACE));
         let revisions = Vec::from_iter(pods().chain(nodes()).chain(slices()).map(|(_, object)| object.revision));
 
         let mut view = self.view.lock();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use state::{Command, CommandOutcome, CommandRejection, Precondition, Revision, StoreTransactionOp};
+use state::{Command, CommandOutcome, CommandRejection, Precondition, Resource, Revision, StoreTransactionOp};
 
 use super::{key, put, value};
 use crate::SeededRng;
@@ -111,7 +111,7 @@ impl RegisterClient {
             state = process.replica.read() => state.ok(),
         };
         let Some(state) = state else { return self.world.checker.end(number, RegisterResult::Failed) };
-        let things = state.list(GROUP, RESOURCE, None).filter(|(key, _)| is_register(&key.name));
+        let things = state.list(Resource::new(GROUP, RESOURCE), None).filter(|(key, _)| is_register(&key.name));
         let all = things.map(|(key, record)| (key.name.clone(), value(record))).collect();
         self.world.checker.end(number, RegisterResult::Listed(all, state.revision()));
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use control::object::header::{NodeHeader, PodHeader};
 use http::Method;
 use serde_json::{Value, json};
-use state::Record;
+use state::{Record, Resource};
 
 use crate::sim::cluster::SimCluster;
 use crate::sim::nodes::IMAGES;
@@ -43,7 +43,7 @@ pub async fn deploy(cluster: &SimCluster) -> Result<(), String> {
             _ => PodHeader::new(record).is_ready(),
         };
         let state = master.replica.local_state();
-        state.list("", resource, None).filter(|(_, record)| is_ready(record)).count()
+        state.list(Resource::new("", resource), None).filter(|(_, record)| is_ready(record)).count()
     };
     // Otherwise all pods would go to the node that registers first.
     cluster.wait_until("all nodes are Ready", START_TIMEOUT, || ready("nodes") == cluster.nodes.ids().len()).await?;

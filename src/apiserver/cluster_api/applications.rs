@@ -12,7 +12,8 @@ use control::network::gateway;
 use control::what_if::WhatIfReport;
 use problem::{Problem, Severity, Subject};
 use serde::Serialize;
-use state::Key;
+use state::resource::{AUTOSCALERS, CLAIMS, EVENTS, INGRESSES, JOBS, NODES, PODS, SERVICES};
+use state::{Key, Resource};
 
 use super::backend::SubjectFilter;
 use super::why;
@@ -22,25 +23,25 @@ use crate::request::query::QueryParams;
 /// Maximum number of entries in one response.
 const MAX_ITEMS: usize = 500;
 
-/// The groups and resources that an entry reveals in addition to pods and Events, by the entry's resource. That of
+/// The resources that an entry reveals in addition to pods and Events, by the entry's resource. That of
 /// a workload also reveals its own resource.
-const REVEALED: [(&str, &[(&str, &str)]); 9] = [
-    ("cronjobs", &[("batch", "jobs")]),
-    ("services", &[("", "services")]),
-    ("ingresses", &[("", "services"), ("networking.k8s.io", "ingresses")]),
-    ("gateways", &[(gateway::GROUP, "gateways")]),
-    ("httproutes", &[("", "services"), (gateway::GROUP, "httproutes")]),
-    ("grpcroutes", &[("", "services"), (gateway::GROUP, "grpcroutes")]),
-    ("tlsroutes", &[("", "services"), (gateway::GROUP, "tlsroutes")]),
-    ("persistentvolumeclaims", &[("", "persistentvolumeclaims")]),
-    ("horizontalpodautoscalers", &[("autoscaling", "horizontalpodautoscalers")]),
+const REVEALED: [(&str, &[Resource<'static>]); 9] = [
+    ("cronjobs", &[JOBS]),
+    ("services", &[SERVICES]),
+    ("ingresses", &[SERVICES, INGRESSES]),
+    ("gateways", &[gateway::GATEWAYS]),
+    ("httproutes", &[SERVICES, gateway::HTTP_ROUTES]),
+    ("grpcroutes", &[SERVICES, gateway::GRPC_ROUTES]),
+    ("tlsroutes", &[SERVICES, gateway::TLS_ROUTES]),
+    ("persistentvolumeclaims", &[CLAIMS]),
+    ("horizontalpodautoscalers", &[AUTOSCALERS]),
 ];
 
-/// Iterates over the groups and resources that a user must be able to list to see the diagnosis of `resource`.
-pub(super) fn revealed_by(resource: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
+/// Iterates over the resources that a user must be able to list to see the diagnosis of `resource`.
+pub(super) fn revealed_by(resource: &str) -> impl Iterator<Item = Resource<'static>> {
     let own = REVEALED.into_iter().filter(move |(of, _)| *of == resource).flat_map(|(_, revealed)| revealed).copied();
-    let itself = WORKLOAD_RESOURCES.into_iter().chain([("", "nodes")]).filter(move |(_, of)| *of == resource);
-    [("", "pods"), ("", "events")].into_iter().chain(own).chain(itself)
+    let itself = WORKLOAD_RESOURCES.into_iter().chain([NODES]).filter(move |of| of.name == resource);
+    [PODS, EVENTS].into_iter().chain(own).chain(itself)
 }
 
 /// See `docs/reference/cluster-api.md`.
@@ -63,29 +64,25 @@ pub(super) struct Visibility<'a> {
     server: &'a ApiServer,
     user: &'a UserIdentity,
     /// The decisions so far, by namespace and resource.
-    decisions: BTreeMap<(String, &'static str), bool>,
+    decisions: BTreeMap<(String, Resource<'static>), bool>,
 }
 
 impl Visibility<'_> {
-    fn may_list(&mut self, namespace: &str, group: &str, resource: &'static str) -> bool {
+    fn may_list(&mut self, namespace: &str, resource: Resource<'static>) -> bool {
         *self.decisions.entry((namespace.to_owned(), resource)).or_insert_with(|| {
-            let attributes = AuthorizationAttributes {
-                group: group.into(),
-                namespace: namespace.into(),
-                ..super::list_permission(resource)
-            };
+            let attributes =
+                AuthorizationAttributes { namespace: namespace.into(), ..super::list_permission(resource) };
             self.server.check_permission(self.user, &attributes).is_ok()
         })
     }
 
     /// Returns whether the user may see the entries of a resource. The empty namespace stands for all.
     pub fn shows(&mut self, namespace: &str, resource: &str) -> bool {
-        revealed_by(resource)
-            .all(|(group, resource)| self.may_list("", group, resource) || self.may_list(namespace, group, resource))
+        revealed_by(resource).all(|resource| self.may_list("", resource) || self.may_list(namespace, resource))
     }
 
     fn shows_workloads(&mut self, namespace: &str) -> bool {
-        WORKLOAD_RESOURCES.iter().all(|(_, resource)| self.shows(namespace, resource))
+        WORKLOAD_RESOURCES.iter().all(|resource| self.shows(namespace, resource.name))
     }
 
     /// Returns whether the user sees another entry that reports the same failure.
@@ -113,7 +110,8 @@ pub(super) fn redact_sites(server: &ApiServer, user: &UserIdentity, report: &mut
     report.redact_sites(|subject| {
         let Some(resource) = diagnosis::resource_of(subject) else { return false };
         let Some(group) = diagnosis::group_of(resource) else { return false };
-        visibility.may_list("", group, resource) || visibility.may_list(&subject.namespace, group, resource)
+        let resource = Resource::new(group, resource);
+        visibility.may_list("", resource) || visibility.may_list(&subject.namespace, resource)
     });
 }
 
@@ -121,7 +119,7 @@ pub(super) fn redact_sites(server: &ApiServer, user: &UserIdentity, report: &mut
 fn single_object(namespace: &str, resource: &str, name: &str) -> Option<Key> {
     let group = diagnosis::group_of(resource)?;
     let is_complete = !name.is_empty() && namespace.is_empty() == (resource == "nodes");
-    is_complete.then(|| Key::new(group, resource, namespace, name))
+    is_complete.then(|| Resource::new(group, resource).key(namespace, name))
 }
 
 /// Selects the entries for a request. The cost is proportional to the number of all entries.

@@ -18,9 +18,10 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use control::auth::authorizer::{AuthorizationAttributes, UNAUTHENTICATED_GROUP, UserIdentity};
 use control::what_if::FailureTarget;
-use futures::StreamExt;
-use futures::stream;
+use futures::{StreamExt, stream};
 use http::{Method, header};
+use state::Resource;
+use state::resource::{CLAIMS, NODES, PODS, SERVICES};
 
 use self::backend::{ClusterDocumentStream, WhatIfError};
 use crate::context::ApiServer;
@@ -76,7 +77,7 @@ pub(crate) async fn serve(
         ("history", false) => backend.history().into(),
         (_, false) => {
             let mut report = backend.what_if(failure_target(query)?).await.map_err(status_error)?;
-            if server.check_permission(user, &list_permission(control::storage::CLAIMS)).is_err() {
+            if server.check_permission(user, &list_permission(CLAIMS)).is_err() {
                 report.redact_claims();
             }
             applications::redact_sites(server, user, &mut report);
@@ -92,17 +93,22 @@ pub(crate) async fn serve(
 /// # Errors
 /// 404 for an unknown path.
 pub(crate) fn list_permissions(path: &str) -> Result<Vec<AuthorizationAttributes>> {
-    let revealed: &[&str] = match path.strip_prefix(CLUSTER_API_PREFIX) {
+    let revealed: &[Resource<'_>] = match path.strip_prefix(CLUSTER_API_PREFIX) {
         Some("status" | "history" | "applications") => &[],
-        Some("nodes") => &["nodes", "pods"],
-        Some("what-if") => &["nodes", "pods", "services"],
+        Some("nodes") => &[NODES, PODS],
+        Some("what-if") => &[NODES, PODS, SERVICES],
         _ => return Err(StatusError::no_such_path()),
     };
     Ok(revealed.iter().copied().map(list_permission).collect())
 }
 
-fn list_permission(resource: &str) -> AuthorizationAttributes {
-    AuthorizationAttributes { verb: "list".into(), resource: resource.into(), ..Default::default() }
+fn list_permission(resource: Resource<'_>) -> AuthorizationAttributes {
+    AuthorizationAttributes {
+        verb: "list".into(),
+        group: resource.group.into(),
+        resource: resource.name.into(),
+        ..Default::default()
+    }
 }
 
 fn failure_target(query: &QueryParams) -> Result<FailureTarget> {

@@ -79,7 +79,7 @@ fn of_node(
 }
 
 fn forbidden(key: &Key) -> Problem {
-    let resources = Vec::from_iter(revealed_by(&key.resource).map(|(_, resource)| resource)).join(", ");
+    let resources = Vec::from_iter(revealed_by(&key.resource).map(|resource| resource.name)).join(", ");
     let scope = if key.namespace.is_empty() { "all namespaces" } else { "its namespace" };
     let remedy = format!("Ask for the permission to list {resources} in {scope}");
     Problem::new(Code::NotDiagnosed, "You may not see its diagnosis", remedy).about(diagnosis::subject_of(key))

@@ -8,7 +8,8 @@ use std::net::SocketAddr;
 use control::network::api_endpoints;
 use control::object::record;
 use http::HeaderValue;
-use state::{Key, State};
+use state::State;
+use state::resource::ENDPOINTS;
 
 /// The header of `/api` that lists the `IP:port` of each master's API, separated by commas.
 pub const MASTERS_HEADER: &str = "x-hactl-masters";
@@ -18,7 +19,7 @@ const MAX_ENDPOINTS_BYTES: usize = 8 << 10;
 
 /// Returns the value of [`MASTERS_HEADER`], or `None` if the addresses are not recorded yet.
 pub(crate) fn header_value(state: &State, settings: &control::Services) -> Option<HeaderValue> {
-    let stored = state.get(&Key::new("", "endpoints", "default", "kubernetes"));
+    let stored = state.get(&ENDPOINTS.key("default", "kubernetes"));
     let endpoints = record::parse(stored.filter(|stored| stored.body.len() <= MAX_ENDPOINTS_BYTES)?).ok()?;
     let mut addresses = Vec::new();
     for subset in endpoints["subsets"].as_array()? {

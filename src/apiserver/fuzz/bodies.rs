@@ -1,9 +1,10 @@
 //! Fuzz targets for JSON, YAML and protobuf bodies, including the steps that a decoded object passes until it is
 //! stored.
 
-use control::object::record;
+use control::object::{record, resource_of};
 use objects::{Kind, ServedKindSet, UpdateTargetSubresource, meta};
 use serde_json::{Value, json};
+use state::resource::CRDS;
 
 use crate::codec::json::{ParsedRequestBody, parse_json, parse_yaml};
 use crate::codec::{protobuf, yaml};
@@ -98,7 +99,7 @@ pub fn assert_read_back(kind: &Kind, object: &Value) {
 
     let as_protobuf = protobuf::encode(&text).expect("an object that fits its schema");
     // The schema of a definition may be deeper than a protobuf request, and its bounds become floating-point numbers.
-    if kind.resource() != objects::crd::RESOURCE {
+    if resource_of(kind) != CRDS {
         let mut decoded = protobuf::decode(&as_protobuf).expect("protobuf that this server wrote");
         kind.decode(&mut decoded).expect("an object that fits its schema");
         // Protobuf has no fields for the type of an embedded claim.

@@ -13,6 +13,7 @@ use objects::Kind;
 use objects::kinds::builtin;
 use objects::quantity::{self, Quantity};
 use serde_json::{Value, json};
+use state::resource::PODS;
 use state::{Key, Record, State};
 
 use crate::codec::go_duration;
@@ -157,7 +158,7 @@ fn pod_items(
 ) -> Vec<MetricsItem> {
     let all = nodes.iter().flat_map(|node| node.pods.iter().map(move |pod| (node, pod)));
     let items = all.filter_map(|(node, pod)| {
-        let record = state.get(&Key::new("", "pods", &pod.namespace, &pod.name))?;
+        let record = state.get(&PODS.key(&pod.namespace, &pod.name))?;
         let same = PodHeader::new(record).uid_on_node() == pod.uid && record.header.node == node.node;
         (same && filter.matches(&pod.namespace, &pod.name, record)).then(|| pod_item(node, pod, record, now))
     });

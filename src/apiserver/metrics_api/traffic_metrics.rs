@@ -8,6 +8,7 @@ use http::{HeaderMap, StatusCode};
 use objects::quantity::Quantity;
 use objects::selector::LabelSelector;
 use serde_json::json;
+use state::Resource;
 
 use crate::context::ApiServer;
 use crate::metrics_api::traffic::{CUSTOM, DESCRIBED_RESOURCES, TrafficGroup};
@@ -57,7 +58,7 @@ pub async fn serve(
     }
     let state = server.config.replica.local_state();
     let now = server.context().time();
-    let mut found = control::object::query::selected(&state, ("", resource), &request.namespace, &objects);
+    let mut found = control::object::query::selected(&state, Resource::new("", resource), &request.namespace, &objects);
     found.retain(|(key, _)| {
         flows.is_some()
             && (name == "*" || name == key.name)

@@ -1,10 +1,12 @@
 //! Parses the query parameters of list, watch and write requests.
 
+use control::object::resource_of;
 use http::{HeaderMap, Uri, header};
 use objects::selector::{FieldSelector, LabelSelector};
 use objects::{FieldError, FieldErrorType, FieldRef, Kind, NonStorageApiVersion};
 use serde_json::Value;
 use state::Revision;
+use state::resource::PODS;
 
 use crate::response::status::{Result, StatusError};
 
@@ -98,7 +100,7 @@ impl ListSelectors {
         let mut fields = match view {
             Some(view) => fields.map_field_names(|field| view.stored_field(field)),
             // `spec.host` is the old name of a pod's `spec.nodeName`.
-            None if kind.resource() == ("", "pods") => {
+            None if resource_of(kind) == PODS => {
                 fields.map_field_names(|field| (if field == "spec.host" { "spec.nodeName" } else { field }).to_owned())
             }
             None => fields,

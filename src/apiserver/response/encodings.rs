@@ -13,8 +13,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use control::object::{quarantine, record};
+use control::object::{quarantine, record, resource_of};
 use objects::kinds::PodCells;
+use state::resource::{PODS, SECRETS};
 use state::{Record, Revision};
 use tokio::sync::Semaphore;
 
@@ -267,7 +268,7 @@ impl RecordEncoder {
     }
 
     fn is_cacheable(&self, record: &Record) -> bool {
-        !self.renderer.scale && self.renderer.kind.resource() != ("", "secrets") && !quarantine::contains(record)
+        !self.renderer.scale && resource_of(&self.renderer.kind) != SECRETS && !quarantine::contains(record)
     }
 
     fn is_table(&self) -> bool {
@@ -275,7 +276,7 @@ impl RecordEncoder {
     }
 
     fn is_pod_table(&self) -> bool {
-        self.is_table() && self.renderer.kind.resource() == ("", "pods")
+        self.is_table() && resource_of(&self.renderer.kind) == PODS
     }
 
     fn with_record<T>(&self, record: &Record, write: impl FnOnce(&Record) -> T) -> Result<T> {

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use control::object::resource_of;
 use objects::Kind;
 use state::{Key, Record, State};
 
@@ -72,7 +73,7 @@ impl ObjectListCursor {
     fn fill(&mut self, batch: &mut ObjectBatch) {
         let Some(state) = self.state.take() else { return };
         let namespace = Some(self.namespace.as_str()).filter(|namespace| !namespace.is_empty());
-        for (key, record) in state.list_after(&self.kind.group, &self.kind.plural, namespace, self.after.as_ref()) {
+        for (key, record) in state.list_after(resource_of(&self.kind), namespace, self.after.as_ref()) {
             if self.selectors.matches(record) && !batch.push(record.clone()) {
                 self.after = Some(key.clone());
                 self.state = Some(state.clone());

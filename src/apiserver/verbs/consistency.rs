@@ -13,6 +13,7 @@
 
 use std::sync::atomic::Ordering;
 
+use control::object::resource_of;
 use objects::kinds::builtin::{MUTATING_WEBHOOK_CONFIGURATION, VALIDATING_WEBHOOK_CONFIGURATION};
 use state::{Key, Revision, State};
 
@@ -89,7 +90,7 @@ struct WebhookInputs {
 /// Returns `None` if the cluster has no admission webhook.
 fn webhook_inputs(call: &RequestContext, state: &State) -> Option<WebhookInputs> {
     let kinds = [&*MUTATING_WEBHOOK_CONFIGURATION, &*VALIDATING_WEBHOOK_CONFIGURATION];
-    let hashes = kinds.map(|kind| state.resource_hash(&kind.group, &kind.plural));
+    let hashes = kinds.map(|kind| state.resource_hash(resource_of(kind)));
     if hashes == [0, 0] {
         return None;
     }

@@ -3,6 +3,7 @@
 use axum::body::Body;
 use axum::response::Response;
 use control::admission::AdmissionOperation;
+use control::object::resource_of;
 use http::StatusCode;
 use objects::apply::DetachedManagedFields;
 use objects::meta;
@@ -16,7 +17,7 @@ use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{Result, StatusError};
 use crate::verbs::consistency;
 use crate::verbs::custom_resources::{self, EncodedObject};
-use crate::verbs::write::{self, FieldOwner, FieldTracking, MAX_ATTEMPTS};
+use crate::verbs::write::{self, ClientWrite, FieldOwner, FieldTracking, MAX_ATTEMPTS};
 
 /// Maximum number of attempts to find a free name for an object with `generateName`.
 const MAX_GENERATE_NAME_ATTEMPTS: usize = 8;
@@ -72,8 +73,13 @@ pub async fn create_object(
             && write::may_detach_fields(call, AdmissionOperation::Create, &state);
         let mut detached = is_detached.then(DetachedManagedFields::default);
         let tracking = FieldTracking { owner: field_manager, detached: detached.as_mut() };
-        let written = (&mut object, None);
-        write::admit(call, AdmissionOperation::Create, written, Some(tracking), &mut cx, &state).await?;
+        let create = ClientWrite {
+            operation: AdmissionOperation::Create,
+            object: &mut object,
+            old: None,
+            tracking: Some(tracking),
+        };
+        write::admit(call, create, &mut cx, &state).await?;
         if !options.dry_run {
             custom_resources::update_definition_status(call, &mut object, None, &state);
         }
@@ -84,7 +90,7 @@ pub async fn create_object(
             if call.kind.is_custom() {
                 call.kind.coerce(&mut object, true);
             }
-            control::object::private::remove(call.kind.resource(), &mut object);
+            control::object::private::remove(resource_of(&call.kind), &mut object);
             return Ok(ApiWriteResponse { status: StatusCode::CREATED, json: object.to_string().into_bytes() });
         }
 

@@ -5,13 +5,14 @@
 //! lacks.
 
 use control::backend::Flow;
-use control::object::private;
+use control::object::{private, resource_of};
 use control::registry::{self, SCHEMA_HASH_FIELD, conversion, definition_status};
 use futures::future::BoxFuture;
-use objects::{ServedKindSet, apply, crd, meta};
+use objects::{ServedKindSet, apply, meta};
 use replica::watch::WatchFilter;
 use serde_json::Value;
-use state::{CommandRejection, Key, Precondition, PutObjectOp, Record, Revision, State};
+use state::resource::CRDS;
+use state::{CommandRejection, Key, Precondition, PutObjectOp, Record, Resource, Revision, State};
 
 use crate::context::RequestContext;
 use crate::request::query::QueryParams;
@@ -73,7 +74,7 @@ pub fn check_creatable(call: &RequestContext, name: &str, state: &State) -> Resu
 
 /// Sets the accepted names and the conditions if the admitted object is a CustomResourceDefinition.
 pub fn update_definition_status(call: &RequestContext, object: &mut Value, old: Option<&Value>, state: &State) {
-    if call.kind.resource() == crd::RESOURCE {
+    if resource_of(&call.kind) == CRDS {
         let now = (call.server.config.now)();
         let before = object.clone();
         definition_status::update(object, old, state, now);
@@ -85,8 +86,7 @@ pub fn update_definition_status(call: &RequestContext, object: &mut Value, old: 
 
 /// Returns whether the key is that of a CustomResourceDefinition that still has objects, and so cannot be removed.
 pub fn has_custom_objects(key: &Key, state: &State) -> bool {
-    (key.group.as_str(), key.resource.as_str()) == crd::RESOURCE
-        && registry::custom_objects(state, &key.name).next().is_some()
+    Resource::of(key) == CRDS && registry::custom_objects(state, &key.name).next().is_some()
 }
 
 /// An admitted object in the form in which it is stored.
@@ -145,7 +145,7 @@ pub async fn encode(
 /// be tried again.
 pub fn is_definition_conflict(call: &RequestContext, rejection: &CommandRejection) -> bool {
     let (CommandRejection::Conflict(key) | CommandRejection::NotFound(key)) = rejection else { return false };
-    call.kind.is_custom() && (key.group.as_str(), key.resource.as_str()) == crd::RESOURCE
+    call.kind.is_custom() && Resource::of(key) == CRDS
 }
 
 /// Returns a future that completes once the spec or the names of the requested kind's definition have changed, or it
@@ -153,7 +153,7 @@ pub fn is_definition_conflict(call: &RequestContext, rejection: &CommandRejectio
 /// completes.
 pub fn definition_changed(call: &RequestContext) -> BoxFuture<'static, Revision> {
     let Some(reader) = CustomObjectReader::new(call) else { return Box::pin(std::future::pending()) };
-    let filter = WatchFilter::resource(crd::RESOURCE.0, crd::RESOURCE.1).named(call.kind.qualified_plural());
+    let filter = WatchFilter::resource(CRDS).named(call.kind.qualified_plural());
     let mut changes = call.replica().watch(filter, call.replica().local_state().revision());
     Box::pin(async move {
         loop {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::response::Response;
 use control::admission::dynamic::AdmissionRequestOptions;
-use control::admission::{self, AdmissionOperation, WriteBatchAuthor};
+use control::admission::{self, WriteBatchAuthor};
 use control::eviction;
 use control::object::quarantine;
 use http::StatusCode;
@@ -188,7 +188,7 @@ pub async fn delete_object(call: &RequestContext, key: &Key, options: &DeleteOpt
         let record = state.get(key).ok_or_else(|| StatusError::not_found(&call.kind, &key.name))?;
         if let Some(mut removal) = try_delete(call, key, &state, record, options).await? {
             let (ApiDeleteResult::Removed { object } | ApiDeleteResult::Terminating { object }) = &mut removal;
-            control::object::private::remove(call.kind.resource(), object);
+            control::object::private::remove(control::object::resource_of(&call.kind), object);
             return Ok(removal);
         }
     }
@@ -236,8 +236,7 @@ async fn try_delete(
     };
 
     let mut cx = call.server.context();
-    let operation = (AdmissionOperation::Delete, || options.for_admission(call));
-    write::admit_with_options(call, operation, (&mut old.clone(), Some(&old)), None, &mut cx, state).await?;
+    write::admit_deletion(call, &old, || options.for_admission(call), &mut cx, state).await?;
     let next = plan_deletion(&call.kind, &old, options, cx.now);
     let mut preconditions = vec![Precondition::revision(key.clone(), record.revision)];
     let (op, removal) = match next {

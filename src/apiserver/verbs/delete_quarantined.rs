@@ -33,8 +33,7 @@ pub async fn remove(
     if is_protected(call, state, stored) {
         call.authorize_verb(UNSAFE_DELETE_VERB)?;
     } else {
-        write::admit(call, AdmissionOperation::Delete, (&mut object.clone(), Some(&object)), None, &mut cx, state)
-            .await?;
+        write::admit_deletion(call, &object, || write::request_options(call), &mut cx, state).await?;
     }
     call.warnings.add([WARNING.to_owned()]);
     if dry_run {

@@ -5,7 +5,9 @@
 
 use std::sync::Arc;
 
+use control::object::resource_of;
 use objects::Kind;
+use state::resource::PODS;
 use state::{CompactedError, Key, Record, Revision, State};
 
 use crate::request::query::{ContinueToken, ListOptions, ListSelectors};
@@ -39,7 +41,7 @@ impl<'a> ListIndex<'a> {
         if !spans_namespaces && let Some(name) = selectors.fields.exact_match("metadata.name") {
             return Some(Self::Name(name));
         }
-        if kind.resource() == ("", "pods")
+        if resource_of(kind) == PODS
             && let Some(node) = selectors.fields.exact_match("spec.nodeName")
             && !node.is_empty()
         {
@@ -97,20 +99,18 @@ impl<'a> Pager<'a> {
     /// Fails if the revision has been compacted.
     pub fn read(&self) -> Result<ListPage, CompactedError> {
         let state = self.state;
-        let (group, resource) = self.kind.resource();
+        let resource = resource_of(self.kind);
         let namespace = self.namespace.unwrap_or("");
         let token = self.options.continue_token.as_ref();
-        let after = token.map(|token| Key::new(group, resource, &token.namespace, &token.name));
+        let after = token.map(|token| resource.key(&token.namespace, &token.name));
         let after = after.as_ref();
 
         Ok(match &self.index {
-            None => self.collect(state.list_at(group, resource, self.namespace, after, self.revision)?),
-            Some(ListIndex::Name(name)) => {
-                self.collect_keys(std::iter::once(&Key::new(group, resource, namespace, *name)), after)
-            }
+            None => self.collect(state.list_at(resource, self.namespace, after, self.revision)?),
+            Some(ListIndex::Name(name)) => self.collect_keys(std::iter::once(&resource.key(namespace, *name)), after),
             Some(ListIndex::Node(node)) => self.collect_keys(state.on_node(node), after),
             Some(ListIndex::Labels(labels)) => {
-                self.collect(state.list_by_labels_after(group, resource, namespace, labels, after))
+                self.collect(state.list_by_labels_after(resource, namespace, labels, after))
             }
         })
     }
@@ -164,7 +164,7 @@ impl<'a> Pager<'a> {
     }
 
     fn collection_size(&self) -> usize {
-        self.state.collection_size(&self.kind.group, &self.kind.plural, self.namespace)
+        self.state.collection_size(resource_of(self.kind), self.namespace)
     }
 
     fn limit(&self) -> usize {
@@ -184,7 +184,7 @@ mod tests {
     use crate::request::query::QueryParams;
 
     /// The number of pods in each of the namespaces `a` and `b`.
-    const PODS: usize = 200;
+    const POD_COUNT: usize = 200;
 
     fn kind(resource: &str) -> &'static Kind {
         ServedKindSet::builtin().by_resource("", resource).expect(resource)
@@ -208,7 +208,7 @@ mod tests {
         let mut state = State::default();
         for namespace in ["a", "b"] {
             put(&mut state, "namespaces", &json!({"metadata": {"name": namespace}}));
-            for number in 0..PODS {
+            for number in 0..POD_COUNT {
                 put_pod(&mut state, namespace, number, ["web", "db"][number % 2]);
             }
         }
@@ -218,9 +218,9 @@ mod tests {
     /// Updates, deletes or replaces every pod.
     fn change_every_pod(state: &mut State) {
         for namespace in ["a", "b"] {
-            for number in 0..PODS {
+            for number in 0..POD_COUNT {
                 if number % 3 != 0 {
-                    apply(state, StoreTransactionOp::delete(Key::new("", "pods", namespace, format!("p{number:03}"))));
+                    apply(state, StoreTransactionOp::delete(PODS.key(namespace, format!("p{number:03}"))));
                 }
                 if number % 3 != 1 {
                     put_pod(state, namespace, number, "changed");
@@ -252,7 +252,7 @@ mod tests {
         {
             for (namespace, later) in [("", &first), ("", &changed), ("a", &first), ("a", &changed), ("b", &changed)] {
                 let selectors = options(selector).selectors;
-                let all = first.list("", "pods", Some(namespace).filter(|namespace| !namespace.is_empty()));
+                let all = first.list(PODS, Some(namespace).filter(|namespace| !namespace.is_empty()));
                 let expected: Vec<_> =
                     all.map(|(_, record)| record.clone()).filter(|record| selectors.matches(record)).collect();
 
@@ -281,7 +281,7 @@ mod tests {
         let mut state = cluster();
         let revision = state.revision();
         change_every_pod(&mut state);
-        assert_eq!(read(&state, "", "limit=1", revision).0.meta.remaining, Some(2 * PODS - 1));
+        assert_eq!(read(&state, "", "limit=1", revision).0.meta.remaining, Some(2 * POD_COUNT - 1));
     }
 
     #[test]
@@ -305,7 +305,7 @@ mod tests {
     #[test]
     fn the_count_in_a_token_affects_only_the_reported_count() {
         let state = cluster();
-        for (remaining, reported) in [(None, PODS - 3), (Some(0), 1), (Some(u32::MAX), u32::MAX as usize - 2)] {
+        for (remaining, reported) in [(None, POD_COUNT - 3), (Some(0), 1), (Some(u32::MAX), u32::MAX as usize - 2)] {
             let token = ContinueToken { revision: 0, namespace: "a".into(), name: "p000".into(), remaining };
             let (page, _) = read(&state, "a", &format!("limit=2&continue={}", token.encode()), state.revision());
             let names: Vec<_> = page.records.iter().map(|record| ObjectHeader::new(record).name()).collect();
@@ -320,7 +320,7 @@ mod tests {
         let mut state = cluster();
         let revision = state.revision();
         change_every_pod(&mut state);
-        for (namespace, forged, expected) in [("b", "a", PODS), ("a", "b", 0)] {
+        for (namespace, forged, expected) in [("b", "a", POD_COUNT), ("a", "b", 0)] {
             let token = ContinueToken { revision, namespace: forged.into(), name: "p000".into(), remaining: None };
             let (page, _) = read(&state, namespace, &format!("continue={}", token.encode()), revision);
             assert_eq!(page.records.len(), expected);
@@ -331,7 +331,7 @@ mod tests {
     #[test]
     fn a_scan_is_charged_for_the_whole_collection() {
         let state = cluster();
-        for (query, visits) in [("limit=5", 5), ("limit=5&labelSelector=rare", 2 * PODS), ("", 2 * PODS)] {
+        for (query, visits) in [("limit=5", 5), ("limit=5&labelSelector=rare", 2 * POD_COUNT), ("", 2 * POD_COUNT)] {
             let cost = Pager::new(&state, kind("pods"), "", &options(query), state.revision()).cost();
             assert_eq!(cost, visits * VISIT_COST_BYTES, "{query}");
         }
@@ -343,7 +343,7 @@ mod tests {
         let cost = |namespace: &str, query: &str, revision| {
             Pager::new(&state, kind("pods"), namespace, &options(query), revision).cost() / VISIT_COST_BYTES
         };
-        assert_eq!(cost("a", "limit=1&labelSelector=app%3Dweb", state.revision()), PODS);
+        assert_eq!(cost("a", "limit=1&labelSelector=app%3Dweb", state.revision()), POD_COUNT);
         assert_eq!(cost("empty", "limit=1", state.revision() - 7), 7);
     }
 }

@@ -27,7 +27,7 @@ use crate::request::{body, negotiate};
 use crate::response::custom_objects;
 use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{Result, StatusError};
-use crate::verbs::write::{self, FieldOwner, FieldTracking, MAX_ATTEMPTS};
+use crate::verbs::write::{self, ClientWrite, FieldOwner, FieldTracking, MAX_ATTEMPTS};
 use crate::workers::record_bytes;
 
 /// The change that an update or patch request makes to the current object.
@@ -196,7 +196,13 @@ async fn try_update(
     let mut object = updated_object(call, change, &old, &mut tracking, options, &cx)?;
     check_preconditions(call, &object, record)?;
     let finalizers = namespace_finalizers(call, &object);
-    write::admit(call, AdmissionOperation::Update, (&mut object, Some(&old)), Some(tracking), &mut cx, state).await?;
+    let update = ClientWrite {
+        operation: AdmissionOperation::Update,
+        object: &mut object,
+        old: Some(&old),
+        tracking: Some(tracking),
+    };
+    write::admit(call, update, &mut cx, state).await?;
     if let Some(finalizers) = finalizers {
         meta::set(&mut object, &["spec", "finalizers"], finalizers);
         let errors = objects::kinds::validate_namespace_finalize(&object, &old);

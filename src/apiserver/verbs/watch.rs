@@ -24,10 +24,12 @@ use axum::body::Body;
 use axum::extract::ws::Message;
 use axum::response::Response;
 use bytes::Bytes;
+use control::object::resource_of;
 use futures::{Stream, StreamExt, stream};
 use http::request::Parts;
 use http::{HeaderValue, header};
 use replica::watch::{StoreWatchCursor, WatchFilter};
+use state::resource::PODS;
 use state::{ChangeEvent, CompactedError, Revision};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -175,7 +177,7 @@ fn replica_filter(call: &RequestContext, selectors: &ListSelectors) -> WatchFilt
         resource: call.kind.plural.clone(),
         namespace,
         name: exact("metadata.name"),
-        node: exact("spec.nodeName").filter(|_| call.kind.resource() == ("", "pods")),
+        node: exact("spec.nodeName").filter(|_| resource_of(&call.kind) == PODS),
     }
 }
 

@@ -60,13 +60,12 @@ fn requested_type(call: &RequestContext) -> (String, &str) {
 }
 
 /// Converts a decoding error, such as a value of the wrong type, to the 400 error that Kubernetes returns.
-pub fn decode_error(kind: &Kind, error: &FieldError) -> StatusError {
-    let message = if error.message.is_empty() { error.to_string() } else { error.message.clone() };
-    StatusError::bad_request(if message.contains("cannot be handled") {
-        message
-    } else {
-        decode_error_message(&kind.api_version(), &kind.kind, &message)
-    })
+fn decode_error(kind: &Kind, error: FieldError) -> StatusError {
+    // The decoder's message names the kind, unless the body as a whole is not an object or has too many items.
+    if error.field.is_empty() && matches!(error.reason, FieldErrorType::TypeInvalid | FieldErrorType::TooMany) {
+        return StatusError::bad_request(decode_error_message(&kind.api_version(), &kind.kind, &error.message));
+    }
+    StatusError::bad_request(error.message)
 }
 
 /// Decodes an object of the requested version, or the configuration of a server-side apply, and converts it to the
@@ -80,7 +79,7 @@ pub fn decode_fields(call: &RequestContext, object: &mut Value, is_configuration
         check_custom_kind(&call.kind, object)?;
     }
     check_kind(&api_version, kind, object)?;
-    let to_status = |error: FieldError| decode_error(&call.kind, &error);
+    let to_status = |error: FieldError| decode_error(&call.kind, error);
     let mut unknown = None;
     if let Some(view) = call.served_version {
         let decoded = if is_configuration { view.decode_configuration(object) } else { view.decode(object) };
@@ -183,34 +182,58 @@ pub fn request_options(call: &RequestContext) -> AdmissionRequestOptions {
     }
 }
 
-/// Passes a client's create or update through the admission stages, policies and webhooks, which change `object` in
-/// place, and records their warnings and audit annotations.
+/// A client's write of one object, before admission.
+pub struct ClientWrite<'a> {
+    /// Whether the object is created, updated or deleted.
+    pub operation: AdmissionOperation,
+    /// The object to store, which admission changes in place. For a deletion, a copy of `old`.
+    pub object: &'a mut Value,
+    /// The stored object, or `None` for a create.
+    pub old: Option<&'a Value>,
+    /// The field manager, or `None` for a deletion.
+    pub tracking: Option<FieldTracking<'a>>,
+}
+
+/// Passes a client's create or update through the admission stages, policies and webhooks, and records their warnings
+/// and audit annotations.
 ///
 /// # Errors
 /// Fails if admission or validation rejects the write.
 pub async fn admit(
     call: &RequestContext,
-    operation: AdmissionOperation,
-    (object, old): (&mut Value, Option<&Value>),
-    tracking: Option<FieldTracking<'_>>,
+    write: ClientWrite<'_>,
     cx: &mut control::ReconcileContext,
     state: &State,
 ) -> Result<()> {
-    admit_with_options(call, (operation, || request_options(call)), (object, old), tracking, cx, state).await
+    admit_with_options(call, write, || request_options(call), cx, state).await
 }
 
-/// Like [`admit`], for a request whose options are not only in its query. A deletion has no field manager.
+/// Like [`admit`], for the deletion of `old`, whose options may be in the request's body.
 ///
 /// # Errors
-/// Fails if admission or validation rejects the write.
-pub async fn admit_with_options(
+/// Fails if admission rejects the deletion.
+pub async fn admit_deletion(
     call: &RequestContext,
-    (operation, options): (AdmissionOperation, impl FnOnce() -> AdmissionRequestOptions),
-    (object, old): (&mut Value, Option<&Value>),
-    tracking: Option<FieldTracking<'_>>,
+    old: &Value,
+    options: impl FnOnce() -> AdmissionRequestOptions,
     cx: &mut control::ReconcileContext,
     state: &State,
 ) -> Result<()> {
+    let mut object = old.clone();
+    let write =
+        ClientWrite { operation: AdmissionOperation::Delete, object: &mut object, old: Some(old), tracking: None };
+    admit_with_options(call, write, options, cx, state).await
+}
+
+/// Admits any write. `options` is called only if a webhook, a policy or a slow rule may need them.
+async fn admit_with_options(
+    call: &RequestContext,
+    write: ClientWrite<'_>,
+    options: impl FnOnce() -> AdmissionRequestOptions,
+    cx: &mut control::ReconcileContext,
+    state: &State,
+) -> Result<()> {
+    let ClientWrite { operation, object, old, tracking } = write;
     if operation != AdmissionOperation::Delete {
         call.warnings.add(meta::remove_duplicate_owners(object));
     }

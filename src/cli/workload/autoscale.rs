@@ -68,7 +68,7 @@ async fn is_routed(
     let service = state::Key::new("", "services", namespace, service);
     for kind in [RouteKind::Http, RouteKind::Grpc] {
         // The kind may be missing or forbidden, and the result only decides about a warning.
-        let Ok(resource) = catalog.find(&format!("{}.{}", kind.resource(), gateway::GROUP)) else { continue };
+        let Ok(resource) = catalog.find(&format!("{}.{}", kind.resource().name, gateway::GROUP)) else { continue };
         let Ok(routes) = read(client, &resource.collection_path(Some(namespace))).await else { continue };
         if items(&routes, "items").iter().any(|one| route::backends(one).contains(&service)) {
             return Ok(true);

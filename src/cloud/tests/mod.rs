@@ -13,6 +13,7 @@ use control::cloud::model::{
 };
 use control::object::json::items;
 use serde_json::{Value, json};
+use state::resource::EVENTS;
 
 use crate::contract::{ContractTest, listener};
 use crate::{CloudApiClient, external, from_config};
@@ -244,7 +245,7 @@ async fn api_errors_are_reported_with_advice(mut rig: Fixture) {
         assert!(says(&service["status"]["conditions"][0]), "{service}");
         assert!(
             state
-                .list("", "events", Some("default"))
+                .list(EVENTS, Some("default"))
                 .any(|(_, event)| says(&control::object::record::parse(event).expect("readable")))
         );
     }

@@ -7,7 +7,9 @@ use std::path::Path;
 use openraft::EntryPayload;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use state::{Command, CompactHistoryOp, Precondition, RaftEntryId, Revision, State, StoreTransactionOp, codec, op};
+use state::{
+    Command, CompactHistoryOp, Precondition, RaftEntryId, Resource, Revision, State, StoreTransactionOp, codec, op,
+};
 
 use super::cluster::{TEST_TIMEOUT, create, key, member, put};
 use super::{RaftTestCluster, TestDisk};
@@ -164,11 +166,11 @@ async fn check_random_history(seed: u64) {
         let stored = rows(&cluster.sims[&id], &cluster.data_dir(id));
         assert!(stored[1..] == codec::dump(&expected)[1..], "seed {seed}: what {id} stored is not what the log gives");
         for (revision, was) in &then {
-            let now = roots[&id].list_at("", "things", None, None, *revision).map(Vec::from_iter);
+            let now = roots[&id].list_at(Resource::new("", "things"), None, None, *revision).map(Vec::from_iter);
             match now {
                 Ok(list) => assert_eq!(
                     list,
-                    was.list("", "things", None).collect::<Vec<_>>(),
+                    was.list(Resource::new("", "things"), None).collect::<Vec<_>>(),
                     "seed {seed}: member {id} at revision {revision}"
                 ),
                 Err(_) => assert!(*revision < roots[&id].compacted(), "seed {seed}: revision {revision} is gone"),

@@ -9,17 +9,18 @@ use objects::{FieldError, FieldErrorType, meta};
 use serde_json::Value;
 use settings::ClusterSettings;
 use state::State;
+use state::resource::{CONFIG_MAPS, NODES};
 
 use super::node_restriction::{HOLLOW, WIREGUARD_KEY};
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest, controller_user};
 use crate::auth::authorizer::AuthorizationAttributes;
 use crate::object::header::NodeHeader;
-use crate::object::record;
+use crate::object::{record, resource_of};
 use crate::{cluster_settings, network};
 
 /// Returns whether the request is about the ConfigMap.
 pub(super) fn matches(request: &AdmissionRequest<'_>) -> bool {
-    request.kind.resource() == ("", "configmaps")
+    resource_of(request.kind) == CONFIG_MAPS
         && meta::namespace(request.object) == settings::NAMESPACE
         && meta::name(request.object) == settings::NAME
 }
@@ -75,7 +76,7 @@ fn check_operation(request: &AdmissionRequest<'_>, state: &State) -> Result<(), 
             Err("the masters have not stored the cluster's settings yet; try again")
         }
         // The leader replaces an unreadable object once it is deleted.
-        AdmissionOperation::Delete if stored.is_none_or(|stored| record::parse(stored).is_ok()) => {
+        AdmissionOperation::Delete if stored.is_none_or(|stored| record::parse_or_skip(stored).is_some()) => {
             Err("the cluster's settings cannot be deleted; `hactl settings unset` restores a default")
         }
         _ => Ok(()),
@@ -130,8 +131,9 @@ fn check_data(request: &AdmissionRequest<'_>, state: &State) -> Result<(), setti
 
 /// Checks that every node can follow a change to WireGuard. The pods of one that cannot would be cut off.
 fn check_wireguard(state: &State) -> Result<(), settings::Error> {
-    for (key, node) in state.list("", "nodes", None).filter(|(_, node)| !NodeHeader::new(node).has_taint(HOLLOW)) {
-        let has_key = record::parse(node).is_ok_and(|node| !meta::annotation(&node, WIREGUARD_KEY).is_empty());
+    for (key, node) in state.list(NODES, None).filter(|(_, node)| !NodeHeader::new(node).has_taint(HOLLOW)) {
+        let has_key =
+            record::parse_or_skip(node).is_some_and(|node| !meta::annotation(&node, WIREGUARD_KEY).is_empty());
         let obstacle = if !has_key {
             "has no WireGuard: install the kernel module wireguard there, and restart hactl"
         } else if !NodeHeader::new(node).is_ready() {
@@ -148,8 +150,8 @@ fn check_wireguard(state: &State) -> Result<(), settings::Error> {
 /// Checks that every node has an IPv6 address, without which no direct route leads to its pods' IPv6 addresses.
 fn check_ipv6_routes(state: &State) -> Result<(), settings::Error> {
     let has_ipv6 = |node: Value| network::internal_ips(&node).any(|address| address.parse::<Ipv6Addr>().is_ok());
-    for (key, node) in state.list("", "nodes", None).filter(|(_, node)| !NodeHeader::new(node).has_taint(HOLLOW)) {
-        if !record::parse(node).is_ok_and(has_ipv6) {
+    for (key, node) in state.list(NODES, None).filter(|(_, node)| !NodeHeader::new(node).has_taint(HOLLOW)) {
+        if !record::parse_or_skip(node).is_some_and(has_ipv6) {
             let rule = format!(
                 "cannot become routes in a dual-stack cluster while node {} has no IPv6 address: add one to its \
                  node-ip",
@@ -163,7 +165,7 @@ fn check_ipv6_routes(state: &State) -> Result<(), settings::Error> {
 
 fn machine_addresses(request: &AdmissionRequest<'_>, state: &State) -> Vec<IpAddr> {
     let mut addresses = Vec::from_iter(request.settings.masters.iter().map(|master| master.ip()));
-    for node in state.list("", "nodes", None).filter_map(|(_, node)| record::parse(node).ok()) {
+    for node in state.list(NODES, None).filter_map(|(_, node)| record::parse_or_skip(node)) {
         addresses.extend(network::internal_ips(&node).filter_map(|address| address.parse::<IpAddr>().ok()));
     }
     addresses

@@ -5,7 +5,8 @@ use std::cmp::Reverse;
 
 use objects::kinds::is_default_class;
 use objects::meta;
-use state::State;
+use state::resource::{INGRESS_CLASSES, STORAGE_CLASSES};
+use state::{Resource, State};
 
 use super::{AdmissionError, AdmissionRequest};
 use crate::object::record;
@@ -25,26 +26,21 @@ pub(super) fn set_default_storage_class(
 /// Sets the default StorageClass on a claim that names no class. Also used for claims that were created before the
 /// class.
 pub(crate) fn default_storage_class(claim: &mut serde_json::Value, state: &State) {
-    set_default_class(claim, state, crate::storage::CLASSES, (STORAGE_CLASS, "storageClassName"));
+    set_default_class(claim, state, STORAGE_CLASSES, (STORAGE_CLASS, "storageClassName"));
 }
 
 pub(super) fn set_default_ingress_class(
     request: &mut AdmissionRequest<'_>,
     state: &State,
 ) -> Result<(), AdmissionError> {
-    set_default_class(
-        request.object,
-        state,
-        ("networking.k8s.io", "ingressclasses"),
-        (INGRESS_CLASS, "ingressClassName"),
-    );
+    set_default_class(request.object, state, INGRESS_CLASSES, (INGRESS_CLASS, "ingressClassName"));
     Ok(())
 }
 
 fn set_default_class(
     object: &mut serde_json::Value,
     state: &State,
-    (group, resource): (&str, &str),
+    resource: Resource<'_>,
     (annotation, field): (&str, &str),
 ) {
     // An empty class name is an explicit choice of no class.
@@ -55,8 +51,8 @@ fn set_default_class(
     }
     // An unreadable class could not be used, so it is not the default.
     let classes = state
-        .list(group, resource, None)
-        .filter(|(_, class)| record::parse(class).is_ok_and(|class| is_default_class(&class)));
+        .list(resource, None)
+        .filter(|(_, class)| record::parse_or_skip(class).is_some_and(|class| is_default_class(&class)));
     if let Some((key, _)) = classes.min_by_key(|(key, class)| (Reverse(class.header.creation_ms), *key)) {
         meta::set(object, &["spec", field], key.name.as_str().into());
     }

@@ -6,12 +6,15 @@ use objects::kinds::storage_class;
 use objects::meta;
 use serde_json::Value;
 use state::State;
+use state::resource::{
+    CRON_JOBS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS, STORAGE_CLASSES,
+};
 
 use super::{AdmissionError, AdmissionRequest, default_storage_class};
 use crate::failover::fence::{self, Fence, LONGHORN_DRIVER, NoFence, UnfencedVolume, opt_in};
 use crate::object::header::{ClaimHeader, VolumeHeader};
-use crate::object::{json, record};
-use crate::storage::{self, CLASSES, csi};
+use crate::object::{json, record, resource_of};
+use crate::storage;
 
 /// Maximum number of Nodes whose support for the NFS fence is checked for one request.
 const MAX_CHECKED_NODES: usize = 32;
@@ -45,13 +48,13 @@ pub(super) fn at_most_once(request: &mut AdmissionRequest<'_>, state: &State) ->
 pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<String> {
     let object = &*request.object;
     let default_seconds = request.settings.node_monitor_grace_period.as_secs();
-    let pod = match request.kind.resource() {
-        ("storage.k8s.io", "storageclasses") => return class_warnings(state, object, request.old, default_seconds),
-        ("", "pods") if request.old.is_none() => object,
-        ("apps", "deployments" | "replicasets" | "statefulsets")
-        | ("batch", "jobs")
-        | ("", "replicationcontrollers") => json::at(object, "spec.template"),
-        ("batch", "cronjobs") => json::at(object, "spec.jobTemplate.spec.template"),
+    let pod = match resource_of(request.kind) {
+        STORAGE_CLASSES => return class_warnings(state, object, request.old, default_seconds),
+        PODS if request.old.is_none() => object,
+        DEPLOYMENTS | REPLICA_SETS | STATEFUL_SETS | JOBS | REPLICATION_CONTROLLERS => {
+            json::at(object, "spec.template")
+        }
+        CRON_JOBS => json::at(object, "spec.jobTemplate.spec.template"),
         _ => return Vec::new(),
     };
     let namespace = meta::namespace(object);
@@ -123,7 +126,7 @@ fn predict_volume(state: &State, namespace: &str, volume: &Value) -> Result<Fenc
     let claim = fence::claim_name(volume).and_then(|name| state.get(&storage::claim_key(namespace, name)));
     match claim {
         Some(claim) if ClaimHeader::new(claim).is_pending() => {
-            predict_claim(state, &record::parse(claim).or(Err(NoFence::Unreadable))?)
+            predict_claim(state, &record::parse_or_skip(claim).ok_or(NoFence::Unreadable)?)
         }
         _ => fence::of_volume(state, namespace, volume),
     }
@@ -135,8 +138,8 @@ fn predict_claim(state: &State, claim: &Value) -> Result<Fence, NoFence> {
     if state.get(&named).is_some() {
         return fence::of_persistent_volume(state, &named);
     }
-    let Some(class) = state.get(&csi::key(CLASSES, storage_class(claim))) else { return Ok(Fence::Unneeded) };
-    let class = record::parse(class).or(Err(NoFence::Unreadable))?;
+    let Some(class) = state.get(&STORAGE_CLASSES.key("", storage_class(claim))) else { return Ok(Fence::Unneeded) };
+    let class = record::parse_or_skip(class).ok_or(NoFence::Unreadable)?;
     predict_class(state, &class, json::items(claim, "spec.accessModes"))
 }
 
@@ -147,7 +150,7 @@ fn predict_class(state: &State, class: &Value, modes: &[Value]) -> Result<Fence,
 
 /// Returns the cause that names a node that cannot fence NFS, if there is one.
 fn unsupported_kernel(state: &State) -> Option<NoFence> {
-    let mut nodes = state.list("", "nodes", None).take(MAX_CHECKED_NODES);
+    let mut nodes = state.list(NODES, None).take(MAX_CHECKED_NODES);
     nodes.find_map(|(key, node)| fence::check_kernel(&key.name, node).err())
 }
 

@@ -8,6 +8,7 @@ use objects::meta;
 use objects::quantity::Quantity;
 use serde_json::Value;
 use state::State;
+use state::resource::LIMIT_RANGES;
 
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::object::{quarantine, record};
@@ -23,10 +24,10 @@ const MAX_VIOLATIONS: usize = 100;
 /// Returns the `spec.limits` of each LimitRange in the object's namespace, ordered by name.
 fn limit_ranges(request: &AdmissionRequest<'_>, state: &State) -> Result<Vec<Vec<Value>>, AdmissionError> {
     let namespace = meta::namespace(request.object);
-    quarantine::check_all(state, ("", "limitranges"), namespace)?;
+    quarantine::check_all(state, LIMIT_RANGES, namespace)?;
 
     let mut limits = Vec::new();
-    for (_, range) in state.list("", "limitranges", Some(namespace)) {
+    for (_, range) in state.list(LIMIT_RANGES, Some(namespace)) {
         let range = record::parse(range).map_err(AdmissionError::unreadable)?;
         limits.push(meta::list(&range, &["spec", "limits"]).to_vec());
     }

@@ -37,10 +37,16 @@ use jiff::Timestamp;
 use objects::typed::DecodeError;
 use objects::{FieldError, Kind};
 use serde_json::Value;
-use state::State;
+use state::resource::{
+    CERTIFICATE_REQUESTS, CLAIMS, CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, INGRESSES, NAMESPACES, NODES, PODS,
+    PRIORITY_CLASSES, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS, SERVICES, STATEFUL_SETS, VOLUME_ATTRIBUTES_CLASSES,
+    VOLUMES,
+};
+use state::{Resource, State};
 
 use crate::Services;
 use crate::auth::authorizer::UserIdentity;
+use crate::object::resource_of;
 
 pub(crate) use default_classes::default_storage_class;
 pub use dynamic::AdmissionStatus;
@@ -157,8 +163,8 @@ type ValidatingAdmissionFn = fn(&AdmissionRequest<'_>, &State) -> Result<(), Adm
 /// A built-in admission plugin: the writes that it applies to, and its function.
 struct AdmissionPlugin {
     name: &'static str,
-    /// The API groups and resources that the plugin applies to. Empty means all resources.
-    resources: &'static [(&'static str, &'static str)],
+    /// The resources that the plugin applies to. Empty means all resources.
+    resources: &'static [Resource<'static>],
     operations: &'static [AdmissionOperation],
     handler: PluginFn,
 }
@@ -183,7 +189,7 @@ static PLUGINS: &[AdmissionPlugin] = &[
     },
     AdmissionPlugin {
         name: "namespace identity",
-        resources: &[("", "namespaces")],
+        resources: &[NAMESPACES],
         operations: &[Create, Update],
         handler: PluginFn::Mutate(namespace_lifecycle::set_label_and_finalizer),
     },
@@ -201,7 +207,7 @@ static PLUGINS: &[AdmissionPlugin] = &[
     },
     AdmissionPlugin {
         name: "node taints",
-        resources: &[("", "nodes")],
+        resources: &[NODES],
         operations: &[Create],
         handler: PluginFn::Mutate(nodes::taint_not_ready),
     },
@@ -225,19 +231,19 @@ static PLUGINS: &[AdmissionPlugin] = &[
     },
     AdmissionPlugin {
         name: "default storage class",
-        resources: &[PVCS],
+        resources: &[CLAIMS],
         operations: &[Create],
         handler: PluginFn::Mutate(default_classes::set_default_storage_class),
     },
     AdmissionPlugin {
         name: "storage protection",
-        resources: &[PVCS, ("", "persistentvolumes"), crate::storage::csi::ATTRIBUTES_CLASSES],
+        resources: &[CLAIMS, VOLUMES, VOLUME_ATTRIBUTES_CLASSES],
         operations: &[Create],
         handler: PluginFn::Mutate(storage::add_protection_finalizer),
     },
     AdmissionPlugin {
         name: "volume phase time",
-        resources: &[("", "persistentvolumes")],
+        resources: &[VOLUMES],
         operations: &[Update],
         handler: PluginFn::Mutate(storage::set_phase_transition_time),
     },
@@ -249,7 +255,7 @@ static PLUGINS: &[AdmissionPlugin] = &[
     },
     AdmissionPlugin {
         name: "last restart",
-        resources: &[("apps", "deployments"), ("apps", "statefulsets"), ("apps", "daemonsets")],
+        resources: &[DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS],
         operations: &[Create],
         handler: PluginFn::Mutate(restarts::inherit_last),
     },
@@ -261,7 +267,7 @@ static PLUGINS: &[AdmissionPlugin] = &[
     },
     AdmissionPlugin {
         name: "default ingress class",
-        resources: &[("networking.k8s.io", "ingresses")],
+        resources: &[INGRESSES],
         operations: &[Create],
         handler: PluginFn::Mutate(default_classes::set_default_ingress_class),
     },
@@ -273,13 +279,13 @@ static PLUGINS: &[AdmissionPlugin] = &[
     },
     AdmissionPlugin {
         name: "service addresses",
-        resources: &[("", "services")],
+        resources: &[SERVICES],
         operations: &[Create, Update],
         handler: PluginFn::Finish(services::allocate),
     },
     AdmissionPlugin {
         name: "fixed settings",
-        resources: &[("", "configmaps")],
+        resources: &[CONFIG_MAPS],
         operations: &[Update],
         handler: PluginFn::Finish(cluster_settings::complete),
     },
@@ -291,13 +297,13 @@ static PLUGINS: &[AdmissionPlugin] = &[
     },
     AdmissionPlugin {
         name: "namespace protection",
-        resources: &[("", "namespaces")],
+        resources: &[NAMESPACES],
         operations: &[Delete],
         handler: PluginFn::Validate(namespace_lifecycle::reject_system_deletion),
     },
     AdmissionPlugin {
         name: "limits",
-        resources: &[PODS, PVCS],
+        resources: &[PODS, CLAIMS],
         operations: &[Create, Update],
         handler: PluginFn::Validate(limit_ranger::validate),
     },
@@ -309,7 +315,7 @@ static PLUGINS: &[AdmissionPlugin] = &[
     },
     AdmissionPlugin {
         name: "pod security labels",
-        resources: &[("", "namespaces")],
+        resources: &[NAMESPACES],
         operations: &[Create, Update],
         handler: PluginFn::Validate(pod_security::validate_labels),
     },
@@ -321,37 +327,37 @@ static PLUGINS: &[AdmissionPlugin] = &[
     },
     AdmissionPlugin {
         name: "default priority",
-        resources: &[("scheduling.k8s.io", "priorityclasses")],
+        resources: &[PRIORITY_CLASSES],
         operations: &[Create, Update],
         handler: PluginFn::Validate(priority_class::reject_second_default),
     },
     AdmissionPlugin {
         name: "external addresses",
-        resources: &[("", "services")],
+        resources: &[SERVICES],
         operations: &[Create, Update],
         handler: PluginFn::Validate(services::validate_external_ips),
     },
     AdmissionPlugin {
         name: "cluster settings",
-        resources: &[("", "configmaps")],
+        resources: &[CONFIG_MAPS],
         operations: &[Create, Update, Delete],
         handler: PluginFn::Validate(cluster_settings::validate),
     },
     AdmissionPlugin {
         name: "dns records",
-        resources: &[("", "configmaps")],
+        resources: &[CONFIG_MAPS],
         operations: &[Create, Update],
         handler: PluginFn::Validate(dns_records::validate),
     },
     AdmissionPlugin {
         name: "settings in use",
-        resources: &[("", "configmaps")],
+        resources: &[CONFIG_MAPS],
         operations: &[Update],
         handler: PluginFn::Validate(settings_in_use::validate),
     },
     AdmissionPlugin {
         name: "claim resize",
-        resources: &[PVCS],
+        resources: &[CLAIMS],
         operations: &[Update],
         handler: PluginFn::Validate(storage::validate_resize),
     },
@@ -369,7 +375,7 @@ static PLUGINS: &[AdmissionPlugin] = &[
     },
     AdmissionPlugin {
         name: "device admin access",
-        resources: &[("resource.k8s.io", "resourceclaims"), ("resource.k8s.io", "resourceclaimtemplates")],
+        resources: &[RESOURCE_CLAIMS, RESOURCE_CLAIM_TEMPLATES],
         operations: &[Create, Update],
         handler: PluginFn::Validate(device_claims::restrict_admin_access),
     },
@@ -387,14 +393,10 @@ static PLUGINS: &[AdmissionPlugin] = &[
     },
 ];
 
-const PODS: (&str, &str) = ("", "pods");
-const PVCS: (&str, &str) = ("", "persistentvolumeclaims");
-const CERTIFICATE_REQUESTS: (&str, &str) = (crate::auth::csr::GROUP, crate::auth::csr::CSR_RESOURCE);
-
 impl AdmissionPlugin {
     fn handles(&self, request: &AdmissionRequest<'_>) -> bool {
         self.operations.contains(&request.operation)
-            && (self.resources.is_empty() || self.resources.contains(&request.kind.resource()))
+            && (self.resources.is_empty() || self.resources.contains(&resource_of(request.kind)))
     }
 }
 

@@ -7,7 +7,8 @@ use objects::kinds::annotations::MIRROR;
 use objects::typed::items;
 use objects::{meta, names};
 use serde_json::{Value, json};
-use state::{Key, Record, State};
+use state::resource::SERVICE_ACCOUNTS;
+use state::{Record, State};
 
 use super::{AdmissionError, AdmissionRequest};
 use crate::failover::health::taints::{NOT_READY, UNREACHABLE, added_toleration_seconds};
@@ -37,7 +38,7 @@ pub(super) fn service_account(request: &mut AdmissionRequest<'_>, state: &State)
     let name = meta::text(pod, &["spec", "serviceAccountName"]).to_owned();
     meta::set(pod, &["spec", "serviceAccount"], name.as_str().into());
     let namespace = meta::namespace(pod);
-    let key = Key::new("", "serviceaccounts", namespace, &name);
+    let key = SERVICE_ACCOUNTS.key(namespace, &name);
     quarantine::check(state, &key)?;
     let account = match state.get(&key) {
         Some(account) if may_affect_pods(account) => record::decode(account).map_err(AdmissionError::unreadable)?,

@@ -4,14 +4,13 @@
 use objects::kinds::SYSTEM_PRIORITIES;
 use objects::meta;
 use serde_json::{Value, json};
-use state::{Key, State};
+use state::State;
+use state::resource::PRIORITY_CLASSES;
 
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::object::header::PriorityClassHeader;
 use crate::object::record;
 
-const GROUP: &str = "scheduling.k8s.io";
-const RESOURCE: &str = "priorityclasses";
 const DEFAULT_PREEMPTION_POLICY: &str = "PreemptLowerPriority";
 
 /// The name, priority and preemption policy that a pod gets from its PriorityClass.
@@ -42,18 +41,18 @@ impl ResolvedPriorityClass {
             Some(Self { name: (*name).to_owned(), value: *value, policy: DEFAULT_PREEMPTION_POLICY.to_owned() })
         };
         state
-            .get(&Key::new(GROUP, RESOURCE, "", name))
-            .and_then(|class| record::parse(class).ok())
+            .get(&PRIORITY_CLASSES.key("", name))
+            .and_then(|class| record::parse_or_skip(class))
             .map(|class| Self::from_object(&class))
             .or_else(system)
     }
 
     /// Returns the PriorityClass with `globalDefault`. If a race left several, the lowest priority wins.
     fn global_default(state: &State) -> Option<Self> {
-        let all = state.list(GROUP, RESOURCE, None);
+        let all = state.list(PRIORITY_CLASSES, None);
         let named = all.filter(|(_, class)| PriorityClassHeader::new(class).is_global_default());
         // An unreadable class is not the default, because it would otherwise block every new pod.
-        let classes = named.filter_map(|(_, class)| record::parse(class).ok());
+        let classes = named.filter_map(|(_, class)| record::parse_or_skip(class));
         classes.map(|class| Self::from_object(&class)).min_by_key(|class| class.value)
     }
 }

@@ -7,6 +7,7 @@ use objects::kinds::apps::workload::{RESTART_ON_CHANGE, RESTARTED_FOR};
 use objects::meta;
 use objects::selector::LabelSelector;
 use state::State;
+use state::resource::PODS;
 
 use super::{AdmissionError, AdmissionRequest};
 use crate::object::{query, record};
@@ -18,10 +19,10 @@ pub(super) fn inherit_last(request: &mut AdmissionRequest<'_>, state: &State) ->
     }
 
     let selector = LabelSelector::from_stored(&workload["spec"]["selector"]);
-    let pods = query::selected(state, ("", "pods"), meta::namespace(workload), &selector);
+    let pods = query::selected(state, PODS, meta::namespace(workload), &selector);
     let newest = pods.into_iter().map(|(_, pod)| pod).max_by_key(|pod| pod.created);
     // An unreadable pod costs only a restart.
-    let Some(Ok(newest)) = newest.map(|pod| record::parse(pod)) else { return Ok(()) };
+    let Some(newest) = newest.and_then(|pod| record::parse_or_skip(pod)) else { return Ok(()) };
 
     let cause = meta::annotation(&newest, RESTARTED_FOR);
     if !cause.is_empty() {

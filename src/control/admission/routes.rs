@@ -1,14 +1,15 @@
 //! Admission of hactl's Ingresses, Gateways and routes: records their [`claims`], and warns about what is not served.
 
 use k8s_openapi::api::networking::v1::Ingress;
+use objects::meta;
 use objects::typed::TypedJson as _;
-use objects::{crd, meta};
 use serde_json::Value;
-use state::{Key, State};
+use state::State;
+use state::resource::{CRDS, INGRESS_CLASSES, INGRESSES, SERVICES};
 
 use super::{AdmissionError, AdmissionRequest};
 use crate::network::{self, ACME_ANNOTATION, CERT_MANAGER_ANNOTATIONS, INGRESS_CLASS, claims, gateway};
-use crate::object::{private, record};
+use crate::object::{private, record, resource_of};
 
 /// The prefix of the annotations that Traefik reads from a Service.
 const TRAEFIK_SERVICE_PREFIX: &str = "traefik.ingress.kubernetes.io/service.";
@@ -26,7 +27,7 @@ pub(super) fn record_claims(request: &mut AdmissionRequest<'_>, state: &State) -
         let claims = claims::record_for_ingress(state, &Ingress::from_json(object)?, old.as_ref());
         claims::set_record(object, &claims);
     } else if let Some(old) = request.old {
-        private::restore(request.kind.resource(), object, old);
+        private::restore(resource_of(request.kind), object, old);
     }
     Ok(())
 }
@@ -34,15 +35,15 @@ pub(super) fn record_claims(request: &mut AdmissionRequest<'_>, state: &State) -
 /// Returns why a written object will not be served, and which of its parts have no effect.
 pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<String> {
     let object = &*request.object;
-    let messages = match request.kind.resource() {
-        ("", "services") => service_warnings(object, state),
-        (network::GROUP, "ingresses") => ingress_warnings(object, state),
-        (gateway::GROUP, gateway::GATEWAYS) if gateway::is_builtin_gateway(state, object) => {
+    let messages = match resource_of(request.kind) {
+        SERVICES => service_warnings(object, state),
+        INGRESSES => ingress_warnings(object, state),
+        gateway::GATEWAYS if gateway::is_builtin_gateway(state, object) => {
             let mut messages = gateway::warnings(state, gateway::GATEWAYS, object);
             messages.extend(cert_manager_warning(object, state));
             messages
         }
-        (gateway::GROUP, resource) => gateway::warnings(state, resource, object),
+        resource if resource.group == gateway::GROUP => gateway::warnings(state, resource, object),
         _ => return Vec::new(),
     };
 
@@ -72,7 +73,7 @@ fn ingress_warnings(object: &Value, state: &State) -> Vec<String> {
 
 /// Returns a warning for each of Traefik's annotations on a Service, unless Traefik's IngressClass exists.
 fn service_warnings(object: &Value, state: &State) -> Vec<String> {
-    let class = Key::new(network::GROUP, "ingressclasses", "", network::K3S_CLASS);
+    let class = INGRESS_CLASSES.key("", network::K3S_CLASS);
     if state.get(&class).is_some() {
         return Vec::new();
     }
@@ -92,7 +93,7 @@ fn service_warnings(object: &Value, state: &State) -> Vec<String> {
 fn cert_manager_warning(object: &Value, state: &State) -> Option<String> {
     let mut names = CERT_MANAGER_ANNOTATIONS.into_iter().chain(["kubernetes.io/tls-acme"]);
     let name = names.find(|name| !matches!(meta::annotation(object, name), "" | "false"))?;
-    let definition = Key::new(crd::RESOURCE.0, crd::RESOURCE.1, "", "certificates.cert-manager.io");
+    let definition = CRDS.key("", "certificates.cert-manager.io");
     state.get(&definition).is_none().then(|| {
         format!(
             "annotation {name} has no effect: cert-manager is not installed, so it issues and renews no certificate; \
@@ -112,7 +113,7 @@ mod tests {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let spec = json!({"ingressClassName": class, "defaultBackend": backend});
         let ingress = json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec});
-        let key = world.create(network::GROUP, "ingresses", ingress);
+        let key = world.create(INGRESSES, ingress);
         world.object(&key)
     }
 
@@ -126,7 +127,7 @@ mod tests {
         assert!(ingress_warnings(&copied, &world.state).is_empty());
 
         let class = json!({"metadata": {"name": "traefik"}, "spec": {"controller": "traefik.io/ingress-controller"}});
-        let class = world.create(network::GROUP, "ingressclasses", class);
+        let class = world.create(INGRESS_CLASSES, class);
         let foreign = create(&mut world, "foreign", "traefik");
         assert!(!is_served(&world.state, &copied));
         assert!(ingress_warnings(&foreign, &world.state).is_empty());
@@ -145,7 +146,7 @@ mod tests {
         assert!(messages[0].contains("appProtocol"));
 
         let class = json!({"metadata": {"name": "traefik"}, "spec": {"controller": "traefik.io/ingress-controller"}});
-        world.create(network::GROUP, "ingressclasses", class);
+        world.create(INGRESS_CLASSES, class);
         assert!(service_warnings(&service, &world.state).is_empty());
     }
 

@@ -3,7 +3,8 @@
 use objects::kinds::amounts;
 use objects::meta;
 use serde_json::Value;
-use state::{Key, State};
+use state::State;
+use state::resource::RUNTIME_CLASSES;
 
 use super::{AdmissionError, AdmissionRequest};
 use crate::object::{quarantine, record};
@@ -18,7 +19,7 @@ fn find_class(pod: &Value, state: &State) -> Result<Value, AdmissionError> {
     if name.is_empty() {
         return Ok(Value::Null);
     }
-    let key = Key::new("node.k8s.io", "runtimeclasses", "", name);
+    let key = RUNTIME_CLASSES.key("", name);
     quarantine::check(state, &key)?;
     match state.get(&key) {
         Some(class) => record::parse(class).map_err(AdmissionError::unreadable),

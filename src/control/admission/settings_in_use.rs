@@ -7,6 +7,7 @@ use ::settings::ClusterSettings;
 use objects::{FieldError, FieldErrorType};
 use serde_json::Value;
 use state::State;
+use state::resource::{CLAIMS, STORAGE_CLASSES};
 
 use super::{AdmissionError, AdmissionRequest, settings_retention};
 use crate::failover::health::taints::added_toleration_seconds;
@@ -113,12 +114,12 @@ fn storage_class_warning(state: &State, old: &Settings, new: &Settings) -> Optio
     }
     let (class, _) = storage::builtin_class(new);
     if new.builtin_storage_class {
-        let has_class = state.list(storage::CLASSES.0, storage::CLASSES.1, None).next().is_some();
+        let has_class = state.list(STORAGE_CLASSES, None).next().is_some();
         return has_class
             .then(|| format!("builtin-storage-class: {class} is created only when no StorageClass exists"));
     }
 
-    let mut claims = state.list("", storage::CLAIMS, None);
+    let mut claims = state.list(CLAIMS, None);
     let (key, _) = claims.find(|(_, claim)| ClaimHeader::new(claim).storage_class() == class)?;
     Some(format!(
         "builtin-storage-class: claims such as {}/{} use the class {class}. Their volumes keep working, but none is \
@@ -130,6 +131,7 @@ fn storage_class_warning(state: &State, old: &Settings, new: &Settings) -> Optio
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use state::resource::{NODES, SERVICES};
 
     use super::*;
     use crate::harness::{ControllerTestHarness, named, node, with};
@@ -146,13 +148,13 @@ mod tests {
         let mut world = ControllerTestHarness::new();
         world.settings.network = settings_with("").network;
         let service = json!({"type": "LoadBalancer", "externalIPs": ["192.0.2.20"], "ports": [{"port": 80}]});
-        world.create("", "services", named("web", service));
+        world.create(SERVICES, named("web", service));
         let claim = json!({
             "storageClassName": "local-path",
             "accessModes": ["ReadWriteOnce"],
             "resources": {"requests": {"storage": "1Gi"}},
         });
-        world.create("", storage::CLAIMS, named("data", claim));
+        world.create(CLAIMS, named("data", claim));
         world.settle();
         world
     }
@@ -178,7 +180,7 @@ mod tests {
     fn no_address_gets_a_second_owner() {
         let mut world = world();
         let masters = [SocketAddr::from(([192, 0, 2, 30], 6443))];
-        let key = world.create("", "nodes", node("public"));
+        let key = world.create(NODES, node("public"));
         let external = json!([{"type": "ExternalIP", "address": "192.0.2.40"}]);
         world.put(&with(world.object(&key), "status.addresses", external), &key);
         for (changes, expected) in [

@@ -2,18 +2,19 @@
 //! validates claim resizing.
 
 use state::State;
+use state::resource::{CLAIMS, VOLUMES};
 
 use super::{AdmissionError, AdmissionRequest};
-use crate::object::json;
+use crate::object::{json, resource_of};
 use crate::storage;
 
 pub(super) fn add_protection_finalizer(
     request: &mut AdmissionRequest<'_>,
     _root: &State,
 ) -> Result<(), AdmissionError> {
-    let finalizer = match request.kind.plural.as_str() {
-        storage::CLAIMS => storage::CLAIM_PROTECTION,
-        storage::VOLUMES => storage::VOLUME_PROTECTION,
+    let finalizer = match resource_of(request.kind) {
+        CLAIMS => storage::CLAIM_PROTECTION,
+        VOLUMES => storage::VOLUME_PROTECTION,
         _ => storage::ATTRIBUTES_CLASS_PROTECTION,
     };
     let finalizers = json::list(request.object, "metadata.finalizers");

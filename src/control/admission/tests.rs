@@ -2,6 +2,12 @@
 
 use objects::{ServedKindSet, meta};
 use serde_json::{Value, json};
+use state::Resource;
+use state::resource::{
+    CLAIMS, CONFIG_MAPS, INGRESS_CLASSES, INGRESSES, LEASES, LIMIT_RANGES, NAMESPACES, NODES, PODS, PRIORITY_CLASSES,
+    RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS, RESOURCE_QUOTAS, RUNTIME_CLASSES, SERVICE_ACCOUNTS, SERVICES,
+    STORAGE_CLASSES,
+};
 
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest, mutate, validate};
 use crate::auth::authorizer::UserIdentity;
@@ -12,12 +18,12 @@ fn admit(
     world: &ControllerTestHarness,
     user: &UserIdentity,
     operation: AdmissionOperation,
-    resource: (&str, &str),
+    resource: Resource<'_>,
     object: Value,
     old: Option<&Value>,
     seed: u64,
 ) -> Result<Value, AdmissionError> {
-    let kind = ServedKindSet::builtin().by_resource(resource.0, resource.1).expect("a built-in kind");
+    let kind = ServedKindSet::builtin().by_resource(resource.group, resource.name).expect("a built-in kind");
     let mut object = object;
     kind.default(&mut object);
     let mut request = AdmissionRequest {
@@ -48,7 +54,7 @@ fn admin() -> UserIdentity {
     UserIdentity::authenticated("admin", vec!["system:masters".into()])
 }
 
-fn create(world: &ControllerTestHarness, resource: (&str, &str), object: Value) -> Result<Value, AdmissionError> {
+fn create(world: &ControllerTestHarness, resource: Resource<'_>, object: Value) -> Result<Value, AdmissionError> {
     admit(world, &admin(), AdmissionOperation::Create, resource, object, None, 7)
 }
 
@@ -59,12 +65,12 @@ fn service(name: &str, spec: Value) -> Value {
 #[test]
 fn namespaces_get_a_label_and_finalizer_and_system_ones_are_protected() {
     let world = ControllerTestHarness::new();
-    let created = create(&world, ("", "namespaces"), json!({"metadata": {"name": "shop"}})).expect("admitted");
+    let created = create(&world, NAMESPACES, json!({"metadata": {"name": "shop"}})).expect("admitted");
     assert_eq!(created["metadata"]["labels"], json!({"kubernetes.io/metadata.name": "shop"}));
     assert_eq!(created["spec"]["finalizers"], json!(["kubernetes"]));
     for (name, is_allowed) in [("shop", true), ("default", false), ("kube-system", false), ("kube-public", false)] {
         let object = json!({"metadata": {"name": name}});
-        let result = admit(&world, &admin(), AdmissionOperation::Delete, ("", "namespaces"), object, None, 1);
+        let result = admit(&world, &admin(), AdmissionOperation::Delete, NAMESPACES, object, None, 1);
         assert_eq!(result.is_ok(), is_allowed, "{name}");
     }
 }
@@ -72,7 +78,7 @@ fn namespaces_get_a_label_and_finalizer_and_system_ones_are_protected() {
 #[test]
 fn pods_get_a_default_account_priority_and_tolerations() {
     let world = ControllerTestHarness::new();
-    let pod = |spec: Value| create(&world, ("", "pods"), pod(spec)).expect("admitted");
+    let pod = |spec: Value| create(&world, PODS, pod(spec)).expect("admitted");
     let created = pod(json!({}));
     assert_eq!(created["spec"]["serviceAccountName"], json!("default"));
     assert_eq!(created["spec"]["priority"], json!(0));
@@ -110,7 +116,7 @@ fn assert_rejected(result: Result<Value, AdmissionError>, reason: &str) {
 #[test]
 fn objects_are_created_only_in_active_namespaces() {
     let mut world = ControllerTestHarness::new();
-    let gone = world.create("", "namespaces", json!({"metadata": {"name": "gone", "finalizers": ["example.com/x"]}}));
+    let gone = world.create(NAMESPACES, json!({"metadata": {"name": "gone", "finalizers": ["example.com/x"]}}));
     world.settle();
     world.delete(&gone);
     let map = |namespace: &str| json!({"metadata": {"name": "m", "namespace": namespace}});
@@ -119,16 +125,9 @@ fn objects_are_created_only_in_active_namespaces() {
         ("none", Some(AdmissionError::NamespaceNotFound("none".into()))),
         ("gone", Some(AdmissionError::NamespaceTerminating("gone".into()))),
     ] {
-        assert_eq!(create(&world, ("", "configmaps"), map(namespace)).err(), denied);
-        let update = admit(
-            &world,
-            &admin(),
-            AdmissionOperation::Update,
-            ("", "configmaps"),
-            map(namespace),
-            Some(&map(namespace)),
-            1,
-        );
+        assert_eq!(create(&world, CONFIG_MAPS, map(namespace)).err(), denied);
+        let update =
+            admit(&world, &admin(), AdmissionOperation::Update, CONFIG_MAPS, map(namespace), Some(&map(namespace)), 1);
         assert!(update.is_ok(), "{update:?}");
     }
 }
@@ -138,25 +137,24 @@ fn pods_run_as_accounts_that_exist() {
     let mut world = ControllerTestHarness::new();
     let robot = || pod(json!({"serviceAccountName": "robot"}));
     assert_rejected(
-        create(&world, ("", "pods"), robot()),
+        create(&world, PODS, robot()),
         "error looking up service account default/robot: serviceaccount \"robot\" not found",
     );
-    world.create("", "serviceaccounts", json!({"metadata": {"name": "robot", "namespace": "default"}}));
-    let created = create(&world, ("", "pods"), robot()).expect("admitted");
+    world.create(SERVICE_ACCOUNTS, json!({"metadata": {"name": "robot", "namespace": "default"}}));
+    let created = create(&world, PODS, robot()).expect("admitted");
     assert_eq!(created["spec"]["serviceAccount"], json!("robot"));
     assert_eq!(created["spec"]["volumes"], Value::Null, "no token is mounted where no key signs any");
     // A new namespace whose default ServiceAccount does not exist yet.
     let young = json!({"metadata": {"name": "young"}});
-    world.create("", "namespaces", young);
+    world.create(NAMESPACES, young);
     let mut first = pod(json!({}));
     first["metadata"]["namespace"] = "young".into();
-    assert_eq!(create(&world, ("", "pods"), first).expect("admitted")["spec"]["serviceAccountName"], json!("default"));
+    assert_eq!(create(&world, PODS, first).expect("admitted")["spec"]["serviceAccountName"], json!("default"));
     // A pod gets the account's image pull secrets unless it has its own.
     let account = json!({"metadata": {"name": "puller", "namespace": "default"}, "imagePullSecrets": [{"name": "s"}]});
-    world.create("", "serviceaccounts", account);
+    world.create(SERVICE_ACCOUNTS, account);
     for (own, expected) in [(json!([]), json!([{"name": "s"}])), (json!([{"name": "t"}]), json!([{"name": "t"}]))] {
-        let created =
-            create(&world, ("", "pods"), pod(json!({"serviceAccountName": "puller", "imagePullSecrets": own})));
+        let created = create(&world, PODS, pod(json!({"serviceAccountName": "puller", "imagePullSecrets": own})));
         assert_eq!(created.expect("admitted")["spec"]["imagePullSecrets"], expected);
     }
 }
@@ -166,9 +164,9 @@ fn pods_get_the_token_of_their_account() {
     let mut world = ControllerTestHarness::new();
     world.settings.mount_tokens = true;
     let account = |name: &str, automount: bool| json!({"metadata": {"name": name, "namespace": "default"}, "automountServiceAccountToken": automount});
-    world.create("", "serviceaccounts", account("robot", true));
-    world.create("", "serviceaccounts", account("shy", false));
-    let created = |spec: Value| create(&world, ("", "pods"), pod(spec)).expect("admitted");
+    world.create(SERVICE_ACCOUNTS, account("robot", true));
+    world.create(SERVICE_ACCOUNTS, account("shy", false));
+    let created = |spec: Value| create(&world, PODS, pod(spec)).expect("admitted");
     let token_dir = "/var/run/secrets/kubernetes.io/serviceaccount";
     for (spec, mounted) in [
         (json!({}), true),
@@ -202,8 +200,8 @@ fn runtime_class_sets_overhead_and_scheduling() {
         "metadata": {"name": "sealed"}, "handler": "runsc", "overhead": {"podFixed": {"cpu": "100m"}},
         "scheduling": {"nodeSelector": {"sealed": "yes"}, "tolerations": [{"key": "sealed", "operator": "Exists"}]},
     });
-    world.create("node.k8s.io", "runtimeclasses", class);
-    let of = |world: &ControllerTestHarness, spec: Value| create(world, ("", "pods"), pod(spec));
+    world.create(RUNTIME_CLASSES, class);
+    let of = |world: &ControllerTestHarness, spec: Value| create(world, PODS, pod(spec));
     let created = of(&world, json!({"runtimeClassName": "sealed", "nodeSelector": {"zone": "a"}})).expect("admitted");
     assert_eq!(created["spec"]["overhead"], json!({"cpu": "100m"}));
     assert_eq!(created["spec"]["nodeSelector"], json!({"sealed": "yes", "zone": "a"}));
@@ -232,12 +230,12 @@ fn runtime_class_sets_overhead_and_scheduling() {
 fn priority_is_resolved_from_the_priority_class() {
     let mut world = ControllerTestHarness::new();
     let class = |name: &str, value: i64, default: bool| json!({"metadata": {"name": name}, "value": value, "globalDefault": default, "preemptionPolicy": "Never"});
-    let classes = ("scheduling.k8s.io", "priorityclasses");
-    let of = |world: &ControllerTestHarness, spec: Value| create(world, ("", "pods"), pod(spec));
+    let classes = PRIORITY_CLASSES;
+    let of = |world: &ControllerTestHarness, spec: Value| create(world, PODS, pod(spec));
     let priority_of =
         |created: &Value| (created["spec"]["priorityClassName"].clone(), created["spec"]["priority"].clone());
     assert_eq!(priority_of(&of(&world, json!({})).expect("admitted")), (Value::Null, json!(0)));
-    world.create(classes.0, classes.1, class("high", 1000, false));
+    world.create(classes, class("high", 1000, false));
     let high = of(&world, json!({"priorityClassName": "high"})).expect("admitted");
     assert_eq!(
         (priority_of(&high), &high["spec"]["preemptionPolicy"]),
@@ -254,12 +252,12 @@ fn priority_is_resolved_from_the_priority_class() {
         "the string value of PreemptionPolicy (PreemptLowerPriority) must not be provided in pod spec; priority admission controller computed Never from the given PriorityClass name",
     );
     // The system classes work even without their objects.
-    world.remove(&state::Key::new(classes.0, classes.1, "", "system-node-critical"));
+    world.remove(&classes.key("", "system-node-critical"));
     let critical = of(&world, json!({"priorityClassName": "system-node-critical"})).expect("admitted");
     assert_eq!(priority_of(&critical), (json!("system-node-critical"), json!(2_000_001_000)));
     // Only one class can be the global default.
     let usual = create(&world, classes, class("usual", 7, true)).expect("admitted");
-    world.create(classes.0, classes.1, usual.clone());
+    world.create(classes, usual.clone());
     assert_eq!(priority_of(&of(&world, json!({})).expect("admitted")), (json!("usual"), json!(7)));
     assert_rejected(
         create(&world, classes, class("another", 8, true)),
@@ -272,7 +270,7 @@ fn priority_is_resolved_from_the_priority_class() {
         meta::remove(&mut plain, &["spec", field]);
     }
     assert_eq!(
-        admit(&world, &admin(), AdmissionOperation::Update, ("", "pods"), plain, Some(&high), 1).expect("admitted"),
+        admit(&world, &admin(), AdmissionOperation::Update, PODS, plain, Some(&high), 1).expect("admitted"),
         high
     );
 }
@@ -286,8 +284,8 @@ fn containers_get_limit_range_defaults() {
     let mut world = ControllerTestHarness::new();
     let limits =
         json!([{"type": "Container", "default": {"cpu": "2", "memory": "1Gi"}, "defaultRequest": {"cpu": "1"}}]);
-    world.create("", "limitranges", range(limits));
-    let created = create(&world, ("", "pods"), pod(json!({}))).expect("admitted");
+    world.create(LIMIT_RANGES, range(limits));
+    let created = create(&world, PODS, pod(json!({}))).expect("admitted");
     let resources = json!({"limits": {"cpu": "2", "memory": "1Gi"}, "requests": {"cpu": "1", "memory": "1Gi"}});
     assert_eq!(created["spec"]["containers"][0]["resources"], resources);
     assert_eq!(
@@ -295,7 +293,7 @@ fn containers_get_limit_range_defaults() {
         json!({"kubernetes.io/limit-ranger": "LimitRanger plugin set: cpu, memory request for container c; cpu, memory limit for container c"})
     );
     let asks = json!({"containers": [{"name": "c", "image": "i:1", "resources": {"requests": {"cpu": "3"}, "limits": {"cpu": "4"}}}]});
-    let created = create(&world, ("", "pods"), pod(asks)).expect("admitted");
+    let created = create(&world, PODS, pod(asks)).expect("admitted");
     let resources = json!({"limits": {"cpu": "4", "memory": "1Gi"}, "requests": {"cpu": "3", "memory": "1Gi"}});
     assert_eq!(created["spec"]["containers"][0]["resources"], resources);
 }
@@ -345,12 +343,12 @@ fn limit_range_violations_are_rejected() {
         ),
     ] {
         let mut world = ControllerTestHarness::new();
-        world.create("", "limitranges", range(json!([limit])));
+        world.create(LIMIT_RANGES, range(json!([limit])));
         let mut containers = containers;
         for (i, container) in containers.as_array_mut().into_iter().flatten().enumerate() {
             container["name"] = format!("c{i}").into();
         }
-        assert_rejected(create(&world, ("", "pods"), pod(json!({ "containers": containers }))), reason);
+        assert_rejected(create(&world, PODS, pod(json!({ "containers": containers }))), reason);
     }
 }
 
@@ -367,13 +365,12 @@ fn claim(class: Value, storage: &str) -> Value {
 
 #[test]
 fn limit_ranges_apply_to_claims() {
-    const CLAIMS: (&str, &str) = ("", "persistentvolumeclaims");
     let mut world = ControllerTestHarness::new();
     let limit = json!({"type": "PersistentVolumeClaim", "min": {"storage": "1Gi"}, "max": {"storage": "2Gi"}});
     let mut bound = claim(json!("c"), "3Gi");
     meta::set(&mut bound, &["status"], json!({"phase": "Bound", "capacity": {"storage": "3Gi"}}));
-    ServedKindSet::builtin().by_resource("", CLAIMS.1).expect("a kind").default(&mut bound);
-    world.create("", "limitranges", range(json!([limit])));
+    ServedKindSet::builtin().by_resource("", CLAIMS.name).expect("a kind").default(&mut bound);
+    world.create(LIMIT_RANGES, range(json!([limit])));
     assert!(create(&world, CLAIMS, claim(json!("c"), "2Gi")).is_ok());
     assert_rejected(
         create(&world, CLAIMS, claim(json!("c"), "3Gi")),
@@ -395,12 +392,12 @@ fn limit_ranges_apply_to_claims() {
 #[test]
 fn limit_ranges_apply_to_resized_pods() {
     let mut world = ControllerTestHarness::new();
-    world.create("", "limitranges", range(json!([{"type": "Container", "max": {"cpu": "1"}}])));
+    world.create(LIMIT_RANGES, range(json!([{"type": "Container", "max": {"cpu": "1"}}])));
     let asks =
         |cpu: &str| pod(json!({"containers": [{"name": "c", "image": "i:1", "resources": {"limits": {"cpu": cpu}}}]}));
     let mut large = asks("2");
     ServedKindSet::builtin().by_resource("", "pods").expect("a kind").default(&mut large);
-    let update = |new: Value| admit(&world, &admin(), AdmissionOperation::Update, ("", "pods"), new, Some(&large), 1);
+    let update = |new: Value| admit(&world, &admin(), AdmissionOperation::Update, PODS, new, Some(&large), 1);
     assert!(update(large.clone()).is_ok(), "it was there before");
     assert_rejected(update(asks("3")), "maximum cpu usage per Container is 1, but limit is 3");
     assert!(update(asks("1")).is_ok());
@@ -416,14 +413,14 @@ fn the_newest_default_class_is_taken() {
         })
     };
     let class = |world: &ControllerTestHarness, class: Value| {
-        let created = create(world, ("", "persistentvolumeclaims"), claim(class, "1Gi")).expect("admitted");
+        let created = create(world, CLAIMS, claim(class, "1Gi")).expect("admitted");
         created["spec"]["storageClassName"].clone()
     };
     assert_eq!(class(&world, Value::Null), "local-path");
-    world.create("storage.k8s.io", "storageclasses", storage("z"));
+    world.create(STORAGE_CLASSES, storage("z"));
     world.advance(std::time::Duration::from_secs(5));
-    world.create("storage.k8s.io", "storageclasses", storage("b"));
-    world.create("storage.k8s.io", "storageclasses", storage("a"));
+    world.create(STORAGE_CLASSES, storage("b"));
+    world.create(STORAGE_CLASSES, storage("a"));
     assert_eq!(class(&world, Value::Null), json!("a"));
     assert_eq!(class(&world, json!("")), json!(""), "no class is a choice");
     assert_eq!(class(&world, json!("x")), json!("x"));
@@ -434,13 +431,13 @@ fn the_newest_default_class_is_taken() {
             "spec": {"defaultBackend": {"service": {"name": "s", "port": {"number": 80}}}},
         })
     };
-    let classes = ("networking.k8s.io", "ingressclasses");
+    let classes = INGRESS_CLASSES;
     let default = json!({"ingressclass.kubernetes.io/is-default-class": "true"});
     let created =
         json!({"metadata": {"name": "web", "annotations": default}, "spec": {"controller": "example.com/web"}});
-    world.create(classes.0, classes.1, created);
+    world.create(classes, created);
     let class = |annotations| {
-        let created = create(&world, ("networking.k8s.io", "ingresses"), ingress(annotations)).expect("admitted");
+        let created = create(&world, INGRESSES, ingress(annotations)).expect("admitted");
         created["spec"]["ingressClassName"].clone()
     };
     assert_eq!(class(json!({})), json!("web"));
@@ -453,8 +450,8 @@ fn quotas_require_pods_to_specify_limited_resources() {
     let hard = json!({"cpu": "9", "limits.memory": "9Gi", "pods": "9"});
     let quota =
         json!({"metadata": {"name": "q", "namespace": "default"}, "spec": {"hard": hard, "scopes": ["NotBestEffort"]}});
-    world.create("", "resourcequotas", quota);
-    assert!(create(&world, ("", "pods"), pod(json!({}))).is_ok(), "not in its scope");
+    world.create(RESOURCE_QUOTAS, quota);
+    assert!(create(&world, PODS, pod(json!({}))).is_ok(), "not in its scope");
     let container = |name: &str, resources: Value| json!({"name": name, "image": "i:1", "resources": resources});
     let containers = json!([
         container("a", json!({"requests": {"cpu": "1"}, "limits": {"memory": "1Gi"}})),
@@ -462,7 +459,7 @@ fn quotas_require_pods_to_specify_limited_resources() {
         container("c", json!({})),
     ]);
     assert_rejected(
-        create(&world, ("", "pods"), pod(json!({ "containers": containers }))),
+        create(&world, PODS, pod(json!({ "containers": containers }))),
         "failed quota: q: must specify cpu for: b,c; limits.memory for: c",
     );
     let beyond = |name: &str, asked, taken, limit| state::ExceededQuotaLimit {
@@ -481,19 +478,19 @@ fn quotas_require_pods_to_specify_limited_resources() {
 #[test]
 fn cluster_ips_are_allocated_and_validated() {
     let mut world = ControllerTestHarness::new();
-    let created = create(&world, ("", "services"), service("a", json!({"ports": [{"port": 80}]}))).expect("admitted");
+    let created = create(&world, SERVICES, service("a", json!({"ports": [{"port": 80}]}))).expect("admitted");
     let ip: std::net::IpAddr = meta::text(&created, &["spec", "clusterIP"]).parse().expect("an address");
     assert!(world.settings.service_cidr.contains(ip));
     assert_eq!(created["spec"]["clusterIPs"], json!([ip.to_string()]));
     assert_eq!(created["spec"]["ipFamilyPolicy"], json!("SingleStack"));
     assert_eq!(
-        create(&world, ("", "services"), service("a", json!({"ports": [{"port": 80}]}))).expect("admitted"),
+        create(&world, SERVICES, service("a", json!({"ports": [{"port": 80}]}))).expect("admitted"),
         created,
         "the same seed chooses the same address"
     );
-    world.create("", "services", created);
+    world.create(SERVICES, created);
     // The address is now allocated, so another Service gets a different one.
-    let again = create(&world, ("", "services"), service("b", json!({"ports": [{"port": 80}]}))).expect("admitted");
+    let again = create(&world, SERVICES, service("b", json!({"ports": [{"port": 80}]}))).expect("admitted");
     assert_ne!(again["spec"]["clusterIP"], json!(ip.to_string()));
     for (spec, expected) in [
         (json!({"clusterIP": ip.to_string(), "ports": [{"port": 80}]}), "provided IP is already allocated"),
@@ -507,10 +504,10 @@ fn cluster_ips_are_allocated_and_validated() {
             "may not be set for ExternalName",
         ),
     ] {
-        let error = create(&world, ("", "services"), service("c", spec)).expect_err(expected).to_string();
+        let error = create(&world, SERVICES, service("c", spec)).expect_err(expected).to_string();
         assert!(error.contains(expected), "{error}");
     }
-    let headless = create(&world, ("", "services"), service("d", json!({"clusterIP": "None"}))).expect("admitted");
+    let headless = create(&world, SERVICES, service("d", json!({"clusterIP": "None"}))).expect("admitted");
     assert_eq!(headless["spec"]["clusterIPs"], json!(["None"]));
     assert_eq!(headless["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]), "it needs no address of the cluster");
 }
@@ -522,11 +519,11 @@ fn a_service_keeps_its_addresses_when_the_families_of_the_cluster_change() {
     dual.settings.service_cidr = "10.96.0.0/16,fd00::/64".parse().expect("ranges");
     let spec = json!({"ipFamilyPolicy": "PreferDualStack", "ports": [{"port": 80}]});
     for (before, after, count) in [(&single, &dual, 1), (&dual, &single, 2)] {
-        let old = create(before, ("", "services"), service("a", spec.clone())).expect("admitted");
+        let old = create(before, SERVICES, service("a", spec.clone())).expect("admitted");
         assert_eq!(meta::list(&old, &["spec", "clusterIPs"]).len(), count);
         let mut new = old.clone();
         new["spec"]["ports"][0]["port"] = 81.into();
-        let updated = admit(after, &admin(), AdmissionOperation::Update, ("", "services"), new.clone(), Some(&old), 8);
+        let updated = admit(after, &admin(), AdmissionOperation::Update, SERVICES, new.clone(), Some(&old), 8);
         assert_eq!(updated.expect("admitted"), new);
     }
 }
@@ -539,9 +536,9 @@ fn another_spelling_of_an_external_address_is_the_same_address() {
     let external = |address: &str| service("a", json!({"externalIPs": [address], "ports": [{"port": 80}]}));
     let mut first = external("2001:db8:0::a");
     first["metadata"]["namespace"] = "kube-public".into();
-    world.create("", "services", first);
+    world.create(SERVICES, first);
     for (address, expected) in [("2001:DB8::A", "another namespace"), ("2001:db8::000b", "reserved")] {
-        let error = create(&world, ("", "services"), external(address)).expect_err(expected).to_string();
+        let error = create(&world, SERVICES, external(address)).expect_err(expected).to_string();
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -560,7 +557,7 @@ fn a_node_is_restricted_to_its_own_addresses_in_both_families() {
     let mut world = ControllerTestHarness::new();
     let mut node = machine("a", ["192.0.2.1", "2001:db8::1"]);
     node["spec"] = json!({"podCIDRs": ["10.244.1.0/24", "FD00:1:0::/64"]});
-    let key = world.create("", "nodes", node);
+    let key = world.create(NODES, node);
     assert_eq!(world.state.allocation_holder("podcidr/fd00:1::/64"), Some(&key));
 
     for (host_network, own, foreign) in [(false, "fd00:1::5", "fd00:2::5"), (true, "2001:db8::1", "2001:db8::2")] {
@@ -583,7 +580,7 @@ fn a_node_is_restricted_to_its_own_addresses_in_both_families() {
 
 #[test]
 fn a_node_that_a_client_creates_is_tainted_as_not_ready() {
-    let node = create(&ControllerTestHarness::new(), ("", "nodes"), json!({"metadata": {"name": "n"}}));
+    let node = create(&ControllerTestHarness::new(), NODES, json!({"metadata": {"name": "n"}}));
     let taints = json!([{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]);
     assert_eq!(node.expect("admitted")["spec"]["taints"], taints);
 }
@@ -597,17 +594,16 @@ fn a_port_of_an_external_address_belongs_to_one_namespace() {
         |address: &str, port: u16| service("a", json!({"externalIPs": [address], "ports": [{"port": port}]}));
     let mut first = external("192.0.2.3", 80);
     first["metadata"]["namespace"] = "kube-public".into();
-    world.create("", "services", first);
+    world.create(SERVICES, first);
     for (address, port, expected) in
         [("192.0.2.3", 80, "another namespace"), ("192.0.2.10", 80, "reserved"), ("198.51.100.1", 80, "external-ips")]
     {
-        let error = create(&world, ("", "services"), external(address, port)).expect_err(expected).to_string();
+        let error = create(&world, SERVICES, external(address, port)).expect_err(expected).to_string();
         assert!(error.contains(expected), "{error}");
     }
-    let old = create(&world, ("", "services"), external("192.0.2.3", 81)).expect("another port is free");
-    let update = |new: &Value, old| {
-        admit(&world, &admin(), AdmissionOperation::Update, ("", "services"), new.clone(), Some(old), 7)
-    };
+    let old = create(&world, SERVICES, external("192.0.2.3", 81)).expect("another port is free");
+    let update =
+        |new: &Value, old| admit(&world, &admin(), AdmissionOperation::Update, SERVICES, new.clone(), Some(old), 7);
     let mut moved = old.clone();
     moved["spec"]["ports"][0]["port"] = 80.into();
     assert!(update(&moved, &old).is_err());
@@ -624,13 +620,13 @@ fn an_external_address_takes_no_reserved_or_published_port_of_a_machine() {
     world.settings.network.external_ips = "192.0.2.0/24".parse().expect("a range");
     let mut database = service("db", json!({"type": "LoadBalancer", "ports": [{"port": 5432}]}));
     database["metadata"]["namespace"] = "kube-public".into();
-    world.create("", "services", database);
+    world.create(SERVICES, database);
     world.settle();
 
     for (port, is_reserved) in [(22, true), (443, true), (6444, true), (30_080, true), (5432, true), (8080, false)] {
         for (address, is_machine) in [("192.0.2.1", true), ("192.0.2.2", true), ("192.0.2.3", false)] {
             let spec = json!({"externalIPs": [address], "ports": [{"port": port}]});
-            let result = create(&world, ("", "services"), service("a", spec));
+            let result = create(&world, SERVICES, service("a", spec));
             assert_eq!(result.is_err(), is_reserved && is_machine, "{address}:{port}");
         }
     }
@@ -641,12 +637,12 @@ fn an_external_address_that_is_no_longer_allowed_stays_but_gains_no_port() {
     let mut world = ControllerTestHarness::new();
     world.settings.network.external_ips = "192.0.2.3".parse().expect("a range");
     let spec = json!({"externalIPs": ["192.0.2.3"], "ports": [{"port": 80}]});
-    let old = create(&world, ("", "services"), service("a", spec)).expect("allowed");
+    let old = create(&world, SERVICES, service("a", spec)).expect("allowed");
     world.settings.network.external_ips = Default::default();
     for (field, is_admitted) in [("targetPort", true), ("port", false)] {
         let mut new = old.clone();
         new["spec"]["ports"][0][field] = 81.into();
-        let result = admit(&world, &admin(), AdmissionOperation::Update, ("", "services"), new, Some(&old), 7);
+        let result = admit(&world, &admin(), AdmissionOperation::Update, SERVICES, new, Some(&old), 7);
         assert_eq!(result.is_ok(), is_admitted, "{field}");
     }
 }
@@ -655,7 +651,7 @@ fn an_external_address_that_is_no_longer_allowed_stays_but_gains_no_port() {
 fn node_ports_follow_the_service_type() {
     let mut world = ControllerTestHarness::new();
     let spec = json!({"type": "NodePort", "ports": [{"name": "t", "port": 53}, {"name": "u", "port": 53, "protocol": "UDP"}, {"name": "x", "port": 80}]});
-    let created = create(&world, ("", "services"), service("a", spec)).expect("admitted");
+    let created = create(&world, SERVICES, service("a", spec)).expect("admitted");
     let ports = |service: &Value| -> Vec<i64> {
         meta::list(service, &["spec", "ports"]).iter().filter_map(|port| meta::int(port, &["nodePort"])).collect()
     };
@@ -663,10 +659,10 @@ fn node_ports_follow_the_service_type() {
     assert_eq!(first.len(), 3);
     assert_eq!(first[0], first[1], "one port number serves both protocols");
     assert!(first.iter().all(|port| (30000..=32767).contains(port)));
-    world.create("", "services", created.clone());
+    world.create(SERVICES, created.clone());
 
     let update = |new: Value| {
-        admit(&world, &admin(), AdmissionOperation::Update, ("", "services"), new, Some(&created), 9).expect("admitted")
+        admit(&world, &admin(), AdmissionOperation::Update, SERVICES, new, Some(&created), 9).expect("admitted")
     };
     let mut applied = service("a", json!({"type": "NodePort", "ports": [{"name": "t", "port": 53}]}));
     meta::copy(&mut applied, &created, &["metadata"]);
@@ -692,14 +688,14 @@ fn node_ports_follow_the_service_type() {
     assert_eq!(services.allocations(&outer), Vec::<String>::new());
 
     let taken = service("b", json!({"type": "NodePort", "ports": [{"port": 1, "nodePort": first[2]}]}));
-    let error = create(&world, ("", "services"), taken).expect_err("taken").to_string();
+    let error = create(&world, SERVICES, taken).expect_err("taken").to_string();
     assert!(error.contains("provided port is already allocated"), "{error}");
 }
 
 #[test]
 fn requested_node_ports_are_kept() {
     let mut world = ControllerTestHarness::new();
-    let services = ("", "services");
+    let services = SERVICES;
     let balancer = |ports: Value| {
         let spec = json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false,
             "externalTrafficPolicy": "Local", "ports": ports});
@@ -722,7 +718,7 @@ fn requested_node_ports_are_kept() {
     let spec =
         json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"name": "a", "port": 8080}]});
     let old = create(&world, services, service("web", spec.clone())).expect("admitted");
-    world.create("", "services", old.clone());
+    world.create(SERVICES, old.clone());
     let mut applied = service("web", spec);
     applied["spec"]["ports"][0]["port"] = json!(9090);
     meta::copy(&mut applied, &old, &["metadata"]);
@@ -735,10 +731,10 @@ fn requested_node_ports_are_kept() {
 fn create_is_rejected_when_the_service_cidr_is_full() {
     let mut world = ControllerTestHarness::new();
     world.settings.service_cidr = "10.9.0.0/30".parse().expect("a network");
-    let one = create(&world, ("", "services"), service("a", json!({"ports": [{"port": 80}]}))).expect("admitted");
+    let one = create(&world, SERVICES, service("a", json!({"ports": [{"port": 80}]}))).expect("admitted");
     assert_eq!(one["spec"]["clusterIP"], json!("10.9.0.2"), "the first address is the API's, the last the broadcast's");
-    world.create("", "services", one);
-    let error = create(&world, ("", "services"), service("b", json!({"ports": [{"port": 80}]}))).expect_err("full");
+    world.create(SERVICES, one);
+    let error = create(&world, SERVICES, service("b", json!({"ports": [{"port": 80}]}))).expect_err("full");
     assert!(error.to_string().contains("range is full"), "{error}");
 }
 
@@ -755,7 +751,7 @@ fn a_node_cannot_change_its_spec_finalizers_or_owners() {
         let mut new = old.clone();
         meta::set(&mut new, &path, value);
         let admitted =
-            admit(&world, &UserIdentity::node("node-1"), AdmissionOperation::Update, ("", "nodes"), new, Some(&old), 1);
+            admit(&world, &UserIdentity::node("node-1"), AdmissionOperation::Update, NODES, new, Some(&old), 1);
         assert_eq!(admitted.is_ok(), is_allowed, "{path:?}");
     }
 }
@@ -765,7 +761,7 @@ fn only_its_node_can_create_a_mirror_pod() {
     let world = ControllerTestHarness::with_nodes(1);
     let mut pod = crate::harness::pod("p", json!({"nodeName": "node-1"}));
     pod["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "the uid of another's pod"});
-    let may = |user| admit(&world, &user, AdmissionOperation::Create, ("", "pods"), pod.clone(), None, 1).is_ok();
+    let may = |user| admit(&world, &user, AdmissionOperation::Create, PODS, pod.clone(), None, 1).is_ok();
     assert_eq!([UserIdentity::node("node-1"), UserIdentity::node("node-2"), admin()].map(may), [true, false, false]);
 }
 
@@ -792,7 +788,7 @@ fn a_node_can_set_only_kubelet_labels() {
         let with = labelled(json!({label: "node-1"}));
         let without = labelled(json!({}));
         let is_admitted = |user: &UserIdentity, operation, object: &Value, old: Option<&Value>| {
-            admit(&world, user, operation, ("", "nodes"), object.clone(), old, 1).is_ok()
+            admit(&world, user, operation, NODES, object.clone(), old, 1).is_ok()
         };
         assert_eq!(is_admitted(&node, AdmissionOperation::Create, &with, None), is_allowed, "{label}");
         assert_eq!(is_admitted(&node, AdmissionOperation::Update, &with, Some(&without)), is_allowed, "{label}");
@@ -810,16 +806,16 @@ fn a_node_can_write_only_its_own_objects() {
     let named = |name: &str| json!({"metadata": {"name": name}});
     let lease = |namespace: &str, name: &str| json!({"metadata": {"name": name, "namespace": namespace}});
     let tainted = json!({"metadata": {"name": "node-1"}, "spec": {"taints": [{"key": "a", "effect": "NoSchedule"}]}});
-    let leases = ("coordination.k8s.io", "leases");
+    let leases = LEASES;
     use AdmissionOperation::{Create, Delete, Update};
     for (operation, resource, object, old, is_allowed) in [
-        (Create, ("", "nodes"), named("node-1"), None, true),
-        (Create, ("", "nodes"), named("node-2"), None, false),
-        (Update, ("", "nodes"), named("node-1"), Some(tainted.clone()), false),
-        (Update, ("", "nodes"), tainted.clone(), Some(tainted), true),
-        (Create, ("", "pods"), pod("node-1"), None, false),
-        (Delete, ("", "pods"), pod("node-1"), None, true),
-        (Delete, ("", "pods"), pod("node-2"), None, false),
+        (Create, NODES, named("node-1"), None, true),
+        (Create, NODES, named("node-2"), None, false),
+        (Update, NODES, named("node-1"), Some(tainted.clone()), false),
+        (Update, NODES, tainted.clone(), Some(tainted), true),
+        (Create, PODS, pod("node-1"), None, false),
+        (Delete, PODS, pod("node-1"), None, true),
+        (Delete, PODS, pod("node-2"), None, false),
         (Create, leases, lease("kube-node-lease", "node-1"), None, true),
         (Create, leases, lease("kube-node-lease", "node-2"), None, false),
         (Create, leases, lease("default", "node-1"), None, false),
@@ -878,13 +874,13 @@ fn node_restrictions_apply_to_api_requests() {
 fn admin_access_to_devices_requires_a_labelled_namespace() {
     let mut world = ControllerTestHarness::new();
     let labels = json!({"resource.kubernetes.io/admin-access": "true"});
-    world.create("", "namespaces", json!({"metadata": {"name": "trusted", "labels": labels}}));
+    world.create(NAMESPACES, json!({"metadata": {"name": "trusted", "labels": labels}}));
     let claim =
         json!({"devices": {"requests": [{"name": "a", "exactly": {"deviceClassName": "c", "adminAccess": true}}]}});
-    for (resource, spec) in [("resourceclaims", claim.clone()), ("resourceclaimtemplates", json!({"spec": claim}))] {
+    for (resource, spec) in [(RESOURCE_CLAIMS, claim.clone()), (RESOURCE_CLAIM_TEMPLATES, json!({"spec": claim}))] {
         let create_in = |namespace: &str| {
             let object = json!({"metadata": {"namespace": namespace, "name": "a"}, "spec": spec});
-            create(&world, ("resource.k8s.io", resource), object)
+            create(&world, resource, object)
         };
         create_in("trusted").expect("admitted");
         let error = create_in("default").expect_err("rejected").to_string();

@@ -63,7 +63,7 @@ impl ApiServiceAvailability {
     /// Returns the intent to store this condition in an APIService, or `None` if it is stored already or the
     /// APIService is unreadable.
     pub fn write(&self, key: &Key, current: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
-        let mut object = record::parse(current).ok()?;
+        let mut object = record::parse_or_skip(current)?;
         let status = if self.is_available { "True" } else { "False" };
         let old = json::condition(&object, "Available").filter(|old| old["status"] == status);
         let message = json::truncated(&self.message);
@@ -88,7 +88,7 @@ pub fn problems(state: &State) -> Vec<Problem> {
     let describe = |api: RemoteApiService| {
         let key = api.key();
         let path = api.path();
-        let object = record::parse(state.get(&key)?).ok()?;
+        let object = record::parse_or_skip(state.get(&key)?)?;
         let condition = json::condition(&object, "Available").filter(|condition| condition["status"] == "False")?;
         let [reason, message] = ["reason", "message"].map(|field| json::truncated(json::text(condition, field)));
         let name = &key.name;

@@ -4,6 +4,7 @@
 
 use objects::meta;
 use serde_json::Value;
+use state::resource::{ENDPOINT_SLICES, PODS, SERVICES};
 use state::{Key, State};
 
 use crate::backend::{BackendError, ServiceReference};
@@ -36,7 +37,7 @@ pub enum BackendEndpoint {
 /// Returns whether a Service has any EndpointSlice, ready or not.
 pub(super) fn has_slices(state: &State, service: &ServiceReference) -> bool {
     let label = (SERVICE_NAME, service.name.as_str());
-    !state.list_by_labels("discovery.k8s.io", "endpointslices", &service.namespace, &[label]).is_empty()
+    !state.list_by_labels(ENDPOINT_SLICES, &service.namespace, &[label]).is_empty()
 }
 
 /// Returns the name of the Service's TCP port with the referenced number.
@@ -48,7 +49,7 @@ pub(super) fn port_name<'a>(object: &'a Value, service: &ServiceReference) -> Op
 
 /// Returns the referenced Service as JSON. An unreadable one is not served, so it counts as absent.
 pub(super) fn find_service(state: &State, service: &ServiceReference) -> Option<Value> {
-    record::parse(state.get(&Key::new("", "services", &service.namespace, &service.name))?).ok()
+    record::parse_or_skip(state.get(&SERVICES.key(&service.namespace, &service.name))?)
 }
 
 /// Returns the ready endpoints in the first EndpointSlice of a Service that has any, so that the cost does not grow
@@ -67,10 +68,10 @@ pub fn resolve(state: &State, service: &ServiceReference) -> Result<Vec<BackendE
     let port = port_name(&object, service);
     let port = port.ok_or_else(|| BackendError::PortNotFound { name: name(), port: service.port })?;
     let label = (SERVICE_NAME, service.name.as_str());
-    let slices = state.list_by_labels("discovery.k8s.io", "endpointslices", &service.namespace, &[label]);
+    let slices = state.list_by_labels(ENDPOINT_SLICES, &service.namespace, &[label]);
     let primary = meta::list(&object, &["spec", "ipFamilies"]).first();
     let mut fallback = None;
-    for slice in slices.iter().filter_map(|(_, slice)| record::parse(slice).ok()) {
+    for slice in slices.iter().filter_map(|(_, slice)| record::parse_or_skip(slice)) {
         let endpoints = ready_in(state, &service.namespace, &slice, port);
         if endpoints.is_empty() {
             continue;
@@ -91,7 +92,7 @@ fn ready_in(state: &State, namespace: &str, slice: &Value, port_name: &str) -> V
         if endpoint["targetRef"]["kind"] != "Pod" {
             return Some(BackendEndpoint::Host { host: endpoint["addresses"][0].as_str()?.to_owned(), port });
         }
-        let key = Key::new("", "pods", namespace, meta::text(endpoint, &["targetRef", "name"]));
+        let key = PODS.key(namespace, meta::text(endpoint, &["targetRef", "name"]));
         let pod = state.get(&key).filter(|pod| !pod.header.node.is_empty())?;
         Some(BackendEndpoint::Pod { uid: pod.header.uid.clone(), node: pod.header.node.clone(), key, port })
     });
@@ -109,14 +110,14 @@ mod tests {
     fn endpoints_of_the_primary_family_are_preferred() {
         let mut world = ControllerTestHarness::new();
         let spec = json!({"clusterIP": "None", "ports": [{"port": 443}]});
-        world.create("", "services", json!({"metadata": {"namespace": "default", "name": "hook"}, "spec": spec}));
+        world.create(SERVICES, json!({"metadata": {"namespace": "default", "name": "hook"}, "spec": spec}));
         let service = ServiceReference { namespace: "default".into(), name: "hook".into(), port: 443 };
         for (name, family, address) in [("a", "IPv6", "2001:db8::1"), ("b", "IPv4", "192.0.2.1")] {
             let slice = json!({
                 "metadata": {"namespace": "default", "name": name, "labels": {SERVICE_NAME: "hook"}},
                 "addressType": family, "ports": [{"port": 8443}], "endpoints": [{"addresses": [address]}],
             });
-            world.create("discovery.k8s.io", "endpointslices", slice);
+            world.create(ENDPOINT_SLICES, slice);
             let expected = BackendEndpoint::Host { host: address.into(), port: 8443 };
             assert_eq!(resolve(&world.state, &service), Ok(vec![expected]));
         }

@@ -11,15 +11,14 @@ pub mod endpoints;
 use bytes::Bytes;
 use objects::kinds::{api_service_fields, is_builtin_group};
 use objects::meta;
-use state::{Key, Record, State};
+use state::resource::API_SERVICES;
+use state::{Key, Record, Resource, State};
 
 use crate::backend::{ServiceReference, decode_ca_bundle};
 use crate::object::{json, record};
 
-/// API group and resource name of APIServices.
-pub const API_SERVICES: (&str, &str) = ("apiregistration.k8s.io", "apiservices");
 /// Group and resource name of the internal record that holds the front-proxy certificates.
-pub const FRONT_PROXY: (&str, &str) = ("hactl.io", "frontproxy");
+pub const FRONT_PROXY: Resource<'static> = Resource::new("hactl.io", "frontproxy");
 /// The common name in the client certificate that masters present to aggregated API servers.
 pub const FRONT_PROXY_CLIENT_NAME: &str = "front-proxy-client";
 
@@ -62,7 +61,7 @@ impl RemoteApiService {
     /// Reads a stored APIService, or returns `None` if it is unreadable or its API is served locally.
     fn from_record(record: &Record) -> Option<Self> {
         record.header.fields.get(api_service_fields::SERVICE)?;
-        let object = record::parse(record).ok()?;
+        let object = record::parse_or_skip(record)?;
         let spec = &object["spec"];
         let service = Self {
             group: meta::text(spec, &["group"]).to_owned(),
@@ -89,7 +88,7 @@ impl RemoteApiService {
 
     /// Returns all aggregated API servers, in the order of their names.
     pub fn all(state: &State) -> Vec<Self> {
-        state.list(API_SERVICES.0, API_SERVICES.1, None).filter_map(|(_, record)| Self::from_record(record)).collect()
+        state.list(API_SERVICES, None).filter_map(|(_, record)| Self::from_record(record)).collect()
     }
 
     /// Returns the installed server of a metrics API group. It replaces the built-in one in all versions.
@@ -110,17 +109,17 @@ impl RemoteApiService {
 
 /// Returns the storage key of the APIService for a group and version.
 pub fn api_service_key(group: &str, version: &str) -> Key {
-    Key::new(API_SERVICES.0, API_SERVICES.1, "", format!("{version}.{group}"))
+    API_SERVICES.key("", format!("{version}.{group}"))
 }
 
 /// Returns the storage key of the internal record that holds the front-proxy certificates.
 pub fn front_proxy_key() -> Key {
-    Key::new(FRONT_PROXY.0, FRONT_PROXY.1, "", "certificates")
+    FRONT_PROXY.key("", "certificates")
 }
 
 /// Returns the PEM certificate of the front-proxy CA, or `None` if its record is missing or unreadable.
 pub fn front_proxy_ca(state: &State) -> Option<String> {
-    Some(meta::text(&record::parse(state.get(&front_proxy_key())?).ok()?, &["spec", "ca_certificate"]).to_owned())
+    Some(meta::text(&record::parse_or_skip(state.get(&front_proxy_key())?)?, &["spec", "ca_certificate"]).to_owned())
 }
 
 /// Returns the `groupPriorityMinimum` and `versionPriority` that Kubernetes gives to a locally served API.

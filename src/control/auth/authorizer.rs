@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 
 use objects::selector::FieldSelector;
 use parking_lot::Mutex;
-use state::{Key, State};
+use state::State;
+use state::resource::PODS;
 
 use crate::auth::rbac::{AuthorizationDecision, EffectiveRbacRules, RbacIndex};
 use crate::auth::tokens;
@@ -268,7 +269,7 @@ fn selects_name(attributes: &AuthorizationAttributes, name: &str) -> bool {
 }
 
 fn is_pod_on_node(node: &str, attributes: &AuthorizationAttributes, state: &State) -> bool {
-    let key = Key::new("", "pods", attributes.namespace.as_str(), attributes.name.as_str());
+    let key = PODS.key(attributes.namespace.as_str(), attributes.name.as_str());
     state.get(&key).is_some_and(|pod| pod.header.node == node)
 }
 
@@ -291,7 +292,7 @@ fn is_referenced_on_node(node: &str, attributes: &AuthorizationAttributes, state
     let pods = state.on_node(node).filter(|key| key.resource == "pods" && key.namespace == attributes.namespace);
     pods.filter_map(|key| state.get(key)).any(|pod| {
         // An unreadable pod grants nothing.
-        let Ok(pod) = record::parse(pod) else { return false };
+        let Some(pod) = record::parse_or_skip(pod) else { return false };
         let references = objects::kinds::pod_references(&pod);
         match attributes.resource.as_str() {
             "secrets" => references.secrets.contains(name),
@@ -367,7 +368,7 @@ mod tests {
                 "imagePullSecrets": [{"name": "registry"}],
             },
         });
-        world.create("", "pods", pod);
+        world.create(PODS, pod);
         let own = UserIdentity::node("node-1");
         let other = UserIdentity::node("node-2");
         for (user, verb, path, expected) in [

@@ -9,7 +9,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::Value;
-use state::{Key, State};
+use state::State;
+use state::resource::SECRETS;
 
 use crate::auth::authorizer::UserIdentity;
 use crate::auth::tokens::{ISSUER, InvalidTokenError, TokenAuthenticationResult};
@@ -46,7 +47,7 @@ pub fn authenticate(
     // The Secret may just have been created through another master.
     let unknown =
         || InvalidTokenError::InCurrentState(format!("the bootstrap token {id} is unknown or does not match"));
-    let key = Key::new("", "secrets", "kube-system", format!("bootstrap-token-{id}"));
+    let key = SECRETS.key("kube-system", format!("bootstrap-token-{id}"));
     let current = state.get(&key).filter(|record| record.header.deletion_ms == 0).ok_or_else(unknown)?;
     if SecretHeader::new(current).secret_type() != SECRET_TYPE {
         return Err(unknown());

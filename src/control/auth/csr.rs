@@ -15,8 +15,6 @@ use crate::auth::authorizer::MASTERS_GROUP;
 
 /// The API group of CertificateSigningRequests.
 pub const GROUP: &str = "certificates.k8s.io";
-/// The resource name of CertificateSigningRequests.
-pub const CSR_RESOURCE: &str = "certificatesigningrequests";
 /// The name of the only built-in signer. Other signers run as separate programs.
 const SIGNER: &str = "kubernetes.io/kube-apiserver-client";
 const CLIENT_AUTH: &str = "client auth";

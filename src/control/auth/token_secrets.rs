@@ -10,7 +10,8 @@ use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use objects::typed::{self, text};
-use state::{Key, State};
+use state::State;
+use state::resource::SERVICE_ACCOUNTS;
 
 use crate::auth::authorizer::UserIdentity;
 use crate::auth::tokens::{self, MAX_EXPIRATION_SECONDS, TokenBoundObject, TokenClaims, TokenRequestParams};
@@ -49,7 +50,7 @@ pub fn reconcile(
     let account = annotation(ACCOUNT_NAME_ANNOTATION);
     let uid = annotation(ACCOUNT_UID_ANNOTATION);
     let namespace = text(&secret.metadata.namespace);
-    let current = state.get(&Key::new("", "serviceaccounts", namespace, account));
+    let current = state.get(&SERVICE_ACCOUNTS.key(namespace, account));
     if current.is_none_or(|current| !uid.is_empty() && uid != current.header.uid) {
         return TokenSecretAction::Delete;
     }
@@ -94,6 +95,7 @@ pub fn populate(secret: &mut Secret, token: &str, claims: &TokenClaims, root_ca_
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use state::resource::SECRETS;
 
     use super::*;
     use crate::harness::ControllerTestHarness;
@@ -101,11 +103,11 @@ mod tests {
     #[test]
     fn a_secret_is_populated_once_and_deleted_with_its_account() {
         let mut world = ControllerTestHarness::new();
-        let account = world.create("", "serviceaccounts", json!({"metadata": {"name": "ci", "namespace": "default"}}));
+        let account = world.create(SERVICE_ACCOUNTS, json!({"metadata": {"name": "ci", "namespace": "default"}}));
         let [secret, other] = ["s", "t"].map(|name| {
             let metadata =
                 json!({"name": name, "namespace": "default", "annotations": {ACCOUNT_NAME_ANNOTATION: "ci"}});
-            let key = world.create("", "secrets", json!({"type": SECRET_TYPE, "metadata": metadata}));
+            let key = world.create(SECRETS, json!({"type": SECRET_TYPE, "metadata": metadata}));
             crate::object::record::decode::<Secret>(world.state.get(&key).expect("there")).expect("a Secret")
         });
         let need = |world: &ControllerTestHarness, secret: &Secret, current_claims: Option<&TokenClaims>| {

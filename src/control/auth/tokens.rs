@@ -15,12 +15,12 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use objects::{FieldError, FieldErrorType, meta};
 use serde::{Deserialize, Serialize};
-use state::{Key, Record, State};
+use state::resource::{CLAIMS, CSI_DRIVERS, NODES, PODS, SECRETS, SERVICE_ACCOUNTS, VOLUMES};
+use state::{Key, Record, Resource, State};
 
 use crate::auth::authorizer::{SERVICE_ACCOUNTS_GROUP, UserIdentity, service_account_username};
 use crate::object::header::PodHeader;
 use crate::object::record;
-use crate::storage::csi;
 
 /// The issuer (`iss`) of ServiceAccount tokens, which is the URL under which pods reach the API. It is also the default
 /// audience.
@@ -182,7 +182,7 @@ pub fn issue(
     id: String,
 ) -> Result<TokenClaims, TokenIssueError> {
     let TokenRequestParams { namespace, service_account: account, expiration_seconds: seconds, .. } = request;
-    let key = Key::new("", "serviceaccounts", namespace.as_str(), account.as_str());
+    let key = SERVICE_ACCOUNTS.key(namespace.as_str(), account.as_str());
     let account_record = state.get(&key).ok_or(TokenIssueError::NotFound(key))?;
     check_expiration(*seconds)?;
     let mut names = KubernetesTokenClaims {
@@ -229,8 +229,8 @@ fn check_expiration(seconds: i64) -> Result<(), TokenIssueError> {
 /// Checks the object that the token is bound to, and adds it to the claims.
 fn bind(names: &mut KubernetesTokenClaims, bound: &TokenBoundObject, state: &State) -> Result<(), TokenIssueError> {
     let key = match (bound.api_version.as_str(), bound.kind.as_str()) {
-        ("v1", "Pod") => Key::new("", "pods", names.namespace.as_str(), bound.name.as_str()),
-        ("v1", "Secret") => Key::new("", "secrets", names.namespace.as_str(), bound.name.as_str()),
+        ("v1", "Pod") => PODS.key(names.namespace.as_str(), bound.name.as_str()),
+        ("v1", "Secret") => SECRETS.key(names.namespace.as_str(), bound.name.as_str()),
         ("v1", "Node") => Key::node(bound.name.as_str()),
         (version, kind) => {
             return Err(TokenIssueError::BadRequest(format!(
@@ -289,9 +289,9 @@ pub fn pod_service_account(pod: &Record) -> &str {
 /// An unreadable claim, volume or driver grants none.
 fn csi_audiences(state: &State, namespace: &str, pod: &Record, spec: &serde_json::Value) -> Vec<String> {
     let of_claim = |name: &str| {
-        let claim = state.get(&Key::new("", "persistentvolumeclaims", namespace, name))?;
-        let name = meta::text(&record::parse(claim).ok()?, &["spec", "volumeName"]).to_owned();
-        let volume = record::parse(state.get(&Key::new("", "persistentvolumes", "", name.as_str()))?).ok()?;
+        let claim = state.get(&CLAIMS.key(namespace, name))?;
+        let name = meta::text(&record::parse_or_skip(claim)?, &["spec", "volumeName"]).to_owned();
+        let volume = record::parse_or_skip(state.get(&VOLUMES.key("", name.as_str()))?)?;
         let is_bound = meta::text(&volume, &["spec", "claimRef", "uid"]) == claim.header.uid;
         is_bound.then(|| meta::text(&volume, &["spec", "csi", "driver"]).to_owned())
     };
@@ -300,8 +300,8 @@ fn csi_audiences(state: &State, namespace: &str, pod: &Record, spec: &serde_json
     let drivers: std::collections::BTreeSet<String> =
         inline.chain(PodHeader::new(pod).claim_names().filter_map(of_claim)).collect();
     let mut audiences = Vec::new();
-    for driver in drivers.iter().filter_map(|name| state.get(&csi::key(csi::DRIVERS, name))) {
-        let Ok(driver) = record::parse(driver) else { continue };
+    for driver in drivers.iter().filter_map(|name| state.get(&CSI_DRIVERS.key("", name))) {
+        let Some(driver) = record::parse_or_skip(driver) else { continue };
         let requests = meta::list(&driver, &["spec", "tokenRequests"]);
         audiences.extend(requests.iter().map(|request| meta::text(request, &["audience"]).to_owned()));
     }
@@ -319,7 +319,7 @@ fn check_node_request(node: &str, request: &TokenRequestParams, state: &State) -
     if bound.uid.is_empty() {
         return forbidden("node requested token with a pod binding without a uid");
     }
-    let key = Key::new("", "pods", request.namespace.as_str(), bound.name.as_str());
+    let key = PODS.key(request.namespace.as_str(), bound.name.as_str());
     let pod = state.get(&key).ok_or(TokenIssueError::NotFound(key))?;
     if pod.header.uid != bound.uid {
         return forbidden(&uid_mismatch_message(&bound.uid));
@@ -381,29 +381,29 @@ pub fn authenticate(
     if claims.sub != service_account_username(namespace, &serviceaccount.name) {
         return invalid("the token's subject does not match its ServiceAccount");
     }
-    let require = |resource: &str, name: &ObjectRef| check_exists(state, resource, namespace, name, now);
-    require("serviceaccounts", serviceaccount)?;
+    let require = |resource: Resource<'_>, name: &ObjectRef| check_exists(state, resource, namespace, name, now);
+    require(SERVICE_ACCOUNTS, serviceaccount)?;
     if let Some(pod) = pod {
-        require("pods", pod)?;
+        require(PODS, pod)?;
     }
     if let Some(secret) = secret {
-        require("secrets", secret)?;
+        require(SECRETS, secret)?;
     }
     // In a pod-bound token the node is only informational; the pod determines validity.
     if let (Some(node), None) = (node, pod) {
-        check_exists(state, "nodes", "", node, now)?;
+        check_exists(state, NODES, "", node, now)?;
     }
     Ok(TokenAuthenticationResult { user: user_from_claims(claims), audiences, valid_until: until })
 }
 
 fn check_exists(
     state: &State,
-    resource: &str,
+    resource: Resource<'_>,
     namespace: &str,
     named: &ObjectRef,
     now: Timestamp,
 ) -> Result<(), InvalidTokenError> {
-    let key = Key::new("", resource, namespace, named.name.as_str());
+    let key = resource.key(namespace, named.name.as_str());
     let record = state.get(&key).filter(|record| {
         let over_ms = now.as_millisecond() - LEEWAY_SECONDS * 1000;
         record.header.uid == named.uid && (record.header.deletion_ms == 0 || record.header.deletion_ms >= over_ms)
@@ -412,7 +412,10 @@ fn check_exists(
         return Ok(());
     }
     let name = if namespace.is_empty() { named.name.clone() } else { format!("{namespace}/{}", named.name) };
-    Err(InvalidTokenError::InCurrentState(format!("the token is bound to {resource} {name:?}, which has been deleted")))
+    Err(InvalidTokenError::InCurrentState(format!(
+        "the token is bound to {} {name:?}, which has been deleted",
+        resource.name
+    )))
 }
 
 fn user_from_claims(claims: &TokenClaims) -> UserIdentity {
@@ -451,9 +454,9 @@ mod tests {
     fn world() -> ControllerTestHarness {
         let mut world = ControllerTestHarness::with_nodes(2);
         let meta = |name: &str| json!({"name": name, "namespace": "default"});
-        world.create("", "serviceaccounts", json!({"metadata": meta("app")}));
-        world.create("", "serviceaccounts", json!({"metadata": meta("other")}));
-        world.create("", "secrets", json!({"metadata": meta("s")}));
+        world.create(SERVICE_ACCOUNTS, json!({"metadata": meta("app")}));
+        world.create(SERVICE_ACCOUNTS, json!({"metadata": meta("other")}));
+        world.create(SECRETS, json!({"metadata": meta("s")}));
         for (name, account, node) in [("p", "app", "node-1"), ("q", "other", "node-1"), ("d", "", "node-2")] {
             let mut spec = json!({"nodeName": node, "containers": [{"name": "c", "image": "i"}]});
             if !account.is_empty() {
@@ -461,7 +464,7 @@ mod tests {
             }
             let vault = json!({"serviceAccountToken": {"path": "token", "audience": "vault"}});
             spec["volumes"] = json!([{"name": "v", "projected": {"sources": [vault]}}]);
-            world.create("", "pods", json!({"metadata": meta(name), "spec": spec}));
+            world.create(PODS, json!({"metadata": meta(name), "spec": spec}));
         }
         world
     }
@@ -600,10 +603,10 @@ mod tests {
             world.remove(&Key::new("", resource, namespace, name));
             assert!(matches!(check(claims, &[], &world, 0), Err(InvalidTokenError::InCurrentState(_))), "{resource}");
         }
-        world.remove(&Key::new("", "serviceaccounts", "default", "app"));
+        world.remove(&SERVICE_ACCOUNTS.key("default", "app"));
         assert!(matches!(check(&plain, &[], &world, 0), Err(InvalidTokenError::InCurrentState(_))));
         let again = json!({"metadata": {"name": "app", "namespace": "default"}});
-        world.create("", "serviceaccounts", again);
+        world.create(SERVICE_ACCOUNTS, again);
         assert!(
             matches!(check(&plain, &[], &world, 0), Err(InvalidTokenError::InCurrentState(_))),
             "another one of that name"

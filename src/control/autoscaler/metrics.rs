@@ -15,6 +15,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use objects::quantity::{self, Quantity};
 use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError, items};
+use state::resource::{INGRESSES, SERVICES};
 use state::{Key, Record, State};
 
 use super::behavior::HpaScalingBehavior;
@@ -285,8 +286,7 @@ impl TargetMetrics<'_> {
             None => LabelSelector::everything(),
             selector => LabelSelector::from_typed(selector.as_ref()),
         };
-        if !self.state.list("", "services", Some(self.namespace)).any(|(key, _)| traffic::selects(&selector, &key.name))
-        {
+        if !self.state.list(SERVICES, Some(self.namespace)).any(|(key, _)| traffic::selects(&selector, &key.name)) {
             return Err(HpaMetricError::NoMatchingService(selector));
         }
         let is_included =
@@ -302,7 +302,7 @@ impl TargetMetrics<'_> {
 
     /// Returns whether a built-in Ingress routes to one of the selected Services.
     fn has_ingress_to(&self, is_included: impl Fn(&str) -> bool) -> Result<bool, DecodeError> {
-        for (_, current) in self.state.list(network::GROUP, "ingresses", Some(self.namespace)) {
+        for (_, current) in self.state.list(INGRESSES, Some(self.namespace)) {
             let ingress: Ingress = record::decode(current)?;
             if network::is_builtin_ingress(self.state, &ingress)
                 && network::ingress_backends(&ingress).any(&is_included)
@@ -316,7 +316,7 @@ impl TargetMetrics<'_> {
     /// Returns whether a route that is attached to a built-in Gateway sends requests to one of the selected Services.
     fn has_route_to(&self, is_included: impl Fn(&str) -> bool) -> Result<bool, DecodeError> {
         let mut granted = BTreeSet::new();
-        for (_, grant) in self.state.list(gateway::GROUP, gateway::GRANTS, Some(self.namespace)) {
+        for (_, grant) in self.state.list(gateway::GRANTS, Some(self.namespace)) {
             let grant = record::parse(grant)?;
             let sources = json::items(&grant, "spec.from");
             granted.extend(sources.iter().map(|source| json::text(source, "namespace").to_owned()));
@@ -326,7 +326,7 @@ impl TargetMetrics<'_> {
         let others = granted.iter().take(MAX_GRANTED_NAMESPACES).map(String::as_str);
         for namespace in std::iter::once(self.namespace).chain(others) {
             for kind in [RouteKind::Http, RouteKind::Grpc] {
-                for (_, stored) in self.state.list(gateway::GROUP, kind.resource(), Some(namespace)) {
+                for (_, stored) in self.state.list(kind.resource(), Some(namespace)) {
                     let object = record::parse(stored)?;
                     if !route::backends(&object).iter().any(is_selected) {
                         continue;
@@ -377,7 +377,7 @@ impl TargetMetrics<'_> {
     ) -> Result<f64, HpaMetricError> {
         let mut flows = self.flows(metric, described.map(|object| object.name.as_str()))?;
         if let Some(CrossVersionObjectReference { kind, name, .. }) = described {
-            if kind != "Service" || self.state.get(&Key::new("", "services", self.namespace, name.as_str())).is_none() {
+            if kind != "Service" || self.state.get(&SERVICES.key(self.namespace, name.as_str())).is_none() {
                 return Err(HpaMetricError::NotAService { kind: kind.clone(), name: name.clone() });
             }
             flows.retain(|flow| flow.service == *name);

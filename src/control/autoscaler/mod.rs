@@ -21,10 +21,11 @@ use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, HorizontalPodAu
 use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError, TypedApiObject, items};
 use objects::{Kind, meta};
+use state::resource::{AUTOSCALERS, PODS};
 use state::{Key, Record, State};
 
 use crate::network::traffic::PodTrafficRate;
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::{AutoscalerHeader, PodHeader};
 use crate::object::{event, query, record, write};
 use crate::{ReconcileContext, WriteBatch};
@@ -32,8 +33,6 @@ use behavior::{HpaScaleHistory, HpaScalingBehavior};
 use metrics::{HpaReplicaRecommendation, TargetMetrics};
 use remote::RemoteMetricResult;
 
-/// API group and resource name of HorizontalPodAutoscalers.
-pub const AUTOSCALERS: (&str, &str) = ("autoscaling", "horizontalpodautoscalers");
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 /// Minimum interval, in milliseconds, between status updates that change only metric values.
 const METRICS_STATUS_INTERVAL_MS: i64 = 15_000;
@@ -185,14 +184,14 @@ impl<'a> SingleHpaReconciler<'a> {
     }
 
     fn set_condition(&mut self, kind: &str, holds: bool, reason: &str, message: &str) {
-        let condition = StatusConditionFields { kind, status: if holds { "True" } else { "False" }, reason, message };
+        let condition = StatusConditionFields { kind, status: holds.into(), reason, message };
         conditions::set(&mut self.status.conditions, &condition, self.cx.now);
     }
 
     /// Sets a condition to `False`, and returns whether it has changed. In that case, also records a Warning Event.
     fn report_failure(&mut self, kind: &str, reason: &str, unable_to: &str, cause: &str) -> bool {
         let message = &format!("{unable_to}: {cause}");
-        let condition = StatusConditionFields { kind, status: "False", reason, message };
+        let condition = StatusConditionFields { kind, status: ConditionStatus::False, reason, message };
         let has_changed = conditions::set(&mut self.status.conditions, &condition, self.cx.now).is_some();
         if has_changed {
             self.warn(reason, cause);
@@ -219,7 +218,7 @@ impl<'a> SingleHpaReconciler<'a> {
         let not_found = || TargetError::NotFound { resource: kind.qualified_plural(), name: key.name.clone() };
         let current = self.state.get(&key).ok_or_else(not_found)?;
         let target = Some((reference.kind.as_str(), reference.name.as_str()));
-        let all = self.state.list(AUTOSCALERS.0, AUTOSCALERS.1, Some(self.namespace));
+        let all = self.state.list(AUTOSCALERS, Some(self.namespace));
         let competing = all.filter(|(_, autoscaler)| AutoscalerHeader::new(autoscaler).target() == target);
         let names = Vec::from_iter(competing.map(|(key, _)| key.name.clone()));
         if names.len() > 1 {
@@ -235,7 +234,7 @@ impl<'a> SingleHpaReconciler<'a> {
     fn stored_version(&self, kind: &Arc<Kind>, stored: &Record) -> Option<Arc<Kind>> {
         match self.cx.kinds.custom_resource(&kind.group, &kind.plural) {
             Some(resource) if resource.definition.conversion_webhook.is_some() => {
-                resource.version_of(&record::parse(stored).ok()?).filter(|kind| kind.scale.is_some()).cloned()
+                resource.version_of(&record::parse_or_skip(stored)?).filter(|kind| kind.scale.is_some()).cloned()
             }
             _ => Some(kind.clone()),
         }
@@ -271,7 +270,7 @@ impl<'a> SingleHpaReconciler<'a> {
         };
         let state = self.state;
         let namespace = self.namespace;
-        let mut pods = query::selected(state, ("", "pods"), namespace, &selector);
+        let mut pods = query::selected(state, PODS, namespace, &selector);
         pods.retain(|(_, pod)| PodHeader::new(pod).is_active() && !PodHeader::new(pod).is_lost());
         let behavior = HpaScalingBehavior::from_spec(&self.autoscaler.spec);
         let target = TargetMetrics { state, namespace, replicas, observed_replicas, pods, behavior, samples, now_ms };

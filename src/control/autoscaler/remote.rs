@@ -13,12 +13,13 @@ use objects::selector::LabelSelector;
 use objects::typed::items;
 use objects::{ServedKindSet, meta};
 use serde::Deserialize;
+use state::resource::NAMESPACES;
 use state::{Key, State};
 
 use super::{ContainerResourceUsage, MAX_METRICS, PodResourceUsage};
 use crate::aggregation::RemoteApiService;
 use crate::backend::BackendError;
-use crate::object::record;
+use crate::object::{record, resource_of};
 
 const RESOURCE_GROUP: &str = "metrics.k8s.io";
 
@@ -109,7 +110,7 @@ impl InstalledMetricsServers {
         let target =
             kind.and_then(|kind| Some((kind, state.get(&record::key(kind, &key.namespace, &reference.name))?)));
         let Some((kind, target)) = target else { return Vec::new() };
-        let Ok(target) = record::parse(target) else { return Vec::new() };
+        let Some(target) = record::parse_or_skip(target) else { return Vec::new() };
         let scale = kind.scale(&target);
         let pods = meta::text(&scale, &["status", "selector"]);
         let request = |metric| {
@@ -127,7 +128,7 @@ impl InstalledMetricsServers {
 
 /// Reads an autoscaler. A damaged one counts as absent here, and its reconciliation reports it.
 fn read_autoscaler(state: &State, key: &Key) -> Option<HorizontalPodAutoscaler> {
-    record::decode(state.get(key)?).ok()
+    record::decode_or_skip(state.get(key)?)
 }
 
 /// Returns the path and query of a metric below its namespace. `pods` is the label selector of the target's pods.
@@ -149,7 +150,7 @@ fn path_in_namespace(metric: &MetricSpec, pods: &str, kinds: &ServedKindSet) -> 
             let name = segment(&source.metric.name)?;
             let query = format!("metricLabelSelector={}", labels(&source.metric));
             match kinds.by_api_version(object.api_version.as_deref().unwrap_or(""), &object.kind)? {
-                kind if kind.resource() == ("", "namespaces") => format!("metrics/{name}?{query}"),
+                kind if resource_of(kind) == NAMESPACES => format!("metrics/{name}?{query}"),
                 kind => format!("{}/{}/{name}?{query}", kind.qualified_plural(), segment(&object.name)?),
             }
         }

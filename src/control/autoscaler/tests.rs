@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use state::resource::{API_SERVICES, AUTOSCALERS, DEPLOYMENTS, INGRESSES, PODS, SERVICES};
 
 use super::*;
 use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
@@ -21,16 +22,12 @@ impl HpaFixture {
         let mut world = ControllerTestHarness::with_nodes(1);
         let mut web = deployment("web", 4);
         web["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "100m"}});
-        world.create("apps", "deployments", web);
-        world.create("", "services", named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
+        world.create(DEPLOYMENTS, web);
+        world.create(SERVICES, named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
-        world.create(
-            crate::network::GROUP,
-            "ingresses",
-            named("web", json!({"ingressClassName": "hactl", "defaultBackend": backend})),
-        );
+        world.create(INGRESSES, named("web", json!({"ingressClassName": "hactl", "defaultBackend": backend})));
         let spec = with(spec, "scaleTargetRef", json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}));
-        let key = world.create(AUTOSCALERS.0, AUTOSCALERS.1, named("web", with(spec, "maxReplicas", 20.into())));
+        let key = world.create(AUTOSCALERS, named("web", with(spec, "maxReplicas", 20.into())));
         world.settle();
         Self { world, autoscaler: HpaController::default(), key }
     }
@@ -116,22 +113,22 @@ fn a_missing_metric_is_reported_and_prevents_scale_down() {
 fn requests_count_once_a_route_is_attached_and_may_reach_the_service() {
     for namespace in ["default", "kube-public"] {
         let mut web = HpaFixture::new(json!({"metrics": [external(REQUESTS)]}));
-        web.world.remove(&Key::new(crate::network::GROUP, "ingresses", "default", "web"));
+        web.world.remove(&INGRESSES.key("default", "web"));
         web.world.enable_gateway_api();
         let object = |spec| with(named("web", spec), "metadata.namespace", json!(namespace));
         let rule = json!({"backendRefs": [{"namespace": "default", "name": "web", "port": 80}]});
         let route = json!({"parentRefs": [{"name": "web"}], "rules": [rule]});
-        web.world.create(gateway::GROUP, "httproutes", object(route));
+        web.world.create(gateway::HTTP_ROUTES, object(route));
         assert_eq!(web.after(400, 400.0), 4);
 
         let listeners = json!([{"name": "http", "port": 80, "protocol": "HTTP"}]);
         let spec = json!({"gatewayClassName": "hactl", "listeners": listeners});
-        web.world.create(gateway::GROUP, gateway::GATEWAYS, object(spec));
+        web.world.create(gateway::GATEWAYS, object(spec));
         if namespace != "default" {
             assert_eq!(web.after(400, 400.0), 4);
             let from = json!({"group": gateway::GROUP, "kind": "HTTPRoute", "namespace": namespace});
             let grant = json!({"from": [from], "to": [{"group": "", "kind": "Service"}]});
-            web.world.create(gateway::GROUP, gateway::GRANTS, named("web", grant));
+            web.world.create(gateway::GRANTS, named("web", grant));
         }
         assert_eq!(web.after(400, 400.0), 8);
     }
@@ -140,7 +137,7 @@ fn requests_count_once_a_route_is_attached_and_may_reach_the_service() {
 #[test]
 fn unmeasured_requests_are_not_treated_as_zero() {
     let mut web = HpaFixture::new(json!({"metrics": [external(REQUESTS)]}));
-    web.world.remove(&Key::new(crate::network::GROUP, "ingresses", "default", "web"));
+    web.world.remove(&INGRESSES.key("default", "web"));
     assert_eq!([0.0; 3].map(|load| web.after(400, load)), [4; 3]);
     assert_eq!(web.world.condition(&web.key, "ScalingActive"), "False: FailedGetExternalMetric");
 }
@@ -163,9 +160,8 @@ fn an_autoscaler_follows_an_installed_metrics_server() {
         "group": "external.metrics.k8s.io", "version": "v1beta1", "groupPriorityMinimum": 1, "versionPriority": 1,
         "service": {"namespace": "default", "name": "web", "port": 80},
     });
-    let (group, resource) = crate::aggregation::API_SERVICES;
     let api =
-        world.create(group, resource, json!({"metadata": {"name": "v1beta1.external.metrics.k8s.io"}, "spec": spec}));
+        world.create(API_SERVICES, json!({"metadata": {"name": "v1beta1.external.metrics.k8s.io"}, "spec": spec}));
     let mut available = world.object(&api);
     available["status"] = json!({"conditions": [{"type": "Available", "status": "True"}]});
     world.put(&available, &api);
@@ -218,7 +214,7 @@ fn create_measured_pod(world: &mut ControllerTestHarness, name: &str, text: &str
     let ago = |seconds| meta::format_time(now - Duration::from_secs(seconds));
     let condition = json!({"type": "Ready", "status": ready, "lastTransitionTime": ago(unchanged_seconds)});
     let status = json!({"phase": phase, "startTime": ago(age_seconds), "conditions": [condition]});
-    let key = world.create("", "pods", with(pod(name, spec), "metadata.labels.app", "web".into()));
+    let key = world.create(PODS, with(pod(name, spec), "metadata.labels.app", "web".into()));
     world.put(&with(world.object(&key), "status", status), &key);
     json!({"metadata": {"name": name}, "timestamp": ago(10), "window": "15s", "containers": measured})
 }
@@ -244,7 +240,7 @@ fn cpu_recommendations_match_kubernetes() {
         let [replicas, target, pods, expected] = Vec::from_iter(case.split(" | "))[..] else { panic!("{case}") };
         let mut world = ControllerTestHarness::with_nodes(1);
         world.settle();
-        world.create("apps", "deployments", deployment("web", replicas.parse().expect("a number")));
+        world.create(DEPLOYMENTS, deployment("web", replicas.parse().expect("a number")));
         let mut items = Vec::new();
         for text in pods.split(", ") {
             items.push(create_measured_pod(&mut world, &format!("p{}", items.len()), text));
@@ -253,7 +249,7 @@ fn cpu_recommendations_match_kubernetes() {
             "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}, "maxReplicas": 7,
             "metrics": [cpu_metric(target)], "behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}},
         });
-        let key = world.create(AUTOSCALERS.0, AUTOSCALERS.1, named("web", spec));
+        let key = world.create(AUTOSCALERS, named("web", spec));
 
         let remote = [Some(remote::RemoteMetricSamples::decode(json!({"items": items}).to_string().as_bytes()))];
         let mut cx = world.cx();

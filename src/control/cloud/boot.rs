@@ -95,5 +95,5 @@ pub(super) fn has_reported_status(state: &State, node: &str) -> bool {
         ready.is_some_and(|ready| text(&ready.reason) != "NodeStatusNeverUpdated")
     };
     let node = state.get(&Key::node(node));
-    node.is_some_and(|node| NodeHeader::new(node).is_ready() || record::decode(node).map_or(true, has_reported))
+    node.is_some_and(|node| NodeHeader::new(node).is_ready() || record::decode_or_skip(node).is_none_or(has_reported))
 }

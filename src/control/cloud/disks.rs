@@ -20,6 +20,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::kinds::{ATTACHED, CLOUD_DRIVER, disk_in_use};
 use objects::quantity;
 use objects::typed::{self, TypedApiObject, text};
+use state::resource::{CLAIMS, NODES, PODS};
 use state::{Key, Record, State};
 
 use super::journal::{self, CloudResourcePhase, JournalEntry};
@@ -32,7 +33,7 @@ use crate::failover::health::taints::is_out_of_service;
 use crate::node::placement;
 use crate::object::header::{ClaimHeader, NodeHeader};
 use crate::object::write;
-use crate::storage::{self, CLAIMS, SharingMode, csi};
+use crate::storage::{self, SharingMode, csi};
 use crate::{ReconcileContext, WriteBatch};
 
 const FINALIZER: &str = "hactl.io/disk-cleanup";
@@ -87,7 +88,7 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
     let known = journal::all(state, "disk");
     let mut writes = Vec::new();
     let mut budget = DiskBudget::new(state, &known);
-    for (key, current) in state.list("", CLAIMS, None).filter(|(_, claim)| ClaimHeader::new(claim).is_pending()) {
+    for (key, current) in state.list(CLAIMS, None).filter(|(_, claim)| ClaimHeader::new(claim).is_pending()) {
         let name = format!("{}-{}", observed.cloud.cluster, provision::volume_name(&current.header.uid));
         let Some(claim) = read_or_warn::<PersistentVolumeClaim>(state, current, &mut writes, cx) else { continue };
         let Some(class) =
@@ -150,7 +151,7 @@ pub(crate) fn is_assigned(state: &State, volume: &str, node: &str) -> bool {
 
 /// Returns the node that uses each PersistentVolumeClaim.
 fn claim_nodes(state: &State) -> BTreeMap<Key, &str> {
-    let placed = state.list("", "pods", None).filter(|(_, pod)| !pod.header.node.is_empty() && csi::holds_volumes(pod));
+    let placed = state.list(PODS, None).filter(|(_, pod)| !pod.header.node.is_empty() && csi::holds_volumes(pod));
     placed
         .flat_map(|(key, pod)| storage::claims_of(&key.namespace, pod).map(|claim| (claim, pod.header.node.as_str())))
         .collect()
@@ -228,7 +229,7 @@ fn disk_for_claim(
         "" if storage::waits_for_consumer(state, claim) => None,
         "" => {
             let open =
-                state.list("", "nodes", None).filter(|(_, node)| storage::can_provision_on(class, &node.header.labels));
+                state.list(NODES, None).filter(|(_, node)| storage::can_provision_on(class, &node.header.labels));
             open.filter_map(|(key, _)| observed.instance(&key.name))
                 .max_by_key(|one| super::digest(&format!("{}{}", one.name, text(&claim.metadata.uid))))
         }
@@ -337,7 +338,7 @@ impl DiskVolume<'_> {
 
     /// Returns the Node that the disk is attached to, and whether that Node's status is up to date.
     fn attached_node(&self) -> Option<(&Key, &Record, bool)> {
-        let mut nodes = self.state.list("", "nodes", None).take_while(|_| !self.disk.instance.is_empty());
+        let mut nodes = self.state.list(NODES, None).take_while(|_| !self.disk.instance.is_empty());
         let (key, node) = nodes.find(|(_, node)| nodes::instance_id(node) == self.disk.instance)?;
         Some((
             key,

@@ -13,6 +13,7 @@
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use objects::typed::{PartialObjectMetadata, TypedApiObject, annotation, remove_annotation, set_annotation};
+use state::resource::VOLUMES;
 use state::{Key, Record, State};
 
 use super::model::CloudInstance;
@@ -70,7 +71,7 @@ pub(super) fn has_serving_pods(state: &State, node: &str, now_ms: i64) -> bool {
 /// Returns whether a deleted pod still has time to stop.
 fn is_in_grace_period(pod: &Record, now_ms: i64) -> bool {
     let end_ms = pod.header.deletion_ms;
-    let Ok(pod) = record::decode::<PartialObjectMetadata>(pod) else { return end_ms > now_ms };
+    let Some(pod) = record::decode_or_skip::<PartialObjectMetadata>(pod) else { return end_ms > now_ms };
     let grace_ms = pod.metadata.deletion_grace_period_seconds.unwrap_or(0).saturating_mul(1000);
     timers::delay_end_ms(end_ms.saturating_sub(grace_ms), grace_ms, now_ms) > now_ms
 }
@@ -90,8 +91,8 @@ pub(super) fn has_local_volumes(state: &State, node: &str) -> bool {
             && selector.is_some()
             && labels.is_none_or(|labels| placement::selects(selector, node, labels))
     };
-    let mut naming = state.list("", storage::VOLUMES, None).filter(|(_, volume)| body_contains(volume, node));
-    naming.any(|(_, volume)| record::decode(volume).map_or(true, is_local))
+    let mut naming = state.list(VOLUMES, None).filter(|(_, volume)| body_contains(volume, node));
+    naming.any(|(_, volume)| record::decode_or_skip(volume).is_none_or(is_local))
 }
 
 /// If an outdated node of the group waits for a replacement, returns the number of up-to-date nodes that it waits for,
@@ -104,7 +105,7 @@ pub(super) fn awaited_replacement(state: &State, fleet: &PoolsByName<'_>, group:
     instances.find_map(|one| {
         let node = state.get(&Key::node(&one.name)).filter(|node| body_contains(node, SUCCESSORS))?;
         // The scale-down step reports a damaged Node.
-        let Ok(PartialObjectMetadata { metadata }) = record::decode(node) else { return None };
+        let Some(PartialObjectMetadata { metadata }) = record::decode_or_skip(node) else { return None };
         Some((annotation(&metadata, SUCCESSORS)?.parse().ok()?, one.zone.clone()))
     })
 }

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use state::{Key, Precondition, PutObjectOp, Record, RecordHeader, State};
+use state::{Key, Precondition, PutObjectOp, Record, RecordHeader, Resource, State};
 
 use super::model::{CloudAssignedAttributes, CloudError, CloudErrorKind, DesiredCloudResource};
 use crate::object::{record, write};
@@ -22,7 +22,7 @@ const GROUP: &str = "hactl.io";
 /// The header field with the kind of an entry's cloud resource.
 const KIND_FIELD: &str = "kind";
 /// Name of the internal resource under which the cloud journal's entries are stored.
-pub const EFFECTS: &str = "effects";
+pub const EFFECTS: Resource<'static> = Resource::new(GROUP, "effects");
 /// Time between the first and the second removal of a cloud resource, in milliseconds.
 pub const SETTLE_MS: i64 = 60_000;
 
@@ -107,7 +107,7 @@ impl JournalEntry {
 }
 
 fn key(name: &str) -> Key {
-    Key::new(GROUP, EFFECTS, "", name)
+    EFFECTS.key("", name)
 }
 
 /// Parses a journal entry. Returns `None` for an entry of a newer version, which is left for that version to handle.
@@ -126,15 +126,14 @@ pub fn get(state: &State, name: &str) -> Option<JournalEntry> {
 
 /// Returns the journal entry of a PersistentVolume's disk, and decodes no other.
 pub(super) fn disk(state: &State, volume: &str) -> Option<JournalEntry> {
-    let (_, stored) = state.list(GROUP, EFFECTS, None).find(|(key, _)| key.name.ends_with(volume))?;
+    let (_, stored) = state.list(EFFECTS, None).find(|(key, _)| key.name.ends_with(volume))?;
     read(stored)
 }
 
 /// Returns the journal entries of one resource kind by name, or all entries if `kind` is empty.
 pub fn all(state: &State, kind: &str) -> BTreeMap<String, JournalEntry> {
-    let found = state
-        .list(GROUP, EFFECTS, None)
-        .filter(|(_, one)| kind.is_empty() || one.header.fields.get(KIND_FIELD) == Some(kind));
+    let found =
+        state.list(EFFECTS, None).filter(|(_, one)| kind.is_empty() || one.header.fields.get(KIND_FIELD) == Some(kind));
     found.filter_map(|(key, one)| Some((key.name.clone(), read(one)?))).collect()
 }
 

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::Service;
 use objects::typed::{TypedApiObject, text};
+use state::resource::{NODES, SERVICES};
 use state::{Key, Record, State};
 
 use super::journal::{self, CloudResourcePhase, JournalEntry};
@@ -19,9 +20,10 @@ use super::{
     COMPONENT, ObservedCloudState, annotations, digest, drain, has_finalizer, masters, nodes, read_or_warn, warn,
 };
 use crate::controllers::network::gateway::gateway_of;
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
+use crate::object::event::{self, EventType};
 use crate::object::header::ServiceHeader;
-use crate::object::{event, write};
+use crate::object::write;
 use crate::{ReconcileContext, WriteBatch, network};
 
 const FINALIZER: &str = "hactl.io/load-balancer-cleanup";
@@ -66,7 +68,7 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
     let mut writes = Vec::new();
     let mut services = Vec::new();
     let mut served = Vec::new();
-    for (key, current) in state.list("", "services", None).filter(|(_, service)| is_managed(service)) {
+    for (key, current) in state.list(SERVICES, None).filter(|(_, service)| is_managed(service)) {
         match read_or_warn::<Service>(state, current, &mut writes, cx) {
             Some(service) => services.push((key, current, service)),
             None => all.keep_listeners(key),
@@ -230,7 +232,7 @@ impl LoadBalancerPlanner<'_> {
 fn needs_local_pods(state: &State, listener: &LoadBalancerListener) -> bool {
     let is_local = listener.health_port != listener.node_port && !listener.health_path.is_empty();
     let (namespace, name) = listener.service.split_once('/').unwrap_or_default();
-    is_local && gateway_of(state, &Key::new("", "services", namespace, name)).is_none()
+    is_local && gateway_of(state, &SERVICES.key(namespace, name)).is_none()
 }
 
 /// Returns the target instances of a load balancer. Node readiness is left to the load balancer's health checks.
@@ -241,7 +243,7 @@ fn targets(
     existing: Option<&CloudLoadBalancer>,
 ) -> Vec<TargetInstance> {
     let is_local = wanted.listeners.iter().any(|listener| needs_local_pods(state, listener));
-    let open = state.list("", "nodes", None).filter(|(_, node)| {
+    let open = state.list(NODES, None).filter(|(_, node)| {
         !node.header.labels.contains_key("node.kubernetes.io/exclude-from-external-load-balancers")
             && (is_local || !drain::is_draining(node))
     });
@@ -268,18 +270,22 @@ fn update_status(
     let has_condition =
         service.status.as_ref().is_some_and(|status| conditions::find(&status.conditions, READY).is_some());
     let (status, reason, message) = match &effect {
-        Err(problem) => ("False", problem.reason(), problem.to_string()),
+        Err(problem) => (ConditionStatus::False, problem.reason(), problem.to_string()),
         Ok(Some(effect)) if effect.phase == CloudResourcePhase::Done => {
             network::set_load_balancer_address(service.edit(), &effect.outputs.address);
-            ("True", "EnsuredLoadBalancer".into(), format!("The load balancer is at {}", effect.outputs.address))
+            (
+                ConditionStatus::True,
+                "EnsuredLoadBalancer".into(),
+                format!("The load balancer is at {}", effect.outputs.address),
+            )
         }
         Ok(_) if has_condition => return None,
-        Ok(_) => ("False", "EnsuringLoadBalancer".into(), "The load balancer is being created".into()),
+        Ok(_) => (ConditionStatus::False, "EnsuringLoadBalancer".into(), "The load balancer is being created".into()),
     };
     let ready = StatusConditionFields { kind: READY, status, reason: &reason, message: &message };
     conditions::set(&mut service.edit().status.get_or_insert_default().conditions, &ready, cx.now);
     let changed = write::update_status(key, current, &service.changed()?, cx)?;
-    let event_type = if effect.is_ok() { "Normal" } else { "Warning" };
+    let event_type = if effect.is_ok() { EventType::Normal } else { EventType::Warning };
     let spec = event::EventSpec { component: COMPONENT, event_type, reason: &reason, message: &message };
     Some(changed.and(event::record_event(state, service.raw(), &spec, cx)))
 }
@@ -290,14 +296,14 @@ mod tests {
 
     use super::*;
     use crate::harness::{ControllerTestHarness, named};
-    use crate::network::gateway::{CLASS, GATEWAYS, GROUP};
+    use crate::network::gateway::{CLASS, GATEWAYS};
 
     #[test]
     fn a_gateway_needs_no_local_pods_and_so_leaves_a_draining_node() {
         let mut world = ControllerTestHarness::new();
         world.enable_gateway_api();
         let spec = json!({"gatewayClassName": CLASS, "listeners": [{"name": "web", "port": 80, "protocol": "HTTP"}]});
-        let gateway = world.create(GROUP, GATEWAYS, named("web", spec));
+        let gateway = world.create(GATEWAYS, named("web", spec));
         world.settle();
 
         let local = LoadBalancerListener { health_port: 30000, health_path: "/healthz".into(), ..Default::default() };

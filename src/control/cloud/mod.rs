@@ -35,11 +35,12 @@ use k8s_openapi::api::core::v1::{Node, Taint};
 use objects::typed::{self, TypedApiObject, TypedJson};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use state::{ChangeEvent, Key, Record, State};
+use state::resource::{CLAIMS, CONFIG_MAPS, NODES, PODS, SERVICES, VOLUMES};
+use state::{ChangeEvent, Key, Record, Resource, State};
 
 use crate::object::header::PodHeader;
 use crate::object::{event, record};
-use crate::{ReconcileContext, WriteBatch, storage};
+use crate::{ReconcileContext, WriteBatch};
 use model::{CloudError, CloudErrorKind, CloudInstance, MachineTypeInfo};
 pub use nodes::UNINITIALIZED;
 pub use status::STATUS_CONFIG_MAP;
@@ -210,13 +211,11 @@ pub const RECONCILERS: &[CloudReconciler] = &[
 /// Returns whether a state change should trigger the cloud reconcilers soon.
 pub fn depends_on(event: &ChangeEvent) -> bool {
     let any = |holds: fn(&Record) -> bool| event.old.iter().chain(&event.new).any(|one| holds(one));
-    match event.key.resource.as_str() {
-        // A custom resource can have any of these names.
-        _ if !event.key.group.is_empty() && !objects::is_internal_group(&event.key.group) => false,
-        "nodes" | journal::EFFECTS | storage::CLAIMS | storage::VOLUMES => true,
-        "configmaps" => event.key == spec::key(),
-        "services" => any(load_balancers::is_managed),
-        "pods" => any(|pod| PodHeader::new(pod).has_claims()),
+    match Resource::of(&event.key) {
+        NODES | journal::EFFECTS | CLAIMS | VOLUMES => true,
+        CONFIG_MAPS => event.key == spec::key(),
+        SERVICES => any(load_balancers::is_managed),
+        PODS => any(|pod| PodHeader::new(pod).has_claims()),
         _ => false,
     }
 }

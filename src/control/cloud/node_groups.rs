@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{Node, NodeCondition, NodeStatus, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::typed::{self, TypedJson as _};
 use serde_json::{Value, json};
+use state::resource::{NODES, PODS};
 use state::{Key, Record, State};
 
 use super::journal::{self, CloudResourcePhase, JournalEntry};
@@ -23,8 +24,9 @@ use super::spec::{CloudClusterSpec, NodeGroupSpec};
 use super::{
     COMPONENT, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot, digest, drain, nodes, read_or_warn,
 };
+use crate::object::event::{self, EventType};
 use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{conditions, event, query, record};
+use crate::object::{conditions, query, record};
 use crate::scheduler::AutoscalerSchedulingSimulator;
 use crate::{ReconcileContext, WriteBatch, timers};
 
@@ -146,7 +148,7 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
         return Vec::new();
     }
     // If many nodes are unresponsive, the fault is more likely in the masters or the network.
-    let repairs = observed.unresponsive_nodes.len() <= state.list("", "nodes", None).count().div_ceil(3);
+    let repairs = observed.unresponsive_nodes.len() <= state.list(NODES, None).count().div_ceil(3);
     let spec = CloudClusterSpec::from_state(state).filter(|_| !observed.members.is_empty());
     let mut writes = Vec::new();
     for (name, mut pool_state) in fleet(state, observed) {
@@ -199,7 +201,7 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
         }
         handle_shortage(&mut pool_state, cx);
         // The instance list may omit working machines that have lost their tags.
-        let has_nodes = !state.list_by_labels("", "nodes", "", &[(nodes::POOL, &name)]).is_empty();
+        let has_nodes = !state.list_by_labels(NODES, "", &[(nodes::POOL, &name)]).is_empty();
         let is_over =
             pool_state.pool.size == 0 && !has_nodes && listed.is_empty() && pool_state.effect.backoff.is_none();
         writes.extend(if is_over {
@@ -232,7 +234,7 @@ fn handle_shortage(PoolState { effect, pool, instances }: &mut PoolState<'_>, cx
 
 /// Returns the unscheduled pods that may trigger a scale-up: those that are not expendable and have no nominated node.
 pub(super) fn pending_pods(state: &State) -> impl Iterator<Item = (&Key, &Record)> {
-    state.list("", "pods", None).map(|(key, pod)| (key, &**pod)).filter(|(_, pod)| {
+    state.list(PODS, None).map(|(key, pod)| (key, &**pod)).filter(|(_, pod)| {
         pod.header.node.is_empty()
             && PodHeader::new(pod).is_active()
             && PodHeader::new(pod).priority() >= EXPENDABLE_PRIORITY_CUTOFF
@@ -341,7 +343,7 @@ impl ScaleUpPlanner<'_> {
             events.extend(event::record_event_once(
                 state,
                 pod.raw(),
-                &event::EventSpec { component: COMPONENT, event_type: "Normal", reason, message: &message },
+                &event::EventSpec { component: COMPONENT, event_type: EventType::Normal, reason, message: &message },
                 cx,
             ));
         }
@@ -421,10 +423,9 @@ impl ScaleUpPlanner<'_> {
         });
         let mut nodes =
             alike.flat_map(|pool_state| &pool_state.instances).filter_map(|one| self.state.get(&Key::node(&one.name)));
-        let reported = match nodes.find(|node| NodeHeader::new(node).is_ready()).map(|node| record::decode(node)) {
-            Some(Ok(Node { status, .. })) => status.and_then(|status| status.allocatable),
-            Some(Err(_)) | None => None,
-        };
+        let ready =
+            nodes.find(|node| NodeHeader::new(node).is_ready()).and_then(|node| record::decode_or_skip::<Node>(node));
+        let reported = ready.and_then(|node| node.status?.allocatable);
         let estimate = [
             ("cpu", shape.cores.to_string()),
             ("memory", format!("{}Mi", (shape.memory_mib - shape.memory_mib / 14).saturating_sub(100))),

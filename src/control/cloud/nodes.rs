@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Node, NodeAddress, Taint};
 use objects::typed::{self, set_label};
+use state::resource::NODES;
 use state::{Key, Record, State};
 
 use super::journal::{self, CloudResourcePhase};
@@ -18,7 +19,7 @@ use super::{COMPONENT, ObservedCloudState, digest, read_or_warn, set_taint, tain
 use crate::failover::fence::lease;
 use crate::failover::replica::pod_deletion::delete_orphaned_pod;
 use crate::node::placement;
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::NodeHeader;
 use crate::object::{event, write};
 use crate::{ReconcileContext, WriteBatch, eviction};
@@ -36,7 +37,7 @@ pub(super) fn instance_id(node: &Record) -> &str {
 
 pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
     let mut writes = Vec::new();
-    for (key, current) in state.list("", "nodes", None) {
+    for (key, current) in state.list(NODES, None) {
         let is_unresponsive = observed.unresponsive_nodes.contains_key(&key.name);
         if is_unresponsive && observed.gone.contains(instance_id(current)) {
             writes.push(delete(state, key, current, cx));
@@ -104,7 +105,12 @@ fn initialize(
         );
     }
     if cx.settings.network.mode == "cloud" {
-        let none = StatusConditionFields { kind: NO_NETWORK, status: "True", reason: "NoRouteCreated", message: "" };
+        let none = StatusConditionFields {
+            kind: NO_NETWORK,
+            status: ConditionStatus::True,
+            reason: "NoRouteCreated",
+            message: "",
+        };
         set_condition(node, &none, cx);
         crate::failover::health::taints::sync_taints(node, cx);
     }
@@ -165,7 +171,7 @@ pub(super) fn reconcile_routes(
     let known = journal::all(state, "route");
     let mut wanted = BTreeSet::new();
     let mut writes = Vec::new();
-    for (key, current) in state.list("", "nodes", None) {
+    for (key, current) in state.list(NODES, None) {
         let cidr = NodeHeader::new(current).pod_cidr();
         if cidr.is_empty() || instance_id(current).is_empty() {
             continue;
@@ -188,10 +194,10 @@ pub(super) fn reconcile_routes(
             node.status.as_ref().is_some_and(|status| conditions::is_true(&status.conditions, NO_NETWORK));
         let (status, reason, message) = match effect.failure() {
             None if effect.phase == CloudResourcePhase::Done => {
-                ("False", "RouteCreated", format!("{cidr} is routed to {}", key.name))
+                (ConditionStatus::False, "RouteCreated", format!("{cidr} is routed to {}", key.name))
             }
             // A cloud error does not mark a node as NetworkUnavailable once it has had its route.
-            Some(problem) if has_no_route => ("True", "NoRouteCreated", problem.to_string()),
+            Some(problem) if has_no_route => (ConditionStatus::True, "NoRouteCreated", problem.to_string()),
             _ => continue,
         };
         set_condition(node.edit(), &StatusConditionFields { kind: NO_NETWORK, status, reason, message: &message }, cx);

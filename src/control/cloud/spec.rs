@@ -11,6 +11,7 @@ use objects::names;
 use objects::typed::{self, DecodeError};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use state::resource::CONFIG_MAPS;
 use state::{Key, Record, State};
 
 use super::model::{CloudError, CloudErrorKind};
@@ -179,7 +180,7 @@ impl NodeGroupSpec {
 
 /// Returns the storage key of the ConfigMap `kube-system/hactl-cloud`.
 pub fn key() -> Key {
-    Key::new("", "configmaps", network::SYSTEM_NAMESPACE, "hactl-cloud")
+    CONFIG_MAPS.key(network::SYSTEM_NAMESPACE, "hactl-cloud")
 }
 
 impl CloudClusterSpec {

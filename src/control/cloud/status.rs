@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use objects::typed::{self, TypedJson as _};
-use state::{Key, State};
+use state::State;
+use state::resource::CONFIG_MAPS;
 
 use super::model::{CloudError, CloudErrorKind};
 use super::node_groups::{self, sum_over_group};
@@ -51,10 +52,10 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
         ("machines".to_owned(), Vec::from_iter(lines.into_iter().map(|(line, _)| line)).join("\n")),
         ("problems".to_owned(), Vec::from_iter(problems.iter().map(CloudError::to_string)).join("\n")),
     ]));
-    let key = Key::new("", "configmaps", network::SYSTEM_NAMESPACE, STATUS_CONFIG_MAP);
+    let key = CONFIG_MAPS.key(network::SYSTEM_NAMESPACE, STATUS_CONFIG_MAP);
     let Some(current) = state.get(&key) else {
         let map = ConfigMap { metadata: typed::named(&key.namespace, &key.name), data, ..ConfigMap::default() };
-        return vec![write::create(("", "configmaps"), map.to_json(), cx)];
+        return vec![write::create(CONFIG_MAPS, map.to_json(), cx)];
     };
     let mut writes = Vec::new();
     let Some(mut map) = read_or_warn::<ConfigMap>(state, current, &mut writes, cx) else { return writes };

@@ -1,5 +1,8 @@
 use k8s_openapi::api::core::v1::Service;
 use serde_json::json;
+use state::resource::{
+    CLAIMS, CONFIG_MAPS, DEPLOYMENTS, DISRUPTION_BUDGETS, EVENTS, NODES, PODS, SERVICES, STORAGE_CLASSES, VOLUMES,
+};
 
 use super::annotations::{AnnotationKind, LoadBalancerCapabilities};
 use super::journal::CloudResourcePhase;
@@ -55,8 +58,7 @@ impl FakeCloudCluster {
         let install = json!({"url": "https://example.com/hactl", "sha256": "0".repeat(64)});
         let spec = json!({"zones": ["a", "b", "c"], "apiFrom": ["0.0.0.0/0"], "install": install, "masters": {"count": 3, "type": "4"}, "groups": groups});
         cluster.world.create(
-            "",
-            "configmaps",
+            CONFIG_MAPS,
             serde_json::from_value::<CloudClusterSpec>(spec).unwrap().config_map().unwrap().to_json(),
         );
         cluster.launch("c-master-first", "", &CloudMachineSpec { zone: "a".into(), ..CloudMachineSpec::default() });
@@ -97,11 +99,8 @@ impl FakeCloudCluster {
             });
         } else {
             let node = with(node(name), "status.allocatable.cpu", machine.machine_type.as_str().into());
-            self.world.create(
-                "",
-                "nodes",
-                with(node, "spec.taints", json!([{"key": UNINITIALIZED, "effect": "NoSchedule"}])),
-            );
+            self.world
+                .create(NODES, with(node, "spec.taints", json!([{"key": UNINITIALIZED, "effect": "NoSchedule"}])));
         }
     }
 
@@ -173,10 +172,7 @@ impl FakeCloudCluster {
     /// Returns the sorted values of a label on all nodes.
     fn nodes(&self, label: &str) -> Vec<String> {
         let mut all = Vec::from_iter(
-            self.world
-                .state
-                .list("", "nodes", None)
-                .map(|(_, node)| node.header.labels.get(label).unwrap_or("").to_owned()),
+            self.world.state.list(NODES, None).map(|(_, node)| node.header.labels.get(label).unwrap_or("").to_owned()),
         );
         all.sort();
         all
@@ -188,16 +184,12 @@ impl FakeCloudCluster {
 
     fn deploy(&mut self, name: &str, replicas: i64, cpu: &str) -> Key {
         let containers = json!([{"name": "c", "image": "image:1", "resources": {"requests": {"cpu": cpu}}}]);
-        self.world.create(
-            "apps",
-            "deployments",
-            with(deployment(name, replicas), "spec.template.spec.containers", containers),
-        )
+        self.world.create(DEPLOYMENTS, with(deployment(name, replicas), "spec.template.spec.containers", containers))
     }
 
     fn expose(&mut self, name: &str, port: u16, annotations: Value) -> Key {
         let service = named(name, json!({"type": "LoadBalancer", "ports": [{"port": port}]}));
-        let key = self.world.create("", "services", with(service, "metadata.annotations", annotations));
+        let key = self.world.create(SERVICES, with(service, "metadata.annotations", annotations));
         self.run_rounds(3);
         key
     }
@@ -215,13 +207,13 @@ impl FakeCloudCluster {
 
     /// Creates a PersistentVolumeClaim and a pod that uses it, both with this name.
     fn create_claim_and_pod(&mut self, name: &str) -> [Key; 2] {
-        if self.world.state.list(storage::CLASSES.0, storage::CLASSES.1, None).all(|(key, _)| key.name != "disk") {
+        if self.world.state.list(STORAGE_CLASSES, None).all(|(key, _)| key.name != "disk") {
             let class = json!({"metadata": {"name": "disk"}, "provisioner": objects::kinds::CLOUD_DRIVER, "volumeBindingMode": "WaitForFirstConsumer"});
-            self.world.create(storage::CLASSES.0, storage::CLASSES.1, class);
+            self.world.create(STORAGE_CLASSES, class);
         }
         let claim = json!({"storageClassName": "disk", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1500Mi"}}});
         let user = pod(name, json!({"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]}));
-        let created = [self.world.create("", storage::CLAIMS, named(name, claim)), self.world.create("", "pods", user)];
+        let created = [self.world.create(CLAIMS, named(name, claim)), self.world.create(PODS, user)];
         self.run_rounds(5);
         created
     }
@@ -233,7 +225,7 @@ impl FakeCloudCluster {
     }
 
     fn has_event(&self, words: &str) -> bool {
-        self.world.state.list("", "events", None).any(|(_, event)| {
+        self.world.state.list(EVENTS, None).any(|(_, event)| {
             json::text(&crate::object::record::parse(event).expect("readable"), "message").contains(words)
         })
     }
@@ -295,7 +287,7 @@ fn a_new_image_replaces_nodes_within_budgets_unless_it_is_broken() {
             && boot::admitted_machines(&cluster.world.state, &cluster.observed).is_empty()
     );
     let budget = named("web", json!({"minAvailable": 2, "selector": {"matchLabels": {"app": "web"}}}));
-    let budget = cluster.world.create("policy", "poddisruptionbudgets", budget);
+    let budget = cluster.world.create(DISRUPTION_BUDGETS, budget);
     cluster.update_spec("groups.g.image", "new".into());
     cluster.run_rounds(10);
     assert!(cluster.names().len() == 3 && cluster.has_event("allows no eviction"));
@@ -310,11 +302,11 @@ fn a_new_image_replaces_nodes_within_budgets_unless_it_is_broken() {
 #[test]
 fn an_invalid_spec_or_a_lower_maximum_never_removes_unmanaged_pods() {
     let mut cluster = FakeCloudCluster::with_nodes(2);
-    cluster.world.create("", "pods", pod("bare", json!({})));
+    cluster.world.create(PODS, pod("bare", json!({})));
     cluster.update_spec("groups.g", json!({"types": ["4"], "max": 0}));
     cluster.run_rounds(8);
     assert!(cluster.names().len() == 1 && cluster.has_event("pod default/bare has no controller to recreate it"));
-    cluster.world.remove(&Key::new("", "pods", "default", "bare"));
+    cluster.world.remove(&PODS.key("default", "bare"));
     cluster.update_spec("groups.g.maks", 1.into());
     cluster.run_rounds(8);
     assert!(cluster.names().len() == 1 && cluster.has_event("groups.g: unknown field `maks`"));
@@ -329,7 +321,7 @@ fn a_node_is_deleted_only_when_it_is_unresponsive_and_its_instance_is_gone() {
         "metadata.annotations",
         json!({objects::kinds::annotations::AT_MOST_ONCE: "true"}),
     );
-    let once = cluster.world.create("", "pods", once);
+    let once = cluster.world.create(PODS, once);
     cluster.silence(&silent, 3);
     cluster.instances.retain(|one| one.name != unlisted);
     cluster.run_rounds(3);
@@ -401,7 +393,7 @@ fn a_disk_is_not_detached_from_a_machine_that_may_be_running() {
     assert!(cluster.disk().is_some_and(|disk| disk.force && disk.instance.is_empty()));
     cluster.world.delete(&claim);
     cluster.run_rounds(6);
-    assert!(cluster.disk().is_none() && cluster.world.state.list("", storage::VOLUMES, None).next().is_none());
+    assert!(cluster.disk().is_none() && cluster.world.state.list(VOLUMES, None).next().is_none());
 }
 
 #[test]
@@ -413,7 +405,7 @@ fn a_disk_waits_for_a_terminating_pod_until_its_node_is_out_of_service() {
     cluster.world.silence(&home, true);
     cluster.world.delete(&user);
     let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
-    let next = cluster.world.create("", "pods", pod("next", json!({"volumes": volumes})));
+    let next = cluster.world.create(PODS, pod("next", json!({"volumes": volumes})));
     cluster.run_rounds(3);
     assert_eq!(
         (cluster.disk().unwrap().instance, &cluster.world.object(&next)["spec"]["nodeName"]),
@@ -433,7 +425,7 @@ fn an_unresponsive_machine_is_not_terminated_while_its_pods_serve() {
         let name = cluster.names().remove(0);
         let spec =
             json!({"nodeName": name, "tolerations": [{"operator": "Exists"}], "terminationGracePeriodSeconds": 100});
-        let guest = cluster.world.create("", "pods", pod("guest", spec));
+        let guest = cluster.world.create(PODS, pod("guest", spec));
         cluster.run_rounds(1);
         cluster.silence(&name, 600);
         cluster.world.silence(&name, pods_unreachable);
@@ -468,7 +460,7 @@ fn a_disk_is_assigned_only_to_the_node_of_its_machine() {
     let [claim, user] = cluster.create_claim_and_pod("data");
     let state = &cluster.world.state;
     let volume = crate::storage::volume_of(state.get(&claim).unwrap()).unwrap();
-    for (node, _) in state.list("", "nodes", None) {
+    for (node, _) in state.list(NODES, None) {
         let is_home = node.name == state.get(&user).unwrap().header.node;
         assert_eq!(super::disks::is_assigned(state, &volume.name, &node.name), is_home);
     }
@@ -479,7 +471,7 @@ fn a_disk_stays_until_its_node_has_unmounted_it() {
     let mut cluster = FakeCloudCluster::with_nodes(1);
     let [_, user] = cluster.create_claim_and_pod("data");
     let home = Key::node(&cluster.names()[0]);
-    let volume = cluster.world.state.list("", storage::VOLUMES, None).next().unwrap().1.header.uid.clone();
+    let volume = cluster.world.state.list(VOLUMES, None).next().unwrap().1.header.uid.clone();
     cluster.world.remove(&user);
     for (in_use, instance) in [(json!([objects::kinds::disk_in_use(&volume)]), home.name.as_str()), (json!([]), "")] {
         cluster.world.put(&with(cluster.world.object(&home), "status.volumesInUse", in_use), &home);
@@ -602,8 +594,8 @@ fn an_idle_node_with_pods_is_not_drained_during_a_failover() {
     cluster.run_rounds(1);
     let machines = cluster.names();
     let remaining = |cluster: &FakeCloudCluster| cluster.names().iter().filter(|name| machines.contains(name)).count();
-    cluster.world.create("", "nodes", node("own"));
-    cluster.world.create("", "pods", pod("other", json!({"nodeName": "own"})));
+    cluster.world.create(NODES, node("own"));
+    cluster.world.create(PODS, pod("other", json!({"nodeName": "own"})));
     cluster.world.settle();
     cluster.world.silence("own", true);
 

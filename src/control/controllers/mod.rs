@@ -12,7 +12,7 @@ pub(crate) mod storage;
 #[cfg(test)]
 mod tests;
 
-use state::{Key, State};
+use state::{Key, Resource, State};
 
 use crate::Controller;
 
@@ -63,6 +63,6 @@ pub const ALL: &[Controller] = &[
 ];
 
 /// Returns the keys of all objects of a resource.
-fn keys_of(state: &State, group: &str, resource: &str) -> Vec<Key> {
-    state.list(group, resource, None).map(|(key, _)| key.clone()).collect()
+fn keys_of(state: &State, resource: Resource<'_>) -> Vec<Key> {
+    state.list(resource, None).map(|(key, _)| key.clone()).collect()
 }

@@ -15,14 +15,15 @@ use problem::Code;
 use problem::Severity::{Degraded, Outage, Warning};
 use routing::Port;
 use serde_json::Value;
-use state::{Key, Record};
+use state::resource::{SECRETS, SERVICES};
+use state::{Key, Record, Resource};
 
 use super::report::truncated;
 use super::routes::{Backends, CHAIN_COST, Sender, are_equal, causes, entry_of, total_traffic};
 use super::{CONTROLLER_GRACE_MS, Cause, Cluster, Entry, Link, Target, certificates, kinds, or_unreadable, worst};
 use crate::network::ACME_ANNOTATION;
 use crate::network::gateway::cache::Cache;
-use crate::network::gateway::{CLASS, CLASSES, GATEWAYS, GROUP, RouteKind, listeners, route};
+use crate::network::gateway::{CLASS, CLASSES, GATEWAYS, GRANTS, RouteKind, listeners, route};
 use crate::network::hosts::{Claimant, HostClaims};
 use crate::object::json::{int, items, text, time_ms};
 use crate::object::record;
@@ -58,10 +59,10 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, services: &Backends<'_>) -> Vec<En
     let cache = Cache::default();
     let mut faults = Faults::new();
     let resources = [GATEWAYS].into_iter().chain(RouteKind::ALL.into_iter().map(|kind| kind.resource()));
-    for (key, stored) in resources.flat_map(|resource| cluster.list(GROUP, resource)) {
+    for (key, stored) in resources.flat_map(|resource| cluster.list(resource)) {
         let diagnose = |object| {
             let inspection = Inspection { cluster, key, stored, object };
-            if key.resource != GATEWAYS {
+            if key.resource != GATEWAYS.name {
                 return inspection.route_entry(services, &faults, &cache);
             }
             let found = inspection.faults();
@@ -79,15 +80,15 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, services: &Backends<'_>) -> Vec<En
 pub(super) fn add_claims(cluster: &Cluster<'_>, hosts: &mut HostClaims) {
     let resources = RouteKind::ALL.into_iter().map(|kind| kind.resource()).chain([GATEWAYS]);
     let cache = Cache::default();
-    for (key, stored) in resources.flat_map(|resource| cluster.list(GROUP, resource)) {
+    for (key, stored) in resources.flat_map(|resource| cluster.list(resource)) {
         hosts.set(key, read_claimant(cluster, &cache, key, stored));
     }
 }
 
 /// An object that is unreadable or over the budget claims nothing. Its own entry reports that.
 fn read_claimant(cluster: &Cluster<'_>, cache: &Cache, key: &Key, stored: &Record) -> Option<Claimant> {
-    let object = record::parse(stored).ok()?;
-    let Some(kind) = RouteKind::from_resource(&key.resource) else {
+    let object = record::parse_or_skip(stored)?;
+    let Some(kind) = RouteKind::from_resource(Resource::of(key)) else {
         return Claimant::of_gateway_api(cluster.state, cache, key, &object);
     };
 
@@ -140,7 +141,7 @@ impl Inspection<'_> {
 
     fn faults(&self) -> Vec<Fault> {
         let class = text(&self.object, "spec.gatewayClassName");
-        if self.cluster.state.get(&Key::new(GROUP, CLASSES, "", class)).is_none() {
+        if self.cluster.state.get(&CLASSES.key("", class)).is_none() {
             let message = format!("GatewayClass {class} does not exist, so nothing serves this Gateway");
             let command = kinds::patch_spec(self.key, &format!(r#""gatewayClassName":"{CLASS}""#));
             let remedy = format!("Install its controller, or use the built-in one: {command}");
@@ -166,7 +167,7 @@ impl Inspection<'_> {
         if !matches!(text(reference, "kind"), "" | "Secret") {
             return None;
         }
-        let secret = Key::new("", "secrets", self.namespace_of(reference), text(reference, "name"));
+        let secret = SECRETS.key(self.namespace_of(reference), text(reference, "name"));
         let is_local = self.is_local(reference);
         let uses_acme = is_local && meta::annotation(&self.object, ACME_ANNOTATION) == "true";
         let cause = certificates::cause(self.cluster, self.key, self.stored, &secret, uses_acme)?;
@@ -175,7 +176,7 @@ impl Inspection<'_> {
 
     /// Returns whether a Secret of another namespace exists, and a ReferenceGrant lets this Gateway use it.
     fn is_granted(&self, secret: &Key) -> bool {
-        let grants = self.cluster.state.list(GROUP, "referencegrants", Some(&secret.namespace));
+        let grants = self.cluster.state.list(GRANTS, Some(&secret.namespace));
         let cost = self.stored.body.len() + grants.map(|(_, grant)| grant.body.len()).sum::<usize>();
         if !self.cluster.budget.spend(self.key, cost) {
             return false;
@@ -217,13 +218,13 @@ impl Inspection<'_> {
 
             for reference in backends.into_iter().take_while(|_| is_affordable()) {
                 if is_service(reference) {
-                    let service = Key::new("", "services", self.namespace_of(reference), text(reference, "name"));
+                    let service = SERVICES.key(self.namespace_of(reference), text(reference, "name"));
                     targets.push(Target { hosts: names.clone(), service });
                 }
 
                 let mut chain = start.clone();
                 if let Some(target) = self.local_service(reference) {
-                    let backend = services.get(&Key::new("", "services", &self.key.namespace, &target.service));
+                    let backend = services.get(&SERVICES.key(&self.key.namespace, &target.service));
                     chain.extend(sender.backend_links(&target, backend));
                     rates.extend(backend.and_then(|backend| Some((backend.key, backend.traffic?))));
                 } else {
@@ -246,9 +247,9 @@ impl Inspection<'_> {
         if !is_service(reference) || self.is_local(reference) {
             return None;
         }
-        let service = Key::new("", "services", self.namespace_of(reference), text(reference, "name"));
+        let service = SERVICES.key(self.namespace_of(reference), text(reference, "name"));
         let origin = services.get(&service)?.endpoints_cause()?;
-        let kind = RouteKind::from_resource(&self.key.resource)?;
+        let kind = RouteKind::from_resource(Resource::of(self.key))?;
         if !route::may_use(self.cluster.state, cache, kind, &self.object, &service) {
             return None;
         }
@@ -284,7 +285,7 @@ impl Inspection<'_> {
     fn parent_cause(&self, parent: &Value, faults: &Faults<'_>) -> Option<Cause> {
         let name = self.display_name(parent);
         let is_gateway = matches!(text(parent, "kind"), "" | "Gateway");
-        let gateway = Key::new(GROUP, GATEWAYS, self.namespace_of(parent), text(parent, "name"));
+        let gateway = GATEWAYS.key(self.namespace_of(parent), text(parent, "name"));
         let hosts = items(&self.object, "spec.hostnames");
         let known = faults.get(&gateway).into_iter().flatten();
         let fault = known

@@ -1,50 +1,54 @@
 //! The kinds that are diagnosed, and the names of their objects in problems and commands.
 
 use problem::Subject;
-use state::Key;
+use state::resource::{
+    AUTOSCALERS, CLAIMS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, INGRESSES, JOBS, NODES, PODS, REPLICA_SETS,
+    REPLICATION_CONTROLLERS, SERVICES, STATEFUL_SETS,
+};
+use state::{Key, Resource};
 
-use crate::network::{self, gateway};
+use crate::network::gateway;
 
-/// The group, the resource and the name of each kind.
-const KINDS: [(&str, &str, &str); 17] = [
-    ("", "pods", "Pod"),
-    ("apps", "deployments", "Deployment"),
-    ("apps", "replicasets", "ReplicaSet"),
-    ("", "replicationcontrollers", "ReplicationController"),
-    ("apps", "statefulsets", "StatefulSet"),
-    ("apps", "daemonsets", "DaemonSet"),
-    ("batch", "cronjobs", "CronJob"),
-    ("batch", "jobs", "Job"),
-    ("", "services", "Service"),
-    (network::GROUP, "ingresses", "Ingress"),
-    (gateway::GROUP, "gateways", "Gateway"),
-    (gateway::GROUP, "httproutes", "HTTPRoute"),
-    (gateway::GROUP, "grpcroutes", "GRPCRoute"),
-    (gateway::GROUP, "tlsroutes", "TLSRoute"),
-    ("", "persistentvolumeclaims", "PersistentVolumeClaim"),
-    ("autoscaling", "horizontalpodautoscalers", "HorizontalPodAutoscaler"),
-    ("", "nodes", "Node"),
+/// The resource and the name of each kind.
+const KINDS: [(Resource<'static>, &str); 17] = [
+    (PODS, "Pod"),
+    (DEPLOYMENTS, "Deployment"),
+    (REPLICA_SETS, "ReplicaSet"),
+    (REPLICATION_CONTROLLERS, "ReplicationController"),
+    (STATEFUL_SETS, "StatefulSet"),
+    (DAEMON_SETS, "DaemonSet"),
+    (CRON_JOBS, "CronJob"),
+    (JOBS, "Job"),
+    (SERVICES, "Service"),
+    (INGRESSES, "Ingress"),
+    (gateway::GATEWAYS, "Gateway"),
+    (gateway::HTTP_ROUTES, "HTTPRoute"),
+    (gateway::GRPC_ROUTES, "GRPCRoute"),
+    (gateway::TLS_ROUTES, "TLSRoute"),
+    (CLAIMS, "PersistentVolumeClaim"),
+    (AUTOSCALERS, "HorizontalPodAutoscaler"),
+    (NODES, "Node"),
 ];
 
 /// Returns the API group of a plural resource name, or `None` if `hactl why` does not take that resource.
 pub fn group_of(resource: &str) -> Option<&'static str> {
-    KINDS.iter().find(|(_, plural, _)| *plural == resource).map(|(group, _, _)| *group)
+    KINDS.iter().find(|(known, _)| known.name == resource).map(|(known, _)| known.group)
 }
 
 /// Returns the plural resource name of a subject, or `None` if `hactl why` does not take its kind.
 pub fn resource_of(subject: &Subject) -> Option<&'static str> {
-    KINDS.iter().find(|(_, _, kind)| *kind == subject.kind).map(|(_, plural, _)| *plural)
+    KINDS.iter().find(|(_, kind)| *kind == subject.kind).map(|(resource, _)| resource.name)
 }
 
 /// Returns whether the objects of a plural resource name are pods or create pods.
 pub fn runs_pods(resource: &str) -> bool {
-    resource == "pods" || super::WORKLOAD_RESOURCES.iter().any(|(_, plural)| *plural == resource)
+    resource == "pods" || super::WORKLOAD_RESOURCES.iter().any(|workloads| workloads.name == resource)
 }
 
 /// Returns an object as the subject of a problem. The resource stands in for a kind that is not diagnosed.
 pub fn subject_of(key: &Key) -> Subject {
-    let found = KINDS.iter().find(|(_, plural, _)| *plural == key.resource);
-    Subject::object(found.map_or(key.resource.as_str(), |(_, _, kind)| *kind), &key.namespace, &key.name)
+    let found = KINDS.iter().find(|(known, _)| known.name == key.resource);
+    Subject::object(found.map_or(key.resource.as_str(), |(_, kind)| *kind), &key.namespace, &key.name)
 }
 
 /// Returns the arguments that select an object in kubectl and hactl, such as `deployment/web -n shop`.

@@ -32,7 +32,8 @@ use objects::kinds::event_fields;
 use objects::typed::{self, DecodeError, items, text};
 use problem::Code;
 use problem::Severity::{Degraded, Notice, Warning};
-use state::{Key, Record, Revision, State};
+use state::resource::{AUTOSCALERS, CLAIMS, EVENTS, PODS, STORAGE_CLASSES};
+use state::{Key, Record, Resource, Revision, State};
 
 use self::budget::Budget;
 pub use self::certificates::Certificate;
@@ -79,14 +80,14 @@ pub fn diagnose(state: &State, observations: &Observations, now_ms: i64) -> Vec<
     let workloads = workloads::diagnose(&cluster);
     let mut entries = routes::diagnose(&cluster, &workloads);
 
-    for (key, claim) in cluster.list("", "persistentvolumeclaims") {
+    for (key, claim) in cluster.list(CLAIMS) {
         let diagnose = || or_unreadable(key, diagnose_claim(&cluster, key, claim));
         let mut entry = cluster.budget.entry(key, claim.body.len(), diagnose);
         entry.covered_by = workloads.blocking_claims.contains(key).then_some("pods");
         entries.push(entry);
     }
 
-    for (key, autoscaler) in cluster.list("autoscaling", "horizontalpodautoscalers") {
+    for (key, autoscaler) in cluster.list(AUTOSCALERS) {
         let diagnose = || or_unreadable(key, diagnose_autoscaler(&cluster, key, autoscaler, &workloads));
         entries.push(cluster.budget.entry(key, autoscaler.body.len(), diagnose));
     }
@@ -159,7 +160,7 @@ impl<'a> Cluster<'a> {
     /// Indexes the Events of `namespace`, or of all namespaces.
     fn new(state: &'a State, namespace: Option<&str>, observations: &'a Observations, now_ms: i64) -> Self {
         let mut events = BTreeMap::<_, Vec<&Record>>::new();
-        for (key, event) in state.list("", "events", namespace) {
+        for (key, event) in state.list(EVENTS, namespace) {
             let is_relevant = event.header.fields.get("type") == Some("Warning")
                 || matches!(
                     EventHeader::new(event).reason(),
@@ -178,15 +179,15 @@ impl<'a> Cluster<'a> {
     }
 
     /// Iterates over the objects of a resource that are not being deleted.
-    fn list(&self, group: &str, resource: &str) -> impl Iterator<Item = (&'a Key, &'a Record)> + use<'a> {
-        let all = self.state.list(group, resource, None).map(|(key, stored)| (key, &**stored));
+    fn list(&self, resource: Resource<'_>) -> impl Iterator<Item = (&'a Key, &'a Record)> + use<'a> {
+        let all = self.state.list(resource, None).map(|(key, stored)| (key, &**stored));
         all.filter(|(_, stored)| stored.header.deletion_ms == 0)
     }
 
     /// Returns the readable Events about an object that have one of `reasons`, newest first.
     fn events(&self, key: &Key, object: &Record, reasons: &[&str]) -> Vec<Evidence> {
         let read = |stored: &&Record| {
-            let event = record::decode::<Event>(stored).ok()?;
+            let event = record::decode_or_skip::<Event>(stored)?;
             Some(Evidence {
                 message: event.message?.chars().take(MAX_EVENT_CHARS).collect(),
                 field_path: event.involved_object.field_path.unwrap_or_default(),
@@ -244,7 +245,7 @@ fn claim_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Caus
 
     let created_ms = stored.header.creation_ms;
     let class = claim.storage_class();
-    if !class.is_empty() && cluster.state.get(&Key::new("storage.k8s.io", "storageclasses", "", class)).is_none() {
+    if !class.is_empty() && cluster.state.get(&STORAGE_CLASSES.key("", class)).is_none() {
         let remedy = missing_class_remedy(cluster, key);
         return Some(cause(&format!("StorageClass {class} does not exist"), remedy).since_ms(created_ms));
     }
@@ -285,7 +286,7 @@ fn missing_class_remedy(cluster: &Cluster<'_>, claim: &Key) -> String {
 /// Returns the StatefulSet and its pod for which a claim was created. Such a claim is named `TEMPLATE-POD`.
 fn stateful_user<'a>(cluster: &Cluster<'a>, claim: &Key) -> Option<(&'a Key, Key)> {
     claim.name.match_indices('-').find_map(|(position, _)| {
-        let pod = Key::new("", "pods", &claim.namespace, &claim.name[position + 1..]);
+        let pod = PODS.key(&claim.namespace, &claim.name[position + 1..]);
         let owner = workloads::owner(cluster, &pod)?;
         let is_used = PodHeader::new(cluster.state.get(&pod)?).claim_names().any(|name| name == claim.name);
         (is_used && owner.resource == "statefulsets").then_some((owner, pod))

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Node, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::quantity;
+use state::resource::NODES;
 use state::{Key, Record, State};
 
 use super::Cluster;
@@ -26,11 +27,11 @@ pub(super) struct FailedNode<'a> {
 
 /// Returns the first failed nodes.
 pub(super) fn failed(state: &State) -> Vec<FailedNode<'_>> {
-    let all = state.list("", "nodes", None).map(|(key, node)| (key, &**node));
+    let all = state.list(NODES, None).map(|(key, node)| (key, &**node));
     let is_failed =
         |node: &Record| !NodeHeader::new(node).is_ready() || NodeHeader::new(node).has_taint(OUT_OF_SERVICE);
     let failed = all.filter(|(_, node)| is_failed(node)).take(MAX_FAILED_NODES);
-    let allocatable = |node: &Record| record::decode::<Node>(node).ok()?.status?.allocatable;
+    let allocatable = |node: &Record| record::decode_or_skip::<Node>(node)?.status?.allocatable;
     failed.map(|(key, node)| FailedNode { key, node, allocatable: allocatable(node) }).collect()
 }
 

@@ -4,6 +4,7 @@ use k8s_openapi::api::core::v1::{Container, ContainerStateTerminated, ContainerS
 use objects::typed::{self, items, text};
 use problem::Code;
 use problem::Severity::{Notice, Outage, Warning};
+use state::resource::CLAIMS;
 use state::{Key, Record};
 
 use super::{
@@ -54,7 +55,7 @@ pub(super) fn stalled_volume(cluster: &Cluster<'_>, key: &Key, stored: &Record) 
         return None;
     }
 
-    let mut reported = problems::reported(name, &record::parse(node).ok()?);
+    let mut reported = problems::reported(name, &record::parse_or_skip(node)?);
     reported.retain(|problem| problem.code == Code::VolumeStalled);
     let problem = reported.into_iter().find(|one| events.iter().any(|event| event.message == one.to_string()))?;
     let message = format!("On node {}, {}", kinds::word(name), problem.message);
@@ -266,7 +267,7 @@ impl Inspection<'_> {
     /// Returns what keeps the pod from getting a node, its volumes or its sandbox.
     fn setup(&self) -> Option<Cause> {
         for name in PodHeader::new(self.stored).claim_names() {
-            let key = Key::new("", "persistentvolumeclaims", &self.key.namespace, name);
+            let key = CLAIMS.key(&self.key.namespace, name);
             let Some(claim) = self.cluster.state.get(&key) else {
                 let remedy = format!(
                     "Create the claim with `kubectl apply -n {} -f FILE`, or correct claimName: {}",

@@ -18,6 +18,7 @@ use objects::typed::{self, text};
 use problem::Severity::{Degraded, Notice, Outage, Warning};
 use problem::{Code, Subject};
 use routing::{PathMatch, Port, Route, Rule};
+use state::resource::{ENDPOINT_SLICES, INGRESSES, PODS, SECRETS, SERVICES};
 use state::{Key, Record};
 
 use super::budget::{Budget, not_diagnosed};
@@ -31,7 +32,7 @@ use crate::controllers::network::{endpointslice, load_balancer};
 use crate::network::gateway::RouteKind;
 use crate::network::hosts::{Claimant, HostClaims, ResolvedIngress};
 use crate::network::ingress::{self, Translation};
-use crate::network::{self, GROUP, backends};
+use crate::network::{self, backends};
 use crate::object::header::PodHeader;
 use crate::object::{query, record};
 
@@ -74,12 +75,12 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>) -> Vec<
     let mut entries = Vec::new();
     let mut services = BTreeMap::new();
     let mut ports = PortCache::new();
-    for (key, stored) in cluster.list("", "services") {
+    for (key, stored) in cluster.list(SERVICES) {
         if !cluster.budget.spend(key, stored.body.len()) {
             entries.push(not_diagnosed(key));
             continue;
         }
-        let Ok(service) = record::decode(stored) else {
+        let Some(service) = record::decode_or_skip(stored) else {
             entries.push(Entry::new(key, "", Some(unreadable(key))));
             continue;
         };
@@ -88,8 +89,8 @@ pub(super) fn diagnose(cluster: &Cluster<'_>, workloads: &Workloads<'_>) -> Vec<
 
     let mut hosts = HostClaims::default();
     let mut sites = Vec::new();
-    for (key, stored) in cluster.list(GROUP, "ingresses") {
-        let Ok(ingress) = record::decode::<Ingress>(stored) else {
+    for (key, stored) in cluster.list(INGRESSES) {
+        let Some(ingress) = record::decode_or_skip::<Ingress>(stored) else {
             entries.push(Entry::new(key, "", Some(unreadable(key))));
             continue;
         };
@@ -139,18 +140,18 @@ struct Reported {
 impl Reported {
     fn new(entries: &[Entry]) -> Self {
         let mut reported = Self::default();
-        for resource in RouteKind::ALL.into_iter().map(|kind| kind.resource()).chain(["ingresses"]) {
-            for entry in entries.iter().filter(|entry| entry.resource == resource) {
+        for resource in RouteKind::ALL.into_iter().map(|kind| kind.resource()).chain([INGRESSES]) {
+            for entry in entries.iter().filter(|entry| entry.resource == resource.name) {
                 let Some(cause) = entry.cause.as_ref().filter(|cause| cause.problem.severity != Notice) else {
                     continue;
                 };
                 // The reader of a Service may not see the routes of other namespaces.
                 let local = cause.upstream.iter().filter(|one| one.subject.namespace == entry.namespace);
-                reported.causes.extend(local.map(|one| ((one.subject.clone(), one.code), resource)));
+                reported.causes.extend(local.map(|one| ((one.subject.clone(), one.code), resource.name)));
 
                 let services = entry.chains.iter().flatten().filter(|link| link.kind == "Service");
                 for (name, _) in services.filter_map(|link| link.text.split_once(':')) {
-                    reported.services.insert((entry.namespace.clone(), name.to_owned()), resource);
+                    reported.services.insert((entry.namespace.clone(), name.to_owned()), resource.name);
                 }
             }
         }
@@ -190,7 +191,7 @@ fn translate(cluster: &Cluster<'_>, key: &Key, stored: &Record, ingress: &Ingres
 
 /// Returns the active pods that a Service selects.
 fn selected_pods<'a>(cluster: &Cluster<'a>, key: &'a Key, selector: &LabelSelector) -> Vec<(&'a Key, &'a Record)> {
-    let candidates = query::candidates(cluster.state, ("", "pods"), &key.namespace, selector);
+    let candidates = query::candidates(cluster.state, PODS, &key.namespace, selector);
     let cost = |pod: &Record| pod.header.labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
     let affordable =
         candidates.into_iter().take_while(|(_, pod)| cluster.budget.spend(key, SELECTION_COST + cost(pod)));
@@ -292,7 +293,7 @@ impl<'a> Backend<'a> {
         };
         let Some(selector) = backends::selector_of(&backend.service) else {
             let selector = LabelSelector::from_map([(&endpointslice::SERVICE_NAME.to_owned(), &key.name)]);
-            let slices = (endpointslice::GROUP, "endpointslices");
+            let slices = ENDPOINT_SLICES;
             if query::selected(cluster.state, slices, &key.namespace, &selector).is_empty() {
                 let message = format!("Service {} has neither a selector nor endpoints", key.name);
                 backend.pods.cause = Some(Cause::new(Code::NoEndpoints, message, set_selector(key)).about(key));
@@ -488,7 +489,7 @@ fn declared_ports<'a>(
 
 /// As for the endpoint controllers, a damaged pod has no ports.
 fn container_ports(pod: &Record) -> Rc<[ContainerPort]> {
-    let specs = record::decode::<Pod>(pod).ok().and_then(|pod| pod.spec).into_iter();
+    let specs = record::decode_or_skip::<Pod>(pod).and_then(|pod| pod.spec).into_iter();
     let containers = specs.flat_map(|spec| spec.containers.into_iter().chain(spec.init_containers.unwrap_or_default()));
     containers.flat_map(|container| container.ports.unwrap_or_default()).collect()
 }
@@ -542,7 +543,7 @@ fn set_selector(service: &Key) -> String {
 /// The reader of a Service's entry may list these pods.
 fn similar_labels(cluster: &Cluster<'_>, service: &Key, selector: &LabelSelector) -> Option<String> {
     selector.required_labels().into_iter().find_map(|(label, wanted)| {
-        let pods = cluster.state.list("", "pods", Some(service.namespace.as_str())).take(MAX_COMPARED_PODS);
+        let pods = cluster.state.list(PODS, Some(service.namespace.as_str())).take(MAX_COMPARED_PODS);
         let affordable = pods.take_while(|_| cluster.budget.spend(service, COMPARISON_COST));
         let values = BTreeSet::from_iter(affordable.filter_map(|(_, pod)| pod.header.labels.get(label)));
         if values.is_empty() || values.contains(wanted) {
@@ -644,7 +645,7 @@ impl Site<'_> {
             chain.extend(secret.map(|name| Link::new("Secret", name, check_secret(name))));
 
             let Some(target) = &rule.backend else { continue };
-            let service = Key::new("", "services", &self.key.namespace, &target.service);
+            let service = SERVICES.key(&self.key.namespace, &target.service);
             let backend = services.get(&service);
             if is_reachable {
                 targets.push(Target { hosts: vec![host_of(rule).to_owned()], service: service.clone() });
@@ -682,7 +683,7 @@ impl Site<'_> {
 
     fn check_secret(&self, name: &str) -> Option<Cause> {
         let namespace = &self.key.namespace;
-        let secret = Key::new("", "secrets", namespace, name);
+        let secret = SECRETS.key(namespace, name);
         let mut listeners = self.route.listeners.iter().take_while(|_| self.cluster.budget.spend(self.key, 1));
         if listeners.any(|listener| listener.secret == name) {
             return certificates::cause(self.cluster, self.key, self.stored, &secret, self.uses_acme);

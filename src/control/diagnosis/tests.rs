@@ -3,10 +3,15 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use state::Resource;
+use state::resource::{
+    CLAIMS, CRON_JOBS, DEPLOYMENTS, INGRESSES, JOBS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, RESOURCE_QUOTAS,
+    SECRETS, SERVICES, STATEFUL_SETS,
+};
 
 use super::*;
 use crate::harness::{ControllerTestHarness as World, deployment, job_spec, named, pod, with};
-use crate::network::{GROUP, gateway};
+use crate::network::gateway;
 use crate::object::{event, json, private};
 
 fn entry(world: &World, key: &Key, rates: &RequestRates, later_s: i64) -> Entry {
@@ -79,7 +84,7 @@ fn a_pod_explains_its_workload_although_others_are_ready() {
         let mut world = World::with_nodes(1);
         let mut web = deployment("web", 2);
         web["spec"]["template"]["spec"]["containers"][0]["readinessProbe"] = json!({"tcpSocket": {"port": 80}});
-        let web = world.create("apps", "deployments", web);
+        let web = world.create(DEPLOYMENTS, web);
         world.settle();
         assert_eq!(verdict(&world, &web, 0), "");
 
@@ -98,7 +103,7 @@ fn a_pod_explains_its_workload_although_others_are_ready() {
 #[test]
 fn a_starting_pod_shows_the_progress_of_its_pull() {
     let mut world = World::with_nodes(1);
-    let web = world.create("apps", "deployments", deployment("web", 1));
+    let web = world.create(DEPLOYMENTS, deployment("web", 1));
     world.settle();
     let (key, _) = world.pods().remove(0);
     let container = json!({"name": "c", "state": {"waiting": {"reason": "ContainerCreating"}}});
@@ -117,7 +122,7 @@ fn a_starting_pod_shows_the_progress_of_its_pull() {
 #[test]
 fn a_stalled_volume_explains_a_ready_pod_while_its_node_reports_it() {
     let mut world = World::with_nodes(1);
-    let web = world.create("apps", "deployments", deployment("web", 1));
+    let web = world.create(DEPLOYMENTS, deployment("web", 1));
     world.settle();
     let stall = |claim: &str| problem::Problem::new(Code::VolumeStalled, format!("{claim} hangs"), "Repair it");
     let (key, _) = world.pods().remove(0);
@@ -135,7 +140,7 @@ fn a_stalled_volume_explains_a_ready_pod_while_its_node_reports_it() {
 #[test]
 fn a_rollout_fails_only_if_it_is_stuck() {
     let mut world = World::with_nodes(2);
-    let web = world.create("apps", "deployments", deployment("web", 3));
+    let web = world.create(DEPLOYMENTS, deployment("web", 3));
     world.settle();
     world.edit(&web, |web| json::set(web, "spec.template.metadata.labels.version", json!("2")));
     for step in 0..300 {
@@ -154,16 +159,17 @@ fn a_rollout_fails_only_if_it_is_stuck() {
 #[test]
 fn a_quota_explains_every_kind_of_workload() {
     let mut world = World::with_nodes(1);
-    world.create("", "resourcequotas", named("none", json!({"hard": {"pods": "0"}})));
+    world.create(RESOURCE_QUOTAS, named("none", json!({"hard": {"pods": "0"}})));
     world.settle();
     let mut spec = deployment("web", 1)["spec"].take();
     json::remove(&mut spec, "replicas");
     let kinds = ["deployments", "statefulsets", "daemonsets"];
-    let mut keys = kinds.map(|resource| world.create("apps", resource, named("web", spec.clone()))).to_vec();
-    keys.push(world.create("apps", "replicasets", named("bare", deployment("bare", 1)["spec"].take())));
+    let mut keys =
+        kinds.map(|resource| world.create(Resource::new("apps", resource), named("web", spec.clone()))).to_vec();
+    keys.push(world.create(REPLICA_SETS, named("bare", deployment("bare", 1)["spec"].take())));
     let legacy = with(deployment("legacy", 1)["spec"].take(), "selector", json!({"app": "legacy"}));
-    keys.push(world.create("", "replicationcontrollers", named("legacy", legacy)));
-    keys.push(world.create("batch", "jobs", named("once", job_spec(json!({})))));
+    keys.push(world.create(REPLICATION_CONTROLLERS, named("legacy", legacy)));
+    keys.push(world.create(JOBS, named("once", job_spec(json!({})))));
     world.settle();
 
     let entries = diagnose(&world.state, &Observations::default(), world.now.as_millisecond());
@@ -184,7 +190,7 @@ fn a_cron_job_fails_until_a_run_succeeds() {
         "schedule": "* * * * *", "successfulJobsHistoryLimit": 0,
         "jobTemplate": {"spec": job_spec(json!({"backoffLimit": 0}))},
     });
-    let key = world.create("batch", "cronjobs", named("report", spec));
+    let key = world.create(CRON_JOBS, named("report", spec));
     world.settle();
 
     for (code, fails_while_running) in [(1, false), (0, true)] {
@@ -203,14 +209,14 @@ fn a_cron_job_fails_until_a_run_succeeds() {
 fn a_claim_explains_its_pod_and_is_reported_once() {
     let mut world = World::with_nodes(1);
     let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
-    let pod = world.create("", "pods", pod("db", json!({"volumes": volumes})));
+    let pod = world.create(PODS, pod("db", json!({"volumes": volumes})));
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
-    let unused = world.create("", "persistentvolumeclaims", named("unused", spec.clone()));
+    let unused = world.create(CLAIMS, named("unused", spec.clone()));
     world.settle();
     assert_eq!(verdict(&world, &pod, 60), "Outage MissingClaim");
     assert_eq!(verdict(&world, &unused, 600), "");
 
-    let claim = world.create("", "persistentvolumeclaims", named("data", with(spec, "storageClassName", json!("ssd"))));
+    let claim = world.create(CLAIMS, named("data", with(spec, "storageClassName", json!("ssd"))));
     world.settle();
     assert_eq!(verdict(&world, &pod, 60), "Outage UnboundClaim");
     assert_eq!(entry(&world, &claim, &RequestRates::new(), 60).covered_by, Some("pods"));
@@ -222,7 +228,7 @@ fn the_class_of_a_generated_claim_is_corrected_in_its_stateful_set() {
     let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let template = named("main-data", with(claim, "storageClassName", json!("ssd")));
     let spec = with(deployment("db", 1)["spec"].clone(), "volumeClaimTemplates", json!([template]));
-    let db = world.create("apps", "statefulsets", named("db", spec));
+    let db = world.create(STATEFUL_SETS, named("db", spec));
     world.settle();
 
     let remedy = entry(&world, &db, &RequestRates::new(), 60).cause.expect("a cause").problem.remedy;
@@ -251,9 +257,9 @@ fn site() -> Value {
 
 fn create_site(mut site: Value) -> (World, Key) {
     let mut world = World::with_nodes(1);
-    world.create("apps", "deployments", site["deployments"].take());
-    world.create("", "services", site["services"].take());
-    let ingress = world.create(GROUP, "ingresses", site["ingresses"].take());
+    world.create(DEPLOYMENTS, site["deployments"].take());
+    world.create(SERVICES, site["services"].take());
+    let ingress = world.create(INGRESSES, site["ingresses"].take());
     world.settle();
     (world, ingress)
 }
@@ -269,7 +275,7 @@ fn the_broken_link_of_a_route_is_found() {
         json!({"parents": [{"parentRef": {"name": "public", "namespace": "default"}, "conditions": [condition]}]})
     };
     let spec = json!({"parentRefs": [{"name": "public"}], "rules": [{}]});
-    let key = world.create(gateway::GROUP, "httproutes", named("web", spec));
+    let key = world.create(gateway::HTTP_ROUTES, named("web", spec));
     let route = with(world.object(&key), "status", status("Accepted", "True", 1));
 
     for (path, value, link, expected) in [
@@ -291,7 +297,7 @@ fn the_broken_link_of_a_route_is_found() {
         assert_eq!(String::from_iter(broken.map(|link| link.kind)), link, "{value}");
     }
 
-    let service = Key::new("", "services", "default", "web");
+    let service = SERVICES.key("default", "web");
     let rates = RequestRates::from([(service.clone(), RequestRate { requests: 2.0, errors: 2.0 })]);
     assert_eq!(describe(&entry(&world, &key, &rates, 60)), "Outage ServerErrors");
     assert_eq!(entry(&world, &service, &rates, 60).covered_by, Some("httproutes"));
@@ -312,14 +318,14 @@ fn a_granted_backend_of_another_namespace_is_explained_only_upstream() {
         let backend = json!({"namespace": "default", "name": "web", "port": 80});
         let spec = json!({"parentRefs": [{"name": "public"}], "rules": [{"backendRefs": [backend]}]});
         let route = with(named("site", spec), "metadata.namespace", json!("kube-public"));
-        let key = world.create(gateway::GROUP, "httproutes", route);
+        let key = world.create(gateway::HTTP_ROUTES, route);
         let parent = json!({"parentRef": {"name": "public"}, "conditions": [{"type": "Accepted", "status": "True"}]});
         world.put(&with(world.object(&key), "status", json!({"parents": [parent]})), &key);
 
         for (name, expected) in [("other", ""), ("web", "Outage NoEndpoints")] {
             let from = json!({"group": gateway::GROUP, "kind": "HTTPRoute", "namespace": "kube-public"});
             let grant = json!({"from": [from], "to": [{"group": "", "kind": "Service", "name": name}]});
-            world.create(gateway::GROUP, gateway::GRANTS, named(name, grant));
+            world.create(gateway::GRANTS, named(name, grant));
             assert_eq!(verdict(&world, &key, 120), expected, "{path}");
         }
 
@@ -331,7 +337,7 @@ fn a_granted_backend_of_another_namespace_is_explained_only_upstream() {
         }
 
         // Neither namespace relies on an entry of the other.
-        let service = Key::new("", "services", "default", "web");
+        let service = SERVICES.key("default", "web");
         assert_eq!(route.covered_by, None);
         assert_eq!(entry(&world, &service, &RequestRates::new(), 120).covered_by, covered_by);
 
@@ -346,7 +352,7 @@ fn a_gateway_is_explained_by_its_class_and_its_conditions() {
     let mut world = World::with_nodes(1);
     world.enable_gateway_api();
     let spec = json!({"gatewayClassName": "hactl", "listeners": [{"name": "http", "port": 80, "protocol": "HTTP"}]});
-    let key = world.create(gateway::GROUP, gateway::GATEWAYS, named("public", spec));
+    let key = world.create(gateway::GATEWAYS, named("public", spec));
     assert_eq!(verdict(&world, &key, 0), "Notice Starting");
     assert_eq!(verdict(&world, &key, 120), "Outage NotAccepted");
 
@@ -397,7 +403,7 @@ fn a_site_that_relies_on_traefiks_certificate_is_a_notice() {
 #[test]
 fn a_pending_load_balancer_shows_why_it_has_no_address() {
     let (world, _) = create_site(with(site(), "services.spec.type", json!("LoadBalancer")));
-    let service = Key::new("", "services", "default", "web");
+    let service = SERVICES.key("default", "web");
     let cause = entry(&world, &service, &RequestRates::new(), 600).cause.expect("a cause");
     assert!(cause.problem.message.contains("host ports"), "{}", cause.problem.message);
 }
@@ -406,7 +412,7 @@ fn a_pending_load_balancer_shows_why_it_has_no_address() {
 fn a_host_conflict_does_not_name_the_other_namespace() {
     let (mut world, first) = create_site(site());
     let copy = with(site()["ingresses"].take(), "metadata.namespace", json!("kube-public"));
-    let second = world.create(GROUP, "ingresses", copy);
+    let second = world.create(INGRESSES, copy);
 
     let lost = entry(&world, &second, &RequestRates::new(), 0);
     assert_eq!(describe(&lost), "Outage HostConflict");
@@ -415,10 +421,10 @@ fn a_host_conflict_does_not_name_the_other_namespace() {
 }
 
 /// Creates a Gateway or a route, and hides the record of its claims as the API server does.
-fn create_claimant(world: &mut World, resource: &str, namespace: &str, object: Value) {
-    let key = world.create(gateway::GROUP, resource, with(object, "metadata.namespace", json!(namespace)));
+fn create_claimant(world: &mut World, resource: Resource<'_>, namespace: &str, object: Value) {
+    let key = world.create(resource, with(object, "metadata.namespace", json!(namespace)));
     let kinds = world.cx().kinds;
-    let kind = kinds.by_resource(gateway::GROUP, resource).expect("a kind");
+    let kind = kinds.by_resource(resource.group, resource.name).expect("a kind");
     let mut put = record::put(kind, &world.object(&key)).expect("complete");
     private::hide(&mut put);
     let command = state::Command { ops: vec![state::StoreTransactionOp::put(put)], ..Default::default() };
@@ -445,10 +451,10 @@ fn an_ingress_loses_its_host_to_an_earlier_gateway_or_route() {
         if let Some(namespace) = route_namespace {
             let parent = json!({"name": "public", "namespace": "kube-public"});
             let route = named("web", json!({"parentRefs": [parent], "hostnames": ["web.example"]}));
-            create_claimant(&mut world, "httproutes", namespace, route);
+            create_claimant(&mut world, gateway::HTTP_ROUTES, namespace, route);
         }
 
-        world.create(GROUP, "ingresses", site()["ingresses"].take());
+        world.create(INGRESSES, site()["ingresses"].take());
         assert_eq!(verdict(&world, &ingress, 0), expected, "{listener_host:?} {route_namespace:?}");
     }
 }
@@ -460,9 +466,9 @@ fn a_missing_automatic_certificate_is_reported_but_not_the_service_of_a_gateway(
     world.enable_gateway_api();
     let listener = json!({"name": "a", "port": 443, "protocol": "HTTPS", "tls": {"certificateRefs": [{"name": "a"}]}});
     let spec = json!({"gatewayClassName": "hactl", "listeners": [listener]});
-    let public = world.create(gateway::GROUP, gateway::GATEWAYS, named("public", spec));
+    let public = world.create(gateway::GATEWAYS, named("public", spec));
     world.settle();
-    assert_eq!(verdict(&world, &Key::new("", "services", "default", "gateway-public"), 600), "");
+    assert_eq!(verdict(&world, &SERVICES.key("default", "gateway-public"), 600), "");
 
     for key in [ingress, public] {
         world.put(&with(world.object(&key), "metadata.annotations", json!({"hactl.io/acme": "true"})), &key);
@@ -481,11 +487,11 @@ fn requests_confirm_or_refute_a_refused_connection() {
     assert_eq!(verdict(&world, &ingress, 600), "");
 
     for (errors, expected) in [(1.0, ""), (10.0, "Degraded ServerErrors"), (100.0, "Outage WrongTargetPort")] {
-        let rates = [(Key::new("", "services", "default", "web"), RequestRate { requests: 100.0, errors })];
+        let rates = [(SERVICES.key("default", "web"), RequestRate { requests: 100.0, errors })];
         assert_eq!(describe(&entry(&world, &ingress, &rates.into(), 600)), expected);
     }
 
-    let service = Key::new("", "services", "default", "web");
+    let service = SERVICES.key("default", "web");
     world.change(&service, "spec.ports", json!([{"port": 80, "targetPort": 9090}]));
     assert_eq!(verdict(&world, &ingress, 0), "Notice WrongTargetPort");
 }
@@ -494,9 +500,9 @@ fn requests_confirm_or_refute_a_refused_connection() {
 fn no_workload_is_starting_forever() {
     let mut world = World::with_nodes(1);
     let after = |object, name: &str| with(object, "metadata.annotations", json!({"hactl.io/start-after": name}));
-    let web = world.create("apps", "deployments", after(deployment("web", 1), "deployment/nope"));
-    let job = world.create("batch", "jobs", after(named("once", job_spec(json!({}))), "deployment/web"));
-    let paused = world.create("apps", "deployments", with(deployment("paused", 1), "spec.paused", json!(true)));
+    let web = world.create(DEPLOYMENTS, after(deployment("web", 1), "deployment/nope"));
+    let job = world.create(JOBS, after(named("once", job_spec(json!({}))), "deployment/web"));
+    let paused = world.create(DEPLOYMENTS, with(deployment("paused", 1), "spec.paused", json!(true)));
     world.settle();
 
     for (key, early, late) in [
@@ -511,7 +517,7 @@ fn no_workload_is_starting_forever() {
 #[test]
 fn a_pause_is_a_notice_that_hides_no_failure() {
     let (mut world, ingress) = create_site(site());
-    let web = Key::new("apps", "deployments", "default", "web");
+    let web = DEPLOYMENTS.key("default", "web");
     let notice = "Notice DeploymentPaused";
 
     for (path, value, expected) in [
@@ -533,18 +539,18 @@ fn a_pause_is_a_notice_that_hides_no_failure() {
 #[test]
 fn services_share_the_ports_of_a_pod() {
     let mut world = World::with_nodes(1);
-    let key = world.create("", "pods", pod("wide", json!({})));
+    let key = world.create(PODS, pod("wide", json!({})));
     world.settle();
     let mut wide = world.object(&key);
     wide["spec"]["containers"][0]["ports"] = (1..=8000).map(|port| json!({"containerPort": port})).collect();
     world.put(&wide, &key);
     let spec = json!({"clusterIP": "None", "selector": {"app": "wide"}, "ports": [{"port": 8000}]});
     for index in 0..200 {
-        world.create("", "services", named(&format!("s{index}"), spec.clone()));
+        world.create(SERVICES, named(&format!("s{index}"), spec.clone()));
     }
 
     // Parsing the pod for each Service would exceed the budget.
-    assert_eq!(verdict(&world, &Key::new("", "services", "default", "s99"), 0), "");
+    assert_eq!(verdict(&world, &SERVICES.key("default", "s99"), 0), "");
 }
 
 #[test]
@@ -555,16 +561,16 @@ fn an_exhausted_budget_is_reported_and_spares_other_namespaces() {
     *paths = (0..500).map(|index| with(path.clone(), "path", json!(format!("/{index}")))).collect();
     let (mut world, ingress) = create_site(large.clone());
     let copy = with(site()["ingresses"].take(), "metadata.namespace", json!("kube-public"));
-    let other = world.create(GROUP, "ingresses", copy);
+    let other = world.create(INGRESSES, copy);
 
     assert_eq!(verdict(&world, &ingress, 0), "");
     for index in 0..17 {
         let mut copy = with(large["ingresses"].clone(), "metadata.name", json!(format!("a{index}")));
         copy["spec"]["rules"][0]["host"] = json!(format!("a{index}.example"));
-        world.create(GROUP, "ingresses", copy);
+        world.create(INGRESSES, copy);
     }
     assert_eq!(verdict(&world, &ingress, 0), "Warning NotDiagnosed");
-    assert_eq!(verdict(&world, &Key::new("apps", "deployments", "default", "web"), 0), "");
+    assert_eq!(verdict(&world, &DEPLOYMENTS.key("default", "web"), 0), "");
     assert_eq!(verdict(&world, &other, 0), "Outage HostConflict");
 }
 
@@ -572,14 +578,14 @@ fn an_exhausted_budget_is_reported_and_spares_other_namespaces() {
 fn an_ipv6_service_needs_a_pod_with_an_ipv6_address() {
     let (mut world, ingress) = create_site(site());
     world.add_ipv6();
-    let service = Key::new("", "services", "default", "web");
+    let service = SERVICES.key("default", "web");
     world.remove(&service);
     world.settle();
-    world.create("", "services", with(site()["services"].take(), "spec.ipFamilies", json!(["IPv6"])));
+    world.create(SERVICES, with(site()["services"].take(), "spec.ipFamilies", json!(["IPv6"])));
     world.settle();
     assert_eq!(verdict(&world, &ingress, 60), "Outage NoEndpoints");
 
-    world.change(&Key::new("apps", "deployments", "default", "web"), "spec.replicas", json!(2));
+    world.change(&DEPLOYMENTS.key("default", "web"), "spec.replicas", json!(2));
     assert_eq!(verdict(&world, &ingress, 60), "");
 }
 
@@ -589,7 +595,7 @@ fn a_missing_device_is_named() {
     let mut train = deployment("train", 1);
     let one = json!({"example.com/gpu": "1"});
     train["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": one, "limits": one});
-    let key = world.create("apps", "deployments", train);
+    let key = world.create(DEPLOYMENTS, train);
     world.settle();
 
     let cause = entry(&world, &key, &RequestRates::new(), 60).cause.expect("a cause");
@@ -670,7 +676,7 @@ fn a_remedy_names_the_object_to_change() {
         let (world, _) = create_site(with(site(), path, value));
         assert!(remedy(&world).contains(command), "{}", remedy(&world));
     }
-    assert_eq!(kinds::arguments(&Key::new("apps", "deployments", "a", "$(reboot)")), "deployment/NAME -n a");
+    assert_eq!(kinds::arguments(&DEPLOYMENTS.key("a", "$(reboot)")), "deployment/NAME -n a");
 }
 
 #[test]
@@ -684,7 +690,7 @@ fn unusual_but_healthy_objects_are_no_finding() {
         ("manual", json!({})),
         ("standby", json!({"selector": {"role": "replica"}})),
     ] {
-        world.create("", "services", named(name, with(spec, "ports", json!([{"port": 80}]))));
+        world.create(SERVICES, named(name, with(spec, "ports", json!([{"port": 80}]))));
     }
     world.settle();
 
@@ -692,7 +698,7 @@ fn unusual_but_healthy_objects_are_no_finding() {
     let action = json!({"service": {"name": "redirect", "port": {"name": "use-annotation"}}});
     let foreign = named("foreign", json!({"defaultBackend": action, "tls": [{"secretName": "elsewhere"}]}));
     let foreign = with(foreign, "metadata.annotations", json!({"kubernetes.io/ingress.class": "alb"}));
-    let key = world.create(GROUP, "ingresses", foreign);
+    let key = world.create(INGRESSES, foreign);
     world.put(&with(world.object(&key), "status.loadBalancer.ingress", json!([{"ip": "192.0.2.1"}])), &key);
     assert_eq!(problems(&entries(&world, 600)), []);
 }
@@ -703,15 +709,15 @@ fn a_dead_node_is_named_only_by_the_pods_that_it_could_run() {
     let on_node = |name| {
         with(deployment(name, 1), "spec.template.spec.nodeSelector", json!({"kubernetes.io/hostname": "node-1"}))
     };
-    let lost = world.create("apps", "deployments", on_node("lost"));
+    let lost = world.create(DEPLOYMENTS, on_node("lost"));
     world.settle();
     world.silence("node-1", true);
     world.settle();
 
-    let waiting = world.create("apps", "deployments", on_node("waiting"));
+    let waiting = world.create(DEPLOYMENTS, on_node("waiting"));
     let mut huge = on_node("huge");
     huge["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "100"}});
-    let huge = world.create("apps", "deployments", huge);
+    let huge = world.create(DEPLOYMENTS, huge);
     world.settle();
     for (key, nodes) in [(lost, "node-1"), (waiting, "node-1"), (huge, "")] {
         let cause = entry(&world, &key, &RequestRates::new(), 60).cause.expect("a cause");
@@ -724,7 +730,7 @@ fn a_ready_node_that_is_out_of_service_explains_a_pending_pod() {
     let mut world = World::with_nodes(2);
     let taints = json!([{"key": crate::failover::health::taints::OUT_OF_SERVICE, "effect": "NoExecute"}]);
     world.change(&Key::node("node-1"), "spec.taints", taints);
-    let waiting = world.create("", "pods", pod("db", json!({"nodeSelector": {"kubernetes.io/hostname": "node-1"}})));
+    let waiting = world.create(PODS, pod("db", json!({"nodeSelector": {"kubernetes.io/hostname": "node-1"}})));
     world.settle();
 
     let cause = entry(&world, &waiting, &RequestRates::new(), 60).cause.expect("a cause");
@@ -737,7 +743,7 @@ fn the_remedy_of_a_pending_pod_mentions_a_cordon() {
     for is_cordoned in [false, true] {
         let mut world = World::with_nodes(2);
         world.change(&Key::node("node-1"), "spec.unschedulable", json!(is_cordoned));
-        let waiting = world.create("", "pods", pod("db", json!({"nodeSelector": {"disk": "none"}})));
+        let waiting = world.create(PODS, pod("db", json!({"nodeSelector": {"disk": "none"}})));
         world.settle();
 
         let remedy = entry(&world, &waiting, &RequestRates::new(), 60).cause.expect("a cause").problem.remedy;
@@ -750,14 +756,14 @@ fn the_certificate_of_an_ingress_or_gateway_is_checked() {
     let tls = json!([{"hosts": ["web.example"], "secretName": "a"}]);
     let (mut world, ingress) = create_site(with(site(), "ingresses.spec.tls", tls));
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a", "namespace": "default"}});
-    let secret = world.create("", "secrets", secret);
+    let secret = world.create(SECRETS, secret);
     world.enable_gateway_api();
     let tls = json!({"certificateRefs": [{"name": "a", "namespace": "default"}]});
     let listener = json!({"name": "a", "port": 443, "protocol": "HTTPS", "tls": tls});
     let public = named("public", json!({"gatewayClassName": "hactl", "listeners": [listener]}));
     let [public, without_grant] = ["default", "kube-public"].map(|namespace| {
         let object = with(public.clone(), "metadata.namespace", json!(namespace));
-        let key = world.create(gateway::GROUP, gateway::GATEWAYS, object);
+        let key = world.create(gateway::GATEWAYS, object);
         let status = json!({"conditions": [{"type": "Programmed", "status": "True"}]});
         world.put(&with(world.object(&key), "status", status), &key);
         key
@@ -801,8 +807,8 @@ fn a_route_is_a_consequence_of_its_gateway_and_keeps_its_first_time() {
     let mut world = World::with_nodes(1);
     world.enable_gateway_api();
     let spec = json!({"gatewayClassName": "other", "listeners": [{"name": "http", "port": 80, "protocol": "HTTP"}]});
-    world.create(gateway::GROUP, gateway::GATEWAYS, named("public", spec));
-    world.create(gateway::GROUP, "httproutes", named("web", json!({"parentRefs": [{"name": "public"}]})));
+    world.create(gateway::GATEWAYS, named("public", spec));
+    world.create(gateway::HTTP_ROUTES, named("web", json!({"parentRefs": [{"name": "public"}]})));
 
     let mut first = entries(&world, 0);
     FirstSeen::from_entries(&[], 100).stamp_entries(&mut first);
@@ -832,7 +838,7 @@ fn a_site_that_may_not_answer_is_a_notice() {
 fn a_single_error_and_those_before_a_recovery_are_a_notice() {
     let (world, ingress) = create_site(site());
     for (errors, later_s, severity) in [(0.34, 600, "Notice"), (9.0, 0, "Notice"), (9.0, 600, "Outage")] {
-        let rates = [(Key::new("", "services", "default", "web"), RequestRate { requests: errors, errors })];
+        let rates = [(SERVICES.key("default", "web"), RequestRate { requests: errors, errors })];
         assert_eq!(describe(&entry(&world, &ingress, &rates.into(), later_s)), format!("{severity} ServerErrors"));
     }
 }
@@ -846,7 +852,7 @@ fn a_start_may_take_as_long_as_its_probe_allows() {
     let now = world.cx().time();
     set_container(&mut world, json!({"state": {"running": {"startedAt": now}}, "started": false}));
 
-    let web = Key::new("apps", "deployments", "default", "web");
+    let web = DEPLOYMENTS.key("default", "web");
     assert_eq!(verdict(&world, &web, 800), "Notice Starting");
     assert_eq!(verdict(&world, &web, 1300), "Outage SlowStart");
 }
@@ -858,7 +864,7 @@ fn an_old_workload_with_an_evicted_pod_scales_up_without_a_finding() {
     world.put(&with(world.object(&pod), "status", json!({"phase": "Failed", "reason": "Evicted"})), &pod);
     world.settle();
 
-    let web = Key::new("apps", "deployments", "default", "web");
+    let web = DEPLOYMENTS.key("default", "web");
     world.edit(&web, |web| json::set(web, "spec.replicas", json!(2)));
     assert_eq!(verdict(&world, &web, 3600), "Notice Starting");
 }
@@ -866,8 +872,8 @@ fn an_old_workload_with_an_evicted_pod_scales_up_without_a_finding() {
 #[test]
 fn an_old_failure_is_explained_only_on_request() {
     let mut world = World::with_nodes(1);
-    let single = world.create("", "pods", pod("debug", json!({"restartPolicy": "Never"})));
-    let job = world.create("batch", "jobs", named("once", job_spec(json!({"backoffLimit": 0}))));
+    let single = world.create(PODS, pod("debug", json!({"restartPolicy": "Never"})));
+    let job = world.create(JOBS, named("once", job_spec(json!({"backoffLimit": 0}))));
     world.settle();
     for (key, _) in world.pods() {
         world.exit(&key, 1);

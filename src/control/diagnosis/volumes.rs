@@ -30,7 +30,7 @@ fn of_claim(cluster: &Cluster<'_>, claim: &Key, pod: &Record) -> Option<Cause> {
     }
 
     let Some(volume) = CsiVolume::from_record(stored).ok()? else {
-        let disk = record::parse(stored).ok()?;
+        let disk = record::parse_or_skip(stored)?;
         let (holder, _) = json::entry(&disk, "metadata.annotations", ATTACHED)?.split_once(' ')?;
         return held_by(cluster, claim, pod, holder, "when the cloud reports that the machine has stopped");
     };
@@ -92,7 +92,7 @@ fn awaits_driver(cluster: &Cluster<'_>, claim: &Key, key: &Key, attachment: &Rec
         0 => ("attach its volume to", "status.attachError.message"),
         _ => ("detach its volume from", "status.detachError.message"),
     };
-    let object = record::parse(attachment).ok()?;
+    let object = record::parse_or_skip(attachment)?;
     let error = json::text(&object, error_path);
 
     let message = format!(

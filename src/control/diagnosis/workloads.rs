@@ -8,7 +8,10 @@ use objects::typed;
 use problem::Code;
 use problem::Severity::{Degraded, Notice, Outage, Warning};
 use serde::Deserialize;
-use state::{Key, Record};
+use state::resource::{
+    CLAIMS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS,
+};
+use state::{Key, Record, Resource};
 
 use super::budget::not_diagnosed;
 use super::{CONTROLLER_GRACE_MS, Cause, Cluster, Entry, kinds, pods, unreadable, worst};
@@ -17,15 +20,8 @@ use crate::object::header::{JobHeader, JobOutcome, PodHeader};
 use crate::object::{query, record};
 
 /// The groups and resources of workloads. An owner precedes what it creates.
-pub const RESOURCES: [(&str, &str); 7] = [
-    ("apps", "deployments"),
-    ("apps", "replicasets"),
-    ("", "replicationcontrollers"),
-    ("apps", "statefulsets"),
-    ("apps", "daemonsets"),
-    ("batch", "cronjobs"),
-    ("batch", "jobs"),
-];
+pub const RESOURCES: [Resource<'static>; 7] =
+    [DEPLOYMENTS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS, DAEMON_SETS, CRON_JOBS, JOBS];
 /// Maximum number of pods that are parsed for one workload.
 const MAX_INSPECTED_PODS: usize = 16;
 /// Maximum number of objects that are searched for a replica of an operator's pod.
@@ -143,11 +139,11 @@ pub(super) fn diagnose<'a>(cluster: &Cluster<'a>) -> Workloads<'a> {
     let mut all = Workloads::default();
     // The UIDs of the objects whose dependents an entry covers.
     let mut owners = BTreeSet::new();
-    for (group, resource) in RESOURCES {
-        for (key, stored) in cluster.list(group, resource) {
+    for resource in RESOURCES {
+        for (key, stored) in cluster.list(resource) {
             let is_covered = !owners.insert(stored.header.uid.as_str());
             let controller = query::controller_of(stored);
-            if is_covered || (resource == "jobs" && controller.is_some_and(|owner| owners.contains(owner))) {
+            if is_covered || (resource == JOBS && controller.is_some_and(|owner| owners.contains(owner))) {
                 continue;
             }
             owners.extend(replica_sets(cluster, key, stored).into_iter().map(|(_, set)| set.header.uid.as_str()));
@@ -161,7 +157,7 @@ pub(super) fn diagnose<'a>(cluster: &Cluster<'a>) -> Workloads<'a> {
                 continue;
             };
             // Another controller, such as Argo Rollouts, keeps empty ReplicaSets as its history.
-            if resource == "replicasets" && controller.is_some() && workload.spec.replicas == Some(0) {
+            if resource == REPLICA_SETS && controller.is_some() && workload.spec.replicas == Some(0) {
                 continue;
             }
 
@@ -178,7 +174,7 @@ pub(super) fn diagnose<'a>(cluster: &Cluster<'a>) -> Workloads<'a> {
         }
     }
 
-    for (key, pod) in cluster.list("", "pods") {
+    for (key, pod) in cluster.list(PODS) {
         // Another controller, such as that of a pipeline, keeps finished pods as its history.
         let is_covered = |owner| owners.contains(owner) || PodHeader::new(pod).is_finished();
         if query::controller_of(pod).is_some_and(is_covered) {
@@ -194,10 +190,10 @@ pub(super) fn diagnose<'a>(cluster: &Cluster<'a>) -> Workloads<'a> {
     for Entry { namespace, cause, .. } in &all.entries {
         if let Some(Cause { problem, pod: Some(name), .. }) = cause
             && problem.code == Code::UnboundClaim
-            && let Some(pod) = cluster.state.get(&Key::new("", "pods", namespace, name))
+            && let Some(pod) = cluster.state.get(&PODS.key(namespace, name))
         {
             let names = PodHeader::new(pod).claim_names();
-            all.blocking_claims.extend(names.map(|name| Key::new("", "persistentvolumeclaims", namespace, name)));
+            all.blocking_claims.extend(names.map(|name| CLAIMS.key(namespace, name)));
         }
     }
     all
@@ -238,9 +234,9 @@ fn entry_of(cluster: &Cluster<'_>, key: &Key, stored: &Record, workload: &Worklo
         "cronjobs" => batch_entry(cron_job_cause(cluster, key, stored, workload)),
         "jobs" => batch_entry(job_cause(cluster, key, stored)),
         _ => {
-            let mut pods = children(cluster, stored, ("", "pods"));
+            let mut pods = children(cluster, stored, PODS);
             for (_, set) in replica_sets(cluster, key, stored) {
-                pods.extend(children(cluster, set, ("", "pods")));
+                pods.extend(children(cluster, set, PODS));
             }
             diagnose_replicas(cluster, key, stored, workload, pods)
         }
@@ -258,7 +254,7 @@ fn single_pod_cause(cluster: &Cluster<'_>, key: &Key, pod: &Record) -> Option<Ca
 }
 
 pub(super) fn is_workload(key: &Key) -> bool {
-    RESOURCES.contains(&(key.group.as_str(), key.resource.as_str()))
+    RESOURCES.contains(&Resource::of(key))
 }
 
 /// Returns the workload that controls an object.
@@ -283,11 +279,11 @@ pub(super) fn recreate(key: &Key) -> String {
 }
 
 fn replica_sets<'a>(cluster: &Cluster<'a>, key: &Key, stored: &'a Record) -> Objects<'a> {
-    if key.resource == "deployments" { children(cluster, stored, ("apps", "replicasets")) } else { Vec::new() }
+    if key.resource == "deployments" { children(cluster, stored, REPLICA_SETS) } else { Vec::new() }
 }
 
 /// Returns the objects of a resource that `owner` controls, newest first.
-fn children<'a>(cluster: &Cluster<'a>, owner: &'a Record, resource: (&'a str, &'a str)) -> Objects<'a> {
+fn children<'a>(cluster: &Cluster<'a>, owner: &'a Record, resource: Resource<'a>) -> Objects<'a> {
     let found = query::controlled_by(cluster.state, &owner.header.uid, resource);
     let mut found = Vec::from_iter(found.map(|(key, child)| (key, &**child)));
     found.sort_by_key(|(_, child)| Reverse(child.created));
@@ -441,7 +437,7 @@ fn job_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cause>
         return None;
     }
     let Some(job) = record::typed::<Workload>(stored) else { return Some(unreadable(key)) };
-    let mut pods = children(cluster, stored, ("", "pods"));
+    let mut pods = children(cluster, stored, PODS);
     pods.retain(|(_, pod)| pod.header.deletion_ms == 0);
 
     if let Some(failed) = job.condition("Failed", "True") {
@@ -471,7 +467,7 @@ fn cron_job_cause(cluster: &Cluster<'_>, key: &Key, stored: &Record, cron_job: &
         return None;
     }
 
-    let jobs = children(cluster, stored, ("batch", "jobs"));
+    let jobs = children(cluster, stored, JOBS);
     let running = jobs.iter().rfind(|(_, job)| !JobHeader::new(job).is_finished());
     // The history limit may have removed the successful Job.
     let succeeded_ms = typed::time_ms(&cron_job.status.last_successful_time);

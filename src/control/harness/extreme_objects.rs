@@ -8,11 +8,12 @@ use jiff::SignedDuration;
 use objects::extreme::{self, ExtremeObject};
 use objects::meta;
 use serde_json::Value;
-use state::{Command, Key, RaftEntryId, State, StoreTransactionOp};
+use state::resource::{AUTOSCALERS, PODS};
+use state::{Command, Key, RaftEntryId, Resource, State, StoreTransactionOp};
 
 use crate::admission::{self, AdmissionOperation};
 use crate::auth::authorizer;
-use crate::autoscaler::{AUTOSCALERS, ContainerResourceUsage, HpaController, HpaMetricSamples, PodResourceUsage};
+use crate::autoscaler::{ContainerResourceUsage, HpaController, HpaMetricSamples, PodResourceUsage};
 use crate::controllers::ALL;
 use crate::failover::{health, outage};
 use crate::harness::ControllerTestHarness;
@@ -58,7 +59,7 @@ impl TestCluster {
                         assert_eq!(kind.decode(&mut object).err(), None);
                     }
                     let watching =
-                        ALL.iter().enumerate().filter(|(_, controller)| controller.watches(&key.group, &key.resource));
+                        ALL.iter().enumerate().filter(|(_, controller)| controller.watches(Resource::of(key)));
                     let keys = watching.flat_map(|(index, controller)| {
                         (controller.keys)(state, &event).into_iter().map(move |key| (index, key))
                     });
@@ -125,12 +126,12 @@ impl TestCluster {
 
     fn autoscale(&mut self, autoscaler: &mut HpaController, usage: f64) {
         let writes = self.run("the autoscaler", |state, context| {
-            let pods = state.list("", "pods", None);
+            let pods = state.list(PODS, None);
             let container = ContainerResourceUsage { name: "c".to_owned(), cpu_millis: usage, memory_bytes: usage };
             let usage = PodResourceUsage { window_start_ms: context.now_ms(), containers: vec![container] };
             let usage = pods.map(|(_, pod)| (pod.header.uid.clone(), usage.clone())).collect();
             let samples = HpaMetricSamples { usage, traffic: Some(Default::default()) };
-            let autoscalers = state.list(AUTOSCALERS.0, AUTOSCALERS.1, None);
+            let autoscalers = state.list(AUTOSCALERS, None);
             let results = autoscalers.map(|(key, _)| autoscaler.reconcile(state, key, &samples, context));
             results.filter_map(|result| result.expect("a stored autoscaler decodes")).collect::<Vec<_>>()
         });
@@ -139,7 +140,7 @@ impl TestCluster {
 
     /// Runs what the API and the cloud's node groups compute about one pod.
     fn inspect(&mut self, name: &str) {
-        let key = Key::new("", "pods", "default", name);
+        let key = PODS.key("default", name);
         self.run(format_args!("the inspection of {key}"), |state, context| {
             let Some(pod) = state.get(&key) else { return };
             explain(state, &key, pod);

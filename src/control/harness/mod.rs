@@ -12,7 +12,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use objects::UpdateTargetSubresource;
 use serde_json::{Value, json};
-use state::{Command, CommandOutcome, Key, RaftEntryId, Record, Revision, State, StoreTransactionOp};
+use state::resource::{CLAIMS, CRDS, EVENTS, JOBS, NODES, PODS};
+use state::{Command, CommandOutcome, Key, RaftEntryId, Record, Resource, Revision, State, StoreTransactionOp};
 
 use crate::admission::{
     self, AdmissionRequest, AdmittedPlan, WriteAdmissionError, WriteAdmissionRejection, WriteOrigin,
@@ -22,7 +23,7 @@ use crate::controllers::ALL;
 use crate::failover::health;
 use crate::failover::health::evidence::Evidence;
 use crate::index_cache::PodIndexCache;
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{json as read, record, write};
 use crate::scheduler::Scheduler;
@@ -145,7 +146,7 @@ impl ControllerTestHarness {
     pub fn with_nodes(count: usize) -> Self {
         let mut world = Self::new();
         for i in 1..=count {
-            world.create("", "nodes", node(&format!("node-{i}")));
+            world.create(NODES, node(&format!("node-{i}")));
         }
         world.settle();
         world
@@ -182,7 +183,7 @@ impl ControllerTestHarness {
         for event in &applied.events {
             assert_eq!(invariants::check_event(event), []);
             for (row, controller) in ALL.iter().enumerate() {
-                if controller.watches(&event.key.group, &event.key.resource) {
+                if controller.watches(Resource::of(&event.key)) {
                     let before = state::visits::count();
                     self.queue.extend((controller.keys)(&self.state, event).into_iter().map(|key| (row, key)));
                     *self.visits.entry(controller.name).or_default() += state::visits::count() - before;
@@ -206,12 +207,12 @@ impl ControllerTestHarness {
 
     /// Creates an object as a client would. Only pods, Jobs and claims are validated, so that a test can store what an
     /// earlier version accepted.
-    pub fn create(&mut self, group: &str, resource: &str, mut object: Value) -> Key {
+    pub fn create(&mut self, resource: Resource<'_>, mut object: Value) -> Key {
         let mut cx = self.cx();
         read::set(&mut object, "metadata.uid", cx.uid().into());
         read::set(&mut object, "metadata.creationTimestamp", cx.time().into());
         let seed = cx.next_random();
-        let kind = cx.kinds.by_resource(group, resource).expect("a kind");
+        let kind = cx.kinds.by_resource(resource.group, resource.name).expect("a kind");
         let request = AdmissionRequest {
             kind,
             subresource: "",
@@ -226,7 +227,7 @@ impl ControllerTestHarness {
         let mut write = WriteUnderAdmission::new(request, WriteOrigin::Controller, &self.state);
         write.mutate().expect("admitted");
         write.prepare();
-        if matches!(resource, "pods" | "jobs" | "persistentvolumeclaims") {
+        if matches!(resource, PODS | JOBS | CLAIMS) {
             write.validate_object().expect("valid");
         }
         write.run_validating_plugins().expect("admitted");
@@ -263,7 +264,7 @@ impl ControllerTestHarness {
     /// Installs the definitions of Gateway API, and settles.
     pub fn enable_gateway_api(&mut self) {
         for definition in crate::network::gateway::crds::definitions().expect("definitions") {
-            self.create(objects::crd::GROUP, objects::crd::RESOURCE.1, definition);
+            self.create(CRDS, definition);
         }
         self.settle();
     }
@@ -283,9 +284,9 @@ impl ControllerTestHarness {
         record::parse_complete(self.state.get(key).unwrap_or_else(|| panic!("{key} is missing"))).expect("readable")
     }
 
-    pub fn list(&self, group: &str, resource: &str, namespace: &str) -> Vec<(Key, Value)> {
+    pub fn list(&self, resource: Resource<'_>, namespace: &str) -> Vec<(Key, Value)> {
         self.state
-            .list(group, resource, Some(namespace))
+            .list(resource, Some(namespace))
             .map(|(key, object)| (key.clone(), record::parse(object).expect("readable")))
             .collect()
     }
@@ -293,7 +294,7 @@ impl ControllerTestHarness {
     /// The pods of `default` that are neither finished nor being deleted.
     pub fn pods(&self) -> Vec<(Key, Arc<Record>)> {
         self.state
-            .list("", "pods", Some("default"))
+            .list(PODS, Some("default"))
             .filter(|(_, pod)| pod.header.deletion_ms == 0 && !PodHeader::new(pod).is_finished())
             .map(|(key, pod)| (key.clone(), pod.clone()))
             .collect()
@@ -302,7 +303,7 @@ impl ControllerTestHarness {
     /// Returns the reason and message of each Event about the named object.
     pub fn events_about(&self, name: &str) -> Vec<(String, String)> {
         self.state
-            .list("", "events", None)
+            .list(EVENTS, None)
             .map(|(_, event)| record::parse(event).expect("readable"))
             .filter(|event| read::text(event, "involvedObject.name") == name)
             .map(|event| (read::text(&event, "reason").to_owned(), read::text(&event, "message").to_owned()))
@@ -397,7 +398,7 @@ impl ControllerTestHarness {
                     || (pod.header.deletion_ms != 0 && pod.header.finalizers.is_empty())
                     || (starts && !PodHeader::new(pod).is_finished()))
         };
-        self.state.list("", "pods", None).filter(|(_, pod)| works(pod)).map(|(key, _)| key.clone()).collect()
+        self.state.list(PODS, None).filter(|(_, pod)| works(pod)).map(|(key, _)| key.clone()).collect()
     }
 
     /// Starts a pod as a kubelet would, or removes it if it is terminating.
@@ -424,7 +425,7 @@ impl ControllerTestHarness {
         for kind in ["ContainersReady", "Ready"] {
             conditions::set_on_pod(
                 &mut pod,
-                &StatusConditionFields { kind, status: "True", reason: "", message: "" },
+                &StatusConditionFields { kind, status: ConditionStatus::True, reason: "", message: "" },
                 now,
             );
         }

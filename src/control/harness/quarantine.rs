@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use state::{Command, Key, PutObjectOp, Record, StoreTransactionOp};
+use state::resource::{CONFIG_MAPS, CRDS, DEPLOYMENTS, DISRUPTION_BUDGETS, NAMESPACES, NODES, PODS, SERVICES};
+use state::{Command, Key, PutObjectOp, Record, Resource, StoreTransactionOp};
 
 use super::{ControllerTestHarness, deployment, named, node, pod};
 use crate::object::{quarantine, record, write};
@@ -14,13 +15,13 @@ fn cluster(id: u64) -> ControllerTestHarness {
     let mut world = ControllerTestHarness::new();
     world.seed = (id + 1) << 32;
     for name in ["a", "b"] {
-        world.create("", "nodes", node(name));
+        world.create(NODES, node(name));
     }
-    world.create("apps", "deployments", deployment("web", 4));
+    world.create(DEPLOYMENTS, deployment("web", 4));
     let selector = json!({"app": "web"});
-    world.create("", "services", named("web", json!({"selector": selector, "ports": [{"port": 80}]})));
+    world.create(SERVICES, named("web", json!({"selector": selector, "ports": [{"port": 80}]})));
     let budget = json!({"selector": {"matchLabels": selector}, "minAvailable": 1});
-    world.create("policy", "poddisruptionbudgets", named("web", budget));
+    world.create(DISRUPTION_BUDGETS, named("web", budget));
     world.settle();
     world
 }
@@ -46,7 +47,7 @@ fn damage(world: &mut ControllerTestHarness, key: &Key) -> Arc<Record> {
 #[test]
 fn parsing_a_damaged_or_quarantined_record_is_an_error() {
     let mut world = cluster(2);
-    let key = world.create("", "configmaps", json!({"metadata": {"namespace": "default", "name": "map"}}));
+    let key = world.create(CONFIG_MAPS, json!({"metadata": {"namespace": "default", "name": "map"}}));
 
     let damaged = damage(&mut world, &key);
     let error = record::parse(&damaged).expect_err("damaged");
@@ -60,7 +61,7 @@ fn parsing_a_damaged_or_quarantined_record_is_an_error() {
 #[test]
 fn an_unreadable_namespace_is_not_removed_before_its_content() {
     let mut world = cluster(3);
-    let key = world.create("", "namespaces", json!({"metadata": {"name": "shop"}}));
+    let key = world.create(NAMESPACES, json!({"metadata": {"name": "shop"}}));
     let damaged = damage(&mut world, &key);
 
     let deletion = write::delete(&key, &damaged, &world.cx()).expect("an intent");
@@ -72,9 +73,9 @@ fn an_unreadable_namespace_is_not_removed_before_its_content() {
 #[test]
 fn damaged_pods_delay_neither_scheduling_nor_failover() {
     let mut world = cluster(4);
-    let running = world.create("", "pods", pod("running", json!({"nodeName": "a"})));
+    let running = world.create(PODS, pod("running", json!({"nodeName": "a"})));
     world.settle();
-    let pending = world.create("", "pods", pod("pending", json!({})));
+    let pending = world.create(PODS, pod("pending", json!({})));
     let damaged = [&running, &pending].map(|key| (key, damage(&mut world, key)));
 
     world.silence("a", true);
@@ -117,7 +118,7 @@ fn no_quarantined_object_changes_a_running_pod() {
 #[test]
 fn a_quarantined_pod_does_not_delay_the_failover_of_its_node() {
     let mut world = cluster(0);
-    let running = world.create("", "pods", pod("running", json!({"nodeName": "a"})));
+    let running = world.create(PODS, pod("running", json!({"nodeName": "a"})));
     world.settle();
     restart_with_quarantine(&mut world, &running);
     assert_eq!(world.state.on_node("a").count(), 3);
@@ -135,12 +136,11 @@ fn a_deleted_namespace_leaves_no_object_of_a_quarantined_definition() {
         json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
     let names = json!({"plural": "widgets", "kind": "Widget"});
     let spec = json!({"group": "quarantine.io", "scope": "Namespaced", "names": names, "versions": [version]});
-    let (group, resource) = objects::crd::RESOURCE;
-    let definition =
-        world.create(group, resource, json!({"metadata": {"name": "widgets.quarantine.io"}, "spec": spec}));
-    let namespace = world.create("", "namespaces", json!({"metadata": {"name": "a"}}));
+    let definition = world.create(CRDS, json!({"metadata": {"name": "widgets.quarantine.io"}, "spec": spec}));
+    let namespace = world.create(NAMESPACES, json!({"metadata": {"name": "a"}}));
     world.settle();
-    let widget = world.create("quarantine.io", "widgets", json!({"metadata": {"namespace": "a", "name": "w"}}));
+    let widget =
+        world.create(Resource::new("quarantine.io", "widgets"), json!({"metadata": {"namespace": "a", "name": "w"}}));
 
     restart_with_quarantine(&mut world, &definition);
     assert!(world.cx().kinds.by_resource("quarantine.io", "widgets").is_none());

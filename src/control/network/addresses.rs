@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::Service;
 use objects::typed::items;
 use problem::{Code, Problem};
+use state::resource::SERVICES;
 use state::{Key, Record, State};
 
 use super::ClusterNetworkSettings;
@@ -54,14 +55,14 @@ pub(crate) fn may_have_external_ips(service: &Record) -> bool {
 
 /// Iterates over the addresses of all Services. An unreadable Service has none, because the nodes do not serve it.
 pub fn in_use(state: &State) -> impl Iterator<Item = UsedAddress<'_>> {
-    state.list("", "services", None).flat_map(|(key, stored)| of_service(key, stored))
+    state.list(SERVICES, None).flat_map(|(key, stored)| of_service(key, stored))
 }
 
 fn of_service<'a>(key: &'a Key, stored: &Record) -> Vec<UsedAddress<'a>> {
     if !ServiceHeader::new(stored).is_load_balancer() && !may_have_external_ips(stored) {
         return Vec::new();
     }
-    let Ok(service) = record::decode::<Service>(stored) else { return Vec::new() };
+    let Some(service) = record::decode_or_skip::<Service>(stored) else { return Vec::new() };
 
     let mut all = Vec::new();
     for address in load_balancer::assigned_addresses(&service) {

@@ -10,6 +10,7 @@ use objects::ip::IpFamily;
 use objects::selector::LabelSelector;
 use objects::typed::{items, text};
 use serde::Deserialize;
+use state::resource::{PODS, SERVICES};
 use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::header::PodHeader;
@@ -138,7 +139,7 @@ pub fn list_for_service<'a>(
     selector: &LabelSelector,
 ) -> Vec<ServiceEndpointPod<'a>> {
     let primary = super::service_families(service)[0];
-    from_pods(key, service, primary, query::selected(state, ("", "pods"), &key.namespace, selector))
+    from_pods(key, service, primary, query::selected(state, PODS, &key.namespace, selector))
 }
 
 /// Returns the backends of one family among `pods`, which the Service at `key` selects, up to [`max_backends`].
@@ -244,11 +245,11 @@ pub fn services_of_pod(state: &State, event: &ChangeEvent) -> Vec<Key> {
 pub fn services_selecting(state: &State, namespace: &str, versions: [Option<&Record>; 2]) -> Vec<Key> {
     let versions = || versions.into_iter().flatten();
     let candidates = BTreeMap::from_iter(
-        versions().flat_map(|pod| state.selector_candidates("", "services", namespace, &pod.header.labels)),
+        versions().flat_map(|pod| state.selector_candidates(SERVICES, namespace, &pod.header.labels)),
     );
     // A damaged Service is enqueued, so that reconciling it reports the error.
     let is_affected = |service: &Record| {
-        record::decode(service).map_or(true, |service| {
+        record::decode_or_skip(service).is_none_or(|service| {
             selector_of(&service).is_some_and(|selector| versions().any(|pod| query::is_selected(&selector, pod)))
         })
     };

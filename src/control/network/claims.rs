@@ -14,7 +14,8 @@ use std::ops::RangeInclusive;
 use k8s_openapi::api::networking::v1::Ingress;
 use objects::typed::{self, text};
 use serde_json::{Value, json};
-use state::{Key, Record, Revision, State};
+use state::resource::INGRESSES;
+use state::{Key, Record, Resource, Revision, State};
 
 use super::gateway::cache::Cache;
 use super::gateway::{self, listeners, route};
@@ -22,13 +23,8 @@ use super::ingress::names;
 use crate::object::{json, private, record};
 
 /// The resources whose objects claim names.
-pub const RESOURCES: [(&str, &str); 5] = [
-    (super::GROUP, "ingresses"),
-    (gateway::GROUP, "gateways"),
-    (gateway::GROUP, "httproutes"),
-    (gateway::GROUP, "grpcroutes"),
-    (gateway::GROUP, "tlsroutes"),
-];
+pub const RESOURCES: [Resource<'static>; 5] =
+    [INGRESSES, gateway::GATEWAYS, gateway::HTTP_ROUTES, gateway::GRPC_ROUTES, gateway::TLS_ROUTES];
 /// Annotation that lists the namespaces, separated by commas, that may also use the hosts of this object; `*` means
 /// all.
 pub const SHARE_ANNOTATION: &str = "hactl.io/share-hosts-with";
@@ -65,7 +61,7 @@ pub fn of_ingress(ingress: &Ingress) -> Claims {
 /// none. While its Gateway or class is missing, an object keeps its claims, so that those can be replaced.
 pub fn of_gateway_api(state: &State, cache: &Cache, key: &Key, object: &Value) -> Claims {
     let recorded = state.get(key).map(|stored| hidden_record(stored)).unwrap_or_default();
-    let is_gateway = key.resource == gateway::GATEWAYS;
+    let is_gateway = key.resource == gateway::GATEWAYS.name;
     let hosts = if is_gateway { listeners::hostnames(object) } else { route::hostnames(object) };
     if hosts.is_empty() {
         return Claims::new();
@@ -83,7 +79,7 @@ pub fn of_gateway_api(state: &State, cache: &Cache, key: &Key, object: &Value) -
 }
 
 fn lacks_class(state: &State, object: &Value) -> bool {
-    state.get(&gateway::key(gateway::CLASSES, "", json::text(object, "spec.gatewayClassName"))).is_none()
+    state.get(&gateway::CLASSES.key("", json::text(object, "spec.gatewayClassName"))).is_none()
 }
 
 fn lacks_parent(state: &State, cache: &Cache, object: &Value) -> bool {
@@ -173,9 +169,9 @@ fn date_pending(all: &mut Claims, namespace: &str, state: &State) {
         return;
     }
 
-    for (group, resource) in RESOURCES {
+    for resource in RESOURCES {
         let mut bytes = 0;
-        for (key, sibling) in state.list(group, resource, Some(namespace)) {
+        for (key, sibling) in state.list(resource, Some(namespace)) {
             bytes += sibling.body.len();
             if bytes > MAX_SEARCHED_BYTES {
                 break;
@@ -192,8 +188,8 @@ fn stored_claims(state: &State, key: &Key, stored: &Record) -> Claims {
     if key.group == gateway::GROUP {
         return hidden_record(stored);
     }
-    match record::decode::<Ingress>(stored) {
-        Ok(ingress) if super::is_builtin_ingress(state, &ingress) => of_ingress(&ingress),
+    match record::decode_or_skip::<Ingress>(stored) {
+        Some(ingress) if super::is_builtin_ingress(state, &ingress) => of_ingress(&ingress),
         // A damaged Ingress serves no host, so it has no claim to pass on.
         _ => Claims::new(),
     }

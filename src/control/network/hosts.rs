@@ -167,7 +167,7 @@ impl Claimant {
     pub fn attach(&mut self, state: &State, cache: &Cache, attachments: &[Attachment]) {
         for group in attachments.chunk_by(|one, other| one.gateway == other.gateway) {
             let (namespace, name) = group[0].gateway.split_once('/').unwrap_or_default();
-            let key = gateway::key(gateway::GATEWAYS, namespace, name);
+            let key = gateway::GATEWAYS.key(namespace, name);
             // An unreadable Gateway shares nothing.
             let object = cache.object(state, &key);
             if object.is_null() {

@@ -21,6 +21,7 @@ use objects::ip::{DualCidr, IpFamily};
 use objects::typed::{self, items, text};
 use serde_json::Value;
 pub use settings::network::{Cidrs, DnsUpstreams, IpRanges, NetworkSettingError};
+use state::resource::INGRESS_CLASSES;
 use state::{Key, State};
 
 use crate::object::{conditions, json, private, record};
@@ -102,7 +103,7 @@ fn has_builtin_class(state: &State, ingress: &Ingress) -> bool {
     let is_builtin = |class: IngressClass| class.spec.is_some_and(|spec| text(&spec.controller) == INGRESS_CONTROLLER);
     let name = if uses_alias(state, ingress) { Some(INGRESS_CLASS) } else { ingress_class(ingress) };
     name.and_then(|name| state.get(&ingress_class_key(name)))
-        .is_some_and(|class| record::decode(class).is_ok_and(is_builtin))
+        .is_some_and(|class| record::decode_or_skip(class).is_some_and(is_builtin))
 }
 
 fn uses_alias(state: &State, ingress: &Ingress) -> bool {
@@ -110,7 +111,7 @@ fn uses_alias(state: &State, ingress: &Ingress) -> bool {
 }
 
 fn ingress_class_key(name: &str) -> Key {
-    Key::new(GROUP, "ingressclasses", "", name)
+    INGRESS_CLASSES.key("", name)
 }
 
 /// Returns whether an Ingress names no existing class, and no controller is known to serve it nevertheless.

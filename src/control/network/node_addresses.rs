@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Node;
 use objects::ip::{IpFamily, PerFamily};
 use objects::typed::{self, items, text};
 use problem::{Code, Problem};
+use state::resource::NODES;
 use state::{Record, State};
 
 use crate::object::header::NodeHeader;
@@ -38,7 +39,7 @@ impl ServingNode {
             return None;
         }
 
-        let node = record::decode::<Node>(node).ok()?;
+        let node = record::decode_or_skip::<Node>(node)?;
         let status = node.status.as_ref()?;
         let raised = conditions::find(&status.conditions, problem::node::INGRESS).filter(|one| one.status == "True");
         let code = raised.map(|condition| Code::from_name(text(&condition.reason)));
@@ -72,7 +73,7 @@ fn lost_ports(node: &Node) -> Option<BTreeSet<String>> {
 
 /// Iterates over the serving nodes, by name.
 pub(crate) fn serving(state: &State) -> impl Iterator<Item = ServingNode> {
-    state.list("", "nodes", None).filter_map(|(_, node)| ServingNode::read(node))
+    state.list(NODES, None).filter_map(|(_, node)| ServingNode::read(node))
 }
 
 /// Returns the addresses to publish. In each family they are the external ones, unless no node has one.
@@ -90,8 +91,8 @@ pub(crate) fn select(nodes: impl Iterator<Item = ServingNode>, families: &[IpFam
 /// Returns the name of the node for each internal and external address. It decodes all Nodes, and skips damaged ones.
 pub(crate) fn owners(state: &State) -> BTreeMap<IpAddr, &str> {
     let mut owners = BTreeMap::new();
-    for (key, node) in state.list("", "nodes", None) {
-        let Some(status) = record::decode::<Node>(node).ok().and_then(|node| node.status) else { continue };
+    for (key, node) in state.list(NODES, None) {
+        let Some(status) = record::decode_or_skip::<Node>(node).and_then(|node| node.status) else { continue };
         for address in items(&status.addresses).iter().filter_map(|one| one.address.parse::<IpAddr>().ok()) {
             owners.insert(address, key.name.as_str());
         }

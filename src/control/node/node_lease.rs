@@ -46,7 +46,7 @@ fn renewed_lease(state: &State, name: &str, cx: &mut ReconcileContext) -> Option
     let renew_time = Some(MicroTime(cx.now));
     // A damaged Lease is replaced like a missing one.
     let current = state.get(&record::key(&LEASE, NAMESPACE, name));
-    if let Some(Ok(mut lease)) = current.map(|current| record::read::<Lease>(current)) {
+    if let Some(mut lease) = current.and_then(|current| record::read_or_skip::<Lease>(current)) {
         lease.edit().spec.get_or_insert_default().renew_time = renew_time;
         return Some(lease.to_json());
     }

@@ -110,6 +110,7 @@ fn restrict(problem: Problem, name: &str) -> Problem {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use state::resource::PODS;
 
     use super::*;
     use crate::harness::{ControllerTestHarness, pod};
@@ -160,7 +161,7 @@ mod tests {
     #[test]
     fn a_node_can_name_only_its_own_pod_as_the_client_that_fills_the_connection_table() {
         let mut world = ControllerTestHarness::with_nodes(2);
-        let key = world.create("", "pods", pod("hog", json!({"nodeName": "node-1"})));
+        let key = world.create(PODS, pod("hog", json!({"nodeName": "node-1"})));
         world.settle();
         let hog = world.object(&key);
         let own = hog["status"]["podIP"].as_str().unwrap();

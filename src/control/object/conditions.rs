@@ -10,13 +10,46 @@ use serde_json::Value;
 
 use crate::object::json::truncated;
 
+/// The status of a condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConditionStatus {
+    /// The condition holds.
+    True,
+    /// The condition does not hold.
+    False,
+    /// It is not known whether the condition holds.
+    Unknown,
+}
+
+impl ConditionStatus {
+    /// Parses a stored status. Returns `None` for any other text, which the API accepts for some kinds.
+    pub fn parse(text: &str) -> Option<Self> {
+        [Self::True, Self::False, Self::Unknown].into_iter().find(|status| status.as_str() == text)
+    }
+
+    /// Returns the status as it is stored.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::True => "True",
+            Self::False => "False",
+            Self::Unknown => "Unknown",
+        }
+    }
+}
+
+impl From<bool> for ConditionStatus {
+    fn from(holds: bool) -> Self {
+        if holds { Self::True } else { Self::False }
+    }
+}
+
 /// The fields of a status condition other than its timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StatusConditionFields<'a> {
     /// The condition's `type`, such as `Ready`.
     pub kind: &'a str,
-    /// The condition's status: `True`, `False` or `Unknown`.
-    pub status: &'a str,
+    /// The condition's status.
+    pub status: ConditionStatus,
     /// The condition's machine-readable reason; omitted if empty.
     pub reason: &'a str,
     /// The condition's human-readable message; omitted if empty.
@@ -27,7 +60,11 @@ pub struct StatusConditionFields<'a> {
 pub trait Condition {
     /// Creates a condition whose status last changed at `since`.
     fn new(spec: &StatusConditionFields<'_>, since: Time) -> Self;
-    /// Returns the condition's type, status, reason and message.
+    /// Returns the condition's `type`.
+    fn kind(&self) -> &str;
+    /// Returns the condition's status, or `None` if it is not valid.
+    fn status(&self) -> Option<ConditionStatus>;
+    /// Returns the condition's type, status, reason and message. An invalid status reads as `Unknown`.
     fn spec(&self) -> StatusConditionFields<'_>;
     /// Returns the condition's `lastTransitionTime`.
     fn since(&self) -> Option<&Time>;
@@ -41,7 +78,7 @@ macro_rules! conditions {
                 let optional = |text: &str| (!text.is_empty()).then(|| text.to_owned());
                 Self {
                     type_: spec.kind.to_owned(),
-                    status: spec.status.to_owned(),
+                    status: spec.status.as_str().to_owned(),
                     reason: optional(spec.reason),
                     message: optional(spec.message),
                     last_transition_time: Some(since),
@@ -49,10 +86,19 @@ macro_rules! conditions {
                 }
             }
 
+            fn kind(&self) -> &str {
+                &self.type_
+            }
+
+            fn status(&self) -> Option<ConditionStatus> {
+                ConditionStatus::parse(&self.status)
+            }
+
             fn spec(&self) -> StatusConditionFields<'_> {
+                let status = self.status().unwrap_or(ConditionStatus::Unknown);
                 let reason = self.reason.as_deref().unwrap_or("");
                 let message = self.message.as_deref().unwrap_or("");
-                StatusConditionFields { kind: &self.type_, status: &self.status, reason, message }
+                StatusConditionFields { kind: &self.type_, status, reason, message }
             }
 
             fn since(&self) -> Option<&Time> {
@@ -81,7 +127,7 @@ impl Condition for metav1::Condition {
     fn new(spec: &StatusConditionFields<'_>, since: Time) -> Self {
         Self {
             type_: spec.kind.to_owned(),
-            status: spec.status.to_owned(),
+            status: spec.status.as_str().to_owned(),
             reason: spec.reason.to_owned(),
             message: spec.message.to_owned(),
             last_transition_time: since,
@@ -89,8 +135,17 @@ impl Condition for metav1::Condition {
         }
     }
 
+    fn kind(&self) -> &str {
+        &self.type_
+    }
+
+    fn status(&self) -> Option<ConditionStatus> {
+        ConditionStatus::parse(&self.status)
+    }
+
     fn spec(&self) -> StatusConditionFields<'_> {
-        StatusConditionFields { kind: &self.type_, status: &self.status, reason: &self.reason, message: &self.message }
+        let status = self.status().unwrap_or(ConditionStatus::Unknown);
+        StatusConditionFields { kind: &self.type_, status, reason: &self.reason, message: &self.message }
     }
 
     fn since(&self) -> Option<&Time> {
@@ -100,12 +155,12 @@ impl Condition for metav1::Condition {
 
 /// Returns the condition of the given type.
 pub fn find<'a, C: Condition>(conditions: &'a Option<Vec<C>>, kind: &str) -> Option<&'a C> {
-    conditions.iter().flatten().find(|condition| condition.spec().kind == kind)
+    conditions.iter().flatten().find(|condition| condition.kind() == kind)
 }
 
 /// Returns whether the condition of the given type exists and has the status `True`.
 pub fn is_true<C: Condition>(conditions: &Option<Vec<C>>, kind: &str) -> bool {
-    find(conditions, kind).is_some_and(|condition| condition.spec().status == "True")
+    find(conditions, kind).is_some_and(|condition| condition.status() == Some(ConditionStatus::True))
 }
 
 /// Adds or replaces a condition, unless it is already as desired. `lastTransitionTime` changes only with the status.
@@ -117,15 +172,16 @@ pub fn set<'a, C: Condition>(
 ) -> Option<&'a mut C> {
     let desired = StatusConditionFields { message: truncated(desired.message), ..*desired };
     let conditions = conditions.get_or_insert_default();
-    let Some(index) = conditions.iter().position(|condition| condition.spec().kind == desired.kind) else {
+    let Some(index) = conditions.iter().position(|condition| condition.kind() == desired.kind) else {
         conditions.push(C::new(&desired, typed::time(now)));
         return conditions.last_mut();
     };
     let current = &mut conditions[index];
-    if current.spec() == desired {
+    let is_same_status = current.status() == Some(desired.status);
+    if is_same_status && current.spec() == desired {
         return None;
     }
-    let since = current.since().filter(|_| current.spec().status == desired.status).cloned();
+    let since = if is_same_status { current.since().cloned() } else { None };
     *current = C::new(&desired, since.unwrap_or_else(|| typed::time(now)));
     Some(current)
 }
@@ -163,7 +219,7 @@ pub fn set_observed_on_pod(pod: &mut Value, desired: &StatusConditionFields<'_>,
 /// Removes the condition of the given type, if there is one.
 pub fn remove<C: Condition>(conditions: &mut Option<Vec<C>>, kind: &str) {
     if let Some(conditions) = conditions {
-        conditions.retain(|condition| condition.spec().kind != kind);
+        conditions.retain(|condition| condition.kind() != kind);
     }
 }
 
@@ -172,12 +228,12 @@ pub(crate) fn find_on_node<'a>(node: &'a core::v1::Node, kind: &str) -> Option<&
     find(&node.status.as_ref()?.conditions, kind)
 }
 
-/// Returns the status of a Node's condition, or an empty string if the Node has no condition of that type.
+/// Returns the status of a Node's condition, or `None` if the condition is missing or its status is not valid.
 /// It is `Unknown` with [`STATUS_LATE_REASON`].
-pub(crate) fn status_on_node<'a>(node: &'a core::v1::Node, kind: &str) -> &'a str {
-    match find_on_node(node, kind) {
-        Some(condition) if condition.reason.as_deref() == Some(STATUS_LATE_REASON) => "Unknown",
-        Some(condition) => condition.status.as_str(),
-        None => "",
+pub(crate) fn status_on_node(node: &core::v1::Node, kind: &str) -> Option<ConditionStatus> {
+    let condition = find_on_node(node, kind)?;
+    if condition.reason.as_deref() == Some(STATUS_LATE_REASON) {
+        return Some(ConditionStatus::Unknown);
     }
+    condition.status()
 }

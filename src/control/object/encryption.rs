@@ -26,7 +26,8 @@ use objects::kinds::builtin::SECRET;
 use objects::meta;
 use objects::quarantine::Quarantined;
 use serde_json::{Map, Value, json};
-use state::{Key, PutObjectOp, Record};
+use state::resource::SECRETS;
+use state::{Key, PutObjectOp, Record, Resource};
 
 use crate::object::header::ObjectHeader;
 use crate::object::{quarantine, record};
@@ -86,7 +87,7 @@ pub trait SecretEncryptor: std::fmt::Debug + Send + Sync {
 
 /// Returns whether objects under this storage key are encrypted at rest, which is true for Secrets.
 pub fn is_encrypted_resource(key: &Key) -> bool {
-    key.group.is_empty() && key.resource == "secrets"
+    Resource::of(key) == SECRETS
 }
 
 /// Returns the ID of the key that a record is encrypted with, or `None` for a plaintext record.

@@ -5,7 +5,7 @@
 use objects::kinds::builtin;
 use objects::meta;
 use serde_json::{Value, json};
-use state::{Key, Record, State};
+use state::{Key, Record, Resource, State};
 
 use crate::object::write::{self, ObjectWriteCategory};
 use crate::object::{json, quarantine, record};
@@ -18,12 +18,31 @@ const MAX_BASE_CHARS: usize = 200;
 /// Maximum number of an object's Events that are searched.
 const MAX_SEARCHED: usize = 64;
 
+/// The type of an Event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EventType {
+    /// The Event only informs.
+    Normal,
+    /// The Event reports something that may need attention.
+    Warning,
+}
+
+impl EventType {
+    /// Returns the type as it is stored.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Normal => "Normal",
+            Self::Warning => "Warning",
+        }
+    }
+}
+
 /// The source, type, reason and message of an Event to record.
 pub struct EventSpec<'a> {
     /// The component that reports the Event, such as `node-controller`.
     pub component: &'a str,
-    /// The type of the Event: `Normal` or `Warning`.
-    pub event_type: &'a str,
+    /// The type of the Event.
+    pub event_type: EventType,
     /// The Event's machine-readable reason, such as `FailedCreate`.
     pub reason: &'a str,
     /// The Event's human-readable message.
@@ -44,7 +63,7 @@ pub fn record_normal_event(
     message: &str,
     cx: &mut ReconcileContext,
 ) -> Option<WriteBatch> {
-    record_event(state, object, &EventSpec { component, event_type: "Normal", reason, message }, cx)
+    record_event(state, object, &EventSpec { component, event_type: EventType::Normal, reason, message }, cx)
 }
 
 /// Returns the intent to record a Warning Event about `object`, or `None` if an identical Event exists.
@@ -55,7 +74,7 @@ pub fn warn_once(
     message: &str,
     cx: &mut ReconcileContext,
 ) -> Option<WriteBatch> {
-    record_event_once(state, object, &EventSpec { component, event_type: "Warning", reason, message }, cx)
+    record_event_once(state, object, &EventSpec { component, event_type: EventType::Warning, reason, message }, cx)
 }
 
 /// Returns the intent to record an Event about `object`, or `None` if an identical Event exists.
@@ -100,7 +119,7 @@ pub(crate) fn exists(state: &State, object: &Key, message: &str) -> bool {
     let start = record::key(&builtin::EVENT, &object.namespace, &format!("{base}.0"));
     let suffix = format!("{:08x}", json::fnv32(message.as_bytes()));
 
-    let events = state.list_after(&start.group, &start.resource, Some(&start.namespace), Some(&start));
+    let events = state.list_after(Resource::of(&start), Some(&start.namespace), Some(&start));
     let mut own = events.take(MAX_SEARCHED).take_while(|(key, _)| key.name.starts_with(&start.name));
     own.any(|(key, _)| key.name.ends_with(&suffix))
 }
@@ -127,7 +146,7 @@ fn build(
         (uid, _) if !uid.is_empty() => uid,
         _ => meta::name(object),
     };
-    let identity = format!("{uid}/{}/{}/{}/{}", spec.component, spec.event_type, spec.reason, spec.message);
+    let identity = format!("{uid}/{}/{}/{}/{}", spec.component, spec.event_type.as_str(), spec.reason, spec.message);
     let base: String = meta::name(object).chars().take(MAX_BASE_CHARS).collect();
     // kubectl sorts the Events of one second by name. The leading 0 puts `Scheduled` before the kubelet's Events, which
     // are named by time.
@@ -139,7 +158,7 @@ fn build(
         if current.stored_bytes() > MAX_EVENT_BYTES {
             return None;
         }
-        let mut event = record::parse(current).ok()?;
+        let mut event = record::parse_or_skip(current)?;
         let (count, time, now) = match action {
             Some(_) => ("series.count", "series.lastObservedTime", cx.micro_time()),
             None => ("count", "lastTimestamp", cx.time()),
@@ -166,7 +185,7 @@ fn build(
             "uid": uid,
             "resourceVersion": meta::resource_version(object),
         },
-        "type": spec.event_type,
+        "type": spec.event_type.as_str(),
         "reason": spec.reason,
         "message": spec.message,
         "reportingComponent": spec.component,

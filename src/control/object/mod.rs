@@ -12,3 +12,24 @@ pub mod quarantine;
 pub mod query;
 pub mod record;
 pub mod write;
+
+use objects::Kind;
+use state::Resource;
+
+/// Returns the resource under which the objects of a kind are stored.
+#[inline]
+pub fn resource_of(kind: &Kind) -> Resource<'_> {
+    Resource::new(&kind.group, &kind.plural)
+}
+
+#[cfg(test)]
+mod tests {
+    use objects::ServedKindSet;
+
+    #[test]
+    fn each_resource_constant_names_a_builtin_kind() {
+        for resource in state::resource::ALL {
+            assert!(ServedKindSet::builtin().by_resource(resource.group, resource.name).is_some(), "{resource:?}");
+        }
+    }
+}

@@ -53,7 +53,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::object::conditions::{self, StatusConditionFields};
+    use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 
     #[test]
     fn edits_reach_the_fields_of_the_typed_pod() {
@@ -62,7 +62,7 @@ mod tests {
         set_nominated_node(&mut json, Some("b"));
         set_failed(&mut json);
         end_grace_period(&mut json);
-        for status in ["False", "True"] {
+        for status in [ConditionStatus::False, ConditionStatus::True] {
             let ready = StatusConditionFields { kind: "Ready", status, reason: "", message: "" };
             conditions::set_on_pod(&mut json, &ready, Timestamp::UNIX_EPOCH);
         }

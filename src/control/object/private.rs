@@ -14,7 +14,8 @@ use objects::kinds::annotations::{FENCING_LEASE_SECONDS, FENCING_OPT_IN};
 use objects::kinds::apps::workload::{OBSERVED_DIGESTS, RESTART_ON_CHANGE, RESTARTED_FOR};
 use objects::meta;
 use serde_json::{Map, Value};
-use state::{Key, PutObjectOp, Record};
+use state::resource::{DAEMON_SETS, DEPLOYMENTS, INGRESSES, PODS, REPLICA_SETS, STATEFUL_SETS};
+use state::{Key, PutObjectOp, Record, Resource};
 
 use super::record;
 
@@ -32,13 +33,16 @@ pub const SUPERSEDED: &str = "hactl.io/superseded";
 const FIELD: &str = "private";
 
 /// Returns the private annotations that objects of a group and resource can have.
-fn names(resource: (&str, &str)) -> &'static [&'static str] {
+fn names(resource: Resource<'_>) -> &'static [&'static str] {
     match resource {
-        ("", "pods") => &[FENCING_LEASE_SECONDS, FENCING_OPT_IN],
-        ("apps", "deployments" | "statefulsets" | "daemonsets") => &[OBSERVED_DIGESTS, RESTARTED_FOR],
-        ("apps", "replicasets") => &[RESTARTED_FOR, UNDONE, KEPT, SUPERSEDED],
-        ("networking.k8s.io", "ingresses") => &[CLAIMS],
-        ("gateway.networking.k8s.io", "gateways" | "httproutes" | "grpcroutes" | "tlsroutes") => &[CLAIMS],
+        PODS => &[FENCING_LEASE_SECONDS, FENCING_OPT_IN],
+        DEPLOYMENTS | STATEFUL_SETS | DAEMON_SETS => &[OBSERVED_DIGESTS, RESTARTED_FOR],
+        REPLICA_SETS => &[RESTARTED_FOR, UNDONE, KEPT, SUPERSEDED],
+        INGRESSES => &[CLAIMS],
+        Resource {
+            group: "gateway.networking.k8s.io",
+            name: "gateways" | "httproutes" | "grpcroutes" | "tlsroutes",
+        } => &[CLAIMS],
         _ => &[],
     }
 }
@@ -74,7 +78,7 @@ pub fn hidden(record: &Record, name: &str) -> Option<String> {
 
 /// Returns false if a stored body certainly shows no private annotation. It parses nothing.
 pub fn may_be_visible(key: &Key, body: &[u8]) -> bool {
-    let names = names((&key.group, &key.resource));
+    let names = names(Resource::of(key));
     !names.is_empty() && std::str::from_utf8(body).is_ok_and(|body| names.iter().any(|name| body.contains(name)))
 }
 
@@ -85,10 +89,10 @@ pub fn hide(put: &mut PutObjectOp) {
         return;
     }
     let visible = record::from_put(put.clone(), 0);
-    let Ok(mut object) = record::parse(&visible) else { return };
+    let Some(mut object) = record::parse_or_skip(&visible) else { return };
 
     let mut hidden = Map::new();
-    for &name in names((&put.key.group, &put.key.resource)) {
+    for &name in names(Resource::of(&put.key)) {
         // Only the default duration is private.
         let is_from_user = name == FENCING_LEASE_SECONDS && record::has_owner(&visible, name);
         if !is_from_user && let Some(value) = take(&mut object, name) {
@@ -130,7 +134,7 @@ pub fn json(record: &Record) -> Vec<u8> {
 }
 
 /// Removes the private annotations from a parsed object of a group and resource.
-pub fn remove(resource: (&str, &str), object: &mut Value) {
+pub fn remove(resource: Resource<'_>, object: &mut Value) {
     let lease_field = format!("f:{FENCING_LEASE_SECONDS}");
     let owns_lease = |entry| meta::at(entry, &["fieldsV1", "f:metadata", "f:annotations", &lease_field]).is_some();
     let is_lease_from_user = meta::list(object, &["metadata", "managedFields"]).iter().any(owns_lease);
@@ -143,8 +147,8 @@ pub fn remove(resource: (&str, &str), object: &mut Value) {
 
 /// Gives a client's update the private annotations of the stored object, in place of any that it has sent. Only
 /// [`RESTARTED_FOR`] may be changed, as `kubectl rollout undo` does. Those of a pod are left to its own plugin.
-pub(crate) fn restore(resource: (&str, &str), object: &mut Value, old: &Value) {
-    if resource == ("", "pods") {
+pub(crate) fn restore(resource: Resource<'_>, object: &mut Value, old: &Value) {
+    if resource == PODS {
         return;
     }
 

@@ -9,10 +9,11 @@ use std::collections::BTreeSet;
 use objects::quarantine::{self, Quarantined, Suspect};
 use objects::{FieldError, Kind};
 use serde_json::{Value, json};
-use state::{Key, Record, State};
+use state::resource::PODS;
+use state::{Key, Record, Resource, State};
 
 use crate::object::header::ObjectHeader;
-use crate::object::{query, record};
+use crate::object::{query, record, resource_of};
 
 /// The annotation by which a client can tell a placeholder from the real object. It is never stored.
 const PLACEHOLDER_ANNOTATION: &str = "hactl.io/quarantined";
@@ -48,11 +49,11 @@ pub fn check(state: &State, key: &Key) -> Result<(), Quarantined> {
 ///
 /// # Errors
 /// Returns the first one that is quarantined.
-pub fn check_all(state: &State, (group, resource): (&str, &str), namespace: &str) -> Result<(), Quarantined> {
+pub fn check_all(state: &State, resource: Resource<'_>, namespace: &str) -> Result<(), Quarantined> {
     if !quarantine::is_active() {
         return Ok(());
     }
-    match state.list(group, resource, Some(namespace)).find(|(_, record)| contains(record)) {
+    match state.list(resource, Some(namespace)).find(|(_, record)| contains(record)) {
         Some((key, _)) => Err(Quarantined(key.to_string())),
         None => Ok(()),
     }
@@ -102,7 +103,7 @@ fn placeholder_object(kind: &Kind, record: &Record) -> Value {
         "creationTimestamp": created,
         "annotations": {PLACEHOLDER_ANNOTATION: "true"},
     }});
-    if kind.resource() == ("", "pods") {
+    if resource_of(kind) == PODS {
         object["spec"] = json!({"nodeName": record.header.node});
         object["status"] = json!({"phase": "Unknown", "reason": "Quarantined"});
     }

@@ -3,25 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use objects::ServedKindSet;
 use objects::selector::LabelSelector;
-use state::{Key, Record, Revision, State, StringMap, WatchTopic};
+use state::{Key, Record, Resource, Revision, State, StringMap, WatchTopic};
 
 /// Iterates over all API objects of all kinds, in key order.
 pub fn all_objects(state: &State) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
     state.iter().filter(|(key, _)| !objects::is_internal_group(&key.group))
 }
 
-/// Returns whether a key is of the built-in resource with this plural name. A custom resource can have the same name.
-pub fn is_builtin(key: &Key, resource: &str) -> bool {
-    key.resource == resource && (!key.group.contains('.') || ServedKindSet::builtin().is_builtin(&key.group, resource))
-}
-
 /// Returns the objects of a resource whose controller reference has this UID. References across namespaces are ignored.
 pub fn controlled_by<'a>(
     state: &'a State,
     uid: &'a str,
-    resource: (&'a str, &'a str),
+    resource: Resource<'a>,
 ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
     dependents(state, uid, resource).filter(move |(_, one)| controller_of(one) == Some(uid))
 }
@@ -30,11 +24,11 @@ pub fn controlled_by<'a>(
 pub fn dependents<'a>(
     state: &'a State,
     uid: &'a str,
-    (group, resource): (&'a str, &'a str),
+    resource: Resource<'a>,
 ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
     let owner_namespace = state.by_uid(uid).map(|owner| &owner.namespace).filter(|namespace| !namespace.is_empty());
     state
-        .dependents_of_resource(uid, group, resource)
+        .dependents_of_resource(uid, resource)
         .filter(move |(key, _)| owner_namespace.is_none_or(|owner_namespace| *owner_namespace == key.namespace))
 }
 
@@ -45,7 +39,7 @@ pub fn changes<'a, T: PartialEq>(event: &'a state::ChangeEvent, part: impl Fn(&'
 
 /// Returns whether the history that is still kept shows a deletion of the object at `key` after `revision`.
 pub fn was_deleted_after(state: &State, key: &Key, revision: Revision) -> bool {
-    let topic = WatchTopic::name(&key.group, &key.resource, &key.name);
+    let topic = WatchTopic::name(Resource::of(key), &key.name);
     let mut events = state.events_on(topic, revision.max(state.compacted())).into_iter().flatten();
     events.any(|event| event.new.is_none() && event.key == *key)
 }
@@ -70,11 +64,11 @@ pub fn matches(selector: &LabelSelector, labels: &StringMap) -> bool {
 /// objects with the selector's rarest label.
 pub fn selected<'a>(
     state: &'a State,
-    (group, resource): (&'a str, &'a str),
+    resource: Resource<'a>,
     namespace: &'a str,
     selector: &LabelSelector,
 ) -> Vec<(&'a Key, &'a Arc<Record>)> {
-    let mut found = candidates(state, (group, resource), namespace, selector);
+    let mut found = candidates(state, resource, namespace, selector);
     found.retain(|(_, record)| is_selected(selector, record));
     found
 }
@@ -82,14 +76,14 @@ pub fn selected<'a>(
 /// A superset of [`selected`]: the objects that have the labels whose exact values the selector requires.
 pub fn candidates<'a>(
     state: &'a State,
-    (group, resource): (&'a str, &'a str),
+    resource: Resource<'a>,
     namespace: &'a str,
     selector: &LabelSelector,
 ) -> Vec<(&'a Key, &'a Arc<Record>)> {
     let pairs = selector.required_labels();
     match pairs.is_empty() {
-        true => state.list(group, resource, Some(namespace)).collect(),
-        false => state.list_by_labels(group, resource, namespace, &pairs),
+        true => state.list(resource, Some(namespace)).collect(),
+        false => state.list_by_labels(resource, namespace, &pairs),
     }
 }
 

@@ -10,6 +10,17 @@
 //! No other code builds headers or bodies. The `encryption` module encrypts Secrets between [`put`] and the store, and
 //! decrypts them between the store and [`parse`]. The `private` module likewise hides hactl's own annotations.
 //!
+//! # Unreadable objects
+//!
+//! A record that is damaged or quarantined cannot be read. What that means for a plan depends on the object's role:
+//!
+//! - **The plan is about the object, or would be wrong without it.** Use [`parse`], [`decode`] or [`read`] and
+//!   propagate the [`DecodeError`]. [`Controller::reconcile_within_budget`](crate::Controller::reconcile_within_budget)
+//!   then makes none of the plan's writes, records a `FailedReconcile` Event and retries.
+//! - **Any other object is skipped.** It is not changed, it is no evidence for an irreversible step, and it does not
+//!   hold up its neighbours. Use [`parse_or_skip`], [`decode_or_skip`] or [`read_or_skip`], which are the only places
+//!   that drop the error.
+//!
 //! **Invariant:** `parse_complete(put(object))` equals the object, except for `resourceVersion`, which is the record's
 //! revision, and for zero values, which are stored as Go encodes them.
 
@@ -22,10 +33,11 @@ use objects::typed::{DecodeError, TypedApiObject, TypedJson, parse_json};
 use objects::{FieldError, FieldErrorType, Kind, meta, quota};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Map, Value};
+use state::resource::{PODS, RESOURCE_QUOTAS, SECRETS};
 use state::{Key, PutObjectOp, Record, RecordHeader, StoredOwnerReference, namespace_quota};
 
 use crate::object::header::ObjectHeader;
-use crate::object::{encryption, private, quarantine};
+use crate::object::{encryption, private, quarantine, resource_of};
 
 /// Builds the put operation for a complete JSON object, whose `metadata` gives its key. The body excludes
 /// `resourceVersion`, which the store adds, and `managedFields`, which are stored separately.
@@ -181,8 +193,7 @@ fn undecodable<T: TypedJson>(error: Quarantined) -> DecodeError {
 /// pod and which the write path maintains.
 ///
 /// # Errors
-/// Fails if the record is damaged or quarantined. Its content is then unknown, so the caller must not allow or delete
-/// anything that the content might have prevented, and must go on with other objects.
+/// Fails if the record is damaged or quarantined.
 pub fn parse(record: &Record) -> Result<Value, DecodeError> {
     match parse_with(record, parse_json) {
         Ok(parsed) => parsed.map_err(|error| damaged(record, &error)),
@@ -237,6 +248,21 @@ pub fn decode<T: TypedJson>(record: &Record) -> Result<T, DecodeError> {
     parse_with(record, T::from_slice).map_err(undecodable::<T>)?
 }
 
+/// Like [`parse`], for an object that is [skipped](self#unreadable-objects) if it is unreadable.
+pub fn parse_or_skip(record: &Record) -> Option<Value> {
+    parse(record).ok()
+}
+
+/// Like [`read`], for an object that is [skipped](self#unreadable-objects) if it is unreadable.
+pub fn read_or_skip<T: TypedJson>(record: &Record) -> Option<TypedApiObject<T>> {
+    read(record).ok()
+}
+
+/// Like [`decode`], for an object that is [skipped](self#unreadable-objects) if it is unreadable.
+pub fn decode_or_skip<T: TypedJson>(record: &Record) -> Option<T> {
+    decode(record).ok()
+}
+
 /// Deserializes a record into a typed struct, or returns `None` if it is quarantined or does not match the type.
 /// For a `k8s-openapi` struct use [`decode`], which does not compile its decoder again.
 pub fn typed<T: DeserializeOwned>(record: &Record) -> Option<T> {
@@ -245,12 +271,12 @@ pub fn typed<T: DeserializeOwned>(record: &Record) -> Option<T> {
 
 /// Returns the storage key of an object. The namespace is ignored for cluster-scoped kinds.
 pub fn key(kind: &Kind, namespace: &str, name: &str) -> Key {
-    Key::new(kind.group.as_str(), kind.plural.as_str(), if kind.namespaced { namespace } else { "" }, name)
+    resource_of(kind).key(if kind.namespaced { namespace } else { "" }, name)
 }
 
 fn fields(kind: &Kind, object: &Value) -> std::collections::BTreeMap<String, String> {
     let mut fields = kind.fields(object);
-    if kind.group.is_empty() && kind.plural == "secrets" {
+    if resource_of(kind) == SECRETS {
         fields.extend(
             encryption::key_id_in_object(object).map(|key| (encryption::KEY_ID_FIELD.to_owned(), key.to_owned())),
         );
@@ -267,7 +293,7 @@ fn fields(kind: &Kind, object: &Value) -> std::collections::BTreeMap<String, Str
     if !uses.scope_tags.is_empty() {
         fields.insert(namespace_quota::SCOPE_TAGS_FIELD.to_owned(), uses.scope_tags.join(","));
     }
-    if kind.group.is_empty() && kind.plural == "resourcequotas" {
+    if resource_of(kind) == RESOURCE_QUOTAS {
         fields.extend(quota_fields(object));
     }
     fields
@@ -292,7 +318,7 @@ fn quota_fields(object: &Value) -> Vec<(String, String)> {
 
 fn header(kind: &Kind, object: &Value) -> RecordHeader {
     let millis = |path: &[&str]| meta::time(object, path).map_or(0, |time| time.as_millisecond());
-    let pod = kind.group.is_empty() && kind.plural == "pods";
+    let pod = resource_of(kind) == PODS;
     RecordHeader {
         uid: meta::uid(object).to_owned(),
         labels: meta::labels(object).into_iter().collect(),

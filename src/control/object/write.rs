@@ -9,13 +9,14 @@ use std::collections::BTreeSet;
 use objects::kinds::builtin;
 use objects::{Kind, meta};
 use serde_json::{Value, json};
-use state::{Key, Precondition, PutObjectOp, Record};
+use state::resource::{CRDS, PODS};
+use state::{Key, Precondition, PutObjectOp, Record, Resource};
 
 use crate::ReconcileContext;
 use crate::admission::{self, AdmissionOperation, WriteAdmissionError};
 use crate::budget::KEY_BYTES;
 use crate::object::header::PodHeader;
-use crate::object::{json, private, quarantine, record};
+use crate::object::{json, private, quarantine, record, resource_of};
 use crate::registry::SCHEMA_HASH_FIELD;
 
 /// The finalizer for foreground deletion, which keeps an owner until its dependents are deleted.
@@ -167,21 +168,21 @@ impl WriteBatch {
 }
 
 /// Returns the served kind of a resource.
-pub(crate) fn kind<'a>(
-    (group, resource): (&str, &str),
-    cx: &'a ReconcileContext,
-) -> Result<&'a Kind, WriteAdmissionError> {
-    let unknown = || WriteAdmissionError::UnknownResource { group: group.to_owned(), resource: resource.to_owned() };
-    cx.kinds.by_resource(group, resource).ok_or_else(unknown)
+pub(crate) fn kind<'a>(resource: Resource<'_>, cx: &'a ReconcileContext) -> Result<&'a Kind, WriteAdmissionError> {
+    let unknown = || WriteAdmissionError::UnknownResource {
+        group: resource.group.to_owned(),
+        resource: resource.name.to_owned(),
+    };
+    cx.kinds.by_resource(resource.group, resource.name).ok_or_else(unknown)
 }
 
 /// Returns the intent to create an object, which gets its UID and creation time here.
-pub fn create(resource: (&str, &str), mut object: Value, cx: &mut ReconcileContext) -> WriteBatch {
+pub fn create(resource: Resource<'_>, mut object: Value, cx: &mut ReconcileContext) -> WriteBatch {
     json::set(&mut object, "metadata.uid", cx.uid().into());
     json::set(&mut object, "metadata.creationTimestamp", cx.time().into());
     let is_namespaced = kind(resource, cx).is_ok_and(|kind| kind.namespaced);
     let namespace = if is_namespaced { meta::namespace(&object) } else { "" };
-    let key = Key::new(resource.0, resource.1, namespace, meta::name(&object));
+    let key = resource.key(namespace, meta::name(&object));
     let action = ObjectWriteAction::Create { seed: cx.next_random(), bytes: json_bytes(&object), object };
     WriteBatch::new(key.clone(), action).require(Precondition::absent(key))
 }
@@ -230,7 +231,7 @@ fn put_spec(
     cx: &ReconcileContext,
 ) -> Option<WriteBatch> {
     let intent = put(key, current, object, purpose.clone(), cx)?;
-    if !kind((&key.group, &key.resource), cx).is_ok_and(Kind::has_generation) {
+    if !kind(Resource::of(key), cx).is_ok_and(Kind::has_generation) {
         return Some(intent);
     }
     json::set(object, "metadata.generation", (meta::generation(object) + 1).into());
@@ -245,7 +246,7 @@ fn rewrite(
     cx: &ReconcileContext,
     edit: impl FnOnce(&Kind, &mut Value),
 ) -> Option<WriteBatch> {
-    let encoded = kind((&key.group, &key.resource), cx).and_then(|kind| {
+    let encoded = kind(Resource::of(key), cx).and_then(|kind| {
         let mut object = record::parse(current).map_err(WriteAdmissionError::unreadable)?;
         edit(kind, &mut object);
         admission::encode(kind, &object)
@@ -260,7 +261,7 @@ fn put(
     purpose: ObjectWriteCategory,
     cx: &ReconcileContext,
 ) -> Option<WriteBatch> {
-    let encoded = kind((&key.group, &key.resource), cx).and_then(|kind| admission::encode(kind, object));
+    let encoded = kind(Resource::of(key), cx).and_then(|kind| admission::encode(kind, object));
     put_if_changed(key, Some(current), encoded, purpose)
 }
 
@@ -368,7 +369,7 @@ pub fn delete_with(
     edit: impl FnOnce(&mut Value),
 ) -> Option<WriteBatch> {
     let header = &current.header;
-    let kind = match kind((&key.group, &key.resource), cx) {
+    let kind = match kind(Resource::of(key), cx) {
         Ok(kind) => kind,
         Err(unknown) => return Some(WriteBatch::new(key.clone(), ObjectWriteAction::Failed(unknown))),
     };
@@ -379,7 +380,7 @@ pub fn delete_with(
     }
     let graceful = on_node && !PodHeader::new(current).is_finished();
     // A CustomResourceDefinition gets its finalizer when it is marked.
-    let is_definition = kind.resource() == objects::crd::RESOURCE;
+    let is_definition = resource_of(kind) == CRDS;
     if !graceful && !is_definition && header.finalizers.is_empty() && !has_spec_finalizers(key, current) {
         // The object may get a finalizer or an owner in the meantime, and a pod may be bound.
         return Some(remove_key(key.clone()).if_unchanged(key, current));
@@ -400,7 +401,8 @@ pub fn delete_with(
 fn has_spec_finalizers(key: &Key, current: &Record) -> bool {
     key.group.is_empty()
         && key.resource == "namespaces"
-        && !record::parse(current).is_ok_and(|namespace| json::items(&namespace, "spec.finalizers").is_empty())
+        && !record::parse_or_skip(current)
+            .is_some_and(|namespace| json::items(&namespace, "spec.finalizers").is_empty())
 }
 
 /// Returns the intent to delete an object in the foreground, unless a finalizer already selects its propagation
@@ -426,7 +428,7 @@ pub fn remove_finalizer(key: &Key, current: &Record, finalizer: &str, cx: &Recon
         return None;
     }
     let last = header.finalizers.iter().all(|f| f == finalizer);
-    let running = key.group.is_empty() && key.resource == "pods" && PodHeader::new(current).may_run();
+    let running = Resource::of(key) == PODS && PodHeader::new(current).may_run();
     if last && header.deletion_ms != 0 && !running && !has_spec_finalizers(key, current) {
         return Some(remove_key(key.clone()).if_unchanged(key, current));
     }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use state::State;
 
 use super::definition_key;
-use crate::object::conditions::StatusConditionFields;
+use crate::object::conditions::{ConditionStatus, StatusConditionFields};
 
 const ACCEPTED_NAMES: &[&str] = &["status", "acceptedNames"];
 const CONDITIONS: &[&str] = &["status", "conditions"];
@@ -42,16 +42,16 @@ pub fn update(definition: &mut Value, old: Option<&Value>, state: &State, now: T
     let conflict = accept_names(definition, &mut accepted, state);
     meta::set(definition, ACCEPTED_NAMES, accepted);
     let (status, reason, message) = match &conflict {
-        Some((reason, message)) => ("False", *reason, message.as_str()),
-        None => ("True", "NoConflicts", "no conflicts found"),
+        Some((reason, message)) => (ConditionStatus::False, *reason, message.as_str()),
+        None => (ConditionStatus::True, "NoConflicts", "no conflicts found"),
     };
     set_condition(definition, &StatusConditionFields { kind: "NamesAccepted", status, reason, message }, now);
     let is_established = |condition: &Value| condition["type"] == "Established" && condition["status"] == "True";
     let was_established = old.is_some_and(|old| meta::list(old, CONDITIONS).iter().any(is_established));
     let (status, reason, message) = if was_established || conflict.is_none() {
-        ("True", "InitialNamesAccepted", "the initial names have been accepted")
+        (ConditionStatus::True, "InitialNamesAccepted", "the initial names have been accepted")
     } else {
-        ("False", "NotAccepted", "not all names are accepted")
+        (ConditionStatus::False, "NotAccepted", "not all names are accepted")
     };
     set_condition(definition, &StatusConditionFields { kind: "Established", status, reason, message }, now);
     if crd::is_protected_group(meta::text(definition, &["spec", "group"])) {
@@ -92,11 +92,17 @@ fn set_api_approval_condition(definition: &mut Value, now: Timestamp) {
     let annotation = meta::annotation(definition, API_APPROVAL_ANNOTATION);
     let required = format!("protected groups must have approval annotation {API_APPROVAL_ANNOTATION:?}");
     let (status, reason, message) = match crd::api_approval_state(annotation) {
-        ApiApprovalState::Approved => ("True", "ApprovedAnnotation", format!("approved in {annotation}")),
-        ApiApprovalState::Bypassed => ("False", "UnapprovedAnnotation", format!("not approved: {annotation:?}")),
-        ApiApprovalState::Missing => ("False", "MissingAnnotation", format!("{required}, see {API_APPROVAL_URL}")),
+        ApiApprovalState::Approved => {
+            (ConditionStatus::True, "ApprovedAnnotation", format!("approved in {annotation}"))
+        }
+        ApiApprovalState::Bypassed => {
+            (ConditionStatus::False, "UnapprovedAnnotation", format!("not approved: {annotation:?}"))
+        }
+        ApiApprovalState::Missing => {
+            (ConditionStatus::False, "MissingAnnotation", format!("{required}, see {API_APPROVAL_URL}"))
+        }
         ApiApprovalState::Invalid => (
-            "False",
+            ConditionStatus::False,
             "InvalidAnnotation",
             format!("{required} with either a URL or a reason starting with \"unapproved\", see {API_APPROVAL_URL}"),
         ),
@@ -108,6 +114,7 @@ fn set_api_approval_condition(definition: &mut Value, now: Timestamp) {
 /// Sets one condition of a definition. Its `lastTransitionTime` changes only with its status.
 pub(crate) fn set_condition(definition: &mut Value, condition: &StatusConditionFields<'_>, now: Timestamp) {
     let StatusConditionFields { kind, status, reason, message } = *condition;
+    let status = status.as_str();
     let mut conditions = meta::list(definition, CONDITIONS).to_vec();
     let mut new = json!({
         "type": kind, "status": status, "reason": reason, "message": message,

@@ -14,10 +14,11 @@ use crate::object::record;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use objects::crd::{self, CustomResourceDefinition};
+use objects::crd::CustomResourceDefinition;
 use objects::{CustomResource, ServedKindSet};
 use parking_lot::{Mutex, RwLock};
-use state::{Key, Record, Revision, State};
+use state::resource::CRDS;
+use state::{Key, Record, Resource, Revision, State};
 
 /// Header field of a custom object with the [`CustomResource::schema_hash`] under which it was pruned and defaulted.
 pub const SCHEMA_HASH_FIELD: &str = "schemaHash";
@@ -27,7 +28,7 @@ const MAX_CACHED_REGISTRIES: usize = 4;
 
 /// Returns the key of the CustomResourceDefinition with this name, which is `<plural>.<group>`.
 pub fn definition_key(name: &str) -> Key {
-    Key::new(crd::RESOURCE.0, crd::RESOURCE.1, "", name)
+    CRDS.key("", name)
 }
 
 /// Iterates over the objects that a CustomResourceDefinition of this name defines, in all namespaces.
@@ -35,7 +36,7 @@ pub fn custom_objects<'a>(state: &'a State, name: &str) -> impl Iterator<Item = 
     let (plural, group) = name.split_once('.').unwrap_or_default();
     // A later version may build in a resource for which a definition exists. Its objects are not the definition's.
     let is_custom = !objects::is_internal_group(group) && !ServedKindSet::builtin().is_builtin(group, plural);
-    is_custom.then(|| state.list(group, plural, None)).into_iter().flatten()
+    is_custom.then(|| state.list(Resource::new(group, plural), None)).into_iter().flatten()
 }
 
 /// Provides the kinds that a master serves: the built-in kinds and those of the established CustomResourceDefinitions.
@@ -61,7 +62,7 @@ impl KindRegistry {
     /// Returns the kinds that are served in a state. It takes constant time, except for the first call after a
     /// definition has changed, which parses that definition. The result is the same `Arc` while the kinds are the same.
     pub fn kinds(&self, state: &State) -> Arc<ServedKindSet> {
-        let hash = state.resource_hash(crd::RESOURCE.0, crd::RESOURCE.1);
+        let hash = state.resource_hash(CRDS);
         if hash == 0 {
             return ServedKindSet::builtin().clone();
         }
@@ -82,7 +83,7 @@ impl KindRegistry {
         }
         let mut previous = std::mem::take(&mut *definitions);
         let mut served = Vec::new();
-        for (key, record) in state.list(crd::RESOURCE.0, crd::RESOURCE.1, None) {
+        for (key, record) in state.list(CRDS, None) {
             let parsed = match previous.remove(&key.name) {
                 Some(parsed) if parsed.revision == record.revision && parsed.uid == record.header.uid => parsed,
                 outdated => ParsedDefinitionRecord::new(record, outdated.and_then(|parsed| parsed.resource)),

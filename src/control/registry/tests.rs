@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use objects::{ServedKindSet, crd, example_definition, meta};
+use objects::{ServedKindSet, example_definition, meta};
 use serde_json::{Value, json};
 use state::Key;
+use state::resource::CRDS;
 
 use super::conversion;
 use crate::admission::poll_once;
@@ -14,7 +15,7 @@ use crate::harness::ControllerTestHarness;
 const GROUP: &str = "example.com";
 
 fn define(world: &mut ControllerTestHarness, definition: Value) -> Key {
-    let key = world.create(crd::RESOURCE.0, crd::RESOURCE.1, definition);
+    let key = world.create(CRDS, definition);
     world.settle();
     key
 }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PodSpec;
+use state::resource::{NODES, PODS};
 use state::{Key, Record, State};
 
 use super::node::{NodeInfo, PodInfo, PodSchedulingProperties, adjust_count, have_same_properties};
@@ -111,13 +112,13 @@ impl SchedulerCache {
         mut unbound: impl FnMut(&Key, &Record),
     ) -> Self {
         let mut cluster = Self::default();
-        for (key, node) in state.list("", "nodes", None).filter(|(key, _)| includes(key)) {
+        for (key, node) in state.list(NODES, None).filter(|(key, _)| includes(key)) {
             cluster.set_node(&key.name, Some(node));
         }
 
         // Replicas are neighbors in key order, so most pods have the properties of one that was just read.
         let mut recent = Vec::<(&Record, Arc<PodSchedulingProperties>)>::new();
-        for (key, pod) in state.list("", "pods", None).filter(|(key, _)| includes(key)) {
+        for (key, pod) in state.list(PODS, None).filter(|(key, _)| includes(key)) {
             if pod.header.node.is_empty() {
                 unbound(key, pod);
                 continue;
@@ -351,9 +352,9 @@ impl SchedulerCache {
             CountSelector::Selected(pods) | CountSelector::SelectedActive(pods) => pods
                 .namespaces
                 .iter()
-                .flat_map(|namespace| query::candidates(state, ("", "pods"), namespace, &pods.labels))
+                .flat_map(|namespace| query::candidates(state, PODS, namespace, &pods.labels))
                 .collect(),
-            CountSelector::Owned(uid, _) => query::controlled_by(state, uid, ("", "pods")).collect(),
+            CountSelector::Owned(uid, _) => query::controlled_by(state, uid, PODS).collect(),
             CountSelector::WithAffinity(..) => Vec::new(),
         };
         self.cost += found.iter().map(|(_, pod)| CANDIDATE_COST + pod.header.labels.len() as u64).sum::<u64>();

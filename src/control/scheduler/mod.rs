@@ -34,16 +34,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::Value;
-use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
+use state::resource::{
+    CLAIMS, CSI_CAPACITIES, CSI_DRIVERS, CSI_NODES, NAMESPACES, NODES, PODS, STORAGE_CLASSES, VOLUME_ATTACHMENTS,
+    VOLUMES,
+};
+use state::{ChangeEvent, Key, Precondition, Record, Resource, Revision, State};
 
 use crate::failover::fence::opt_in;
 use crate::node::placement;
-use crate::object::conditions::{self, StatusConditionFields};
-use crate::object::event::{self, EventSpec};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
+use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::PodHeader;
-use crate::object::{pod_edit, quarantine, query, record, write};
-use crate::storage::{self, csi};
-use crate::{ReconcileContext, WriteBatch, budget, eviction};
+use crate::object::{pod_edit, quarantine, record, write};
+use crate::{ReconcileContext, WriteBatch, budget, eviction, storage};
 use cache::{EquallyPreferredNodes, SchedulerCache};
 pub use deschedule::{drain, rebalance};
 use explain::UnschedulableSummary;
@@ -97,7 +100,7 @@ pub struct PodSchedulingOutcome {
 /// Returns whether a change can affect scheduling. Most changes to pods cannot: those to pods that wait for another
 /// scheduler, and the status updates of running pods.
 fn is_relevant(ChangeEvent { key, old, new, .. }: &ChangeEvent) -> bool {
-    if query::is_builtin(key, "pods") {
+    if Resource::of(key) == PODS {
         let pods = [old.as_deref(), new.as_deref()];
         return match pods.map(|pod| pod.filter(|pod| cache::occupies(pod))) {
             [None, None] => pods.into_iter().flatten().any(queue::is_waiting),
@@ -108,13 +111,16 @@ fn is_relevant(ChangeEvent { key, old, new, .. }: &ChangeEvent) -> bool {
         };
     }
     matches!(
-        (key.group.as_str(), key.resource.as_str()),
-        ("", "nodes" | "namespaces" | storage::CLAIMS | storage::VOLUMES)
-            | storage::CLASSES
-            | csi::ATTACHMENTS
-            | csi::CAPACITIES
-            | csi::DRIVERS
-            | csi::NODES
+        Resource::of(key),
+        NODES
+            | NAMESPACES
+            | CLAIMS
+            | VOLUMES
+            | STORAGE_CLASSES
+            | VOLUME_ATTACHMENTS
+            | CSI_CAPACITIES
+            | CSI_DRIVERS
+            | CSI_NODES
     )
 }
 
@@ -261,7 +267,7 @@ impl Scheduler {
             self.progress.enter(&queued.key);
             let _scope = quarantine::suspect(current).enter();
             // A damaged pod cannot be bound. It is queued again if its record changes.
-            let Ok(object) = record::parse(current) else { continue };
+            let Some(object) = record::parse_or_skip(current) else { continue };
             let (placement, is_parked) = self.schedule_one(state, &queued, current, object, &mut pass, cx);
 
             // A pod that waits for its victims is not charged for itself, because every pass must reserve its capacity
@@ -667,8 +673,8 @@ impl Scheduler {
 
         let (status, reason, message) = match &decision {
             SchedulingDecision::WaitForVolumes(_) => return (decision, None),
-            SchedulingDecision::Bind(_) => ("True", "", ""),
-            SchedulingDecision::Unschedulable(why) => ("False", "Unschedulable", why.as_str()),
+            SchedulingDecision::Bind(_) => (ConditionStatus::True, "", ""),
+            SchedulingDecision::Unschedulable(why) => (ConditionStatus::False, "Unschedulable", why.as_str()),
         };
         let condition = StatusConditionFields { kind: POD_SCHEDULED, status, reason, message };
         let update = match decision {
@@ -690,11 +696,12 @@ impl Scheduler {
             SchedulingDecision::WaitForVolumes(_) => None,
             SchedulingDecision::Bind(node) => {
                 let message = format!("Successfully assigned {}/{} to {node}", key.namespace, key.name);
-                let spec = EventSpec { component, event_type: "Normal", reason: "Scheduled", message: &message };
+                let spec =
+                    EventSpec { component, event_type: EventType::Normal, reason: "Scheduled", message: &message };
                 event::record_action(state, object, &spec, "Binding", cx)
             }
             _ => {
-                let spec = EventSpec { component, event_type: "Warning", reason: "FailedScheduling", message };
+                let spec = EventSpec { component, event_type: EventType::Warning, reason: "FailedScheduling", message };
                 event::record_action(state, object, &spec, "Scheduling", cx)
             }
         };
@@ -712,7 +719,8 @@ fn preempt(state: &State, victim: &Key, preemptor: &Record, cx: &mut ReconcileCo
     let deleted = write::delete_with(victim, current, cx, mark)?;
 
     let message = format!("Preempted by pod {} on node {}", preemptor.header.uid, current.header.node);
-    let spec = EventSpec { component: scheduler, event_type: "Normal", reason: "Preempted", message: &message };
+    let spec =
+        EventSpec { component: scheduler, event_type: EventType::Normal, reason: "Preempted", message: &message };
     let event =
         event::subject(victim, current, cx).and_then(|pod| event::record_action(state, &pod, &spec, "Preempting", cx));
     Some(deleted.and(event))

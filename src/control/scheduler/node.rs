@@ -13,6 +13,7 @@ use objects::typed::{TypedJson, items};
 use serde::Deserialize;
 use serde_json::Value;
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
+use state::resource::PODS;
 use state::{Key, Record, StringMap};
 
 use crate::failover::replica::Reason;
@@ -208,7 +209,7 @@ impl PodInfo {
 
     /// Returns the storage key of the pod.
     pub fn key(&self) -> Key {
-        Key::new("", "pods", self.namespace.as_str(), &*self.name)
+        PODS.key(self.namespace.as_str(), &*self.name)
     }
 }
 

@@ -11,15 +11,15 @@ use std::sync::Arc;
 
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use objects::selector::LabelSelector;
+use state::resource::DISRUPTION_BUDGETS;
 use state::{Key, State};
 
 use super::cache::SchedulerCache;
 use super::filters;
 use super::node::PodInfo;
 use super::pod::PodBeingScheduled;
-use crate::budget;
-use crate::eviction::{self, BUDGETS, GROUP};
 use crate::object::{query, record};
+use crate::{budget, eviction};
 
 /// Maximum number of preemption candidates that are compared, unless all of them violate a PodDisruptionBudget.
 const MAX_CANDIDATES: usize = 100;
@@ -45,10 +45,10 @@ impl PreemptionState {
     /// Adds `delta` to the allowed disruptions of the pod's budgets, and returns whether any of them is then negative.
     fn adjust_budgets(&mut self, state: &State, pod: &PodInfo, delta: i64) -> bool {
         let budgets = self.budgets.entry(pod.namespace.clone()).or_insert_with(|| {
-            let stored = || state.list(GROUP, BUDGETS, Some(&pod.namespace)).map(|(_, budget)| &**budget);
+            let stored = || state.list(DISRUPTION_BUDGETS, Some(&pod.namespace)).map(|(_, budget)| &**budget);
             // A damaged budget protects no pod. The disruption controller reports it.
             let readable = stored().take(budget::readable_count(stored()));
-            let all = readable.filter_map(|budget| record::decode::<PodDisruptionBudget>(budget).ok());
+            let all = readable.filter_map(|budget| record::decode_or_skip::<PodDisruptionBudget>(budget));
             all.map(|budget| (eviction::selector(&budget), eviction::disruptions_allowed(&budget).into())).collect()
         });
         let matching = budgets.iter_mut().filter(|(selector, _)| query::matches(selector, &pod.labels));

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::PodSpec;
 use objects::kinds::builtin;
 use objects::{Kind, meta};
 use serde_json::Value;
+use state::resource::DAEMON_SETS;
 use state::{Key, Record, State};
 
 use super::cache::{SchedulerCache, occupies};
@@ -48,9 +49,9 @@ fn synthetic_record(kind: &Kind, namespace: &str, name: &str, mut object: Value)
 impl<'a> AutoscalerSchedulingSimulator<'a> {
     /// Starts a simulation from the cluster state. The cost is proportional to the number of pods.
     pub fn from_state(state: &'a State) -> Self {
-        let daemons = state.list("apps", "daemonsets", None).filter_map(|(key, set)| {
+        let daemons = state.list(DAEMON_SETS, None).filter_map(|(key, set)| {
             // A DaemonSet whose template is unusable creates no pods, so it takes no capacity on a new node.
-            let template = record::parse(set).ok()?["spec"]["template"].take();
+            let template = record::parse_or_skip(set)?["spec"]["template"].take();
             let spec = placement::scheduling_spec(&template["spec"]).ok()?;
             let pod = synthetic_record(&builtin::POD, &key.namespace, &key.name, template)?;
             Some((PodInfo::from_record(key, &pod).into(), spec))

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use state::Key;
+use state::resource::{CLAIMS, DEPLOYMENTS, DISRUPTION_BUDGETS, NAMESPACES, NODES, PODS, PRIORITY_CLASSES};
 
 use super::*;
 use crate::harness::{ControllerTestHarness, deployment, named, node, pick, pod, with};
@@ -23,10 +24,10 @@ fn placed(nodes: Vec<Value>, spec: Value) -> String {
 fn decided(nodes: Vec<Value>, spec: Value) -> String {
     let mut world = ControllerTestHarness::new();
     for node in nodes {
-        world.create("", "nodes", node);
+        world.create(NODES, node);
     }
     world.settle();
-    world.create("", "pods", pod("it", spec));
+    world.create(PODS, pod("it", spec));
     let mut cx = world.cx();
     match &Scheduler::default().schedule(&world.state, &mut cx)[..] {
         [PodSchedulingOutcome { decision: SchedulingDecision::Bind(node), .. }] => node.clone(),
@@ -107,7 +108,7 @@ fn one_pass_counts_its_own_bindings() {
     let mut world = ControllerTestHarness::with_nodes(2);
     let spec = container(json!({ "ports": [{ "containerPort": 80, "hostPort": 80 }] }));
     for name in ["p1", "p2", "p3"] {
-        world.create("", "pods", pod(name, spec.clone()));
+        world.create(PODS, pod(name, spec.clone()));
     }
     let mut cx = world.cx();
     let decisions: Vec<SchedulingDecision> =
@@ -130,7 +131,7 @@ fn preemption_is_not_helpful_for_a_pod_that_is_larger_than_the_node() {
 fn a_binding_happens_with_its_event_or_not_at_all() {
     let mut world = ControllerTestHarness::with_nodes(1);
     for name in ["p1", "p2"] {
-        world.create("", "pods", pod(name, json!({})));
+        world.create(PODS, pod(name, json!({})));
     }
     let mut cx = world.cx();
     for placement in Scheduler::default().schedule(&world.state, &mut cx) {
@@ -142,7 +143,7 @@ fn a_binding_happens_with_its_event_or_not_at_all() {
 #[test]
 fn an_unschedulable_pod_gets_one_event_and_is_bound_when_a_node_joins() {
     let mut world = ControllerTestHarness::new();
-    let key = world.create("", "pods", pod("it", json!({})));
+    let key = world.create(PODS, pod("it", json!({})));
     world.settle();
     let condition = json::condition(&world.object(&key), "PodScheduled").cloned().expect("there");
     assert_eq!(json::text(&condition, "reason"), "Unschedulable");
@@ -151,7 +152,7 @@ fn an_unschedulable_pod_gets_one_event_and_is_bound_when_a_node_joins() {
     };
     assert_eq!(expected(&world), 1);
     world.assert_converged();
-    world.create("", "nodes", node("a"));
+    world.create(NODES, node("a"));
     world.settle();
     assert_eq!(json::text(&world.object(&key), "spec.nodeName"), "a");
     assert_eq!(json::condition_status(&world.object(&key), "PodScheduled"), "True");
@@ -163,19 +164,19 @@ fn a_removed_pod_reactivates_only_pods_that_fit_on_its_node() {
     let mut world = ControllerTestHarness::with_nodes(1);
     let mut scheduler = Scheduler::default();
     for (name, cpu) in [("a", "4"), ("b", "3"), ("huge", "9")] {
-        world.create("", "pods", pod(name, container(json!({"resources": {"requests": {"cpu": cpu}}}))));
+        world.create(PODS, pod(name, container(json!({"resources": {"requests": {"cpu": cpu}}}))));
     }
     world.settle();
     let mut cx = world.cx();
     assert_eq!(scheduler.schedule(&world.state, &mut cx).len(), 2);
-    world.remove(&Key::new("", "pods", "default", "a"));
+    world.remove(&PODS.key("default", "a"));
     assert_eq!(Vec::from_iter(scheduler.schedule(&world.state, &mut cx).into_iter().map(|one| one.pod.name)), ["b"]);
 }
 
 #[test]
 fn pods_of_one_owner_spread() {
     let mut world = ControllerTestHarness::with_nodes(3);
-    world.create("apps", "deployments", deployment("web", 9));
+    world.create(DEPLOYMENTS, deployment("web", 9));
     world.settle_and_verify();
     for i in 1..=3 {
         let name = format!("node-{i}");
@@ -187,12 +188,12 @@ fn pods_of_one_owner_spread() {
 #[test]
 fn the_highest_priority_pod_is_scheduled_first() {
     let mut world = ControllerTestHarness::new();
-    world.create("", "nodes", with(node("a"), "status.allocatable.pods", "1".into()));
+    world.create(NODES, with(node("a"), "status.allocatable.pods", "1".into()));
     let class = json!({ "metadata": { "name": "high" }, "value": 10 });
-    world.create("scheduling.k8s.io", "priorityclasses", class);
-    let low = world.create("", "pods", pod("a-low", json!({})));
+    world.create(PRIORITY_CLASSES, class);
+    let low = world.create(PODS, pod("a-low", json!({})));
     world.now = world.now.checked_add(std::time::Duration::from_secs(5)).expect("a time");
-    let high = world.create("", "pods", pod("b-high", json!({ "priorityClassName": "high" })));
+    let high = world.create(PODS, pod("b-high", json!({ "priorityClassName": "high" })));
     world.settle();
     let node_of = |key: &Key| world.state.get(key).expect("there").header.node.clone();
     assert_eq!((node_of(&low), node_of(&high)), (String::new(), "a".into()));
@@ -204,9 +205,9 @@ fn zoned(zones: &str, capacity: usize) -> ControllerTestHarness {
     for (at, zone) in zones.char_indices() {
         let mut node = with(node(&format!("n{at}")), "status.allocatable.pods", capacity.to_string().into());
         node["metadata"]["labels"][ZONE] = zone.to_string().into();
-        world.create("", "nodes", node);
+        world.create(NODES, node);
     }
-    world.create("scheduling.k8s.io", "priorityclasses", json!({"metadata": {"name": "high"}, "value": 10}));
+    world.create(PRIORITY_CLASSES, json!({"metadata": {"name": "high"}, "value": 10}));
     world.settle();
     world
 }
@@ -229,11 +230,8 @@ fn spread(app: &str, topology: &str) -> Value {
 }
 
 fn deploy(world: &mut ControllerTestHarness, name: &str, replicas: i64, spec: Value) -> Key {
-    let key = world.create(
-        "apps",
-        "deployments",
-        with(deployment(name, replicas), "spec.template.spec", pod("", spec)["spec"].take()),
-    );
+    let key =
+        world.create(DEPLOYMENTS, with(deployment(name, replicas), "spec.template.spec", pod("", spec)["spec"].take()));
     world.settle();
     key
 }
@@ -268,7 +266,7 @@ fn affinity_anti_affinity_and_spread_constraints_are_honored() {
         (1, json!({"schedulerName": "another"}), "-"),
     ] {
         let mut world = zoned("aaabc", 4);
-        world.create("", "pods", pod("db", json!({"nodeName": "n4"})));
+        world.create(PODS, pod("db", json!({"nodeName": "n4"})));
         deploy(&mut world, "web", replicas, spec.clone());
         assert_eq!(zones_of(&world, "web"), zones, "{spec}");
     }
@@ -278,11 +276,8 @@ fn affinity_anti_affinity_and_spread_constraints_are_honored() {
 fn a_pod_is_scheduled_when_its_affinity_is_met_or_its_gate_is_removed() {
     let mut world = zoned("ab", 9);
     deploy(&mut world, "web", 3, near("db", ZONE));
-    let db = world.create(
-        "",
-        "pods",
-        pod("db", json!({"schedulingGates": [{"name": "later"}], "nodeSelector": {ZONE: "b"}})),
-    );
+    let db =
+        world.create(PODS, pod("db", json!({"schedulingGates": [{"name": "later"}], "nodeSelector": {ZONE: "b"}})));
     world.settle();
     assert_eq!(
         (zones_of(&world, "web"), world.condition(&db, "PodScheduled")),
@@ -303,21 +298,21 @@ fn a_waiting_pod_is_tried_again_only_for_pods_that_concern_it() {
     let mut world = zoned("aa", 9);
     let mut scheduler = Scheduler::default();
     let on_node = |name: &str, spec: Value| pod(name, with(spec, "nodeName", "n0".into()));
-    let guard = world.create("", "pods", on_node("guard", apart("repelled", ZONE)));
+    let guard = world.create(PODS, on_node("guard", apart("repelled", ZONE)));
     for (name, spec) in [("follower", near("db", ZONE)), ("repelled", json!({})), ("spread", spread("web", "rack"))] {
-        world.create("", "pods", pod(name, spec));
+        world.create(PODS, pod(name, spec));
     }
     world.settle();
     assert_eq!(attempts(&mut world, &mut scheduler).len(), 3);
     for spec in [json!({}), apart("other", HOST)] {
-        let other = world.create("", "pods", on_node("other", spec));
+        let other = world.create(PODS, on_node("other", spec));
         assert!(attempts(&mut world, &mut scheduler).is_empty());
         world.remove(&other);
         assert!(attempts(&mut world, &mut scheduler).is_empty());
     }
-    world.create("", "pods", on_node("web", json!({})));
+    world.create(PODS, on_node("web", json!({})));
     assert_eq!(attempts(&mut world, &mut scheduler), ["spread"]);
-    world.create("", "pods", on_node("db", json!({})));
+    world.create(PODS, on_node("db", json!({})));
     assert_eq!(attempts(&mut world, &mut scheduler), ["follower"]);
     world.remove(&guard);
     assert!(attempts(&mut world, &mut scheduler).contains(&"repelled".to_owned()));
@@ -353,16 +348,16 @@ fn a_node_is_decoded_only_when_a_part_that_the_scheduler_reads_changes() {
 fn status_updates_and_pending_pods_of_other_schedulers_need_no_pass() {
     let mut world = zoned("a", 9);
     let mut scheduler = Scheduler::default();
-    let bound = world.create("", "pods", pod("bound", json!({"nodeName": "n0"})));
+    let bound = world.create(PODS, pod("bound", json!({"nodeName": "n0"})));
     scheduler.sync_cache(&world.state);
     let position = world.state.revision();
-    let foreign = world.create("", "pods", pod("foreign", json!({"schedulerName": "another"})));
+    let foreign = world.create(PODS, pod("foreign", json!({"schedulerName": "another"})));
     world.put(&with(world.object(&bound), "status.phase", "Running".into()), &bound);
     assert!(scheduler.skip_irrelevant_events(&world.state, position));
     assert_eq!(scheduler.revision, Some(world.state.revision()));
     world.remove(&foreign);
     assert!(scheduler.skip_irrelevant_events(&world.state, position));
-    world.create("", "pods", pod("foreign", json!({"schedulerName": "another", "nodeName": "n0"})));
+    world.create(PODS, pod("foreign", json!({"schedulerName": "another", "nodeName": "n0"})));
     assert!(!scheduler.skip_irrelevant_events(&world.state, position));
     scheduler.sync_cache(&world.state);
     assert_eq!(scheduler.cache.nodes[0].requested.pods, 2);
@@ -382,7 +377,7 @@ fn the_cache_keeps_one_copy_of_the_properties_of_replicas_per_zone() {
 fn a_new_cache_reads_each_pod_once_and_reuses_only_equal_properties() {
     let mut world = zoned("aa", 99);
     deploy(&mut world, "web", 20, json!({}));
-    let pods = Vec::from_iter(world.state.list("", "pods", None).map(|(key, pod)| (key.clone(), pod.clone())));
+    let pods = Vec::from_iter(world.state.list(PODS, None).map(|(key, pod)| (key.clone(), pod.clone())));
     assert!(pods.iter().all(|(_, pod)| super::node::have_same_properties(pod, &pods[0].1)));
     let changes = [
         ("status.phase", json!("Failed")),
@@ -416,12 +411,11 @@ fn preemption_evicts_one_pod_respects_budgets_and_reserves_the_node() {
             deploy(&mut world, zone, 2, json!({"nodeSelector": {ZONE: zone}}));
         }
         world.create(
-            "policy",
-            "poddisruptionbudgets",
+            DISRUPTION_BUDGETS,
             named("all", json!({"minAvailable": 2, "selector": {"matchLabels": {"app": guarded}}})),
         );
         world.dead_nodes.insert(node.into());
-        let high = world.create("", "pods", pod("high", json!({"priorityClassName": "high"})));
+        let high = world.create(PODS, pod("high", json!({"priorityClassName": "high"})));
         world.settle();
         assert_eq!(world.object(&high)["status"]["nominatedNodeName"], node);
         world.assert_converged();
@@ -456,8 +450,7 @@ fn every_filter_failure_has_advice() {
     let port = container(json!({"ports": [{"containerPort": 80, "hostPort": 80}]}));
     let claim = json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]});
     world.create(
-        "",
-        storage::CLAIMS,
+        CLAIMS,
         named("data", json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}})),
     );
     deploy(&mut world, "db", 1, with(claim.clone(), "nodeSelector", json!({HOST: "n0"})));
@@ -482,7 +475,7 @@ fn every_filter_failure_has_advice() {
         (near("cache", ZONE), "n0", "InterPodAffinity: there are no pods with app=cache"),
         (apart("db", HOST), "n0", "InterPodAffinity: there are pods with app=db"),
     ] {
-        let key = world.create("", "pods", pod("it", spec));
+        let key = world.create(PODS, pod("it", spec));
         let all = &explain(&world.state, &key, world.state.get(&key).expect("there")).nodes[node];
         assert!(
             all.iter().any(|one| format!("{}: {}", one.filter, one.advice).starts_with(expected)),
@@ -495,7 +488,7 @@ fn every_filter_failure_has_advice() {
 #[test]
 fn tolerating_a_failed_node_is_not_advised() {
     let mut world = zoned("a", 9);
-    let key = world.create("", "pods", pod("it", json!({"nodeSelector": {"disk": "ssd"}})));
+    let key = world.create(PODS, pod("it", json!({"nodeSelector": {"disk": "ssd"}})));
     let node_key = Key::node("n0");
     let mut node = world.object(&node_key);
     node["spec"]["taints"] = json!([{"key": "node.kubernetes.io/unreachable", "effect": "NoSchedule"}]);
@@ -522,7 +515,7 @@ proptest::proptest! {
                 kind => {
                     let specs = [near, apart, spread, |_: &str, _: &str| json!({"priorityClassName": "high"})];
                     let spec = specs[kind - 4](other, topology);
-                    world.create("", "pods", with(pod(&format!("p{at}"), spec), "metadata.labels.app", own.into()));
+                    world.create(PODS, with(pod(&format!("p{at}"), spec), "metadata.labels.app", own.into()));
                 }
             }
             world.settle();
@@ -546,11 +539,11 @@ fn a_pod_beyond_a_limit_is_unschedulable_with_the_field_and_the_limit() {
 #[test]
 fn a_flood_of_older_pods_does_not_come_before_another_namespace() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create("", "namespaces", json!({ "metadata": { "name": "other" } }));
+    world.create(NAMESPACES, json!({ "metadata": { "name": "other" } }));
     world.settle();
-    (0..20).for_each(|number| drop(world.create("", "pods", pod(&format!("flood-{number}"), json!({})))));
+    (0..20).for_each(|number| drop(world.create(PODS, pod(&format!("flood-{number}"), json!({})))));
     world.now = world.now.checked_add(std::time::Duration::from_secs(5)).expect("a time");
-    let other = world.create("", "pods", with(pod("it", json!({})), "metadata.namespace", "other".into()));
+    let other = world.create(PODS, with(pod("it", json!({})), "metadata.namespace", "other".into()));
     let mut cx = world.cx();
     assert_eq!(Scheduler::default().schedule(&world.state, &mut cx)[1].pod, other);
 }
@@ -559,7 +552,7 @@ fn a_flood_of_older_pods_does_not_come_before_another_namespace() {
 fn a_namespace_that_has_used_up_its_budget_continues_in_the_next_pass() {
     let mut world = ControllerTestHarness::new();
     for number in 0..10 {
-        world.create("", "pods", pod(&format!("large-{number}"), json!({})));
+        world.create(PODS, pod(&format!("large-{number}"), json!({})));
     }
     world.settle();
     for (key, _) in world.pods() {
@@ -574,7 +567,7 @@ fn a_namespace_that_has_used_up_its_budget_continues_in_the_next_pass() {
 #[test]
 fn excluded_pods_and_namespaces_are_not_tried() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    let [first, second] = ["a", "b"].map(|name| world.create("", "pods", pod(name, json!({}))));
+    let [first, second] = ["a", "b"].map(|name| world.create(PODS, pod(name, json!({}))));
     let mut cx = world.cx();
     let mut tried = |excluded: Key| {
         let placements = Scheduler::excluding([excluded].into()).schedule(&world.state, &mut cx);

@@ -9,6 +9,7 @@ use objects::selector::LabelSelector;
 use objects::typed::{TypedJson, items};
 use serde_json::{Value, json};
 use state::State;
+use state::resource::NAMESPACES;
 
 use super::node::{PodInfo, adjust_count};
 use crate::object::query;
@@ -54,7 +55,7 @@ impl AffinityTerm {
         let mut namespaces = BTreeSet::from_iter(items(&term.namespaces).iter().cloned());
         if term.namespace_selector.is_some() {
             let selector = LabelSelector::from_typed(term.namespace_selector.as_ref());
-            let selected = query::selected(state, ("", "namespaces"), "", &selector);
+            let selected = query::selected(state, NAMESPACES, "", &selector);
             namespaces.extend(selected.iter().map(|(key, _)| key.name.clone()));
         } else if namespaces.is_empty() {
             namespaces.insert(namespace.to_owned());

@@ -13,6 +13,7 @@ use objects::kinds::CLOUD_DRIVER;
 use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError, TypedApiObject, text};
 use serde_json::Value;
+use state::resource::{CSI_CAPACITIES, CSI_DRIVERS, CSI_NODES};
 use state::{Key, Precondition, Record, State, StringMap};
 
 use super::cache::SchedulerCache;
@@ -61,17 +62,17 @@ struct TopologySegments {
 impl TopologySegments {
     /// Returns the segments with room for a claim, or `None` if the driver of its class reports no capacity.
     fn with_room_for(state: &State, claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<Self> {
-        let driver = state.get(&csi::key(csi::DRIVERS, &class.provisioner));
+        let driver = state.get(&CSI_DRIVERS.key("", &class.provisioner));
         driver.filter(|driver| CsiDriverHeader::new(driver).reports_capacity())?;
         let name = text(&class.metadata.name);
         let bytes = storage::requested_bytes(claim);
         let mut segments = Self::default();
-        for (_, capacity) in state.list(csi::CAPACITIES.0, csi::CAPACITIES.1, None) {
+        for (_, capacity) in state.list(CSI_CAPACITIES, None) {
             if !StorageCapacityHeader::new(capacity).fits(name, bytes) {
                 continue;
             }
             // An unreadable object offers no capacity.
-            let Ok(mut capacity) = record::parse(capacity) else { continue };
+            let Some(mut capacity) = record::parse_or_skip(capacity) else { continue };
             let topology = capacity["nodeTopology"].take();
             let selector = if topology.is_null() { continue } else { LabelSelector::from_stored(&topology) };
             let label = selector.required_labels().first().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
@@ -301,7 +302,7 @@ fn is_within_disk_limit(node: &NodeInfo, claims: &[SchedulerVolumeClaim<'_>]) ->
 /// Returns whether the node stays within the limit in its CSINode with these claims of a driver. The volumes of its
 /// pods count, and so do those that are not detached yet.
 fn is_within_driver_limit(state: &State, node: &NodeInfo, driver: &str, added: &[&SchedulerVolumeClaim<'_>]) -> bool {
-    let registered = state.get(&csi::key(csi::NODES, &node.name));
+    let registered = state.get(&CSI_NODES.key("", &node.name));
     let Some(limit) = registered.and_then(|node| CsiNodeHeader::new(node).volume_limit(driver)) else { return true };
     let identity = |key: &Key, claim: &Record| storage::volume_of(claim).unwrap_or_else(|| key.clone());
     let attachments =

@@ -9,30 +9,15 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use objects::kinds::{CLOUD_DRIVER, node_attachments_prefix, volume_attachments_prefix};
 use objects::typed::{DecodeError, items, text};
 use serde_json::Value;
+use state::resource::{CSI_DRIVERS, SECRETS, VOLUME_ATTACHMENTS};
 use state::{Key, Record, State};
 
 use crate::failover::fence::lease;
 use crate::object::header::{CsiDriverHeader, PodHeader, VolumeHeader};
 use crate::object::{json, record};
 
-const GROUP: &str = "storage.k8s.io";
-/// API group and resource name of CSIDrivers.
-pub const DRIVERS: (&str, &str) = (GROUP, "csidrivers");
-/// API group and resource name of CSINodes.
-pub const NODES: (&str, &str) = (GROUP, "csinodes");
-/// API group and resource name of CSIStorageCapacity objects.
-pub const CAPACITIES: (&str, &str) = (GROUP, "csistoragecapacities");
-/// API group and resource name of VolumeAttachments.
-pub const ATTACHMENTS: (&str, &str) = (GROUP, "volumeattachments");
-/// API group and resource name of VolumeAttributesClasses.
-pub const ATTRIBUTES_CLASSES: (&str, &str) = (GROUP, "volumeattributesclasses");
 /// The annotation of a Node whose volumes the attach/detach controller manages.
 pub const CONTROLLER_MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
-
-/// Returns the storage key of a cluster-scoped object of one of the resources above.
-pub fn key((group, resource): (&str, &str), name: &str) -> Key {
-    Key::new(group, resource, "", name)
-}
 
 /// Returns whether a driver or provisioner runs outside hactl.
 pub fn is_external(driver: &str) -> bool {
@@ -79,9 +64,7 @@ impl CsiVolume {
                 handle: csi.volume_handle.clone(),
                 claim_uid: super::bound_uid(&volume).to_owned(),
                 allows_multi_attach: items(&spec.access_modes).iter().any(|mode| mode.ends_with("Many")),
-                node_secrets: secrets
-                    .map(|secret| Key::new("", "secrets", text(&secret.namespace), text(&secret.name)))
-                    .collect(),
+                node_secrets: secrets.map(|secret| SECRETS.key(text(&secret.namespace), text(&secret.name))).collect(),
             }
         }))
     }
@@ -95,12 +78,14 @@ impl CsiVolume {
     pub fn attachment_key(&self, node: &str) -> Key {
         let text = format!("{}{}{node}", self.handle, self.driver);
         let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-        key(ATTACHMENTS, &format!("csi-{}", hex::encode(digest.as_ref())))
+        VOLUME_ATTACHMENTS.key("", &format!("csi-{}", hex::encode(digest.as_ref())))
     }
 
     /// Returns whether the volume must be attached before it is mounted, which is so unless its CSIDriver says no.
     pub fn requires_attach(&self, state: &State) -> bool {
-        state.get(&key(DRIVERS, &self.driver)).is_none_or(|driver| CsiDriverHeader::new(driver).requires_attach())
+        state
+            .get(&CSI_DRIVERS.key("", &self.driver))
+            .is_none_or(|driver| CsiDriverHeader::new(driver).requires_attach())
     }
 }
 

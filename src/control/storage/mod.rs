@@ -18,18 +18,13 @@ pub(crate) use objects::sharing::SharingMode;
 use objects::typed::{self, DecodeError, TypedApiObject, items, text};
 use objects::{meta, quantity};
 use serde_json::Value;
+use state::resource::{CLAIMS, STORAGE_CLASSES, VOLUMES};
 use state::{Key, Record, State, StringMap};
 
 use crate::object::header::{ClaimHeader, PodHeader, VolumeHeader};
 use crate::object::{query, record, write};
 use crate::{ReconcileContext, WriteBatch};
 
-/// Resource name of PersistentVolumeClaims.
-pub const CLAIMS: &str = "persistentvolumeclaims";
-/// Resource name of PersistentVolumes.
-pub const VOLUMES: &str = "persistentvolumes";
-/// API group and resource name of StorageClasses.
-pub(crate) const CLASSES: (&str, &str) = ("storage.k8s.io", "storageclasses");
 /// The finalizer that keeps a claim while a pod uses it.
 pub(crate) const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 /// The finalizer that keeps a volume while it is bound or its data is being removed.
@@ -49,7 +44,7 @@ pub(crate) const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// Returns the storage key of a PersistentVolumeClaim.
 pub fn claim_key(namespace: &str, name: &str) -> Key {
-    Key::new("", CLAIMS, namespace, name)
+    CLAIMS.key(namespace, name)
 }
 
 /// Returns the name and the provisioner of hactl's own StorageClass.
@@ -62,7 +57,7 @@ pub(crate) fn builtin_class(settings: &crate::Settings) -> (&'static str, &'stat
 
 /// Returns the storage key of a PersistentVolume.
 pub(crate) fn volume_key(name: &str) -> Key {
-    Key::new("", VOLUMES, "", name)
+    VOLUMES.key("", name)
 }
 
 /// Returns the key of the PersistentVolume that a claim is bound to, if it is bound.
@@ -115,7 +110,7 @@ pub(crate) fn check_ephemeral_owner(pod: &Value, key: &Key, claim: &Record) -> R
 /// unreadable pod count as persistent.
 pub(crate) fn is_ephemeral(state: &State, claim: &Key, pod: &Record) -> bool {
     state.get(claim).and_then(|claim| query::controller_of(claim)) == Some(pod.header.uid.as_str())
-        && record::parse(pod).is_ok_and(|pod| ephemeral_volumes(&pod).any(|(key, _)| key == *claim))
+        && record::parse_or_skip(pod).is_some_and(|pod| ephemeral_volumes(&pod).any(|(key, _)| key == *claim))
 }
 
 /// Returns the selector of the nodes from which a volume is accessible, or `None` if it is accessible from all.
@@ -192,13 +187,13 @@ fn is_on_node(state: &State, claim: &Key, node: &str) -> bool {
     let Some(volume) = volume_key.and_then(|key| state.get(&key)) else { return false };
     let hostname = state.get(&Key::node(node)).and_then(|node| node.header.labels.get(HOSTNAME)).unwrap_or(node);
     // A volume that cannot be read may be local, and an eviction cannot be undone.
-    record::decode(volume).map_or(true, |volume| local_data::is_on_node(&volume, node, hostname))
+    record::decode_or_skip(volume).is_none_or(|volume| local_data::is_on_node(&volume, node, hostname))
 }
 
 /// Returns whether a node can discard pending NFS writes, or `None` without a readable report. Parses the Node.
 pub fn node_can_fence(node: &Record) -> Option<bool> {
     let path = ["metadata", "annotations", objects::kinds::annotations::NFS_FENCE];
-    let node = record::parse(node).ok()?;
+    let node = record::parse_or_skip(node)?;
     meta::text(&node, &path).parse().ok()
 }
 
@@ -229,9 +224,9 @@ pub struct VolumeClaimInUse {
 pub fn check_access_modes(state: &State, pod: &Value, node: &str) -> Result<(), VolumeClaimInUse> {
     for name in objects::kinds::pod_references(pod).claims {
         let key = claim_key(meta::namespace(pod), &name);
-        let sharing = match state.get(&key).map(|claim| record::decode(claim)) {
-            Some(Ok(claim)) => SharingMode::from_claim(&claim),
-            Some(Err(_)) | None => SharingMode::OneNode,
+        let sharing = match state.get(&key).and_then(|claim| record::decode_or_skip(claim)) {
+            Some(claim) => SharingMode::from_claim(&claim),
+            None => SharingMode::OneNode,
         };
         if sharing == SharingMode::OneNode && attaches_to_one_node(state, &key) {
             continue;
@@ -333,14 +328,14 @@ pub(crate) fn candidate_volumes<'a>(
 ) -> Vec<CandidatePersistentVolume<'a>> {
     let named = named_volume(claim);
     let class = class_name(claim);
-    let all = named.is_empty().then(|| state.list("", VOLUMES, None)).into_iter().flatten();
+    let all = named.is_empty().then(|| state.list(VOLUMES, None)).into_iter().flatten();
     let only = state.get(&volume_key(named)).and_then(|volume| Some((state.by_uid(&volume.header.uid)?, volume)));
     let mut matching = Vec::new();
     for (volume_key, record) in all.chain(only) {
         let is_open = claim_of(record).map_or(VolumeHeader::new(record).storage_class() == class, |of| of == *key);
         if is_open
             && record.header.deletion_ms == 0
-            && let Ok(volume) = record::read(record)
+            && let Some(volume) = record::read_or_skip(record)
         {
             matching.extend(
                 Some(CandidatePersistentVolume { key: volume_key, record, volume }).filter(|one| one.fits(claim)),
@@ -368,7 +363,7 @@ pub(crate) fn waits_for_consumer(state: &State, claim: &PersistentVolumeClaim) -
 /// Fails if the class does not exist or is damaged.
 pub(crate) fn class_of(state: &State, name: &str) -> Result<StorageClass, NotProvisionable> {
     let missing = || NotProvisionable::NoClass(name.to_owned());
-    let class = state.get(&Key::new(CLASSES.0, CLASSES.1, "", name)).ok_or_else(missing)?;
+    let class = state.get(&STORAGE_CLASSES.key("", name)).ok_or_else(missing)?;
     Ok(record::decode(class)?)
 }
 
@@ -446,7 +441,7 @@ pub(crate) fn can_provision_on(class: &StorageClass, node: &StringMap) -> bool {
 /// Returns the deleted PersistentVolumes whose data the named node must remove.
 pub fn to_reclaim<'a>(state: &'a State, node: &str) -> Vec<(&'a Key, &'a Arc<Record>)> {
     let Some(node) = state.get(&Key::node(node)) else { return Vec::new() };
-    let mut found = state.list_by_labels("", VOLUMES, "", &[(RECLAIM, &node.header.uid)]);
+    let mut found = state.list_by_labels(VOLUMES, "", &[(RECLAIM, &node.header.uid)]);
     found.retain(|(_, volume)| {
         volume.header.deletion_ms != 0 && volume.header.finalizers.iter().any(|one| one == VOLUME_PROTECTION)
     });

@@ -7,7 +7,7 @@ use objects::apply::{FieldManagerContext, track_update};
 use objects::kinds::builtin::POD;
 use objects::{Kind, ServedKindSet};
 use serde_json::{Value, json};
-use state::{Command, CompactHistoryOp, RaftEntryId, State, StoreTransactionOp, op};
+use state::{Command, CompactHistoryOp, RaftEntryId, Resource, State, StoreTransactionOp, op};
 
 #[path = "../../../tests/support/counting.rs"]
 mod counting;
@@ -110,11 +110,11 @@ fn ratio(resource: &str, count: usize, make: fn(usize) -> Value) -> f64 {
         let revision = state.revision();
         apply(&mut state, vec![StoreTransactionOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) }]);
     }
-    for (_, record) in state.list("", resource, None) {
+    for (_, record) in state.list(Resource::new("", resource), None) {
         encoded += record.body.len() + record.managed_fields.len();
     }
     let took = counting::in_use() - before;
-    assert_eq!(state.list("", resource, None).count(), count);
+    assert_eq!(state.list(Resource::new("", resource), None).count(), count);
     let ratio = took as f64 / encoded as f64;
     println!(
         "{count} {resource}: {} bytes encoded, {} bytes of memory each: {ratio:.2}",

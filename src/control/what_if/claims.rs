@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::{NodeSelector, PersistentVolume, PersistentVolumeSpec};
 use objects::kinds::{CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER};
 use objects::typed::items;
+use state::resource::{CLAIMS, NODES, PODS};
 use state::{Key, Record, State};
 
 use super::LostClaim;
 use crate::node::placement;
 use crate::object::header::PodHeader;
 use crate::object::{query, record};
-use crate::storage::{self, CLAIMS, HOSTNAME, STORAGE};
+use crate::storage::{self, HOSTNAME, STORAGE};
 
 /// The values of the option `type` with which Docker's driver `local` mounts a server's file system.
 const NETWORK_FILE_SYSTEMS: [&str; 5] = ["nfs", "nfs4", "cifs", "smb3", "ceph"];
@@ -71,7 +72,7 @@ impl<'a> Topology<'a> {
         let mut values = requirements.flat_map(|requirement| items(&requirement.values));
         let names_node = values.any(|value| names.contains(&Some(value.as_str())));
 
-        let mut selected = state.list("", "nodes", None).filter(|(key, node)| selects(&key.name, node));
+        let mut selected = state.list(NODES, None).filter(|(key, node)| selects(&key.name, node));
         let has_survivor = selected.any(|(key, _)| !failed.contains_key(key.name.as_str()));
         Some(Self { failed_node, names_node, has_survivor })
     }
@@ -86,10 +87,10 @@ pub fn lost(state: &State, failed: &BTreeSet<&str>, notes: &mut Vec<String>) -> 
     let mut lost = Vec::new();
     let mut unknown = 0;
 
-    for (key, claim) in state.list("", CLAIMS, None).filter(|(key, claim)| !is_ephemeral(state, key, claim)) {
+    for (key, claim) in state.list(CLAIMS, None).filter(|(key, claim)| !is_ephemeral(state, key, claim)) {
         let Some(volume_key) = storage::volume_of(claim) else { continue };
         let Some(stored) = state.get(&volume_key) else { continue };
-        let Ok(volume) = record::decode::<PersistentVolume>(stored) else {
+        let Some(volume) = record::decode_or_skip::<PersistentVolume>(stored) else {
             unknown += 1;
             continue;
         };
@@ -131,7 +132,7 @@ pub fn lost(state: &State, failed: &BTreeSet<&str>, notes: &mut Vec<String>) -> 
 /// Returns, for each claim, the nodes of the pods that name it. Finished pods count, because their files remain.
 fn consumer_nodes(state: &State) -> BTreeMap<Key, BTreeSet<&str>> {
     let mut nodes = BTreeMap::<Key, BTreeSet<&str>>::new();
-    for (key, pod) in state.list("", "pods", None).filter(|(_, pod)| !pod.header.node.is_empty()) {
+    for (key, pod) in state.list(PODS, None).filter(|(_, pod)| !pod.header.node.is_empty()) {
         for claim in storage::claims_of(&key.namespace, pod) {
             nodes.entry(claim).or_default().insert(&pod.header.node);
         }

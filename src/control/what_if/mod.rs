@@ -25,6 +25,7 @@ mod webhooks;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use state::resource::{MUTATING_WEBHOOKS, NODES};
 use state::{Key, Record, State};
 
 use crate::Services;
@@ -228,7 +229,7 @@ fn failed_nodes<'a>(
     masters: &[MasterPlacement],
 ) -> Result<BTreeSet<&'a str>, UnknownTargetError> {
     let master = masters.iter().find(|master| is_named_by(target, master));
-    let nodes = state.list("", "nodes", None).filter(|(key, node)| match target {
+    let nodes = state.list(NODES, None).filter(|(key, node)| match target {
         FailureTarget::Node(name) => key.name == *name || master.is_some_and(|on| on.node.as_ref() == Some(&key.name)),
         FailureTarget::Zone(zone) => node.header.labels.get(ZONE) == Some(zone.as_str()),
     });
@@ -347,7 +348,7 @@ fn describe_limits(
             affected.len()
         ));
     }
-    if state.list("admissionregistration.k8s.io", "mutatingwebhookconfigurations", None).next().is_some() {
+    if state.list(MUTATING_WEBHOOKS, None).next().is_some() {
         notes.push("Admission webhooks were not called, so replacements lack what they add, such as sidecars.".into());
     }
     if settings.cloud.is_some() {

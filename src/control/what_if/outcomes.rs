@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Taint};
 use objects::meta;
-use state::{Key, Record, State};
+use state::resource::{DEPLOYMENTS, JOBS, NODES, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS};
+use state::{Key, Record, Resource, State};
 
 use super::simulation::HORIZON_MS;
 use super::{AffectedPod, PodOutcome, PodPrediction, ReplacementProgress};
@@ -69,20 +70,20 @@ impl WorkloadProperties {
             let key = state.by_uid(query::controller_of(object)?)?;
             Some((key, &**state.get(key)?))
         };
-        let object = record::parse(pod).ok();
+        let object = record::parse_or_skip(pod);
         let owner = controller(pod);
         let reference = object.as_ref().and_then(meta::controller);
-        let is = |resource: &str| owner.is_some_and(|(key, _)| query::is_builtin(key, resource));
+        let is = |resource: Resource<'_>| owner.is_some_and(|(key, _)| Resource::of(key) == resource);
         let kind = match &reference {
             Some(reference) if reference.kind == "DaemonSet" => ControllerKind::DaemonSet,
             _ if owner.is_none() => ControllerKind::None,
-            _ if is("replicasets") || is("replicationcontrollers") => ControllerKind::ReplicaSet,
-            _ if is("statefulsets") => ControllerKind::StatefulSet,
-            _ if is("jobs") => ControllerKind::Job,
+            _ if is(REPLICA_SETS) || is(REPLICATION_CONTROLLERS) => ControllerKind::ReplicaSet,
+            _ if is(STATEFUL_SETS) => ControllerKind::StatefulSet,
+            _ if is(JOBS) => ControllerKind::Job,
             _ => ControllerKind::Custom,
         };
         let name = match owner.and_then(|(_, owner)| controller(owner)) {
-            Some((key, _)) if query::is_builtin(key, "deployments") => format!("Deployment/{}", key.name),
+            Some((key, _)) if Resource::of(key) == DEPLOYMENTS => format!("Deployment/{}", key.name),
             _ => reference.map(|reference| format!("{}/{}", reference.kind, reference.name)).unwrap_or_default(),
         };
         let taint = Taint { key: UNREACHABLE.to_owned(), effect: "NoExecute".to_owned(), ..Taint::default() };
@@ -92,7 +93,7 @@ impl WorkloadProperties {
 
         // These fields only explain why a pod is not replaced, so an unreadable workload may lack them.
         let workload = match owner {
-            Some((_, owner)) if kind != ControllerKind::Custom => record::parse(owner).ok(),
+            Some((_, owner)) if kind != ControllerKind::Custom => record::parse_or_skip(owner),
             _ => None,
         };
         let workload = workload.unwrap_or_default();
@@ -246,11 +247,11 @@ impl<'a> OutcomeClassifier<'a> {
         let failed = self.failed;
         inherited_volumes(state, key, pod).into_iter().any(|(_, volume)| {
             // A damaged volume is reported by the scheduler.
-            let Ok(decoded) = record::decode::<PersistentVolume>(volume) else { return false };
+            let Some(decoded) = record::decode_or_skip::<PersistentVolume>(volume) else { return false };
             let selector = storage::required_nodes(&decoded);
             let zones = &volume.header.labels;
             let is_accessible = || {
-                state.list("", "nodes", None).any(|(key, node)| {
+                state.list(NODES, None).any(|(key, node)| {
                     !failed.contains(key.name.as_str())
                         && NodeHeader::new(node).is_ready()
                         && placement::selects(selector, &key.name, &node.header.labels)

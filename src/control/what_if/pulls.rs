@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde_json::Value;
+use state::resource::{NODES, SERVICES};
 use state::{Key, Record, State};
 
 use super::{ImagePull, PodOutcome, PodPrediction, RegistryOutcome, ServicePrediction, SitePrediction};
@@ -41,7 +42,7 @@ pub struct PullPredictor<'a> {
 
 /// Returns a stored object, or null if it is unreadable. It then has neither addresses nor images.
 fn read(state: &State, key: &Key) -> Value {
-    state.get(key).and_then(|stored| record::parse(stored).ok()).unwrap_or_default()
+    state.get(key).and_then(|stored| record::parse_or_skip(stored)).unwrap_or_default()
 }
 
 fn listed_images(state: &State, node: &str) -> BTreeMap<u32, u64> {
@@ -68,7 +69,7 @@ impl<'a> PullPredictor<'a> {
             addresses.extend(site.hosts.iter().map(|host| (host.clone(), outcome(site.recovers))));
         }
         for ServicePrediction { namespace, name, recovers, .. } in services {
-            let service = read(state, &Key::new("", "services", namespace, name));
+            let service = read(state, &SERVICES.key(namespace, name));
             let mut hosts = vec![format!("{name}.{namespace}"), json::text(&service, "spec.clusterIP").to_owned()];
             let ports = json::items(&service, "spec.ports").iter().filter_map(|port| port["nodePort"].as_u64());
             hosts.extend(ports.map(|port| format!(":{port}")));
@@ -121,7 +122,7 @@ impl<'a> PullPredictor<'a> {
         }
 
         // Nothing is known about the images of an unreadable pod.
-        let Ok(object) = record::parse(pod) else { return Vec::new() };
+        let Some(object) = record::parse_or_skip(pod) else { return Vec::new() };
         let stored = ImageRecord::of_pod(self.state, namespace, pod).unwrap_or_default();
         let holders = stored.holder().into_iter().chain([stored.origin.as_str()]);
         let holders = Vec::from_iter(holders.filter(|node| self.is_survivor(node)).map(str::to_owned));
@@ -157,7 +158,7 @@ impl<'a> PullPredictor<'a> {
     fn survives(&mut self, image: &NeededImage) -> bool {
         if self.surviving.is_none() {
             let state = self.state;
-            let nodes = state.list("", "nodes", None).filter(|(key, _)| self.is_survivor(&key.name));
+            let nodes = state.list(NODES, None).filter(|(key, _)| self.is_survivor(&key.name));
             let ids = BTreeSet::from_iter(nodes.flat_map(|(key, _)| listed_images(state, &key.name).into_keys()));
             self.surviving = Some(ids);
         }

@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
+use state::resource::ENDPOINT_SLICES;
 use state::{Key, State};
 
 use super::{PodOutcome, PodPrediction, ServicePrediction};
-use crate::controllers::network::endpointslice::{GROUP, SERVICE_NAME};
+use crate::controllers::network::endpointslice::SERVICE_NAME;
 use crate::object::record;
 
 /// The fields of an EndpointSlice that are needed here. Decoding all of them would cost several times as much.
@@ -55,7 +56,7 @@ pub fn without_endpoints(state: &State, failed: &BTreeSet<&str>, pods: &[PodPred
         is_replaced.insert((pod.namespace.as_str(), pod.name.as_str()), moves);
     }
     let mut tallies = BTreeMap::<(&str, &str), EndpointTally>::new();
-    for (key, slice) in state.list(GROUP, "endpointslices", None) {
+    for (key, slice) in state.list(ENDPOINT_SLICES, None) {
         let Some(service) = slice.header.labels.get(SERVICE_NAME) else { continue };
         let tally = tallies.entry((key.namespace.as_str(), service)).or_default();
         if tally.has_survivor {
@@ -94,7 +95,7 @@ pub fn without_endpoints(state: &State, failed: &BTreeSet<&str>, pods: &[PodPred
 
 /// Returns whether a Service has a ready endpoint that is not on a failed node.
 pub fn has_survivor(state: &State, failed: &BTreeSet<&str>, service: &Key) -> bool {
-    let slices = state.list(GROUP, "endpointslices", Some(service.namespace.as_str()));
+    let slices = state.list(ENDPOINT_SLICES, Some(service.namespace.as_str()));
     let own = slices.filter(|(_, slice)| slice.header.labels.get(SERVICE_NAME) == Some(service.name.as_str()));
     let mut endpoints = own.filter_map(|(_, slice)| record::typed::<PartialEndpointSlice>(slice)?.endpoints).flatten();
     endpoints.any(|PartialEndpoint { conditions, node_name, .. }| {

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use state::{ChangeEvent, Command, Key, RaftEntryId, Record, State};
+use state::resource::{LEASES, NODES, PODS};
+use state::{ChangeEvent, Command, Key, RaftEntryId, Record, Resource, State};
 
 use super::webhooks::SimulatedWebhooks;
 use super::{AffectedPod, ReplacementProgress, counts_as_replica};
@@ -23,7 +24,7 @@ use crate::failover::fence;
 use crate::failover::fence::lease::{self, LeaseExpiryTracker};
 use crate::failover::health::{self, NodeLivenessObservations, taints};
 use crate::failover::replica::pod_deletion;
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::{LeaseHeader, NodeHeader, PodHeader};
 use crate::object::{json, query, record, write};
 use crate::scheduler::{Scheduler, SchedulingDecision};
@@ -125,10 +126,10 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
             pod.replacement = ReplacementProgress::NotCreated;
         }
         // The state has no clock, but the Leases of nodes are renewed every few seconds.
-        let leases = before.list("coordination.k8s.io", "leases", Some("kube-node-lease"));
+        let leases = before.list(LEASES, Some("kube-node-lease"));
         let mut latest_ms = leases.filter_map(|(_, lease)| LeaseHeader::new(lease).renewed_ms()).max().unwrap_or(0);
         let mut kubelet_queue = BTreeSet::new();
-        for (key, pod) in before.list("", "pods", None) {
+        for (key, pod) in before.list(PODS, None) {
             latest_ms = latest_ms.max(pod.header.creation_ms);
             kubelet_queue.extend((pod.header.deletion_ms != 0).then(|| key.clone()));
         }
@@ -148,7 +149,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
             elapsed_ms: 0,
             changed_ms: 0,
             work: 0,
-            search_work: before.list("", "nodes", None).count() as u64 / 16,
+            search_work: before.list(NODES, None).count() as u64 / 16,
             queue: BTreeSet::new(),
             timers: BTreeMap::new(),
             kubelet_queue,
@@ -269,7 +270,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
     fn fail_nodes(&mut self, has_remote_master: bool) -> Option<i64> {
         self.elapsed_ms = self.settings.node_monitor_grace_period.as_millis() as i64;
         let heard =
-            Vec::from_iter(self.before.list("", "nodes", None).filter(|(_, node)| !NodeHeader::new(node).is_unknown()));
+            Vec::from_iter(self.before.list(NODES, None).filter(|(_, node)| !NodeHeader::new(node).is_unknown()));
         let names = heard.iter().map(|(key, _)| key.name.as_str());
         let lost = BTreeSet::from_iter(names.filter(|name| self.failed.contains(*name)));
         let witnesses = heard.len() - lost.len();
@@ -398,9 +399,10 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
                 pod_deletion::force_delete(&key, pod, &cx)
             } else {
                 // The status of an unreadable pod is never updated.
-                let Ok(mut object) = record::parse(pod) else { continue };
+                let Some(mut object) = record::parse_or_skip(pod) else { continue };
                 json::set(&mut object, "status.phase", "Running".into());
-                let ready = StatusConditionFields { kind: "Ready", status: "True", reason: "", message: "" };
+                let ready =
+                    StatusConditionFields { kind: "Ready", status: ConditionStatus::True, reason: "", message: "" };
                 conditions::set_on_pod(&mut object, &ready, cx.now);
                 write::update_status(&key, pod, &object, &cx)
             };
@@ -423,11 +425,11 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         let applied = self.state.apply(RaftEntryId { term: 1, index: 0 }, &command);
         for event in &applied.events {
             for (index, controller) in CONTROLLERS.iter().enumerate() {
-                if controller.watches(&event.key.group, &event.key.resource) {
+                if controller.watches(Resource::of(&event.key)) {
                     self.queue.extend((controller.keys)(&self.state, event).into_iter().map(|key| (index, key)));
                 }
             }
-            if query::is_builtin(&event.key, "pods") {
+            if Resource::of(&event.key) == PODS {
                 self.changed_ms = self.elapsed_ms;
                 self.observe_pod(event, is_from_scheduler);
             }

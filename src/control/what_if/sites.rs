@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use problem::Code;
+use state::resource::SERVICES;
 use state::{Key, State};
 
 use super::{ServicePrediction, SitePrediction};
@@ -20,7 +21,7 @@ pub fn affected(state: &State, lost: &[ServicePrediction], notes: &mut Vec<Strin
         notes.push("Sites may be missing, because some objects are unreadable or too many to check.".to_owned());
     }
 
-    let key = |service: &ServicePrediction| Key::new("", "services", &service.namespace, &service.name);
+    let key = |service: &ServicePrediction| SERVICES.key(&service.namespace, &service.name);
     let recovery = BTreeMap::from_iter(lost.iter().map(|service| (key(service), service.recovers)));
     let mut sites = Vec::from_iter(entries.iter().flat_map(|entry| predict(entry, &recovery)));
     sites.sort_by_cached_key(|site| (site.recovers, site.partial, site.hosts.clone(), site.subject.clone()));

@@ -7,17 +7,21 @@ use objects::kinds::DOCKER_DRIVER;
 use objects::kinds::annotations::AT_MOST_ONCE;
 use serde_json::{Value, json};
 use state::Key;
+use state::resource::{
+    CLAIMS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, INGRESSES, JOBS, NODES, PODS, PRIORITY_CLASSES, REPLICA_SETS,
+    SERVICES, STATEFUL_SETS, VALIDATING_WEBHOOKS, VOLUMES,
+};
 
 use super::PodOutcome::{DoesNotFit, Lost, Moves, NoQuorum, NodeBound, PinnedByVolume, Preempted, WaitsForNode};
 use super::{FailureTarget, MasterPlacement, UnknownTargetError, WhatIfReport, simulate};
-use crate::controllers::network::endpointslice::{GROUP, SERVICE_NAME};
+use crate::controllers::network::endpointslice::SERVICE_NAME;
 use crate::failover::fence::lease::LeaseExpiryTracker;
 use crate::failover::health::taints::UNREACHABLE;
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
-use crate::network::{self, gateway};
+use crate::network::gateway;
 use crate::node::placement::ZONE;
 use crate::object::json;
-use crate::storage::{CLAIMS, HOSTNAME, VOLUMES, volume_of};
+use crate::storage::{HOSTNAME, volume_of};
 
 fn master(name: &str, node: Option<&str>) -> MasterPlacement {
     MasterPlacement { name: name.into(), node: node.map(Into::into), voter: true, reachable: true, leader: false }
@@ -30,7 +34,7 @@ fn predict(world: &ControllerTestHarness, target: FailureTarget) -> WhatIfReport
 fn add_node(world: &mut ControllerTestHarness, name: &str, zone: &str) {
     let mut node = node(name);
     json::set_entry(&mut node, "metadata.labels", ZONE, zone.into());
-    world.create("", "nodes", node);
+    world.create(NODES, node);
 }
 
 /// Returns a workload of the group `apps` whose pods have these fields in their spec.
@@ -49,7 +53,7 @@ fn spread_over_zones(app: &str) -> Value {
 }
 
 fn expose(world: &mut ControllerTestHarness, app: &str) {
-    world.create("", "services", named(app, json!({"selector": {"app": app}, "ports": [{"port": 80}]})));
+    world.create(SERVICES, named(app, json!({"selector": {"app": app}, "ports": [{"port": 80}]})));
 }
 
 /// Fails the nodes of a report for real, and asserts that pods are bound where and when it says, and that the Services
@@ -58,7 +62,7 @@ fn assert_comes_true(world: &mut ControllerTestHarness, report: &WhatIfReport) {
     let app = |world: &ControllerTestHarness, key: &Key| json::text(&world.object(key), "metadata.labels.app").into();
     let mut predicted = Vec::<(String, String, Option<u64>)>::new();
     for pod in report.pods.iter().filter(|pod| pod.to.is_some()) {
-        let key = Key::new("", "pods", "default", &pod.name);
+        let key = PODS.key("default", &pod.name);
         predicted.extend(pod.to.clone().map(|to| (app(world, &key), to, pod.after_seconds)));
     }
     let bound = |world: &ControllerTestHarness| world.pods().into_iter().filter(|(_, pod)| !pod.header.node.is_empty());
@@ -88,7 +92,7 @@ fn assert_comes_true(world: &mut ControllerTestHarness, report: &WhatIfReport) {
     actual.sort();
     assert_eq!(predicted, actual);
     for service in &report.services {
-        let has_ready_endpoint = world.list(GROUP, "endpointslices", "default").iter().any(|(_, slice)| {
+        let has_ready_endpoint = world.list(ENDPOINT_SLICES, "default").iter().any(|(_, slice)| {
             json::entry(slice, "metadata.labels", SERVICE_NAME) == Some(service.name.as_str())
                 && json::items(slice, "endpoints").iter().any(|endpoint| endpoint["conditions"]["ready"] == true)
         });
@@ -99,14 +103,14 @@ fn assert_comes_true(world: &mut ControllerTestHarness, report: &WhatIfReport) {
 #[test]
 fn each_kind_of_pod_gets_its_outcome_and_it_comes_true() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create("scheduling.k8s.io", "priorityclasses", json!({"metadata": {"name": "high"}, "value": 10}));
+    world.create(PRIORITY_CLASSES, json!({"metadata": {"name": "high"}, "value": 10}));
     let volume = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "storageClassName": "nfs",
         "nfs": {"server": "192.0.2.9", "path": "/"}});
-    world.create("", VOLUMES, json!({"metadata": {"name": "nfs"}, "spec": volume}));
+    world.create(VOLUMES, json!({"metadata": {"name": "nfs"}, "spec": volume}));
     for class in ["local-path", "nfs"] {
         let resources = json!({"requests": {"storage": "1Gi"}});
         let spec = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": class, "resources": resources});
-        world.create("", CLAIMS, named(class, spec));
+        world.create(CLAIMS, named(class, spec));
     }
     let claim = |name: &str| json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": name}}]});
     let tolerating = |seconds: Option<i64>| {
@@ -118,9 +122,9 @@ fn each_kind_of_pod_gets_its_outcome_and_it_comes_true() {
     let fenced = with(one("fenced", json!({})), "spec.template.metadata.annotations", json!({AT_MOST_ONCE: "true"}));
     let urgent = with(requesting("3"), "priorityClassName", "high".into());
     let picky = json!({"nodeSelector": {"kubernetes.io/hostname": "node-1"}});
-    let deployments = ("apps", "deployments");
-    let sets = ("apps", "statefulsets");
-    let jobs = ("batch", "jobs");
+    let deployments = DEPLOYMENTS;
+    let sets = STATEFUL_SETS;
+    let jobs = JOBS;
     let cases = [
         (deployments, one("web", json!({})), "Deployment/web", Moves),
         (deployments, one("urgent", urgent), "Deployment/urgent", Moves),
@@ -132,22 +136,22 @@ fn each_kind_of_pod_gets_its_outcome_and_it_comes_true() {
         (deployments, one("exclusive", claim("nfs")), "Deployment/exclusive", WaitsForNode),
         (sets, one("db", json!({})), "StatefulSet/db", WaitsForNode),
         (sets, fenced, "StatefulSet/fenced", Moves),
-        (("apps", "daemonsets"), one("agent", json!({})), "DaemonSet/agent", NodeBound),
+        (DAEMON_SETS, one("agent", json!({})), "DaemonSet/agent", NodeBound),
         (jobs, job("batch", json!({})), "Job/batch", Moves),
         (jobs, job("once", json!({"backoffLimit": 0})), "Job/once", Lost),
         (jobs, job("careful", json!({"podReplacementPolicy": "Failed"})), "Job/careful", WaitsForNode),
-        (("", "pods"), pod("bare", json!({})), "", Lost),
+        (PODS, pod("bare", json!({})), "", Lost),
     ];
     let mut expected = BTreeMap::from([("Deployment/filler", Preempted)]);
-    for ((group, resource), object, owner, outcome) in cases {
-        world.create(group, resource, object);
+    for (resource, object, owner, outcome) in cases {
+        world.create(resource, object);
         expected.insert(owner, outcome);
     }
     world.settle();
     for name in ["node-2", "node-3"] {
-        world.create("", "nodes", node(name));
+        world.create(NODES, node(name));
     }
-    world.create("apps", "deployments", workload("filler", 2, requesting("3")));
+    world.create(DEPLOYMENTS, workload("filler", 2, requesting("3")));
     for app in ["web", "db", "agent"] {
         expose(&mut world, app);
     }
@@ -163,7 +167,7 @@ fn each_kind_of_pod_gets_its_outcome_and_it_comes_true() {
     assert_eq!(encoded["counts"]["Moves"], 5);
     assert_eq!(serde_json::from_value::<WhatIfReport>(encoded).expect("a report"), report);
     // Its pods would be evicted and created on the failed node without end, so the cluster would never settle.
-    world.delete(&Key::new("apps", "deployments", "default", "named"));
+    world.delete(&DEPLOYMENTS.key("default", "named"));
     world.settle();
     assert_comes_true(&mut world, &report);
 }
@@ -202,10 +206,10 @@ fn only_pods_that_get_a_stand_in_move_early() {
     ];
     let mut world = ControllerTestHarness::with_nodes(1);
     for (object, ..) in &cases {
-        world.create("apps", "deployments", object.clone());
+        world.create(DEPLOYMENTS, object.clone());
     }
     world.settle();
-    world.create("", "nodes", node("node-2"));
+    world.create(NODES, node("node-2"));
     world.settle();
 
     let report = predict(&world, FailureTarget::Node("node-1".into()));
@@ -224,9 +228,9 @@ fn the_loss_of_a_zone_comes_true_with_ties_skew_and_the_eviction_limit() {
     for (at, zone) in ["a", "a", "b", "b", "c", "c"].into_iter().enumerate() {
         add_node(&mut world, &format!("node-{at}"), zone);
     }
-    world.create("apps", "deployments", workload("web", 12, json!({})));
-    world.create("apps", "deployments", workload("api", 6, requesting("100m")));
-    world.create("apps", "deployments", workload("spread", 3, spread_over_zones("spread")));
+    world.create(DEPLOYMENTS, workload("web", 12, json!({})));
+    world.create(DEPLOYMENTS, workload("api", 6, requesting("100m")));
+    world.create(DEPLOYMENTS, workload("spread", 3, spread_over_zones("spread")));
     world.settle();
     let report = predict(&world, FailureTarget::Zone("a".into()));
     // The lost pod still counts for the minimum, so another zone may get a second pod.
@@ -242,7 +246,7 @@ fn a_replacement_that_tolerates_and_prefers_the_failed_node_moves() {
     let mut spec = with(requesting("2"), "tolerations", json!([{"operator": "Exists", "effect": "NoSchedule"}]));
     let preferred = "affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution";
     json::set(&mut spec, preferred, json!([{"weight": 100, "preference": {"matchExpressions": [on_first]}}]));
-    world.create("apps", "deployments", workload("web", 1, spec));
+    world.create(DEPLOYMENTS, workload("web", 1, spec));
     world.settle();
     let report = predict(&world, FailureTarget::Node("node-1".into()));
     assert_eq!(report.counts, [(Moves, 1)].into(), "{:#?}", report.pods);
@@ -253,7 +257,7 @@ fn a_replacement_that_tolerates_and_prefers_the_failed_node_moves() {
 fn the_loss_of_most_nodes_waits_only_if_one_machine_remains() {
     let mut world = ControllerTestHarness::new();
     add_node(&mut world, "node-1", "a");
-    world.create("apps", "deployments", workload("web", 1, json!({})));
+    world.create(DEPLOYMENTS, workload("web", 1, json!({})));
     world.settle();
     add_node(&mut world, "node-2", "a");
     add_node(&mut world, "node-3", "b");
@@ -273,12 +277,12 @@ fn pods_beyond_the_limit_of_the_simulation_are_estimated() {
     (0..120).for_each(|at| add_node(&mut world, &format!("a-{at:03}"), "a"));
     (0..2).for_each(|at| add_node(&mut world, &format!("b-{at}"), "b"));
     for (name, nodes, spec) in [("web", 0..120, requesting("70m")), ("spread", 116..120, spread_over_zones("spread"))] {
-        let set = world.create("apps", "replicasets", workload(name, nodes.len() as i64, spec.clone()));
+        let set = world.create(REPLICA_SETS, workload(name, nodes.len() as i64, spec.clone()));
         let owners = json!([objects::meta::owner_reference(&world.object(&set))]);
         for at in nodes {
             let pod = pod(name, with(spec.clone(), "nodeName", format!("a-{at:03}").into()));
             let pod = with(pod, "metadata.name", format!("{name}-{at}").into());
-            world.create("", "pods", with(pod, "metadata.ownerReferences", owners.clone()));
+            world.create(PODS, with(pod, "metadata.ownerReferences", owners.clone()));
         }
     }
     let report = predict(&world, FailureTarget::Zone("a".into()));
@@ -291,7 +295,7 @@ fn pods_beyond_the_limit_of_the_simulation_are_estimated() {
 fn nothing_moves_without_quorum_or_without_ready_nodes() {
     let mut world = ControllerTestHarness::new();
     add_node(&mut world, "node-1", "a");
-    world.create("apps", "deployments", deployment("web", 1));
+    world.create(DEPLOYMENTS, deployment("web", 1));
     world.settle();
     let node = |name: &str| FailureTarget::Node(name.into());
     let zone = |name: &str| FailureTarget::Zone(name.into());
@@ -329,11 +333,11 @@ fn a_webhook_blocks_a_failover_if_it_loses_all_endpoints_and_must_admit_its_own_
         (1, "Fail", json!({"matchLabels": {"app": "web"}}), Moves),
     ] {
         let mut world = ControllerTestHarness::with_nodes(1);
-        let hook = world.create("apps", "deployments", deployment("hook", 1));
-        world.create("apps", "deployments", deployment("web", 1));
+        let hook = world.create(DEPLOYMENTS, deployment("hook", 1));
+        world.create(DEPLOYMENTS, deployment("web", 1));
         expose(&mut world, "hook");
         world.settle();
-        world.create("", "nodes", node("node-2"));
+        world.create(NODES, node("node-2"));
         world.change(&hook, "spec.replicas", replicas.into());
         world.settle();
 
@@ -344,7 +348,7 @@ fn a_webhook_blocks_a_failover_if_it_loses_all_endpoints_and_must_admit_its_own_
             "sideEffects": "None", "admissionReviewVersions": ["v1"],
         });
         let configuration = json!({"metadata": {"name": "policy"}, "webhooks": [webhook]});
-        world.create("admissionregistration.k8s.io", "validatingwebhookconfigurations", configuration);
+        world.create(VALIDATING_WEBHOOKS, configuration);
 
         let report = predict(&world, FailureTarget::Node("node-1".into()));
         assert_eq!(report.counts, [(expected, 2)].into(), "{report:#?}");
@@ -359,7 +363,7 @@ fn claims_are_lost_only_if_their_data_is_on_the_failed_machines() {
     let mut world = ControllerTestHarness::with_nodes(0);
     for (name, zone) in [("a", "east"), ("b", "east"), ("c", "west")] {
         let labels = json!({ZONE: zone, NODE_LABEL: name, HOSTNAME: name});
-        world.create("", "nodes", with(node(name), "metadata.labels", labels));
+        world.create(NODES, with(node(name), "metadata.labels", labels));
     }
     let on = |label: &str, values: &[&str], source: &Value| {
         let term = json!({"matchExpressions": [{"key": label, "operator": "In", "values": values}]});
@@ -388,25 +392,25 @@ fn claims_are_lost_only_if_their_data_is_on_the_failed_machines() {
     for (name, mut spec) in volumes {
         spec["accessModes"] = claim["accessModes"].clone();
         spec["capacity"] = json!({"storage": "1Gi"});
-        world.create("", VOLUMES, json!({"metadata": {"name": name}, "spec": spec}));
+        world.create(VOLUMES, json!({"metadata": {"name": name}, "spec": spec}));
         let classless = with(claim.clone(), "storageClassName", "".into());
-        world.create("", CLAIMS, named(name, with(classless, "volumeName", name.into())));
+        world.create(CLAIMS, named(name, with(classless, "volumeName", name.into())));
     }
     let dynamic = with(claim, "storageClassName", "local-path".into());
     for name in ["provisioned", "pending"] {
-        world.create("", CLAIMS, named(name, dynamic.clone()));
+        world.create(CLAIMS, named(name, dynamic.clone()));
     }
     for (name, node) in [("provisioned", "a"), ("host-path-used", "a"), ("host-path-used-elsewhere", "c")] {
         let volumes = json!([
             {"name": "data", "persistentVolumeClaim": {"claimName": name}},
             {"name": "scratch", "ephemeral": {"volumeClaimTemplate": {"spec": dynamic}}},
         ]);
-        world.create("", "pods", pod(name, json!({"volumes": volumes, "nodeSelector": {HOSTNAME: node}})));
+        world.create(PODS, pod(name, json!({"volumes": volumes, "nodeSelector": {HOSTNAME: node}})));
     }
     world.settle();
-    world.delete(&Key::new("", "pods", "default", "provisioned"));
+    world.delete(&PODS.key("default", "provisioned"));
     world.settle();
-    let unbound = world.state.list("", CLAIMS, None).filter(|(_, claim)| volume_of(claim).is_none());
+    let unbound = world.state.list(CLAIMS, None).filter(|(_, claim)| volume_of(claim).is_none());
     assert_eq!(Vec::from_iter(unbound.map(|(key, _)| key.name.as_str())), ["pending"]);
 
     for (target, expected) in [
@@ -429,18 +433,18 @@ fn claims_are_lost_only_if_their_data_is_on_the_failed_machines() {
 fn a_site_shares_the_fate_of_its_services() {
     let mut world = ControllerTestHarness::with_nodes(1);
     world.enable_gateway_api();
-    world.create("apps", "deployments", deployment("web", 1));
-    world.create("apps", "statefulsets", workload("db", 1, json!({})));
+    world.create(DEPLOYMENTS, deployment("web", 1));
+    world.create(STATEFUL_SETS, workload("db", 1, json!({})));
     world.settle();
     for name in ["node-2", "node-3"] {
-        world.create("", "nodes", node(name));
+        world.create(NODES, node(name));
     }
-    world.create("apps", "deployments", workload("safe", 1, json!({"nodeName": "node-2"})));
+    world.create(DEPLOYMENTS, workload("safe", 1, json!({"nodeName": "node-2"})));
     for app in ["web", "db", "safe"] {
         expose(&mut world, app);
     }
     let spec = json!({"type": "LoadBalancer", "selector": {"app": "db"}, "ports": [{"port": 5432}]});
-    let balancer = world.create("", "services", named("public", spec));
+    let balancer = world.create(SERVICES, named("public", spec));
     world.settle();
     let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}});
     world.put(&with(world.object(&balancer), "status", status), &balancer);
@@ -460,7 +464,7 @@ fn a_site_shares_the_fate_of_its_services() {
             json!({"path": format!("/{service}"), "pathType": "Prefix", "backend": backend})
         }));
         let rule = json!({"host": format!("{name}.example"), "http": {"paths": paths}});
-        world.create(network::GROUP, "ingresses", named(name, json!({"ingressClassName": class, "rules": [rule]})));
+        world.create(INGRESSES, named(name, json!({"ingressClassName": class, "rules": [rule]})));
         expected.extend(outcome.map(|outcome| (format!("Ingress {name}.example"), outcome)));
     }
     for (name, namespace, weight, outcome) in [
@@ -474,7 +478,7 @@ fn a_site_shares_the_fate_of_its_services() {
         ]);
         let spec = json!({"parentRefs": [{"name": "public"}], "hostnames": [format!("{name}.example")],
             "rules": [{"backendRefs": backends}]});
-        world.create(gateway::GROUP, "httproutes", with(named(name, spec), "metadata.namespace", json!(namespace)));
+        world.create(gateway::HTTP_ROUTES, with(named(name, spec), "metadata.namespace", json!(namespace)));
         expected.extend(outcome.map(|outcome| (format!("HTTPRoute {name}.example"), outcome)));
     }
 
@@ -491,9 +495,9 @@ fn a_site_shares_the_fate_of_its_services() {
 fn a_dual_stack_pod_counts_as_one_endpoint() {
     let mut world = ControllerTestHarness::with_nodes(1);
     world.add_ipv6();
-    world.create("apps", "deployments", deployment("web", 2));
+    world.create(DEPLOYMENTS, deployment("web", 2));
     let spec = json!({"ipFamilyPolicy": "RequireDualStack", "selector": {"app": "web"}, "ports": [{"port": 80}]});
-    world.create("", "services", named("web", spec));
+    world.create(SERVICES, named("web", spec));
     world.settle();
 
     let report = predict(&world, FailureTarget::Node("node-1".into()));
@@ -512,10 +516,10 @@ fn a_pod_moves_only_to_a_node_with_a_free_device() {
     spec["containers"][0]["resources"] = json!({"requests": one, "limits": one});
 
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create("", "nodes", with_devices("large", "2"));
-    world.create("apps", "deployments", workload("train", 2, spec));
+    world.create(NODES, with_devices("large", "2"));
+    world.create(DEPLOYMENTS, workload("train", 2, spec));
     world.settle();
-    world.create("", "nodes", with_devices("small", "1"));
+    world.create(NODES, with_devices("small", "1"));
     world.settle();
 
     let report = predict(&world, FailureTarget::Node("large".into()));
@@ -527,10 +531,10 @@ fn a_pod_moves_only_to_a_node_with_a_free_device() {
 #[test]
 fn a_returned_pod_moves_to_its_stand_in_which_keeps_its_service_up() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create("apps", "deployments", deployment("web", 1));
+    world.create(DEPLOYMENTS, deployment("web", 1));
     expose(&mut world, "web");
     world.settle();
-    world.create("", "nodes", node("node-2"));
+    world.create(NODES, node("node-2"));
     world.settle();
     world.silence("node-1", true);
     world.advance(Duration::from_secs(6));

@@ -10,11 +10,12 @@ use objects::meta;
 use objects::selector::LabelSelector;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use state::resource::SERVICES;
 use state::{Key, Record, State};
 
 use super::services;
 use crate::Services;
-use crate::admission::dynamic::{AdmissionWebhookPhase, DynamicAdmission, GROUP};
+use crate::admission::dynamic::{AdmissionWebhookPhase, DynamicAdmission};
 use crate::backend::{BackendError, WebhookAddress, WebhookClient, WebhookClientConfig, WebhookRequest};
 use crate::network::backends;
 use crate::object::header::ServiceHeader;
@@ -36,16 +37,16 @@ pub struct SimulatedWebhooks {
 
 fn service_of(config: &WebhookClientConfig) -> Option<Key> {
     let WebhookAddress::Service { service, .. } = &config.address else { return None };
-    Some(Key::new("", "services", service.namespace.as_str(), service.name.as_str()))
+    Some(SERVICES.key(service.namespace.as_str(), service.name.as_str()))
 }
 
 /// Returns the Services of the webhooks whose failure rejects a write.
 fn required_services(state: &State) -> BTreeSet<Key> {
     let mut required = BTreeSet::new();
     for phase in [AdmissionWebhookPhase::Mutating, AdmissionWebhookPhase::Validating] {
-        for (_, stored) in state.list(GROUP, phase.resource(), None) {
+        for (_, stored) in state.list(phase.resource(), None) {
             // An unreadable configuration has its own line in the cluster status.
-            let Ok(configuration) = record::parse(stored) else { continue };
+            let Some(configuration) = record::parse_or_skip(stored) else { continue };
             for webhook in meta::list(&configuration, &["webhooks"]) {
                 if webhook["failurePolicy"] != "Ignore" {
                     required.extend(service_of(&WebhookClientConfig::from_json(&webhook["clientConfig"])));
@@ -68,7 +69,7 @@ impl SimulatedWebhooks {
             }
 
             // A damaged Service gets no endpoints.
-            let selector = service.and_then(|one| backends::selector_of(&record::decode::<Service>(one).ok()?));
+            let selector = service.and_then(|one| backends::selector_of(&record::decode_or_skip::<Service>(one)?));
             outages.insert(key, Outage { selector, was_called: false });
         }
         Self { outages: Mutex::new(outages) }

@@ -16,13 +16,14 @@ use control::auth::authorizer::UserIdentity;
 use control::backend::{
     BackendError, Flow, ServiceReference, WebhookAddress, WebhookClient, WebhookClientConfig, WebhookRequest,
 };
-use control::object::encryption::{EncryptionError, SecretEncryptor};
+use control::context::{EncryptionError, SecretEncryptor};
 use futures::StreamExt;
 use hyper_util::rt::TokioIo;
 use replica::Replica;
 use rpc::pki::{ApiServerSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem};
 use serde_json::{Value, json};
-use state::{Command, StoreTransactionOp};
+use state::resource::{API_SERVICES, ENDPOINT_SLICES, NAMESPACES, NODES, PODS, SERVICES};
+use state::{Command, Resource, StoreTransactionOp};
 use tokio::io::AsyncWriteExt;
 
 use super::client::{BackendHttpsClient, MasterWebhookClient};
@@ -104,8 +105,8 @@ impl StreamOpener for FakeNode {
     }
 }
 
-async fn put(replica: &Replica, (group, resource): (&str, &str), object: Value) {
-    let kind = objects::ServedKindSet::builtin().by_resource(group, resource).expect("a kind");
+async fn put(replica: &Replica, resource: Resource<'_>, object: Value) {
+    let kind = objects::ServedKindSet::builtin().by_resource(resource.group, resource.name).expect("a kind");
     let put = control::object::record::put(kind, &object).expect("an object");
     let outcome = replica.propose(Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() }).await;
     assert_eq!(outcome.expect("proposed").rejection, None, "{object}");
@@ -116,20 +117,20 @@ async fn put(replica: &Replica, (group, resource): (&str, &str), object: Value) 
 async fn store() -> Replica {
     let replica = replica::memory::start();
     let metadata = |name: &str, uid: &str| json!({"namespace": "n", "name": name, "uid": format!("{uid}-{name}")});
-    put(&replica, ("", "namespaces"), json!({"metadata": {"name": "n", "uid": "n"}})).await;
-    put(&replica, ("", "nodes"), json!({"metadata": {"name": "n1", "uid": "n1"}})).await;
+    put(&replica, NAMESPACES, json!({"metadata": {"name": "n", "uid": "n"}})).await;
+    put(&replica, NODES, json!({"metadata": {"name": "n1", "uid": "n1"}})).await;
     for name in ["ready", "unready"] {
-        put(&replica, ("", "pods"), json!({"metadata": metadata(name, "pod"), "spec": {"nodeName": "n1"}})).await;
+        put(&replica, PODS, json!({"metadata": metadata(name, "pod"), "spec": {"nodeName": "n1"}})).await;
     }
     let endpoint =
         |pod: &str| json!({"conditions": {"ready": pod == "ready"}, "targetRef": {"kind": "Pod", "name": pod}});
     for (name, pods) in [("hook", ["unready", "ready"]), ("other", ["ready", "unready"]), ("idle", ["unready"; 2])] {
         let spec = json!({"ports": [{"name": "https", "port": 443}]});
-        put(&replica, ("", "services"), json!({"metadata": metadata(name, "service"), "spec": spec})).await;
+        put(&replica, SERVICES, json!({"metadata": metadata(name, "service"), "spec": spec})).await;
         let ports = json!([{"name": "https", "port": 8443}]);
         let mut slice = json!({"metadata": metadata(name, "slice"), "ports": ports, "endpoints": pods.map(endpoint)});
         slice["metadata"]["labels"] = json!({"kubernetes.io/service-name": name});
-        put(&replica, ("discovery.k8s.io", "endpointslices"), slice).await;
+        put(&replica, ENDPOINT_SLICES, slice).await;
     }
     replica
 }
@@ -251,14 +252,14 @@ impl StreamOpener for TwoNodes {
 #[tokio::test(start_paused = true)]
 async fn a_webhook_call_is_repeated_within_a_second_if_its_node_is_dead_but_not_if_it_is_slow() {
     let replica = store().await;
-    put(&replica, ("", "nodes"), json!({"metadata": {"name": "n2", "uid": "n2"}})).await;
+    put(&replica, NODES, json!({"metadata": {"name": "n2", "uid": "n2"}})).await;
     let pod = json!({"metadata": {"namespace": "n", "name": "far", "uid": "far"}, "spec": {"nodeName": "n2"}});
-    put(&replica, ("", "pods"), pod).await;
+    put(&replica, PODS, pod).await;
     let endpoints = ["ready", "far"].map(|pod| json!({"targetRef": {"kind": "Pod", "name": pod}}));
     let labels = json!({"kubernetes.io/service-name": "hook"});
     let metadata = json!({"namespace": "n", "name": "hook", "uid": "slice-hook", "labels": labels});
     let slice = json!({"metadata": metadata, "ports": [{"name": "https", "port": 8443}], "endpoints": endpoints});
-    put(&replica, ("discovery.k8s.io", "endpointslices"), slice).await;
+    put(&replica, ENDPOINT_SLICES, slice).await;
 
     let (_, server, ca_bundle) = client_and_node().await;
     let nodes = Arc::new(TwoNodes { server, is_cut: Arc::default(), is_slow: false.into() });
@@ -346,6 +347,7 @@ async fn the_leader_keeps_the_available_condition_up_to_date() {
         progress: Default::default(),
         replica: replica.clone(),
         settings: tokio::sync::watch::channel(Arc::default()).1,
+        services: Arc::default(),
         heartbeats: Default::default(),
         now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
         seeds: Arc::new(control::SeedGenerator::new(1)),
@@ -359,7 +361,7 @@ async fn the_leader_keeps_the_available_condition_up_to_date() {
         let status =
             json!({"conditions": [{"type": "Available", "status": if is_available { "False" } else { "True" }}]});
         let object = json!({"metadata": {"name": "v1.example.com", "uid": "a"}, "spec": spec, "status": status});
-        put(&replica, control::aggregation::API_SERVICES, object).await;
+        put(&replica, API_SERVICES, object).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
         let api = RemoteApiService::find(&replica.local_state(), "example.com", "v1");
         assert_eq!(api.map(|api| api.is_available), Some(is_available), "{name}");

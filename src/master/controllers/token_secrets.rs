@@ -19,7 +19,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use replica::watch::{StoreWatchCursor, WatchFilter};
 use replica::{Replica, Term};
-use state::{Command, Key, Record, Revision, State, op};
+use state::resource::{SECRETS, SERVICE_ACCOUNTS};
+use state::{Command, Key, Record, Resource, Revision, State, op};
 use tokio::time::MissedTickBehavior;
 
 use crate::pki::keyring::EncryptionKeyring;
@@ -44,11 +45,11 @@ pub struct Controller {
 impl Controller {
     /// Reconciles ServiceAccount token Secrets in `term`. A leader task.
     pub async fn run(self, term: Term) {
-        let watch = |resource: &str| {
-            self.replica.watch(WatchFilter::resource("", resource), self.replica.local_state().revision())
+        let watch = |resource: Resource<'static>| {
+            self.replica.watch(WatchFilter::resource(resource), self.replica.local_state().revision())
         };
-        let mut secrets = watch("secrets");
-        let mut accounts = watch("serviceaccounts");
+        let mut secrets = watch(SECRETS);
+        let mut accounts = watch(SERVICE_ACCOUNTS);
         let mut all = tokio::time::interval(RESYNC_INTERVAL);
         all.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The revisions of Secrets that are up to date, so that not every Secret is decrypted on every change.
@@ -59,8 +60,8 @@ impl Controller {
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
                 _ = all.tick() => done.clear(),
-                () = next_event(&mut secrets, &watch, "secrets") => {}
-                () = next_event(&mut accounts, &watch, "serviceaccounts") => done.clear(),
+                () = next_event(&mut secrets, &watch, SECRETS) => {}
+                () = next_event(&mut accounts, &watch, SERVICE_ACCOUNTS) => done.clear(),
             }
         }
     }
@@ -71,7 +72,7 @@ impl Controller {
         let of_type =
             |record: &Record| SecretHeader::new(record).secret_type() == SECRET_TYPE && record.header.deletion_ms == 0;
         let mut failed = 0;
-        for (key, record) in state.list("", "secrets", None).filter(|(_, record)| of_type(record)) {
+        for (key, record) in state.list(SECRETS, None).filter(|(_, record)| of_type(record)) {
             if done.get(key) == Some(&record.revision) {
                 continue;
             }
@@ -138,7 +139,11 @@ impl Controller {
 }
 
 /// Waits for the next event, and restarts the watch if it fell behind compaction.
-async fn next_event(watcher: &mut StoreWatchCursor, watch: impl Fn(&str) -> StoreWatchCursor, resource: &str) {
+async fn next_event(
+    watcher: &mut StoreWatchCursor,
+    watch: impl Fn(Resource<'static>) -> StoreWatchCursor,
+    resource: Resource<'static>,
+) {
     if watcher.next().await.is_err() {
         *watcher = watch(resource);
     }

@@ -9,14 +9,15 @@ use std::sync::Arc;
 use base::task;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use control::controllers::core::bench_ttl::{GROUP, RESOURCE};
+use control::controllers::core::bench_ttl::RESOURCE;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use jiff::Timestamp;
 use replica::Replica;
+use rpc::pb;
 use rpc::pb::bench_request::Ask;
 use rpc::pb::bench_response::Answer;
-use rpc::pb::{self, bench_server::Bench};
+use rpc::pb::bench_server::Bench;
 use state::{Command, CommandOutcome, Key, PutObjectOp, Record, RecordHeader, StoreTransactionOp};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -51,7 +52,7 @@ fn key(run: &str, number: u64) -> Result<Key, Status> {
     if number >= MAX_KEYS {
         return Err(Status::invalid_argument(format!("key {number}: a run has at most {MAX_KEYS} keys")));
     }
-    Ok(Key::new(GROUP, RESOURCE, "", format!("{}{number:07}", prefix(run)?)))
+    Ok(RESOURCE.key("", format!("{}{number:07}", prefix(run)?)))
 }
 
 fn prefix(run: &str) -> Result<String, Status> {
@@ -174,7 +175,7 @@ impl Bench for BenchGrpcService {
         let prefix = prefix(&request.get_ref().run)?;
         let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let ops: Vec<StoreTransactionOp> = state
-            .list(GROUP, RESOURCE, None)
+            .list(RESOURCE, None)
             .skip_while(|(key, _)| key.name < prefix)
             .take_while(|(key, _)| key.name.starts_with(&prefix))
             .map(|(key, _)| StoreTransactionOp::delete(key.clone()))

@@ -14,10 +14,10 @@ use control::cloud::CloudSettings;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use replica::Replica;
-use rpc::pb;
 use rpc::pki::files::CaGeneration;
 use rpc::pki::{ApiServerSubject, NodeSubject, PeerSubject};
-use rpc::token;
+use rpc::{pb, token};
+use state::resource::NODES;
 use state::{Command, CommandRejection, Key, Precondition, State};
 use tonic::Status;
 
@@ -211,7 +211,7 @@ impl Registrar {
     /// Passes on the address that a joining machine has found for this one, unless others depend on the current one.
     fn propose_outer_address(&self, state: &State, address: &str) -> Result<(), Status> {
         let address = IpAddr::V4(address.parse().map_err(invalid_argument)?);
-        let has_other_nodes = state.list("", "nodes", None).any(|(key, _)| key.name != self.config.name.as_str());
+        let has_other_nodes = state.list(NODES, None).any(|(key, _)| key.name != self.config.name.as_str());
         if has_other_nodes || self.members.current().len() > 1 {
             return Err(Status::failed_precondition("other machines use this master's address"));
         }

@@ -10,13 +10,13 @@ use std::collections::BTreeSet;
 use replica::Replica;
 use rpc::pb;
 use rpc::pki::fingerprint;
-use state::{Command, Key, Precondition, State, StoreTransactionOp};
+use state::{Command, Key, Precondition, Resource, State, StoreTransactionOp};
 use tonic::Status;
 
 use crate::membership::join_checks::{INSTANCE_RETRY_MS, MAX_NODES, nonce_fingerprint};
 use crate::storage::records::{self, JoinTokenRecord};
 
-const RESOURCE: &str = "joinreceipts";
+const RESOURCE: Resource<'static> = Resource::new(records::GROUP, "joinreceipts");
 /// Maximum number of receipts of one token. A node could otherwise fill the store by joining and leaving.
 const MAX_RECEIPTS: usize = 5 * MAX_NODES as usize;
 /// Maximum number of receipts that one join deletes.
@@ -77,7 +77,7 @@ pub(super) fn record(
     now: jiff::Timestamp,
     command: &mut Command,
 ) -> Result<(), Status> {
-    let key = Key::new(records::GROUP, RESOURCE, "", format!("{}.{}", token.id, join.0));
+    let key = RESOURCE.key("", format!("{}.{}", token.id, join.0));
     let admitted = match state.get(&key) {
         Some(receipt) => Some(records::spec(receipt).ok_or_else(|| Status::internal(format!("{key} is damaged")))?),
         None => token.node_uids.get(&join.0).cloned(),
@@ -88,7 +88,7 @@ pub(super) fn record(
         None => {}
     }
 
-    let receipts = state.list(records::GROUP, RESOURCE, None).filter(|(key, _)| token_id(key) == token.id);
+    let receipts = state.list(RESOURCE, None).filter(|(key, _)| token_id(key) == token.id);
     if receipts.count() >= MAX_RECEIPTS {
         return Err(denied(&format!("the token has reached the limit of {MAX_RECEIPTS} joins")));
     }
@@ -149,7 +149,7 @@ pub(super) async fn prune(replica: &Replica, now: jiff::Timestamp) -> Result<(),
     let in_use: BTreeSet<String> = tokens.map(|token| token.id).collect();
 
     let ops: Vec<_> = state
-        .list(records::GROUP, RESOURCE, None)
+        .list(RESOURCE, None)
         .filter(|(_, receipt)| time_ms - receipt.header.creation_ms > 2 * INSTANCE_RETRY_MS)
         .filter(|(key, _)| !in_use.contains(token_id(key)))
         .take(MAX_PRUNED)
@@ -193,7 +193,7 @@ mod tests {
         records::propose(&replica, command).await.expect("stored");
         let remaining_after = async |hours| {
             prune(&replica, NOW + jiff::SignedDuration::from_hours(hours)).await.expect("prunes");
-            replica.local_state().list(records::GROUP, RESOURCE, None).count()
+            replica.local_state().list(RESOURCE, None).count()
         };
 
         assert_eq!(remaining_after(24).await, 1);

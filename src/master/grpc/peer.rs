@@ -9,11 +9,12 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use jiff::Timestamp;
 use replica::Replica;
-use rpc::AuthenticatedCertIdentity;
 use rpc::pb::membership_request::Change as RequestedChange;
-use rpc::pb::{self, peer_server::Peer};
+use rpc::pb::peer_server::Peer;
 use rpc::peer::{self, PeerPool};
-use state::{Key, State};
+use rpc::{AuthenticatedCertIdentity, pb};
+use state::State;
+use state::resource::PODS;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -369,7 +370,7 @@ fn authorize_stream(open: &pb::StreamOpen, state: &State, authorizer: &RequestAu
         let ours = node.name.split(':').any(|part| part == open.node);
         return if ours { Ok(()) } else { Err(Status::not_found(format!("{} is not node {}", node.name, open.node))) };
     }
-    let pod = state.get(&Key::new("", "pods", &open.namespace, &open.pod));
+    let pod = state.get(&PODS.key(&open.namespace, &open.pod));
     if pod.is_some_and(|pod| pod.header.uid == open.uid && pod.header.node == open.node) {
         return Ok(());
     }
@@ -413,7 +414,7 @@ fn stream_attributes(open: &pb::StreamOpen) -> Result<AuthorizationAttributes, S
 #[cfg(test)]
 mod tests {
     use control::auth::authorizer;
-    use state::{Command, PutObjectOp, RaftEntryId, RecordHeader, StoreTransactionOp};
+    use state::{Command, Key, PutObjectOp, RaftEntryId, RecordHeader, StoreTransactionOp};
 
     use super::*;
 
@@ -426,7 +427,7 @@ mod tests {
         let ops = vec![
             put(Key::namespace("default"), header("ns", "")),
             put(Key::node("n1"), header("n", "")),
-            put(Key::new("", "pods", "default", "web"), header("u1", "n1")),
+            put(PODS.key("default", "web"), header("u1", "n1")),
         ];
         let applied = state.apply(RaftEntryId { term: 1, index: 1 }, &Command { ops, ..Command::default() });
         assert_eq!(applied.outcome.rejection, None);

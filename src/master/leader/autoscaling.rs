@@ -9,13 +9,14 @@ use control::WriteBatch;
 use control::autoscaler::remote::{
     InstalledMetricsServers, RemoteMetricRequest, RemoteMetricResult, RemoteMetricSamples,
 };
-use control::autoscaler::{AUTOSCALERS, ContainerResourceUsage, HpaController, HpaMetricSamples, PodResourceUsage};
+use control::autoscaler::{ContainerResourceUsage, HpaController, HpaMetricSamples, PodResourceUsage};
 use control::object::header::AutoscalerHeader;
 use control::object::quarantine;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 use replica::Term;
 use state::Key;
+use state::resource::AUTOSCALERS;
 use tokio::time::Instant;
 
 use super::LeaderContext;
@@ -105,7 +106,7 @@ async fn run_rounds(leader: &LeaderContext, term: Term, evaluator: &Mutex<HpaCon
         let state = leader.replica.local_state();
         evaluator().autoscaler.prune(&state);
         evaluator().spent.clear();
-        let mut keys = Vec::from_iter(state.list(AUTOSCALERS.0, AUTOSCALERS.1, None).map(|(key, _)| key.clone()));
+        let mut keys = Vec::from_iter(state.list(AUTOSCALERS, None).map(|(key, _)| key.clone()));
         let servers = &InstalledMetricsServers::new(&state);
         block_in_place(|| keys.retain(|key| servers.serve(&state, key) == is_remote));
         // Use a different order in each round, so that a namespace that runs out of time does not always skip the same

@@ -273,7 +273,8 @@ mod tests {
     use parking_lot::Mutex;
     use replica::{Replica, memory};
     use serde_json::json;
-    use state::{Command, Key, State};
+    use state::resource::{CONFIG_MAPS, EVENTS, PODS, REPLICA_SETS, SERVICE_ACCOUNTS};
+    use state::{Command, State};
 
     use super::super::tests::leader;
     use super::*;
@@ -294,7 +295,7 @@ mod tests {
     /// A test controller that creates a ServiceAccount for each ConfigMap.
     static CONTROLLERS: [Controller; 1] = [Controller {
         name: "for-test",
-        watches: &[("", "configmaps")],
+        watches: &[CONFIG_MAPS],
         keys: |_, event| {
             assert!(event.key.name != "breaks-keys", "a bug");
             vec![event.key.clone()]
@@ -306,11 +307,11 @@ mod tests {
             }
             let mut plan = ReconcilePlan::default();
             let account = json!({ "metadata": { "name": key.name, "namespace": key.namespace } });
-            plan.create(("", "serviceaccounts"), account, cx);
+            plan.create(SERVICE_ACCOUNTS, account, cx);
             Ok(plan)
         },
         resync: |root| {
-            let keys = Vec::from_iter(root.list("", "configmaps", None).map(|(key, _)| key.clone()));
+            let keys = Vec::from_iter(root.list(CONFIG_MAPS, None).map(|(key, _)| key.clone()));
             assert!(keys.iter().all(|key| key.name != "breaks-resync"), "a bug");
             keys
         },
@@ -333,7 +334,7 @@ mod tests {
     }
 
     async fn wait_until_reconciled(replica: &Replica, namespace: &str, name: &str) {
-        wait_for(replica, |state| state.get(&Key::new("", "serviceaccounts", namespace, name)).is_some()).await;
+        wait_for(replica, |state| state.get(&SERVICE_ACCOUNTS.key(namespace, name)).is_some()).await;
     }
 
     fn without_scheduler() -> TermStatus {
@@ -369,7 +370,7 @@ mod tests {
         for name in ["breaks-plan", "breaks-keys"] {
             wait_for(&replica, |state| {
                 let mut events =
-                    state.list("", "events", Some("a")).map(|(_, event)| record::parse(event).expect("readable"));
+                    state.list(EVENTS, Some("a")).map(|(_, event)| record::parse(event).expect("readable"));
                 events.any(|event| event["involvedObject"]["name"] == name && event["reason"] == "InternalError")
             })
             .await;
@@ -402,18 +403,18 @@ mod tests {
         let (_sender, settings) = tokio::sync::watch::channel(settings);
         let leader = LeaderContext { settings, ..leader(replica.clone()) };
         let running = tokio::spawn(run(&all[at..=at], leader, 1, without_scheduler(), CancellationToken::new()));
-        let any = |state: &State, group, resource, text| {
+        let any = |state: &State, resource, text| {
             state
-                .list(group, resource, Some("a"))
+                .list(resource, Some("a"))
                 .any(|(_, one)| record::parse(one).expect("readable").to_string().contains(text))
         };
         wait_for(&replica, |state| {
-            any(state, "", "pods", "system:kube-controller-manager")
-                && any(state, "apps", "replicasets", "ReplicaFailure")
-                && any(state, "", "events", "denied the request: not this pod")
+            any(state, PODS, "system:kube-controller-manager")
+                && any(state, REPLICA_SETS, "ReplicaFailure")
+                && any(state, EVENTS, "denied the request: not this pod")
         })
         .await;
-        assert!(!any(&replica.local_state(), "", "pods", "forbidden"));
+        assert!(!any(&replica.local_state(), PODS, "forbidden"));
         running.abort();
     }
 

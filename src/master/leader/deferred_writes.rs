@@ -194,6 +194,7 @@ mod tests {
     use control::object::write;
     use replica::memory;
     use serde_json::json;
+    use state::resource::{NAMESPACES, PODS};
 
     use super::super::tests::leader;
     use super::*;
@@ -207,15 +208,15 @@ mod tests {
         let leader = LeaderContext { settings, ..leader(replica.clone()) };
         let writer = DeferringWriter::new(&leader, 1, "test");
         let mut cx = leader.context();
-        let namespace = write::create(("", "namespaces"), json!({"metadata": {"name": "a"}}), &mut cx);
+        let namespace = write::create(NAMESPACES, json!({"metadata": {"name": "a"}}), &mut cx);
         assert_eq!(writer.write_all(vec![namespace]).await.len(), 1, "no webhook matches");
 
         let names = ["hanging", "forbidden", "web"];
         let pods = names.map(|name| {
             let spec = json!({"containers": [{"name": "c", "image": "i"}]});
-            write::create(("", "pods"), json!({"metadata": {"name": name, "namespace": "a"}, "spec": spec}), &mut cx)
+            write::create(PODS, json!({"metadata": {"name": name, "namespace": "a"}, "spec": spec}), &mut cx)
         });
-        let [hanging, forbidden, web] = names.map(|name| Key::new("", "pods", "a", name));
+        let [hanging, forbidden, web] = names.map(|name| PODS.key("a", name));
         assert!(writer.write_all(pods.to_vec()).await.is_empty());
         while writer.held().values().filter(|until| until.is_none()).count() > 1 {
             writer.write_ended().await;
@@ -238,15 +239,15 @@ mod tests {
         let mut cx = leader.context();
 
         for namespace in ["a", "b"] {
-            let created = write::create(("", "namespaces"), json!({"metadata": {"name": namespace}}), &mut cx);
+            let created = write::create(NAMESPACES, json!({"metadata": {"name": namespace}}), &mut cx);
             writer.write_all(vec![created]).await;
             let pods = (0..10).map(|number| {
                 let metadata = json!({"name": format!("hanging-{number}"), "namespace": namespace});
                 let spec = json!({"containers": [{"name": "c", "image": "i"}]});
-                write::create(("", "pods"), json!({"metadata": metadata, "spec": spec}), &mut cx)
+                write::create(PODS, json!({"metadata": metadata, "spec": spec}), &mut cx)
             });
             writer.write_all(pods.collect()).await;
-            assert_eq!(writer.held()[&Key::new("", "pods", namespace, "hanging-0")], None, "it is not backed off");
+            assert_eq!(writer.held()[&PODS.key(namespace, "hanging-0")], None, "it is not backed off");
         }
     }
 }

@@ -10,6 +10,7 @@ use control::timers::monotonic::TimerStore;
 use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
 use state::State;
+use state::resource::NODES;
 use tokio::time::Instant;
 
 use super::overload::{OverloadMonitor, extra_interval_seconds};
@@ -235,7 +236,7 @@ impl NodeHeartbeats {
     /// Like [`Self::start_grace_period`]. After a start of all masters, the nodes from which this one has not heard
     /// also count as unseen, if its machine has rebooted.
     pub(super) fn start_term(&self, state: &State, is_cold_start: bool) {
-        let names = Vec::from_iter(state.list("", "nodes", None).map(|(key, _)| key.name.clone()));
+        let names = Vec::from_iter(state.list(NODES, None).map(|(key, _)| key.name.clone()));
         // The longest interval results if one master has all nodes.
         let extra_interval = Duration::from_secs(extra_interval_seconds(names.len()).into());
         let assumed = LastNodeHeartbeat::assumed(Instant::now() + extra_interval);

@@ -46,7 +46,8 @@ use control::admission::{self, AdmittedBatches};
 use control::{ReconcileContext, SeedGenerator, Services, WriteBatch};
 use futures::StreamExt as _;
 use replica::{Error, Leadership, Replica, Term};
-use state::{Command, CommandOutcome};
+use state::resource::PODS;
+use state::{Command, CommandOutcome, Resource};
 use tokio::sync::watch;
 
 pub(crate) use deferred_writes::DeferringWriter;
@@ -197,7 +198,7 @@ const BARRIER_RETRY_DELAY: std::time::Duration = std::time::Duration::from_milli
 /// controller's plan that waited would keep its share of the work queue's budget from all other controllers.
 fn count_bindings(state: &state::State, command: &Command) -> u32 {
     let is_binding = |op: &state::StoreTransactionOp| match &op.kind {
-        Some(state::op::OpKind::Put(put)) if put.key.group.is_empty() && put.key.resource == "pods" => {
+        Some(state::op::OpKind::Put(put)) if Resource::of(&put.key) == PODS => {
             state.get(&put.key).is_some_and(|pod| pod.header.node != put.header.node)
         }
         _ => false,

@@ -507,10 +507,12 @@ impl ControllerWorkQueue {
 
 #[cfg(test)]
 mod tests {
+    use state::resource::PODS;
+
     use super::*;
 
     fn item(name: &str) -> WorkItem {
-        (0, Key::new("", "pods", "default", name))
+        (0, PODS.key("default", name))
     }
 
     /// Takes a batch, finishes it after `elapsed` with all but its first key unprocessed, and returns that key.
@@ -526,7 +528,7 @@ mod tests {
     }
 
     fn key_in(namespace: &str, number: usize) -> WorkItem {
-        (0, Key::new("", "pods", namespace, number.to_string()))
+        (0, PODS.key(namespace, number.to_string()))
     }
 
     #[test]

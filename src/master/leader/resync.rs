@@ -10,7 +10,8 @@ use std::time::Duration;
 use control::Controller;
 use control::object::header::NodeHeader;
 use control::object::{quarantine, query};
-use state::{ChangeEvent, Key, Record, State};
+use state::resource::{EVENTS, LEASES, NODES};
+use state::{ChangeEvent, Key, Record, Resource, State};
 use tokio::time::Instant;
 
 use super::LeaderContext;
@@ -51,7 +52,7 @@ pub async fn list(
 
 /// Returns the keys that concern the latest changes and the Nodes that are not Ready. A key can occur several times.
 fn early_keys(controllers: &[Controller], state: &State) -> Vec<WorkItem> {
-    let failed_nodes = state.list("", "nodes", None).filter(|(_, node)| !NodeHeader::new(node).is_ready());
+    let failed_nodes = state.list(NODES, None).filter(|(_, node)| !NodeHeader::new(node).is_ready());
     let mut items = map_objects(controllers, state, recently_changed(state));
     items.extend(map_objects(controllers, state, failed_nodes));
     items
@@ -62,7 +63,7 @@ fn early_keys(controllers: &[Controller], state: &State) -> Vec<WorkItem> {
 fn recently_changed(state: &State) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
     let since = state.revision().saturating_sub(RECENT_REVISIONS).max(state.compacted());
     let mut events = Vec::from_iter(state.events_after(since).into_iter().flatten());
-    events.retain(|event| !query::is_builtin(&event.key, "events") && !query::is_builtin(&event.key, "leases"));
+    events.retain(|event| Resource::of(&event.key) != EVENTS && Resource::of(&event.key) != LEASES);
 
     let keys = events.into_iter().rev().filter_map(|event| match &event.new {
         Some(_) => Some(&event.key),
@@ -94,7 +95,7 @@ fn map_objects<'a>(
 
 /// Maps an object to a controller's keys as if it had just been created.
 fn map_object(controller: &Controller, state: &State, key: &Key, record: &Arc<Record>) -> Vec<Key> {
-    if !controller.watches(&key.group, &key.resource) {
+    if !controller.watches(Resource::of(key)) {
         return Vec::new();
     }
     let event = ChangeEvent { revision: record.revision, key: key.clone(), old: None, new: Some(record.clone()) };

@@ -215,6 +215,8 @@ pub async fn run(leader: LeaderContext, term: Term, status: TermStatus, term_end
 
 #[cfg(test)]
 mod tests {
+    use state::resource::PODS;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -222,7 +224,7 @@ mod tests {
         let mut backoff = PanicBackoff::default();
         let now = Instant::now();
         for (count, name) in (1..).zip(["a", "b", "c"]) {
-            let pod = Key::new("", "pods", "tenant", name);
+            let pod = PODS.key("tenant", name);
             backoff.record(pod.clone(), now);
             let excluded = excluded(&backoff, now);
             assert!(excluded.contains(&pod));

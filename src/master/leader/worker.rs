@@ -15,7 +15,7 @@ use control::timers::ClockStep;
 use control::{Controller, WriteBatch};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use state::{Key, Revision};
+use state::{Key, Resource, Revision};
 use tokio::time::Instant;
 
 use super::panic_isolation::{catch_panic, panic_event, poll_in_place};
@@ -115,10 +115,8 @@ fn map_events(controllers: &[Controller], leader: &LeaderContext, result: &mut R
         };
         let changed = event.new.as_ref().or(event.old.as_ref());
         let _scope = changed.map(|record| quarantine::suspect(record).enter());
-        for (index, controller) in controllers
-            .iter()
-            .enumerate()
-            .filter(|(_, controller)| controller.watches(&event.key.group, &event.key.resource))
+        for (index, controller) in
+            controllers.iter().enumerate().filter(|(_, controller)| controller.watches(Resource::of(&event.key)))
         {
             match catch_panic("controller", format_args!("{} {}", controller.name, event.key), || {
                 (controller.keys)(&state, event)

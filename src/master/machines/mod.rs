@@ -18,6 +18,7 @@ use replica::Replica;
 use rpc::machine::{FrameSender, FrameStream, MachineAgent, MachineDialer, MachineError, RemoteMachineAgent};
 use rpc::pb;
 use rpc::peer::TrafficClass;
+use state::resource::NODES;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -57,7 +58,7 @@ impl Machines {
     pub fn list(&self) -> Vec<Machine> {
         let state = self.replica.local_state();
         let node = |name: &String| (name.clone(), Machine { name: name.clone(), member_id: None, is_node: true });
-        let mut machines: BTreeMap<_, _> = state.list("", "nodes", None).map(|(key, _)| node(&key.name)).collect();
+        let mut machines: BTreeMap<_, _> = state.list(NODES, None).map(|(key, _)| node(&key.name)).collect();
         for pb::MemberInfo { id, name, .. } in self.members.current() {
             let is_node = machines.get(&name).is_some_and(|machine| machine.is_node);
             machines.insert(name.clone(), Machine { name, member_id: Some(id), is_node });

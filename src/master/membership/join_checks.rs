@@ -11,7 +11,8 @@ use cloud::identity::InstanceIdentityVerifier;
 use replica::Replica;
 use rpc::pb;
 use serde::{Deserialize, Serialize};
-use state::{Command, Key, Precondition, State, StoreTransactionOp};
+use state::resource::NODES;
+use state::{Command, Key, Precondition, Resource, State, StoreTransactionOp};
 use tonic::Status;
 
 use crate::server::request::invalid_argument;
@@ -25,7 +26,7 @@ const MAX_CSR_BYTES: usize = 4 * 1024;
 pub const MAX_NODES: u32 = 10_000;
 /// Time for which an instance may repeat its join, in milliseconds.
 pub const INSTANCE_RETRY_MS: i64 = 60 * 60_000;
-const JOINED_INSTANCES: &str = "joinedinstances";
+const JOINED_INSTANCES: Resource<'static> = Resource::new(records::GROUP, "joinedinstances");
 /// Minimum time for which the record of a joined instance is kept, in milliseconds, because the cloud's instance lists
 /// lag.
 const MIN_JOINED_INSTANCE_AGE_MS: i64 = 60 * 60_000;
@@ -39,7 +40,7 @@ struct JoinedInstance {
 }
 
 fn joined_instance_key(name: &str) -> Key {
-    Key::new(records::GROUP, JOINED_INSTANCES, "", name)
+    JOINED_INSTANCES.key("", name)
 }
 
 /// Rejects fields that are too long, or that could forge lines in a log or on a terminal. No error repeats a value.
@@ -80,7 +81,7 @@ pub fn check_new_node(state: &State, token: &records::JoinTokenRecord, name: &st
     if !token.names.contains(name) && is_reserved() {
         return Err(Status::permission_denied(format!("the name {name} is reserved for a machine of the cloud")));
     }
-    if state.list("", "nodes", None).count() >= MAX_NODES as usize {
+    if state.list(NODES, None).count() >= MAX_NODES as usize {
         return Err(Status::resource_exhausted(format!("the cluster has reached its limit of {MAX_NODES} nodes")));
     }
     Ok(())
@@ -151,7 +152,7 @@ pub async fn prune_joined_instances(
     let state = replica.local_state();
     let time_ms = now.as_millisecond();
     let mut command = Command { time_ms, system: true, ..Command::default() };
-    for (key, record) in state.list(records::GROUP, JOINED_INSTANCES, None) {
+    for (key, record) in state.list(JOINED_INSTANCES, None) {
         let is_in_use = listed.contains(&key.name) || state.get(&Key::node(&key.name)).is_some();
         if !is_in_use && time_ms - record.header.creation_ms > MIN_JOINED_INSTANCE_AGE_MS {
             command.preconditions.push(Precondition::revision(key.clone(), record.revision));
@@ -251,7 +252,7 @@ mod tests {
         }
         assert_eq!(admit(&replica, request("successor", "2,n1,pool")).await, Ok(()), "the name is used again");
         prune_joined_instances(&replica, &BTreeSet::new(), next_day).await.expect("prunes");
-        assert_eq!(replica.local_state().list(records::GROUP, JOINED_INSTANCES, None).count(), 0);
+        assert_eq!(replica.local_state().list(JOINED_INSTANCES, None).count(), 0);
     }
 
     #[tokio::test]

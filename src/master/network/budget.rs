@@ -15,7 +15,7 @@ const ROUTES: &str = "ingresses, gateways and routes";
 
 /// Returns the name of the account to which the objects of a resource are charged.
 fn account_name(resource: &str) -> &str {
-    if claims::RESOURCES.iter().any(|(_, name)| *name == resource) { ROUTES } else { resource }
+    if claims::RESOURCES.iter().any(|claimants| claimants.name == resource) { ROUTES } else { resource }
 }
 
 /// Returns why an object of this resource that exceeds its namespace's limit is not served.

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use control::network::{DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE};
 use control::object::json::{items, text};
-use control::object::query;
-use control::object::record;
+use control::object::{query, record};
 use objects::meta;
 use objects::selector::LabelSelector;
 use prost::Message as _;
 use rpc::pb;
 use serde_json::Value;
+use state::resource::{NAMESPACES, PODS};
 use state::{Key, Record, State};
 
 use super::items::{number, protocol, strings};
@@ -98,8 +98,8 @@ impl PeerGroup {
 
     /// Returns the pods that match the group's selectors, without checking the named port.
     pub fn candidates(&self, state: &State) -> Vec<Key> {
-        let homes = state.list("", "namespaces", None).filter(|(home, _)| self.includes_namespace(state, &home.name));
-        let pods = homes.flat_map(|(home, _)| query::selected(state, ("", "pods"), &home.name, &self.pods));
+        let homes = state.list(NAMESPACES, None).filter(|(home, _)| self.includes_namespace(state, &home.name));
+        let pods = homes.flat_map(|(home, _)| query::selected(state, PODS, &home.name, &self.pods));
         pods.map(|(key, _)| key.clone()).collect()
     }
 

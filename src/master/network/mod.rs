@@ -33,12 +33,13 @@ use std::time::Duration;
 
 use base::task::{self, Supervisor};
 use control::network::gateway;
-use control::object::event::{self, EventSpec};
+use control::object::event::{self, EventSpec, EventType};
 use control::object::record;
 use control::{ReconcileContext, Services, WriteBatch};
 use replica::watch::WatchFilter;
 use replica::{Replica, Term};
 use rpc::pb;
+use state::resource::INGRESSES;
 use state::{Key, Revision, State};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
@@ -184,8 +185,7 @@ impl FeedPublisher {
     /// Writes statuses and records of claims in `term`, once the cluster has Gateway API or an Ingress.
     pub async fn write_statuses(self: Arc<Self>, leader: LeaderContext, term: Term) {
         let definition = gateway::class::definition();
-        let has_ingress =
-            |state: &state::State| state.list(control::network::GROUP, "ingresses", None).next().is_some();
+        let has_ingress = |state: &state::State| state.list(INGRESSES, None).next().is_some();
         let is_needed = |state: &state::State| state.get(&definition).is_some() || has_ingress(state);
         loop {
             let state = self.replica.local_state();
@@ -196,7 +196,7 @@ impl FeedPublisher {
             drop(state);
             tokio::select! {
                 () = self.replica.changed(WatchFilter::object(&definition), revision) => {}
-                () = self.replica.changed(WatchFilter::resource(control::network::GROUP, "ingresses"), revision) => {}
+                () = self.replica.changed(WatchFilter::resource(INGRESSES), revision) => {}
             }
         }
 
@@ -294,7 +294,8 @@ impl FeedPublisher {
             let state = self.replica.local_state();
             let mut cx = self.sessions.context();
             let event = task::blocking(move || {
-                let notice = EventSpec { component: "hactl-proxy", event_type: "Warning", reason, message: &message };
+                let notice =
+                    EventSpec { component: "hactl-proxy", event_type: EventType::Warning, reason, message: &message };
                 event::record_event_once(&state, &record::parse(state.get(&key)?).ok()?, &notice, &mut cx)
             });
             if let Ok(Some(event)) = task::catch_panic("network", "event", event).await
@@ -444,6 +445,6 @@ fn problem_event(
     let key = keys::to_object(&problem.about).unwrap_or_else(|| Key::node(node));
     let [reason, message] =
         [&problem.reason, &problem.message].map(|text| &text[..text.floor_char_boundary(MAX_EVENT_TEXT_BYTES)]);
-    let notice = EventSpec { component: "hactl-proxy", event_type: "Warning", reason, message };
+    let notice = EventSpec { component: "hactl-proxy", event_type: EventType::Warning, reason, message };
     event::record_event_once(state, &record::parse(state.get(&key)?).ok()?, &notice, cx)
 }

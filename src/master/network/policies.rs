@@ -9,6 +9,7 @@ use std::sync::Arc;
 use control::object::record;
 use prost::Message as _;
 use rpc::pb;
+use state::resource::{NETWORK_POLICIES, PODS};
 use state::{Key, Record, Revision, State};
 
 use super::budget::ITEM_OVERHEAD_BYTES;
@@ -151,7 +152,7 @@ impl NamespaceNetworkPolicies {
             changes.warnings.extend(warning.map(|message| (key.clone(), message)));
             entry.decision = Some(decision);
         }
-        changes.items.push((Key::new(control::network::GROUP, "networkpolicies", name, ""), substitute));
+        changes.items.push((NETWORK_POLICIES.key(name, ""), substitute));
         std::mem::replace(&mut self.groups, usage.groups)
     }
 }
@@ -212,7 +213,7 @@ impl NetworkPolicyIndex {
         }
         for (namespace, groups) in &toggled {
             if groups.len() > MAX_SEARCHED_GROUPS {
-                let pods = state.list("", "pods", Some(namespace.as_str()).filter(|name| !name.is_empty()));
+                let pods = state.list(PODS, Some(namespace.as_str()).filter(|name| !name.is_empty()));
                 changes.pods.extend(pods.map(|(key, _)| key.clone()));
             } else {
                 changes.pods.extend(groups.iter().flat_map(|group| group.candidates(state)));

@@ -27,7 +27,7 @@ use rpc::pki::PkiError;
 use rpc::pki::jws::{self, TokenSigningKey, TokenVerificationKey};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use state::{Command, CommandRejection, Key, Precondition, Record, State, StoreTransactionOp};
+use state::{Command, CommandRejection, Key, Precondition, Record, Resource, State, StoreTransactionOp};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -37,7 +37,7 @@ use crate::pki::rotation_state::ProgressReporter;
 use crate::pki::signature_cache::VerifiedSignatureCache;
 use crate::storage::records::{self, GROUP};
 
-const RESOURCE: &str = "tokenkeys";
+const RESOURCE: Resource<'static> = Resource::new(GROUP, "tokenkeys");
 /// Margin by which a signing key's recorded token expiry is extended beyond the requested one, in seconds.
 const EXPIRY_MARGIN_SECONDS: i64 = 24 * 3600;
 /// Time for which an old signing key is kept after its last token has expired, in seconds. It allows for clock skew
@@ -135,12 +135,12 @@ impl KeyRecord {
 
 fn key(number: u64) -> Key {
     // Zero-padded, so that keys sort by number.
-    Key::new(GROUP, RESOURCE, "", format!("{number:020}"))
+    RESOURCE.key("", format!("{number:020}"))
 }
 
 /// Returns all token signing keys, oldest first. The last one signs.
 fn list_signing_keys(state: &State) -> Vec<StoredKey> {
-    state.list(GROUP, RESOURCE, None).filter_map(|(key, record)| StoredKey::from_record(key, record)).collect()
+    state.list(RESOURCE, None).filter_map(|(key, record)| StoredKey::from_record(key, record)).collect()
 }
 
 fn public_keys(state: &State) -> Vec<TokenVerificationKey> {
@@ -185,7 +185,7 @@ impl apiserver::TokenSigner for ServiceAccountSigner {
 
     fn verify(&self, token: &str, state: &State) -> Option<Vec<u8>> {
         // The hash changes with every write of a key, so the tokens of a deleted key are rejected at once.
-        let keys_hash = state.resource_hash(GROUP, RESOURCE).to_le_bytes();
+        let keys_hash = state.resource_hash(RESOURCE).to_le_bytes();
         let verify = || jws::verify(token, &public_keys(state)).is_some();
         let is_valid = self.verified.is_valid(&[keys_hash.as_slice(), token.as_bytes()], &verify);
         if is_valid { jws::unverified_payload(token) } else { None }

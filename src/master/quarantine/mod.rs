@@ -14,7 +14,8 @@ use objects::ServedKindSet;
 use objects::quarantine::{self, Findings, LEDGER, Quarantine, Role, Suspect, Witness};
 use problem::{Code, Problem, Subject};
 use replica::Replica;
-use state::{Key, State};
+use state::resource::DEPLOYMENTS;
+use state::{Key, Resource, State};
 
 use crate::check::Check;
 use crate::peers::members::Members;
@@ -148,7 +149,7 @@ fn describe(state: &State, key: &Key, quarantine: &Quarantine) -> Problem {
         && covers_all(controller)
     {
         let repair = match controller_of(state, controller) {
-            Some(owner) if query::is_builtin(owner, "deployments") => {
+            Some(owner) if Resource::of(owner) == DEPLOYMENTS => {
                 format!("correct {owner} or run `{}`", kubectl("rollout restart", owner))
             }
             _ => "replace that controller".to_owned(),
@@ -192,6 +193,7 @@ mod tests {
     use control::object::record;
     use objects::kinds::builtin::{DEPLOYMENT, NAMESPACE, POD, REPLICA_SET};
     use serde_json::json;
+    use state::resource::PODS;
     use state::{Command, RaftEntryId, StoreTransactionOp};
 
     use super::*;
@@ -243,7 +245,7 @@ mod tests {
             let command = Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() };
             state.apply(RaftEntryId { term: 1, index }, &command);
         }
-        let pod = Key::new("", "pods", "a", "web-1-x");
+        let pod = PODS.key("a", "web-1-x");
         let mut quarantine = Quarantine { objects: ["p".to_owned()].into(), controllers: [].into() };
 
         let alone = describe(&state, &pod, &quarantine);

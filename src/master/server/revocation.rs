@@ -5,6 +5,7 @@ use std::sync::Arc;
 use replica::Replica;
 use replica::watch::WatchFilter;
 use rpc::AuthenticatedCertIdentity;
+use state::resource::NODES;
 
 use super::listeners::{ClientCertificateRejection, IdentityCheckFn, RevocationWatchFn};
 use crate::storage::records;
@@ -44,7 +45,7 @@ pub fn revocation_watch(replica: Replica, admitted: IdentityCheckFn) -> Revocati
     Arc::new(move |identity| {
         let filter = match identity {
             AuthenticatedCertIdentity::Node { name, .. } | AuthenticatedCertIdentity::ExpiredNode { name, .. } => {
-                WatchFilter::resource("", "nodes").named(name.clone())
+                WatchFilter::resource(NODES).named(name.clone())
             }
             AuthenticatedCertIdentity::Peer { member, .. } => records::member_filter(*member),
             AuthenticatedCertIdentity::User { .. } | AuthenticatedCertIdentity::Anonymous => {

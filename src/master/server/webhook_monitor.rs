@@ -83,7 +83,7 @@ impl WebhookHealth {
 
     /// Describes the failing calls. The message follows the master's name.
     fn problem(&self, id: &AdmissionWebhookId) -> Problem {
-        let configuration = format!("{}/{}", id.phase.resource(), id.configuration);
+        let configuration = format!("{}/{}", id.phase.resource().name, id.configuration);
         let effect = if self.fails_open { "are admitted without it" } else { "are rejected" };
         let message = format!(
             "cannot call the admission webhook {} of {configuration}, so the writes that it matches {effect} (failed \

@@ -10,16 +10,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use apiserver::filters::rate_limit::{KeyedRateLimiter, TokenBucketRate};
-use control::images::ImageRecord;
+use control::images::{ImageRecord, WORKLOAD_IMAGES};
 use control::object::encryption::{self, SecretEncryptor};
 use control::object::header::{NodeHeader, PodHeader};
-use control::object::private;
-use control::object::quarantine;
+use control::object::{private, quarantine};
 use control::storage;
-use objects::workload_images;
 use prost::Message as _;
 use rpc::pb;
 use serde_json::json;
+use state::resource::{CLAIMS, SERVICES};
 use state::{Key, Record, Revision, State, StringMap, WatchTopic};
 use tokio::time::Instant;
 
@@ -86,7 +85,7 @@ impl PendingUpdate {
             // What is sent for a marker or a claim does not follow from its revision alone.
             let Payload::Stored(record) = payload else { return true };
             let fingerprint = rpc::resume::fingerprint(self.header.epoch, &name_of(key, record), record.revision);
-            let is_cached = key.resource != storage::CLAIMS && cached.contains(&fingerprint);
+            let is_cached = key.resource != CLAIMS.name && cached.contains(&fingerprint);
             if is_cached {
                 self.header.unchanged.push(fingerprint);
             }
@@ -224,7 +223,7 @@ impl AssignmentTracker {
         let mut selection = SelectedObjects::default();
         let mut claims = Vec::new();
         for key in self.namespaces.values().flat_map(|namespace| &namespace.selection.referenced) {
-            if key.resource == storage::CLAIMS {
+            if key.resource == CLAIMS.name {
                 claims.push(key);
             } else if key.namespace.is_empty() {
                 selection.referenced.insert(key.clone());
@@ -291,10 +290,10 @@ impl AssignmentTracker {
     ) -> Result<pb::AssignedObject, encryption::EncryptionError> {
         let (record, json) = match content {
             Payload::OverBudget(pod, reason) => (pod, json!(reason.to_string()).to_string().into_bytes()),
-            Payload::Stored(claim) if key.resource == storage::CLAIMS => {
+            Payload::Stored(claim) if key.resource == CLAIMS.name => {
                 (claim, volumes::claim_for_node(key, claim).to_string().into_bytes())
             }
-            Payload::Stored(stored) if key.resource == workload_images::RESOURCE => {
+            Payload::Stored(stored) if key.resource == WORKLOAD_IMAGES.name => {
                 // A damaged record asks for nothing, until the leader has replaced it.
                 let images = ImageRecord::parse(stored).unwrap_or_default();
                 (stored, json!(images.for_node(node_name)).to_string().into_bytes())
@@ -391,12 +390,12 @@ impl SentObjects {
 }
 
 fn api_service() -> Key {
-    Key::new("", "services", "default", "kubernetes")
+    SERVICES.key("default", "kubernetes")
 }
 
 /// Returns false if no Service of the namespace has changed after the revision `since`.
 fn have_services_changed(state: &State, namespace: &str, since: Revision) -> bool {
-    let events = state.events_on(WatchTopic::namespace("", "services", namespace), since);
+    let events = state.events_on(WatchTopic::namespace(SERVICES, namespace), since);
     !events.is_ok_and(|mut events| events.next().is_none())
 }
 
@@ -426,6 +425,7 @@ mod tests {
     use super::*;
     use objects::ServedKindSet;
     use serde_json::{Value, json};
+    use state::resource::PODS;
     use state::{Command, RaftEntryId, StoreTransactionOp};
 
     fn put(state: &mut State, resource: &str, object: Value) {
@@ -512,10 +512,7 @@ mod tests {
         assert!(!changes.full);
 
         // Deleting the pod also removes the objects that only it referred to.
-        let delete = Command {
-            ops: vec![StoreTransactionOp::delete(Key::new("", "pods", "default", "a"))],
-            ..Command::default()
-        };
+        let delete = Command { ops: vec![StoreTransactionOp::delete(PODS.key("default", "a"))], ..Command::default() };
         state.apply(RaftEntryId { term: 1, index: 99 }, &delete);
         let changes = changed(&mut assigned, &state).unwrap();
         assert_eq!(
@@ -621,7 +618,7 @@ mod tests {
 
     #[test]
     fn a_node_has_the_pull_secret_only_until_it_holds_the_copy() {
-        use workload_images::{CopyState, RunningImage, WorkloadImages};
+        use objects::workload_images::{CopyState, RunningImage, WorkloadImages};
 
         let mut state = base();
         for (name, kind) in [("login", "kubernetes.io/dockerconfigjson"), ("password", "Opaque")] {
@@ -681,7 +678,7 @@ mod tests {
         put(&mut state, "pods", pod("a", "old", "n1"));
         let mut assigned = AssignmentTracker::default();
         assigned.full(&state, "n1", 1);
-        let key = Key::new("", "pods", "default", "a");
+        let key = PODS.key("default", "a");
         state.apply(
             RaftEntryId { term: 1, index: 98 },
             &Command { ops: vec![StoreTransactionOp::delete(key)], ..Command::default() },

@@ -14,7 +14,8 @@ use control::object::header::{PodHeader, PodPhase};
 use control::object::quarantine;
 use control::storage;
 use serde_json::{Value, json};
-use state::{Key, Record, Revision, State};
+use state::resource::{CLAIMS, CONFIG_MAPS, CSI_DRIVERS, RUNTIME_CLASSES, SECRETS, SERVICES};
+use state::{Key, Record, Resource, Revision, State};
 
 /// Maximum JSON size of the ConfigMaps and Secrets that one pod refers to, in bytes.
 pub const MAX_POD_REFERENCED_BYTES: usize = 16 << 20;
@@ -122,7 +123,7 @@ pub fn select(state: &State, pods: &[&Key], cache: &mut ReferenceCache) -> Selec
 pub fn select_services(state: &State, namespace: &str) -> SelectedObjects {
     let mut selection = SelectedObjects::default();
     let mut used_bytes = 0;
-    for (key, service) in state.list("", "services", Some(namespace)) {
+    for (key, service) in state.list(SERVICES, Some(namespace)) {
         selection.lookups += 1;
         let bytes = used_bytes + service.body.len().max(MIN_SERVICE_BYTES);
         if bytes <= MAX_NAMESPACE_SERVICE_BYTES {
@@ -253,12 +254,12 @@ fn references(pod: &Key, record: &Record) -> Vec<Key> {
     let mut object = json!({"metadata": {"name": pod.name}});
     object["spec"] = spec;
     let found = objects::kinds::pod_references(&object);
-    let key = |resource: &'static str| move |name: String| Key::new("", resource, &pod.namespace, name);
-    let class = found.runtime_class.map(|name| Key::new("node.k8s.io", "runtimeclasses", "", name));
-    let claims = found.claims.into_iter().map(key(storage::CLAIMS));
-    let config_maps = found.config_maps.into_iter().map(key("configmaps"));
-    let drivers = found.csi_drivers.into_iter().map(|name| storage::csi::key(storage::csi::DRIVERS, &name));
-    let secrets = found.secrets.into_iter().map(key("secrets"));
+    let key = |resource: Resource<'static>| move |name: String| resource.key(&pod.namespace, name);
+    let class = found.runtime_class.map(|name| RUNTIME_CLASSES.key("", name));
+    let claims = found.claims.into_iter().map(key(CLAIMS));
+    let config_maps = found.config_maps.into_iter().map(key(CONFIG_MAPS));
+    let drivers = found.csi_drivers.into_iter().map(|name| CSI_DRIVERS.key("", &name));
+    let secrets = found.secrets.into_iter().map(key(SECRETS));
     let all = class.into_iter().chain(drivers).chain(claims).chain(config_maps).chain(secrets);
     all.take(MAX_POD_REFERENCED_BYTES / MIN_REFERENCE_BYTES + 1).collect()
 }

@@ -14,7 +14,8 @@ use futures::{FutureExt as _, StreamExt as _};
 use replica::Replica;
 use replica::watch::WatchFilter;
 use rpc::pb;
-use state::{Key, Revision, State};
+use state::resource::{NODES, PODS};
+use state::{Key, Resource, Revision, State};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
@@ -93,7 +94,7 @@ impl AssignmentFeed {
                 .filter_map(|key| state.get(key))
                 .any(|pod| PodHeader::new(pod).phase() == Some(PodPhase::Pending));
             if !has_pending_pod {
-                let pods = WatchFilter::resource("", "pods").on_node(&self.node);
+                let pods = WatchFilter::resource(PODS).on_node(&self.node);
                 change_signals(self.sessions.replica(), pods, state.revision()).next().await;
             }
             wait_for_turn(&self.sessions.0.turns).await;
@@ -162,9 +163,9 @@ impl Watches {
     fn new(replica: &Replica, node: &str, after: Revision) -> Self {
         let copies = control::images::signal_key(node);
         let filters = [
-            WatchFilter::resource("", "pods").on_node(node),
-            WatchFilter::resource("", "nodes").named(node),
-            WatchFilter::resource(copies.group, copies.resource).named(copies.name),
+            WatchFilter::resource(PODS).on_node(node),
+            WatchFilter::resource(NODES).named(node),
+            WatchFilter::resource(Resource::of(&copies)).named(copies.name),
         ];
         let signals = futures::stream::select_all(filters.map(|filter| change_signals(replica, filter, after)));
         Self { signals, referenced: BTreeMap::new() }
@@ -180,7 +181,7 @@ impl Watches {
             stays
         });
         for key in keys {
-            let filter = WatchFilter::resource(&key.group, &key.resource).in_namespace(&key.namespace).named(&key.name);
+            let filter = WatchFilter::resource(Resource::of(key)).in_namespace(&key.namespace).named(&key.name);
             let (stream, watch) = futures::stream::abortable(change_signals(replica, filter, after));
             self.signals.push(stream.boxed());
             self.referenced.insert(key.clone(), watch);

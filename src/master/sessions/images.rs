@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use control::images::{self, ImageRecord};
 use control::object::header::SecretHeader;
 use control::object::{quarantine, query};
+use state::resource::SECRETS;
 use state::{Key, Record, State};
 
 use super::budget::SelectedObjects;
@@ -32,7 +33,7 @@ pub fn select(state: &State, namespace: &str, copies: &[(&Key, &Record)], select
 
     let mut used_bytes = 0;
     for name in secrets {
-        let key = Key::new("", "secrets", namespace, name);
+        let key = SECRETS.key(namespace, name);
         if let Some(secret) = state.get(&key)
             && PULL_SECRET_TYPES.contains(&SecretHeader::new(secret).secret_type())
             && !quarantine::contains(secret)

@@ -12,7 +12,8 @@ use objects::kinds::builtin;
 use objects::meta;
 use rpc::pb;
 use serde_json::{Value, json};
-use state::{Key, State};
+use state::State;
+use state::resource::PODS;
 
 use super::writes::{NodeWriteDecision, WriteRejection, invalid, parse_object};
 
@@ -29,7 +30,7 @@ pub fn reconcile_mirror_pod(
     cx: &mut ReconcileContext,
 ) -> NodeWriteDecision {
     let desired = if requested.pod_json.is_empty() { Value::Null } else { parse_object(&requested.pod_json)? };
-    let key = Key::new("", "pods", &requested.namespace, &requested.name);
+    let key = PODS.key(&requested.namespace, &requested.name);
     let static_pod_hash = meta::annotation(&desired, MIRROR);
     match state.get(&key) {
         Some(current) if !PodHeader::new(current).is_mirror() || current.header.node != node => {
@@ -70,5 +71,5 @@ pub fn reconcile_mirror_pod(
     builtin::POD.decode(&mut pod).map_err(invalid)?;
     // Decoding can enlarge the pod, and admission must not work on more than a client could send.
     admission::check_size(&admission::encode(&builtin::POD, &pod)?)?;
-    Ok(Some(write::create(("", "pods"), pod, cx)))
+    Ok(Some(write::create(PODS, pod, cx)))
 }

@@ -25,6 +25,7 @@ use problem::{Code, Problem, Subject};
 use rpc::pb;
 use rpc::pb::rejection::Kind;
 use rpc::peer::{PeerPool, TrafficClass};
+use state::resource::NODES;
 use state::{Key, Record, State};
 use tokio::time::Instant;
 use tonic::Status;
@@ -260,7 +261,7 @@ impl SessionManager {
             let extra_seconds = match silence.silent_ms {
                 Some(_) => silence.extra_interval_seconds.min(rpc::MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS),
                 // With a longer interval, the owner takes longer to notice that its master has failed.
-                None => extra_interval_seconds(state.list("", "nodes", None).count()),
+                None => extra_interval_seconds(state.list(NODES, None).count()),
             };
             let observed = OwnerLiveness {
                 heartbeat_age: silence.silent_ms.map(Duration::from_millis),

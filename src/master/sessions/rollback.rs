@@ -12,14 +12,15 @@ use std::time::Duration;
 use problem::{Code, Problem};
 use rpc::pb;
 use serde::{Deserialize, Serialize};
-use state::{Key, Revision, State};
+use state::resource::NODES;
+use state::{Key, Resource, Revision, State};
 use tonic::Status;
 
 use super::SessionManager;
 use crate::storage::records;
 
 /// The internal resource that holds one finding per node name.
-const FINDINGS: &str = "rollbacks";
+const FINDINGS: Resource<'static> = Resource::new(records::GROUP, "rollbacks");
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The record of a node that has followed a revision which the store has lost.
@@ -52,7 +53,7 @@ impl Baseline {
     fn new(state: &State) -> Self {
         let mut unseen = BTreeSet::new();
         if master_names(state).len() == 1 {
-            unseen.extend(state.list("", "nodes", None).map(|(_, node)| node.header.uid.clone()));
+            unseen.extend(state.list(NODES, None).map(|(_, node)| node.header.uid.clone()));
         }
         Self { revision: state.revision(), members: records::members(state).len(), unseen }
     }
@@ -89,7 +90,7 @@ impl SessionManager {
     /// Fails if the finding cannot be stored.
     pub(super) async fn detect_rollback(&self, state: &State, hello: &pb::Hello) -> Result<bool, Status> {
         let epoch = self.0.deps.epoch;
-        let key = Key::new(records::GROUP, FINDINGS, "", &hello.node);
+        let key = FINDINGS.key("", &hello.node);
         let stored = state.get(&key).and_then(|record| records::spec::<Finding>(record));
         if stored.is_some_and(|finding| finding.is_current(state, &hello.node, epoch)) {
             return Ok(true);
@@ -116,7 +117,7 @@ impl SessionManager {
 
 /// Describes the rollback and its remedy, if a node has followed revisions of `epoch` that `state` has lost.
 pub fn problem(state: &State, epoch: u64) -> Option<Problem> {
-    state.list(records::GROUP, FINDINGS, None).find_map(|(key, record)| {
+    state.list(FINDINGS, None).find_map(|(key, record)| {
         let finding: Finding = records::spec(record)?;
         finding.is_current(state, &key.name, epoch).then(|| describe(state, &key.name, &finding))
     })

@@ -19,6 +19,7 @@ use replica::watch::WatchFilter;
 use rpc::pb;
 use rpc::pb::master_message::Message as Down;
 use rpc::pb::node_message::Message as Up;
+use state::resource::{NODES, SECRETS};
 use state::{Key, State};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinError;
@@ -291,7 +292,7 @@ impl<'a> MessageLoop<'a> {
         assignments: mpsc::Sender<pb::Assignment>,
     ) -> Result<Self, CloseReason> {
         let deps = &session.sessions.0.deps;
-        let own_node = WatchFilter::resource("", "nodes").named(&session.name);
+        let own_node = WatchFilter::resource(NODES).named(&session.name);
         let node_changes = change_signals(&deps.replica, own_node, state.revision());
         let node = state.get(&Key::node(&session.name));
         let earlier_restart = node.and_then(|node| NodeHeader::new(node).restarting_instance()).map(str::to_owned);
@@ -301,7 +302,7 @@ impl<'a> MessageLoop<'a> {
         session.send(masters_message(&mut masters)).await?;
         session.send(trust_message(&mut trust)).await?;
         let mut settings = deps.cluster_settings.subscribe();
-        let secrets = WatchFilter::resource("", "secrets").in_namespace(::settings::NAMESPACE);
+        let secrets = WatchFilter::resource(SECRETS).in_namespace(::settings::NAMESPACE);
         let login_changes = change_signals(&deps.replica, secrets.named(objects::registries::SECRET), state.revision());
         session.send_settings(&mut settings).await?;
 

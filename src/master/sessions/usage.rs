@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use prost::Message;
 use rpc::pb;
+use state::resource::SERVICES;
 use tokio::time::Instant;
 
 use super::SessionManager;
@@ -128,8 +129,7 @@ impl SessionManager {
         let state = self.state();
         let window_ms = traffic.window_ms;
         traffic.flows.retain(|flow| {
-            is_plausible_flow(flow, window_ms)
-                && state.get(&state::Key::new("", "services", &flow.namespace, &flow.service)).is_some()
+            is_plausible_flow(flow, window_ms) && state.get(&SERVICES.key(&flow.namespace, &flow.service)).is_some()
         });
         traffic.flows.shrink_to_fit();
         self.0.traffic.put(pb::HeldUsage {

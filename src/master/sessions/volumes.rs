@@ -9,13 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use control::admission::node_restriction;
 use control::object::header::{AttachmentHeader, PodHeader};
 use control::object::{json, record, write};
+use control::storage;
 use control::storage::csi::{self, CsiVolume};
-use control::{ReconcileContext, WriteBatch, storage};
+use control::{ReconcileContext, WriteBatch};
 use objects::kinds::{NODE_EXPANSION_NOT_REQUIRED, SELECTED_NODE, VOLUME_CREATED, builtin, disk_in_use};
 use objects::{meta, names, quantity};
 use rpc::pb;
 use rpc::pb::claim_expansion::Phase;
 use serde_json::{Map, Value, json};
+use state::resource::{CSI_DRIVERS, CSI_NODES};
 use state::{Key, Record, Revision, State};
 
 use super::budget::SelectedObjects;
@@ -55,7 +57,7 @@ impl CsiVolumeCache {
             let decode = || (stored.revision, CsiVolume::from_record(stored).ok().flatten());
             let (_, volume) = &*self.0.entry(key).or_insert_with(|| cached.unwrap_or_else(decode));
             let Some(volume) = volume.as_ref().filter(|volume| volume.claim_uid == claim.header.uid) else { continue };
-            selection.referenced.insert(csi::key(csi::DRIVERS, &volume.driver));
+            selection.referenced.insert(CSI_DRIVERS.key("", &volume.driver));
             for secret in &volume.node_secrets {
                 if selection.volume_secrets.contains(secret) {
                     continue;
@@ -201,7 +203,7 @@ pub(super) fn csi_drivers(
         meta::set(&mut node, &["metadata", "annotations", NODE_IDS], meta::canonical(ids.into()).into());
     }
 
-    let key = csi::key(csi::NODES, name);
+    let key = CSI_NODES.key("", name);
     let stored = state.get(&key);
     let mut object = stored.map_or_else(|| Ok(json!({"metadata": {"name": name}})), |stored| record::parse(stored))?;
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid});
@@ -212,7 +214,7 @@ pub(super) fn csi_drivers(
     }
     let registration = match stored {
         Some(stored) => write::update(&key, stored, &object, cx),
-        None => Some(write::create(csi::NODES, object, cx)),
+        None => Some(write::create(CSI_NODES, object, cx)),
     };
     let labelling = write::report(&builtin::NODE, node, Some((current, old)));
     Ok([registration, labelling].into_iter().flatten().reduce(WriteBatch::and))

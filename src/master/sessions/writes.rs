@@ -27,6 +27,7 @@ use rpc::pb;
 use rpc::pb::write::Write as NodeWrite;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
+use state::resource::PODS;
 use state::{Command, CommandOutcome, CommandRejection, Key, Record, State};
 use tokio::sync::SemaphorePermit;
 use tokio_util::task::AbortOnDropHandle;
@@ -683,7 +684,7 @@ pub fn pod_on_node<'a>(
     name: &str,
     uid: &str,
 ) -> Result<(Key, &'a Record), WriteRejection> {
-    let key = Key::new("", "pods", namespace, name);
+    let key = PODS.key(namespace, name);
     let current = state.get(&key).ok_or_else(|| WriteRejection(404, format!("{key} not found")))?;
     if PodHeader::new(current).uid_on_node() != uid {
         return Err(WriteRejection(404, format!("{key} is another pod now: it has uid {}", current.header.uid)));

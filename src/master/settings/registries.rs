@@ -10,7 +10,8 @@ use objects::registries::{self, Imported, MAX_BYTES, SECRET, SECRET_KEY};
 use problem::{Code, Problem};
 use replica::Replica;
 use rpc::pb;
-use state::{Key, State};
+use state::State;
+use state::resource::SECRETS;
 
 use super::secrets;
 use crate::check::Check;
@@ -73,7 +74,7 @@ impl Seeder {
 
     async fn seed(&self, state: &State, cluster: &ClusterSettings) -> Result<(), Error> {
         let Some(stored) = &cluster.registries else { return Ok(()) };
-        if state.get(&Key::new("", "secrets", ::settings::NAMESPACE, SECRET)).is_some() {
+        if state.get(&SECRETS.key(::settings::NAMESPACE, SECRET)).is_some() {
             return Ok(());
         }
 

@@ -7,7 +7,8 @@ use control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use control::object::encryption::{self, SecretEncryptor};
 use control::object::record;
 use http::{Request, StatusCode, header};
-use state::{Key, State};
+use state::State;
+use state::resource::SECRETS;
 use tower::ServiceExt as _;
 
 use crate::error::Error;
@@ -32,7 +33,7 @@ pub fn read(state: &State, keys: &dyn SecretEncryptor, name: &str) -> Result<Opt
         name: name.to_owned(),
         reason: format!("is unreadable: {error}"),
     };
-    let Some(stored) = state.get(&Key::new("", "secrets", "kube-system", name)) else { return Ok(None) };
+    let Some(stored) = state.get(&SECRETS.key("kube-system", name)) else { return Ok(None) };
     let decrypted = encryption::decrypt_record(stored, Some(keys)).map_err(|error| unreadable(&error))?;
     let secret = record::parse(&decrypted).map_err(|error| unreadable(&error))?;
 

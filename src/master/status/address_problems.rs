@@ -7,6 +7,7 @@ use control::object::json;
 use problem::{Code, Problem};
 use serde_json::Value;
 use state::State;
+use state::resource::NODES;
 
 /// A node that stops responding within this many seconds of the master's address change has probably lost contact with
 /// the master.
@@ -17,7 +18,7 @@ const MAX_NAMES: usize = 10;
 /// Returns the problems with the addresses of nodes. In a cluster with one master, `only_master` is
 /// its API address and the Unix time in seconds at which it got that address.
 pub fn describe(state: &State, only_master: Option<(&str, i64)>) -> Vec<Problem> {
-    let nodes = state.list("", "nodes", None).filter_map(|(_, record)| control::object::record::parse(record).ok());
+    let nodes = state.list(NODES, None).filter_map(|(_, record)| control::object::record::parse(record).ok());
     find_address_problems(nodes, only_master)
 }
 

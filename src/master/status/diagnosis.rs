@@ -10,11 +10,12 @@ use apiserver::ResourceUsageSource;
 use base::task;
 use control::Services;
 use control::diagnosis::{self, Certificate, Entry, FirstSeen, Observations, RequestRates};
+use control::network::gateway;
 use control::network::traffic::{self, PodTrafficRate};
-use control::network::{self, gateway};
 use jiff::Timestamp;
 use replica::Replica;
-use state::{Key, State};
+use state::resource::{INGRESSES, SERVICES};
+use state::{Key, Resource, State};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
@@ -134,8 +135,8 @@ impl DiagnosisCache {
     /// Lets the feed's compiler catch up, and returns the current traffic. A cluster without routes needs neither.
     async fn observe_routes(&self) -> Vec<PodTrafficRate> {
         let state = self.replica.local_state();
-        let exists = |group: &str, resource: &str| state.list(group, resource, None).next().is_some();
-        if !exists(network::GROUP, "ingresses") && !exists(gateway::GROUP, gateway::GATEWAYS) {
+        let exists = |resource: Resource<'_>| state.list(resource, None).next().is_some();
+        if !exists(INGRESSES) && !exists(gateway::GATEWAYS) {
             return Vec::new();
         }
 
@@ -175,7 +176,7 @@ impl Cached {
             let [requests, errors] = [traffic::REQUESTS, traffic::ERRORS]
                 .map(|metric| traffic::measure(metric, [flow]).map_or(0.0, |milli| milli as f64 / 1000.0));
             if requests > 0.0 {
-                let sum = sample.entry(Key::new("", "services", &flow.namespace, &flow.service)).or_default();
+                let sum = sample.entry(SERVICES.key(&flow.namespace, &flow.service)).or_default();
                 sum.requests += requests;
                 sum.errors += errors;
             }
@@ -196,11 +197,13 @@ impl Cached {
 
 #[cfg(test)]
 mod tests {
+    use state::resource::SECRETS;
+
     use super::*;
 
     #[test]
     fn a_scan_without_time_reaches_every_secret_and_keeps_its_results() {
-        let keys = ["a", "b", "c"].map(|name| Key::new("", "secrets", "shop", name));
+        let keys = ["a", "b", "c"].map(|name| SECRETS.key("shop", name));
         let mut scan = SecretScan::default();
         for (is_valid, expected) in [(false, 1), (false, 2), (false, 3), (true, 2)] {
             scan.advance(keys.iter().collect(), Instant::now(), |_| is_valid);

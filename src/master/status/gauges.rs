@@ -14,6 +14,7 @@ use problem::Severity;
 use replica::Replica;
 use rpc::pb;
 use state::State;
+use state::resource::NODES;
 
 use super::Reporter;
 
@@ -92,7 +93,7 @@ fn export_members(members: &[MemberProgress], leader: Option<u64>) {
 /// Exports the gauges of the nodes. `state` is `None` unless this master leads. Blocks.
 fn export_nodes(state: Option<&State>) {
     let mut readiness = [("true", 0), ("false", 0), ("unknown", 0)];
-    for (_, record) in state.into_iter().flat_map(|state| state.list("", "nodes", None)) {
+    for (_, record) in state.into_iter().flat_map(|state| state.list(NODES, None)) {
         let header = NodeHeader::new(record);
         for (ready, count) in &mut readiness {
             *count += u32::from(*ready == header.readiness().as_str());

@@ -18,6 +18,7 @@ use replica::Replica;
 use replica::watch::WatchFilter;
 use serde_json::{Value, json};
 use state::Record;
+use state::resource::NODES;
 use tokio::time::Instant;
 
 use crate::config::Config;
@@ -207,7 +208,7 @@ impl Recorder {
         let readiness = |node: Option<&Record>| node.map(|node| NodeHeader::new(node).readiness());
         loop {
             let revision = self.replica.local_state().revision();
-            let mut changes = self.replica.watch(WatchFilter::resource("", "nodes"), revision);
+            let mut changes = self.replica.watch(WatchFilter::resource(NODES), revision);
             while let Ok(batch) = changes.next().await {
                 let now_ms = Timestamp::now().as_millisecond();
                 for event in &batch.events {

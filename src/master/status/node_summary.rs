@@ -10,6 +10,7 @@ use control::object::quarantine;
 use objects::{meta, quantity};
 use serde_json::json;
 use state::State;
+use state::resource::{NODES, PODS};
 
 const NANOCORES_PER_MILLICORE: u64 = 1_000_000;
 
@@ -25,7 +26,7 @@ struct PodTotals {
 /// Returns the document as one line, and the number of nodes in it. `masters` holds the masters' names. Blocks.
 pub fn document(state: &State, masters: &BTreeSet<String>, usages: &[NodeUsageSample]) -> (Bytes, usize) {
     let mut totals: BTreeMap<&str, PodTotals> = BTreeMap::new();
-    for (_, record) in state.list("", "pods", None) {
+    for (_, record) in state.list(PODS, None) {
         let pod = PodHeader::new(record);
         if !pod.is_finished() {
             let total = totals.entry(&record.header.node).or_default();
@@ -38,7 +39,7 @@ pub fn document(state: &State, masters: &BTreeSet<String>, usages: &[NodeUsageSa
     // A new Node does not inherit the sample of an earlier one with its name.
     let usages: BTreeMap<_, _> = usages.iter().map(|sample| ((&sample.node, &sample.uid), sample.usage)).collect();
     let mut entries = Vec::new();
-    for (key, record) in state.list("", "nodes", None) {
+    for (key, record) in state.list(NODES, None) {
         let header = NodeHeader::new(record);
         let node = quarantine::parse_or_placeholder(&objects::kinds::builtin::NODE, record);
         // As in the scheduler, the capacity counts where no allocatable amount is listed.

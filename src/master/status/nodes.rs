@@ -7,6 +7,7 @@ use problem::{Code, Problem, Subject, truncate};
 use rpc::pb;
 use rpc::pki::CertificateValidity;
 use state::State;
+use state::resource::NODES;
 
 use crate::sessions;
 
@@ -16,7 +17,7 @@ const MAX_VERSION_BYTES: usize = 256;
 /// Summarizes all Nodes as they last reported.
 pub fn node_summaries(state: &State) -> Vec<pb::NodeSummary> {
     state
-        .list("", "nodes", None)
+        .list(NODES, None)
         .map(|(key, record)| {
             let node = control::object::quarantine::parse_or_placeholder(&objects::kinds::builtin::NODE, record);
             let certificate = node_certificate(&key.name, &node);

@@ -17,6 +17,7 @@ use objects::meta;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use state::resource::SECRETS;
 use state::{Key, PutObjectOp, Record, State};
 
 const LEDGER_PREFIX: &str = "hactl-acme-orders-";
@@ -122,12 +123,12 @@ pub fn token(key_authorization: &str) -> &str {
 
 /// Returns the key of the Secret with the account at the directory that has this ID.
 pub fn account_key(directory: &str) -> Key {
-    Key::new("", "secrets", SYSTEM_NAMESPACE, format!("hactl-acme-account-{directory}"))
+    SECRETS.key(SYSTEM_NAMESPACE, format!("hactl-acme-account-{directory}"))
 }
 
 /// Returns the key of the Secret with a namespace's ledger.
 pub fn ledger_key(namespace: &str) -> Key {
-    Key::new("", "secrets", SYSTEM_NAMESPACE, format!("{LEDGER_PREFIX}{namespace}"))
+    SECRETS.key(SYSTEM_NAMESPACE, format!("{LEDGER_PREFIX}{namespace}"))
 }
 
 /// Returns the namespace whose ledger a Secret holds, or `None` for any other Secret.
@@ -137,7 +138,7 @@ pub fn ledger_namespace(secret: &Key) -> Option<&str> {
 
 /// Iterates over the namespaces that have a ledger.
 pub fn ledger_namespaces(state: &State) -> impl Iterator<Item = &str> {
-    state.list("", "secrets", Some(SYSTEM_NAMESPACE)).filter_map(|(key, _)| ledger_namespace(key))
+    state.list(SECRETS, Some(SYSTEM_NAMESPACE)).filter_map(|(key, _)| ledger_namespace(key))
 }
 
 /// Reads an account or a ledger.

@@ -9,15 +9,17 @@
 use replica::Replica;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use state::{Command, CommandOutcome, Key, Precondition, PutObjectOp, Record, RecordHeader, State, StoreTransactionOp};
+use state::{
+    Command, CommandOutcome, Key, Precondition, PutObjectOp, Record, RecordHeader, Resource, State, StoreTransactionOp,
+};
 
 use crate::snapshot::key::AuthenticationKey;
 
 /// The API group of the masters' internal records.
 pub const GROUP: &str = "hactl.io";
-const TOKENS: &str = "jointokens";
-const MEMBERS: &str = "members";
-const RECOVERY: &str = "recovery";
+const TOKENS: Resource<'static> = Resource::new(GROUP, "jointokens");
+const MEMBERS: Resource<'static> = Resource::new(GROUP, "members");
+const RECOVERY: Resource<'static> = Resource::new(GROUP, "recovery");
 /// The header field that marks the record of a removed member.
 const REMOVED_FIELD: &str = "removed";
 
@@ -99,25 +101,25 @@ type Status = tonic::Status;
 
 /// Returns the storage key of the join token with the given ID.
 pub fn token_key(id: &str) -> Key {
-    Key::new(GROUP, TOKENS, "", id)
+    TOKENS.key("", id)
 }
 
 /// Returns the storage key of the member record with the given ID.
 pub fn member_key(id: u64) -> Key {
     // Zero-padded, so that keys sort by ID.
-    Key::new(GROUP, MEMBERS, "", format!("{id:020}"))
+    MEMBERS.key("", format!("{id:020}"))
 }
 
 /// Returns a watch filter that matches the registration and removal of one member.
 pub fn member_filter(id: u64) -> replica::watch::WatchFilter {
     let key = member_key(id);
-    replica::watch::WatchFilter::resource(key.group, key.resource).named(key.name)
+    replica::watch::WatchFilter::resource(Resource::of(&key)).named(key.name)
 }
 
 /// Returns all stored join tokens, including expired ones.
 pub fn tokens(state: &State) -> Vec<JoinTokenRecord> {
     state
-        .list(GROUP, TOKENS, None)
+        .list(TOKENS, None)
         .filter_map(|(key, record)| Some(JoinTokenRecord { id: key.name.clone(), ..spec(record)? }))
         .collect()
 }
@@ -129,7 +131,7 @@ pub fn token(state: &State, id: &str) -> Option<JoinTokenRecord> {
 
 /// Returns every member ID that was ever allocated, with its record.
 pub fn members(state: &State) -> Vec<(u64, RaftMemberRecord)> {
-    state.list(GROUP, MEMBERS, None).filter_map(|(key, record)| Some((key.name.parse().ok()?, spec(record)?))).collect()
+    state.list(MEMBERS, None).filter_map(|(key, record)| Some((key.name.parse().ok()?, spec(record)?))).collect()
 }
 
 /// Returns whether the first master has yet to register itself, which it does after registering its machine's Node.
@@ -192,7 +194,7 @@ pub async fn set_member_addresses(
 
 /// Returns the highest member ID that was ever allocated, or 0 if there is none.
 fn last_member_id(state: &State) -> u64 {
-    state.list(GROUP, MEMBERS, None).last().and_then(|(key, _)| key.name.parse().ok()).unwrap_or(0)
+    state.list(MEMBERS, None).last().and_then(|(key, _)| key.name.parse().ok()).unwrap_or(0)
 }
 
 /// Marks a member as removed, which revokes its peer certificate.
@@ -233,16 +235,15 @@ pub fn registration(state: &State, member: &RaftMemberRecord, now: jiff::Timesta
 /// Returns a command that marks all members except `keep` as removed. Used offline, during a restore or recovery.
 pub fn remove_members(state: &State, keep: Option<u64>, now: jiff::Timestamp) -> Command {
     let kept = keep.map(member_key);
-    let ops =
-        state.list(GROUP, MEMBERS, None).filter(|(key, _)| Some(*key) != kept.as_ref()).filter_map(|(key, record)| {
-            let current = RaftMemberRecord { removed: true, ..spec(record)? };
-            Some(StoreTransactionOp::put(put(key.clone(), &current, true, now)))
-        });
+    let ops = state.list(MEMBERS, None).filter(|(key, _)| Some(*key) != kept.as_ref()).filter_map(|(key, record)| {
+        let current = RaftMemberRecord { removed: true, ..spec(record)? };
+        Some(StoreTransactionOp::put(put(key.clone(), &current, true, now)))
+    });
     Command { ops: ops.collect(), time_ms: now.as_millisecond(), ..Command::default() }
 }
 
 fn recovery_key() -> Key {
-    Key::new(GROUP, RECOVERY, "", "key")
+    RECOVERY.key("", "key")
 }
 
 /// Returns a watch filter that matches changes of the recovery key.
@@ -319,7 +320,7 @@ pub async fn put_snapshot_keys(replica: &Replica, keys: &SnapshotKeys, now: jiff
 }
 
 fn automatic_key() -> Key {
-    Key::new(GROUP, RECOVERY, "", "automatic")
+    RECOVERY.key("", "automatic")
 }
 
 /// Returns the status of automatic snapshots, or `None` before the first attempt.

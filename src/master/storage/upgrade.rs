@@ -12,15 +12,15 @@ use replica::Replica;
 use replica::watch::WatchFilter;
 use rpc::pb;
 use serde::{Deserialize, Serialize};
-use state::{Command, Key, Precondition, Revision, State, StoreTransactionOp};
+use state::{Command, Key, Precondition, Resource, Revision, State, StoreTransactionOp};
 
 use crate::storage::records::{self, GROUP};
 
 /// Maximum length of a version or an architecture, in bytes.
 const MAX_LABEL_BYTES: usize = 64;
 
-const HEADERS: &str = "upgrades";
-const MACHINES: &str = "upgrademachines";
+const HEADERS: Resource<'static> = Resource::new(GROUP, "upgrades");
+const MACHINES: Resource<'static> = Resource::new(GROUP, "upgrademachines");
 /// Maximum length of a stored message, in bytes. Messages include text from machines.
 const MAX_MESSAGE_BYTES: usize = 1024;
 
@@ -229,7 +229,7 @@ impl UpgradeRecord {
     pub fn load(state: &State) -> Option<Self> {
         let header = header(state)?;
         let mut machines = Vec::new();
-        for (key, record) in state.list(GROUP, MACHINES, None) {
+        for (key, record) in state.list(MACHINES, None) {
             machines.push(MachineUpgradeRecord { name: key.name.clone(), ..records::spec(record).unwrap_or_default() });
         }
         machines.sort_by_key(|machine| machine.position);
@@ -258,14 +258,14 @@ impl UpgradeRecord {
     pub fn start_command(&self, state: &State, now: jiff::Timestamp) -> Command {
         let names: std::collections::BTreeSet<&str> = self.machines.iter().map(|machine| &*machine.name).collect();
         let mut command = update_command(state, &self.header, &self.machines, now);
-        let stale = state.list(GROUP, MACHINES, None).filter(|(key, _)| !names.contains(key.name.as_str()));
+        let stale = state.list(MACHINES, None).filter(|(key, _)| !names.contains(key.name.as_str()));
         command.ops.extend(stale.map(|(key, _)| StoreTransactionOp::delete(key.clone())));
         command
     }
 }
 
 fn header_key() -> Key {
-    Key::new(GROUP, HEADERS, "", "current")
+    HEADERS.key("", "current")
 }
 
 /// Reads the header of the running or last upgrade. One that cannot be parsed has the phase `Unknown`.
@@ -303,15 +303,17 @@ pub fn update_command(
 ) -> Command {
     let header = UpgradeHeader { sequence: header.sequence.wrapping_add(1), ..header.clone() };
     let mut command = records::command(vec![unchanged(state)], records::put(header_key(), &header, false, now), now);
-    command.ops.extend(machines.iter().map(|machine| {
-        StoreTransactionOp::put(records::put(Key::new(GROUP, MACHINES, "", &machine.name), machine, false, now))
-    }));
+    command.ops.extend(
+        machines
+            .iter()
+            .map(|machine| StoreTransactionOp::put(records::put(MACHINES.key("", &machine.name), machine, false, now))),
+    );
     command
 }
 
 /// Waits until the record is written after the revision `after`. It may return early.
 pub async fn changed(replica: &Replica, after: Revision) {
-    replica.changed(WatchFilter::resource(GROUP, HEADERS), after).await;
+    replica.changed(WatchFilter::resource(HEADERS), after).await;
 }
 
 /// Returns a message as one line of limited length.

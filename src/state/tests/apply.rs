@@ -1,7 +1,8 @@
 //! Tests of each rule of `apply`.
 
 use super::*;
-use crate::PreconditionKind;
+use crate::resource::{NODES, PODS};
+use crate::{PreconditionKind, Resource};
 
 /// Builds a state at revision 8 with namespaces `a` and `z` (terminating), nodes `n1` and `n2`, and pods `a/free`,
 /// `a/bound` (on `n1`, holding `ip/1`) and `z/left`.
@@ -234,8 +235,8 @@ fn indexes_track_changes() {
         (state.namespace_object_count("a"), state.namespace_object_count("z"), state.namespace_object_count("b")),
         (4, 1, 0)
     );
-    assert_eq!(all(&mut state.list("", "pods", Some("z")).map(|(key, _)| key)), "pods/z/left");
-    assert_eq!(all(&mut state.list("", "nodes", None).map(|(key, _)| key)), "nodes/n1 nodes/n2");
+    assert_eq!(all(&mut state.list(PODS, Some("z")).map(|(key, _)| key)), "pods/z/left");
+    assert_eq!(all(&mut state.list(NODES, None).map(|(key, _)| key)), "nodes/n1 nodes/n2");
 
     apply(&mut state, &command(vec![test_object("a/c1").owned_by(&["p"]).node("n1").put(), delete("a/bound")]));
     apply(&mut state, &command(vec![delete("a/c2"), delete("z/left")]));
@@ -271,7 +272,8 @@ fn pods_are_found_by_their_volume_claims() {
 #[test]
 fn a_resource_hash_changes_only_with_the_objects_of_its_resource() {
     let mut state = seeded_state();
-    let hashes = |state: &State| ["pods", "nodes", "secrets"].map(|resource| state.resource_hash("", resource));
+    let hashes =
+        |state: &State| ["pods", "nodes", "secrets"].map(|resource| state.resource_hash(Resource::new("", resource)));
     let before = hashes(&state);
     apply(&mut state, &command(vec![test_object("a/c1").put()]));
     let after = hashes(&state);

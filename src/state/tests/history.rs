@@ -1,7 +1,8 @@
 //! Tests of reads at past revisions and of history compaction.
 
 use super::*;
-use crate::{ChangeEvent, ChangeKind, CompactedError, WatchTopic};
+use crate::resource::{NODES, PODS};
+use crate::{ChangeEvent, ChangeKind, CompactedError, Resource, WatchTopic};
 
 /// Revisions: 1 @a, 2 n1, 3 a/x, 4 a/y, 5 a/x bound to n1, 6 a/y deleted, 7 a/x changed.
 fn seeded_state() -> State {
@@ -15,7 +16,7 @@ fn seeded_state() -> State {
 }
 
 fn list(state: &State, revision: u64) -> Result<String, CompactedError> {
-    let list = state.list_at("", "pods", Some("a"), None, revision)?;
+    let list = state.list_at(PODS, Some("a"), None, revision)?;
     Ok(list.map(|(key, record)| format!("{}@{}", key.name, record.revision)).collect::<Vec<_>>().join(" "))
 }
 
@@ -26,7 +27,7 @@ fn lists_at_every_revision() {
     for (revision, expected) in expected {
         assert_eq!(list(&state, revision).as_deref(), Ok(expected));
         assert_eq!(
-            state.list_at("", "pods", None, None, revision).map(Iterator::count),
+            state.list_at(PODS, None, None, revision).map(Iterator::count),
             Ok(expected.split(' ').filter(|x| !x.is_empty()).count())
         );
     }
@@ -56,22 +57,22 @@ fn topics_hold_their_events_and_no_others() {
         Ok(events.map(|event| event.revision).collect::<Vec<_>>())
     };
     let cases = [
-        (WatchTopic::resource("", "pods"), 0, vec![3, 4, 5, 6, 7]),
-        (WatchTopic::resource("", "pods"), 5, vec![6, 7]),
-        (WatchTopic::resource("apps", "pods"), 0, vec![]),
-        (WatchTopic::namespace("", "pods", "a"), 6, vec![7]),
-        (WatchTopic::namespace("", "pods", "b"), 0, vec![]),
-        (WatchTopic::name("", "pods", "y"), 0, vec![4, 6]),
-        (WatchTopic::node("", "pods", "n1"), 0, vec![5, 7]),
-        (WatchTopic::name("", "nodes", "n1"), 0, vec![2]),
-        (WatchTopic::resource("", "pods"), u64::MAX, vec![]),
+        (WatchTopic::resource(PODS), 0, vec![3, 4, 5, 6, 7]),
+        (WatchTopic::resource(PODS), 5, vec![6, 7]),
+        (WatchTopic::resource(Resource::new("apps", "pods")), 0, vec![]),
+        (WatchTopic::namespace(PODS, "a"), 6, vec![7]),
+        (WatchTopic::namespace(PODS, "b"), 0, vec![]),
+        (WatchTopic::name(PODS, "y"), 0, vec![4, 6]),
+        (WatchTopic::node(PODS, "n1"), 0, vec![5, 7]),
+        (WatchTopic::name(NODES, "n1"), 0, vec![2]),
+        (WatchTopic::resource(PODS), u64::MAX, vec![]),
     ];
     for (topic, after, expected) in cases {
         assert_eq!(on(&state, topic, after), Ok(expected));
     }
     apply(&mut state, &command(vec![compact(6)]));
-    assert_eq!(on(&state, WatchTopic::resource("", "pods"), 5), Err(CompactedError { requested: 5, compacted: 6 }));
-    assert_eq!(on(&state, WatchTopic::resource("", "pods"), 6), Ok(vec![7]));
+    assert_eq!(on(&state, WatchTopic::resource(PODS), 5), Err(CompactedError { requested: 5, compacted: 6 }));
+    assert_eq!(on(&state, WatchTopic::resource(PODS), 6), Ok(vec![7]));
     assert_eq!(state.topics.len(), 4);
 }
 

@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use super::codec::restore;
 use super::*;
 use crate::codec::{DatabaseRowWrite, dump, meta, rows};
+use crate::resource::PODS;
 
 fn short() -> impl Strategy<Value = String> {
     prop_oneof!["[ab]/[xyz]", "@[ab]", "n[12]",]
@@ -150,11 +151,11 @@ proptest! {
         }
         for then in roots {
             for namespace in [None, Some("a")] {
-                let was: Vec<_> = then.list("", "pods", namespace).collect();
-                prop_assert_eq!(then.collection_size("", "pods", namespace), was.len());
+                let was: Vec<_> = then.list(PODS, namespace).collect();
+                prop_assert_eq!(then.collection_size(PODS, namespace), was.len());
                 for after in [None, Some("0/x"), Some("a/x"), Some("a/y"), Some("b/x")].map(|short| short.map(key)) {
                     let rest = was.iter().copied().filter(|(key, _)| Some(*key) > after.as_ref());
-                    match state.list_at("", "pods", namespace, after.as_ref(), then.revision()) {
+                    match state.list_at(PODS, namespace, after.as_ref(), then.revision()) {
                         Ok(list) => prop_assert_eq!(Vec::from_iter(list), Vec::from_iter(rest)),
                         Err(_) => prop_assert!(then.revision() < state.compacted()),
                     }
@@ -187,11 +188,11 @@ proptest! {
         }
         for labels in [&[("app", "1")][..], &[("tier", "1")], &[("app", "1"), ("tier", "2")], &[("app", "3")]] {
             let has = |record: &crate::Record| labels.iter().all(|(name, value)| record.header.labels.get(name) == Some(value));
-            let found: Vec<_> = state.list_by_labels("", "pods", "a", labels).into_iter().map(|(key, _)| key).collect();
-            let all = state.list("", "pods", Some("a")).filter(|(_, record)| has(record)).map(|(key, _)| key);
+            let found: Vec<_> = state.list_by_labels(PODS, "a", labels).into_iter().map(|(key, _)| key).collect();
+            let all = state.list(PODS, Some("a")).filter(|(_, record)| has(record)).map(|(key, _)| key);
             prop_assert_eq!(&found, &all.collect::<Vec<_>>());
             for (position, after) in found.iter().enumerate() {
-                let rest = state.list_by_labels_after("", "pods", "a", labels, Some(after)).map(|(key, _)| key);
+                let rest = state.list_by_labels_after(PODS, "a", labels, Some(after)).map(|(key, _)| key);
                 prop_assert_eq!(Vec::from_iter(rest), &found[position + 1..]);
             }
         }

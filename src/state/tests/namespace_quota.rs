@@ -1,6 +1,7 @@
 //! Tests of namespace quotas: what is counted, what is rejected, and that no order of commands exceeds a limit.
 
 use super::*;
+use crate::resource::PODS;
 use crate::{ExceededQuotaLimit, QuotaExceeded};
 
 /// Builds a state in which the object `a/q` sets the given quota limits for namespace `a`.
@@ -123,7 +124,7 @@ fn only_one_of_two_concurrent_creates_fits_the_quota() {
         let mut state = given.clone();
         let outcomes = order.map(|i| apply(&mut state, &creates[i]).outcome.rejection);
         assert_eq!(outcomes, [None, quota_error("pods", 1, 1, 1)]);
-        assert_eq!(state.list("", "pods", Some("a")).count(), 2, "the quota object and one pod");
+        assert_eq!(state.list(PODS, Some("a")).count(), 2, "the quota object and one pod");
     }
 }
 

@@ -7,6 +7,7 @@ use futures::StreamExt;
 use http::StatusCode;
 use objects::example_definition;
 use serde_json::{Value, json};
+use state::Resource;
 
 use super::{TestApiResponse, TestApiServer, read_events, summarize};
 
@@ -182,7 +183,7 @@ async fn objects_stay_readable_when_the_storage_version_changes() {
     assert_eq!(expect(created, 201)["apiVersion"], "example.com/v1");
     let state = api.replica.local_state();
     let stored = state
-        .list("example.com", "widgets", None)
+        .list(Resource::new("example.com", "widgets"), None)
         .map(|(_, record)| control::object::record::parse(record).expect("readable"));
     assert_eq!(Vec::from_iter(stored.map(|object| object["apiVersion"].clone())), ["example.com/v1", "example.com/v2"]);
     for (path, api_version) in [(WIDGETS, "example.com/v1"), (WIDGETS_V2, "example.com/v2")] {

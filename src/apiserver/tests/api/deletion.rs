@@ -1,5 +1,6 @@
 //! The propagation policy of DELETE, and the deletion of collections.
 
+use control::object::resource_of;
 use http::StatusCode;
 use objects::ServedKindSet;
 use serde_json::{Value, json};
@@ -55,7 +56,7 @@ async fn delete_collection_works_for_every_kind() {
         let left = || {
             let prefix = api.replica.local_state();
             prefix
-                .list(&kind.group, &kind.plural, None)
+                .list(resource_of(kind), None)
                 .filter(|(key, object)| ["x", "y"].contains(&key.name.as_str()) && object.header.deletion_ms == 0)
                 .count()
         };

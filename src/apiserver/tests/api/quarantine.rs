@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use control::auth::authorizer::UserIdentity;
 use serde_json::{Value, json};
+use state::resource::CONFIG_MAPS;
 use state::{Command, PutObjectOp, StoreTransactionOp};
 
 use super::admission_policies::{bind, create, validation};
@@ -184,7 +185,7 @@ async fn a_deletion_that_should_keep_the_dependents_is_rejected() {
     api.config_map("owner", json!({})).await;
     quarantine(&api, "configmaps", "owner").await;
     let state = api.replica.local_state();
-    let uid = &state.get(&state::Key::new("", "configmaps", "default", "owner")).expect("stored").header.uid;
+    let uid = &state.get(&CONFIG_MAPS.key("default", "owner")).expect("stored").header.uid;
     let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": uid});
     create(&api, MAPS, json!({"metadata": {"name": "dependent", "ownerReferences": [owner]}})).await;
 

@@ -13,6 +13,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri,
 use hyper_util::rt::TokioIo;
 use objects::meta;
 use serde_json::Value;
+use state::resource::{ENDPOINT_SLICES, PODS};
 
 use super::proxy_links::ProxyLinkRewriter;
 use super::target::TargetPod;
@@ -291,7 +292,7 @@ async fn resolve_service(call: &RequestContext, name: &TargetName<'_>) -> Result
         StatusError::backend_unavailable(format!("no service port {:?} found for service {:?}", name.port, name.name))
     })?;
     let label = (SERVICE_NAME_LABEL, name.name);
-    let slices = state.list_by_labels("discovery.k8s.io", "endpointslices", namespace, &[label]);
+    let slices = state.list_by_labels(ENDPOINT_SLICES, namespace, &[label]);
     let mut ready: Vec<(String, u16)> = Vec::new();
     let bytes = slices.iter().map(|(_, slice)| record_bytes(slice)).sum();
     let collect = || {
@@ -311,7 +312,7 @@ async fn resolve_service(call: &RequestContext, name: &TargetName<'_>) -> Result
 
     let chosen = (call.server.context().next_random() % ready.len() as u64) as usize;
     ready.rotate_left(chosen);
-    let node_of = |pod: &str| state.get(&state::Key::new("", "pods", namespace, pod)).map(|pod| &pod.header.node);
+    let node_of = |pod: &str| state.get(&PODS.key(namespace, pod)).map(|pod| &pod.header.node);
     dial::spread(&mut ready, MAX_ATTEMPTS, |(one, _), (other, _)| node_of(one) == node_of(other));
     ready.truncate(MAX_ATTEMPTS);
     Ok(ready)

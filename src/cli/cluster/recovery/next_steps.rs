@@ -10,6 +10,7 @@ use daemon::installation::{ADMIN_KUBECONFIG, DEFAULT_DATA_DIR, Installation};
 use daemon::settings::SettingFlags;
 use daemon::systemd;
 use rpc::pb;
+use state::resource::NODES;
 
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
@@ -138,7 +139,7 @@ pub fn print_delete_command(data_dir: &Path, names: &str) {
 
 /// Returns the names of the nodes in `state` other than `own_node`.
 pub fn other_nodes(state: &state::State, own_node: Option<&str>) -> Vec<String> {
-    let names = state.list("", "nodes", None).map(|(key, _)| key.name.clone());
+    let names = state.list(NODES, None).map(|(key, _)| key.name.clone());
     names.filter(|name| Some(name.as_str()) != own_node).collect()
 }
 

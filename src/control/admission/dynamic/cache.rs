@@ -7,9 +7,8 @@ use std::sync::Arc;
 use objects::typed::DecodeError;
 use parking_lot::Mutex;
 use serde_json::Value;
-use state::{Record, State};
+use state::{Record, Resource, State};
 
-use super::GROUP;
 use crate::object::{quarantine, record};
 
 /// The compiled objects of one resource of `admissionregistration.k8s.io`. An object is compiled again only when it
@@ -45,10 +44,10 @@ impl<T> CompiledObjectCache<T> {
     pub fn list(
         &self,
         state: &State,
-        resource: &str,
+        resource: Resource<'_>,
         compile: impl Fn(&Value) -> T,
     ) -> Result<Vec<Arc<T>>, DecodeError> {
-        let hash = state.resource_hash(GROUP, resource);
+        let hash = state.resource_hash(resource);
         if hash == 0 {
             return Ok(Vec::new());
         }
@@ -58,7 +57,7 @@ impl<T> CompiledObjectCache<T> {
         if set.hash != hash {
             let mut by_name = BTreeMap::new();
             let mut damaged = None;
-            for (key, stored) in state.list(GROUP, resource, None) {
+            for (key, stored) in state.list(resource, None) {
                 let is_same = |known: &Record| known.revision == stored.revision && known.body == stored.body;
                 let compiled = match set.by_name.get(&key.name) {
                     Some((known, compiled)) if is_same(known) => compiled.clone(),

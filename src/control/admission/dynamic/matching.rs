@@ -4,9 +4,11 @@ use objects::meta;
 use objects::selector::LabelSelector;
 use serde_json::Value;
 use state::Key;
+use state::resource::NAMESPACES;
 
 use super::{AdmissionTarget, DynamicAdmissionRequest, GroupVersion, versions};
 use crate::admission::{AdmissionError, AdmissionOperation};
+use crate::object::resource_of;
 
 /// The rules and selectors of a webhook, or the `MatchResources` of a policy or binding.
 #[derive(Debug)]
@@ -155,7 +157,7 @@ impl AdmissionMatcher {
     fn matches_namespace(&self, request: &DynamicAdmissionRequest<'_>) -> Result<bool, AdmissionError> {
         let Some(selector) = &self.namespace_selector else { return Ok(true) };
         let AdmissionTarget { kind, subresource, .. } = request.target;
-        if kind.resource() == ("", "namespaces") {
+        if resource_of(kind) == NAMESPACES {
             if let Some(namespace) = request.object().filter(|_| subresource.is_empty()) {
                 return Ok(has_labels(selector, namespace));
             }

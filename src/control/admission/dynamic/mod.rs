@@ -82,14 +82,14 @@ fn check_quarantine(target: &AdmissionTarget<'_>, state: &State) -> Result<(), Q
         return Ok(());
     }
     for resource in policy::RESOURCES {
-        quarantine::check_all(state, (GROUP, resource), "")?;
+        quarantine::check_all(state, resource, "")?;
     }
 
     if target.kind.group == GROUP {
         return Ok(());
     }
     for phase in [AdmissionWebhookPhase::Mutating, AdmissionWebhookPhase::Validating] {
-        quarantine::check_all(state, (GROUP, phase.resource()), "")?;
+        quarantine::check_all(state, phase.resource(), "")?;
     }
     Ok(())
 }

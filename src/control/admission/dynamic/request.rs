@@ -9,6 +9,7 @@ use objects::cel::{Activation, AuthorizationCheck, CelValue};
 use objects::typed::DecodeError;
 use objects::{Kind, ServedKindSet, meta};
 use serde_json::{Value, json};
+use state::resource::NAMESPACES;
 use state::{Key, State};
 
 use super::versions::{EquivalentVersionConverter, decode_error};
@@ -17,7 +18,7 @@ use crate::Services;
 use crate::admission::{AdmissionError, AdmissionOperation, AdmissionOutput};
 use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
 use crate::backend::Flow;
-use crate::object::{record, write};
+use crate::object::{record, resource_of, write};
 
 /// Maximum size to which mutations may grow an object before it is validated, in bytes. It is that of a request body.
 const MAX_MUTATED_OBJECT_BYTES: u64 = 3 << 20;
@@ -132,7 +133,7 @@ impl<'a> DynamicAdmissionRequest<'a> {
             state,
             kinds: settings.kind_registry.kinds(state),
             settings,
-            namespace: if kind.resource() == ("", "namespaces") { name.clone() } else { namespace },
+            namespace: if resource_of(kind) == NAMESPACES { name.clone() } else { namespace },
             name,
             diagnostics: AdmissionOutput::default(),
             seed,

@@ -6,16 +6,13 @@ use base64::Engine;
 use objects::meta;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use state::Resource;
+use state::resource::{AUTOSCALERS, MUTATING_WEBHOOKS, NODES, PODS, SERVICES, VALIDATING_WEBHOOKS};
 
-use super::GROUP;
 use crate::admission::WriteAdmissionError;
 use crate::backend::{BackendError, FakeWebhookClient};
 use crate::harness::{ControllerTestHarness, named, pod};
 use crate::object::{record, write};
-
-const MUTATING: &str = "mutatingwebhookconfigurations";
-const VALIDATING: &str = "validatingwebhookconfigurations";
-const PODS: (&str, &str) = ("", "pods");
 
 /// Returns a cluster whose webhooks respond with the fields that `respond` returns for their name and the request.
 fn cluster(
@@ -36,13 +33,13 @@ fn cluster(
 }
 
 /// Stores a configuration with one webhook, which by default matches everything.
-fn configure(world: &mut ControllerTestHarness, resource: &str, name: &str, extra: Value) {
+fn configure(world: &mut ControllerTestHarness, resource: Resource<'_>, name: &str, extra: Value) {
     let mut webhook = json!({
         "name": format!("{name}.example.com"), "clientConfig": {"url": format!("https://example.com/{name}")},
         "sideEffects": "None", "admissionReviewVersions": ["v1"], "rules": [rule("*", "*", "*/*")],
     });
     objects::patch::merge(&mut webhook, &extra).expect("an object");
-    world.create(GROUP, resource, json!({"metadata": {"name": name}, "webhooks": [webhook]}));
+    world.create(resource, json!({"metadata": {"name": name}, "webhooks": [webhook]}));
 }
 
 fn rule(group: &str, version: &str, resource: &str) -> Value {
@@ -60,7 +57,7 @@ fn add(path: &str, value: Value) -> Value {
 /// Creates an object as a controller, and returns it as it is stored.
 fn create(
     world: &mut ControllerTestHarness,
-    resource: (&str, &str),
+    resource: Resource<'_>,
     object: Value,
 ) -> Result<Value, WriteAdmissionError> {
     let intent = write::create(resource, object, &mut world.cx());
@@ -71,11 +68,15 @@ fn create(
 }
 
 /// Admits a new pod without storing it, while one configuration with these fields of its webhook exists.
-fn admit_pod(world: &mut ControllerTestHarness, resource: &str, webhook: Value) -> Result<(), WriteAdmissionError> {
+fn admit_pod(
+    world: &mut ControllerTestHarness,
+    resource: Resource<'_>,
+    webhook: Value,
+) -> Result<(), WriteAdmissionError> {
     configure(world, resource, "a", webhook);
     let intent = write::create(PODS, pod("web", json!({})), &mut world.cx());
     let admitted = world.admit(intent).map(drop);
-    world.delete(&state::Key::new(GROUP, resource, "", "a"));
+    world.delete(&resource.key("", "a"));
     admitted
 }
 
@@ -109,7 +110,7 @@ fn rules_selectors_and_conditions_select_requests() {
         (conditions(&["request.operation == 'CREATE'", "authorizer.requestResource.check('get').allowed()"]), true),
         (conditions(&["object.absent == 1", "oldObject != null"]), false),
     ] {
-        assert_eq!(admit_pod(&mut world, VALIDATING, webhook.clone()).err(), None, "{webhook}");
+        assert_eq!(admit_pod(&mut world, VALIDATING_WEBHOOKS, webhook.clone()).err(), None, "{webhook}");
         assert_eq!(called(&client).len(), usize::from(is_called), "{webhook}");
     }
 }
@@ -133,7 +134,7 @@ fn bad_responses_are_rejected_unless_the_failure_policy_covers_them() {
     ] {
         *current.lock() = response;
         for policy in ["Fail", "Ignore"] {
-            match admit_pod(&mut world, MUTATING, json!({"failurePolicy": policy})) {
+            match admit_pod(&mut world, MUTATING_WEBHOOKS, json!({"failurePolicy": policy})) {
                 Ok(()) => assert!(is_ignorable && policy == "Ignore", "{message}"),
                 Err(error) => {
                     assert!(error.to_string().contains(message), "{error}");
@@ -148,7 +149,7 @@ fn bad_responses_are_rejected_unless_the_failure_policy_covers_them() {
 fn a_call_that_was_not_made_is_not_ignored() {
     let mut world = ControllerTestHarness::new();
     world.settings.webhook_client = Some(Arc::new(FakeWebhookClient::new(|_, _| Some(Err(BackendError::Overloaded)))));
-    for resource in [MUTATING, VALIDATING] {
+    for resource in [MUTATING_WEBHOOKS, VALIDATING_WEBHOOKS] {
         let error = admit_pod(&mut world, resource, json!({"failurePolicy": "Ignore"})).expect_err("rejected");
         assert!(error.to_string().contains("too many requests"), "{error}");
     }
@@ -158,7 +159,7 @@ fn a_call_that_was_not_made_is_not_ignored() {
 fn a_v1beta1_response_needs_no_uid_or_patch_type() {
     let (mut world, client) =
         cluster(|_, _| json!({"uid": null, "patch": add("/metadata/annotations", json!({"a": "b"}))["patch"]}));
-    configure(&mut world, MUTATING, "a", json!({"admissionReviewVersions": ["v2", "v1beta1", "v1"]}));
+    configure(&mut world, MUTATING_WEBHOOKS, "a", json!({"admissionReviewVersions": ["v2", "v1beta1", "v1"]}));
     let created = create(&mut world, PODS, pod("web", json!({}))).expect("admitted");
     assert_eq!(meta::annotation(&created, "a"), "b");
     assert_eq!(client.take_calls()[0].1["apiVersion"], "admission.k8s.io/v1beta1");
@@ -171,7 +172,7 @@ fn a_mutation_is_defaulted_and_reinvokes_the_earlier_webhooks_that_ask_for_it() 
         _ => json!({}),
     });
     for (name, policy) in [("d", "IfNeeded"), ("c", "IfNeeded"), ("b", "Never"), ("a", "IfNeeded")] {
-        configure(&mut world, MUTATING, name, json!({"reinvocationPolicy": policy}));
+        configure(&mut world, MUTATING_WEBHOOKS, name, json!({"reinvocationPolicy": policy}));
     }
     let created = create(&mut world, PODS, pod("web", json!({}))).expect("admitted");
     let sidecar = &created["spec"]["containers"][1];
@@ -182,8 +183,8 @@ fn a_mutation_is_defaulted_and_reinvokes_the_earlier_webhooks_that_ask_for_it() 
 #[test]
 fn the_addresses_of_a_service_are_allocated_after_its_mutation() {
     let (mut world, client) = cluster(|_, _| add("/spec/type", json!("NodePort")));
-    configure(&mut world, MUTATING, "a", json!({}));
-    let created = create(&mut world, ("", "services"), named("web", json!({"ports": [{"port": 80}]})));
+    configure(&mut world, MUTATING_WEBHOOKS, "a", json!({}));
+    let created = create(&mut world, SERVICES, named("web", json!({"ports": [{"port": 80}]})));
     assert!(created.expect("admitted")["spec"]["ports"][0]["nodePort"].is_number());
     assert_eq!(client.take_calls()[0].1["request"]["object"]["spec"].get("clusterIP"), None);
 }
@@ -192,11 +193,11 @@ fn the_addresses_of_a_service_are_allocated_after_its_mutation() {
 fn an_equivalent_request_is_converted_to_the_version_of_the_rule() {
     let (mut world, client) = cluster(|_, _| add("/spec/targetCPUUtilizationPercentage", json!(55)));
     let rules = json!([rule("autoscaling", "v1", "horizontalpodautoscalers")]);
-    configure(&mut world, MUTATING, "equivalent", json!({"rules": rules}));
-    configure(&mut world, MUTATING, "exact", json!({"rules": rules, "matchPolicy": "Exact"}));
+    configure(&mut world, MUTATING_WEBHOOKS, "equivalent", json!({"rules": rules}));
+    configure(&mut world, MUTATING_WEBHOOKS, "exact", json!({"rules": rules, "matchPolicy": "Exact"}));
     let spec =
         json!({"maxReplicas": 3, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"}});
-    let created = create(&mut world, ("autoscaling", "horizontalpodautoscalers"), named("web", spec));
+    let created = create(&mut world, AUTOSCALERS, named("web", spec));
     assert_eq!(created.expect("admitted")["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 55);
     let calls = client.take_calls();
     let request = &calls[0].1["request"];
@@ -209,13 +210,13 @@ fn an_equivalent_request_is_converted_to_the_version_of_the_rule() {
 #[test]
 fn a_dead_webhook_blocks_neither_its_configuration_nor_events_nor_node_leases() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    configure(&mut world, MUTATING, "dead", json!({}));
+    configure(&mut world, MUTATING_WEBHOOKS, "dead", json!({}));
     assert!(create(&mut world, PODS, pod("web", json!({}))).is_err());
-    let (key, stored) = world.state.list(GROUP, MUTATING, None).next().expect("stored");
+    let (key, stored) = world.state.list(MUTATING_WEBHOOKS, None).next().expect("stored");
     let key = key.clone();
     let stored = stored.clone();
     let mut cx = world.cx();
-    let node = record::parse(world.state.list("", "nodes", None).next().expect("a node").1).expect("readable");
+    let node = record::parse(world.state.list(NODES, None).next().expect("a node").1).expect("readable");
     let lease = json!({"metadata": {"name": meta::name(&node), "namespace": "kube-node-lease"}});
     for intent in [
         write::delete(&key, &stored, &cx),

@@ -17,13 +17,14 @@ use objects::kinds::annotations::{MIRROR, NFS_FENCE};
 use objects::typed::{PartialObjectMetadata, TypedJson, items, text};
 use objects::{meta, names};
 use serde_json::Value;
+use state::resource::{EVENTS, LEASES, NODES, PODS};
 use state::{Key, Record, State};
 
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::auth::authorizer::{MASTERS_GROUP, NODE_LEASE_NAMESPACE};
 use crate::network;
 use crate::object::header::NodeHeader;
-use crate::object::record;
+use crate::object::{record, resource_of};
 
 /// Node annotation: the kubelet's report on its certificate. Of the `hactl.io/` annotations, a node sets only this one,
 /// [`NFS_FENCE`] and [`problem::node::ANNOTATION`] itself.
@@ -52,7 +53,7 @@ const RESERVED_LABELS: [&str; 4] = ["hactl.io/pool", "hactl.io/group", "hactl.io
 /// [`AdmissionError::Forbidden`] with the rule that the write breaks.
 pub fn restrict(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let object = &*request.object;
-    if request.kind.resource() == ("", "pods")
+    if resource_of(request.kind) == PODS
         && request.operation == AdmissionOperation::Create
         && !meta::annotation(object, MIRROR).is_empty()
     {
@@ -63,13 +64,11 @@ pub fn restrict(request: &AdmissionRequest<'_>, state: &State) -> Result<(), Adm
         return Ok(());
     }
 
-    let checked = match request.kind.resource() {
-        ("", "nodes") => check_node(request, node, state),
-        ("", "pods") => check_pod(request, node, state),
-        ("", "events") => check_event(request, node, state),
-        ("coordination.k8s.io", "leases")
-            if meta::namespace(object) != NODE_LEASE_NAMESPACE || meta::name(object) != node =>
-        {
+    let checked = match resource_of(request.kind) {
+        NODES => check_node(request, node, state),
+        PODS => check_pod(request, node, state),
+        EVENTS => check_event(request, node, state),
+        LEASES if meta::namespace(object) != NODE_LEASE_NAMESPACE || meta::name(object) != node => {
             Err(format!("can only access node lease with the same name as the requesting node {node:?}"))
         }
         _ => Ok(()),
@@ -111,10 +110,10 @@ fn check_mirror_pod(request: &AdmissionRequest<'_>, state: &State) -> Result<(),
 /// Returns whether mirror pods in `namespace` may have labels. With labels, any node could join the namespace's
 /// Services, NetworkPolicies and disruption budgets.
 pub fn allows_mirror_labels(state: &State, namespace: &str) -> bool {
-    let stored = match state.get(&Key::namespace(namespace)).map(|stored| record::parse(stored)) {
-        Some(Ok(stored)) => stored,
+    let stored = match state.get(&Key::namespace(namespace)).map(|stored| record::parse_or_skip(stored)) {
+        Some(Some(stored)) => stored,
         // An unreadable Namespace may forbid them.
-        Some(Err(_)) => return false,
+        Some(None) => return false,
         None => Value::Null,
     };
     match meta::annotation(&stored, ALLOW_STATIC_POD_LABELS) {
@@ -173,7 +172,7 @@ fn check_pod(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Resul
 pub fn may_assign_pod_ip(state: &State, node: &str, host_network: bool, ip: &str) -> bool {
     let (Some(node), Ok(parsed)) = (state.get(&Key::node(node)), ip.parse::<IpAddr>()) else { return false };
     if host_network {
-        return record::parse(node).is_ok_and(|node| network::internal_ips(&node).any(|own| own == ip));
+        return record::parse_or_skip(node).is_some_and(|node| network::internal_ips(&node).any(|own| own == ip));
     }
     is_in_pod_cidr(node, parsed) || (IpNet::V4(HOLLOW_POD_RANGE).contains(&parsed) && is_hollow(node))
 }
@@ -227,7 +226,7 @@ fn is_node_or_its_pod(involved: &ObjectReference, node: &str, state: &State) -> 
     match text(kind) {
         "Node" => text(name) == node && text(namespace).is_empty(),
         // A pod's last Events follow its deletion, and the first ones of a static pod precede its mirror.
-        "Pod" => match state.get(&Key::new("", "pods", text(namespace), text(name))) {
+        "Pod" => match state.get(&PODS.key(text(namespace), text(name))) {
             Some(pod) => pod.header.node == node,
             None => !text(uid).is_empty() && state.by_uid(text(uid)).is_none(),
         },
@@ -409,14 +408,14 @@ pub fn check_internal_ips(state: &State, old: &Value, new: &Value) -> Result<(),
         }
 
         let quoted = format!("\"{address}\"");
-        for (key, other) in state.list("", "nodes", None).filter(|(key, _)| key.name != name) {
+        for (key, other) in state.list(NODES, None).filter(|(key, _)| key.name != name) {
             if is_in_pod_cidr(other, ip) {
                 return reject(format!("is in the pod CIDR of node {:?}", key.name));
             }
             if !NodeHeader::new(other).is_ready() || !mentions(other, &quoted) || is_hollow(other) {
                 continue;
             }
-            let Ok(other) = record::parse(other) else {
+            let Some(other) = record::parse_or_skip(other) else {
                 return reject(format!("may belong to node {:?}, which cannot be read", key.name));
             };
             let is_same_machine = views::stored_status::<NodeMachine>(&other).boot_id() == reported.boot_id();
@@ -439,11 +438,11 @@ fn mentions(node: &Record, text: &str) -> bool {
 /// Returns the name of a Node on another machine that has the WireGuard key `key`. Peers know one endpoint per key, so
 /// a second holder would divert the first one's traffic. Nodes on one machine share their key and their address.
 pub fn other_holder_of_key<'a>(state: &'a State, node: &Value, key: &str) -> Option<&'a str> {
-    let mut others = state.list("", "nodes", None).filter(|(other, _)| other.name != meta::name(node));
+    let mut others = state.list(NODES, None).filter(|(other, _)| other.name != meta::name(node));
     let holder = others.find(|(_, other)| {
         mentions(other, key) && {
             // An unreadable Node that mentions the key may hold it.
-            let Ok(other) = record::parse(other) else { return true };
+            let Some(other) = record::parse_or_skip(other) else { return true };
             meta::annotation(&other, WIREGUARD_KEY) == key && network::internal_ip(&other) != network::internal_ip(node)
         }
     });

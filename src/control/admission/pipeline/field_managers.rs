@@ -10,12 +10,13 @@ use objects::Kind;
 use objects::apply::{DetachedManagedFields, FieldManagerContext, ManagedFieldsOperation};
 use objects::schema::ProtobufFieldType;
 use serde_json::Value;
-use state::{Key, PutObjectOp, Record};
+use state::resource::PODS;
+use state::{Key, PutObjectOp, Record, Resource};
 
 use crate::ReconcileContext;
 use crate::object::record::{self, MAX_OBJECT_BYTES};
 use crate::object::write::ObjectWriteCategory;
-use crate::object::{encryption, private};
+use crate::object::{encryption, private, resource_of};
 
 /// The field manager of the API server's own controllers, and the component name of its writes.
 pub const API_SERVER: &str = "kube-apiserver";
@@ -113,7 +114,7 @@ pub(super) fn set_initial(put: &mut PutObjectOp, entries: Option<Bytes>) {
 fn reported_statuses<'a>(kind: &Kind, purpose: &'a ObjectWriteCategory) -> Option<(&'a Value, &'a Value)> {
     let ObjectWriteCategory::NodeReport { excerpt, old: Some(old), .. } = purpose else { return None };
     let ProtobufFieldType::Message(schema) = kind.fixed_schema()?.json_field("status")?.kind else { return None };
-    let is_exact = kind.resource() == ("", "pods")
+    let is_exact = resource_of(kind) == PODS
         && [old, excerpt].iter().all(|pod| pod["status"].is_object())
         && schema.descriptor().is_normalized(&excerpt["status"]);
     is_exact.then_some((old, excerpt))
@@ -134,8 +135,8 @@ fn changed_statuses(stored: &Record, put: &PutObjectOp) -> Option<(Value, Value)
 fn whole_objects(stored: &Record, put: &PutObjectOp, cx: &ReconcileContext) -> Option<(Value, Value)> {
     let parse = |version: &Record| {
         let plaintext = encryption::decrypt_record(version, cx.settings.encryptor.as_deref()).ok()?;
-        let mut object = record::parse(&plaintext).ok()?;
-        private::remove((&put.key.group, &put.key.resource), &mut object);
+        let mut object = record::parse_or_skip(&plaintext)?;
+        private::remove(Resource::of(&put.key), &mut object);
         Some(object)
     };
     parse(stored).zip(parse(&record::from_put(put.clone(), stored.revision)))

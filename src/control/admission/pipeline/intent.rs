@@ -11,7 +11,8 @@ use std::sync::LazyLock;
 
 use objects::{Kind, meta};
 use serde_json::{Value, json};
-use state::{Command, Key, PutObjectOp, Record, State, StoreTransactionOp};
+use state::resource::NODES;
+use state::{Command, Key, PutObjectOp, Record, Resource, State, StoreTransactionOp};
 
 use super::driver::{admit, poll_once};
 use super::field_managers::{self, CONTROLLER_MANAGER, FieldManager, KUBELET};
@@ -22,7 +23,7 @@ use crate::admission::dynamic::{
 use crate::admission::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::auth::authorizer::UserIdentity;
 use crate::object::write::{self, ObjectWriteAction, ObjectWriteCategory};
-use crate::object::{encryption, event, private, record};
+use crate::object::{encryption, event, private, record, resource_of};
 use crate::{ReconcileContext, WriteBatch};
 
 /// The author of a [`WriteBatch`], as whom it is admitted.
@@ -81,7 +82,7 @@ impl WriteAdmissionRejection {
         };
 
         let Key { group, resource, namespace, name } = &*self.key;
-        let object = state.get(subject).and_then(|stored| record::parse(stored).ok()).unwrap_or_else(|| {
+        let object = state.get(subject).and_then(|stored| record::parse_or_skip(stored)).unwrap_or_else(|| {
             let kind = cx.kinds.by_resource(group, resource);
             json!({
                 "apiVersion": kind.map(Kind::api_version),
@@ -206,7 +207,7 @@ impl SingleWriteAdmitter<'_> {
         let Some(kind) = self.cx.kinds.by_resource(&self.key.group, &self.key.resource) else { return };
         match (self.state.get(self.key), purpose) {
             (Some(stored), _) => self.field_manager().update(kind, purpose, stored, put, self.cx),
-            (None, ObjectWriteCategory::NodeReport { excerpt, .. }) if kind.resource() == ("", "nodes") => {
+            (None, ObjectWriteCategory::NodeReport { excerpt, .. }) if resource_of(kind) == NODES => {
                 let entries = FieldManager::of(KUBELET, self.key).created(kind, &mut excerpt.clone(), self.cx);
                 field_managers::set_initial(put, entries);
             }
@@ -299,7 +300,7 @@ impl SingleWriteAdmitter<'_> {
             }
             ObjectWriteCategory::NodeReport { .. } => (false, true),
             // A node can fill its own Node up to a limit of validation, which must not prevent its failover.
-            ObjectWriteCategory::Update if self.kind()?.resource() == ("", "nodes") => (false, false),
+            ObjectWriteCategory::Update if resource_of(self.kind()?) == NODES => (false, false),
             ObjectWriteCategory::Update | ObjectWriteCategory::Scale => {
                 (stages::is_validated_for_controllers(self.kind()?), false)
             }
@@ -350,7 +351,7 @@ impl SingleWriteAdmitter<'_> {
     }
 
     fn kind(&self) -> Result<&Kind, WriteAdmissionError> {
-        write::kind((&self.key.group, &self.key.resource), self.cx)
+        write::kind(Resource::of(&self.key), self.cx)
     }
 
     /// Parses a record, and decrypts it if it is a Secret, because webhooks and policies must see the plaintext.

@@ -6,6 +6,7 @@
 use objects::typed::DecodeError;
 use objects::{FieldError, Kind, RequestingUser, UpdateTargetSubresource, apply, meta};
 use serde_json::Value;
+use state::resource::{ENDPOINT_SLICES, ENDPOINTS, SECRETS};
 use state::{PutObjectOp, QuotaExceeded, State};
 
 use crate::admission::dynamic::{
@@ -16,8 +17,8 @@ use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
 use crate::auth::rbac::escalation::{self, RbacEscalationError};
 use crate::auth::rbac::{self, signers};
 use crate::budget::{self, BudgetExceeded};
-use crate::object::private;
 use crate::object::record::{self, MAX_OBJECT_BYTES};
+use crate::object::{private, resource_of};
 
 const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
 
@@ -151,7 +152,7 @@ impl<'a> WriteUnderAdmission<'a> {
                     let sent = meta::remove(object, MANAGED_FIELDS);
                     kind.prepare_update(object, old, target);
                     set_managed_fields(object, sent);
-                    private::restore(kind.resource(), object, old);
+                    private::restore(resource_of(kind), object, old);
                 }
                 if let Some((manager, subresource)) = client.field_manager {
                     let mut context = apply::FieldManagerContext::new(kind, manager, subresource, now);
@@ -337,7 +338,7 @@ impl<'a> WriteUnderAdmission<'a> {
         let object = &*self.request.object;
 
         if kind.group == rbac::GROUP {
-            let write = escalation::RbacWriteRequest { user, resource: &kind.plural, name: url_name, object, old };
+            let write = escalation::RbacWriteRequest { user, resource: resource_of(kind), name: url_name, object, old };
             escalation::check(&write, &authorizer.index(self.state)).map_err(|rejection| match rejection {
                 RbacEscalationError::Forbidden(reason) => AdmissionError::Forbidden(reason).into(),
                 RbacEscalationError::NotFound(reason) => WriteAdmissionError::RoleNotFound(reason),
@@ -395,7 +396,7 @@ impl<'a> WriteUnderAdmission<'a> {
 /// Endpoints repeat the addresses of pods and masters, which may be loopback addresses on a single machine, and must
 /// never stop following their pods. A stored Secret is ciphertext.
 pub(super) fn is_validated_for_controllers(kind: &Kind) -> bool {
-    !matches!(kind.resource(), ("", "endpoints" | "secrets") | ("discovery.k8s.io", "endpointslices"))
+    !matches!(resource_of(kind), ENDPOINTS | SECRETS | ENDPOINT_SLICES)
 }
 
 /// Returns whether two errors are equal apart from the list indexes in their paths.

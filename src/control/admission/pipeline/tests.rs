@@ -5,6 +5,9 @@ use std::time::Duration;
 use objects::meta;
 use serde_json::json;
 use state::Key;
+use state::resource::{
+    CONFIG_MAPS, DEPLOYMENTS, NODES, PODS, REPLICA_SETS, SERVICE_ACCOUNTS, SERVICES, VALIDATING_WEBHOOKS,
+};
 
 use super::*;
 use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
@@ -23,7 +26,7 @@ fn with_webhooks() -> ControllerTestHarness {
 #[test]
 fn a_mutating_webhook_sees_the_pod_of_a_replica_set() {
     let mut world = with_webhooks();
-    world.create("apps", "replicasets", deployment("web", 1));
+    world.create(REPLICA_SETS, deployment("web", 1));
     world.settle();
     let pod = world.object(&world.pods()[0].0);
     assert_eq!(meta::annotation(&pod, "seen"), controller_user().name);
@@ -32,8 +35,8 @@ fn a_mutating_webhook_sees_the_pod_of_a_replica_set() {
 #[test]
 fn webhooks_see_the_binding_of_the_scheduler() {
     let mut world = with_webhooks();
-    world.create("", "nodes", crate::harness::node("node-1"));
-    let key = world.create("", "pods", pod("web", json!({})));
+    world.create(NODES, crate::harness::node("node-1"));
+    let key = world.create(PODS, pod("web", json!({})));
     world.schedule();
     let pod = world.object(&key);
     assert_eq!(meta::text(&pod, &["spec", "nodeName"]), "node-1");
@@ -43,14 +46,14 @@ fn webhooks_see_the_binding_of_the_scheduler() {
 #[test]
 fn a_denied_pod_becomes_a_condition_and_an_event_and_is_retried() {
     let mut world = with_webhooks();
-    let key = world.create("apps", "replicasets", deployment("forbidden", 3));
+    let key = world.create(REPLICA_SETS, deployment("forbidden", 3));
     world.settle();
     world.assert_converged();
     assert_eq!(world.condition(&key, "ReplicaFailure"), "True: FailedCreate");
     let message = r#"Error creating: admission webhook "pods.example.com" denied the request: not this pod"#;
     assert_eq!(world.events_about("forbidden"), [("FailedCreate".to_owned(), message.to_owned())]);
 
-    world.delete(&Key::new("admissionregistration.k8s.io", "validatingwebhookconfigurations", "", "pods"));
+    world.delete(&VALIDATING_WEBHOOKS.key("", "pods"));
     world.advance(Duration::from_secs(10));
     assert_eq!((world.pods().len(), world.condition(&key, "ReplicaFailure")), (3, String::new()));
 }
@@ -58,12 +61,12 @@ fn a_denied_pod_becomes_a_condition_and_an_event_and_is_retried() {
 #[test]
 fn a_rejection_that_its_controller_ignores_is_reported_by_the_write_path() {
     let mut world = ControllerTestHarness::new();
-    let key = world.create("", "configmaps", json!({"metadata": {"name": "owner", "namespace": "default"}}));
+    let key = world.create(CONFIG_MAPS, json!({"metadata": {"name": "owner", "namespace": "default"}}));
     let mut admit = |rejection| {
         let mut plan = ReconcilePlan::default();
         let mut cx = crate::ReconcileContext { rejection, ..world.cx() };
         for name in ["first", "Not A Name", "skipped"] {
-            plan.create(("", "serviceaccounts"), json!({"metadata": {"name": name, "namespace": "default"}}), &mut cx);
+            plan.create(SERVICE_ACCOUNTS, json!({"metadata": {"name": name, "namespace": "default"}}), &mut cx);
         }
         poll_once(admit_plan(plan, ("test", &key), &world.state, &mut cx)).expect("no webhooks")
     };
@@ -82,7 +85,7 @@ fn a_stored_invalid_object_can_be_scaled_reported_on_and_deleted() {
     let mut world = ControllerTestHarness::new();
     let mut invalid = with(deployment("old", 1), "spec.minReadySeconds", (-1).into());
     invalid["metadata"]["finalizers"] = json!(["example.com/first", "not a finalizer"]);
-    let key = world.create("apps", "deployments", invalid);
+    let key = world.create(DEPLOYMENTS, invalid);
     let cx = world.cx();
     let current = world.state.get(&key).expect("stored").clone();
     let stored = world.object(&key);
@@ -105,7 +108,7 @@ fn a_node_with_full_annotations_is_still_marked_unreachable() {
     let mut world = ControllerTestHarness::new();
     let mut full = crate::harness::node("full");
     full["metadata"]["annotations"] = json!({"a": "x".repeat(256 * 1024 - 1)});
-    let key = world.create("", "nodes", full);
+    let key = world.create(NODES, full);
     world.observe("full", 600_000, Some(false));
     assert!(crate::object::header::NodeHeader::new(world.state.get(&key).expect("stored")).is_unknown());
 }
@@ -113,7 +116,7 @@ fn a_node_with_full_annotations_is_still_marked_unreachable() {
 #[test]
 fn a_loop_without_a_queue_gets_an_event_about_the_rejected_object() {
     let mut world = with_webhooks();
-    let key = world.create("", "pods", pod("forbidden-later", json!({})));
+    let key = world.create(PODS, pod("forbidden-later", json!({})));
     let mut cx = world.cx();
     let intent = write::remove(&key, world.state.get(&key).expect("stored"));
     let admitted = poll_once(admit_all(vec![intent], "test", &world.state, &mut cx)).expect("no waiting");
@@ -127,20 +130,19 @@ fn nothing_waits_unless_a_webhook_matches() {
     let mut world = with_webhooks();
     world.settings.webhook_client = PodWebhooks { waits: true }.settings().webhook_client;
     let mut cx = world.cx();
-    let service = write::create(("", "services"), named("web", json!({"ports": [{"port": 80}]})), &mut cx);
+    let service = write::create(SERVICES, named("web", json!({"ports": [{"port": 80}]})), &mut cx);
     assert_eq!(world.write(service).rejection, None);
-    assert!(world.state.get(&Key::new("", "services", "default", "web")).is_some());
-    let pod = write::create(("", "pods"), pod("web", json!({})), &mut cx);
+    assert!(world.state.get(&SERVICES.key("default", "web")).is_some());
+    let pod = write::create(PODS, pod("web", json!({})), &mut cx);
     assert_eq!(world.admit(pod), Err(WriteAdmissionError::WebhookPending));
 }
 
 #[test]
 fn a_pod_whose_binding_waits_keeps_its_capacity_until_it_is_released() {
     let mut world = ControllerTestHarness::new();
-    world.create("", "nodes", crate::harness::node("node-1"));
+    world.create(NODES, crate::harness::node("node-1"));
     let container = json!({"name": "c", "image": "i", "resources": {"requests": {"cpu": "3"}}});
-    let [waiting, other] =
-        ["a", "b"].map(|name| world.create("", "pods", named(name, json!({"containers": [container]}))));
+    let [waiting, other] = ["a", "b"].map(|name| world.create(PODS, named(name, json!({"containers": [container]}))));
     let mut scheduler = Scheduler::default();
     let mut cx = world.cx();
     let mut bound = |held: &[(Key, Option<String>)]| {

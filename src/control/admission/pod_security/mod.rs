@@ -23,26 +23,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::input::CheckedPod;
 use objects::{FieldError, meta};
 use serde_json::Value;
-use state::{Key, State};
+use state::resource::{
+    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NAMESPACES, POD_TEMPLATES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
+    STATEFUL_SETS,
+};
+use state::{Key, Resource, State};
 
 use self::checks::{PodSecurityViolation, violations};
 use self::policy::{LevelVersion, NamespacePolicy, PodSecurityLevel};
 use super::{AdmissionError, AdmissionOperation, AdmissionOutput, AdmissionRequest};
-use crate::object::record;
+use crate::object::{record, resource_of};
 
 /// Maximum number of existing pods that are checked when a namespace tightens its enforce level.
 const MAX_CHECKED_PODS: usize = 3000;
 
 /// The resources that contain a pod template, with the path of the template.
-const TEMPLATES: &[((&str, &str), &[&str])] = &[
-    (("", "podtemplates"), &["template"]),
-    (("", "replicationcontrollers"), &["spec", "template"]),
-    (("apps", "daemonsets"), &["spec", "template"]),
-    (("apps", "deployments"), &["spec", "template"]),
-    (("apps", "replicasets"), &["spec", "template"]),
-    (("apps", "statefulsets"), &["spec", "template"]),
-    (("batch", "cronjobs"), &["spec", "jobTemplate", "spec", "template"]),
-    (("batch", "jobs"), &["spec", "template"]),
+const TEMPLATES: &[(Resource<'static>, &[&str])] = &[
+    (POD_TEMPLATES, &["template"]),
+    (REPLICATION_CONTROLLERS, &["spec", "template"]),
+    (DAEMON_SETS, &["spec", "template"]),
+    (DEPLOYMENTS, &["spec", "template"]),
+    (REPLICA_SETS, &["spec", "template"]),
+    (STATEFUL_SETS, &["spec", "template"]),
+    (CRON_JOBS, &["spec", "jobTemplate", "spec", "template"]),
+    (JOBS, &["spec", "template"]),
 ];
 
 const ENFORCE_POLICY_ANNOTATION: &str = "pod-security.kubernetes.io/enforce-policy";
@@ -78,18 +82,18 @@ pub(super) fn enforce(request: &AdmissionRequest<'_>, state: &State) -> Result<(
 
 /// Returns the Pod Security warnings and audit annotations for a write of a pod, a pod template or a Namespace.
 pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionOutput {
-    let (group, resource) = request.kind.resource();
+    let resource = resource_of(request.kind);
     let object = &*request.object;
-    if (group, resource) == ("", "pods") {
+    if resource == PODS {
         return pod_diagnostics(request, object, true, state);
     }
     if !request.subresource.is_empty() || request.operation == AdmissionOperation::Delete {
         return AdmissionOutput::default();
     }
-    if let (("", "namespaces"), Some(old)) = ((group, resource), request.old) {
+    if let (NAMESPACES, Some(old)) = (resource, request.old) {
         return AdmissionOutput { warnings: existing_pod_warnings(old, object, state), ..AdmissionOutput::default() };
     }
-    let template = TEMPLATES.iter().find(|(kind, _)| *kind == (group, resource));
+    let template = TEMPLATES.iter().find(|(kind, _)| *kind == resource);
     match template.and_then(|(_, path)| meta::at(object, path)) {
         Some(template) => pod_diagnostics(request, template, false, state),
         None => AdmissionOutput::default(),
@@ -174,7 +178,7 @@ fn existing_pod_warnings(old: &Value, new: &Value, state: &State) -> Vec<String>
     let mut pods = Vec::new();
     let mut others = Vec::new();
     let mut controllers = BTreeSet::new();
-    for (key, pod) in state.list("", "pods", Some(meta::name(new))) {
+    for (key, pod) in state.list(PODS, Some(meta::name(new))) {
         let controller = pod.header.owners.iter().find(|owner| owner.controller);
         let is_first = controller.is_none_or(|owner| controllers.insert(owner.uid.as_str()));
         let list = if is_first { &mut pods } else { &mut others };

@@ -2,6 +2,7 @@
 
 use objects::{ServedKindSet, patch};
 use serde_json::{Value, json};
+use state::resource::{DEPLOYMENTS, NAMESPACES, PODS, REPLICA_SETS};
 
 use super::super::{AdmissionError, AdmissionOperation, AdmissionOutput, AdmissionRequest, diagnostics, validate};
 use super::*;
@@ -172,7 +173,7 @@ fn admit(
 #[test]
 fn pods_are_rejected_and_templates_get_warnings() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create("", "namespaces", shop(&[("enforce", "baseline"), ("audit", "restricted"), ("warn", "restricted")]));
+    world.create(NAMESPACES, shop(&[("enforce", "baseline"), ("audit", "restricted"), ("warn", "restricted")]));
     let pods = ("", "pods", "");
     let message = |level: &str, what: &str| format!("PodSecurity \"{level}:latest\": {what}");
     let host = pod(json!({"hostPID": true}), restricted_container());
@@ -223,7 +224,7 @@ fn pods_are_rejected_and_templates_get_warnings() {
 fn a_pod_that_cannot_be_decoded_is_rejected_only_where_a_standard_is_enforced() {
     for (level, is_allowed) in [("baseline", false), ("privileged", true)] {
         let mut world = ControllerTestHarness::new();
-        world.create("", "namespaces", shop(&[("enforce", level)]));
+        world.create(NAMESPACES, shop(&[("enforce", level)]));
 
         let (result, _) = admit(&world, ("", "pods", ""), pod(json!({"hostPID": "true"}), json!({})), None);
 
@@ -234,14 +235,14 @@ fn a_pod_that_cannot_be_decoded_is_rejected_only_where_a_standard_is_enforced() 
 #[test]
 fn pods_of_controllers_are_rejected_with_a_condition() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create("", "namespaces", shop(&[("enforce", "baseline")]));
+    world.create(NAMESPACES, shop(&[("enforce", "baseline")]));
     let mut object = deployment("web", 2);
     object["metadata"]["namespace"] = "shop".into();
     object["spec"]["template"]["spec"]["hostNetwork"] = true.into();
-    world.create("apps", "deployments", object);
+    world.create(DEPLOYMENTS, object);
     world.settle();
     assert_eq!(world.pods().len(), 0);
-    let (_, set) = world.list("apps", "replicasets", "shop").remove(0);
+    let (_, set) = world.list(REPLICA_SETS, "shop").remove(0);
     let failed = read::condition(&set, "ReplicaFailure").expect("said");
     let reason = "violates PodSecurity \"baseline:latest\": host namespaces (hostNetwork=true)";
     assert_eq!(read::text(failed, "message").split_once(" is forbidden: ").map(|(_, cause)| cause), Some(reason));
@@ -263,11 +264,11 @@ fn namespace_labels_are_validated_and_violating_pods_reported() {
         "an existing invalid label does not block other changes"
     );
 
-    world.create("", "namespaces", shop(&[]));
+    world.create(NAMESPACES, shop(&[]));
     for (name, spec) in [("b", json!({"hostPID": true})), ("a", json!({"hostPID": true})), ("c", json!({}))] {
         let mut pod = pod(spec, json!({}));
         pod["metadata"]["name"] = name.into();
-        world.create("", "pods", pod);
+        world.create(PODS, pod);
     }
     let raised = |from: &[(&str, &str)], to: &[(&str, &str)]| {
         let (allowed, reported) = admit(&world, namespaces, shop(to), Some(&shop(from)));

@@ -16,6 +16,7 @@ use objects::ip::{self, IpFamily};
 use objects::{FieldError, FieldErrorType, meta};
 use serde_json::{Value, json};
 use state::State;
+use state::resource::SERVICES;
 
 use super::{AdmissionError, AdmissionRequest};
 use crate::controllers::network::load_balancer;
@@ -83,10 +84,10 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
     // These may no longer be in the pool.
     let mut assigned = BTreeSet::new();
     let mut published = BTreeSet::new();
-    let others = state.list("", "services", None).filter(|(key, _)| key.namespace != meta::namespace(service));
+    let others = state.list(SERVICES, None).filter(|(key, _)| key.namespace != meta::namespace(service));
     for (_, other) in others {
         if ServiceHeader::new(other).is_load_balancer()
-            && let Ok(other) = record::decode(other)
+            && let Some(other) = record::decode_or_skip(other)
         {
             assigned.extend(load_balancer::assigned_addresses(&other));
             published.extend(published_ports::served_ports(&other));
@@ -94,7 +95,7 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
         if !may_have_external_ips(other) {
             continue;
         }
-        let Ok(other) = record::parse(other) else {
+        let Some(other) = record::parse_or_skip(other) else {
             // An unreadable Service may use any port of the addresses that it mentions.
             let body = String::from_utf8_lossy(&other.body);
             let mentioned = body.split('"').filter_map(|text| text.parse::<IpAddr>().ok());

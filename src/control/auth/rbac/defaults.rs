@@ -15,9 +15,10 @@ use std::sync::LazyLock;
 
 use objects::meta;
 use serde_json::{Value, json};
+use state::resource::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES};
 use state::{Key, State};
 
-use super::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, GROUP, RbacPolicyRule, covers};
+use super::{GROUP, RbacPolicyRule, covers};
 use crate::auth::authorizer::{AUTHENTICATED_GROUP, MASTERS_GROUP, UNAUTHENTICATED_GROUP};
 use crate::network::gateway;
 use crate::object::{json, record};
@@ -476,9 +477,9 @@ impl DefaultClusterRole {
 /// Returns all default objects with their keys: first the roles, then the bindings.
 pub fn all() -> &'static [(Key, Value)] {
     static ALL: LazyLock<Vec<(Key, Value)>> = LazyLock::new(|| {
-        let roles = ROLES.iter().map(|role| (Key::new(GROUP, CLUSTER_ROLES, "", role.name), role.role()));
+        let roles = ROLES.iter().map(|role| (CLUSTER_ROLES.key("", role.name), role.role()));
         let bound = ROLES.iter().filter(|role| !role.groups.is_empty() || !role.users.is_empty());
-        let bindings = bound.map(|role| (Key::new(GROUP, CLUSTER_ROLE_BINDINGS, "", role.name), role.binding()));
+        let bindings = bound.map(|role| (CLUSTER_ROLE_BINDINGS.key("", role.name), role.binding()));
         roles.chain(bindings).collect()
     });
     &ALL
@@ -486,7 +487,7 @@ pub fn all() -> &'static [(Key, Value)] {
 
 /// Returns whether the state contains the default roles. They are written together, so finding one is enough.
 pub fn are_stored(state: &State) -> bool {
-    !state.list_by_labels(GROUP, CLUSTER_ROLES, "", &[LABEL]).is_empty()
+    !state.list_by_labels(CLUSTER_ROLES, "", &[LABEL]).is_empty()
 }
 
 /// Returns the default objects that must be written: absent ones, and repaired versions of incomplete ones.
@@ -494,7 +495,7 @@ pub fn missing(state: &State) -> Vec<(Key, Value)> {
     let changes = all().iter().filter_map(|(key, default)| {
         let object = match state.get(key) {
             // An unreadable one is created again once it has been deleted.
-            Some(current) => repair(&record::parse(current).ok()?, default)?,
+            Some(current) => repair(&record::parse_or_skip(current)?, default)?,
             None => default.clone(),
         };
         Some((key.clone(), object))

@@ -8,11 +8,11 @@ use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBind
 use objects::meta;
 use objects::typed::{DecodeError, TypedJson as _, items};
 use serde_json::Value;
+use state::Resource;
+use state::resource::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES};
 
 use super::rule::{WILDCARD, quoted};
-use super::{
-    CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, GROUP, ROLE_BINDINGS, ROLES, RbacIndex, RbacPolicyRule, RoleRef, covers,
-};
+use super::{RbacIndex, RbacPolicyRule, RoleRef, covers};
 use crate::auth::authorizer::{AuthorizationAttributes, MASTERS_GROUP, UserIdentity};
 
 /// A create or update of a role or binding, as input to the escalation check.
@@ -20,8 +20,8 @@ use crate::auth::authorizer::{AuthorizationAttributes, MASTERS_GROUP, UserIdenti
 pub struct RbacWriteRequest<'a> {
     /// The user who makes the write.
     pub user: &'a UserIdentity,
-    /// The plural resource name, such as `roles`.
-    pub resource: &'a str,
+    /// The resource, such as [`ROLES`].
+    pub resource: Resource<'a>,
     /// The object name in the request's URL. It is empty for a create.
     pub name: &'a str,
     /// The role or binding to be written.
@@ -66,7 +66,7 @@ pub fn check(write: &RbacWriteRequest<'_>, index: &RbacIndex) -> Result<(), Rbac
 
 fn check_role(write: &RbacWriteRequest<'_>, index: &RbacIndex) -> Result<(), RbacEscalationError> {
     let namespace = meta::namespace(write.object);
-    if is_allowed(write.user, index, "escalate", (write.resource, namespace, write.name)) {
+    if is_allowed(write.user, index, "escalate", write.resource, namespace, write.name) {
         return Ok(());
     }
 
@@ -97,7 +97,7 @@ fn check_binding(write: &RbacWriteRequest<'_>, index: &RbacIndex) -> Result<(), 
         "ClusterRole" => Some(CLUSTER_ROLES),
         _ => None,
     };
-    if resource.is_some_and(|resource| is_allowed(write.user, index, "bind", (resource, namespace, &role.name))) {
+    if resource.is_some_and(|resource| is_allowed(write.user, index, "bind", resource, namespace, &role.name)) {
         return Ok(());
     }
     let rules = index.rules_of(&role, namespace).map_err(|error| RbacEscalationError::NotFound(error.to_string()))?;
@@ -108,12 +108,14 @@ fn is_allowed(
     user: &UserIdentity,
     index: &RbacIndex,
     verb: &str,
-    (resource, namespace, name): (&str, &str, &str),
+    resource: Resource<'_>,
+    namespace: &str,
+    name: &str,
 ) -> bool {
     let attributes = AuthorizationAttributes {
         verb: verb.to_owned(),
-        group: GROUP.to_owned(),
-        resource: resource.to_owned(),
+        group: resource.group.to_owned(),
+        resource: resource.name.to_owned(),
         namespace: namespace.to_owned(),
         name: name.to_owned(),
         ..AuthorizationAttributes::default()
@@ -149,7 +151,7 @@ fn confirm_no_escalation(
 }
 
 /// Decodes a ClusterRole, or a Role as a ClusterRole without an aggregation rule.
-fn decode_role(resource: &str, object: &Value) -> Result<ClusterRole, DecodeError> {
+fn decode_role(resource: Resource<'_>, object: &Value) -> Result<ClusterRole, DecodeError> {
     if resource == CLUSTER_ROLES {
         return ClusterRole::from_json(object);
     }
@@ -187,6 +189,7 @@ mod tests {
     use state::State;
 
     use super::*;
+    use crate::auth::rbac::GROUP;
     use crate::auth::rbac::testing::{binding as bound, put};
 
     const GRANT: &str = "is attempting to grant RBAC permissions not currently held:\n";
@@ -222,7 +225,7 @@ mod tests {
         object
     }
 
-    fn check_as(user: &str, resource: &str, object: &Value, old: Option<&Value>) -> Result<(), String> {
+    fn check_as(user: &str, resource: Resource<'_>, object: &Value, old: Option<&Value>) -> Result<(), String> {
         let groups = vec!["dev".to_owned(), "system:authenticated".to_owned()];
         let user = match user {
             "master" => UserIdentity::authenticated("master", vec![MASTERS_GROUP.into()]),
@@ -284,7 +287,7 @@ mod tests {
             ("master", CLUSTER_ROLES, "", &more, None),
         ] {
             let found = check_as(user, resource, &object(namespace, body), None);
-            assert_eq!(found.err(), expected, "{user} {resource} {namespace}");
+            assert_eq!(found.err(), expected, "{user} {resource:?} {namespace}");
         }
     }
 
@@ -341,7 +344,7 @@ mod tests {
         ] {
             let rejection = check_as(user, resource, &object(namespace, body), None).err().unwrap_or_default();
             let fits = if expected.is_empty() { rejection.is_empty() } else { rejection.contains(expected) };
-            assert!(fits, "{user} {resource} {namespace}: {rejection}");
+            assert!(fits, "{user} {resource:?} {namespace}: {rejection}");
         }
     }
 

@@ -15,13 +15,14 @@ use std::sync::{Arc, LazyLock};
 
 use imbl::OrdMap;
 use serde::Deserialize;
-use state::{CompactedError, Key, Revision, State, WatchTopic};
+use state::resource::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES};
+use state::{CompactedError, Key, Resource, Revision, State, WatchTopic};
 
-use super::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, GROUP, ROLE_BINDINGS, ROLES, RbacPolicyRule, defaults};
+use super::{GROUP, RbacPolicyRule, defaults};
 use crate::auth::authorizer::{AuthorizationAttributes, UserIdentity, service_account_username};
 use crate::object::record;
 
-const RESOURCES: [&str; 4] = [ROLES, CLUSTER_ROLES, ROLE_BINDINGS, CLUSTER_ROLE_BINDINGS];
+const RESOURCES: [Resource<'static>; 4] = [ROLES, CLUSTER_ROLES, ROLE_BINDINGS, CLUSTER_ROLE_BINDINGS];
 
 /// The result of authorizing a request: whether it is allowed, and why.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -138,7 +139,7 @@ impl RbacIndex {
             }
         }
         for resource in RESOURCES {
-            for (key, _) in state.list(GROUP, resource, None) {
+            for (key, _) in state.list(resource, None) {
                 index.reload(state, key);
             }
         }
@@ -163,8 +164,8 @@ impl RbacIndex {
     fn changed_keys(&self, state: &State) -> Result<BTreeSet<Key>, CompactedError> {
         let mut keys = BTreeSet::new();
         for resource in RESOURCES {
-            let events = state.events_on(WatchTopic::resource(GROUP, resource), self.revision)?;
-            let ours = events.filter(|event| event.key.group == GROUP && event.key.resource == resource);
+            let events = state.events_on(WatchTopic::resource(resource), self.revision)?;
+            let ours = events.filter(|event| Resource::of(&event.key) == resource);
             keys.extend(ours.map(|event| event.key.clone()));
         }
         Ok(keys)
@@ -180,7 +181,7 @@ impl RbacIndex {
 
     fn put(&mut self, key: &Key, body: RbacObject) {
         self.remove(key);
-        if matches!(key.resource.as_str(), ROLES | CLUSTER_ROLES) {
+        if matches!(Resource::of(key), ROLES | CLUSTER_ROLES) {
             self.roles.insert(key.clone(), body.rules.into());
             return;
         }
@@ -316,8 +317,8 @@ impl RbacIndex {
 impl RoleRef {
     fn key(&self, namespace: &str) -> Option<Key> {
         match self.kind.as_str() {
-            "Role" => Some(Key::new(GROUP, ROLES, namespace, self.name.as_str())),
-            "ClusterRole" => Some(Key::new(GROUP, CLUSTER_ROLES, "", self.name.as_str())),
+            "Role" => Some(ROLES.key(namespace, self.name.as_str())),
+            "ClusterRole" => Some(CLUSTER_ROLES.key("", self.name.as_str())),
             _ => None,
         }
     }

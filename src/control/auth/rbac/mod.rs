@@ -26,11 +26,3 @@ pub use rule::RbacPolicyRule;
 
 /// The API group of roles and bindings.
 pub const GROUP: &str = "rbac.authorization.k8s.io";
-/// The resource name of Roles.
-pub const ROLES: &str = "roles";
-/// The resource name of ClusterRoles.
-pub const CLUSTER_ROLES: &str = "clusterroles";
-/// The resource name of RoleBindings.
-pub const ROLE_BINDINGS: &str = "rolebindings";
-/// The resource name of ClusterRoleBindings.
-pub const CLUSTER_ROLE_BINDINGS: &str = "clusterrolebindings";

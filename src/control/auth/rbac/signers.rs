@@ -5,14 +5,15 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use objects::Kind;
 use objects::typed::{DecodeError, TypedJson as _};
 use serde_json::Value;
+use state::resource::CERTIFICATE_REQUESTS;
 
 use crate::auth::authorizer::AuthorizationAttributes;
-use crate::auth::csr::{CSR_RESOURCE, GROUP};
-use crate::object::conditions;
+use crate::auth::csr::GROUP;
+use crate::object::{conditions, resource_of};
 
 /// Returns the verb (`approve` or `sign`) that a write needs on the request's signer, or `None` if it needs none.
 pub fn required_verb(kind: &Kind, subresource: &str, new: &Value, old: &Value) -> Option<&'static str> {
-    if kind.resource() != (GROUP, CSR_RESOURCE) {
+    if resource_of(kind) != CERTIFICATE_REQUESTS {
         return None;
     }
     match subresource {

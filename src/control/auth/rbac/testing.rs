@@ -2,9 +2,10 @@
 
 use objects::selector::FieldSelector;
 use serde_json::{Value, json};
-use state::{Command, Key, PutObjectOp, RaftEntryId, RecordHeader, State, StoreTransactionOp};
+use state::resource::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES};
+use state::{Command, Key, PutObjectOp, RaftEntryId, RecordHeader, Resource, State, StoreTransactionOp};
 
-use super::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, GROUP, ROLE_BINDINGS, ROLES};
+use super::GROUP;
 use crate::auth::authorizer::AuthorizationAttributes;
 
 /// Parses request attributes from `group|resource|subresource|namespace|name|field selector`, or from `:path`.
@@ -43,12 +44,12 @@ pub fn put(state: &mut State, path: &str, mut object: Value) {
         let namespace = PutObjectOp { key: Key::namespace(key.namespace.as_str()), header, ..PutObjectOp::default() };
         apply(state, StoreTransactionOp::put(namespace));
     }
-    let kind = match key.resource.as_str() {
+    let kind = match Resource::of(&key) {
         ROLES => "Role",
         CLUSTER_ROLES => "ClusterRole",
         ROLE_BINDINGS => "RoleBinding",
         CLUSTER_ROLE_BINDINGS => "ClusterRoleBinding",
-        other => panic!("{other} is not an RBAC resource"),
+        other => panic!("{other:?} is not an RBAC resource"),
     };
     let labels = objects::meta::labels(&object).into_iter().collect();
     let mut metadata = object["metadata"].take();

@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 
 use objects::selector::LabelSelector;
+use state::resource::PODS;
 use state::{Key, Record, State};
 
-use super::workload::{KeyedRecord, PODS};
+use super::workload::KeyedRecord;
 use crate::failover::gate::back_off;
 use crate::index_cache::IndexChange;
 use crate::object::header::PodHeader;

@@ -7,21 +7,22 @@
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, Toleration};
 use objects::typed::{self, DecodeError, PercentRoundingDirection, TypedApiObject};
-use state::{ChangeEvent, Key, State};
+use state::resource::{CONTROLLER_REVISIONS, DAEMON_SETS, NODES, PODS};
+use state::{ChangeEvent, Key, Resource, State};
 
 use super::daemonset_nodes::{DaemonSetNode, DaemonSetNodeIndex, DaemonSetNodeInputs, NodeClass};
-use super::history::{REVISION_HASH_LABEL, REVISIONS};
+use super::history::REVISION_HASH_LABEL;
 use super::workload::{self, KeyedRecord, WorkloadReconciler};
 use crate::budget::MAX_PLAN_COMMANDS;
 use crate::controllers::keys_of;
 use crate::node::placement;
+use crate::object::event::EventType;
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
 use crate::object::query;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 type DaemonSetSync<'a> = WorkloadReconciler<'a, DaemonSet>;
 
-const DAEMON_SETS: (&str, &str) = ("apps", "daemonsets");
 /// The annotation in which the API server counts the changes of a DaemonSet's template.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 /// The taints that all DaemonSet pods tolerate, as the key after `node.kubernetes.io/` and the effect.
@@ -37,18 +38,18 @@ const TOLERATED: [(&str, &str); 6] = [
 /// The controller that runs a pod of each DaemonSet on every matching node.
 pub const CONTROLLER: Controller = Controller {
     name: "daemonset",
-    watches: &[DAEMON_SETS, ("", "pods"), ("", "nodes"), REVISIONS],
+    watches: &[DAEMON_SETS, PODS, NODES, CONTROLLER_REVISIONS],
     keys,
     reconcile,
-    resync: |state| keys_of(state, DAEMON_SETS.0, DAEMON_SETS.1),
+    resync: |state| keys_of(state, DAEMON_SETS),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
-    match event.key.resource.as_str() {
-        "nodes" if query::changes(event, |node| (&node.header.labels, NodeHeader::new(node).taints_json())) => {
-            keys_of(state, DAEMON_SETS.0, DAEMON_SETS.1)
+    match Resource::of(&event.key) {
+        NODES if query::changes(event, |node| (&node.header.labels, NodeHeader::new(node).taints_json())) => {
+            keys_of(state, DAEMON_SETS)
         }
-        "nodes" => Vec::new(),
+        NODES => Vec::new(),
         _ => workload::keys(state, event, DAEMON_SETS),
     }
 }
@@ -146,8 +147,8 @@ fn delete_obsolete_pods(set: &mut DaemonSetSync<'_>, index: &DaemonSetNodeIndex)
 /// Deletes a pod that has failed or succeeded, which a daemon must not do, and records why.
 fn delete_finished_pod(set: &mut DaemonSetSync<'_>, (key, pod): KeyedRecord<'_>, node: &str) {
     let (event_type, reason, outcome, verb) = match PodHeader::new(pod).phase() {
-        Some(PodPhase::Failed) => ("Warning", "FailedDaemonPod", "failed", "kill"),
-        _ => ("Normal", "SucceededDaemonPod", "succeeded", "delete"),
+        Some(PodPhase::Failed) => (EventType::Warning, "FailedDaemonPod", "failed", "kill"),
+        _ => (EventType::Normal, "SucceededDaemonPod", "succeeded", "delete"),
     };
     set.delete((key, pod));
     if set.has_budget() {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use objects::typed::DecodeError;
+use state::resource::NODES;
 use state::{Key, Record, State};
 
 use super::claimed_pods::{ClaimedPods, PodClaimRule};
@@ -298,7 +299,7 @@ impl PodIndex for DaemonSetNodeIndex {
 
     fn scan<'a>(inputs: &'a Self::Inputs, state: &'a State, namespace: &'a str) -> Vec<KeyedRecord<'a>> {
         let mut objects = inputs.rule.scan(state, namespace);
-        objects.extend(state.list("", "nodes", None));
+        objects.extend(state.list(NODES, None));
         objects
     }
 

@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use objects::meta;
 use objects::typed::{self, DecodeError, TypedJson};
 use serde_json::{Value, json};
-use state::Key;
+use state::resource::CONTROLLER_REVISIONS;
 
 use super::kinds::PodTemplateWorkload;
 use super::template_hash;
@@ -18,8 +18,6 @@ use super::workload::{self, KeyedRecord, WorkloadReconciler};
 use crate::budget;
 use crate::object::{record, write};
 
-/// API group and resource name of ControllerRevisions.
-pub const REVISIONS: (&str, &str) = ("apps", "controllerrevisions");
 /// The pod label that names the ControllerRevision from which the pod was created.
 pub const REVISION_HASH_LABEL: &str = "controller-revision-hash";
 /// The label with the hash of a StatefulSet's ControllerRevision. A DaemonSet's has [`REVISION_HASH_LABEL`].
@@ -71,7 +69,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         &mut self,
         collision_count: fn(&mut T::Status) -> &mut Option<i32>,
     ) -> Result<Option<ControllerRevisionHistory<'a>>, DecodeError> {
-        let mut owned = self.claim(REVISIONS)?;
+        let mut owned = self.claim(CONTROLLER_REVISIONS)?;
         // Beyond the read budget, those written longest ago are ignored until others have been deleted.
         owned.sort_by_key(|(_, revision)| std::cmp::Reverse(revision.revision));
         owned.truncate(budget::readable_count(owned.iter().map(|(_, revision)| &***revision)));
@@ -98,7 +96,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         let hash = template_hash::hash(&template, *collision_count(&mut self.status));
         // The name must be short enough for a label value on a StatefulSet's pods.
         let name = format!("{}-{hash}", self.key.name[..self.key.name.floor_char_boundary(52)].trim_end_matches('.'));
-        if self.state.get(&Key::new(REVISIONS.0, REVISIONS.1, &self.key.namespace, &name)).is_some() {
+        if self.state.get(&CONTROLLER_REVISIONS.key(&self.key.namespace, &name)).is_some() {
             template_hash::count_collision(collision_count(&mut self.status));
             let update = self.status_update();
             return self.plan.writes.extend(update);
@@ -111,7 +109,10 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         workload::set_label(&mut revision.metadata, label, &hash);
         revision.metadata.annotations.clone_from(&self.object.metadata().annotations);
         typed::remove_annotation(&mut revision.metadata, objects::kinds::apps::workload::OBSERVED_DIGESTS);
-        match self.check_selected(&revision.metadata).and_then(|()| self.creation(REVISIONS, revision.to_json())) {
+        match self
+            .check_selected(&revision.metadata)
+            .and_then(|()| self.creation(CONTROLLER_REVISIONS, revision.to_json()))
+        {
             Ok(creation) => self.plan.writes.push(creation),
             Err(error) => self.report_failed_create(&error),
         }

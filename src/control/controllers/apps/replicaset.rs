@@ -9,7 +9,8 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::ReplicationController;
 use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError};
-use state::{Key, Precondition, State};
+use state::resource::{PODS, REPLICA_SETS, REPLICATION_CONTROLLERS};
+use state::{Key, Precondition, Resource, State};
 
 use super::kinds::PodTemplateWorkload;
 use super::replicaset_pods::{
@@ -17,19 +18,16 @@ use super::replicaset_pods::{
 };
 use super::stand_ins::{self, Replica};
 use super::template_hash::HASH_LABEL;
-use super::workload::{self, CreateError, PODS, WorkloadReconciler};
+use super::workload::{self, CreateError, WorkloadReconciler};
 use crate::admission::{AdmissionError, WriteAdmissionError};
 use crate::budget::MAX_PLAN_COMMANDS;
 use crate::controllers::keys_of;
 use crate::failover::replica::STAND_IN_FOR;
-use crate::object::conditions::{self, Condition as _, StatusConditionFields};
+use crate::object::conditions::{self, Condition as _, ConditionStatus, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::query;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
-/// API group and resource name of ReplicaSets.
-pub const REPLICA_SETS: (&str, &str) = ("apps", "replicasets");
-const REPLICATION_CONTROLLERS: (&str, &str) = ("", "replicationcontrollers");
 /// The condition type that reports why a ReplicaSet cannot create its pods.
 pub const REPLICA_FAILURE: &str = "ReplicaFailure";
 /// The starts of the messages of the admission plugins that kube-apiserver runs before it generates a pod's name.
@@ -42,19 +40,19 @@ const PREDECESSOR_POLL_INTERVAL: std::time::Duration = std::time::Duration::from
 /// The controller that manages the pods of ReplicaSets.
 pub const CONTROLLER: Controller = Controller {
     name: "replicaset",
-    watches: &[REPLICA_SETS, ("", "pods")],
+    watches: &[REPLICA_SETS, PODS],
     keys: |state, event| workload::keys(state, event, REPLICA_SETS),
     reconcile: reconcile::<ReplicaSet>,
-    resync: |state| keys_of(state, REPLICA_SETS.0, REPLICA_SETS.1),
+    resync: |state| keys_of(state, REPLICA_SETS),
 };
 
 /// The controller that manages the pods of ReplicationControllers.
 pub const REPLICATION_CONTROLLER: Controller = Controller {
     name: "replicationcontroller",
-    watches: &[REPLICATION_CONTROLLERS, ("", "pods")],
+    watches: &[REPLICATION_CONTROLLERS, PODS],
     keys: |state, event| workload::keys(state, event, REPLICATION_CONTROLLERS),
     reconcile: reconcile::<ReplicationController>,
-    resync: |state| keys_of(state, REPLICATION_CONTROLLERS.0, REPLICATION_CONTROLLERS.1),
+    resync: |state| keys_of(state, REPLICATION_CONTROLLERS),
 };
 
 /// A ReplicaSet or a ReplicationController, whose structs have the same fields but different types.
@@ -307,8 +305,12 @@ fn sync_failure_condition<T: PodTemplateWorkload>(set: &mut WorkloadReconciler<'
     let stable_part = &stable_part[..stable_part.floor_char_boundary(MAX_COMPARED_MESSAGE_BYTES)];
     let all = T::conditions(&mut set.status);
     if conditions::find(all, REPLICA_FAILURE).is_none_or(|current| !current.spec().message.contains(stable_part)) {
-        let failure =
-            StatusConditionFields { kind: REPLICA_FAILURE, status: "True", reason: "FailedCreate", message: &message };
+        let failure = StatusConditionFields {
+            kind: REPLICA_FAILURE,
+            status: ConditionStatus::True,
+            reason: "FailedCreate",
+            message: &message,
+        };
         conditions::set(all, &failure, set.cx.now);
     }
 
@@ -321,12 +323,12 @@ fn pods_to_delete(set: &WorkloadReconciler<'_, impl PodTemplateWorkload>, count:
     let namespace = &set.key.namespace;
     let of_owner = query::controller_of(set.current).into_iter().flat_map(|owner| state.dependents(owner));
     let siblings = of_owner
-        .filter(|(key, _)| query::is_builtin(key, REPLICA_SETS.1) && key.namespace == *namespace && *key != set.key)
+        .filter(|(key, _)| Resource::of(key) == REPLICA_SETS && key.namespace == *namespace && *key != set.key)
         .map(|(_, sibling)| sibling.header.uid.clone());
 
     let inputs = DeletionOrderInputs { rule: set.claim_rule(), siblings: siblings.collect() };
     let names = set.indexes().read::<PodDeletionOrder, _>(inputs, |order, _| order.first(count));
-    names.iter().map(|name| Key::new(PODS.0, PODS.1, namespace, &**name)).collect()
+    names.iter().map(|name| PODS.key(namespace, &**name)).collect()
 }
 
 #[cfg(test)]
@@ -336,6 +338,7 @@ mod tests {
 
     use objects::meta;
     use serde_json::{Value, json};
+    use state::resource::DEPLOYMENTS;
 
     use super::*;
     use crate::controllers::apps::replicaset_pods::worth_and_seniority;
@@ -360,7 +363,7 @@ mod tests {
 
     fn running(replicas: i64, nodes: usize) -> (ControllerTestHarness, Key) {
         let mut world = ControllerTestHarness::with_nodes(nodes);
-        let key = world.create("apps", "replicasets", set(replicas));
+        let key = world.create(REPLICA_SETS, set(replicas));
         world.settle_and_verify();
         (world, key)
     }
@@ -389,12 +392,12 @@ mod tests {
     #[test]
     fn orphans_are_adopted_and_non_matching_pods_released() {
         let mut world = ControllerTestHarness::with_nodes(1);
-        let orphan = world.create("", "pods", {
+        let orphan = world.create(PODS, {
             let mut orphan = pod("orphan", json!({}));
             orphan["metadata"]["labels"] = json!({ "app": "web" });
             orphan
         });
-        let key = world.create("apps", "replicasets", set(2));
+        let key = world.create(REPLICA_SETS, set(2));
         world.settle_and_verify();
         assert_eq!(world.pods().len(), 2, "the orphan is one of them");
         let uid = meta::uid(&world.object(&key)).to_owned();
@@ -435,9 +438,9 @@ mod tests {
     #[test]
     fn merging_the_nodes_gives_the_order_of_sorting_all_pods() {
         let mut world = ControllerTestHarness::with_nodes(3);
-        let web = world.create("apps", "deployments", deployment("web", 12));
+        let web = world.create(DEPLOYMENTS, deployment("web", 12));
         world.settle();
-        let (key, old_set) = world.list("apps", "replicasets", "default").remove(0);
+        let (key, old_set) = world.list(REPLICA_SETS, "default").remove(0);
         // The rollout stalls, so that pods of a second ReplicaSet share the nodes.
         world.broken_images.insert("image:2".into());
         world.change(&web, "spec.template.spec.containers", json!([{ "name": "c", "image": "image:2" }]));

@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use objects::selector::LabelSelector;
+use state::resource::PODS;
 use state::{Key, Record, Revision, State};
 
 use super::claimed_pods::{ClaimedPods, PodClaimRule};
 use super::stand_ins::Replica;
-use super::workload::{KeyedRecord, PODS};
+use super::workload::KeyedRecord;
 use crate::failover::fence::lease;
 use crate::failover::replica::{self, Reason};
 use crate::index_cache::{IndexChange, PodIndex};

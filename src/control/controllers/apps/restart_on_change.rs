@@ -12,7 +12,8 @@ use objects::meta;
 use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson};
 use serde_json::json;
 use siphasher::sip::SipHasher;
-use state::{Key, Record, State};
+use state::resource::{CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, SECRETS, STATEFUL_SETS};
+use state::{Key, Record, Resource, State};
 
 use super::kinds::PodTemplateWorkload;
 use super::workload::WorkloadReconciler;
@@ -20,8 +21,7 @@ use crate::object::header::WorkloadHeader;
 use crate::object::{encryption, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
-const WATCHED: [(&str, &str); 5] =
-    [("apps", "deployments"), ("apps", "statefulsets"), ("apps", "daemonsets"), ("", "configmaps"), ("", "secrets")];
+const WATCHED: [Resource<'static>; 5] = [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, CONFIG_MAPS, SECRETS];
 
 /// The controller that restarts workloads when their ConfigMaps or Secrets change.
 pub const CONTROLLER: Controller = Controller {
@@ -40,7 +40,7 @@ fn has_opted_in(workload: &Record) -> bool {
 }
 
 fn opted_in_workloads(state: &State, namespace: Option<&str>) -> Vec<Key> {
-    let all = WATCHED[..3].iter().flat_map(|(group, resource)| state.list(group, resource, namespace));
+    let all = WATCHED[..3].iter().flat_map(|&resource| state.list(resource, namespace));
     all.filter(|(_, workload)| has_opted_in(workload)).map(|(key, _)| key.clone()).collect()
 }
 
@@ -97,10 +97,10 @@ fn restart<T: PodTemplateWorkload>(
     let observed = typed::annotation(workload.object.metadata(), OBSERVED_DIGESTS).unwrap_or_default();
     let before: BTreeMap<String, String> = serde_json::from_str(observed).unwrap_or_default();
     let mut now = BTreeMap::new();
-    for (resource, names) in [("configmaps", &named.config_maps), ("secrets", &named.secrets)] {
+    for (resource, names) in [(CONFIG_MAPS, &named.config_maps), (SECRETS, &named.secrets)] {
         for name in names {
-            let source = format!("{resource}/{name}");
-            let digest = digest(state, &Key::new("", resource, &key.namespace, name), workload.cx)?;
+            let source = format!("{}/{name}", resource.name);
+            let digest = digest(state, &resource.key(&key.namespace, name), workload.cx)?;
             let digest = digest.or_else(|| before.get(&source).cloned()).unwrap_or_default();
             now.insert(source, digest);
         }

@@ -72,7 +72,7 @@ pub fn promote<'a>(
             return;
         }
         // An unreadable pod cannot be changed.
-        let Ok(mut object) = record::parse(pod) else { continue };
+        let Some(mut object) = record::parse_or_skip(pod) else { continue };
         json::remove_entry(&mut object, "metadata.annotations", STAND_IN_FOR);
         set.plan.writes.extend(write::update(key, pod, &object, set.cx));
     }
@@ -150,7 +150,7 @@ fn choose_survivor(
     }
 
     // An unreadable pod may keep data, and cannot be unmarked.
-    let pod = record::decode::<Pod>(original).ok()?;
+    let pod = record::decode_or_skip::<Pod>(original)?;
     let is_disposable = storage::local_data(set.state, key, original).ok()?.is_empty();
     let has_service = !backends::services_selecting(set.state, &key.namespace, [Some(original), None]).is_empty();
     let is_better_placed = verdict(set.state, stand_in).is_none_or(|node| !node.is_unsteady);
@@ -207,7 +207,7 @@ fn can_succeed(
     if !has_service {
         return true;
     }
-    let Ok(pod) = record::decode::<Pod>(stand_in) else { return false };
+    let Some(pod) = record::decode_or_skip::<Pod>(stand_in) else { return false };
     unprobed_start_ms(stand_in, &pod).is_none_or(|start_ms| has_passed(set, start_ms, WARM_UP_TIME))
 }
 

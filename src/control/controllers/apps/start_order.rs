@@ -8,11 +8,12 @@ use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet}
 use k8s_openapi::api::batch::v1::Job;
 use objects::kinds::apps::workload::{START_AFTER, parse_start_dependency};
 use objects::typed::{DecodeError, PartialObjectMetadata};
-use state::{Key, Record, State};
+use state::resource::{DEPLOYMENTS, REPLICA_SETS};
+use state::{Key, Record, Resource, State};
 
 use super::kinds::PodTemplateWorkload;
 use super::workload::WorkloadReconciler;
-use crate::object::conditions::{self, Condition, StatusConditionFields};
+use crate::object::conditions::{self, Condition, ConditionStatus, StatusConditionFields};
 use crate::object::header::{JobHeader, JobOutcome, WorkloadHeader};
 use crate::object::{event, query, record};
 
@@ -27,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn predecessors(state: &State, key: &Key) -> Vec<Key> {
     let names = state.get(key).map_or("", |workload| WorkloadHeader::new(workload).start_after());
     let named = names.split(',').filter_map(parse_start_dependency);
-    named.map(|(group, resource, name)| Key::new(group, resource, &key.namespace, name)).collect()
+    named.map(|(group, resource, name)| Resource::new(group, &resource).key(&key.namespace, name)).collect()
 }
 
 /// Returns whether a Job is complete, or another workload has all the available pods that its current spec asks for.
@@ -63,9 +64,12 @@ fn unready_predecessors(state: &State, key: &Key) -> Result<Vec<Key>, DecodeErro
 }
 
 /// Returns whether a stored workload has the `STARTED` condition with this status.
-fn has_started_status<T: PodTemplateWorkload>(workload: &Record, expected: &str) -> Result<bool, DecodeError> {
+fn has_started_status<T: PodTemplateWorkload>(
+    workload: &Record,
+    expected: ConditionStatus,
+) -> Result<bool, DecodeError> {
     let mut status = record::decode::<T>(workload)?.status().cloned().unwrap_or_default();
-    Ok(conditions::find(T::conditions(&mut status), STARTED).is_some_and(|started| started.spec().status == expected))
+    Ok(conditions::find(T::conditions(&mut status), STARTED).is_some_and(|started| started.status() == Some(expected)))
 }
 
 /// Returns whether a workload that has not started yet lists this one as a predecessor.
@@ -74,10 +78,10 @@ fn has_started_status<T: PodTemplateWorkload>(workload: &Record, expected: &str)
 /// Fails if the record of a workload that lists it is damaged.
 pub fn is_awaited(state: &State, key: &Key) -> Result<bool, DecodeError> {
     fn by<T: PodTemplateWorkload>(state: &State, key: &Key) -> Result<bool, DecodeError> {
-        for (other, current) in state.list(T::GROUP, T::URL_PATH_SEGMENT, Some(&key.namespace)) {
+        for (other, current) in state.list(Resource::new(T::GROUP, T::URL_PATH_SEGMENT), Some(&key.namespace)) {
             if !WorkloadHeader::new(current).start_after().is_empty()
                 && predecessors(state, other).contains(key)
-                && has_started_status::<T>(current, "False")?
+                && has_started_status::<T>(current, ConditionStatus::False)?
             {
                 return Ok(true);
             }
@@ -101,8 +105,8 @@ fn waits_for_itself(state: &State, key: &Key) -> Result<bool, DecodeError> {
 
 /// Returns whether any ReplicaSet of the workload's controller has started.
 fn has_started_sibling(state: &State, workload: &Record) -> Result<bool, DecodeError> {
-    for (_, set) in query::controlled_by(state, query::controller_of(workload).unwrap_or(""), ("apps", "replicasets")) {
-        if has_started_status::<ReplicaSet>(set, "True")? {
+    for (_, set) in query::controlled_by(state, query::controller_of(workload).unwrap_or(""), REPLICA_SETS) {
+        if has_started_status::<ReplicaSet>(set, ConditionStatus::True)? {
             return Ok(true);
         }
     }
@@ -119,7 +123,7 @@ impl<T: PodTemplateWorkload> WorkloadReconciler<'_, T> {
         let state = self.state;
         let conditions = T::conditions(&mut self.status);
         let owner_key = query::controller_of(self.current).and_then(|uid| state.by_uid(uid));
-        let key = owner_key.filter(|key| key.group == "apps" && key.resource == "deployments").unwrap_or(self.key);
+        let key = owner_key.filter(|key| Resource::of(key) == DEPLOYMENTS).unwrap_or(self.key);
         if predecessors(state, key).is_empty() {
             conditions::remove(conditions, STARTED);
             return Ok(true);
@@ -130,15 +134,15 @@ impl<T: PodTemplateWorkload> WorkloadReconciler<'_, T> {
             format!("{}/{}{remark}", key.resource.trim_end_matches('s'), key.name)
         });
         let (status, reason, message) = match Vec::from_iter(names).join(", ") {
-            names if names.is_empty() => ("True", "PredecessorsReady", names),
+            names if names.is_empty() => (ConditionStatus::True, "PredecessorsReady", names),
             names if waits_for_itself(state, key)? => {
-                ("False", CIRCULAR, format!("{START_AFTER} leads in a circle through {names}"))
+                (ConditionStatus::False, CIRCULAR, format!("{START_AFTER} leads in a circle through {names}"))
             }
-            names => ("False", "WaitingForPredecessors", format!("{START_AFTER} waits for {names}")),
+            names => (ConditionStatus::False, "WaitingForPredecessors", format!("{START_AFTER} waits for {names}")),
         };
         let condition = StatusConditionFields { kind: STARTED, status, reason, message: &message };
         let changed = conditions::set(conditions, &condition, self.cx.now).is_some();
-        if status == "False" {
+        if status == ConditionStatus::False {
             if changed && let Some(subject) = state.get(key) {
                 let subject = record::read::<PartialObjectMetadata>(subject)?;
                 let warning = event::warn_once(state, subject.raw(), (self.component, reason), &message, self.cx);
@@ -146,6 +150,6 @@ impl<T: PodTemplateWorkload> WorkloadReconciler<'_, T> {
             }
             self.plan.requeue_after(POLL_INTERVAL);
         }
-        Ok(status == "True")
+        Ok(status == ConditionStatus::True)
     }
 }

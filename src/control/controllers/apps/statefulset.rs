@@ -17,23 +17,22 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::meta;
 use objects::typed::{self, DecodeError, PartialObjectMetadata, PercentRoundingDirection, TypedJson};
 use serde_json::Value;
+use state::resource::{CLAIMS, CONTROLLER_REVISIONS, PODS, STATEFUL_SETS};
 use state::{Key, Record, State};
 
 use super::claimed_pods::PodClaimRule;
-use super::history::{DecodedControllerRevision, REVISION_HASH_LABEL, REVISIONS};
+use super::history::{DecodedControllerRevision, REVISION_HASH_LABEL};
 use super::statefulset_pods::{DesiredPods, POD_NAME_LABEL, PodCounts, StatefulSetPodIndex, StatefulSetPodInputs};
 use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, WorkloadReconciler};
 use crate::controllers::keys_of;
 use crate::eviction::was_evicted;
 use crate::failover::replica::pod_deletion::was_shut_down;
-use crate::object::conditions::{self, Condition, StatusConditionFields};
+use crate::object::conditions::{self, Condition, ConditionStatus, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
 use crate::scheduler::MAX_CLAIMS;
-use crate::storage::CLAIMS;
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
-const STATEFUL_SETS: (&str, &str) = ("apps", "statefulsets");
 const POD_INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
 /// Interval for retrying a pod whose claim is being deleted or whose name is taken by another pod.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,10 +45,10 @@ const MAX_RECREATED_PODS: usize = 64;
 /// The controller that manages the pods and claims of StatefulSets.
 pub const CONTROLLER: Controller = Controller {
     name: "statefulset",
-    watches: &[STATEFUL_SETS, ("", "pods"), REVISIONS],
+    watches: &[STATEFUL_SETS, PODS, CONTROLLER_REVISIONS],
     keys: |state, event| workload::keys(state, event, STATEFUL_SETS),
     reconcile,
-    resync: |state| keys_of(state, STATEFUL_SETS.0, STATEFUL_SETS.1),
+    resync: |state| keys_of(state, STATEFUL_SETS),
 };
 
 struct StatefulSetReconciler<'a, 'b> {
@@ -320,7 +319,8 @@ impl StatefulSetReconciler<'_, '_> {
         }
         let ordinals = Vec::from_iter(recorded.iter().take(MAX_RECREATED_PODS).map(usize::to_string));
         let message = &format!("Recreating the pods with the ordinals {}", ordinals.join(" "));
-        let condition = StatusConditionFields { kind: RECREATING, status: "True", reason: "Disruption", message };
+        let condition =
+            StatusConditionFields { kind: RECREATING, status: ConditionStatus::True, reason: "Disruption", message };
         if conditions::set(conditions, &condition, self.workload.cx.now).is_some() {
             self.workload.plan.requeue_after(RETRY_INTERVAL);
         }
@@ -347,7 +347,7 @@ impl StatefulSetReconciler<'_, '_> {
             return;
         }
         // An unreadable pod keeps its labels, and does not hold up the others.
-        let Ok(mut object) = record::parse(pod) else { return };
+        let Some(mut object) = record::parse_or_skip(pod) else { return };
         meta::set(&mut object, &["metadata", "labels", POD_NAME_LABEL], key.name.as_str().into());
         meta::set(&mut object, &["metadata", "labels", POD_INDEX_LABEL], ordinal.to_string().into());
         if let Some(update) = write::update(key, pod, &object, self.workload.cx) {
@@ -366,7 +366,7 @@ impl StatefulSetReconciler<'_, '_> {
         let is_being_deleted = |claim: &Record| {
             claim.header.deletion_ms != 0 || query::controller_of(claim).is_some_and(|uid| state.by_uid(uid).is_none())
         };
-        let is_taken = state.get(&Key::new("", "pods", &set.namespace, &name)).is_some();
+        let is_taken = state.get(&PODS.key(&set.namespace, &name)).is_some();
         if is_taken || claims.iter().filter_map(|claim| state.get(&claim.key)).any(|claim| is_being_deleted(claim)) {
             self.workload.warn(
                 "FailedCreate",
@@ -406,7 +406,7 @@ impl StatefulSetReconciler<'_, '_> {
         let object = self.new_claim(claim);
         let name = &claim.key.name;
         let set = self.workload.key;
-        match self.workload.creation(("", CLAIMS), object) {
+        match self.workload.creation(CLAIMS, object) {
             Ok(creation) => {
                 let message = format!("create Claim {name} Pod {pod} in StatefulSet {} success", set.name);
                 self.workload.push(creation, "SuccessfulCreate", &message);

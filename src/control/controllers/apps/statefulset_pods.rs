@@ -8,17 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use state::resource::{CLAIMS, PODS};
 use state::{Key, Record, State};
 
 use super::claimed_pods::{ClaimedPods, PodClaimRule, ordinal};
 use super::history::REVISION_HASH_LABEL;
-use super::workload::{KeyedRecord, PODS};
+use super::workload::KeyedRecord;
 use crate::controllers::range_set::RangeSet;
 use crate::index_cache::{IndexChange, IndexScope, PodIndex};
 use crate::object::header::PodHeader;
 use crate::object::query;
-use crate::storage::{self, CLAIMS};
-use crate::timers;
+use crate::{storage, timers};
 
 /// The label with the name of a StatefulSet's pod.
 pub const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
@@ -80,7 +80,7 @@ pub struct StatefulSetPodInputs {
 impl StatefulSetPodInputs {
     /// Returns the key of the pod with this ordinal.
     pub fn pod_key(&self, ordinal: usize) -> Key {
-        Key::new(PODS.0, PODS.1, &self.set.namespace, format!("{}-{ordinal}", self.set.name))
+        PODS.key(&self.set.namespace, format!("{}-{ordinal}", self.set.name))
     }
 
     /// Returns the pod with this ordinal, if it exists and is the set's.
@@ -298,12 +298,12 @@ impl PodIndex for StatefulSetPodIndex {
     /// The claims that the set does not own are found through their pods.
     fn scan<'a>(inputs: &'a Self::Inputs, state: &'a State, namespace: &'a str) -> Vec<KeyedRecord<'a>> {
         let mut objects = inputs.rule.scan(state, namespace);
-        objects.extend(query::dependents(state, &inputs.rule.uid, ("", CLAIMS)));
+        objects.extend(query::dependents(state, &inputs.rule.uid, CLAIMS));
         objects
     }
 
     fn apply(&mut self, inputs: &Self::Inputs, key: &Key, record: &Arc<Record>, change: IndexChange) -> bool {
-        if key.resource == CLAIMS {
+        if key.resource == CLAIMS.name {
             let is_owned = record.header.owners.iter().any(|owner| owner.uid == inputs.rule.uid);
             change.update_set_if(&mut self.unchecked_claims, key, is_owned);
             self.changed.extend(inputs.desired.claim_ordinal(&key.name));

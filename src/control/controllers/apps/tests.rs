@@ -2,7 +2,8 @@
 //! damaged records.
 
 use serde_json::{Value, json};
-use state::Key;
+use state::Resource;
+use state::resource::{CONTROLLER_REVISIONS, DEPLOYMENTS, REPLICA_SETS};
 
 use super::{replicaset, template_hash, workload};
 use crate::harness::{ControllerTestHarness, deployment, named};
@@ -23,7 +24,7 @@ fn with_unknown_fields(world: &mut ControllerTestHarness, resource: &str) -> Val
     if resource == "daemonsets" {
         objects::meta::remove(&mut object, &["spec", "replicas"]);
     }
-    let key = world.create("apps", resource, named("web", object["spec"].take()));
+    let key = world.create(Resource::new("apps", resource), named("web", object["spec"].take()));
     world.settle();
     let mut object = world.object(&key);
     object["spec"]["template"]["spec"]["containers"][0]["future"] = 1.into();
@@ -44,9 +45,9 @@ fn unknown_fields_survive_status_updates_and_reach_pods() {
         let mut template = workload::raw_template(&object).clone();
         let hash = template_hash::hash(&template, object["status"]["collisionCount"].as_i64().map(|_| 0));
         if resource == "deployments" {
-            assert!(world.state.get(&Key::new("apps", "replicasets", "default", format!("web-{hash}"))).is_some());
+            assert!(world.state.get(&REPLICA_SETS.key("default", format!("web-{hash}"))).is_some());
         } else {
-            let revision = world.object(&Key::new("apps", "controllerrevisions", "default", format!("web-{hash}")));
+            let revision = world.object(&CONTROLLER_REVISIONS.key("default", format!("web-{hash}")));
             template["$patch"] = "replace".into();
             assert_eq!(revision["data"], json!({ "spec": { "template": template } }), "{resource}");
         }
@@ -56,9 +57,9 @@ fn unknown_fields_survive_status_updates_and_reach_pods() {
 #[test]
 fn a_damaged_workload_is_reported_and_keeps_its_pods() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create("apps", "deployments", deployment("web", 1));
+    world.create(DEPLOYMENTS, deployment("web", 1));
     world.settle();
-    let (key, mut set) = world.list("apps", "replicasets", "default").remove(0);
+    let (key, mut set) = world.list(REPLICA_SETS, "default").remove(0);
     set["spec"]["replicas"] = "one".into();
     world.put(&set, &key);
     let mut cx = world.cx();

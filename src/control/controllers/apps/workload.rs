@@ -16,7 +16,8 @@ use objects::meta;
 use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError, PartialObjectMetadata, PercentRoundingDirection, TypedApiObject, TypedJson};
 use serde_json::Value;
-use state::{ChangeEvent, Key, Precondition, Record, State};
+use state::resource::PODS;
+use state::{ChangeEvent, Key, Precondition, Record, Resource, State};
 
 use super::claimed_pods::{ClaimedPods, PodClaimRule};
 use super::kinds::{PodTemplateWorkload, WorkloadApiObject};
@@ -25,12 +26,11 @@ use crate::admission::{AdmissionError, WriteAdmissionError};
 use crate::failover::fence::opt_in;
 use crate::failover::gate::back_off::{self, Eviction, History};
 use crate::index_cache::PodIndexReader;
+use crate::object::event::{self, EventType};
 use crate::object::header::PodHeader;
-use crate::object::{event, query, record, write};
+use crate::object::{query, record, write};
 use crate::{ReconcileContext, ReconcilePlan, WriteBatch};
 
-/// API group and resource name of pods.
-pub const PODS: (&str, &str) = ("", "pods");
 /// A workload creates no more pods while its Pending pods take this many bytes, which is some 15,000 ordinary pods.
 const MAX_PENDING_BYTES: u64 = 32 << 20;
 /// Maximum number of writes in one plan for which an Event is recorded.
@@ -46,8 +46,8 @@ pub type KeyedRecord<'a> = (&'a Key, &'a Arc<Record>);
 
 /// Returns the workloads of a resource to enqueue for an event about one of them, or about an object that they own or
 /// could adopt.
-pub fn keys(state: &State, event: &ChangeEvent, (group, resource): (&str, &str)) -> Vec<Key> {
-    if event.key.resource == resource {
+pub fn keys(state: &State, event: &ChangeEvent, resource: Resource<'_>) -> Vec<Key> {
+    if Resource::of(&event.key) == resource {
         return vec![event.key.clone()];
     }
     if event.key.resource == "pods" && !query::changes(event, |pod| &pod.header) {
@@ -57,11 +57,11 @@ pub fn keys(state: &State, event: &ChangeEvent, (group, resource): (&str, &str))
     let mut found = BTreeSet::new();
     for one in event.old.iter().chain(&event.new) {
         match query::controller_of(one) {
-            Some(uid) => found.extend(state.by_uid(uid).filter(|key| query::is_builtin(key, resource))),
+            Some(uid) => found.extend(state.by_uid(uid).filter(|key| Resource::of(key) == resource)),
             None if query::changes(event, |one| (&one.header.labels, &one.header.owners)) => {
                 found.extend(
                     state
-                        .selector_candidates(group, resource, &event.key.namespace, &one.header.labels)
+                        .selector_candidates(resource, &event.key.namespace, &one.header.labels)
                         .iter()
                         .map(|(key, _)| *key),
                 );
@@ -211,7 +211,7 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
     ///
     /// # Errors
     /// Fails if the write path has just rejected an object of this resource.
-    pub fn creation(&mut self, resource: (&str, &str), object: Value) -> Result<WriteBatch, CreateError> {
+    pub fn creation(&mut self, resource: Resource<'_>, object: Value) -> Result<WriteBatch, CreateError> {
         self.check_not_rejected(resource, meta::name(&object), meta::text(&object, &["metadata", "generateName"]))?;
         Ok(write::create(resource, object, self.cx).require(self.exists()))
     }
@@ -222,7 +222,7 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
     /// Fails if the write path has just rejected an object of this resource.
     pub fn check_not_rejected(
         &self,
-        resource: (&str, &str),
+        resource: Resource<'_>,
         name: &str,
         generate_name: &str,
     ) -> Result<(), CreateError> {
@@ -280,13 +280,13 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
     /// Adds a write to the plan, combined with a Normal Event if the plan is still within its Event limit.
     pub fn push(&mut self, mut intent: WriteBatch, reason: &str, message: &str) {
         if self.plan.writes.len() < MAX_EVENTS_PER_SYNC {
-            intent = intent.and(self.event("Normal", reason, message));
+            intent = intent.and(self.event(EventType::Normal, reason, message));
         }
         self.plan.writes.push(intent);
     }
 
     /// Returns the write that records an Event of the type `Normal` or `Warning` about the workload.
-    pub fn event(&mut self, event_type: &str, reason: &str, message: &str) -> Option<WriteBatch> {
+    pub fn event(&mut self, event_type: EventType, reason: &str, message: &str) -> Option<WriteBatch> {
         let spec = event::EventSpec { component: self.component, event_type, reason, message };
         event::record_event(self.state, self.object.raw(), &spec, self.cx)
     }
@@ -346,7 +346,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     ///
     /// # Errors
     /// Fails if the record of an orphan is damaged.
-    pub fn claim(&mut self, resource: (&'a str, &'a str)) -> Result<Vec<KeyedRecord<'a>>, DecodeError> {
+    pub fn claim(&mut self, resource: Resource<'a>) -> Result<Vec<KeyedRecord<'a>>, DecodeError> {
         let selector = self.selector();
         let uid = &self.current.header.uid;
         let fits = |(_, owned): &KeyedRecord<'_>| query::is_selected(selector, owned);
@@ -401,7 +401,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     ///
     /// # Errors
     /// Fails if the record of an orphan is damaged.
-    pub fn adopt_orphans(&mut self, resource: (&'a str, &'a str)) -> Result<Vec<KeyedRecord<'a>>, DecodeError> {
+    pub fn adopt_orphans(&mut self, resource: Resource<'a>) -> Result<Vec<KeyedRecord<'a>>, DecodeError> {
         let mut orphans = query::selected(self.state, resource, &self.key.namespace, self.selector());
         orphans.retain(|(_, found)| query::controller_of(found).is_none() && found.header.deletion_ms == 0);
         self.adopt(orphans.iter().copied())?;
@@ -428,7 +428,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     pub fn new_pod(&mut self, template: Option<&Value>, name_prefix: &str) -> Result<TypedApiObject<Pod>, CreateError> {
         let name = loop {
             let name = meta::generated_name(name_prefix, self.cx.next_random());
-            let is_taken = self.state.get(&Key::new(PODS.0, PODS.1, &self.key.namespace, &name)).is_some();
+            let is_taken = self.state.get(&PODS.key(&self.key.namespace, &name)).is_some();
             if !is_taken && self.generated_names.insert(name.clone()) {
                 break name;
             }

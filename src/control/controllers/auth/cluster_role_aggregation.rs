@@ -9,9 +9,10 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use objects::selector::LabelSelector;
 use objects::typed::{DecodeError, items};
+use state::resource::CLUSTER_ROLES;
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::auth::rbac::{CLUSTER_ROLES, GROUP, RbacPolicyRule};
+use crate::auth::rbac::RbacPolicyRule;
 use crate::object::{query, record};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
@@ -21,14 +22,14 @@ const MAX_RULES_BYTES: usize = record::MAX_OBJECT_BYTES / 2;
 /// The ClusterRole aggregation controller.
 pub const CONTROLLER: Controller = Controller {
     name: "clusterrole-aggregation",
-    watches: &[(GROUP, CLUSTER_ROLES)],
+    watches: &[CLUSTER_ROLES],
     keys: |state, _: &ChangeEvent| aggregated_roles(state),
     reconcile,
     resync: aggregated_roles,
 };
 
 fn aggregated_roles(state: &State) -> Vec<Key> {
-    let roles = state.list(GROUP, CLUSTER_ROLES, None);
+    let roles = state.list(CLUSTER_ROLES, None);
     roles.filter(|(_, role)| may_be_aggregated(role)).map(|(key, _)| key.clone()).collect()
 }
 
@@ -55,7 +56,7 @@ fn changed_rules(state: &State, key: &Key, role: &ClusterRole) -> Result<Option<
     let mut rules = Vec::new();
     let mut seen = BTreeSet::new();
     for selector in items(&aggregation.cluster_role_selectors) {
-        let selected = query::selected(state, (GROUP, CLUSTER_ROLES), "", &LabelSelector::from_typed(Some(selector)));
+        let selected = query::selected(state, CLUSTER_ROLES, "", &LabelSelector::from_typed(Some(selector)));
         for (_, part) in selected.into_iter().filter(|(part, _)| *part != key) {
             let part: ClusterRole = record::decode(part)?;
             rules.extend(items(&part.rules).iter().map(RbacPolicyRule::from).filter(|rule| seen.insert(rule.clone())));
@@ -162,7 +163,7 @@ mod tests {
             json::items(&sum, "rules").iter().any(|rule| rule["resources"] == json!(["widgets"]))
         };
         let to_view = json!({"rbac.authorization.k8s.io/aggregate-to-view": "true"});
-        let part = world.create(GROUP, CLUSTER_ROLES, made("widgets", to_view));
+        let part = world.create(CLUSTER_ROLES, made("widgets", to_view));
         world.settle_and_verify();
         // Nested aggregation is updated too.
         assert!(has(&world, "view") && has(&world, "edit") && has(&world, "admin"));

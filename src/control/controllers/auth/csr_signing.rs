@@ -6,11 +6,12 @@ use std::time::Duration;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestStatus};
 use objects::typed::{self, DecodeError, items};
+use state::resource::CERTIFICATE_REQUESTS;
 use state::{ChangeEvent, Key, State};
 
-use crate::auth::csr::{self, CSR_RESOURCE, GROUP};
+use crate::auth::csr;
 use crate::controllers::keys_of;
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::record;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
@@ -22,10 +23,10 @@ const PENDING_TTL: Duration = Duration::from_secs(24 * 3600);
 /// The controller that signs and cleans up CertificateSigningRequests.
 pub const CONTROLLER: Controller = Controller {
     name: "certificatesigningrequest",
-    watches: &[(GROUP, CSR_RESOURCE)],
+    watches: &[CERTIFICATE_REQUESTS],
     keys: |_, event: &ChangeEvent| vec![event.key.clone()],
     reconcile,
-    resync: |state| keys_of(state, GROUP, CSR_RESOURCE),
+    resync: |state| keys_of(state, CERTIFICATE_REQUESTS),
 };
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -53,7 +54,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
                 let message = &error.to_string();
                 let failed = StatusConditionFields {
                     kind: "Failed",
-                    status: "True",
+                    status: ConditionStatus::True,
                     reason: "SignerValidationFailure",
                     message,
                 };
@@ -114,7 +115,7 @@ mod tests {
         let mut world = ControllerTestHarness::new();
         world.settings.certificate_signer = Some(Arc::new(FakeCertificateSigner));
         let mut ask = |request: &str, usages: &[&str]| {
-            world.create(GROUP, CSR_RESOURCE, signing_request(&request.replace('/', "-"), request, usages))
+            world.create(CERTIFICATE_REQUESTS, signing_request(&request.replace('/', "-"), request, usages))
         };
         let good = ask("jane/dev", &["client auth"]);
         let odd = ask("joe", &["server auth"]);
@@ -122,7 +123,7 @@ mod tests {
         let pending = ask("max", &["client auth"]);
         let mut others = signing_request("others", "kim", &["client auth"]);
         others["spec"]["signerName"] = "example.com/web".into();
-        let others = world.create(GROUP, CSR_RESOURCE, others);
+        let others = world.create(CERTIFICATE_REQUESTS, others);
         world.settle_and_verify();
         assert!(world.object(&good)["status"]["certificate"].is_null(), "nobody approved it yet");
 

@@ -5,6 +5,7 @@
 use objects::meta;
 use objects::typed::DecodeError;
 use serde_json::json;
+use state::resource::{CONFIG_MAPS, NAMESPACES, ROLE_BINDINGS, ROLES};
 use state::{ChangeEvent, Key, State};
 
 use crate::aggregation::{self, EXTRA_HEADER_PREFIX, FRONT_PROXY, GROUP_HEADER, UID_HEADER, USER_HEADER};
@@ -21,19 +22,19 @@ const BINDING: &str = "system::extension-apiserver-authentication-reader";
 /// The controller that maintains the ConfigMap `extension-apiserver-authentication` and its Role.
 pub const CONTROLLER: Controller = Controller {
     name: "extension-apiserver-authentication",
-    watches: &[("", "namespaces"), ("", "configmaps"), (GROUP, "roles"), (GROUP, "rolebindings"), FRONT_PROXY],
+    watches: &[NAMESPACES, CONFIG_MAPS, ROLES, ROLE_BINDINGS, FRONT_PROXY],
     keys,
     reconcile,
     resync: |_| vec![config_map_key()],
 };
 
 fn config_map_key() -> Key {
-    Key::new("", "configmaps", SYSTEM_NAMESPACE, CONFIG_MAP)
+    CONFIG_MAPS.key(SYSTEM_NAMESPACE, CONFIG_MAP)
 }
 
 fn keys(_state: &State, event: &ChangeEvent) -> Vec<Key> {
     let is_relevant = [CONFIG_MAP, ROLE, BINDING, SYSTEM_NAMESPACE].contains(&event.key.name.as_str());
-    if is_relevant || event.key.resource == FRONT_PROXY.1 { vec![config_map_key()] } else { Vec::new() }
+    if is_relevant || event.key.resource == FRONT_PROXY.name { vec![config_map_key()] } else { Vec::new() }
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -65,10 +66,10 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     } else {
         let metadata = json!({"namespace": SYSTEM_NAMESPACE, "name": CONFIG_MAP});
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
-        plan.create(("", "configmaps"), map, cx);
+        plan.create(CONFIG_MAPS, map, cx);
     }
 
-    if state.get(&Key::new(GROUP, "roles", SYSTEM_NAMESPACE, ROLE)).is_none() {
+    if state.get(&ROLES.key(SYSTEM_NAMESPACE, ROLE)).is_none() {
         let role = json!({
             "apiVersion": format!("{GROUP}/v1"),
             "kind": "Role",
@@ -81,9 +82,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
                 "verbs": ["get", "list", "watch"],
             }],
         });
-        plan.create((GROUP, "roles"), role, cx);
+        plan.create(ROLES, role, cx);
     }
-    if state.get(&Key::new(GROUP, "rolebindings", SYSTEM_NAMESPACE, BINDING)).is_none() {
+    if state.get(&ROLE_BINDINGS.key(SYSTEM_NAMESPACE, BINDING)).is_none() {
         let labels = json!({"kubernetes.io/bootstrapping": "rbac-defaults"});
         let binding = json!({
             "apiVersion": format!("{GROUP}/v1"),
@@ -92,7 +93,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
             "roleRef": {"apiGroup": GROUP, "kind": "Role", "name": ROLE},
             "subjects": [{"apiGroup": GROUP, "kind": "User", "name": SCHEDULER_USER}],
         });
-        plan.create((GROUP, "rolebindings"), binding, cx);
+        plan.create(ROLE_BINDINGS, binding, cx);
     }
     Ok(plan)
 }
@@ -115,6 +116,6 @@ mod tests {
             world.settle();
             assert_eq!(world.object(&config_map_key())["data"]["requestheader-client-ca-file"], ca);
         }
-        assert!(world.state.get(&Key::new(GROUP, "roles", SYSTEM_NAMESPACE, ROLE)).is_some());
+        assert!(world.state.get(&ROLES.key(SYSTEM_NAMESPACE, ROLE)).is_some());
     }
 }

@@ -4,25 +4,26 @@
 //! One intent writes all of them, so no state has only some. Until then, the RBAC index behaves as if they existed.
 
 use objects::typed::DecodeError;
-use state::{ChangeEvent, Key, State};
+use state::resource::CLUSTER_ROLES;
+use state::{ChangeEvent, Key, Resource, State};
 
-use crate::auth::rbac::{CLUSTER_ROLES, GROUP, defaults};
+use crate::auth::rbac::defaults;
 use crate::object::write;
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// The controller that restores the default RBAC roles and bindings.
 pub const CONTROLLER: Controller = Controller {
     name: "rbac-defaults",
-    watches: &[(GROUP, CLUSTER_ROLES)],
+    watches: &[CLUSTER_ROLES],
     keys: |_, _: &ChangeEvent| Vec::new(),
     reconcile,
-    resync: |_| vec![Key::new(GROUP, CLUSTER_ROLES, "", "")],
+    resync: |_| vec![CLUSTER_ROLES.key("", "")],
 };
 
 fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let intents = defaults::missing(state).into_iter().map(|(key, object)| match state.get(&key) {
         Some(current) => write::update(&key, current, &object, cx),
-        None => Some(write::create((&key.group, &key.resource), object, cx)),
+        None => Some(write::create(Resource::of(&key), object, cx)),
     });
     let all = intents.fold(WriteBatch::default(), WriteBatch::and);
 
@@ -35,9 +36,10 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Rec
 
 #[cfg(test)]
 mod tests {
+    use state::resource::CLUSTER_ROLE_BINDINGS;
+
     use super::*;
     use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
-    use crate::auth::rbac::CLUSTER_ROLE_BINDINGS;
     use crate::auth::rbac::testing::{binding, parse_attributes, put};
     use crate::harness::ControllerTestHarness;
 
@@ -45,7 +47,7 @@ mod tests {
     fn defaults_are_restored_only_by_a_new_leader() {
         let mut world = ControllerTestHarness::new();
         assert!(defaults::missing(&world.state).is_empty());
-        let public = Key::new(GROUP, CLUSTER_ROLE_BINDINGS, "", "system:public-info-viewer");
+        let public = CLUSTER_ROLE_BINDINGS.key("", "system:public-info-viewer");
         let authorizer = RequestAuthorizer::default();
         let healthy = |state: &State| {
             authorizer.decide(&UserIdentity::anonymous(), &parse_attributes("get", ":/healthz"), state).allowed

@@ -13,18 +13,17 @@ use objects::meta;
 use objects::schedule::{self, CronSchedule};
 use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson};
 use serde_json::Value;
+use state::resource::{CRON_JOBS, JOBS};
 use state::{ChangeEvent, Key, State};
 
-use super::job::JOBS;
 use crate::controllers::apps::workload::{self, CreateError, KeyedRecord, WorkloadReconciler};
-use crate::object::event::{self, EventSpec};
+use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{JobHeader, JobOutcome};
 use crate::object::{query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, budget, timers};
 
 type CronJobSync<'a> = WorkloadReconciler<'a, CronJob>;
 
-const CRON_JOBS: (&str, &str) = ("batch", "cronjobs");
 /// Number of missed runs above which a CronJob gets a warning. Its last missed run is started nevertheless.
 const MAX_MISSED_RUNS: i64 = 100;
 /// Maximum number of Events about Jobs that have finished, gone or been replaced in one status update.
@@ -36,11 +35,11 @@ pub const CONTROLLER: Controller = Controller {
     watches: &[CRON_JOBS, JOBS],
     keys,
     reconcile,
-    resync: |state| crate::controllers::keys_of(state, CRON_JOBS.0, CRON_JOBS.1),
+    resync: |state| crate::controllers::keys_of(state, CRON_JOBS),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
-    let quiet = event.key.resource == JOBS.1
+    let quiet = event.key.resource == JOBS.name
         && !query::changes(event, |job| (JobHeader::new(job).is_finished(), &job.header.owners));
     if quiet { Vec::new() } else { workload::keys(state, event, CRON_JOBS) }
 }
@@ -105,7 +104,7 @@ fn report_ended_jobs(cron_job: &mut CronJobSync<'_>, were_active: &[ObjectRefere
     // A client may have listed a Job twice.
     let events = BTreeSet::from_iter(ended.take(MAX_JOB_EVENTS)).into_iter();
     events
-        .map(|(reason, message)| cron_job.event("Normal", reason, &message))
+        .map(|(reason, message)| cron_job.event(EventType::Normal, reason, &message))
         .fold(WriteBatch::default(), WriteBatch::and)
 }
 
@@ -164,8 +163,12 @@ fn start_job(cron_job: &mut CronJobSync<'_>, time: Timestamp, active: &[KeyedRec
     let policy = cron_job.spec().concurrency_policy.clone().unwrap_or_default();
     if policy == "Forbid" && !active.is_empty() {
         let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
-        let spec =
-            EventSpec { component: cron_job.component, event_type: "Normal", reason: "JobAlreadyActive", message };
+        let spec = EventSpec {
+            component: cron_job.component,
+            event_type: EventType::Normal,
+            reason: "JobAlreadyActive",
+            message,
+        };
         let event = event::record_event_once(cron_job.state, cron_job.object.raw(), &spec, cron_job.cx);
         cron_job.plan.writes.extend(event);
         return None;
@@ -185,7 +188,7 @@ fn start_job(cron_job: &mut CronJobSync<'_>, time: Timestamp, active: &[KeyedRec
         cron_job.key.name,
         if time.as_second() % 60 == 0 { time.as_second() / 60 } else { time.as_second() }
     );
-    let creation = match cron_job.state.get(&Key::new(JOBS.0, JOBS.1, &cron_job.key.namespace, &name)) {
+    let creation = match cron_job.state.get(&JOBS.key(&cron_job.key.namespace, &name)) {
         Some(_) => Err(CreateError::JobExists { name: name.clone() }),
         None => {
             let job = new_job(cron_job, &name, time);
@@ -198,15 +201,18 @@ fn start_job(cron_job: &mut CronJobSync<'_>, time: Timestamp, active: &[KeyedRec
             for (index, (key, job)) in replaced.into_iter().enumerate() {
                 start = start.and(write::delete(key, job, cron_job.cx));
                 if index < MAX_JOB_EVENTS {
-                    start =
-                        start.and(cron_job.event("Normal", "SuccessfulDelete", &format!("Deleted job {}", key.name)));
+                    start = start.and(cron_job.event(
+                        EventType::Normal,
+                        "SuccessfulDelete",
+                        &format!("Deleted job {}", key.name),
+                    ));
                 }
             }
             if policy == "Replace" {
                 cron_job.status.active = None;
             }
             cron_job.status.last_schedule_time = Some(typed::time(time));
-            Some(start.and(cron_job.event("Normal", "SuccessfulCreate", &format!("Created job {name}"))))
+            Some(start.and(cron_job.event(EventType::Normal, "SuccessfulCreate", &format!("Created job {name}"))))
         }
         Err(error) => {
             cron_job.retry_create(&format!("Error creating job: {error}"));

@@ -10,10 +10,10 @@ use objects::schemas::{OpenApiType, inline_schema};
 use objects::typed::DecodeError;
 use objects::{Kind, NonStorageApiVersion, ServedKindSet, meta};
 use serde_json::{Value, json};
+use state::resource::VALIDATING_POLICIES;
 use state::{Key, State};
 
-use crate::admission::dynamic::GROUP;
-use crate::admission::dynamic::policy::{PolicyParameterKind, VALIDATING_POLICIES};
+use crate::admission::dynamic::policy::PolicyParameterKind;
 use crate::object::record;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
@@ -31,10 +31,10 @@ const MAX_WARNING_BYTES: usize = 4096;
 /// The controller that writes the status of ValidatingAdmissionPolicies.
 pub const CONTROLLER: Controller = Controller {
     name: "validatingadmissionpolicy-status",
-    watches: &[(GROUP, VALIDATING_POLICIES)],
+    watches: &[VALIDATING_POLICIES],
     keys: |_, event| vec![event.key.clone()],
     reconcile,
-    resync: |state| crate::controllers::keys_of(state, GROUP, VALIDATING_POLICIES),
+    resync: |state| crate::controllers::keys_of(state, VALIDATING_POLICIES),
 };
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -121,8 +121,8 @@ fn typed_environment(policy: &Value, of: OpenApiType<'_>, kinds: &ServedKindSet)
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use state::resource::VALIDATING_POLICIES;
 
-    use super::{GROUP, VALIDATING_POLICIES};
     use crate::harness::ControllerTestHarness;
 
     #[test]
@@ -132,7 +132,7 @@ mod tests {
             "resources": ["deployments"]});
         let validations = json!([{"expression": "object.spec.replicas > 1"}, {"expression": "object.spec.copies > 1"}]);
         let spec = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": validations});
-        let key = world.create(GROUP, VALIDATING_POLICIES, json!({"metadata": {"name": "p"}, "spec": spec}));
+        let key = world.create(VALIDATING_POLICIES, json!({"metadata": {"name": "p"}, "spec": spec}));
         world.settle_and_verify();
         let finding = world.object(&key)["status"]["typeChecking"]["expressionWarnings"][0].clone();
         assert_eq!(finding["fieldRef"], "spec.validations[1].expression");

@@ -8,14 +8,14 @@
 
 use std::collections::BTreeSet;
 
-use objects::crd;
 use objects::kinds::{api_service_fields, builtin_group_versions, is_builtin_group};
 use objects::typed::DecodeError;
 use serde_json::{Value, json};
+use state::resource::{API_SERVICES, CRDS};
 use state::{ChangeEvent, Key, State};
 
 use crate::aggregation::availability::ApiServiceAvailability;
-use crate::aggregation::{API_SERVICES, api_service_key, local_priorities};
+use crate::aggregation::{api_service_key, local_priorities};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// The label of the APIServices that this controller creates: `onstart` for built-in groups, otherwise `true`.
@@ -24,7 +24,7 @@ const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 /// The controller that creates and deletes the APIServices of locally served APIs.
 pub const CONTROLLER: Controller = Controller {
     name: "apiservice-registration",
-    watches: &[API_SERVICES, crd::RESOURCE],
+    watches: &[API_SERVICES, CRDS],
     keys: |_, event: &ChangeEvent| vec![group_key(group_of(&event.key))],
     reconcile,
     resync,
@@ -40,7 +40,7 @@ fn group_key(group: &str) -> Key {
 }
 
 fn resync(state: &State) -> Vec<Key> {
-    let stored = [API_SERVICES, crd::RESOURCE].into_iter().flat_map(|(group, plural)| state.list(group, plural, None));
+    let stored = [API_SERVICES, CRDS].into_iter().flat_map(|resource| state.list(resource, None));
     let mut groups: BTreeSet<&str> = stored.map(|(key, _)| group_of(key)).collect();
     for (group, _) in builtin_group_versions() {
         groups.insert(group);
@@ -57,10 +57,11 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         missing.extend(resource.served().map(|kind| kind.version.as_str()));
     }
     // As in Kubernetes, the group of APIServices has no APIService itself.
-    for (_, version) in builtin_group_versions().into_iter().filter(|(of, _)| *of == group && *of != API_SERVICES.0) {
+    for (_, version) in builtin_group_versions().into_iter().filter(|(of, _)| *of == group && *of != API_SERVICES.group)
+    {
         missing.insert(version);
     }
-    for (key, current) in state.list(API_SERVICES.0, API_SERVICES.1, None).filter(|(key, _)| group_of(key) == group) {
+    for (key, current) in state.list(API_SERVICES, None).filter(|(key, _)| group_of(key) == group) {
         let is_served = missing.remove(key.name.split('.').next().unwrap_or_default());
         if current.header.fields.contains_key(api_service_fields::SERVICE) {
             continue;
@@ -102,7 +103,7 @@ mod tests {
     fn local_api_services_follow_the_served_versions() {
         let mut world = ControllerTestHarness::new();
         let definition = objects::example_definition("example.com", "Widget", "widgets");
-        let definition = world.create(crd::RESOURCE.0, crd::RESOURCE.1, definition);
+        let definition = world.create(CRDS, definition);
         world.settle_and_verify();
         for (group, version) in [("", "v1"), ("autoscaling", "v2"), ("example.com", "v1")] {
             let available = &world.object(&api_service_key(group, version))["status"]["conditions"][0];

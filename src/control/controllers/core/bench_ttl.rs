@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use objects::typed::DecodeError;
-use state::{ChangeEvent, Key, State};
+use state::resource::NAMESPACES;
+use state::{ChangeEvent, Key, Resource, State};
 
 use crate::object::write;
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
@@ -14,7 +15,7 @@ use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 /// The API group in which `hactl-bench` stores its objects.
 pub const GROUP: &str = "bench.hactl.io";
 /// The only resource of the benchmark API group.
-pub const RESOURCE: &str = "keys";
+pub const RESOURCE: Resource<'static> = Resource::new(GROUP, "keys");
 
 /// Time to live of a benchmark object, in milliseconds. No benchmark needs an object for longer.
 const TTL_MS: i64 = 3_600_000;
@@ -26,16 +27,16 @@ const MAX_DELETIONS: usize = 1000;
 /// The controller that deletes expired benchmark objects.
 pub const CONTROLLER: Controller = Controller {
     name: "benchttl",
-    watches: &[("", "namespaces")],
+    watches: &[NAMESPACES],
     keys: |_, _: &ChangeEvent| Vec::new(),
     reconcile,
-    resync: |_| vec![Key::new(GROUP, RESOURCE, "", "")],
+    resync: |_| vec![RESOURCE.key("", "")],
 };
 
 fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let cutoff_ms = cx.now_ms() - TTL_MS;
     let expired = state
-        .list(GROUP, RESOURCE, None)
+        .list(RESOURCE, None)
         .take_while(|(_, record)| record.header.creation_ms < cutoff_ms)
         .map(|(key, _)| write::remove_key(key.clone()))
         .take(MAX_DELETIONS)
@@ -56,7 +57,7 @@ mod tests {
     fn put(name: &str, creation_ms: i64) -> StoreTransactionOp {
         let header = RecordHeader { creation_ms, ..RecordHeader::default() };
         StoreTransactionOp::put(PutObjectOp {
-            key: Key::new(GROUP, RESOURCE, "", name),
+            key: RESOURCE.key("", name),
             header,
             body: "{}".into(),
             ..PutObjectOp::default()
@@ -71,7 +72,7 @@ mod tests {
         let ops = vec![put("1-old.1", now - 2 * TTL_MS), put("2-new.1", now), put("2-new.2", now)];
         world.apply(&Command { ops, ..Command::default() });
         let names = |world: &ControllerTestHarness| -> Vec<String> {
-            world.state.list(GROUP, RESOURCE, None).map(|(key, _)| key.name.clone()).collect()
+            world.state.list(RESOURCE, None).map(|(key, _)| key.name.clone()).collect()
         };
         world.advance(RESYNC_INTERVAL);
         assert_eq!(names(&world), ["2-new.1", "2-new.2"]);

@@ -19,7 +19,11 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::ip::IpFamily;
 use objects::kinds::SYSTEM_PRIORITIES;
 use objects::typed::{self, DecodeError, TypedJson as _, named};
-use state::{ChangeEvent, Key, State};
+use state::resource::{
+    CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, INGRESS_CLASSES, NAMESPACES, PRIORITY_CLASSES, SERVICE_ACCOUNTS, SERVICES,
+    STORAGE_CLASSES,
+};
+use state::{ChangeEvent, Key, Resource, State};
 
 use crate::controllers::network::endpoints::endpoint_port;
 use crate::controllers::network::endpointslice::{self, MANAGED_BY, SERVICE_NAME};
@@ -28,7 +32,7 @@ use crate::network::backends::{self, ServiceBackendPort};
 use crate::object::{record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, network, storage};
 
-const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
+const SYSTEM_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 const ROOT_CA: &str = "kube-root-ca.crt";
 const DESCRIPTION: &str = "kubernetes.io/description";
 const ROOT_CA_DESCRIPTION: &str = "Contains a CA bundle that can be used to verify the kube-apiserver when using \
@@ -38,7 +42,6 @@ const ROOT_CA_DESCRIPTION: &str = "Contains a CA bundle that can be used to veri
 pub(crate) const SERVICE: &str = "kubernetes";
 /// The Services in `kube-system` that have every family of the cluster.
 const DUAL_STACK_SERVICES: [&str; 2] = [network::DNS_SERVICE, network::INGRESS_SERVICE];
-const PRIORITIES: (&str, &str) = ("scheduling.k8s.io", "priorityclasses");
 /// Interval at which the endpoints of the Service `kubernetes` are compared with the masters' addresses, which are not
 /// in the state and cannot be watched.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -47,40 +50,38 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 pub const CONTROLLER: Controller = Controller {
     name: "bootstrap",
     watches: &[
-        ("", "namespaces"),
-        ("", "services"),
-        ("", "serviceaccounts"),
-        ("", "configmaps"),
-        ("", "endpoints"),
-        ("discovery.k8s.io", "endpointslices"),
-        PRIORITIES,
-        (network::GROUP, "ingressclasses"),
-        storage::CLASSES,
+        NAMESPACES,
+        SERVICES,
+        SERVICE_ACCOUNTS,
+        CONFIG_MAPS,
+        ENDPOINTS,
+        ENDPOINT_SLICES,
+        PRIORITY_CLASSES,
+        INGRESS_CLASSES,
+        STORAGE_CLASSES,
     ],
     keys,
     reconcile,
     resync: |state| {
         let mut keys = vec![Key::namespace("")];
-        keys.extend(crate::controllers::keys_of(state, "", "namespaces"));
-        keys.extend(DUAL_STACK_SERVICES.map(|name| Key::new("", "services", network::SYSTEM_NAMESPACE, name)));
+        keys.extend(crate::controllers::keys_of(state, NAMESPACES));
+        keys.extend(DUAL_STACK_SERVICES.map(|name| SERVICES.key(network::SYSTEM_NAMESPACE, name)));
         keys
     },
 };
 
 fn keys(_state: &State, event: &ChangeEvent) -> Vec<Key> {
     let key = &event.key;
-    match key.resource.as_str() {
-        "namespaces" if event.new.is_none() && NAMESPACES.contains(&key.name.as_str()) => vec![Key::namespace("")],
-        "services"
-            if key.namespace == network::SYSTEM_NAMESPACE && DUAL_STACK_SERVICES.contains(&key.name.as_str()) =>
-        {
+    match Resource::of(key) {
+        NAMESPACES if event.new.is_none() && SYSTEM_NAMESPACES.contains(&key.name.as_str()) => vec![Key::namespace("")],
+        SERVICES if key.namespace == network::SYSTEM_NAMESPACE && DUAL_STACK_SERVICES.contains(&key.name.as_str()) => {
             vec![Key::namespace(network::SYSTEM_NAMESPACE), key.clone()]
         }
-        "priorityclasses" | "ingressclasses" | "storageclasses" if event.new.is_none() => vec![Key::namespace("")],
-        "namespaces" => vec![key.clone()],
-        "serviceaccounts" if key.name == "default" => vec![Key::namespace(&key.namespace)],
-        "configmaps" if key.name == ROOT_CA => vec![Key::namespace(&key.namespace)],
-        "services" | "endpoints" | "endpointslices" if key.namespace == "default" && key.name.starts_with(SERVICE) => {
+        PRIORITY_CLASSES | INGRESS_CLASSES | STORAGE_CLASSES if event.new.is_none() => vec![Key::namespace("")],
+        NAMESPACES => vec![key.clone()],
+        SERVICE_ACCOUNTS if key.name == "default" => vec![Key::namespace(&key.namespace)],
+        CONFIG_MAPS if key.name == ROOT_CA => vec![Key::namespace(&key.namespace)],
+        SERVICES | ENDPOINTS | ENDPOINT_SLICES if key.namespace == "default" && key.name.starts_with(SERVICE) => {
             vec![Key::namespace("default")]
         }
         _ => Vec::new(),
@@ -94,12 +95,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 
     let mut plan = ReconcilePlan::default();
     if key.name.is_empty() {
-        for name in NAMESPACES.into_iter().filter(|name| state.get(&Key::namespace(*name)).is_none()) {
-            plan.create(
-                ("", "namespaces"),
-                Namespace { metadata: named("", name), ..Default::default() }.to_json(),
-                cx,
-            );
+        for name in SYSTEM_NAMESPACES.into_iter().filter(|name| state.get(&Key::namespace(*name)).is_none()) {
+            plan.create(NAMESPACES, Namespace { metadata: named("", name), ..Default::default() }.to_json(), cx);
         }
         ensure_priority_classes(state, cx, &mut plan);
         ensure_default_classes(state, cx, &mut plan);
@@ -108,9 +105,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     if state.get(key).is_none_or(|namespace| namespace.header.deletion_ms != 0) {
         return Ok(plan);
     }
-    if state.get(&Key::new("", "serviceaccounts", &key.name, "default")).is_none() {
+    if state.get(&SERVICE_ACCOUNTS.key(&key.name, "default")).is_none() {
         let account = ServiceAccount { metadata: named(&key.name, "default"), ..ServiceAccount::default() };
-        plan.create(("", "serviceaccounts"), account.to_json(), cx);
+        plan.create(SERVICE_ACCOUNTS, account.to_json(), cx);
     }
     ensure_root_ca(state, &key.name, cx, &mut plan)?;
     if key.name == network::SYSTEM_NAMESPACE {
@@ -142,7 +139,7 @@ fn sync_families(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<
 /// Creates the PriorityClasses for system-critical pods if they are missing.
 fn ensure_priority_classes(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) {
     for (name, value) in SYSTEM_PRIORITIES {
-        if state.get(&Key::new(PRIORITIES.0, PRIORITIES.1, "", *name)).is_some() {
+        if state.get(&PRIORITY_CLASSES.key("", *name)).is_some() {
             continue;
         }
         let condition = match *name {
@@ -155,29 +152,29 @@ fn ensure_priority_classes(state: &State, cx: &mut ReconcileContext, plan: &mut 
             description: Some(format!("Used for system critical pods that {condition}.")),
             ..PriorityClass::default()
         };
-        plan.create(PRIORITIES, class.to_json(), cx);
+        plan.create(PRIORITY_CLASSES, class.to_json(), cx);
     }
 }
 
 /// Creates a default IngressClass and StorageClass, each only if no class of that kind exists. A user who adds another
 /// class can therefore delete the default. The built-in StorageClass is deleted if its setting turns it off.
 fn ensure_default_classes(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) {
-    if state.list(network::GROUP, "ingressclasses", None).next().is_none() {
+    if state.list(INGRESS_CLASSES, None).next().is_none() {
         let spec = IngressClassSpec { controller: Some(network::INGRESS_CONTROLLER.into()), parameters: None };
         let mut class = IngressClass { metadata: named("", network::INGRESS_CLASS), spec: Some(spec) };
         typed::set_annotation(&mut class.metadata, "ingressclass.kubernetes.io/is-default-class", "true");
-        plan.create((network::GROUP, "ingressclasses"), class.to_json(), cx);
+        plan.create(INGRESS_CLASSES, class.to_json(), cx);
     }
     let (name, provisioner) = storage::builtin_class(&cx.settings);
     if !cx.settings.builtin_storage_class {
         // Its volumes stay usable, because they name their driver themselves.
-        let key = Key::new(storage::CLASSES.0, storage::CLASSES.1, "", name);
+        let key = STORAGE_CLASSES.key("", name);
         if let Some(class) = state.get(&key)
-            && record::parse(class).is_ok_and(|class| class["provisioner"] == provisioner)
+            && record::parse_or_skip(class).is_some_and(|class| class["provisioner"] == provisioner)
         {
             plan.delete(&key, class, cx);
         }
-    } else if state.list(storage::CLASSES.0, storage::CLASSES.1, None).next().is_none() {
+    } else if state.list(STORAGE_CLASSES, None).next().is_none() {
         let mut class = StorageClass {
             metadata: named("", name),
             provisioner: provisioner.into(),
@@ -186,7 +183,7 @@ fn ensure_default_classes(state: &State, cx: &mut ReconcileContext, plan: &mut R
             ..StorageClass::default()
         };
         typed::set_annotation(&mut class.metadata, "storageclass.kubernetes.io/is-default-class", "true");
-        plan.create(storage::CLASSES, class.to_json(), cx);
+        plan.create(STORAGE_CLASSES, class.to_json(), cx);
     }
 }
 
@@ -196,7 +193,7 @@ fn service_port(name: &str, protocol: &str, port: i32) -> ServicePort {
 
 /// Creates the DNS Service, at the conventional tenth address of the Service CIDR if that is free.
 fn ensure_dns_service(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) {
-    if state.get(&Key::new("", "services", network::SYSTEM_NAMESPACE, network::DNS_SERVICE)).is_some() {
+    if state.get(&SERVICES.key(network::SYSTEM_NAMESPACE, network::DNS_SERVICE)).is_some() {
         return;
     }
     let tenth = cx.settings.service_cidr.dns_address().map(|address| address.to_string());
@@ -207,7 +204,7 @@ fn ensure_dns_service(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
     };
     let mut metadata = named(network::SYSTEM_NAMESPACE, network::DNS_SERVICE);
     typed::set_label(&mut metadata, "k8s-app", "kube-dns");
-    plan.create(("", "services"), Service { metadata, spec: Some(spec), status: None }.to_json(), cx);
+    plan.create(SERVICES, Service { metadata, spec: Some(spec), status: None }.to_json(), cx);
 }
 
 fn ensure_root_ca(
@@ -220,7 +217,7 @@ fn ensure_root_ca(
         return Ok(());
     }
     let data = Some(BTreeMap::from([("ca.crt".to_owned(), cx.settings.root_ca_pem.clone())]));
-    let key = Key::new("", "configmaps", namespace, ROOT_CA);
+    let key = CONFIG_MAPS.key(namespace, ROOT_CA);
     if let Some(current) = state.get(&key) {
         let mut map = record::read::<ConfigMap>(current)?;
         map.edit().data = data;
@@ -231,13 +228,13 @@ fn ensure_root_ca(
     } else {
         let mut map = ConfigMap { metadata: named(namespace, ROOT_CA), data, ..ConfigMap::default() };
         typed::set_annotation(&mut map.metadata, DESCRIPTION, ROOT_CA_DESCRIPTION);
-        plan.create(("", "configmaps"), map.to_json(), cx);
+        plan.create(CONFIG_MAPS, map.to_json(), cx);
     }
     Ok(())
 }
 
 fn ensure_api_service(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) {
-    if state.get(&Key::new("", "services", "default", SERVICE)).is_some() {
+    if state.get(&SERVICES.key("default", SERVICE)).is_some() {
         return;
     }
     let Some(address) = cx.settings.service_cidr.primary.hosts().next() else { return };
@@ -252,7 +249,7 @@ fn ensure_api_service(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
     let mut metadata = named("default", SERVICE);
     typed::set_label(&mut metadata, "component", "apiserver");
     typed::set_label(&mut metadata, "provider", "kubernetes");
-    plan.create(("", "services"), Service { metadata, spec: Some(spec), status: None }.to_json(), cx);
+    plan.create(SERVICES, Service { metadata, spec: Some(spec), status: None }.to_json(), cx);
 }
 
 /// The masters' IP addresses and readiness by family and API port. Masters on one machine have different ports.
@@ -279,7 +276,7 @@ fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
         };
         (name, (group, addresses))
     }));
-    for (key, slice) in state.list(endpointslice::GROUP, "endpointslices", Some("default")) {
+    for (key, slice) in state.list(ENDPOINT_SLICES, Some("default")) {
         let labels = &slice.header.labels;
         let is_ours = labels.get(SERVICE_NAME) == Some(SERVICE) && !labels.contains_key(MANAGED_BY);
         if is_ours && !desired.contains_key(&key.name) {
@@ -293,7 +290,7 @@ fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
             ..Endpoint::default()
         });
         let mut slice = endpointslice::new_slice(family.name(), &[api_port(port)], endpoints.collect());
-        let key = Key::new(endpointslice::GROUP, "endpointslices", "default", &name);
+        let key = ENDPOINT_SLICES.key("default", &name);
         if let Some(current) = state.get(&key) {
             let mut stored = record::read::<EndpointSlice>(current)?;
             stored.edit().endpoints = slice.endpoints;
@@ -304,7 +301,7 @@ fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
         } else {
             slice.metadata = named("default", &name);
             typed::set_label(&mut slice.metadata, SERVICE_NAME, SERVICE);
-            plan.create((endpointslice::GROUP, "endpointslices"), slice.to_json(), cx);
+            plan.create(ENDPOINT_SLICES, slice.to_json(), cx);
         }
     }
     Ok(())
@@ -327,7 +324,7 @@ fn sync_endpoints_object(
         not_ready_addresses: addresses(ips, false),
     };
     let subsets = Some(by_port.iter().map(subset).collect());
-    let key = Key::new("", "endpoints", "default", SERVICE);
+    let key = ENDPOINTS.key("default", SERVICE);
     if let Some(current) = state.get(&key) {
         let mut endpoints = record::read::<Endpoints>(current)?;
         endpoints.edit().subsets = subsets;
@@ -335,7 +332,7 @@ fn sync_endpoints_object(
     } else {
         let mut endpoints = Endpoints { metadata: named("default", SERVICE), subsets };
         typed::set_label(&mut endpoints.metadata, SKIP_MIRROR, "true");
-        plan.create(("", "endpoints"), endpoints.to_json(), cx);
+        plan.create(ENDPOINTS, endpoints.to_json(), cx);
     }
     Ok(())
 }
@@ -358,25 +355,25 @@ mod tests {
         world.settings.root_ca_pem = "PEM".into();
         world.become_leader();
         world.settle_and_verify();
-        for name in NAMESPACES {
+        for name in SYSTEM_NAMESPACES {
             assert!(world.state.get(&Key::namespace(name)).is_some(), "{name}");
-            assert!(world.state.get(&Key::new("", "serviceaccounts", name, "default")).is_some(), "{name}");
+            assert!(world.state.get(&SERVICE_ACCOUNTS.key(name, "default")).is_some(), "{name}");
         }
-        let service = world.object(&Key::new("", "services", "default", SERVICE));
+        let service = world.object(&SERVICES.key("default", SERVICE));
         assert_eq!(json::text(&service, "spec.clusterIP"), "10.96.0.1");
         for (name, value) in SYSTEM_PRIORITIES {
-            let class = Key::new(PRIORITIES.0, PRIORITIES.1, "", *name);
+            let class = PRIORITY_CLASSES.key("", *name);
             assert_eq!(world.object(&class)["value"], json!(value));
             world.remove(&class);
         }
         // Edits are reverted and deleted objects are recreated.
-        let map = Key::new("", "configmaps", "kube-public", ROOT_CA);
+        let map = CONFIG_MAPS.key("kube-public", ROOT_CA);
         world.edit(&map, |map| map["data"]["ca.crt"] = "forged".into());
-        world.remove(&Key::new("", "serviceaccounts", "default", "default"));
+        world.remove(&SERVICE_ACCOUNTS.key("default", "default"));
         world.settle_and_verify();
         assert_eq!(json::entry(&world.object(&map), "data", "ca.crt"), Some("PEM"));
-        assert!(world.state.get(&Key::new("", "serviceaccounts", "default", "default")).is_some());
-        assert_eq!(world.state.list(PRIORITIES.0, PRIORITIES.1, None).count(), SYSTEM_PRIORITIES.len());
+        assert!(world.state.get(&SERVICE_ACCOUNTS.key("default", "default")).is_some());
+        assert_eq!(world.state.list(PRIORITY_CLASSES, None).count(), SYSTEM_PRIORITIES.len());
     }
 
     #[test]
@@ -386,11 +383,11 @@ mod tests {
         world.settings.unready_masters = vec![([127, 0, 0, 1], 7443).into()];
         world.advance(Duration::from_secs(20));
 
-        let endpoints = world.object(&Key::new("", "endpoints", "default", SERVICE));
+        let endpoints = world.object(&ENDPOINTS.key("default", SERVICE));
         assert_eq!(endpoints["subsets"][1]["notReadyAddresses"][0]["ip"], "10.96.0.1");
         assert!(endpoints["subsets"][1]["addresses"].is_null());
         for (name, is_ready) in [(SERVICE, true), ("kubernetes-7443", false)] {
-            let slice = world.object(&Key::new("discovery.k8s.io", "endpointslices", "default", name));
+            let slice = world.object(&ENDPOINT_SLICES.key("default", name));
             assert_eq!(slice["endpoints"][0]["conditions"]["ready"], is_ready);
         }
         world.assert_converged();
@@ -403,20 +400,20 @@ mod tests {
             vec![([192, 0, 2, 1], 6443).into(), ([192, 0, 2, 2], 6443).into(), ([192, 0, 2, 2], 7443).into()];
         world.advance(Duration::from_secs(20));
         let slices: Vec<(String, usize)> = world
-            .list("discovery.k8s.io", "endpointslices", "default")
+            .list(ENDPOINT_SLICES, "default")
             .iter()
             .map(|(key, slice)| (key.name.clone(), json::items(slice, "endpoints").len()))
             .collect();
         assert_eq!(slices, [("kubernetes".into(), 2), ("kubernetes-7443".into(), 1)]);
-        let endpoints = world.object(&Key::new("", "endpoints", "default", SERVICE));
+        let endpoints = world.object(&ENDPOINTS.key("default", SERVICE));
         let counts: Vec<usize> =
             json::items(&endpoints, "subsets").iter().map(|subset| json::items(subset, "addresses").len()).collect();
         assert_eq!(counts, [2, 1]);
         // All masters of a cluster on one machine.
         world.settings.masters = vec![([127, 0, 0, 1], 6443).into()];
-        world.remove(&Key::new("discovery.k8s.io", "endpointslices", "default", SERVICE));
+        world.remove(&ENDPOINT_SLICES.key("default", SERVICE));
         world.advance(Duration::from_secs(20));
-        assert_eq!(world.list("discovery.k8s.io", "endpointslices", "default").len(), 1);
+        assert_eq!(world.list(ENDPOINT_SLICES, "default").len(), 1);
         world.assert_converged();
     }
 }

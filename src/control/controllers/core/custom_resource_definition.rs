@@ -6,13 +6,14 @@
 //! **Invariant:** a definition is removed only after its objects. If a user removes its cleanup finalizer early, the
 //! objects are removed regardless of their own finalizers, where Kubernetes would leave them unreachable in etcd.
 
-use objects::crd::{self, API_APPROVAL_ANNOTATION, CLEANUP_FINALIZER};
+use objects::crd::{API_APPROVAL_ANNOTATION, CLEANUP_FINALIZER};
 use objects::meta;
 use objects::typed::DecodeError;
 use serde_json::json;
-use state::{ChangeEvent, Key, State};
+use state::resource::CRDS;
+use state::{ChangeEvent, Key, Resource, State};
 
-use crate::object::conditions::StatusConditionFields;
+use crate::object::conditions::{ConditionStatus, StatusConditionFields};
 use crate::object::{record, write};
 use crate::registry::{self, definition_status};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
@@ -23,12 +24,12 @@ pub const CONTROLLER: Controller = Controller {
     watches: &[],
     keys,
     reconcile,
-    resync: |state| crate::controllers::keys_of(state, crd::RESOURCE.0, crd::RESOURCE.1),
+    resync: |state| crate::controllers::keys_of(state, CRDS),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let Key { group, resource, name, .. } = &event.key;
-    if (group.as_str(), resource.as_str()) == crd::RESOURCE {
+    if Resource::of(&event.key) == CRDS {
         let mut held = event.old.iter().flat_map(|old| &old.header.allocations);
         if !held.any(|allocation| state.allocation_holder(allocation) != Some(&event.key)) {
             return vec![event.key.clone()];
@@ -36,7 +37,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
         // A name was released, for which another definition of the same API group may wait.
         let group_of = |name: &str| name.split_once('.').map(|(_, group)| group.to_owned());
         let released_in = group_of(name);
-        let all = state.list(group, resource, None).map(|(key, _)| key);
+        let all = state.list(CRDS, None).map(|(key, _)| key);
         return all.filter(|key| group_of(&key.name) == released_in).cloned().collect();
     }
     // A deleted object may have been the last one of a terminating definition, whose group always has a dot.
@@ -84,9 +85,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     definition_status::update(&mut new, Some(&old), state, cx.now);
     if is_terminating {
         let (status, reason, message) = if has_objects {
-            ("True", "InstanceDeletionInProgress", "CustomResource deletion is in progress")
+            (ConditionStatus::True, "InstanceDeletionInProgress", "CustomResource deletion is in progress")
         } else {
-            ("False", "InstanceDeletionCompleted", "removed all instances")
+            (ConditionStatus::False, "InstanceDeletionCompleted", "removed all instances")
         };
         let condition = StatusConditionFields { kind: "Terminating", status, reason, message };
         definition_status::set_condition(&mut new, &condition, cx.now);

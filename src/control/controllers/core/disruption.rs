@@ -15,12 +15,13 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::ServedKindSet;
 use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError, PercentRoundingDirection, TypedApiObject};
-use state::{ChangeEvent, Key, Record, State};
+use state::resource::{DEPLOYMENTS, DISRUPTION_BUDGETS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS};
+use state::{ChangeEvent, Key, Record, Resource, State};
 
 use crate::controllers::keys_of;
-use crate::eviction::{self, BUDGETS, GROUP, SYNC_FAILED};
+use crate::eviction::{self, SYNC_FAILED};
 use crate::index_cache::{IndexChange, PodIndex, PodIndexReader};
-use crate::object::event::{self, EventSpec};
+use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
@@ -33,27 +34,20 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 /// The controller that maintains the status of PodDisruptionBudgets.
 pub const CONTROLLER: Controller = Controller {
     name: "disruption",
-    watches: &[
-        (GROUP, BUDGETS),
-        ("", "pods"),
-        ("", "replicationcontrollers"),
-        ("apps", "deployments"),
-        ("apps", "replicasets"),
-        ("apps", "statefulsets"),
-    ],
+    watches: &[DISRUPTION_BUDGETS, PODS, REPLICATION_CONTROLLERS, DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS],
     keys,
     reconcile,
-    resync: |state| keys_of(state, GROUP, BUDGETS),
+    resync: |state| keys_of(state, DISRUPTION_BUDGETS),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let namespace = &event.key.namespace;
     let budget_keys =
         |pod: &Arc<Record>| eviction::budgets_of(state, namespace, pod).into_iter().map(|(key, _)| key.clone());
-    let mut found: Vec<Key> = match event.key.resource.as_str() {
-        BUDGETS => vec![event.key.clone()],
-        "pods" if changes_nothing(event) => Vec::new(),
-        "pods" => [&event.old, &event.new].into_iter().flatten().flat_map(budget_keys).collect(),
+    let mut found: Vec<Key> = match Resource::of(&event.key) {
+        DISRUPTION_BUDGETS => vec![event.key.clone()],
+        PODS if changes_nothing(event) => Vec::new(),
+        PODS => [&event.old, &event.new].into_iter().flatten().flat_map(budget_keys).collect(),
         _ => pods_of_resized(state, event).into_iter().flat_map(budget_keys).collect(),
     };
     found.sort_unstable();
@@ -77,8 +71,8 @@ fn pods_of_resized<'a>(state: &'a State, event: &'a ChangeEvent) -> Vec<&'a Arc<
         return Vec::new();
     }
     let uid = new.header.uid.as_str();
-    let sets = query::dependents(state, uid, ("apps", "replicasets")).map(|(_, set)| set.header.uid.as_str());
-    sets.chain([uid]).filter_map(|uid| query::dependents(state, uid, ("", "pods")).next()).map(|(_, pod)| pod).collect()
+    let sets = query::dependents(state, uid, REPLICA_SETS).map(|(_, set)| set.header.uid.as_str());
+    sets.chain([uid]).filter_map(|uid| query::dependents(state, uid, PODS).next()).map(|(_, pod)| pod).collect()
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -91,7 +85,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         (pods.count, pods.healthy, ExpectedPods::compute(state, &cx.kinds, &budget, pods))
     });
     let selected_pod = |name: &str| {
-        let pod = state.get(&Key::new("", "pods", &key.namespace, name));
+        let pod = state.get(&PODS.key(&key.namespace, name));
         pod.filter(|pod| query::is_selected(&selector, pod))
     };
     let status = budget.edit().status.get_or_insert_default();
@@ -110,7 +104,11 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
             status.disruptions_allowed = Some(0);
             eviction::set_allowed_condition(status, false, SYNC_FAILED, &error.to_string(), cx);
             let message = format!("Failed to calculate the number of expected pods: {error}");
-            Some(PdbMisconfigurationEvent { event_type: "Warning", reason: "CalculateExpectedPodCountFailed", message })
+            Some(PdbMisconfigurationEvent {
+                event_type: EventType::Warning,
+                reason: "CalculateExpectedPodCountFailed",
+                message,
+            })
         }
     };
     if let Some(object) = budget.changed()
@@ -127,7 +125,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 
 /// The Event that accompanies a status update of a PodDisruptionBudget that cannot work as intended.
 struct PdbMisconfigurationEvent {
-    event_type: &'static str,
+    event_type: EventType,
     reason: &'static str,
     message: String,
 }
@@ -168,7 +166,7 @@ impl PodIndex for SelectedPods {
     type Inputs = LabelSelector;
 
     fn scan<'a>(selector: &'a LabelSelector, state: &'a State, namespace: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
-        query::candidates(state, ("", "pods"), namespace, selector)
+        query::candidates(state, PODS, namespace, selector)
     }
 
     fn apply(&mut self, selector: &LabelSelector, key: &Key, pod: &Arc<Record>, change: IndexChange) -> bool {
@@ -225,7 +223,7 @@ impl ExpectedPods {
     fn advisory(&self, selector: &LabelSelector, pods: usize) -> Option<PdbMisconfigurationEvent> {
         if pods == 0 {
             let message = "No matching pods found".to_owned();
-            return Some(PdbMisconfigurationEvent { event_type: "Normal", reason: "NoPods", message });
+            return Some(PdbMisconfigurationEvent { event_type: EventType::Normal, reason: "NoPods", message });
         }
         if self.unmanaged {
             let message = format!(
@@ -233,7 +231,7 @@ impl ExpectedPods {
                  result, the status of the PDB cannot be calculated correctly, which may result in undefined behavior. \
                  To account for these pods please set \".spec.minAvailable\" field of the PDB to an integer value."
             );
-            return Some(PdbMisconfigurationEvent { event_type: "Warning", reason: "UnmanagedPods", message });
+            return Some(PdbMisconfigurationEvent { event_type: EventType::Warning, reason: "UnmanagedPods", message });
         }
         None
     }
@@ -249,7 +247,7 @@ fn expected_scale(state: &State, kinds: &ServedKindSet, pods: &SelectedPods) -> 
         let mut owner_key = state.by_uid(owner).ok_or_else(none)?;
         let mut owner = owner;
         // A Deployment gives the total for all its ReplicaSets.
-        if query::is_builtin(owner_key, "replicasets")
+        if Resource::of(owner_key) == REPLICA_SETS
             && let Some(uid) = state.get(owner_key).and_then(|set| query::controller_of(set))
             && let Some(parent) = state.by_uid(uid)
         {
@@ -296,6 +294,7 @@ fn set_counts(status: &mut PodDisruptionBudgetStatus, expected: &ExpectedPods, h
 #[cfg(test)]
 mod tests {
     use serde_json::{Map, Value, json};
+    use state::resource::JOBS;
 
     use super::*;
     use crate::WriteBatch;
@@ -316,7 +315,7 @@ mod tests {
     }
 
     fn key(name: &str) -> Key {
-        Key::new(GROUP, BUDGETS, "default", name)
+        DISRUPTION_BUDGETS.key("default", name)
     }
 
     /// Returns `disruptionsAllowed`, `currentHealthy`, `desiredHealthy` and `expectedPods` of a budget.
@@ -343,8 +342,8 @@ mod tests {
     /// Returns the status counts of a budget over `replicas` pods, one of which is optionally unhealthy.
     fn allowed(replicas: i64, spec: Value, unhealthy: bool) -> [i64; 4] {
         let mut world = ControllerTestHarness::with_nodes(1);
-        world.create("apps", "deployments", deployment("web", replicas));
-        world.create(GROUP, BUDGETS, budget("b", spec));
+        world.create(DEPLOYMENTS, deployment("web", replicas));
+        world.create(DISRUPTION_BUDGETS, budget("b", spec));
         world.settle_and_verify();
         if unhealthy {
             let pod = world.pods().remove(0).0;
@@ -375,8 +374,8 @@ mod tests {
     #[test]
     fn the_status_follows_the_pods_and_their_owners() {
         let mut world = ControllerTestHarness::with_nodes(1);
-        let web = world.create("apps", "deployments", deployment("web", 2));
-        world.create(GROUP, BUDGETS, budget("b", json!({ "maxUnavailable": 1 })));
+        let web = world.create(DEPLOYMENTS, deployment("web", 2));
+        world.create(DISRUPTION_BUDGETS, budget("b", json!({ "maxUnavailable": 1 })));
         world.settle_and_verify();
         assert_eq!((counts(&world, "b"), condition(&world, "b").as_str()), ([1, 2, 1, 2], "True SufficientPods "));
         // The Deployment is scaled up, but the new pods are not ready.
@@ -404,19 +403,19 @@ mod tests {
     fn no_disruption_is_allowed_if_the_expected_count_is_unknown() {
         let mut world = ControllerTestHarness::with_nodes(1);
         let spec = crate::harness::job_spec(json!({"template": {"metadata": {"labels": {"app": "web"}}}}));
-        world.create("batch", "jobs", crate::harness::named("once", spec));
-        world.create(GROUP, BUDGETS, budget("b", json!({ "maxUnavailable": 1 })));
+        world.create(JOBS, crate::harness::named("once", spec));
+        world.create(DISRUPTION_BUDGETS, budget("b", json!({ "maxUnavailable": 1 })));
         world.settle_and_verify();
         let why = "jobs.batch does not implement the scale subresource";
         assert_eq!(condition(&world, "b"), format!("False SyncFailed {why}"));
         // An integer `minAvailable` needs no scale.
-        world.create(GROUP, BUDGETS, budget("c", json!({ "minAvailable": 0 })));
+        world.create(DISRUPTION_BUDGETS, budget("c", json!({ "minAvailable": 0 })));
         world.settle_and_verify();
         assert_eq!(counts(&world, "c"), [1, 1, 0, 1]);
-        let alone = world.create("", "pods", pod("alone", json!({})));
+        let alone = world.create(PODS, pod("alone", json!({})));
         let mut guard = budget("d", json!({ "maxUnavailable": 1 }));
         guard["spec"]["selector"] = json!({ "matchLabels": { "app": "alone" } });
-        world.create(GROUP, BUDGETS, guard);
+        world.create(DISRUPTION_BUDGETS, guard);
         world.settle_and_verify();
         assert_eq!(counts(&world, "d"), [0, 1, 0, 0], "{alone}");
         assert!(
@@ -435,8 +434,8 @@ mod tests {
     #[test]
     fn evictions_take_no_more_than_is_allowed() {
         let mut world = ControllerTestHarness::with_nodes(1);
-        world.create("apps", "deployments", deployment("web", 3));
-        world.create(GROUP, BUDGETS, budget("b", json!({ "minAvailable": 2 })));
+        world.create(DEPLOYMENTS, deployment("web", 3));
+        world.create(DISRUPTION_BUDGETS, budget("b", json!({ "minAvailable": 2 })));
         world.settle_and_verify();
         let pods: Vec<Key> = world.pods().into_iter().map(|(key, _)| key).collect();
         // Both evictions are checked before either is written, so the second fails its precondition.
@@ -468,7 +467,7 @@ mod tests {
         assert_eq!(charge(&mut world, &pods[1]), Ok(None));
         set_ready(&mut world, &pods[1], "True");
         assert_eq!(charge(&mut world, &pods[1]), Err(EvictionError::BudgetNotObserved("b".into())));
-        world.create(GROUP, BUDGETS, budget("c", json!({ "minAvailable": 0 })));
+        world.create(DISRUPTION_BUDGETS, budget("c", json!({ "minAvailable": 0 })));
         assert_eq!(charge(&mut world, &pods[1]), Err(EvictionError::MultipleBudgets));
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Event;
 use objects::typed::DecodeError;
+use state::resource::{EVENTS, NAMESPACES};
 use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::{record, write};
@@ -20,14 +21,14 @@ const MAX_DELETIONS: usize = 1000;
 /// The controller that deletes expired Events.
 pub const CONTROLLER: Controller = Controller {
     name: "eventttl",
-    watches: &[("", "namespaces")],
+    watches: &[NAMESPACES],
     keys: |_, _: &ChangeEvent| Vec::new(),
     reconcile,
     resync: |_| vec![singleton_key()],
 };
 
 fn singleton_key() -> Key {
-    Key::new("", "events", "", "")
+    EVENTS.key("", "")
 }
 
 fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -36,7 +37,7 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Rec
     let is_old = |at_ms: i64| cx.clock_step.deadline_start_ms(at_ms) < cutoff_ms;
 
     // An Event from the future is at least as old as every Event that was created after its last change.
-    let events = || state.list("", "events", None);
+    let events = || state.list(EVENTS, None);
     let cutoff_revision =
         events().filter(|(_, event)| is_old(event.header.creation_ms)).map(|(_, event)| event.created).max();
     let has_expired = |event: &Record| {
@@ -67,7 +68,7 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Rec
 /// Returns the time of an Event's last occurrence, in Unix milliseconds. Future times are ignored, or a client could
 /// keep its Events forever. A damaged Event expires by its creation time.
 fn last_occurrence_ms(stored: &Record, now_ms: i64) -> i64 {
-    let Ok(event) = record::decode::<Event>(stored) else { return stored.header.creation_ms };
+    let Some(event) = record::decode_or_skip::<Event>(stored) else { return stored.header.creation_ms };
     let times = [
         event.last_timestamp.map(|time| time.0),
         event.event_time.map(|time| time.0),
@@ -79,6 +80,8 @@ fn last_occurrence_ms(stored: &Record, now_ms: i64) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use state::resource::DEPLOYMENTS;
+
     use super::*;
     use crate::harness::{ControllerTestHarness, deployment};
     use crate::object::json;
@@ -86,7 +89,7 @@ mod tests {
     #[test]
     fn events_are_aggregated_and_expire() {
         let mut world = ControllerTestHarness::with_nodes(1);
-        let web = world.create("apps", "deployments", deployment("web", 1));
+        let web = world.create(DEPLOYMENTS, deployment("web", 1));
         world.settle();
         world.advance(Duration::from_secs(1800));
         for replicas in [0, 1] {
@@ -94,7 +97,7 @@ mod tests {
             world.settle();
         }
         let scaled_up = |world: &ControllerTestHarness| {
-            let events = world.list("", "events", "default").into_iter().map(|(_, event)| event);
+            let events = world.list(EVENTS, "default").into_iter().map(|(_, event)| event);
             events
                 .filter(|event| json::text(event, "message").contains("from 0 to 1"))
                 .map(|e| json::count(&e, "count"))
@@ -105,7 +108,7 @@ mod tests {
         assert_eq!(scaled_up(&world), 2, "it lives on from its last occurrence");
         assert!(world.events_about("web").iter().all(|(reason, _)| reason == "ScalingReplicaSet"));
         world.advance(Duration::from_secs(3660));
-        assert!(world.list("", "events", "default").is_empty());
+        assert!(world.list(EVENTS, "default").is_empty());
     }
 
     #[test]
@@ -119,12 +122,12 @@ mod tests {
             })
         };
         for (name, last) in [("past", "2026-01-02T03:00:00Z"), ("future", "2226-01-02T03:00:00Z")] {
-            world.create("", "events", event(name, last));
+            world.create(EVENTS, event(name, last));
         }
         world.settle();
         world.advance(Duration::from_secs(500));
-        assert_eq!(world.list("", "events", "default").len(), 2);
+        assert_eq!(world.list(EVENTS, "default").len(), 2);
         world.advance(Duration::from_secs(200));
-        assert!(world.list("", "events", "default").is_empty());
+        assert!(world.list(EVENTS, "default").is_empty());
     }
 }

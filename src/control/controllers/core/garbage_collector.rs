@@ -16,8 +16,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use objects::typed::{DecodeError, PartialObjectMetadata};
-use objects::{ServedKindSet, crd, kind_name_allocation};
-use state::{ChangeEvent, ChangeKind, Key, Record, State, WatchTopic};
+use objects::{ServedKindSet, kind_name_allocation};
+use state::resource::{CRDS, PODS};
+use state::{ChangeEvent, ChangeKind, Key, Record, Resource, State, WatchTopic};
 
 use crate::aggregation::RemoteApiService;
 use crate::index_cache::{IndexChange, IndexScope, PodIndex, PodIndexReader};
@@ -119,7 +120,7 @@ impl<'a> ClassifiedOwnerReferences<'a> {
 /// Whether an owner is of a kind or version that is not served, or is namespaced while the object is not.
 pub(crate) fn has_unknown_owner(state: &State, kinds: &ServedKindSet, key: &Key, record: &Record) -> bool {
     // The owners of a damaged object are unknown, so it is kept.
-    let Ok(PartialObjectMetadata { metadata }) = record::decode(record) else { return true };
+    let Some(PartialObjectMetadata { metadata }) = record::decode_or_skip(record) else { return true };
     metadata.owner_references.iter().flatten().any(|owner| {
         let (group, version) = owner.api_version.split_once('/').unwrap_or(("", &owner.api_version));
         // An aggregated API server takes precedence over a definition, and keeps its objects outside the store.
@@ -137,7 +138,7 @@ pub(crate) fn has_unknown_owner(state: &State, kinds: &ServedKindSet, key: &Key,
 /// Returns whether the history shows that a custom kind was removed, with all its objects, after `dependent` was
 /// created. The definition is often gone before the dependents of its last objects are collected.
 fn was_definition_deleted(state: &State, group: &str, kind: &str, dependent: &Record) -> bool {
-    let topic = WatchTopic::resource(crd::RESOURCE.0, crd::RESOURCE.1);
+    let topic = WatchTopic::resource(CRDS);
     let name = kind_name_allocation(group, kind);
     let mut events = state.events_on(topic, dependent.created.max(state.compacted())).into_iter().flatten();
     state.allocation_holder(&name).is_none()
@@ -168,7 +169,7 @@ fn collect(state: &State, key: &Key, record: &Record, cx: &ReconcileContext) -> 
         return None;
     }
     // A pod does not wait for its dependents: a claim that it owns is protected until the pod is gone.
-    let has_dependents = !query::is_builtin(key, "pods") && state.owned_by(&record.header.uid).next().is_some();
+    let has_dependents = Resource::of(key) != PODS && state.owned_by(&record.header.uid).next().is_some();
     let intent = if owners.has_solid || owners.has_unresolvable {
         write::remove_owners(key, record, &obsolete, cx)
     } else if has_dependents && !owners.waiting.is_empty() {
@@ -266,6 +267,7 @@ fn ancestors<'a>(state: &'a State, record: &'a Record) -> BTreeSet<&'a str> {
 mod tests {
     use objects::meta;
     use serde_json::{Value, json};
+    use state::resource::{CONFIG_MAPS, DEPLOYMENTS, PODS, PRIORITY_CLASSES, REPLICA_SETS};
 
     use super::*;
     use crate::harness::ControllerTestHarness;
@@ -291,12 +293,12 @@ mod tests {
     /// Creates four ConfigMaps and returns their keys: `a` and `b` own `both`, and `a` alone owns `one`.
     fn family() -> (ControllerTestHarness, [Key; 4]) {
         let mut world = ControllerTestHarness::new();
-        let a = world.create("", "configmaps", config_map("a", &[]));
-        let b = world.create("", "configmaps", config_map("b", &[]));
+        let a = world.create(CONFIG_MAPS, config_map("a", &[]));
+        let b = world.create(CONFIG_MAPS, config_map("b", &[]));
         let owner_a = world.object(&a);
         let owner_b = world.object(&b);
-        let both = world.create("", "configmaps", config_map("both", &[(&owner_a, true), (&owner_b, true)]));
-        let one = world.create("", "configmaps", config_map("one", &[(&owner_a, true)]));
+        let both = world.create(CONFIG_MAPS, config_map("both", &[(&owner_a, true), (&owner_b, true)]));
+        let one = world.create(CONFIG_MAPS, config_map("one", &[(&owner_a, true)]));
         world.settle_and_verify();
         (world, [a, b, both, one])
     }
@@ -340,13 +342,13 @@ mod tests {
     #[test]
     fn foreground_reaches_the_dependents_of_dependents() {
         let mut world = ControllerTestHarness::with_nodes(1);
-        let web = world.create("apps", "deployments", crate::harness::deployment("web", 2));
+        let web = world.create(DEPLOYMENTS, crate::harness::deployment("web", 2));
         world.settle_and_verify();
         world.dead_nodes.insert("node-1".into());
         mark(&mut world, &web, FOREGROUND_FINALIZER);
         world.settle();
-        assert_eq!(world.list("", "pods", "default").len(), 2, "stopping");
-        assert_eq!(world.list("apps", "replicasets", "default").len(), 1, "waits for its pods");
+        assert_eq!(world.list(PODS, "default").len(), 2, "stopping");
+        assert_eq!(world.list(REPLICA_SETS, "default").len(), 1, "waits for its pods");
         assert!(world.state.get(&web).is_some());
         world.dead_nodes.clear();
         world.settle_and_verify();
@@ -386,10 +388,10 @@ mod tests {
             })
         };
         let keys = [
-            world.create("", "configmaps", map),
-            world.create("", "configmaps", orphan),
-            world.create("scheduling.k8s.io", "priorityclasses", class("of-a-map", owned("v1", "ConfigMap"))),
-            world.create("scheduling.k8s.io", "priorityclasses", class("of-a-node", owned("v1", "Node"))),
+            world.create(CONFIG_MAPS, map),
+            world.create(CONFIG_MAPS, orphan),
+            world.create(PRIORITY_CLASSES, class("of-a-map", owned("v1", "ConfigMap"))),
+            world.create(PRIORITY_CLASSES, class("of-a-node", owned("v1", "Node"))),
         ];
         world.settle_and_verify();
         assert_eq!(alive(&world, &keys), ["of-a-custom-resource", "of-a-map"]);
@@ -399,9 +401,9 @@ mod tests {
     #[test]
     fn objects_in_an_ownership_cycle_are_deleted() {
         let mut world = ControllerTestHarness::new();
-        let a = world.create("", "configmaps", config_map("a", &[]));
+        let a = world.create(CONFIG_MAPS, config_map("a", &[]));
         let owner = world.object(&a);
-        let b = world.create("", "configmaps", config_map("b", &[(&owner, true)]));
+        let b = world.create(CONFIG_MAPS, config_map("b", &[(&owner, true)]));
         let owner = world.object(&b);
         world.edit(&a, |a| {
             a["metadata"]["ownerReferences"] = config_map("a", &[(&owner, true)])["metadata"]["ownerReferences"].clone()
@@ -417,7 +419,7 @@ mod tests {
     /// finalizer. Returns what is left in the same notation, with `*` after an object that is being deleted.
     fn survivors(objects: &str, deletions: &[(&str, &str)], settle_between: bool) -> String {
         let mut world = ControllerTestHarness::new();
-        let key = |name: &str| Key::new("", "configmaps", "default", name);
+        let key = |name: &str| CONFIG_MAPS.key("default", name);
         let mut keys = Vec::new();
         for word in objects.split(' ') {
             let (word, finalizer) = word.split_once('+').unwrap_or((word, ""));
@@ -434,7 +436,7 @@ mod tests {
             let mut object = config_map(name, &[]);
             object["metadata"]["ownerReferences"] = references.collect();
             object["metadata"]["finalizers"] = finalizer.split_terminator(',').collect();
-            keys.push(world.create("", "configmaps", object));
+            keys.push(world.create(CONFIG_MAPS, object));
         }
         for &(name, finalizer) in deletions {
             if settle_between {
@@ -489,7 +491,7 @@ mod tests {
         let (mut world, [a, ..]) = family();
         let mut stray = config_map("stray", &[(&world.object(&a), true)]);
         stray["metadata"]["namespace"] = "kube-system".into();
-        let stray = world.create("", "configmaps", stray);
+        let stray = world.create(CONFIG_MAPS, stray);
         world.settle_and_verify();
         assert_eq!(alive(&world, &[a, stray]), ["a"]);
     }

@@ -11,10 +11,11 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 use objects::typed::{DecodeError, TypedApiObject};
+use state::resource::{NAMESPACES, PODS};
 use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::conditions::{self, StatusConditionFields};
-use crate::object::{record, write};
+use crate::object::{record, resource_of, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// Maximum number of distinct finalizers that the `NamespaceFinalizersRemaining` condition lists.
@@ -37,7 +38,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 }
 
 fn resync(state: &State) -> Vec<Key> {
-    let mut keys = crate::controllers::keys_of(state, "", "namespaces");
+    let mut keys = crate::controllers::keys_of(state, NAMESPACES);
     keys.retain(|key| is_terminating(state, key));
     keys
 }
@@ -61,9 +62,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     }
 
     let mut remains = RemainingNamespaceContent::default();
-    let has_pods = state.list("", "pods", Some(&key.name)).next().is_some();
-    for kind in cx.kinds.all().filter(|kind| kind.namespaced && (!has_pods || kind.resource() == ("", "pods"))) {
-        for (key, object) in state.list(&kind.group, &kind.plural, Some(&key.name)) {
+    let has_pods = state.list(PODS, Some(&key.name)).next().is_some();
+    for kind in cx.kinds.all().filter(|kind| kind.namespaced && (!has_pods || resource_of(kind) == PODS)) {
+        for (key, object) in state.list(resource_of(kind), Some(&key.name)) {
             *remains.by_resource.entry(format!("{}.{} has", kind.plural, kind.group)).or_default() += 1;
             for finalizer in object.header.finalizers.iter().map(|finalizer| format!("{finalizer} in")) {
                 if remains.by_finalizer.len() < MAX_LISTED_FINALIZERS || remains.by_finalizer.contains_key(&finalizer) {
@@ -174,11 +175,10 @@ fn set_deletion_conditions(
             },
         ),
     ];
-    for (kind, status, reason, message) in desired {
-        let status = if status { "True" } else { "False" };
+    for (kind, holds, reason, message) in desired {
         conditions::set(
             &mut namespace.conditions,
-            &StatusConditionFields { kind, status, reason, message: &message },
+            &StatusConditionFields { kind, status: holds.into(), reason, message: &message },
             cx.now,
         );
     }
@@ -187,6 +187,8 @@ fn set_deletion_conditions(
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use state::Resource;
+    use state::resource::{CONFIG_MAPS, DEPLOYMENTS, JOBS, NETWORK_POLICIES, SECRETS, SERVICE_ACCOUNTS, STATEFUL_SETS};
 
     use super::*;
     use crate::harness::{ControllerTestHarness, deployment, job_spec, with};
@@ -196,10 +198,10 @@ mod tests {
     fn a_stopped_pod_stays_until_its_kubelet_removes_it() {
         let mut world = ControllerTestHarness::with_nodes(1);
         let namespace = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "x" } });
-        let key = world.create("", "namespaces", namespace);
+        let key = world.create(NAMESPACES, namespace);
         let mut pod = crate::harness::pod("p", json!({}));
         pod["metadata"]["namespace"] = "x".into();
-        let pod_key = world.create("", "pods", pod);
+        let pod_key = world.create(PODS, pod);
         world.settle_and_verify();
         world.dead_nodes.insert("node-1".into());
         world.delete(&key);
@@ -216,7 +218,7 @@ mod tests {
     fn every_kind_is_deleted_and_remaining_content_is_reported() {
         let mut world = ControllerTestHarness::new();
         let namespace = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "x" } });
-        let key = world.create("", "namespaces", namespace);
+        let key = world.create(NAMESPACES, namespace);
         world.settle_and_verify();
         let kinds = objects::ServedKindSet::builtin().all().filter(|kind| kind.namespaced);
         for kind in kinds {
@@ -243,7 +245,7 @@ mod tests {
             says("NamespaceFinalizersRemaining"),
             "Some content in the namespace has finalizers remaining: example.com/hold in 2 resource instances"
         );
-        for left in [Key::new("", "secrets", "x", "a"), Key::new("batch", "jobs", "x", "a")] {
+        for left in [SECRETS.key("x", "a"), JOBS.key("x", "a")] {
             let current = world.state.get(&left).expect("there").clone();
             let intent = write::remove_finalizer(&left, &current, "example.com/hold", &world.cx());
             world.write(intent.expect("held"));
@@ -255,17 +257,14 @@ mod tests {
     #[test]
     fn a_namespace_is_deleted_with_all_its_content() {
         let mut world = ControllerTestHarness::with_nodes(1);
-        let key = world.create(
-            "",
-            "namespaces",
-            json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "x" } }),
-        );
+        let key =
+            world.create(NAMESPACES, json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "x" } }));
         let mut web = deployment("web", 3);
         web["metadata"]["namespace"] = "x".into();
-        world.create("apps", "deployments", web);
+        world.create(DEPLOYMENTS, web);
         world.settle_and_verify();
-        assert_eq!(world.list("", "pods", "x").len(), 3);
-        assert_eq!(world.list("", "serviceaccounts", "x").len(), 1);
+        assert_eq!(world.list(PODS, "x").len(), 3);
+        assert_eq!(world.list(SERVICE_ACCOUNTS, "x").len(), 1);
         world.delete(&key);
         while let Some(item) = world.queued().first().cloned() {
             world.reconcile(&item);
@@ -276,28 +275,28 @@ mod tests {
         assert!(world.state.get(&key).is_none());
     }
 
-    fn create_in_x(world: &mut ControllerTestHarness, group: &str, resource: &str, object: Value) -> Key {
-        world.create(group, resource, with(object, "metadata.namespace", "x".into()))
+    fn create_in_x(world: &mut ControllerTestHarness, resource: Resource<'_>, object: Value) -> Key {
+        world.create(resource, with(object, "metadata.namespace", "x".into()))
     }
 
     #[test]
     fn nothing_else_is_deleted_while_a_pod_is_left() {
         let mut world = ControllerTestHarness::with_nodes(1);
-        let key = world.create("", "namespaces", json!({"metadata": {"name": "x"}}));
+        let key = world.create(NAMESPACES, json!({"metadata": {"name": "x"}}));
         let spec = |spec: Value| json!({"metadata": {"name": "a"}, "spec": spec});
         let others = [
-            create_in_x(&mut world, "networking.k8s.io", "networkpolicies", spec(json!({"podSelector": {}}))),
-            create_in_x(&mut world, "", "configmaps", json!({"metadata": {"name": "a"}})),
-            create_in_x(&mut world, "apps", "deployments", deployment("web", 1)),
-            create_in_x(&mut world, "apps", "statefulsets", spec(deployment("db", 1)["spec"].take())),
-            create_in_x(&mut world, "batch", "jobs", spec(job_spec(json!({})))),
-            Key::new("", "serviceaccounts", "x", "default"),
+            create_in_x(&mut world, NETWORK_POLICIES, spec(json!({"podSelector": {}}))),
+            create_in_x(&mut world, CONFIG_MAPS, json!({"metadata": {"name": "a"}})),
+            create_in_x(&mut world, DEPLOYMENTS, deployment("web", 1)),
+            create_in_x(&mut world, STATEFUL_SETS, spec(deployment("db", 1)["spec"].take())),
+            create_in_x(&mut world, JOBS, spec(job_spec(json!({})))),
+            SERVICE_ACCOUNTS.key("x", "default"),
         ];
         world.settle();
         world.dead_nodes.insert("node-1".into());
         world.delete(&key);
         world.advance(std::time::Duration::from_secs(60));
-        let pods = world.list("", "pods", "x");
+        let pods = world.list(PODS, "x");
         assert_eq!(pods.iter().filter(|(_, pod)| objects::meta::is_deleting(pod)).count(), 3);
         for other in &others {
             assert!(world.state.get(other).is_some_and(|record| record.header.deletion_ms == 0), "{other}");
@@ -317,9 +316,9 @@ mod tests {
             ("metadata.finalizers", json!([write::ORPHAN_FINALIZER]), true),
         ] {
             let mut world = ControllerTestHarness::with_nodes(1);
-            let key = world.create("", "namespaces", json!({"metadata": {"name": "x"}}));
+            let key = world.create(NAMESPACES, json!({"metadata": {"name": "x"}}));
             world.settle();
-            create_in_x(&mut world, "", "pods", crate::harness::pod("p", json!({})));
+            create_in_x(&mut world, PODS, crate::harness::pod("p", json!({})));
             world.settle();
             world.dead_nodes.insert("node-1".into());
             world.change(&key, field, value);
@@ -337,8 +336,7 @@ mod tests {
     #[test]
     fn an_empty_namespace_that_a_finalizer_holds_reports_no_content() {
         let mut world = ControllerTestHarness::new();
-        let key =
-            world.create("", "namespaces", json!({"metadata": {"name": "x", "finalizers": ["example.com/hold"]}}));
+        let key = world.create(NAMESPACES, json!({"metadata": {"name": "x", "finalizers": ["example.com/hold"]}}));
         world.settle();
         world.delete(&key);
         world.settle_and_verify();

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use objects::typed::DecodeError;
+use state::resource::{NAMESPACES, PODS};
 use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::header::PodHeader;
@@ -21,20 +22,20 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// The controller that deletes surplus finished pods.
 pub const CONTROLLER: Controller = Controller {
     name: "podgc",
-    watches: &[("", "namespaces")],
+    watches: &[NAMESPACES],
     keys: |_, _: &ChangeEvent| Vec::new(),
     reconcile,
     resync: |_| vec![singleton_key()],
 };
 
 fn singleton_key() -> Key {
-    Key::new("", "pods", "", "")
+    PODS.key("", "")
 }
 
 fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan { requeue_after: Some(RESYNC_INTERVAL), ..ReconcilePlan::default() };
     let mut finished: Vec<(&Key, &Record)> = state
-        .list("", "pods", None)
+        .list(PODS, None)
         .filter(|(_, pod)| {
             PodHeader::new(pod).is_finished() && pod.header.deletion_ms == 0 && !PodHeader::new(pod).is_tracked_by_job()
         })
@@ -68,13 +69,13 @@ mod tests {
     fn the_oldest_finished_pods_are_deleted() {
         let mut world = ControllerTestHarness::new();
         for i in 0..MAX_FINISHED_PODS + 3 {
-            let key = world.create("", "pods", pod(&format!("p{i:04}"), json!({})));
+            let key = world.create(PODS, pod(&format!("p{i:04}"), json!({})));
             let mut pod = world.object(&key);
             pod["status"]["phase"] = "Succeeded".into();
             world.put(&pod, &key);
         }
         world.advance(RESYNC_INTERVAL);
-        let left = world.list("", "pods", "default");
+        let left = world.list(PODS, "default");
         assert_eq!((left.len(), left[0].0.name.as_str()), (MAX_FINISHED_PODS, "p0003"));
     }
 }

@@ -12,16 +12,15 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::quota;
 use objects::typed::DecodeError;
 use serde_json::json;
-use state::{ChangeEvent, Key, Record, State, namespace_quota};
+use state::resource::{CLAIMS, PODS, RESOURCE_QUOTAS};
+use state::{ChangeEvent, Key, Record, Resource, State, namespace_quota};
 
 use crate::controllers::keys_of;
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::{NodeHeader, ObjectHeader, PodHeader};
 use crate::object::{query, record};
-use crate::storage::{self, CLAIMS};
-use crate::{Controller, ReconcileContext, ReconcilePlan};
+use crate::{Controller, ReconcileContext, ReconcilePlan, storage};
 
-const RESOURCE: &str = "resourcequotas";
 /// Interval at which the Ready node of a pod that is terminating beyond its grace period is checked again.
 const NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -29,7 +28,7 @@ const NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub const CONTROLLER: Controller = Controller { name: "resourcequota", watches: &[], keys, reconcile, resync };
 
 fn resync(state: &State) -> Vec<Key> {
-    let quotas = keys_of(state, "", RESOURCE);
+    let quotas = keys_of(state, RESOURCE_QUOTAS);
     let mut namespaces = Vec::from_iter(quotas.iter().map(|key| key.namespace.as_str()));
     namespaces.dedup();
     let objects = Vec::from_iter(namespaces.into_iter().flat_map(|namespace| release_candidates(state, namespace)));
@@ -38,8 +37,8 @@ fn resync(state: &State) -> Vec<Key> {
 
 /// Returns the pods and claims of a namespace whose exemption may have to change.
 fn release_candidates(state: &State, namespace: &str) -> Vec<Key> {
-    let pods = state.list("", "pods", Some(namespace)).filter(|(_, pod)| awaits_release(pod));
-    let claims = state.list("", CLAIMS, Some(namespace)).filter(|(_, claim)| may_be_exempt(state, claim));
+    let pods = state.list(PODS, Some(namespace)).filter(|(_, pod)| awaits_release(pod));
+    let claims = state.list(CLAIMS, Some(namespace)).filter(|(_, claim)| may_be_exempt(state, claim));
     pods.map(|(key, _)| key.clone()).chain(claims.map(|(key, _)| key.clone())).collect()
 }
 
@@ -63,7 +62,7 @@ fn awaits_release(pod: &Record) -> bool {
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let key = &event.key;
-    if key.group.is_empty() && key.resource == RESOURCE {
+    if Resource::of(key) == RESOURCE_QUOTAS {
         // Nothing is released in a namespace without a quota, so a new one catches up.
         if event.old.is_none() {
             let mut found = vec![key.clone()];
@@ -83,13 +82,13 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let unchanged = event.old.as_ref().zip(event.new.as_ref()).is_some_and(|(old, new)| counts_alike(old, new));
 
     let mut found = if unchanged { Vec::new() } else { quotas.collect() };
-    if query::is_builtin(key, "pods") && event.new.as_deref().is_some_and(awaits_release) {
+    if Resource::of(key) == PODS && event.new.as_deref().is_some_and(awaits_release) {
         found.push(key.clone());
     }
-    if query::is_builtin(key, CLAIMS) && event.new.as_deref().is_some_and(|claim| may_be_exempt(state, claim)) {
+    if Resource::of(key) == CLAIMS && event.new.as_deref().is_some_and(|claim| may_be_exempt(state, claim)) {
         found.push(key.clone());
     }
-    if query::is_builtin(key, "pods") && !unchanged {
+    if Resource::of(key) == PODS && !unchanged {
         let exempt = event.old.iter().chain(&event.new).filter(|pod| is_exempt(pod));
         found.extend(exempt.flat_map(|pod| storage::claims_of(&key.namespace, pod)));
     }
@@ -102,7 +101,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     if key.resource == "pods" {
         return release_pod(state, key, current, cx);
     }
-    if key.resource == CLAIMS {
+    if key.resource == CLAIMS.name {
         return sync_claim(state, key, current, cx);
     }
 
@@ -135,8 +134,12 @@ fn release_pod(state: &State, key: &Key, pod: &Record, cx: &ReconcileContext) ->
     }
 
     let mut object = record::parse(pod)?;
-    let released =
-        StatusConditionFields { kind: quota::RELEASED_CONDITION, status: "True", reason: "NodeLost", message: "" };
+    let released = StatusConditionFields {
+        kind: quota::RELEASED_CONDITION,
+        status: ConditionStatus::True,
+        reason: "NodeLost",
+        message: "",
+    };
     conditions::set_on_pod(&mut object, &released, cx.now);
     plan.update_status(key, pod, &object, cx);
     Ok(plan)
@@ -166,6 +169,7 @@ fn sync_claim(state: &State, key: &Key, claim: &Record, cx: &ReconcileContext) -
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use state::resource::{DEPLOYMENTS, REPLICA_SETS};
 
     use super::*;
     use crate::harness::{ControllerTestHarness, deployment, pod};
@@ -179,22 +183,22 @@ mod tests {
     }
 
     fn key(name: &str) -> Key {
-        Key::new("", RESOURCE, "default", name)
+        RESOURCE_QUOTAS.key("default", name)
     }
 
     #[test]
     fn the_status_reports_usage() {
         let mut world = ControllerTestHarness::with_nodes(1);
         let hard = json!({ "pods": "2", "cpu": "1", "secrets": "3", "count/events": "9" });
-        world.create("", RESOURCE, quota("q", json!({ "hard": hard })));
-        world.create("", RESOURCE, quota("best", json!({ "hard": { "pods": "5" }, "scopes": ["BestEffort"] })));
+        world.create(RESOURCE_QUOTAS, quota("q", json!({ "hard": hard })));
+        world.create(RESOURCE_QUOTAS, quota("best", json!({ "hard": { "pods": "5" }, "scopes": ["BestEffort"] })));
         world.settle_and_verify();
         let status = |world: &ControllerTestHarness, name: &str| json::at(&world.object(&key(name)), "status").clone();
         let zero = json!({ "pods": "0", "cpu": "0", "secrets": "0" });
         assert_eq!(status(&world, "q"), json!({ "hard": hard, "used": zero }));
         let asks =
             json!({ "containers": [{ "name": "c", "image": "i:1", "resources": { "requests": { "cpu": "250m" } } }] });
-        let one = world.create("", "pods", pod("one", asks));
+        let one = world.create(PODS, pod("one", asks));
         world.settle_and_verify();
         let used = json!({ "pods": "1", "cpu": "250m", "secrets": "0" });
         assert_eq!(status(&world, "q")["used"], used);
@@ -210,11 +214,11 @@ mod tests {
     #[test]
     fn a_replica_set_creates_pods_up_to_the_quota_and_reports_the_failure() {
         let mut world = ControllerTestHarness::with_nodes(1);
-        world.create("", RESOURCE, quota("q", json!({ "hard": { "pods": "2" } })));
-        world.create("apps", "deployments", deployment("web", 4));
+        world.create(RESOURCE_QUOTAS, quota("q", json!({ "hard": { "pods": "2" } })));
+        world.create(DEPLOYMENTS, deployment("web", 4));
         world.settle();
         assert_eq!(world.pods().len(), 2);
-        let (set, object) = world.list("apps", "replicasets", "default").remove(0);
+        let (set, object) = world.list(REPLICA_SETS, "default").remove(0);
         let failed = json::condition(&object, "ReplicaFailure").expect("said");
         let has_usage = "exceeded quota: q, requested: pods=1, used: pods=2, limited: pods=2";
         assert!(json::text(failed, "message").ends_with(&format!("\" is forbidden: {has_usage}")), "{failed}");

@@ -12,7 +12,8 @@ use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use md5::{Digest as _, Md5};
 use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson as _, items, text};
-use state::{ChangeEvent, Key, Precondition, State};
+use state::resource::{ENDPOINTS, PODS, SERVICES};
+use state::{ChangeEvent, Key, Precondition, Resource, State};
 
 use crate::controllers::core::bootstrap;
 use crate::controllers::keys_of;
@@ -35,23 +36,23 @@ const MIN_LARGE_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// The controller that maintains the Endpoints of Services with a selector.
 pub const CONTROLLER: Controller = Controller {
     name: "endpoints",
-    watches: &[("", "services"), ("", "pods"), ("", "endpoints")],
+    watches: &[SERVICES, PODS, ENDPOINTS],
     keys: |state, event: &ChangeEvent| match event.key.resource.as_str() {
         "pods" => backends::services_of_pod(state, event),
-        _ => vec![sibling_key(&event.key, "services")],
+        _ => vec![sibling_key(&event.key, SERVICES)],
     },
     reconcile,
     resync: |state| {
-        let mut keys = keys_of(state, "", "services");
+        let mut keys = keys_of(state, SERVICES);
         // A Service may have been deleted while there was no leader.
-        keys.extend(state.list("", "endpoints", None).map(|(key, _)| sibling_key(key, "services")));
+        keys.extend(state.list(ENDPOINTS, None).map(|(key, _)| sibling_key(key, SERVICES)));
         keys
     },
 };
 
-/// Returns the key with the same namespace and name in another core resource.
-pub(crate) fn sibling_key(key: &Key, resource: &str) -> Key {
-    Key::new("", resource, &key.namespace, &key.name)
+/// Returns the key with the same namespace and name in another resource.
+pub(crate) fn sibling_key(key: &Key, resource: Resource<'_>) -> Key {
+    resource.key(&key.namespace, &key.name)
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -59,7 +60,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     if key.namespace == "default" && key.name == bootstrap::SERVICE {
         return Ok(plan);
     }
-    let endpoints_key = sibling_key(key, "endpoints");
+    let endpoints_key = sibling_key(key, ENDPOINTS);
     let current = state.get(&endpoints_key);
     let Some(service) = state.get(key) else {
         // Endpoints that a user wrote also go with their Service, but may be created before it.
@@ -122,7 +123,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         None => {
             let mut endpoints = Endpoints { metadata: typed::named(&key.namespace, &key.name), subsets: None };
             apply(&mut endpoints);
-            Some(write::create(("", "endpoints"), endpoints.to_json(), cx))
+            Some(write::create(ENDPOINTS, endpoints.to_json(), cx))
         }
     };
     plan.writes.extend(intent.map(|intent| intent.require(Precondition::uid(key.clone(), &header.uid))));
@@ -290,7 +291,7 @@ mod tests {
     }
 
     fn web_endpoints_key() -> Key {
-        Key::new("", "endpoints", "default", "web")
+        ENDPOINTS.key("default", "web")
     }
 
     /// Formats each subset as `ready pods / other pods : ports`.
@@ -307,7 +308,7 @@ mod tests {
     }
 
     fn make_unready(world: &mut ControllerTestHarness, name: &str) {
-        let key = Key::new("", "pods", "default", name);
+        let key = PODS.key("default", name);
         let mut pod = world.object(&key);
         pod["status"]["conditions"] = json!([]);
         world.put(&pod, &key);
@@ -317,11 +318,11 @@ mod tests {
     #[test]
     fn endpoints_follow_the_pods_and_the_service() {
         let mut world = ControllerTestHarness::with_nodes(1);
-        let web = world.create("", "services", service(json!({})));
+        let web = world.create(SERVICES, service(json!({})));
         world.settle_and_verify();
         assert_eq!(world.object(&web_endpoints_key()).get("subsets"), None, "seen, and empty");
         for name in ["a", "b", "c"] {
-            world.create("", "pods", behind(name, &[]));
+            world.create(PODS, behind(name, &[]));
         }
         world.settle_and_verify();
         assert_eq!(describe_subsets(&world), ["a b c /  : 8080"]);
@@ -335,7 +336,7 @@ mod tests {
 
         // A terminating pod is omitted, unless `publishNotReadyAddresses` is set.
         world.dead_nodes.insert("node-1".into());
-        world.delete(&Key::new("", "pods", "default", "a"));
+        world.delete(&PODS.key("default", "a"));
         world.settle();
         assert_eq!(describe_subsets(&world), ["c / b : 8080"]);
         world.edit(&web, |web| web["spec"]["publishNotReadyAddresses"] = true.into());
@@ -364,10 +365,10 @@ mod tests {
             { "name": "metrics", "port": 90, "targetPort": "metrics" },
             { "name": "fixed", "port": 443, "targetPort": 8443 },
         ]);
-        world.create("", "services", service(json!({ "ports": ports })));
-        world.create("", "pods", behind("a", &[("http", 8080), ("metrics", 9090)]));
-        world.create("", "pods", behind("b", &[("http", 8080), ("metrics", 9090)]));
-        world.create("", "pods", behind("c", &[("http", 8081)]));
+        world.create(SERVICES, service(json!({ "ports": ports })));
+        world.create(PODS, behind("a", &[("http", 8080), ("metrics", 9090)]));
+        world.create(PODS, behind("b", &[("http", 8080), ("metrics", 9090)]));
+        world.create(PODS, behind("c", &[("http", 8081)]));
         world.settle_and_verify();
         let mut subsets = describe_subsets(&world);
         subsets.sort_unstable();
@@ -377,8 +378,8 @@ mod tests {
     #[test]
     fn a_headless_service_needs_no_port_and_names_its_hosts() {
         let mut world = ControllerTestHarness::with_nodes(1);
-        world.create("", "services", service(json!({ "clusterIP": "None", "ports": [] })));
-        let pod = world.create("", "pods", behind("a", &[]));
+        world.create(SERVICES, service(json!({ "clusterIP": "None", "ports": [] })));
+        let pod = world.create(PODS, behind("a", &[]));
         let mut host = world.object(&pod);
         host["spec"]["hostname"] = "first".into();
         host["spec"]["subdomain"] = "web".into();
@@ -393,13 +394,9 @@ mod tests {
     #[test]
     fn endpoints_of_a_service_without_selector_are_not_modified() {
         let mut world = ControllerTestHarness::new();
-        let web = world.create("", "services", service(json!({ "selector": null })));
+        let web = world.create(SERVICES, service(json!({ "selector": null })));
         let subsets = json!([{ "addresses": [{ "ip": "192.0.2.7" }], "ports": [{ "port": 5432, "protocol": "TCP" }] }]);
-        world.create(
-            "",
-            "endpoints",
-            json!({ "metadata": { "name": "web", "namespace": "default" }, "subsets": subsets }),
-        );
+        world.create(ENDPOINTS, json!({ "metadata": { "name": "web", "namespace": "default" }, "subsets": subsets }));
         world.settle_and_verify();
         assert_eq!(world.object(&web_endpoints_key())["subsets"], subsets);
         world.edit(&web_endpoints_key(), |endpoints| endpoints["subsets"] = json!([]));
@@ -413,9 +410,9 @@ mod tests {
     fn updates_of_large_endpoints_are_rate_limited() {
         const MANY: usize = 300;
         let mut world = ControllerTestHarness::with_nodes(3);
-        world.create("", "services", service(json!({})));
+        world.create(SERVICES, service(json!({})));
         for i in 0..=MANY {
-            world.create("", "pods", behind(&format!("p{i:03}"), &[]));
+            world.create(PODS, behind(&format!("p{i:03}"), &[]));
         }
         world.settle();
         world.advance(MIN_LARGE_UPDATE_INTERVAL);

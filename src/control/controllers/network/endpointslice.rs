@@ -19,7 +19,8 @@ use md5::{Digest as _, Md5};
 use objects::ip::{IpFamily, PerFamily};
 use objects::meta;
 use objects::typed::{self, DecodeError, TypedJson as _, items, text};
-use state::{ChangeEvent, Key, Precondition, Record, State};
+use state::resource::{ENDPOINT_SLICES, NODES, PODS, SERVICES};
+use state::{ChangeEvent, Key, Precondition, Record, Resource, State};
 
 use super::endpoints::set_last_change_time;
 use super::settled_slices::{ServiceVersion, SettledSlices};
@@ -31,8 +32,6 @@ use crate::node::placement;
 use crate::object::{event, query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
-/// The API group of EndpointSlices.
-pub(crate) const GROUP: &str = "discovery.k8s.io";
 /// Maximum number of endpoints that the controller puts into one slice.
 pub(super) const MAX_ENDPOINTS_PER_SLICE: usize = 100;
 /// The label with the name of an EndpointSlice's Service.
@@ -44,23 +43,23 @@ const MANAGER: &str = "endpointslice-controller.k8s.io";
 /// The controller that maintains the EndpointSlices of Services with a selector.
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslice",
-    watches: &[("", "services"), ("", "pods"), ("", "nodes"), (GROUP, "endpointslices")],
+    watches: &[SERVICES, PODS, NODES, ENDPOINT_SLICES],
     keys,
     reconcile,
-    resync: |state| keys_of(state, "", "services"),
+    resync: |state| keys_of(state, SERVICES),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
-    match event.key.resource.as_str() {
-        "services" => vec![event.key.clone()],
-        "endpointslices" => owner_keys(state, event, "services"),
-        "nodes" if query::changes(event, zone_of) => {
+    match Resource::of(&event.key) {
+        SERVICES => vec![event.key.clone()],
+        ENDPOINT_SLICES => owner_keys(state, event, SERVICES),
+        NODES if query::changes(event, zone_of) => {
             let pods = state.on_node(&event.key.name).filter_map(|key| Some((key, &**state.get(key)?)));
             let services =
                 pods.flat_map(|(key, pod)| backends::services_selecting(state, &key.namespace, [Some(pod), None]));
             Vec::from_iter(BTreeSet::from_iter(services))
         }
-        "nodes" => Vec::new(),
+        NODES => Vec::new(),
         _ => backends::services_of_pod(state, event),
     }
 }
@@ -424,15 +423,15 @@ pub(crate) fn new_slice(address_type: &str, ports: &[ServiceBackendPort], endpoi
 
 /// Returns the EndpointSlices of an owner that have the given `managed-by` label.
 pub(crate) fn owned_slices<'a>(state: &'a State, owner: &'a str, manager: &str) -> Vec<(&'a Key, &'a Arc<Record>)> {
-    query::dependents(state, owner, (GROUP, "endpointslices"))
+    query::dependents(state, owner, ENDPOINT_SLICES)
         .filter(|(_, slice)| slice.header.labels.get(MANAGED_BY) == Some(manager))
         .collect()
 }
 
 /// Returns the keys of a changed slice's old and new controller, if they are of the given resource.
-pub(crate) fn owner_keys(state: &State, event: &ChangeEvent, resource: &str) -> Vec<Key> {
+pub(crate) fn owner_keys(state: &State, event: &ChangeEvent, resource: Resource<'_>) -> Vec<Key> {
     let owners = event.old.iter().chain(&event.new).filter_map(|slice| state.by_uid(query::controller_of(slice)?));
-    owners.filter(|key| query::is_builtin(key, resource)).cloned().collect()
+    owners.filter(|key| Resource::of(key) == resource).cloned().collect()
 }
 
 /// Returns the intent that creates an EndpointSlice with a generated name, provided that its owner still exists.
@@ -448,12 +447,13 @@ pub(crate) fn create_slice(
     slice.metadata.generate_name = Some(base);
     slice.metadata.namespace = Some(owner_key.namespace.clone());
     slice.metadata.owner_references = Some(vec![owner]);
-    write::create((GROUP, "endpointslices"), slice.to_json(), cx).require(owner_exists)
+    write::create(ENDPOINT_SLICES, slice.to_json(), cx).require(owner_exists)
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use state::resource::DEPLOYMENTS;
 
     use super::*;
     use crate::harness::{ControllerTestHarness, deployment, pod};
@@ -478,7 +478,7 @@ mod tests {
             (json::text(endpoint, "targetRef.name").to_owned(), is("ready"), is("terminating"))
         };
         world
-            .list(GROUP, "endpointslices", "default")
+            .list(ENDPOINT_SLICES, "default")
             .into_iter()
             .filter(|(_, slice)| json::entry(slice, "metadata.labels", SERVICE_NAME) == Some("web"))
             .map(|(_, slice)| {
@@ -491,10 +491,10 @@ mod tests {
     #[test]
     fn endpoints_follow_the_pods() {
         let mut world = ControllerTestHarness::with_nodes(2);
-        world.create("", "services", service(json!({ "port": 80, "targetPort": 8080 })));
+        world.create(SERVICES, service(json!({ "port": 80, "targetPort": 8080 })));
         world.settle();
         assert_eq!(slices(&world), [(json!([]), vec![])], "seen, and empty");
-        let web = world.create("apps", "deployments", deployment("web", 2));
+        let web = world.create(DEPLOYMENTS, deployment("web", 2));
         world.settle_and_verify();
         let (ports, endpoints) = slices(&world).remove(0);
         assert_eq!(ports, json!([8080]));
@@ -510,7 +510,7 @@ mod tests {
         world.delete(&web);
         world.settle_and_verify();
         assert!(slices(&world)[0].1.is_empty());
-        world.delete(&Key::new("", "services", "default", "web"));
+        world.delete(&SERVICES.key("default", "web"));
         world.settle_and_verify();
         assert!(slices(&world).is_empty());
     }
@@ -518,8 +518,8 @@ mod tests {
     #[test]
     fn endpoints_have_the_zone_of_their_node_and_hints() {
         let mut world = ControllerTestHarness::with_nodes(1);
-        let web = world.create("", "services", service(json!({ "port": 80 })));
-        world.create("", "pods", pod("web", json!({})));
+        let web = world.create(SERVICES, service(json!({ "port": 80 })));
+        world.create(PODS, pod("web", json!({})));
         world.settle();
         world.change(&Key::node("node-1"), "metadata.labels", json!({ placement::ZONE: "a" }));
         let zones = json!([{ "name": "a" }]);
@@ -530,7 +530,7 @@ mod tests {
             ("PreferSameNode".into(), json!({ "forNodes": nodes, "forZones": zones })),
         ] {
             world.change(&web, "spec.trafficDistribution", distribution);
-            let (_, slice) = world.list(GROUP, "endpointslices", "default").pop().expect("a slice");
+            let (_, slice) = world.list(ENDPOINT_SLICES, "default").pop().expect("a slice");
             assert_eq!((&slice["endpoints"][0]["zone"], &slice["endpoints"][0]["hints"]), (&json!("a"), &hints));
             world.settle_and_verify();
         }
@@ -539,8 +539,8 @@ mod tests {
     #[test]
     fn an_address_that_the_api_rejects_is_not_published() {
         let mut world = ControllerTestHarness::with_nodes(1);
-        world.create("", "services", service(json!({ "port": 80 })));
-        let key = world.create("", "pods", pod("web", json!({})));
+        world.create(SERVICES, service(json!({ "port": 80 })));
+        let key = world.create(PODS, pod("web", json!({})));
         world.settle();
         for (address, endpoints) in [("127.0.0.1", 0), ("169.254.169.254", 0), ("192.0.2.1", 1)] {
             world.put(&crate::harness::with(world.object(&key), "status.podIP", json!(address)), &key);
@@ -552,8 +552,8 @@ mod tests {
     #[test]
     fn a_pod_that_is_not_ready_is_published_where_that_is_asked_for() {
         let mut world = ControllerTestHarness::with_nodes(1);
-        let web = world.create("", "services", service(json!({ "port": 80 })));
-        let key = world.create("", "pods", pod("web", json!({})));
+        let web = world.create(SERVICES, service(json!({ "port": 80 })));
+        let key = world.create(PODS, pod("web", json!({})));
         world.settle();
         world.put(&crate::harness::with(world.object(&key), "status.conditions", json!([])), &key);
         for asks in [false, true] {
@@ -568,11 +568,11 @@ mod tests {
         let mut world = ControllerTestHarness::with_nodes(1);
         let mut primary = service(json!({ "port": 80 }));
         primary["spec"]["selector"] = json!({ "primary": "" });
-        world.create("", "services", primary);
+        world.create(SERVICES, primary);
         world.settle();
         let mut one = pod("one", json!({}));
         one["metadata"]["labels"] = json!({ "primary": "" });
-        world.create("", "pods", one);
+        world.create(PODS, one);
         world.settle_and_verify();
         assert_eq!(slices(&world)[0].1, [("one".to_owned(), true, false)]);
     }
@@ -580,7 +580,7 @@ mod tests {
     #[test]
     fn named_ports_and_many_endpoints() {
         let mut world = ControllerTestHarness::with_nodes(3);
-        world.create("", "services", service(json!({ "port": 80, "targetPort": "http" })));
+        world.create(SERVICES, service(json!({ "port": 80, "targetPort": "http" })));
         let with_port = |name: &str, number: i64| {
             let mut pod = pod(name, json!({}));
             pod["metadata"]["labels"] = json!({ "app": "web" });
@@ -588,13 +588,13 @@ mod tests {
             pod
         };
         for i in 0..120 {
-            world.create("", "pods", with_port(&format!("a{i}"), 8080));
+            world.create(PODS, with_port(&format!("a{i}"), 8080));
         }
         let mut beside = with_port("b", 9090);
         let ports = beside["spec"]["containers"][0]["ports"].take();
         beside["spec"]["initContainers"] =
             json!([{ "name": "side", "image": "i", "restartPolicy": "Always", "ports": ports }]);
-        world.create("", "pods", beside);
+        world.create(PODS, beside);
         world.settle_and_verify();
         let mut sizes: Vec<(String, usize)> =
             slices(&world).into_iter().map(|(ports, endpoints)| (ports.to_string(), endpoints.len())).collect();

@@ -11,10 +11,11 @@ use k8s_openapi::api::core::v1::{EndpointPort, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
 use objects::ip::IpFamily;
 use objects::typed::{self, DecodeError, items, text};
+use state::resource::{ENDPOINT_SLICES, ENDPOINTS, SERVICES};
 use state::{ChangeEvent, Key, State};
 
 use super::endpoints::sibling_key;
-use super::endpointslice::{self, GROUP, MANAGED_BY, SERVICE_NAME};
+use super::endpointslice::{self, MANAGED_BY, SERVICE_NAME};
 use crate::controllers::keys_of;
 use crate::network::backends::ServiceBackendPort;
 use crate::object::{event, record, write};
@@ -35,20 +36,20 @@ const MAX_SLICES: usize = 1000;
 /// The controller that mirrors user-managed Endpoints to EndpointSlices.
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslicemirroring",
-    watches: &[("", "services"), ("", "endpoints"), (GROUP, "endpointslices")],
+    watches: &[SERVICES, ENDPOINTS, ENDPOINT_SLICES],
     keys: |state, event: &ChangeEvent| match event.key.resource.as_str() {
-        "endpointslices" => endpointslice::owner_keys(state, event, "endpoints"),
-        _ => vec![sibling_key(&event.key, "endpoints")],
+        "endpointslices" => endpointslice::owner_keys(state, event, ENDPOINTS),
+        _ => vec![sibling_key(&event.key, ENDPOINTS)],
     },
     reconcile,
-    resync: |state| keys_of(state, "", "endpoints"),
+    resync: |state| keys_of(state, ENDPOINTS),
 };
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key).filter(|endpoints| endpoints.header.deletion_ms == 0) else { return Ok(plan) };
     let slices = endpointslice::owned_slices(state, &current.header.uid, MANAGER);
-    let Some(service) = state.get(&sibling_key(key, "services")) else {
+    let Some(service) = state.get(&sibling_key(key, SERVICES)) else {
         if !slices.is_empty() {
             plan.delete(key, current, cx);
         }
@@ -177,7 +178,7 @@ mod tests {
 
     /// Addresses and ports of each mirrored slice.
     fn slices(world: &ControllerTestHarness) -> Vec<String> {
-        let slices = world.list(GROUP, "endpointslices", "default").into_iter().map(|(_, slice)| slice);
+        let slices = world.list(ENDPOINT_SLICES, "default").into_iter().map(|(_, slice)| slice);
         let slices = slices.filter(|slice| json::entry(slice, "metadata.labels", MANAGED_BY) == Some(MANAGER));
         let mut all: Vec<String> = slices
             .map(|slice| {
@@ -204,11 +205,10 @@ mod tests {
             json!([subset(&["192.0.2.1", "2001:DB8:0::1"], &["192.0.2.2"], 5432), subset(&["192.0.2.3"], &[], 5433),]);
         let metadata = json!({ "name": "db", "namespace": "default" });
         // The Endpoints may be created before the Service.
-        let endpoints = world.create("", "endpoints", json!({ "metadata": metadata, "subsets": subsets }));
+        let endpoints = world.create(ENDPOINTS, json!({ "metadata": metadata, "subsets": subsets }));
         world.settle_and_verify();
         assert!(slices(&world).is_empty());
-        let service =
-            world.create("", "services", json!({ "metadata": metadata, "spec": { "ports": [{ "port": 5432 }] } }));
+        let service = world.create(SERVICES, json!({ "metadata": metadata, "spec": { "ports": [{ "port": 5432 }] } }));
         world.settle_and_verify();
         assert_eq!(slices(&world), ["192.0.2.1 192.0.2.2? : 5432", "192.0.2.3 : 5433", "2001:db8::1 : 5432"]);
 

@@ -1,8 +1,8 @@
 //! Creates the GatewayClass `hactl` whenever its CustomResourceDefinition exists and the class does not.
 
-use objects::crd;
 use objects::typed::DecodeError;
 use serde_json::json;
+use state::resource::CRDS;
 use state::{ChangeEvent, Key, State};
 
 use crate::network::gateway::{self, CLASS, CLASSES, GROUP, class};
@@ -12,14 +12,14 @@ use crate::{Controller, ReconcileContext, ReconcilePlan};
 /// The controller that creates hactl's GatewayClass.
 pub const CONTROLLER: Controller = Controller {
     name: "gateway-class",
-    watches: &[crd::RESOURCE, (GROUP, CLASSES)],
+    watches: &[CRDS, CLASSES],
     keys,
     reconcile,
     resync: |state| Vec::from_iter(state.get(&class::definition()).map(|_| class_key())),
 };
 
 fn class_key() -> Key {
-    gateway::key(CLASSES, "", CLASS)
+    CLASSES.key("", CLASS)
 }
 
 fn keys(_: &State, event: &ChangeEvent) -> Vec<Key> {
@@ -30,7 +30,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let mut plan = ReconcilePlan::default();
     let definition_key = class::definition();
     let Some(definition) = state.get(&definition_key) else { return Ok(plan) };
-    let Some(kind) = cx.kinds.by_resource(GROUP, CLASSES) else { return Ok(plan) };
+    let Some(kind) = cx.kinds.by_resource(GROUP, CLASSES.name) else { return Ok(plan) };
     if definition.header.deletion_ms != 0 || state.get(key).is_some() {
         return Ok(plan);
     }
@@ -41,6 +41,6 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         "metadata": {"name": CLASS},
         "spec": {"controllerName": gateway::CONTROLLER},
     });
-    plan.writes.push(write::create((GROUP, CLASSES), class, cx).if_unchanged(&definition_key, definition));
+    plan.writes.push(write::create(CLASSES, class, cx).if_unchanged(&definition_key, definition));
     Ok(plan)
 }

@@ -4,37 +4,38 @@
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::{Ingress, IngressLoadBalancerIngress};
 use objects::typed::{self, DecodeError, TypedJson as _, items};
-use state::{ChangeEvent, Key, State};
+use state::resource::{INGRESS_CLASSES, INGRESSES, NODES, SERVICES};
+use state::{ChangeEvent, Key, Resource, State};
 
 use super::published_ports::has_node_addresses;
 use crate::controllers::keys_of;
 use crate::network::node_addresses::{self, ServingNode};
-use crate::network::{self, GROUP, INGRESS_SERVICE, SYSTEM_NAMESPACE};
+use crate::network::{self, INGRESS_SERVICE, SYSTEM_NAMESPACE};
 use crate::object::{query, record};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// The controller that maintains the status of Ingresses of hactl's class.
 pub const CONTROLLER: Controller = Controller {
     name: "ingress",
-    watches: &[(GROUP, "ingresses"), (GROUP, "ingressclasses"), ("", "services"), ("", "nodes")],
+    watches: &[INGRESSES, INGRESS_CLASSES, SERVICES, NODES],
     keys,
     reconcile,
-    resync: |state| keys_of(state, GROUP, "ingresses"),
+    resync: |state| keys_of(state, INGRESSES),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
-    match event.key.resource.as_str() {
-        "ingresses" => vec![event.key.clone()],
-        "services" if event.key.name != INGRESS_SERVICE => Vec::new(),
-        "nodes" if state.list(GROUP, "ingresses", None).next().is_none() => Vec::new(),
-        "nodes" if !query::changes(event, ServingNode::read) => Vec::new(),
-        _ => keys_of(state, GROUP, "ingresses"),
+    match Resource::of(&event.key) {
+        INGRESSES => vec![event.key.clone()],
+        SERVICES if event.key.name != INGRESS_SERVICE => Vec::new(),
+        NODES if state.list(INGRESSES, None).next().is_none() => Vec::new(),
+        NODES if !query::changes(event, ServingNode::read) => Vec::new(),
+        _ => keys_of(state, INGRESSES),
     }
 }
 
 /// Returns the key of the Service that represents the nodes' proxies.
 pub(super) fn service_key() -> Key {
-    Key::new("", "services", SYSTEM_NAMESPACE, INGRESS_SERVICE)
+    SERVICES.key(SYSTEM_NAMESPACE, INGRESS_SERVICE)
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -87,7 +88,7 @@ pub(super) fn create_service(plan: &mut ReconcilePlan, cx: &mut ReconcileContext
         ..ServiceSpec::default()
     };
     let service = Service { metadata: typed::named(SYSTEM_NAMESPACE, INGRESS_SERVICE), spec: Some(spec), status: None };
-    plan.create(("", "services"), service.to_json(), cx);
+    plan.create(SERVICES, service.to_json(), cx);
 }
 
 #[cfg(test)]
@@ -109,7 +110,7 @@ mod tests {
         });
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let spec = json!({"ingressClassName": "hactl", "defaultBackend": backend});
-        let ingress = world.create(GROUP, "ingresses", named("site", spec));
+        let ingress = world.create(INGRESSES, named("site", spec));
         world.settle();
 
         for node in &nodes {
@@ -127,7 +128,7 @@ mod tests {
         let ingresses = [("plain", json!([])), ("secure", json!([{"secretName": "site"}]))].map(|(name, tls)| {
             let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
             let spec = json!({"ingressClassName": "hactl", "defaultBackend": backend, "tls": tls});
-            world.create(GROUP, "ingresses", json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec}))
+            world.create(INGRESSES, json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec}))
         });
         for (status, reason, addresses) in [
             ("True", "HTTPSPortInUse", [1, 0]),

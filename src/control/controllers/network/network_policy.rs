@@ -6,9 +6,9 @@
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use objects::selector::LabelSelector;
 use objects::typed::DecodeError;
+use state::resource::{NETWORK_POLICIES, PODS};
 use state::{Key, State};
 
-use crate::network::GROUP;
 use crate::object::{event, query, record};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
@@ -19,10 +19,10 @@ const CHECK_DELAY_MS: i64 = 5000;
 /// The controller that warns about NetworkPolicies that select no pod.
 pub const CONTROLLER: Controller = Controller {
     name: "networkpolicy",
-    watches: &[(GROUP, "networkpolicies")],
+    watches: &[NETWORK_POLICIES],
     keys: |_, event| vec![event.key.clone()],
     reconcile,
-    resync: |state| crate::controllers::keys_of(state, GROUP, "networkpolicies"),
+    resync: |state| crate::controllers::keys_of(state, NETWORK_POLICIES),
 };
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -34,7 +34,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let policy = record::read::<NetworkPolicy>(current)?;
     let Some(selector) = policy.spec.as_ref().and_then(|spec| spec.pod_selector.as_ref()) else { return Ok(plan) };
     let selector = LabelSelector::from_typed(Some(selector));
-    if !selector.is_empty() && query::selected(state, ("", "pods"), &key.namespace, &selector).is_empty() {
+    if !selector.is_empty() && query::selected(state, PODS, &key.namespace, &selector).is_empty() {
         let message = format!("spec.podSelector ({selector}) selects no pod now");
         plan.writes.extend(event::warn_once(state, policy.raw(), ("network-policy", "NoPodsSelected"), &message, cx));
     }

@@ -9,14 +9,12 @@ use objects::ip::IpFamily;
 use objects::meta;
 use objects::typed::DecodeError;
 use serde_json::{Value, json};
+use state::resource::{IP_ADDRESSES, SERVICE_CIDRS, SERVICES};
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::network::GROUP;
 use crate::object::record;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
-const ADDRESSES: (&str, &str) = (GROUP, "ipaddresses");
-const RANGES: (&str, &str) = (GROUP, "servicecidrs");
 const DEFAULT_RANGE: &str = "kubernetes";
 const MANAGED_BY: (&str, &str) = ("ipaddress.kubernetes.io/managed-by", "ipallocator.k8s.io");
 /// The prefix of the allocation that a Service holds for its cluster IP.
@@ -25,29 +23,29 @@ const CLUSTER_IP: &str = "clusterip/";
 /// The controller that keeps the default ServiceCIDR and the IPAddresses of Services.
 pub const CONTROLLER: Controller = Controller {
     name: "service-addresses",
-    watches: &[("", "services"), ADDRESSES, RANGES],
+    watches: &[SERVICES, IP_ADDRESSES, SERVICE_CIDRS],
     keys: |_, event: &ChangeEvent| match event.key.resource.as_str() {
         "services" => event.old.iter().chain(&event.new).flat_map(|service| address_keys(service)).collect(),
         _ => vec![event.key.clone()],
     },
     reconcile,
     resync: |state| {
-        let mut keys = crate::controllers::keys_of(state, ADDRESSES.0, ADDRESSES.1);
-        keys.extend(state.list("", "services", None).flat_map(|(_, service)| address_keys(service)));
-        keys.push(Key::new(RANGES.0, RANGES.1, "", DEFAULT_RANGE));
+        let mut keys = crate::controllers::keys_of(state, IP_ADDRESSES);
+        keys.extend(state.list(SERVICES, None).flat_map(|(_, service)| address_keys(service)));
+        keys.push(SERVICE_CIDRS.key("", DEFAULT_RANGE));
         keys
     },
 };
 
 fn address_keys(service: &Record) -> impl Iterator<Item = Key> {
     let addresses = service.header.allocations.iter().filter_map(|held| held.strip_prefix(CLUSTER_IP));
-    addresses.map(|address| Key::new(ADDRESSES.0, ADDRESSES.1, "", address))
+    addresses.map(|address| IP_ADDRESSES.key("", address))
 }
 
 /// Returns whether this controller has created an IPAddress for a Service other than `parent`. An unreadable one stays.
 fn is_outdated(address: &Record, parent: Option<&Value>) -> bool {
     address.header.labels.get(MANAGED_BY.0) == Some(MANAGED_BY.1)
-        && record::parse(address).is_ok_and(|address| meta::at(&address, &["spec", "parentRef"]) != parent)
+        && record::parse_or_skip(address).is_some_and(|address| meta::at(&address, &["spec", "parentRef"]) != parent)
 }
 
 /// Creates the default ServiceCIDR, or appends a range that was added to the cluster. It never removes one.
@@ -65,7 +63,7 @@ fn publish_ranges(
         });
         let spec = json!({"cidrs": cidrs});
         let range = json!({"metadata": {"name": DEFAULT_RANGE}, "spec": spec, "status": {"conditions": [ready]}});
-        plan.create(RANGES, range, cx);
+        plan.create(SERVICE_CIDRS, range, cx);
         return Ok(());
     };
 
@@ -80,7 +78,7 @@ fn publish_ranges(
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
-    if key.resource == RANGES.1 {
+    if key.resource == SERVICE_CIDRS.name {
         if key.name == DEFAULT_RANGE {
             publish_ranges(state, key, &mut plan, cx)?;
         }
@@ -96,7 +94,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
             let family = key.name.parse().map_or(IpFamily::V4, IpFamily::of);
             let labels = json!({MANAGED_BY.0: MANAGED_BY.1, "ipaddress.kubernetes.io/ip-family": family.name()});
             let address = json!({"metadata": {"name": key.name, "labels": labels}, "spec": {"parentRef": parent}});
-            plan.create(ADDRESSES, address, cx);
+            plan.create(IP_ADDRESSES, address, cx);
         }
         _ => {}
     }
@@ -113,13 +111,13 @@ mod tests {
         let mut world = ControllerTestHarness::new();
         world.become_leader();
         world.settle_and_verify();
-        let range = world.object(&Key::new(GROUP, RANGES.1, "", DEFAULT_RANGE));
+        let range = world.object(&SERVICE_CIDRS.key("", DEFAULT_RANGE));
         assert_eq!(range["spec"]["cidrs"], json!([world.settings.service_cidr.to_string()]));
         assert_eq!(range["status"]["conditions"][0]["status"], "True");
 
         let spec = json!({"parentRef": {"resource": "others", "name": "a"}});
-        let foreign = world.create(GROUP, ADDRESSES.1, json!({"metadata": {"name": "10.96.0.78"}, "spec": spec}));
-        let address = Key::new(GROUP, ADDRESSES.1, "", "10.96.0.77");
+        let foreign = world.create(IP_ADDRESSES, json!({"metadata": {"name": "10.96.0.78"}, "spec": spec}));
+        let address = IP_ADDRESSES.key("", "10.96.0.77");
         let mut previous = None;
         for name in [Some("a"), Some("b"), None] {
             if let Some(service) = previous.take() {
@@ -128,7 +126,7 @@ mod tests {
             if let Some(name) = name {
                 let spec = json!({"clusterIP": "10.96.0.77", "ports": [{"port": 80}]});
                 let service = json!({"metadata": {"namespace": "default", "name": name}, "spec": spec});
-                previous = Some(world.create("", "services", service));
+                previous = Some(world.create(SERVICES, service));
             }
             world.settle_and_verify();
             let parent = world
@@ -149,15 +147,15 @@ mod tests {
         let dual_stack = "10.96.0.0/16,fd00::/112".parse().expect("ranges");
         world.settings.service_cidr = dual_stack;
         let spec = json!({"clusterIP": "FD00:0::77", "ports": [{"port": 80}]});
-        world.create("", "services", json!({"metadata": {"namespace": "default", "name": "a"}, "spec": spec}));
+        world.create(SERVICES, json!({"metadata": {"namespace": "default", "name": "a"}, "spec": spec}));
 
         for ranges in [dual_stack, single_stack] {
             world.settings.service_cidr = ranges;
             world.become_leader();
             world.settle_and_verify();
-            let range = world.object(&Key::new(GROUP, RANGES.1, "", DEFAULT_RANGE));
+            let range = world.object(&SERVICE_CIDRS.key("", DEFAULT_RANGE));
             assert_eq!(range["spec"]["cidrs"], json!(["10.96.0.0/16", "fd00::/112"]));
-            let address = world.object(&Key::new(GROUP, ADDRESSES.1, "", "fd00::77"));
+            let address = world.object(&IP_ADDRESSES.key("", "fd00::77"));
             assert_eq!(address["metadata"]["labels"]["ipaddress.kubernetes.io/ip-family"], "IPv6");
         }
     }

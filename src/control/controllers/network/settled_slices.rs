@@ -10,6 +10,7 @@ use k8s_openapi::api::discovery::v1::Endpoint;
 use objects::ip::{IpFamily, PerFamily};
 use objects::selector::LabelSelector;
 use objects::typed::text;
+use state::resource::PODS;
 use state::{Key, Record, Revision, State};
 
 use super::endpointslice::{MAX_ENDPOINTS_PER_SLICE, zone_of};
@@ -105,7 +106,7 @@ impl SettledSlices {
 
     /// Returns the keys of the backend pods that are in no settled slice.
     pub fn open_pods(&self, namespace: &str) -> Vec<Key> {
-        self.open_pods.iter().map(|name| Key::new("", "pods", namespace, name)).collect()
+        self.open_pods.iter().map(|name| PODS.key(namespace, name)).collect()
     }
 }
 
@@ -125,7 +126,7 @@ impl PodIndex for PerFamily<SettledSlices> {
     const SCOPE: IndexScope = IndexScope::PodsAndNodes;
 
     fn scan<'a>(inputs: &'a Self::Inputs, state: &'a State, namespace: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
-        query::candidates(state, ("", "pods"), namespace, &inputs.selector)
+        query::candidates(state, PODS, namespace, &inputs.selector)
     }
 
     fn apply(&mut self, inputs: &Self::Inputs, key: &Key, record: &Arc<Record>, change: IndexChange) -> bool {

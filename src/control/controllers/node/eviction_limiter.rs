@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use objects::kinds::EVICTABLE_SINCE;
 use objects::typed::{self, DecodeError};
-use state::{ChangeEvent, Key, Record, State};
+use state::resource::{NODES, PODS};
+use state::{ChangeEvent, Key, Record, Resource, State};
 
 use crate::failover::gate::{Census, FAILURE_RETENTION_MS};
 use crate::failover::health::taints::{self, REPLACEABLE};
@@ -25,13 +26,8 @@ use crate::{Controller, ReconcileContext, ReconcilePlan};
 pub const RATE_WINDOW_MS: i64 = 10_000;
 
 /// The controller that limits the rate at which failed nodes are released for pod eviction.
-pub const CONTROLLER: Controller = Controller {
-    name: "zones",
-    watches: &[("", "nodes"), ("", "pods")],
-    keys,
-    reconcile,
-    resync: |_| vec![Key::default()],
-};
+pub const CONTROLLER: Controller =
+    Controller { name: "zones", watches: &[NODES, PODS], keys, reconcile, resync: |_| vec![Key::default()] };
 
 /// A Node's key and record.
 type KeyedNode<'a> = (&'a Key, &'a Record);
@@ -41,8 +37,8 @@ fn zone(node: &Record) -> &str {
 }
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
-    let concerns = match (event.key.resource.as_str(), &event.new) {
-        ("nodes", _) => query::changes(event, |node| {
+    let concerns = match (Resource::of(&event.key), &event.new) {
+        (NODES, _) => query::changes(event, |node| {
             let header = NodeHeader::new(node);
             let times =
                 [header.evictable_since_ms(), header.pods_unreachable_since_ms(), blocked::awaited_since_ms(node)];
@@ -66,7 +62,7 @@ fn booting_nodes<'a>(
     cx: &ReconcileContext,
 ) -> BTreeSet<&'a Key> {
     let mut booting = BTreeSet::new();
-    for (key, node) in state.list("", "nodes", None) {
+    for (key, node) in state.list(NODES, None) {
         let Some(stored_ms) = blocked::awaited_since_ms(node) else { continue };
         let since_ms = timers.corrected_ms(&node.header.uid, stored_ms);
         if !plan.is_due(since_ms.saturating_add(blocked::BOOT_GRACE_MS), cx) {
@@ -107,7 +103,7 @@ fn reconcile(state: &State, own_key: &Key, cx: &mut ReconcileContext) -> Result<
         }
 
         // One damaged Node must not stop the others. The node lifecycle controller reports it.
-        let Ok(mut node) = record::read::<Node>(current) else { continue };
+        let Some(mut node) = record::read_or_skip::<Node>(current) else { continue };
         if is_released {
             typed::remove_annotation(&mut node.edit().metadata, EVICTABLE_SINCE);
         } else if needs_stand_ins {

@@ -8,14 +8,13 @@ use std::time::Duration;
 
 use objects::kinds::annotations::FENCING_LEASE_SECONDS;
 use objects::typed::DecodeError;
-use state::{ChangeEvent, Key, Record, State};
+use state::resource::{CLAIMS, CSI_DRIVERS, NODES, PODS, VOLUME_ATTACHMENTS, VOLUMES};
+use state::{ChangeEvent, Key, Record, Resource, State};
 
 use crate::failover::fence::{self, lease};
 use crate::object::header::AttachmentHeader;
 use crate::object::{event, json, query, record, write};
-use crate::storage::csi::{ATTACHMENTS, DRIVERS};
-use crate::storage::{self, CLAIMS, VOLUMES};
-use crate::{Controller, ReconcileContext, ReconcilePlan};
+use crate::{Controller, ReconcileContext, ReconcilePlan, storage};
 
 /// Interval at which a fenced pod is checked, for the changes that are not watched: of other pods and of cloud disks.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,7 +22,7 @@ const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The controller that removes fenced pods, and fencing leases that are of no use.
 pub const CONTROLLER: Controller = Controller {
     name: "fencing",
-    watches: &[("", "pods"), ("", "nodes"), ("", CLAIMS), ("", VOLUMES), ATTACHMENTS, DRIVERS],
+    watches: &[PODS, NODES, CLAIMS, VOLUMES, VOLUME_ATTACHMENTS, CSI_DRIVERS],
     keys,
     reconcile,
     resync,
@@ -34,7 +33,7 @@ fn is_managed(pod: &Record) -> bool {
 }
 
 fn resync(state: &State) -> Vec<Key> {
-    state.list("", "pods", None).filter(|(_, pod)| is_managed(pod)).map(|(key, _)| key.clone()).collect()
+    state.list(PODS, None).filter(|(_, pod)| is_managed(pod)).map(|(key, _)| key.clone()).collect()
 }
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
@@ -45,13 +44,13 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let using = |claim: &Key| -> Vec<Key> {
         state.pods_with_claim(claim).filter(|(_, pod)| is_managed(pod)).map(|(key, _)| key.clone()).collect()
     };
-    match event.key.resource.as_str() {
-        "pods" if is_managed(changed) => vec![event.key.clone()],
-        "nodes" if query::changes(event, storage::node_can_fence) => on_node(&event.key.name),
+    match Resource::of(&event.key) {
+        PODS if is_managed(changed) => vec![event.key.clone()],
+        NODES if query::changes(event, storage::node_can_fence) => on_node(&event.key.name),
         CLAIMS if query::changes(event, storage::volume_of) => using(&event.key),
         VOLUMES => storage::claim_of(changed).as_ref().map(using).unwrap_or_default(),
-        "volumeattachments" => on_node(AttachmentHeader::new(changed).node()),
-        "csidrivers" => resync(state),
+        VOLUME_ATTACHMENTS => on_node(AttachmentHeader::new(changed).node()),
+        CSI_DRIVERS => resync(state),
         _ => Vec::new(),
     }
 }
@@ -90,6 +89,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 mod tests {
     use objects::kinds::annotations::AT_MOST_ONCE;
     use serde_json::{Value, json};
+    use state::resource::{DAEMON_SETS, STATEFUL_SETS};
 
     use super::*;
     use crate::failover::health::taints::OUT_OF_SERVICE;
@@ -104,9 +104,9 @@ mod tests {
             let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
             spec["volumeClaimTemplates"] = json!([named("data", claim)]);
         }
-        world.create("apps", "statefulsets", named("db", spec));
+        world.create(STATEFUL_SETS, named("db", spec));
         world.settle();
-        Key::new("", "pods", "default", "db-0")
+        PODS.key("default", "db-0")
     }
 
     fn record(world: &ControllerTestHarness, key: &Key) -> std::sync::Arc<Record> {
@@ -176,11 +176,11 @@ mod tests {
         let node = record(&world, &key).header.node.clone();
         let mut spec = deployment("agent", 0)["spec"].take();
         json::remove(&mut spec, "replicas");
-        world.create("apps", "daemonsets", named("agent", spec));
+        world.create(DAEMON_SETS, named("agent", spec));
         let mut mirror = pod("static", json!({"nodeName": node}));
         mirror["metadata"]["annotations"] = json!({objects::kinds::annotations::MIRROR: "uid"});
         mirror["metadata"]["uid"] = "mirror".into();
-        world.put(&mirror, &Key::new("", "pods", "default", "static"));
+        world.put(&mirror, &PODS.key("default", "static"));
         world.settle();
         power_off(&mut world, &key);
         let pods = Vec::from_iter(world.state.on_node(&node).map(|key| record(&world, key)));

@@ -4,6 +4,7 @@
 //! all where every node is a master. **Invariant:** the label is only for display; hactl decides nothing by it.
 
 use objects::typed::{self, DecodeError, PartialObjectMetadata};
+use state::resource::NODES;
 use state::{ChangeEvent, Key, Record, State};
 
 use crate::object::record;
@@ -14,10 +15,10 @@ const LABEL: &str = "node-role.kubernetes.io/hactl-master";
 /// The controller that labels the Nodes of masters. A change of the masters causes a resync.
 pub const CONTROLLER: Controller = Controller {
     name: "master-label",
-    watches: &[("", "nodes")],
+    watches: &[NODES],
     keys: |_, event| if is_relevant(event) { vec![event.key.clone()] } else { Vec::new() },
     reconcile,
-    resync: |state| crate::controllers::keys_of(state, "", "nodes"),
+    resync: |state| crate::controllers::keys_of(state, NODES),
 };
 
 fn has_label(node: &Record) -> bool {
@@ -64,8 +65,8 @@ mod tests {
     fn the_label_follows_the_masters() {
         let mut world = ControllerTestHarness::new();
         world.settings.master_names = vec!["a".to_owned()];
-        world.create("", "nodes", node("a"));
-        let worker = world.create("", "nodes", node("b"));
+        world.create(NODES, node("a"));
+        let worker = world.create(NODES, node("b"));
         assert_eq!(labelled(&mut world), [true, false]);
 
         world.edit(&worker, |object| object["metadata"]["labels"][LABEL] = serde_json::json!(""));

@@ -16,9 +16,10 @@ use k8s_openapi::api::core::v1::Node;
 use objects::ip;
 use objects::typed::DecodeError;
 use serde_json::Value;
+use state::resource::{EVENTS, NODES};
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::object::event::{self, EventSpec};
+use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{EventHeader, NodeHeader};
 use crate::object::{record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
@@ -26,7 +27,7 @@ use crate::{Controller, ReconcileContext, ReconcilePlan};
 /// The controller that allocates pod CIDRs to Nodes.
 pub const CONTROLLER: Controller = Controller {
     name: "nodecidr",
-    watches: &[("", "nodes")],
+    watches: &[NODES],
     keys: |_, event| if is_relevant(event) { vec![singleton_key()] } else { Vec::new() },
     reconcile,
     resync: |_| vec![singleton_key()],
@@ -49,7 +50,7 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Rec
     let cluster = cx.settings.cluster_cidr;
     let mut primaries = FreeCidrs::new(state, Some(cluster.primary), "CIDRNotAvailable");
     let mut secondaries = FreeCidrs::new(state, cluster.secondary, "SecondaryCIDRNotAvailable");
-    for (key, current) in state.list("", "nodes", None) {
+    for (key, current) in state.list(NODES, None) {
         if plan.writes.is_full() {
             break;
         }
@@ -62,7 +63,7 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Rec
         }
 
         // One damaged Node must not stop the others. The node lifecycle controller reports it.
-        let Ok(mut node) = record::read::<Node>(current) else { continue };
+        let Some(mut node) = record::read_or_skip::<Node>(current) else { continue };
         let mut cidrs = node.spec.as_ref().and_then(|spec| spec.pod_cidrs.clone()).unwrap_or_default();
         if cidrs.is_empty() {
             let own = has_cidr(current).then(|| NodeHeader::new(current).pod_cidr().to_owned());
@@ -123,8 +124,9 @@ impl<'a> FreeCidrs<'a> {
         let length = node_prefix_len(*range);
         let message = format!("No free /{length} is left in the cluster's {range}: start with a wider --cluster-cidr");
         let reason = self.reason;
-        let spec = EventSpec { component: "node-controller", event_type: "Warning", reason, message: &message };
-        if state.list("", "events", Some("default")).all(|(_, event)| EventHeader::new(event).reason() != reason) {
+        let spec =
+            EventSpec { component: "node-controller", event_type: EventType::Warning, reason, message: &message };
+        if state.list(EVENTS, Some("default")).all(|(_, event)| EventHeader::new(event).reason() != reason) {
             plan.writes.extend(event::record_event(state, node, &spec, cx));
         }
         self.range = None;
@@ -175,7 +177,7 @@ mod tests {
         let mut world = ControllerTestHarness::new();
         world.settings.cluster_cidr = "10.9.0.0/22".parse().expect("a CIDR");
         for i in 1..=5 {
-            world.create("", "nodes", node(&format!("n{i}")));
+            world.create(NODES, node(&format!("n{i}")));
         }
         world.settle();
         let cidr = |world: &ControllerTestHarness, i: u8| {

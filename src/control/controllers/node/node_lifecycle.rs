@@ -21,7 +21,8 @@ use k8s_openapi::api::core::v1::{Node, Taint};
 use objects::kinds::EVICTABLE_SINCE;
 use objects::typed::{self, DecodeError, TypedApiObject};
 use serde_json::Value;
-use state::{ChangeEvent, Key, Record, State};
+use state::resource::{NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS};
+use state::{ChangeEvent, Key, Record, Resource, State};
 
 use crate::controllers::keys_of;
 use crate::failover::fence::lease;
@@ -35,8 +36,8 @@ use crate::failover::replica::pod_deletion::{delete_orphaned_pod, force_delete, 
 use crate::failover::replica::pod_health::ReadinessPolicy;
 use crate::failover::replica::{self, Reason};
 use crate::node::placement;
-use crate::object::conditions::{self, StatusConditionFields};
-use crate::object::event::{self, EventSpec};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
+use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
 use crate::object::{quarantine, query, record, write};
 use crate::timers::monotonic::Timers;
@@ -51,8 +52,7 @@ const NODE_JOIN_TIMEOUT_MS: i64 = 40_000;
 const OBJECT_TTL: &str = "node.alpha.kubernetes.io/ttl";
 
 /// The node lifecycle controller, which manages node taints, pod readiness and taint-based eviction.
-pub const CONTROLLER: Controller =
-    Controller { name: "node", watches: &[("", "nodes"), ("", "pods")], keys, reconcile, resync };
+pub const CONTROLLER: Controller = Controller { name: "node", watches: &[NODES, PODS], keys, reconcile, resync };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     if event.key.resource == "nodes" {
@@ -81,8 +81,8 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 
 /// Returns the keys of all Nodes, and of missing Nodes to which pods are still bound.
 fn resync(state: &State) -> Vec<Key> {
-    let mut keys = keys_of(state, "", "nodes");
-    let named = std::collections::BTreeSet::from_iter(state.list("", "pods", None).map(|(_, pod)| &pod.header.node));
+    let mut keys = keys_of(state, NODES);
+    let named = std::collections::BTreeSet::from_iter(state.list(PODS, None).map(|(_, pod)| &pod.header.node));
     keys.extend(
         named.into_iter().filter(|node| !node.is_empty()).map(Key::node).filter(|key| state.get(key).is_none()),
     );
@@ -138,7 +138,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let mut node: TypedApiObject<Node> = record::read(current)?;
     let header = NodeHeader::new(current);
     sync_taints(node.edit(), cx);
-    if conditions::status_on_node(&node, "Ready") != "Unknown" {
+    if conditions::status_on_node(&node, "Ready") != Some(ConditionStatus::Unknown) {
         health::clear_saved_conditions(node.edit());
     }
     if header.is_ready() {
@@ -193,16 +193,16 @@ fn sync_pod_readiness(key: &Key, pod: &Record, is_down: bool, cx: &ReconcileCont
     }
 
     // An unreadable pod cannot be changed, and must not hold up the other pods of its node.
-    let mut object = record::parse(pod).ok()?;
+    let mut object = record::parse_or_skip(pod)?;
     let can_restore = || {
         let [ready, containers] = ["Ready", "ContainersReady"].map(|kind| conditions::find_on_pod(&object, kind));
         ready.is_some_and(|ready| ready.reason.as_deref() == Some(STATUS_UNKNOWN_REASON))
             && containers.is_some_and(|containers| containers.status == "True")
     };
     let (status, reason) = if is_down {
-        ("False", STATUS_UNKNOWN_REASON)
+        (ConditionStatus::False, STATUS_UNKNOWN_REASON)
     } else if can_restore() {
-        ("True", "")
+        (ConditionStatus::True, "")
     } else {
         return None;
     };
@@ -231,7 +231,7 @@ fn delete_shut_down(state: &State, key: &Key, pod: &Record, cx: &ReconcileContex
         return None;
     }
     let owner = state.by_uid(query::controller_of(pod)?)?;
-    if !query::is_builtin(owner, "replicasets") && !query::is_builtin(owner, "replicationcontrollers") {
+    if Resource::of(owner) != REPLICA_SETS && Resource::of(owner) != REPLICATION_CONTROLLERS {
         return None;
     }
 
@@ -269,7 +269,7 @@ fn evict(
         // A crash on a tenant's pod must not be attributed to the Node.
         let _scope = quarantine::suspect(pod).enter();
         // An unreadable pod may tolerate the taints.
-        let Ok(object) = record::parse(pod) else { continue };
+        let Some(object) = record::parse_or_skip(pod) else { continue };
         // A malformed spec tolerates nothing, so that it cannot keep a pod on a failed node.
         let spec = placement::scheduling_spec(&object["spec"]).unwrap_or_default();
         let pod = TaintedPod { key: pod_key, record: pod, object, spec };
@@ -309,7 +309,7 @@ fn evict(
 fn mark_lost(state: &State, pod: &TaintedPod<'_>, cx: &mut ReconcileContext) -> Option<WriteBatch> {
     let marked = replica::mark(pod.key, pod.record, Reason::NodeFailure, cx)?;
     let message = Reason::NodeFailure.message();
-    let spec = EventSpec { component: "node-controller", event_type: "Normal", reason: "Replacing", message };
+    let spec = EventSpec { component: "node-controller", event_type: EventType::Normal, reason: "Replacing", message };
     Some(marked.and(event::record_event(state, &pod.object, &spec, cx)))
 }
 
@@ -323,7 +323,7 @@ fn evict_pod(state: &State, pod: &TaintedPod<'_>, cx: &mut ReconcileContext) -> 
     let message = format!("Marking for deletion Pod {}/{}", pod.key.namespace, pod.key.name);
     let spec = EventSpec {
         component: "taint-eviction-controller",
-        event_type: "Normal",
+        event_type: EventType::Normal,
         reason: "TaintManagerEviction",
         message: &message,
     };
@@ -338,6 +338,7 @@ mod tests {
     use objects::kinds::RESTARTING;
     use objects::typed::TypedJson;
     use serde_json::json;
+    use state::resource::DEPLOYMENTS;
 
     use super::*;
     use crate::harness::{ControllerTestHarness, deployment};
@@ -360,11 +361,7 @@ mod tests {
         let mut world = ControllerTestHarness::with_nodes(1);
         for (name, bytes) in [("a", 100_000), ("b", 0), ("c", 100_000), ("d", 0)] {
             let containers = json!([{ "name": "c", "image": "i", "args": ["x".repeat(bytes)] }]);
-            world.create(
-                "",
-                "pods",
-                crate::harness::pod(name, json!({ "nodeName": "node-1", "containers": containers })),
-            );
+            world.create(PODS, crate::harness::pod(name, json!({ "nodeName": "node-1", "containers": containers })));
         }
         let pods = small_pods_first(&world.state, "node-1");
         assert!(pods[..2].iter().all(|(key, _)| key.name == "b" || key.name == "d"));
@@ -373,7 +370,7 @@ mod tests {
     /// Returns three nodes with two pods each, after `node-1` has stopped sending heartbeats.
     fn with_silent_node() -> ControllerTestHarness {
         let mut world = ControllerTestHarness::with_nodes(3);
-        world.create("apps", "deployments", deployment("web", 6));
+        world.create(DEPLOYMENTS, deployment("web", 6));
         world.settle_and_verify();
         world.dead_nodes.insert("node-1".into());
         assert_eq!(world.report_silence(&[("node-1", 4_900), ("node-2", 0), ("node-3", 0)]), 1, "Leases only");
@@ -410,7 +407,7 @@ mod tests {
     fn a_pod_that_is_created_on_a_failed_node_gets_its_whole_toleration() {
         let mut world = with_silent_node();
         world.advance(Duration::from_secs(60));
-        let pod = world.create("", "pods", crate::harness::pod("late", json!({ "nodeName": "node-1" })));
+        let pod = world.create(PODS, crate::harness::pod("late", json!({ "nodeName": "node-1" })));
         world.settle();
         world.advance(Duration::from_secs(299));
         assert_eq!(summary(&world, &pod).1, "not ready");
@@ -421,7 +418,7 @@ mod tests {
     /// Two nodes. `node-1` has one pod of a Deployment, and its kubelet has just stopped.
     fn with_stopped_kubelet() -> (ControllerTestHarness, Key) {
         let mut world = ControllerTestHarness::with_nodes(2);
-        world.create("apps", "deployments", deployment("web", 2));
+        world.create(DEPLOYMENTS, deployment("web", 2));
         world.settle_and_verify();
         world.dead_nodes.insert("node-1".into());
         let pod = on(&world, "node-1")[0].0.clone();
@@ -490,7 +487,7 @@ mod tests {
         world.announce_restart("node-1", Some("instance"));
         assert_eq!(taints(&world, "node-1"), [format!("{RESTARTING}:NoSchedule")]);
         world.observe("node-1", 119_000, Some(true));
-        world.create("apps", "deployments", deployment("more", 4));
+        world.create(DEPLOYMENTS, deployment("more", 4));
         world.settle();
         assert_eq!((summary(&world, &pod), on(&world, "node-1").len()), (("True".into(), "ready"), 1));
         world.observe("node-1", 121_000, Some(true));
@@ -586,7 +583,7 @@ mod tests {
     #[test]
     fn nothing_is_evicted_while_no_node_is_ready() {
         let mut world = ControllerTestHarness::with_nodes(2);
-        world.create("apps", "deployments", deployment("web", 4));
+        world.create(DEPLOYMENTS, deployment("web", 4));
         world.settle_and_verify();
         world.report_silence(&[("node-1", 9_000), ("node-2", 9_000)]);
         world.settle();
@@ -618,7 +615,7 @@ mod tests {
             |s: i64| json!([{ "key": "k", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": s }]);
         for (name, s) in [("short", 30), ("long", i64::MAX)] {
             let spec = json!({ "tolerations": for_seconds(s), "terminationGracePeriodSeconds": 1 });
-            world.create("", "pods", crate::harness::pod(name, spec));
+            world.create(PODS, crate::harness::pod(name, spec));
         }
         world.settle();
         assert_eq!(on(&world, "node-1").len(), 2);

@@ -18,21 +18,22 @@ use std::time::Duration;
 use objects::meta;
 use objects::typed::{self, DecodeError, PartialObjectMetadata};
 use serde_json::{Value, json};
-use state::{ChangeEvent, Key, Precondition, Record, State};
+use state::resource::{CLAIMS, CSI_DRIVERS, NODES, PODS, VOLUME_ATTACHMENTS, VOLUMES};
+use state::{ChangeEvent, Key, Precondition, Record, Resource, State};
 
 use crate::controllers::keys_of;
 use crate::failover::fence::lease::is_fenced;
 use crate::failover::health::taints::{OUT_OF_SERVICE, is_out_of_service};
-use crate::object::event::{self, EventSpec};
+use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{AttachmentHeader, NodeHeader, PodHeader, VolumeHeader};
 use crate::object::{json, query, record, write};
-use crate::storage::csi::{self, ATTACHMENTS, CONTROLLER_MANAGED, CsiVolume, DRIVERS};
-use crate::storage::{self, CLAIMS, VOLUMES};
+use crate::storage;
+use crate::storage::csi::{self, CONTROLLER_MANAGED, CsiVolume};
 use crate::timers::monotonic::Timers;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const COMPONENT: &str = "attachdetach-controller";
-const FAILED: (&str, &str) = ("Warning", "FailedAttachVolume");
+const FAILED: (EventType, &str) = (EventType::Warning, "FailedAttachVolume");
 /// Interval at which a volume is checked while it waits for a detachment, which may be that of another
 /// PersistentVolume with the same handle.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -45,14 +46,14 @@ const MAX_NOTIFIED_PODS: usize = 16;
 /// The controller that attaches CSI volumes to the nodes of their pods.
 pub const CONTROLLER: Controller = Controller {
     name: "attach-detach",
-    watches: &[("", "pods"), ("", "nodes"), ("", CLAIMS), ("", VOLUMES), ATTACHMENTS, DRIVERS],
+    watches: &[PODS, NODES, CLAIMS, VOLUMES, VOLUME_ATTACHMENTS, CSI_DRIVERS],
     keys,
     reconcile,
     resync: |state| {
-        let volumes = state.list("", VOLUMES, None).filter(|(_, volume)| csi::has_external_driver(volume));
-        let nodes = state.list("", "nodes", None).filter(|(_, node)| may_be_managed(node));
+        let volumes = state.list(VOLUMES, None).filter(|(_, volume)| csi::has_external_driver(volume));
+        let nodes = state.list(NODES, None).filter(|(_, node)| may_be_managed(node));
         let keys = volumes.chain(nodes).map(|(key, _)| key.clone());
-        keys.chain(keys_of(state, ATTACHMENTS.0, ATTACHMENTS.1)).collect()
+        keys.chain(keys_of(state, VOLUME_ATTACHMENTS)).collect()
     },
 };
 
@@ -70,22 +71,20 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let records = [&event.old, &event.new].into_iter().flatten();
     let mut found = Vec::new();
     let mut volumes = BTreeSet::new();
-    match key.resource.as_str() {
-        "pods"
-            if query::changes(event, |pod| (&pod.header.node, PodHeader::new(pod).is_finished(), is_fenced(pod))) =>
-        {
+    match Resource::of(key) {
+        PODS if query::changes(event, |pod| (&pod.header.node, PodHeader::new(pod).is_finished(), is_fenced(pod))) => {
             let claims = records.flat_map(|pod| storage::claims_of(&key.namespace, pod));
             volumes.extend(claims.filter_map(|claim| storage::volume_of(state.get(&claim)?)));
         }
-        "pods" => {}
-        "nodes" if query::changes(event, |node| (is_out_of_service(node), may_be_managed(node))) => {
+        PODS => {}
+        NODES if query::changes(event, |node| (is_out_of_service(node), may_be_managed(node))) => {
             volumes = csi::volumes_on_node(state, &key.name);
             found.extend(csi::attachments_of_node(state, &key.name).into_iter().map(|(key, _)| key.clone()));
             if !found.is_empty() {
                 found.push(key.clone());
             }
         }
-        "nodes" => {
+        NODES => {
             let attachments = csi::attachments_of_node(state, &key.name);
             let used = if attachments.is_empty() { BTreeSet::new() } else { csi::volumes_on_node(state, &key.name) };
             let unused = attachments.into_iter().filter(|(_, attachment)| !used.contains(&volume_of(attachment)));
@@ -96,14 +95,14 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
         }
         CLAIMS => {}
         VOLUMES => volumes.extend([key.clone()]),
-        "volumeattachments" => {
+        VOLUME_ATTACHMENTS => {
             for attachment in records {
                 found.extend([key.clone(), volume_of(attachment), Key::node(AttachmentHeader::new(attachment).node())]);
             }
         }
         _ => {
             let of_driver = |volume: &Record| ["", key.name.as_str()].contains(&VolumeHeader::new(volume).driver());
-            volumes.extend(state.list("", VOLUMES, None).filter(|(_, one)| of_driver(one)).map(|(key, _)| key.clone()));
+            volumes.extend(state.list(VOLUMES, None).filter(|(_, one)| of_driver(one)).map(|(key, _)| key.clone()));
         }
     }
     for volume in
@@ -125,10 +124,10 @@ fn read_volume(state: &State, key: &Key) -> Result<Option<CsiVolume>, DecodeErro
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
-    match (key.resource.as_str(), state.get(key)) {
+    match (Resource::of(key), state.get(key)) {
         (VOLUMES, Some(current)) => attach(state, key, current, &mut plan, cx)?,
-        ("nodes", Some(current)) => report_attached(state, key, current, &mut plan, cx)?,
-        (VOLUMES | "nodes", None) => {}
+        (NODES, Some(current)) => report_attached(state, key, current, &mut plan, cx)?,
+        (VOLUMES | NODES, None) => {}
         (_, current) => {
             let mut timers = Timers::load(key, cx);
             if let Some(current) = current {
@@ -171,11 +170,11 @@ fn attach(
             }
             (Some(attachment), _) if AttachmentHeader::new(attachment).is_usable() => {
                 since = attachment.created;
-                (("Normal", "SuccessfulAttachVolume"), format!("AttachVolume.Attach succeeded {subject} "))
+                ((EventType::Normal, "SuccessfulAttachVolume"), format!("AttachVolume.Attach succeeded {subject} "))
             }
             (Some(attachment), _) => {
                 // An unreadable attachment must not hold up the other nodes.
-                let Ok(attachment) = record::parse(attachment) else { continue };
+                let Some(attachment) = record::parse_or_skip(attachment) else { continue };
                 match json::text(&attachment, "status.attachError.message") {
                     "" => continue,
                     error => (FAILED, format!("AttachVolume.Attach failed {subject} : {error}")),
@@ -195,7 +194,7 @@ fn attach(
             (None, _) => {
                 let source = json!({"persistentVolumeName": key.name});
                 let spec = json!({"attacher": volume.driver, "nodeName": node, "source": source});
-                plan.create(ATTACHMENTS, json!({"metadata": {"name": attachment_key.name}, "spec": spec}), cx);
+                plan.create(VOLUME_ATTACHMENTS, json!({"metadata": {"name": attachment_key.name}, "spec": spec}), cx);
                 holder = Some(node);
                 continue;
             }

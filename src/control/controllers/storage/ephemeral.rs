@@ -6,12 +6,12 @@ use std::time::Duration;
 use objects::meta;
 use objects::typed::DecodeError;
 use serde_json::{Value, json};
-use state::{ChangeEvent, Key, Record, State};
+use state::resource::{CLAIMS, PODS};
+use state::{ChangeEvent, Key, Record, Resource, State};
 
 use crate::object::header::PodHeader;
 use crate::object::{event, record};
-use crate::storage::{self, CLAIMS};
-use crate::{Controller, ReconcileContext, ReconcilePlan};
+use crate::{Controller, ReconcileContext, ReconcilePlan, storage};
 
 /// Delay before a claim that was rejected, for example by a quota, is created again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -19,11 +19,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The controller that creates the claims of generic ephemeral volumes.
 pub const CONTROLLER: Controller = Controller {
     name: "ephemeral-volume",
-    watches: &[("", "pods"), ("", CLAIMS)],
+    watches: &[PODS, CLAIMS],
     keys,
     reconcile,
     resync: |state| {
-        let pods = state.list("", "pods", None).filter(|(key, pod)| may_have_ephemeral_volumes(key, pod));
+        let pods = state.list(PODS, None).filter(|(key, pod)| may_have_ephemeral_volumes(key, pod));
         pods.map(|(key, _)| key.clone()).collect()
     },
 };
@@ -36,12 +36,12 @@ fn may_have_ephemeral_volumes(key: &Key, pod: &Record) -> bool {
 
 /// Returns the pods to reconcile: a new pod, or those that may own a deleted claim.
 fn keys(state: &State, ChangeEvent { key, old, new, .. }: &ChangeEvent) -> Vec<Key> {
-    let pods = match (key.resource.as_str(), old, new) {
-        ("pods", None, Some(_)) => vec![key.clone()],
+    let pods = match (Resource::of(key), old, new) {
+        (PODS, None, Some(_)) => vec![key.clone()],
         (CLAIMS, _, None) => {
             // The claim is named `<pod>-<volume>`, and both parts may contain hyphens.
             let names = key.name.match_indices('-').filter_map(|(end, _)| key.name.get(..end));
-            names.map(|name| Key::new("", "pods", &key.namespace, name)).collect()
+            names.map(|name| PODS.key(&key.namespace, name)).collect()
         }
         _ => Vec::new(),
     };
@@ -54,7 +54,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let pod = record::parse(current)?;
 
     for (claim_key, volume) in storage::ephemeral_volumes(&pod) {
-        let problem = match (state.get(&claim_key), cx.rejected_create(("", CLAIMS))) {
+        let problem = match (state.get(&claim_key), cx.rejected_create(CLAIMS)) {
             (Some(claim), _) => match storage::check_ephemeral_owner(&pod, &claim_key, claim) {
                 Ok(()) => continue,
                 Err(foreign) => foreign.to_string(),
@@ -65,7 +65,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
             }
             (None, None) => {
                 let claim = new_claim(key, current, &claim_key, volume);
-                plan.create(("", CLAIMS), claim, cx);
+                plan.create(CLAIMS, claim, cx);
                 continue;
             }
         };

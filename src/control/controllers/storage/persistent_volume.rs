@@ -17,15 +17,16 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::kinds::CLOUD_DRIVER;
 use objects::typed::{self, DecodeError, TypedApiObject, text};
-use state::{ChangeEvent, Key, Record, State};
+use state::resource::{CLAIMS, PODS, STORAGE_CLASSES, VOLUMES};
+use state::{ChangeEvent, Key, Record, Resource, State};
 
 use super::provision;
 use crate::controllers::keys_of;
-use crate::object::event::{self, EventSpec};
+use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{ClaimHeader, PodHeader, VolumeHeader};
 use crate::object::{query, record, write};
 use crate::storage::NotProvisionable::NoProvisioner;
-use crate::storage::{self, CLAIMS, CLASSES, CandidatePersistentVolume, SELECTED_NODE, VOLUMES, csi};
+use crate::storage::{self, CandidatePersistentVolume, SELECTED_NODE, csi};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 const COMPONENT: &str = "persistentvolume-controller";
@@ -42,19 +43,19 @@ const REQUEUE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(15)
 /// The controller that binds PersistentVolumeClaims to PersistentVolumes.
 pub const CONTROLLER: Controller = Controller {
     name: "persistentvolume",
-    watches: &[("", CLAIMS), ("", VOLUMES), ("", "pods"), CLASSES],
+    watches: &[CLAIMS, VOLUMES, PODS, STORAGE_CLASSES],
     keys,
     reconcile,
-    resync: |state| [keys_of(state, "", VOLUMES), keys_of(state, "", CLAIMS)].concat(),
+    resync: |state| [keys_of(state, VOLUMES), keys_of(state, CLAIMS)].concat(),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let records = || [&event.old, &event.new].into_iter().flatten();
     let changed = std::iter::once(event.key.clone());
-    let pending = state.list("", CLAIMS, None).filter(|(_, claim)| !ClaimHeader::new(claim).is_bound());
+    let pending = state.list(CLAIMS, None).filter(|(_, claim)| !ClaimHeader::new(claim).is_bound());
     let pending = pending.map(|(key, _)| key.clone());
-    match event.key.resource.as_str() {
-        "pods" => {
+    match Resource::of(&event.key) {
+        PODS => {
             // The Event of a claim that waits for the scheduler names its unscheduled pods.
             let changes_consumers = query::changes(event, is_unscheduled);
             let is_affected = |claim: &Record| {
@@ -85,7 +86,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key) else { return Ok(plan) };
-    let sync = if key.resource == CLAIMS { sync_claim } else { sync_volume };
+    let sync = if key.resource == CLAIMS.name { sync_claim } else { sync_volume };
     plan.writes.extend(sync(state, key, current, cx)?);
     // A pending or terminating object may be waiting for a node, and Node events do not trigger this controller.
     if ClaimHeader::new(current).is_pending() || current.header.deletion_ms != 0 {
@@ -154,7 +155,8 @@ fn sync_external_claim(
         return None;
     }
     let message = "waiting for an external controller to expand this PVC";
-    let spec = EventSpec { component: "volume_expand", event_type: "Normal", reason: "ExternalExpanding", message };
+    let spec =
+        EventSpec { component: "volume_expand", event_type: EventType::Normal, reason: "ExternalExpanding", message };
     event::record_event_once(state, claim.raw(), &spec, cx)
 }
 
@@ -226,10 +228,10 @@ fn sync_unbound_claim(
                     ("ClaimLost", "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!")
                 }
             };
-            ("Warning", (reason, message.to_owned()))
+            (EventType::Warning, (reason, message.to_owned()))
         }
         // A claim waits silently for the creation of the volume that it names.
-        _ if names_volume => ("Warning", named_volume_conflict((current, &*claim), named?)),
+        _ if names_volume => (EventType::Warning, named_volume_conflict((current, &*claim), named?)),
         _ if !has_class => {
             let mut defaulted = claim.to_json();
             crate::admission::default_storage_class(&mut defaulted, state);
@@ -237,17 +239,17 @@ fn sync_unbound_claim(
                 return write::update(key, current, &defaulted, cx);
             }
             let message = "no persistent volumes available for this claim and no storage class is set";
-            ("Normal", ("FailedBinding", message.to_owned()))
+            (EventType::Normal, ("FailedBinding", message.to_owned()))
         }
         Ok(class) if may_provision && storage::is_builtin_provisioner(&class.provisioner) => {
             match provision::provision_volume(state, (key, &*claim), &class, cx) {
                 Ok(creation) => return Some(creation),
-                Err(error) => ("Warning", ("ProvisioningFailed", error.to_string())),
+                Err(error) => (EventType::Warning, ("ProvisioningFailed", error.to_string())),
             }
         }
         Ok(class) if may_provision && class.provisioner == CLOUD_DRIVER => match cx.settings.cloud {
-            Some(_) => ("Normal", ("Provisioning", "waiting for a cloud disk to be created".into())),
-            None => ("Warning", ("ProvisioningFailed", "cloud disks require a cloud-provider".into())),
+            Some(_) => (EventType::Normal, ("Provisioning", "waiting for a cloud disk to be created".into())),
+            None => (EventType::Warning, ("ProvisioningFailed", "cloud disks require a cloud-provider".into())),
         },
         Ok(class) if may_provision => {
             for annotation in PROVISIONER_ANNOTATIONS {
@@ -259,14 +261,14 @@ fn sync_unbound_claim(
                  correctly registered.",
                 class.provisioner
             );
-            ("Normal", ("ExternalProvisioning", message))
+            (EventType::Normal, ("ExternalProvisioning", message))
         }
         Err(error) if !waits || (candidates.is_empty() && !matches!(error, NoProvisioner(_))) => {
-            ("Warning", ("ProvisioningFailed", error.to_string()))
+            (EventType::Warning, ("ProvisioningFailed", error.to_string()))
         }
         _ => {
             typed::remove_annotation(&mut claim.edit().metadata, SELECTED_NODE);
-            ("Normal", waiting_for_consumer(state, key))
+            (EventType::Normal, waiting_for_consumer(state, key))
         }
     };
     let claim = claim.to_json();
@@ -407,21 +409,17 @@ mod tests {
                 json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]});
             spec["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [term]}});
         }
-        world.create("", VOLUMES, json!({"metadata": {"name": name}, "spec": spec}))
+        world.create(VOLUMES, json!({"metadata": {"name": name}, "spec": spec}))
     }
 
     fn claim(world: &mut ControllerTestHarness, name: &str) -> Key {
         let spec = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "disks", "resources": {"requests": {"storage": "2Gi"}}});
-        world.create("", CLAIMS, json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec}))
+        world.create(CLAIMS, json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec}))
     }
 
     fn pod_with_claim(world: &mut ControllerTestHarness, name: &str, claim: &str, node: &str) -> Key {
         let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]);
-        world.create(
-            "",
-            "pods",
-            pod(name, json!({"volumes": volumes, "nodeSelector": {"kubernetes.io/hostname": node}})),
-        )
+        world.create(PODS, pod(name, json!({"volumes": volumes, "nodeSelector": {"kubernetes.io/hostname": node}})))
     }
 
     fn at(world: &mut ControllerTestHarness, key: &Key, path: &str) -> String {
@@ -470,7 +468,7 @@ mod tests {
         let mut world = ControllerTestHarness::with_nodes(2);
         let class = json!({"metadata": {"name": "disks"}, "provisioner": "kubernetes.io/no-provisioner",
             "volumeBindingMode": "WaitForFirstConsumer"});
-        world.create(CLASSES.0, CLASSES.1, class);
+        world.create(STORAGE_CLASSES, class);
         volume(&mut world, "a", "2Gi", Some("node-1"));
         volume(&mut world, "b", "3Gi", Some("node-2"));
         let data = claim(&mut world, "data");

@@ -15,13 +15,14 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::StorageClass;
 use objects::kinds::{LOCAL_DRIVER, RECLAIM, builtin};
 use objects::typed::{self, DecodeError, TypedApiObject, TypedJson as _, text};
+use state::resource::{NODES, VOLUMES};
 use state::{Key, Precondition, Record, State};
 
 use crate::admission::WriteAdmissionError;
 use crate::node::placement;
 use crate::object::header::NodeHeader;
 use crate::object::{json, record, write};
-use crate::storage::{self, SELECTED_NODE, STORAGE, VOLUMES};
+use crate::storage::{self, SELECTED_NODE, STORAGE};
 use crate::{ReconcileContext, WriteBatch};
 
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
@@ -45,7 +46,7 @@ pub fn volume_name(claim: &str) -> String {
 }
 
 fn ready_nodes(state: &State) -> impl Iterator<Item = (&Key, &std::sync::Arc<Record>)> {
-    state.list("", "nodes", None).filter(|(_, node)| NodeHeader::new(node).is_ready())
+    state.list(NODES, None).filter(|(_, node)| NodeHeader::new(node).is_ready())
 }
 
 /// Returns the intent that creates a PersistentVolume reserved for the claim.
@@ -58,7 +59,7 @@ pub fn provision_volume(
     class: &StorageClass,
     cx: &mut ReconcileContext,
 ) -> Result<WriteBatch, VolumeProvisioningError> {
-    if let Some(rejected) = cx.rejected_create(("", VOLUMES)) {
+    if let Some(rejected) = cx.rejected_create(VOLUMES) {
         return Err(VolumeProvisioningError::Rejected(rejected.clone()));
     }
     let name = volume_name(text(&claim.metadata.uid));
@@ -122,8 +123,7 @@ pub fn create_volume(
     volume: &PersistentVolume,
     cx: &mut ReconcileContext,
 ) -> WriteBatch {
-    write::create(("", VOLUMES), volume.to_json(), cx)
-        .require(Precondition::uid(key.clone(), text(&claim.metadata.uid)))
+    write::create(VOLUMES, volume.to_json(), cx).require(Precondition::uid(key.clone(), text(&claim.metadata.uid)))
 }
 
 /// Returns the name of the provisioner that created a volume, or an empty string for a manually created one.

@@ -3,20 +3,24 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use state::Key;
+use state::resource::{
+    CLAIMS, CSI_CAPACITIES, CSI_DRIVERS, CSI_NODES, DEPLOYMENTS, PODS, STORAGE_CLASSES, VOLUME_ATTRIBUTES_CLASSES,
+    VOLUMES,
+};
+use state::{Key, Resource};
 
 use crate::failover::health::taints::{OUT_OF_SERVICE, UNREACHABLE};
 use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::json;
-use crate::storage::{self, CLAIMS, CLASSES, SELECTED_NODE, VOLUMES, csi};
+use crate::storage::{self, SELECTED_NODE, csi};
 
 const DRIVER: &str = "csi.example.com";
 const HOST: &str = "kubernetes.io/hostname";
 const UNIQUE_NAME: &str = "kubernetes.io/csi/csi.example.com^data";
 
-fn create(world: &mut ControllerTestHarness, (group, resource): (&str, &str), name: &str, rest: Value) -> Key {
-    world.create(group, resource, with(rest, "metadata.name", name.into()))
+fn create(world: &mut ControllerTestHarness, resource: Resource<'_>, name: &str, rest: Value) -> Key {
+    world.create(resource, with(rest, "metadata.name", name.into()))
 }
 
 /// Returns two nodes and the class `fast` of an external driver.
@@ -27,7 +31,7 @@ fn cluster() -> ControllerTestHarness {
     }
     let class =
         json!({"provisioner": DRIVER, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true});
-    create(&mut world, CLASSES, "fast", class);
+    create(&mut world, STORAGE_CLASSES, "fast", class);
     world
 }
 
@@ -37,12 +41,12 @@ fn claim_spec() -> Value {
 
 /// Creates a claim and a pod that uses it, both with this name.
 fn claim_and_pod(world: &mut ControllerTestHarness, name: &str, spec: Value) -> [Key; 2] {
-    [world.create("", CLAIMS, named(name, claim_spec())), user(world, name, name, spec)]
+    [world.create(CLAIMS, named(name, claim_spec())), user(world, name, name, spec)]
 }
 
 fn user(world: &mut ControllerTestHarness, name: &str, claim: &str, spec: Value) -> Key {
     let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]);
-    world.create("", "pods", pod(name, with(spec, "volumes", volumes)))
+    world.create(PODS, pod(name, with(spec, "volumes", volumes)))
 }
 
 fn on(node: &str) -> Value {
@@ -57,7 +61,7 @@ fn provision(world: &mut ControllerTestHarness, claim: &Key) -> Key {
         "claimRef": {"namespace": "default", "name": claim.name, "uid": uid}});
     let metadata =
         json!({"annotations": {"pv.kubernetes.io/provisioned-by": DRIVER}, "finalizers": ["example.com/data"]});
-    let volume = create(world, ("", VOLUMES), &claim.name, json!({"metadata": metadata, "spec": spec}));
+    let volume = create(world, VOLUMES, &claim.name, json!({"metadata": metadata, "spec": spec}));
     world.settle_and_verify();
     volume
 }
@@ -98,15 +102,15 @@ fn only_an_external_driver_provisions_block_volumes_clones_and_snapshots() {
         ("dataSourceRef", json!({"apiGroup": "a.example", "kind": "Backup", "name": "old"}), "cannot restore or clone"),
     ] {
         let mut world = cluster();
-        create(&mut world, CLASSES, "builtin", json!({"provisioner": objects::kinds::LOCAL_DRIVER}));
+        create(&mut world, STORAGE_CLASSES, "builtin", json!({"provisioner": objects::kinds::LOCAL_DRIVER}));
         for class in ["builtin", "fast"] {
             let spec = with(claim_spec(), field, value.clone());
-            world.create("", CLAIMS, named(class, with(spec, "storageClassName", class.into())));
+            world.create(CLAIMS, named(class, with(spec, "storageClassName", class.into())));
             user(&mut world, class, class, on("node-1"));
         }
         assert!(says(&mut world, "builtin", refusal), "{value}");
         assert!(says(&mut world, "fast", "by the external provisioner"), "{value}");
-        assert_eq!(world.state.list("", VOLUMES, None).count(), 0, "{value}");
+        assert_eq!(world.state.list(VOLUMES, None).count(), 0, "{value}");
     }
 }
 
@@ -116,8 +120,8 @@ fn a_new_claim_of_a_half_expanded_volume_has_the_size_of_its_file_system() {
     let metadata = json!({"annotations": {"volume.alpha.kubernetes.io/pre-resize-capacity": "1Gi"}});
     let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "2Gi"}, "storageClassName": "fast",
         "csi": {"driver": DRIVER, "volumeHandle": "data"}});
-    create(&mut world, ("", VOLUMES), "data", json!({"metadata": metadata, "spec": spec}));
-    let claim = world.create("", CLAIMS, named("data", with(claim_spec(), "volumeName", "data".into())));
+    create(&mut world, VOLUMES, "data", json!({"metadata": metadata, "spec": spec}));
+    let claim = world.create(CLAIMS, named("data", with(claim_spec(), "volumeName", "data".into())));
     assert_eq!(at(&mut world, &claim, "status.capacity.storage"), "1Gi");
 }
 
@@ -129,8 +133,8 @@ fn a_pod_keeps_its_capacity_but_is_not_bound_until_its_volume_exists() {
     let [claim, waiting] = claim_and_pod(&mut world, "data", large(on("node-1")));
     assert_eq!(selected_node(&mut world, &claim), "node-1");
     assert!(says(&mut world, "data", "by the external provisioner 'csi.example.com'"));
-    let rival = world.create("", "pods", pod("rival", large(on("node-1"))));
-    let small = world.create("", "pods", pod("small", on("node-1")));
+    let rival = world.create(PODS, pod("rival", large(on("node-1"))));
+    let small = world.create(PODS, pod("small", on("node-1")));
     assert_eq!([&waiting, &rival, &small].map(|key| at(&mut world, key, "spec.nodeName")), ["", "", "node-1"]);
 
     // A provisioner rejects a node by removing the annotation.
@@ -171,7 +175,7 @@ fn a_volume_moves_only_after_its_node_has_unmounted_it_or_is_deleted() {
 /// Returns a cluster whose `node-1` has mounted the volume `data`, with the keys of the pod and the attachment.
 fn with_mounted_volume(spec: Value) -> (ControllerTestHarness, [Key; 2]) {
     let mut world = cluster();
-    create(&mut world, csi::NODES, "node-1", json!({"spec": {"drivers": [{"name": DRIVER, "nodeID": "1"}]}}));
+    create(&mut world, CSI_NODES, "node-1", json!({"spec": {"drivers": [{"name": DRIVER, "nodeID": "1"}]}}));
     let [claim, writer] = claim_and_pod(&mut world, "data", with(spec, "nodeSelector", json!({HOST: "node-1"})));
     provision(&mut world, &claim);
     let attachment = csi::attachments_of_node(&world.state, "node-1")[0].0.clone();
@@ -196,7 +200,7 @@ fn a_short_absence_is_hidden_from_storage_systems_but_stateless_pods_move() {
     let toleration = json!({"key": UNREACHABLE, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5});
     let (mut world, [writer, _]) = with_mounted_volume(json!({"tolerations": [toleration]}));
     let node = Key::node("node-1");
-    world.create("apps", "deployments", deployment("web", 4));
+    world.create(DEPLOYMENTS, deployment("web", 4));
     world.settle();
     world.dead_nodes.insert("node-1".into());
     world.observe("node-1", 5_100, Some(false));
@@ -249,7 +253,7 @@ fn a_mounted_volume_is_detached_six_minutes_after_its_pod_has_left_a_failed_node
         if has_new_leader {
             world.advance(Duration::from_secs(300));
             world.term += 1;
-            world.create("", "pods", pod("first-write", json!({})));
+            world.create(PODS, pod("first-write", json!({})));
             world.become_leader();
             world.settle();
         }
@@ -325,7 +329,7 @@ fn a_pod_that_names_a_second_node_is_admitted_only_if_the_attachment_holds_it_ba
 
     let second = world.object(&second);
     assert!(storage::check_access_modes(&world.state, &second, "node-2").is_ok());
-    create(&mut world, csi::DRIVERS, DRIVER, json!({"spec": {"attachRequired": false}}));
+    create(&mut world, CSI_DRIVERS, DRIVER, json!({"spec": {"attachRequired": false}}));
     assert!(storage::check_access_modes(&world.state, &second, "node-2").is_err());
 }
 
@@ -372,7 +376,7 @@ fn attachments_have_the_names_that_kubernetes_gives_them() {
 #[test]
 fn an_external_volume_is_left_to_its_resizer_and_deleter() {
     let mut world = cluster();
-    create(&mut world, csi::DRIVERS, DRIVER, json!({"spec": {"attachRequired": false}}));
+    create(&mut world, CSI_DRIVERS, DRIVER, json!({"spec": {"attachRequired": false}}));
     let [claim, user] = claim_and_pod(&mut world, "data", json!({}));
     let volume = provision(&mut world, &claim);
     assert!(attached_nodes(&mut world).is_empty());
@@ -390,12 +394,12 @@ fn an_external_volume_is_left_to_its_resizer_and_deleter() {
 #[test]
 fn pods_wait_for_storage_capacity_and_for_the_volume_limit_of_their_node() {
     let mut world = cluster();
-    create(&mut world, csi::DRIVERS, DRIVER, json!({"spec": {"storageCapacity": true}}));
+    create(&mut world, CSI_DRIVERS, DRIVER, json!({"spec": {"storageCapacity": true}}));
     let drivers = json!([{"name": DRIVER, "nodeID": "2", "allocatable": {"count": 1}}]);
-    create(&mut world, csi::NODES, "node-2", json!({"spec": {"drivers": drivers}}));
+    create(&mut world, CSI_NODES, "node-2", json!({"spec": {"drivers": drivers}}));
     let capacity = json!({"metadata": {"namespace": "default"}, "storageClassName": "fast", "capacity": "1Gi",
         "nodeTopology": {"matchLabels": {HOST: "node-2"}}});
-    let capacity = create(&mut world, csi::CAPACITIES, "free", capacity);
+    let capacity = create(&mut world, CSI_CAPACITIES, "free", capacity);
     let [claim, first] = claim_and_pod(&mut world, "data", json!({}));
     assert!(says(&mut world, "data", "2 node(s) did not have enough free storage"));
     world.change(&capacity, "capacity", "9Gi".into());
@@ -412,10 +416,10 @@ fn pods_wait_for_storage_capacity_and_for_the_volume_limit_of_their_node() {
 fn the_claim_of_an_ephemeral_volume_lives_as_long_as_its_pod() {
     let mut world = ControllerTestHarness::with_nodes(1);
     let spec = with(claim_spec(), "storageClassName", "local-path".into());
-    let foreign = world.create("", CLAIMS, named("p-v", spec.clone()));
+    let foreign = world.create(CLAIMS, named("p-v", spec.clone()));
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": spec});
     let volumes = json!([{"name": "v", "ephemeral": {"volumeClaimTemplate": template}}]);
-    let owner = world.create("", "pods", pod("p", json!({"volumes": volumes})));
+    let owner = world.create(PODS, pod("p", json!({"volumes": volumes})));
     assert!(says(&mut world, "p", "ephemeral volume v: PVC default/p-v was not created for pod default/p"));
     assert_eq!(at(&mut world, &owner, "spec.nodeName"), "");
 
@@ -432,8 +436,8 @@ fn the_claim_of_an_ephemeral_volume_lives_as_long_as_its_pod() {
 fn an_attributes_class_stays_while_a_claim_uses_it() {
     let mut world = cluster();
     let class =
-        create(&mut world, csi::ATTRIBUTES_CLASSES, "gold", json!({"driverName": DRIVER, "parameters": {"a": "b"}}));
-    let claim = world.create("", CLAIMS, named("data", with(claim_spec(), "volumeAttributesClassName", "gold".into())));
+        create(&mut world, VOLUME_ATTRIBUTES_CLASSES, "gold", json!({"driverName": DRIVER, "parameters": {"a": "b"}}));
+    let claim = world.create(CLAIMS, named("data", with(claim_spec(), "volumeAttributesClassName", "gold".into())));
     for (deleted, stays) in [(&class, true), (&claim, false)] {
         world.delete(deleted);
         world.settle_and_verify();
@@ -444,7 +448,7 @@ fn an_attributes_class_stays_while_a_claim_uses_it() {
 #[test]
 fn volumes_outlive_the_builtin_class() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create("", CLAIMS, named("data", with(claim_spec(), "storageClassName", "local-path".into())));
+    world.create(CLAIMS, named("data", with(claim_spec(), "storageClassName", "local-path".into())));
     user(&mut world, "first", "data", json!({}));
     world.settle();
     world.settings.builtin_storage_class = false;

@@ -2,6 +2,7 @@
 //! and report the limit.
 
 use serde_json::{Value, json};
+use state::resource::{DEPLOYMENTS, JOBS, NAMESPACES, PODS, REPLICA_SETS, RESOURCE_QUOTAS};
 use state::{Command, Key, SetQuotaOp, StoreTransactionOp, op};
 
 use crate::admission::AdmittedPlan;
@@ -44,8 +45,8 @@ fn store_padded(world: &mut ControllerTestHarness, resource: &str, object: &Valu
 #[test]
 fn a_reconcile_builds_only_what_the_quota_leaves() {
     let mut world = ControllerTestHarness::new();
-    world.create("", "resourcequotas", named("few", json!({ "hard": { "pods": "2" } })));
-    let key = world.create("apps", "replicasets", huge_workload(1000));
+    world.create(RESOURCE_QUOTAS, named("few", json!({ "hard": { "pods": "2" } })));
+    let key = world.create(REPLICA_SETS, huge_workload(1000));
     let plan = reconcile(&mut world, "replicaset", &key);
     assert_eq!((world.pods().len(), written(&plan, "pods")), (2, 0));
     plan.commands.iter().for_each(|command| assert_eq!(world.apply(command).rejection, None));
@@ -56,7 +57,7 @@ fn a_reconcile_builds_only_what_the_quota_leaves() {
 fn a_reconcile_stops_at_its_budget_writes_its_status_and_continues_at_once() {
     for (bytes, pods) in [(0, MAX_PLAN_COMMANDS), (1_100_000, 4)] {
         let mut world = ControllerTestHarness::new();
-        let key = world.create("apps", "replicasets", huge_workload(bytes));
+        let key = world.create(REPLICA_SETS, huge_workload(bytes));
         let plan = reconcile(&mut world, "replicaset", &key);
         assert_eq!((written(&plan, "pods"), written(&plan, "replicasets")), (pods, 1));
         assert!(plan.commands.iter().map(budget::command_bytes).sum::<u64>() < 2 * MAX_PLAN_BYTES);
@@ -67,7 +68,7 @@ fn a_reconcile_stops_at_its_budget_writes_its_status_and_continues_at_once() {
 #[test]
 fn a_workload_without_a_quota_waits_for_its_pending_pods() {
     let mut world = ControllerTestHarness::new();
-    let key = world.create("apps", "replicasets", huge_workload(0));
+    let key = world.create(REPLICA_SETS, huge_workload(0));
     let first = reconcile(&mut world, "replicaset", &key).commands[0].clone();
     world.apply(&first);
     let pending = world.object(&world.pods()[0].0);
@@ -85,8 +86,8 @@ fn a_namespace_leaves_as_much_of_the_store_free_as_it_takes() {
     let mut world = ControllerTestHarness::new();
     let quota = StoreTransactionOp { kind: Some(op::OpKind::SetQuota(SetQuotaOp { bytes: 20 << 20 })) };
     world.apply(&Command { ops: vec![quota], ..Command::default() });
-    world.create("", "namespaces", json!({ "metadata": { "name": "other" } }));
-    let key = world.create("apps", "replicasets", deployment("web", 1));
+    world.create(NAMESPACES, json!({ "metadata": { "name": "other" } }));
+    let key = world.create(REPLICA_SETS, deployment("web", 1));
     let map = |namespace: &str, name: &str| json!({ "metadata": { "name": name, "namespace": namespace } });
     store_padded(&mut world, "configmaps", &map("default", "large"), 10 << 20);
 
@@ -107,7 +108,7 @@ fn a_namespace_leaves_as_much_of_the_store_free_as_it_takes() {
 #[test]
 fn a_controller_writes_no_object_beyond_the_size_limit() {
     let mut world = ControllerTestHarness::new();
-    let key = world.create("apps", "deployments", huge_workload(record::MAX_OBJECT_BYTES));
+    let key = world.create(DEPLOYMENTS, huge_workload(record::MAX_OBJECT_BYTES));
     let plan = reconcile(&mut world, "deployment", &key);
     assert_eq!(written(&plan, "replicasets"), 0);
     plan.commands.iter().for_each(|command| drop(world.apply(command)));
@@ -118,7 +119,7 @@ fn a_controller_writes_no_object_beyond_the_size_limit() {
 fn a_job_skips_runs_of_indexes_at_once() {
     let mut world = ControllerTestHarness::new();
     let spec = json!({ "completionMode": "Indexed", "completions": i32::MAX, "parallelism": 1 });
-    let key = world.create("batch", "jobs", named("job", job_spec(spec)));
+    let key = world.create(JOBS, named("job", job_spec(spec)));
     let status = json!({ "completedIndexes": "0-9,5-20", "failedIndexes": "21-2147483645" });
     world.put(&with(world.object(&key), "status", status), &key);
     reconcile(&mut world, "job", &key).commands.iter().for_each(|command| drop(world.apply(command)));
@@ -129,9 +130,9 @@ fn a_job_skips_runs_of_indexes_at_once() {
 #[test]
 fn hand_written_revisions_and_counts_do_not_overflow() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    let key = world.create("apps", "deployments", deployment("web", 1));
+    let key = world.create(DEPLOYMENTS, deployment("web", 1));
     world.settle();
-    let (old_key, mut old) = world.list("apps", "replicasets", "default").remove(0);
+    let (old_key, mut old) = world.list(REPLICA_SETS, "default").remove(0);
     for (name, value) in [("revision", i64::MAX.to_string()), ("revision-history", "1,".repeat(100_000))] {
         json::set_entry(&mut old, "metadata.annotations", &format!("deployment.kubernetes.io/{name}"), value.into());
     }
@@ -149,11 +150,11 @@ fn hand_written_revisions_and_counts_do_not_overflow() {
 #[test]
 fn a_deployment_ignores_a_replica_set_of_another_namespace_that_names_it_as_owner() {
     let mut world = ControllerTestHarness::new();
-    world.create("", "namespaces", json!({ "metadata": { "name": "other" } }));
-    let key = world.create("apps", "deployments", deployment("web", 1));
+    world.create(NAMESPACES, json!({ "metadata": { "name": "other" } }));
+    let key = world.create(DEPLOYMENTS, deployment("web", 1));
     let foreign = with(deployment("web", 1), "metadata.namespace", "other".into());
     let owners = json!([objects::meta::owner_reference(&world.object(&key))]);
-    world.create("apps", "replicasets", with(foreign, "metadata.ownerReferences", owners));
+    world.create(REPLICA_SETS, with(foreign, "metadata.ownerReferences", owners));
     let plan = reconcile(&mut world, "deployment", &key);
     assert_eq!(written(&plan, "replicasets"), 1);
     assert!(plan.commands.iter().flat_map(budget::puts).all(|put| put.key.namespace == "default"));
@@ -168,7 +169,7 @@ fn the_ports_of_a_service_limit_its_endpoints() {
 #[test]
 fn a_long_message_is_truncated() {
     let mut world = ControllerTestHarness::new();
-    let key = world.create("", "pods", pod("it", json!({})));
+    let key = world.create(PODS, pod("it", json!({})));
     let mut cx = world.cx();
     let event = event::warn_once(&world.state, &world.object(&key), ("test", "Long"), &"€".repeat(10_000), &mut cx);
     world.write(event.expect("an Event"));

@@ -1,10 +1,11 @@
 //! The controllers treat a custom resource like a built-in one, and delete it with its definition.
 
-use objects::{crd, example_definition};
+use objects::example_definition;
 use serde_json::{Value, json};
-use state::Key;
+use state::resource::{API_SERVICES, AUTOSCALERS, CONFIG_MAPS, CRDS, NAMESPACES, PODS, RESOURCE_QUOTAS};
+use state::{Key, Resource};
 
-use crate::autoscaler::{AUTOSCALERS, HpaController, HpaMetricSamples};
+use crate::autoscaler::{HpaController, HpaMetricSamples};
 use crate::harness::{ControllerTestHarness, named};
 use crate::registry::definition_key;
 
@@ -16,7 +17,7 @@ fn cluster() -> ControllerTestHarness {
     let mut definition = example_definition(GROUP, "Widget", "widgets");
     let scale = json!({"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size"});
     definition["spec"]["versions"][0]["subresources"] = json!({"scale": scale});
-    world.create(crd::RESOURCE.0, crd::RESOURCE.1, definition);
+    world.create(CRDS, definition);
     world.settle();
     world
 }
@@ -36,9 +37,9 @@ fn owned_by(world: &ControllerTestHarness, name: &str, (api_version, kind): (&st
 #[test]
 fn a_custom_object_is_collected_as_a_dependent_and_as_an_owner() {
     let mut world = cluster();
-    let root = world.create("", "configmaps", object("default", "root"));
-    let widget = world.create(GROUP, "widgets", owned_by(&world, "widget", ("v1", "ConfigMap"), &root));
-    let leaf = world.create("", "configmaps", owned_by(&world, "leaf", ("example.com/v1", "Widget"), &widget));
+    let root = world.create(CONFIG_MAPS, object("default", "root"));
+    let widget = world.create(Resource::new(GROUP, "widgets"), owned_by(&world, "widget", ("v1", "ConfigMap"), &root));
+    let leaf = world.create(CONFIG_MAPS, owned_by(&world, "leaf", ("example.com/v1", "Widget"), &widget));
     world.settle();
     assert!(world.state.get(&widget).is_some() && world.state.get(&leaf).is_some());
     world.delete(&root);
@@ -51,8 +52,8 @@ fn a_custom_object_is_collected_as_a_dependent_and_as_an_owner() {
 #[test]
 fn a_custom_object_is_deleted_with_its_namespace() {
     let mut world = cluster();
-    let namespace = world.create("", "namespaces", json!({"metadata": {"name": "x"}}));
-    let widget = world.create(GROUP, "widgets", object("x", "widget"));
+    let namespace = world.create(NAMESPACES, json!({"metadata": {"name": "x"}}));
+    let widget = world.create(Resource::new(GROUP, "widgets"), object("x", "widget"));
     world.settle();
     world.delete(&namespace);
     world.settle();
@@ -62,9 +63,9 @@ fn a_custom_object_is_deleted_with_its_namespace() {
 #[test]
 fn a_quota_counts_custom_objects() {
     let mut world = cluster();
-    let quota = world.create("", "resourcequotas", named("q", json!({"hard": {"count/widgets.example.com": "2"}})));
+    let quota = world.create(RESOURCE_QUOTAS, named("q", json!({"hard": {"count/widgets.example.com": "2"}})));
     world.settle();
-    world.create(GROUP, "widgets", object("default", "widget"));
+    world.create(Resource::new(GROUP, "widgets"), object("default", "widget"));
     world.settle();
     assert_eq!(world.object(&quota)["status"]["used"]["count/widgets.example.com"], "1");
 }
@@ -72,10 +73,10 @@ fn a_quota_counts_custom_objects() {
 #[test]
 fn an_autoscaler_scales_a_custom_object_by_its_own_path() {
     let mut world = cluster();
-    let widget = world.create(GROUP, "widgets", named("widget", json!({"size": 9})));
+    let widget = world.create(Resource::new(GROUP, "widgets"), named("widget", json!({"size": 9})));
     let target = json!({"apiVersion": "example.com/v1", "kind": "Widget", "name": "widget"});
     let spec = json!({"scaleTargetRef": target, "maxReplicas": 3});
-    let key = world.create(AUTOSCALERS.0, AUTOSCALERS.1, named("widget", spec));
+    let key = world.create(AUTOSCALERS, named("widget", spec));
     let mut cx = world.cx();
     let intent = HpaController::default().reconcile(&world.state, &key, &HpaMetricSamples::default(), &mut cx);
     world.write(intent.expect("decoded").expect("a change"));
@@ -86,8 +87,8 @@ fn an_autoscaler_scales_a_custom_object_by_its_own_path() {
 fn the_dependents_of_a_custom_object_are_collected_after_its_definition_is_gone() {
     let mut world = cluster();
     let definition = definition_key("widgets.example.com");
-    let widget = world.create(GROUP, "widgets", object("default", "widget"));
-    let leaf = world.create("", "configmaps", owned_by(&world, "leaf", ("example.com/v1", "Widget"), &widget));
+    let widget = world.create(Resource::new(GROUP, "widgets"), object("default", "widget"));
+    let leaf = world.create(CONFIG_MAPS, owned_by(&world, "leaf", ("example.com/v1", "Widget"), &widget));
     world.settle();
     // Both are gone before the garbage collector runs.
     world.remove(&widget);
@@ -103,8 +104,8 @@ fn a_finalizer_of_a_custom_object_keeps_its_definition_until_either_is_released(
         let definition = definition_key("widgets.example.com");
         let mut held = object("default", "held");
         held["metadata"]["finalizers"] = json!(["example.com/hold"]);
-        let held = world.create(GROUP, "widgets", held);
-        let plain = world.create(GROUP, "widgets", object("default", "plain"));
+        let held = world.create(Resource::new(GROUP, "widgets"), held);
+        let plain = world.create(Resource::new(GROUP, "widgets"), object("default", "plain"));
         world.delete(&definition);
         world.settle_and_verify();
         assert!(world.state.get(&plain).is_none() && objects::meta::is_deleting(&world.object(&held)));
@@ -122,13 +123,13 @@ fn a_finalizer_of_a_custom_object_keeps_its_definition_until_either_is_released(
 #[test]
 fn a_custom_resource_with_a_built_in_name_is_not_reconciled() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create(crd::RESOURCE.0, crd::RESOURCE.1, example_definition(GROUP, "StatefulSet", "statefulsets"));
+    world.create(CRDS, example_definition(GROUP, "StatefulSet", "statefulsets"));
     world.settle();
-    let set = world.create(GROUP, "statefulsets", named("set", json!({"replicas": 0})));
+    let set = world.create(Resource::new(GROUP, "statefulsets"), named("set", json!({"replicas": 0})));
     let mut pod = owned_by(&world, "set-0", ("example.com/v1", "StatefulSet"), &set);
     pod["metadata"]["ownerReferences"][0]["controller"] = true.into();
     pod["spec"] = json!({"containers": [{"name": "c", "image": "i"}]});
-    let pod = world.create("", "pods", pod);
+    let pod = world.create(PODS, pod);
     let before = world.object(&set);
     world.settle_and_verify();
     assert!(world.state.get(&pod).is_some() && world.object(&set) == before);
@@ -137,15 +138,14 @@ fn a_custom_resource_with_a_built_in_name_is_not_reconciled() {
 #[test]
 fn an_owner_of_an_aggregated_api_that_hides_a_definition_keeps_its_dependents() {
     let mut world = cluster();
-    let widget = world.create(GROUP, "widgets", object("default", "widget"));
-    let leaf = world.create("", "configmaps", owned_by(&world, "leaf", ("example.com/v1", "Widget"), &widget));
-    let group = "apiregistration.k8s.io";
-    let resource = "apiservices";
+    let widget = world.create(Resource::new(GROUP, "widgets"), object("default", "widget"));
+    let leaf = world.create(CONFIG_MAPS, owned_by(&world, "leaf", ("example.com/v1", "Widget"), &widget));
+
     let name = "v1.example.com";
     let service = json!({"namespace": "default", "name": "widgets", "port": 443});
     let spec = json!({"group": GROUP, "version": "v1", "service": service});
-    world.remove(&Key::new(group, resource, "", name));
-    world.create(group, resource, json!({"metadata": {"name": name}, "spec": spec}));
+    world.remove(&API_SERVICES.key("", name));
+    world.create(API_SERVICES, json!({"metadata": {"name": name}, "spec": spec}));
     world.remove(&widget);
     world.settle();
     assert!(world.state.get(&leaf).is_some());

@@ -2,8 +2,9 @@
 
 use serde_json::{Value, json};
 use state::Key;
+use state::resource::{DEPLOYMENTS, ENDPOINT_SLICES, ENDPOINTS, INGRESSES, NODES, PODS, SERVICES};
 
-use crate::controllers::network::endpointslice::{GROUP, SERVICE_NAME};
+use crate::controllers::network::endpointslice::SERVICE_NAME;
 use crate::controllers::network::gateway::service_key;
 use crate::harness::{ControllerTestHarness, deployment, named, node, pod, with};
 use crate::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE};
@@ -33,7 +34,7 @@ fn addresses(world: &ControllerTestHarness, key: &Key) -> Vec<Value> {
 /// Returns the address type and the size of each slice of a Service, sorted.
 fn slices(world: &ControllerTestHarness, service: &str) -> Vec<String> {
     let mut found = Vec::new();
-    for (_, slice) in world.list(GROUP, "endpointslices", "default") {
+    for (_, slice) in world.list(ENDPOINT_SLICES, "default") {
         if json::entry(&slice, "metadata.labels", SERVICE_NAME) == Some(service) {
             found.push(format!("{} {}", json::text(&slice, "addressType"), json::items(&slice, "endpoints").len()));
         }
@@ -50,7 +51,7 @@ fn nodes_gain_a_second_range_and_get_ipv4_when_ipv6_is_exhausted() {
     world.add_ipv6();
     assert_eq!(cidrs(&world, "node-1"), json!(["10.244.0.0/24", "fd00:244::/64"]));
 
-    world.create("", "nodes", node("late"));
+    world.create(NODES, node("late"));
     world.settle_and_verify();
     assert_eq!(cidrs(&world, "late"), json!(["10.244.16.0/24"]));
     assert!(world.has_event("late", "SecondaryCIDRNotAvailable"));
@@ -64,7 +65,7 @@ fn nodes_gain_a_second_range_and_get_ipv4_when_ipv6_is_exhausted() {
 fn a_second_range_follows_the_first_and_not_the_order_of_the_nodes() {
     let mut world = ControllerTestHarness::new();
     for name in ["c", "b", "a"] {
-        world.create("", "nodes", node(name));
+        world.create(NODES, node(name));
         world.settle();
     }
     world.remove(&Key::node("b"));
@@ -78,7 +79,7 @@ fn a_second_range_follows_the_first_and_not_the_order_of_the_nodes() {
 fn a_narrow_range_gives_each_node_256_addresses() {
     let mut world = ControllerTestHarness::new();
     world.settings.cluster_cidr = "10.244.0.0/16,fd00::/64".parse().expect("ranges");
-    let key = world.create("", "nodes", node("one"));
+    let key = world.create(NODES, node("one"));
     world.settle();
     assert_eq!(world.object(&key)["spec"]["podCIDRs"][1], "fd00::/120");
 }
@@ -86,11 +87,11 @@ fn a_narrow_range_gives_each_node_256_addresses() {
 #[test]
 fn each_family_has_slices_with_the_pods_that_have_an_address_in_it() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    let web = world.create("apps", "deployments", deployment("web", 1));
+    let web = world.create(DEPLOYMENTS, deployment("web", 1));
     world.settle();
     world.add_ipv6();
-    let both = world.create("", "services", service("both", &["IPv6", "IPv4"]));
-    world.create("", "services", service("four", &["IPv4"]));
+    let both = world.create(SERVICES, service("both", &["IPv6", "IPv4"]));
+    world.create(SERVICES, service("four", &["IPv4"]));
     world.settle();
     assert_eq!(slices(&world, "both"), ["IPv4 1", "IPv6 0"]);
 
@@ -98,7 +99,7 @@ fn each_family_has_slices_with_the_pods_that_have_an_address_in_it() {
     world.change(&web, "spec.replicas", json!(3));
     assert_eq!(slices(&world, "both"), ["IPv4 3", "IPv6 2"]);
     assert_eq!(slices(&world, "four"), ["IPv4 3"]);
-    let endpoints = world.object(&Key::new("", "endpoints", "default", "both"));
+    let endpoints = world.object(&ENDPOINTS.key("default", "both"));
     assert!(json::text(&endpoints["subsets"][0]["addresses"][0], "ip").starts_with("fd00:"));
 
     // A running `hostNetwork` pod gains an address with its Node.
@@ -121,7 +122,7 @@ fn built_in_services_gain_ipv6_and_keep_it_under_a_leader_without_it() {
     world.put(&with(world.object(&node), "status.addresses", json!(internal)), &node);
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let spec = json!({"ingressClassName": "hactl", "defaultBackend": backend});
-    let ingress = world.create(network::GROUP, "ingresses", named("web", spec));
+    let ingress = world.create(INGRESSES, named("web", spec));
     world.settle();
     assert_eq!(addresses(&world, &ingress), ["192.0.2.1"]);
 
@@ -134,7 +135,7 @@ fn built_in_services_gain_ipv6_and_keep_it_under_a_leader_without_it() {
     assert_eq!(addresses(&world, &ingress), ["192.0.2.1", "2001:db8::1"]);
     assert_eq!(json::items(&world.object(&node), "spec.podCIDRs").len(), 2);
     for name in [DNS_SERVICE, INGRESS_SERVICE] {
-        let service = world.object(&Key::new("", "services", SYSTEM_NAMESPACE, name));
+        let service = world.object(&SERVICES.key(SYSTEM_NAMESPACE, name));
         assert_eq!(json::items(&service, "spec.clusterIPs").len(), 2, "{name}");
     }
 }
@@ -158,9 +159,9 @@ fn the_api_service_lists_masters_of_both_families() {
 fn a_load_balancer_gets_the_families_that_both_it_and_the_pool_have() {
     let mut world = ControllerTestHarness::new();
     set_pool(&mut world, "192.0.2.10-12");
-    let both = world.create("", "services", load_balancer("both", BOTH, json!({})));
-    let four = world.create("", "services", load_balancer("four", &["IPv4"], json!({})));
-    let six = world.create("", "services", load_balancer("six", &["IPv6"], json!({})));
+    let both = world.create(SERVICES, load_balancer("both", BOTH, json!({})));
+    let four = world.create(SERVICES, load_balancer("four", &["IPv4"], json!({})));
+    let six = world.create(SERVICES, load_balancer("six", &["IPv6"], json!({})));
     world.settle_and_verify();
     assert_eq!(addresses(&world, &both), ["192.0.2.10"]);
     assert_eq!(["both", "six"].map(|name| world.has_event(name, "AllocationFailed")), [false, true]);
@@ -186,7 +187,7 @@ fn addresses_are_requested_and_shared_in_each_family() {
         (share("d"), vec!["192.0.2.11", "2001:db8::3"]),
         (with(share("e"), "spec.ports", json!([{"port": 81}])), vec!["192.0.2.11", "2001:db8::3"]),
     ];
-    let cases = cases.map(|(service, expected)| (world.create("", "services", service), expected));
+    let cases = cases.map(|(service, expected)| (world.create(SERVICES, service), expected));
     world.settle_and_verify();
     for (key, expected) in cases {
         assert_eq!(addresses(&world, &key), expected, "{key}");
@@ -201,7 +202,7 @@ fn host_ports_conflict_across_families_and_spellings() {
         for (name, host) in ["a", "b"].into_iter().zip(hosts) {
             let mut pod = pod(name, json!({}));
             pod["spec"]["containers"][0]["ports"] = json!([{"containerPort": 80, "hostPort": 80, "hostIP": host}]);
-            world.create("", "pods", pod);
+            world.create(PODS, pod);
         }
         world.settle();
         assert_eq!(world.state.on_node("node-1").count(), bound, "{hosts:?}");
@@ -215,12 +216,12 @@ fn an_ipv4_pool_is_enough_for_ingresses_and_gateways() {
     set_pool(&mut world, "192.0.2.10-12");
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let spec = json!({"ingressClassName": "hactl", "defaultBackend": backend});
-    world.create(network::GROUP, "ingresses", named("web", spec));
+    world.create(INGRESSES, named("web", spec));
     let spec = json!({"gatewayClassName": "hactl", "listeners": [{"name": "http", "port": 80, "protocol": "HTTP"}]});
-    let gateway = world.create(network::gateway::GROUP, network::gateway::GATEWAYS, named("public", spec));
+    let gateway = world.create(network::gateway::GATEWAYS, named("public", spec));
     world.settle_and_verify();
 
-    for key in [Key::new("", "services", SYSTEM_NAMESPACE, INGRESS_SERVICE), service_key(&gateway)] {
+    for key in [SERVICES.key(SYSTEM_NAMESPACE, INGRESS_SERVICE), service_key(&gateway)] {
         assert_eq!(json::items(&world.object(&key), "spec.clusterIPs").len(), 2, "{key}");
         assert_eq!(addresses(&world, &key).len(), 1, "{key}");
         assert!(!world.has_event(&key.name, "AllocationFailed"), "{key}");

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use state::{Command, CompactHistoryOp, Key, StoreTransactionOp, op};
+use state::resource::{DISRUPTION_BUDGETS, ENDPOINT_SLICES, NODES, PODS, SERVICES};
+use state::{Command, CompactHistoryOp, Key, Resource, StoreTransactionOp, op};
 
 use crate::controllers::ALL;
 use crate::harness::{ControllerTestHarness, deployment, named, node, pick, pod, with};
@@ -17,8 +18,8 @@ fn create_with_budget(world: &mut ControllerTestHarness, resource: &str, name: &
     let mut model = deployment(name, 0);
     (spec["selector"], spec["template"]) = (model["spec"]["selector"].take(), model["spec"]["template"].take());
     let budget = json!({ "selector": spec["selector"], "maxUnavailable": 1 });
-    world.create("policy", "poddisruptionbudgets", named(name, budget));
-    world.create("apps", resource, named(name, spec))
+    world.create(DISRUPTION_BUDGETS, named(name, budget));
+    world.create(Resource::new("apps", resource), named(name, spec))
 }
 
 fn set_image(world: &mut ControllerTestHarness, key: &Key, image: &str) {
@@ -67,7 +68,7 @@ fn change_a_pod(world: &mut ControllerTestHarness, action: usize, random: usize)
 fn change_a_node(world: &mut ControllerTestHarness, random: usize) {
     let key = Key::node(format!("node-{}", 1 + random % 5));
     if world.state.get(&key).is_none() {
-        world.create("", "nodes", node(&key.name));
+        world.create(NODES, node(&key.name));
         return;
     }
     let taints = match random / 5 % 6 {
@@ -113,7 +114,7 @@ fn updated_indexes_give_the_same_plans_as_new_ones() {
 
 fn add_backend(world: &mut ControllerTestHarness, number: usize) -> Key {
     let backend = pod(&format!("web-{number}"), json!({ "nodeName": "node-1" }));
-    let key = world.create("", "pods", with(backend, "metadata.labels.app", "web".into()));
+    let key = world.create(PODS, with(backend, "metadata.labels.app", "web".into()));
     world.run_kubelet(&key);
     key
 }
@@ -122,7 +123,7 @@ fn add_backend(world: &mut ControllerTestHarness, number: usize) -> Key {
 fn a_change_of_one_backend_reads_one_slice_and_its_pods() {
     let mut world = ControllerTestHarness::with_nodes(1);
     let spec = json!({ "selector": { "app": "web" }, "ports": [{ "port": 80 }] });
-    let service = world.create("", "services", named("web", spec));
+    let service = world.create(SERVICES, named("web", spec));
     let item = (ALL.iter().position(|one| one.name == "endpointslice").expect("a controller"), service);
     // Reconciles until nothing is written, and returns the number of writes and the most visits of one reconcile.
     let converge = |world: &mut ControllerTestHarness| {
@@ -151,7 +152,7 @@ fn a_change_of_one_backend_reads_one_slice_and_its_pods() {
         assert!(writes == 1 && visits < 250, "{writes} writes, {visits} visits");
     }
 
-    let mut slices = world.list("discovery.k8s.io", "endpointslices", "default");
+    let mut slices = world.list(ENDPOINT_SLICES, "default");
     slices.retain(|(key, _)| key.name.starts_with("web"));
     slices[0].1["endpoints"][0] = slices[1].1["endpoints"][0].clone();
     world.put(&slices[0].1, &slices[0].0);

@@ -6,10 +6,11 @@ use std::time::Duration;
 use objects::meta;
 use serde_json::{Value, json};
 use state::Key;
+use state::resource::{CLAIMS, CONFIG_MAPS, DEPLOYMENTS, JOBS, STATEFUL_SETS};
 
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, pick, with};
 use crate::object::write::{FOREGROUND_FINALIZER, ORPHAN_FINALIZER};
-use crate::storage::{self, CLAIMS};
+use crate::storage;
 
 const RANDOM_STEPS: usize = 300;
 
@@ -35,11 +36,11 @@ fn create_stateful_set(world: &mut ControllerTestHarness, policy: &str, replicas
     spec["podManagementPolicy"] = policy.into();
     spec["volumeClaimTemplates"] = json!([named("data", claim)]);
     spec["persistentVolumeClaimRetentionPolicy"] = json!({ "whenDeleted": "Delete", "whenScaled": "Delete" });
-    world.create("apps", "statefulsets", named("db", spec))
+    world.create(STATEFUL_SETS, named("db", spec))
 }
 
 fn create_config_map(world: &mut ControllerTestHarness, name: &str) -> Key {
-    world.create("", "configmaps", json!({ "metadata": { "name": name, "namespace": "default" } }))
+    world.create(CONFIG_MAPS, json!({ "metadata": { "name": name, "namespace": "default" } }))
 }
 
 fn delete_with_finalizer(world: &mut ControllerTestHarness, key: &Key, finalizer: &str) {
@@ -52,7 +53,7 @@ fn a_finished_pod_costs_a_job_the_same_at_any_size() {
     let cost = |mode: &str, size: usize| {
         let mut world = ControllerTestHarness::with_nodes(1);
         let spec = json!({ "completionMode": mode, "completions": 10_000, "parallelism": size });
-        let job = world.create("batch", "jobs", named("j", job_spec(spec)));
+        let job = world.create(JOBS, named("j", job_spec(spec)));
         world.settle();
         world.pods().iter().for_each(|(key, _)| world.exit(key, 0));
         world.settle();
@@ -83,7 +84,7 @@ fn starting_updating_and_scaling_down_a_stateful_set_is_linear() {
             assert_eq!(world.object(&db)["status"]["updatedReplicas"], size);
 
             world.change(&db, "spec.replicas", 0.into());
-            assert_eq!(world.list("", CLAIMS, "default"), []);
+            assert_eq!(world.list(CLAIMS, "default"), []);
             world.visits["statefulset"]
         });
     }
@@ -127,7 +128,7 @@ fn a_rollout_with_automatic_rollback_is_linear() {
         let mut web = deployment("web", size as i64);
         web["metadata"]["annotations"] = json!({ "hactl.io/auto-rollback": "true" });
         web["spec"]["strategy"] = json!({ "rollingUpdate": { "maxSurge": 1, "maxUnavailable": 0 } });
-        let web = world.create("apps", "deployments", web);
+        let web = world.create(DEPLOYMENTS, web);
         world.settle();
 
         world.visits.clear();
@@ -143,7 +144,7 @@ fn a_deletion_is_linear_when_its_dependents_go_one_by_one() {
     for finalizer in [FOREGROUND_FINALIZER, ORPHAN_FINALIZER] {
         assert_linear(|size| {
             let mut world = ControllerTestHarness::with_nodes(1);
-            let job = world.create("batch", "jobs", named("j", job_spec(json!({ "parallelism": size }))));
+            let job = world.create(JOBS, named("j", job_spec(json!({ "parallelism": size }))));
             world.settle();
             world.dead_nodes.insert("node-1".into());
             let pods = world.pods();
@@ -221,7 +222,7 @@ fn a_job_plans_the_same_with_an_updated_index() {
         let mut world = ControllerTestHarness::with_nodes(1);
         spec["completions"] = 14.into();
         spec["parallelism"] = 5.into();
-        let job = world.create("batch", "jobs", named("j", job_spec(spec)));
+        let job = world.create(JOBS, named("j", job_spec(spec)));
         run_randomly(&mut world, seed, |world, random| change_a_job(world, &job, random));
     }
 }
@@ -229,7 +230,7 @@ fn a_job_plans_the_same_with_an_updated_index() {
 fn change_a_stateful_set(world: &mut ControllerTestHarness, set: &Key, random: usize) {
     let value = random / 12;
     let retention = Value::from(["Retain", "Delete"][value % 2]);
-    let (path, value) = match (random % 12, pick(world.list("", CLAIMS, "default"), value)) {
+    let (path, value) = match (random % 12, pick(world.list(CLAIMS, "default"), value)) {
         (0, Some((key, claim))) if !meta::is_deleting(&claim) => return world.delete(&key),
         (1, Some((key, _))) => return put_field(world, &key, "metadata.ownerReferences", json!([])),
         (2 | 3, _) => return set_image(world, set, value % 3),
@@ -260,7 +261,7 @@ fn change_a_dependent(world: &mut ControllerTestHarness, owner: &Key, random: us
         create_config_map(world, &owner.name);
         delete_with_finalizer(world, owner, FOREGROUND_FINALIZER);
     }
-    let key = Key::new("", "configmaps", "default", format!("dependent-{}", random / 5 % 4));
+    let key = CONFIG_MAPS.key("default", format!("dependent-{}", random / 5 % 4));
     if world.state.get(&key).is_none() {
         create_config_map(world, &key.name);
         put_field(world, &key, "metadata.finalizers", json!(["example.com/hold"]));
@@ -277,7 +278,7 @@ fn change_a_dependent(world: &mut ControllerTestHarness, owner: &Key, random: us
 
 #[test]
 fn a_foreground_deletion_plans_the_same_with_an_updated_index() {
-    let owner = Key::new("", "configmaps", "default", "owner");
+    let owner = CONFIG_MAPS.key("default", "owner");
     for seed in 0..3 {
         let mut world = ControllerTestHarness::new();
         run_randomly(&mut world, seed, |world, random| change_a_dependent(world, &owner, random));

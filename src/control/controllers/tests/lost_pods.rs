@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use state::Key;
+use state::resource::{DEPLOYMENTS, JOBS, NODES, PODS, PRIORITY_CLASSES, REPLICA_SETS, RESOURCE_QUOTAS, STATEFUL_SETS};
 
 use crate::failover::health::NodeLivenessObservations;
 use crate::failover::outage;
@@ -15,7 +16,7 @@ use crate::object::header::PodHeader;
 fn fail_over(world: &mut ControllerTestHarness) {
     world.settle();
     if world.state.get(&Key::node("node-2")).is_none() {
-        world.create("", "nodes", node("node-2"));
+        world.create(NODES, node("node-2"));
     }
     world.silence("node-1", true);
     world.advance(Duration::from_secs(10));
@@ -28,7 +29,7 @@ fn pods_on(world: &ControllerTestHarness, node: &str, prefix: &str) -> usize {
 
 fn cluster_with_quota(hard: Value) -> ControllerTestHarness {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create("", "resourcequotas", named("quota", json!({"hard": hard})));
+    world.create(RESOURCE_QUOTAS, named("quota", json!({"hard": hard})));
     world
 }
 
@@ -37,7 +38,7 @@ fn a_full_quota_blocks_neither_the_replacements_nor_the_return_of_the_node() {
     for fits_elsewhere in [true, false] {
         let mut world = cluster_with_quota(json!({"pods": "3", "count/pods": "3"}));
         let selector = if fits_elsewhere { json!({}) } else { json!({"kubernetes.io/hostname": "node-1"}) };
-        world.create("apps", "deployments", with(deployment("web", 3), "spec.template.spec.nodeSelector", selector));
+        world.create(DEPLOYMENTS, with(deployment("web", 3), "spec.template.spec.nodeSelector", selector));
         fail_over(&mut world);
         assert_eq!(pods_on(&world, if fits_elsewhere { "node-2" } else { "" }, "web"), 3);
 
@@ -55,11 +56,11 @@ fn the_pods_of_an_isolated_ready_node_have_one_stand_in_until_its_repair() {
         [("unreachable", true, [1, 1]), ("large-packets", false, [1, 0]), ("packet-loss", true, [1, 0])]
     {
         let mut world = ControllerTestHarness::with_nodes(1);
-        world.create("apps", "deployments", deployment("web", 1));
+        world.create(DEPLOYMENTS, deployment("web", 1));
         world.settle();
         let original = world.pods()[0].0.clone();
         if has_other_node {
-            world.create("", "nodes", node("node-2"));
+            world.create(NODES, node("node-2"));
         }
         let taint = json!({"key": crate::failover::health::DEGRADED, "value": cause, "effect": "PreferNoSchedule"});
         world.change(&Key::node("node-1"), "spec.taints", json!([taint]));
@@ -75,7 +76,7 @@ fn the_pods_of_an_isolated_ready_node_have_one_stand_in_until_its_repair() {
 #[test]
 fn an_evicted_pod_frees_its_quota_after_its_grace_period() {
     let mut world = cluster_with_quota(json!({"pods": "1"}));
-    world.create("batch", "jobs", named("job", job_spec(json!({}))));
+    world.create(JOBS, named("job", job_spec(json!({}))));
     fail_over(&mut world);
     world.advance(Duration::from_secs(600));
     assert_eq!(pods_on(&world, "node-2", "job"), 1);
@@ -85,9 +86,9 @@ fn an_evicted_pod_frees_its_quota_after_its_grace_period() {
 fn a_pod_that_is_put_on_a_failed_node_keeps_its_quota() {
     let mut world = cluster_with_quota(json!({"pods": "1"}));
     fail_over(&mut world);
-    world.create("", "pods", pod("late", json!({"nodeName": "node-1"})));
+    world.create(PODS, pod("late", json!({"nodeName": "node-1"})));
     world.advance(Duration::from_secs(600));
-    assert_eq!(world.object(&Key::new("", "resourcequotas", "default", "quota"))["status"]["used"]["pods"], "1");
+    assert_eq!(world.object(&RESOURCE_QUOTAS.key("default", "quota"))["status"]["used"]["pods"], "1");
 }
 
 #[test]
@@ -96,9 +97,9 @@ fn a_lost_pod_does_not_repel_its_replacement() {
     world.change(&Key::node("node-1"), "metadata.labels.rack", "a".into());
     let term = json!({"topologyKey": "rack", "labelSelector": {"matchLabels": {"app": "web"}}});
     let affinity = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
-    world.create("apps", "deployments", with(deployment("web", 1), "spec.template.spec.affinity", affinity));
+    world.create(DEPLOYMENTS, with(deployment("web", 1), "spec.template.spec.affinity", affinity));
     world.settle();
-    world.create("", "nodes", with(node("node-2"), "metadata.labels.rack", "a".into()));
+    world.create(NODES, with(node("node-2"), "metadata.labels.rack", "a".into()));
 
     fail_over(&mut world);
     assert_eq!(pods_on(&world, "node-2", "web"), 1);
@@ -107,13 +108,13 @@ fn a_lost_pod_does_not_repel_its_replacement() {
 #[test]
 fn a_replacement_preempts_a_pod_without_a_controller_only_when_the_lost_pod_is_evicted() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create("scheduling.k8s.io", "priorityclasses", json!({"metadata": {"name": "high"}, "value": 10}));
+    world.create(PRIORITY_CLASSES, json!({"metadata": {"name": "high"}, "value": 10}));
     let large = json!({"containers": [{"name": "c", "image": "i", "resources": {"requests": {"cpu": "3"}}}]});
     let urgent = with(large.clone(), "priorityClassName", "high".into());
-    world.create("apps", "deployments", with(deployment("web", 1), "spec.template.spec", urgent));
+    world.create(DEPLOYMENTS, with(deployment("web", 1), "spec.template.spec", urgent));
     world.settle();
-    world.create("", "nodes", node("node-2"));
-    world.create("", "pods", pod("bare", large));
+    world.create(NODES, node("node-2"));
+    world.create(PODS, pod("bare", large));
 
     fail_over(&mut world);
     assert_eq!(["bare", "web"].map(|name| pods_on(&world, "node-2", name)), [1, 0]);
@@ -134,7 +135,7 @@ fn a_machine_has_time_to_boot_until_it_is_seen_or_the_operator_stops_waiting() {
     ];
     for end_grace in endings {
         let mut world = ControllerTestHarness::with_nodes(2);
-        world.create("apps", "deployments", deployment("web", 2));
+        world.create(DEPLOYMENTS, deployment("web", 2));
         world.settle();
         world.dead_nodes.insert("node-1".into());
         world.sync_nodes(&NodeLivenessObservations {
@@ -163,7 +164,7 @@ fn the_domain_of_a_failed_node_does_not_block_a_required_spread() {
         let spread = json!([{"maxSkew": 1, "topologyKey": "kubernetes.io/hostname",
             "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": {"app": "web"}}}]);
         let web = with(deployment("web", replicas), "spec.template.spec.topologySpreadConstraints", spread);
-        world.create("apps", "deployments", web);
+        world.create(DEPLOYMENTS, web);
 
         fail_over(&mut world);
         let [second, third] = ["node-2", "node-3"].map(|node| pods_on(&world, node, "web"));
@@ -175,14 +176,14 @@ fn the_domain_of_a_failed_node_does_not_block_a_required_spread() {
 #[test]
 fn a_stand_in_preempts_only_when_its_original_is_deleted() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create("scheduling.k8s.io", "priorityclasses", json!({"metadata": {"name": "high"}, "value": 10}));
+    world.create(PRIORITY_CLASSES, json!({"metadata": {"name": "high"}, "value": 10}));
     let large = json!({"containers": [{"name": "c", "image": "i", "resources": {"requests": {"cpu": "3"}}}]});
     let urgent = with(large.clone(), "priorityClassName", "high".into());
-    world.create("apps", "deployments", with(deployment("web", 1), "spec.template.spec", urgent));
+    world.create(DEPLOYMENTS, with(deployment("web", 1), "spec.template.spec", urgent));
     world.settle();
     let original = world.pods().remove(0).0;
-    world.create("", "nodes", node("node-2"));
-    world.create("apps", "deployments", with(deployment("filler", 1), "spec.template.spec", large));
+    world.create(NODES, node("node-2"));
+    world.create(DEPLOYMENTS, with(deployment("filler", 1), "spec.template.spec", large));
 
     for _ in 0..4 {
         world.dead_nodes.clear();
@@ -205,14 +206,14 @@ fn an_ephemeral_claim_is_exempt_while_its_pod_is_lost() {
         let volumes = json!([{"name": "v", "ephemeral": {"volumeClaimTemplate": {"spec": claim}}}]);
         let selector = if fits_elsewhere { json!({}) } else { json!({"kubernetes.io/hostname": "node-1"}) };
         let web = with(deployment("web", 1), "spec.template.spec.volumes", volumes);
-        world.create("apps", "deployments", with(web, "spec.template.spec.nodeSelector", selector));
+        world.create(DEPLOYMENTS, with(web, "spec.template.spec.nodeSelector", selector));
         fail_over(&mut world);
         assert_eq!(pods_on(&world, "node-2", "web"), usize::from(fits_elsewhere));
 
         world.dead_nodes.clear();
         world.observe("node-1", 0, None);
         world.advance(Duration::from_secs(60));
-        let quota = world.object(&Key::new("", "resourcequotas", "default", "quota"));
+        let quota = world.object(&RESOURCE_QUOTAS.key("default", "quota"));
         assert_eq!(quota["status"]["used"]["requests.storage"], "1Gi");
     }
 }
@@ -221,7 +222,7 @@ fn an_ephemeral_claim_is_exempt_while_its_pod_is_lost() {
 fn the_advised_taint_releases_a_stateful_pod_that_is_not_terminating() {
     for (effect, seconds) in [("NoExecute", 0), ("NoSchedule", 10)] {
         let mut world = ControllerTestHarness::with_nodes(1);
-        world.create("apps", "statefulsets", named("db", deployment("db", 1)["spec"].clone()));
+        world.create(STATEFUL_SETS, named("db", deployment("db", 1)["spec"].clone()));
         world.settle();
         world.dead_nodes.insert("node-1".into());
         world.sync_nodes(&NodeLivenessObservations {
@@ -244,16 +245,16 @@ fn the_advised_taint_releases_a_stateful_pod_that_is_not_terminating() {
 #[test]
 fn a_waiting_workload_does_not_take_the_quota_of_a_lost_pod() {
     let mut world = cluster_with_quota(json!({"pods": "1"}));
-    world.create("apps", "deployments", deployment("web", 1));
+    world.create(DEPLOYMENTS, deployment("web", 1));
     world.settle();
-    world.create("", "nodes", node("node-2"));
+    world.create(NODES, node("node-2"));
     world.silence("node-1", true);
 
     let (key, lost) = world.pods().remove(0);
     let mark = replica::mark(&key, &lost, Reason::NodeFailure, &world.cx()).expect("a write");
     world.write(mark);
     // This name is reconciled first.
-    world.create("apps", "replicasets", named("a", deployment("a", 1)["spec"].clone()));
+    world.create(REPLICA_SETS, named("a", deployment("a", 1)["spec"].clone()));
     world.settle();
     assert_eq!(["a", "web"].map(|name| pods_on(&world, "node-2", name)), [0, 1]);
 }

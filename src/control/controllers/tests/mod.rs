@@ -25,6 +25,7 @@ use std::time::Duration;
 use objects::ServedKindSet;
 use proptest::prelude::*;
 use serde_json::{Value, json};
+use state::resource::{CONFIG_MAPS, DEPLOYMENTS, PODS, SERVICES};
 use state::{Command, Key, RaftEntryId, StoreTransactionOp, visits};
 
 use super::ALL;
@@ -68,7 +69,7 @@ fn name(deployment: usize) -> String {
 }
 
 fn key(deployment: usize) -> Key {
-    Key::new("apps", "deployments", "default", name(deployment))
+    DEPLOYMENTS.key("default", name(deployment))
 }
 
 fn alive(world: &ControllerTestHarness, deployment: usize) -> bool {
@@ -89,7 +90,7 @@ fn apply_step(world: &mut ControllerTestHarness, step: &ConvergenceTestStep) {
             world.edit(&key(*d), |d| d["spec"]["replicas"] = (*n).into())
         }
         ConvergenceTestStep::Scale(d, n) if world.state.get(&key(*d)).is_none() => {
-            world.create("apps", "deployments", deployment(&name(*d), *n));
+            world.create(DEPLOYMENTS, deployment(&name(*d), *n));
         }
         ConvergenceTestStep::SetImage(d, image) if alive(world, *d) => world.edit(&key(*d), |d| {
             d["spec"]["template"]["spec"]["containers"][0]["image"] = format!("image:{image}").into();
@@ -136,8 +137,8 @@ proptest! {
     #[test]
     fn the_cluster_converges(steps in proptest::collection::vec(step(), 1..40)) {
         let mut world = ControllerTestHarness::with_nodes(NODES);
-        world.create("apps", "deployments", deployment(&name(0), 3));
-        world.create("", "services", json!({
+        world.create(DEPLOYMENTS, deployment(&name(0), 3));
+        world.create(SERVICES, json!({
             "apiVersion": "v1",
             "kind": "Service",
             "metadata": { "name": "web", "namespace": "default" },
@@ -168,15 +169,15 @@ fn cost_of_a_change(others: usize, change: impl Fn(&ControllerTestHarness) -> Va
             "spec": { "selector": { "app": name }, "ports": [{ "port": 80 }] },
         })
     };
-    world.create("", "services", service("web"));
-    world.create("apps", "deployments", deployment("web", 3));
+    world.create(SERVICES, service("web"));
+    world.create(DEPLOYMENTS, deployment("web", 3));
     world.settle_and_verify();
     for i in 0..others {
         let name = format!("other-{i}");
-        world.create("", "services", service(&name));
-        world.create("apps", "deployments", deployment(&name, 0));
-        world.create("", "pods", pod(&name, json!({ "nodeSelector": { "no": "where" } })));
-        world.create("", "configmaps", json!({ "metadata": { "name": name, "namespace": "default" } }));
+        world.create(SERVICES, service(&name));
+        world.create(DEPLOYMENTS, deployment(&name, 0));
+        world.create(PODS, pod(&name, json!({ "nodeSelector": { "no": "where" } })));
+        world.create(CONFIG_MAPS, json!({ "metadata": { "name": name, "namespace": "default" } }));
     }
     let object = change(&world);
     let put =
@@ -186,7 +187,7 @@ fn cost_of_a_change(others: usize, change: impl Fn(&ControllerTestHarness) -> Va
     let applied = state.apply(entry, &Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() });
     assert_eq!(applied.outcome.rejection, None);
     let mut costs = BTreeMap::new();
-    for controller in ALL.iter().filter(|controller| controller.watches("", "pods")) {
+    for controller in ALL.iter().filter(|controller| controller.watches(PODS)) {
         let before = visits::count();
         for key in (controller.keys)(&state, &applied.events[0]) {
             (controller.reconcile)(&state, &key, &mut world.cx()).expect("no damaged record");

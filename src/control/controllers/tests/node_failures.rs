@@ -5,6 +5,7 @@ use std::time::Duration;
 use problem::{Code, Problem, Subject};
 use serde_json::json;
 use state::Key;
+use state::resource::{DEPLOYMENTS, RESOURCE_QUOTAS, SERVICES};
 
 use crate::failover::health::evidence::Evidence;
 use crate::harness::{ControllerTestHarness, deployment, with};
@@ -17,9 +18,9 @@ fn cluster() -> ControllerTestHarness {
     let mut web = deployment("web", 2);
     web["spec"]["template"]["spec"]["containers"][0]["readinessProbe"] = json!({"httpGet": {"port": 8080}});
     for (name, workload) in [("web", web), ("plain", deployment("plain", 2))] {
-        world.create("apps", "deployments", workload);
+        world.create(DEPLOYMENTS, workload);
         let spec = json!({"clusterIP": "None", "selector": {"app": name}, "ports": [{"port": 80}]});
-        world.create("", "services", crate::harness::named(name, spec));
+        world.create(SERVICES, crate::harness::named(name, spec));
         world.settle();
     }
     world.dead_nodes.insert("node-1".into());
@@ -122,7 +123,7 @@ fn without_evidence_endpoints_stay_after_an_announced_stop_and_return_with_the_n
 fn a_node_with_a_disk_or_runtime_fault_loses_only_the_pods_that_do_not_serve() {
     for reason in ["DiskStalled", "DiskFailed", "RuntimeStalled", "ContainerRuntimeNotReady", "KubeletStalled"] {
         let mut world = cluster();
-        world.create("apps", "deployments", deployment("stuck", 2));
+        world.create(DEPLOYMENTS, deployment("stuck", 2));
         world.settle();
         let stuck = pod_on(&world, "node-1", "stuck");
         report_not_ready(&mut world, &Key::node("node-1"), reason);
@@ -141,7 +142,7 @@ fn a_node_with_a_disk_or_runtime_fault_loses_only_the_pods_that_do_not_serve() {
 #[test]
 fn a_replica_that_has_not_started_leaves_a_silent_node_whose_pods_serve() {
     let mut world = cluster();
-    world.create("apps", "deployments", deployment("stuck", 2));
+    world.create(DEPLOYMENTS, deployment("stuck", 2));
     world.settle();
     let stuck = pod_on(&world, "node-1", "stuck");
     observe(&mut world, "node-1", Evidence::Serving);
@@ -207,7 +208,7 @@ fn the_status_names_a_replacement_that_fits_on_no_node_until_it_does() {
 #[test]
 fn the_status_names_a_replacement_that_a_quota_rejects() {
     let mut world = cluster();
-    world.create("", "resourcequotas", crate::harness::named("quota", json!({"hard": {"pods": "2"}})));
+    world.create(RESOURCE_QUOTAS, crate::harness::named("quota", json!({"hard": {"pods": "2"}})));
     world.settle();
     world.silence("node-1", true);
     world.advance(Duration::from_secs(10));

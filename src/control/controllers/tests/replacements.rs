@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use objects::local_data::SAFE_TO_EVICT;
 use serde_json::{Value, json};
-use state::Key;
+use state::resource::{
+    CONFIG_MAPS, DEPLOYMENTS, DISRUPTION_BUDGETS, ENDPOINT_SLICES, JOBS, NODES, PODS, REPLICA_SETS,
+    REPLICATION_CONTROLLERS, SERVICES, STATEFUL_SETS,
+};
+use state::{Key, Resource};
 
 use crate::failover::health::taints::{NOT_READY, OUT_OF_SERVICE, UNREACHABLE};
 use crate::failover::health::{DEGRADED, UNSTEADY};
@@ -22,25 +26,25 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(group: &str, resource: &str, object: Value) -> Self {
+    fn new(resource: Resource<'_>, object: Value) -> Self {
         let mut world = ControllerTestHarness::with_nodes(1);
-        let workload = world.create(group, resource, object);
-        world.create("", "services", named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
+        let workload = world.create(resource, object);
+        world.create(SERVICES, named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
         world.settle();
         let original = world.pods().remove(0).0;
 
-        world.create("", "nodes", node("node-2"));
+        world.create(NODES, node("node-2"));
         world.broken_images.insert("image:1".into());
         world.settle();
         Self { world, workload, original }
     }
 
     fn with_replicas(replicas: i64) -> Self {
-        Self::new("apps", "deployments", deployment("web", replicas))
+        Self::new(DEPLOYMENTS, deployment("web", replicas))
     }
 
     fn with_field(path: &str, value: Value) -> Self {
-        Self::new("apps", "deployments", with(deployment("web", 1), path, value))
+        Self::new(DEPLOYMENTS, with(deployment("web", 1), path, value))
     }
 
     /// Cuts `node-1` off, and returns the state of the original pod once `pod-eviction-timeout` has passed.
@@ -62,7 +66,7 @@ impl Cluster {
     /// Like [`Self::with_stand_in`], for two replicas with local data.
     fn with_data() -> Self {
         let spec = pod("", empty_dir("/data"))["spec"].take();
-        Self::new("apps", "deployments", with(deployment("web", 2), "spec.template.spec", spec)).start_stand_ins()
+        Self::new(DEPLOYMENTS, with(deployment("web", 2), "spec.template.spec", spec)).start_stand_ins()
     }
 
     fn start_stand_ins(mut self) -> Self {
@@ -72,7 +76,7 @@ impl Cluster {
     }
 
     fn delete_service(&mut self) {
-        self.world.delete(&Key::new("", "services", "default", "web"));
+        self.world.delete(&SERVICES.key("default", "web"));
     }
 
     fn reconnect_unsteady(&mut self) {
@@ -166,10 +170,10 @@ fn empty_dir(path: &str) -> Value {
 #[test]
 fn only_the_stand_ins_are_drained_after_a_return_even_by_a_new_leader() {
     let mut world = ControllerTestHarness::with_nodes(3);
-    world.create("apps", "deployments", deployment("web", 6));
-    world.create("", "services", named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
+    world.create(DEPLOYMENTS, deployment("web", 6));
+    world.create(SERVICES, named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
     let budget = json!({"maxUnavailable": 0, "selector": {"matchLabels": {"app": "web"}}});
-    world.create("policy", "poddisruptionbudgets", named("web", budget));
+    world.create(DISRUPTION_BUDGETS, named("web", budget));
     world.settle();
     let keys = |world: &ControllerTestHarness| Vec::from_iter(world.pods().into_iter().map(|(key, _)| key));
     let before = keys(&world);
@@ -191,7 +195,7 @@ fn only_the_stand_ins_are_drained_after_a_return_even_by_a_new_leader() {
 fn serving(cluster: &mut Cluster) -> Vec<String> {
     cluster.world.settle();
     cluster.world.advance(Duration::from_secs(2));
-    let mut slices = cluster.world.list("discovery.k8s.io", "endpointslices", "default");
+    let mut slices = cluster.world.list(ENDPOINT_SLICES, "default");
     slices.retain(|(key, _)| key.name.starts_with("web"));
     let endpoints = slices.iter().flat_map(|(_, slice)| json::items(slice, "endpoints"));
     let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] == true);
@@ -205,18 +209,16 @@ fn the_only_replica_gets_no_stand_in_if_it_keeps_local_data() {
     let spec = pod("", empty_dir("/data"))["spec"].take();
     let set = with(deployment("web", 1), "spec.template.spec", spec);
     let controller = with(set.clone(), "spec.selector", json!({"app": "web"}));
-    for (group, resource, object) in
-        [("apps", "deployments", set.clone()), ("apps", "replicasets", set), ("", "replicationcontrollers", controller)]
-    {
-        let mut cluster = Cluster::new(group, resource, named("web", object["spec"].clone()));
-        assert_eq!(cluster.fail(), "not ready", "{resource}");
+    for (resource, object) in [(DEPLOYMENTS, set.clone()), (REPLICA_SETS, set), (REPLICATION_CONTROLLERS, controller)] {
+        let mut cluster = Cluster::new(resource, named("web", object["spec"].clone()));
+        assert_eq!(cluster.fail(), "not ready", "{resource:?}");
         let why = cluster.explain_original();
         assert!(why.contains("the only replica") && why.contains(SAFE_TO_EVICT), "{why}");
 
-        assert_eq!(cluster.after(290), "not ready", "{resource}");
-        assert_eq!(cluster.counts(), (0, 1), "{resource}");
+        assert_eq!(cluster.after(290), "not ready", "{resource:?}");
+        assert_eq!(cluster.counts(), (0, 1), "{resource:?}");
         cluster.reconnect();
-        assert_eq!(cluster.after(1), "ready", "{resource}");
+        assert_eq!(cluster.after(1), "ready", "{resource:?}");
     }
 }
 
@@ -341,7 +343,7 @@ fn a_new_leader_waits_50_seconds_before_it_evicts() {
     assert_eq!(cluster.after(330), "lost");
 
     cluster.world.term += 1;
-    cluster.world.create("", "configmaps", json!({"metadata": {"name": "first-of-term", "namespace": "default"}}));
+    cluster.world.create(CONFIG_MAPS, json!({"metadata": {"name": "first-of-term", "namespace": "default"}}));
     cluster.world.become_leader();
     assert_eq!([49, 2].map(|seconds| cluster.after(seconds)), ["lost", "deleted"]);
 }
@@ -465,7 +467,7 @@ fn a_rollout_completes_while_pods_are_lost() {
 fn the_original_outlasts_a_replacement_whose_node_fails_too() {
     let mut cluster = Cluster::with_replicas(1);
     cluster.fail();
-    cluster.world.create("", "nodes", node("node-3"));
+    cluster.world.create(NODES, node("node-3"));
     cluster.world.silence("node-2", true);
 
     assert_eq!(cluster.after(6), "lost");
@@ -487,7 +489,7 @@ fn a_replacement_that_tolerates_the_failed_node_avoids_it_and_starts_no_chain() 
     cluster.fail();
 
     assert_eq!(cluster.after(200), "lost");
-    assert_eq!(cluster.world.list("", "pods", "default").len(), 2);
+    assert_eq!(cluster.world.list(PODS, "default").len(), 2);
     assert_eq!(cluster.world.state.on_node("node-1").count(), 1);
 
     assert_eq!(cluster.after(200), "deleted");
@@ -497,9 +499,9 @@ fn a_replacement_that_tolerates_the_failed_node_avoids_it_and_starts_no_chain() 
 #[test]
 fn pods_that_cannot_overlap_get_300_seconds() {
     for mut cluster in [
-        Cluster::new("", "pods", pod("bare", json!({}))),
-        Cluster::new("batch", "jobs", named("job", job_spec(json!({})))),
-        Cluster::new("apps", "statefulsets", named("db", deployment("db", 1)["spec"].take())),
+        Cluster::new(PODS, pod("bare", json!({}))),
+        Cluster::new(JOBS, named("job", job_spec(json!({})))),
+        Cluster::new(STATEFUL_SETS, named("db", deployment("db", 1)["spec"].take())),
         Cluster::with_field("spec.strategy", json!({"type": "Recreate"})),
         Cluster::with_field("spec.template.spec.nodeName", "node-1".into()),
     ] {
@@ -515,9 +517,9 @@ fn pods_that_cannot_overlap_get_300_seconds() {
 #[test]
 fn its_own_toleration_or_an_out_of_service_node_evicts_a_pod_early() {
     let spec = with(job_spec(json!({})), "template.spec.tolerations", tolerations(5));
-    assert_eq!(Cluster::new("batch", "jobs", named("job", spec)).fail(), "deleted");
+    assert_eq!(Cluster::new(JOBS, named("job", spec)).fail(), "deleted");
 
-    let mut cluster = Cluster::new("", "pods", pod("bare", json!({})));
+    let mut cluster = Cluster::new(PODS, pod("bare", json!({})));
     let taints = json!([{"key": OUT_OF_SERVICE, "effect": "NoSchedule"}]);
     cluster.world.change(&Key::node("node-1"), "spec.taints", taints);
     assert_eq!(cluster.fail(), "deleted");
@@ -546,7 +548,7 @@ fn a_bare_pod_is_evicted_after_its_own_toleration() {
     let any_taint = json!({"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5});
     let both = [NOT_READY, UNREACHABLE].map(|key| with(any_taint.clone(), "key", key.into()));
     for own in [tolerations(5), json!([any_taint]), json!(both)] {
-        assert_eq!(Cluster::new("", "pods", pod("bare", json!({"tolerations": own}))).fail(), "deleted");
+        assert_eq!(Cluster::new(PODS, pod("bare", json!({"tolerations": own}))).fail(), "deleted");
     }
 }
 
@@ -574,7 +576,7 @@ fn a_pod_that_is_about_to_be_unmarked_is_not_joined_by_one_that_must_avoid_it() 
             "nodeSelector": {"kubernetes.io/hostname": "node-1"},
             "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}},
         });
-        cluster.world.create("", "pods", pod("rival", spec));
+        cluster.world.create(PODS, pod("rival", spec));
         assert_eq!(cluster.after(1), "lost");
 
         cluster.world.dead_nodes.clear();
@@ -651,8 +653,8 @@ fn the_explanation_of_a_lost_pod_names_its_stand_in_and_says_when_the_pod_stays(
 fn a_pod_without_a_stand_in_is_evicted_when_its_explanation_says() {
     let impatient = with(job_spec(json!({})), "template.spec.tolerations", tolerations(60));
     for (mut cluster, seconds, advice) in [
-        (Cluster::new("", "pods", pod("bare", json!({}))), 345, "nothing replaces it"),
-        (Cluster::new("batch", "jobs", named("job", impatient)), 60, "kubectl delete pod"),
+        (Cluster::new(PODS, pod("bare", json!({}))), 345, "nothing replaces it"),
+        (Cluster::new(JOBS, named("job", impatient)), 60, "kubectl delete pod"),
         (Cluster::with_field("spec.strategy", json!({"type": "Recreate"})), 345, "kubectl delete pod"),
     ] {
         let time = cluster.world.cx().now + Duration::from_secs(seconds);

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use state::Key;
+use state::resource::{CRON_JOBS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, RESOURCE_QUOTAS};
+use state::{Key, Resource};
 
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, pod, with};
 use crate::object::json;
@@ -15,7 +16,7 @@ fn running(resource: &str) -> (ControllerTestHarness, Key) {
     if resource == "daemonsets" {
         json::remove(&mut spec, "replicas");
     }
-    let key = world.create("apps", resource, named("web", spec));
+    let key = world.create(Resource::new("apps", resource), named("web", spec));
     world.settle();
     (world, key)
 }
@@ -81,17 +82,17 @@ fn a_failed_pod_is_replaced_after_the_clock_is_set_back() {
 fn a_deployment_adopts_a_replica_set_of_its_template_and_creates_no_other() {
     let mut world = ControllerTestHarness::with_nodes(1);
     let set = with(named("old", deployment("web", 1)["spec"].take()), "metadata.labels.app", "web".into());
-    world.create("apps", "replicasets", set);
-    world.create("apps", "deployments", deployment("web", 2));
+    world.create(REPLICA_SETS, set);
+    world.create(DEPLOYMENTS, deployment("web", 2));
     world.settle_and_verify();
-    assert_eq!((world.list("apps", "replicasets", "default").len(), world.pods().len()), (1, 2));
+    assert_eq!((world.list(REPLICA_SETS, "default").len(), world.pods().len()), (1, 2));
 }
 
 #[test]
 fn a_deployment_reports_a_rejected_replica_set() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    let quota = world.create("", "resourcequotas", named("q", json!({"hard": {"count/replicasets.apps": "0"}})));
-    let web = world.create("apps", "deployments", deployment("web", 1));
+    let quota = world.create(RESOURCE_QUOTAS, named("q", json!({"hard": {"count/replicasets.apps": "0"}})));
+    let web = world.create(DEPLOYMENTS, deployment("web", 1));
     world.settle();
     assert_eq!(world.condition(&web, "Progressing"), "False: ReplicaSetCreateError");
     world.remove(&quota);
@@ -103,11 +104,11 @@ fn a_deployment_reports_a_rejected_replica_set() {
 fn a_cron_job_reports_how_its_jobs_end() {
     let mut world = ControllerTestHarness::with_nodes(1);
     let spec = with(json!({"schedule": "* * * * *"}), "jobTemplate.spec", job_spec(json!({})));
-    world.create("batch", "cronjobs", named("c", spec));
+    world.create(CRON_JOBS, named("c", spec));
     world.settle();
     world.advance(Duration::from_secs(120));
     world.exit(&world.pods()[0].0, 0);
-    world.delete(&Key::new("batch", "jobs", "default", "c-29455386"));
+    world.delete(&JOBS.key("default", "c-29455386"));
     world.settle_and_verify();
     let expected = [
         "Active job went missing: c-29455386",
@@ -121,7 +122,7 @@ fn a_cron_job_reports_how_its_jobs_end() {
 #[test]
 fn the_finalizer_of_a_pod_holds_when_its_node_is_deleted() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    let key = world.create("", "pods", with(pod("p", json!({})), "metadata.finalizers", json!(["example.com/f"])));
+    let key = world.create(PODS, with(pod("p", json!({})), "metadata.finalizers", json!(["example.com/f"])));
     world.settle();
     world.remove(&Key::node("node-1"));
     world.settle_and_verify();

@@ -3,7 +3,8 @@
 use objects::apply::{self, FieldManagerContext};
 use objects::kinds::builtin;
 use serde_json::{Value, json};
-use state::{Command, Key, StoreTransactionOp};
+use state::resource::{CLAIMS, CONFIG_MAPS, DEPLOYMENTS, INGRESSES, PODS, REPLICA_SETS};
+use state::{Command, Key, Resource, StoreTransactionOp};
 
 use crate::admission::{
     self, AdmissionOperation, AdmissionRequest, WriteBatchAuthor, WriteContext, WriteOrigin, WriteUnderAdmission,
@@ -15,10 +16,10 @@ use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
 use crate::object::{private, record, write};
 
 /// Creates or replaces an object as the API server does for the field manager `user`.
-fn replace(world: &mut ControllerTestHarness, (group, resource): (&str, &str), mut object: Value) -> Key {
+fn replace(world: &mut ControllerTestHarness, resource: Resource<'_>, mut object: Value) -> Key {
     let mut cx = world.cx();
     let uid = cx.uid();
-    let kind = cx.kinds.by_resource(group, resource).expect("a kind");
+    let kind = cx.kinds.by_resource(resource.group, resource.name).expect("a kind");
     let key = record::key(kind, "default", objects::meta::name(&object));
     let old = world.state.get(&key).map(|_| world.object(&key));
     let request = AdmissionRequest {
@@ -68,13 +69,13 @@ fn restarting_workload(world: &mut ControllerTestHarness) -> (Key, Value) {
     let mut manifest = deployment("web", 1);
     manifest["metadata"]["annotations"] = json!({"hactl.io/restart-on-change": "true"});
     manifest["spec"]["template"]["spec"]["volumes"] = json!([{"name": "v", "configMap": {"name": "m"}}]);
-    (world.create("", "configmaps", map), manifest)
+    (world.create(CONFIG_MAPS, map), manifest)
 }
 
 #[test]
 fn an_apply_does_not_undo_the_autoscaler() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    let key = replace(&mut world, ("apps", "deployments"), deployment("web", 2));
+    let key = replace(&mut world, DEPLOYMENTS, deployment("web", 2));
     world.settle();
 
     let current = world.state.get(&key).expect("stored").clone();
@@ -96,7 +97,7 @@ fn an_apply_does_not_undo_the_autoscaler() {
 fn each_writer_of_a_pod_owns_what_it_wrote() {
     let mut world = ControllerTestHarness::with_nodes(1);
     world.dead_nodes.insert("node-1".into());
-    world.create("apps", "deployments", deployment("web", 1));
+    world.create(DEPLOYMENTS, deployment("web", 1));
     world.settle();
 
     for (component, field) in [("default-scheduler", "nominatedNodeName"), (admission::KUBELET, "message")] {
@@ -127,9 +128,9 @@ fn each_writer_of_a_pod_owns_what_it_wrote() {
 fn one_write_of_spec_and_status_gives_two_entries() {
     let mut world = ControllerTestHarness::with_nodes(1);
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
-    let claim = replace(&mut world, ("", "persistentvolumeclaims"), named("data", spec));
+    let claim = replace(&mut world, CLAIMS, named("data", spec));
     let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
-    world.create("", "pods", pod("user", json!({"volumes": volumes})));
+    world.create(PODS, pod("user", json!({"volumes": volumes})));
     world.settle();
 
     assert_eq!(owners(&world, &claim, "/f:spec/f:volumeName"), ["kube-controller-manager/"]);
@@ -142,7 +143,7 @@ fn a_restart_changes_nothing_that_the_user_manages_and_survives_a_replace() {
         let mut world = ControllerTestHarness::with_nodes(1);
         let (map, mut manifest) = restarting_workload(&mut world);
         objects::meta::remove(&mut manifest, &["spec", "replicas"]);
-        let key = replace(&mut world, ("apps", resource), manifest.clone());
+        let key = replace(&mut world, Resource::new("apps", resource), manifest.clone());
         world.settle();
         let spec = served(&world, &key)["spec"].take();
         let first = pod_uids(&world);
@@ -154,7 +155,7 @@ fn a_restart_changes_nothing_that_the_user_manages_and_survives_a_replace() {
         assert_eq!(workload["spec"], spec, "{resource}");
         assert!(!private::may_be_visible(&key, workload.to_string().as_bytes()), "{workload}");
 
-        replace(&mut world, ("apps", resource), manifest.clone());
+        replace(&mut world, Resource::new("apps", resource), manifest.clone());
         world.settle_and_verify();
         assert_eq!(pod_uids(&world), restarted, "{resource}");
 
@@ -162,7 +163,7 @@ fn a_restart_changes_nothing_that_the_user_manages_and_survives_a_replace() {
         world.delete(&key);
         world.settle();
         assert!(world.state.get(&key).is_none());
-        replace(&mut world, ("apps", resource), manifest);
+        replace(&mut world, Resource::new("apps", resource), manifest);
         world.settle_and_verify();
         assert_eq!(pod_uids(&world), restarted, "{resource} over its orphans");
     }
@@ -172,14 +173,14 @@ fn a_restart_changes_nothing_that_the_user_manages_and_survives_a_replace() {
 fn clients_find_the_replica_set_of_a_stuck_restart_and_can_undo_it() {
     let mut world = ControllerTestHarness::with_nodes(1);
     let (map, manifest) = restarting_workload(&mut world);
-    let key = replace(&mut world, ("apps", "deployments"), manifest.clone());
+    let key = replace(&mut world, DEPLOYMENTS, manifest.clone());
     world.settle();
-    let (first, _) = world.list("apps", "replicasets", "default").remove(0);
+    let (first, _) = world.list(REPLICA_SETS, "default").remove(0);
 
     let template =
         |world: &ControllerTestHarness, key: &Key| without_hash_label(&served(world, key)["spec"]["template"]);
     let current_sets = |world: &ControllerTestHarness| {
-        let sets = world.list("apps", "replicasets", "default").into_iter().map(|(set, _)| set);
+        let sets = world.list(REPLICA_SETS, "default").into_iter().map(|(set, _)| set);
         Vec::from_iter(sets.filter(|set| template(world, set) == template(world, &key)))
     };
     let pods = pod_uids(&world);
@@ -188,7 +189,7 @@ fn clients_find_the_replica_set_of_a_stuck_restart_and_can_undo_it() {
     assert!(matches!(&current_sets(&world)[..], [second] if *second != first));
 
     let undone = with(manifest, "spec.template", template(&world, &first));
-    replace(&mut world, ("apps", "deployments"), undone);
+    replace(&mut world, DEPLOYMENTS, undone);
     world.settle();
     assert_eq!(current_sets(&world), [first]);
     assert_eq!(pod_uids(&world), pods);
@@ -202,11 +203,10 @@ fn a_fenced_pod_shows_only_its_own_annotations_and_its_kubelet_gets_the_lease() 
     for (annotations, seconds) in [(default, "5"), (explicit, "60")] {
         let mut world = ControllerTestHarness::with_nodes(1);
         world.dead_nodes.insert("node-1".into());
-        let key =
-            replace(&mut world, ("", "pods"), with(pod("a", json!({})), "metadata.annotations", annotations.clone()));
+        let key = replace(&mut world, PODS, with(pod("a", json!({})), "metadata.annotations", annotations.clone()));
         world.settle();
         let labelled = with(served(&world, &key), "metadata.labels.a", "b".into());
-        replace(&mut world, ("", "pods"), labelled);
+        replace(&mut world, PODS, labelled);
 
         let stored = world.state.get(&key).expect("stored");
         let assigned: Value = serde_json::from_slice(&private::json(stored)).expect("JSON");
@@ -223,7 +223,7 @@ fn the_claims_of_an_ingress_are_not_served_and_cannot_be_set() {
     ingress["metadata"]["annotations"] = json!({private::CLAIMS: r#"{"*":1}"#});
     let expected = json!({"*": world.state.revision() + 1}).to_string();
     for _ in 0..2 {
-        let key = replace(&mut world, ("networking.k8s.io", "ingresses"), ingress.clone());
+        let key = replace(&mut world, INGRESSES, ingress.clone());
         world.settle();
         assert_eq!(served(&world, &key)["metadata"].get("annotations"), None);
         assert_eq!(world.object(&key)["metadata"]["annotations"][private::CLAIMS], expected);

@@ -7,7 +7,8 @@ use objects::kinds::annotations::{AT_MOST_ONCE, FENCED, IO_FENCE, NFS_FENCE};
 use objects::kinds::builtin;
 use objects::{ServedKindSet, UpdateTargetSubresource};
 use serde_json::{Value, json};
-use state::{Key, Record};
+use state::resource::{CLAIMS, CSI_DRIVERS, DEPLOYMENTS, PODS, STATEFUL_SETS, STORAGE_CLASSES, VOLUMES};
+use state::{Key, Record, Resource};
 
 use crate::admission::{self, AdmissionOperation, AdmissionRequest};
 use crate::failover::fence::lease::{self, LeaseExpiryTracker};
@@ -16,7 +17,7 @@ use crate::failover::health::taints::OUT_OF_SERVICE;
 use crate::failover::outage;
 use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
 use crate::object::json;
-use crate::storage::{CLAIMS, CLASSES, VOLUMES, csi};
+use crate::storage::csi;
 use crate::what_if::{self, FailureTarget, MasterPlacement, PodOutcome};
 
 const DRIVER: &str = "csi.example.com";
@@ -63,33 +64,33 @@ impl Cluster {
             cluster.annotate(&node, NFS_FENCE, "true");
         }
         cluster.set(&Key::node(NEW), "spec.unschedulable", true.into());
-        cluster.world.create(CLASSES.0, CLASSES.1, class("safe", DRIVER));
+        cluster.world.create(STORAGE_CLASSES, class("safe", DRIVER));
         if mode == RWX {
             cluster.declare_fence();
         }
         source["accessModes"] = json!([mode]);
         source["capacity"] = json!({"storage": "1Gi"});
         source["storageClassName"] = "safe".into();
-        cluster.world.create("", VOLUMES, json!({"metadata": {"name": "data"}, "spec": source}));
+        cluster.world.create(VOLUMES, json!({"metadata": {"name": "data"}, "spec": source}));
         cluster
     }
 
     fn declare_fence(&mut self) {
         let driver = json!({"metadata": {"name": DRIVER, "annotations": {IO_FENCE: "detach"}}, "spec": {}});
-        self.world.create(csi::DRIVERS.0, csi::DRIVERS.1, driver);
+        self.world.create(CSI_DRIVERS, driver);
     }
 
     /// Returns a cluster in which a workload of this resource uses the volume, and its pod.
     fn with_writer(resource: &str, source: Value, mode: &str) -> (Self, Key) {
         let mut cluster = Self::new(source, mode);
-        cluster.world.create("", CLAIMS, claim(mode));
+        cluster.world.create(CLAIMS, claim(mode));
         let writer = cluster.start(resource, workload(claim_volumes()));
         (cluster, writer)
     }
 
     /// Starts a workload, attaches and mounts its volume, and returns its pod.
     fn start(&mut self, resource: &str, workload: Value) -> Key {
-        self.world.create(if resource == "jobs" { "batch" } else { "apps" }, resource, workload);
+        self.world.create(Resource::new(if resource == "jobs" { "batch" } else { "apps" }, resource), workload);
         self.world.settle();
         if let Some(attachment) = self.attachment(OLD) {
             self.set(&attachment, "metadata.finalizers", json!(["example.com/attacher"]));
@@ -125,7 +126,7 @@ impl Cluster {
 
     /// Returns the nodes of all pods, including those that are terminating or not bound.
     fn pod_nodes(&self) -> Vec<&str> {
-        self.world.state.list("", "pods", None).map(|(_, pod)| pod.header.node.as_str()).collect()
+        self.world.state.list(PODS, None).map(|(_, pod)| pod.header.node.as_str()).collect()
     }
 
     /// Powers `OLD` off, and lets its leases expire.
@@ -165,9 +166,9 @@ impl Cluster {
     }
 
     /// Returns the warnings about at-most-once pods that a client gets for a write.
-    fn warnings(&self, (group, resource): (&str, &str), mut object: Value, old: Option<&Value>) -> String {
+    fn warnings(&self, resource: Resource<'_>, mut object: Value, old: Option<&Value>) -> String {
         let request = AdmissionRequest {
-            kind: ServedKindSet::builtin().by_resource(group, resource).expect("a kind"),
+            kind: ServedKindSet::builtin().by_resource(resource.group, resource.name).expect("a kind"),
             subresource: "",
             operation: if old.is_some() { AdmissionOperation::Update } else { AdmissionOperation::Create },
             object: &mut object,
@@ -188,7 +189,7 @@ fn drivers_have_the_fence_that_they_enforce_or_declare() {
     for (name, declared) in [("plain", ""), ("a", "node"), ("b.cephfs.csi.ceph.com", "detach"), ("c", "none")] {
         let metadata = json!({"name": name, "annotations": {IO_FENCE: declared}});
         let spec = json!({"attachRequired": name != "plain"});
-        world.create(csi::DRIVERS.0, csi::DRIVERS.1, json!({"metadata": metadata, "spec": spec}));
+        world.create(CSI_DRIVERS, json!({"metadata": metadata, "spec": spec}));
     }
     for (driver, features, mode, expected) in [
         ("csi.hetzner.cloud", "", RWO, Some(Fence::PresumedDetach)),
@@ -272,7 +273,7 @@ fn a_rollout_continues_if_the_node_fails_between_stopping_a_pod_and_unmounting_i
 #[test]
 fn a_job_replaces_its_pod_only_after_the_detach() {
     let mut cluster = Cluster::new(csi_source(DRIVER), RWX);
-    cluster.world.create("", CLAIMS, claim(RWX));
+    cluster.world.create(CLAIMS, claim(RWX));
     let template = with(workload(claim_volumes())["spec"]["template"].take(), "spec.restartPolicy", "Never".into());
     let writer = cluster.start("jobs", named("db", json!({"template": template})));
     cluster.fail();
@@ -301,7 +302,7 @@ fn a_pod_keeps_its_lease_but_stays_until_its_node_has_reported_a_fence() {
 #[test]
 fn a_pod_keeps_its_lease_while_its_driver_is_reinstalled() {
     let (mut cluster, writer) = Cluster::with_writer("statefulsets", csi_source(DRIVER), RWX);
-    let driver = csi::key(csi::DRIVERS, DRIVER);
+    let driver = CSI_DRIVERS.key("", DRIVER);
     cluster.world.remove(&driver);
     cluster.world.settle();
     cluster.declare_fence();
@@ -313,9 +314,9 @@ fn a_pod_keeps_its_lease_while_its_driver_is_reinstalled() {
 #[test]
 fn a_pod_that_tolerates_the_failure_holds_up_no_other_user_of_its_nfs_volume() {
     let (mut cluster, writer) = Cluster::with_writer("deployments", csi_source(DRIVER), RWX);
-    cluster.annotate(&csi::key(csi::DRIVERS, DRIVER), IO_FENCE, "node");
+    cluster.annotate(&CSI_DRIVERS.key("", DRIVER), IO_FENCE, "node");
     let spec = json!({"nodeName": OLD, "volumes": claim_volumes(), "tolerations": [{"operator": "Exists"}]});
-    let other = cluster.world.create("", "pods", pod("other", spec));
+    let other = cluster.world.create(PODS, pod("other", spec));
     cluster.world.settle();
     cluster.fail();
     assert!(cluster.has_lease(&other) && cluster.world.state.get(&writer).is_none());
@@ -324,15 +325,15 @@ fn a_pod_that_tolerates_the_failure_holds_up_no_other_user_of_its_nfs_volume() {
 #[test]
 fn an_operator_does_not_see_a_short_absence_of_its_database_without_a_csi_driver() {
     let mut cluster = Cluster::new(nfs_source(), RWO);
-    cluster.world.create("", CLAIMS, claim(RWO));
+    cluster.world.create(CLAIMS, claim(RWO));
     // Any controller that is no built-in workload counts as an operator.
-    let owner = csi::key(CLASSES, "safe");
+    let owner = STORAGE_CLASSES.key("", "safe");
     cluster.annotate(&owner, AT_MOST_ONCE, "false");
     let uid = cluster.record(&owner).header.uid.clone();
     let owners = json!([{"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "name": "safe", "uid": uid,
         "controller": true}]);
     let primary = with(pod("primary", json!({"volumes": claim_volumes()})), "metadata.ownerReferences", owners);
-    let primary = cluster.world.create("", "pods", primary);
+    let primary = cluster.world.create(PODS, primary);
     cluster.world.settle();
     cluster.world.dead_nodes.insert(OLD.into());
     for (silence_ms, expected) in [(5_100, "True"), (50_100, "False")] {
@@ -356,7 +357,7 @@ fn only_an_operator_ends_the_wait_for_a_detach_that_never_ends() {
 fn a_pod_that_opts_out_keeps_a_shared_volume_on_its_node() {
     let (mut cluster, writer) = Cluster::with_writer("deployments", csi_source(DRIVER), RWX);
     let other = pod("other", json!({"nodeName": OLD, "volumes": claim_volumes()}));
-    let other = cluster.world.create("", "pods", with(other, "metadata.annotations", json!({AT_MOST_ONCE: "false"})));
+    let other = cluster.world.create(PODS, with(other, "metadata.annotations", json!({AT_MOST_ONCE: "false"})));
     cluster.world.settle();
     assert!(!cluster.has_lease(&other));
     cluster.assert_predicts(&writer, PodOutcome::WaitsForNode, "keeps its volume attached");
@@ -371,7 +372,7 @@ fn ephemeral_and_read_only_volumes_are_detached_but_need_no_fence() {
     for volume in [ephemeral, read_only] {
         let mut cluster = Cluster::new(csi_source("cephfs.csi.ceph.com"), RWX);
         if fence::claim_name(&volume).is_some() {
-            cluster.world.create("", CLAIMS, claim(RWX));
+            cluster.world.create(CLAIMS, claim(RWX));
         }
         let once = with(workload(json!([volume])), "spec.template.metadata.annotations", json!({AT_MOST_ONCE: "true"}));
         let user = cluster.start("deployments", once);
@@ -398,7 +399,7 @@ fn a_pod_without_a_fence_loses_its_lease_and_is_not_replaced() {
             None => cluster.annotate(&Key::node(OLD), NFS_FENCE, "false"),
         }
         assert!(!cluster.has_lease(&writer) && cluster.world.has_event(&writer.name, "NoIOFence"));
-        assert!(cluster.warnings(("apps", "deployments"), workload(claim_volumes()), None).contains(cause));
+        assert!(cluster.warnings(DEPLOYMENTS, workload(claim_volumes()), None).contains(cause));
         cluster.assert_predicts(&writer, PodOutcome::WaitsForNode, cause);
 
         cluster.fail();
@@ -413,15 +414,15 @@ fn a_pod_without_a_fence_loses_its_lease_and_is_not_replaced() {
 fn a_pod_that_precedes_its_claim_of_the_default_class_gets_its_lease_with_its_node() {
     let mut cluster = Cluster::new(nfs_source(), RWO);
     let default = "storageclass.kubernetes.io/is-default-class";
-    cluster.annotate(&csi::key(CLASSES, "local-path"), default, "false");
-    cluster.annotate(&csi::key(CLASSES, "safe"), default, "true");
-    let early = cluster.world.create("", "pods", pod("early", json!({"volumes": claim_volumes()})));
+    cluster.annotate(&STORAGE_CLASSES.key("", "local-path"), default, "false");
+    cluster.annotate(&STORAGE_CLASSES.key("", "safe"), default, "true");
+    let early = cluster.world.create(PODS, pod("early", json!({"volumes": claim_volumes()})));
     cluster.world.settle();
     let revision = cluster.world.state.revision();
 
     let mut claim = claim(RWO);
     json::remove(&mut claim, "spec.storageClassName");
-    cluster.world.create("", CLAIMS, claim);
+    cluster.world.create(CLAIMS, claim);
     cluster.world.settle();
     let events = cluster.world.state.events_after(revision).expect("recent events");
     let mut versions = events.filter(|event| event.key == early).filter_map(|event| event.new.as_deref());
@@ -432,11 +433,15 @@ fn a_pod_that_precedes_its_claim_of_the_default_class_gets_its_lease_with_its_no
 #[test]
 fn a_change_of_the_class_leaves_running_pods_alone() {
     let (mut cluster, writer) = Cluster::with_writer("statefulsets", nfs_source(), RWX);
-    let key = csi::key(CLASSES, "safe");
+    let key = STORAGE_CLASSES.key("", "safe");
     cluster.annotate(&key, AT_MOST_ONCE, "false");
-    let later = cluster.world.create("", "pods", pod("later", json!({"volumes": claim_volumes()})));
+    let later = cluster.world.create(PODS, pod("later", json!({"volumes": claim_volumes()})));
     cluster.world.settle();
-    assert!(cluster.warnings(CLASSES, class("safe", DRIVER), Some(&cluster.world.object(&key))).contains("recreated"));
+    assert!(
+        cluster
+            .warnings(STORAGE_CLASSES, class("safe", DRIVER), Some(&cluster.world.object(&key)))
+            .contains("recreated")
+    );
     cluster.annotate(&key, AT_MOST_ONCE, "true");
     assert!(cluster.has_lease(&writer) && !cluster.has_lease(&later));
 }
@@ -445,7 +450,7 @@ fn a_change_of_the_class_leaves_running_pods_alone() {
 fn a_deployment_that_its_class_opts_in_does_not_surge() {
     let (mut cluster, _) = Cluster::with_writer("deployments", nfs_source(), RWX);
     cluster.world.dead_nodes.insert(OLD.into());
-    let key = Key::new("apps", "deployments", "default", "db");
+    let key = DEPLOYMENTS.key("default", "db");
     cluster.world.edit(&key, |db| db["spec"]["template"]["spec"]["containers"][0]["image"] = json!("image:2"));
     cluster.world.settle();
     assert_eq!(cluster.pod_nodes(), [OLD]);
@@ -455,14 +460,14 @@ fn a_deployment_that_its_class_opts_in_does_not_surge() {
 fn classes_claim_templates_and_inline_volumes_without_a_fence_are_warned_of() {
     let mut cluster = Cluster::new(nfs_source(), RWO);
     for (driver, is_warned) in [("nfs.csi.k8s.io", false), ("rbd.csi.ceph.com", true)] {
-        cluster.world.create(CLASSES.0, CLASSES.1, class(driver, driver));
+        cluster.world.create(STORAGE_CLASSES, class(driver, driver));
         let templates = json!([with(claim(RWO), "spec.storageClassName", driver.into())]);
         let inline = pod("p", json!({"volumes": [{"name": "v", "csi": {"driver": driver}}]}));
-        assert_eq!(cluster.warnings(("", "pods"), inline.clone(), None), "");
+        assert_eq!(cluster.warnings(PODS, inline.clone(), None), "");
         for (resource, object) in [
-            (CLASSES, class(driver, driver)),
-            (("apps", "statefulsets"), with(workload(json!([])), "spec.volumeClaimTemplates", templates)),
-            (("", "pods"), with(inline, "metadata.annotations", json!({AT_MOST_ONCE: "true"}))),
+            (STORAGE_CLASSES, class(driver, driver)),
+            (STATEFUL_SETS, with(workload(json!([])), "spec.volumeClaimTemplates", templates)),
+            (PODS, with(inline, "metadata.annotations", json!({AT_MOST_ONCE: "true"}))),
         ] {
             let warnings = cluster.warnings(resource, object, None);
             assert_eq!(warnings.contains("no I/O fence"), is_warned, "{driver} {resource:?}");
@@ -472,8 +477,8 @@ fn classes_claim_templates_and_inline_volumes_without_a_fence_are_warned_of() {
 
 #[test]
 fn an_invalid_annotation_is_rejected_by_name() {
-    for ((group, resource), name) in [(CLASSES, AT_MOST_ONCE), (csi::DRIVERS, IO_FENCE)] {
-        let kind = ServedKindSet::builtin().by_resource(group, resource).expect("a kind");
+    for (resource, name) in [(STORAGE_CLASSES, AT_MOST_ONCE), (CSI_DRIVERS, IO_FENCE)] {
+        let kind = ServedKindSet::builtin().by_resource(resource.group, resource.name).expect("a kind");
         let errors = kind.validate(&json!({"metadata": {"name": "a", "annotations": {name: "yes"}}}), None);
         assert!(objects::aggregate(&errors).contains(&format!("metadata.annotations[{name}]: Unsupported value")));
     }
@@ -501,7 +506,7 @@ fn nfs_version_3_has_a_fence_only_without_locks_on_the_server() {
         let (cluster, writer) = Cluster::with_writer("statefulsets", source, RWO);
         assert_eq!(cluster.has_lease(&writer), has_fence, "{options}");
         let class = with(class("files", "nfs.csi.k8s.io"), "mountOptions", options);
-        assert_eq!(cluster.warnings(CLASSES, class, None).is_empty(), has_fence);
+        assert_eq!(cluster.warnings(STORAGE_CLASSES, class, None).is_empty(), has_fence);
     }
 }
 
@@ -512,8 +517,8 @@ fn a_lease_that_outlasts_the_replica_timeout_of_longhorn_is_warned_of() {
         let (mut cluster, _) = Cluster::with_writer("statefulsets", csi_source(driver), RWO);
         let annotations = json!({"hactl.io/grant-seconds": format!("{seconds}")});
         let leased = with(workload(claim_volumes()), "spec.template.metadata.annotations", annotations);
-        assert_eq!(cluster.warnings(("apps", "statefulsets"), leased, None).contains("Longhorn"), is_warned);
+        assert_eq!(cluster.warnings(STATEFUL_SETS, leased, None).contains("Longhorn"), is_warned);
         cluster.world.settings.node_monitor_grace_period = Duration::from_secs(seconds);
-        assert_eq!(cluster.warnings(CLASSES, class("other", driver), None).contains("Longhorn"), is_warned);
+        assert_eq!(cluster.warnings(STORAGE_CLASSES, class("other", driver), None).contains("Longhorn"), is_warned);
     }
 }

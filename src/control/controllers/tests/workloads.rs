@@ -4,20 +4,23 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use state::Key;
+use state::resource::{
+    CLAIMS, CONFIG_MAPS, CONTROLLER_REVISIONS, CRON_JOBS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS,
+    REPLICATION_CONTROLLERS, VOLUMES,
+};
+use state::{Key, Resource};
 
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pick, pod, with};
 use crate::node::placement;
 use crate::object::header::PodHeader;
 use crate::object::json;
-use crate::storage;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn create_workload(world: &mut ControllerTestHarness, resource: &str, name: &str, mut spec: Value) -> Key {
     let mut web = deployment(name, 0);
     (spec["selector"], spec["template"]) = (web["spec"]["selector"].take(), web["spec"]["template"].take());
-    world.create("apps", resource, named(name, spec))
+    world.create(Resource::new("apps", resource), named(name, spec))
 }
 
 fn set_image(world: &mut ControllerTestHarness, key: &Key, tag: usize) {
@@ -34,8 +37,8 @@ fn tags(world: &mut ControllerTestHarness) -> String {
         .collect()
 }
 
-fn names(world: &ControllerTestHarness, group: &str, resource: &str) -> String {
-    Vec::from_iter(world.list(group, resource, "default").into_iter().map(|(key, _)| key.name)).join(" ")
+fn names(world: &ControllerTestHarness, resource: Resource<'_>) -> String {
+    Vec::from_iter(world.list(resource, "default").into_iter().map(|(key, _)| key.name)).join(" ")
 }
 
 fn annotated(name: &str, annotation: &str, value: &str) -> Value {
@@ -52,7 +55,7 @@ fn a_stateful_set_updates_in_order_up_to_its_partition_and_rolls_back() {
     world.change(&db, "spec.updateStrategy.rollingUpdate.partition", 1.into());
     set_image(&mut world, &db, 2);
     world.delete(&world.pods()[0].0);
-    assert_eq!((tags(&mut world), names(&world, "", "pods")), ("122".into(), "db-0 db-1 db-2".into()));
+    assert_eq!((tags(&mut world), names(&world, PODS)), ("122".into(), "db-0 db-1 db-2".into()));
     world.change(&db, "spec.updateStrategy.rollingUpdate.partition", 0.into());
     for (tag, expected) in [(3, "223"), (2, "222")] {
         set_image(&mut world, &db, tag);
@@ -60,7 +63,7 @@ fn a_stateful_set_updates_in_order_up_to_its_partition_and_rolls_back() {
     }
     let status = &world.object(&db)["status"];
     assert_eq!(status["currentRevision"], status["updateRevision"]);
-    assert_eq!(world.list("apps", "controllerrevisions", "default").len(), 2);
+    assert_eq!(world.list(CONTROLLER_REVISIONS, "default").len(), 2);
     world.settle_and_verify();
 }
 
@@ -76,7 +79,7 @@ fn claims_are_provisioned_expanded_and_retained_by_policy() {
         let mut world = ControllerTestHarness::with_nodes(2);
         let spec = json!({"replicas": 2, "volumeClaimTemplates": [named("data", claim.clone())], "persistentVolumeClaimRetentionPolicy": policy});
         let db = create_workload(&mut world, "statefulsets", "db", spec);
-        let first = Key::new("", storage::CLAIMS, "default", "data-db-0");
+        let first = CLAIMS.key("default", "data-db-0");
         world.settle_and_verify();
         world.change(&first, "spec.resources.requests.storage", "2Gi".into());
         assert_eq!(world.object(&first)["status"]["capacity"]["storage"], "2Gi");
@@ -90,17 +93,17 @@ fn claims_are_provisioned_expanded_and_retained_by_policy() {
             "with a new claim for the one that was lost with its node"
         );
         world.change(&db, "spec.replicas", 1.into());
-        assert_eq!(names(&world, "", storage::CLAIMS), scaled);
+        assert_eq!(names(&world, CLAIMS), scaled);
         world.delete(&db);
         world.settle();
-        assert_eq!(names(&world, "", storage::CLAIMS), deleted);
-        let kept = world.state.list("", storage::VOLUMES, None).filter(|(_, volume)| volume.header.deletion_ms == 0);
+        assert_eq!(names(&world, CLAIMS), deleted);
+        let kept = world.state.list(VOLUMES, None).filter(|(_, volume)| volume.header.deletion_ms == 0);
         assert_eq!(kept.count(), deleted.split_whitespace().count());
     }
 }
 
 fn set_ready(world: &mut ControllerTestHarness, name: &str, ready: bool) {
-    let key = Key::new("", "pods", "default", name);
+    let key = PODS.key("default", name);
     let conditions = json!([{"type": "Ready", "status": if ready { "True" } else { "False" }}]);
     world.put(&with(world.object(&key), "status.conditions", conditions), &key);
 }
@@ -152,9 +155,9 @@ fn a_pod_that_is_evicted_while_scaling_down_is_blocked_leaves_its_claim() {
     let db = stateful_set_with_claims(&mut world, json!({"whenScaled": "Delete"}));
     set_ready(&mut world, "db-0", false);
     world.change(&db, "spec.replicas", 1.into());
-    world.delete(&Key::new("", "pods", "default", "db-1"));
+    world.delete(&PODS.key("default", "db-1"));
     world.settle();
-    assert_eq!(names(&world, "", storage::CLAIMS), "data-db-0 data-db-1");
+    assert_eq!(names(&world, CLAIMS), "data-db-0 data-db-1");
 }
 
 #[test]
@@ -171,7 +174,7 @@ fn a_reverted_retention_policy_does_not_delete_claims() {
     late.iter().for_each(|command| drop(world.apply(command)));
     world.delete(&db);
     world.settle();
-    assert_eq!(names(&world, "", storage::CLAIMS), "data-db-0 data-db-1");
+    assert_eq!(names(&world, CLAIMS), "data-db-0 data-db-1");
 }
 
 #[test]
@@ -179,10 +182,10 @@ fn an_owner_that_was_deleted_in_the_meantime_adopts_nothing() {
     for (controller, resource) in [("replicaset", "replicasets"), ("deployment", "deployments")] {
         let mut world = ControllerTestHarness::with_nodes(1);
         let kept = match resource {
-            "replicasets" => world.create("", "pods", pod("web", json!({}))),
+            "replicasets" => world.create(PODS, pod("web", json!({}))),
             _ => {
                 let set = with(named("old", deployment("web", 1)["spec"].take()), "metadata.labels.app", "web".into());
-                world.create("apps", "replicasets", set)
+                world.create(REPLICA_SETS, set)
             }
         };
         let owner = create_workload(&mut world, resource, "web", json!({"replicas": 1}));
@@ -200,7 +203,7 @@ fn a_daemon_set_keeps_its_pods_on_restarting_and_silent_nodes() {
     let mut world = ControllerTestHarness::with_nodes(3);
     let agent = create_workload(&mut world, "daemonsets", "agent", json!({}));
     world.settle();
-    let before = names(&world, "", "pods");
+    let before = names(&world, PODS);
     let restarting = Key::node("node-1");
     let mut node = world.object(&restarting);
     node["metadata"]["annotations"] = json!({objects::kinds::RESTARTING: world.cx().time()});
@@ -211,7 +214,7 @@ fn a_daemon_set_keeps_its_pods_on_restarting_and_silent_nodes() {
     assert_eq!([&status["desiredNumberScheduled"], &status["numberMisscheduled"]], [3, 0]);
     world.silence("node-2", true);
     world.advance(MINUTE * 20);
-    assert_eq!((names(&world, "", "pods"), world.pods().len()), (before, 3));
+    assert_eq!((names(&world, PODS), world.pods().len()), (before, 3));
 }
 
 #[test]
@@ -225,7 +228,7 @@ fn a_daemon_set_follows_nodes_and_rolls_within_its_limits() {
             json!({"updateStrategy": {"rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}}}),
         );
         assert_eq!(tags(&mut world), "111");
-        let late = world.create("", "nodes", with(node("late"), "spec.unschedulable", true.into()));
+        let late = world.create(NODES, with(node("late"), "spec.unschedulable", true.into()));
         for (effect, expected) in [
             ("PreferNoSchedule", "1111"),
             ("NoSchedule", "1111"),
@@ -277,7 +280,7 @@ proptest::proptest! {
         }
         world.settle();
         // As in Kubernetes, an OrderedReady set does not scale down past two failed pods until a user deletes one.
-        for (key, pod) in world.list("", "pods", "default") {
+        for (key, pod) in world.list(PODS, "default") {
             if kind == 2 && pod["status"]["phase"] == "Failed" && key.name >= format!("it-{desired}") {
                 world.remove(&key);
             }
@@ -292,17 +295,16 @@ proptest::proptest! {
 #[test]
 fn a_replication_controller_adopts_and_counts() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    world.create("", "pods", pod("web", json!({})));
+    world.create(PODS, pod("web", json!({})));
     let web = world.create(
-        "",
-        "replicationcontrollers",
+        REPLICATION_CONTROLLERS,
         named("web", json!({"replicas": 3, "template": deployment("web", 0)["spec"]["template"]})),
     );
     assert_eq!((tags(&mut world).len(), json::count(&world.object(&web), "status.readyReplicas")), (3, 3));
 }
 
 fn cron(world: &mut ControllerTestHarness, name: &str, spec: Value) -> Key {
-    world.create("batch", "cronjobs", named(name, with(spec, "jobTemplate.spec", job_spec(json!({})))))
+    world.create(CRON_JOBS, named(name, with(spec, "jobTemplate.spec", job_spec(json!({})))))
 }
 
 /// The clock begins at 03:04:05 UTC, in the minute 29455384.
@@ -323,7 +325,7 @@ fn cron_jobs_follow_their_schedule_and_concurrency_policy() {
         world.settle();
         world.now += MINUTE * if away { 3 } else { 0 };
         world.advance(MINUTE * if away { 0 } else { 3 });
-        assert_eq!(names(&world, "batch", "jobs").replace("c-2945538", ""), jobs, "{spec}");
+        assert_eq!(names(&world, JOBS).replace("c-2945538", ""), jobs, "{spec}");
         world.settle_and_verify();
     }
 }
@@ -336,10 +338,10 @@ fn a_manual_job_is_not_replaced_and_blocks_no_scheduled_run() {
         let mut job = named("now", job_spec(json!({})));
         job["metadata"]["ownerReferences"] = json!([objects::meta::owner_reference(&world.object(&cron))]);
         job["metadata"]["annotations"] = json!({"cronjob.kubernetes.io/instantiate": "manual"});
-        world.create("batch", "jobs", job);
+        world.create(JOBS, job);
         world.settle();
         world.advance(MINUTE);
-        assert_eq!(names(&world, "batch", "jobs"), "c-29455385 now", "{policy}");
+        assert_eq!(names(&world, JOBS), "c-29455385 now", "{policy}");
     }
 }
 
@@ -348,7 +350,7 @@ fn auto_rollback_reverts_a_rollout_that_misses_its_deadline() {
     for opted_in in [true, false] {
         let mut world = ControllerTestHarness::with_nodes(1);
         world.broken_images.insert("image:2".into());
-        let web = world.create("apps", "deployments", annotated("web", "auto-rollback", &opted_in.to_string()));
+        let web = world.create(DEPLOYMENTS, annotated("web", "auto-rollback", &opted_in.to_string()));
         world.settle();
         set_image(&mut world, &web, 2);
         assert!(tags(&mut world).contains('2'));
@@ -363,7 +365,7 @@ fn a_bad_template_is_rolled_back_each_time_it_is_applied() {
     let mut world = ControllerTestHarness::with_nodes(1);
     world.broken_images.insert("image:2".into());
     let web = with(annotated("web", "auto-rollback", "true"), "spec.strategy.type", "Recreate".into());
-    let web = world.create("apps", "deployments", web);
+    let web = world.create(DEPLOYMENTS, web);
     world.settle();
     for _ in 0..2 {
         set_image(&mut world, &web, 2);
@@ -376,7 +378,7 @@ fn a_bad_template_is_rolled_back_each_time_it_is_applied() {
 #[test]
 fn pausing_does_not_expose_a_finished_rollout_to_auto_rollback() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    let web = world.create("apps", "deployments", annotated("web", "auto-rollback", "true"));
+    let web = world.create(DEPLOYMENTS, annotated("web", "auto-rollback", "true"));
     world.settle();
     set_image(&mut world, &web, 2);
     world.settle();
@@ -420,7 +422,7 @@ fn an_evicted_member_returns_although_a_lower_one_is_unready_without_it() {
         let mut world = ControllerTestHarness::with_nodes(2);
         create_workload(&mut world, "statefulsets", "db", json!({"replicas": 2}));
         world.settle();
-        let [first, second] = ["db-0", "db-1"].map(|name| Key::new("", "pods", "default", name));
+        let [first, second] = ["db-0", "db-1"].map(|name| PODS.key("default", name));
 
         // A finalizer stands for the time that the pod needs to stop.
         let cx = world.cx();
@@ -454,7 +456,7 @@ fn a_stateful_set_whose_only_pod_crashes_accepts_a_fixed_template() {
 #[test]
 fn a_finished_rollout_is_undone_when_its_pods_crash() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    let web = world.create("apps", "deployments", annotated("web", "auto-rollback", "true"));
+    let web = world.create(DEPLOYMENTS, annotated("web", "auto-rollback", "true"));
     world.settle();
     set_image(&mut world, &web, 2);
     assert_eq!(tags(&mut world), "22");
@@ -467,35 +469,33 @@ fn a_finished_rollout_is_undone_when_its_pods_crash() {
 #[test]
 fn only_a_data_change_triggers_restart_on_change() {
     let mut world = ControllerTestHarness::with_nodes(1);
-    let map =
-        world.create("", "configmaps", json!({"metadata": {"name": "m", "namespace": "default"}, "data": {"a": "1"}}));
+    let map = world.create(CONFIG_MAPS, json!({"metadata": {"name": "m", "namespace": "default"}, "data": {"a": "1"}}));
     let volumes = json!([{"name": "v", "configMap": {"name": "m"}}]);
     world.create(
-        "apps",
-        "deployments",
+        DEPLOYMENTS,
         with(annotated("web", "restart-on-change", "true"), "spec.template.spec.volumes", volumes),
     );
     world.settle();
     for (path, restarts) in [("metadata.labels.a", false), ("data.a", true)] {
-        let before = names(&world, "", "pods");
+        let before = names(&world, PODS);
         world.change(&map, path, "2".into());
-        assert_eq!(names(&world, "", "pods") != before, restarts, "{path}");
+        assert_eq!(names(&world, PODS) != before, restarts, "{path}");
     }
-    let before = names(&world, "", "pods");
+    let before = names(&world, PODS);
     let same = json!({"metadata": {"name": "m", "namespace": "default"}, "data": {"a": "2"}});
     world.remove(&map);
-    world.create("", "configmaps", same);
+    world.create(CONFIG_MAPS, same);
     world.settle_and_verify();
-    assert_eq!(names(&world, "", "pods"), before);
+    assert_eq!(names(&world, PODS), before);
 }
 
 #[test]
 fn workloads_start_in_order_and_a_cycle_is_reported() {
     let mut world = ControllerTestHarness::with_nodes(1);
     for (name, after) in [("web", "job/migrate"), ("hen", "deployment/egg"), ("egg", "deployment/hen")] {
-        world.create("apps", "deployments", annotated(name, "start-after", after));
+        world.create(DEPLOYMENTS, annotated(name, "start-after", after));
     }
-    let job = world.create("batch", "jobs", named("migrate", job_spec(json!({"ttlSecondsAfterFinished": 0}))));
+    let job = world.create(JOBS, named("migrate", job_spec(json!({"ttlSecondsAfterFinished": 0}))));
     assert_eq!(tags(&mut world), "1");
     world.exit(&world.pods()[0].0, 0);
     world.advance(Duration::from_secs(3));
@@ -503,7 +503,7 @@ fn workloads_start_in_order_and_a_cycle_is_reported() {
     assert!(world.has_event("web", "WaitingForPredecessors") && world.has_event("hen", "CircularStartOrder"));
     world.advance(MINUTE);
     assert!(world.state.get(&job).is_none());
-    set_image(&mut world, &Key::new("apps", "deployments", "default", "web"), 2);
+    set_image(&mut world, &DEPLOYMENTS.key("default", "web"), 2);
     assert_eq!(tags(&mut world), "22", "a started workload continues");
 }
 
@@ -512,22 +512,22 @@ fn evictions_stop_while_most_of_the_cluster_is_silent_and_then_go_node_by_node()
     let mut world = ControllerTestHarness::new();
     world.settings.eviction_nodes = 1;
     for name in ["a1", "a2", "a3", "a4", "b1"] {
-        world.create("", "nodes", with(node(name), "metadata.labels", json!({placement::ZONE: name[..1]})));
+        world.create(NODES, with(node(name), "metadata.labels", json!({placement::ZONE: name[..1]})));
         let tolerations = json!([{"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 6}]);
-        world.create("", "pods", pod(name, json!({"nodeName": name, "tolerations": tolerations})));
+        world.create(PODS, pod(name, json!({"nodeName": name, "tolerations": tolerations})));
     }
     world.settle();
     world.report_silence(&["a1", "a2", "a3"].map(|name| (name, 60_000)));
     world.settle();
     world.advance(MINUTE * 10);
-    assert_eq!(names(&world, "", "pods"), "a1 a2 a3 a4 b1");
+    assert_eq!(names(&world, PODS), "a1 a2 a3 a4 b1");
     assert!(world.has_event("a1", "EvictionsStopped"));
     let back = Key::node("a3");
     world.put(&with(world.object(&back), "status", node("a3")["status"].take()), &back);
     world.settle();
     for left in ["a2 a3 a4 b1", "a3 a4 b1"] {
         world.advance(Duration::from_secs(11));
-        assert_eq!(names(&world, "", "pods"), left);
+        assert_eq!(names(&world, PODS), left);
     }
 }
 

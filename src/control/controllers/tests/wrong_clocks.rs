@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use jiff::SignedDuration;
 use serde_json::{Value, json};
-use state::Key;
+use state::resource::{CRON_JOBS, DEPLOYMENTS, JOBS};
+use state::{Key, Resource};
 
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, with};
 use crate::object::json;
@@ -18,9 +19,9 @@ fn step(world: &mut ControllerTestHarness, hours: i64) {
     world.settle();
 }
 
-fn running(group: &str, resource: &str, spec: Value) -> (ControllerTestHarness, Key) {
+fn running(resource: Resource<'_>, spec: Value) -> (ControllerTestHarness, Key) {
     let mut world = ControllerTestHarness::with_nodes(1);
-    let key = world.create(group, resource, named("web", spec));
+    let key = world.create(resource, named("web", spec));
     world.settle();
     (world, key)
 }
@@ -30,8 +31,8 @@ fn a_cron_job_from_the_future_keeps_its_schedule() {
     for schedule in ["*/10 * * * *", "@every 10m"] {
         for earlier_runs in [0, 1] {
             let spec = json!({"schedule": schedule, "jobTemplate": {"spec": job_spec(json!({}))}});
-            let (mut world, _) = running("batch", "cronjobs", spec);
-            let runs = |world: &ControllerTestHarness| world.list("batch", "jobs", "default").len() as u32;
+            let (mut world, _) = running(CRON_JOBS, spec);
+            let runs = |world: &ControllerTestHarness| world.list(JOBS, "default").len() as u32;
             world.advance(MINUTE * 10 * earlier_runs);
 
             step(&mut world, -24);
@@ -49,7 +50,7 @@ fn a_pod_that_became_ready_in_the_future_is_available() {
     {
         let mut spec = with(deployment("web", 1)["spec"].take(), "minReadySeconds", 60.into());
         json::remove(&mut spec, "replicas");
-        let (mut world, key) = running("apps", resource, spec);
+        let (mut world, key) = running(Resource::new("apps", resource), spec);
         assert_eq!(json::count(&world.object(&key)["status"], field), 0, "{resource}");
 
         step(&mut world, -24);
@@ -59,7 +60,7 @@ fn a_pod_that_became_ready_in_the_future_is_available() {
 
 #[test]
 fn a_failure_in_the_future_does_not_hold_a_job_back() {
-    let (mut world, _) = running("batch", "jobs", job_spec(json!({})));
+    let (mut world, _) = running(JOBS, job_spec(json!({})));
     world.exit(&world.pods()[0].0, 1);
     world.settle();
     assert!(world.pods().is_empty());
@@ -88,14 +89,14 @@ fn check_deadline(
 
 #[test]
 fn the_deadline_of_a_job_restarts() {
-    let start = || running("batch", "jobs", job_spec(json!({"activeDeadlineSeconds": 120})));
+    let start = || running(JOBS, job_spec(json!({"activeDeadlineSeconds": 120})));
     check_deadline(start, |world, job| world.condition(job, "FailureTarget") == "True: DeadlineExceeded");
 }
 
 #[test]
 fn the_ttl_of_a_job_restarts() {
     let start = || {
-        let (mut world, job) = running("batch", "jobs", job_spec(json!({"ttlSecondsAfterFinished": 120})));
+        let (mut world, job) = running(JOBS, job_spec(json!({"ttlSecondsAfterFinished": 120})));
         world.exit(&world.pods()[0].0, 0);
         world.settle();
         (world, job)
@@ -107,13 +108,13 @@ fn the_ttl_of_a_job_restarts() {
 fn the_progress_deadline_restarts() {
     let spec = with(deployment("web", 1)["spec"].take(), "progressDeadlineSeconds", 120.into());
     let spec = with(spec, "template.spec.nodeSelector", json!({"absent": "label"}));
-    let start = || running("apps", "deployments", spec.clone());
+    let start = || running(DEPLOYMENTS, spec.clone());
     check_deadline(start, |world, web| world.condition(web, "Progressing") == "False: ProgressDeadlineExceeded");
 }
 
 #[test]
 fn events_from_the_future_expire_with_later_ones() {
-    let (mut world, web) = running("apps", "deployments", deployment("web", 1)["spec"].take());
+    let (mut world, web) = running(DEPLOYMENTS, deployment("web", 1)["spec"].take());
     step(&mut world, -24);
     assert!(world.has_event("web", "ScalingReplicaSet"));
 

@@ -11,6 +11,7 @@ use objects::kinds::annotations::IO_FENCE;
 use objects::kinds::{CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER};
 use objects::meta;
 use serde_json::Value;
+use state::resource::CSI_DRIVERS;
 use state::{Key, Record, State};
 
 use crate::cloud::disks;
@@ -83,7 +84,7 @@ pub(crate) struct UnfencedVolume {
 }
 
 fn parse(stored: &Record) -> Result<Value, NoFence> {
-    record::parse(stored).or(Err(NoFence::Unreadable))
+    record::parse_or_skip(stored).ok_or(NoFence::Unreadable)
 }
 
 /// Returns the fence of a driver's volume. `attributes` are its `volumeAttributes` or the `parameters` of its class,
@@ -92,7 +93,7 @@ fn parse(stored: &Record) -> Result<Value, NoFence> {
 /// # Errors
 /// Returns why there is none.
 pub(crate) fn of_driver(state: &State, driver: &str, attributes: &Value, modes: &[Value]) -> Result<Fence, NoFence> {
-    let stored = state.get(&csi::key(csi::DRIVERS, driver));
+    let stored = state.get(&CSI_DRIVERS.key("", driver));
     if let Some(stored) = stored {
         match meta::annotation(&parse(stored)?, IO_FENCE) {
             "" => {}

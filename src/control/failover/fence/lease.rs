@@ -21,12 +21,13 @@ use std::time::Duration;
 
 use objects::kinds::annotations::FENCED;
 use objects::typed::DecodeError;
-use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
+use state::resource::{NODES, PODS};
+use state::{ChangeEvent, Key, Precondition, Record, Resource, Revision, State};
 
 use crate::failover::fence::io;
 use crate::failover::health;
 use crate::failover::replica::pod_deletion::{delete_orphaned_pod, force_delete};
-use crate::object::event::{self, EventSpec};
+use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{json, record, write};
 use crate::{ReconcileContext, WriteBatch};
@@ -55,7 +56,8 @@ pub(crate) fn occupies_node(pod: &Record) -> bool {
     let header = PodHeader::new(pod);
     let has_grace_period = || {
         pod.header.deletion_ms != 0
-            && record::parse(pod).is_ok_and(|pod| json::count(&pod, "metadata.deletionGracePeriodSeconds") > 0)
+            && record::parse_or_skip(pod)
+                .is_some_and(|pod| json::count(&pod, "metadata.deletionGracePeriodSeconds") > 0)
     };
     let is_leased = header.fencing_lease_seconds().is_some() && !pod.header.node.is_empty();
     is_leased && (!header.is_finished() || has_grace_period())
@@ -123,7 +125,7 @@ pub fn leases_for_node<'a>(state: &'a State, node: &'a str) -> impl Iterator<Ite
 pub fn assume_extended(state: &State, cx: &ReconcileContext) -> Result<Vec<WriteBatch>, DecodeError> {
     let has_fenced_pod =
         |node: &str| state.on_node(node).filter_map(|key| state.get(key)).any(|pod| duration(pod).is_some());
-    let nodes = state.list("", "nodes", None).filter(|(key, _)| has_fenced_pod(&key.name));
+    let nodes = state.list(NODES, None).filter(|(key, _)| has_fenced_pod(&key.name));
     nodes.filter_map(|(key, node)| health::record_restart(key, node, Some("unknown"), cx).transpose()).collect()
 }
 
@@ -147,7 +149,7 @@ impl LeaseExpiryTracker {
             _ => {
                 self.withheld.clear();
                 self.deleted_without_restart.clear();
-                let fenced = state.list("", "pods", None).filter(|(_, pod)| occupies_node(pod));
+                let fenced = state.list(PODS, None).filter(|(_, pod)| occupies_node(pod));
                 fenced.for_each(|(key, _)| self.track_pod(state, key, now));
             }
         }
@@ -171,24 +173,22 @@ impl LeaseExpiryTracker {
     }
 
     fn handle_event(&mut self, state: &State, event: &ChangeEvent, now: Duration) {
-        let resource = (event.key.group.as_str(), event.key.resource.as_str());
-        if let (Some(node), None, ("", "nodes")) = (&event.old, &event.new, resource) {
+        let resource = Resource::of(&event.key);
+        if let (Some(node), None, NODES) = (&event.old, &event.new, resource) {
             match NodeHeader::new(node).restarting_instance() {
                 Some(_) => self.deleted_without_restart.remove(&event.key.name),
                 None => self.deleted_without_restart.insert(event.key.name.clone()),
             };
         }
         match resource {
-            ("", "pods") => {
+            PODS => {
                 if event.old.is_none() {
                     self.withheld.remove(&event.key);
                 }
                 self.track_pod(state, &event.key, now);
             }
             // The node may have obtained a lease, however briefly it was eligible.
-            ("", "nodes")
-                if EligiblePods::from_node(event.old.as_deref()) != EligiblePods::from_node(event.new.as_deref()) =>
-            {
+            NODES if EligiblePods::from_node(event.old.as_deref()) != EligiblePods::from_node(event.new.as_deref()) => {
                 for key in state.on_node(&event.key.name) {
                     self.withheld.remove(key);
                     self.track_pod(state, key, now);
@@ -230,11 +230,12 @@ fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) 
         remove(key, pod, cx)?
     } else {
         message.push_str(" when its volumes are detached");
-        let mut object = record::parse(pod).ok()?;
+        let mut object = record::parse_or_skip(pod)?;
         json::set_entry(&mut object, "metadata.annotations", FENCED, "true".into());
         write::update_status(key, pod, &object, cx)?
     };
-    let spec = EventSpec { component: "node-controller", event_type: "Normal", reason: "Fenced", message: &message };
+    let spec =
+        EventSpec { component: "node-controller", event_type: EventType::Normal, reason: "Fenced", message: &message };
     let event = event::subject(key, pod, cx).and_then(|pod| event::record_event(state, &pod, &spec, cx));
     // The pod may lose its lease in the meantime.
     Some(intent.require(still_withheld).if_unchanged(key, pod).and(event))
@@ -244,6 +245,7 @@ fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) 
 mod tests {
     use objects::kinds::annotations::AT_MOST_ONCE;
     use serde_json::json;
+    use state::resource::DEPLOYMENTS;
 
     use super::*;
     use crate::harness::{ControllerTestHarness, deployment};
@@ -253,7 +255,7 @@ mod tests {
         let mut world = ControllerTestHarness::with_nodes(2);
         let mut once = deployment("once", 1);
         once["spec"]["template"]["metadata"]["annotations"] = json!({AT_MOST_ONCE: "true"});
-        world.create("apps", "deployments", once);
+        world.create(DEPLOYMENTS, once);
         world.settle();
         let node = world.pods()[0].1.header.node.clone();
         assert_eq!(
@@ -307,12 +309,12 @@ mod tests {
     #[test]
     fn a_rollout_waits_until_the_old_pod_has_stopped() {
         let (mut world, _) = cluster_with_dead_node();
-        let key = Key::new("apps", "deployments", "default", "once");
+        let key = DEPLOYMENTS.key("default", "once");
         world.edit(&key, |once| once["spec"]["template"]["spec"]["containers"][0]["image"] = json!("image:2"));
         world.settle();
         let counts = |world: &mut ControllerTestHarness| {
             world.settle();
-            (world.list("", "pods", "default").len(), world.pods().len())
+            (world.list(PODS, "default").len(), world.pods().len())
         };
         assert_eq!(counts(&mut world), (1, 0));
         world.edit(&key, |once| once["spec"]["paused"] = json!(true));
@@ -320,12 +322,12 @@ mod tests {
         let mut again = world.object(&key);
         again["spec"]["paused"] = json!(false);
         world.delete(&key);
-        world.create("apps", "deployments", again);
+        world.create(DEPLOYMENTS, again);
         assert_eq!(counts(&mut world), (1, 0), "deleted and made again");
         world.dead_nodes.clear();
         world.advance(Duration::from_secs(3));
         world.settle_and_verify();
-        assert_eq!(world.list("", "pods", "default")[0].1["spec"]["containers"][0]["image"], "image:2");
+        assert_eq!(world.list(PODS, "default")[0].1["spec"]["containers"][0]["image"], "image:2");
     }
 
     #[test]

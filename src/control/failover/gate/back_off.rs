@@ -30,7 +30,7 @@ pub(crate) fn evicted_at_ms(pod: &Record) -> Option<i64> {
     if PodHeader::new(pod).phase() != Some(PodPhase::Failed) {
         return None;
     }
-    let pod = record::parse(pod).ok()?;
+    let pod = record::parse_or_skip(pod)?;
     let message = json::text(&pod, "status.message");
     if !message.starts_with(PRESSURE_MESSAGE) || message.ends_with(BYSTANDER_MESSAGE) {
         return None;

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use problem::disruption::{Proposal, Refusal};
+use state::resource::NODES;
 use state::{Key, Record, State};
 
 use super::decide;
@@ -50,7 +51,7 @@ impl<'a> Census<'a> {
     pub fn take(state: &'a State, mut is_recent: impl FnMut(&Record, i64) -> bool) -> Self {
         let mut zones = BTreeMap::<&str, Zone>::new();
         let mut failed = Vec::new();
-        for (key, node) in state.list("", "nodes", None) {
+        for (key, node) in state.list(NODES, None) {
             let node: &Record = node;
             let zone = zones.entry(node.header.labels.get(ZONE).unwrap_or("")).or_default();
             let header = NodeHeader::new(node);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use problem::disruption::{Proposal, Refusal};
+use state::resource::NODES;
 use state::{Key, Record, State};
 
 use super::decide;
@@ -67,8 +68,8 @@ pub(crate) fn is_serving(node: &Record, pod: &Record) -> bool {
 }
 
 fn capacity<'a>(state: &'a State, failed: &str, cx: &mut ReconcileContext) -> AutoscalerSchedulingSimulator<'a> {
-    let windows = state.collection_size("", "nodes", None).div_ceil(MAX_NODES).max(1);
-    let nodes = state.list("", "nodes", None).skip(cx.next_random() as usize % windows * MAX_NODES).take(MAX_NODES);
+    let windows = state.collection_size(NODES, None).div_ceil(MAX_NODES).max(1);
+    let nodes = state.list(NODES, None).skip(cx.next_random() as usize % windows * MAX_NODES).take(MAX_NODES);
     let mut capacity = AutoscalerSchedulingSimulator::from_ready_nodes(state, nodes);
 
     for key in state.on_node(failed) {

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use problem::{Code, Problem};
 use serde_json::json;
+use state::Resource;
+use state::resource::{DEPLOYMENTS, NODES, PODS};
 
 use super::*;
 use crate::failover::outage;
@@ -33,8 +35,8 @@ fn the_limits_are_those_of_the_whole_cluster() {
         let mut world = ControllerTestHarness::new();
         let names = Vec::from_iter((0..zones.len()).map(|at| format!("n{at}")));
         for (name, zone) in names.iter().zip(zones.chars()) {
-            world.create("", "nodes", with(node(name), "metadata.labels", json!({ZONE: zone})));
-            world.create("", "pods", pod(name, json!({"nodeName": name})));
+            world.create(NODES, with(node(name), "metadata.labels", json!({ZONE: zone})));
+            world.create(PODS, pod(name, json!({"nodeName": name})));
         }
         world.settle();
         assert_eq!(check_optimization(&world.state, 0), Ok(()));
@@ -42,7 +44,7 @@ fn the_limits_are_those_of_the_whole_cluster() {
         world.settle();
 
         let now_ms = world.cx().now_ms();
-        let nodes = world.state.list("", "nodes", None);
+        let nodes = world.state.list(NODES, None);
         let released = nodes.filter(|(_, node)| NodeHeader::new(node).evictable_since_ms().is_some());
         assert_eq!(released.count(), expected, "{zones}");
         assert_eq!(is_reported(&world), expected == 0, "{zones}");
@@ -54,7 +56,7 @@ fn the_limits_are_those_of_the_whole_cluster() {
 fn stand_ins_start_node_by_node_while_evictions_are_halted() {
     let mut world = ControllerTestHarness::with_nodes(4);
     world.settings.eviction_nodes = 1;
-    world.create("apps", "deployments", deployment("web", 4));
+    world.create(DEPLOYMENTS, deployment("web", 4));
     world.settle();
     let originals = active(&world);
     let failed = ["node-1", "node-2", "node-3"];
@@ -78,7 +80,7 @@ fn stand_ins_start_node_by_node_while_evictions_are_halted() {
     world.settle();
     world.advance(Duration::from_secs(15));
     assert_eq!(active(&world), originals);
-    assert!(world.state.list("", "nodes", None).all(|(_, node)| NodeHeader::new(node).taints().is_empty()));
+    assert!(world.state.list(NODES, None).all(|(_, node)| NodeHeader::new(node).taints().is_empty()));
 }
 
 #[test]
@@ -86,18 +88,18 @@ fn only_as_many_serving_pods_are_evicted_as_other_nodes_can_take() {
     let mut world = ControllerTestHarness::with_nodes(1);
     let mut web = deployment("web", 2);
     web["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "2"}});
-    world.create("apps", "deployments", web);
+    world.create(DEPLOYMENTS, web);
     world.settle();
     let originals = active(&world);
     let kept = |world: &ControllerTestHarness| active(world).iter().filter(|key| originals.contains(key)).count();
 
-    world.create("", "nodes", with(node("small"), "status.allocatable.cpu", json!("3")));
+    world.create(NODES, with(node("small"), "status.allocatable.cpu", json!("3")));
     world.silence("node-1", false);
     world.advance(Duration::from_secs(400));
     assert_eq!(kept(&world), 1);
     assert!(is_reported(&world));
 
-    world.create("", "nodes", node("large"));
+    world.create(NODES, node("large"));
     world.settle();
     world.advance(Duration::from_secs(60));
     assert_eq!(kept(&world), 0);
@@ -107,7 +109,7 @@ fn only_as_many_serving_pods_are_evicted_as_other_nodes_can_take() {
 #[test]
 fn a_move_needs_a_successor_on_a_node_that_is_no_worse() {
     let mut world = ControllerTestHarness::with_nodes(2);
-    let keys = ["node-1", "node-2"].map(|name| world.create("", "pods", pod(name, json!({"nodeName": name}))));
+    let keys = ["node-1", "node-2"].map(|name| world.create(PODS, pod(name, json!({"nodeName": name}))));
     let check = |world: &ControllerTestHarness| {
         check_move(&world.state, world.state.get(&keys[0]).unwrap(), world.state.get(&keys[1]).unwrap())
     };
@@ -131,7 +133,7 @@ fn evict_for_pressure(world: &mut ControllerTestHarness, details: &str) {
 fn replacements_back_off_after_pressure_until_the_template_changes() {
     for (resource, kind) in [("deployments", "Deployment"), ("statefulsets", "StatefulSet")] {
         let mut world = ControllerTestHarness::with_nodes(3);
-        let key = world.create("apps", resource, with(deployment("hog", 1), "kind", json!(kind)));
+        let key = world.create(Resource::new("apps", resource), with(deployment("hog", 1), "kind", json!(kind)));
         world.settle();
         for seconds in [30, 360] {
             evict_for_pressure(&mut world, "");
@@ -153,7 +155,7 @@ fn replacements_back_off_after_pressure_until_the_template_changes() {
 #[test]
 fn a_pod_that_only_made_room_is_replaced_without_back_off() {
     let mut world = ControllerTestHarness::with_nodes(2);
-    world.create("apps", "deployments", deployment("web", 1));
+    world.create(DEPLOYMENTS, deployment("web", 1));
     world.settle();
     evict_for_pressure(&mut world, problem::disruption::BYSTANDER_MESSAGE);
     world.advance(Duration::from_secs(12));
@@ -166,7 +168,7 @@ fn a_full_history_still_records_evictions() {
     let mut history = back_off::History::default();
     let mut evicted = std::collections::BTreeSet::new();
     for at_ms in 0..70_i64 {
-        evicted.insert((at_ms, world.create("", "pods", pod(&format!("p{at_ms}"), json!({})))));
+        evicted.insert((at_ms, world.create(PODS, pod(&format!("p{at_ms}"), json!({})))));
         assert!(history.record(&world.state, &evicted, "t", at_ms));
         assert!(!history.record(&world.state, &evicted, "t", at_ms));
     }

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
+use state::resource::NODES;
 use state::{Key, State};
 
 use crate::failover::gate::is_mass_failure;
@@ -59,7 +60,7 @@ impl Loss<'_> {
     fn count_causes(&self, state: &State) -> usize {
         let mut lost_by_zone = BTreeMap::<&str, usize>::new();
         let mut live_zones = BTreeSet::<&str>::new();
-        for (key, node) in state.list("", "nodes", None) {
+        for (key, node) in state.list(NODES, None) {
             let zone = node.header.labels.get(ZONE).unwrap_or("");
             if self.lost.contains(key.name.as_str()) {
                 *lost_by_zone.entry(zone).or_default() += 1;
@@ -75,7 +76,7 @@ impl Loss<'_> {
 pub(super) fn has_remote_master(state: &State, name: &str, masters: &[SocketAddr]) -> bool {
     let [master] = masters else { return !masters.is_empty() };
     // A damaged Node confirms nothing. The node lifecycle controller reports it.
-    let node = state.get(&Key::node(name)).and_then(|node| record::decode::<Node>(node).ok());
+    let node = state.get(&Key::node(name)).and_then(|node| record::decode_or_skip::<Node>(node));
     let listed = node.and_then(|node| node.status?.addresses).unwrap_or_default();
     let addresses = Vec::from_iter(listed.iter().filter_map(|entry| entry.address.parse::<IpAddr>().ok()));
     !master.ip().is_loopback() && !addresses.is_empty() && !addresses.contains(&master.ip())

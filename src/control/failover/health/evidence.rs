@@ -12,6 +12,7 @@ use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::typed::{items, text};
+use state::resource::NETWORK_POLICIES;
 use state::{Key, Record, State};
 
 use crate::failover::fence::lease;
@@ -94,7 +95,7 @@ impl RemoteProbe {
         let address: Ipv4Addr = header.pod_ip().parse().ok()?;
 
         // An unreadable pod gives no evidence.
-        let decoded = record::decode::<Pod>(pod).ok()?;
+        let decoded = record::decode_or_skip::<Pod>(pod)?;
         if !conditions::is_true(&decoded.status.as_ref()?.conditions, "ContainersReady") {
             return None;
         }
@@ -159,7 +160,7 @@ pub fn select_probes(state: &State, node: &str) -> Vec<RemoteProbe> {
     pods.sort_by_key(|(turn, ..)| *turn);
 
     let probes = pods.into_iter().take(MAX_DECODED_PODS).filter_map(|(_, key, pod)| {
-        let mut policies = state.list("networking.k8s.io", "networkpolicies", Some(key.namespace.as_str()));
+        let mut policies = state.list(NETWORK_POLICIES, Some(key.namespace.as_str()));
         Some(RemoteProbe { is_unfiltered: policies.next().is_none(), ..RemoteProbe::of(pod)? })
     });
     probes.filter(|probe| cidr.contains(&probe.address)).take(MAX_PROBES).collect()
@@ -168,6 +169,7 @@ pub fn select_probes(state: &State, node: &str) -> Vec<RemoteProbe> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use state::resource::PODS;
 
     use super::*;
     use crate::harness::{ControllerTestHarness, pod, with};
@@ -186,7 +188,7 @@ mod tests {
             let mut world = ControllerTestHarness::with_nodes(1);
             let ports = json!([{"name": "web", "containerPort": 8080}]);
             let containers = json!([{"name": "c", "image": "i", "ports": ports, "readinessProbe": probe}]);
-            let key = world.create("", "pods", pod("p", json!({"containers": containers})));
+            let key = world.create(PODS, pod("p", json!({"containers": containers})));
             world.settle();
             let own = pod_cidr(&world.state, "node-1").and_then(|cidr| cidr.hosts().nth(1)).expect("a pod CIDR");
             let address = if is_in_cidr { own } else { Ipv4Addr::LOCALHOST };
@@ -202,7 +204,7 @@ mod tests {
                 "metadata": {"name": "deny", "namespace": "default"},
                 "spec": {"podSelector": {}},
             });
-            world.create("networking.k8s.io", "networkpolicies", policy);
+            world.create(NETWORK_POLICIES, policy);
             assert!(select_probes(&world.state, "node-1").iter().all(|probe| !probe.is_unfiltered));
         }
     }

@@ -12,7 +12,7 @@ use state::{Key, Record, State};
 
 use super::verdict::{DEGRADED, UNSTEADY};
 use crate::failover::health::taints::taints_of;
-use crate::object::event::{self, EventSpec};
+use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::NodeHeader;
 use crate::object::{record, write};
 use crate::{ReconcileContext, WriteBatch};
@@ -106,7 +106,7 @@ impl Marks {
         let current = state.get(&key)?;
         let before = Self::of(current);
         // A damaged Node cannot be updated. The node lifecycle controller reports it.
-        let mut typed_node = record::read::<Node>(current).ok()?;
+        let mut typed_node = record::read_or_skip::<Node>(current)?;
         let node = typed_node.edit();
         if self.penalty.is_empty() {
             typed::remove_annotation(&mut node.metadata, PENALTY);
@@ -120,18 +120,22 @@ impl Marks {
             taints.retain(|taint| taint.key != UNSTEADY);
             if self.is_unsteady {
                 taints.push(last_choice_taint(UNSTEADY, None, cx));
-                events.push(("Warning", "NodeUnsteady", format!("Node {name} has failed repeatedly")));
+                events.push((EventType::Warning, "NodeUnsteady", format!("Node {name} has failed repeatedly")));
             } else {
-                events.push(("Normal", "NodeSteady", format!("Node {name} is steady again")));
+                events.push((EventType::Normal, "NodeSteady", format!("Node {name} is steady again")));
             }
         }
         if self.degradation != before.degradation {
             taints.retain(|taint| taint.key != DEGRADED);
             if let Some(cause) = self.degradation {
                 taints.push(last_choice_taint(DEGRADED, Some(cause.as_str()), cx));
-                events.push(("Warning", "NodeDegraded", format!("Node {name} is degraded: {}", cause.describe())));
+                events.push((
+                    EventType::Warning,
+                    "NodeDegraded",
+                    format!("Node {name} is degraded: {}", cause.describe()),
+                ));
             } else {
-                events.push(("Normal", "NodeNotDegraded", format!("Node {name} is no longer degraded")));
+                events.push((EventType::Normal, "NodeNotDegraded", format!("Node {name} is no longer degraded")));
             }
         }
         node.spec.get_or_insert_default().taints = (!taints.is_empty()).then_some(taints);

@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use objects::typed::text;
-use state::{Key, Record, Revision, State, WatchTopic};
+use state::resource::NODES;
+use state::{Key, Record, Resource, Revision, State, WatchTopic};
 
 use super::doubt::{DOUBT_PERIOD, Loss, doubts_itself, has_remote_master};
 use super::evidence::Evidence;
@@ -164,15 +165,15 @@ impl Model {
 
     /// Takes note of the Nodes that have changed since the last call, and returns their names.
     pub fn sync(&mut self, state: &State, now: Now) -> Vec<(String, NodeChange)> {
-        let topic = WatchTopic::resource("", "nodes");
+        let topic = WatchTopic::resource(NODES);
         let mut names = BTreeSet::new();
         match self.revision.replace(state.revision()).map(|revision| state.events_on(topic, revision)) {
             Some(Ok(events)) => {
-                let events = events.filter(|event| event.key.group.is_empty() && event.key.resource == "nodes");
+                let events = events.filter(|event| Resource::of(&event.key) == NODES);
                 names.extend(events.map(|event| event.key.name.clone()));
             }
             _ => {
-                names.extend(state.list("", "nodes", None).map(|(key, _)| key.name.clone()));
+                names.extend(state.list(NODES, None).map(|(key, _)| key.name.clone()));
                 names.extend(self.nodes.iter().cloned());
             }
         }

@@ -28,8 +28,8 @@ use crate::failover::health::marks::Marks;
 use crate::failover::health::storage_grace;
 use crate::failover::health::taints::{UNREACHABLE, sync_taints};
 use crate::node::node_lease;
-use crate::object::conditions::{self, StatusConditionFields};
-use crate::object::event::{self, EventSpec};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
+use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{record, write};
 use crate::{ReconcileContext, WriteBatch};
@@ -72,8 +72,13 @@ impl PressureConditionTemplates {
         cleared: (&'static str, &'static str),
     ) -> Self {
         Self {
-            raised: StatusConditionFields { kind, status: "True", reason: raised.0, message: raised.1 },
-            cleared: StatusConditionFields { kind, status: "False", reason: cleared.0, message: cleared.1 },
+            raised: StatusConditionFields { kind, status: ConditionStatus::True, reason: raised.0, message: raised.1 },
+            cleared: StatusConditionFields {
+                kind,
+                status: ConditionStatus::False,
+                reason: cleared.0,
+                message: cleared.1,
+            },
         }
     }
 }
@@ -182,30 +187,30 @@ fn sync_node(
         return None;
     }
     // A damaged Node cannot be updated. The node lifecycle controller reports it.
-    let Ok(mut typed_node) = record::read::<Node>(current) else { return None };
+    let Some(mut typed_node) = record::read_or_skip::<Node>(current) else { return None };
     let node = typed_node.edit();
-    let status = conditions::status_on_node(node, "Ready").to_owned();
+    let status = conditions::status_on_node(node, "Ready");
     if ends_storage_grace {
-        show_ready_as(node, "Unknown", STATUS_UNKNOWN_REASON);
+        show_ready_as(node, ConditionStatus::Unknown, STATUS_UNKNOWN_REASON);
     }
     let mut reason = None;
-    if is_overdue && status != "Unknown" {
-        mark_conditions_unknown(node, &status, cx);
-        if status == "True"
+    if is_overdue && status != Some(ConditionStatus::Unknown) {
+        mark_conditions_unknown(node, status, cx);
+        if status == Some(ConditionStatus::True)
             && storage_grace::applies_to(state, &key.name)
             && !storage_grace::has_ended(state, (key, current), silence)
         {
-            show_ready_as(node, "True", STATUS_LATE_REASON);
+            show_ready_as(node, ConditionStatus::True, STATUS_LATE_REASON);
         }
         if observed.unseen.contains(&key.name) {
             typed::set_annotation(&mut node.metadata, AWAITING_BOOT, cx.time());
         }
         reason = Some("NodeNotReady");
-    } else if !is_silent && status == "Unknown" && is_set_by_leader(node, "Ready") {
+    } else if !is_silent && status == Some(ConditionStatus::Unknown) && is_set_by_leader(node, "Ready") {
         restore_conditions(node, cx);
         reason = Some("NodeReady");
     }
-    match (was_unreachable, is_unreachable(conditions::status_on_node(node, "Ready") == "True")) {
+    match (was_unreachable, is_unreachable(conditions::status_on_node(node, "Ready") == Some(ConditionStatus::True))) {
         (false, true) => typed::set_annotation(&mut node.metadata, PODS_UNREACHABLE, cx.time()),
         (true, false) => typed::remove_annotation(&mut node.metadata, PODS_UNREACHABLE),
         _ if reason.is_none() && !ends_storage_grace && evidence == recorded => return None,
@@ -224,13 +229,13 @@ fn sync_node(
     let update = write::update_spec(key, current, &mut object, cx)?;
     let Some(reason) = reason else { return Some(update) };
     let message = format!("Node {} status is now: {reason}", key.name);
-    let spec = EventSpec { component: "node-controller", event_type: "Normal", reason, message: &message };
+    let spec = EventSpec { component: "node-controller", event_type: EventType::Normal, reason, message: &message };
     Some(update.and(event::record_event(state, &object, &spec, cx)))
 }
 
 /// Decodes a Node's Ready condition. A damaged Node has none; the node lifecycle controller reports it.
 pub(crate) fn ready_condition(node: &Record) -> Option<NodeCondition> {
-    record::decode::<Node>(node).ok().and_then(|node| conditions::find_on_node(&node, "Ready").cloned())
+    record::decode_or_skip::<Node>(node).and_then(|node| conditions::find_on_node(&node, "Ready").cloned())
 }
 
 /// Returns whether the kubelet reports that it, its disk or its container runtime completes no work. Its pods may
@@ -299,19 +304,20 @@ pub fn pod_addresses(state: &State, node: &str) -> PingTargets {
     PingTargets { addresses: selected.map(|pod| pod.pod_ip().to_owned()).collect(), is_host_network }
 }
 
-fn mark_conditions_unknown(node: &mut Node, ready_status: &str, cx: &ReconcileContext) {
-    typed::set_annotation(&mut node.metadata, READY_BEFORE, ready_status);
+fn mark_conditions_unknown(node: &mut Node, ready_status: Option<ConditionStatus>, cx: &ReconcileContext) {
+    typed::set_annotation(&mut node.metadata, READY_BEFORE, ready_status.map_or("", ConditionStatus::as_str));
     let kinds = PRESSURES.iter().map(|pressure| pressure.raised.kind);
     let reported = Vec::from_iter(kinds.filter(|kind| conditions::find_on_node(node, kind).is_some()));
-    let raised =
-        Vec::from_iter(reported.iter().copied().filter(|kind| conditions::status_on_node(node, kind) == "True"));
+    let raised = Vec::from_iter(
+        reported.iter().copied().filter(|kind| conditions::status_on_node(node, kind) == Some(ConditionStatus::True)),
+    );
     if !raised.is_empty() {
         typed::set_annotation(&mut node.metadata, PRESSURES_BEFORE, raised.join(","));
     }
     for kind in reported.into_iter().chain(["Ready"]) {
         let unknown = StatusConditionFields {
             kind,
-            status: "Unknown",
+            status: ConditionStatus::Unknown,
             reason: STATUS_UNKNOWN_REASON,
             message: STATUS_UNKNOWN_MESSAGE,
         };
@@ -320,10 +326,10 @@ fn mark_conditions_unknown(node: &mut Node, ready_status: &str, cx: &ReconcileCo
 }
 
 /// Changes what clients read in the Ready condition of a silent Node, and keeps the time of its transition.
-fn show_ready_as(node: &mut Node, status: &str, reason: &str) {
+fn show_ready_as(node: &mut Node, status: ConditionStatus, reason: &str) {
     let conditions = node.status.get_or_insert_default().conditions.get_or_insert_default();
     if let Some(ready) = conditions.iter_mut().find(|condition| condition.type_ == "Ready") {
-        ready.status = status.into();
+        ready.status = status.as_str().into();
         ready.reason = Some(reason.into());
     }
 }
@@ -339,9 +345,9 @@ fn restore_conditions(node: &mut Node, cx: &ReconcileContext) {
         }
     }
     let (status, reason, message) = if was_ready {
-        ("True", "KubeletReady", "kubelet is posting ready status")
+        (ConditionStatus::True, "KubeletReady", "kubelet is posting ready status")
     } else {
-        ("False", "KubeletNotReady", "kubelet was not ready before it fell silent")
+        (ConditionStatus::False, "KubeletNotReady", "kubelet was not ready before it fell silent")
     };
     set_condition(node, &StatusConditionFields { kind: "Ready", status, reason, message }, cx);
 }

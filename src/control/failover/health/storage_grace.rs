@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use state::resource::CSI_NODES;
 use state::{Key, Record, State};
 
 use crate::failover::fence::lease;
@@ -32,7 +33,9 @@ pub(crate) fn applies_to(state: &State, node: &str) -> bool {
 
 /// Returns whether an external CSI driver has registered on a node. A damaged CSINode lists none.
 fn has_driver(state: &State, node: &str) -> bool {
-    let Some(Ok(node)) = state.get(&csi::key(csi::NODES, node)).map(|node| record::parse(node)) else { return false };
+    let Some(node) = state.get(&CSI_NODES.key("", node)).and_then(|node| record::parse_or_skip(node)) else {
+        return false;
+    };
     json::items(&node, "spec.drivers").iter().any(|driver| csi::is_external(json::text(driver, "name")))
 }
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use state::State;
+use state::resource::NODES;
 
 use super::evidence::{self, Evidence, RemoteProbe};
 use super::probe_history::ProbeHistory;
@@ -134,7 +135,7 @@ impl Suspects {
 
     /// Selects the probes of the suspects that are silent and not known to be dead, and returns their evidence.
     pub(super) fn probe(&mut self, state: &State, now: Duration, grace: Duration) -> BTreeMap<String, Evidence> {
-        let has_prober = state.list("", "nodes", None).any(|(key, _)| !self.0.contains_key(&key.name));
+        let has_prober = state.list(NODES, None).any(|(key, _)| !self.0.contains_key(&key.name));
         let mut results = BTreeMap::new();
         let mut probed_nodes = 0;
         let mut selections = 0;

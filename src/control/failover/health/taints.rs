@@ -7,7 +7,7 @@ use state::Record;
 
 use crate::failover::health::REACHABLE_TOLERATION;
 use crate::node::placement::tolerates;
-use crate::object::conditions;
+use crate::object::conditions::{self, ConditionStatus};
 use crate::object::header::NodeHeader;
 use crate::{ReconcileContext, Settings};
 
@@ -26,8 +26,8 @@ pub const REPLACEABLE: &str = "hactl.io/replaceable";
 /// A taint that a Node condition implies.
 struct NodeConditionTaint {
     condition: &'static str,
-    /// The statuses of the condition that imply the taint. An empty string stands for a missing condition.
-    statuses: &'static [&'static str],
+    /// The statuses of the condition that imply the taint. `None` stands for a missing condition.
+    statuses: &'static [Option<ConditionStatus>],
     key: &'static str,
     effects: &'static [&'static str],
 }
@@ -35,20 +35,20 @@ struct NodeConditionTaint {
 impl NodeConditionTaint {
     /// Creates the `NoSchedule` taint for a condition that reports a problem while it is true.
     const fn while_true(condition: &'static str, key: &'static str) -> Self {
-        Self { condition, statuses: &["True"], key, effects: &["NoSchedule"] }
+        Self { condition, statuses: &[Some(ConditionStatus::True)], key, effects: &["NoSchedule"] }
     }
 }
 
 const CONDITION_TAINTS: &[NodeConditionTaint] = &[
     NodeConditionTaint {
         condition: "Ready",
-        statuses: &["Unknown"],
+        statuses: &[Some(ConditionStatus::Unknown)],
         key: UNREACHABLE,
         effects: &["NoSchedule", "NoExecute"],
     },
     NodeConditionTaint {
         condition: "Ready",
-        statuses: &["False", ""],
+        statuses: &[Some(ConditionStatus::False), None],
         key: NOT_READY,
         effects: &["NoSchedule", "NoExecute"],
     },
@@ -60,7 +60,7 @@ const CONDITION_TAINTS: &[NodeConditionTaint] = &[
     // This is only a preference, because a small offset is harmless and all nodes report one if the masters are wrong.
     NodeConditionTaint {
         condition: problem::node::CLOCK,
-        statuses: &["True"],
+        statuses: &[Some(ConditionStatus::True)],
         key: "hactl.io/clock-skewed",
         effects: &["PreferNoSchedule"],
     },
@@ -83,7 +83,7 @@ pub(crate) fn replaceable_since_ms(node: &Record) -> Option<i64> {
 pub fn sync_taints(node: &mut Node, cx: &ReconcileContext) {
     let mut desired: Vec<(&str, &str)> = Vec::new();
     for rule in CONDITION_TAINTS {
-        if rule.statuses.iter().any(|status| *status == conditions::status_on_node(node, rule.condition)) {
+        if rule.statuses.contains(&conditions::status_on_node(node, rule.condition)) {
             desired.extend(rule.effects.iter().map(|effect| (rule.key, *effect)));
         }
     }
@@ -100,7 +100,7 @@ pub fn sync_taints(node: &mut Node, cx: &ReconcileContext) {
     let now = typed::time(cx.now);
     let mut taints = taints_of(node).to_vec();
     taints.retain(|taint| !is_managed(&taint.key) || desired.iter().any(|desired| is(taint, *desired)));
-    if conditions::status_on_node(node, "Ready") == "True" {
+    if conditions::status_on_node(node, "Ready") == Some(ConditionStatus::True) {
         taints.retain(|taint| taint.key != REPLACEABLE);
     }
     for (key, effect) in desired {

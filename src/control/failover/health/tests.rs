@@ -8,6 +8,7 @@ use jiff::SignedDuration;
 use problem::Code;
 use serde_json::{Value, json};
 use state::Key;
+use state::resource::PODS;
 
 use super::*;
 use crate::failover::outage;
@@ -62,7 +63,7 @@ impl Cluster {
     fn new(size: u32) -> Self {
         let mut world = ControllerTestHarness::with_nodes(size as usize);
         for number in 1..=size {
-            world.create("", "pods", pod(&format!("pod-{number}"), json!({"nodeName": name(number)})));
+            world.create(PODS, pod(&format!("pod-{number}"), json!({"nodeName": name(number)})));
         }
         world.settle();
         let now = Now { monotonic: Duration::ZERO, wall: world.cx().now };

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use problem::{Code, Problem, Subject};
+use state::resource::{NODES, PODS};
 use state::{Key, Record, State};
 
 use crate::failover::gate::{Census, Refusal, serving};
@@ -56,7 +57,7 @@ pub(super) fn halted_evictions(state: &State) -> Vec<(&str, Problem)> {
 /// Returns a problem for each failed node with serving pods whose eviction the gate has rejected.
 fn kept_pods(state: &State) -> Vec<(&str, Problem)> {
     let mut problems = Vec::new();
-    for (key, node) in state.list("", "nodes", None).filter(|(_, node)| !NodeHeader::new(node).is_ready()) {
+    for (key, node) in state.list(NODES, None).filter(|(_, node)| !NodeHeader::new(node).is_ready()) {
         let kept = state.on_node(&key.name).filter(|pod| {
             state.get(pod).is_some_and(|pod| serving::is_serving(node, pod))
                 && event::exists(state, pod, serving::KEPT_MESSAGE)
@@ -85,7 +86,7 @@ fn name_some(names: &[String]) -> String {
 pub(super) fn blocked_replacements(state: &State) -> Vec<(&str, Problem)> {
     let mut checked = BTreeSet::new();
     let mut problems = Vec::new();
-    for (node, _) in state.list("", "nodes", None).filter(|(_, node)| !NodeHeader::new(node).is_ready()) {
+    for (node, _) in state.list(NODES, None).filter(|(_, node)| !NodeHeader::new(node).is_ready()) {
         for key in state.on_node(&node.name) {
             let evicted = state.get(key).filter(|pod| pod.header.deletion_ms != 0 || PodHeader::new(pod).is_lost());
             let Some(owner) = evicted.and_then(|pod| query::controller_of(pod)) else { continue };
@@ -109,7 +110,7 @@ fn workload_subject(state: &State, uid: &str) -> Option<Subject> {
     let own = state.by_uid(uid)?;
     let controller = query::controller_of(state.get(own)?).and_then(|uid| state.by_uid(uid));
     let key = controller.filter(|key| matches!(key.resource.as_str(), "deployments" | "cronjobs")).unwrap_or(own);
-    let workload = record::parse(state.get(key)?).ok()?;
+    let workload = record::parse_or_skip(state.get(key)?)?;
     Some(Subject::object(json::text(&workload, "kind"), &key.namespace, &key.name))
 }
 
@@ -117,7 +118,7 @@ fn workload_subject(state: &State, uid: &str) -> Option<Subject> {
 fn rejection(state: &State, owner: &str) -> Option<(String, String)> {
     let key = state.by_uid(owner)?;
     // An unreadable object is a problem of its own in the status.
-    let workload = record::parse(state.get(key)?).ok()?;
+    let workload = record::parse_or_skip(state.get(key)?)?;
     let message = json::text(json::condition(&workload, "ReplicaFailure")?, "message");
 
     let namespace = &key.namespace;
@@ -131,9 +132,9 @@ fn rejection(state: &State, owner: &str) -> Option<(String, String)> {
 
 /// Returns why the scheduler has found no node for a pod of the workload with this UID, and the remedy.
 fn unschedulable_pod(state: &State, owner: &str) -> Option<(String, String)> {
-    let mut pods = query::controlled_by(state, owner, ("", "pods"));
+    let mut pods = query::controlled_by(state, owner, PODS);
     let (key, pod) = pods.find(|(_, pod)| pod.header.node.is_empty() && PodHeader::new(pod).is_active())?;
-    let pod = record::parse(pod).ok()?;
+    let pod = record::parse_or_skip(pod)?;
     let scheduled = conditions::find_on_pod(&pod, "PodScheduled")?;
     let mut message = quote(&scheduled.message?);
     if !json::items(&pod, "spec.topologySpreadConstraints").is_empty() {

@@ -17,7 +17,8 @@ use objects::kinds::{AWAITING_BOOT, builtin};
 use objects::typed::text;
 use problem::{Code, Problem, Subject};
 use serde_json::Value;
-use state::{Key, Record, State};
+use state::resource::{DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS};
+use state::{Key, Record, Resource, State};
 
 use crate::failover::fence::{self, lease};
 use crate::failover::health::evidence::Evidence;
@@ -148,14 +149,14 @@ impl OutageState {
 
 /// Returns how to start a node of `hactl local`, which has a loopback address. `None` for any other or a damaged Node.
 fn local_remedy(state: &State, node: &str) -> Option<String> {
-    let object = record::parse(state.get(&Key::node(node))?).ok()?;
+    let object = record::parse_or_skip(state.get(&Key::node(node))?)?;
     let primary = json::items(&object, "status.addresses").first()?;
     let address = json::text(primary, "address").parse::<IpAddr>().ok()?;
     address.is_loopback().then(|| format!("Start the node. In a local cluster, run `hactl local start {node}`"))
 }
 
 fn has_ready_node(state: &State) -> bool {
-    state.list("", "nodes", None).any(|(_, node)| NodeHeader::new(node).is_ready())
+    state.list(NODES, None).any(|(_, node)| NodeHeader::new(node).is_ready())
 }
 
 fn untaint_command(node: &str) -> String {
@@ -263,22 +264,22 @@ pub(super) fn is_stateful(state: &State, key: &Key, pod: &Record) -> bool {
 
 /// Returns whether a pod is terminating, and its controller waits for its end. An unreadable controller does nothing.
 fn delays_successor(state: &State, pod: &Record) -> bool {
-    let controller = |owned: &Record, resource: &str| {
+    let controller = |owned: &Record, resource: Resource<'_>| {
         let owner = state.by_uid(query::controller_of(owned)?)?;
-        if query::is_builtin(owner, resource) { state.get(owner) } else { None }
+        if Resource::of(owner) == resource { state.get(owner) } else { None }
     };
     if pod.header.deletion_ms == 0 {
         return false;
     }
-    if let Some(job) = controller(pod, "jobs") {
-        let Ok(Job { spec: Some(spec), .. }) = record::decode(job) else { return false };
+    if let Some(job) = controller(pod, JOBS) {
+        let Some(Job { spec: Some(spec), .. }) = record::decode_or_skip(job) else { return false };
         return JobHeader::new(job).outcome().is_none() && text(&spec.pod_replacement_policy) == "Failed";
     }
 
-    let Some(set) = controller(pod, "replicasets") else { return false };
-    let Some(deployment) = controller(set, "deployments") else { return false };
-    let Ok(ReplicaSet { spec: Some(set), .. }) = record::decode(set) else { return false };
-    let Ok(Deployment { spec: Some(spec), status, .. }) = record::decode(deployment) else { return false };
+    let Some(set) = controller(pod, REPLICA_SETS) else { return false };
+    let Some(deployment) = controller(set, DEPLOYMENTS) else { return false };
+    let Some(ReplicaSet { spec: Some(set), .. }) = record::decode_or_skip(set) else { return false };
+    let Some(Deployment { spec: Some(spec), status, .. }) = record::decode_or_skip(deployment) else { return false };
     let recreates = spec.strategy.is_some_and(|strategy| text(&strategy.type_) == "Recreate");
     let has_pods = status.and_then(|status| status.replicas).is_some_and(|pods| pods > 0);
     recreates && set.replicas == Some(0) && spec.replicas != Some(0) && !has_pods
@@ -293,8 +294,8 @@ pub(crate) fn advice_for(state: &State, key: &Key, pod: &Record) -> Option<Strin
 
 /// Whether the access modes of a claim keep pods on different nodes from sharing it.
 fn is_exclusive(state: &State, claim: &Key) -> bool {
-    let claim = state.get(claim).map(|claim| record::decode::<PersistentVolumeClaim>(claim));
-    matches!(claim, Some(Ok(claim)) if SharingMode::from_claim(&claim) != SharingMode::Any)
+    let claim = state.get(claim).and_then(|claim| record::decode_or_skip::<PersistentVolumeClaim>(claim));
+    claim.is_some_and(|claim| SharingMode::from_claim(&claim) != SharingMode::Any)
 }
 
 /// Returns a pod on this node that holds an exclusive claim of the given pod.
@@ -315,7 +316,7 @@ fn pods_on<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a Key
 /// Explains, for `hactl why`, which node that is not Ready a pod is on or waits for. `None` if there is no such node.
 pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
     let is_bound = !pod.header.node.is_empty();
-    let nodes = state.list("", "nodes", None).filter(|(node, _)| !is_bound || node.name == pod.header.node);
+    let nodes = state.list(NODES, None).filter(|(node, _)| !is_bound || node.name == pod.header.node);
     nodes.filter_map(|(node, record)| Some((node.name.as_str(), OutageState::from_node(record)?))).find_map(
         |(node, outage)| {
             let reason = WaitReason::for_pod(state, key, pod, node);
@@ -364,7 +365,7 @@ fn problems_where(state: &State, is_wanted: impl Fn(&str) -> bool) -> Vec<Proble
     let any_ready = has_ready_node(state);
     let mut blocked = blocked_failovers(state);
     let mut all = Vec::new();
-    for (Key { name, .. }, stored) in state.list("", "nodes", None).filter(|(key, _)| is_wanted(&key.name)) {
+    for (Key { name, .. }, stored) in state.list(NODES, None).filter(|(key, _)| is_wanted(&key.name)) {
         let node = quarantine::parse_or_placeholder(&builtin::NODE, stored);
         let mut reports = if NodeHeader::new(stored).is_unknown() { Vec::new() } else { reported(name, &node) };
         let mut network = status::faulty_network(name, stored);
@@ -427,7 +428,7 @@ fn takes_no_pods(name: &str, node: &Record) -> Option<Problem> {
 
 /// Returns the failovers that cannot finish, by the name of their node.
 fn blocked_failovers(state: &State) -> BTreeMap<&str, Vec<Problem>> {
-    let nodes = state.list("", "nodes", None);
+    let nodes = state.list(NODES, None);
     let mut failed = Vec::from_iter(nodes.filter_map(|(key, node)| Some((key, OutageState::from_node(node)?))));
     let mut blocked = BTreeMap::<&str, Vec<Problem>>::new();
     if failed.is_empty() {
@@ -436,7 +437,7 @@ fn blocked_failovers(state: &State) -> BTreeMap<&str, Vec<Problem>> {
 
     // These nodes need a decision of the operator.
     failed.sort_by_key(|(_, outage)| *outage != OutageState::Unreachable);
-    let pending = state.list("", "pods", None).map(|(key, pod)| (key, &**pod)).filter(|(_, pod)| {
+    let pending = state.list(PODS, None).map(|(key, pod)| (key, &**pod)).filter(|(_, pod)| {
         pod.header.node.is_empty() && PodHeader::new(pod).is_active() && PodHeader::new(pod).has_claims()
     });
     let pending = Vec::from_iter(pending.take(MAX_PENDING_PODS));
@@ -477,6 +478,8 @@ mod tests {
     use std::time::Duration;
 
     use serde_json::json;
+    use state::Resource;
+    use state::resource::{CLAIMS, STORAGE_CLASSES};
 
     use super::*;
     use crate::harness::{ControllerTestHarness, deployment, job_spec, named, with};
@@ -492,24 +495,24 @@ mod tests {
             "metadata": {"name": "shared"}, "provisioner": objects::kinds::DOCKER_DRIVER,
             "parameters": {"driver": "plugin", "shared": "true"},
         });
-        world.create(storage::CLASSES.0, storage::CLASSES.1, shared);
+        world.create(STORAGE_CLASSES, shared);
         let mut spec = deployment("db", replicas)["spec"].take();
         if !class.is_empty() {
             let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
-            world.create("", storage::CLAIMS, named("data", with(claim, "storageClassName", class.into())));
+            world.create(CLAIMS, named("data", with(claim, "storageClassName", class.into())));
             spec["template"]["spec"]["volumes"] =
                 json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
         }
-        world.create("apps", resource, named("db", spec));
+        world.create(Resource::new("apps", resource), named("db", spec));
         world.settle();
-        world.create("", "nodes", crate::harness::node("node-2"));
+        world.create(NODES, crate::harness::node("node-2"));
         world.settle();
         world
     }
 
     /// Returns what `hactl why` says about each pod that does not run on node-2.
     fn why(world: &ControllerTestHarness) -> Vec<String> {
-        let pods = world.state.list("", "pods", None).filter(|(_, pod)| pod.header.node != "node-2");
+        let pods = world.state.list(PODS, None).filter(|(_, pod)| pod.header.node != "node-2");
         pods.map(|(key, pod)| explain(&world.state, key, pod).summary).collect()
     }
 
@@ -561,7 +564,7 @@ mod tests {
             assert!(problems(&world.state)[0].consequences[0].message.contains("default/db-"));
             mark_out_of_service(&mut world);
             world.advance(Duration::from_secs(60));
-            assert_eq!(world.pods()[0].1.header.node, "node-2", "{resource}");
+            assert_eq!(world.pods()[0].1.header.node, "node-2", "{resource:?}");
             assert_eq!(codes(&world), [Code::NodeOutOfService]);
             assert!(problems(&world.state)[0].remedy.contains(UNTAINT));
         }
@@ -571,14 +574,14 @@ mod tests {
     fn a_controller_that_waits_for_a_terminating_pod_is_explained_and_released() {
         let deployment = with(deployment("app", 1), "spec.strategy", json!({"type": "Recreate"}));
         let job = named("app", job_spec(json!({"podReplacementPolicy": "Failed"})));
-        for (group, resource, object) in [("apps", "deployments", deployment), ("batch", "jobs", job)] {
+        for (resource, object) in [(DEPLOYMENTS, deployment), (JOBS, job)] {
             let mut world = ControllerTestHarness::with_nodes(1);
-            let workload = world.create(group, resource, object);
+            let workload = world.create(resource, object);
             world.settle();
-            world.create("", "nodes", crate::harness::node("node-2"));
+            world.create(NODES, crate::harness::node("node-2"));
             world.silence("node-1", true);
             world.advance(Duration::from_secs(400));
-            if resource == "deployments" {
+            if resource == DEPLOYMENTS {
                 assert_eq!(codes(&world), [Code::NodeUnreachable], "the failover waits for nothing");
                 world.change(&workload, "spec.template.metadata.annotations", json!({"version": "2"}));
                 let now_ms = world.cx().now_ms();
@@ -586,12 +589,12 @@ mod tests {
                 let remedy = entry.cause.expect("a cause").problem.remedy;
                 assert!(remedy.contains(RELEASE), "{remedy}");
             }
-            assert_eq!(world.state.on_node("node-2").count(), 0, "{resource}");
-            assert!(problems(&world.state)[0].consequences[0].remedy.contains(RELEASE), "{resource}");
+            assert_eq!(world.state.on_node("node-2").count(), 0, "{resource:?}");
+            assert!(problems(&world.state)[0].consequences[0].remedy.contains(RELEASE), "{resource:?}");
 
             mark_out_of_service(&mut world);
             world.advance(Duration::from_secs(60));
-            assert_eq!(world.state.on_node("node-2").count(), 1, "{resource}");
+            assert_eq!(world.state.on_node("node-2").count(), 1, "{resource:?}");
         }
     }
 
@@ -608,7 +611,7 @@ mod tests {
     fn a_pending_pod_whose_data_is_on_a_dead_node_is_explained() {
         let mut world = cluster("statefulsets", "local-path", 1);
         world.silence("node-1", true);
-        world.remove(&Key::new("", "pods", "default", "db-0"));
+        world.remove(&PODS.key("default", "db-0"));
         world.settle();
         assert!(why(&world)[0].contains("Its volume is on node node-1"), "{:?}", why(&world));
         assert_eq!(codes(&world), [Code::NodeUnreachable, Code::FailoverBlocked]);
@@ -662,7 +665,7 @@ mod tests {
         let mut world = cluster("statefulsets", "", 8);
         for index in 0..MAX_NODES + 2 {
             let name = format!("a-{index}");
-            world.create("", "nodes", crate::harness::node(&name));
+            world.create(NODES, crate::harness::node(&name));
             world.silence(&name, false);
         }
         world.silence("node-1", true);

@@ -143,7 +143,7 @@ impl<'a> DeadlinePolicy<'a> {
     fn is_own_toleration(&self, pod: &TaintedPod<'_>, taint: &Taint, stored_ms: i64) -> bool {
         let template_ms = || {
             let owner = self.state.by_uid(query::controller_of(pod.record)?)?;
-            let owner = record::parse(self.state.get(owner)?).ok()?;
+            let owner = record::parse_or_skip(self.state.get(owner)?)?;
             let spec = placement::scheduling_spec(&owner["spec"]["template"]["spec"]).ok()?;
             toleration_ms(&spec, taint)
         };
@@ -169,7 +169,7 @@ pub(crate) fn estimate_eviction_ms(state: &State, key: &Key, stored: &Record) ->
     let node = state.get(&Key::node(&stored.header.node))?;
     let header = NodeHeader::new(node);
     let since_ms = header.evictable_since_ms()?;
-    let object = record::parse(stored).ok()?;
+    let object = record::parse_or_skip(stored)?;
     let spec = placement::scheduling_spec(&object["spec"]).ok()?;
     let pod = TaintedPod { key, record: stored, object, spec };
     if is_irreplaceable(state, &pod) || taints::is_out_of_service(node) {
@@ -194,6 +194,6 @@ fn upstream_delay_ms(settings: &Settings) -> i64 {
 
 /// Returns whether the kubelet reports a graceful node shutdown, for which Kubernetes has a message but no reason.
 fn is_shutting_down(node: &Record) -> bool {
-    let Ok(node) = record::parse(node) else { return false };
+    let Some(node) = record::parse_or_skip(node) else { return false };
     json::condition(&node, "Ready").is_some_and(|ready| json::text(ready, "message").contains("node is shutting down"))
 }

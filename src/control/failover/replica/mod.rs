@@ -24,9 +24,10 @@ use objects::local_data::LocalData;
 use objects::meta;
 use objects::typed::{DecodeError, text};
 use serde_json::Value;
-use state::{Key, Record, State};
+use state::resource::{DEPLOYMENTS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS};
+use state::{Key, Record, Resource, State};
 
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
 use crate::storage::{self, SharingMode};
@@ -74,13 +75,17 @@ impl Reason {
 
 /// Returns the write that marks a pod, or `None` if it has this mark or is unreadable. Check [`can_overlap`] first.
 pub fn mark(key: &Key, pod: &Record, reason: Reason, cx: &ReconcileContext) -> Option<WriteBatch> {
-    let mut object = record::parse(pod).ok()?;
+    let mut object = record::parse_or_skip(pod)?;
     if PodHeader::new(pod).replacement_reason() != Some(reason) {
         // The transition time is that of the reason.
         remove_mark(&mut object);
     }
-    let condition =
-        StatusConditionFields { kind: CONDITION, status: "True", reason: reason.as_str(), message: reason.message() };
+    let condition = StatusConditionFields {
+        kind: CONDITION,
+        status: ConditionStatus::True,
+        reason: reason.as_str(),
+        message: reason.message(),
+    };
     conditions::set_on_pod(&mut object, &condition, cx.now);
     write::update_status(key, pod, &object, cx)
 }
@@ -90,9 +95,14 @@ pub fn mark(key: &Key, pod: &Record, reason: Reason, cx: &ReconcileContext) -> O
 /// A lost pod keeps the condition with the status `False`, so that its ReplicaSet prefers it to an unready replacement.
 pub fn unmark(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
     let reason = PodHeader::new(pod).replacement_reason()?;
-    let mut object = record::parse(pod).ok()?;
+    let mut object = record::parse_or_skip(pod)?;
     if reason != Reason::Rebalance {
-        let condition = StatusConditionFields { kind: CONDITION, status: "False", reason: "NodeReturned", message: "" };
+        let condition = StatusConditionFields {
+            kind: CONDITION,
+            status: ConditionStatus::False,
+            reason: "NodeReturned",
+            message: "",
+        };
         conditions::set_on_pod(&mut object, &condition, cx.now);
     } else {
         remove_mark(&mut object);
@@ -118,11 +128,11 @@ pub fn original_of<'a>(state: &'a State, namespace: &str, pod: &'a Record) -> Op
     let precedes = |other: &Record| {
         other.created < pod.created && PodHeader::new(other).is_awaited() && query::controller_of(other) == Some(owner)
     };
-    if state.get(&Key::new("", "pods", namespace, name)).is_some_and(|first| precedes(first)) {
+    if state.get(&PODS.key(namespace, name)).is_some_and(|first| precedes(first)) {
         return Some(name);
     }
 
-    let mut siblings = query::controlled_by(state, owner, ("", "pods"));
+    let mut siblings = query::controlled_by(state, owner, PODS);
     let found =
         siblings.find(|(key, other)| key.namespace == namespace && precedes(other) && replica_name(key, other) == name);
     found.map(|(key, _)| key.name.as_str())
@@ -134,7 +144,7 @@ pub(crate) fn stand_in_of<'a>(state: &'a State, key: &Key, pod: &'a Record) -> O
         return None;
     }
     let name = replica_name(key, pod);
-    for (other_key, other) in query::controlled_by(state, query::controller_of(pod)?, ("", "pods")) {
+    for (other_key, other) in query::controlled_by(state, query::controller_of(pod)?, PODS) {
         let header = PodHeader::new(other);
         let is_replica = other_key.namespace == key.namespace && header.is_active() && !header.is_awaited();
         if is_replica && header.stand_in_for() == Some(name) {
@@ -243,21 +253,21 @@ pub fn check_overlap(state: &State, key: &Key, pod: &Record) -> Result<(), Overl
 
 /// Returns the number of replicas of the pod's workload, if that allows an extra pod on another node.
 fn check_owners(state: &State, key: &Key, pod: &Record) -> Result<i32, OverlapError> {
-    let controller = |owned: &Record, resource: &str| {
+    let controller = |owned: &Record, resource: Resource<'_>| {
         let owner = state.by_uid(query::controller_of(owned)?)?;
-        if owner.namespace == key.namespace && query::is_builtin(owner, resource) { state.get(owner) } else { None }
+        if owner.namespace == key.namespace && Resource::of(owner) == resource { state.get(owner) } else { None }
     };
     query::controller_of(pod).ok_or(OverlapError::NoController)?;
-    if let Some(owner) = controller(pod, "replicationcontrollers") {
+    if let Some(owner) = controller(pod, REPLICATION_CONTROLLERS) {
         let spec = record::decode::<ReplicationController>(owner)?.spec.unwrap_or_default();
         check_template(spec.template.as_ref())?;
         return spec.replicas.ok_or(OverlapError::Unreadable);
     }
 
-    let set = controller(pod, "replicasets").ok_or(OverlapError::OtherController)?;
+    let set = controller(pod, REPLICA_SETS).ok_or(OverlapError::OtherController)?;
     let spec = record::decode::<ReplicaSet>(set)?.spec.unwrap_or_default();
     check_template(spec.template.as_ref())?;
-    let Some(deployment) = controller(set, "deployments") else { return spec.replicas.ok_or(OverlapError::Unreadable) };
+    let Some(deployment) = controller(set, DEPLOYMENTS) else { return spec.replicas.ok_or(OverlapError::Unreadable) };
 
     let spec = record::decode::<Deployment>(deployment)?.spec.unwrap_or_default();
     let strategy = spec.strategy.unwrap_or_default();
@@ -283,5 +293,5 @@ fn check_template(template: Option<&PodTemplateSpec>) -> Result<(), OverlapError
 fn claim_allows_overlap(state: &State, key: &Key, pod: &Record) -> bool {
     let Some(claim) = state.get(key) else { return false };
     storage::is_ephemeral(state, key, pod)
-        || record::decode(claim).is_ok_and(|claim| SharingMode::from_claim(&claim) == SharingMode::Any)
+        || record::decode_or_skip(claim).is_some_and(|claim| SharingMode::from_claim(&claim) == SharingMode::Any)
 }

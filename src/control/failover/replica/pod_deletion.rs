@@ -15,7 +15,7 @@ pub(crate) fn force_delete(key: &Key, pod: &Record, cx: &ReconcileContext) -> Op
     if pod.header.finalizers.is_empty() {
         return Some(write::remove(key, pod));
     }
-    let mut object = record::parse(pod).ok()?;
+    let mut object = record::parse_or_skip(pod)?;
     if !PodHeader::new(pod).is_finished() {
         pod_edit::set_failed(&mut object);
     }
@@ -29,7 +29,7 @@ pub fn delete_orphaned_pod(key: &Key, pod: &Record, cx: &ReconcileContext) -> Op
     if pod.header.finalizers.is_empty() {
         return Some(write::remove(key, pod));
     }
-    let mut object = record::parse(pod).ok()?;
+    let mut object = record::parse_or_skip(pod)?;
     if !PodHeader::new(pod).is_finished() {
         let condition = eviction::disruption_target("DeletionByPodGC", "PodGC: node no longer exists");
         conditions::set_observed_on_pod(&mut object, &condition, pod.header.generation, cx.now);
@@ -46,6 +46,6 @@ pub fn delete_orphaned_pod(key: &Key, pod: &Record, cx: &ReconcileContext) -> Op
 
 /// Returns whether a graceful node shutdown has ended or rejected a finished pod. An unreadable one gives no reason.
 pub(crate) fn was_shut_down(pod: &Record) -> bool {
-    let Ok(pod) = record::decode::<k8s_openapi::api::core::v1::Pod>(pod) else { return false };
+    let Some(pod) = record::decode_or_skip::<k8s_openapi::api::core::v1::Pod>(pod) else { return false };
     matches!(pod.status.and_then(|status| status.reason).as_deref(), Some("Terminated" | "NodeShutdown"))
 }

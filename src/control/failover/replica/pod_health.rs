@@ -19,6 +19,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Service;
 use objects::typed;
 use serde_json::Value;
+use state::resource::PODS;
 use state::{Key, Record, State};
 
 use crate::failover::fence::lease;
@@ -91,10 +92,12 @@ impl<'a> ReadinessPolicy<'a> {
 
 /// Returns whether a Service has a ready pod on a node that reports or is known to serve. A damaged Service has none.
 fn is_served(state: &State, key: &Key) -> bool {
-    let Some(Ok(service)) = state.get(key).map(|service| record::decode::<Service>(service)) else { return false };
+    let Some(service) = state.get(key).and_then(|service| record::decode_or_skip::<Service>(service)) else {
+        return false;
+    };
     let Some(selector) = backends::selector_of(&service) else { return false };
 
-    let pods = query::candidates(state, ("", "pods"), &key.namespace, &selector);
+    let pods = query::candidates(state, PODS, &key.namespace, &selector);
     pods.into_iter().any(|(_, pod)| {
         let Some(node) = state.get(&Key::node(&pod.header.node)) else { return false };
         let is_known = !NodeHeader::new(node).is_unknown() || Evidence::of(node) == Some(Evidence::Serving);

@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, ServiceSpec};
 use objects::typed;
 use routing::gateway::{AltName, BackendTlsPolicy, PolicyTarget, Validation};
 use serde_json::{Value, json};
+use state::resource::SERVICES;
 use state::{Key, State};
 use x509_parser::pem::Pem;
 
@@ -19,7 +20,7 @@ use super::fields::{Field, MAX_ITEMS};
 use super::references::{self, Resolver};
 use super::status::{ANCESTORS, Entry, Problem, Update, accepted, condition};
 use super::types::BackendTlsPolicySpec;
-use super::{GROUP, TLS_POLICIES, key};
+use super::{GROUP, TLS_POLICIES};
 use crate::object::json::{items, text, time_ms};
 use crate::object::record;
 
@@ -68,7 +69,7 @@ pub fn translate(state: &State, policy: &Value) -> Translation {
 
     let targets = targets(spec.value);
     let taken = taken_targets(state, policy, created_ms);
-    resolver.dependencies.insert(key(TLS_POLICIES, namespace, ""));
+    resolver.dependencies.insert(TLS_POLICIES.key(namespace, ""));
     let detached = targets.iter().filter_map(|target| check_target(&mut resolver, target, &taken).err());
     let detached = Vec::from_iter(detached);
     let loss = if detached.len() == targets.len() { detached.first() } else { None };
@@ -76,7 +77,7 @@ pub fn translate(state: &State, policy: &Value) -> Translation {
     let options = spec.at("options");
     let ignored = options.is_set().then(|| options.unsupported("has no effect, because hactl has no options"));
     Translation {
-        services: targets.iter().map(|target| Key::new("", "services", namespace, &target.service)).collect(),
+        services: targets.iter().map(|target| SERVICES.key(namespace, &target.service)).collect(),
         dependencies: resolver.dependencies,
         rejection: loss.or(validation.as_ref().err()).cloned(),
         note: detached.first().cloned().or(ignored),
@@ -97,7 +98,7 @@ fn targets(spec: &Value) -> Vec<PolicyTarget> {
 /// Returns the targets of the policies that take precedence: the older ones, and then the first by name.
 fn taken_targets(state: &State, policy: &Value, created_ms: i64) -> BTreeSet<PolicyTarget> {
     let name = text(policy, "metadata.name");
-    let all = state.list(GROUP, TLS_POLICIES, Some(text(policy, "metadata.namespace")));
+    let all = state.list(TLS_POLICIES, Some(text(policy, "metadata.namespace")));
     let compared = Vec::from_iter(references::within(MAX_COMPARED_BYTES, all.take(MAX_COMPARED)));
     if compared.iter().all(|(key, _)| key.name != name) {
         return BTreeSet::new();
@@ -124,7 +125,7 @@ fn check_target(
         return Err(problem("Conflicted", "is the target of another policy, which takes precedence"));
     }
 
-    let key = Key::new("", "services", resolver.namespace, service);
+    let key = SERVICES.key(resolver.namespace, service);
     let spec = resolver.get(&key).and_then(references::spec::<ServiceSpec>);
     let spec = spec.ok_or_else(|| problem("TargetNotFound", "does not exist"))?;
     match &target.port {

@@ -37,7 +37,7 @@ impl Cache {
     /// Returns a parsed object, which is null if it is missing or unreadable.
     pub fn object(&self, state: &State, key: &Key) -> Arc<Value> {
         let Some(stored) = state.get(key) else { return Arc::new(Value::Null) };
-        self.get(key, "", || (record::parse(stored).unwrap_or_default(), stored.body.len()))
+        self.get(key, "", || (record::parse_or_skip(stored).unwrap_or_default(), stored.body.len()))
     }
 
     /// Returns the `T` for `key` and `variant`. `derive` computes it, together with the size of its source in bytes.

@@ -2,10 +2,11 @@
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use state::resource::CRDS;
 use state::{Key, State};
 
 use super::status::{Problem, Update, condition};
-use super::{CLASSES, CONTROLLER, GROUP};
+use super::{CLASSES, CONTROLLER};
 use crate::object::json::{items, text};
 use crate::object::record;
 
@@ -49,7 +50,7 @@ pub const FEATURES: &[&str] = &[
 
 /// Returns the key of the CustomResourceDefinition of GatewayClasses, on which [`status`] depends.
 pub fn definition() -> Key {
-    Key::new("apiextensions.k8s.io", "customresourcedefinitions", "", format!("{CLASSES}.{GROUP}"))
+    CRDS.key("", format!("{}.{}", CLASSES.name, CLASSES.group))
 }
 
 /// Returns whether hactl is the controller of a class.
@@ -79,7 +80,7 @@ pub fn status(state: &State, class: &Value, now: Timestamp) -> Option<Value> {
 /// Returns `supportedFeatures`, or `None` if the installed CRD would prune or reject it. The standard channel has the
 /// field since v1.4. In the experimental channel of v1.1, it is a list of strings.
 fn features(state: &State) -> Option<Value> {
-    let definition = record::parse(state.get(&definition())?).ok()?;
+    let definition = record::parse_or_skip(state.get(&definition())?)?;
     let version = items(&definition, "spec.versions").iter().find(|version| version["storage"] == true)?;
     let status = &version["schema"]["openAPIV3Schema"]["properties"]["status"];
     let is_known = text(status, "properties.supportedFeatures.items.type") == "object";

@@ -27,7 +27,7 @@ mod types;
 
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
-use state::{Key, State};
+use state::{Key, Resource, State};
 
 use crate::object::{json, record};
 
@@ -38,13 +38,19 @@ pub const CONTROLLER: &str = "hactl.io/gateway-controller";
 /// Name of the built-in GatewayClass.
 pub const CLASS: &str = "hactl";
 /// The resource of GatewayClasses.
-pub const CLASSES: &str = "gatewayclasses";
+pub const CLASSES: Resource<'static> = Resource::new(GROUP, "gatewayclasses");
 /// The resource of Gateways.
-pub const GATEWAYS: &str = "gateways";
+pub const GATEWAYS: Resource<'static> = Resource::new(GROUP, "gateways");
+/// The resource of HTTPRoutes.
+pub const HTTP_ROUTES: Resource<'static> = Resource::new(GROUP, "httproutes");
+/// The resource of GRPCRoutes.
+pub const GRPC_ROUTES: Resource<'static> = Resource::new(GROUP, "grpcroutes");
+/// The resource of TLSRoutes.
+pub const TLS_ROUTES: Resource<'static> = Resource::new(GROUP, "tlsroutes");
 /// The resource of ReferenceGrants.
-pub const GRANTS: &str = "referencegrants";
+pub const GRANTS: Resource<'static> = Resource::new(GROUP, "referencegrants");
 /// The resource of BackendTLSPolicies.
-pub const TLS_POLICIES: &str = "backendtlspolicies";
+pub const TLS_POLICIES: Resource<'static> = Resource::new(GROUP, "backendtlspolicies");
 
 /// A kind of route that hactl serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,23 +77,18 @@ impl RouteKind {
     }
 
     /// Returns the resource, such as `httproutes`.
-    pub const fn resource(self) -> &'static str {
+    pub const fn resource(self) -> Resource<'static> {
         match self {
-            Self::Http => "httproutes",
-            Self::Grpc => "grpcroutes",
-            Self::Tls => "tlsroutes",
+            Self::Http => HTTP_ROUTES,
+            Self::Grpc => GRPC_ROUTES,
+            Self::Tls => TLS_ROUTES,
         }
     }
 
-    /// Returns the kind of a resource of [`GROUP`], if it is a route.
-    pub fn from_resource(resource: &str) -> Option<Self> {
+    /// Returns the kind of a resource, if it is a route.
+    pub fn from_resource(resource: Resource<'_>) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.resource() == resource)
     }
-}
-
-/// Returns the key of an object of [`GROUP`].
-pub fn key(resource: &str, namespace: &str, name: &str) -> Key {
-    Key::new(GROUP, resource, namespace, name)
 }
 
 /// Returns whether hactl is the controller of a Gateway's class. A class that cannot be read names no controller.
@@ -110,7 +111,7 @@ pub fn service_name(gateway: &str) -> String {
 ///
 /// Missing Services, Secrets and grants are left to the status, since they often follow in the same manifest. So are
 /// BackendTLSPolicies, which name no controller.
-pub fn warnings(state: &State, resource: &str, object: &Value) -> Vec<String> {
+pub fn warnings(state: &State, resource: Resource<'_>, object: &Value) -> Vec<String> {
     match (resource, RouteKind::from_resource(resource)) {
         (_, Some(kind)) => {
             let mut warnings = route::translate(state, kind, object).warnings();
@@ -133,7 +134,7 @@ pub fn warnings(state: &State, resource: &str, object: &Value) -> Vec<String> {
 /// Returns the name of a Gateway's class if that does not exist.
 fn missing_class<'a>(state: &State, gateway: &'a Value) -> Option<&'a str> {
     let name = json::text(gateway, "spec.gatewayClassName");
-    let exists = state.get(&key(CLASSES, "", name)).is_some() || is_builtin_gateway(state, gateway);
+    let exists = state.get(&CLASSES.key("", name)).is_some() || is_builtin_gateway(state, gateway);
     (!exists).then_some(name)
 }
 

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use state::{Key, Record, State};
+use state::{Key, Record, Resource, State};
 
 use super::cache::Cache;
 use super::status::Problem;
 use super::types::ReferenceGrantSpec;
-use super::{CLASS, CLASSES, CONTROLLER, GRANTS, GROUP, class, key};
+use super::{CLASS, CLASSES, CONTROLLER, GRANTS, GROUP, class};
 use crate::object::json::text;
 use crate::object::record;
 
@@ -53,7 +53,7 @@ pub fn target(reference: &Value, group: &str, kind: &str, namespace: &str) -> Op
     }
 
     let resource = format!("{}s", kind.to_ascii_lowercase());
-    Some(Key::new(group, resource, reference["namespace"].as_str().unwrap_or(namespace), name))
+    Some(Resource::new(group, &resource).key(reference["namespace"].as_str().unwrap_or(namespace), name))
 }
 
 /// Reads the state on behalf of one object.
@@ -98,7 +98,7 @@ impl<'a> Resolver<'a> {
     /// Returns the class that the `spec` of a Gateway names, if hactl is its controller.
     pub fn builtin_class(&mut self, spec: &Value) -> Option<Arc<Value>> {
         let name = text(spec, "gatewayClassName");
-        match self.object(&key(CLASSES, "", name)) {
+        match self.object(&CLASSES.key("", name)) {
             Some(class) => class::is_builtin(&class).then_some(class),
             // The built-in class is created again, and its sites are served meanwhile.
             None => (name == CLASS).then(|| Arc::new(json!({"spec": {"controllerName": CONTROLLER}}))),
@@ -114,7 +114,7 @@ impl<'a> Resolver<'a> {
         if namespace == self.namespace {
             return Ok(());
         }
-        let grants = key(GRANTS, namespace, "");
+        let grants = GRANTS.key(namespace, "");
         let variant = format!("{}/{}/{kind}", self.kind, self.namespace);
         let granted = self.cache.get(&grants, &variant, || self.granted(&grants, kind));
         self.dependencies.insert(grants);
@@ -146,7 +146,7 @@ impl<'a> Resolver<'a> {
 fn read_grants(state: &State, namespace: &str) -> (Vec<ReferenceGrantSpec>, usize) {
     let mut grants = Vec::new();
     let mut bytes = 0;
-    for (_, grant) in within(MAX_GRANT_BYTES, state.list(GROUP, GRANTS, Some(namespace))) {
+    for (_, grant) in within(MAX_GRANT_BYTES, state.list(GRANTS, Some(namespace))) {
         bytes += grant.body.len();
         grants.extend(spec::<ReferenceGrantSpec>(grant));
     }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::CONTROLLER;
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::json::{int, items};
 
 /// The types of the conditions that exist only while something is wrong.
@@ -58,15 +58,15 @@ impl Problem {
 
     /// Returns a condition that is true because of this problem.
     pub fn raise(&self, kind: &'static str) -> StatusConditionFields<'_> {
-        StatusConditionFields { kind, status: "True", reason: self.reason, message: &self.message }
+        StatusConditionFields { kind, status: ConditionStatus::True, reason: self.reason, message: &self.message }
     }
 }
 
 /// Returns a condition that is true unless there is a problem.
 pub fn condition<'a>(kind: &'static str, problem: Option<&'a Problem>) -> StatusConditionFields<'a> {
     match problem {
-        Some(problem) => StatusConditionFields { status: "False", ..problem.raise(kind) },
-        None => StatusConditionFields { kind, status: "True", reason: kind, message: "" },
+        Some(problem) => StatusConditionFields { status: ConditionStatus::False, ..problem.raise(kind) },
+        None => StatusConditionFields { kind, status: ConditionStatus::True, reason: kind, message: "" },
     }
 }
 

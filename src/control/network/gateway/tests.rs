@@ -6,6 +6,8 @@ use jiff::Timestamp;
 use routing::gateway::{AltName, ListenerProtocol};
 use routing::{Condition, Filter, HeaderEdits, PathEdit, PathMatch, Route, UrlRedirect, ValueMatch};
 use serde_json::json;
+use state::Resource;
+use state::resource::{CONFIG_MAPS, NAMESPACES, SECRETS, SERVICES};
 
 use super::*;
 use crate::harness::{ControllerTestHarness, with};
@@ -77,24 +79,24 @@ impl World {
     fn new() -> Self {
         let mut world = Self(ControllerTestHarness::new());
         world.0.enable_gateway_api();
-        world.put(GROUP, CLASSES, &object("/hactl", &format!("controllerName: {CONTROLLER}")));
-        world.put(GROUP, CLASSES, &object("/other", "controllerName: example.com/other"));
+        world.put(CLASSES, &object("/hactl", &format!("controllerName: {CONTROLLER}")));
+        world.put(CLASSES, &object("/other", "controllerName: example.com/other"));
         let passthrough = "{name: tls, port: 443, protocol: TLS, tls: {mode: Passthrough}}";
-        world.put(GROUP, GATEWAYS, &gateway(&format!("{HTTP}, {passthrough}")));
+        world.put(GATEWAYS, &gateway(&format!("{HTTP}, {passthrough}")));
 
         let ports = "ports: [{name: web, port: 80, appProtocol: HTTPS}, {name: dns, port: 53, protocol: UDP}, \
                      {name: raw, port: 81, appProtocol: kubernetes.io/raw}]";
         for namespace in ["default", "kube-public"] {
-            world.put("", "services", &object(&format!("{namespace}/web"), ports));
+            world.put(SERVICES, &object(&format!("{namespace}/web"), ports));
             for name in ["valid", "malformed"] {
-                world.put("", "secrets", &json!({"metadata": {"namespace": namespace, "name": name}}));
+                world.put(SECRETS, &json!({"metadata": {"namespace": namespace, "name": name}}));
             }
         }
         world
     }
 
-    fn put(&mut self, group: &str, resource: &str, object: &Value) {
-        let key = Key::new(group, resource, text(object, "metadata.namespace"), text(object, "metadata.name"));
+    fn put(&mut self, resource: Resource<'_>, object: &Value) {
+        let key = resource.key(text(object, "metadata.namespace"), text(object, "metadata.name"));
         let uid = self.0.state.get(&key).map_or_else(|| key.to_string(), |stored| stored.header.uid.clone());
         self.0.put(&with(object.clone(), "metadata.uid", uid.into()), &key);
     }
@@ -140,7 +142,7 @@ impl World {
 
     fn policy_findings(&self, policy: &Value) -> String {
         let translation = backend_tls::translate(&self.0.state, policy);
-        let ancestors = BTreeSet::from([key(GATEWAYS, "default", "main")]);
+        let ancestors = BTreeSet::from([GATEWAYS.key("default", "main")]);
         findings(&settled(policy, |policy, now| translation.status(policy, &ancestors, now))["ancestors"][0])
     }
 }
@@ -207,7 +209,7 @@ fn an_unusable_certificate_closes_only_its_listener() {
 
     let partial = world.gateway(&gateway(&https("{name: missing}, {name: valid}")));
     assert_eq!(partial.model.unwrap().listeners[0].secrets, ["default/valid"]);
-    assert!(partial.dependencies.contains(&Key::new("", "secrets", "default", "missing")));
+    assert!(partial.dependencies.contains(&SECRETS.key("default", "missing")));
 }
 
 #[test]
@@ -298,15 +300,15 @@ fn a_gateway_is_programmed_when_it_has_every_address_that_it_asks_for() {
 fn the_objects_of_another_controller_are_left_alone() {
     let mut world = World::new();
     let foreign = with(gateway("{name: a, port: 1, protocol: UDP}"), "spec.gatewayClassName", json!("other"));
-    world.put(GROUP, GATEWAYS, &foreign);
+    world.put(GATEWAYS, &foreign);
     assert_eq!(world.gateway(&foreign).model, None);
     assert!(warnings(&world.0.state, GATEWAYS, &foreign).is_empty());
 
     let route = route("{filters: [{type: ExtensionRef}], backendRefs: [{name: web, port: 80}]}");
     let translation = world.route(&route);
     assert_eq!(translation.status(&route, &route::Observed { lost_hosts: &NO_HOSTS, over_limit: None }, NOW), None);
-    assert_eq!(translation.dependencies, [key(GATEWAYS, "default", "main"), key(CLASSES, "", "other")].into());
-    assert!(warnings(&world.0.state, "httproutes", &route).is_empty());
+    assert_eq!(translation.dependencies, [GATEWAYS.key("default", "main"), CLASSES.key("", "other")].into());
+    assert!(warnings(&world.0.state, HTTP_ROUTES, &route).is_empty());
 }
 
 #[test]
@@ -315,7 +317,7 @@ fn a_route_attaches_by_name_port_kind_and_host() {
     let listeners = "{name: exact, port: 80, protocol: HTTP, hostname: a.test}, \
                      {name: wild, port: 443, protocol: HTTPS, hostname: '*.b.test'}, \
                      {name: tls, port: 444, protocol: TLS, tls: {mode: Passthrough}}";
-    world.put(GROUP, GATEWAYS, &gateway(listeners));
+    world.put(GATEWAYS, &gateway(listeners));
     for (parent, hosts, attached, expected) in [
         ("", "", "exact= wild=", ""),
         ("", "a.test, x.y.b.test, c.test", "exact=a.test wild=x.y.b.test", ""),
@@ -337,7 +339,7 @@ fn a_route_attaches_by_name_port_kind_and_host() {
 #[test]
 fn a_listener_admits_other_namespaces_only_if_it_says_so() {
     let mut world = World::new();
-    world.put("", "namespaces", &with(object("/team", ""), "metadata.labels", json!({"tier": "web"})));
+    world.put(NAMESPACES, &with(object("/team", ""), "metadata.labels", json!({"tier": "web"})));
     let route = object("team/app", "parentRefs: [{name: main, namespace: default}]");
     for (namespaces, is_admitted) in [
         ("{}", false),
@@ -349,7 +351,7 @@ fn a_listener_admits_other_namespaces_only_if_it_says_so() {
         ("{from: Selector, selector: {matchLabels: {tier: web}}}", true),
     ] {
         let listener = format!("{{name: a, port: 80, protocol: HTTP, allowedRoutes: {{namespaces: {namespaces}}}}}");
-        world.put(GROUP, GATEWAYS, &gateway(&listener));
+        world.put(GATEWAYS, &gateway(&listener));
         let translation = world.route(&route);
         assert_eq!(translation.model.is_some(), is_admitted, "{namespaces}");
         assert_eq!(translation.dependencies.contains(&Key::namespace("team")), namespaces.contains("selector"));
@@ -359,7 +361,7 @@ fn a_listener_admits_other_namespaces_only_if_it_says_so() {
 #[test]
 fn an_invalid_backend_keeps_its_share() {
     let mut world = World::new();
-    world.put("", "services", &object("default/alias", "type: ExternalName, ports: [{port: 80}]"));
+    world.put(SERVICES, &object("default/alias", "type: ExternalName, ports: [{port: 80}]"));
     for (reference, reason) in [
         ("name: missing, port: 80", "BackendNotFound"),
         ("name: web, port: 82", "BackendNotFound"),
@@ -384,7 +386,7 @@ fn a_grant_must_match_in_every_field() {
     let route = route("{backendRefs: [{name: web, namespace: kube-public, port: 80}]}");
     let from = format!("from: [{{group: {GROUP}, kind: HTTPRoute, namespace: default}}]");
     let grant = format!("{from}, to: [{{group: '', kind: Service, name: web}}]");
-    world.put(GROUP, GRANTS, &object("default/misplaced", &grant));
+    world.put(GRANTS, &object("default/misplaced", &grant));
     for (old, new, is_permitted) in [
         ("web", "web", true),
         (", name: web", "", true),
@@ -395,10 +397,10 @@ fn a_grant_must_match_in_every_field() {
         ("HTTPRoute", "GRPCRoute", false),
         (GROUP, "example.com", false),
     ] {
-        world.put(GROUP, GRANTS, &object("kube-public/grant", &grant.replace(old, new)));
+        world.put(GRANTS, &object("kube-public/grant", &grant.replace(old, new)));
         let translation = world.route(&route);
         assert_eq!(translation.model.unwrap().services().eq(["kube-public/web"]), is_permitted, "{old}: {new}");
-        assert!(translation.dependencies.contains(&key(GRANTS, "kube-public", "")));
+        assert!(translation.dependencies.contains(&GRANTS.key("kube-public", "")));
     }
 }
 
@@ -485,7 +487,7 @@ fn a_rule_that_cannot_be_honoured_is_closed_and_keeps_its_matches() {
         assert!(is_closed(&routes[0]) && !is_closed(&routes[1]), "{fields}");
         assert_eq!(routes[0].rules[0].path, PathMatch::Exact("/admin".into()));
         assert_eq!(world.route_findings(&partial), "PartiallyInvalid=UnsupportedValue");
-        let warning = warnings(&world.0.state, "httproutes", &partial).concat();
+        let warning = warnings(&world.0.state, HTTP_ROUTES, &partial).concat();
         assert!(warning.contains("spec.rules[0].") && warning.contains(&format!(".{field}: ")), "{warning}");
 
         assert!(is_closed(&world.rule(RouteKind::Http, &rule)));
@@ -564,7 +566,7 @@ fn an_invalid_policy_closes_its_targets() {
     let with_key = format!("{}{CERTIFICATE}", CERTIFICATE.replace("CERTIFICATE", "PRIVATE KEY"));
     for (name, pem) in [("ca", with_key), ("empty", String::new()), ("damaged", CERTIFICATE.replace("MIIB", "AAAA"))] {
         let map = json!({"metadata": {"namespace": "default", "name": name}, "data": {"ca.crt": pem}});
-        world.put("", "configmaps", &map);
+        world.put(CONFIG_MAPS, &map);
     }
 
     let trust = |kind: &str, name: &str| format!("caCertificateRefs: [{{group: '', kind: {kind}, name: {name}}}]");
@@ -603,7 +605,7 @@ fn of_policies_for_one_target_the_older_and_then_the_first_by_name_wins() {
         (system("e", "sectionName: missing"), "!Accepted=TargetNotFound"),
     ];
     for (policy, _) in &cases {
-        world.put(GROUP, TLS_POLICIES, policy);
+        world.put(TLS_POLICIES, policy);
     }
     for (policy, expected) in cases {
         assert_eq!(world.policy_findings(&policy), expected, "{policy}");
@@ -615,10 +617,10 @@ fn a_missing_class_or_gateway_is_named_in_a_warning() {
     let mut world = World::new();
     let orphan = object("default/app", "parentRefs: [{name: absent}, {group: '', kind: Service, name: mesh}]");
     let expected = "the route is not attached: Gateway default/absent does not exist";
-    assert_eq!(warnings(&world.0.state, "httproutes", &orphan), [expected]);
+    assert_eq!(warnings(&world.0.state, HTTP_ROUTES, &orphan), [expected]);
 
     let copied = with(gateway(HTTP), "spec.gatewayClassName", json!("traefik"));
     assert!(warnings(&world.0.state, GATEWAYS, &copied)[0].contains("GatewayClass traefik does not exist"));
-    world.put(GROUP, GATEWAYS, &copied);
-    assert!(warnings(&world.0.state, "httproutes", &route("{}"))[0].contains("names a GatewayClass"));
+    world.put(GATEWAYS, &copied);
+    assert!(warnings(&world.0.state, HTTP_ROUTES, &route("{}"))[0].contains("names a GatewayClass"));
 }

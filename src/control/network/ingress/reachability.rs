@@ -18,10 +18,10 @@ use objects::selector::LabelSelector;
 use objects::typed::{items, text};
 use routing::template::{self, Template};
 use routing::{AuthServer, IpBlock};
+use state::resource::{NETWORK_POLICIES, SERVICES};
 use state::{Key, State};
 
 use super::annotations::Annotations;
-use crate::network::GROUP;
 use crate::object::{query, record};
 
 /// Maximum total size of the NetworkPolicies of one namespace that are read for a check, in bytes.
@@ -84,7 +84,7 @@ impl AuthUrl {
     fn service(&self) -> Option<Key> {
         let host = self.host.as_deref()?;
         let (name, namespace) = host.trim_end_matches(".cluster.local").strip_suffix(".svc")?.split_once('.')?;
-        Some(Key::new("", "services", namespace, name))
+        Some(SERVICES.key(namespace, name))
     }
 }
 
@@ -93,7 +93,7 @@ impl AuthUrl {
 pub fn dependencies(ingress: &Ingress) -> Vec<Key> {
     let namespace = text(&ingress.metadata.namespace);
     let Some(url) = Annotations::new(&ingress.metadata).parse("auth-url", AuthUrl::parse) else { return Vec::new() };
-    let with_policies = |name: &str| vec![Key::namespace(name), Key::new(GROUP, "networkpolicies", name, "")];
+    let with_policies = |name: &str| vec![Key::namespace(name), NETWORK_POLICIES.key(name, "")];
     match url.service() {
         Some(service) if service.namespace == namespace => Vec::new(),
         Some(service) => [with_policies(namespace), with_policies(&service.namespace), vec![service]].concat(),
@@ -118,9 +118,9 @@ pub fn server(state: &State, namespace: &str, url: &AuthUrl) -> Result<AuthServe
 fn policies(state: &State, namespace: &str, direction: &str) -> Option<Vec<NetworkPolicySpec>> {
     let mut remaining = MAX_POLICY_BYTES;
     let mut policies = Vec::new();
-    for (_, policy) in state.list(GROUP, "networkpolicies", Some(namespace)) {
+    for (_, policy) in state.list(NETWORK_POLICIES, Some(namespace)) {
         remaining = remaining.checked_sub(policy.body.len())?;
-        let spec = record::decode::<NetworkPolicy>(policy).ok()?.spec?;
+        let spec = record::decode_or_skip::<NetworkPolicy>(policy)?.spec?;
         if items(&spec.policy_types).iter().any(|kind| kind == direction) {
             policies.push(spec);
         }
@@ -147,7 +147,7 @@ fn egress_blocks(policies: &[NetworkPolicySpec], port: u16) -> Option<Vec<IpBloc
 
 /// Returns whether a pod of the namespace `client` could connect to a Service of another namespace.
 fn can_connect(state: &State, client: &str, service: &Key, port: u16) -> Option<bool> {
-    let spec = record::decode::<Service>(state.get(service)?).ok()?.spec?;
+    let spec = record::decode_or_skip::<Service>(state.get(service)?)?.spec?;
     let labels = spec.selector.as_ref().filter(|labels| !labels.is_empty())?;
     let port = items(&spec.ports).iter().find(|one| one.port == i32::from(port) && is_tcp(&one.protocol))?;
     let port = port.target_port.clone().unwrap_or(IntOrString::Int(port.port));

@@ -1,9 +1,9 @@
 use serde_json::{Value, json};
+use state::resource::{NETWORK_POLICIES, SERVICES};
 
 use super::dialects::NGINX;
 use super::*;
 use crate::harness::ControllerTestHarness;
-use crate::network::GROUP;
 
 const PAGE: &str = include_str!("../../../../docs/reference/ingress-annotations.md");
 
@@ -155,12 +155,8 @@ fn an_auth_url_reaches_only_the_services_that_the_tenants_pods_can() {
     ] {
         let mut world = ControllerTestHarness::new();
         let service = json!({"selector": {"app": "login"}, "ports": [{"port": 80, "targetPort": 4180}]});
-        world.create(
-            "",
-            "services",
-            json!({"metadata": {"namespace": "kube-public", "name": "login"}, "spec": service}),
-        );
-        world.create(GROUP, "networkpolicies", json!({"metadata": {"namespace": home, "name": "a"}, "spec": spec}));
+        world.create(SERVICES, json!({"metadata": {"namespace": "kube-public", "name": "login"}, "spec": service}));
+        world.create(NETWORK_POLICIES, json!({"metadata": {"namespace": home, "name": "a"}, "spec": spec}));
 
         let service =
             translate(&world.state, &ingress("/", "auth-url=http://login.kube-public.svc.cluster.local/auth"));

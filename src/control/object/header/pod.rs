@@ -68,8 +68,8 @@ impl<'a> PodHeader<'a> {
     pub fn may_run(self) -> bool {
         let is_force_deleted = || {
             self.0.header.deletion_ms != 0
-                && record::parse(self.0)
-                    .is_ok_and(|pod| meta::int(&pod, &["metadata", "deletionGracePeriodSeconds"]) == Some(0))
+                && record::parse_or_skip(self.0)
+                    .is_some_and(|pod| meta::int(&pod, &["metadata", "deletionGracePeriodSeconds"]) == Some(0))
         };
         !self.0.header.node.is_empty() && !self.is_finished() && !is_force_deleted()
     }

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 use state::Key;
+use state::resource::{NODES, PODS};
 
 use super::*;
 use crate::harness::{ControllerTestHarness, node, pod, with};
@@ -16,7 +17,7 @@ fn a_pod_header_has_the_fields_that_the_scheduler_needs() {
         "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}],
         "schedulingGates": [{"name": "gate"}],
     });
-    let key = world.create("", "pods", pod("p", spec));
+    let key = world.create(PODS, pod("p", spec));
     let header = PodHeader::new(world.state.get(&key).expect("the pod exists"));
     assert_eq!((header.cpu_request_millis(), header.memory_request_bytes()), (250, 1024));
     assert_eq!(Vec::from_iter(header.other_requests()), [("ephemeral-storage", 2048)]);
@@ -29,7 +30,7 @@ fn a_pod_header_has_the_fields_that_the_scheduler_needs() {
 #[test]
 fn a_node_header_has_the_taints() {
     let mut world = ControllerTestHarness::new();
-    world.create("", "nodes", with(node("n"), "spec.taints", json!([{"key": "k", "effect": "NoSchedule"}])));
+    world.create(NODES, with(node("n"), "spec.taints", json!([{"key": "k", "effect": "NoSchedule"}])));
     let current = world.state.get(&Key::node("n")).expect("the node exists");
     assert!(NodeHeader::new(current).has_taint("k"));
 }

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use objects::typed::DecodeError;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use state::resource::CSI_NODES;
 use state::{Key, Record, Revision, State};
 
 use crate::object::header::PodHeader;
 use crate::object::{json, query, record};
-use crate::storage::csi;
 
 const ANNOTATIONS: &str = "metadata.annotations";
 /// Node annotation with a [`Baseline`] as JSON.
@@ -54,7 +54,7 @@ pub fn pods_on<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a
 }
 
 fn registered_drivers(state: &State, node: &str) -> Result<BTreeSet<String>, DecodeError> {
-    let Some(stored) = state.get(&csi::key(csi::NODES, node)) else { return Ok(BTreeSet::new()) };
+    let Some(stored) = state.get(&CSI_NODES.key("", node)) else { return Ok(BTreeSet::new()) };
     let object = record::parse(stored)?;
     Ok(json::items(&object, "spec.drivers").iter().map(|driver| json::text(driver, "name").to_owned()).collect())
 }

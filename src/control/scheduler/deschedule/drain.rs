@@ -20,7 +20,8 @@ use objects::kinds::annotations::DESCHEDULE;
 use objects::local_data::LocalData;
 use objects::typed::{self, DecodeError};
 use serde_json::Value;
-use state::{Key, Record, State};
+use state::resource::{DAEMON_SETS, JOBS};
+use state::{Key, Record, Resource, State};
 
 use super::baseline::{Baseline, pods_on};
 use super::obstacle::Obstacle;
@@ -167,8 +168,8 @@ struct DrainedPod<'a> {
 }
 
 impl DrainedPod<'_> {
-    fn is_owned_by(&self, resource: &str) -> bool {
-        self.owner.is_some_and(|owner| query::is_builtin(owner, resource))
+    fn is_owned_by(&self, resource: Resource<'_>) -> bool {
+        self.owner.is_some_and(|owner| Resource::of(owner) == resource)
     }
 
     fn has_operator(&self) -> bool {
@@ -177,14 +178,14 @@ impl DrainedPod<'_> {
 
     /// Returns whether the pod's stop is a disruption. As in `kubectl drain`, the pods of DaemonSets do not count.
     fn serves(&self) -> bool {
-        PodHeader::new(self.current).is_ready() && !self.is_owned_by("daemonsets")
+        PodHeader::new(self.current).is_ready() && !self.is_owned_by(DAEMON_SETS)
     }
 
     /// Returns whether the pod is meant to finish, so that a stop loses its work.
     fn runs_to_completion(&self) -> bool {
         let policy = self.object.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref());
         let is_server = matches!(policy, None | Some("Always"));
-        !is_server && (self.owner.is_none() || self.is_owned_by("jobs"))
+        !is_server && (self.owner.is_none() || self.is_owned_by(JOBS))
     }
 }
 
@@ -236,7 +237,7 @@ impl Plan<'_> {
             let names = if is_moved { &mut forecast.moved } else { &mut forecast.evicted };
             names.push(name(pod.key));
         }
-        for (pod, _) in self.staying.iter().filter(|(pod, _)| !pod.is_owned_by("daemonsets")) {
+        for (pod, _) in self.staying.iter().filter(|(pod, _)| !pod.is_owned_by(DAEMON_SETS)) {
             forecast.staying.push(name(pod.key));
             if pod.runs_to_completion() {
                 forecast.warnings.push(format!("the drain waits for pod {} to finish", name(pod.key)));
@@ -257,7 +258,7 @@ impl Plan<'_> {
         for (pod, _) in &self.staying {
             let Some(spec) = &pod.object.spec else { continue };
             // CSI drivers stop after the other pods of their priority.
-            let group = longest.entry((spec.priority, pod.is_owned_by("daemonsets"))).or_insert(0);
+            let group = longest.entry((spec.priority, pod.is_owned_by(DAEMON_SETS))).or_insert(0);
             *group = spec.termination_grace_period_seconds.unwrap_or(0).max(*group);
         }
         longest.into_values().fold(0, |sum, seconds: i64| sum.saturating_add(seconds.unsigned_abs()))
@@ -333,7 +334,7 @@ impl<'a> Drain<'a, '_> {
         let Some(workload) = &pod.workload else {
             return Ok(Some(Stay::required("no controller would replace it on another node")));
         };
-        if pod.is_owned_by("daemonsets") || pod.current.created > self.baseline.revision {
+        if pod.is_owned_by(DAEMON_SETS) || pod.current.created > self.baseline.revision {
             return Ok(Some(Stay::required("it ignores the cordon")));
         }
 
@@ -483,7 +484,7 @@ impl<'a> Drain<'a, '_> {
     /// Describes a replica that has stopped serving during the operation, and must serve before this pod stops.
     fn recovering_replica(&self, pod: &DrainedPod<'_>) -> Result<Option<String>, DecodeError> {
         let Some(workload) = &pod.workload else { return Ok(None) };
-        if !pod.serves() || pod.is_owned_by("jobs") {
+        if !pod.serves() || pod.is_owned_by(JOBS) {
             return Ok(None);
         }
         let desired = json::size(&workload.object, "spec.replicas");

@@ -172,14 +172,14 @@ fn has_been_ready(pod: &Record, duration_ms: i64, cx: &ReconcileContext) -> bool
 
 /// Returns whether the move of a marked pod has timed out, or has no known start.
 fn is_overdue(workload: &Workload<'_>, pod: &Record, cx: &ReconcileContext) -> bool {
-    let Ok(pod) = record::parse(pod) else { return true };
+    let Some(pod) = record::parse_or_skip(pod) else { return true };
     let mark = json::condition(&pod, replica::CONDITION);
     let since_ms = mark.and_then(|mark| json::time_ms(mark, "lastTransitionTime"));
     since_ms.is_none_or(|since_ms| has_elapsed(since_ms, READY_TIMEOUT_MS + min_ready_ms(workload), cx))
 }
 
 fn unschedulable_message(pod: &Record) -> Option<String> {
-    let pod = record::parse(pod).ok()?;
+    let pod = record::parse_or_skip(pod)?;
     let condition = json::condition(&pod, POD_SCHEDULED)?;
     (condition["reason"] == "Unschedulable").then(|| json::text(condition, "message").to_owned())
 }

@@ -115,7 +115,7 @@ impl Scheduler {
         if !planned.info.deschedule && !storage::local_data(state, planned.key, planned.current).ok()?.is_empty() {
             return None;
         }
-        let target = record::parse(state.get(&Key::node(&self.cache.nodes[planned.to].name))?).ok()?;
+        let target = record::parse_or_skip(state.get(&Key::node(&self.cache.nodes[planned.to].name))?)?;
         let ready_since_ms = json::time_ms(json::condition(&target, "Ready")?, "lastTransitionTime");
         if !has_elapsed(ready_since_ms.unwrap_or(0), MIN_NODE_READY_MS, cx) {
             return None;
@@ -207,7 +207,7 @@ impl Scheduler {
             return None;
         }
 
-        let object = record::parse(current).ok()?;
+        let object = record::parse_or_skip(current)?;
         if json::entry(&object, "metadata.annotations", DESCHEDULE) == Some("false") {
             return None;
         }

@@ -1,6 +1,7 @@
 //! Predicts that a move would be refused, so that a dry run says so and no pod starts in vain.
 
-use state::{Key, State};
+use state::State;
+use state::resource::PODS;
 
 use super::workload::{HEADER_COST, is_stopping};
 use super::{MAX_MOVES, Move};
@@ -29,10 +30,10 @@ impl Scheduler {
             return Some(Obstacle::Refused(reason));
         }
 
-        let extra = Key::new("", "pods", namespace, "");
+        let extra = PODS.key(namespace, "");
         let exceeded = state.exceeded_quota(&extra, &planned.current.header)?;
         // The pod of the previous move keeps its quota until it has stopped.
-        for (_, pod) in state.list("", "pods", Some(namespace)) {
+        for (_, pod) in state.list(PODS, Some(namespace)) {
             self.cache.cost += HEADER_COST;
             if is_stopping(state, pod) {
                 return Some(Obstacle::Busy);

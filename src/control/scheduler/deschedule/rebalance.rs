@@ -2,7 +2,8 @@
 //!
 //! Each function builds a scheduler cache of its own, so any master can run it, at a cost proportional to the pods.
 
-use state::{Key, Record, State};
+use state::resource::{NODES, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS};
+use state::{Key, Record, Resource, State};
 
 use super::Move;
 use super::obstacle::Obstacle;
@@ -12,8 +13,7 @@ use crate::scheduler::{MAX_PASS_COST, Scheduler};
 use crate::{ReconcileContext, WriteBatch, storage};
 
 /// The controllers whose pods are replicas of each other.
-const CONTROLLERS: [(&str, &str); 3] =
-    [("apps", "replicasets"), ("", "replicationcontrollers"), ("apps", "statefulsets")];
+const CONTROLLERS: [Resource<'static>; 3] = [REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS];
 /// Maximum work of the search for moves in one report, in bytes parsed.
 const MAX_REPORT_COST: u64 = 4 * MAX_PASS_COST;
 const NO_OVERLAP: &str = "a new pod cannot start before the old one stops; delete a pod to move it";
@@ -90,7 +90,7 @@ fn controllers<'a>(state: &'a State, scope: &Scope) -> Vec<&'a Record> {
     };
 
     let mut found = Vec::new();
-    for (key, current) in CONTROLLERS.iter().flat_map(|(group, resource)| state.list(group, resource, namespace)) {
+    for (key, current) in CONTROLLERS.iter().flat_map(|&resource| state.list(resource, namespace)) {
         let is_selected = match scope {
             Scope::Workload(wanted) => wanted == key || wanted == public_key(state, key, current),
             Scope::Cluster | Scope::Namespace(_) => true,
@@ -225,7 +225,7 @@ pub fn forget_failures(state: &State, scope: &Scope, cx: &ReconcileContext) -> V
 /// Returns the stable workloads whose replicas all run on one node although they could spread. The search is limited
 /// like one scheduling pass, and builds no cache unless there is a candidate.
 pub fn concentrations(state: &State) -> Vec<Concentration> {
-    if state.list("", "nodes", None).filter(|(_, node)| NodeHeader::new(node).is_ready()).nth(1).is_none() {
+    if state.list(NODES, None).filter(|(_, node)| NodeHeader::new(node).is_ready()).nth(1).is_none() {
         return Vec::new();
     }
     let mut candidates = controllers(state, &Scope::Cluster);

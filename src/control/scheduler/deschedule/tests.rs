@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use state::resource::{
+    CLAIMS, CSI_NODES, DAEMON_SETS, DEPLOYMENTS, DISRUPTION_BUDGETS, LEASES, NODES, PODS, RESOURCE_QUOTAS,
+    STORAGE_CLASSES,
+};
 use state::{Key, State};
 
 use super::drain;
@@ -10,16 +14,16 @@ use super::rebalance::{self, Outcome, Scope};
 use crate::harness::{ControllerTestHarness, deployment, named, node, pod, with};
 use crate::object::json;
 use crate::scheduler::Scheduler;
-use crate::{ReconcileContext, WriteBatch, storage};
+use crate::{ReconcileContext, WriteBatch};
 
 /// Returns a cluster in which the Deployment runs on the node `a`, and `b` and `c` are empty.
 fn crowded(web: Value) -> ControllerTestHarness {
     let mut world = ControllerTestHarness::new();
-    world.create("", "nodes", node("a"));
-    world.create("apps", "deployments", web);
+    world.create(NODES, node("a"));
+    world.create(DEPLOYMENTS, web);
     world.settle();
-    world.create("", "nodes", node("b"));
-    world.create("", "nodes", node("c"));
+    world.create(NODES, node("b"));
+    world.create(NODES, node("c"));
     world.settle();
     world
 }
@@ -34,12 +38,12 @@ fn recreated(web: Value) -> Value {
 
 fn add_budget(world: &mut ControllerTestHarness, min_available: i64) {
     let spec = json!({"minAvailable": min_available, "selector": {"matchLabels": {"app": "web"}}});
-    world.create("policy", "poddisruptionbudgets", named("web", spec));
+    world.create(DISRUPTION_BUDGETS, named("web", spec));
     world.settle();
 }
 
 fn add_quota(world: &mut ControllerTestHarness, pods: i64) {
-    world.create("", "resourcequotas", named("pods", json!({"hard": {"pods": pods.to_string()}})));
+    world.create(RESOURCE_QUOTAS, named("pods", json!({"hard": {"pods": pods.to_string()}})));
     world.settle();
 }
 
@@ -88,7 +92,7 @@ fn assert_gives_up(world: &mut ControllerTestHarness, reason: &str) {
 fn pods_move_one_at_a_time_and_new_pod_first_until_they_are_spread() {
     let mut world = crowded(deployment("web", 7));
     add_budget(&mut world, 7);
-    assert_eq!(rebalance::concentrations(&world.state)[0].workload, Key::new("apps", "deployments", "default", "web"));
+    assert_eq!(rebalance::concentrations(&world.state)[0].workload, DEPLOYMENTS.key("default", "web"));
     assert_eq!(rebalance::plan(&world.state, &Scope::Cluster).entries.len(), 4);
     assert!(rebalance::plan(&world.state, &Scope::Namespace("other".into())).entries.is_empty());
 
@@ -180,7 +184,7 @@ fn no_pod_moves_during_a_rollout() {
     let mut world = crowded(deployment("web", 3));
     world.broken_images.insert("broken".into());
     let containers = json!([{"name": "c", "image": "broken"}]);
-    world.change(&Key::new("apps", "deployments", "default", "web"), "spec.template.spec.containers", containers);
+    world.change(&DEPLOYMENTS.key("default", "web"), "spec.template.spec.containers", containers);
 
     let report = rebalance::plan(&world.state, &Scope::Cluster);
     assert_eq!(report.entries[0].outcome, Outcome::Skipped("a rollout is in progress"));
@@ -264,18 +268,18 @@ fn replicas_end_even_although_the_empty_node_is_busy_and_lacks_the_image() {
         let mut nodes = [warm("a"), warm("b"), node("c")].into_iter();
         let mut world = ControllerTestHarness::new();
         for node in nodes.by_ref().take(first_nodes) {
-            world.create("", "nodes", node);
+            world.create(NODES, node);
         }
-        world.create("apps", "deployments", deployment("web", replicas));
+        world.create(DEPLOYMENTS, deployment("web", replicas));
         world.settle();
 
         for node in nodes {
-            world.create("", "nodes", node);
+            world.create(NODES, node);
         }
         let containers = json!([{"name": "c", "image": "other", "resources": {"requests": {"cpu": "3"}}}]);
-        let busy = world.create("", "pods", pod("busy", json!({"nodeName": "c", "containers": containers})));
+        let busy = world.create(PODS, pod("busy", json!({"nodeName": "c", "containers": containers})));
         let budget = json!({"maxUnavailable": 0, "selector": {"matchLabels": {"app": "web"}}});
-        world.create("policy", "poddisruptionbudgets", named("web", budget));
+        world.create(DISRUPTION_BUDGETS, named("web", budget));
         world.settle();
 
         assert_eq!(rebalance::plan(&world.state, &Scope::Cluster).entries.len(), 2);
@@ -327,12 +331,12 @@ fn a_dry_run_predicts_the_refusals_of_quotas_and_budgets() {
 #[test]
 fn moves_take_turns_in_a_quota_with_room_for_one_extra_pod() {
     let mut world = ControllerTestHarness::new();
-    world.create("", "nodes", node("a"));
+    world.create(NODES, node("a"));
     for name in ["api", "web"] {
-        world.create("apps", "deployments", deployment(name, 2));
+        world.create(DEPLOYMENTS, deployment(name, 2));
     }
     add_quota(&mut world, 5);
-    world.create("", "nodes", node("b"));
+    world.create(NODES, node("b"));
     world.settle();
 
     for _ in 0..2 {
@@ -351,7 +355,7 @@ fn moves_take_turns_in_a_quota_with_room_for_one_extra_pod() {
 #[test]
 fn no_pod_is_stopped_for_its_placement_during_a_failover() {
     let mut world = crowded(annotated(recreated(deployment("web", 3)), "true"));
-    world.create("", "pods", pod("other", json!({"nodeName": "c"})));
+    world.create(PODS, pod("other", json!({"nodeName": "c"})));
     world.settle();
     world.silence("c", true);
     run(&mut world, round);
@@ -503,7 +507,7 @@ fn a_drain_allows_for_long_grace_periods() {
 fn a_drain_waits_ten_minutes_for_a_pod_that_runs_to_completion() {
     for policy in ["Never", "OnFailure"] {
         let mut world = crowded(deployment("web", 0));
-        world.create("", "pods", pod("task", json!({"nodeName": "a", "restartPolicy": policy})));
+        world.create(PODS, pod("task", json!({"nodeName": "a", "restartPolicy": policy})));
         world.settle();
         assert_eq!(forecast(&mut world).warnings.len(), 1);
         assert!(drain_first_node(&mut world).is_some());
@@ -520,21 +524,21 @@ fn a_pod_that_fits_nowhere_else_releases_its_volume_if_a_storage_operator_waits_
         let parameters = json!({"driver": "plugin", "shared": "true"});
         let driver = objects::kinds::DOCKER_DRIVER;
         let class = json!({"metadata": {"name": "net"}, "provisioner": driver, "parameters": parameters});
-        world.create(storage::CLASSES.0, storage::CLASSES.1, class);
+        world.create(STORAGE_CLASSES, class);
         let requests = json!({"requests": {"storage": "1Gi"}});
         let claim = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "net", "resources": requests});
-        world.create("", storage::CLAIMS, named("data", claim));
+        world.create(CLAIMS, named("data", claim));
         let volume = json!({"persistentVolumeClaim": {"claimName": "data"}});
-        world.create("apps", "deployments", with_volume(only_on_first_node(deployment("db", 1)), volume, "/data"));
+        world.create(DEPLOYMENTS, with_volume(only_on_first_node(deployment("db", 1)), volume, "/data"));
 
         // The Lease stands for the custom resource that controls the pod which serves the node's volumes.
-        let owner = world.create("coordination.k8s.io", "leases", named("web", json!({})));
+        let owner = world.create(LEASES, named("web", json!({})));
         let uid = world.object(&owner)["metadata"]["uid"].clone();
         let reference = json!({
             "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "name": "web", "uid": uid, "controller": true,
         });
         let manager = only_on_first_node(deployment("web", 1))["spec"]["template"]["spec"].take();
-        world.create("", "pods", with(pod("web", manager), "metadata.ownerReferences", json!([reference])));
+        world.create(PODS, with(pod("web", manager), "metadata.ownerReferences", json!([reference])));
         world.settle();
         if has_budget {
             add_budget(&mut world, 1);
@@ -544,7 +548,7 @@ fn a_pod_that_fits_nowhere_else_releases_its_volume_if_a_storage_operator_waits_
         assert_eq!(drain_first_node(&mut world).is_some(), has_budget);
         assert_eq!(placement(&world), if has_budget { "a" } else { "aa" });
         if has_budget {
-            world.delete(&Key::new("policy", "poddisruptionbudgets", "default", "web"));
+            world.delete(&DISRUPTION_BUDGETS.key("default", "web"));
             assert_eq!(drain_first_node(&mut world), None);
         }
     }
@@ -580,13 +584,13 @@ fn a_node_is_back_when_the_pods_and_drivers_that_served_there_serve_again() {
     let mut world = crowded(deployment("web", 0));
     world.broken_images.insert("broken".into());
     let containers = json!([{"name": "c", "image": "broken"}]);
-    world.create("", "pods", pod("broken", json!({"nodeName": "a", "containers": containers})));
+    world.create(PODS, pod("broken", json!({"nodeName": "a", "containers": containers})));
     let mut daemons = deployment("driver", 0)["spec"].take();
     daemons.as_object_mut().expect("a spec").remove("replicas");
-    world.create("apps", "daemonsets", named("driver", daemons));
+    world.create(DAEMON_SETS, named("driver", daemons));
     let drivers = json!([{"name": "example.com", "nodeID": "a"}]);
     let registration = json!({"metadata": {"name": "a"}, "spec": {"drivers": drivers}});
-    let registration = world.create("storage.k8s.io", "csinodes", registration);
+    let registration = world.create(CSI_NODES, registration);
     world.settle();
     assert_eq!(drain_first_node(&mut world), None);
 

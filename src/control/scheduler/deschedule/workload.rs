@@ -1,7 +1,8 @@
 //! The descheduler's view of one controller and its pods.
 
 use serde_json::{Value, json};
-use state::{Key, Record, State};
+use state::resource::{DEPLOYMENTS, PODS, REPLICA_SETS};
+use state::{Key, Record, Resource, State};
 
 use crate::failover::replica::Reason;
 use crate::object::header::{NodeHeader, PodHeader};
@@ -38,14 +39,14 @@ pub struct Workload<'a> {
 
 /// Returns the pods of the controller with this UID that are neither finished nor terminating.
 pub fn active_pods<'a>(state: &'a State, uid: &'a str) -> impl Iterator<Item = (&'a Key, &'a Record)> {
-    let pods = query::controlled_by(state, uid, ("", "pods")).map(|(key, pod)| (key, &**pod));
+    let pods = query::controlled_by(state, uid, PODS).map(|(key, pod)| (key, &**pod));
     pods.filter(|(_, pod)| PodHeader::new(pod).is_active())
 }
 
 /// Returns the key by which users know a controller: that of its Deployment, or else its own.
 pub fn public_key<'a>(state: &'a State, key: &'a Key, controller: &Record) -> &'a Key {
     let parent = query::controller_of(controller).and_then(|uid| state.by_uid(uid));
-    let is_deployment = |parent: &&Key| query::is_builtin(parent, "deployments") && parent.namespace == key.namespace;
+    let is_deployment = |parent: &&Key| Resource::of(parent) == DEPLOYMENTS && parent.namespace == key.namespace;
     parent.filter(is_deployment).unwrap_or(key)
 }
 
@@ -81,11 +82,11 @@ impl<'a> Workload<'a> {
         }
 
         let _scope = suspect.enter();
-        let object = record::parse(current).ok()?;
+        let object = record::parse_or_skip(current)?;
         if !json::text(&object, "spec.template.spec.nodeName").is_empty() {
             return None;
         }
-        let is_moving = query::controlled_by(state, uid, ("", "pods")).any(|(_, pod)| is_moving(state, pod));
+        let is_moving = query::controlled_by(state, uid, PODS).any(|(_, pod)| is_moving(state, pod));
         Some(Self { key, current, object, pods: active_pods(state, uid).collect(), is_moving })
     }
 
@@ -97,7 +98,7 @@ impl<'a> Workload<'a> {
     /// Returns why no pod of the workload may start to move now.
     pub fn instability(&self, state: &State) -> Option<&'static str> {
         let parent = query::controller_of(self.current).into_iter();
-        let mut sets = parent.flat_map(|uid| query::controlled_by(state, uid, ("apps", "replicasets")));
+        let mut sets = parent.flat_map(|uid| query::controlled_by(state, uid, REPLICA_SETS));
         if sets.any(|(key, set)| key != self.key && active_pods(state, &set.header.uid).next().is_some()) {
             return Some("a rollout is in progress");
         }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use objects::workload_images::{CopyState, RunningImage, TEMPLATE_LABEL};
 use serde_json::Value;
+use state::resource::{PODS, SECRETS};
 use state::{Key, Record, State};
 
 pub use self::queue::ImageQueue;
@@ -135,7 +136,7 @@ fn update_secrets(state: &State, images: &mut ImageRecord, pod: &Value) {
     let valid = names.filter(|name| (1..=MAX_NAME_BYTES).contains(&name.len()));
     images.pull_secrets = valid.take(MAX_ENTRIES).map(str::to_owned).collect();
 
-    let keys = images.pull_secrets.iter().map(|name| Key::new("", "secrets", &images.namespace, name));
+    let keys = images.pull_secrets.iter().map(|name| SECRETS.key(&images.namespace, name));
     let uids = Vec::from_iter(keys.filter_map(|key| state.get(&key)).map(|secret| secret.header.uid.clone()));
     if let Some(spare) = &mut images.spare
         && uids != images.secret_uids
@@ -162,7 +163,7 @@ impl Scheduler {
             && let Some(key) = self.images.pop()
         {
             self.cache.cost += BASE_ATTEMPT_COST;
-            let batch = if key.resource == images::SIGNALS {
+            let batch = if key.resource == images::SIGNALS.name {
                 let is_orphan = state.get(&key).is_some() && state.get(&Key::node(&key.name)).is_none();
                 is_orphan.then(|| write::remove_key(key.clone()))
             } else {
@@ -188,12 +189,12 @@ impl Scheduler {
         }
 
         // The workload's own controller reports an unreadable one.
-        let object = record::parse(current).ok()?;
+        let object = record::parse_or_skip(current)?;
         self.cache.cost += current.stored_bytes();
         if current.header.deletion_ms != 0 || json::int(&object, "spec.replicas") == Some(0) {
             return ImageRecord::default().store(state, uid);
         }
-        let mut pods = Vec::from_iter(query::controlled_by(state, uid, ("", "pods")).take(MAX_PODS));
+        let mut pods = Vec::from_iter(query::controlled_by(state, uid, PODS).take(MAX_PODS));
         self.cache.cost += ITEM_COST * pods.len() as u64;
         pods.retain(|(_, pod)| PodHeader::new(pod).is_active());
         let workload = Workload { key, uid, object, pods };
@@ -225,7 +226,7 @@ impl Scheduler {
         if !is_ready(state, &current.header.node) {
             return;
         }
-        let Ok(object) = record::parse(current) else { return };
+        let Some(object) = record::parse_or_skip(current) else { return };
         let _scope = quarantine::suspect(current).enter();
         self.cache.cost += current.stored_bytes();
 

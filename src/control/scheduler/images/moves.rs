@@ -105,7 +105,7 @@ impl Scheduler {
         images: &ImageRecord,
         cx: &mut ReconcileContext,
     ) -> Option<String> {
-        let object = record::parse(current).ok()?;
+        let object = record::parse_or_skip(current)?;
         let _scope = quarantine::suspect(current).enter();
         self.cache.cost += current.stored_bytes();
         let usable = usable_ids(images, &object);

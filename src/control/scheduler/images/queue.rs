@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use objects::workload_images::RESOURCE;
-use state::{ChangeEvent, Key, Record, Revision, State};
+use state::resource::{DAEMON_SETS, JOBS, NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS};
+use state::{ChangeEvent, Key, Record, Resource, Revision, State};
 
-use crate::images::{self, GROUP, SIGNALS};
+use crate::images::{self, SIGNALS, WORKLOAD_IMAGES};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::query;
 
 /// The controllers that are known to replace a deleted pod.
-const WORKLOADS: [&str; 5] = ["replicasets", "statefulsets", "replicationcontrollers", "daemonsets", "jobs"];
+const WORKLOADS: [Resource<'static>; 5] = [REPLICA_SETS, STATEFUL_SETS, REPLICATION_CONTROLLERS, DAEMON_SETS, JOBS];
 /// Number of records that the sweep adds in one round. It notices new nodes, a lack of room, and changed settings.
 const SWEEP_RECORDS: usize = 16;
 /// Number of rounds between two sweeps.
@@ -61,7 +61,7 @@ impl ImageQueue {
         } else {
             self.stuck.clear();
             let mut previous = None;
-            for (key, pod) in state.list("", "pods", None) {
+            for (key, pod) in state.list(PODS, None) {
                 // Replicas are neighbors in key order.
                 let owner = query::controller_of(pod).map(|uid| (&key.namespace, uid));
                 if owner != previous || PodHeader::new(pod).cannot_pull() {
@@ -69,8 +69,7 @@ impl ImageQueue {
                 }
                 previous = owner;
             }
-            let orphans =
-                state.list(GROUP, SIGNALS, None).filter(|(key, _)| state.get(&Key::node(&key.name)).is_none());
+            let orphans = state.list(SIGNALS, None).filter(|(key, _)| state.get(&Key::node(&key.name)).is_none());
             orphans.for_each(|(key, _)| self.push(key.clone()));
         }
         self.revision = Some(state.revision());
@@ -83,7 +82,7 @@ impl ImageQueue {
             return;
         }
 
-        let next = Vec::from_iter(state.list_after(GROUP, RESOURCE, None, self.swept.as_ref()).take(SWEEP_RECORDS));
+        let next = Vec::from_iter(state.list_after(WORKLOAD_IMAGES, None, self.swept.as_ref()).take(SWEEP_RECORDS));
         self.swept = next.get(SWEEP_RECORDS - 1).map(|(key, _)| Key::clone(key));
         if self.swept.is_none() {
             self.pause_rounds = SWEEP_PAUSE_ROUNDS;
@@ -93,9 +92,9 @@ impl ImageQueue {
 
     fn observe(&mut self, state: &State, event: &ChangeEvent) {
         let key = &event.key;
-        if query::is_builtin(key, "pods") {
+        if Resource::of(key) == PODS {
             self.observe_pod(state, event);
-        } else if query::is_builtin(key, "nodes") && query::changes(event, |node| NodeHeader::new(node).taints_json()) {
+        } else if Resource::of(key) == NODES && query::changes(event, |node| NodeHeader::new(node).taints_json()) {
             images::copies_on(state, &key.name).into_iter().for_each(|(copy, _)| self.push(copy.clone()));
             if event.new.is_none() {
                 self.push(images::signal_key(&key.name));
@@ -129,7 +128,7 @@ impl ImageQueue {
     fn add_pod(&mut self, state: &State, key: &Key, pod: &Record) {
         let Some(uid) = query::controller_of(pod) else { return };
         let Some(owner) = state.by_uid(uid) else { return };
-        if owner.namespace != key.namespace || !WORKLOADS.iter().any(|resource| query::is_builtin(owner, resource)) {
+        if owner.namespace != key.namespace || !WORKLOADS.contains(&Resource::of(owner)) {
             return;
         }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use state::Key;
+use state::resource::{DEPLOYMENTS, EVENTS, JOBS, NODES, PODS, SECRETS};
 
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
 use crate::images::{self, ImageRecord};
@@ -38,7 +39,7 @@ impl Cluster {
 
     fn deploy(&mut self, replicas: i64, spec: Value) -> Key {
         let object = with(deployment("web", replicas), "spec.template.spec", pod("", spec)["spec"].take());
-        let key = self.world.create("apps", "deployments", object);
+        let key = self.world.create(DEPLOYMENTS, object);
         self.run(2);
         key
     }
@@ -46,7 +47,7 @@ impl Cluster {
     fn add_node(&mut self, name: &str, zone: &str, images: &[&str]) {
         let mut node = with(node(name), "status.images", json!([{"names": images, "sizeBytes": 3 << 20}]));
         json::set_entry(&mut node, "metadata.labels", ZONE, zone.into());
-        self.world.create("", "nodes", node);
+        self.world.create(NODES, node);
         self.world.settle();
     }
 
@@ -86,7 +87,7 @@ impl Cluster {
 
     fn report_copies(&mut self) {
         let state = self.world.state.clone();
-        for (key, stored) in state.list(images::GROUP, "workloadimages", None) {
+        for (key, stored) in state.list(images::WORKLOAD_IMAGES, None) {
             let Some(spare) = ImageRecord::parse(stored).expect("readable").spare else { continue };
             let seen = (key.name.as_str(), stored.revision);
             assert_eq!(images::report(&state, "stranger", seen, true), None);
@@ -99,7 +100,7 @@ impl Cluster {
     }
 
     fn records(&self) -> Vec<ImageRecord> {
-        let stored = self.world.state.list(images::GROUP, "workloadimages", None);
+        let stored = self.world.state.list(images::WORKLOAD_IMAGES, None);
         stored.filter_map(|(_, stored)| ImageRecord::parse(stored)).collect()
     }
 
@@ -113,7 +114,7 @@ impl Cluster {
     }
 
     fn moves(&self) -> usize {
-        self.world.list("", "events", "default").iter().filter(|(_, event)| event["reason"] == "MovedToImage").count()
+        self.world.list(EVENTS, "default").iter().filter(|(_, event)| event["reason"] == "MovedToImage").count()
     }
 }
 
@@ -139,7 +140,7 @@ fn the_copy_goes_to_another_zone_and_the_replacement_follows_it() {
     cluster.scheduler = Scheduler::default();
     assert_eq!(cluster.run(10), 0, "neither a new leader nor time causes a write");
 
-    cluster.world.create("", "secrets", json!({"metadata": {"name": "login", "namespace": "default"}}));
+    cluster.world.create(SECRETS, json!({"metadata": {"name": "login", "namespace": "default"}}));
     assert_eq!(cluster.run(5), 1, "the node checks a new Secret");
 
     cluster.world.silence("a1", true);
@@ -214,20 +215,20 @@ fn a_pod_that_cannot_pull_returns_to_the_node_that_ran_it() {
 
 #[test]
 fn moves_end_and_spare_pods_that_would_not_be_replaced() {
-    for (group, resource, object, moves) in [
-        ("apps", "deployments", deployment("web", 1), 3),
-        ("batch", "jobs", named("web", job_spec(json!({"backoffLimit": 0}))), 0),
-        ("", "pods", pod("web", json!({})), 0),
+    for (resource, object, moves) in [
+        (DEPLOYMENTS, deployment("web", 1), 3),
+        (JOBS, named("web", job_spec(json!({"backoffLimit": 0}))), 0),
+        (PODS, pod("web", json!({})), 0),
     ] {
         let mut cluster = Cluster::new(0);
         (0..6).for_each(|index| cluster.add_node(&format!("n{index}"), "a", &[IMAGE]));
         cluster.world.broken_images.insert(IMAGE.to_owned());
-        cluster.world.create(group, resource, object);
+        cluster.world.create(resource, object);
         cluster.run(30);
         cluster.scheduler = Scheduler::default();
         cluster.world.advance(Duration::from_secs(1000));
-        assert_eq!(cluster.run(5), 0, "{resource}");
-        assert_eq!(cluster.moves(), moves, "{resource}");
+        assert_eq!(cluster.run(5), 0, "{resource:?}");
+        assert_eq!(cluster.moves(), moves, "{resource:?}");
     }
 }
 

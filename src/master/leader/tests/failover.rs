@@ -12,6 +12,7 @@ use control::object::record;
 use control::{Controller, ReconcilePlan, Services};
 use replica::memory::{self, TestControls};
 use serde_json::{Value, json};
+use state::resource::{CONFIG_MAPS, NODES, SERVICE_ACCOUNTS};
 use state::{Command, CompactHistoryOp, Key, State, StoreTransactionOp, op};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -31,19 +32,19 @@ thread_local! {
 /// Records its calls, and creates a ServiceAccount for the ConfigMap `writes`.
 static CONTROLLERS: [Controller; 1] = [Controller {
     name: "for-test",
-    watches: &[("", "configmaps"), ("", "nodes")],
+    watches: &[CONFIG_MAPS, NODES],
     keys: |_, event| vec![event.key.clone()],
     reconcile: |_, key, cx| {
         RECONCILED.with_borrow_mut(|names| names.push(key.name.clone()));
         let mut plan = ReconcilePlan::default();
         if key.name == "writes" {
-            plan.create(("", "serviceaccounts"), json!({"metadata": {"name": "written", "namespace": "a"}}), cx);
+            plan.create(SERVICE_ACCOUNTS, json!({"metadata": {"name": "written", "namespace": "a"}}), cx);
         }
         Ok(plan)
     },
     resync: |state| {
         RESYNCS.set(RESYNCS.get() + 1);
-        let objects = state.list("", "configmaps", None).chain(state.list("", "nodes", None));
+        let objects = state.list(CONFIG_MAPS, None).chain(state.list(NODES, None));
         objects.map(|(key, _)| key.clone()).collect()
     },
 }];
@@ -105,7 +106,7 @@ impl Fixture {
 
     fn assert_work_is_done(&self) {
         let state = self.state();
-        assert!(state.get(&Key::new("", "serviceaccounts", "a", "written")).is_some());
+        assert!(state.get(&SERVICE_ACCOUNTS.key("a", "written")).is_some());
         assert_eq!(state.on_node("node").count(), 1);
     }
 
@@ -127,7 +128,7 @@ async fn unfinished_work_failed_nodes_and_new_changes_go_ahead_of_the_first_resy
     fixture.put("configmaps", "dependent", json!({"metadata": {"ownerReferences": [owner]}})).await;
     let compact = CompactHistoryOp { revision: fixture.state().revision() };
     fixture.apply(StoreTransactionOp { kind: Some(op::OpKind::Compact(compact)) }).await;
-    fixture.apply(StoreTransactionOp::delete(Key::new("", "configmaps", "a", "dependent"))).await;
+    fixture.apply(StoreTransactionOp::delete(CONFIG_MAPS.key("a", "dependent"))).await;
     fixture.put("configmaps", "z-recent", json!({})).await;
 
     fixture.start();

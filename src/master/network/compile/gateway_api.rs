@@ -7,13 +7,13 @@ use std::mem::take;
 use std::sync::Arc;
 
 use control::controllers::network::gateway::{service_key, service_of};
-use control::network::gateway::{CLASSES, GATEWAYS, GROUP, RouteKind, TLS_POLICIES};
-use control::network::gateway::{backend_tls, class, listeners, route};
+use control::network::gateway::{CLASSES, GATEWAYS, RouteKind, TLS_POLICIES, backend_tls, class, listeners, route};
 use control::network::hosts::Claimant;
 use control::object::{json, private, record};
 use routing::gateway::{BackendTlsPolicy, PolicyTarget, RouteSet};
 use serde_json::Value;
-use state::{Key, Record, State};
+use state::resource::SERVICES;
+use state::{Key, Record, Resource, State};
 
 use super::model::{Model, qualified_key};
 use super::routes::Candidate;
@@ -62,7 +62,7 @@ fn estimate(stored: &Record) -> Option<FeedCost> {
 impl FeedCompiler {
     /// Updates the estimated cost of the object `key`, if it is a route.
     pub(super) fn estimate_route(&mut self, state: &State, key: &Key) {
-        if key.group == GROUP && RouteKind::from_resource(&key.resource).is_some() {
+        if RouteKind::from_resource(Resource::of(key)).is_some() {
             self.estimates.charge(key, state.get(key).and_then(|stored| estimate(stored)));
         }
     }
@@ -83,7 +83,7 @@ impl FeedCompiler {
             self.dependencies.set(key, BTreeSet::new());
         }
 
-        match (key.resource.as_str(), source) {
+        match (Resource::of(key), source) {
             (CLASSES, Some(source)) => {
                 self.dependencies.set(key, [class::definition()].into());
                 self.set_status(source, Translation::Class, true);
@@ -102,7 +102,7 @@ impl FeedCompiler {
             }
         }
 
-        if key.resource == GATEWAYS {
+        if key.resource == GATEWAYS.name {
             self.compile(state, &service_key(key));
         }
     }
@@ -168,8 +168,8 @@ impl FeedCompiler {
     fn remove_tls_policy(&mut self, state: &State, key: &Key) {
         let mut targets = Vec::new();
         if state.get(key).is_some() {
-            self.dependencies.set(key, [Key::new("", "services", &key.namespace, "")].into());
-            let services = state.list("", "services", Some(&key.namespace));
+            self.dependencies.set(key, [SERVICES.key(&key.namespace, "")].into());
+            let services = state.list(SERVICES, Some(&key.namespace));
             targets.extend(services.map(|(service, _)| PolicyTarget { service: service.name.clone(), port: None }));
         }
         self.admit(key, None);
@@ -191,17 +191,16 @@ impl FeedCompiler {
     /// Records the listeners and backends with which the route `key` is served.
     pub(super) fn index_routes(&mut self, key: &Key, set: &RouteSet) {
         let attachments = set.attachments.iter();
-        let mut listeners = BTreeSet::from_iter(
-            attachments.map(|one| (qualified_key(GROUP, GATEWAYS, &one.gateway), one.listener.clone())),
-        );
+        let mut listeners =
+            BTreeSet::from_iter(attachments.map(|one| (qualified_key(GATEWAYS, &one.gateway), one.listener.clone())));
 
         let mut backends = BTreeSet::new();
         for gateway in BTreeSet::from_iter(listeners.iter().map(|(gateway, _)| gateway)) {
-            backends.extend(set.services().map(|service| (qualified_key("", "services", service), gateway.clone())));
+            backends.extend(set.services().map(|service| (qualified_key(SERVICES, service), gateway.clone())));
         }
         for pair in self.backends.set(key, backends) {
             if self.backends.users(&pair).all(|route| route == key) {
-                let policies = self.dependencies.users(&pair.0).filter(|user| user.resource == TLS_POLICIES);
+                let policies = self.dependencies.users(&pair.0).filter(|user| user.resource == TLS_POLICIES.name);
                 self.outdated_statuses.extend(policies.cloned());
             }
         }

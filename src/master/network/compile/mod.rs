@@ -20,12 +20,16 @@ use control::failover::health::Verdict;
 use control::network::dns_records::{self, DnsRecords};
 use control::network::gateway::cache::Cache;
 use control::network::hosts::HostClaims;
-use control::network::{GROUP, SYSTEM_NAMESPACE, gateway};
+use control::network::{SYSTEM_NAMESPACE, gateway};
 use control::object::header::PodHeader;
 use control::object::{quarantine, query, record};
 use rpc::pb;
 use rpc::pb::feed_item::Item;
-use state::{ChangeEvent, Key, Record, Revision, State};
+use state::resource::{
+    CONFIG_MAPS, CRDS, ENDPOINT_SLICES, INGRESS_CLASSES, INGRESSES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, SECRETS,
+    SERVICES,
+};
+use state::{ChangeEvent, Key, Record, Resource, Revision, State};
 
 use super::budget::{self, FeedBudget, FeedCost, ITEM_OVERHEAD_BYTES};
 use super::policies::{MAX_POD_GROUPS, NetworkPolicyIndex};
@@ -39,18 +43,18 @@ use references::References;
 /// Maximum number of pending Warning Events per namespace. Further ones are dropped.
 const MAX_NAMESPACE_WARNINGS: usize = 16;
 
-const SOURCES: &[(&str, &str)] = &[
-    ("", "nodes"),
-    ("", "services"),
-    ("discovery.k8s.io", "endpointslices"),
-    (GROUP, "networkpolicies"),
-    (GROUP, "ingresses"),
-    (gateway::GROUP, gateway::CLASSES),
-    (gateway::GROUP, gateway::GATEWAYS),
-    (gateway::GROUP, "httproutes"),
-    (gateway::GROUP, "grpcroutes"),
-    (gateway::GROUP, "tlsroutes"),
-    (gateway::GROUP, gateway::TLS_POLICIES),
+const SOURCES: &[Resource<'static>] = &[
+    NODES,
+    SERVICES,
+    ENDPOINT_SLICES,
+    NETWORK_POLICIES,
+    INGRESSES,
+    gateway::CLASSES,
+    gateway::GATEWAYS,
+    gateway::HTTP_ROUTES,
+    gateway::GRPC_ROUTES,
+    gateway::TLS_ROUTES,
+    gateway::TLS_POLICIES,
 ];
 
 /// A Warning Event about an object that the network feed does not serve as written.
@@ -114,7 +118,7 @@ fn item_key(kind: &str, key: &Key) -> String {
 }
 
 fn dns_records_key() -> Key {
-    Key::new("", "configmaps", SYSTEM_NAMESPACE, dns_records::CONFIG_MAP)
+    CONFIG_MAPS.key(SYSTEM_NAMESPACE, dns_records::CONFIG_MAP)
 }
 
 fn byte_charge(current: &Record, bytes: usize) -> FeedCost {
@@ -132,24 +136,24 @@ fn addresses(pod: &Record) -> &str {
 
 /// Returns whether a store event can change what the translations of other objects read.
 fn affects_dependents(event: &ChangeEvent) -> bool {
-    match (event.key.group.as_str(), event.key.resource.as_str()) {
-        ("", "namespaces") => query::changes(event, |namespace| &namespace.header.labels),
-        (gateway::GROUP, _) => query::changes(event, |object| object.header.generation),
-        ("", "services" | "secrets" | "configmaps") | (GROUP, "networkpolicies") | objects::crd::RESOURCE => true,
+    match Resource::of(&event.key) {
+        NAMESPACES => query::changes(event, |namespace| &namespace.header.labels),
+        Resource { group: gateway::GROUP, .. } => query::changes(event, |object| object.header.generation),
+        SERVICES | SECRETS | CONFIG_MAPS | NETWORK_POLICIES | CRDS => true,
         _ => false,
     }
 }
 
 /// Returns whether the object of a store event must be compiled again.
 fn depends_on(event: &ChangeEvent) -> bool {
-    match (event.key.group.as_str(), event.key.resource.as_str()) {
-        ("", "pods") => {
+    match Resource::of(&event.key) {
+        PODS => {
             event.old.iter().chain(&event.new).any(|pod| !addresses(pod).is_empty())
                 && query::changes(event, |pod| (addresses(pod), &pod.header.labels))
         }
-        ("", "namespaces") => query::changes(event, |namespace| &namespace.header.labels),
-        ("", "configmaps") => dns_records::is_source(&event.key.namespace, &event.key.name),
-        ("", "secrets") | (GROUP, "ingressclasses") => true,
+        NAMESPACES => query::changes(event, |namespace| &namespace.header.labels),
+        CONFIG_MAPS => dns_records::is_source(&event.key.namespace, &event.key.name),
+        SECRETS | INGRESS_CLASSES => true,
         other => SOURCES.contains(&other),
     }
 }
@@ -163,7 +167,7 @@ impl FeedCompiler {
             compiler.compile(state, &acme::ledger_key(namespace));
         }
         for kind in gateway::RouteKind::ALL {
-            for (key, _) in state.list(gateway::GROUP, kind.resource(), None) {
+            for (key, _) in state.list(kind.resource(), None) {
                 compiler.estimate_route(state, key);
             }
         }
@@ -231,7 +235,7 @@ impl FeedCompiler {
 
     /// Returns the objects that must be translated again after a change of the object `key`.
     fn dependents_of<'a>(&'a self, key: &Key) -> impl Iterator<Item = &'a Key> + use<'a> {
-        let all = Key::new(&key.group, &key.resource, &key.namespace, "");
+        let all = Resource::of(key).key(&key.namespace, "");
         self.dependencies.users(key).chain(self.dependencies.users(&all))
     }
 
@@ -273,8 +277,8 @@ impl FeedCompiler {
         is_admitted
     }
 
-    fn compile_all(&mut self, state: &State, (group, resource): (&str, &str), namespace: Option<&str>) {
-        for (key, _) in state.list(group, resource, namespace) {
+    fn compile_all(&mut self, state: &State, resource: Resource<'_>, namespace: Option<&str>) {
+        for (key, _) in state.list(resource, namespace) {
             self.compile(state, key);
         }
     }
@@ -319,12 +323,12 @@ impl FeedCompiler {
                 self.compile_challenges(key, current);
                 self.compile_secret(key, current);
             }
-            "ingressclasses" => self.compile_all(state, (GROUP, "ingresses"), None),
+            "ingressclasses" => self.compile_all(state, INGRESSES, None),
             "namespaces" => {
                 if key.name == SYSTEM_NAMESPACE {
-                    self.compile_all(state, (GROUP, "networkpolicies"), None);
+                    self.compile_all(state, NETWORK_POLICIES, None);
                 }
-                self.compile_all(state, ("", "pods"), Some(&key.name));
+                self.compile_all(state, PODS, Some(&key.name));
             }
             _ => {}
         }

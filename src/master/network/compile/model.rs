@@ -6,7 +6,8 @@ use routing::gateway::{Gateway, RouteSet};
 use routing::pattern::Pattern;
 use routing::{Condition, PathMatch, Route, Rule, ValueMatch};
 use rpc::routes;
-use state::Key;
+use state::resource::SECRETS;
+use state::{Key, Resource};
 
 /// Cost of each entry that the edge builds for a host or a path, in addition to the encoded size, in bytes.
 const ENTRY_BYTES: usize = 64;
@@ -21,17 +22,17 @@ pub enum Model {
 }
 
 /// Returns the key of an object that the model names as `NAMESPACE/NAME`.
-pub fn qualified_key(group: &str, resource: &str, name: &str) -> Key {
+pub fn qualified_key(resource: Resource<'_>, name: &str) -> Key {
     let (namespace, name) = name.split_once('/').unwrap_or_default();
-    Key::new(group, resource, namespace, name)
+    resource.key(namespace, name)
 }
 
 impl Model {
     /// Returns the Secrets that the nodes need for an object of `namespace`.
     pub fn secrets(&self, namespace: &str) -> BTreeSet<Key> {
         match self {
-            Self::Ingress(route) => route.secrets().map(|name| Key::new("", "secrets", namespace, name)).collect(),
-            Self::Gateway(gateway) => gateway.secrets().map(|name| qualified_key("", "secrets", name)).collect(),
+            Self::Ingress(route) => route.secrets().map(|name| SECRETS.key(namespace, name)).collect(),
+            Self::Gateway(gateway) => gateway.secrets().map(|name| qualified_key(SECRETS, name)).collect(),
             Self::Routes(_) => BTreeSet::new(),
         }
     }

@@ -13,6 +13,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 use routing::Route;
 use routing::gateway::{Gateway, ListenerProtocol, RouteSet};
 use rpc::pb::feed_item::Item;
+use state::resource::SECRETS;
 use state::{Key, Record, Revision, State};
 
 use super::model::Model;
@@ -57,7 +58,7 @@ impl Candidate<'_> {
 fn ingress_certificates(namespace: &str, route: &Route) -> BTreeMap<Key, BTreeSet<String>> {
     let mut certificates = BTreeMap::<Key, BTreeSet<String>>::new();
     for listener in route.listeners.iter().filter(|listener| !listener.secret.is_empty()) {
-        let secret = Key::new("", "secrets", namespace, &listener.secret);
+        let secret = SECRETS.key(namespace, &listener.secret);
         certificates.entry(secret).or_default().extend(listener.hosts.iter().cloned());
     }
     certificates

@@ -9,6 +9,7 @@ use objects::ip::IpFamily;
 use prost::Message as _;
 use rpc::pb::feed_item::Item;
 use rpc::service_cost::{MAX_SERVICE_ENTRIES, ServiceCost};
+use state::resource::SERVICES;
 use state::{Key, Record, State};
 
 use super::{FeedCompiler, byte_charge, item_key};
@@ -85,7 +86,7 @@ impl FeedCompiler {
         let new = current.and_then(|current| {
             let name = current.header.labels.get("kubernetes.io/service-name")?;
             let item = items::slice(&record::parse(current).ok()?, &self.settings);
-            Some((Key::new("", "services", &key.namespace, name), item))
+            Some((SERVICES.key(&key.namespace, name), item))
         });
         let charge = current.zip(new.as_ref()).map(|(current, (_, item))| byte_charge(current, item.encoded_len()));
         let is_admitted = self.admit(key, charge);

@@ -1,19 +1,18 @@
 //! Tests of Gateway API in the feed: references, ownership of hosts, budgets and unreadable objects.
 
 use base64::Engine as _;
-use control::network::gateway::{CLASSES, GATEWAYS, GRANTS, TLS_POLICIES};
+use control::network::gateway::{CLASSES, GATEWAYS, GRANTS, HTTP_ROUTES, TLS_POLICIES};
 use control::object::json;
 use control::registry::definition_status;
-use objects::crd;
 use routing::gateway::{ListenerProtocol, RouteSet};
+use state::Resource;
+use state::resource::{CRDS, INGRESSES, NAMESPACES, SECRETS, SERVICES};
 
 use super::*;
 
-pub const ROUTES: &str = "httproutes";
-
-pub fn key(resource: &str, name: &str) -> Key {
+pub fn key(resource: Resource<'_>, name: &str) -> Key {
     let (namespace, name) = name.split_once('/').unwrap_or(("", name));
-    gateway::key(resource, namespace, name)
+    resource.key(namespace, name)
 }
 
 /// Returns a Gateway that admits all namespaces. It has an HTTP listener for each host; "" is any host.
@@ -79,20 +78,20 @@ impl Fixture {
     pub fn with_gateway_api() -> Self {
         let mut cluster = Self::new();
         for mut definition in gateway::crds::definitions().expect("definitions") {
-            cluster.cx().kinds.by_resource(crd::RESOURCE.0, crd::RESOURCE.1).expect("a kind").default(&mut definition);
+            cluster.cx().kinds.by_resource(CRDS.group, CRDS.name).expect("a kind").default(&mut definition);
             definition_status::update(&mut definition, None, &cluster.root, Default::default());
-            cluster.store(crd::RESOURCE.0, crd::RESOURCE.1, definition);
+            cluster.store(CRDS, definition);
         }
 
         cluster.put(CLASSES, "hactl", json!({"spec": {"controllerName": gateway::CONTROLLER}}));
         cluster.put(CLASSES, "other", json!({"spec": {"controllerName": "example.com/other"}}));
-        cluster.store("", "services", named("b/web", json!({"spec": {"ports": [{"port": 80}]}})));
+        cluster.store(SERVICES, named("b/web", json!({"spec": {"ports": [{"port": 80}]}})));
         cluster
     }
 
     /// Creates or replaces an object of Gateway API as the API does.
-    pub fn put(&mut self, resource: &str, name: &str, object: Value) {
-        self.admit_object(gateway::GROUP, resource, named(name, object));
+    pub fn put(&mut self, resource: Resource<'_>, name: &str, object: Value) {
+        self.admit_object(resource, named(name, object));
     }
 
     /// Writes all statuses as the leader does, and checks that nothing remains to be written.
@@ -110,7 +109,7 @@ impl Fixture {
         }
     }
 
-    pub fn status(&mut self, resource: &str, name: &str) -> Value {
+    pub fn status(&mut self, resource: Resource<'_>, name: &str) -> Value {
         self.write_statuses();
         record::parse(self.root.get(&key(resource, name)).expect("stored")).expect("readable")["status"].take()
     }
@@ -149,9 +148,9 @@ fn grants_and_namespace_labels_take_effect_at_once() {
     let mut shop = route("a/front", &[]);
     shop["spec"]["rules"][0]["backendRefs"][0]["namespace"] = "b".into();
     cluster.put(GATEWAYS, "a/front", front);
-    cluster.put(ROUTES, "a/shop", shop);
-    cluster.store("", "secrets", named("b/tls", tls_secret()));
-    cluster.store("", "namespaces", named("a", json!({"metadata": {"labels": {"web": "yes"}}})));
+    cluster.put(HTTP_ROUTES, "a/shop", shop);
+    cluster.store(SECRETS, named("b/tls", tls_secret()));
+    cluster.store(NAMESPACES, named("a", json!({"metadata": {"labels": {"web": "yes"}}})));
 
     let granted =
         |cluster: &Fixture| (cluster.route_set("a/shop").services().count(), cluster.item("secret/b/tls").is_some());
@@ -161,7 +160,7 @@ fn grants_and_namespace_labels_take_effect_at_once() {
     assert_eq!(granted(&cluster), (0, false));
 
     assert!(cluster.serves("a/shop"));
-    cluster.store("", "namespaces", named("a", json!({})));
+    cluster.store(NAMESPACES, named("a", json!({})));
     assert!(!cluster.serves("a/shop"));
 }
 
@@ -170,14 +169,14 @@ fn a_listener_needs_a_matching_key_and_a_host_of_its_own() {
     let mut cluster = Fixture::with_gateway_api();
     cluster.admit("b/shop", rules(&[("shop.example", "/")]));
     cluster.put(GATEWAYS, "a/front", with_certificate(listeners(&["own.example", "shop.example"]), "a", "tls"));
-    let secret = Key::new("", "secrets", "a", "tls");
+    let secret = SECRETS.key("a", "tls");
     let hosts = &cluster.compiler.results.certificates[&key(GATEWAYS, "a/front")].secrets[&secret];
     assert_eq!(Vec::from_iter(hosts), ["own.example"]);
 
     let mut mismatched = tls_secret();
     mismatched["data"]["tls.key"] = tls_secret()["data"]["tls.key"].take();
     for (data, open) in [(tls_secret(), 1), (mismatched, 0)] {
-        cluster.store("", "secrets", named("a/tls", data));
+        cluster.store(SECRETS, named("a/tls", data));
         assert_eq!((cluster.open_listeners("a/front"), cluster.compiler.results.expiries.len()), (open, open));
     }
 }
@@ -188,7 +187,7 @@ fn only_the_service_of_a_served_gateway_leads_to_the_edge() {
     cluster.put(GATEWAYS, "a/front", listeners(&[""]));
     let names = ["a/gateway-front", "a/forged", "b/gateway-front"];
     for name in names {
-        cluster.store("", "services", named(name, owned_service("a/front")));
+        cluster.store(SERVICES, named(name, owned_service("a/front")));
     }
     let builtin = |cluster: &Fixture| {
         let items = names.map(|name| cluster.item(&format!("service/{name}")));
@@ -205,16 +204,16 @@ fn an_old_route_takes_no_host_by_an_edit_a_forged_record_or_a_change_of_class() 
     let mut foreign = listeners(&["shop.example"]);
     foreign["spec"]["gatewayClassName"] = "other".into();
     cluster.put(GATEWAYS, "a/front", listeners(&[""]));
-    cluster.put(ROUTES, "a/edited", route("a/front", &["own.example"]));
+    cluster.put(HTTP_ROUTES, "a/edited", route("a/front", &["own.example"]));
     cluster.put(GATEWAYS, "a/moved", listeners(&["shop.example"]));
-    cluster.put(ROUTES, "a/dormant", route("a/moved", &["shop.example"]));
+    cluster.put(HTTP_ROUTES, "a/dormant", route("a/moved", &["shop.example"]));
     cluster.put(GATEWAYS, "a/moved", foreign);
     cluster.write_statuses();
     cluster.admit("b/shop", rules(&[("shop.example", "/")]));
 
     let mut forged = route("a/front", &["shop.example"]);
     forged["metadata"]["annotations"] = json!({private::CLAIMS: r#"{"shop.example":1}"#});
-    cluster.put(ROUTES, "a/edited", forged);
+    cluster.put(HTTP_ROUTES, "a/edited", forged);
     cluster.put(GATEWAYS, "a/moved", listeners(&["shop.example"]));
     for _ in 0..2 {
         assert_eq!(["a/edited", "a/dormant"].map(|name| cluster.serves(name)), [false; 2]);
@@ -230,9 +229,9 @@ fn a_namespace_keeps_its_host_from_an_ingress_to_a_route_and_while_the_gateway_i
         cluster.admit(name, rules(&[("shop.example", "/")]));
     }
     let mut shop = route("a/front", &["shop.example"]);
-    cluster.put(ROUTES, "b/shop", shop.clone());
+    cluster.put(HTTP_ROUTES, "b/shop", shop.clone());
     cluster.put(GATEWAYS, "a/front", listeners(&[""]));
-    for deleted in [Key::new(GROUP, "ingresses", "b", "shop"), key(GATEWAYS, "a/front")] {
+    for deleted in [INGRESSES.key("b", "shop"), key(GATEWAYS, "a/front")] {
         cluster.write_statuses();
         cluster.apply(StoreTransactionOp::delete(deleted));
         assert!(cluster.routes("c/waiting").is_empty());
@@ -242,7 +241,7 @@ fn a_namespace_keeps_its_host_from_an_ingress_to_a_route_and_while_the_gateway_i
     cluster.put(GATEWAYS, "a/front", listeners(&[""]));
     assert!(cluster.serves("b/shop"));
     shop["metadata"]["annotations"] = json!({SHARE_ANNOTATION: "c"});
-    cluster.put(ROUTES, "b/shop", shop);
+    cluster.put(HTTP_ROUTES, "b/shop", shop);
     assert_eq!(cluster.routes("c/waiting").len(), 1);
 }
 
@@ -251,7 +250,7 @@ fn a_listener_and_its_routes_share_their_hosts_only_with_each_other() {
     let mut cluster = Fixture::with_gateway_api();
     cluster.put(GATEWAYS, "a/front", listeners(&["*.example.com"]));
     cluster.put(GATEWAYS, "c/own", listeners(&[""]));
-    cluster.put(ROUTES, "b/shop", route("a/front", &["shop.example.com"]));
+    cluster.put(HTTP_ROUTES, "b/shop", route("a/front", &["shop.example.com"]));
     cluster.put(GATEWAYS, "a/front", listeners(&["*.example.com", "shop.example.com"]));
     assert!(cluster.serves("b/shop"));
     assert_eq!(cluster.open_listeners("a/front"), 2);
@@ -262,7 +261,7 @@ fn a_listener_and_its_routes_share_their_hosts_only_with_each_other() {
         ("c/own", "x.y.example.com", false),
         ("c/own", "*.y.example.com", false),
     ] {
-        cluster.put(ROUTES, "c/blog", route(parent, &[host]));
+        cluster.put(HTTP_ROUTES, "c/blog", route(parent, &[host]));
         assert_eq!(cluster.serves("c/blog"), is_served, "{host} on {parent}");
     }
 }
@@ -284,12 +283,12 @@ fn a_rejected_claim_never_takes_a_host_that_was_granted_later() {
     cluster.put(GATEWAYS, "a/front", listeners(&["*.example.com"]));
     cluster.put(GATEWAYS, "c/own", listeners(&[""]));
     cluster.admit("c/waiting", rules(&[(HOST, "/"), ("*.example.com", "/")]));
-    cluster.put(ROUTES, "c/old", route("c/own", &[HOST]));
-    cluster.put(ROUTES, "b/shop", route("a/front", &[HOST]));
+    cluster.put(HTTP_ROUTES, "c/old", route("c/own", &[HOST]));
+    cluster.put(HTTP_ROUTES, "b/shop", route("a/front", &[HOST]));
     cluster.write_statuses();
 
     for name in ["c/new", "c/old"] {
-        cluster.put(ROUTES, name, route("a/front", &[HOST]));
+        cluster.put(HTTP_ROUTES, name, route("a/front", &[HOST]));
         assert_eq!(["b/shop", name].map(|name| cluster.serves(name)), [true, false], "{name}");
     }
     cluster.apply(StoreTransactionOp::delete(key(GATEWAYS, "a/front")));
@@ -312,7 +311,7 @@ fn a_namespace_that_a_listener_admits_may_use_its_host_on_the_other_listeners() 
     for (name, listener) in routes {
         let mut object = route("a/front", &["shop.example"]);
         object["spec"]["parentRefs"][0]["sectionName"] = listener.into();
-        cluster.put(ROUTES, name, object);
+        cluster.put(HTTP_ROUTES, name, object);
     }
     assert_eq!(routes.map(|(name, _)| cluster.serves(name)), [true, true, false]);
 }
@@ -321,7 +320,7 @@ fn a_namespace_that_a_listener_admits_may_use_its_host_on_the_other_listeners() 
 fn deleting_the_builtin_class_changes_no_item() {
     let mut cluster = Fixture::with_gateway_api();
     cluster.put(GATEWAYS, "a/front", listeners(&[""]));
-    cluster.put(ROUTES, "b/shop", route("a/front", &["shop.example"]));
+    cluster.put(HTTP_ROUTES, "b/shop", route("a/front", &["shop.example"]));
     let before = cluster.compiler.items.digest;
     cluster.apply(StoreTransactionOp::delete(key(CLASSES, "hactl")));
     assert!(cluster.serves("b/shop"));
@@ -331,7 +330,7 @@ fn deleting_the_builtin_class_changes_no_item() {
 #[test]
 fn no_route_copies_an_overlong_listener_name() {
     let mut cluster = Fixture::with_gateway_api();
-    cluster.put(ROUTES, "b/shop", route("a/front", &[]));
+    cluster.put(HTTP_ROUTES, "b/shop", route("a/front", &[]));
     for (length, is_served) in [(253, true), (254, false)] {
         let mut front = listeners(&[""]);
         front["spec"]["listeners"][0]["name"] = "x".repeat(length).into();
@@ -354,12 +353,12 @@ fn routes_pay_for_listeners_times_hosts_times_matches_from_the_budget_of_ingress
     wide["spec"]["hostnames"] = (0..16).map(|index| format!("h{index}.example")).collect();
     wide["spec"]["rules"][0]["matches"] =
         (0..64).map(|index| json!({"path": {"value": format!("/{index}")}})).collect();
-    cluster.put(ROUTES, "b/wide", wide);
+    cluster.put(HTTP_ROUTES, "b/wide", wide);
     assert!(!cluster.serves("b/wide"));
-    assert_eq!(cluster.status(ROUTES, "b/wide")["parents"][0]["conditions"][0]["reason"], "LimitExceeded");
+    assert_eq!(cluster.status(HTTP_ROUTES, "b/wide")["parents"][0]["conditions"][0]["reason"], "LimitExceeded");
     assert_eq!(cluster.warnings(), ["b/wide NetworkLimitExceeded"]);
 
-    cluster.apply(StoreTransactionOp::delete(Key::new(GROUP, "ingresses", "b", "large")));
+    cluster.apply(StoreTransactionOp::delete(INGRESSES.key("b", "large")));
     assert!(cluster.serves("b/wide"));
 }
 
@@ -368,7 +367,7 @@ fn a_quarantined_tls_policy_closes_the_services_of_its_namespace() {
     let mut cluster = Fixture::with_gateway_api();
     objects::quarantine::load(&"backendtlspolicies/b/fatal  b\n".repeat(2));
     cluster.put(TLS_POLICIES, "b/fatal", tls_policy("web", "ca"));
-    cluster.store("", "services", named("b/later", json!({})));
+    cluster.store(SERVICES, named("b/later", json!({})));
 
     let Some(Item::BackendTlsPolicy(item)) = cluster.item("backendtlspolicy/b/fatal") else { panic!("it is missing") };
     let policy = rpc::routes::decode_tls_policy(&item);
@@ -378,7 +377,7 @@ fn a_quarantined_tls_policy_closes_the_services_of_its_namespace() {
 #[test]
 fn a_problem_of_a_node_becomes_an_event_of_its_route() {
     let mut cluster = Fixture::with_gateway_api();
-    cluster.put(ROUTES, "b/shop", route("a/front", &[]));
+    cluster.put(HTTP_ROUTES, "b/shop", route("a/front", &[]));
     let problem = pb::ProxyWarning { about: "httproute/b/shop".into(), ..Default::default() };
     let event = problem_event(&cluster.root, "node-1", &problem, &mut cluster.cx()).expect("an Event");
     assert!(event.keys().all(|key| key.namespace == "b" && key.name.starts_with("shop.")));
@@ -405,13 +404,13 @@ fn an_edit_of_a_gateway_translates_no_route_beyond_the_estimated_budget() {
     let mut large = route("a/front", &[]);
     large["spec"]["padding"] = vec!["RegularExpression"; 3000].into();
     for index in 0..5 {
-        cluster.put(ROUTES, &format!("b/r{index}"), large.clone());
+        cluster.put(HTTP_ROUTES, &format!("b/r{index}"), large.clone());
     }
     cluster.put(GATEWAYS, "a/front", listeners(&[""]));
-    let routes = cluster.compiler.results.statuses.iter().filter(|(key, _)| key.resource == ROUTES);
+    let routes = cluster.compiler.results.statuses.iter().filter(|(key, _)| key.resource == HTTP_ROUTES.name);
     assert_eq!(routes.filter(|(_, status)| status.compiled_at == cluster.root.revision()).count(), 2);
 
-    cluster.apply(StoreTransactionOp::delete(key(ROUTES, "b/r0")));
+    cluster.apply(StoreTransactionOp::delete(key(HTTP_ROUTES, "b/r0")));
     assert_eq!(["b/r2", "b/r3"].map(|name| cluster.serves(name)), [true, false]);
     assert_eq!(cluster.compiler.items, FeedCompiler::new(&cluster.root, Arc::default()).items);
 }
@@ -422,12 +421,12 @@ fn tiny_tls_policies_pay_for_their_tls_configurations() {
     let mut policy = tls_policy("web", "");
     policy["spec"]["validation"] = json!({"hostname": "web.example", "wellKnownCACertificates": "System"});
     for index in 0..1024 {
-        let put = cluster.encode(gateway::GROUP, TLS_POLICIES, named(&format!("b/p{index}"), policy.clone()));
+        let put = cluster.encode(TLS_POLICIES, named(&format!("b/p{index}"), policy.clone()));
         let entry = RaftEntryId { term: 1, index: cluster.root.applied().index + 1 };
         cluster.root.apply(entry, &Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() });
     }
     cluster.compiler.update(&cluster.root);
-    let policies = cluster.compiler.results.statuses.iter().filter(|(key, _)| key.resource == TLS_POLICIES);
+    let policies = cluster.compiler.results.statuses.iter().filter(|(key, _)| key.resource == TLS_POLICIES.name);
     let admitted = policies.filter(|(_, status)| status.is_admitted).count();
     assert!((990..1024).contains(&admitted), "{admitted}");
 }
@@ -439,13 +438,13 @@ fn a_listeners_host_is_granted_only_to_the_routes_that_it_admits() {
     for (name, listener) in [("b/shop", "l1"), ("c/any", "l0"), ("c/wild", "l2")] {
         let mut object = route("a/front", &[]);
         object["spec"]["parentRefs"][0]["sectionName"] = listener.into();
-        cluster.put(ROUTES, name, object);
+        cluster.put(HTTP_ROUTES, name, object);
     }
     for (name, admitted) in [("shop.example", "b"), ("*.example.com", "c"), ("**.example.com", "c")] {
         assert_eq!(cluster.host_grant(name), json!({"namespaces": ["a"], "gateways": {"a/front": [admitted]}}));
     }
 
-    cluster.apply(StoreTransactionOp::delete(key(ROUTES, "b/shop")));
+    cluster.apply(StoreTransactionOp::delete(key(HTTP_ROUTES, "b/shop")));
     assert_eq!(cluster.host_grant("shop.example"), json!({"namespaces": ["a"], "gateways": {}}));
     cluster.apply(StoreTransactionOp::delete(key(GATEWAYS, "a/front")));
     assert!(cluster.host_grant("shop.example").is_null());
@@ -456,7 +455,7 @@ fn a_listener_grants_no_host_of_another_namespace() {
     let mut cluster = Fixture::with_gateway_api();
     cluster.admit("b/shop", rules(&[("shop.example", "/")]));
     cluster.put(GATEWAYS, "c/own", listeners(&["shop.example"]));
-    cluster.put(ROUTES, "c/any", route("c/own", &[]));
-    cluster.put(ROUTES, "c/named", route("c/own", &["shop.example"]));
+    cluster.put(HTTP_ROUTES, "c/any", route("c/own", &[]));
+    cluster.put(HTTP_ROUTES, "c/named", route("c/own", &["shop.example"]));
     assert_eq!(cluster.host_grant("shop.example"), json!({"namespaces": ["b"], "gateways": {}}));
 }

@@ -6,6 +6,10 @@ use control::network::SYSTEM_NAMESPACE;
 use control::network::gateway::{CLASSES, GATEWAYS, GRANTS, RouteKind, TLS_POLICIES};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use state::Resource;
+use state::resource::{
+    CONFIG_MAPS, ENDPOINT_SLICES, INGRESS_CLASSES, INGRESSES, NAMESPACES, NETWORK_POLICIES, PODS, SECRETS, SERVICES,
+};
 
 use super::gateways::{certificate, grant, listeners, owned_service, route, tls_policy, tls_secret, with_certificate};
 use super::*;
@@ -24,33 +28,33 @@ fn any_host(random: &mut StdRng) -> &'static str {
 }
 
 /// A pod's port has its `name`, because the ports of a pod cannot change.
-fn builtin_object(random: &mut StdRng, name: &str) -> (&'static str, &'static str, Value) {
+fn builtin_object(random: &mut StdRng, name: &str) -> (Resource<'static>, Value) {
     let [one, other] = [(); 2].map(|()| any_name(random));
     match random.random_range(0..11) {
-        0 => ("", "namespaces", json!({})),
+        0 => (NAMESPACES, json!({})),
         1 => {
             let spec = json!({"containers": [{"ports": [{"name": name, "containerPort": 80}]}]});
-            ("", "pods", json!({"spec": spec, "status": {"podIP": format!("10.0.0.{}", other.len())}}))
+            (PODS, json!({"spec": spec, "status": {"podIP": format!("10.0.0.{}", other.len())}}))
         }
         2 => {
             let by = ["podSelector", "namespaceSelector"][random.random_range(0..2)];
             let rule = json!({"to": [{by: {"matchLabels": {"is": other}}}], "ports": [{"port": one}]});
-            (GROUP, "networkpolicies", json!({"spec": {"policyTypes": ["Egress"], "egress": [rule]}}))
+            (NETWORK_POLICIES, json!({"spec": {"policyTypes": ["Egress"], "egress": [rule]}}))
         }
-        3 => ("discovery.k8s.io", "endpointslices", json!({"endpoints": [{"addresses": ["10.0.0.1"]}]})),
+        3 => (ENDPOINT_SLICES, json!({"endpoints": [{"addresses": ["10.0.0.1"]}]})),
         4 => {
             let tls = json!([{"secretName": other, "hosts": [any_host(random)]}]);
-            (GROUP, "ingresses", json!({"spec": {"ingressClassName": one, "tls": tls}}))
+            (INGRESSES, json!({"spec": {"ingressClassName": one, "tls": tls}}))
         }
-        5 => (GROUP, "ingressclasses", json!({"spec": {"controller": INGRESS_CONTROLLER}})),
-        6 => ("", "secrets", json!({"data": {"tls.crt": "YQ==", "tls.key": "Yg=="}})),
-        7 => ("", "secrets", tls_secret()),
-        8 => ("", "configmaps", json!({"data": {"ca.crt": certificate().certificate_pem}})),
-        _ => ("", "services", owned_service(&format!("{one}/{other}"))),
+        5 => (INGRESS_CLASSES, json!({"spec": {"controller": INGRESS_CONTROLLER}})),
+        6 => (SECRETS, json!({"data": {"tls.crt": "YQ==", "tls.key": "Yg=="}})),
+        7 => (SECRETS, tls_secret()),
+        8 => (CONFIG_MAPS, json!({"data": {"ca.crt": certificate().certificate_pem}})),
+        _ => (SERVICES, owned_service(&format!("{one}/{other}"))),
     }
 }
 
-fn gateway_object(random: &mut StdRng) -> (&'static str, &'static str, Value) {
+fn gateway_object(random: &mut StdRng) -> (Resource<'static>, Value) {
     let [name, one, other] = [(); 3].map(|()| any_name(random));
     let (resource, object) = match random.random_range(0..8) {
         0 => (CLASSES, json!({"spec": {"controllerName": gateway::CONTROLLER}})),
@@ -74,22 +78,22 @@ fn gateway_object(random: &mut StdRng) -> (&'static str, &'static str, Value) {
             (pick(random, &RouteKind::ALL).resource(), object)
         }
     };
-    (gateway::GROUP, resource, object)
+    (resource, object)
 }
 
 fn change(cluster: &Fixture, random: &mut StdRng) -> StoreTransactionOp {
     let [namespace, name, label] = [(); 3].map(|()| any_name(random));
-    let (group, resource, mut object) =
+    let (resource, mut object) =
         if random.random_ratio(3, 5) { builtin_object(random, name) } else { gateway_object(random) };
     object["metadata"]["labels"] = json!({"is": label, "kubernetes.io/service-name": label});
     let name = match resource {
-        "namespaces" | "ingressclasses" | CLASSES => name.to_owned(),
-        "services" if random.random() => format!("{namespace}/{}", gateway::service_name(name)),
+        NAMESPACES | INGRESS_CLASSES | CLASSES => name.to_owned(),
+        SERVICES if random.random() => format!("{namespace}/{}", gateway::service_name(name)),
         _ => format!("{namespace}/{name}"),
     };
 
-    let put = cluster.encode(group, resource, named(&name, object));
-    if resource != "namespaces" && random.random_ratio(1, 3) {
+    let put = cluster.encode(resource, named(&name, object));
+    if resource != NAMESPACES && random.random_ratio(1, 3) {
         StoreTransactionOp::delete(put.key)
     } else {
         StoreTransactionOp::put(put)
@@ -97,7 +101,7 @@ fn change(cluster: &Fixture, random: &mut StdRng) -> StoreTransactionOp {
 }
 
 fn statuses(results: &FeedResults, state: &State) -> Vec<Option<Value>> {
-    let all = results.statuses.iter().filter(|(key, _)| key.resource != CLASSES).map(|(key, status)| {
+    let all = results.statuses.iter().filter(|(key, _)| key.resource != CLASSES.name).map(|(key, status)| {
         let stored = state.get(key).expect("stored");
         assert_eq!(status.revision, stored.revision);
         status.status(state, key, &record::parse(stored).expect("readable"), Default::default())

@@ -5,13 +5,16 @@ mod incremental;
 mod statuses;
 
 use control::admission::{self, AdmissionOperation};
+use control::network::INGRESS_CONTROLLER;
 use control::network::claims::SHARE_ANNOTATION;
-use control::network::{GROUP, INGRESS_CONTROLLER};
 use control::object::private;
 use prost::Message as _;
 use rpc::pb::feed_item::Item;
 use serde_json::{Value, json};
-use state::{Command, RaftEntryId, StoreTransactionOp};
+use state::resource::{
+    CONFIG_MAPS, ENDPOINT_SLICES, INGRESS_CLASSES, INGRESSES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, SERVICES,
+};
+use state::{Command, RaftEntryId, Resource, StoreTransactionOp};
 
 use super::*;
 use crate::leader::catch_panic;
@@ -42,9 +45,9 @@ impl Fixture {
         let mut cluster =
             Self { compiler: FeedCompiler::new(&state, Arc::default()), root: state, settings: Arc::default() };
         for namespace in ["a", "b", "c", "default"] {
-            cluster.store("", "namespaces", named(namespace, json!({})));
+            cluster.store(NAMESPACES, named(namespace, json!({})));
         }
-        cluster.store(GROUP, "ingressclasses", named("hactl", json!({"spec": {"controller": INGRESS_CONTROLLER}})));
+        cluster.store(INGRESS_CLASSES, named("hactl", json!({"spec": {"controller": INGRESS_CONTROLLER}})));
         cluster
     }
 
@@ -60,27 +63,28 @@ impl Fixture {
     }
 
     /// Writes an object without admission.
-    fn store(&mut self, group: &str, resource: &str, object: Value) {
-        let mut put = self.encode(group, resource, object);
+    fn store(&mut self, resource: Resource<'_>, object: Value) {
+        let mut put = self.encode(resource, object);
         private::hide(&mut put);
         self.apply(StoreTransactionOp::put(put));
     }
 
-    fn encode(&self, group: &str, resource: &str, mut object: Value) -> state::PutObjectOp {
+    fn encode(&self, resource: Resource<'_>, mut object: Value) -> state::PutObjectOp {
         object["metadata"]["generation"] = (self.root.revision() + 1).into();
         object["metadata"]["uid"] =
-            format!("{resource}/{}/{}", objects::meta::namespace(&object), objects::meta::name(&object)).into();
-        record::put(self.cx().kinds.by_resource(group, resource).expect("a kind"), &object).expect("complete")
+            format!("{}/{}/{}", resource.name, objects::meta::namespace(&object), objects::meta::name(&object)).into();
+        record::put(self.cx().kinds.by_resource(resource.group, resource.name).expect("a kind"), &object)
+            .expect("complete")
     }
 
     /// Creates or replaces an Ingress as the API does.
     fn admit(&mut self, name: &str, ingress: Value) {
-        self.admit_object(GROUP, "ingresses", named(name, ingress));
+        self.admit_object(INGRESSES, named(name, ingress));
     }
 
-    fn admit_object(&mut self, group: &str, resource: &str, mut object: Value) {
+    fn admit_object(&mut self, resource: Resource<'_>, mut object: Value) {
         let kinds = self.cx().kinds;
-        let kind = kinds.by_resource(group, resource).expect("a kind");
+        let kind = kinds.by_resource(resource.group, resource.name).expect("a kind");
         let key = record::key(kind, objects::meta::namespace(&object), objects::meta::name(&object));
         let old = self.root.get(&key).map(|old| record::parse(old).expect("readable"));
         let mut request = admission::AdmissionRequest {
@@ -95,7 +99,7 @@ impl Fixture {
             settings: &Default::default(),
         };
         admission::mutate(&mut request, &self.root).expect("admitted");
-        self.store(group, resource, object);
+        self.store(resource, object);
     }
 
     fn item(&self, key: &str) -> Option<Item> {
@@ -155,13 +159,13 @@ fn a_host_passes_on_only_when_its_namespace_shares_or_releases_it() {
         cluster.admit(name, shop.clone());
     }
     let served = |cluster: &Fixture| ["a/shop", "c/shop"].map(|name| cluster.routes(name).len());
-    cluster.apply(StoreTransactionOp::delete(Key::new(GROUP, "ingresses", "b", "first")));
+    cluster.apply(StoreTransactionOp::delete(INGRESSES.key("b", "first")));
     assert_eq!((served(&cluster), cluster.routes("b/second").len()), ([0, 0], 1));
     let mut shared = shop;
     shared["metadata"]["annotations"] = json!({SHARE_ANNOTATION: "x, c"});
     cluster.admit("b/second", shared);
     assert_eq!(served(&cluster), [0, 1]);
-    cluster.apply(StoreTransactionOp::delete(Key::new(GROUP, "ingresses", "b", "second")));
+    cluster.apply(StoreTransactionOp::delete(INGRESSES.key("b", "second")));
     assert_eq!(served(&cluster), [1, 0]);
     cluster.warnings();
 }
@@ -171,9 +175,9 @@ fn an_unrecorded_claim_is_served_and_the_record_of_an_unclaimed_host_gains_nothi
     let mut cluster = Fixture::new();
     let mut forged = rules(&[("own.example", "/")]);
     forged["metadata"]["annotations"] = json!({private::CLAIMS: r#"{"shop.example":0}"#});
-    cluster.store(GROUP, "ingresses", named("c/old", forged));
+    cluster.store(INGRESSES, named("c/old", forged));
     for (name, path) in [("a/shop", "/"), ("b/shop", "/blog")] {
-        cluster.store(GROUP, "ingresses", named(name, rules(&[("shop.example", path)])));
+        cluster.store(INGRESSES, named(name, rules(&[("shop.example", path)])));
     }
     cluster.admit("b/shop", rules(&[("shop.example", "/blog")]));
     cluster.admit("c/old", rules(&[("shop.example", "/")]));
@@ -205,7 +209,7 @@ fn a_policy_over_budget_allows_nothing_and_affects_no_other() {
     let env = Value::from_iter((0..10_000).map(|index| json!({"name": format!("V{index}"), "value": "x"})));
     let container = json!({"env": env, "ports": [{"name": "p7", "containerPort": 80}]});
     let pod = json!({"spec": {"containers": [container]}, "status": {"podIP": "10.0.0.1"}});
-    cluster.store("", "pods", named("a/wide", pod));
+    cluster.store(PODS, named("a/wide", pod));
     let policy = |name: &str, rule| named(name, json!({"spec": {"policyTypes": ["Ingress"], "ingress": [rule]}}));
     let ports =
         |count| json!({"ports": Value::from_iter((0..count).map(|index| json!({"port": format!("p{index}")})))});
@@ -221,13 +225,13 @@ fn a_policy_over_budget_allows_nothing_and_affects_no_other() {
         ("a/more", peers(200), 0),
         ("b/more", peers(200), 1),
     ] {
-        cluster.store(GROUP, "networkpolicies", policy(name, rule));
+        cluster.store(NETWORK_POLICIES, policy(name, rule));
         assert_eq!(cluster.allowed(name), allowed, "{name}");
     }
     assert_eq!(cluster.warnings(), ["a/huge PolicyTooLarge", "a/more PolicyTooLarge"]);
     assert!(matches!(cluster.item("pod/a/wide"), Some(Item::Pod(peer)) if peer.groups.len() == 1));
     for name in ["first", "same"] {
-        cluster.apply(StoreTransactionOp::delete(Key::new(GROUP, "networkpolicies", "a", name)));
+        cluster.apply(StoreTransactionOp::delete(NETWORK_POLICIES.key("a", name)));
     }
     assert_eq!(cluster.allowed("a/more"), 1);
 }
@@ -242,15 +246,15 @@ fn the_newest_services_of_a_namespace_over_budget_are_left_out() {
     for (name, last) in names.into_iter().zip(5..) {
         let address = format!("10.96.0.{last}");
         let spec = json!({"clusterIPs": [address], "ports": ports, "sessionAffinityConfig": affinity});
-        cluster.store("", "services", named(name, json!({"spec": spec})));
+        cluster.store(SERVICES, named(name, json!({"spec": spec})));
         let metadata = json!({"labels": {"kubernetes.io/service-name": &name[2..]}});
         let slice = named(name, json!({"metadata": metadata, "endpoints": endpoints}));
-        cluster.store("discovery.k8s.io", "endpointslices", slice);
+        cluster.store(ENDPOINT_SLICES, slice);
     }
     let served = |cluster: &Fixture| names.map(|name| cluster.item(&format!("service/{name}")).is_some());
     assert_eq!(served(&cluster), [true, true, true, true, false, true]);
     assert_eq!(cluster.warnings(), ["a/s1 NetworkLimitExceeded"]);
-    cluster.apply(StoreTransactionOp::delete(Key::new("discovery.k8s.io", "endpointslices", "a", "s5")));
+    cluster.apply(StoreTransactionOp::delete(ENDPOINT_SLICES.key("a", "s5")));
     assert_eq!(served(&cluster), [true; 6]);
 }
 
@@ -307,7 +311,7 @@ fn a_quarantined_policy_isolates_its_whole_namespace() {
     let mut cluster = Fixture::new();
     objects::quarantine::load(&"networkpolicies/a/fatal  a\n".repeat(2));
     let spec = json!({"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"], "ingress": [{}]});
-    cluster.store(GROUP, "networkpolicies", named("a/fatal", json!({"spec": spec})));
+    cluster.store(NETWORK_POLICIES, named("a/fatal", json!({"spec": spec})));
 
     let nothing = Some(pb::PolicyRules::default());
     let isolating = pb::Policy { selector: String::new(), ingress: nothing.clone(), egress: nothing };
@@ -325,9 +329,9 @@ fn an_auth_url_follows_the_service_and_the_policies_of_its_server() {
     assert!(is_closed(&cluster));
 
     let service = json!({"spec": {"selector": {"app": "login"}, "ports": [{"port": 80}]}});
-    cluster.store("", "services", named("b/login", service));
+    cluster.store(SERVICES, named("b/login", service));
     assert!(!is_closed(&cluster));
-    cluster.store(GROUP, "networkpolicies", named("b/deny", json!({"spec": {"policyTypes": ["Ingress"]}})));
+    cluster.store(NETWORK_POLICIES, named("b/deny", json!({"spec": {"policyTypes": ["Ingress"]}})));
     assert!(is_closed(&cluster));
     assert_eq!(cluster.warnings(), ["a/shop NotServed"]);
 }
@@ -357,9 +361,9 @@ fn egress_rules_see_dns_as_pods_of_kube_system() {
         let mut cluster = Fixture::new();
         let rule = json!({"to": [peer], "ports": [{"port": "dns", "protocol": "UDP"}]});
         let policy = json!({"spec": {"policyTypes": ["Egress"], "egress": [rule]}});
-        cluster.store("", "namespaces", named("kube-system", json!({})));
-        cluster.store(GROUP, "networkpolicies", named(&format!("{namespace}/dns"), policy));
-        cluster.store("", "namespaces", named("kube-system", json!({"metadata": {"labels": {"tier": "system"}}})));
+        cluster.store(NAMESPACES, named("kube-system", json!({})));
+        cluster.store(NETWORK_POLICIES, named(&format!("{namespace}/dns"), policy));
+        cluster.store(NAMESPACES, named("kube-system", json!({"metadata": {"labels": {"tier": "system"}}})));
 
         let Some(Item::Policy(policy)) = cluster.item(&format!("policy/{namespace}/dns")) else { panic!("no policy") };
         let rule = &policy.egress.expect("it isolates").rules[0];
@@ -375,14 +379,14 @@ fn only_the_valid_dns_records_of_kube_system_are_served() {
         Vec::from_iter(item.dns_records.into_iter().map(|record| record.name))
     };
     let mut cluster = Fixture::new();
-    cluster.store("", "namespaces", named("kube-system", json!({})));
+    cluster.store(NAMESPACES, named("kube-system", json!({})));
     for (name, hosts) in [("kube-system/hactl-dns", "wrong\n10.0.0.5 nas git"), ("a/hactl-dns", "10.0.0.6 bank")] {
-        cluster.store("", "configmaps", named(name, json!({"data": {"hosts": hosts}})));
+        cluster.store(CONFIG_MAPS, named(name, json!({"data": {"hosts": hosts}})));
     }
     assert_eq!(names(&cluster), ["git", "nas"]);
     assert_eq!(cluster.warnings(), ["kube-system/hactl-dns InvalidDNSRecords"]);
 
-    cluster.apply(StoreTransactionOp::delete(Key::new("", "configmaps", "kube-system", "hactl-dns")));
+    cluster.apply(StoreTransactionOp::delete(CONFIG_MAPS.key("kube-system", "hactl-dns")));
     assert!(names(&cluster).is_empty());
 }
 
@@ -405,15 +409,15 @@ fn nodes_and_policy_peers_have_both_families() {
     let mut cluster = Fixture::new();
     let addresses = ["2001:db8::1", "192.0.2.1"].map(|address| json!({"type": "InternalIP", "address": address}));
     let spec = json!({"podCIDR": "10.244.0.0/24", "podCIDRs": ["10.244.0.0/24", "fd00::/64"]});
-    cluster.store("", "nodes", named("n1", json!({"spec": spec, "status": {"addresses": addresses}})));
+    cluster.store(NODES, named("n1", json!({"spec": spec, "status": {"addresses": addresses}})));
     let Some(Item::Node(node)) = cluster.item("node/n1") else { panic!("the node is missing") };
     assert_eq!([node.address, node.secondary_address], ["2001:db8::1", "192.0.2.1"]);
     assert_eq!([node.subnet, node.secondary_subnet], ["10.244.0.0/24", "fd00::/64"]);
 
     let spec = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{"from": [{"podSelector": {}}]}]});
-    cluster.store(GROUP, "networkpolicies", named("a/all", json!({"spec": spec})));
+    cluster.store(NETWORK_POLICIES, named("a/all", json!({"spec": spec})));
     let status = json!({"podIP": "10.244.0.2", "podIPs": [{"ip": "10.244.0.2"}, {"ip": "fd00::2"}]});
-    cluster.store("", "pods", named("a/web", json!({"status": status})));
+    cluster.store(PODS, named("a/web", json!({"status": status})));
     let Some(Item::Pod(peer)) = cluster.item("pod/a/web") else { panic!("the pod is missing") };
     assert_eq!(peer.addresses, ["10.244.0.2", "fd00::2"]);
 }
@@ -437,13 +441,13 @@ fn the_endpoint_limit_of_a_service_applies_to_each_family() {
     // This many ports leave room for 100 endpoints.
     let ports = Value::from_iter((1..=1000).map(|port| json!({"port": port})));
     let spec = json!({"clusterIPs": ["10.96.0.9", "fd00:96::9"], "ports": ports});
-    cluster.store("", "services", named("a/web", json!({"spec": spec})));
+    cluster.store(SERVICES, named("a/web", json!({"spec": spec})));
 
     let metadata = json!({"labels": {"kubernetes.io/service-name": "web"}});
     for (name, prefix, fits) in [("a/x", "10.0.0.", true), ("a/y", "fd00::", true), ("a/z", "fd01::", false)] {
         let endpoints = Value::from_iter((1..=51).map(|index| json!({"addresses": [format!("{prefix}{index}")]})));
         let slice = named(name, json!({"metadata": metadata, "endpoints": endpoints}));
-        cluster.store("discovery.k8s.io", "endpointslices", slice);
+        cluster.store(ENDPOINT_SLICES, slice);
         assert_eq!(cluster.warnings().is_empty(), fits, "{name}");
     }
 }

@@ -1,11 +1,11 @@
 //! Tests of the statuses that depend on several objects, and of the task that writes them.
 
-use control::network::gateway::{GATEWAYS, TLS_POLICIES};
+use control::network::gateway::{GATEWAYS, HTTP_ROUTES, TLS_POLICIES};
 use control::object::json::items;
 use replica::memory;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::gateways::{ROUTES, key, listeners, route, tls_policy};
+use super::gateways::{key, listeners, route, tls_policy};
 use super::*;
 
 #[test]
@@ -15,7 +15,7 @@ fn statuses_follow_other_objects_and_leave_other_implementations_alone() {
     foreign["spec"]["gatewayClassName"] = "other".into();
     cluster.write_statuses();
     cluster.put(GATEWAYS, "a/front", foreign.clone());
-    cluster.put(ROUTES, "b/shop", route("a/front", &["shop.example"]));
+    cluster.put(HTTP_ROUTES, "b/shop", route("a/front", &["shop.example"]));
     cluster.put(TLS_POLICIES, "b/tls", tls_policy("web", "ca"));
     let revision = cluster.root.revision();
     cluster.write_statuses();
@@ -23,13 +23,13 @@ fn statuses_follow_other_objects_and_leave_other_implementations_alone() {
 
     for (front, entries) in [(listeners(&[""]), 1), (foreign, 0)] {
         cluster.put(GATEWAYS, "a/front", front);
-        assert_eq!(items(&cluster.status(ROUTES, "b/shop"), "parents").len(), entries);
+        assert_eq!(items(&cluster.status(HTTP_ROUTES, "b/shop"), "parents").len(), entries);
         assert_eq!(items(&cluster.status(TLS_POLICIES, "b/tls"), "ancestors").len(), entries);
     }
 
     cluster.put(GATEWAYS, "a/front", listeners(&[""]));
     assert_eq!(cluster.status(GATEWAYS, "a/front")["listeners"][0]["attachedRoutes"], 1);
-    cluster.apply(StoreTransactionOp::delete(key(ROUTES, "b/shop")));
+    cluster.apply(StoreTransactionOp::delete(key(HTTP_ROUTES, "b/shop")));
     assert_eq!(cluster.status(GATEWAYS, "a/front")["listeners"][0]["attachedRoutes"], 0);
 }
 
@@ -38,7 +38,7 @@ async fn the_writer_is_fenced_retries_and_leaves_nothing_to_its_successor() {
     let mut cluster = Fixture::with_gateway_api();
     cluster.put(GATEWAYS, "a/front", listeners(&[""]));
     for index in 0..100 {
-        cluster.put(ROUTES, &format!("b/r{index}"), route("a/front", &[]));
+        cluster.put(HTTP_ROUTES, &format!("b/r{index}"), route("a/front", &[]));
     }
     let (replica, controls) = memory::start_controlled(cluster.root.clone());
     let results = watch::Sender::new(cluster.compiler.results.clone());

@@ -9,10 +9,12 @@ use std::time::Duration;
 use base::backoff::Backoff;
 use base::task;
 use control::network::{self, gateway};
+use control::object::event::EventType;
 use control::object::record;
 use imbl::ordmap::DiffItem;
 use replica::{Replica, Term};
-use state::{Key, Record, Revision, State};
+use state::resource::{INGRESSES, SECRETS};
+use state::{Key, Record, Resource, Revision, State};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -26,7 +28,7 @@ use crate::network::{FeedPublisher, FeedResults};
 use crate::sessions::SessionManager;
 use crate::storage::acme;
 
-const SOURCES: [(&str, &str); 2] = [(network::GROUP, "ingresses"), (gateway::GROUP, gateway::GATEWAYS)];
+const SOURCES: [Resource<'static>; 2] = [INGRESSES, gateway::GATEWAYS];
 
 /// Maximum number of concurrent steps in the cluster, and in one namespace.
 const MAX_STEPS: usize = 16;
@@ -182,15 +184,15 @@ impl Dispatcher {
         let Some(events) = since.and_then(|since| state.events_after(since).ok()) else {
             self.namespaces.values().flat_map(|one| one.issuers.values().flatten()).for_each(wake);
             let known = self.namespaces.values().flat_map(|namespace| namespace.sources.keys());
-            let stored = SOURCES.iter().flat_map(|(group, resource)| state.list(group, resource, None));
+            let stored = SOURCES.iter().flat_map(|&resource| state.list(resource, None));
             return stored.map(|(key, _)| key).chain(known).cloned().collect();
         };
 
         let mut changed = BTreeSet::new();
         for event in events {
             let key = &event.key;
-            match (key.group.as_str(), key.resource.as_str()) {
-                ("", "secrets") => self.on_secret_changed(key, event.new.is_none()),
+            match Resource::of(key) {
+                SECRETS => self.on_secret_changed(key, event.new.is_none()),
                 resource if SOURCES.contains(&resource) => changed.extend([key.clone()]),
                 _ => {}
             }
@@ -262,7 +264,7 @@ impl Dispatcher {
         let Some((_, key)) = self.warnings.pop_first() else { return };
         self.queued.remove(&key);
         if let Some(message) = self.namespaces.get(&key.namespace).and_then(|one| one.requests.warnings.get(&key)) {
-            self.store.record_event(&key, "Warning", NOT_ORDERED, message.clone()).await;
+            self.store.record_event(&key, EventType::Warning, NOT_ORDERED, message.clone()).await;
         }
     }
 

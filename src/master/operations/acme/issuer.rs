@@ -18,6 +18,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use control::object::event::EventType;
 use instant_acme::OrderStatus;
 use jiff::Timestamp;
 use rpc::pki::{CertifiedKeyPem, PkiError};
@@ -371,7 +372,7 @@ impl Issuer {
         let expires = Timestamp::from_second(certificate.validity.not_after).unwrap_or(Timestamp::MAX);
         let hosts = Vec::from_iter(order.hosts.iter().map(String::as_str)).join(", ");
         tracing::info!(secret = %self.key, %expires, "stored an ACME certificate");
-        self.record("Normal", "CertificateIssued", &format!("valid until {expires} for {hosts}")).await;
+        self.record(EventType::Normal, "CertificateIssued", &format!("valid until {expires} for {hosts}")).await;
         Ok(())
     }
 
@@ -424,10 +425,10 @@ impl Issuer {
 
     /// Records a Warning Event about the objects that use the Secret.
     pub async fn warn(&self, reason: &'static str, message: &str) {
-        self.record("Warning", reason, message).await;
+        self.record(EventType::Warning, reason, message).await;
     }
 
-    async fn record(&self, event_type: &'static str, reason: &'static str, message: &str) {
+    async fn record(&self, event_type: EventType, reason: &'static str, message: &str) {
         for subject in &self.request.subjects {
             let message = format!("Secret {}: {message}", self.key.name);
             self.shared.store.record_event(subject, event_type, reason, message).await;

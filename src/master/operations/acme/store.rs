@@ -10,7 +10,7 @@ use base::backoff::Backoff;
 use base::task;
 use control::admission::{self, WriteAdmissionError, WriteBatchAuthor};
 use control::object::encryption::{self, EncryptionError};
-use control::object::event::{self, EventSpec};
+use control::object::event::{self, EventSpec, EventType};
 use control::object::{record, write};
 use control::{ReconcileContext, WriteBatch};
 use objects::kinds::builtin::SECRET;
@@ -18,6 +18,7 @@ use replica::{Replica, Term};
 use rpc::pki::CertifiedKeyPem;
 use serde::Serialize;
 use serde_json::Value;
+use state::resource::SECRETS;
 use state::{Command, Key, Precondition, State, StoreTransactionOp, op};
 use tokio::sync::Mutex;
 
@@ -163,14 +164,14 @@ impl Store {
         let mut cx = (self.context)();
         let intent = match observed.state.get(key) {
             Some(stored) => write::update(key, stored, &object, &cx),
-            None => Some(write::create(("", "secrets"), object, &mut cx)),
+            None => Some(write::create(SECRETS, object, &mut cx)),
         };
         let command = admit(intent, &observed.state, &cx).await?;
         self.update_with(command, &key.namespace, |ledger| plan::complete(ledger, &key.name)).await
     }
 
     /// Records an Event about an Ingress or a Gateway, unless it exists. A failure is only logged.
-    pub async fn record_event(&self, subject: &Key, event_type: &'static str, reason: &'static str, message: String) {
+    pub async fn record_event(&self, subject: &Key, event_type: EventType, reason: &'static str, message: String) {
         let state = self.replica.local_state();
         let mut cx = (self.context)();
         let key = subject.clone();

@@ -7,13 +7,13 @@
 //! **Invariant:** the time of a claim never decreases, so two unchanged files cannot take it from each other in turn.
 
 use serde::{Deserialize, Serialize};
-use state::{Command, Key, Precondition, State, StoreTransactionOp};
+use state::{Command, Key, Precondition, Resource, State, StoreTransactionOp};
 
 use super::error::ManifestError;
 use super::parse::{self, Manifest, ManifestObject};
 use crate::storage::records;
 
-const RESOURCE: &str = "manifests";
+const RESOURCE: Resource<'static> = Resource::new(records::GROUP, "manifests");
 
 /// The version of a file or an object that applies, as stored in the replicated state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ struct ManifestClaim {
 }
 
 fn key(identity: &str) -> Key {
-    Key::new(records::GROUP, RESOURCE, "", parse::hash(identity.as_bytes()))
+    RESOURCE.key("", parse::hash(identity.as_bytes()))
 }
 
 fn file_key(manifest: &Manifest) -> Key {

@@ -17,6 +17,7 @@ use jiff::Timestamp;
 use replica::Replica;
 use rpc::pb;
 use rpc::peer::TrafficClass;
+use state::resource::SECRETS;
 use state::{Command, Precondition, State, StoreTransactionOp};
 use tokio::time::Instant;
 use tonic::{Request, Status};
@@ -110,7 +111,7 @@ impl EncryptionKeys {
         loop {
             let state = self.replica.local_state();
             let remaining: Vec<_> = state
-                .list("", "secrets", None)
+                .list(SECRETS, None)
                 .filter(|(_, record)| encryption::key_id(record) != Some(active.as_str()))
                 .filter(|(_, record)| !quarantine::contains(record))
                 .map(|(key, record)| (key.clone(), record.clone()))
@@ -206,7 +207,7 @@ impl EncryptionKeys {
 /// than `active`.
 fn old_keys_in_use(state: &State, active: &str) -> bool {
     let other = |record: &Arc<state::Record>| encryption::key_id(record).is_some_and(|key| key != active);
-    let present = state.list("", "secrets", None).any(|(_, record)| other(record));
+    let present = state.list(SECRETS, None).any(|(_, record)| other(record));
     present
         || token_signing::uses_old_encryption_key(state, active)
         || crate::aggregation::front_proxy::uses_old_encryption_key(state, active)

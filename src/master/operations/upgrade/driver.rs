@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::cluster_settings;
-use control::object::event::{EventSpec, record_event};
+use control::object::event::{EventSpec, EventType, record_event};
 use control::scheduler::drain::Progress;
 use replica::Term;
 use rpc::machine::{MachineAgent, MachineError};
@@ -319,14 +319,18 @@ impl UpgradeDriver {
         let cluster_event = match after.header.phase {
             phase if phase == before.header.phase => None,
             phase if !is_upgrade && phase.is_running() => None,
-            UpgradePhase::Succeeded if !is_upgrade => Some(("Normal", "RestartSucceeded", report::summary(&after))),
-            _ if !is_upgrade => Some(("Warning", "RestartFailed", report::summary(&after))),
-            UpgradePhase::Upgrading => {
-                Some(("Normal", "UpgradeStarted", format!("{} started an upgrade to {target}", after.header.user)))
+            UpgradePhase::Succeeded if !is_upgrade => {
+                Some((EventType::Normal, "RestartSucceeded", report::summary(&after)))
             }
-            UpgradePhase::Succeeded => Some(("Normal", "UpgradeSucceeded", report::summary(&after))),
-            UpgradePhase::RolledBack => Some(("Warning", "UpgradeRolledBack", report::summary(&after))),
-            UpgradePhase::Failed => Some(("Warning", "UpgradeFailed", report::summary(&after))),
+            _ if !is_upgrade => Some((EventType::Warning, "RestartFailed", report::summary(&after))),
+            UpgradePhase::Upgrading => Some((
+                EventType::Normal,
+                "UpgradeStarted",
+                format!("{} started an upgrade to {target}", after.header.user),
+            )),
+            UpgradePhase::Succeeded => Some((EventType::Normal, "UpgradeSucceeded", report::summary(&after))),
+            UpgradePhase::RolledBack => Some((EventType::Warning, "UpgradeRolledBack", report::summary(&after))),
+            UpgradePhase::Failed => Some((EventType::Warning, "UpgradeFailed", report::summary(&after))),
             _ => None,
         };
         let mut events = Vec::from_iter(cluster_event.map(|event| (None, event)));
@@ -335,16 +339,22 @@ impl UpgradeDriver {
             let event = match machine.state {
                 state if before.in_state(state).any(|earlier| earlier.name == *name) => continue,
                 MachineUpgradeState::Upgraded if !is_upgrade => {
-                    ("Normal", "MachineRestarted", format!("{name} is back"))
+                    (EventType::Normal, "MachineRestarted", format!("{name} is back"))
                 }
                 _ if !is_upgrade => continue,
-                MachineUpgradeState::Upgraded => ("Normal", "MachineUpgraded", format!("{name} runs {target}")),
-                MachineUpgradeState::Restored => {
-                    ("Warning", "MachineRolledBack", format!("{name} runs hactl {} again", machine.from_version))
+                MachineUpgradeState::Upgraded => {
+                    (EventType::Normal, "MachineUpgraded", format!("{name} runs {target}"))
                 }
-                MachineUpgradeState::RollbackFailed => {
-                    ("Warning", "MachineRollbackFailed", format!("{name} was not rolled back: {}", machine.detail))
-                }
+                MachineUpgradeState::Restored => (
+                    EventType::Warning,
+                    "MachineRolledBack",
+                    format!("{name} runs hactl {} again", machine.from_version),
+                ),
+                MachineUpgradeState::RollbackFailed => (
+                    EventType::Warning,
+                    "MachineRollbackFailed",
+                    format!("{name} was not rolled back: {}", machine.detail),
+                ),
                 _ => continue,
             };
             events.push((Some(name).filter(|_| machine.node), event));

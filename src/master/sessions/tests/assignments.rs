@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use prost::Message as _;
+use state::resource::{EVENTS, PODS};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
@@ -192,7 +193,7 @@ async fn pods_beyond_the_budget_of_their_namespace_are_withheld_with_an_event() 
     }
     let names = Vec::from_iter(full.objects.iter().filter_map(|object| Some(object.name.as_ref()?.name.as_str())));
     assert_eq!((names.len(), names.contains(&"waiting")), (27, false));
-    let mut events = sessions.replica().watch(WatchFilter::resource("", "events"), full.revision);
+    let mut events = sessions.replica().watch(WatchFilter::resource(EVENTS), full.revision);
     let batch = tokio::time::timeout(Duration::from_secs(60), events.next()).await.expect("an Event").expect("a batch");
     assert!(batch.events[0].key.name.starts_with("waiting."));
 }
@@ -279,7 +280,7 @@ async fn a_pod_stays_assigned_during_its_grace_period_even_beyond_the_budget() {
     node.until(|_| true).await;
     assert_eq!((node.count("pods/"), node.has("pods/waiting")), (30, false));
 
-    let ops = vec![StoreTransactionOp::delete(Key::new("", "pods", "tenant", "p0"))];
+    let ops = vec![StoreTransactionOp::delete(PODS.key("tenant", "p0"))];
     node.write(Command { ops, ..Command::default() }).await;
     node.until(|node| !node.has("pods/p0")).await;
     assert_eq!(node.count("pods/"), 29);

@@ -1,9 +1,10 @@
 //! Tests of what a node gets for its CSI volumes, and of what it may write about them.
 
 use control::object::record;
-use control::storage::csi::{self, CsiVolume};
+use control::storage::csi::CsiVolume;
 use pb::claim_expansion::Phase;
 use pb::write::Write;
+use state::resource::{CLAIMS, CSI_NODES, VOLUMES};
 
 use super::*;
 use crate::sessions::assignment::AssignmentTracker;
@@ -33,7 +34,7 @@ fn cluster_with_volume() -> State {
     user["spec"]["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
     store(&mut state, "pods", &user);
 
-    let volume = CsiVolume::from_record(state.get(&Key::new("", "persistentvolumes", "", "v")).expect("stored"));
+    let volume = CsiVolume::from_record(state.get(&VOLUMES.key("", "v")).expect("stored"));
     let name = volume.expect("intact").expect("external").attachment_key("n1").name;
     let attachment = json!({"metadata": {"name": name, "uid": "a"}, "status": {"attached": true}});
     let put = record::put(&objects::kinds::builtin::VOLUME_ATTACHMENT, &attachment).expect("an object");
@@ -113,7 +114,7 @@ async fn a_driver_is_registered_unless_its_topology_is_forbidden() {
     assert_eq!(write(&sessions, "n1", Write::CsiDrivers(pb::CsiDrivers { drivers })).await, 409);
     let entry = json!({"name": "good.example", "nodeID": "id", "topologyKeys": ["example.com/zone"],
         "allocatable": {"count": 3}});
-    assert_eq!(stored(&sessions, &csi::key(csi::NODES, "n1"))["spec"]["drivers"], json!([entry]));
+    assert_eq!(stored(&sessions, &CSI_NODES.key("", "n1"))["spec"]["drivers"], json!([entry]));
     let metadata = stored(&sessions, &Key::node("n1"))["metadata"].take();
     assert_eq!(metadata["labels"], json!({"example.com/zone": "a"}));
     assert_eq!(metadata["annotations"]["csi.volume.kubernetes.io/nodeid"], r#"{"good.example":"id"}"#);
@@ -152,7 +153,7 @@ async fn only_the_node_of_a_volume_reports_its_creation() {
     for (node, uid, code) in [("n2", "v", 403), ("n1", "other", 404), ("n1", "v", 200)] {
         let report = pb::VolumeCreated { name: "v".into(), uid: uid.into() };
         assert_eq!(write(&sessions, node, Write::VolumeCreated(report)).await, code);
-        let volume = stored(&sessions, &Key::new("", "persistentvolumes", "", "v"));
+        let volume = stored(&sessions, &VOLUMES.key("", "v"));
         assert_eq!(volume["metadata"]["annotations"][VOLUME_CREATED] == "true", code == 200);
     }
 }
@@ -163,7 +164,7 @@ fn a_node_learns_whether_a_claim_has_a_single_writer() {
     use objects::sharing::SharingMode;
 
     let mut state = cluster();
-    let key = Key::new("", "persistentvolumeclaims", "tenant", "data");
+    let key = CLAIMS.key("tenant", "data");
     for (modes, expected) in [
         (json!(["ReadWriteOncePod"]), SharingMode::OnePod),
         (json!(["ReadWriteOnce", "ReadOnlyMany"]), SharingMode::OneNode),

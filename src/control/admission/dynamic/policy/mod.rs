@@ -24,23 +24,21 @@ use objects::cel::CelValue;
 use objects::meta;
 use objects::typed::DecodeError;
 use serde_json::{Value, json};
-use state::{Key, State};
+use state::resource::{
+    CRDS, MUTATING_POLICIES, MUTATING_POLICY_BINDINGS, VALIDATING_POLICIES, VALIDATING_POLICY_BINDINGS,
+};
+use state::{Key, Resource, State};
 
-use super::{AdmissionStatus, AdmissionTarget, CompiledObjectCache, DynamicAdmissionRequest, GROUP, GroupVersion};
+use super::{AdmissionStatus, AdmissionTarget, CompiledObjectCache, DynamicAdmissionRequest, GroupVersion};
 use crate::admission::AdmissionError;
-use crate::object::quarantine;
+use crate::object::{quarantine, resource_of};
 use compiled::{CompiledPolicy, CompiledPolicyBinding};
 use parameters::{PolicyParameter, PolicyParameterLoader};
 pub(crate) use parameters::{PolicyParameterKind, authorize_parameters};
 
-/// The resource name of ValidatingAdmissionPolicies.
-pub(crate) const VALIDATING_POLICIES: &str = "validatingadmissionpolicies";
-const VALIDATING_BINDINGS: &str = "validatingadmissionpolicybindings";
-const MUTATING_POLICIES: &str = "mutatingadmissionpolicies";
-const MUTATING_BINDINGS: &str = "mutatingadmissionpolicybindings";
 /// The resources of all policies and bindings.
-pub(super) const RESOURCES: [&str; 4] =
-    [MUTATING_POLICIES, MUTATING_BINDINGS, VALIDATING_POLICIES, VALIDATING_BINDINGS];
+pub(super) const RESOURCES: [Resource<'static>; 4] =
+    [MUTATING_POLICIES, MUTATING_POLICY_BINDINGS, VALIDATING_POLICIES, VALIDATING_POLICY_BINDINGS];
 
 /// Maximum number of combinations of policy, binding and parameter that one phase of a write evaluates.
 const MAX_INVOCATIONS: usize = 10_000;
@@ -55,8 +53,8 @@ pub(crate) struct AdmissionPolicies {
 impl Default for AdmissionPolicies {
     fn default() -> Self {
         Self {
-            mutating: CompiledPolicyCache::new(MUTATING_POLICIES, MUTATING_BINDINGS),
-            validating: CompiledPolicyCache::new(VALIDATING_POLICIES, VALIDATING_BINDINGS),
+            mutating: CompiledPolicyCache::new(MUTATING_POLICIES, MUTATING_POLICY_BINDINGS),
+            validating: CompiledPolicyCache::new(VALIDATING_POLICIES, VALIDATING_POLICY_BINDINGS),
         }
     }
 }
@@ -95,8 +93,8 @@ impl AdmissionPolicies {
 /// The compiled policies and bindings of one phase, mutating or validating.
 #[derive(Debug)]
 struct CompiledPolicyCache {
-    policy_resource: &'static str,
-    binding_resource: &'static str,
+    policy_resource: Resource<'static>,
+    binding_resource: Resource<'static>,
     policies: CompiledObjectCache<CompiledPolicy>,
     bindings: CompiledObjectCache<CompiledPolicyBinding>,
 }
@@ -132,7 +130,7 @@ impl PolicyInvocation {
 }
 
 impl CompiledPolicyCache {
-    fn new(policy_resource: &'static str, binding_resource: &'static str) -> Self {
+    fn new(policy_resource: Resource<'static>, binding_resource: Resource<'static>) -> Self {
         let policies = CompiledObjectCache::default();
         let bindings = CompiledObjectCache::default();
         Self { policy_resource, binding_resource, policies, bindings }
@@ -194,7 +192,7 @@ impl CompiledPolicyCache {
                 Ok(kind) => kind,
                 Err(error) => {
                     // A quarantined definition serves no kind.
-                    match quarantine::check_all(request.state, objects::crd::RESOURCE, "") {
+                    match quarantine::check_all(request.state, CRDS, "") {
                         Ok(()) => found.extend(misconfigured(None, &error)),
                         Err(error) => found.push(denial(None, &error)),
                     }
@@ -235,7 +233,7 @@ fn namespace_variable(request: &DynamicAdmissionRequest<'_>) -> Result<CelValue,
 
 /// Returns whether a request is for a policy or a binding, which no policy sees.
 pub(super) fn is_exempt(target: &AdmissionTarget<'_>) -> bool {
-    target.kind.group == GROUP && RESOURCES.contains(&target.kind.plural.as_str())
+    RESOURCES.contains(&resource_of(target.kind))
 }
 
 /// Returns the name by which a response refers to the request's object. Upstream: `admission.extractResourceName`.

@@ -11,15 +11,16 @@ use objects::quarantine::Quarantined;
 use objects::selector::LabelSelector;
 use objects::{FieldError, FieldErrorType, Kind, NonStorageApiVersion, ServedKindSet, meta};
 use serde_json::Value;
+use state::resource::{MUTATING_POLICIES, MUTATING_POLICY_BINDINGS, VALIDATING_POLICIES, VALIDATING_POLICY_BINDINGS};
 use state::{Key, Record, State};
 
+use super::MAX_INVOCATIONS;
 use super::compiled::CompiledPolicyBinding;
-use super::{GROUP, MAX_INVOCATIONS, MUTATING_BINDINGS, MUTATING_POLICIES, VALIDATING_BINDINGS, VALIDATING_POLICIES};
 use crate::admission::dynamic::DynamicAdmissionRequest;
 use crate::admission::{AdmissionError, AdmissionRequest};
 use crate::auth::authorizer::{AuthorizationAttributes, RequestAuthorizer, UserIdentity};
 use crate::object::encryption::{self, EncryptionError};
-use crate::object::{quarantine, query, record};
+use crate::object::{quarantine, query, record, resource_of};
 use crate::registry::conversion::{self, ConversionError};
 
 /// Maximum total size of the distinct parameter objects that one phase of a write reads, in bytes.
@@ -156,7 +157,7 @@ impl PolicyParameterReference {
         };
         let mut found: Vec<(Key, Arc<Record>)> = match &self.selector {
             Some(selector) => {
-                let selected = query::selected(state, kind.resource(), namespace, selector).into_iter();
+                let selected = query::selected(state, resource_of(kind), namespace, selector).into_iter();
                 selected.take(MAX_INVOCATIONS + 1).map(|(key, record)| (key.clone(), record.clone())).collect()
             }
             None => {
@@ -259,10 +260,10 @@ pub(crate) fn authorize_parameters(
     authorizer: &RequestAuthorizer,
     state: &State,
 ) -> Result<(), FieldError> {
-    let (field, policies) = match request.kind.resource() {
-        (GROUP, VALIDATING_POLICIES | MUTATING_POLICIES) => ("paramKind", None),
-        (GROUP, VALIDATING_BINDINGS) => ("paramRef", Some(VALIDATING_POLICIES)),
-        (GROUP, MUTATING_BINDINGS) => ("paramRef", Some(MUTATING_POLICIES)),
+    let (field, policies) = match resource_of(request.kind) {
+        VALIDATING_POLICIES | MUTATING_POLICIES => ("paramKind", None),
+        VALIDATING_POLICY_BINDINGS => ("paramRef", Some(VALIDATING_POLICIES)),
+        MUTATING_POLICY_BINDINGS => ("paramRef", Some(MUTATING_POLICIES)),
         _ => return Ok(()),
     };
     let object = &*request.object;
@@ -274,7 +275,7 @@ pub(crate) fn authorize_parameters(
     let (attributes, refusal) = match policies {
         None => policy_permission(object, request.user, &kinds),
         Some(policies) => {
-            let key = Key::new(GROUP, policies, "", meta::text(object, &["spec", "policyName"]));
+            let key = policies.key("", meta::text(object, &["spec", "policyName"]));
             let policy = state.get(&key).and_then(|policy| record::typed(policy));
             binding_permission(object, policy.as_ref(), request.user, &kinds)
         }

@@ -17,7 +17,8 @@ use std::time::Duration;
 use objects::{meta, names, patch};
 use problem::truncate;
 use serde_json::{Value, json};
-use state::{Key, State};
+use state::resource::{MUTATING_WEBHOOKS, VALIDATING_WEBHOOKS};
+use state::{Key, Resource, State};
 
 use super::{
     AdmissionMatcher, AdmissionStatus, AdmissionTarget, CompiledObjectCache, DynamicAdmissionRequest, GROUP,
@@ -50,10 +51,10 @@ pub enum AdmissionWebhookPhase {
 
 impl AdmissionWebhookPhase {
     /// Returns the resource of the configurations whose webhooks are called in this phase.
-    pub fn resource(self) -> &'static str {
+    pub fn resource(self) -> Resource<'static> {
         match self {
-            Self::Mutating => "mutatingwebhookconfigurations",
-            Self::Validating => "validatingwebhookconfigurations",
+            Self::Mutating => MUTATING_WEBHOOKS,
+            Self::Validating => VALIDATING_WEBHOOKS,
         }
     }
 }
@@ -61,7 +62,7 @@ impl AdmissionWebhookPhase {
 impl AdmissionWebhookId {
     /// Returns the storage key of the webhook's configuration.
     pub fn configuration_key(&self) -> Key {
-        Key::new(GROUP, self.phase.resource(), "", &self.configuration)
+        self.phase.resource().key("", &self.configuration)
     }
 }
 

@@ -26,15 +26,16 @@ use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use objects::typed::{self, DecodeError, PercentRoundingDirection, TypedApiObject};
-use state::{ChangeEvent, ChangeKind, Key, Record, State};
+use state::resource::{DEPLOYMENTS, PODS, REPLICA_SETS};
+use state::{ChangeEvent, ChangeKind, Key, Record, Resource, State};
 
-use super::replicaset::REPLICA_SETS;
 use super::template_hash;
 use super::workload::{CreateError, KeyedRecord, WorkloadReconciler, resolve_int_or_percent};
 use crate::admission::WriteAdmissionError;
 use crate::controllers::keys_of;
 use crate::failover::fence::lease;
 use crate::index_cache::{IndexChange, PodIndex, PodIndexReader};
+use crate::object::event::EventType;
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, budget};
@@ -44,21 +45,21 @@ type DeploymentSync<'a> = WorkloadReconciler<'a, Deployment>;
 /// The controller that rolls out Deployments through ReplicaSets.
 pub const CONTROLLER: Controller = Controller {
     name: "deployment",
-    watches: &[("apps", "deployments"), ("apps", "replicasets"), ("", "pods")],
+    watches: &[DEPLOYMENTS, REPLICA_SETS, PODS],
     keys,
     reconcile,
-    resync: |state| keys_of(state, "apps", "deployments"),
+    resync: |state| keys_of(state, DEPLOYMENTS),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let records = || [&event.old, &event.new].into_iter().flatten();
-    let mut found: Vec<Key> = match event.key.resource.as_str() {
-        "deployments" => vec![event.key.clone()],
-        "replicasets" => records()
+    let mut found: Vec<Key> = match Resource::of(&event.key) {
+        DEPLOYMENTS => vec![event.key.clone()],
+        REPLICA_SETS => records()
             .flat_map(|set| match query::controller_of(set) {
                 Some(uid) => state.by_uid(uid).cloned().into_iter().collect(),
                 None => state
-                    .selector_candidates("apps", "deployments", &event.key.namespace, &set.header.labels)
+                    .selector_candidates(DEPLOYMENTS, &event.key.namespace, &set.header.labels)
                     .into_iter()
                     .map(|(key, _)| key.clone())
                     .collect::<Vec<_>>(),
@@ -72,7 +73,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
         _ => Vec::new(),
     };
 
-    found.retain(|key| key.group == "apps" && key.resource == "deployments");
+    found.retain(|key| Resource::of(key) == DEPLOYMENTS);
     found.sort_unstable();
     found.dedup();
     found
@@ -326,7 +327,7 @@ impl PodIndex for UnfinishedPodCount {
     type Inputs = String;
 
     fn scan<'a>(uid: &'a Self::Inputs, state: &'a State, _: &'a str) -> Vec<KeyedRecord<'a>> {
-        query::dependents(state, uid, ("", "pods")).collect()
+        query::dependents(state, uid, PODS).collect()
     }
 
     fn apply(&mut self, uid: &Self::Inputs, _: &Key, pod: &Arc<Record>, change: IndexChange) -> bool {
@@ -342,7 +343,7 @@ impl PodIndex for UnfinishedPodCount {
 fn create_new(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaSets) -> Result<bool, DecodeError> {
     let hash = template_hash::hash(deployment.raw_template(), deployment.status.collision_count);
     let name = format!("{}-{hash}", deployment.key.name);
-    let key = Key::new(REPLICA_SETS.0, REPLICA_SETS.1, &deployment.key.namespace, &name);
+    let key = REPLICA_SETS.key(&deployment.key.namespace, &name);
     if deployment.state.get(&key).is_some() {
         template_hash::count_collision(&mut deployment.status.collision_count);
         return Ok(false);
@@ -396,7 +397,7 @@ fn write_sets(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaS
             let before = set.stored_replicas;
             let now = set.replicas;
             let message = format!("Scaled {direction} replica set {name} from {before} to {now}");
-            intent = intent.and(deployment.event("Normal", "ScalingReplicaSet", &message));
+            intent = intent.and(deployment.event(EventType::Normal, "ScalingReplicaSet", &message));
         }
         deployment.plan.writes.push(intent);
     }

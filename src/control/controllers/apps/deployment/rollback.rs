@@ -11,6 +11,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use objects::meta;
 use objects::typed::{self, DecodeError};
+use state::resource::PODS;
 use state::{Key, Record, State};
 
 use super::revisions::REVISION;
@@ -18,6 +19,7 @@ use super::{DeploymentReplicaSets, DeploymentSync, OwnedReplicaSet, is_paused, s
 use crate::controllers::apps::{template_hash, workload};
 use crate::index_cache::{IndexChange, PodIndex, PodIndexReader};
 use crate::object::conditions::{self, Condition};
+use crate::object::event::EventType;
 use crate::object::header::{NodeHeader, PodHeader, WorkloadHeader};
 use crate::object::private::{KEPT, UNDONE};
 use crate::object::{query, record, write};
@@ -98,7 +100,7 @@ impl PodIndex for ActivePods {
     type Inputs = String;
 
     fn scan<'a>(uid: &'a Self::Inputs, state: &'a State, _: &'a str) -> Vec<workload::KeyedRecord<'a>> {
-        query::controlled_by(state, uid, workload::PODS).collect()
+        query::controlled_by(state, uid, PODS).collect()
     }
 
     fn apply(&mut self, uid: &Self::Inputs, key: &Key, pod: &Arc<Record>, change: IndexChange) -> bool {
@@ -158,7 +160,8 @@ fn restore(
         marked.set_annotation(mark, &revision.to_string());
         write::update(&set.key, set.record.as_ref()?, &marked.object.into_json(), deployment.cx)
     });
-    let event = deployment.event("Warning", "RolledBack", &format!("Rolled back from revision {from} to {to}: {why}"));
+    let event =
+        deployment.event(EventType::Warning, "RolledBack", &format!("Rolled back from revision {from} to {to}: {why}"));
     let update = write::update_spec(deployment.key, deployment.current, &mut restored, deployment.cx)?;
     Some(marks.into_iter().chain([event]).fold(update, WriteBatch::and))
 }

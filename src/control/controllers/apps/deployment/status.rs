@@ -12,7 +12,7 @@ use super::{DeploymentReplicaSets, DeploymentRolloutParams, DeploymentSync, Owne
 use crate::controllers::apps::replicaset::REPLICA_FAILURE;
 use crate::controllers::apps::start_order::STARTED;
 use crate::controllers::apps::workload::{CREATE_RETRY_DELAY, CreateError};
-use crate::object::conditions::{self, Condition, StatusConditionFields};
+use crate::object::conditions::{self, Condition, ConditionStatus, StatusConditionFields};
 use crate::object::header::WorkloadHeader;
 use crate::object::json;
 use crate::timers;
@@ -44,13 +44,13 @@ fn progress_reason<'a>(deployment: &'a DeploymentSync<'_>) -> &'a str {
 fn set_condition(deployment: &mut DeploymentSync<'_>, desired: &StatusConditionFields<'_>, renew: bool) {
     let now = typed::time(deployment.cx.now);
     let all = &mut deployment.status.conditions;
-    let current = conditions::find(all, desired.kind).filter(|current| current.status == desired.status);
+    let current = conditions::find(all, desired.kind).filter(|current| current.status() == Some(desired.status));
     if !renew && current.is_some_and(|current| current.spec().reason == desired.reason) {
         return;
     }
     let condition = DeploymentCondition {
         type_: desired.kind.to_owned(),
-        status: desired.status.to_owned(),
+        status: desired.status.as_str().to_owned(),
         reason: Some(desired.reason.to_owned()),
         message: Some(desired.message.to_owned()),
         last_transition_time: Some(current.and_then(Condition::since).unwrap_or(&now).clone()),
@@ -60,7 +60,7 @@ fn set_condition(deployment: &mut DeploymentSync<'_>, desired: &StatusConditionF
     all.get_or_insert_default().push(condition);
 }
 
-fn set_progress(deployment: &mut DeploymentSync<'_>, status: &str, reason: &str, message: &str) {
+fn set_progress(deployment: &mut DeploymentSync<'_>, status: ConditionStatus, reason: &str, message: &str) {
     set_condition(deployment, &StatusConditionFields { kind: PROGRESSING, status, reason, message }, false);
 }
 
@@ -70,8 +70,10 @@ pub fn sync_paused_condition(deployment: &mut DeploymentSync<'_>, paused: bool) 
         return;
     }
     match (progress_reason(deployment) == "DeploymentPaused", paused) {
-        (false, true) => set_progress(deployment, "Unknown", "DeploymentPaused", "Deployment is paused"),
-        (true, false) => set_progress(deployment, "Unknown", "DeploymentResumed", "Deployment is resumed"),
+        (false, true) => set_progress(deployment, ConditionStatus::Unknown, "DeploymentPaused", "Deployment is paused"),
+        (true, false) => {
+            set_progress(deployment, ConditionStatus::Unknown, "DeploymentResumed", "Deployment is resumed")
+        }
         _ => {}
     }
 }
@@ -90,13 +92,23 @@ pub fn start_progress(deployment: &mut DeploymentSync<'_>, new: &OwnedReplicaSet
     }
     let name = &new.key.name;
     if new.record.is_none() {
-        set_progress(deployment, "True", "NewReplicaSetCreated", &format!("Created new replica set \"{name}\""));
+        set_progress(
+            deployment,
+            ConditionStatus::True,
+            "NewReplicaSetCreated",
+            &format!("Created new replica set \"{name}\""),
+        );
     } else if progress(deployment).is_none()
         || (WorkloadHeader::new(deployment.current).has_auto_rollback()
             && progress_reason(deployment) == NEW_SET_AVAILABLE
             && !has_finished(deployment, new))
     {
-        set_progress(deployment, "True", "FoundNewReplicaSet", &format!("Found new replica set \"{name}\""));
+        set_progress(
+            deployment,
+            ConditionStatus::True,
+            "FoundNewReplicaSet",
+            &format!("Found new replica set \"{name}\""),
+        );
     }
 }
 
@@ -105,7 +117,7 @@ pub fn report_create_error(deployment: &mut DeploymentSync<'_>, name: &str, erro
     const REASON: &str = "ReplicaSetCreateError";
     let message = format!("Failed to create new replica set {name:?}: {error}");
     if deadline_s(deployment).is_some() {
-        set_progress(deployment, "False", REASON, json::truncated(&message));
+        set_progress(deployment, ConditionStatus::False, REASON, json::truncated(&message));
     }
     deployment.warn(REASON, &message);
     deployment.plan.requeue_after(CREATE_RETRY_DELAY);
@@ -126,9 +138,9 @@ pub fn set_counts(deployment: &mut DeploymentSync<'_>, sets: &DeploymentReplicaS
     status.terminating_replicas = Some(typed::int32(terminating));
     status.unavailable_replicas = typed::nonzero(sets.size() - available);
     let (status, reason, message) = if available >= params.replicas - params.max_unavailable {
-        ("True", "MinimumReplicasAvailable", "Deployment has minimum availability.")
+        (ConditionStatus::True, "MinimumReplicasAvailable", "Deployment has minimum availability.")
     } else {
-        ("False", "MinimumReplicasUnavailable", "Deployment does not have minimum availability.")
+        (ConditionStatus::False, "MinimumReplicasUnavailable", "Deployment does not have minimum availability.")
     };
     set_condition(deployment, &StatusConditionFields { kind: AVAILABLE, status, reason, message }, false);
 }
@@ -168,12 +180,22 @@ pub fn sync(
         None => format!("Deployment \"{}\"", deployment.key.name),
     };
     if is_complete(sets, params) {
-        set_progress(deployment, "True", NEW_SET_AVAILABLE, &format!("{subject} has successfully progressed."));
+        set_progress(
+            deployment,
+            ConditionStatus::True,
+            NEW_SET_AVAILABLE,
+            &format!("{subject} has successfully progressed."),
+        );
         return None;
     }
     if after.is_ahead_of(&before) {
         let message = &format!("{subject} is progressing.");
-        let renewed = StatusConditionFields { kind: PROGRESSING, status: "True", reason: "ReplicaSetUpdated", message };
+        let renewed = StatusConditionFields {
+            kind: PROGRESSING,
+            status: ConditionStatus::True,
+            reason: "ReplicaSetUpdated",
+            message,
+        };
         set_condition(deployment, &renewed, true);
         return Some(Duration::from_secs(u64::try_from(deadline_s).unwrap_or(0) + 1));
     }
@@ -181,7 +203,7 @@ pub fn sync(
     if left_ms >= 0 {
         return Some(Duration::from_millis(left_ms.unsigned_abs() + 1000));
     }
-    set_progress(deployment, "False", TIMED_OUT, &format!("{subject} has timed out progressing."));
+    set_progress(deployment, ConditionStatus::False, TIMED_OUT, &format!("{subject} has timed out progressing."));
     None
 }
 

@@ -5,13 +5,14 @@ use objects::meta;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use state::Key;
+use state::resource::{DEPLOYMENTS, PODS, REPLICA_SETS};
 
 use super::*;
 use crate::harness::{ControllerTestHarness, deployment};
 use crate::object::json;
 
 fn web() -> Key {
-    Key::new("apps", "deployments", "default", "web")
+    DEPLOYMENTS.key("default", "web")
 }
 
 /// Returns a settled cluster with three nodes and the Deployment `web`.
@@ -21,7 +22,7 @@ fn running(replicas: i64, spec: Value) -> ControllerTestHarness {
     for (key, value) in spec.as_object().expect("a map") {
         object["spec"][key] = value.clone();
     }
-    world.create("apps", "deployments", object);
+    world.create(DEPLOYMENTS, object);
     world.settle_and_verify();
     world
 }
@@ -46,7 +47,7 @@ fn progressing(world: &ControllerTestHarness) -> (String, String) {
 /// Returns the image, size and revision of every ReplicaSet, ordered by revision.
 fn sets(world: &ControllerTestHarness) -> Vec<(String, i64, i64)> {
     let mut sets: Vec<_> = world
-        .list("apps", "replicasets", "default")
+        .list(REPLICA_SETS, "default")
         .iter()
         .map(|(_, set)| {
             let image = json::text(&set["spec"]["template"]["spec"]["containers"][0], "image").to_owned();
@@ -63,7 +64,7 @@ fn a_deployment_comes_up() {
     let world = running(3, json!({}));
     assert_eq!(counts(&world), [3, 3, 3, 3, 0]);
     assert_eq!(progressing(&world), ("True".into(), "NewReplicaSetAvailable".into()));
-    let (_, set) = world.list("apps", "replicasets", "default").remove(0);
+    let (_, set) = world.list(REPLICA_SETS, "default").remove(0);
     let hash = json::entry(&set, "metadata.labels", template_hash::HASH_LABEL).expect("labelled").to_owned();
     assert_eq!(meta::name(&set), format!("web-{hash}"));
     assert_eq!(set["spec"]["selector"]["matchLabels"][template_hash::HASH_LABEL], hash.as_str());
@@ -218,7 +219,7 @@ fn a_replica_set_name_collision_changes_the_hash() {
     let mut stranger = deployment("other", 0);
     stranger["kind"] = "ReplicaSet".into();
     stranger["metadata"]["name"] = name.into();
-    world.create("apps", "replicasets", stranger);
+    world.create(REPLICA_SETS, stranger);
     set_image(&mut world, "image:2");
     world.settle_and_verify();
     assert_eq!(json::count(&world.object(&web()), "status.collisionCount"), 1);
@@ -229,8 +230,8 @@ fn deleting_a_deployment_deletes_its_replica_sets_and_pods() {
     let mut world = running(3, json!({}));
     world.delete(&web());
     world.settle_and_verify();
-    assert!(world.list("apps", "replicasets", "default").is_empty());
-    assert!(world.list("", "pods", "default").is_empty());
+    assert!(world.list(REPLICA_SETS, "default").is_empty());
+    assert!(world.list(PODS, "default").is_empty());
 }
 
 #[test]
@@ -253,8 +254,7 @@ fn percentages_are_rounded_up_or_down() {
 /// Returns the number of ready pods and the sum of the ReplicaSet sizes.
 fn available_and_total(world: &ControllerTestHarness) -> (i64, i64) {
     let ready = world.pods().iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count();
-    let total =
-        world.list("apps", "replicasets", "default").iter().map(|(_, set)| json::count(set, "spec.replicas")).sum();
+    let total = world.list(REPLICA_SETS, "default").iter().map(|(_, set)| json::count(set, "spec.replicas")).sum();
     (i64::try_from(ready).expect("few"), total)
 }
 

@@ -19,22 +19,22 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use objects::meta;
 use objects::typed::{self, DecodeError, PartialObjectMetadata};
 use serde_json::Value;
-use state::{ChangeEvent, Key, Record, State};
+use state::resource::{JOBS, PODS};
+use state::{ChangeEvent, Key, Record, Resource, State};
 
 use crate::budget::MAX_PLAN_COMMANDS;
 use crate::controllers::apps::start_order;
-use crate::controllers::apps::workload::{self, PODS, WorkloadReconciler};
+use crate::controllers::apps::workload::{self, WorkloadReconciler};
 use crate::controllers::keys_of;
 use crate::controllers::range_set::RangeSet;
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
+use crate::object::event::EventType;
 use crate::object::header::{JOB_TRACKING_FINALIZER, JobHeader, JobOutcome, NodeHeader, PodHeader, PodPhase};
 use crate::object::{query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, timers};
 use pods::{ActivePod, JobPodIndex, JobPodInputs, UncountedPod};
 use policy::{JobTerminationDecision, PodFailureAction};
 
-/// API group and resource name of Jobs.
-pub const JOBS: (&str, &str) = ("batch", "jobs");
 const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
 /// Pod annotation with the number of times that the pod's index had failed before the pod was created.
 const INDEX_FAILURE_COUNT: &str = "batch.kubernetes.io/job-index-failure-count";
@@ -53,7 +53,7 @@ fn is_abandoned(state: &State, key: &Key, pod: &Record) -> bool {
         state.get(
             state
                 .by_uid(query::controller_of(pod)?)
-                .filter(|job| query::is_builtin(job, JOBS.1) && job.namespace == key.namespace)?,
+                .filter(|job| Resource::of(job) == JOBS && job.namespace == key.namespace)?,
         )
     };
     PodHeader::new(pod).is_tracked_by_job()
@@ -62,13 +62,13 @@ fn is_abandoned(state: &State, key: &Key, pod: &Record) -> bool {
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let mut keys = workload::keys(state, event, JOBS);
-    match (event.key.resource.as_str(), &event.old, &event.new) {
-        ("pods", _, Some(pod)) if is_abandoned(state, &event.key, pod) => keys.push(event.key.clone()),
-        ("jobs", Some(job), _)
+    match (Resource::of(&event.key), &event.old, &event.new) {
+        (PODS, _, Some(pod)) if is_abandoned(state, &event.key, pod) => keys.push(event.key.clone()),
+        (JOBS, Some(job), _)
             if query::changes(event, |job| (job.header.deletion_ms, JobHeader::new(job).is_finished())) =>
         {
             keys.extend(
-                query::controlled_by(state, &job.header.uid, ("", "pods"))
+                query::controlled_by(state, &job.header.uid, PODS)
                     .filter(|(_, pod)| PodHeader::new(pod).is_tracked_by_job())
                     .map(|(key, _)| key.clone()),
             );
@@ -79,8 +79,8 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 }
 
 fn resync(state: &State) -> Vec<Key> {
-    let abandoned = state.list("", "pods", None).filter(|(key, pod)| is_abandoned(state, key, pod));
-    abandoned.map(|(key, _)| key.clone()).chain(keys_of(state, JOBS.0, JOBS.1)).collect()
+    let abandoned = state.list(PODS, None).filter(|(key, pod)| is_abandoned(state, key, pod));
+    abandoned.map(|(key, _)| key.clone()).chain(keys_of(state, JOBS)).collect()
 }
 
 struct JobReconciler<'a, 'b> {
@@ -103,7 +103,7 @@ struct JobReconciler<'a, 'b> {
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
-    if key.resource == PODS.1 {
+    if key.resource == PODS.name {
         let pod = state.get(key).filter(|pod| is_abandoned(state, key, pod));
         let release = pod.and_then(|pod| write::remove_finalizer(key, pod, JOB_TRACKING_FINALIZER, cx));
         return Ok(ReconcilePlan { writes: release.into_iter().collect(), ..ReconcilePlan::default() });
@@ -214,11 +214,11 @@ impl<'a, 'b> JobReconciler<'a, 'b> {
     }
 
     /// Sets a condition on the Job. If it changed, also records an Event of the given type, reason and message.
-    fn set_condition(&mut self, condition: &StatusConditionFields<'_>, event: Option<[&str; 3]>) {
+    fn set_condition(&mut self, condition: &StatusConditionFields<'_>, event: Option<(EventType, &str, &str)>) {
         let now = self.workload.cx.now;
         let Some(changed) = conditions::set(&mut self.workload.status.conditions, condition, now) else { return };
         changed.last_probe_time = Some(typed::time(now));
-        let event = event.and_then(|[event_type, reason, message]| self.workload.event(event_type, reason, message));
+        let event = event.and_then(|(event_type, reason, message)| self.workload.event(event_type, reason, message));
         self.with_status(event);
     }
 
@@ -229,14 +229,24 @@ impl<'a, 'b> JobReconciler<'a, 'b> {
         let suspended = self.workload.spec().suspend == Some(true);
         if suspended {
             self.set_condition(
-                &StatusConditionFields { kind, status: "True", reason: "JobSuspended", message: "Job suspended" },
-                Some(["Normal", "Suspended", "Job suspended"]),
+                &StatusConditionFields {
+                    kind,
+                    status: ConditionStatus::True,
+                    reason: "JobSuspended",
+                    message: "Job suspended",
+                },
+                Some((EventType::Normal, "Suspended", "Job suspended")),
             );
             self.workload.status.start_time = None;
         } else if conditions::find(&self.workload.status.conditions, kind).is_some() {
             self.set_condition(
-                &StatusConditionFields { kind, status: "False", reason: "JobResumed", message: "Job resumed" },
-                Some(["Normal", "Resumed", "Job resumed"]),
+                &StatusConditionFields {
+                    kind,
+                    status: ConditionStatus::False,
+                    reason: "JobResumed",
+                    message: "Job resumed",
+                },
+                Some((EventType::Normal, "Resumed", "Job resumed")),
             );
         }
         let may_run = !suspended && self.workload.may_start(self.pods.total > 0)?;
@@ -310,7 +320,7 @@ impl<'a, 'b> JobReconciler<'a, 'b> {
     fn terminate(&mut self, JobTerminationDecision { succeeds, reason, message }: &JobTerminationDecision) {
         let [known, over] = JobTerminationDecision::conditions(*succeeds).map(|kind| StatusConditionFields {
             kind,
-            status: "True",
+            status: ConditionStatus::True,
             reason,
             message,
         });
@@ -324,8 +334,11 @@ impl<'a, 'b> JobReconciler<'a, 'b> {
             return self.workload.plan.requeue_after(TERMINATION_POLL_INTERVAL);
         }
         self.terminating = 0;
-        let event =
-            if *succeeds { ["Normal", "Completed", "Job completed"] } else { ["Warning", over.reason, over.message] };
+        let event = if *succeeds {
+            (EventType::Normal, "Completed", "Job completed")
+        } else {
+            (EventType::Warning, over.reason, over.message)
+        };
         self.set_condition(&over, Some(event));
         if *succeeds {
             self.workload.status.completion_time = Some(typed::time(self.workload.cx.now));

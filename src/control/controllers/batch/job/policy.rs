@@ -7,7 +7,7 @@ use state::Record;
 
 use super::JobReconciler;
 use crate::controllers::range_set::RangeSet;
-use crate::object::conditions::{self, Condition};
+use crate::object::conditions::{self, Condition, ConditionStatus};
 use crate::object::record;
 use crate::timers;
 
@@ -110,7 +110,7 @@ impl JobReconciler<'_, '_> {
         let decided = [false, true].into_iter().find_map(|succeeds| {
             let condition =
                 conditions::find(&status.conditions, JobTerminationDecision::conditions(succeeds)[0])?.spec();
-            (condition.status == "True").then_some((succeeds, condition.reason, condition.message))
+            (condition.status == ConditionStatus::True).then_some((succeeds, condition.reason, condition.message))
         });
         let restarts = self.pods.restarts;
         let restart_policy = spec.template.spec.as_ref().and_then(|pod| pod.restart_policy.as_deref());

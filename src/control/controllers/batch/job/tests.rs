@@ -1,4 +1,5 @@
 use serde_json::json;
+use state::resource::{JOBS, PODS};
 
 use super::*;
 use crate::harness::{ControllerTestHarness, job_spec, named, pick};
@@ -9,7 +10,7 @@ const LONG: Duration = Duration::from_secs(700);
 
 fn started(spec: Value) -> (ControllerTestHarness, Key) {
     let mut world = ControllerTestHarness::with_nodes(2);
-    let key = world.create("batch", "jobs", named("j", job_spec(spec)));
+    let key = world.create(JOBS, named("j", job_spec(spec)));
     world.settle();
     (world, key)
 }
@@ -90,7 +91,7 @@ fn a_job_backs_off_suspends_and_is_deleted_after_its_ttl() {
         assert_eq!((world.pods().is_empty(), json::count(&world.object(&job), "status.failed")), (suspend, 2));
     }
     run_pods(&mut world, |_| Some(0));
-    assert!(world.state.get(&job).is_none() && world.list("", "pods", "default").is_empty());
+    assert!(world.state.get(&job).is_none() && world.list(PODS, "default").is_empty());
 }
 
 #[test]
@@ -98,7 +99,7 @@ fn the_pods_of_a_deleted_job_lose_their_finalizer() {
     let (mut world, job) = started(json!({"parallelism": 3}));
     world.delete(&job);
     world.settle_and_verify();
-    assert_eq!(world.list("", "pods", "default"), []);
+    assert_eq!(world.list(PODS, "default"), []);
 }
 
 proptest::proptest! {

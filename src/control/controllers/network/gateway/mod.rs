@@ -19,10 +19,11 @@ use objects::ip::{DualCidr, PerFamily};
 use objects::typed::{self, DecodeError, TypedJson as _, items};
 use objects::{meta, names};
 use serde_json::{Value, json};
-use state::{ChangeEvent, Key, Record, State};
+use state::resource::SERVICES;
+use state::{ChangeEvent, Key, Record, Resource, State};
 
 use crate::controllers::keys_of;
-use crate::network::gateway::{self, CLASS, CLASSES, GATEWAYS, GROUP, class, listeners};
+use crate::network::gateway::{self, CLASS, CLASSES, GATEWAYS, class, listeners};
 use crate::network::{load_balancer_ingress, prefer_dual_stack};
 use crate::object::{event, json, query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
@@ -40,15 +41,15 @@ const CONFLICT_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The controller that maintains the Services of Gateways.
 pub const CONTROLLER: Controller = Controller {
     name: "gateway",
-    watches: &[(GROUP, GATEWAYS), (GROUP, CLASSES), ("", "services")],
+    watches: &[GATEWAYS, CLASSES, SERVICES],
     keys,
     reconcile,
-    resync: |state| keys_of(state, GROUP, GATEWAYS),
+    resync: |state| keys_of(state, GATEWAYS),
 };
 
 /// Returns the key that the Service of a Gateway has or will have.
 pub fn service_key(gateway: &Key) -> Key {
-    Key::new("", "services", &gateway.namespace, gateway::service_name(&gateway.name))
+    SERVICES.key(&gateway.namespace, gateway::service_name(&gateway.name))
 }
 
 /// Returns the Service of a Gateway, if it exists and the Gateway controls it.
@@ -66,18 +67,18 @@ pub fn gateway_of<'a>(state: &'a State, service: &Key) -> Option<&'a Key> {
 }
 
 fn controlling_gateway<'a>(state: &'a State, service: &Record) -> Option<&'a Key> {
-    state.by_uid(query::controller_of(service)?).filter(|owner| owner.group == GROUP && owner.resource == GATEWAYS)
+    state.by_uid(query::controller_of(service)?).filter(|owner| Resource::of(owner) == GATEWAYS)
 }
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
-    match event.key.resource.as_str() {
-        "services" => {
+    match Resource::of(&event.key) {
+        SERVICES => {
             let versions = event.old.iter().chain(&event.new);
             versions.filter_map(|service| controlling_gateway(state, service)).cloned().collect()
         }
         _ if !query::changes(event, |object| object.header.generation) => Vec::new(),
         GATEWAYS => vec![event.key.clone()],
-        _ => keys_of(state, GROUP, GATEWAYS),
+        _ => keys_of(state, GATEWAYS),
     }
 }
 
@@ -107,7 +108,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let desired = DesiredService { gateway: &object, ports, addresses, service_cidr: cx.settings.service_cidr };
     let service_key = service_key(key);
     match state.get(&service_key) {
-        None => plan.create(("", "services"), desired.build(&service_key, cx), cx),
+        None => plan.create(SERVICES, desired.build(&service_key, cx), cx),
         Some(stored) if own.is_some() => {
             let mut service = record::read::<Service>(stored)?;
             desired.update(service.edit());
@@ -140,7 +141,7 @@ fn without_own_status(mut object: Value, service: &Service) -> Option<Value> {
 /// No address is given up because a class is unreadable, or because the class `hactl` is about to be created again.
 fn has_builtin_class(state: &State, object: &Value) -> Result<bool, DecodeError> {
     let name = json::text(object, "spec.gatewayClassName");
-    match state.get(&gateway::key(CLASSES, "", name)) {
+    match state.get(&CLASSES.key("", name)) {
         Some(stored) => Ok(class::is_builtin(&record::parse(stored)?)),
         None => Ok(name == CLASS),
     }

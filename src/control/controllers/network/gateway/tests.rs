@@ -1,3 +1,5 @@
+use state::resource::{RESOURCE_QUOTAS, SERVICES};
+
 use super::*;
 use crate::harness::{ControllerTestHarness, named, with};
 
@@ -15,7 +17,7 @@ fn listener(port: u16, protocol: &str) -> Value {
 
 fn create(world: &mut ControllerTestHarness, name: &str) -> Key {
     let spec = json!({"gatewayClassName": CLASS, "listeners": listener(80, "HTTP")});
-    let key = world.create(GROUP, GATEWAYS, named(name, spec));
+    let key = world.create(GATEWAYS, named(name, spec));
     world.settle();
     key
 }
@@ -29,7 +31,7 @@ fn the_class_exists_as_long_as_its_definition() {
     let mut world = cluster();
     let service = service_key(&create(&mut world, "web"));
     let before = world.object(&service);
-    let key = gateway::key(CLASSES, "", CLASS);
+    let key = CLASSES.key("", CLASS);
     world.delete(&key);
     world.settle();
     assert!(class::is_builtin(&world.object(&key)));
@@ -85,7 +87,7 @@ fn infrastructure_metadata_comes_and_goes_beside_that_of_other_writers() {
 #[test]
 fn a_service_of_a_user_is_never_adopted() {
     let mut world = cluster();
-    let other = world.create("", "services", named(&gateway::service_name("web"), json!({"ports": [{"port": 1}]})));
+    let other = world.create(SERVICES, named(&gateway::service_name("web"), json!({"ports": [{"port": 1}]})));
     let before = world.object(&other);
     let key = create(&mut world, "web");
     assert_eq!(world.object(&other), before);
@@ -99,7 +101,7 @@ fn a_service_of_a_user_is_never_adopted() {
 #[test]
 fn a_quota_rejects_the_service_with_an_event() {
     let mut world = cluster();
-    world.create("", "resourcequotas", named("q", json!({"hard": {"services.loadbalancers": "0"}})));
+    world.create(RESOURCE_QUOTAS, named("q", json!({"hard": {"services.loadbalancers": "0"}})));
     world.settle();
     let key = create(&mut world, "web");
     assert!(world.has_event("web", "FailedCreate") && service_of(&world.state, &key).is_none());

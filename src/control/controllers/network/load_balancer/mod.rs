@@ -19,12 +19,13 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Service;
 use objects::ip::{IpFamily, PerFamily};
 use objects::typed::{self, DecodeError, text};
+use state::resource::SERVICES;
 use state::{Key, Record, State};
 
 use super::published_ports::has_node_addresses;
 use crate::index_cache::{IndexChange, IndexScope, PodIndex, PodIndexReader};
 use crate::network::{self, IpRanges, node_addresses};
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::ServiceHeader;
 use crate::object::{event, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
@@ -38,7 +39,7 @@ const ASSIGNED: &str = "hactl.io/AddressFromPool";
 /// The controller that allocates load balancer addresses on bare metal.
 pub const CONTROLLER: Controller = Controller {
     name: "loadbalancer",
-    watches: &[("", "services")],
+    watches: &[SERVICES],
     keys: |_, event| {
         let is_relevant = event.old.iter().chain(&event.new).any(|one| is_load_balancer(one));
         if is_relevant { vec![Key::default()] } else { Vec::new() }
@@ -245,7 +246,7 @@ impl PodIndex for PoolUsers {
     const SCOPE: IndexScope = IndexScope::ServicesAndGateways;
 
     fn scan<'a>(_: &'a (), state: &'a State, _: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
-        state.list("", "services", None).collect()
+        state.list(SERVICES, None).collect()
     }
 
     fn apply(&mut self, _: &(), key: &Key, stored: &Arc<Record>, change: IndexChange) -> bool {
@@ -342,7 +343,8 @@ fn is_tolerated(service: &Service, error: &AllocationError<'_>) -> bool {
 fn publish(service: &mut Service, addresses: &[IpAddr], cx: &ReconcileContext) {
     let Some(first) = addresses.first() else { return network::clear_load_balancer_status(service, ASSIGNED) };
     let message = Usage::of(service).condition_message(&first.to_string());
-    let assigned = StatusConditionFields { kind: ASSIGNED, status: "True", reason: "Assigned", message: &message };
+    let assigned =
+        StatusConditionFields { kind: ASSIGNED, status: ConditionStatus::True, reason: "Assigned", message: &message };
     let points = addresses.iter().map(|address| network::ingress_point(&address.to_string()));
 
     let status = service.status.get_or_insert_default();

@@ -2,6 +2,7 @@
 
 use objects::typed::TypedJson as _;
 use serde_json::{Value, json};
+use state::resource::SERVICES;
 
 use super::*;
 use crate::harness::{ControllerTestHarness, with};
@@ -16,7 +17,7 @@ fn each_address_goes_to_one_service_and_then_to_the_next() {
     world.settings.network.load_balancer_pool = "192.0.2.10-11".parse().expect("a pool");
     let services = [("a", ""), ("b", "192.0.2.10"), ("c", ""), ("d", "192.0.2.99")].map(|(name, requested)| {
         let spec = json!({"type": "LoadBalancer", "loadBalancerIP": requested, "ports": [{"port": 80}]});
-        world.create("", "services", json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec}))
+        world.create(SERVICES, json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec}))
     });
     world.settle_and_verify();
     let given = services.each_ref().map(|key| address_of(&world, key));
@@ -71,9 +72,9 @@ fn services_that_are_created_together_share_by_the_rules_of_metallb() {
         (vec![request("192.0.2.11")], ""),
     ] {
         let mut world = world();
-        let first = world.create("", "services", dns("tcp", "TCP"));
+        let first = world.create(SERVICES, dns("tcp", "TCP"));
         let second = changes.iter().fold(dns("udp", "UDP"), |service, (path, new)| with(service, path, new.clone()));
-        let second = world.create("", "services", second);
+        let second = world.create(SERVICES, second);
         world.settle_and_verify();
 
         assert_eq!([address_of(&world, &first), address_of(&world, &second)], [SHARED, expected], "{changes:?}");
@@ -92,7 +93,7 @@ fn an_edit_that_causes_a_conflict_takes_the_address_only_from_the_edited_service
         for [edited, other] in [[0, 1], [1, 0]] {
             let mut world = world();
             let services = [dns("tcp", "TCP"), with(dns("udp", "UDP"), "spec.selector.app", json!("other"))];
-            let keys = services.map(|service| world.create("", "services", service));
+            let keys = services.map(|service| world.create(SERVICES, service));
             world.settle_and_verify();
 
             world.change(&keys[edited], path, value.clone());
@@ -110,8 +111,8 @@ fn an_edit_that_causes_a_conflict_takes_the_address_only_from_the_edited_service
 #[test]
 fn an_unusable_annotation_leaves_a_service_its_address() {
     let mut world = world();
-    let key = world.create("", "services", with(dns("tcp", "TCP"), "spec.loadBalancerIP", json!("")));
-    world.create("", "services", with(dns("other", "TCP"), "spec.loadBalancerIP", json!("192.0.2.11")));
+    let key = world.create(SERVICES, with(dns("tcp", "TCP"), "spec.loadBalancerIP", json!("")));
+    world.create(SERVICES, with(dns("other", "TCP"), "spec.loadBalancerIP", json!("192.0.2.11")));
     world.settle_and_verify();
     for (requested, expected) in [("203.0.113.1", "192.0.2.10"), ("192.0.2.11", "192.0.2.10"), (SHARED, SHARED)] {
         world.change(&key, "metadata.annotations", json!({"metallb.universe.tf/loadBalancerIPs": requested}));
@@ -129,7 +130,7 @@ fn assigned_addresses_outlast_the_pool_and_go_to_nobody_else() {
         json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec})
     };
     let mut world = world();
-    let keys = [unshared("any"), dns("tcp", "TCP"), dns("udp", "UDP")].map(|one| world.create("", "services", one));
+    let keys = [unshared("any"), dns("tcp", "TCP"), dns("udp", "UDP")].map(|one| world.create(SERVICES, one));
     world.settle_and_verify();
     for pool in ["192.0.2.11", "", "198.51.100.1-2"] {
         world.settings.network.load_balancer_pool = pool.parse().expect("a pool");
@@ -140,7 +141,7 @@ fn assigned_addresses_outlast_the_pool_and_go_to_nobody_else() {
     assert!(!world.has_event("any", "AllocationFailed"));
 
     world.change(&keys[0], "spec.loadBalancerIP", json!("198.51.100.2"));
-    let new = world.create("", "services", unshared("new"));
+    let new = world.create(SERVICES, unshared("new"));
     world.settle_and_verify();
     assert_eq!([&keys[0], &new].map(|key| address_of(&world, key)), ["198.51.100.2", "198.51.100.1"]);
 }

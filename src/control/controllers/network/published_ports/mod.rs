@@ -19,7 +19,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use objects::typed::{self, DecodeError, items, text};
 use routing::gateway::{HTTP_PORT, HTTPS_PORT};
-use state::{ChangeEvent, Key, Record, State};
+use state::resource::{ENDPOINT_SLICES, NODES, SERVICES};
+use state::{ChangeEvent, Key, Record, Resource, State};
 
 use super::gateway::{gateway_of, service_key};
 use super::{ingress, load_balancer};
@@ -27,7 +28,7 @@ use crate::admission::services::is_node_port;
 use crate::index_cache::{IndexChange, IndexScope, PodIndex, PodIndexReader};
 use crate::network::node_addresses::{self, ServingNode};
 use crate::network::{self, gateway};
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::ServiceHeader;
 use crate::object::{event, json, query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, Settings};
@@ -41,13 +42,12 @@ const MAX_NAMESPACE_PORTS: usize = 64;
 /// The remedy for a Service that asks for a port of the edge, and belongs to no Gateway.
 const EDGE_REMEDY: &str = "Publish a site with an Ingress, run another Ingress controller with host ports and a \
                            ClusterIP Service, choose another port";
-const SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
 /// The controller that publishes Services at the nodes' addresses.
 pub const CONTROLLER: Controller = Controller {
     name: "published-ports",
-    watches: &[("", "services"), ("", "nodes"), SLICES, (gateway::GROUP, gateway::GATEWAYS)],
+    watches: &[SERVICES, NODES, ENDPOINT_SLICES, gateway::GATEWAYS],
     keys,
     reconcile,
     resync: |state| published(state).chain([Key::default()]).collect(),
@@ -142,7 +142,7 @@ impl PodIndex for PortIndex {
     const SCOPE: IndexScope = IndexScope::ServicesAndGateways;
 
     fn scan<'a>(_: &'a bool, state: &'a State, _: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
-        state.list("", "services", None).collect()
+        state.list(SERVICES, None).collect()
     }
 
     fn apply(&mut self, _: &bool, key: &Key, stored: &Arc<Record>, change: IndexChange) -> bool {
@@ -153,7 +153,7 @@ impl PodIndex for PortIndex {
         change.update_set_if(&mut self.unsettled, key, is_relevant(stored));
         // A damaged Service stays unsettled, and fails the reconcile.
         if may_have_ports(stored)
-            && let Ok(service) = record::decode::<Service>(stored)
+            && let Some(service) = record::decode_or_skip::<Service>(stored)
         {
             self.recorded.update(key, &recorded_ports(&service), change);
         }
@@ -224,17 +224,17 @@ fn published(state: &State) -> impl Iterator<Item = Key> {
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let mut versions = event.old.iter().chain(&event.new);
-    match event.key.resource.as_str() {
-        "services" => {
+    match Resource::of(&event.key) {
+        SERVICES => {
             let matters = versions.any(|service| is_relevant(service));
             if matters { vec![Key::default(), event.key.clone()] } else { Vec::new() }
         }
-        "nodes" if query::changes(event, ServingNode::read) => published(state).collect(),
+        NODES if query::changes(event, ServingNode::read) => published(state).collect(),
         gateway::GATEWAYS if query::changes(event, |object| object.header.generation) => vec![Key::default()],
-        "nodes" | gateway::GATEWAYS => Vec::new(),
+        NODES | gateway::GATEWAYS => Vec::new(),
         _ => {
             let names = versions.filter_map(|slice| slice.header.labels.get(SERVICE_LABEL));
-            let services = names.map(|name| Key::new("", "services", &event.key.namespace, name));
+            let services = names.map(|name| SERVICES.key(&event.key.namespace, name));
             services.filter(|key| state.get(key).is_some_and(|service| is_published(service))).collect()
         }
     }
@@ -308,7 +308,7 @@ fn grant(state: &State, index: &mut PortIndex, cx: &mut ReconcileContext) -> Res
 /// Returns the shared ports on which the Service's Gateway has only listeners of the wrong protocol, or `None` if the
 /// Service has no readable Gateway.
 fn misused_ports(state: &State, service: &Key) -> Option<Vec<u16>> {
-    let object = record::parse(state.get(gateway_of(state, service)?)?).ok()?;
+    let object = record::parse_or_skip(state.get(gateway_of(state, service)?)?)?;
     let is_misused = |port: &u16| {
         let mut listeners = json::items(&object, "spec.listeners").iter().filter(|one| one["port"] == *port).peekable();
         listeners.peek().is_some() && listeners.all(|one| (one["protocol"] == "HTTP") != (*port == HTTP_PORT))
@@ -347,7 +347,8 @@ fn record_ports(service: &mut Service, ports: &BTreeSet<Port>, cx: &ReconcileCon
         return conditions::remove(all, GRANTED);
     }
     let message = Vec::from_iter(ports.iter().map(ToString::to_string)).join(",");
-    let granted = StatusConditionFields { kind: GRANTED, status: "True", reason: "Granted", message: &message };
+    let granted =
+        StatusConditionFields { kind: GRANTED, status: ConditionStatus::True, reason: "Granted", message: &message };
     conditions::set(all, &granted, cx.now);
 }
 
@@ -399,7 +400,7 @@ fn serving_addresses(state: &State, key: &Key, service: &Service) -> Result<BTre
 fn endpoint_nodes(state: &State, service: &Key) -> Result<BTreeSet<Key>, DecodeError> {
     let mut nodes = BTreeSet::new();
     let labels = [(SERVICE_LABEL, service.name.as_str())];
-    for (_, slice) in state.list_by_labels(SLICES.0, SLICES.1, &service.namespace, &labels) {
+    for (_, slice) in state.list_by_labels(ENDPOINT_SLICES, &service.namespace, &labels) {
         let slice = record::parse(slice)?;
         let ready = json::items(&slice, "endpoints").iter().filter(|one| one["conditions"]["ready"] != false);
         nodes.extend(ready.map(|endpoint| Key::node(json::text(endpoint, "nodeName"))));

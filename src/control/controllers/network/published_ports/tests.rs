@@ -2,6 +2,7 @@
 
 use objects::typed::TypedJson as _;
 use serde_json::{Value, json};
+use state::resource::{ENDPOINT_SLICES, SERVICES};
 
 use super::*;
 use crate::controllers::network::gateway::service_key;
@@ -26,7 +27,7 @@ fn port_list(numbers: &[u16]) -> Value {
 }
 
 fn create(world: &mut ControllerTestHarness, name: &str, numbers: &[u16]) -> Key {
-    let key = world.create("", "services", named(name, json!({"type": "LoadBalancer", "ports": port_list(numbers)})));
+    let key = world.create(SERVICES, named(name, json!({"type": "LoadBalancer", "ports": port_list(numbers)})));
     world.settle();
     key
 }
@@ -100,7 +101,7 @@ fn a_local_service_lists_only_the_nodes_of_its_endpoints() {
         "addressType": "IPv4",
         "endpoints": [{"addresses": ["192.0.2.77"], "nodeName": "node-2"}],
     });
-    world.create(SLICES.0, SLICES.1, slice);
+    world.create(ENDPOINT_SLICES, slice);
     world.settle();
     assert_eq!(addresses(&world, &key), [BOTH[1]]);
 }
@@ -148,9 +149,8 @@ fn gateways_share_port_80_unless_they_restrict_their_clients() {
     let mut world = world();
     world.enable_gateway_api();
     let spec = json!({"gatewayClassName": "hactl", "listeners": [{"name": "http", "port": 80, "protocol": "HTTP"}]});
-    let services = ["a", "b"].map(|name| {
-        service_key(&world.create(network::gateway::GROUP, network::gateway::GATEWAYS, named(name, spec.clone())))
-    });
+    let services =
+        ["a", "b"].map(|name| service_key(&world.create(network::gateway::GATEWAYS, named(name, spec.clone()))));
     world.settle_and_verify();
     assert_eq!(addresses(&world, &ingress::service_key()), BOTH);
     for key in &services {
@@ -186,7 +186,7 @@ fn an_edit_to_the_wrong_protocol_is_reported_and_costs_only_that_port() {
     let http = |port: u16| json!({"name": format!("p{port}"), "port": port, "protocol": "HTTP"});
     let tls = json!({"name": "tls", "port": 443, "protocol": "TLS", "tls": {"mode": "Passthrough"}});
     let spec = json!({"gatewayClassName": "hactl", "listeners": [http(80), tls]});
-    let key = world.create(network::gateway::GROUP, network::gateway::GATEWAYS, named("a", spec));
+    let key = world.create(network::gateway::GATEWAYS, named("a", spec));
     let service = service_key(&key);
     world.settle();
     assert_eq!(ports(&world, &service), [80, 443]);
@@ -213,9 +213,10 @@ fn a_new_service_costs_the_same_beside_many_others() {
 #[test]
 fn a_change_of_a_node_visits_only_load_balancers() {
     let mut world = world();
-    let services = Vec::from_iter((0..20).map(|index| {
-        world.create("", "services", named(&format!("plain-{index}"), json!({"ports": port_list(&[5432])})))
-    }));
+    let services =
+        Vec::from_iter((0..20).map(|index| {
+            world.create(SERVICES, named(&format!("plain-{index}"), json!({"ports": port_list(&[5432])})))
+        }));
     world.change(&services[0], "spec.type", json!("LoadBalancer"));
     world.settle();
 

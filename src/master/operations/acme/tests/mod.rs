@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use control::ReconcileContext;
 use control::object::encryption::{EncryptionError, SecretEncryptor};
-use control::object::{json::text, record};
+use control::object::json::text;
+use control::object::record;
 use jiff::Timestamp;
 use objects::Kind;
 use objects::kinds::builtin::{INGRESS, NAMESPACE};
@@ -19,6 +20,7 @@ use parking_lot::Mutex;
 use replica::Replica;
 use rpc::http_proxy::HttpProxyRules;
 use serde_json::{Value, json};
+use state::resource::{EVENTS, SECRETS};
 use state::{Command, Key, StoreTransactionOp};
 use tokio::sync::watch;
 
@@ -66,7 +68,7 @@ impl Cluster {
     async fn start() -> Self {
         let authority = Authority::start(START).await;
         let config = AcmeConfig { directory: authority.lock().url("directory/staging"), email: None };
-        let secret = Key::new("", "secrets", "shop", "site");
+        let secret = SECRETS.key("shop", "site");
         let replica = replica::memory::start();
         let cluster = Self { replica, authority, config, secret, clock_error_s: 0, nodes_are_current: true };
         for name in ["kube-system", "shop", "other"] {
@@ -153,7 +155,7 @@ impl Cluster {
     #[track_caller]
     fn assert_event(&self, expected: &str) {
         let state = self.replica.local_state();
-        let events = state.list("", "events", None).map(|(_, event)| record::parse(event).unwrap());
+        let events = state.list(EVENTS, None).map(|(_, event)| record::parse(event).unwrap());
         let messages = Vec::from_iter(events.map(|event| text(&event, "message").to_owned()));
         assert!(messages.iter().any(|message| message.contains(expected)), "{expected}: {messages:?}");
     }

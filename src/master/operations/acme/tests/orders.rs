@@ -5,6 +5,7 @@ use http::Response;
 use objects::kinds::builtin::{RESOURCE_QUOTA, SECRET};
 use objects::meta;
 use serde_json::json;
+use state::resource::SECRETS;
 
 use super::authority::problem;
 use super::{Cluster, START, hosts};
@@ -22,7 +23,7 @@ async fn a_certificate_takes_one_order_and_is_renewed_after_two_thirds() {
     cluster.assert_event("Secret site: valid until 2027-04-15T08:00:00Z for a.test, b.test");
     assert!(cluster.observe().await.ledger.orders.is_empty());
     let state = cluster.replica.local_state();
-    let keys = state.list("", "secrets", None).map(|(_, secret)| encryption::key_id(secret));
+    let keys = state.list(SECRETS, None).map(|(_, secret)| encryption::key_id(secret));
     assert_eq!(Vec::from_iter(keys), [Some("key"); 3], "the account, the ledger and the certificate are encrypted");
 
     let old = cluster.observe().await.secret.unwrap();

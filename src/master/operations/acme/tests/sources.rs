@@ -3,7 +3,7 @@
 use control::network::{ACME_ANNOTATION, gateway};
 use control::object::json::set;
 use serde_json::{Value, json};
-use state::Key;
+use state::resource::SECRETS;
 
 use super::hosts;
 use crate::operations::acme::requests::{OwnedHosts, Requests, Source};
@@ -17,13 +17,13 @@ fn object() -> Value {
 }
 
 fn owned(namespace: &str, names: &str) -> OwnedHosts {
-    [(Key::new("", "secrets", namespace, "site"), hosts(names))].into()
+    [(SECRETS.key(namespace, "site"), hosts(names))].into()
 }
 
 /// Checks the number of hosts that can be ordered, and the warning.
 #[track_caller]
 fn check(object: &Value, owned: Option<&OwnedHosts>, expected_hosts: usize, expected_warning: &str) {
-    let key = gateway::key(gateway::GATEWAYS, "shop", "web");
+    let key = gateway::GATEWAYS.key("shop", "web");
     let sources = Source::read(&key, 1, object, owned).map(|source| (key, source));
     let requests = Requests::merge(&sources.into_iter().collect());
 

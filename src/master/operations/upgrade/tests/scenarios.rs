@@ -9,6 +9,7 @@ use objects::kinds::builtin;
 use replica::memory::{self, TestControls};
 use rpc::pb;
 use serde_json::json;
+use state::resource::EVENTS;
 use state::{Command, Key, PutObjectOp, State, StoreTransactionOp};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -160,7 +161,7 @@ impl UpgradeSimulation {
     fn event_reasons(&self) -> Vec<String> {
         let state = self.state();
         let events =
-            state.list("", "events", None).map(|(_, event)| control::object::record::parse(event).expect("readable"));
+            state.list(EVENTS, None).map(|(_, event)| control::object::record::parse(event).expect("readable"));
         let mut reasons: Vec<_> = events.map(|event| event["reason"].as_str().unwrap_or_default().to_owned()).collect();
         reasons.sort();
         reasons.dedup();
