@@ -99,7 +99,7 @@ impl WebhookClientConfig {
 
 /// Decodes a `caBundle` field. Text that is not base64 is kept, so that the call fails on it and does not fall back to
 /// the machine's trusted roots.
-pub fn decode_ca_bundle(encoded: &str) -> Bytes {
+fn decode_ca_bundle(encoded: &str) -> Bytes {
     base64::engine::general_purpose::STANDARD.decode(encoded).unwrap_or_else(|_| encoded.as_bytes().to_vec()).into()
 }
 

@@ -1,12 +1,13 @@
 //! Computes the `Available` condition of an APIService, with the reasons and messages of Kubernetes.
 
-use objects::meta;
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceCondition};
+use objects::typed::{self, text};
 use problem::{Code, Problem, Subject};
-use serde_json::json;
 use state::{Key, Record, State};
 
-use super::{RemoteApiService, endpoints};
+use super::{AVAILABLE, RemoteApiService, endpoints};
 use crate::backend::{BackendError, ServiceReference};
+use crate::object::conditions::{self, Condition as _, ConditionStatus, StatusConditionFields};
 use crate::object::{json, record, write};
 use crate::{ReconcileContext, WriteBatch};
 
@@ -40,8 +41,8 @@ impl ApiServiceAvailability {
                 ("EndpointsNotFound", format!("cannot find endpointslices for {subject}"))
             }
             _ => {
-                let object = endpoints::find_service(state, service).unwrap_or_default();
-                let port = endpoints::port_name(&object, service).unwrap_or_default();
+                let spec = endpoints::service_spec(state, service).unwrap_or_default();
+                let port = endpoints::port_name(&spec, service.port).unwrap_or_default();
                 ("MissingEndpoints", format!("endpointslices for {subject} have no addresses with port name {port:?}"))
             }
         };
@@ -63,42 +64,52 @@ impl ApiServiceAvailability {
     /// Returns the intent to store this condition in an APIService, or `None` if it is stored already or the
     /// APIService is unreadable.
     pub fn write(&self, key: &Key, current: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
-        let mut object = record::parse_or_skip(current)?;
-        let status = if self.is_available { "True" } else { "False" };
-        let old = json::condition(&object, "Available").filter(|old| old["status"] == status);
-        let message = json::truncated(&self.message);
-        if old.is_some_and(|old| old["reason"] == self.reason && old["message"] == message) {
+        let mut api_service = record::read_or_skip::<APIService>(current)?;
+        let desired = StatusConditionFields {
+            kind: AVAILABLE,
+            status: self.is_available.into(),
+            reason: self.reason,
+            message: json::truncated(&self.message),
+        };
+        let old = available_condition(&api_service).filter(|old| old.status() == Some(desired.status));
+        if old.is_some_and(|old| old.spec() == desired) {
             return None;
         }
-        let since = old.map(|old| meta::text(old, &["lastTransitionTime"])).filter(|since| !since.is_empty());
-        let since = since.map_or_else(|| cx.time(), str::to_owned);
-        let condition = json!({
-            "type": "Available", "status": status, "lastTransitionTime": since,
-            "reason": self.reason, "message": message,
-        });
-        let conditions = json::list(&mut object, "status.conditions");
-        conditions.retain(|other| other["type"] != "Available");
-        conditions.insert(0, condition);
-        write::update_status(key, current, &object, cx)
+
+        let since = old.and_then(|old| old.last_transition_time.clone()).unwrap_or_else(|| typed::time(cx.now));
+        let status = api_service.edit().status.get_or_insert_default();
+        conditions::remove(&mut status.conditions, AVAILABLE);
+        status.conditions.get_or_insert_default().insert(0, APIServiceCondition::new(&desired, since));
+        write::update_status(key, current, &api_service.to_json(), cx)
     }
+}
+
+fn available_condition(api_service: &APIService) -> Option<&APIServiceCondition> {
+    conditions::find(&api_service.status.as_ref()?.conditions, AVAILABLE)
 }
 
 /// Describes each aggregated API server whose `Available` condition is false, for `hactl cluster status`.
 pub fn problems(state: &State) -> Vec<Problem> {
-    let describe = |api: RemoteApiService| {
-        let key = api.key();
-        let path = api.path();
-        let object = record::parse_or_skip(state.get(&key)?)?;
-        let condition = json::condition(&object, "Available").filter(|condition| condition["status"] == "False")?;
-        let [reason, message] = ["reason", "message"].map(|field| json::truncated(json::text(condition, field)));
-        let name = &key.name;
-        let problem = Problem::new(
-            Code::APIServiceUnavailable,
-            format!("the APIService {name} is not available, so requests for {path} fail ({reason}): {message}"),
-            format!("Repair the Service that `kubectl get apiservice {name}` names, or delete an unused APIService"),
-        );
-        let since = json::time_ms(condition, "lastTransitionTime").map(|ms| ms / 1000);
-        Some(Problem { since, ..problem.about(Subject::object("APIService", "", name)) })
-    };
-    RemoteApiService::all(state).into_iter().filter_map(describe).collect()
+    RemoteApiService::all(state).iter().filter_map(|api| unavailability(state, api)).collect()
+}
+
+fn unavailability(state: &State, api: &RemoteApiService) -> Option<Problem> {
+    let key = api.key();
+    let api_service: APIService = record::decode_or_skip(state.get(&key)?)?;
+    let condition = available_condition(&api_service)?;
+    if condition.status() != Some(ConditionStatus::False) {
+        return None;
+    }
+
+    let name = &key.name;
+    let path = api.path();
+    let reason = json::truncated(text(&condition.reason));
+    let message = json::truncated(text(&condition.message));
+    let problem = Problem::new(
+        Code::APIServiceUnavailable,
+        format!("the APIService {name} is not available, so requests for {path} fail ({reason}): {message}"),
+        format!("Repair the Service that `kubectl get apiservice {name}` names, or delete an unused APIService"),
+    );
+    let since = typed::time_ms(&condition.last_transition_time).map(|ms| ms / 1000);
+    Some(Problem { since, ..problem.about(Subject::object("APIService", "", name)) })
 }

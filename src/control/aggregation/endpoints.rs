@@ -2,8 +2,9 @@
 //!
 //! **Invariant:** a pod is an endpoint only if it exists in the Service's own namespace.
 
-use objects::meta;
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{Service, ServiceSpec};
+use objects::typed::{items, text};
+use serde::Deserialize;
 use state::resource::{ENDPOINT_SLICES, PODS, SERVICES};
 use state::{Key, State};
 
@@ -34,22 +35,60 @@ pub enum BackendEndpoint {
     },
 }
 
+/// The fields of an EndpointSlice that locate its endpoints. A slice is read for every call of a webhook, for which
+/// decoding the whole `EndpointSlice` would cost several times as much.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PartialSlice {
+    address_type: String,
+    ports: Option<Vec<PartialPort>>,
+    endpoints: Option<Vec<PartialEndpoint>>,
+}
+
+#[derive(Deserialize)]
+struct PartialPort {
+    name: Option<String>,
+    port: Option<i32>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PartialEndpoint {
+    addresses: Option<Vec<String>>,
+    conditions: PartialConditions,
+    target_ref: PartialReference,
+}
+
+#[derive(Default, Deserialize)]
+struct PartialConditions {
+    ready: Option<bool>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PartialReference {
+    kind: String,
+    name: String,
+}
+
 /// Returns whether a Service has any EndpointSlice, ready or not.
 pub(super) fn has_slices(state: &State, service: &ServiceReference) -> bool {
     let label = (SERVICE_NAME, service.name.as_str());
     !state.list_by_labels(ENDPOINT_SLICES, &service.namespace, &[label]).is_empty()
 }
 
-/// Returns the name of the Service's TCP port with the referenced number.
-pub(super) fn port_name<'a>(object: &'a Value, service: &ServiceReference) -> Option<&'a str> {
-    let is_tcp = |port: &&Value| matches!(meta::text(port, &["protocol"]), "" | "TCP");
-    let port = meta::list(object, &["spec", "ports"]).iter().filter(is_tcp).find(|port| port["port"] == service.port);
-    port.map(|port| meta::text(port, &["name"]))
+/// Returns the name of a Service's TCP port with this number.
+pub(super) fn port_name(spec: &ServiceSpec, number: u16) -> Option<&str> {
+    let mut tcp_ports = items(&spec.ports).iter().filter(|port| matches!(text(&port.protocol), "" | "TCP"));
+    let port = tcp_ports.find(|port| port.port == i32::from(number))?;
+    Some(text(&port.name))
 }
 
-/// Returns the referenced Service as JSON. An unreadable one is not served, so it counts as absent.
-pub(super) fn find_service(state: &State, service: &ServiceReference) -> Option<Value> {
-    record::parse_or_skip(state.get(&SERVICES.key(&service.namespace, &service.name))?)
+/// Returns the `spec` of the referenced Service. An unreadable Service is not served, so it counts as absent.
+pub(super) fn service_spec(state: &State, service: &ServiceReference) -> Option<ServiceSpec> {
+    let stored = state.get(&SERVICES.key(&service.namespace, &service.name))?;
+    let service: Service = record::decode_or_skip(stored)?;
+    Some(service.spec.unwrap_or_default())
 }
 
 /// Returns the ready endpoints in the first EndpointSlice of a Service that has any, so that the cost does not grow
@@ -59,44 +98,51 @@ pub(super) fn find_service(state: &State, service: &ServiceReference) -> Option<
 /// # Errors
 /// Fails if the Service or its port does not exist, or no endpoint is ready.
 pub fn resolve(state: &State, service: &ServiceReference) -> Result<Vec<BackendEndpoint>, BackendError> {
-    let name = || service.name.clone();
-    let object = find_service(state, service).ok_or_else(|| BackendError::ServiceNotFound(name()))?;
-    if meta::text(&object, &["spec", "type"]) == "ExternalName" {
-        let host = meta::text(&object, &["spec", "externalName"]).to_owned();
-        return Ok(vec![BackendEndpoint::Host { host, port: service.port }]);
+    let name = &service.name;
+    let Some(spec) = service_spec(state, service) else { return Err(BackendError::ServiceNotFound(name.clone())) };
+    if text(&spec.type_) == "ExternalName" {
+        return Ok(vec![BackendEndpoint::Host { host: text(&spec.external_name).to_owned(), port: service.port }]);
     }
-    let port = port_name(&object, service);
-    let port = port.ok_or_else(|| BackendError::PortNotFound { name: name(), port: service.port })?;
-    let label = (SERVICE_NAME, service.name.as_str());
-    let slices = state.list_by_labels(ENDPOINT_SLICES, &service.namespace, &[label]);
-    let primary = meta::list(&object, &["spec", "ipFamilies"]).first();
+    let Some(port_name) = port_name(&spec, service.port) else {
+        return Err(BackendError::PortNotFound { name: name.clone(), port: service.port });
+    };
+
+    let primary_family = items(&spec.ip_families).first();
     let mut fallback = None;
-    for slice in slices.iter().filter_map(|(_, slice)| record::parse_or_skip(slice)) {
-        let endpoints = ready_in(state, &service.namespace, &slice, port);
+    for (_, stored) in state.list_by_labels(ENDPOINT_SLICES, &service.namespace, &[(SERVICE_NAME, name.as_str())]) {
+        let Some(slice) = record::typed::<PartialSlice>(stored) else { continue };
+        let endpoints = ready_in(state, &service.namespace, &slice, port_name);
         if endpoints.is_empty() {
             continue;
         }
-        if primary.is_none_or(|family| slice["addressType"] == *family) {
+        if primary_family.is_none_or(|family| slice.address_type == *family) {
             return Ok(endpoints);
         }
         fallback.get_or_insert(endpoints);
     }
-    fallback.ok_or_else(|| BackendError::NoEndpoints(name()))
+    fallback.ok_or_else(|| BackendError::NoEndpoints(name.clone()))
 }
 
-fn ready_in(state: &State, namespace: &str, slice: &Value, port_name: &str) -> Vec<BackendEndpoint> {
-    let port = meta::list(slice, &["ports"]).iter().find(|port| meta::text(port, &["name"]) == port_name);
-    let Some(port) = port.and_then(|port| u16::try_from(port["port"].as_u64()?).ok()) else { return Vec::new() };
-    let ready = meta::list(slice, &["endpoints"]).iter().filter(|endpoint| endpoint["conditions"]["ready"] != false);
-    let endpoints = ready.filter_map(|endpoint| {
-        if endpoint["targetRef"]["kind"] != "Pod" {
-            return Some(BackendEndpoint::Host { host: endpoint["addresses"][0].as_str()?.to_owned(), port });
-        }
-        let key = PODS.key(namespace, meta::text(endpoint, &["targetRef", "name"]));
-        let pod = state.get(&key).filter(|pod| !pod.header.node.is_empty())?;
-        Some(BackendEndpoint::Pod { uid: pod.header.uid.clone(), node: pod.header.node.clone(), key, port })
-    });
-    endpoints.collect()
+fn ready_in(state: &State, namespace: &str, slice: &PartialSlice, port_name: &str) -> Vec<BackendEndpoint> {
+    let port = items(&slice.ports).iter().find(|port| text(&port.name) == port_name);
+    let Some(port) = port.and_then(|port| u16::try_from(port.port?).ok()) else { return Vec::new() };
+    let ready = items(&slice.endpoints).iter().filter(|endpoint| endpoint.conditions.ready != Some(false));
+    ready.filter_map(|endpoint| locate(state, namespace, endpoint, port)).collect()
+}
+
+/// Returns `None` for an endpoint without an address, and for one whose pod does not exist or has no node.
+fn locate(state: &State, namespace: &str, endpoint: &PartialEndpoint, port: u16) -> Option<BackendEndpoint> {
+    if endpoint.target_ref.kind != "Pod" {
+        let host = items(&endpoint.addresses).first()?.clone();
+        return Some(BackendEndpoint::Host { host, port });
+    }
+
+    let key = PODS.key(namespace, &endpoint.target_ref.name);
+    let pod = &state.get(&key)?.header;
+    if pod.node.is_empty() {
+        return None;
+    }
+    Some(BackendEndpoint::Pod { uid: pod.uid.clone(), node: pod.node.clone(), key, port })
 }
 
 #[cfg(test)]

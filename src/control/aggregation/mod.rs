@@ -9,13 +9,14 @@ pub mod availability;
 pub mod endpoints;
 
 use bytes::Bytes;
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use objects::kinds::{api_service_fields, is_builtin_group};
-use objects::meta;
+use serde::Deserialize;
 use state::resource::API_SERVICES;
 use state::{Key, Record, Resource, State};
 
-use crate::backend::{ServiceReference, decode_ca_bundle};
-use crate::object::{json, record};
+use crate::backend::{DEFAULT_SERVICE_PORT, ServiceReference};
+use crate::object::{conditions, record};
 
 /// Group and resource name of the internal record that holds the front-proxy certificates.
 pub const FRONT_PROXY: Resource<'static> = Resource::new("hactl.io", "frontproxy");
@@ -31,6 +32,8 @@ pub const GROUP_HEADER: &str = "X-Remote-Group";
 /// The prefix of the headers that tell an aggregated API server the extra attributes of the user.
 pub const EXTRA_HEADER_PREFIX: &str = "X-Remote-Extra-";
 
+/// The type of the condition that tells whether requests are proxied to an APIService's server.
+const AVAILABLE: &str = "Available";
 /// The versions in which servers offer the metrics APIs, most preferred first.
 const METRICS_VERSIONS: [&str; 3] = ["v1beta2", "v1beta1", "v1"];
 
@@ -61,20 +64,29 @@ impl RemoteApiService {
     /// Reads a stored APIService, or returns `None` if it is unreadable or its API is served locally.
     fn from_record(record: &Record) -> Option<Self> {
         record.header.fields.get(api_service_fields::SERVICE)?;
-        let object = record::parse_or_skip(record)?;
-        let spec = &object["spec"];
-        let service = Self {
-            group: meta::text(spec, &["group"]).to_owned(),
-            version: meta::text(spec, &["version"]).to_owned(),
-            service: ServiceReference::from_json(&spec["service"]),
-            ca_bundle: decode_ca_bundle(meta::text(spec, &["caBundle"])),
-            insecure_skip_tls_verify: meta::flag(spec, &["insecureSkipTLSVerify"]),
-            group_priority: json::count(spec, "groupPriorityMinimum"),
-            version_priority: json::count(spec, "versionPriority"),
-            is_available: json::condition_status(&object, "Available") == "True",
+        let APIService { spec, status, .. } = record::decode_or_skip(record)?;
+        let spec = spec?;
+        let group = spec.group.unwrap_or_default();
+        if is_builtin_group(&group) {
+            return None;
+        }
+
+        let service = spec.service?;
+        Some(Self {
+            group,
+            version: spec.version.unwrap_or_default(),
+            service: ServiceReference {
+                namespace: service.namespace.unwrap_or_default(),
+                name: service.name.unwrap_or_default(),
+                port: service.port.and_then(|port| u16::try_from(port).ok()).unwrap_or(DEFAULT_SERVICE_PORT),
+            },
+            ca_bundle: spec.ca_bundle.unwrap_or_default().0.into(),
+            insecure_skip_tls_verify: spec.insecure_skip_tls_verify == Some(true),
+            group_priority: spec.group_priority_minimum.into(),
+            version_priority: spec.version_priority.into(),
+            is_available: status.is_some_and(|status| conditions::is_true(&status.conditions, AVAILABLE)),
             revision: record.revision,
-        };
-        (!is_builtin_group(&service.group)).then_some(service)
+        })
     }
 
     /// Returns the aggregated API server of a group and version, or `None` if it has none.
@@ -117,9 +129,21 @@ pub fn front_proxy_key() -> Key {
     FRONT_PROXY.key("", "certificates")
 }
 
+/// The public part of the front-proxy record, which the `master` crate writes.
+#[derive(Deserialize)]
+struct FrontProxy {
+    spec: FrontProxySpec,
+}
+
+#[derive(Deserialize)]
+struct FrontProxySpec {
+    ca_certificate: String,
+}
+
 /// Returns the PEM certificate of the front-proxy CA, or `None` if its record is missing or unreadable.
 pub fn front_proxy_ca(state: &State) -> Option<String> {
-    Some(meta::text(&record::parse_or_skip(state.get(&front_proxy_key())?)?, &["spec", "ca_certificate"]).to_owned())
+    let front_proxy: FrontProxy = record::typed(state.get(&front_proxy_key())?)?;
+    Some(front_proxy.spec.ca_certificate)
 }
 
 /// Returns the `groupPriorityMinimum` and `versionPriority` that Kubernetes gives to a locally served API.

@@ -157,25 +157,35 @@ pub(crate) fn from_pods<'a>(
         pods.sort_by_key(|(_, pod)| (!PodHeader::new(pod).is_ready(), pod.created));
         pods.truncate(max_backends(ports.len()));
     }
-    let backends = pods.into_iter().filter_map(|(pod_key, pod)| {
+
+    let mut backends = Vec::with_capacity(pods.len());
+    for (pod_key, pod) in pods {
+        let header = PodHeader::new(pod);
+        let Some(address) = header.address_in(family).map(|address| address.to_string()) else { continue };
+        // A `hostNetwork` pod on a machine without a network has a loopback address, which the API rejects.
+        if !objects::kinds::is_endpoint_address(&address) {
+            continue;
+        }
+
         // The body is parsed only for the Services that need it. A damaged pod has no named ports and no host name,
         // and does not keep the other pods from being published.
         let needs_body = has_named_target || str::from_utf8(&pod.body).is_ok_and(|body| body.contains(&subdomain_json));
-        let PartialPod { spec } = needs_body.then(|| record::typed(pod)).flatten().unwrap_or_default();
+        let body: Option<PartialPod> = if needs_body { record::typed(pod) } else { None };
+        let spec = body.unwrap_or_default().spec;
         let by_name = ports_by_name(&spec);
-        Some(ServiceEndpointPod {
-            address: PodHeader::new(pod).address_in(family)?.to_string(),
-            ready: PodHeader::new(pod).is_ready(),
+        let has_hostname = spec.subdomain == key.name && !spec.hostname.is_empty();
+        backends.push(ServiceEndpointPod {
+            address,
+            ready: header.is_ready(),
             terminating: pod.header.deletion_ms != 0,
-            hostname: (spec.subdomain == key.name && !spec.hostname.is_empty()).then(|| spec.hostname.clone()),
+            hostname: if has_hostname { Some(spec.hostname.clone()) } else { None },
             ports: ports.iter().filter_map(|port| resolve(port, &by_name)).collect(),
             node: &pod.header.node,
             uid: &pod.header.uid,
             pod: pod_key,
-        })
-    });
-    // A `hostNetwork` pod on a machine without a network has a loopback address, which the API rejects as an endpoint.
-    backends.filter(|backend| objects::kinds::is_endpoint_address(&backend.address)).collect()
+        });
+    }
+    backends
 }
 
 /// Returns whether a pod has an IP address and has not finished.
@@ -224,7 +234,9 @@ fn resolve(port: &ServicePort, by_name: &BTreeMap<&str, Vec<&PartialPort>>) -> O
 fn is_same_backend(old: &Record, new: &Record) -> bool {
     let before = PodHeader::new(old);
     let after = PodHeader::new(new);
-    (before.pod_ip(), before.phase(), before.is_ready()) == (after.pod_ip(), after.phase(), after.is_ready())
+    before.pod_ip() == after.pod_ip()
+        && before.phase() == after.phase()
+        && before.is_ready() == after.is_ready()
         && (old.header.deletion_ms == 0) == (new.header.deletion_ms == 0)
         && before.pod_ips() == after.pod_ips()
         && old.header.node == new.header.node

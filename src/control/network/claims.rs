@@ -46,9 +46,10 @@ pub type Claims = BTreeMap<String, Revision>;
 /// Returns the names that a host name of Gateway API claims. Its wildcard covers one label like that of an Ingress,
 /// and under the name `**.DOMAIN` any number of them, unless the domain is top-level or extremely deep.
 pub fn host_names(host: &str) -> impl Iterator<Item = String> + use<> {
-    let name = (!host.is_empty()).then(|| host.to_owned());
+    let name = if host.is_empty() { None } else { Some(host.to_owned()) };
     let is_deep = host.starts_with("*.") && DEEP_WILDCARD_LABELS.contains(&host.matches('.').count());
-    name.into_iter().chain(is_deep.then(|| format!("*{host}")))
+    let deep_name = if is_deep { Some(format!("*{host}")) } else { None };
+    name.into_iter().chain(deep_name)
 }
 
 /// Returns all claims of an Ingress.
@@ -79,7 +80,7 @@ pub fn of_gateway_api(state: &State, cache: &Cache, key: &Key, object: &Value) -
 }
 
 fn lacks_class(state: &State, object: &Value) -> bool {
-    state.get(&gateway::CLASSES.key("", json::text(object, "spec.gatewayClassName"))).is_none()
+    state.get(&gateway::CLASSES.key("", gateway::class_name(object))).is_none()
 }
 
 fn lacks_parent(state: &State, cache: &Cache, object: &Value) -> bool {

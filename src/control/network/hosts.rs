@@ -19,11 +19,10 @@ use serde_json::Value;
 use state::{Key, Revision, State};
 
 use super::claims::{self, Claims, DEEP_WILDCARD_LABELS, PENDING, SHARE_ANNOTATION, UNRECORDED};
-use super::gateway;
 use super::gateway::cache::Cache;
+use super::gateway::{self, listeners};
 use super::ingress::names::{self, CERTIFICATE_PREFIX, DEFAULT_BACKEND};
 use crate::index_cache::IndexChange;
-use crate::object::json;
 
 /// The objects that have lost one name. One that is overtaken has the revision of the granted claim.
 type Losers = BTreeMap<Key, Option<Revision>>;
@@ -175,9 +174,9 @@ impl Claimant {
             }
 
             let names = self.gateways.entry(key).or_default();
-            for listener in json::items(&object, "spec.listeners").iter().take(gateway::listeners::MAX_LISTENERS) {
-                if group.iter().any(|attachment| attachment.listener == json::text(listener, "name")) {
-                    names.extend(claims::host_names(json::text(listener, "hostname")));
+            for listener in listeners::declared(&object).take(listeners::MAX_LISTENERS) {
+                if group.iter().any(|attachment| attachment.listener == listener.name) {
+                    names.extend(claims::host_names(listener.hostname));
                 }
             }
         }

@@ -46,13 +46,17 @@ pub const METRICS: [&str; 6] =
 /// Aggregates a metric over the flows and returns it in thousandths, or `None` if the name is not in [`METRICS`].
 pub fn measure<'a>(metric: &str, flows: impl IntoIterator<Item = &'a PodTrafficRate>) -> Option<i64> {
     let at = METRICS.iter().position(|known| *known == metric)?;
-    let add = |(sum, requests), flow: &PodTrafficRate| (sum + flow.rates[at], requests + flow.rates[0]);
-    let (sum, requests): (f64, f64) = flows.into_iter().fold((0.0, 0.0), add);
+    let mut sum = 0.0_f64;
+    let mut requests = 0.0_f64;
+    for flow in flows {
+        sum += flow.rates[at];
+        requests += flow.rates[0];
+    }
     let value = if metric == LATENCY && requests > 0.0 { sum / requests } else { sum };
     Some((value * 1000.0).round() as i64)
 }
 
 /// Returns whether a metric selector matches a Service. Traffic metrics have the single label `service`.
 pub fn selects(selector: &LabelSelector, service: &str) -> bool {
-    selector.matches_with(|label| (label == "service").then_some(service))
+    selector.matches_with(|label| if label == "service" { Some(service) } else { None })
 }

@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use k8s_openapi::api::{apps, autoscaling, batch, certificates, core};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{self as metav1, Time};
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration;
 use objects::kinds::STATUS_LATE_REASON;
 use objects::meta;
 use objects::typed::{self, TypedJson};
@@ -109,6 +110,7 @@ macro_rules! conditions {
 }
 
 conditions! {
+    apiregistration::v1::APIServiceCondition,
     apps::v1::DaemonSetCondition,
     apps::v1::DeploymentCondition,
     apps::v1::ReplicaSetCondition,

@@ -18,6 +18,7 @@ use k8s_openapi::api::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{self as metav1, ObjectMeta, OwnerReference, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration;
 use k8s_openapi::{Metadata, Resource};
 use serde_json::Value;
 
@@ -100,6 +101,7 @@ macro_rules! typed_json {
 }
 
 typed_json! {
+    apiregistration::v1 { APIService }
     apps::v1 { ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet }
     autoscaling::v2 { HorizontalPodAutoscaler }
     batch::v1 { CronJob, Job }

@@ -71,7 +71,7 @@ fn changed_rules(state: &State, key: &Key, role: &ClusterRole) -> Result<Option<
 }
 
 fn policy_rule(rule: RbacPolicyRule) -> PolicyRule {
-    let non_empty = |list: Vec<String>| (!list.is_empty()).then_some(list);
+    let non_empty = |list: Vec<String>| if list.is_empty() { None } else { Some(list) };
     PolicyRule {
         api_groups: non_empty(rule.api_groups),
         resources: non_empty(rule.resources),

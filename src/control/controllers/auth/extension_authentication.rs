@@ -2,8 +2,10 @@
 //! `extension-apiserver-authentication` in `kube-system`, the Role that allows reading it, and its binding to
 //! kube-scheduler. Counterpart of `clusterauthenticationtrust`.
 
-use objects::meta;
-use objects::typed::DecodeError;
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use objects::typed::{self, DecodeError, TypedJson as _};
 use serde_json::json;
 use state::resource::{CONFIG_MAPS, NAMESPACES, ROLE_BINDINGS, ROLES};
 use state::{ChangeEvent, Key, State};
@@ -46,27 +48,16 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     // Servers exit if they start with an incomplete ConfigMap, so it appears only together with the CA.
     let Some(front_proxy_ca) = aggregation::front_proxy_ca(state) else { return Ok(plan) };
 
-    let list = |entry: &str| json!([entry]).to_string();
-    let data = json!({
-        "client-ca-file": cx.settings.root_ca_pem,
-        "requestheader-allowed-names": list(aggregation::FRONT_PROXY_CLIENT_NAME),
-        "requestheader-client-ca-file": front_proxy_ca,
-        "requestheader-extra-headers-prefix": list(EXTRA_HEADER_PREFIX),
-        "requestheader-group-headers": list(GROUP_HEADER),
-        "requestheader-uid-headers": list(UID_HEADER),
-        "requestheader-username-headers": list(USER_HEADER),
-    });
-
+    let data = Some(config_map_data(&cx.settings.root_ca_pem, front_proxy_ca));
     if let Some(current) = state.get(key) {
-        let mut map = record::parse(current)?;
-        if map["data"] != data {
-            meta::set(&mut map, &["data"], data);
+        let mut map = record::read::<ConfigMap>(current)?;
+        map.edit().data = data;
+        if let Some(map) = map.changed() {
             plan.update(key, current, &map, cx);
         }
     } else {
-        let metadata = json!({"namespace": SYSTEM_NAMESPACE, "name": CONFIG_MAP});
-        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
-        plan.create(CONFIG_MAPS, map, cx);
+        let map = ConfigMap { metadata: typed::named(SYSTEM_NAMESPACE, CONFIG_MAP), data, ..ConfigMap::default() };
+        plan.create(CONFIG_MAPS, map.to_json(), cx);
     }
 
     if state.get(&ROLES.key(SYSTEM_NAMESPACE, ROLE)).is_none() {
@@ -96,6 +87,20 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         plan.create(ROLE_BINDINGS, binding, cx);
     }
     Ok(plan)
+}
+
+fn config_map_data(root_ca: &str, front_proxy_ca: String) -> BTreeMap<String, String> {
+    let list = |entry: &str| json!([entry]).to_string();
+    let entries = [
+        ("client-ca-file", root_ca.to_owned()),
+        ("requestheader-allowed-names", list(aggregation::FRONT_PROXY_CLIENT_NAME)),
+        ("requestheader-client-ca-file", front_proxy_ca),
+        ("requestheader-extra-headers-prefix", list(EXTRA_HEADER_PREFIX)),
+        ("requestheader-group-headers", list(GROUP_HEADER)),
+        ("requestheader-uid-headers", list(UID_HEADER)),
+        ("requestheader-username-headers", list(USER_HEADER)),
+    ];
+    entries.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
 #[cfg(test)]

@@ -8,13 +8,14 @@ use std::collections::BTreeSet;
 use objects::cel::{Environment, ResultType};
 use objects::schemas::{OpenApiType, inline_schema};
 use objects::typed::DecodeError;
-use objects::{Kind, NonStorageApiVersion, ServedKindSet, meta};
+use objects::{Kind, NonStorageApiVersion, ServedKindSet};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use state::resource::VALIDATING_POLICIES;
 use state::{Key, State};
 
 use crate::admission::dynamic::policy::PolicyParameterKind;
-use crate::object::record;
+use crate::object::{json, record};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// Maximum number of kinds against which one policy is checked.
@@ -37,66 +38,140 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| crate::controllers::keys_of(state, VALIDATING_POLICIES),
 };
 
+/// The fields of a ValidatingAdmissionPolicy that the check reads.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Policy {
+    spec: PolicySpec,
+    status: PolicyStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PolicySpec {
+    match_constraints: MatchConstraints,
+    variables: Vec<Variable>,
+    validations: Vec<Validation>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct MatchConstraints {
+    resource_rules: Vec<ResourceRule>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ResourceRule {
+    api_groups: Vec<String>,
+    api_versions: Vec<String>,
+    resources: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Variable {
+    name: String,
+    expression: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Validation {
+    expression: String,
+    message_expression: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PolicyStatus {
+    observed_generation: i64,
+}
+
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key) else { return Ok(plan) };
-    let mut policy = record::parse(current)?;
-    let generation = meta::generation(&policy);
-    if meta::int(&policy, &["status", "observedGeneration"]).unwrap_or(0) >= generation {
+    let mut object = record::parse(current)?;
+    let policy = Policy::deserialize(&object)
+        .map_err(|error| DecodeError { type_name: "ValidatingAdmissionPolicy", reason: error.to_string() })?;
+    let generation = current.header.generation;
+    if policy.status.observed_generation >= generation {
         return Ok(plan);
     }
-    let warnings = expression_warnings(&policy, &cx.kinds);
+
+    let environments = environments(&object, &policy.spec, &cx.kinds);
+    let warnings = expression_warnings(&policy.spec.validations, &environments);
     let type_checking = if warnings.is_empty() { json!({}) } else { json!({"expressionWarnings": warnings}) };
-    meta::set(&mut policy, &["status", "observedGeneration"], generation.into());
-    meta::set(&mut policy, &["status", "typeChecking"], type_checking);
-    plan.update_status(key, current, &policy, cx);
+    json::set(&mut object, "status.observedGeneration", generation.into());
+    json::set(&mut object, "status.typeChecking", type_checking);
+    plan.update_status(key, current, &object, cx);
     Ok(plan)
 }
 
-fn expression_warnings(policy: &Value, kinds: &ServedKindSet) -> Vec<Value> {
-    let affordable = MAX_COMPILED_BYTES / policy["spec"].to_string().len().max(1);
-    let environments: Vec<(String, Environment)> = matched_types(policy, kinds)
-        .into_iter()
-        .take(affordable.clamp(1, MAX_CHECKED_KINDS))
-        .filter_map(|of| {
+/// Returns the name and the environment of each kind against which a policy is checked. `spec` is that of `object`.
+fn environments(object: &Value, spec: &PolicySpec, kinds: &ServedKindSet) -> Vec<(String, Environment)> {
+    let spec_bytes = object["spec"].to_string().len().max(1);
+    let max_kinds = (MAX_COMPILED_BYTES / spec_bytes).clamp(1, MAX_CHECKED_KINDS);
+    let param_kind = PolicyParameterKind::of_policy(object);
+
+    let mut environments = Vec::new();
+    for of in matched_types(&spec.match_constraints.resource_rules, kinds).into_iter().take(max_kinds) {
+        if let Some(environment) = typed_environment(of, param_kind.as_ref(), &spec.variables, kinds) {
             let (group, version, kind) = of.gvk();
-            Some((format!("{group}/{version}, Kind={kind}"), typed_environment(policy, of, kinds)?))
-        })
-        .collect();
-    let check = |(index, validation): (usize, &Value), field: &str| {
-        let source = Some(meta::text(validation, &[field])).filter(|source| !source.is_empty())?;
-        let findings = environments.iter().filter_map(|(kind, environment)| {
-            let error = environment.compile(source, ResultType::Any).err()?.to_string();
-            Some(format!("{kind}: {}\n", error.strip_prefix("compilation failed: ").unwrap_or(&error)))
-        });
-        let warning = findings.collect::<Vec<_>>().join("\n");
-        let warning = problem::truncate(warning, MAX_WARNING_BYTES);
-        if warning.is_empty() {
-            return None;
+            environments.push((format!("{group}/{version}, Kind={kind}"), environment));
         }
-        Some(json!({"fieldRef": format!("spec.validations[{index}].{field}"), "warning": warning}))
-    };
-    let validations = meta::list(policy, &["spec", "validations"]).iter().enumerate();
-    let checked = validations.flat_map(|item| [check(item, "expression"), check(item, "messageExpression")]);
-    checked.flatten().take(MAX_WARNINGS).collect()
+    }
+    environments
+}
+
+/// Returns the items of `status.typeChecking.expressionWarnings`.
+fn expression_warnings(validations: &[Validation], environments: &[(String, Environment)]) -> Vec<Value> {
+    let mut warnings = Vec::new();
+    for (index, Validation { expression, message_expression }) in validations.iter().enumerate() {
+        for (field, source) in [("expression", expression), ("messageExpression", message_expression)] {
+            if warnings.len() == MAX_WARNINGS {
+                return warnings;
+            }
+            if let Some(warning) = check(source, environments) {
+                warnings.push(json!({"fieldRef": format!("spec.validations[{index}].{field}"), "warning": warning}));
+            }
+        }
+    }
+    warnings
+}
+
+/// Returns the findings for one expression in all environments, or `None` if it is empty or has none.
+fn check(source: &str, environments: &[(String, Environment)]) -> Option<String> {
+    if source.is_empty() {
+        return None;
+    }
+
+    let mut findings = Vec::new();
+    for (kind, environment) in environments {
+        if let Err(error) = environment.compile(source, ResultType::Any) {
+            let error = error.to_string();
+            findings.push(format!("{kind}: {}\n", error.strip_prefix("compilation failed: ").unwrap_or(&error)));
+        }
+    }
+    if findings.is_empty() {
+        return None;
+    }
+    Some(problem::truncate(findings.join("\n"), MAX_WARNING_BYTES))
 }
 
 /// Returns the served types that the rules of a policy name, ordered by group, version and resource.
-fn matched_types<'a>(policy: &Value, kinds: &'a ServedKindSet) -> Vec<OpenApiType<'a>> {
-    let mut named = BTreeSet::new();
-    let mut lookups = 0;
-    for rule in meta::list(policy, &["spec", "matchConstraints", "resourceRules"]) {
-        let [groups, versions, resources] =
-            ["apiGroups", "apiVersions", "resources"].map(|list| meta::list(rule, &[list]));
-        let pairs = groups.iter().flat_map(|group| versions.iter().map(move |version| (group, version)));
-        let all = pairs.flat_map(|(group, version)| resources.iter().map(move |resource| [group, version, resource]));
-        for names in all.take(MAX_LOOKUPS - lookups) {
-            named.insert(names.map(|name| name.as_str().unwrap_or("")));
-            lookups += 1;
-        }
-    }
+fn matched_types<'a>(rules: &[ResourceRule], kinds: &'a ServedKindSet) -> Vec<OpenApiType<'a>> {
+    let named = BTreeSet::from_iter(rules.iter().flat_map(combinations).take(MAX_LOOKUPS));
     let served = named.into_iter().filter_map(|[group, version, resource]| kinds.by_version(group, version, resource));
     served.map(|(kind, served_version)| openapi_type(kind, served_version)).collect()
+}
+
+/// Iterates over the combinations of group, version and resource that a rule names.
+fn combinations(rule: &ResourceRule) -> impl Iterator<Item = [&str; 3]> {
+    let ResourceRule { api_groups, api_versions, resources } = rule;
+    let pairs = api_groups.iter().flat_map(move |group| api_versions.iter().map(move |version| (group, version)));
+    pairs.flat_map(move |(group, version)| {
+        resources.iter().map(move |resource| [group.as_str(), version.as_str(), resource.as_str()])
+    })
 }
 
 fn openapi_type<'a>(kind: &'a Kind, served_version: Option<&'static NonStorageApiVersion>) -> OpenApiType<'a> {
@@ -104,16 +179,20 @@ fn openapi_type<'a>(kind: &'a Kind, served_version: Option<&'static NonStorageAp
 }
 
 /// Returns the environment of a policy's validations in which `object` has the given type, if that has a schema.
-fn typed_environment(policy: &Value, of: OpenApiType<'_>, kinds: &ServedKindSet) -> Option<Environment> {
-    let param_kind = PolicyParameterKind::of_policy(policy);
+fn typed_environment(
+    of: OpenApiType<'_>,
+    param_kind: Option<&PolicyParameterKind>,
+    variables: &[Variable],
+    kinds: &ServedKindSet,
+) -> Option<Environment> {
     // Parameters of a kind that is not served yet stay untyped.
-    let resource = param_kind.as_ref().and_then(|kind| kind.resolve(kinds).ok());
+    let resource = param_kind.and_then(|kind| kind.resolve(kinds).ok());
     let params = resource.and_then(|resource| inline_schema(openapi_type(resource.kind, resource.served_version)));
     let untyped = if param_kind.is_some() { Environment::admission().with_params() } else { Environment::admission() };
     let mut environment = untyped.with_schemas(&inline_schema(of)?, params.as_ref());
-    for variable in meta::list(policy, &["spec", "variables"]) {
+    for variable in variables {
         // Kubernetes reports no findings for variables. One that has any is declared without a type.
-        drop(environment.compile_variable(meta::text(variable, &["name"]), meta::text(variable, &["expression"])));
+        drop(environment.compile_variable(&variable.name, &variable.expression));
     }
     Some(environment)
 }

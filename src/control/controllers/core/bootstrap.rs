@@ -125,7 +125,11 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 fn sync_families(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let service_cidr = cx.settings.service_cidr;
-    let Some(current) = state.get(key).filter(|_| service_cidr.secondary.is_some()) else { return Ok(plan) };
+    if service_cidr.secondary.is_none() {
+        return Ok(plan);
+    }
+
+    let Some(current) = state.get(key) else { return Ok(plan) };
     let mut service = record::read::<Service>(current)?;
     // With a selector or an external name, it leads to the operator's own servers.
     let has_address = service.spec.as_ref().is_some_and(|spec| spec.cluster_ip.is_some());
@@ -170,7 +174,7 @@ fn ensure_default_classes(state: &State, cx: &mut ReconcileContext, plan: &mut R
         // Its volumes stay usable, because they name their driver themselves.
         let key = STORAGE_CLASSES.key("", name);
         if let Some(class) = state.get(&key)
-            && record::parse_or_skip(class).is_some_and(|class| class["provisioner"] == provisioner)
+            && record::decode_or_skip::<StorageClass>(class).is_some_and(|class| class.provisioner == provisioner)
         {
             plan.delete(&key, class, cx);
         }
@@ -268,14 +272,25 @@ fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
         return Ok(());
     }
     sync_endpoints_object(state, &by_port, cx, plan)?;
-    let desired = BTreeMap::from_iter(by_port.into_iter().enumerate().map(|(index, (group, addresses))| {
-        let name = match group {
-            _ if index == 0 => SERVICE.to_owned(),
-            (IpFamily::V4, port) => format!("{SERVICE}-{port}"),
-            (IpFamily::V6, port) => format!("{SERVICE}-ipv6-{port}"),
+
+    let mut desired = BTreeMap::new();
+    for ((family, port), addresses) in by_port {
+        let name = if desired.is_empty() {
+            SERVICE.to_owned()
+        } else {
+            match family {
+                IpFamily::V4 => format!("{SERVICE}-{port}"),
+                IpFamily::V6 => format!("{SERVICE}-ipv6-{port}"),
+            }
         };
-        (name, (group, addresses))
-    }));
+        let endpoints = addresses.into_iter().map(|(address, is_ready)| Endpoint {
+            addresses: vec![address],
+            conditions: Some(EndpointConditions { ready: Some(is_ready), ..EndpointConditions::default() }),
+            ..Endpoint::default()
+        });
+        desired.insert(name, endpointslice::new_slice(family.name(), &[api_port(port)], endpoints.collect()));
+    }
+
     for (key, slice) in state.list(ENDPOINT_SLICES, Some("default")) {
         let labels = &slice.header.labels;
         let is_ours = labels.get(SERVICE_NAME) == Some(SERVICE) && !labels.contains_key(MANAGED_BY);
@@ -283,21 +298,16 @@ fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut Recon
             plan.writes.push(write::remove(key, slice));
         }
     }
-    for (name, ((family, port), addresses)) in desired {
-        let endpoints = addresses.into_iter().map(|(address, is_ready)| Endpoint {
-            addresses: vec![address],
-            conditions: Some(EndpointConditions { ready: Some(is_ready), ..EndpointConditions::default() }),
-            ..Endpoint::default()
-        });
-        let mut slice = endpointslice::new_slice(family.name(), &[api_port(port)], endpoints.collect());
+    for (name, mut slice) in desired {
         let key = ENDPOINT_SLICES.key("default", &name);
         if let Some(current) = state.get(&key) {
             let mut stored = record::read::<EndpointSlice>(current)?;
             stored.edit().endpoints = slice.endpoints;
             stored.edit().address_type = slice.address_type;
             stored.edit().ports = slice.ports;
-            plan.writes
-                .extend(stored.changed().and_then(|mut slice| write::update_spec(&key, current, &mut slice, cx)));
+            if let Some(mut object) = stored.changed() {
+                plan.writes.extend(write::update_spec(&key, current, &mut object, cx));
+            }
         } else {
             slice.metadata = named("default", &name);
             typed::set_label(&mut slice.metadata, SERVICE_NAME, SERVICE);
@@ -316,21 +326,24 @@ fn sync_endpoints_object(
     let addresses = |ips: &BTreeMap<String, bool>, wanted: bool| {
         let ips = ips.iter().filter(|(_, is_ready)| **is_ready == wanted);
         let addresses = Vec::from_iter(ips.map(|(ip, _)| EndpointAddress { ip: ip.clone(), ..Default::default() }));
-        (!addresses.is_empty()).then_some(addresses)
+        if addresses.is_empty() { None } else { Some(addresses) }
     };
-    let subset = |((_, port), ips): (&(IpFamily, u16), &BTreeMap<String, bool>)| EndpointSubset {
-        addresses: addresses(ips, true),
-        ports: Some(vec![endpoint_port(api_port(*port))]),
-        not_ready_addresses: addresses(ips, false),
-    };
-    let subsets = Some(by_port.iter().map(subset).collect());
+    let mut subsets = Vec::new();
+    for (&(_, port), ips) in by_port {
+        subsets.push(EndpointSubset {
+            addresses: addresses(ips, true),
+            ports: Some(vec![endpoint_port(api_port(port))]),
+            not_ready_addresses: addresses(ips, false),
+        });
+    }
+
     let key = ENDPOINTS.key("default", SERVICE);
     if let Some(current) = state.get(&key) {
         let mut endpoints = record::read::<Endpoints>(current)?;
-        endpoints.edit().subsets = subsets;
+        endpoints.edit().subsets = Some(subsets);
         plan.writes.extend(endpoints.changed().and_then(|endpoints| write::update(&key, current, &endpoints, cx)));
     } else {
-        let mut endpoints = Endpoints { metadata: named("default", SERVICE), subsets };
+        let mut endpoints = Endpoints { metadata: named("default", SERVICE), subsets: Some(subsets) };
         typed::set_label(&mut endpoints.metadata, SKIP_MIRROR, "true");
         plan.create(ENDPOINTS, endpoints.to_json(), cx);
     }

@@ -251,7 +251,8 @@ fn expected_scale(state: &State, kinds: &ServedKindSet, pods: &SelectedPods) -> 
             && let Some(uid) = state.get(owner_key).and_then(|set| query::controller_of(set))
             && let Some(parent) = state.by_uid(uid)
         {
-            (owner_key, owner) = (parent, uid);
+            owner_key = parent;
+            owner = uid;
         }
         if sizes.contains_key(owner) {
             continue;

@@ -14,12 +14,22 @@ use objects::typed::{DecodeError, TypedApiObject};
 use state::resource::{NAMESPACES, PODS};
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::{record, resource_of, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// Maximum number of distinct finalizers that the `NamespaceFinalizersRemaining` condition lists.
 const MAX_LISTED_FINALIZERS: usize = 100;
+/// The type, reason and message of each condition about a failure that this controller cannot have.
+const ABSENT_FAILURES: [(&str, &str, &str); 3] = [
+    ("NamespaceDeletionDiscoveryFailure", "ResourcesDiscovered", "All resources successfully discovered"),
+    ("NamespaceDeletionGroupVersionParsingFailure", "ParsedGroupVersions", "All legacy kube types successfully parsed"),
+    (
+        "NamespaceDeletionContentFailure",
+        "ContentDeleted",
+        "All content successfully deleted, may be waiting on finalization",
+    ),
+];
 
 /// The controller that deletes the content of terminating Namespaces.
 pub const CONTROLLER: Controller = Controller { name: "namespace", watches: &[], keys, reconcile, resync };
@@ -127,61 +137,34 @@ fn set_deletion_conditions(
     remains: &RemainingNamespaceContent,
     cx: &ReconcileContext,
 ) {
-    let counted = |counts: &BTreeMap<String, usize>| {
-        let parts: Vec<String> = counts.iter().map(|(what, n)| format!("{what} {n} resource instances")).collect();
-        parts.join(", ")
+    let mut set = |kind: &str, status: ConditionStatus, reason: &str, message: &str| {
+        conditions::set(&mut namespace.conditions, &StatusConditionFields { kind, status, reason, message }, cx.now);
     };
-    let resources = counted(&remains.by_resource);
-    let finalizers = counted(&remains.by_finalizer);
-    let has_content = !remains.by_resource.is_empty();
-    let has_finalizers = !remains.by_finalizer.is_empty();
-    let desired = [
-        (
-            "NamespaceDeletionDiscoveryFailure",
-            false,
-            "ResourcesDiscovered",
-            "All resources successfully discovered".to_owned(),
-        ),
-        (
-            "NamespaceDeletionGroupVersionParsingFailure",
-            false,
-            "ParsedGroupVersions",
-            "All legacy kube types successfully parsed".to_owned(),
-        ),
-        (
-            "NamespaceDeletionContentFailure",
-            false,
-            "ContentDeleted",
-            "All content successfully deleted, may be waiting on finalization".to_owned(),
-        ),
-        (
-            "NamespaceContentRemaining",
-            has_content,
-            if has_content { "SomeResourcesRemain" } else { "ContentRemoved" },
-            if has_content {
-                format!("Some resources are remaining: {resources}")
-            } else {
-                "All content successfully removed".to_owned()
-            },
-        ),
-        (
-            "NamespaceFinalizersRemaining",
-            has_finalizers,
-            if has_finalizers { "SomeFinalizersRemain" } else { "ContentHasNoFinalizers" },
-            if has_finalizers {
-                format!("Some content in the namespace has finalizers remaining: {finalizers}")
-            } else {
-                "All content-preserving finalizers finished".to_owned()
-            },
-        ),
-    ];
-    for (kind, holds, reason, message) in desired {
-        conditions::set(
-            &mut namespace.conditions,
-            &StatusConditionFields { kind, status: holds.into(), reason, message: &message },
-            cx.now,
-        );
+
+    for (kind, reason, message) in ABSENT_FAILURES {
+        set(kind, ConditionStatus::False, reason, message);
     }
+
+    let kind = "NamespaceContentRemaining";
+    if remains.by_resource.is_empty() {
+        set(kind, ConditionStatus::False, "ContentRemoved", "All content successfully removed");
+    } else {
+        let message = format!("Some resources are remaining: {}", list_counts(&remains.by_resource));
+        set(kind, ConditionStatus::True, "SomeResourcesRemain", &message);
+    }
+
+    let kind = "NamespaceFinalizersRemaining";
+    if remains.by_finalizer.is_empty() {
+        set(kind, ConditionStatus::False, "ContentHasNoFinalizers", "All content-preserving finalizers finished");
+    } else {
+        let finalizers = list_counts(&remains.by_finalizer);
+        let message = format!("Some content in the namespace has finalizers remaining: {finalizers}");
+        set(kind, ConditionStatus::True, "SomeFinalizersRemain", &message);
+    }
+}
+
+fn list_counts(counts: &BTreeMap<String, usize>) -> String {
+    Vec::from_iter(counts.iter().map(|(what, count)| format!("{what} {count} resource instances"))).join(", ")
 }
 
 #[cfg(test)]

@@ -7,11 +7,10 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaStatus};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, ResourceQuota, ResourceQuotaStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::quota;
 use objects::typed::DecodeError;
-use serde_json::json;
 use state::resource::{CLAIMS, PODS, RESOURCE_QUOTAS};
 use state::{ChangeEvent, Key, Record, Resource, State, namespace_quota};
 
@@ -23,6 +22,13 @@ use crate::{Controller, ReconcileContext, ReconcilePlan, storage};
 
 /// Interval at which the Ready node of a pod that is terminating beyond its grace period is checked again.
 const NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The condition of a pod or a claim whose quota is released.
+const RELEASED: StatusConditionFields<'static> = StatusConditionFields {
+    kind: quota::RELEASED_CONDITION,
+    status: ConditionStatus::True,
+    reason: "NodeLost",
+    message: "",
+};
 
 /// The controller that maintains the status of ResourceQuotas.
 pub const CONTROLLER: Controller = Controller { name: "resourcequota", watches: &[], keys, reconcile, resync };
@@ -52,7 +58,7 @@ fn may_be_exempt(state: &State, claim: &Record) -> bool {
 
 fn exempt_owner<'a>(state: &'a State, claim: &Record) -> Option<&'a Record> {
     let owner: &Record = state.get(state.by_uid(query::controller_of(claim)?)?)?;
-    is_exempt(owner).then_some(owner)
+    if is_exempt(owner) { Some(owner) } else { None }
 }
 
 /// Returns whether a pod is terminating on a node, and still consumes quota.
@@ -134,13 +140,7 @@ fn release_pod(state: &State, key: &Key, pod: &Record, cx: &ReconcileContext) ->
     }
 
     let mut object = record::parse(pod)?;
-    let released = StatusConditionFields {
-        kind: quota::RELEASED_CONDITION,
-        status: ConditionStatus::True,
-        reason: "NodeLost",
-        message: "",
-    };
-    conditions::set_on_pod(&mut object, &released, cx.now);
+    conditions::set_on_pod(&mut object, &RELEASED, cx.now);
     plan.update_status(key, pod, &object, cx);
     Ok(plan)
 }
@@ -153,16 +153,13 @@ fn sync_claim(state: &State, key: &Key, claim: &Record, cx: &ReconcileContext) -
         return Ok(plan);
     }
 
-    let mut object = record::parse(claim)?;
-    let mut all = objects::meta::list(&object, &["status", "conditions"]).to_vec();
-    all.retain(|condition| condition["type"] != quota::RELEASED_CONDITION);
+    let mut object = record::read::<PersistentVolumeClaim>(claim)?;
+    let status = object.edit().status.get_or_insert_default();
+    conditions::remove(&mut status.conditions, RELEASED.kind);
     if is_released {
-        all.push(json!({
-            "type": quota::RELEASED_CONDITION, "status": "True", "reason": "NodeLost", "lastTransitionTime": cx.time(),
-        }));
+        conditions::set(&mut status.conditions, &RELEASED, cx.now);
     }
-    objects::meta::set(&mut object, &["status", "conditions"], all.into());
-    plan.update_status(key, claim, &object, cx);
+    plan.update_status(key, claim, &object.to_json(), cx);
     Ok(plan)
 }
 

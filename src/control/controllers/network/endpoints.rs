@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use md5::{Digest as _, Md5};
+use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson as _, items, text};
 use state::resource::{ENDPOINTS, PODS, SERVICES};
 use state::{ChangeEvent, Key, Precondition, Resource, State};
@@ -64,11 +65,12 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let current = state.get(&endpoints_key);
     let Some(service) = state.get(key) else {
         // Endpoints that a user wrote also go with their Service, but may be created before it.
-        let left = current.filter(|endpoints| {
-            endpoints.header.labels.get(MANAGED_BY) == Some(MANAGER)
-                || query::was_deleted_after(state, key, endpoints.revision)
-        });
-        plan.writes.extend(left.and_then(|endpoints| write::delete(&endpoints_key, endpoints, cx)));
+        if let Some(endpoints) = current {
+            let is_managed = endpoints.header.labels.get(MANAGED_BY) == Some(MANAGER);
+            if is_managed || query::was_deleted_after(state, key, endpoints.revision) {
+                plan.writes.extend(write::delete(&endpoints_key, endpoints, cx));
+            }
+        }
         return Ok(plan);
     };
     let header = &service.header;
@@ -85,49 +87,68 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         return Ok(plan);
     }
 
-    let publish_all = backends::publishes_not_ready(&service);
-    let mut backends = backends::list_for_service(state, key, &service, &selector);
-    backends.retain(|backend| publish_all || !backend.terminating);
-    let mut subsets = subsets(&backends, backends::ports_of(&service).is_empty(), publish_all);
-    let over_capacity = truncate(&mut subsets).then_some("truncated");
-    let subsets = non_empty(subsets.into_iter().filter_map(EndpointsSubsetAddresses::into_subset).collect());
-    let mut labels = backends::inherited_labels(&service);
-    labels.insert(MANAGED_BY.into(), MANAGER.into());
-
-    let stored = current.map(|current| record::read::<Endpoints>(current)).transpose()?;
-    if stored.as_ref().is_some_and(|stored| {
-        stored.subsets == subsets
-            && stored.metadata.labels.as_ref() == Some(&labels)
-            && typed::annotation(&stored.metadata, OVER_CAPACITY) == over_capacity
-    }) {
-        return Ok(plan);
-    }
-    // The rate limit of a large object needs the time of every change.
-    let is_timed = current.zip(stored.as_ref()).is_none_or(|(current, stored)| {
-        current.body.len() > LARGE_BYTES || !readiness(&subsets).is_subset(&readiness(&stored.subsets))
-    });
-    let changed_at = is_timed.then(|| cx.micro_time());
-    let apply = |endpoints: &mut Endpoints| {
-        (endpoints.subsets, endpoints.metadata.labels) = (subsets, Some(labels));
-        set_last_change_time(&mut endpoints.metadata, changed_at);
-        match over_capacity {
-            Some(value) => typed::set_annotation(&mut endpoints.metadata, OVER_CAPACITY, value),
-            None => typed::remove_annotation(&mut endpoints.metadata, OVER_CAPACITY),
-        }
-    };
-    let intent = match current.zip(stored) {
-        Some((current, mut endpoints)) => {
-            apply(endpoints.edit());
+    let desired = DesiredEndpoints::new(state, key, &service, &selector);
+    let intent = match current {
+        Some(current) => {
+            let mut endpoints = record::read::<Endpoints>(current)?;
+            if desired.matches(&endpoints) {
+                return Ok(plan);
+            }
+            // The rate limit of a large object needs the time of every change.
+            let is_timed = current.body.len() > LARGE_BYTES
+                || !readiness(&desired.subsets).is_subset(&readiness(&endpoints.subsets));
+            let changed_at = if is_timed { Some(cx.micro_time()) } else { None };
+            desired.apply(endpoints.edit(), changed_at);
             write::update(&endpoints_key, current, &endpoints.to_json(), cx)
         }
         None => {
             let mut endpoints = Endpoints { metadata: typed::named(&key.namespace, &key.name), subsets: None };
-            apply(&mut endpoints);
+            desired.apply(&mut endpoints, Some(cx.micro_time()));
             Some(write::create(ENDPOINTS, endpoints.to_json(), cx))
         }
     };
     plan.writes.extend(intent.map(|intent| intent.require(Precondition::uid(key.clone(), &header.uid))));
     Ok(plan)
+}
+
+/// The content that the Endpoints of a Service should have.
+struct DesiredEndpoints {
+    subsets: Option<Vec<EndpointSubset>>,
+    labels: BTreeMap<String, String>,
+    /// The value of the annotation [`OVER_CAPACITY`].
+    over_capacity: Option<&'static str>,
+}
+
+impl DesiredEndpoints {
+    fn new(state: &State, key: &Key, service: &Service, selector: &LabelSelector) -> Self {
+        let publish_all = backends::publishes_not_ready(service);
+        let mut backends = backends::list_for_service(state, key, service, selector);
+        backends.retain(|backend| publish_all || !backend.terminating);
+
+        let mut groups = subsets(&backends, backends::ports_of(service).is_empty(), publish_all);
+        let over_capacity = if truncate(&mut groups) { Some("truncated") } else { None };
+        let subsets = non_empty(groups.into_iter().filter_map(EndpointsSubsetAddresses::into_subset).collect());
+
+        let mut labels = backends::inherited_labels(service);
+        labels.insert(MANAGED_BY.into(), MANAGER.into());
+        Self { subsets, labels, over_capacity }
+    }
+
+    fn matches(&self, endpoints: &Endpoints) -> bool {
+        endpoints.subsets == self.subsets
+            && endpoints.metadata.labels.as_ref() == Some(&self.labels)
+            && typed::annotation(&endpoints.metadata, OVER_CAPACITY) == self.over_capacity
+    }
+
+    fn apply(self, endpoints: &mut Endpoints, changed_at: Option<String>) {
+        endpoints.subsets = self.subsets;
+        endpoints.metadata.labels = Some(self.labels);
+        set_last_change_time(&mut endpoints.metadata, changed_at);
+        match self.over_capacity {
+            Some(value) => typed::set_annotation(&mut endpoints.metadata, OVER_CAPACITY, value),
+            None => typed::remove_annotation(&mut endpoints.metadata, OVER_CAPACITY),
+        }
+    }
 }
 
 /// Sets the annotation with the time of the last change of an Endpoints object or EndpointSlice, or removes it.
@@ -169,7 +190,7 @@ fn update_delay(endpoints: &ObjectMeta, cx: &ReconcileContext) -> Option<Duratio
 }
 
 fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
-    (!list.is_empty()).then_some(list)
+    if list.is_empty() { None } else { Some(list) }
 }
 
 /// A set of addresses and the ports that all of them serve, which becomes one entry of `subsets`.
@@ -198,7 +219,8 @@ impl EndpointsSubsetAddresses {
 pub(crate) fn endpoint_port(
     ServiceBackendPort { name, protocol, port, app_protocol }: ServiceBackendPort,
 ) -> EndpointPort {
-    EndpointPort { name: (!name.is_empty()).then_some(name), protocol: Some(protocol), port, app_protocol }
+    let name = if name.is_empty() { None } else { Some(name) };
+    EndpointPort { name, protocol: Some(protocol), port, app_protocol }
 }
 
 /// Groups backends into as few subsets as possible: ports served by the same pods share a subset. `portless` means that
@@ -220,7 +242,9 @@ fn subsets(backends: &[ServiceEndpointPod<'_>], portless: bool, publish_all: boo
     for (port, pod_indexes) in pods_by_port {
         ports_by_pods.entry(pod_indexes).or_default().extend(port.cloned().map(endpoint_port));
     }
-    let fill = |(pod_indexes, mut ports): (Vec<usize>, Vec<EndpointPort>)| {
+
+    let mut groups = Vec::new();
+    for (pod_indexes, mut ports) in ports_by_pods {
         ports.sort_by_cached_key(port_order);
         let mut group = EndpointsSubsetAddresses { ports, ..EndpointsSubsetAddresses::default() };
         for backend in pod_indexes.into_iter().map(|index| order[index]) {
@@ -232,9 +256,9 @@ fn subsets(backends: &[ServiceEndpointPod<'_>], portless: bool, publish_all: boo
                 target_ref: Some(backend.target_ref()),
             });
         }
-        group
-    };
-    ports_by_pods.into_iter().map(fill).collect()
+        groups.push(group);
+    }
+    groups
 }
 
 /// Truncates the subsets proportionally to `MAX_ADDRESSES` addresses in total, dropping addresses that are not ready
@@ -245,11 +269,13 @@ fn truncate(subsets: &mut [EndpointsSubsetAddresses]) -> bool {
     if ready + not_ready <= MAX_ADDRESSES {
         return false;
     }
-    let (all, capacity) =
-        if ready > MAX_ADDRESSES { (ready, MAX_ADDRESSES) } else { (not_ready, MAX_ADDRESSES - ready) };
+
+    let drops_ready = ready > MAX_ADDRESSES;
+    let all = if drops_ready { ready } else { not_ready };
+    let capacity = if drops_ready { MAX_ADDRESSES } else { MAX_ADDRESSES - ready };
     let mut left = capacity;
     for subset in subsets {
-        let list = if ready > MAX_ADDRESSES {
+        let list = if drops_ready {
             subset.not_ready.clear();
             &mut subset.addresses
         } else {

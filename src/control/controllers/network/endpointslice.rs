@@ -187,9 +187,12 @@ impl<'a> EndpointSliceSources<'a> {
         if assignment.is_incomplete {
             assignment = self.assign_open_pods(family, slices, index)?;
         }
+        if !settles {
+            return Ok(assignment);
+        }
+
         for (ports, group) in &assignment.groups {
-            for slice in group.slices.iter().filter(|slice| settles && slice.is_current && !slice.endpoints.is_empty())
-            {
+            for slice in group.slices.iter().filter(|slice| slice.is_current && !slice.endpoints.is_empty()) {
                 index.settle(&slice.key.name, slice.record.revision, ports, &slice.endpoints);
             }
         }
@@ -261,11 +264,13 @@ fn update_slice(
     let mut stored = record::read::<EndpointSlice>(current)?;
     let is_timed = !readiness(&desired).is_subset(&readiness(&stored));
     let slice = stored.edit();
-    (slice.endpoints, slice.metadata.labels) = (desired.endpoints, desired.metadata.labels);
+    slice.endpoints = desired.endpoints;
+    slice.metadata.labels = desired.metadata.labels;
     if desired.ports.is_some() {
         slice.ports = desired.ports;
     }
-    set_last_change_time(&mut slice.metadata, is_timed.then(|| cx.micro_time()));
+    let changed_at = if is_timed { Some(cx.micro_time()) } else { None };
+    set_last_change_time(&mut slice.metadata, changed_at);
     Ok(write::update_spec(key, current, &mut stored.to_json(), cx))
 }
 
@@ -306,12 +311,11 @@ impl PortGroup<'_> {
         let mut unassigned = Vec::from_iter(self.unassigned.into_values());
         unassigned.sort_by_cached_key(|endpoint| endpoint.target_ref.as_ref().and_then(|pod| pod.name.clone()));
         let mut unassigned = unassigned.into_iter();
-        for (index, ExistingEndpointSlice { key, record, mut endpoints, is_current }) in
-            self.slices.into_iter().enumerate()
-        {
+        for (index, existing) in self.slices.into_iter().enumerate() {
             if plan.writes.is_full() {
                 return Ok(Vec::new());
             }
+            let ExistingEndpointSlice { key, record, mut endpoints, is_current } = existing;
             let kept = endpoints.len();
             endpoints.extend(unassigned.by_ref().take(MAX_ENDPOINTS_PER_SLICE.saturating_sub(kept)));
             if endpoints.is_empty() && !(is_placeholder && index == 0) {

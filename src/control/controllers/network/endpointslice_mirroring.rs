@@ -84,7 +84,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     labels.extend([(SERVICE_NAME.into(), key.name.clone()), (MANAGED_BY.into(), MANAGER.into())]);
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
     annotations.retain(|name, _| !UNMIRRORED_ANNOTATIONS.contains(&name.as_str()));
-    let annotations = (!annotations.is_empty()).then_some(annotations);
+    let annotations = if annotations.is_empty() { None } else { Some(annotations) };
 
     let mut unmatched = Vec::new();
     for (slice_key, record) in slices {

@@ -6,13 +6,12 @@
 //! **Invariant:** an IPAddress without the allocator's label is never changed or deleted.
 
 use objects::ip::IpFamily;
-use objects::meta;
 use objects::typed::DecodeError;
 use serde_json::{Value, json};
 use state::resource::{IP_ADDRESSES, SERVICE_CIDRS, SERVICES};
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::object::record;
+use crate::object::{json, record};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const DEFAULT_RANGE: &str = "kubernetes";
@@ -44,8 +43,11 @@ fn address_keys(service: &Record) -> impl Iterator<Item = Key> {
 
 /// Returns whether this controller has created an IPAddress for a Service other than `parent`. An unreadable one stays.
 fn is_outdated(address: &Record, parent: Option<&Value>) -> bool {
-    address.header.labels.get(MANAGED_BY.0) == Some(MANAGED_BY.1)
-        && record::parse_or_skip(address).is_some_and(|address| meta::at(&address, &["spec", "parentRef"]) != parent)
+    if address.header.labels.get(MANAGED_BY.0) != Some(MANAGED_BY.1) {
+        return false;
+    }
+    let Some(address) = record::parse_or_skip(address) else { return false };
+    json::at(&address, "spec.parentRef") != parent.unwrap_or(&Value::Null)
 }
 
 /// Creates the default ServiceCIDR, or appends a range that was added to the cluster. It never removes one.
@@ -68,9 +70,9 @@ fn publish_ranges(
     };
 
     let mut range = record::parse(current)?;
-    let published = meta::list(&range, &["spec", "cidrs"]);
+    let published = json::items(&range, "spec.cidrs");
     if published.len() < cidrs.len() && cidrs.starts_with(published) {
-        meta::set(&mut range, &["spec", "cidrs"], cidrs.into());
+        json::set(&mut range, "spec.cidrs", cidrs.into());
         plan.update(key, current, &range, cx);
     }
     Ok(())

@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, ServiceSpec};
-use objects::typed;
+use objects::{meta, typed};
 use routing::gateway::{AltName, BackendTlsPolicy, PolicyTarget, Validation};
 use serde_json::{Value, json};
 use state::resource::SERVICES;
@@ -21,7 +21,7 @@ use super::references::{self, Resolver};
 use super::status::{ANCESTORS, Entry, Problem, Update, accepted, condition};
 use super::types::BackendTlsPolicySpec;
 use super::{GROUP, TLS_POLICIES};
-use crate::object::json::{items, text, time_ms};
+use crate::object::json::items;
 use crate::object::record;
 
 const MAX_CA_REFERENCES: usize = 8;
@@ -56,7 +56,7 @@ pub fn translate(state: &State, policy: &Value) -> Translation {
     let mut resolver = Resolver::new(state, "BackendTLSPolicy", policy);
     let namespace = resolver.namespace;
     let spec = Field::spec(&policy["spec"]);
-    let created_ms = time_ms(policy, "metadata.creationTimestamp").unwrap_or(0);
+    let created_ms = super::created_ms(policy);
 
     let (ca_pem, unresolved) = ca_bundle(&mut resolver, &spec.at("validation.caCertificateRefs"));
     let validation = match (validation(&spec, ca_pem), &unresolved) {
@@ -73,17 +73,18 @@ pub fn translate(state: &State, policy: &Value) -> Translation {
     let detached = targets.iter().filter_map(|target| check_target(&mut resolver, target, &taken).err());
     let detached = Vec::from_iter(detached);
     let loss = if detached.len() == targets.len() { detached.first() } else { None };
+    let rejection = loss.or(validation.as_ref().err()).cloned();
 
+    let mut note = detached.first().cloned();
     let options = spec.at("options");
-    let ignored = options.is_set().then(|| options.unsupported("has no effect, because hactl has no options"));
-    Translation {
-        services: targets.iter().map(|target| SERVICES.key(namespace, &target.service)).collect(),
-        dependencies: resolver.dependencies,
-        rejection: loss.or(validation.as_ref().err()).cloned(),
-        note: detached.first().cloned().or(ignored),
-        unresolved,
-        model: (!targets.is_empty()).then(|| BackendTlsPolicy { created_ms, targets, validation: validation.ok() }),
+    if note.is_none() && options.is_set() {
+        note = Some(options.unsupported("has no effect, because hactl has no options"));
     }
+
+    let services = targets.iter().map(|target| SERVICES.key(namespace, &target.service)).collect();
+    let model = BackendTlsPolicy { created_ms, targets, validation: validation.ok() };
+    let model = if model.targets.is_empty() { None } else { Some(model) };
+    Translation { model, services, dependencies: resolver.dependencies, rejection, note, unresolved }
 }
 
 fn targets(spec: &Value) -> Vec<PolicyTarget> {
@@ -97,8 +98,8 @@ fn targets(spec: &Value) -> Vec<PolicyTarget> {
 
 /// Returns the targets of the policies that take precedence: the older ones, and then the first by name.
 fn taken_targets(state: &State, policy: &Value, created_ms: i64) -> BTreeSet<PolicyTarget> {
-    let name = text(policy, "metadata.name");
-    let all = state.list(TLS_POLICIES, Some(text(policy, "metadata.namespace")));
+    let name = meta::name(policy);
+    let all = state.list(TLS_POLICIES, Some(meta::namespace(policy)));
     let compared = Vec::from_iter(references::within(MAX_COMPARED_BYTES, all.take(MAX_COMPARED)));
     if compared.iter().all(|(key, _)| key.name != name) {
         return BTreeSet::new();
@@ -204,7 +205,7 @@ fn certificates(pem: &str) -> Option<String> {
             certificates += &format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"));
         }
     }
-    (!certificates.is_empty()).then_some(certificates)
+    if certificates.is_empty() { None } else { Some(certificates) }
 }
 
 impl Translation {

@@ -60,8 +60,10 @@ pub fn is_builtin(class: &Value) -> bool {
 
 /// Returns why a class is not accepted.
 pub(super) fn rejection(class: &Value) -> Option<Problem> {
-    let has_parameters = !class["spec"]["parametersRef"].is_null();
-    has_parameters.then(|| Problem::new("InvalidParameters", "spec.parametersRef", "hactl takes no parameters"))
+    if class["spec"]["parametersRef"].is_null() {
+        return None;
+    }
+    Some(Problem::new("InvalidParameters", "spec.parametersRef", "hactl takes no parameters"))
 }
 
 /// Returns the new `status` of a class, or `None` if it is up to date or has another controller.
@@ -85,5 +87,8 @@ fn features(state: &State) -> Option<Value> {
     let status = &version["schema"]["openAPIV3Schema"]["properties"]["status"];
     let is_known = text(status, "properties.supportedFeatures.items.type") == "object";
     let is_preserved = status["x-kubernetes-preserve-unknown-fields"] == true;
-    (is_known || is_preserved).then(|| FEATURES.iter().map(|name| json!({"name": name})).collect())
+    if !is_known && !is_preserved {
+        return None;
+    }
+    Some(FEATURES.iter().map(|name| json!({"name": name})).collect())
 }

@@ -5,6 +5,8 @@
 use objects::meta;
 use serde_json::{Value, json};
 
+use crate::object::json;
+
 /// The field manager that creates the definitions.
 pub const MANAGER: &str = "hactl-cluster-enable";
 
@@ -24,7 +26,7 @@ pub fn definitions() -> serde_json::Result<Vec<Value>> {
 /// `before-first-apply`, and conflicts with that.
 pub fn release_patch(stored: &Value) -> Option<Value> {
     let kept = json!({"f:spec": {"f:group": {}}});
-    let mut entries = meta::list(stored, &["metadata", "managedFields"]).to_vec();
+    let mut entries = json::items(stored, "metadata.managedFields").to_vec();
     let own = entries.iter_mut().find(|entry| entry["manager"] == MANAGER && entry["fieldsV1"] != kept)?;
     own["fieldsV1"] = kept;
     Some(json!({"metadata": {"resourceVersion": meta::resource_version(stored), "managedFields": entries}}))

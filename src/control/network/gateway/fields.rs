@@ -101,7 +101,7 @@ impl<'a> Field<'a> {
 
     /// Returns `None` if the field is absent, and otherwise the result of `read`.
     pub fn optional<T>(&self, read: impl FnOnce(&Self) -> Result<T, Problem>) -> Result<Option<T>, Problem> {
-        self.is_set().then(|| read(self)).transpose()
+        if self.is_set() { read(self).map(Some) } else { Ok(None) }
     }
 
     /// Returns the port number. Fails if it is out of range.

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
 use objects::ip::PerFamily;
+use objects::meta;
 use objects::selector::LabelSelector;
 use routing::gateway::{self as model, ListenerProtocol};
 use routing::host;
@@ -23,7 +24,7 @@ use super::types::{GatewayAddress, ListenerSpec};
 use super::{GROUP, RouteKind, class, service_name};
 use crate::controllers::network::published_ports;
 use crate::network::load_balancer_ingress;
-use crate::object::json::{items, text, time_ms};
+use crate::object::json::{items, text};
 use crate::object::query;
 
 /// Maximum number of listeners that are read in one Gateway.
@@ -74,9 +75,31 @@ pub struct Certificate {
     pub secret: Key,
 }
 
+/// An entry of `spec.listeners` as it is written, valid or not. A field that is absent or has the wrong type is empty.
+pub struct DeclaredListener<'a> {
+    /// Its name, which may be repeated in the Gateway.
+    pub name: &'a str,
+    /// Its host name or wildcard.
+    pub hostname: &'a str,
+    /// Its port number.
+    pub port: Option<u64>,
+    /// Its protocol, such as `HTTPS`.
+    pub protocol: &'a str,
+}
+
+/// Iterates over all entries of a Gateway's `spec.listeners`, even beyond [`MAX_LISTENERS`].
+pub fn declared(gateway: &Value) -> impl Iterator<Item = DeclaredListener<'_>> {
+    items(gateway, "spec.listeners").iter().map(|entry| DeclaredListener {
+        name: text(entry, "name"),
+        hostname: text(entry, "hostname"),
+        port: entry["port"].as_u64(),
+        protocol: text(entry, "protocol"),
+    })
+}
+
 /// Returns the valid host names of a Gateway's listeners, each once.
 pub fn hostnames(gateway: &Value) -> Vec<String> {
-    let hosts = Listener::all(&gateway["spec"]).into_iter().filter_map(|listener| listener.host.ok());
+    let hosts = Listener::all(gateway).into_iter().filter_map(|listener| listener.host.ok());
     Vec::from_iter(BTreeSet::from_iter(hosts.filter(|host| !host.is_empty())))
 }
 
@@ -84,10 +107,10 @@ pub fn hostnames(gateway: &Value) -> Vec<String> {
 pub fn certificates(gateway: &Value) -> Vec<Certificate> {
     let certificate = |listener: Listener<'_>| {
         let reference = items(listener.field.value, "tls.certificateRefs").first()?;
-        let secret = references::target(reference, "", "Secret", text(gateway, "metadata.namespace"))?;
+        let secret = references::target(reference, "", "Secret", meta::namespace(gateway))?;
         Some(Certificate { host: listener.host.ok()?, secret })
     };
-    Listener::all(&gateway["spec"]).into_iter().filter(Listener::is_https).filter_map(certificate).collect()
+    Listener::all(gateway).into_iter().filter(Listener::is_https).filter_map(certificate).collect()
 }
 
 /// Translates a Gateway. `is_valid_secret` tells whether a Secret holds a certificate and its key. It is called only
@@ -105,11 +128,11 @@ pub fn translate_cached(
 ) -> Translation {
     let mut resolver = Resolver::new(state, "Gateway", gateway).with_cache(cache);
     let spec = Field::spec(&gateway["spec"]);
-    let Some(class) = resolver.builtin_class(spec.value) else {
+    let Some(class) = resolver.builtin_class(gateway) else {
         return Translation { dependencies: resolver.dependencies, ..Translation::default() };
     };
 
-    let listeners = Listener::all(spec.value);
+    let listeners = Listener::all(gateway);
     let (requested, rejection) = match check(&spec, &class, &listeners).and_then(|()| requested_addresses(&spec)) {
         Ok(requested) => (requested, None),
         Err(problem) => (Vec::new(), Some(problem)),
@@ -129,8 +152,8 @@ pub fn translate_cached(
     Translation {
         ports: served.iter().map(|listener| listener.port).collect(),
         model: Some(model::Gateway {
-            created_ms: time_ms(gateway, "metadata.creationTimestamp").unwrap_or(0),
-            service: service_name(text(gateway, "metadata.name")),
+            created_ms: super::created_ms(gateway),
+            service: service_name(meta::name(gateway)),
             listeners: served,
         }),
         addresses: requested.iter().rev().copied().collect(),
@@ -199,10 +222,11 @@ pub(super) struct Listener<'a> {
 }
 
 impl<'a> Listener<'a> {
-    /// Reads the listeners in the `spec` of a Gateway, except those whose name is missing, too long or repeated.
-    pub fn all(spec: &'a Value) -> Vec<Self> {
+    /// Reads the listeners of a Gateway, except those whose name is missing, too long or repeated.
+    pub fn all(gateway: &'a Value) -> Vec<Self> {
         let mut names = BTreeSet::from([""]);
-        let mut all = Vec::from_iter(Field::spec(spec).at("listeners").items(MAX_LISTENERS).into_iter().map(Self::new));
+        let fields = Field::spec(&gateway["spec"]).at("listeners").items(MAX_LISTENERS);
+        let mut all = Vec::from_iter(fields.into_iter().map(Self::new));
         all.retain(|listener| listener.name.len() <= MAX_NAME_BYTES && names.insert(listener.name));
         all
     }

@@ -4,7 +4,8 @@
 //! A translation also returns its dependencies: the keys that it has read, whether or not they exist. A key with an
 //! empty name stands for all objects of that resource in the namespace. No translation reads a status.
 //!
-//! The installed CRDs may be of any release and channel, so nothing here relies on their validation or defaults.
+//! The installed CRDs may be of any release and channel, so nothing here relies on their validation or defaults. The
+//! fields are read one by one, because a struct would reject a whole object for one malformed field.
 //!
 //! **Invariant:** a rule, listener or policy that cannot be honoured stays in the model and is closed. Without it, a
 //! broader rule or listener would serve its requests, or they would reach the backend as plain text.
@@ -24,6 +25,8 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod types;
+
+use std::collections::BTreeMap;
 
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
@@ -91,9 +94,43 @@ impl RouteKind {
     }
 }
 
+/// The metadata that a Gateway requests for its Service in `spec.infrastructure`.
+pub struct Infrastructure {
+    /// The requested labels.
+    pub labels: BTreeMap<String, String>,
+    /// The requested annotations.
+    pub annotations: BTreeMap<String, String>,
+}
+
+impl Infrastructure {
+    /// Reads the request of a Gateway, without the entries whose values are not strings.
+    pub fn of(gateway: &Value) -> Self {
+        let strings = |path: &str| -> BTreeMap<String, String> {
+            let entries = json::at(gateway, path).as_object().into_iter().flatten();
+            entries.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
+        };
+        Self { labels: strings("spec.infrastructure.labels"), annotations: strings("spec.infrastructure.annotations") }
+    }
+}
+
+/// Returns the name of a Gateway's class, which is empty if it names none.
+pub fn class_name(gateway: &Value) -> &str {
+    json::text(gateway, "spec.gatewayClassName")
+}
+
+/// Returns whether a Gateway's `status.addresses` has this IP address or host name.
+pub fn shows_address(gateway: &Value, address: &str) -> bool {
+    json::items(gateway, "status.addresses").iter().any(|shown| shown["value"] == address)
+}
+
+/// Returns an object's creation time in milliseconds since the Unix epoch, or 0 if it has none.
+fn created_ms(object: &Value) -> i64 {
+    objects::meta::creation_timestamp(object).map_or(0, |time| time.as_millisecond())
+}
+
 /// Returns whether hactl is the controller of a Gateway's class. A class that cannot be read names no controller.
 pub fn is_builtin_gateway(state: &State, gateway: &Value) -> bool {
-    references::Resolver::new(state, "Gateway", gateway).builtin_class(&gateway["spec"]).is_some()
+    references::Resolver::new(state, "Gateway", gateway).builtin_class(gateway).is_some()
 }
 
 /// Returns the name of a Gateway's Service: `gateway-NAME`, or a name with a hash if that is not a DNS label.
@@ -133,9 +170,9 @@ pub fn warnings(state: &State, resource: Resource<'_>, object: &Value) -> Vec<St
 
 /// Returns the name of a Gateway's class if that does not exist.
 fn missing_class<'a>(state: &State, gateway: &'a Value) -> Option<&'a str> {
-    let name = json::text(gateway, "spec.gatewayClassName");
+    let name = class_name(gateway);
     let exists = state.get(&CLASSES.key("", name)).is_some() || is_builtin_gateway(state, gateway);
-    (!exists).then_some(name)
+    if exists { None } else { Some(name) }
 }
 
 /// Returns the warning for a route if its Gateway `parent`, or the class of that, does not exist.

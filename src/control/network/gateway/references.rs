@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use objects::meta;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use state::{Key, Record, Resource, State};
@@ -13,7 +14,7 @@ use state::{Key, Record, Resource, State};
 use super::cache::Cache;
 use super::status::Problem;
 use super::types::ReferenceGrantSpec;
-use super::{CLASS, CLASSES, CONTROLLER, GRANTS, GROUP, class};
+use super::{CLASS, CLASSES, CONTROLLER, GRANTS, GROUP, class, class_name};
 use crate::object::json::text;
 use crate::object::record;
 
@@ -71,7 +72,7 @@ pub struct Resolver<'a> {
 impl<'a> Resolver<'a> {
     /// Creates the resolver for an object of `kind`, such as `Gateway`.
     pub fn new(state: &'a State, kind: &'static str, object: &'a Value) -> Self {
-        let namespace = text(object, "metadata.namespace");
+        let namespace = meta::namespace(object);
         Self { state, kind, namespace, dependencies: BTreeSet::new(), cache: Cache::default() }
     }
 
@@ -95,13 +96,14 @@ impl<'a> Resolver<'a> {
         self.state.get(key).map(|record| &**record)
     }
 
-    /// Returns the class that the `spec` of a Gateway names, if hactl is its controller.
-    pub fn builtin_class(&mut self, spec: &Value) -> Option<Arc<Value>> {
-        let name = text(spec, "gatewayClassName");
+    /// Returns the class that a Gateway names, if hactl is its controller.
+    pub fn builtin_class(&mut self, gateway: &Value) -> Option<Arc<Value>> {
+        let name = class_name(gateway);
         match self.object(&CLASSES.key("", name)) {
-            Some(class) => class::is_builtin(&class).then_some(class),
+            Some(class) if class::is_builtin(&class) => Some(class),
             // The built-in class is created again, and its sites are served meanwhile.
-            None => (name == CLASS).then(|| Arc::new(json!({"spec": {"controllerName": CONTROLLER}}))),
+            None if name == CLASS => Some(Arc::new(json!({"spec": {"controllerName": CONTROLLER}}))),
+            Some(_) | None => None,
         }
     }
 

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use objects::meta;
 use routing::gateway::{Attachment, RouteSet};
 use routing::{Route, host};
 use serde_json::{Value, json};
@@ -17,7 +18,7 @@ use super::listeners::Listener;
 use super::references::{self, Resolver};
 use super::status::{Entry, PARENTS, Problem, Update, accepted, condition};
 use super::{GROUP, RouteKind, rules};
-use crate::object::json::{items, text, time_ms};
+use crate::object::json::items;
 
 /// The model of a route, and what its status is computed from.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -66,14 +67,14 @@ pub fn hostnames(route: &Value) -> Vec<String> {
 
 /// Returns the Gateways that a route names, of any class.
 pub fn parents(route: &Value) -> BTreeSet<Key> {
-    let namespace = text(route, "metadata.namespace");
+    let namespace = meta::namespace(route);
     let all = items(route, "spec.parentRefs").iter().take(PARENTS.limit);
     all.filter_map(|reference| references::target(reference, GROUP, "Gateway", namespace)).collect()
 }
 
 /// Returns the Services that a route names, even those that it may not use.
 pub fn backends(route: &Value) -> BTreeSet<Key> {
-    let namespace = text(route, "metadata.namespace");
+    let namespace = meta::namespace(route);
     let rules = items(route, "spec.rules").iter().take(MAX_ITEMS);
     let all = rules.flat_map(|rule| items(rule, "backendRefs").iter().take(MAX_ITEMS));
     all.filter_map(|reference| references::target(reference, "", "Service", namespace)).collect()
@@ -92,7 +93,7 @@ pub fn is_builtin(state: &State, cache: &Cache, route: &Value) -> bool {
 
 fn builtin_gateway(resolver: &mut Resolver<'_>, key: &Key) -> Option<Arc<Value>> {
     let gateway = resolver.object(key)?;
-    resolver.builtin_class(&gateway["spec"])?;
+    resolver.builtin_class(&gateway)?;
     Some(gateway)
 }
 
@@ -116,10 +117,11 @@ pub fn translate_cached(state: &State, cache: &Cache, kind: RouteKind, route: &V
         rejection = rules.invalid.first().cloned();
     }
 
+    let listeners = if rejection.is_none() { attachments.keys().cloned().collect() } else { BTreeSet::new() };
     let is_attached = !attachments.is_empty();
     Translation {
-        listeners: if rejection.is_none() { attachments.keys().cloned().collect() } else { BTreeSet::new() },
-        model: is_attached.then(|| model(route, attachments, rules.routes)),
+        listeners,
+        model: if is_attached { Some(model(route, attachments, rules.routes)) } else { None },
         services: if is_attached { rules.services } else { BTreeSet::new() },
         dependencies: resolver.dependencies,
         parents,
@@ -136,7 +138,7 @@ pub fn attachments(state: &State, kind: RouteKind, route: &Value) -> Vec<Attachm
 }
 
 fn model(route: &Value, attachments: Attachments, routes: Vec<Route>) -> RouteSet {
-    let created_ms = time_ms(route, "metadata.creationTimestamp").unwrap_or(0);
+    let created_ms = super::created_ms(route);
     let attachments = attachments.into_iter().map(|((gateway, listener), hosts)| Attachment {
         gateway: format!("{}/{}", gateway.namespace, gateway.name),
         listener,
@@ -177,7 +179,7 @@ fn attach(resolver: &mut Resolver<'_>, kind: RouteKind, route: &Value) -> (Vec<P
         }
 
         let admits = |listener: &Listener<'_>| listener.admits(resolver, kind, &key);
-        let selected = select(&field, Listener::all(&gateway["spec"]), admits, &hosts);
+        let selected = select(&field, Listener::all(&gateway), admits, &hosts);
         for (listener, hosts) in selected.iter().flatten() {
             attachments.insert((key.clone(), listener.clone()), hosts.clone());
         }

@@ -171,7 +171,7 @@ fn parse_duration_ms(mut text: &str) -> Option<u64> {
 
         text = &rest[unit.len()..];
         if text.is_empty() {
-            return (total_ms <= MAX_DURATION_MS).then_some(total_ms);
+            return if total_ms <= MAX_DURATION_MS { Some(total_ms) } else { None };
         }
     }
     None

@@ -156,6 +156,6 @@ impl Update<'_> {
                 is_changed = true;
             }
         }
-        is_changed.then(|| status.into())
+        if is_changed { Some(status.into()) } else { None }
     }
 }

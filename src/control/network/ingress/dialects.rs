@@ -108,7 +108,7 @@ fn entry_points(list: &str) -> Option<Schemes> {
     if has_any(["web", "http"]) {
         return Some(Schemes::Any);
     }
-    has_any(["websecure", "https"]).then_some(Schemes::Https)
+    if has_any(["websecure", "https"]) { Some(Schemes::Https) } else { None }
 }
 
 /// Reads one of Traefik's annotations for entry points and TLS. Returns `None` for what is left to [`effect`].

@@ -58,7 +58,7 @@ fn require_https(ingress: &Ingress, annotations: &mut Annotations<'_>) -> Option
     let always = annotations.flag("force-ssl-redirect") == Some(true) || forbids_http || is_https_router;
     // Charts for ingress-nginx rely on its default. Traefik's and hactl's own is not to redirect.
     let redirects = annotations.flag("ssl-redirect").unwrap_or(ingress_class(ingress) == Some("nginx"));
-    (always || redirects).then_some(Filter::RequireHttps { always })
+    if always || redirects { Some(Filter::RequireHttps { always }) } else { None }
 }
 
 fn redirects(annotations: &mut Annotations<'_>) -> Vec<Filter> {

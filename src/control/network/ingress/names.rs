@@ -55,6 +55,8 @@ pub fn all(ingress: &Ingress) -> Vec<String> {
             hosts => names.extend(hosts.iter().map(|host| certificate_name(host))),
         }
     }
-    names.extend(spec.default_backend.is_some().then(|| DEFAULT_BACKEND.to_owned()));
+    if spec.default_backend.is_some() {
+        names.push(DEFAULT_BACKEND.to_owned());
+    }
     names
 }

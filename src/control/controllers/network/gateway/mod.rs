@@ -23,7 +23,7 @@ use state::resource::SERVICES;
 use state::{ChangeEvent, Key, Record, Resource, State};
 
 use crate::controllers::keys_of;
-use crate::network::gateway::{self, CLASS, CLASSES, GATEWAYS, class, listeners};
+use crate::network::gateway::{self, CLASS, CLASSES, GATEWAYS, Infrastructure, class, listeners};
 use crate::network::{load_balancer_ingress, prefer_dual_stack};
 use crate::object::{event, json, query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
@@ -133,14 +133,16 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 fn without_own_status(mut object: Value, service: &Service) -> Option<Value> {
     let point = load_balancer_ingress(service).first()?;
     let address = point.ip.as_deref().or(point.hostname.as_deref())?;
-    json::items(&object, "status.addresses").iter().find(|shown| shown["value"] == address)?;
+    if !gateway::shows_address(&object, address) {
+        return None;
+    }
     json::remove(&mut object, "status");
     Some(object)
 }
 
 /// No address is given up because a class is unreadable, or because the class `hactl` is about to be created again.
 fn has_builtin_class(state: &State, object: &Value) -> Result<bool, DecodeError> {
-    let name = json::text(object, "spec.gatewayClassName");
+    let name = gateway::class_name(object);
     match state.get(&CLASSES.key("", name)) {
         Some(stored) => Ok(class::is_builtin(&record::parse(stored)?)),
         None => Ok(name == CLASS),
@@ -187,8 +189,9 @@ impl DesiredService<'_> {
         let mut annotations = metadata.annotations.take().unwrap_or_default();
         let before = annotations.remove(COPIED_ANNOTATION).unwrap_or_default();
 
-        let mut copied = self.copy("label", &mut labels, &before);
-        copied.extend(self.copy("annotation", &mut annotations, &before));
+        let requested = Infrastructure::of(self.gateway);
+        let mut copied = copy("label", requested.labels, &mut labels, &before);
+        copied.extend(copy("annotation", requested.annotations, &mut annotations, &before));
         if let [first, second] = Vec::from_iter(self.addresses.values())[..] {
             annotations.insert(ADDRESSES_ANNOTATION.into(), format!("{first},{second}"));
             copied.push(format!("annotation:{ADDRESSES_ANNOTATION}"));
@@ -204,20 +207,25 @@ impl DesiredService<'_> {
         labels.insert(NAME_LABEL.into(), label);
 
         metadata.labels = Some(labels);
-        metadata.annotations = (!annotations.is_empty()).then_some(annotations);
+        metadata.annotations = if annotations.is_empty() { None } else { Some(annotations) };
+    }
+}
+
+/// Replaces the labels or annotations among `entries` that were copied `before` with the `requested` ones. Returns the
+/// items of [`COPIED_ANNOTATION`].
+fn copy(
+    noun: &str,
+    requested: BTreeMap<String, String>,
+    entries: &mut BTreeMap<String, String>,
+    before: &str,
+) -> Vec<String> {
+    for key in before.split(',').filter_map(|item| item.strip_prefix(noun)?.strip_prefix(':')) {
+        entries.remove(key);
     }
 
-    /// Replaces the labels or annotations that were copied `before`, and returns the items of [`COPIED_ANNOTATION`].
-    fn copy(&self, noun: &str, entries: &mut BTreeMap<String, String>, before: &str) -> Vec<String> {
-        for key in before.split(',').filter_map(|item| item.strip_prefix(noun)?.strip_prefix(':')) {
-            entries.remove(key);
-        }
-
-        let desired = meta::strings(self.gateway, &["spec", "infrastructure", &format!("{noun}s")]);
-        let copied = desired.keys().map(|key| format!("{noun}:{key}")).collect();
-        entries.extend(desired);
-        copied
-    }
+    let copied = requested.keys().map(|key| format!("{noun}:{key}")).collect();
+    entries.extend(requested);
+    copied
 }
 
 fn service_port(port: i32, current: &[ServicePort]) -> ServicePort {

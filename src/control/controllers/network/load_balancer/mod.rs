@@ -139,6 +139,14 @@ impl Allocations {
     }
 }
 
+/// A Service that may get addresses from the pool.
+struct Candidate<'a> {
+    key: &'a Key,
+    current: &'a Record,
+    /// Whether it requests no specific address. Such Services are served last.
+    takes_any: bool,
+}
+
 /// A Service with one of the addresses in its status.
 struct Holder<'a> {
     key: &'a Key,
@@ -157,7 +165,7 @@ fn metallb_annotation<'a>(service: &'a Service, name: &str) -> Option<&'a str> {
 /// Returns `spec.loadBalancerIP`, unless it is empty or belongs to the Service's other family.
 fn requested_by_spec(service: &Service, family: IpFamily) -> Option<&str> {
     let field = network::requested_address(service);
-    (!field.is_empty() && !is_for_other_family(service, family, field)).then_some(field)
+    if field.is_empty() || is_for_other_family(service, family, field) { None } else { Some(field) }
 }
 
 fn is_for_other_family(service: &Service, family: IpFamily, address: &str) -> bool {
@@ -270,7 +278,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 
     // Each Service is decoded twice, so that those of all namespaces are never in memory together.
     let mut holders = BTreeMap::new();
-    let mut services = Vec::new();
+    let mut candidates = Vec::new();
     let mut requested = BTreeSet::new();
     for (key, current) in state.load_balancers() {
         let service: Service = record::decode(current)?;
@@ -286,12 +294,18 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
             holders.insert((is_sharing_unchecked(&service), current.created, key, address), holder);
         }
         if network::uses_builtin_load_balancer(&service) && !is_foreign(&service) {
-            let families = network::service_families(&service);
-            let requests =
-                Vec::from_iter(families.into_iter().map(|family| requested_address(&service, family, &pool)));
-            let order = (requests.iter().all(|request| matches!(request, Ok(None))), current.created);
-            requested.extend(requests.into_iter().flatten().flatten());
-            services.push((order, (key, current)));
+            let mut takes_any = true;
+            for family in network::service_families(&service) {
+                match requested_address(&service, family, &pool) {
+                    Ok(None) => {}
+                    Ok(Some(address)) => {
+                        requested.insert(address);
+                        takes_any = false;
+                    }
+                    Err(_) => takes_any = false,
+                }
+            }
+            candidates.push(Candidate { key, current, takes_any });
         }
     }
 
@@ -300,8 +314,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     // A node may have joined with an address of the pool.
     let nodes = LazyCell::new(|| node_addresses::owners(state));
     let is_node = |address: IpAddr| nodes.contains_key(&address);
-    services.sort_by_key(|(order, _)| *order);
-    for (_, (key, current)) in services {
+    candidates.sort_by_key(|candidate| (candidate.takes_any, candidate.current.created));
+    for Candidate { key, current, .. } in candidates {
         if plan.writes.is_full() {
             break;
         }

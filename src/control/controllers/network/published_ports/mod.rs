@@ -17,6 +17,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use objects::typed::{self, DecodeError, items, text};
 use routing::gateway::{HTTP_PORT, HTTPS_PORT};
 use state::resource::{ENDPOINT_SLICES, NODES, SERVICES};
@@ -30,7 +31,7 @@ use crate::network::node_addresses::{self, ServingNode};
 use crate::network::{self, gateway};
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::ServiceHeader;
-use crate::object::{event, json, query, record, write};
+use crate::object::{event, query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, Settings};
 
 /// Type of the condition whose message lists the granted ports, such as `53/UDP,5432/TCP`.
@@ -309,11 +310,16 @@ fn grant(state: &State, index: &mut PortIndex, cx: &mut ReconcileContext) -> Res
 /// Service has no readable Gateway.
 fn misused_ports(state: &State, service: &Key) -> Option<Vec<u16>> {
     let object = record::parse_or_skip(state.get(gateway_of(state, service)?)?)?;
-    let is_misused = |port: &u16| {
-        let mut listeners = json::items(&object, "spec.listeners").iter().filter(|one| one["port"] == *port).peekable();
-        listeners.peek().is_some() && listeners.all(|one| (one["protocol"] == "HTTP") != (*port == HTTP_PORT))
-    };
-    Some([HTTP_PORT, HTTPS_PORT].into_iter().filter(is_misused).collect())
+    let mut misused = Vec::new();
+    for port in [HTTP_PORT, HTTPS_PORT] {
+        let needs_http = port == HTTP_PORT;
+        let mut listeners =
+            gateway::listeners::declared(&object).filter(|one| one.port == Some(port.into())).peekable();
+        if listeners.peek().is_some() && listeners.all(|one| (one.protocol == "HTTP") != needs_http) {
+            misused.push(port);
+        }
+    }
+    Some(misused)
 }
 
 /// Returns whether no Service may use this port at a machine's address.
@@ -401,9 +407,12 @@ fn endpoint_nodes(state: &State, service: &Key) -> Result<BTreeSet<Key>, DecodeE
     let mut nodes = BTreeSet::new();
     let labels = [(SERVICE_LABEL, service.name.as_str())];
     for (_, slice) in state.list_by_labels(ENDPOINT_SLICES, &service.namespace, &labels) {
-        let slice = record::parse(slice)?;
-        let ready = json::items(&slice, "endpoints").iter().filter(|one| one["conditions"]["ready"] != false);
-        nodes.extend(ready.map(|endpoint| Key::node(json::text(endpoint, "nodeName"))));
+        let slice: EndpointSlice = record::decode(slice)?;
+        for endpoint in items(&slice.endpoints) {
+            if endpoint.conditions.as_ref().is_none_or(|conditions| conditions.ready != Some(false)) {
+                nodes.insert(Key::node(text(&endpoint.node_name)));
+            }
+        }
     }
     Ok(nodes)
 }

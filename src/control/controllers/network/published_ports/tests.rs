@@ -7,6 +7,7 @@ use state::resource::{ENDPOINT_SLICES, SERVICES};
 use super::*;
 use crate::controllers::network::gateway::service_key;
 use crate::harness::{ControllerTestHarness, named, with};
+use crate::object::json;
 
 const BOTH: [&str; 2] = ["203.0.113.1", "203.0.113.2"];
 
