@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
-use ::control::object::encryption::{EncryptionError, SecretEncryptor};
+use ::control::context::{EncryptionError, SecretEncryptor};
 use ::control::{SeedGenerator, Services};
 use apiserver::{
     HealthCheckResult, HealthChecker, PodLogOptions, PodLogStream, PodRef, PodStream, PodStreamRequest, StreamError,
@@ -130,10 +130,9 @@ impl SimControlPlane {
         let replica = &consensus.replica();
         let addresses = Vec::from_iter(cluster.master_ids().into_iter().map(|id| cluster.net.machine(id)));
         let socket = |id: &u64| SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, *id as u8)), 6443);
-        let settings = Arc::new(Services {
-            settings: ::control::Settings { masters: addresses.iter().map(socket).collect(), ..Default::default() },
-            ..Services::default()
-        });
+        let services = Arc::new(Services::default());
+        let settings =
+            Arc::new(::control::Settings { masters: addresses.iter().map(socket).collect(), ..Default::default() });
         let settings = watch::Sender::new(settings);
         let clock = cluster.clone();
         let now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync> = Arc::new(move || clock.wall_clock(id));
@@ -153,6 +152,7 @@ impl SimControlPlane {
             now: now.clone(),
             seeds: seeds.clone(),
             settings: settings.subscribe(),
+            services: services.clone(),
             encryptor: Arc::new(SimPlaintextEncryption),
             epochs: None,
             other_masters: None,
@@ -161,6 +161,7 @@ impl SimControlPlane {
         let api = apiserver::service(apiserver::Config {
             replica: replica.clone(),
             settings: settings.subscribe(),
+            services: services.clone(),
             streams: Arc::new(StubDependencies),
             usages: Arc::new(()),
             aggregation: Arc::new(()),
@@ -183,6 +184,7 @@ impl SimControlPlane {
             aggregation: Arc::new(()),
             replica: replica.clone(),
             settings: settings.subscribe(),
+            services: services.clone(),
             heartbeats: heartbeats.clone(),
             now: now.clone(),
             seeds,

@@ -32,8 +32,10 @@ pub type Current<T> = Arc<dyn Fn() -> T + Send + Sync>;
 pub struct Config {
     /// The replicated store that serves all reads and writes.
     pub replica: Replica,
-    /// The cluster settings in effect, and the services that admission calls. Only the settings may change.
-    pub settings: tokio::sync::watch::Receiver<Arc<control::Services>>,
+    /// The cluster settings in effect.
+    pub settings: tokio::sync::watch::Receiver<Arc<control::Settings>>,
+    /// The services that the write path calls.
+    pub services: Arc<control::Services>,
     /// Opens streams to kubelets for logs, exec, attach and port forwarding.
     pub streams: Arc<dyn StreamOpener>,
     /// Sends requests to aggregated API servers.

@@ -9,7 +9,8 @@ use std::sync::atomic::AtomicBool;
 
 use control::SeedGenerator;
 use control::auth::authorizer::{self, AuthorizationAttributes, RequestAuthorizer, UserIdentity};
-use control::object::encryption::{self, SecretEncryptor};
+use control::context::SecretEncryptor;
+use control::object::encryption;
 use futures::future::BoxFuture;
 use http::HeaderMap;
 use objects::selector::FieldSelector;
@@ -109,7 +110,7 @@ pub struct RequestContext {
 impl ApiServer {
     /// Creates an API server from its dependencies and settings.
     pub fn new(config: Config) -> Self {
-        let encryptor = config.settings.borrow().encryptor.clone();
+        let encryptor = config.services.encryptor.clone();
         Self {
             encryptor,
             catalogs: CatalogCache::default(),
@@ -131,19 +132,24 @@ impl ApiServer {
     }
 
     /// Returns the cluster settings that are in effect now.
-    pub fn settings(&self) -> Arc<control::Services> {
+    pub fn settings(&self) -> Arc<control::Settings> {
         self.config.settings.borrow().clone()
+    }
+
+    /// Returns the services that the write path calls.
+    pub fn services(&self) -> &Arc<control::Services> {
+        &self.config.services
     }
 
     /// Returns a context with the current time and a fresh random seed, for one admission or write attempt.
     pub fn context(&self) -> control::ReconcileContext {
         let Config { replica, now, .. } = &self.config;
-        control::ReconcileContext::new(&replica.local_state(), now(), self.seeds.next_seed(), self.settings())
+        self.services().context(&replica.local_state(), now(), self.seeds.next_seed(), self.settings())
     }
 
     /// Returns the kinds, routes and discovery documents that are served in the current local state.
     pub fn catalog(&self) -> Arc<Catalog> {
-        self.catalogs.get(self.settings().kind_registry.kinds(&self.config.replica.local_state()))
+        self.catalogs.get(self.services().kind_registry.kinds(&self.config.replica.local_state()))
     }
 
     /// Like [`Self::catalog`], but first catches up with the leader, so that the result includes every

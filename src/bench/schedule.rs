@@ -8,17 +8,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use control::ReconcileContext;
 use control::admission::admit_now;
 use control::object::write;
 use control::scheduler::{Scheduler, SchedulingDecision};
+use control::{ReconcileContext, Services};
 use daemon::process;
 use hactl::cli::client::credentials::KubeconfigFlags;
 use hactl::cli::output::ProgressLine;
 use hyper::Method;
 use serde_json::{Value, json};
 use state::resource::PODS;
-use state::{Command, RaftEntryId, State, StoreTransactionOp};
+use state::{Command, RaftEntryId, Resource, State, StoreTransactionOp};
 use tokio_util::sync::CancellationToken;
 
 use super::http::{ApiServerConnection, ApiServerEndpoints};
@@ -167,21 +167,24 @@ fn in_memory(nodes: usize, pods: usize) -> Result<()> {
 struct SchedulerBenchCluster {
     root: State,
     scheduler: Scheduler,
+    services: Services,
     cx: ReconcileContext,
     index: u64,
 }
 
 impl SchedulerBenchCluster {
     fn new(nodes: usize, pod_capacity: usize) -> Result<Self> {
-        let cx = ReconcileContext::new(&state::State::default(), jiff::Timestamp::now(), 1, Arc::default());
-        let mut model = Self { root: State::default(), scheduler: Scheduler::default(), cx, index: 0 };
+        let services = Services::default();
+        // The controllers run only before there are nodes, so they need no heartbeats and no timers.
+        let cx = services.context(&state::State::default(), jiff::Timestamp::now(), 1, Arc::default());
+        let mut model = Self { root: State::default(), scheduler: Scheduler::default(), services, cx, index: 0 };
         let version = state::op::OpKind::RaiseVersion(state::RaiseVersionOp { version: state::VERSION });
         model.apply(&Command { ops: vec![StoreTransactionOp { kind: Some(version) }], ..Command::default() });
         // Run the controllers twice: first to create the namespaces, then the objects in them.
         for controller in [control::controllers::ALL; 2].into_iter().flatten() {
             for key in (controller.resync)(&model.root) {
                 for intent in (controller.reconcile)(&model.root, &key, &mut model.cx)?.writes {
-                    let command = admit_now(intent, &model.root, &model.cx)?;
+                    let command = admit_now(intent, &model.root, &model.cx, &model.services)?;
                     model.apply(&command);
                 }
             }
@@ -197,8 +200,8 @@ impl SchedulerBenchCluster {
     }
 
     fn create(&mut self, resource: &str, object: Value) -> Result<()> {
-        let intent = write::create(state::Resource::new("", resource), object, &mut self.cx);
-        let command = admit_now(intent, &self.root, &self.cx)?;
+        let intent = write::create(Resource::new("", resource), object, &mut self.cx);
+        let command = admit_now(intent, &self.root, &self.cx, &self.services)?;
         self.apply(&command);
         Ok(())
     }
@@ -215,7 +218,7 @@ impl SchedulerBenchCluster {
             bound += placements.iter().filter(|one| matches!(one.decision, SchedulingDecision::Bind(_))).count();
             for intent in placements.into_iter().flat_map(|one| one.writes) {
                 let since = Instant::now();
-                let command = admit_now(intent, &self.root, &self.cx)?;
+                let command = admit_now(intent, &self.root, &self.cx, &self.services)?;
                 took += since.elapsed();
                 self.apply(&command);
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::command::Command;
-use control::cloud::model::HEALTH_PORT;
+use control::cloud_resources::model::HEALTH_PORT;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 

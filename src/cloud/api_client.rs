@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use base::backoff::Backoff;
-use control::cloud::model::{CloudError, CloudErrorKind};
+use control::cloud_resources::model::{CloudError, CloudErrorKind};
 use parking_lot::Mutex;
 use rpc::web;
 use serde_json::Value;

@@ -1,7 +1,7 @@
 //! The interface through which a provider creates and verifies the proofs of [`crate::identity`], whose invariant it
 //! must keep.
 
-use control::cloud::model::CloudError;
+use control::cloud_resources::model::CloudError;
 
 use crate::Result;
 use crate::metadata::CloudMetadataClient;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use control::cloud::model::{
+use control::cloud_resources::model::{
     CloudAssignedAttributes, CloudDisk, CloudErrorKind, CloudInstance, CloudInstancePool, CloudInventory,
     CloudLoadBalancer, CloudMachineSpec, CloudNetwork, DesiredCloudResource, LoadBalancerListener,
     LoadBalancerSettings, PodCidrRoute,

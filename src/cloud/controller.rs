@@ -9,18 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::backoff;
-use control::ReconcileContext;
-use control::admission::AdmittedBatches;
+use control::admission::{self, AdmittedBatches};
 use control::cloud::boot::{self, AllowedMachines};
-use control::cloud::journal::{self, CloudResourcePhase, JournalEntry};
 use control::cloud::masters::{self, ObservedMasterHealth};
-use control::cloud::model::{
+use control::cloud::spec::CloudClusterSpec;
+use control::cloud::{ObservedCloudState, RECONCILERS};
+use control::cloud_resources::journal::{self, CloudResourcePhase, JournalEntry};
+use control::cloud_resources::model::{
     CloudAssignedAttributes, CloudError, CloudErrorKind, CloudInstance, CloudInstancePool, DesiredCloudResource,
     MachineTypeInfo,
 };
-use control::cloud::spec::CloudClusterSpec;
-use control::cloud::{CloudSettings, ObservedCloudState, RECONCILERS};
-use control::{WriteBatch, admission};
+use control::{CloudSettings, ReconcileContext, Services, WriteBatch};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use replica::{Replica, Term};
@@ -48,6 +47,8 @@ const DRIFT_CHECK_DELAY_MS_PER_CALL: i64 = 12_000;
 pub trait CloudControllerDependencies: Send + Sync {
     /// Returns a reconcile context whose clock never jumps.
     fn context(&self) -> ReconcileContext;
+    /// Returns the services that the write path calls.
+    fn services(&self) -> Arc<Services>;
     /// Returns the nodes whose heartbeats are missing, with the time since the last one.
     fn unresponsive_nodes(&self) -> BTreeMap<String, Duration>;
     /// Returns the current Raft members.
@@ -79,8 +80,13 @@ enum TaskResult {
     Effect(String, Box<JournalEntry>, Result<CloudAssignedAttributes>),
 }
 
-async fn admit(intents: Vec<WriteBatch>, state: Arc<State>, mut cx: ReconcileContext) -> AdmittedBatches {
-    admission::admit_all(intents, "cloud-controller", &state, &mut cx).await
+async fn admit(
+    intents: Vec<WriteBatch>,
+    state: Arc<State>,
+    mut cx: ReconcileContext,
+    services: Arc<Services>,
+) -> AdmittedBatches {
+    admission::admit_all(intents, "cloud-controller", &state, &mut cx, &services).await
 }
 
 /// Proposes admitted writes with a term and a time in Unix milliseconds, and returns whether all intents were applied.
@@ -267,7 +273,7 @@ impl CloudController {
     /// Admits and proposes the intents, and returns whether all were applied. A rejected or lost write is planned again
     /// later.
     async fn propose(&self, intents: Vec<WriteBatch>) -> bool {
-        let admitted = admit(intents, self.replica.local_state(), self.host.context()).await;
+        let admitted = admit(intents, self.replica.local_state(), self.host.context(), self.host.services()).await;
         propose_admitted(&self.replica, (self.term, self.host.context().now_ms()), admitted).await
     }
 
@@ -290,7 +296,7 @@ impl CloudController {
                 continue;
             }
             let context = ReconcileContext { seed: cx.next_random(), ..cx.clone() };
-            let mut admitting = Box::pin(admit(vec![intent], state.clone(), context));
+            let mut admitting = Box::pin(admit(vec![intent], state.clone(), context, self.host.services()));
             if let Some(admitted) = admission::poll_once(&mut admitting) {
                 ready.commands.extend(admitted.commands);
                 ready.rejections.extend(admitted.rejections);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use control::cloud::CloudSettings;
+use control::CloudSettings;
 use control::cloud::annotations::LoadBalancerCapabilities;
 
 use crate::attestation::InstanceAttestationScheme;

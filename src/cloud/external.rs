@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use control::cloud::CloudSettings;
+use control::CloudSettings;
 use control::cloud::annotations::LoadBalancerCapabilities;
-use control::cloud::model::{
+use control::cloud_resources::model::{
     CloudAssignedAttributes, CloudError, CloudErrorKind, CloudInstance, CloudInventory, DesiredCloudResource,
     MachineTypeInfo,
 };

@@ -13,8 +13,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::cloud::CloudSettings;
-use control::cloud::model::CloudErrorKind;
+use control::CloudSettings;
+use control::cloud_resources::model::CloudErrorKind;
 use tokio::sync::Semaphore;
 
 use crate::attestation::{InstanceAttestationScheme, VerifiedCloudInstance, VerifyIdentityError};

@@ -42,8 +42,8 @@ use std::sync::Arc;
 pub use api_client::{CloudApiClient, retry_transient};
 #[cfg(feature = "aws")]
 pub use aws::credentials::AwsCredentialCache;
-use control::cloud::CloudSettings;
-use control::cloud::model::{
+use control::CloudSettings;
+use control::cloud_resources::model::{
     CloudAssignedAttributes, CloudError, CloudErrorKind, CloudInstance, CloudInventory, DesiredCloudResource,
     MachineTypeInfo,
 };

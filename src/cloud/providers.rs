@@ -3,7 +3,7 @@
 //!
 //! **Invariant:** no code outside a provider's folder branches on the name of a provider.
 
-use control::cloud::model::CloudErrorKind;
+use control::cloud_resources::model::CloudErrorKind;
 
 use crate::Result;
 use crate::descriptor::CloudProviderDescriptor;

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use base64::Engine;
 use bytes::Bytes;
-use objects::meta;
 use parking_lot::Mutex;
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::auth::authorizer::{UserIdentity, user_limit_key};
@@ -33,19 +33,38 @@ pub struct ServiceReference {
 }
 
 impl ServiceReference {
-    /// Reads the fields `namespace`, `name` and `port` of a validated reference.
-    pub fn from_json(reference: &Value) -> Self {
-        Self {
-            namespace: meta::text(reference, &["namespace"]).to_owned(),
-            name: meta::text(reference, &["name"]).to_owned(),
-            port: reference["port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or(DEFAULT_SERVICE_PORT),
-        }
-    }
-
     /// Returns the name for which the Service's certificate must be valid: `<name>.<namespace>.svc`.
     pub fn server_name(&self) -> String {
         format!("{}.{}.svc", self.name, self.namespace)
     }
+}
+
+/// The stored form of a [`ServiceReference`], which admission webhooks and conversion webhooks share.
+#[derive(Default, Deserialize)]
+struct ServiceReferenceView {
+    namespace: Option<String>,
+    name: Option<String>,
+    port: Option<i64>,
+    path: Option<String>,
+}
+
+impl From<ServiceReferenceView> for ServiceReference {
+    fn from(view: ServiceReferenceView) -> Self {
+        Self {
+            namespace: view.namespace.unwrap_or_default(),
+            name: view.name.unwrap_or_default(),
+            port: view.port.and_then(|port| u16::try_from(port).ok()).unwrap_or(DEFAULT_SERVICE_PORT),
+        }
+    }
+}
+
+/// The stored form of a [`WebhookClientConfig`].
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ClientConfigView {
+    service: Option<ServiceReferenceView>,
+    url: Option<String>,
+    ca_bundle: Option<String>,
 }
 
 /// The place at which a webhook is served.
@@ -74,14 +93,14 @@ pub struct WebhookClientConfig {
 impl WebhookClientConfig {
     /// Reads the `clientConfig` of a validated admission webhook or conversion webhook.
     pub fn from_json(config: &Value) -> Self {
-        let address = match config.get("service").filter(|service| service.is_object()) {
-            Some(service) => WebhookAddress::Service {
-                service: ServiceReference::from_json(service),
-                path: meta::text(service, &["path"]).to_owned(),
-            },
-            None => WebhookAddress::Url(meta::text(config, &["url"]).to_owned()),
+        let config = ClientConfigView::deserialize(config).unwrap_or_default();
+        let address = match config.service {
+            Some(mut service) => {
+                WebhookAddress::Service { path: service.path.take().unwrap_or_default(), service: service.into() }
+            }
+            None => WebhookAddress::Url(config.url.unwrap_or_default()),
         };
-        Self { address, ca_bundle: decode_ca_bundle(meta::text(config, &["caBundle"])) }
+        Self { address, ca_bundle: decode_ca_bundle(&config.ca_bundle.unwrap_or_default()) }
     }
 
     /// Returns the URL that a call with this timeout requests, as Kubernetes prints it in errors.

@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 
 use objects::registries::Registries;
+use serde::Deserialize;
 use serde_json::Value;
 use settings::{ClusterSettings, setting};
 use state::resource::CONFIG_MAPS;
 use state::{Command, Key, SetQuotaOp, State, StoreTransactionOp, op};
 
-use crate::Settings;
 use crate::auth::oidc::parse_authentication_config;
-use crate::cloud::CloudSettings;
-use crate::network::ClusterNetworkSettings;
-use crate::object::record;
+use crate::object::{budget, record};
+use crate::{CloudSettings, ClusterNetworkSettings, Settings};
 
 /// The annotation with the user who last changed the ConfigMap's data. Clients cannot set it.
 pub const CHANGED_BY: &str = "hactl.io/last-changed-by";
@@ -22,10 +21,16 @@ pub fn key() -> Key {
     CONFIG_MAPS.key(settings::NAMESPACE, settings::NAME)
 }
 
+/// The part of a ConfigMap that holds the settings. Admission reads it before validation, so a value may be no string.
+#[derive(Default, Deserialize)]
+struct ConfigMapView {
+    data: BTreeMap<String, Value>,
+}
+
 /// Returns the `data` of the ConfigMap in JSON form: the text of each setting by name.
 pub fn texts(object: &Value) -> BTreeMap<String, String> {
-    let entries = object["data"].as_object().into_iter().flatten();
-    entries.map(|(name, text)| (name.clone(), text.as_str().unwrap_or_default().to_owned())).collect()
+    let entries = ConfigMapView::deserialize(object).unwrap_or_default().data.into_iter();
+    entries.map(|(name, text)| (name, text.as_str().unwrap_or_default().to_owned())).collect()
 }
 
 /// Validates the ConfigMap's data like [`ClusterSettings::parse`], and also the files that it holds.
@@ -56,7 +61,7 @@ pub fn set_quota(bytes: u64) -> Command {
 /// Returns the command that must precede an admitted `write` if that raises `store-quota`, because a full store would
 /// reject the write itself. If the write fails, the leader sets the quota back.
 pub fn raise_quota(state: &State, write: &Command) -> Option<Command> {
-    let put = crate::budget::puts(write).find(|put| put.key.name == settings::NAME && put.key == key())?;
+    let put = budget::puts(write).find(|put| put.key.name == settings::NAME && put.key == key())?;
     let object: Value = record::typed(&record::from_put(put.clone(), state.revision()))?;
     let bytes = ClusterSettings::from_stored(&texts(&object)).store_quota;
     let is_higher = state.quota() != 0 && (bytes == 0 || bytes > state.quota());

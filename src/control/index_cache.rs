@@ -7,24 +7,16 @@
 //! **Invariant:** an updated index leads to the same plan as one that is built from the same state. Any entry may
 //! therefore be dropped at any time.
 
-use std::any::{Any, TypeId};
+use std::any::TypeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use state::resource::{CLAIMS, NODES, PODS, SERVICES};
 use state::{ChangeEvent, Key, Record, Resource, Revision, State, WatchTopic};
 
 use crate::ReconcileContext;
-use crate::network::gateway;
+use crate::context::{CachedIndex, MIN_CACHED_OBJECTS, PodIndexCache};
 
-/// An index of fewer objects is built for each reconcile, so that ordinary workloads take no memory.
-const MIN_CACHED_OBJECTS: usize = 64;
-/// Maximum total number of objects in all cached indexes. An index that does not fit is built for each reconcile.
-const MAX_CACHED_OBJECTS: usize = 1_000_000;
-/// An index that has not been used for this long is dropped, which includes those of deleted objects.
-const MAX_IDLE_MS: u64 = 300_000;
-const EXPIRY_INTERVAL_MS: u64 = 60_000;
 /// An index that is behind by more than this many events for each of its objects is cheaper to build again.
 const MAX_EVENTS_PER_OBJECT: usize = 8;
 
@@ -75,8 +67,8 @@ pub(crate) enum IndexScope {
     Pods,
     PodsAndNodes,
     PodsAndClaims,
-    /// Of all namespaces.
-    ServicesAndGateways,
+    /// The Services and the objects of one more resource, of all namespaces.
+    ServicesAnd(Resource<'static>),
     AllObjects,
 }
 
@@ -92,70 +84,6 @@ pub(crate) trait PodIndex: Default + Send + 'static {
 
     /// Adds or removes one version of an object, and returns whether the index covers it.
     fn apply(&mut self, inputs: &Self::Inputs, key: &Key, record: &Arc<Record>, change: IndexChange) -> bool;
-}
-
-/// The indexes of one leader's controllers. All states with which it is used must belong to the same history.
-#[derive(Debug)]
-pub struct PodIndexCache {
-    min_objects: usize,
-    contents: Mutex<CacheContents>,
-}
-
-#[derive(Debug, Default)]
-struct CacheContents {
-    indexes: BTreeMap<(Key, TypeId), CachedIndex>,
-    /// The sum of `objects` over `indexes`.
-    objects: usize,
-    expired_at_ms: i64,
-}
-
-#[derive(Debug)]
-struct CachedIndex {
-    /// A pair of a [`PodIndex`] and its inputs.
-    index: Box<dyn Any + Send>,
-    revision: Revision,
-    /// The approximate number of objects that building the index would visit.
-    objects: usize,
-    used_at_ms: i64,
-}
-
-impl Default for PodIndexCache {
-    fn default() -> Self {
-        Self::with_min_objects(MIN_CACHED_OBJECTS)
-    }
-}
-
-impl PodIndexCache {
-    /// Creates a cache that keeps the indexes of at least `min_objects` objects.
-    pub(crate) fn with_min_objects(min_objects: usize) -> Self {
-        Self { min_objects, contents: Mutex::default() }
-    }
-
-    fn take(&self, id: &(Key, TypeId)) -> Option<CachedIndex> {
-        let mut contents = self.contents.lock();
-        let cached = contents.indexes.remove(id)?;
-        contents.objects -= cached.objects;
-        Some(cached)
-    }
-
-    fn put(&self, id: (Key, TypeId), cached: CachedIndex) {
-        let mut contents = self.contents.lock();
-        if cached.objects >= self.min_objects && contents.objects + cached.objects <= MAX_CACHED_OBJECTS {
-            contents.objects += cached.objects;
-            let replaced = contents.indexes.insert(id, cached);
-            contents.objects -= replaced.map_or(0, |replaced| replaced.objects);
-        }
-    }
-
-    /// Drops the indexes that are no longer used. Most calls return at once.
-    pub(crate) fn expire(&self, now_ms: i64) {
-        let mut contents = self.contents.lock();
-        if now_ms.abs_diff(contents.expired_at_ms) >= EXPIRY_INTERVAL_MS {
-            contents.expired_at_ms = now_ms;
-            contents.indexes.retain(|_, cached| now_ms.abs_diff(cached.used_at_ms) < MAX_IDLE_MS);
-            contents.objects = contents.indexes.values().map(|cached| cached.objects).sum();
-        }
-    }
 }
 
 /// Provides the indexes that belong to one object, as of the state and the time of one reconcile.
@@ -258,9 +186,7 @@ impl<'a> PodIndexReader<'a> {
             IndexScope::Pods => Box::new(events_of(PODS, namespace)?),
             IndexScope::PodsAndNodes => Box::new(events_of(PODS, namespace)?.chain(events_of(NODES, "")?)),
             IndexScope::PodsAndClaims => Box::new(events_of(PODS, namespace)?.chain(events_of(CLAIMS, namespace)?)),
-            IndexScope::ServicesAndGateways => {
-                Box::new(all_events_of(SERVICES)?.chain(all_events_of(gateway::GATEWAYS)?))
-            }
+            IndexScope::ServicesAnd(other) => Box::new(all_events_of(SERVICES)?.chain(all_events_of(other)?)),
             IndexScope::AllObjects => Box::new(state.events_after(revision).ok()?),
         })
     }

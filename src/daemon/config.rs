@@ -191,7 +191,7 @@ pub fn virtual_api(settings: &Settings) -> Option<SocketAddr> {
 ///
 /// # Errors
 /// Fails if the provider is unknown, or lacks a setting that it needs.
-pub fn cloud_settings(settings: &ResolvedSettings) -> Result<Option<control::cloud::CloudSettings>> {
+pub fn cloud_settings(settings: &ResolvedSettings) -> Result<Option<control::CloudSettings>> {
     let Some(cloud) = control::cluster_settings::cloud(settings) else { return Ok(None) };
     cloud::from_config(&cloud, cloud::CloudApiClient::with_lease(|| false))
         .map_err(|error| Error::Cloud(error.into()))?;

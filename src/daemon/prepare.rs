@@ -145,7 +145,7 @@ pub fn join(options: MachineJoinOptions) -> LocalBoxFuture<'static, Result<Insta
 /// Fails like [`join`].
 pub fn join_instance(
     options: MachineJoinOptions,
-    cloud: Option<&control::cloud::CloudSettings>,
+    cloud: Option<&control::CloudSettings>,
 ) -> LocalBoxFuture<'_, Result<Installation>> {
     Box::pin(async move {
         Installation::reject_existing(&options.data_dir)?;
@@ -167,7 +167,7 @@ pub fn join_after_preflight(options: MachineJoinOptions) -> LocalBoxFuture<'stat
     Box::pin(register(options, None))
 }
 
-async fn register(options: MachineJoinOptions, cloud: Option<&control::cloud::CloudSettings>) -> Result<Installation> {
+async fn register(options: MachineJoinOptions, cloud: Option<&control::CloudSettings>) -> Result<Installation> {
     let settings = options.flags.resolve(&Default::default())?;
     if options.master.is_some() {
         config::check_snapshot_dir(&options.data_dir, &settings)?;

@@ -165,6 +165,7 @@ fn spawn_controllers(
     let leader = LeaderContext {
         replica: store.replica.clone(),
         settings: settings.subscribe(),
+        services: services.control.clone(),
         heartbeats: services.heartbeats.clone(),
         now: Arc::new(Timestamp::now),
         seeds: services.seeds.clone(),
@@ -229,6 +230,7 @@ fn spawn_cloud_controller(tasks: &Supervisor, identity: &Identity, store: &Store
 
     let runner = cloud_controller::Runner {
         settings: services.settings.subscribe(),
+        services: services.control.clone(),
         consensus: store.consensus.clone(),
         replica: store.replica.clone(),
         members: store.members.clone(),

@@ -3,6 +3,24 @@
 use crate::imports::{Imports, scan};
 use crate::source::{MAY_IMPORT, root};
 
+/// The modules of `control`, from the bottom. Each may use only those before it.
+const CONTROL: &[&[&str]] = &[
+    // What every decision gets and returns.
+    &["context", "timers", "object", "reconcile", "index_cache"],
+    // The rules about pods, nodes, the network and volumes that admission and the planners share.
+    &["images", "node", "eviction", "network", "storage", "cloud_resources"],
+    // Users, and the extensions and settings of the API.
+    &["auth", "backend", "aggregation", "registry", "cluster_settings"],
+    // The decisions about failed machines, which everything above carries out or explains.
+    &["failover"],
+    // The write path, which knows no controller.
+    &["admission"],
+    // The planners.
+    &["scheduler", "autoscaler", "controllers", "cloud"],
+    // What checks and explains them.
+    &["invariants", "diagnosis", "what_if"],
+];
+
 /// The modules of `master`, from the bottom. Each may use only those before it.
 const MASTER: &[&[&str]] = &[
     // Types, formats and settings.
@@ -32,12 +50,12 @@ const KUBELET: &[&[&str]] = &[
 ];
 
 /// The crates in which some modules use each other. Do not add to this list.
-const WITH_CYCLES: &[&str] = &["apiserver", "consensus", "control", "objects"];
+const WITH_CYCLES: &[&str] = &["apiserver", "consensus", "objects"];
 
 #[test]
 fn modules_follow_the_layering() {
     let mut violations = Vec::new();
-    for (name, layers) in [("master", MASTER), ("kubelet", KUBELET)] {
+    for (name, layers) in [("control", CONTROL), ("master", MASTER), ("kubelet", KUBELET)] {
         let order: Vec<&str> = layers.concat();
         let imports = scan(&root().join("src").join(name));
         let mut listed = order.clone();

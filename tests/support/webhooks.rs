@@ -44,8 +44,8 @@ pub struct PodWebhooks {
 }
 
 impl PodWebhooks {
-    /// Returns default settings that call these webhooks.
-    pub fn settings(self) -> Services {
+    /// Returns default services that call these webhooks.
+    pub fn services(self) -> Services {
         Services { webhook_client: Some(Arc::new(self)), ..Services::default() }
     }
 }

@@ -18,7 +18,7 @@ pub const MASTERS_HEADER: &str = "x-hactl-masters";
 const MAX_ENDPOINTS_BYTES: usize = 8 << 10;
 
 /// Returns the value of [`MASTERS_HEADER`], or `None` if the addresses are not recorded yet.
-pub(crate) fn header_value(state: &State, settings: &control::Services) -> Option<HeaderValue> {
+pub(crate) fn header_value(state: &State, settings: &control::Settings) -> Option<HeaderValue> {
     let stored = state.get(&ENDPOINTS.key("default", "kubernetes"));
     let endpoints = record::parse(stored.filter(|stored| stored.body.len() <= MAX_ENDPOINTS_BYTES)?).ok()?;
     let mut addresses = Vec::new();

@@ -58,6 +58,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let config = Config {
         replica,
         settings: tokio::sync::watch::channel(Arc::default()).1,
+        services: Arc::default(),
         streams: Arc::new(StubDependencies),
         usages: Arc::new(()),
         aggregation: Arc::new(()),

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use control::Services;
 use control::admission::poll_once;
 use control::backend::Flow;
-use control::object::{private, quarantine, record};
-use control::registry::{self, SCHEMA_HASH_FIELD, conversion};
+use control::object::record::{self, SCHEMA_HASH_FIELD};
+use control::object::{private, quarantine};
+use control::registry::{self, conversion};
 use objects::selector::FieldSelector;
 use objects::{CustomResource, Kind, meta};
 use replica::Replica;
@@ -24,7 +25,7 @@ use crate::workers::{WorkerHandle, record_bytes};
 
 /// Reads the stored objects of one custom resource in one version.
 pub struct CustomObjectReader {
-    settings: Arc<Services>,
+    services: Arc<Services>,
     replica: Replica,
     resource: Arc<CustomResource>,
     /// The kind of the requested version.
@@ -46,9 +47,8 @@ impl CustomObjectReader {
     /// Creates the reader for a request, or returns `None` if its kind is built in.
     pub fn new(call: &RequestContext) -> Option<Self> {
         let resource = call.custom_resource()?.clone();
-        let settings = call.server.settings();
         Some(Self {
-            settings,
+            services: call.server.services().clone(),
             replica: call.replica().clone(),
             resource,
             kind: call.kind.clone(),
@@ -64,7 +64,7 @@ impl CustomObjectReader {
     pub fn last_readable_revision(&self) -> Option<Revision> {
         let state = self.replica.local_state();
         let definition = &self.resource.definition;
-        let kinds = self.settings.kind_registry.kinds(&state);
+        let kinds = self.services.kind_registry.kinds(&state);
         let current = kinds.custom_resource(&self.kind.group, &self.kind.plural);
         if current.is_some_and(|current| current.fingerprint == self.resource.fingerprint) {
             return None;
@@ -110,7 +110,8 @@ impl CustomObjectReader {
         if objects.is_empty() {
             return Ok(());
         }
-        conversion::convert(&self.settings, &self.flow, &self.resource, &mut objects, &self.kind.version).await?;
+        let client = self.services.webhook_client.as_deref();
+        conversion::convert(client, &self.flow, &self.resource, &mut objects, &self.kind.version).await?;
         for (record, object) in records.into_iter().zip(&objects) {
             let mut put = record::put(&self.kind, object).map_err(StatusError::internal)?;
             private::hide(&mut put);

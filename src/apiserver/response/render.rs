@@ -5,8 +5,8 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use control::object::encryption::{self, SecretEncryptor};
-use control::object::{quarantine, record};
+use control::context::SecretEncryptor;
+use control::object::{encryption, quarantine, record};
 use jiff::Timestamp;
 use objects::kinds::{PodCells, scale};
 use objects::{Kind, NonStorageApiVersion, meta};

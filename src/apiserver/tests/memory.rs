@@ -58,6 +58,7 @@ impl TestServer {
         let config = Config {
             replica: replica.clone(),
             settings: tokio::sync::watch::channel(Arc::default()).1,
+            services: Arc::default(),
             streams: Arc::new(StubDependencies),
             usages: Arc::new(()),
             aggregation: Arc::new(()),

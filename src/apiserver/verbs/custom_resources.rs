@@ -5,8 +5,9 @@
 //! lacks.
 
 use control::backend::Flow;
+use control::object::record::SCHEMA_HASH_FIELD;
 use control::object::{private, resource_of};
-use control::registry::{self, SCHEMA_HASH_FIELD, conversion, definition_status};
+use control::registry::{self, conversion, definition_status};
 use futures::future::BoxFuture;
 use objects::{ServedKindSet, apply, meta};
 use replica::watch::WatchFilter;
@@ -50,7 +51,7 @@ pub async fn prepare_schemas(call: &RequestContext) {
 /// 404 if the definition is gone; 429, on which clients retry, if it has changed.
 pub fn check_definition(call: &RequestContext, state: &State) -> Result<()> {
     let Some(routed) = call.custom_resource() else { return Ok(()) };
-    let kinds = call.server.settings().kind_registry.kinds(state);
+    let kinds = call.server.services().kind_registry.kinds(state);
     let current = kinds.custom_resource(&call.kind.group, &call.kind.plural).ok_or_else(StatusError::no_such_path)?;
     if current.fingerprint == routed.fingerprint {
         return Ok(());
@@ -119,14 +120,14 @@ pub async fn encode(
         return Ok(EncodedObject { put, definition: None });
     };
     check_definition(call, state)?;
-    let settings = &call.server.settings();
+    let client = call.server.services().webhook_client.as_deref();
     let key = registry::definition_key(&resource.definition.name);
     let definition = state.get(&key).ok_or_else(StatusError::no_such_path)?;
     let storage = resource.storage();
     let mut stored = object.clone();
     meta::set(&mut stored, &["apiVersion"], call.kind.api_version().into());
     let flow = Flow::of_user(&call.user, &call.resource.namespace);
-    conversion::convert(settings, &flow, resource, std::slice::from_mut(&mut stored), &storage.version).await?;
+    conversion::convert(client, &flow, resource, std::slice::from_mut(&mut stored), &storage.version).await?;
     storage.coerce(&mut stored, true);
     let mut put = write::encode_put(storage, &stored)?;
     private::hide(&mut put);

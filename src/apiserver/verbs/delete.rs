@@ -8,11 +8,12 @@ use axum::response::Response;
 use control::admission::dynamic::AdmissionRequestOptions;
 use control::admission::{self, WriteBatchAuthor};
 use control::eviction;
-use control::object::quarantine;
+use control::object::{quarantine, resource_of};
 use http::StatusCode;
 use objects::kinds::decode_builtin_type;
 use objects::{FieldError, FieldErrorType, Kind, meta};
 use serde_json::{Value, json};
+use state::resource::JOBS;
 use state::{CommandRejection, Key, Precondition, Record, StoreTransactionOp};
 
 use crate::context::RequestContext;
@@ -152,7 +153,7 @@ pub async fn delete(call: &RequestContext, body: Body) -> Result<Response> {
     let options = DeleteOptions::parse(&call.query, body::decode_optional(&call.headers, &bytes)?.as_ref())?;
     let key = call.key();
     let deleted = consistency::decide(call, options.dry_run, || delete_object(call, &key, &options)).await?;
-    if call.kind.resource() == ("batch", "jobs") && options.policy.is_none() {
+    if resource_of(&call.kind) == JOBS && options.policy.is_none() {
         call.warnings.add([ORPHANED_PODS_WARNING.to_owned()]);
     }
     match deleted {
@@ -188,7 +189,7 @@ pub async fn delete_object(call: &RequestContext, key: &Key, options: &DeleteOpt
         let record = state.get(key).ok_or_else(|| StatusError::not_found(&call.kind, &key.name))?;
         if let Some(mut removal) = try_delete(call, key, &state, record, options).await? {
             let (ApiDeleteResult::Removed { object } | ApiDeleteResult::Terminating { object }) = &mut removal;
-            control::object::private::remove(control::object::resource_of(&call.kind), object);
+            control::object::private::remove(resource_of(&call.kind), object);
             return Ok(removal);
         }
     }
@@ -272,8 +273,8 @@ async fn try_delete(
     let mut ops = vec![op];
     // The pod's deletion and the update of its PodDisruptionBudget are one atomic command.
     if let Some(charged) = charged {
-        let admitted =
-            admission::admit_intent(charged, WriteBatchAuthor::ControlPlane(admission::API_SERVER), state, &cx).await;
+        let author = WriteBatchAuthor::ControlPlane(admission::API_SERVER);
+        let admitted = admission::admit_intent(charged, author, state, &cx, call.server.services()).await;
         let command = admitted.map_err(|rejection| write::write_error(&call.kind, &key.name, rejection.error))?;
         preconditions.extend(command.preconditions);
         ops.extend(command.ops);

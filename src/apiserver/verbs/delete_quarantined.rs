@@ -55,5 +55,5 @@ fn is_protected(call: &RequestContext, state: &State, stored: &Record) -> bool {
     let target = AdmissionTarget { kind: &call.kind, subresource: "", operation: AdmissionOperation::Delete };
     !call.kind.namespaced
         || !stored.header.finalizers.is_empty()
-        || call.server.settings().dynamic_admission.may_match(&target, state)
+        || call.server.services().dynamic_admission.may_match(&target, state)
 }

@@ -8,13 +8,13 @@ use control::admission::dynamic::{AdmissionRequestOptions, AdmissionTarget, Grou
 use control::admission::{
     self, AdmissionError, AdmissionOperation, WriteAdmissionError, WriteContext, WriteOrigin, WriteUnderAdmission,
 };
-use control::budget;
-use control::object::encryption;
+use control::object::{budget, encryption, resource_of};
 use http::StatusCode;
 use objects::apply::{self, ApplyError, DetachedManagedFields};
 use objects::kinds::decode_error_message;
 use objects::{FieldError, FieldErrorType, Kind, meta};
 use serde_json::Value;
+use state::resource::CRDS;
 use state::{Command, CommandOutcome, CommandRejection, Precondition, PutObjectOp, State, StoreTransactionOp};
 
 use crate::context::RequestContext;
@@ -256,6 +256,7 @@ async fn admit_with_options(
         now: cx.now,
         seed,
         settings: &cx.settings,
+        services: call.server.services(),
     };
     let mut write = WriteUnderAdmission::new(request, WriteOrigin::Client(client), state);
     write.detached_fields = tracking.and_then(|tracking| tracking.detached);
@@ -283,7 +284,7 @@ async fn admit_with_options(
 /// Admission webhooks and policies, conversion webhooks and the status update of a CustomResourceDefinition do.
 pub fn may_detach_fields(call: &RequestContext, operation: AdmissionOperation, state: &State) -> bool {
     let target = AdmissionTarget { kind: &call.kind, subresource: &call.resource.subresource, operation };
-    !call.kind.has_free_form_content() && !call.server.settings().dynamic_admission.may_match(&target, state)
+    !call.kind.has_free_form_content() && !call.server.services().dynamic_admission.may_match(&target, state)
 }
 
 /// The field manager of a write, and the place where it is recorded.
@@ -354,7 +355,7 @@ pub fn write_error(kind: &Kind, name: &str, error: WriteAdmissionError) -> Statu
         WriteAdmissionError::Denied(AdmissionError::Internal(reason)) => StatusError::internal(reason),
         WriteAdmissionError::Denied(AdmissionError::Status(status)) => StatusError::admission_denial(*status),
         WriteAdmissionError::RoleNotFound(reason) => StatusError::role_not_found(reason),
-        WriteAdmissionError::TooLarge => StatusError::too_large(error.to_string()),
+        WriteAdmissionError::TooLarge(_) => StatusError::too_large(error.to_string()),
         WriteAdmissionError::OverBudget(_) => StatusError::insufficient_storage(error.to_string()),
         WriteAdmissionError::UnknownResource { .. } | WriteAdmissionError::WebhookPending => {
             StatusError::internal(error.to_string())
@@ -367,7 +368,7 @@ pub fn write_error(kind: &Kind, name: &str, error: WriteAdmissionError) -> Statu
 /// # Errors
 /// 422 if the object cannot be encoded, 413 if it is too large.
 pub fn encode_put(kind: &Kind, object: &Value) -> Result<PutObjectOp> {
-    let put = admission::encode(kind, object).and_then(|put| admission::check_size(&put).map(|()| put));
+    let put = control::object::write::encode(kind, object).and_then(|put| budget::check_size(&put).map(|()| put));
     put.map_err(|error| write_error(kind, meta::name(object), error))
 }
 
@@ -378,7 +379,7 @@ pub fn encode_put(kind: &Kind, object: &Value) -> Result<PutObjectOp> {
 pub fn attach_fields(kind: &Kind, put: &mut PutObjectOp, entries: &DetachedManagedFields) -> Result<()> {
     put.managed_fields = control::object::record::encode_managed_fields(entries)
         .map_err(|error| StatusError::invalid(kind, &put.key.name, &[error]))?;
-    admission::check_size(put).map_err(|error| write_error(kind, &put.key.name, error))
+    budget::check_size(put).map_err(|error| write_error(kind, &put.key.name, error))
 }
 
 /// Returns the response for an object that `put` has stored at `revision`.
@@ -400,7 +401,7 @@ pub async fn result(
 /// # Errors
 /// 403 if a ResourceQuota is exceeded, 507 if the namespace's share of the store is exceeded.
 pub fn check_quota(call: &RequestContext, put: &PutObjectOp, state: &State) -> Result<()> {
-    admission::check_quota(state, put).map_err(|error| write_error(&call.kind, &put.key.name, error))
+    budget::check_quota(state, put).map_err(|error| write_error(&call.kind, &put.key.name, error))
 }
 
 /// Proposes a write on behalf of the request's user, and returns its outcome once it is applied on this master.
@@ -469,9 +470,7 @@ pub fn rejection_error(call: &RequestContext, name: &str, rejection: CommandReje
         CommandRejection::NamespaceMissing(key) => StatusError::namespace_not_found(&key.name),
         CommandRejection::NamespaceTerminating(key) => StatusError::namespace_terminating(kind, name, &key.name),
         // Every attempt lost a race for a name against another definition.
-        CommandRejection::AlreadyAllocated(_) if kind.resource() == objects::crd::RESOURCE => {
-            StatusError::modified(kind, name)
-        }
+        CommandRejection::AlreadyAllocated(_) if resource_of(kind) == CRDS => StatusError::modified(kind, name),
         CommandRejection::AlreadyAllocated(claim) => {
             let field = if claim.starts_with("nodeport/") { "spec.ports" } else { "spec.clusterIPs" };
             let error = FieldError::new(

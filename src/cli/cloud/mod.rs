@@ -12,8 +12,8 @@ use std::io::IsTerminal as _;
 
 use anyhow::{Context, Result, bail, ensure};
 use cloud::retry_transient;
-use control::cloud::CloudSettings;
-use control::cloud::model::{CloudErrorKind, CloudNetwork, DesiredCloudResource};
+use control::CloudSettings;
+use control::cloud_resources::model::{CloudErrorKind, CloudNetwork, DesiredCloudResource};
 
 use self::target::{CloudClusterFlags, STEP_TIMEOUT, connect, print_inventory};
 use super::output::{ProgressLine, note};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use cloud::{CloudApiClient, CloudProvider};
-use control::cloud::CloudSettings;
-use control::cloud::model::CloudInventory;
+use control::CloudSettings;
+use control::cloud_resources::model::CloudInventory;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume};
 
 use crate::cli::client::api;

@@ -10,9 +10,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use cloud::{CloudProvider, retry_transient};
-use control::cloud::model::{API_PORT, CloudAssignedAttributes, CloudErrorKind, CloudNetwork, DesiredCloudResource};
+use control::CloudSettings;
 use control::cloud::spec::{CloudClusterSpec, CloudInitInstallFiles, MasterGroupSpec, NodeGroupSpec};
-use control::cloud::{CloudSettings, boot, masters};
+use control::cloud::{boot, masters};
+use control::cloud_resources::model::{
+    API_PORT, CloudAssignedAttributes, CloudErrorKind, CloudNetwork, DesiredCloudResource,
+};
 use ipnet::Ipv4Net;
 use rpc::pki::{CertifiedKeyPem, kubeconfig};
 use serde::{Deserialize, Serialize};

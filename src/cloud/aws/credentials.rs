@@ -10,7 +10,7 @@ use aws_credential_types::provider::ProvideCredentials;
 use aws_credential_types::provider::error::CredentialsError;
 use aws_smithy_http_client::proxy::ProxyConfig;
 use aws_smithy_http_client::{Connector, tls};
-use control::cloud::model::CloudErrorKind;
+use control::cloud_resources::model::CloudErrorKind;
 use rpc::http_proxy::HttpProxyRules;
 use tokio::sync::Mutex;
 

@@ -1,6 +1,6 @@
 //! EBS volumes, always encrypted.
 
-use control::cloud::model::{CloudAssignedAttributes, CloudDisk, CloudErrorKind};
+use control::cloud_resources::model::{CloudAssignedAttributes, CloudDisk, CloudErrorKind};
 use control::object::json::{items, text};
 use serde_json::{Value, json};
 

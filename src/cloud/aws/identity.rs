@@ -5,7 +5,7 @@
 //! it needs a built-in certificate for each region.
 
 use aws_credential_types::Credentials;
-use control::cloud::model::CloudErrorKind;
+use control::cloud_resources::model::CloudErrorKind;
 use control::object::json::text;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

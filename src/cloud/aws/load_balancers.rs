@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use control::cloud::digest;
-use control::cloud::model::{CloudAssignedAttributes, CloudErrorKind, CloudLoadBalancer, LoadBalancerListener};
+use control::cloud_resources::model::{
+    CloudAssignedAttributes, CloudErrorKind, CloudLoadBalancer, LoadBalancerListener,
+};
 use control::object::json::{items, text};
 use serde_json::{Value, json};
 

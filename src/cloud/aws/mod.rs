@@ -16,8 +16,8 @@ mod query;
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::cloud::CloudSettings;
-use control::cloud::model::{
+use control::CloudSettings;
+use control::cloud_resources::model::{
     CloudAssignedAttributes, CloudErrorKind, CloudInstance, CloudInventory, DesiredCloudResource, MachineTypeInfo,
 };
 use control::object::json::{items, text};

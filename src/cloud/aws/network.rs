@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use control::cloud::model::{CloudErrorKind, CloudNetwork, PodCidrRoute};
+use control::cloud_resources::model::{CloudErrorKind, CloudNetwork, PodCidrRoute};
 use control::object::json::{items, text};
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use aws_credential_types::Credentials;
 use aws_sigv4::http_request::{SignableBody, SignableRequest, sign};
-use control::cloud::model::{CloudError, CloudErrorKind};
+use control::cloud_resources::model::{CloudError, CloudErrorKind};
 use control::object::json;
 use serde_json::Value;
 

@@ -5,7 +5,7 @@
 //! fetches a URL that it found in a proof. Tokens of a managed identity are not used, because nodes have none.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use control::cloud::model::CloudErrorKind;
+use control::cloud_resources::model::CloudErrorKind;
 use control::object::json::text;
 use ring::signature::{RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey};
 use rpc::web;

@@ -2,7 +2,7 @@
 //! balancer is a frontend of one of those, with its own address, backend pool, probes and rules. Packets reach a node
 //! with the frontend address as their destination.
 
-use control::cloud::model::{
+use control::cloud_resources::model::{
     CloudAssignedAttributes, CloudErrorKind, CloudLoadBalancer, LoadBalancerListener, LoadBalancerSettings,
 };
 use control::object::json::{count, items, list, text};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use control::cloud::model::{
+use control::cloud_resources::model::{
     CloudAssignedAttributes, CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec,
 };
 use control::object::json::{count, items, text};

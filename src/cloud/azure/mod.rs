@@ -10,8 +10,8 @@ mod transport;
 
 use std::sync::Arc;
 
-use control::cloud::CloudSettings;
-use control::cloud::model::{
+use control::CloudSettings;
+use control::cloud_resources::model::{
     CloudAssignedAttributes, CloudDisk, CloudErrorKind, CloudInstance, CloudInventory, CloudNetwork,
     DesiredCloudResource, MachineTypeInfo,
 };

@@ -10,7 +10,7 @@ use azure_identity::{
     ClientSecretCredential, ClientSecretCredentialOptions, DeveloperToolsCredential, ManagedIdentityCredential,
     ManagedIdentityCredentialOptions, UserAssignedId, WorkloadIdentityCredential,
 };
-use control::cloud::model::{CloudError, CloudErrorKind};
+use control::cloud_resources::model::{CloudError, CloudErrorKind};
 use control::object::json::{items, text};
 use rpc::web;
 use serde_json::Value;

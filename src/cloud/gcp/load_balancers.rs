@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use control::cloud::model::{
+use control::cloud_resources::model::{
     CloudAssignedAttributes, CloudErrorKind, CloudLoadBalancer, LoadBalancerListener, LoadBalancerSettings,
     TargetInstance,
 };

@@ -1,7 +1,7 @@
 //! Compute Engine instances, and pools as managed instance groups. Automatic repair is off, because Google would give
 //! the replacement instance the name of the old one.
 
-use control::cloud::model::{
+use control::cloud_resources::model::{
     CloudAssignedAttributes, CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec,
 };
 use control::object::json::{size, text};

@@ -9,8 +9,8 @@ mod service_accounts;
 
 use std::sync::Arc;
 
-use control::cloud::CloudSettings;
-use control::cloud::model::{
+use control::CloudSettings;
+use control::cloud_resources::model::{
     API_PORT, CloudAssignedAttributes, CloudDisk, CloudErrorKind, CloudInstance, CloudInventory, CloudNetwork,
     DesiredCloudResource, HEALTH_PORT, MachineTypeInfo,
 };

@@ -1,7 +1,7 @@
 //! Client for the Compute Engine REST API, in which the caller names every resource and all types are created, updated
 //! and deleted in the same way.
 
-use control::cloud::model::{CloudError, CloudErrorKind};
+use control::cloud_resources::model::{CloudError, CloudErrorKind};
 use control::object::json::{items, text};
 use serde_json::Value;
 

@@ -5,7 +5,7 @@
 //!
 //! **Invariant:** an IAM policy is written with the `etag` that was read, and only the cluster's own bindings change.
 
-use control::cloud::model::CloudErrorKind;
+use control::cloud_resources::model::CloudErrorKind;
 use control::object::json::{items, list};
 use serde_json::{Value, json};
 

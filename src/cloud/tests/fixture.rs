@@ -7,10 +7,12 @@ use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use control::ReconcileContext;
-use control::cloud::journal::{self, CloudResourcePhase};
-use control::cloud::model::{CloudInstance, CloudInstancePool, CloudMachineSpec, CloudNetwork, DesiredCloudResource};
-use control::cloud::{CloudSettings, boot, masters};
+use control::cloud::{boot, masters};
+use control::cloud_resources::journal::{self, CloudResourcePhase};
+use control::cloud_resources::model::{
+    CloudInstance, CloudInstancePool, CloudMachineSpec, CloudNetwork, DesiredCloudResource,
+};
+use control::{CloudSettings, ReconcileContext};
 use replica::Replica;
 use replica::memory::TestControls;
 use serde_json::{Value, json};
@@ -54,14 +56,17 @@ struct FakeDependencies(AtomicI64);
 impl CloudControllerDependencies for FakeDependencies {
     fn context(&self) -> ReconcileContext {
         let now_ms = self.0.fetch_add(1, Relaxed);
-        let mut settings = control::Services::default();
+        let mut settings = control::Settings::default();
         settings.network.mode = "cloud".into();
-        ReconcileContext::new(
+        self.services().context(
             &state::State::default(),
             jiff::Timestamp::from_millisecond(now_ms).unwrap(),
             now_ms as u64,
             settings.into(),
         )
+    }
+    fn services(&self) -> Arc<control::Services> {
+        Arc::default()
     }
     fn unresponsive_nodes(&self) -> BTreeMap<String, Duration> {
         BTreeMap::new()
@@ -191,11 +196,21 @@ impl Fixture {
     }
 
     pub async fn create(&self, resource: &str, object: Value) {
-        self.write(control::object::write::create(("", resource), object, &mut self.clock.context())).await;
+        self.write(control::object::write::create(
+            state::Resource::new("", resource),
+            object,
+            &mut self.clock.context(),
+        ))
+        .await;
     }
 
     async fn write(&self, intent: control::WriteBatch) {
-        let command = control::admission::admit_now(intent, &self.replica.local_state(), &self.clock.context());
+        let command = control::admission::admit_now(
+            intent,
+            &self.replica.local_state(),
+            &self.clock.context(),
+            &self.clock.services(),
+        );
         assert_eq!(self.replica.propose(command.unwrap()).await.unwrap().rejection, None);
     }
 

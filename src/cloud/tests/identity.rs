@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use control::cloud::model::{CloudInstancePool, CloudMachineSpec, DesiredCloudResource};
+use control::cloud_resources::model::{CloudInstancePool, CloudMachineSpec, DesiredCloudResource};
 use serde_json::json;
 
 use super::Fixture;

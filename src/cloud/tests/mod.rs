@@ -6,8 +6,8 @@ mod identity;
 
 use std::time::Duration;
 
-use control::cloud::journal;
-use control::cloud::model::{
+use control::cloud_resources::journal;
+use control::cloud_resources::model::{
     CloudDisk, CloudErrorKind, CloudInstancePool, CloudLoadBalancer, DesiredCloudResource, LoadBalancerListener,
     LoadBalancerSettings, PodCidrRoute,
 };
@@ -85,7 +85,7 @@ async fn the_contract_holds_through_grpc() {
     tokio::spawn(tonic::transport::Server::builder().serve_with_incoming(service, socket));
     let outside = |endpoint| {
         from_config(
-            &control::cloud::CloudSettings { provider: "external".into(), endpoint, ..rig.settings.clone() },
+            &control::CloudSettings { provider: "external".into(), endpoint, ..rig.settings.clone() },
             CloudApiClient::with_lease(|| true),
         )
     };

@@ -12,7 +12,7 @@ use crate::auth::csr;
 /// Rejects a request for the built-in signer whose subject could never be signed (`CertificateSubjectRestriction`).
 pub(super) fn restrict_subject(request: &AdmissionRequest<'_>, _root: &State) -> Result<(), AdmissionError> {
     let spec = CertificateSigningRequest::from_json(request.object)?.spec;
-    match (&request.settings.certificate_signer, csr::builtin_signer_request(&spec)) {
+    match (&request.services.certificate_signer, csr::builtin_signer_request(&spec)) {
         (Some(signer), Some(pem)) => {
             csr::check_subject(pem, &**signer).map_err(|error| AdmissionError::Forbidden(error.to_string()))
         }

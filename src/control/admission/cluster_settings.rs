@@ -65,7 +65,7 @@ pub(super) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<
 fn check_operation(request: &AdmissionRequest<'_>, state: &State) -> Result<(), &'static str> {
     let everything =
         AuthorizationAttributes { verb: "*".into(), group: "*".into(), resource: "*".into(), ..Default::default() };
-    if request.settings.dynamic_admission.authorizer.authorize(request.user, &everything, state).is_err() {
+    if request.services.dynamic_admission.authorizer.authorize(request.user, &everything, state).is_err() {
         return Err("only a cluster administrator can change the cluster's settings");
     }
 
@@ -195,8 +195,7 @@ mod tests {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1", "uid": "n1"}});
         let kind = ServedKindSet::builtin().by_resource("", "nodes").expect("a built-in kind");
         apply(&mut state, ::state::StoreTransactionOp::put(record::put(kind, &node).expect("complete")));
-        let mut services = Services::default();
-        services.masters.push("[fd00:9::1]:6443".parse().expect("an address"));
+        let masters = vec!["[fd00:9::1]:6443".parse().expect("an address")];
 
         object["metadata"]["namespace"] = settings::NAMESPACE.into();
         object["metadata"]["name"] = settings::NAME.into();
@@ -210,7 +209,8 @@ mod tests {
             user: &UserIdentity::authenticated(user, Vec::new()),
             now: Default::default(),
             seed: 0,
-            settings: &services,
+            settings: &crate::Settings { masters, ..Default::default() },
+            services: &Services::default(),
         };
         complete(&mut request, &state).expect("it rejects nothing");
         crate::admission::validate(&request, &state).err().map(|error| error.to_string()).unwrap_or_default()

@@ -34,8 +34,7 @@ mod storage;
 mod tests;
 
 use jiff::Timestamp;
-use objects::typed::DecodeError;
-use objects::{FieldError, Kind};
+use objects::Kind;
 use serde_json::Value;
 use state::resource::{
     CERTIFICATE_REQUESTS, CLAIMS, CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, INGRESSES, NAMESPACES, NODES, PODS,
@@ -44,43 +43,21 @@ use state::resource::{
 };
 use state::{Resource, State};
 
-use crate::Services;
+use crate::Settings;
 use crate::auth::authorizer::UserIdentity;
 use crate::object::resource_of;
 
 pub(crate) use default_classes::default_storage_class;
-pub use dynamic::AdmissionStatus;
 pub use pipeline::{
-    API_SERVER, AdmittedBatches, AdmittedPlan, CONTROLLER_MANAGER, KUBELET, WriteAdmissionError,
-    WriteAdmissionRejection, WriteBatchAuthor, WriteContext, WriteOrigin, WriteUnderAdmission, admit, admit_all,
-    admit_intent, admit_now, admit_plan, check_quota, check_size, controller_user, encode, poll_once,
+    API_SERVER, AdmittedBatches, AdmittedPlan, CONTROLLER_MANAGER, KUBELET, Services, WriteBatchAuthor, WriteContext,
+    WriteOrigin, WriteUnderAdmission, admit, admit_all, admit_intent, admit_now, admit_plan, controller_user,
+    poll_once,
 };
-pub use resource_quota::quota_exceeded_message;
 
-/// The kind of write that an admission request is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AdmissionOperation {
-    /// An object is created.
-    Create,
-    /// An existing object or one of its subresources is changed.
-    Update,
-    /// An object is deleted.
-    Delete,
-    /// A stream is opened through `exec`, `attach`, `portforward` or `proxy`. Only webhooks and policies see it.
-    Connect,
-}
-
-impl AdmissionOperation {
-    /// Returns the operation's name in rules and AdmissionReviews, such as `CREATE`.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Create => "CREATE",
-            Self::Update => "UPDATE",
-            Self::Delete => "DELETE",
-            Self::Connect => "CONNECT",
-        }
-    }
-}
+pub use crate::context::{
+    AdmissionError, AdmissionOperation, AdmissionStatus, WriteAdmissionError, WriteAdmissionRejection,
+    quota_exceeded_message,
+};
 
 /// One write as the admission plugins see it, like Kubernetes' `admission.Attributes`.
 pub struct AdmissionRequest<'a> {
@@ -101,49 +78,9 @@ pub struct AdmissionRequest<'a> {
     /// The seed for random choices, such as a Service's cluster IP.
     pub seed: u64,
     /// The cluster settings that plugins depend on.
-    pub settings: &'a Services,
-}
-
-/// The reason why an admission plugin, policy or webhook rejects a write.
-#[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub enum AdmissionError {
-    /// The write is forbidden (403). The text follows `<resource> "<name>" is forbidden: ` in the response.
-    #[error("{0}")]
-    Forbidden(String),
-    /// Fields of the object are invalid (422).
-    #[error("{}", objects::aggregate(.0))]
-    Invalid(Vec<FieldError>),
-    /// The object's namespace does not exist (404).
-    #[error("namespaces {0:?} not found")]
-    NamespaceNotFound(String),
-    /// The object's namespace is being deleted (403 with the cause `NamespaceTerminating`).
-    #[error("unable to create new content in namespace {0} because it is being terminated")]
-    NamespaceTerminating(String),
-    /// A webhook could not be called, or its response could not be used (500).
-    #[error("Internal error occurred: {0}")]
-    Internal(String),
-    /// A webhook or policy has denied the write with a status of its own.
-    #[error("{0}")]
-    Status(Box<AdmissionStatus>),
-}
-
-impl AdmissionError {
-    /// Returns the rejection of a write whose admission depends on an unreadable record.
-    fn unreadable(error: DecodeError) -> Self {
-        Self::Internal(format!("a stored object {error}"))
-    }
-}
-
-impl From<DecodeError> for AdmissionError {
-    fn from(error: DecodeError) -> Self {
-        Self::Forbidden(error.to_string())
-    }
-}
-
-impl From<objects::quarantine::Quarantined> for AdmissionError {
-    fn from(error: objects::quarantine::Quarantined) -> Self {
-        Self::Internal(error.to_string())
-    }
+    pub settings: &'a Settings,
+    /// The services that plugins, policies and webhooks call.
+    pub services: &'a Services,
 }
 
 /// The warnings and audit annotations that admission produces for a write, whether or not it is rejected.

@@ -1,11 +1,11 @@
 //! ResourceQuota admission: requires pods to specify the resources that a quota limits. The state machine's `apply`
-//! enforces the quota itself, and `quota_exceeded_message` formats its rejection as Kubernetes does.
+//! enforces the quota itself, and [`super::quota_exceeded_message`] formats its rejection.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use objects::{meta, quota};
 use serde_json::Value;
-use state::{QuotaExceeded, State};
+use state::State;
 
 use super::{AdmissionError, AdmissionRequest};
 
@@ -44,17 +44,4 @@ pub(super) fn require_limited_resources(request: &AdmissionRequest<'_>, state: &
 fn specifies(container: &Value, name: &str) -> bool {
     let (list, resource) = name.split_once('.').unwrap_or(("requests", name));
     meta::at(container, &["resources", list, resource]).is_some()
-}
-
-/// Formats a quota violation as Kubernetes does: `exceeded quota: q, requested: pods=1, used: pods=2, limited: pods=2`.
-pub fn quota_exceeded_message(exceeded: &QuotaExceeded) -> String {
-    let list = |amount: fn(&state::ExceededQuotaLimit) -> u64| {
-        let parts =
-            exceeded.limits.iter().map(|part| format!("{}={}", part.name, quota::quantity(&part.name, amount(part))));
-        parts.collect::<Vec<_>>().join(",")
-    };
-    let requested = list(|part| part.requested);
-    let used = list(|part| part.used);
-    let limit = list(|part| part.limit);
-    format!("exceeded quota: {}, requested: {requested}, used: {used}, limited: {limit}", exceeded.quota_name)
 }

@@ -12,9 +12,9 @@ use state::resource::{CLAIMS, STORAGE_CLASSES};
 use super::{AdmissionError, AdmissionRequest, settings_retention};
 use crate::failover::health::taints::added_toleration_seconds;
 use crate::network::addresses::{self, Source};
-use crate::network::{ClusterNetworkSettings, node_addresses};
+use crate::network::node_addresses;
 use crate::object::header::ClaimHeader;
-use crate::{Settings, cluster_settings, storage};
+use crate::{ClusterNetworkSettings, Settings, cluster_settings, storage};
 
 /// Returns the old and the new settings if the request changes them.
 fn change(request: &AdmissionRequest<'_>) -> Option<(ClusterSettings, ClusterSettings)> {

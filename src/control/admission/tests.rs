@@ -36,6 +36,7 @@ fn admit(
         now: world.now,
         seed,
         settings: &world.settings,
+        services: &world.services,
     };
     mutate(&mut request, &world.state)?;
     kind.default(request.object);
@@ -861,6 +862,7 @@ fn node_restrictions_apply_to_api_requests() {
             now: world.now,
             seed: 1,
             settings: &world.settings,
+            services: &world.services,
         };
         assert_eq!(
             super::node_restriction::restrict(&request, &world.state).is_ok(),

@@ -9,7 +9,7 @@ use state::resource::{ENDPOINT_SLICES, PODS, SERVICES};
 use state::{Key, State};
 
 use crate::backend::{BackendError, ServiceReference};
-use crate::controllers::network::endpointslice::SERVICE_NAME;
+use crate::network::SERVICE_NAME;
 use crate::object::record;
 
 /// The place to which a master connects to reach a webhook or an aggregated API server.

@@ -14,9 +14,9 @@ use state::resource::SECRETS;
 
 use crate::auth::authorizer::UserIdentity;
 use crate::auth::tokens::{ISSUER, InvalidTokenError, TokenAuthenticationResult};
-use crate::object::encryption::{self, SecretEncryptor};
+use crate::context::SecretEncryptor;
 use crate::object::header::SecretHeader;
-use crate::object::{json, record};
+use crate::object::{encryption, json, record};
 
 const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 const BOOTSTRAPPERS_GROUP: &str = "system:bootstrappers";

@@ -4,7 +4,6 @@
 //! [`crate::auth::rbac::signers`] decides who may approve a request. The keys belong to the
 //! [`ClientCertificateSigner`].
 
-use std::error::Error;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -12,37 +11,13 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequestSpec;
 use objects::typed::items;
 
 use crate::auth::authorizer::MASTERS_GROUP;
+use crate::context::{ClientCertificateParams, ClientCertificateSigner, SignerError};
 
 /// The API group of CertificateSigningRequests.
 pub const GROUP: &str = "certificates.k8s.io";
 /// The name of the only built-in signer. Other signers run as separate programs.
 const SIGNER: &str = "kubernetes.io/kube-apiserver-client";
 const CLIENT_AUTH: &str = "client auth";
-
-/// The user and groups that a certificate signing request asks to authenticate as.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CsrSubject {
-    /// The user name, from the subject's common name (CN).
-    pub user: String,
-    /// The groups, from the subject's organizations (O).
-    pub groups: Vec<String>,
-}
-
-/// The parameters for signing a client certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClientCertificateParams<'a> {
-    /// The PKCS #10 certificate signing request, in PEM format.
-    pub request: &'a str,
-    /// Whether the certificate gets the key usage `digital signature`.
-    pub digital_signature: bool,
-    /// Whether the certificate gets the key usage `key encipherment`.
-    pub key_encipherment: bool,
-    /// The requested lifetime of the certificate. `None` means the signer's maximum.
-    pub lifetime: Option<Duration>,
-}
-
-/// The error of a [`ClientCertificateSigner`], whose type depends on the implementation.
-pub type SignerError = Box<dyn Error + Send + Sync>;
 
 /// The reason why the built-in signer does not issue a certificate.
 #[derive(Debug, thiserror::Error)]
@@ -65,21 +40,6 @@ pub enum CsrError {
     /// The signer failed to sign a valid request.
     #[error(transparent)]
     Signing(SignerError),
-}
-
-/// Signs client certificates with the cluster's certificate authority for users.
-pub trait ClientCertificateSigner: std::fmt::Debug + Send + Sync {
-    /// Returns the subject of a PEM certificate signing request.
-    ///
-    /// # Errors
-    /// Fails if the request is malformed or not signed by its own key.
-    fn subject(&self, request: &str) -> Result<CsrSubject, SignerError>;
-
-    /// Issues a PEM certificate that is valid from `now`.
-    ///
-    /// # Errors
-    /// Fails if the request is malformed or not signed by its own key.
-    fn issue(&self, params: &ClientCertificateParams<'_>, now: Timestamp) -> Result<String, SignerError>;
 }
 
 /// Returns the PEM request of a CertificateSigningRequest, or `None` if it is not for the built-in signer.
@@ -141,6 +101,7 @@ pub mod testing {
     use serde_json::Value;
 
     use super::*;
+    use crate::context::CsrSubject;
 
     /// A fake signer that reads `user/group/group` as the request, and returns its parameters as the certificate.
     #[derive(Debug)]

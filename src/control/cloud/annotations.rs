@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use objects::typed::{items, text};
 
 use super::load_balancers::MAX_PORTS;
-use super::model::{HEALTH_PORT, LoadBalancerListener, LoadBalancerSettings};
+use crate::cloud_resources::model::{HEALTH_PORT, LoadBalancerListener, LoadBalancerSettings};
 
 /// Maximum edit distance from a known annotation name at which a name counts as a misspelling.
 const MAX_TYPO_DISTANCE: usize = 3;

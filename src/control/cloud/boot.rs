@@ -9,9 +9,11 @@ use k8s_openapi::api::core::v1::Node;
 use objects::typed::text;
 use state::{Key, State};
 
-use super::model::{CloudInstancePool, DesiredCloudResource};
+use super::ObservedCloudState;
 use super::spec::{CloudClusterSpec, CloudInitInstallFiles};
-use super::{CloudSettings, ObservedCloudState, journal};
+use crate::CloudSettings;
+use crate::cloud_resources::journal;
+use crate::cloud_resources::model::{CloudInstancePool, DesiredCloudResource};
 use crate::object::header::NodeHeader;
 use crate::object::{conditions, record};
 

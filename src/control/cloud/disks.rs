@@ -23,10 +23,10 @@ use objects::typed::{self, TypedApiObject, text};
 use state::resource::{CLAIMS, NODES, PODS};
 use state::{Key, Record, State};
 
-use super::journal::{self, CloudResourcePhase, JournalEntry};
-use super::model::{CloudDisk, CloudError, CloudErrorKind, DesiredCloudResource};
 use super::spec::NamespaceCloudResourceLimits;
 use super::{ObservedCloudState, has_finalizer, nodes, read_or_warn, warn};
+use crate::cloud_resources::journal::{self, CloudResourcePhase, JournalEntry};
+use crate::cloud_resources::model::{CloudDisk, CloudError, CloudErrorKind, DesiredCloudResource};
 use crate::controllers::storage::provision;
 use crate::failover::fence::lease;
 use crate::failover::health::taints::is_out_of_service;
@@ -137,16 +137,6 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
         writes.extend(intent);
     }
     writes
-}
-
-/// Returns whether the disk of a PersistentVolume is to be attached to a node's machine, or to any machine if that Node
-/// is deleted.
-pub(crate) fn is_assigned(state: &State, volume: &str, node: &str) -> bool {
-    let Some(DesiredCloudResource::Disk(disk)) = journal::disk(state, volume).map(|entry| entry.resource) else {
-        return false;
-    };
-    !disk.instance.is_empty()
-        && state.get(&Key::node(node)).is_none_or(|node| nodes::instance_id(node) == disk.instance)
 }
 
 /// Returns the node that uses each PersistentVolumeClaim.

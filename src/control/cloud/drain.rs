@@ -16,10 +16,10 @@ use objects::typed::{PartialObjectMetadata, TypedApiObject, annotation, remove_a
 use state::resource::VOLUMES;
 use state::{Key, Record, State};
 
-use super::model::CloudInstance;
 use super::node_groups::{self, PoolState, PoolsByName, sum_over_group};
 use super::spec::CloudClusterSpec;
 use super::{COMPONENT, ObservedCloudState, read_or_warn, set_taint};
+use crate::cloud_resources::model::CloudInstance;
 use crate::controllers::storage::provision;
 use crate::failover::gate;
 use crate::node::placement;

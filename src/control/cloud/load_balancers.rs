@@ -10,14 +10,14 @@ use objects::typed::{TypedApiObject, text};
 use state::resource::{NODES, SERVICES};
 use state::{Key, Record, State};
 
-use super::journal::{self, CloudResourcePhase, JournalEntry};
-use super::model::{
-    CloudError, CloudErrorKind, CloudLoadBalancer, DesiredCloudResource, LoadBalancerListener, LoadBalancerSettings,
-    TargetInstance,
-};
 use super::spec::NamespaceCloudResourceLimits;
 use super::{
     COMPONENT, ObservedCloudState, annotations, digest, drain, has_finalizer, masters, nodes, read_or_warn, warn,
+};
+use crate::cloud_resources::journal::{self, CloudResourcePhase, JournalEntry};
+use crate::cloud_resources::model::{
+    CloudError, CloudErrorKind, CloudLoadBalancer, DesiredCloudResource, LoadBalancerListener, LoadBalancerSettings,
+    TargetInstance,
 };
 use crate::controllers::network::gateway::gateway_of;
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};

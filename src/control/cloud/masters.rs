@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use state::State;
 
-use super::journal::{self, CloudResourcePhase, JournalEntry};
-use super::model::{
+use super::spec::CloudClusterSpec;
+use super::{JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot};
+use crate::cloud_resources::journal::{self, CloudResourcePhase, JournalEntry};
+use crate::cloud_resources::model::{
     API_PORT, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, DesiredCloudResource, LoadBalancerListener,
     TargetInstance,
 };
-use super::spec::CloudClusterSpec;
-use super::{CloudSettings, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot};
-use crate::{ReconcileContext, WriteBatch};
+use crate::{CloudSettings, ReconcileContext, WriteBatch};
 
 const DISK_GIB: u32 = 30;
 /// Time after which even the slowest cloud load balancer sends traffic to a new target, in milliseconds.

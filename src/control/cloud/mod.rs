@@ -14,12 +14,10 @@
 
 pub mod annotations;
 pub mod boot;
-pub(crate) mod disks;
+mod disks;
 mod drain;
-pub mod journal;
 mod load_balancers;
 pub mod masters;
-pub mod model;
 mod node_groups;
 mod nodes;
 pub mod spec;
@@ -33,15 +31,15 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Taint};
 use objects::typed::{self, TypedApiObject, TypedJson};
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use state::resource::{CLAIMS, CONFIG_MAPS, NODES, PODS, SERVICES, VOLUMES};
 use state::{ChangeEvent, Key, Record, Resource, State};
 
+use crate::cloud_resources::journal;
+use crate::cloud_resources::model::{self, CloudError, CloudErrorKind, CloudInstance, MachineTypeInfo};
 use crate::object::header::PodHeader;
 use crate::object::{event, record};
-use crate::{ReconcileContext, WriteBatch};
-use model::{CloudError, CloudErrorKind, CloudInstance, MachineTypeInfo};
+use crate::{CloudSettings, ReconcileContext, WriteBatch};
 pub use nodes::UNINITIALIZED;
 pub use status::STATUS_CONFIG_MAP;
 
@@ -50,38 +48,6 @@ const COMPONENT: &str = "cloud-controller";
 const JOIN_TIMEOUT_MS: i64 = 10 * 60_000;
 /// Time without a heartbeat after which a machine is replaced, even though the cloud reports it as running.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-
-/// The `cloud-*` settings: the cloud provider and the cluster's location in it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CloudSettings {
-    /// Name of the cloud provider, such as `aws`.
-    pub provider: String,
-    /// Cluster ID with which every cloud resource is tagged, and with which its name begins.
-    pub cluster: String,
-    /// Cloud region in which the cluster runs, such as `eu-central-1`.
-    pub region: String,
-    /// Google Cloud project or Azure subscription.
-    pub project: String,
-    /// Endpoint of the cloud provider's API. If empty, the public endpoint is used.
-    pub endpoint: String,
-}
-
-impl CloudSettings {
-    /// Returns the non-empty cloud settings as pairs of setting name (as in `docs/reference/settings.md`) and value.
-    pub fn to_pairs(&self) -> impl Iterator<Item = (String, String)> {
-        let Self { provider, cluster, region, project, endpoint } = self;
-        let all = [
-            ("provider", provider),
-            ("cluster", cluster),
-            ("region", region),
-            ("project", project),
-            ("endpoint", endpoint),
-        ];
-        all.into_iter()
-            .filter(|(_, value)| !value.is_empty())
-            .map(|(name, value)| (format!("cloud-{name}"), value.clone()))
-    }
-}
 
 /// The cloud state and machine health that the leader observed, outside the replicated state. A new leader starts
 /// empty, and reaches the same decisions once it has observed again.

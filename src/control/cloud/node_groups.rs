@@ -16,13 +16,13 @@ use serde_json::{Value, json};
 use state::resource::{NODES, PODS};
 use state::{Key, Record, State};
 
-use super::journal::{self, CloudResourcePhase, JournalEntry};
-use super::model::{
-    CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec, DesiredCloudResource, MachineTypeInfo,
-};
 use super::spec::{CloudClusterSpec, NodeGroupSpec};
 use super::{
     COMPONENT, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot, digest, drain, nodes, read_or_warn,
+};
+use crate::cloud_resources::journal::{self, CloudResourcePhase, JournalEntry};
+use crate::cloud_resources::model::{
+    CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec, DesiredCloudResource, MachineTypeInfo,
 };
 use crate::object::event::{self, EventType};
 use crate::object::header::{NodeHeader, PodHeader};

@@ -12,10 +12,10 @@ use objects::typed::{self, set_label};
 use state::resource::NODES;
 use state::{Key, Record, State};
 
-use super::journal::{self, CloudResourcePhase};
-use super::model::{CloudInstance, DesiredCloudResource, MachineTypeInfo, PodCidrRoute};
 use super::spec::{CloudClusterSpec, NodeGroupSpec};
 use super::{COMPONENT, ObservedCloudState, digest, read_or_warn, set_taint, taints, warn};
+use crate::cloud_resources::journal::{self, CloudResourcePhase};
+use crate::cloud_resources::model::{CloudInstance, DesiredCloudResource, MachineTypeInfo, PodCidrRoute};
 use crate::failover::fence::lease;
 use crate::failover::replica::pod_deletion::delete_orphaned_pod;
 use crate::node::placement;

@@ -14,7 +14,7 @@ use serde_json::json;
 use state::resource::CONFIG_MAPS;
 use state::{Key, Record, State};
 
-use super::model::{CloudError, CloudErrorKind};
+use crate::cloud_resources::model::{CloudError, CloudErrorKind};
 use crate::network;
 use crate::object::record;
 

@@ -8,10 +8,11 @@ use objects::typed::{self, TypedJson as _};
 use state::State;
 use state::resource::CONFIG_MAPS;
 
-use super::model::{CloudError, CloudErrorKind};
 use super::node_groups::{self, sum_over_group};
 use super::spec::{self, CloudClusterSpec};
-use super::{ObservedCloudState, journal, read_or_warn, warn};
+use super::{ObservedCloudState, read_or_warn, warn};
+use crate::cloud_resources::journal;
+use crate::cloud_resources::model::{CloudError, CloudErrorKind};
 use crate::object::write;
 use crate::{ReconcileContext, WriteBatch, network};
 

@@ -5,12 +5,12 @@ use state::resource::{
 };
 
 use super::annotations::{AnnotationKind, LoadBalancerCapabilities};
-use super::journal::CloudResourcePhase;
-use super::model::{
-    CloudAssignedAttributes, CloudDisk, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, DesiredCloudResource,
-};
 use super::spec::CloudClusterSpec;
 use super::*;
+use crate::cloud_resources::journal::CloudResourcePhase;
+use crate::cloud_resources::model::{
+    CloudAssignedAttributes, CloudDisk, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, DesiredCloudResource,
+};
 use crate::harness::{ControllerTestHarness, deployment, named, node, pod, with};
 use crate::object::json;
 
@@ -462,7 +462,7 @@ fn a_disk_is_assigned_only_to_the_node_of_its_machine() {
     let volume = crate::storage::volume_of(state.get(&claim).unwrap()).unwrap();
     for (node, _) in state.list(NODES, None) {
         let is_home = node.name == state.get(&user).unwrap().header.node;
-        assert_eq!(super::disks::is_assigned(state, &volume.name, &node.name), is_home);
+        assert_eq!(journal::is_disk_assigned(state, &volume.name, &node.name), is_home);
     }
 }
 

@@ -28,11 +28,11 @@ use super::{
     CONTROLLER_GRACE_MS, Cause, Cluster, Entry, Evidence, Link, RequestRate, Target, certificates, gateways, kinds,
     pods, unreadable, worst,
 };
-use crate::controllers::network::{endpointslice, load_balancer};
+use crate::controllers::network::load_balancer;
 use crate::network::gateway::RouteKind;
 use crate::network::hosts::{Claimant, HostClaims, ResolvedIngress};
 use crate::network::ingress::{self, Translation};
-use crate::network::{self, backends};
+use crate::network::{self, SERVICE_NAME, backends};
 use crate::object::header::PodHeader;
 use crate::object::{query, record};
 
@@ -292,7 +292,7 @@ impl<'a> Backend<'a> {
             traffic,
         };
         let Some(selector) = backends::selector_of(&backend.service) else {
-            let selector = LabelSelector::from_map([(&endpointslice::SERVICE_NAME.to_owned(), &key.name)]);
+            let selector = LabelSelector::from_map([(&SERVICE_NAME.to_owned(), &key.name)]);
             let slices = ENDPOINT_SLICES;
             if query::selected(cluster.state, slices, &key.namespace, &selector).is_empty() {
                 let message = format!("Service {} has neither a selector nor endpoints", key.name);

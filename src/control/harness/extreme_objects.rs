@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::sync::LazyLock;
 
 use jiff::SignedDuration;
 use objects::extreme::{self, ExtremeObject};
@@ -20,12 +21,14 @@ use crate::harness::ControllerTestHarness;
 use crate::item_budget::within_budget;
 use crate::object::record;
 use crate::scheduler::{AutoscalerSchedulingSimulator, Scheduler, explain};
-use crate::{ReconcileContext, WriteBatch, eviction};
+use crate::{ReconcileContext, Services, WriteBatch, eviction};
 
 /// The seconds that pass before each round, in which everything that is due runs once.
 const ROUNDS: [i64; 4] = [0, 1, 700, 400 * 86_400];
 /// Only the first commands and the last one of a long plan are applied, which keeps the cluster small.
 const MAX_APPLIED_COMMANDS: usize = 4;
+
+static SERVICES: LazyLock<Services> = LazyLock::new(Services::default);
 
 struct TestCluster {
     state: State,
@@ -73,7 +76,7 @@ impl TestCluster {
     /// Admits and applies the intents of a loop that has no work queue.
     fn write(&mut self, writer: &str, intents: Vec<WriteBatch>) {
         let admitted = self.run(format_args!("the writes of {writer}"), |state, context| {
-            admission::poll_once(admission::admit_all(intents, "test", state, context)).expect("no webhooks")
+            admission::poll_once(admission::admit_all(intents, "test", state, context, &SERVICES)).expect("no webhooks")
         });
         self.apply(writer, &admitted.commands);
     }
@@ -98,7 +101,7 @@ impl TestCluster {
                     context.rejection = rejection;
                     let plan = ALL[index].reconcile_within_budget(state, &key, context);
                     let is_full = plan.writes.is_full();
-                    let admitted = admission::admit_plan(plan, (ALL[index].name, &key), state, context);
+                    let admitted = admission::admit_plan(plan, ALL[index].name, &key, state, context, &SERVICES);
                     (admission::poll_once(admitted).expect("no webhooks"), is_full)
                 })
             };
@@ -179,6 +182,7 @@ fn admit(
         now: context.now,
         seed: extreme.seed,
         settings: &context.settings,
+        services: &SERVICES,
     };
     // A denial is an acceptable result.
     let _ = admission::mutate(&mut request, state);
@@ -194,7 +198,7 @@ fn extreme_objects_break_no_controller() {
         let changed = scene.iter().filter(|extreme| !extreme.changes.is_empty());
         let mut cluster = TestCluster {
             state: world.state.clone(),
-            context: ReconcileContext::new(&world.state, extreme::NOW, seed, world.settings.clone().into()),
+            context: ReconcileContext { now: extreme::NOW, seed, ..world.current_cx() },
             queue: BTreeSet::new(),
             description: changed.map(|extreme| format!("{extreme}\n")).collect(),
         };

@@ -19,15 +19,15 @@ use crate::admission::{
     self, AdmissionRequest, AdmittedPlan, WriteAdmissionError, WriteAdmissionRejection, WriteOrigin,
     WriteUnderAdmission,
 };
+use crate::context::{HeartbeatAges, Heartbeats, PodIndexCache, TimerClock, TimerStore};
 use crate::controllers::ALL;
 use crate::failover::health;
 use crate::failover::health::evidence::Evidence;
-use crate::index_cache::PodIndexCache;
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{json as read, record, write};
 use crate::scheduler::Scheduler;
-use crate::{ReconcileContext, Services, WriteBatch, invariants};
+use crate::{ReconcileContext, Services, Settings, WriteBatch, invariants};
 
 /// Number of reconciliations after which a test fails if the cluster has not settled.
 const MAX_RECONCILES: usize = 20_000;
@@ -49,7 +49,8 @@ const INDEXED_CONTROLLERS: [&str; 11] = [
 pub struct ControllerTestHarness {
     pub state: State,
     pub now: Timestamp,
-    pub settings: Services,
+    pub settings: Settings,
+    pub services: Services,
     index: u64,
     /// The Raft term of the next commands.
     pub term: u64,
@@ -60,7 +61,7 @@ pub struct ControllerTestHarness {
     pub visits: BTreeMap<&'static str, u64>,
     queue: BTreeSet<(usize, Key)>,
     timers: BTreeMap<(usize, Key), Timestamp>,
-    eviction_timers: crate::timers::monotonic::TimerStore,
+    eviction_timers: TimerStore,
     /// By how much the wall clock has been stepped in total, in milliseconds.
     clock_steps_ms: i64,
     /// Nodes whose kubelet is dead.
@@ -74,7 +75,7 @@ pub struct ControllerTestHarness {
     checked: Option<(u64, Revision)>,
 }
 
-impl health::HeartbeatAges for BTreeMap<String, Duration> {
+impl HeartbeatAges for BTreeMap<String, Duration> {
     fn heartbeat_age(&self, node: &str) -> Option<Duration> {
         Some(self.get(node).copied().unwrap_or_default())
     }
@@ -120,10 +121,8 @@ impl ControllerTestHarness {
         Self {
             state: State::default(),
             now: "2026-01-02T03:04:05Z".parse().expect("a time"),
-            settings: Services {
-                settings: crate::Settings { masters: vec![([192, 0, 2, 1], 6443).into()], ..Default::default() },
-                ..Services::default()
-            },
+            settings: Settings { masters: vec![([192, 0, 2, 1], 6443).into()], ..Default::default() },
+            services: Services::default(),
             index: 0,
             term: 1,
             seed: 1,
@@ -169,9 +168,15 @@ impl ControllerTestHarness {
         self.settle();
     }
 
+    /// Returns a context with a new seed, in which every machine is alive and timers follow the wall clock.
     pub fn cx(&mut self) -> ReconcileContext {
         self.seed += 1;
-        ReconcileContext::new(&self.state, self.now, self.seed << 20, Arc::new(self.settings.clone()))
+        self.current_cx()
+    }
+
+    fn current_cx(&self) -> ReconcileContext {
+        let cx = self.services.context(&self.state, self.now, self.seed << 20, Arc::new(self.settings.clone()));
+        ReconcileContext { heartbeats: Heartbeats::AssumedFresh, timers: TimerClock::Wall, ..cx }
     }
 
     /// Applies one command, checks the invariants on changes, and enqueues the affected keys.
@@ -195,8 +200,7 @@ impl ControllerTestHarness {
 
     /// Passes an intent of the control plane through the write path.
     pub fn admit(&self, intent: WriteBatch) -> Result<Command, WriteAdmissionError> {
-        let cx = ReconcileContext::new(&self.state, self.now, self.seed << 20, Arc::new(self.settings.clone()));
-        admission::admit_now(intent, &self.state, &cx)
+        admission::admit_now(intent, &self.state, &self.current_cx(), &self.services)
     }
 
     /// Admits and applies an intent.
@@ -223,6 +227,7 @@ impl ControllerTestHarness {
             now: self.now,
             seed,
             settings: &self.settings,
+            services: &self.services,
         };
         let mut write = WriteUnderAdmission::new(request, WriteOrigin::Controller, &self.state);
         write.mutate().expect("admitted");
@@ -231,7 +236,7 @@ impl ControllerTestHarness {
             write.validate_object().expect("valid");
         }
         write.run_validating_plugins().expect("admitted");
-        let put = admission::encode(kind, &object).expect("complete");
+        let put = write::encode(kind, &object).expect("complete");
         let key = put.key.clone();
         let preconditions = vec![state::Precondition::absent(key.clone())];
         let command = Command { preconditions, ops: vec![StoreTransactionOp::put(put)], ..Command::default() };
@@ -242,7 +247,7 @@ impl ControllerTestHarness {
 
     /// Changes an object as a client's PUT would.
     pub fn edit(&mut self, key: &Key, change: impl FnOnce(&mut Value)) {
-        let kinds = self.settings.kind_registry.kinds(&self.state);
+        let kinds = self.services.kind_registry.kinds(&self.state);
         let kind = kinds.by_resource(&key.group, &key.resource).expect("a kind");
         let old = self.object(key);
         let mut new = old.clone();
@@ -254,7 +259,7 @@ impl ControllerTestHarness {
 
     /// Writes an object exactly as given, including its status.
     pub fn put(&mut self, object: &Value, key: &Key) {
-        let kinds = self.settings.kind_registry.kinds(&self.state);
+        let kinds = self.services.kind_registry.kinds(&self.state);
         let kind = kinds.by_resource(&key.group, &key.resource).expect("a kind");
         let put = record::put(kind, object).expect("complete");
         let outcome = self.apply(&Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() });
@@ -323,19 +328,19 @@ impl ControllerTestHarness {
     ) -> AdmittedPlan {
         let controller = &ALL[*controller];
         let mut cx = ReconcileContext { rejection, ..self.cx() };
-        cx.heartbeats = Some(Arc::new(self.heartbeat_ages.clone()));
+        cx.heartbeats = Heartbeats::Recorded(Arc::new(self.heartbeat_ages.clone()));
         let uncached = INDEXED_CONTROLLERS
             .contains(&controller.name)
             .then(|| controller.reconcile_within_budget(&self.state, key, &mut cx.clone()));
         cx.index_cache = Some(self.index_cache.clone());
-        cx.timers = Some(self.eviction_timers.at(self.now.as_millisecond() - self.clock_steps_ms));
+        cx.timers = TimerClock::Monotonic(self.eviction_timers.at(self.now.as_millisecond() - self.clock_steps_ms));
         let before = state::visits::count();
         let plan = controller.reconcile_within_budget(&self.state, key, &mut cx);
         *self.visits.entry(controller.name).or_default() += state::visits::count() - before;
         if let Some(uncached) = uncached {
             assert_eq!((&*plan.writes, plan.requeue_after), (&*uncached.writes, uncached.requeue_after), "{key}");
         }
-        admission::poll_once(admission::admit_plan(plan, (controller.name, key), &self.state, &mut cx))
+        admission::poll_once(admission::admit_plan(plan, controller.name, key, &self.state, &mut cx, &self.services))
             .expect("the webhooks of a test respond at once")
     }
 
@@ -349,8 +354,9 @@ impl ControllerTestHarness {
             earlier = plan.commands.len();
             plan = self.plan(item, Some(rejection));
         }
-        if plan.commands.len() >= crate::budget::MAX_PLAN_COMMANDS
-            || plan.commands.iter().map(crate::budget::command_bytes).sum::<u64>() >= crate::budget::MAX_PLAN_BYTES
+        if plan.commands.len() >= crate::object::budget::MAX_PLAN_COMMANDS
+            || plan.commands.iter().map(crate::object::budget::command_bytes).sum::<u64>()
+                >= crate::object::budget::MAX_PLAN_BYTES
         {
             self.queue.insert(item.clone());
         }

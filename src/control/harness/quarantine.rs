@@ -30,7 +30,7 @@ fn restart_with_quarantine(world: &mut ControllerTestHarness, key: &Key) {
     let suspect = quarantine::suspect_at(&world.state, key);
     objects::quarantine::load(&String::from_utf8_lossy(suspect.line()).repeat(2));
     assert_eq!(Vec::from_iter(&quarantine::list(&world.state)), [key]);
-    world.settings.kind_registry = Arc::default();
+    world.services.kind_registry = Arc::default();
     world.become_leader();
 }
 

@@ -10,8 +10,8 @@ use problem::{Code, Problem};
 use state::resource::SERVICES;
 use state::{Key, Record, State};
 
-use super::ClusterNetworkSettings;
-use crate::controllers::network::load_balancer;
+use super::load_balancer;
+use crate::ClusterNetworkSettings;
 use crate::object::header::ServiceHeader;
 use crate::object::record;
 

@@ -10,6 +10,7 @@ pub mod dns_records;
 pub mod gateway;
 pub mod hosts;
 pub mod ingress;
+pub mod load_balancer;
 pub mod node_addresses;
 pub mod traffic;
 
@@ -28,6 +29,8 @@ use crate::object::{conditions, json, private, record};
 
 /// The API group of Ingresses, IngressClasses and NetworkPolicies.
 pub const GROUP: &str = "networking.k8s.io";
+/// The label with the name of an EndpointSlice's Service.
+pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// The namespace of the built-in DNS and Ingress Services.
 pub const SYSTEM_NAMESPACE: &str = "kube-system";
 /// Name of the Service for cluster DNS.
@@ -46,42 +49,6 @@ pub const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-bala
 pub const ACME_ANNOTATION: &str = "hactl.io/acme";
 /// The annotations with which an Ingress or Gateway asks cert-manager for its certificates.
 pub const CERT_MANAGER_ANNOTATIONS: [&str; 2] = ["cert-manager.io/issuer", "cert-manager.io/cluster-issuer"];
-
-/// Cluster-wide settings for the pod network, load balancer addresses and DNS forwarding.
-#[derive(Clone, Debug, PartialEq)]
-pub struct ClusterNetworkSettings {
-    /// How pod traffic travels between machines: `auto`, `routes`, `vxlan`, `wireguard`, `cloud` or `none`.
-    pub mode: String,
-    /// The addresses that are allocated to Services of type LoadBalancer.
-    pub load_balancer_pool: IpRanges,
-    /// The addresses that Services may use in `spec.externalIPs`.
-    pub external_ips: IpRanges,
-    /// The floating IP address of the API server, if one is configured.
-    pub virtual_ip: Option<IpAddr>,
-    /// The upstream name servers to which cluster DNS forwards queries, by domain.
-    pub dns_forwarders: DnsUpstreams,
-    /// The load balancers in front of the Ingress proxy, which may state a client's address.
-    pub trusted_proxies: Cidrs,
-    /// Whether their connections begin with a PROXY protocol header.
-    pub proxy_protocol: bool,
-    /// Whether the Ingress proxy logs every request.
-    pub access_log: bool,
-}
-
-impl Default for ClusterNetworkSettings {
-    fn default() -> Self {
-        Self {
-            mode: "auto".into(),
-            load_balancer_pool: IpRanges::default(),
-            external_ips: IpRanges::default(),
-            virtual_ip: None,
-            dns_forwarders: DnsUpstreams::default(),
-            trusted_proxies: Cidrs::default(),
-            proxy_protocol: false,
-            access_log: false,
-        }
-    }
-}
 
 /// Returns the name of an Ingress's class.
 pub(crate) fn ingress_class(ingress: &Ingress) -> Option<&str> {

@@ -29,6 +29,7 @@ use serde_json::{Map, Value, json};
 use state::resource::SECRETS;
 use state::{Key, PutObjectOp, Record, Resource};
 
+use crate::context::{EncryptionError, SecretEncryptor};
 use crate::object::header::ObjectHeader;
 use crate::object::{quarantine, record};
 
@@ -36,54 +37,6 @@ use crate::object::{quarantine, record};
 pub const KEY_ID_FIELD: &str = "hactl.io/sealed";
 /// The JSON member of a stored Secret that holds the key ID and the ciphertext.
 const ENVELOPE_MEMBER: &str = "sealed";
-
-/// The reason why a Secret cannot be encrypted or decrypted. The message never contains the Secret's data.
-#[derive(Debug, thiserror::Error)]
-pub enum EncryptionError {
-    /// The record is encrypted, but the caller has no [`SecretEncryptor`].
-    #[error("this master has no encryption keys for Secrets")]
-    NoKeys,
-    /// The [`SecretEncryptor`] lacks the key or rejects the ciphertext. Another master may succeed.
-    #[error("{0}")]
-    Cipher(Box<dyn std::error::Error + Send + Sync>),
-    /// The stored ciphertext is not base64, or the plaintext is not a JSON object.
-    #[error("the Secret {name} is damaged")]
-    Damaged {
-        /// The name of the Secret.
-        name: String,
-    },
-    /// The Secret must not be parsed.
-    #[error("the Secret {0}")]
-    Quarantined(Quarantined),
-    /// The Secret's record cannot be parsed.
-    #[error("the Secret {0}")]
-    Unreadable(#[from] objects::typed::DecodeError),
-    /// The Secret is not a JSON object.
-    #[error("not an object")]
-    NotAnObject,
-    /// The Secret cannot be stored as a record.
-    #[error("{0}")]
-    Invalid(#[from] objects::FieldError),
-    /// The plaintext cannot be serialized.
-    #[error("{0}")]
-    Serialize(#[from] serde_json::Error),
-}
-
-/// Encrypts and decrypts Secrets with the cluster's data keys.
-pub trait SecretEncryptor: std::fmt::Debug + Send + Sync {
-    /// Encrypts with the current key, and returns the key ID and the ciphertext, or `None` while the cluster has no
-    /// key. Decryption succeeds only with the same `associated_data`.
-    ///
-    /// # Errors
-    /// Fails if this master does not have the current key.
-    fn encrypt(&self, associated_data: &str, plaintext: &[u8]) -> Result<Option<(String, Vec<u8>)>, EncryptionError>;
-
-    /// Decrypts ciphertext with the key that has the ID `key`.
-    ///
-    /// # Errors
-    /// Fails if this master does not have the key, or if the ciphertext is corrupt or has different associated data.
-    fn decrypt(&self, key: &str, associated_data: &str, ciphertext: &[u8]) -> Result<Vec<u8>, EncryptionError>;
-}
 
 /// Returns whether objects under this storage key are encrypted at rest, which is true for Secrets.
 pub fn is_encrypted_resource(key: &Key) -> bool {

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use state::{Key, Record, Resource, State};
 
 use crate::object::write::{self, ObjectWriteCategory};
-use crate::object::{json, quarantine, record};
-use crate::{ReconcileContext, WriteBatch, admission};
+use crate::object::{budget, json, quarantine, record};
+use crate::{ReconcileContext, WriteBatch};
 
 /// An Event larger than this many bytes was not written by a controller, and its count is not incremented.
 const MAX_EVENT_BYTES: u64 = 64 << 10;
@@ -203,9 +203,9 @@ fn build(
 
 /// Returns the intent to store an Event, or `None` if it would exceed a quota of its namespace.
 fn put(state: &State, key: &Key, event: &Value) -> Option<WriteBatch> {
-    let encoded = admission::encode(&builtin::EVENT, event).and_then(|put| {
-        admission::check_size(&put)?;
-        admission::check_quota(state, &put).map(|()| put)
+    let encoded = write::encode(&builtin::EVENT, event).and_then(|put| {
+        budget::check_size(&put)?;
+        budget::check_quota(state, &put).map(|()| put)
     });
     // An Event that cannot be stored is left out on purpose; see `record_event`.
     let current = state.get(key).map(|current| &**current);

@@ -1,6 +1,7 @@
-//! Reads and writes stored objects: conversion to and from records, JSON access, write intents, Events, and encryption
-//! at rest.
+//! Reads and writes stored objects: conversion to and from records, JSON access, write intents and their
+//! budget, Events, and encryption at rest.
 
+pub mod budget;
 pub mod conditions;
 pub mod encryption;
 pub mod event;

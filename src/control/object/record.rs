@@ -120,6 +120,10 @@ fn is_deeper(value: &Value, levels: usize) -> bool {
 /// Maximum size of an object's JSON, including managed fields, in bytes.
 pub const MAX_OBJECT_BYTES: usize = 1536 * 1024;
 
+/// Header field of a custom object with the [`objects::CustomResource::schema_hash`] under which it was
+/// pruned and defaulted.
+pub const SCHEMA_HASH_FIELD: &str = "schemaHash";
+
 /// Builds the record that a put operation stores at `revision`.
 pub fn from_put(put: PutObjectOp, revision: u64) -> Record {
     let PutObjectOp { header, body, split, managed_fields, .. } = put;

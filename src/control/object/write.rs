@@ -13,11 +13,11 @@ use state::resource::{CRDS, PODS};
 use state::{Key, Precondition, PutObjectOp, Record, Resource};
 
 use crate::ReconcileContext;
-use crate::admission::{self, AdmissionOperation, WriteAdmissionError};
-use crate::budget::KEY_BYTES;
+use crate::context::{AdmissionOperation, WriteAdmissionError};
+use crate::object::budget::KEY_BYTES;
 use crate::object::header::PodHeader;
-use crate::object::{json, private, quarantine, record, resource_of};
-use crate::registry::SCHEMA_HASH_FIELD;
+use crate::object::record::{self, SCHEMA_HASH_FIELD};
+use crate::object::{json, private, quarantine, resource_of};
 
 /// The finalizer for foreground deletion, which keeps an owner until its dependents are deleted.
 pub const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
@@ -176,6 +176,14 @@ pub(crate) fn kind<'a>(resource: Resource<'_>, cx: &'a ReconcileContext) -> Resu
     cx.kinds.by_resource(resource.group, resource.name).ok_or_else(unknown)
 }
 
+/// Encodes a complete object for the store.
+///
+/// # Errors
+/// [`WriteAdmissionError::Invalid`] if the object has no name or namespace, or is nested too deeply.
+pub fn encode(kind: &Kind, object: &Value) -> Result<PutObjectOp, WriteAdmissionError> {
+    record::put(kind, object).map_err(|error| WriteAdmissionError::Invalid(vec![error]))
+}
+
 /// Returns the intent to create an object, which gets its UID and creation time here.
 pub fn create(resource: Resource<'_>, mut object: Value, cx: &mut ReconcileContext) -> WriteBatch {
     json::set(&mut object, "metadata.uid", cx.uid().into());
@@ -249,7 +257,7 @@ fn rewrite(
     let encoded = kind(Resource::of(key), cx).and_then(|kind| {
         let mut object = record::parse(current).map_err(WriteAdmissionError::unreadable)?;
         edit(kind, &mut object);
-        admission::encode(kind, &object)
+        encode(kind, &object)
     });
     put_if_changed(key, Some(current), encoded, purpose)
 }
@@ -261,7 +269,7 @@ fn put(
     purpose: ObjectWriteCategory,
     cx: &ReconcileContext,
 ) -> Option<WriteBatch> {
-    let encoded = kind(Resource::of(key), cx).and_then(|kind| admission::encode(kind, object));
+    let encoded = kind(Resource::of(key), cx).and_then(|kind| encode(kind, object));
     put_if_changed(key, Some(current), encoded, purpose)
 }
 
@@ -308,7 +316,7 @@ fn inherit(current: Option<&Record>, mut put: PutObjectOp) -> PutObjectOp {
 
 /// Returns the intent to create or replace an object that only the control plane writes, without a precondition.
 pub fn replace(kind: &Kind, object: &Value) -> WriteBatch {
-    let action = admission::encode(kind, object)
+    let action = encode(kind, object)
         .map_or_else(ObjectWriteAction::Failed, |put| ObjectWriteAction::Put(put, ObjectWriteCategory::Bookkeeping));
     WriteBatch::new(record::key(kind, meta::namespace(object), meta::name(object)), action)
 }
@@ -322,7 +330,7 @@ pub fn put_internal(put: PutObjectOp) -> WriteBatch {
 /// `current` is the stored record with its parsed object, if there is one.
 pub fn report(kind: &Kind, object: Value, current: Option<(&Record, Value)>) -> Option<WriteBatch> {
     let key = record::key(kind, meta::namespace(&object), meta::name(&object));
-    let encoded = admission::encode(kind, &object);
+    let encoded = encode(kind, &object);
     let (current, old) = current.unzip();
     let subresource = if kind.status && old.is_some() { "status" } else { "" };
     put_if_changed(&key, current, encoded, ObjectWriteCategory::NodeReport { subresource, excerpt: object, old })
@@ -338,7 +346,7 @@ pub fn report_pod_status(key: &Key, current: &Record, mut pod: Value, status: Va
         excerpt
     };
     let old = Some(excerpt(std::mem::replace(&mut pod["status"], status)));
-    let encoded = admission::encode(&builtin::POD, &pod);
+    let encoded = encode(&builtin::POD, &pod);
     let purpose =
         ObjectWriteCategory::NodeReport { subresource: "status", excerpt: excerpt(pod["status"].take()), old };
     put_if_changed(key, Some(current), encoded, purpose)

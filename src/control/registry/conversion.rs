@@ -11,8 +11,7 @@ use objects::{CustomResource, FieldError, FieldErrors, FieldRef, Kind, meta, nam
 use serde_json::{Value, json};
 use siphasher::sip128::{Hasher128, SipHasher13};
 
-use crate::Services;
-use crate::backend::{BackendError, Flow, WebhookClientConfig, WebhookRequest};
+use crate::backend::{BackendError, Flow, WebhookClient, WebhookClientConfig, WebhookRequest};
 use crate::object::record::MAX_OBJECT_BYTES;
 
 /// Time limit for one call of a conversion webhook.
@@ -83,7 +82,7 @@ fn at_index(prefix: &str, index: Option<usize>) -> String {
 /// # Errors
 /// Fails if a version is unknown or the webhook fails. Some objects may be converted by then.
 pub async fn convert(
-    settings: &Services,
+    client: Option<&dyn WebhookClient>,
     flow: &Flow,
     resource: &CustomResource,
     objects: &mut [Value],
@@ -102,7 +101,7 @@ pub async fn convert(
     }
     if let (Some(webhook), Some(first)) = (&resource.definition.conversion_webhook, pending.first()) {
         let source = meta::text(first, &["apiVersion"]).to_owned();
-        call_webhook(settings, flow, webhook, target, &mut pending).await.map_err(|failure| match failure {
+        call_webhook(client, flow, webhook, target, &mut pending).await.map_err(|failure| match failure {
             ConversionWebhookFailure::Call(_, BackendError::Overloaded) => {
                 ConversionError::Overloaded(target.kind.clone())
             }
@@ -117,7 +116,7 @@ pub async fn convert(
 }
 
 async fn call_webhook(
-    settings: &Services,
+    client: Option<&dyn WebhookClient>,
     flow: &Flow,
     webhook: &ConversionWebhook,
     target: &Kind,
@@ -137,7 +136,7 @@ async fn call_webhook(
     let max_response_bytes = body.len() * MAX_RESPONSE_GROWTH + RESPONSE_HEADROOM_BYTES;
     let request =
         WebhookRequest { config: &config, flow, body: body.into(), timeout: WEBHOOK_TIMEOUT, max_response_bytes };
-    let response = match &settings.webhook_client {
+    let response = match client {
         Some(client) => client.post(request).await,
         None => Err(BackendError::Connection("this process calls no webhooks".to_owned())),
     };

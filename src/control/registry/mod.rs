@@ -20,9 +20,6 @@ use parking_lot::{Mutex, RwLock};
 use state::resource::CRDS;
 use state::{Key, Record, Resource, Revision, State};
 
-/// Header field of a custom object with the [`CustomResource::schema_hash`] under which it was pruned and defaulted.
-pub const SCHEMA_HASH_FIELD: &str = "schemaHash";
-
 /// Number of registries that are kept, because requests and controllers work on states of slightly different ages.
 const MAX_CACHED_REGISTRIES: usize = 4;
 

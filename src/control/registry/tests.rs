@@ -21,7 +21,7 @@ fn define(world: &mut ControllerTestHarness, definition: Value) -> Key {
 }
 
 fn kinds(world: &ControllerTestHarness) -> Arc<ServedKindSet> {
-    world.settings.kind_registry.kinds(&world.state)
+    world.services.kind_registry.kinds(&world.state)
 }
 
 fn condition(world: &ControllerTestHarness, key: &Key, kind: &str) -> String {
@@ -37,7 +37,7 @@ fn the_registry_follows_the_state_and_reuses_what_is_unchanged() {
     let widgets = define(&mut world, example_definition(GROUP, "Widget", "widgets"));
     let first = kinds(&world);
     assert!(first.by_version(GROUP, "v1", "widgets").is_some() && first.by_version(GROUP, "v2", "widgets").is_none());
-    assert!(world.settings.kind_registry.kinds(&empty).by_kind(GROUP, "Widget").is_none());
+    assert!(world.services.kind_registry.kinds(&empty).by_kind(GROUP, "Widget").is_none());
 
     world.edit(&widgets, |definition| definition["metadata"]["labels"] = json!({"a": "b"}));
     assert!(Arc::ptr_eq(&first, &kinds(&world)), "a label changes no kind");
@@ -120,7 +120,7 @@ fn convert_with(edit: fn(&mut Value)) -> Result<Value, conversion::ConversionErr
     let webhook = json!({"clientConfig": {"url": "https://convert.example"}, "conversionReviewVersions": ["v1"]});
     definition["spec"]["conversion"] = json!({"strategy": "Webhook", "webhook": webhook});
     define(&mut world, definition);
-    world.settings.webhook_client = Some(Arc::new(FakeWebhookClient::new(move |_, review| {
+    world.services.webhook_client = Some(Arc::new(FakeWebhookClient::new(move |_, review| {
         let mut object = review["request"]["objects"][0].clone();
         object["apiVersion"] = review["request"]["desiredAPIVersion"].clone();
         object["size"] = object["count"].clone();
@@ -134,7 +134,8 @@ fn convert_with(edit: fn(&mut Value)) -> Result<Value, conversion::ConversionErr
     let mut objects = [json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": metadata, "count": 3})];
     let resource = kinds(&world).custom_resource(GROUP, "widgets").expect("served").clone();
     let flow = crate::backend::Flow::of_control_plane("default", "widgets");
-    poll_once(conversion::convert(&world.settings, &flow, &resource, &mut objects, "v2")).expect("no wait")?;
+    poll_once(conversion::convert(world.services.webhook_client.as_deref(), &flow, &resource, &mut objects, "v2"))
+        .expect("no wait")?;
     Ok(objects[0].take())
 }
 

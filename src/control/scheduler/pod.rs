@@ -17,11 +17,10 @@ use super::node::{MAX_AFFINITY_BYTES, NodeInfo, PodInfo};
 use super::scores::{self, SchedulerProfile};
 use super::topology::{AffinityTerm, CountSelector, NamespacedPodSelector};
 use super::volumes::{self, ClaimError, SchedulerVolumeClaim};
-use crate::budget;
 use crate::images::image_id;
 use crate::node::placement::{self, ZONE};
 use crate::object::header::PodHeader;
-use crate::object::{query, record};
+use crate::object::{budget, query, record};
 
 /// Labels that number the pods of one workload. They are left out of equivalence classes, because no selector uses them
 /// to match several pods.

@@ -18,8 +18,8 @@ use super::cache::SchedulerCache;
 use super::filters;
 use super::node::PodInfo;
 use super::pod::PodBeingScheduled;
-use crate::object::{query, record};
-use crate::{budget, eviction};
+use crate::eviction;
+use crate::object::{budget, query, record};
 
 /// Maximum number of preemption candidates that are compared, unless all of them violate a PodDisruptionBudget.
 const MAX_CANDIDATES: usize = 100;

@@ -4,7 +4,7 @@
 //!
 //! - A **delay** holds work back, like a back-off. It is over: [`delay_end_ms`].
 //! - A **deadline** fails or deletes something. It starts again: [`restart_if_wrong`]. The time that the leader's clock
-//!   has skipped does not count towards it: [`ClockStep`].
+//!   has skipped does not count towards it: [`crate::context::ClockStep`].
 //!
 //! These rules keep nothing per object. Evictions count from timestamps that cannot be rewritten, such as a pod's
 //! creation, so they use [`crate::timers::monotonic`].
@@ -42,23 +42,6 @@ pub fn restart_if_wrong(start: &mut Option<Time>, earliest_ms: i64, now: Timesta
     }
 }
 
-/// A step of the leader's wall clock. The default is none.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ClockStep {
-    /// The size of the step, which is negative if the clock was set back.
-    pub by_ms: i64,
-    /// The time just after the step.
-    pub at_ms: i64,
-}
-
-impl ClockStep {
-    /// Returns the time from which a deadline counts whose stored start is `since_ms`. It is never earlier than that.
-    pub fn deadline_start_ms(self, since_ms: i64) -> i64 {
-        let shifted_ms = since_ms.saturating_add(self.by_ms).min(self.at_ms);
-        since_ms.max(shifted_ms)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -67,13 +50,6 @@ mod tests {
     fn skew_skips_no_delay_and_a_wrong_clock_prolongs_none() {
         for (since_ms, end_ms) in [(-4_000, 6_000), (2_000, 12_000), (30_000, 40_000), (30_001, 0), (i64::MAX, 0)] {
             assert_eq!(delay_end_ms(since_ms, 10_000, 0), end_ms, "{since_ms}");
-        }
-    }
-
-    #[test]
-    fn skipped_time_does_not_count_towards_a_deadline() {
-        for (by_ms, since_ms, start_ms) in [(900, 90, 990), (900, 500, 1_000), (900, 1_010, 1_010), (-900, 90, 90)] {
-            assert_eq!(ClockStep { by_ms, at_ms: 1_000 }.deadline_start_ms(since_ms), start_ms, "{by_ms} {since_ms}");
         }
     }
 }

@@ -4,34 +4,14 @@
 //! A timestamp is compared with the wall clock once, when this master first reads it. One that is in the future counts
 //! from that moment.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
-use parking_lot::Mutex;
 use state::Key;
 
 use crate::ReconcileContext;
+use crate::context::{Starts, TimerClock};
 
-/// The start of each timer on the monotonic clock in milliseconds, by object UID and stored timestamp.
-type Starts = BTreeMap<(String, i64), i64>;
-
-/// The running timers of all reconciled keys, with a reading of the monotonic clock. Clones share the timers.
-#[derive(Clone, Debug, Default)]
-pub struct TimerStore {
-    starts: Arc<Mutex<BTreeMap<Key, Starts>>>,
-    monotonic_ms: i64,
-}
-
-impl TimerStore {
-    /// Returns the same timers at a reading of the monotonic clock, in milliseconds since any fixed time.
-    pub fn at(&self, monotonic_ms: i64) -> Self {
-        Self { starts: self.starts.clone(), monotonic_ms }
-    }
-}
-
-/// The timers of one key during a reconcile. Without a [`TimerStore`], timestamps are taken as they are.
+/// The timers of one key during a reconcile.
 pub(crate) struct Timers {
-    store: Option<TimerStore>,
+    clock: TimerClock,
     now_ms: i64,
     previous: Starts,
     used: Starts,
@@ -40,13 +20,11 @@ pub(crate) struct Timers {
 impl Timers {
     /// Returns the timers that the last reconcile of `key` saved.
     pub(crate) fn load(key: &Key, cx: &ReconcileContext) -> Self {
-        let previous = cx.timers.as_ref().and_then(|store| store.starts.lock().get(key).cloned());
-        Self {
-            store: cx.timers.clone(),
-            now_ms: cx.now_ms(),
-            previous: previous.unwrap_or_default(),
-            used: Starts::new(),
-        }
+        let previous = match &cx.timers {
+            TimerClock::Monotonic(store) => store.get(key),
+            TimerClock::Stopped | TimerClock::Wall => Starts::new(),
+        };
+        Self { clock: cx.timers.clone(), now_ms: cx.now_ms(), previous, used: Starts::new() }
     }
 
     /// Returns a timestamp of the object `uid` in Unix milliseconds, corrected for later steps of the wall clock.
@@ -61,12 +39,16 @@ impl Timers {
     }
 
     fn start_ms(&mut self, name: &str, stored_ms: i64, initial_age_ms: i64) -> i64 {
-        let Some(store) = &self.store else { return stored_ms };
+        let monotonic_ms = match &self.clock {
+            TimerClock::Stopped => return self.now_ms,
+            TimerClock::Wall => return stored_ms,
+            TimerClock::Monotonic(store) => store.monotonic_ms(),
+        };
         let id = (name.to_owned(), stored_ms);
-        let start_ms = self.previous.get(&id).copied().unwrap_or(store.monotonic_ms.saturating_sub(initial_age_ms));
+        let start_ms = self.previous.get(&id).copied().unwrap_or(monotonic_ms.saturating_sub(initial_age_ms));
         self.used.insert(id, start_ms);
 
-        let age_ms = store.monotonic_ms.saturating_sub(start_ms);
+        let age_ms = monotonic_ms.saturating_sub(start_ms);
         self.now_ms.saturating_sub(age_ms)
     }
 
@@ -77,12 +59,28 @@ impl Timers {
 
     /// Saves the timers that were used, and drops the others of `key`.
     pub(crate) fn save(self, key: &Key) {
-        let Some(store) = self.store else { return };
-        let mut starts = store.starts.lock();
-        if self.used.is_empty() {
-            starts.remove(key);
-        } else {
-            starts.insert(key.clone(), self.used);
+        if let TimerClock::Monotonic(store) = self.clock {
+            store.set(key, self.used);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use jiff::Timestamp;
+    use state::State;
+
+    use super::*;
+    use crate::Services;
+
+    #[test]
+    fn without_the_leaders_clock_no_time_passes() {
+        let now = Timestamp::from_second(60).expect("a time");
+        let cx = Services::default().context(&State::default(), now, 0, Arc::default());
+        let mut timers = Timers::load(&Key::default(), &cx);
+        assert_eq!(timers.corrected_ms("uid", 0), cx.now_ms());
+        assert_eq!(timers.first_seen_ms("uid", 0), cx.now_ms());
     }
 }

@@ -28,12 +28,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use state::resource::{MUTATING_WEBHOOKS, NODES};
 use state::{Key, Record, State};
 
-use crate::Services;
 use crate::controllers::node::eviction_limiter::RATE_WINDOW_MS;
 use crate::failover::replica;
 use crate::node::placement::ZONE;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::query;
+use crate::{Services, Settings};
 use outcomes::OutcomeClassifier;
 pub use report::{
     ImagePull, LostClaim, PodOutcome, PodPrediction, QuorumPrediction, RegistryOutcome, ServicePrediction,
@@ -151,7 +151,8 @@ pub fn simulate(
     state: &State,
     target: &FailureTarget,
     masters: &[MasterPlacement],
-    settings: &Services,
+    settings: &Settings,
+    services: &Services,
 ) -> Result<WhatIfReport, UnknownTargetError> {
     let failed = failed_nodes(state, target, masters)?;
     let quorum = predict_quorum(target, &failed, masters);
@@ -163,7 +164,7 @@ pub fn simulate(
     }
     let mut classifier = OutcomeClassifier::new(state, &failed, quorum.holds);
     if quorum.holds && !affected.is_empty() {
-        let mut simulation = FailureSimulation::new(state, &failed, &mut affected, settings);
+        let mut simulation = FailureSimulation::new(state, &failed, &mut affected, settings, services);
         simulation.run(quorum.remaining > 1 || masters.iter().all(|master| master.node.is_none()));
         notes.extend(simulation.webhooks.notes());
         classifier.are_evictions_halted = simulation.are_evictions_halted();
@@ -336,7 +337,7 @@ fn describe_machines(
 /// Adds the notes about what the prediction for these pods leaves out.
 fn describe_limits(
     state: &State,
-    settings: &Services,
+    settings: &Settings,
     affected: &[AffectedPod<'_>],
     estimated: usize,
     notes: &mut Vec<String>,
@@ -361,7 +362,7 @@ fn describe_limits(
 }
 
 /// Returns a note if the eviction limiter delays the evictions from some of the failed nodes.
-fn describe_eviction_rate(state: &State, failed: &BTreeSet<&str>, settings: &Services) -> Option<String> {
+fn describe_eviction_rate(state: &State, failed: &BTreeSet<&str>, settings: &Settings) -> Option<String> {
     let nodes = failed.iter().filter(|node| state.on_node(node).next().is_some()).count();
     let limit = settings.eviction_nodes;
     let window_seconds = RATE_WINDOW_MS as usize / 1000;

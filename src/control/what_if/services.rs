@@ -8,7 +8,7 @@ use state::resource::ENDPOINT_SLICES;
 use state::{Key, State};
 
 use super::{PodOutcome, PodPrediction, ServicePrediction};
-use crate::controllers::network::endpointslice::SERVICE_NAME;
+use crate::network::SERVICE_NAME;
 use crate::object::record;
 
 /// The fields of an EndpointSlice that are needed here. Decoding all of them would cost several times as much.

@@ -15,6 +15,7 @@ use state::{ChangeEvent, Command, Key, RaftEntryId, Record, Resource, State};
 use super::webhooks::SimulatedWebhooks;
 use super::{AffectedPod, ReplacementProgress, counts_as_replica};
 use crate::admission::{self, AdmissionOperation};
+use crate::context::{Heartbeats, TimerClock};
 use crate::controllers::apps::{replicaset, statefulset};
 use crate::controllers::batch::job;
 use crate::controllers::core::resource_quota;
@@ -26,9 +27,9 @@ use crate::failover::health::{self, NodeLivenessObservations, taints};
 use crate::failover::replica::pod_deletion;
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::{LeaseHeader, NodeHeader, PodHeader};
-use crate::object::{json, query, record, write};
+use crate::object::{budget, json, query, record, write};
 use crate::scheduler::{Scheduler, SchedulingDecision};
-use crate::{Controller, ReconcileContext, SeedGenerator, Services, WriteBatch, budget};
+use crate::{Controller, ReconcileContext, SeedGenerator, Services, Settings, WriteBatch};
 
 /// The simulated time after the failure, in milliseconds.
 pub const HORIZON_MS: i64 = 3_600_000;
@@ -71,7 +72,8 @@ pub struct FailureSimulation<'a, 'b> {
     simulated_nodes: BTreeSet<&'a str>,
     affected: &'b mut Vec<AffectedPod<'a>>,
     state: State,
-    settings: Arc<Services>,
+    settings: Arc<Settings>,
+    services: Services,
     /// Responds in place of the admission webhooks.
     pub webhooks: Arc<SimulatedWebhooks>,
     seeds: SeedGenerator,
@@ -111,7 +113,8 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         before: &'a State,
         failed: &'b BTreeSet<&'a str>,
         affected: &'b mut Vec<AffectedPod<'a>>,
-        settings: &Services,
+        settings: &Settings,
+        services: &Services,
     ) -> Self {
         let mut simulated_nodes = BTreeSet::new();
         let mut tracked = BTreeMap::new();
@@ -140,7 +143,8 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
             simulated_nodes,
             affected,
             state: before.clone(),
-            settings: Arc::new(webhooks.settings(settings)),
+            settings: Arc::new(settings.clone()),
+            services: webhooks.services(services),
             webhooks,
             seeds: SeedGenerator::new(1),
             scheduler: Scheduler::default(),
@@ -239,7 +243,9 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
 
     fn context(&self) -> ReconcileContext {
         let now = Timestamp::from_millisecond(self.start_ms.saturating_add(self.elapsed_ms)).unwrap_or(Timestamp::MAX);
-        ReconcileContext::new(&self.state, now, self.seeds.next_seed(), self.settings.clone())
+        let cx = self.services.context(&self.state, now, self.seeds.next_seed(), self.settings.clone());
+        // No further machine fails, and the simulated clock never steps.
+        ReconcileContext { heartbeats: Heartbeats::AssumedFresh, timers: TimerClock::Wall, ..cx }
     }
 
     fn is_released(&self, node: &str) -> bool {
@@ -322,7 +328,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         for _ in 0..2 {
             let mut cx = ReconcileContext { rejection: rejection.take(), ..self.context() };
             let plan = controller.reconcile_within_budget(&self.state, key, &mut cx);
-            let admitted = admission::admit_plan(plan, (controller.name, key), &self.state, &mut cx);
+            let admitted = admission::admit_plan(plan, controller.name, key, &self.state, &mut cx, &self.services);
             // Only webhooks make admission wait, and the simulated ones respond at once.
             let Some(admitted) = admission::poll_once(admitted) else { return };
             delay_ms = admitted.requeue_after.map(|delay| delay.as_millis() as i64);
@@ -412,7 +418,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
 
     /// Admits and applies an intent. One that is rejected changes nothing, as on the leader.
     fn write(&mut self, intent: WriteBatch, cx: &ReconcileContext, is_from_scheduler: bool) {
-        if let Ok(command) = admission::admit_now(intent, &self.state, cx) {
+        if let Ok(command) = admission::admit_now(intent, &self.state, cx, &self.services) {
             self.apply(command, is_from_scheduler);
         }
     }

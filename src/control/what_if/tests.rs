@@ -14,11 +14,10 @@ use state::resource::{
 
 use super::PodOutcome::{DoesNotFit, Lost, Moves, NoQuorum, NodeBound, PinnedByVolume, Preempted, WaitsForNode};
 use super::{FailureTarget, MasterPlacement, UnknownTargetError, WhatIfReport, simulate};
-use crate::controllers::network::endpointslice::SERVICE_NAME;
 use crate::failover::fence::lease::LeaseExpiryTracker;
 use crate::failover::health::taints::UNREACHABLE;
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
-use crate::network::gateway;
+use crate::network::{SERVICE_NAME, gateway};
 use crate::node::placement::ZONE;
 use crate::object::json;
 use crate::storage::{HOSTNAME, volume_of};
@@ -28,7 +27,8 @@ fn master(name: &str, node: Option<&str>) -> MasterPlacement {
 }
 
 fn predict(world: &ControllerTestHarness, target: FailureTarget) -> WhatIfReport {
-    simulate(&world.state, &target, &[master("master", None)], &world.settings).expect("a known target")
+    simulate(&world.state, &target, &[master("master", None)], &world.settings, &world.services)
+        .expect("a known target")
 }
 
 fn add_node(world: &mut ControllerTestHarness, name: &str, zone: &str) {
@@ -266,7 +266,8 @@ fn the_loss_of_most_nodes_waits_only_if_one_machine_remains() {
     assert_eq!(report.pods[0].after_seconds, Some(10), "{:#?}", report.pods);
 
     let masters = [master("node-3", Some("node-3"))];
-    let report = simulate(&world.state, &FailureTarget::Zone("a".into()), &masters, &world.settings).expect("a zone");
+    let report = simulate(&world.state, &FailureTarget::Zone("a".into()), &masters, &world.settings, &world.services)
+        .expect("a zone");
     assert_eq!(report.pods[0].after_seconds, Some(55), "{:#?}", report.pods);
 }
 
@@ -314,12 +315,12 @@ fn nothing_moves_without_quorum_or_without_ready_nodes() {
     ];
     for (target, masters, expected, outcome) in cases {
         let WhatIfReport { quorum, pods, .. } =
-            simulate(&world.state, &target, masters, &world.settings).expect("a known target");
+            simulate(&world.state, &target, masters, &world.settings, &world.services).expect("a known target");
         let lost = quorum.lost_masters.join(",");
         assert_eq!((lost.as_str(), quorum.leader_lost, quorum.failures_tolerated), expected, "{target}");
         assert_eq!((quorum.holds, pods.first().map(|pod| pod.outcome)), (expected.2 >= 0, outcome), "{target}");
     }
-    let unknown = |target| simulate(&world.state, &target, &healthy, &world.settings).err();
+    let unknown = |target| simulate(&world.state, &target, &healthy, &world.settings, &world.services).err();
     assert_eq!(unknown(node("a")), Some(UnknownTargetError::Node("a".into())));
     assert_eq!(unknown(zone("m1")), Some(UnknownTargetError::Zone("m1".into())));
 }

@@ -76,7 +76,7 @@ impl SimulatedWebhooks {
     }
 
     /// Returns a copy of `real` that evaluates no policy, and neither calls nor reports on a real admission webhook.
-    pub fn settings(self: &Arc<Self>, real: &Services) -> Services {
+    pub fn services(self: &Arc<Self>, real: &Services) -> Services {
         if self.outages.lock().is_empty() {
             return real.without_dynamic_admission();
         }

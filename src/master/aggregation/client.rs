@@ -22,7 +22,7 @@ use bytes::Bytes;
 use control::aggregation::endpoints::{self, BackendEndpoint};
 use control::aggregation::{RemoteApiService, front_proxy_key};
 use control::backend::{BackendError, WebhookAddress, WebhookClient, WebhookRequest};
-use control::object::encryption::SecretEncryptor;
+use control::context::SecretEncryptor;
 use http::{Request, Response, Uri, header};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};

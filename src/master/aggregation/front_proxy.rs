@@ -12,7 +12,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use control::aggregation::{FRONT_PROXY_CLIENT_NAME, front_proxy_key};
-use control::object::encryption::{EncryptionError, SecretEncryptor};
+use control::context::{EncryptionError, SecretEncryptor};
 use jiff::Timestamp;
 use replica::Replica;
 use rpc::pki::{CertificateLifetimes, CertifiedKeyPem, PkiError, authority, inspect};

@@ -11,7 +11,7 @@ use base::error::BoxError;
 use consensus::RaftMemberHandle;
 use control::cloud::boot::AllowedMachines;
 use control::cloud::masters::ObservedMasterHealth;
-use control::{ReconcileContext, Services};
+use control::{ReconcileContext, Services, Settings};
 use jiff::Timestamp;
 use replica::Replica;
 use rpc::token::JoinToken;
@@ -33,7 +33,8 @@ const TOKEN_TTL_SECONDS: i64 = 10 * 60;
 /// Starts the cloud controller.
 #[derive(Clone)]
 pub struct Runner {
-    pub settings: watch::Receiver<Arc<Services>>,
+    pub settings: watch::Receiver<Arc<Settings>>,
+    pub services: Arc<Services>,
     pub consensus: Arc<RaftMemberHandle>,
     pub replica: Replica,
     pub members: Members,
@@ -131,7 +132,11 @@ impl cloud::CloudControllerDependencies for CloudAdapter {
         let state = self.master.replica.local_state();
         let now = self.started.0 + self.started.1.elapsed();
         let settings = self.master.settings.borrow().clone();
-        ReconcileContext::new(&state, now, rand::random(), settings)
+        self.master.services.context(&state, now, rand::random(), settings)
+    }
+
+    fn services(&self) -> Arc<Services> {
+        self.master.services.clone()
     }
 
     fn unresponsive_nodes(&self) -> BTreeMap<String, Duration> {

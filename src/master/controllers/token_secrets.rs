@@ -121,9 +121,8 @@ impl Controller {
             }
         };
         let Some(intent) = intent else { return Ok(false) };
-        let admitted =
-            admission::admit_intent(intent, WriteBatchAuthor::ControlPlane(admission::CONTROLLER_MANAGER), state, &cx)
-                .await;
+        let author = WriteBatchAuthor::ControlPlane(admission::CONTROLLER_MANAGER);
+        let admitted = admission::admit_intent(intent, author, state, &cx, self.sessions.services()).await;
         let mut command = admitted.map_err(|rejection| rejection.to_string())?;
         // A Secret that only gets a deletion timestamp is still ciphertext.
         for op in command.ops.iter_mut().filter(|_| has_new_token) {

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use cloud::identity::InstanceIdentityVerifier;
-use control::cloud::CloudSettings;
+use control::CloudSettings;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use replica::Replica;

@@ -85,10 +85,10 @@ async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
 async fn write(replica: &Replica, sessions: &SessionManager, batch: WriteBatch) -> Result<(), Status> {
     let state = replica.local_state();
     let cx = sessions.context();
-    let mut command =
-        admission::admit_intent(batch, WriteBatchAuthor::ControlPlane(admission::CONTROLLER_MANAGER), &state, &cx)
-            .await
-            .map_err(|rejection| Status::failed_precondition(WriteRejection::from(rejection.error).1))?;
+    let author = WriteBatchAuthor::ControlPlane(admission::CONTROLLER_MANAGER);
+    let mut command = admission::admit_intent(batch, author, &state, &cx, sessions.services())
+        .await
+        .map_err(|rejection| Status::failed_precondition(WriteRejection::from(rejection.error).1))?;
     command.time_ms = cx.now_ms();
 
     match records::propose(replica, command).await?.rejection {

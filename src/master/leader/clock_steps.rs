@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use base::clock_step::Detector;
-use control::timers::{ClockStep, MAX_SKEW_MS};
+use control::context::ClockStep;
+use control::timers::MAX_SKEW_MS;
 use tokio::time::Instant;
 
 /// The longest time between two checks of the clock.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use base::limit::{Limiter, Permit, Share};
 use control::Controller;
 use control::admission::{AdmittedPlan, WriteAdmissionRejection};
-use control::index_cache::PodIndexCache;
+use control::context::PodIndexCache;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use replica::{Error, Term};
@@ -171,9 +171,9 @@ pub async fn run(
 
 /// Returns the one item to reconcile if only the masters' readiness has changed. The failure of a master must not
 /// cause a resync of all objects.
-fn readiness_item(controllers: &[Controller], old: &control::Services, new: &control::Services) -> Option<WorkItem> {
-    let expected = control::Settings { unready_masters: new.unready_masters.clone(), ..old.settings.clone() };
-    let is_only_change = old.unready_masters != new.unready_masters && expected == new.settings;
+fn readiness_item(controllers: &[Controller], old: &control::Settings, new: &control::Settings) -> Option<WorkItem> {
+    let expected = control::Settings { unready_masters: new.unready_masters.clone(), ..old.clone() };
+    let is_only_change = old.unready_masters != new.unready_masters && expected == *new;
     if is_only_change { api_endpoints_item(controllers) } else { None }
 }
 
@@ -399,9 +399,9 @@ mod tests {
         }
         let all = control::controllers::ALL;
         let at = all.iter().position(|controller| controller.name == "replicaset").expect("a controller");
-        let settings = Arc::new(crate::test_webhooks::PodWebhooks { waits: true }.settings());
-        let (_sender, settings) = tokio::sync::watch::channel(settings);
-        let leader = LeaderContext { settings, ..leader(replica.clone()) };
+        let services = Arc::new(crate::test_webhooks::PodWebhooks { waits: true }.services());
+        let (_sender, settings) = tokio::sync::watch::channel(Arc::default());
+        let leader = LeaderContext { settings, services, ..leader(replica.clone()) };
         let running = tokio::spawn(run(&all[at..=at], leader, 1, without_scheduler(), CancellationToken::new()));
         let any = |state: &State, resource, text| {
             state

@@ -138,9 +138,10 @@ impl DeferringWriter {
                 let bytes = (intent.bytes() as usize).max(MIN_WRITE_BYTES);
                 let component = self.component;
                 let state = state.clone();
+                let services = self.leader.services.clone();
                 let mut context = ReconcileContext { seed: context.next_random(), ..context.clone() };
                 let mut admitting = async move {
-                    let admitted = admission::admit_all(vec![intent], component, &state, &mut context).await;
+                    let admitted = admission::admit_all(vec![intent], component, &state, &mut context, &services).await;
                     admitted.rejections.iter().for_each(|rejection| count_rejection(component, rejection));
                     admitted
                 }
@@ -204,8 +205,8 @@ mod tests {
     async fn a_write_that_waits_holds_up_no_other_and_a_denied_one_backs_off() {
         let replica = memory::start();
         replica.propose(test_webhooks::configurations()).await.expect("applied");
-        let (_sender, settings) = tokio::sync::watch::channel(Arc::new(PodWebhooks { waits: true }.settings()));
-        let leader = LeaderContext { settings, ..leader(replica.clone()) };
+        let services = Arc::new(PodWebhooks { waits: true }.services());
+        let leader = LeaderContext { services, ..leader(replica.clone()) };
         let writer = DeferringWriter::new(&leader, 1, "test");
         let mut cx = leader.context();
         let namespace = write::create(NAMESPACES, json!({"metadata": {"name": "a"}}), &mut cx);
@@ -230,8 +231,8 @@ mod tests {
     async fn the_waiting_writes_of_one_namespace_leave_capacity_for_another() {
         let replica = memory::start();
         replica.propose(test_webhooks::configurations()).await.expect("applied");
-        let (_sender, settings) = tokio::sync::watch::channel(Arc::new(PodWebhooks { waits: true }.settings()));
-        let leader = LeaderContext { settings, ..leader(replica.clone()) };
+        let services = Arc::new(PodWebhooks { waits: true }.services());
+        let leader = LeaderContext { services, ..leader(replica.clone()) };
         let writer = DeferringWriter {
             deferred_bytes: Limiter::new(8 * MIN_WRITE_BYTES, Share::Half),
             ..DeferringWriter::new(&leader, 1, "test")

@@ -5,8 +5,8 @@ use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use control::failover::health::{HeartbeatAges, LATE_AFTER, MAX_GRACE_EXTENSION, NodeSilence};
-use control::timers::monotonic::TimerStore;
+use control::context::{HeartbeatAges, TimerStore};
+use control::failover::health::{LATE_AFTER, MAX_GRACE_EXTENSION, NodeSilence};
 use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
 use state::State;

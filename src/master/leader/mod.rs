@@ -43,7 +43,8 @@ mod worker;
 use std::sync::Arc;
 
 use control::admission::{self, AdmittedBatches};
-use control::{ReconcileContext, SeedGenerator, Services, WriteBatch};
+use control::context::{Heartbeats, TimerClock};
+use control::{ReconcileContext, SeedGenerator, Services, Settings, WriteBatch};
 use futures::StreamExt as _;
 use replica::{Error, Leadership, Replica, Term};
 use state::resource::PODS;
@@ -65,7 +66,9 @@ pub struct LeaderContext {
     /// The replicated state that the loops read and propose to.
     pub replica: Replica,
     /// The cluster settings and the masters' addresses. A change triggers a resync of every controller.
-    pub settings: watch::Receiver<Arc<Services>>,
+    pub settings: watch::Receiver<Arc<Settings>>,
+    /// The services that the write path calls.
+    pub services: Arc<Services>,
     /// The time of each node's last heartbeat, as received by any master.
     pub heartbeats: NodeHeartbeats,
     /// The wall clock.
@@ -86,10 +89,11 @@ impl LeaderContext {
     /// Creates the context for one reconcile, with the current time, a new seed and the current settings.
     pub(crate) fn context(&self) -> ReconcileContext {
         let state = self.replica.local_state();
-        let timers = Some(self.heartbeats.timers());
+        let timers = TimerClock::Monotonic(self.heartbeats.timers());
+        let heartbeats = Heartbeats::Recorded(Arc::new(self.heartbeats.clone()));
         let context =
-            ReconcileContext::new(&state, (self.now)(), self.seeds.next_seed(), self.settings.borrow().clone());
-        ReconcileContext { timers, heartbeats: Some(Arc::new(self.heartbeats.clone())), ..context }
+            self.services.context(&state, (self.now)(), self.seeds.next_seed(), self.settings.borrow().clone());
+        ReconcileContext { timers, heartbeats, ..context }
     }
 
     /// Passes the intents of the loop `component` through the write path, and logs those that are rejected.
@@ -99,7 +103,7 @@ impl LeaderContext {
         }
         let state = self.replica.local_state();
         let mut context = self.context();
-        let admitted = poll_in_place(admission::admit_all(intents, component, &state, &mut context));
+        let admitted = poll_in_place(admission::admit_all(intents, component, &state, &mut context, &self.services));
         let admitted = allow_long_waits(admitted).await;
         admitted.rejections.iter().for_each(|rejection| count_rejection(component, rejection));
         admitted
@@ -228,7 +232,8 @@ pub(crate) mod tests {
             aggregation: Arc::new(()),
             progress: Default::default(),
             replica,
-            settings: watch::channel(Arc::new(Services::default())).1,
+            settings: watch::channel(Arc::new(Settings::default())).1,
+            services: Arc::default(),
             heartbeats: NodeHeartbeats::default(),
             now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
             seeds: Arc::new(SeedGenerator::new(1)),

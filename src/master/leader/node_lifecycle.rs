@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use control::failover::health::{self, Model, NodeChange, NodeLivenessObservations, Now, Observations};
 use control::node::node_lease;
-use control::{ReconcileContext, Services, WriteBatch};
+use control::{ReconcileContext, Settings, WriteBatch};
 use jiff::Timestamp;
 use replica::{Error, Term};
 use state::{Key, State};
@@ -67,7 +67,7 @@ impl NodeMonitor {
         &mut self,
         state: &State,
         heartbeats: &NodeHeartbeats,
-        settings: &Services,
+        settings: &Settings,
         wall: Timestamp,
     ) -> NodeLivenessObservations {
         let now = Now { monotonic: self.started.elapsed(), wall };
@@ -232,7 +232,7 @@ mod tests {
     /// of the first `late` nodes do not arrive either. Returns each node that is found silent, with the second.
     async fn verdicts(late: usize, is_follower_stalled: bool, do_pings_fail: bool) -> Vec<(String, u64)> {
         let state = cluster(NODES);
-        let settings = Services::default();
+        let settings = Settings::default();
         let leader = NodeHeartbeats::default();
         let follower = NodeHeartbeats::default();
         let mut monitor = NodeMonitor::new();
@@ -293,7 +293,7 @@ mod tests {
     async fn nodes_that_reconnect_slowly_stay_ready_while_their_number_falls() {
         const RECONNECTING: usize = 160;
         let state = cluster(RECONNECTING + 1);
-        let settings = Services::default();
+        let settings = Settings::default();
         let heartbeats = NodeHeartbeats::default();
         let mut monitor = NodeMonitor::new();
         let mut verdicts = BTreeMap::new();
@@ -316,7 +316,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_node_that_loses_its_session_during_a_failover_gets_as_much_time_as_the_others() {
         let state = cluster(2001);
-        let settings = Services::default();
+        let settings = Settings::default();
         let heartbeats = NodeHeartbeats::default();
         let mut monitor = NodeMonitor::new();
         heartbeats.start_grace_period(&state);
@@ -334,7 +334,7 @@ mod tests {
         let state = cluster(NODES);
         let heartbeats = NodeHeartbeats::default();
         let mut monitor = NodeMonitor::new();
-        let settings = Services::default();
+        let settings = Settings::default();
         heartbeats.start_grace_period(&state);
         tokio::time::advance(health::LATE_AFTER).await;
         assert!(monitor.observe(&state, &heartbeats, &settings, Timestamp::UNIX_EPOCH).silence_ms.is_empty());
@@ -357,7 +357,7 @@ mod tests {
         for (is_cold_start, expected) in [(true, vec!["0"]), (false, vec![])] {
             heartbeats.start_term(&state, is_cold_start);
             tokio::time::advance(Duration::from_secs(600)).await;
-            let observed = NodeMonitor::new().observe(&state, &heartbeats, &Services::default(), Timestamp::UNIX_EPOCH);
+            let observed = NodeMonitor::new().observe(&state, &heartbeats, &Settings::default(), Timestamp::UNIX_EPOCH);
             assert_eq!(Vec::from_iter(observed.unseen), expected);
         }
     }
@@ -384,7 +384,7 @@ mod tests {
 
         for (serving, expected) in [(None, Missing), (Some(true), Serving), (Some(false), Frozen)] {
             let state = cluster(2);
-            let settings = Services::default();
+            let settings = Settings::default();
             let heartbeats = NodeHeartbeats::default();
             let mut monitor = NodeMonitor::new();
             let results = [None, serving].map(|serving| rpc::pb::PingResult {

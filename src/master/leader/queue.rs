@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use base::backoff;
 use control::Controller;
-use control::budget::MAX_PLAN_BYTES;
+use control::object::budget::MAX_PLAN_BYTES;
 use state::{Key, Revision};
 use tokio::time::Instant;
 

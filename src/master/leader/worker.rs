@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use base::task::report_panic;
 use control::admission::{self, AdmittedPlan, WriteAdmissionRejection};
-use control::budget::{self, MAX_PLAN_BYTES};
-use control::index_cache::PodIndexCache;
+use control::context::{ClockStep, PodIndexCache};
+use control::object::budget::{self, MAX_PLAN_BYTES};
 use control::object::quarantine;
-use control::timers::ClockStep;
 use control::{Controller, WriteBatch};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -168,8 +167,9 @@ fn reconcile(
     };
     let mut commands = plan.writes.len();
     let mut bytes = plan.writes.bytes();
+    let services = leader.services.clone();
     let mut admitting = Box::pin(async move {
-        let admitted = admission::admit_plan(plan, (name, &key), &state, &mut context);
+        let admitted = admission::admit_plan(plan, name, &key, &state, &mut context, &services);
         let admitted = AssertUnwindSafe(admitted).catch_unwind().await;
         admitted.map_err(|_| report_panic("controller", &format!("{name} {key}"))).ok()
     });

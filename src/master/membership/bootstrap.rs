@@ -187,7 +187,7 @@ pub fn join(options: &ClusterJoinOptions) -> BoxFuture<'_, Result<ClusterJoinRes
 /// Fails like [`join`], or with [`Error::Invalid`] if the metadata server provides no proof.
 pub fn join_instance<'a>(
     options: &'a ClusterJoinOptions,
-    cloud: Option<&'a control::cloud::CloudSettings>,
+    cloud: Option<&'a control::CloudSettings>,
 ) -> BoxFuture<'a, Result<ClusterJoinResult, Error>> {
     Box::pin(async move {
         let token = JoinToken::parse(&options.token).map_err(|cause| Error::Invalid(cause.to_string()))?;

@@ -375,11 +375,11 @@ const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 fn assume_leases_extended(state: &State, now: jiff::Timestamp) -> Result<Vec<Command>, Error> {
     let failed =
         |cause: &dyn std::fmt::Display| Error::Invalid(format!("failed to extend the fencing leases: {cause}"));
-    let settings = control::Services::default().without_dynamic_admission();
-    let cx = control::ReconcileContext::new(state, now, 0, settings.into());
+    let services = control::Services::default().without_dynamic_admission();
+    let cx = services.context(state, now, 0, Default::default());
     let intents = lease::assume_extended(state, &cx).map_err(|cause| failed(&cause))?;
     let admit = |intent| {
-        let command = control::admission::admit_now(intent, state, &cx).map_err(|cause| failed(&cause))?;
+        let command = control::admission::admit_now(intent, state, &cx, &services).map_err(|cause| failed(&cause))?;
         Ok(Command { time_ms: cx.now_ms(), system: true, ..command })
     };
     intents.into_iter().map(admit).collect()

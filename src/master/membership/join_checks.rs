@@ -76,7 +76,7 @@ pub fn check_new_node(state: &State, token: &records::JoinTokenRecord, name: &st
     let is_reserved = || {
         records::tokens(state).iter().any(|other| other.names.contains(name))
             || state.get(&joined_instance_key(name)).is_some()
-            || control::cloud::journal::get(state, name).is_some()
+            || control::cloud_resources::journal::get(state, name).is_some()
     };
     if !token.names.contains(name) && is_reserved() {
         return Err(Status::permission_denied(format!("the name {name} is reserved for a machine of the cloud")));

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::Services;
+use control::Settings;
 use rpc::pb::MemberInfo;
 use rpc::peer::PeerPool;
 use tokio::sync::watch;
@@ -26,7 +26,7 @@ pub struct Refresher {
     pub members: Members,
     pub peers: PeerPool,
     pub trust: Arc<CertificateManager>,
-    pub settings: watch::Sender<Arc<Services>>,
+    pub settings: watch::Sender<Arc<Settings>>,
 }
 
 impl Refresher {
@@ -67,7 +67,7 @@ impl Refresher {
 pub async fn resolve_periodically(
     addresses: watch::Receiver<Vec<String>>,
     mut unready: watch::Receiver<Addresses>,
-    settings: watch::Sender<Arc<Services>>,
+    settings: watch::Sender<Arc<Settings>>,
 ) {
     let (sender, mut resolved) = watch::channel(BTreeMap::<String, SocketAddr>::new());
     // This runs beside the lookups, because the DNS server may have failed together with a master.
@@ -97,7 +97,7 @@ pub async fn resolve_periodically(
 async fn follow_addresses(
     mut addresses: watch::Receiver<Vec<String>>,
     resolved: watch::Sender<BTreeMap<String, SocketAddr>>,
-    settings: watch::Sender<Arc<Services>>,
+    settings: watch::Sender<Arc<Settings>>,
 ) {
     let mut known = BTreeMap::<String, SocketAddr>::new();
     loop {

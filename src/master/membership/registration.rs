@@ -21,7 +21,8 @@ pub async fn node_registration(
 ) -> Result<Command, Status> {
     let cx = sessions.context();
     let intent = sessions::new_node_intent(name, uid, taint, Timestamp::now());
-    let mut command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane(admission::KUBELET), state, &cx)
+    let author = WriteBatchAuthor::ControlPlane(admission::KUBELET);
+    let mut command = admission::admit_intent(intent, author, state, &cx, sessions.services())
         .await
         .map_err(|rejection| invalid_argument(sessions::WriteRejection::from(rejection.error).1))?;
     command.time_ms = Timestamp::now().as_millisecond();

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use base64::Engine as _;
 use control::admission::node_restriction::{HOLLOW, WIREGUARD_KEY};
-use control::controllers::network::{load_balancer, published_ports};
+use control::controllers::network::load_balancer::is_sharing_unchecked;
 use control::failover::health::Verdict;
 use control::network::dns_records::DnsRecords;
-use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE, api_endpoints};
+use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE, api_endpoints, load_balancer};
 use control::object::json::{entry, int, items, text};
 use k8s_openapi::api::core::v1::Service;
 use objects::meta;
@@ -39,7 +39,7 @@ pub fn protocol(port: &Value) -> pb::Protocol {
 }
 
 /// Converts the cluster's network settings and the operator's DNS records to their feed item.
-pub fn cluster(settings: &control::Services, records: DnsRecords, election_key: String) -> pb::ClusterNetwork {
+pub fn cluster(settings: &control::Settings, records: DnsRecords, election_key: String) -> pb::ClusterNetwork {
     let record = |(name, targets)| pb::DnsRecord { name, targets: Vec::from_iter(targets) };
     let forwardings = settings.network.dns_forwarders.0.iter().map(|(domain, servers)| pb::Forwarding {
         domain: domain.clone(),
@@ -112,7 +112,7 @@ pub fn service(service: &Value, is_gateway: bool) -> pb::Service {
     }
     let typed = if items(service, "status.conditions").is_empty() { None } else { Service::from_json(service).ok() };
     let is_from_pool = typed.as_ref().is_some_and(load_balancer::is_from_pool);
-    let published = typed.as_ref().map(published_ports::served_ports).unwrap_or_default();
+    let published = typed.as_ref().map(load_balancer::served_ports).unwrap_or_default();
     let service_port = |value: &Value| {
         let item = port(value);
         let mut exclusive = published.iter().filter(|one| !one.is_shared());
@@ -136,8 +136,8 @@ pub fn service(service: &Value, is_gateway: bool) -> pb::Service {
         builtin: builtin.into(),
         foreign: entry(service, "metadata.labels", "service.kubernetes.io/service-proxy-name").is_some(),
         hides_unreachable: spec["clusterIP"] == "None" && spec["publishNotReadyAddresses"] != true,
-        sharing_is_unchecked: typed.as_ref().is_some_and(load_balancer::is_sharing_unchecked),
-        shares_ingress_ports: builtin == pb::Builtin::Gateway && published.iter().any(published_ports::Port::is_shared),
+        sharing_is_unchecked: typed.as_ref().is_some_and(is_sharing_unchecked),
+        shares_ingress_ports: builtin == pb::Builtin::Gateway && published.iter().any(load_balancer::Port::is_shared),
     }
 }
 
@@ -156,7 +156,7 @@ pub fn is_routable(address: IpAddr) -> bool {
 
 /// Converts an EndpointSlice to its feed item. Unset conditions have Kubernetes' defaults: ready, serving and not
 /// terminating.
-pub fn slice(slice: &Value, settings: &control::Services) -> pb::Slice {
+pub fn slice(slice: &Value, settings: &control::Settings) -> pb::Slice {
     // The masters of a cluster on one machine listen on loopback.
     let is_api = meta::namespace(slice) == "default"
         && entry(slice, "metadata.labels", "kubernetes.io/service-name") == Some("kubernetes");

@@ -35,7 +35,7 @@ use base::task::{self, Supervisor};
 use control::network::gateway;
 use control::object::event::{self, EventSpec, EventType};
 use control::object::record;
-use control::{ReconcileContext, Services, WriteBatch};
+use control::{ReconcileContext, Settings, WriteBatch};
 use replica::watch::WatchFilter;
 use replica::{Replica, Term};
 use rpc::pb;
@@ -77,7 +77,7 @@ base::thread_safe! {
         config: Arc<Config>,
         replica: Replica,
         sessions: SessionManager,
-        settings: watch::Receiver<Arc<Services>>,
+        settings: watch::Receiver<Arc<Settings>>,
         /// Becomes true when a proxy or a task first needs the compiler.
         is_needed: watch::Sender<bool>,
         results: watch::Sender<FeedResults>,
@@ -150,7 +150,7 @@ impl FeedPublisher {
         config: Arc<Config>,
         replica: Replica,
         sessions: SessionManager,
-        settings: watch::Receiver<Arc<Services>>,
+        settings: watch::Receiver<Arc<Settings>>,
     ) -> Self {
         Self {
             config,
@@ -222,11 +222,11 @@ impl FeedPublisher {
     }
 
     async fn publish_virtual_ip_key(self: Arc<Self>) {
-        let settings = self.settings.borrow().clone();
+        let encryptor = self.sessions.services().encryptor.as_deref();
         let mut applied = self.replica.applied_rate_limited();
         loop {
             let revision = self.replica.local_state().revision();
-            let key = election_keys::for_virtual_ip(&settings);
+            let key = election_keys::for_virtual_ip(encryptor);
             let has_key = !key.is_empty();
             self.config.virtual_ip_key.send_replace(key);
 
@@ -255,9 +255,10 @@ impl FeedPublisher {
                     compiler.revision = state.revision();
                 }
                 _ => {
+                    let encryptor = self.sessions.services().encryptor.clone();
                     let work = task::blocking(move || {
                         let mut compiler =
-                            cached_compiler.unwrap_or_else(|| FeedCompiler::new(&state, settings.clone()));
+                            cached_compiler.unwrap_or_else(|| FeedCompiler::new(&state, settings.clone(), encryptor));
                         compiler.update(&state);
                         compiler.set_settings(&state, settings);
                         compiler

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use control::auth::csr::{ClientCertificateParams, ClientCertificateSigner, CsrSubject, SignerError};
+use control::context::{ClientCertificateParams, ClientCertificateSigner, CsrSubject, SignerError};
 use jiff::Timestamp;
 use rpc::pki::request::{self, CertificateKeyUsages};
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use base::task;
-use control::object::encryption::{EncryptionError, SecretEncryptor};
+use control::context::{EncryptionError, SecretEncryptor};
 use parking_lot::Mutex;
 use replica::Replica;
 use rpc::pki::{DataEncryptionKeys, PkiDir, PkiError};

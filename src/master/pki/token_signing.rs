@@ -19,7 +19,7 @@ use std::time::Duration;
 use base::clock_step::Detector;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use control::object::encryption::{EncryptionError, SecretEncryptor};
+use control::context::{EncryptionError, SecretEncryptor};
 use jiff::Timestamp;
 use replica::Replica;
 use rpc::clock;

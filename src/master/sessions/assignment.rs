@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use apiserver::filters::rate_limit::{KeyedRateLimiter, TokenBucketRate};
+use control::context::{EncryptionError, SecretEncryptor};
 use control::images::{ImageRecord, WORKLOAD_IMAGES};
-use control::object::encryption::{self, SecretEncryptor};
 use control::object::header::{NodeHeader, PodHeader};
-use control::object::{private, quarantine};
+use control::object::{encryption, private, quarantine};
 use control::storage;
 use prost::Message as _;
 use rpc::pb;
@@ -287,7 +287,7 @@ impl AssignmentTracker {
         key: &Key,
         content: &Payload,
         (node_name, node): &(String, Option<Arc<Record>>),
-    ) -> Result<pb::AssignedObject, encryption::EncryptionError> {
+    ) -> Result<pb::AssignedObject, EncryptionError> {
         let (record, json) = match content {
             Payload::OverBudget(pod, reason) => (pod, json!(reason.to_string()).to_string().into_bytes()),
             Payload::Stored(claim) if key.resource == CLAIMS.name => {
@@ -633,8 +633,10 @@ mod tests {
                 spare: Some(control::images::SpareCopy { node: "n1".into(), state: copy, since_ms: 0 }),
                 ..ImageRecord::default()
             };
-            let cx = control::ReconcileContext::new(state, jiff::Timestamp::UNIX_EPOCH, 1, Arc::default());
-            let command = control::admission::admit_now(images.store(state, "web").unwrap(), state, &cx).unwrap();
+            let services = control::Services::default();
+            let cx = services.context(state, jiff::Timestamp::UNIX_EPOCH, 1, Arc::default());
+            let command =
+                control::admission::admit_now(images.store(state, "web").unwrap(), state, &cx, &services).unwrap();
             let index = state.revision() + 1;
             let applied = state.apply(RaftEntryId { term: 1, index }, &command);
             assert!(applied.events.iter().any(|event| event.key == control::images::signal_key("n1")));

@@ -4,9 +4,9 @@
 //! access through them: they are admitted and validated like other pods, and may refer to no other object.
 
 use control::ReconcileContext;
-use control::admission::{self, node_restriction};
+use control::admission::node_restriction;
 use control::object::header::PodHeader;
-use control::object::write;
+use control::object::{budget, write};
 use objects::kinds::annotations::MIRROR;
 use objects::kinds::builtin;
 use objects::meta;
@@ -70,6 +70,6 @@ pub fn reconcile_mirror_pod(
     meta::set(&mut pod, &["spec", "nodeName"], node.into());
     builtin::POD.decode(&mut pod).map_err(invalid)?;
     // Decoding can enlarge the pod, and admission must not work on more than a client could send.
-    admission::check_size(&admission::encode(&builtin::POD, &pod)?)?;
+    budget::check_size(&write::encode(&builtin::POD, &pod)?)?;
     Ok(Some(write::create(PODS, pod, cx)))
 }

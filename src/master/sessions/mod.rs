@@ -45,7 +45,7 @@ use std::time::Duration;
 
 use base::limit::{Limiter, Share};
 use base::task;
-use control::object::encryption::SecretEncryptor;
+use control::context::SecretEncryptor;
 use control::object::header::NodeHeader;
 use control::{ReconcileContext, SeedGenerator};
 use futures::stream::{BoxStream, PollNext};
@@ -114,7 +114,9 @@ pub struct SessionDependencies {
     /// The source of random seeds for generated names and UIDs.
     pub seeds: Arc<SeedGenerator>,
     /// The settings with which the nodes' writes are admitted.
-    pub settings: watch::Receiver<Arc<control::Services>>,
+    pub settings: watch::Receiver<Arc<control::Settings>>,
+    /// The services that the write path calls.
+    pub services: Arc<control::Services>,
     /// Decrypts the Secrets that assignments carry.
     pub encryptor: Arc<dyn SecretEncryptor>,
     /// Creates and verifies epoch proofs. `None` in a simulation, which has no certificates.
@@ -263,11 +265,16 @@ impl SessionManager {
     }
 
     pub(crate) fn context(&self) -> ReconcileContext {
-        ReconcileContext::new(&self.state(), self.now(), self.0.deps.seeds.next_seed(), self.settings())
+        self.services().context(&self.state(), self.now(), self.0.deps.seeds.next_seed(), self.settings())
+    }
+
+    /// Returns the services that the write path calls.
+    pub(crate) fn services(&self) -> &Arc<control::Services> {
+        &self.0.deps.services
     }
 
     /// Returns the cluster settings that are in effect now.
-    pub(crate) fn settings(&self) -> Arc<control::Services> {
+    pub(crate) fn settings(&self) -> Arc<control::Settings> {
         self.0.deps.settings.borrow().clone()
     }
 

@@ -16,7 +16,7 @@ use control::admission::{
 use control::auth::authorizer::UserIdentity;
 use control::object::header::{PodHeader, PodPhase};
 use control::object::{quarantine, record, write};
-use control::{ReconcileContext, WriteBatch};
+use control::{ReconcileContext, Services, WriteBatch};
 use futures::TryFutureExt as _;
 use k8s_openapi::api::core::v1::{Node, NodeAddress, ObjectReference, PodStatus};
 use objects::kinds::builtin;
@@ -78,7 +78,7 @@ impl From<WriteAdmissionError> for WriteRejection {
             WriteAdmissionError::Invalid(errors) => {
                 errors.first().cloned().map_or(Self(422, error.to_string()), invalid)
             }
-            WriteAdmissionError::TooLarge => Self(413, error.to_string()),
+            WriteAdmissionError::TooLarge(_) => Self(413, error.to_string()),
             // The kubelet repeats the write, so that its report is stored once the webhook or policy lets it pass.
             WriteAdmissionError::Denied(AdmissionError::Internal(_) | AdmissionError::Status(_)) => {
                 Self(503, error.to_string())
@@ -158,7 +158,7 @@ impl SessionManager {
             NodeWrite::Event(_) => (&*builtin::EVENT, "", &[Create, Update]),
         };
         let state = self.state();
-        let dynamic = &self.settings().dynamic_admission;
+        let dynamic = &self.services().dynamic_admission;
         operations.iter().any(|&operation| dynamic.may_match(&AdmissionTarget { kind, subresource, operation }, &state))
     }
 
@@ -205,7 +205,7 @@ impl SessionManager {
             let mut rejected_part = None;
             let state = self.state();
             let mut cx = self.context();
-            let decided = admit_request(&state, (node, uid), &request, &mut cx, &mut rejected_part);
+            let decided = admit_request(&state, (node, uid), &request, &mut cx, self.services(), &mut rejected_part);
             let decided = task::catch_panic("session", node, decided).unwrap_or_else(|_| Err(panicked()));
             let decision = self.await_admission((node, class), &mut permit, decided).await;
 
@@ -330,10 +330,10 @@ impl SessionManager {
         quota: QuotaTier,
     ) -> Result<CommandOutcome, NodeWriteError> {
         let state = self.state();
-        let mut cx = self.context();
-        cx.settings = cx.settings.without_dynamic_admission().into();
-        let command =
-            admission::admit_intent(intent, WriteBatchAuthor::ControlPlane(admission::KUBELET), &state, &cx).await?;
+        let cx = self.context();
+        let services = self.services().without_dynamic_admission();
+        let author = WriteBatchAuthor::ControlPlane(admission::KUBELET);
+        let command = admission::admit_intent(intent, author, &state, &cx, &services).await?;
         drop(state);
         let system = quota == QuotaTier::Reserve;
         Ok(self.replica().propose(Command { time_ms: cx.now_ms(), system, ..command }).await?)
@@ -376,6 +376,7 @@ async fn admit_request(
     (node, uid): (&str, &str),
     request: &NodeWrite,
     cx: &mut ReconcileContext,
+    services: &Services,
     rejected_part: &mut Option<String>,
 ) -> Result<Option<Command>, WriteRejection> {
     let intent = match request {
@@ -397,7 +398,7 @@ async fn admit_request(
     let is_volume = matches!(request, NodeWrite::VolumeGone(_) | NodeWrite::VolumeCreated(_));
     let author =
         if is_volume { WriteBatchAuthor::ControlPlane(admission::KUBELET) } else { WriteBatchAuthor::User(&user) };
-    match admission::admit_intent(intent, author, state, cx).await.map_err(|rejection| rejection.error) {
+    match admission::admit_intent(intent, author, state, cx, services).await.map_err(|rejection| rejection.error) {
         Ok(command) => Ok(Some(command)),
         Err(error @ WriteAdmissionError::Invalid(_)) if matches!(request, NodeWrite::Mirror(_)) => {
             Err(WriteRejection(403, error.to_string()))
@@ -489,8 +490,9 @@ pub fn new_node_intent(name: &str, uid: &str, taint: Option<&str>, now: jiff::Ti
 /// Fails if the name is not a valid Node name.
 pub fn new_node(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> Result<Command, WriteRejection> {
     let state = State::default();
-    let cx = ReconcileContext::new(&state, now, 0, Default::default());
-    Ok(admission::admit_now(new_node_intent(name, uid, taint, now), &state, &cx)?)
+    let services = Services::default();
+    let cx = services.context(&state, now, 0, Default::default());
+    Ok(admission::admit_now(new_node_intent(name, uid, taint, now), &state, &cx, &services)?)
 }
 
 /// Updates a Node's labels, certificate annotation and status from its kubelet's report, keeping all other fields. An
@@ -698,7 +700,7 @@ pub fn pod_on_node<'a>(
 /// Parses a JSON object sent by a node, rejecting it if it exceeds the object size limit.
 pub fn parse_object(json: &[u8]) -> Result<Value, WriteRejection> {
     if json.len() > record::MAX_OBJECT_BYTES {
-        return Err(WriteAdmissionError::TooLarge.into());
+        return Err(WriteAdmissionError::TooLarge(record::MAX_OBJECT_BYTES).into());
     }
     let value: Value =
         serde_json::from_slice(json).map_err(|error| WriteRejection(400, format!("not JSON: {error}")))?;
@@ -775,8 +777,9 @@ mod tests {
     type Admitted = Result<Option<Command>, WriteRejection>;
 
     fn admit(state: &State, node: (&str, &str), request: &NodeWrite) -> Admitted {
-        let mut cx = ReconcileContext::new(state, jiff::Timestamp::UNIX_EPOCH, 1, Default::default());
-        admission::poll_once(admit_request(state, node, request, &mut cx, &mut None)).expect("no webhooks")
+        let services = Services::default();
+        let mut cx = services.context(state, jiff::Timestamp::UNIX_EPOCH, 1, Default::default());
+        admission::poll_once(admit_request(state, node, request, &mut cx, &services, &mut None)).expect("no webhooks")
     }
 
     fn pod_status(state: &State, node: &str, status: &pb::PodStatus) -> Admitted {

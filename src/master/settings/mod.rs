@@ -99,17 +99,17 @@ impl Channel {
         self.0.send_replace(Arc::new(stored));
     }
 
-    /// Keeps the settings in `services` current. Its receivers, which resync all controllers, are notified only if one
+    /// Keeps the settings in `sender` current. Its receivers, which resync all controllers, are notified only if one
     /// of those settings changes. Runs until the future is dropped.
-    pub(crate) async fn forward(self, services: watch::Sender<Arc<control::Services>>) {
+    pub(crate) async fn forward(self, sender: watch::Sender<Arc<control::Settings>>) {
         let mut changes = self.subscribe();
         loop {
             let cluster = changes.borrow_and_update().clone();
-            services.send_if_modified(|services| {
-                let new = services.with_cluster(&cluster);
-                let differs = new != services.settings;
+            sender.send_if_modified(|current| {
+                let new = current.with_cluster(&cluster);
+                let differs = new != **current;
                 if differs {
-                    Arc::make_mut(services).settings = new;
+                    *current = Arc::new(new);
                 }
                 differs
             });

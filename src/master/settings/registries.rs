@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ::settings::ClusterSettings;
 use base::health::Registry;
-use control::object::encryption::SecretEncryptor;
+use control::context::SecretEncryptor;
 use objects::registries::{self, Imported, MAX_BYTES, SECRET, SECRET_KEY};
 use problem::{Code, Problem};
 use replica::Replica;

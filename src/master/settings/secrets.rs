@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
-use control::object::encryption::{self, SecretEncryptor};
-use control::object::record;
+use control::context::SecretEncryptor;
+use control::object::{encryption, record};
 use http::{Request, StatusCode, header};
 use state::State;
 use state::resource::SECRETS;

@@ -101,7 +101,7 @@ impl object_store::CredentialProvider for SdkCredentials {
     type Credential = object_store::aws::AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<std::sync::Arc<Self::Credential>> {
-        let failed = |problem: control::cloud::model::CloudError| object_store::Error::Generic {
+        let failed = |problem: control::cloud_resources::model::CloudError| object_store::Error::Generic {
             store: "S3",
             source: problem.to_string().into(),
         };

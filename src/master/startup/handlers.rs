@@ -47,6 +47,7 @@ pub fn kubernetes_api(
     apiserver::service(apiserver::Config {
         replica: store.replica.clone(),
         settings: services.settings.subscribe(),
+        services: services.control.clone(),
         streams: services.streams.clone(),
         aggregation: services.backends.clone(),
         usages: services.usages.clone(),

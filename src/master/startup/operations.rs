@@ -62,7 +62,7 @@ impl Operations {
                 replica.clone(),
                 services.usages.clone(),
                 services.feed.clone(),
-                services.settings.subscribe(),
+                keys.clone(),
             ),
             write_probe: Default::default(),
             redundancy: Default::default(),
@@ -84,8 +84,13 @@ impl Operations {
             replica: replica.clone(),
             members: members.clone(),
         };
-        let cluster_api =
-            MasterClusterApi::new(local, reporter.clone(), services.settings.subscribe(), services.usages.clone());
+        let cluster_api = MasterClusterApi::new(
+            local,
+            reporter.clone(),
+            services.settings.subscribe(),
+            services.control.clone(),
+            services.usages.clone(),
+        );
 
         let machines = Machines {
             config: config.clone(),

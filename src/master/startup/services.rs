@@ -51,7 +51,9 @@ impl Extensions {
 /// The components that the API server and the leader share.
 pub struct Services {
     /// What controllers, admission and the network feed need of the settings in effect.
-    pub settings: watch::Sender<Arc<control::Services>>,
+    pub settings: watch::Sender<Arc<control::Settings>>,
+    /// The services that the write path calls.
+    pub control: Arc<control::Services>,
     pub webhooks: Arc<AdmissionWebhookTracker>,
     pub seeds: Arc<SeedGenerator>,
     pub heartbeats: NodeHeartbeats,
@@ -74,14 +76,15 @@ impl Services {
         let masters = maintenance::resolve(&addresses.api()).await;
         let webhooks = Arc::new(AdmissionWebhookTracker::default());
         let webhook_client = Arc::new(MasterWebhookClient::new(Handle::current()));
-        let settings = Arc::new(control::Services {
-            settings: control::Settings {
-                masters,
-                master_names: addresses.members().into_iter().map(|member| member.name).collect(),
-                root_ca_pem: trust.bundles().client,
-                mount_tokens: true,
-                ..control::Settings::default().with_cluster(&config.cluster_settings.current())
-            },
+        let settings = Arc::new(control::Settings {
+            masters,
+            master_names: addresses.members().into_iter().map(|member| member.name).collect(),
+            root_ca_pem: trust.bundles().client,
+            mount_tokens: true,
+            ..control::Settings::default().with_cluster(&config.cluster_settings.current())
+        });
+        let settings = watch::Sender::new(settings);
+        let control = Arc::new(control::Services {
             encryptor: Some(keys.clone()),
             certificate_signer: Some(trust.clone()),
             dynamic_admission: Arc::default(),
@@ -89,7 +92,6 @@ impl Services {
             webhook_client: Some(webhook_client.clone()),
             kind_registry: store.kinds.clone(),
         });
-        let settings = watch::Sender::new(settings);
 
         let heartbeats = NodeHeartbeats::new(boot::has_rebooted(&config.data_dir).await);
         let seeds = Arc::new(SeedGenerator::new(rand::random()));
@@ -105,6 +107,7 @@ impl Services {
             now: Arc::new(move || clocks.now()),
             seeds: seeds.clone(),
             settings: settings.subscribe(),
+            services: control.clone(),
             encryptor: keys.clone(),
             epochs: Some(EpochSigner {
                 trust: trust.clone(),
@@ -140,6 +143,19 @@ impl Services {
             clocks: trust.clocks.clone(),
             verified: Default::default(),
         });
-        Self { settings, webhooks, seeds, heartbeats, sessions, feed, usages, relay, streams, backends, signer }
+        Self {
+            settings,
+            control,
+            webhooks,
+            seeds,
+            heartbeats,
+            sessions,
+            feed,
+            usages,
+            relay,
+            streams,
+            backends,
+            signer,
+        }
     }
 }

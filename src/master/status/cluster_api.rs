@@ -18,10 +18,10 @@ use apiserver::{
 use base::task;
 use bytes::Bytes;
 use consensus::RaftMemberHandle;
-use control::Services;
 use control::diagnosis::FullMessages;
 use control::object::header::NodeReadiness;
 use control::what_if::{self, FailureTarget, MasterPlacement};
+use control::{Services, Settings};
 use futures::StreamExt;
 use jiff::Timestamp;
 use problem::{Code, Problem};
@@ -159,7 +159,8 @@ impl CurrentLeader {
 pub struct MasterClusterApi {
     local: LocalView,
     reporter: Arc<Reporter>,
-    settings: watch::Receiver<Arc<Services>>,
+    settings: watch::Receiver<Arc<Settings>>,
+    services: Arc<Services>,
     usages: Arc<dyn ResourceUsageSource>,
     status: SharedCollection<Arc<CollectedStatus>>,
     nodes: SharedCollection<Bytes>,
@@ -172,13 +173,15 @@ impl MasterClusterApi {
     pub fn new(
         local: LocalView,
         reporter: Arc<Reporter>,
-        settings: watch::Receiver<Arc<Services>>,
+        settings: watch::Receiver<Arc<Settings>>,
+        services: Arc<Services>,
         usages: Arc<dyn ResourceUsageSource>,
     ) -> Arc<Self> {
         Arc::new(Self {
             local,
             reporter,
             settings,
+            services,
             usages,
             status: SharedCollection::new(),
             nodes: SharedCollection::new(),
@@ -281,6 +284,7 @@ impl ClusterApiBackend for MasterClusterApi {
         self.local.leader().apply_to(&mut status);
         let replica = self.local.replica.clone();
         let settings = self.settings.borrow().clone();
+        let services = self.services.clone();
         let simulate = move || {
             // The simulation continues if its client leaves, so it holds the permit itself.
             let _permit = permit;
@@ -297,7 +301,7 @@ impl ClusterApiBackend for MasterClusterApi {
                 })
             };
             let masters = Vec::from_iter(status.members.iter().filter_map(place));
-            what_if::simulate(&state, &target, &masters, &settings)
+            what_if::simulate(&state, &target, &masters, &settings, &services)
                 .map_err(|error| WhatIfError::UnknownTarget(error.to_string()))
         };
         task::catch_panic("status", "what-if", task::blocking(simulate))

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use apiserver::ResourceUsageSource;
 use base::task;
-use control::Services;
+use control::context::SecretEncryptor;
 use control::diagnosis::{self, Certificate, Entry, FirstSeen, Observations, RequestRates};
 use control::network::gateway;
 use control::network::traffic::{self, PodTrafficRate};
@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use replica::Replica;
 use state::resource::{INGRESSES, SERVICES};
 use state::{Key, Resource, State};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::network::{FeedPublisher, FeedResults, SecretChecks};
@@ -38,7 +38,7 @@ pub struct DiagnosisCache {
     replica: Replica,
     usages: Arc<dyn ResourceUsageSource>,
     feed: Arc<FeedPublisher>,
-    settings: watch::Receiver<Arc<Services>>,
+    encryptor: Arc<dyn SecretEncryptor>,
     cached: Arc<Mutex<Cached>>,
 }
 
@@ -89,9 +89,9 @@ impl DiagnosisCache {
         replica: Replica,
         usages: Arc<dyn ResourceUsageSource>,
         feed: Arc<FeedPublisher>,
-        settings: watch::Receiver<Arc<Services>>,
+        encryptor: Arc<dyn SecretEncryptor>,
     ) -> Arc<Self> {
-        Arc::new(Self { replica, usages, feed, settings, cached: Arc::default() })
+        Arc::new(Self { replica, usages, feed, encryptor, cached: Arc::default() })
     }
 
     /// Returns when the first certificate of an Ingress or Gateway expires, in Unix seconds.
@@ -112,12 +112,12 @@ impl DiagnosisCache {
         let flows = self.observe_routes().await;
         let compiled = self.feed.results();
         let state = self.replica.local_state();
-        let settings = self.settings.borrow().clone();
+        let encryptor = self.encryptor.clone();
         // The work continues if its client leaves, so it holds the lock itself.
         task::blocking(move || {
             let started = Instant::now();
             let rates = cached.average(&flows, started);
-            let certificates = cached.certificates(&state, &compiled, &settings);
+            let certificates = cached.certificates(&state, &compiled, &*encryptor);
             let observations = Observations { rates, certificates, missing_hosts: compiled.missing_hosts() };
             let now = Timestamp::now();
             let mut entries = diagnosis::diagnose(&state, &observations, now.as_millisecond());
@@ -153,7 +153,7 @@ impl Cached {
         &mut self,
         state: &State,
         compiled: &FeedResults,
-        settings: &Services,
+        encryptor: &dyn SecretEncryptor,
     ) -> BTreeMap<Key, Certificate> {
         let mut certificates = BTreeMap::new();
         for (key, validity) in &compiled.expiries {
@@ -164,7 +164,7 @@ impl Cached {
         self.secrets.prune(state);
         let deadline = Instant::now() + MAX_KEY_CHECK_TIME;
         let secrets = compiled.certificates.values().flat_map(|user| user.secrets.keys());
-        self.scan.advance(secrets.collect(), deadline, |key| self.secrets.is_valid(state, key, settings));
+        self.scan.advance(secrets.collect(), deadline, |key| self.secrets.is_valid(state, key, Some(encryptor)));
         certificates.extend(self.scan.invalid.iter().map(|key| (key.clone(), Certificate::Invalid)));
         certificates
     }

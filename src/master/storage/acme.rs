@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use control::ReconcileContext;
+use control::context::{EncryptionError, SecretEncryptor};
 use control::network::SYSTEM_NAMESPACE;
-use control::object::encryption::{self, EncryptionError, SecretEncryptor};
-use control::object::{json, record};
+use control::object::{encryption, json, record};
 use objects::kinds::builtin::SECRET;
 use objects::meta;
 use serde::de::DeserializeOwned;
@@ -166,7 +166,7 @@ pub fn encode(
     cx: &mut ReconcileContext,
 ) -> Result<PutObjectOp, EncryptionError> {
     let mut secret = match state.get(key) {
-        Some(stored) => record::parse(&*encryption::decrypt_record(stored, cx.settings.encryptor.as_deref())?)?,
+        Some(stored) => record::parse(&*encryption::decrypt_record(stored, cx.encryptor.as_deref())?)?,
         None => json!({
             "apiVersion": "v1", "kind": "Secret", "type": SECRET_TYPE,
             "metadata": {"namespace": key.namespace, "name": key.name, "uid": cx.uid(), "creationTimestamp": cx.time()},

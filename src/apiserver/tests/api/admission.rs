@@ -1,5 +1,7 @@
 //! Admission and quotas through the API: messages, status codes, and that a dry run is checked like a real write.
 
+use std::sync::Arc;
+
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -188,9 +190,10 @@ async fn quota_applies_to_updates_and_requires_resource_requests() {
 
 #[tokio::test]
 async fn webhooks_mutate_and_deny_creates_and_subresources() {
-    let settings = webhooks::PodWebhooks { waits: true }.settings().into();
-    let usages = std::sync::Arc::new(());
-    let api = TestApiServer::with_settings(replica::memory::start(), Default::default(), usages, settings);
+    let services = webhooks::PodWebhooks { waits: true }.services().into();
+    let usages = Arc::new(());
+    let api =
+        TestApiServer::with_services(replica::memory::start(), Default::default(), usages, services, Arc::default());
     api.post("/api/v1/namespaces", json!({"metadata": {"name": "default"}})).await;
     api.replica.propose(webhooks::configurations()).await.expect("applied");
     let created = api.post(PODS, pod("p", json!({}))).await;

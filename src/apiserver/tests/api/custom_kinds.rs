@@ -212,8 +212,14 @@ fn rename_colour(review: &Value) -> Value {
 #[tokio::test]
 async fn a_webhook_converts_for_every_verb_and_selectable_fields_match_the_result() {
     let client = Arc::new(FakeWebhookClient::new(|_, review| Some(Ok(rename_colour(review)))));
-    let settings = control::Services { webhook_client: Some(client.clone()), ..Default::default() };
-    let api = TestApiServer::with_settings(replica::memory::start(), Default::default(), Arc::new(()), settings.into());
+    let services = control::Services { webhook_client: Some(client.clone()), ..Default::default() };
+    let api = TestApiServer::with_services(
+        replica::memory::start(),
+        Default::default(),
+        Arc::new(()),
+        services.into(),
+        Arc::default(),
+    );
     expect(api.post("/api/v1/namespaces", json!({"metadata": {"name": "default"}})).await, 201);
     register(&api).await;
     let mut v2 = version("v2", false, json!({"colour": {"type": "string"}}));

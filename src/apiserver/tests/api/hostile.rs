@@ -226,9 +226,10 @@ async fn a_webhook_can_add_a_reserved_key_but_no_excessive_depth() {
         let response = json!({"uid": uid, "allowed": true, "patchType": "JSONPatch", "patch": patch});
         Some(Ok(json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response})))
     });
-    let settings = control::Services { webhook_client: Some(Arc::new(client)), ..Default::default() };
+    let services = control::Services { webhook_client: Some(Arc::new(client)), ..Default::default() };
     let replica = TestApiServer::new().await.replica;
-    let api = TestApiServer::with_settings(replica, Default::default(), Arc::new(()), Arc::new(settings));
+    let api =
+        TestApiServer::with_services(replica, Default::default(), Arc::new(()), Arc::new(services), Arc::default());
 
     let rule = json!({"apiGroups": ["apps"], "apiVersions": ["v1"], "operations": ["*"], "resources": ["*"]});
     let webhook = json!({

@@ -103,14 +103,15 @@ impl TestApiServer {
         limits: apiserver::ApiServerLimits,
         usages: Arc<dyn apiserver::ResourceUsageSource>,
     ) -> Self {
-        Self::with_settings(replica, limits, usages, Arc::default())
+        Self::with_services(replica, limits, usages, Arc::default(), Arc::default())
     }
 
-    fn with_settings(
+    fn with_services(
         replica: replica::Replica,
         limits: apiserver::ApiServerLimits,
         usages: Arc<dyn apiserver::ResourceUsageSource>,
-        settings: Arc<control::Services>,
+        services: Arc<control::Services>,
+        settings: Arc<control::Settings>,
     ) -> Self {
         let shutdown = tokio_util::sync::CancellationToken::new();
         let lines = Arc::new(auth::audit::RecordingAuditBackend::default());
@@ -118,6 +119,7 @@ impl TestApiServer {
         let config = Config {
             replica: replica.clone(),
             settings: tokio::sync::watch::channel(settings).1,
+            services,
             streams: Arc::new(FakeDependencies),
             usages,
             aggregation: Arc::new(aggregation::FakeAggregatedServer),

@@ -51,9 +51,9 @@ async fn admit(
     describe: impl FnOnce() -> (Value, AdmissionRequestOptions),
 ) -> Result<Option<Value>> {
     let state = call.replica().local_state();
-    let settings = &*call.server.settings();
+    let services = &**call.server.services();
     let target = AdmissionTarget { kind: &call.kind, subresource: &call.resource.subresource, operation };
-    if !settings.dynamic_admission.may_match(&target, &state) {
+    if !services.dynamic_admission.may_match(&target, &state) {
         return Ok(None);
     }
     let (object, options) = describe();
@@ -63,9 +63,9 @@ async fn admit(
         object: Some(object),
         old_object: None,
     };
-    let environment = (&*state, settings, call.server.context().next_random());
+    let environment = (&*state, services, call.server.context().next_random());
     let mut request = Box::new(DynamicAdmissionRequest::new(target, subject, options, &call.user, environment));
-    let admitted = call.work.run_on_pool(Box::pin(settings.dynamic_admission.admit(&mut request))).await;
+    let admitted = call.work.run_on_pool(Box::pin(services.dynamic_admission.admit(&mut request))).await;
     let diagnostics = std::mem::take(&mut request.diagnostics);
     call.audit_annotations.add(diagnostics.audit_annotations);
     call.warnings.add(diagnostics.warnings);

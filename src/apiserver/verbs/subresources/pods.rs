@@ -71,7 +71,9 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
         let pod = apply_binding(&state, pod, &binding, &cx)
             .map_err(|error| StatusError::conflict_on("pods/binding", name, &error.to_string()))?;
         let Some(bound) = control::object::write::bind(&key, record, &pod, &cx) else { break };
-        let admitted = admission::admit_intent(bound, WriteBatchAuthor::User(&call.user), &state, &cx).await;
+        let admitted =
+            admission::admit_intent(bound, WriteBatchAuthor::User(&call.user), &state, &cx, call.server.services())
+                .await;
         let command = admitted.map_err(|rejection| write::write_error(&call.kind, name, rejection.error))?;
         if options.dry_run {
             break;

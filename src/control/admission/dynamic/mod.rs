@@ -21,7 +21,6 @@ mod versions;
 mod webhook;
 
 use objects::quarantine::Quarantined;
-use serde_json::Value;
 use state::State;
 
 use super::AdmissionError;
@@ -43,28 +42,7 @@ pub use webhook::{
 /// The API group of webhook configurations, admission policies and their bindings.
 pub const GROUP: &str = "admissionregistration.k8s.io";
 
-/// A rejection by a webhook or policy that is sent to the client as it is. Upstream: `metav1.Status`.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
-pub struct AdmissionStatus {
-    /// The HTTP status code, at least 400.
-    pub code: u16,
-    /// The machine-readable `StatusReason`, which may be empty.
-    pub reason: String,
-    /// The complete message for the client.
-    pub message: String,
-    /// The `StatusDetails` object, if there is one.
-    pub details: Option<Value>,
-}
-
-impl AdmissionStatus {
-    /// Returns the rejection with this code, reason and message, and without details.
-    pub fn error(code: u16, reason: &str, message: impl Into<String>) -> AdmissionError {
-        AdmissionError::Status(Box::new(Self { code, reason: reason.into(), message: message.into(), details: None }))
-    }
-}
-
-/// The compiled webhook configurations and policies of a cluster. All copies of its settings share one.
+/// The compiled webhook configurations and policies of a cluster. All copies of its services share one.
 #[derive(Debug, Default)]
 pub struct DynamicAdmission {
     policies: policy::AdmissionPolicies,

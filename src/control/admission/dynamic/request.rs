@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use state::resource::NAMESPACES;
 use state::{Key, State};
 
+use super::GroupVersion;
 use super::versions::{EquivalentVersionConverter, decode_error};
-use super::{AdmissionStatus, GroupVersion};
 use crate::Services;
-use crate::admission::{AdmissionError, AdmissionOperation, AdmissionOutput};
+use crate::admission::{AdmissionError, AdmissionOperation, AdmissionOutput, AdmissionStatus};
 use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
 use crate::backend::Flow;
 use crate::object::{record, resource_of, write};
@@ -94,8 +94,8 @@ pub struct DynamicAdmissionRequest<'a> {
     pub state: &'a State,
     /// The kinds that are served in that state.
     pub kinds: Arc<ServedKindSet>,
-    /// The cluster-wide settings, which hold the clients for webhooks.
-    pub settings: &'a Services,
+    /// The services, which hold the clients for webhooks.
+    pub services: &'a Services,
     /// The name of the addressed object.
     pub name: String,
     /// The namespace of the addressed object. For a Namespace it is its name, as in Kubernetes.
@@ -123,7 +123,7 @@ impl<'a> DynamicAdmissionRequest<'a> {
         subject: DynamicAdmissionSubject,
         options: AdmissionRequestOptions,
         user: &'a UserIdentity,
-        (state, settings, seed): (&'a State, &'a Services, u64),
+        (state, services, seed): (&'a State, &'a Services, u64),
     ) -> Self {
         let DynamicAdmissionSubject { name, namespace, object, old_object } = subject;
         let kind = target.kind;
@@ -131,8 +131,8 @@ impl<'a> DynamicAdmissionRequest<'a> {
             target,
             user,
             state,
-            kinds: settings.kind_registry.kinds(state),
-            settings,
+            kinds: services.kind_registry.kinds(state),
+            services,
             namespace: if resource_of(kind) == NAMESPACES { name.clone() } else { namespace },
             name,
             diagnostics: AdmissionOutput::default(),
@@ -184,7 +184,7 @@ impl<'a> DynamicAdmissionRequest<'a> {
 
     /// Returns the authorizer behind the CEL variable `authorizer`.
     pub fn authorizer(&self) -> &RequestAuthorizer {
-        &self.settings.dynamic_admission.authorizer
+        &self.services.dynamic_admission.authorizer
     }
 
     /// Returns the check from which the CEL variable `authorizer.requestResource` starts.
@@ -298,7 +298,7 @@ impl<'a> DynamicAdmissionRequest<'a> {
         EquivalentVersionConverter {
             kind: self.target.kind,
             kinds: &self.kinds,
-            settings: self.settings,
+            services: self.services,
             flow: self.flow(),
         }
     }

@@ -28,7 +28,7 @@ fn cluster(
         Some(Ok(json!({"apiVersion": review["apiVersion"], "kind": "AdmissionReview", "response": response})))
     }));
     let mut world = ControllerTestHarness::new();
-    world.settings.webhook_client = Some(client.clone());
+    world.services.webhook_client = Some(client.clone());
     (world, client)
 }
 
@@ -148,7 +148,7 @@ fn bad_responses_are_rejected_unless_the_failure_policy_covers_them() {
 #[test]
 fn a_call_that_was_not_made_is_not_ignored() {
     let mut world = ControllerTestHarness::new();
-    world.settings.webhook_client = Some(Arc::new(FakeWebhookClient::new(|_, _| Some(Err(BackendError::Overloaded)))));
+    world.services.webhook_client = Some(Arc::new(FakeWebhookClient::new(|_, _| Some(Err(BackendError::Overloaded)))));
     for resource in [MUTATING_WEBHOOKS, VALIDATING_WEBHOOKS] {
         let error = admit_pod(&mut world, resource, json!({"failurePolicy": "Ignore"})).expect_err("rejected");
         assert!(error.to_string().contains("too many requests"), "{error}");

@@ -49,7 +49,7 @@ pub(super) struct EquivalentVersionConverter<'a> {
     /// The kind in whose version the write path holds the objects.
     pub kind: &'a Kind,
     pub kinds: &'a ServedKindSet,
-    pub settings: &'a Services,
+    pub services: &'a Services,
     pub flow: Flow,
 }
 
@@ -100,7 +100,8 @@ impl EquivalentVersionConverter<'_> {
         let Some(resource) = self.kinds.custom_resource(&self.kind.group, &self.kind.plural) else {
             return Err(AdmissionError::Internal(format!("{} has no version {version}", self.kind.qualified_plural())));
         };
-        let converted = conversion::convert(self.settings, &self.flow, resource, objects, version).await;
+        let client = self.services.webhook_client.as_deref();
+        let converted = conversion::convert(client, &self.flow, resource, objects, version).await;
         converted.map_err(|error| match error {
             ConversionError::Overloaded(_) => AdmissionError::overloaded(error.to_string()),
             _ => AdmissionError::Internal(error.to_string()),

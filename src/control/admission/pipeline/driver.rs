@@ -5,7 +5,8 @@
 
 use std::task::{Context, Poll, Waker};
 
-use super::stages::{WriteAdmissionError, WriteUnderAdmission};
+use super::stages::WriteUnderAdmission;
+use crate::admission::WriteAdmissionError;
 use crate::admission::dynamic::DynamicAdmissionRequest;
 
 /// Maximum number of passes over the mutating policies and webhooks: their invocation, and one reinvocation.
@@ -43,9 +44,9 @@ async fn admit_dynamically(
     write: &mut WriteUnderAdmission<'_>,
     request: &mut DynamicAdmissionRequest<'_>,
 ) -> Result<(), WriteAdmissionError> {
-    let settings = request.settings;
+    let services = request.services;
     for _ in 0..MAX_MUTATING_PASSES {
-        if !settings.dynamic_admission.mutate(request).await? {
+        if !services.dynamic_admission.mutate(request).await? {
             break;
         }
         write.accept_mutation(request)?;
@@ -55,7 +56,7 @@ async fn admit_dynamically(
     write.finish_mutation()?;
     write.validate()?;
     write.refresh(request);
-    Ok(settings.dynamic_admission.validate(request).await?)
+    Ok(services.dynamic_admission.validate(request).await?)
 }
 
 /// Polls a future of the write path once, and returns `None` if it waits for a webhook.

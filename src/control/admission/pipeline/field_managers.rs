@@ -134,7 +134,7 @@ fn changed_statuses(stored: &Record, put: &PutObjectOp) -> Option<(Value, Value)
 /// Returns both objects as a client sees them.
 fn whole_objects(stored: &Record, put: &PutObjectOp, cx: &ReconcileContext) -> Option<(Value, Value)> {
     let parse = |version: &Record| {
-        let plaintext = encryption::decrypt_record(version, cx.settings.encryptor.as_deref()).ok()?;
+        let plaintext = encryption::decrypt_record(version, cx.encryptor.as_deref()).ok()?;
         let mut object = record::parse_or_skip(&plaintext)?;
         private::remove(Resource::of(&put.key), &mut object);
         Some(object)

@@ -14,23 +14,27 @@ use serde_json::{Value, json};
 use state::resource::NODES;
 use state::{Command, Key, PutObjectOp, Record, Resource, State, StoreTransactionOp};
 
+use super::Services;
 use super::driver::{admit, poll_once};
 use super::field_managers::{self, CONTROLLER_MANAGER, FieldManager, KUBELET};
-use super::stages::{self, WriteAdmissionError, WriteOrigin, WriteUnderAdmission};
+use super::stages::{self, WriteOrigin, WriteUnderAdmission};
 use crate::admission::dynamic::{
     AdmissionRequestOptions, AdmissionTarget, DynamicAdmissionRequest, DynamicAdmissionSubject,
 };
-use crate::admission::{AdmissionError, AdmissionOperation, AdmissionRequest};
+use crate::admission::{
+    AdmissionError, AdmissionOperation, AdmissionRequest, WriteAdmissionError, WriteAdmissionRejection,
+};
 use crate::auth::authorizer::UserIdentity;
+use crate::context::EncryptionError;
 use crate::object::write::{self, ObjectWriteAction, ObjectWriteCategory};
-use crate::object::{encryption, event, private, record, resource_of};
+use crate::object::{budget, encryption, event, private, record, resource_of};
 use crate::{ReconcileContext, WriteBatch};
 
 /// The author of a [`WriteBatch`], as whom it is admitted.
 #[derive(Clone, Copy, Debug)]
 pub enum WriteBatchAuthor<'a> {
     /// A controller, the scheduler or another part of a master, whose name selects the field manager. Its size limits
-    /// are those of [`crate::budget`].
+    /// are those of [`crate::object::budget`].
     ControlPlane(&'a str),
     /// A node or an API client, to whom the size limit of API requests applies.
     User(&'a UserIdentity),
@@ -53,25 +57,14 @@ fn scheduler_user() -> &'static UserIdentity {
     &USER
 }
 
-/// The write of an intent that was rejected, and the reason.
-#[derive(Clone, Debug, PartialEq, thiserror::Error)]
-#[error("{key}: {error}")]
-pub struct WriteAdmissionRejection {
-    /// The key of the object that was to be written.
-    pub key: Box<Key>,
-    /// Whether the object was to be created, updated or deleted.
-    pub operation: AdmissionOperation,
-    /// The reason for the rejection.
-    pub error: WriteAdmissionError,
-}
-
 impl WriteAdmissionRejection {
     /// Returns the Warning Event that reports the rejection, unless it exists. The Event is about `subject` if that
     /// object is stored and readable, and otherwise about the rejected object.
     pub(super) fn event(
         &self,
         state: &State,
-        (component, subject): (&str, &Key),
+        component: &str,
+        subject: &Key,
         cx: &mut ReconcileContext,
     ) -> Option<WriteBatch> {
         let (reason, message) = match (&self.error, self.operation) {
@@ -104,6 +97,7 @@ pub async fn admit_intent(
     author: WriteBatchAuthor<'_>,
     state: &State,
     cx: &ReconcileContext,
+    services: &Services,
 ) -> Result<Command, WriteAdmissionRejection> {
     let user = match author {
         WriteBatchAuthor::ControlPlane(_) => controller_user(),
@@ -119,12 +113,12 @@ pub async fn admit_intent(
             _ => String::new(),
         };
 
-        let admission = SingleWriteAdmitter { key: &write.key, operation, author, user, state, cx };
+        let admission = SingleWriteAdmitter { key: &write.key, operation, author, user, state, cx, services };
         let admitted = admission.run(write.action).await.and_then(|put| {
             if let WriteBatchAuthor::User(_) = author
                 && let Some(put) = &put
             {
-                stages::check_size(put)?;
+                budget::check_size(put)?;
             }
             Ok(put)
         });
@@ -155,8 +149,14 @@ pub async fn admit_intent(
 ///
 /// # Errors
 /// Fails if a write is rejected, or if a webhook does not respond at once.
-pub fn admit_now(intent: WriteBatch, state: &State, cx: &ReconcileContext) -> Result<Command, WriteAdmissionError> {
-    let admitted = poll_once(admit_intent(intent, WriteBatchAuthor::ControlPlane(CONTROLLER_MANAGER), state, cx));
+pub fn admit_now(
+    intent: WriteBatch,
+    state: &State,
+    cx: &ReconcileContext,
+    services: &Services,
+) -> Result<Command, WriteAdmissionError> {
+    let admitted =
+        poll_once(admit_intent(intent, WriteBatchAuthor::ControlPlane(CONTROLLER_MANAGER), state, cx, services));
     admitted.ok_or(WriteAdmissionError::WebhookPending)?.map_err(|rejection| rejection.error)
 }
 
@@ -168,6 +168,7 @@ struct SingleWriteAdmitter<'a> {
     user: &'a UserIdentity,
     state: &'a State,
     cx: &'a ReconcileContext,
+    services: &'a Services,
 }
 
 impl SingleWriteAdmitter<'_> {
@@ -176,9 +177,9 @@ impl SingleWriteAdmitter<'_> {
         match action {
             ObjectWriteAction::Create { mut object, seed, .. } => {
                 let entries = self.field_manager().created(self.kind()?, &mut object, self.cx);
-                self.admit(WriteOrigin::Controller, "", (&mut object, None), seed).await?;
+                self.admit(WriteOrigin::Controller, "", &mut object, None, seed).await?;
 
-                let mut put = stages::encode(self.kind()?, &object)?;
+                let mut put = write::encode(self.kind()?, &object)?;
                 field_managers::set_initial(&mut put, entries);
                 Ok(Some(put))
             }
@@ -231,7 +232,7 @@ impl SingleWriteAdmitter<'_> {
             meta::remove(&mut object, &["metadata", "finalizers"]);
         }
         SingleWriteAdmitter { operation, ..*self }
-            .admit(WriteOrigin::Trusted, "", (&mut object, Some(&old)), self.cx.seed)
+            .admit(WriteOrigin::Trusted, "", &mut object, Some(&old), self.cx.seed)
             .await
     }
 
@@ -245,7 +246,6 @@ impl SingleWriteAdmitter<'_> {
         }
 
         let kind = self.kind()?;
-        let settings = &*self.cx.settings;
         let Key { name, namespace, .. } = self.key;
         let binding = json!({
             "metadata": {"name": name, "namespace": namespace, "uid": put.header.uid},
@@ -258,9 +258,9 @@ impl SingleWriteAdmitter<'_> {
             DynamicAdmissionSubject { name, namespace, object: Some(binding), old_object: None },
             AdmissionRequestOptions::default(),
             scheduler_user(),
-            (self.state, settings, self.cx.seed),
+            (self.state, self.services, self.cx.seed),
         ));
-        Box::pin(settings.dynamic_admission.admit(&mut request)).await?;
+        Box::pin(self.services.dynamic_admission.admit(&mut request)).await?;
 
         let Some(binding) = request.object() else { return Ok(put) };
         if meta::text(binding, &["target", "name"]) != put.header.node {
@@ -280,7 +280,7 @@ impl SingleWriteAdmitter<'_> {
         }
 
         let errors = kind.validate_update(&pod, &old, objects::UpdateTargetSubresource::Main);
-        if errors.is_empty() { stages::encode(kind, &pod) } else { Err(WriteAdmissionError::Invalid(errors)) }
+        if errors.is_empty() { write::encode(kind, &pod) } else { Err(WriteAdmissionError::Invalid(errors)) }
     }
 
     async fn admit_put(
@@ -295,7 +295,7 @@ impl SingleWriteAdmitter<'_> {
 
         let (may_change_content, is_report) = match purpose {
             ObjectWriteCategory::NodeReport { mut excerpt, old, .. } if !has_webhooks => {
-                self.admit(WriteOrigin::NodeReport, subresource, (&mut excerpt, old.as_ref()), 0).await?;
+                self.admit(WriteOrigin::NodeReport, subresource, &mut excerpt, old.as_ref(), 0).await?;
                 return Ok(put);
             }
             ObjectWriteCategory::NodeReport { .. } => (false, true),
@@ -323,10 +323,10 @@ impl SingleWriteAdmitter<'_> {
             _ if !has_webhooks => return Ok(put),
             _ => WriteOrigin::Trusted,
         };
-        self.admit(writer, subresource, (&mut object, old.as_ref()), self.cx.seed).await?;
+        self.admit(writer, subresource, &mut object, old.as_ref(), self.cx.seed).await?;
 
-        let admitted = PutObjectOp { managed_fields: put.managed_fields, ..stages::encode(self.kind()?, &object)? };
-        match self.cx.settings.encryptor.as_deref() {
+        let admitted = PutObjectOp { managed_fields: put.managed_fields, ..write::encode(self.kind()?, &object)? };
+        match self.cx.encryptor.as_deref() {
             Some(encryptor) if put.header.fields.contains_key(encryption::KEY_ID_FIELD) => {
                 encryption::encrypt_put(admitted, encryptor).map_err(encryption_error)
             }
@@ -338,15 +338,25 @@ impl SingleWriteAdmitter<'_> {
         &self,
         writer: WriteOrigin<'_>,
         subresource: &str,
-        (object, old): (&mut Value, Option<&Value>),
+        object: &mut Value,
+        old: Option<&Value>,
         seed: u64,
     ) -> Result<(), WriteAdmissionError> {
         let operation = if old.is_some() { self.operation } else { AdmissionOperation::Create };
         let kind = self.cx.kinds.version_of(self.kind()?, object);
-        let user = self.user;
-        let now = self.cx.now;
-        let settings = &*self.cx.settings;
-        let request = AdmissionRequest { kind, subresource, operation, object, old, user, now, seed, settings };
+
+        let request = AdmissionRequest {
+            kind,
+            subresource,
+            operation,
+            object,
+            old,
+            user: self.user,
+            now: self.cx.now,
+            seed,
+            settings: &self.cx.settings,
+            services: self.services,
+        };
         admit(&mut WriteUnderAdmission::new(request, writer, self.state)).await
     }
 
@@ -356,14 +366,14 @@ impl SingleWriteAdmitter<'_> {
 
     /// Parses a record, and decrypts it if it is a Secret, because webhooks and policies must see the plaintext.
     fn parse(&self, stored: &Record) -> Result<Value, WriteAdmissionError> {
-        let plaintext = encryption::decrypt_record(stored, self.cx.settings.encryptor.as_deref());
+        let plaintext = encryption::decrypt_record(stored, self.cx.encryptor.as_deref());
         record::parse_complete(&*plaintext.map_err(encryption_error)?).map_err(WriteAdmissionError::unreadable)
     }
 
     /// Returns whether a webhook or policy may match. None sees hactl's internal records, which are of no served kind.
     fn has_webhooks(&self, subresource: &str, operation: AdmissionOperation) -> bool {
         let Some(kind) = self.cx.kinds.by_resource(&self.key.group, &self.key.resource) else { return false };
-        self.cx.settings.dynamic_admission.may_match(&AdmissionTarget { kind, subresource, operation }, self.state)
+        self.services.dynamic_admission.may_match(&AdmissionTarget { kind, subresource, operation }, self.state)
     }
 }
 
@@ -371,7 +381,7 @@ fn is_node_lease(key: &Key) -> bool {
     key.resource == "leases" && key.namespace == "kube-node-lease"
 }
 
-fn encryption_error(error: encryption::EncryptionError) -> WriteAdmissionError {
+fn encryption_error(error: EncryptionError) -> WriteAdmissionError {
     AdmissionError::Internal(error.to_string()).into()
 }
 

@@ -27,14 +27,14 @@ mod driver;
 mod field_managers;
 mod intent;
 mod plan;
+mod services;
 mod stages;
 #[cfg(test)]
 mod tests;
 
 pub use driver::{admit, poll_once};
 pub use field_managers::{API_SERVER, CONTROLLER_MANAGER, KUBELET};
-pub use intent::{WriteAdmissionRejection, WriteBatchAuthor, admit_intent, admit_now, controller_user};
+pub use intent::{WriteBatchAuthor, admit_intent, admit_now, controller_user};
 pub use plan::{AdmittedBatches, AdmittedPlan, admit_all, admit_plan};
-pub use stages::{
-    WriteAdmissionError, WriteContext, WriteOrigin, WriteUnderAdmission, check_quota, check_size, encode,
-};
+pub use services::Services;
+pub use stages::{WriteContext, WriteOrigin, WriteUnderAdmission};

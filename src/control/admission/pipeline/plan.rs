@@ -16,11 +16,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use state::{Command, CommandRejection, Key, State};
 
+use super::Services;
 use super::driver::poll_once;
-use super::intent::{WriteAdmissionRejection, WriteBatchAuthor, admit_intent};
-use super::stages::WriteAdmissionError;
-use crate::admission::AdmissionOperation;
-use crate::budget::{self, MAX_PLAN_BYTES};
+use super::intent::{WriteBatchAuthor, admit_intent};
+use crate::admission::{AdmissionOperation, WriteAdmissionError, WriteAdmissionRejection};
+use crate::object::budget::{self, MAX_PLAN_BYTES};
 use crate::{ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// The delay before a key whose write was rejected is reconciled again.
@@ -45,9 +45,11 @@ pub struct AdmittedPlan {
 /// failed node, is never held up by a tenant's limits.
 pub async fn admit_plan(
     mut plan: ReconcilePlan,
-    (controller, key): (&str, &Key),
+    controller: &str,
+    key: &Key,
     state: &State,
     cx: &mut ReconcileContext,
+    services: &Services,
 ) -> AdmittedPlan {
     let mut limits = QuotaChecker { state, is_tenant: !key.namespace.is_empty(), projected: None };
     let mut commands = Vec::new();
@@ -78,7 +80,7 @@ pub async fn admit_plan(
             break;
         }
 
-        let results = admit_batch(batch, controller, &mut batch_size, state, cx).await;
+        let results = admit_batch(batch, controller, &mut batch_size, state, cx, services).await;
         for (admitted, created) in results.into_iter().zip(created_keys) {
             match admitted.and_then(|command| limits.check(&command, created.as_ref()).map(|()| command)) {
                 Ok(command) if command.ops.is_empty() => {}
@@ -104,7 +106,7 @@ pub async fn admit_plan(
     }
 
     if let Some(rejection) = first_rejection {
-        if let Some(event) = report(&rejection, (controller, key), state, cx).await {
+        if let Some(event) = report(&rejection, controller, key, state, cx, services).await {
             commands.push(event);
         }
         // The controller may have requested an immediate requeue for the very write that was rejected.
@@ -125,10 +127,11 @@ async fn admit_batch(
     batch_size: &mut usize,
     state: &State,
     cx: &ReconcileContext,
+    services: &Services,
 ) -> Vec<Result<Command, WriteAdmissionRejection>> {
     let mut admitting = Vec::with_capacity(batch.len());
     for intent in batch {
-        admitting.push(admit_intent(intent, WriteBatchAuthor::ControlPlane(component), state, cx));
+        admitting.push(admit_intent(intent, WriteBatchAuthor::ControlPlane(component), state, cx, services));
     }
 
     let mut admitting = std::pin::pin!(join_all(admitting));
@@ -192,19 +195,20 @@ pub async fn admit_all(
     component: &str,
     state: &State,
     cx: &mut ReconcileContext,
+    services: &Services,
 ) -> AdmittedBatches {
     let mut admitted = AdmittedBatches::default();
     let mut intents = intents.into_iter();
     let mut batch_size = 1;
     while !intents.as_slice().is_empty() {
         let batch = Vec::from_iter(intents.by_ref().take(batch_size));
-        let results = admit_batch(batch, component, &mut batch_size, state, cx).await;
+        let results = admit_batch(batch, component, &mut batch_size, state, cx, services).await;
         for result in results {
             match result {
                 Ok(command) if command.ops.is_empty() => {}
                 Ok(command) => admitted.commands.push(command),
                 Err(rejection) => {
-                    if let Some(event) = report(&rejection, (component, &*rejection.key), state, cx).await {
+                    if let Some(event) = report(&rejection, component, &rejection.key, state, cx, services).await {
                         admitted.commands.push(event);
                     }
                     admitted.rejections.push(rejection);
@@ -218,13 +222,15 @@ pub async fn admit_all(
 /// Returns the command that records the Warning Event for a rejection, unless the Event exists or cannot be stored.
 async fn report(
     rejection: &WriteAdmissionRejection,
-    source: (&str, &Key),
+    component: &str,
+    subject: &Key,
     state: &State,
     cx: &mut ReconcileContext,
+    services: &Services,
 ) -> Option<Command> {
-    let event = rejection.event(state, source, cx)?;
+    let event = rejection.event(state, component, subject, cx)?;
     // An intent that holds only an Event is never rejected: it becomes empty.
-    admit_intent(event, WriteBatchAuthor::ControlPlane(source.0), state, cx)
+    admit_intent(event, WriteBatchAuthor::ControlPlane(component), state, cx, services)
         .await
         .ok()
         .filter(|command| !command.ops.is_empty())

@@ -3,65 +3,23 @@
 //! **Invariant:** an error that the stored object has as well never blocks the control plane or a kubelet, so objects
 //! that an earlier version accepted can still be scaled, reported on and deleted.
 
-use objects::typed::DecodeError;
 use objects::{FieldError, Kind, RequestingUser, UpdateTargetSubresource, apply, meta};
 use serde_json::Value;
+use state::State;
 use state::resource::{ENDPOINT_SLICES, ENDPOINTS, SECRETS};
-use state::{PutObjectOp, QuotaExceeded, State};
 
 use crate::admission::dynamic::{
     AdmissionRequestOptions, AdmissionTarget, DynamicAdmissionRequest, DynamicAdmissionSubject,
 };
-use crate::admission::{self, AdmissionError, AdmissionOperation, AdmissionOutput, AdmissionRequest};
+use crate::admission::{
+    self, AdmissionError, AdmissionOperation, AdmissionOutput, AdmissionRequest, WriteAdmissionError,
+};
 use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
 use crate::auth::rbac::escalation::{self, RbacEscalationError};
 use crate::auth::rbac::{self, signers};
-use crate::budget::{self, BudgetExceeded};
-use crate::object::record::{self, MAX_OBJECT_BYTES};
 use crate::object::{private, resource_of};
 
 const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
-
-/// The reason why the write path rejects a write.
-#[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub enum WriteAdmissionError {
-    /// An admission plugin or webhook denied the write.
-    #[error(transparent)]
-    Denied(#[from] AdmissionError),
-    /// The object fails validation or cannot be encoded (422).
-    #[error("{}", objects::aggregate(.0))]
-    Invalid(Vec<FieldError>),
-    /// The role that a binding refers to does not exist (404). The text is the complete message.
-    #[error("{0}")]
-    RoleNotFound(String),
-    /// The object exceeds the size limit (413).
-    #[error("Request entity too large: limit is {MAX_OBJECT_BYTES}")]
-    TooLarge,
-    /// The write exceeds a budget of its namespace.
-    #[error(transparent)]
-    OverBudget(#[from] BudgetExceeded),
-    /// The write would exceed a ResourceQuota (403).
-    #[error("{}", admission::quota_exceeded_message(.0))]
-    QuotaExceeded(QuotaExceeded),
-    /// The resource is not served.
-    #[error("{resource} of {group:?} are not known here")]
-    UnknownResource {
-        /// The API group of the resource.
-        group: String,
-        /// The plural name of the resource.
-        resource: String,
-    },
-    /// A webhook must be awaited, but the caller cannot wait.
-    #[error("an admission webhook cannot be awaited here")]
-    WebhookPending,
-}
-
-impl WriteAdmissionError {
-    /// Returns the rejection of a write that needs the content of an unreadable record.
-    pub fn unreadable(error: DecodeError) -> Self {
-        AdmissionError::unreadable(error).into()
-    }
-}
 
 /// The origin of a write, which decides the built-in stages that apply. Webhooks see the writes of every origin.
 pub enum WriteOrigin<'a> {
@@ -185,14 +143,14 @@ impl<'a> WriteUnderAdmission<'a> {
     /// Returns whether a policy or webhook may match the write. None sees the deletion that an Eviction causes, because
     /// they have seen the Eviction.
     pub fn needs_dynamic_admission(&self) -> bool {
-        let AdmissionRequest { kind, subresource, operation, settings, .. } = self.request;
+        let AdmissionRequest { kind, subresource, operation, services, .. } = self.request;
         (operation != AdmissionOperation::Delete || subresource.is_empty())
-            && settings.dynamic_admission.may_match(&AdmissionTarget { kind, subresource, operation }, self.state)
+            && services.dynamic_admission.may_match(&AdmissionTarget { kind, subresource, operation }, self.state)
     }
 
     /// Copies the write into the form that policies and webhooks see.
     pub(super) fn dynamic_request(&self) -> DynamicAdmissionRequest<'a> {
-        let AdmissionRequest { kind, subresource, operation, old, user, now, seed, settings, .. } = self.request;
+        let AdmissionRequest { kind, subresource, operation, old, user, now, seed, services, .. } = self.request;
         let object = &*self.request.object;
         let subject = DynamicAdmissionSubject {
             name: meta::name(object).to_owned(),
@@ -201,7 +159,7 @@ impl<'a> WriteUnderAdmission<'a> {
             old_object: old.map(|old| self.as_requested(old)),
         };
 
-        let environment = (self.state, settings, seed ^ now.as_microsecond().unsigned_abs());
+        let environment = (self.state, services, seed ^ now.as_microsecond().unsigned_abs());
         let target = AdmissionTarget { kind, subresource, operation };
         DynamicAdmissionRequest::new(target, subject, self.options.clone(), user, environment)
     }
@@ -410,38 +368,4 @@ fn set_managed_fields(object: &mut Value, managed: Option<Value>) {
         Some(managed) => meta::set(object, MANAGED_FIELDS, managed),
         None => drop(meta::remove(object, MANAGED_FIELDS)),
     }
-}
-
-/// Encodes a complete object for the store.
-///
-/// # Errors
-/// [`WriteAdmissionError::Invalid`] if the object has no name or namespace, or is nested too deeply.
-pub fn encode(kind: &Kind, object: &Value) -> Result<PutObjectOp, WriteAdmissionError> {
-    record::put(kind, object).map_err(|error| WriteAdmissionError::Invalid(vec![error]))
-}
-
-/// Rejects a client's or kubelet's object that exceeds the size limit. Controllers have a higher limit in [`budget`].
-///
-/// # Errors
-/// [`WriteAdmissionError::TooLarge`] if the object exceeds the limit.
-pub fn check_size(put: &PutObjectOp) -> Result<(), WriteAdmissionError> {
-    if put.body.len() + put.managed_fields.len() > MAX_OBJECT_BYTES {
-        Err(WriteAdmissionError::TooLarge)
-    } else {
-        Ok(())
-    }
-}
-
-/// Checks an object against its namespace's share of the store and ResourceQuotas. The state machine has the last word
-/// on ResourceQuotas.
-///
-/// # Errors
-/// [`WriteAdmissionError::OverBudget`] or [`WriteAdmissionError::QuotaExceeded`].
-pub fn check_quota(state: &State, put: &PutObjectOp) -> Result<(), WriteAdmissionError> {
-    budget::check_share(state, put)?;
-    budget::check_reserved_quota(state, put).map_err(WriteAdmissionError::QuotaExceeded)?;
-    if let Some(exceeded) = state.exceeded_quota(&put.key, &put.header) {
-        return Err(WriteAdmissionError::QuotaExceeded(exceeded));
-    }
-    Ok(())
 }

@@ -10,6 +10,7 @@ use state::resource::{
 };
 
 use super::*;
+use crate::admission::WriteAdmissionError;
 use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
 use crate::object::write;
 use crate::scheduler::{Scheduler, SchedulingDecision};
@@ -18,7 +19,7 @@ use crate::{ReconcilePlan, WriteBatch};
 
 fn with_webhooks() -> ControllerTestHarness {
     let mut world = ControllerTestHarness::new();
-    world.settings.webhook_client = PodWebhooks { waits: false }.settings().webhook_client;
+    world.services.webhook_client = PodWebhooks { waits: false }.services().webhook_client;
     world.apply(&test_webhooks::configurations());
     world
 }
@@ -68,7 +69,7 @@ fn a_rejection_that_its_controller_ignores_is_reported_by_the_write_path() {
         for name in ["first", "Not A Name", "skipped"] {
             plan.create(SERVICE_ACCOUNTS, json!({"metadata": {"name": name, "namespace": "default"}}), &mut cx);
         }
-        poll_once(admit_plan(plan, ("test", &key), &world.state, &mut cx)).expect("no webhooks")
+        poll_once(admit_plan(plan, "test", &key, &world.state, &mut cx, &world.services)).expect("no webhooks")
     };
     let first = admit(None);
     assert_eq!(first.commands.len(), 1);
@@ -119,7 +120,8 @@ fn a_loop_without_a_queue_gets_an_event_about_the_rejected_object() {
     let key = world.create(PODS, pod("forbidden-later", json!({})));
     let mut cx = world.cx();
     let intent = write::remove(&key, world.state.get(&key).expect("stored"));
-    let admitted = poll_once(admit_all(vec![intent], "test", &world.state, &mut cx)).expect("no waiting");
+    let admitted =
+        poll_once(admit_all(vec![intent], "test", &world.state, &mut cx, &world.services)).expect("no waiting");
     assert_eq!(admitted.rejections.len(), 1);
     admitted.commands.iter().for_each(|command| drop(world.apply(command)));
     assert!(world.has_event("forbidden-later", "FailedDelete") && world.state.get(&key).is_some());
@@ -128,7 +130,7 @@ fn a_loop_without_a_queue_gets_an_event_about_the_rejected_object() {
 #[test]
 fn nothing_waits_unless_a_webhook_matches() {
     let mut world = with_webhooks();
-    world.settings.webhook_client = PodWebhooks { waits: true }.settings().webhook_client;
+    world.services.webhook_client = PodWebhooks { waits: true }.services().webhook_client;
     let mut cx = world.cx();
     let service = write::create(SERVICES, named("web", json!({"ports": [{"port": 80}]})), &mut cx);
     assert_eq!(world.write(service).rejection, None);

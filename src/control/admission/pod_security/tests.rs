@@ -166,6 +166,7 @@ fn admit(
         now: world.now,
         seed: 1,
         settings: &world.settings,
+        services: &world.services,
     };
     (validate(&request, &world.state), diagnostics(&request, &world.state))
 }

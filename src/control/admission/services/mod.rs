@@ -19,15 +19,12 @@ use state::State;
 use state::resource::SERVICES;
 
 use super::{AdmissionError, AdmissionRequest};
-use crate::controllers::network::load_balancer;
-use crate::controllers::network::published_ports::{self, Port};
 use crate::network::addresses::may_have_external_ips;
+use crate::network::load_balancer::{self, FIRST_NODE_PORT, NODE_PORT_COUNT, Port};
 use crate::network::node_addresses;
 use crate::object::header::ServiceHeader;
 use crate::object::record;
 
-const FIRST_NODE_PORT: u16 = 30_000;
-const NODE_PORT_COUNT: u32 = 2768;
 /// Dynamic allocation uses at most this many addresses from the start of a range.
 const MAX_DYNAMIC_ADDRESSES: u128 = 1 << 30;
 
@@ -90,7 +87,7 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
             && let Some(other) = record::decode_or_skip(other)
         {
             assigned.extend(load_balancer::assigned_addresses(&other));
-            published.extend(published_ports::served_ports(&other));
+            published.extend(load_balancer::served_ports(&other));
         }
         if !may_have_external_ips(other) {
             continue;
@@ -120,7 +117,7 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
         let Ok(port) = u16::try_from(number).map(|number| Port { number, protocol: protocol.into() }) else { continue };
         let users = if port.is_shared() {
             "Ingresses and Gateways"
-        } else if published_ports::is_reserved(port.number, request.settings) {
+        } else if load_balancer::is_reserved(port.number, request.settings) {
             "the machine itself"
         } else if published.contains(&port) {
             "a Service of another namespace"
@@ -156,11 +153,6 @@ fn service_type(service: &Value) -> &str {
         "" => "ClusterIP",
         kind => kind,
     }
-}
-
-/// Returns whether a port is in the range from which node ports are allocated.
-pub(crate) fn is_node_port(port: u16) -> bool {
-    port.checked_sub(FIRST_NODE_PORT).is_some_and(|offset| u32::from(offset) < NODE_PORT_COUNT)
 }
 
 /// Returns whether the Service's type allows node ports.

@@ -15,8 +15,7 @@ use state::resource::CONTROLLER_REVISIONS;
 use super::kinds::PodTemplateWorkload;
 use super::template_hash;
 use super::workload::{self, KeyedRecord, WorkloadReconciler};
-use crate::budget;
-use crate::object::{record, write};
+use crate::object::{budget, record, write};
 
 /// The pod label that names the ControllerRevision from which the pod was created.
 pub const REVISION_HASH_LABEL: &str = "controller-revision-hash";

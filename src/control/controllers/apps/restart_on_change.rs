@@ -49,7 +49,7 @@ fn opted_in_workloads(state: &State, namespace: Option<&str>) -> Vec<Key> {
 ///
 /// Returns `None` if the source is missing or cannot be decrypted, neither of which may restart anything.
 fn digest(state: &State, key: &Key, cx: &ReconcileContext) -> Result<Option<String>, DecodeError> {
-    let decrypted = state.get(key).map(|current| encryption::decrypt_record(current, cx.settings.encryptor.as_deref()));
+    let decrypted = state.get(key).map(|current| encryption::decrypt_record(current, cx.encryptor.as_deref()));
     let Some(Ok(current)) = decrypted else { return Ok(None) };
     let object = record::read::<PartialObjectMetadata>(&current)?;
     let data = meta::canonical(json!([object.raw()["data"], object.raw()["binaryData"]]));

@@ -45,7 +45,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     if conditions::is_true(&status.conditions, "Approved")
         && !conditions::is_true(&status.conditions, "Failed")
         && !is_issued(&status)
-        && let Some(signer) = &cx.settings.certificate_signer
+        && let Some(signer) = &cx.certificate_signer
         && let Some(pem) = csr::builtin_signer_request(&request.spec)
     {
         match csr::issue_certificate(&request.spec, pem, &**signer, cx.now) {
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn approved_requests_are_signed_and_old_requests_expire() {
         let mut world = ControllerTestHarness::new();
-        world.settings.certificate_signer = Some(Arc::new(FakeCertificateSigner));
+        world.services.certificate_signer = Some(Arc::new(FakeCertificateSigner));
         let mut ask = |request: &str, usages: &[&str]| {
             world.create(CERTIFICATE_REQUESTS, signing_request(&request.replace('/', "-"), request, usages))
         };

@@ -19,8 +19,8 @@ use state::{ChangeEvent, Key, State};
 use crate::controllers::apps::workload::{self, CreateError, KeyedRecord, WorkloadReconciler};
 use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{JobHeader, JobOutcome};
-use crate::object::{query, record, write};
-use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, budget, timers};
+use crate::object::{budget, query, record, write};
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, timers};
 
 type CronJobSync<'a> = WorkloadReconciler<'a, CronJob>;
 

@@ -26,11 +26,12 @@ use state::resource::{
 use state::{ChangeEvent, Key, Resource, State};
 
 use crate::controllers::network::endpoints::endpoint_port;
-use crate::controllers::network::endpointslice::{self, MANAGED_BY, SERVICE_NAME};
+use crate::controllers::network::endpointslice::{self, MANAGED_BY};
 use crate::controllers::network::endpointslice_mirroring::SKIP_MIRROR;
 use crate::network::backends::{self, ServiceBackendPort};
+use crate::network::{self, SERVICE_NAME};
 use crate::object::{record, write};
-use crate::{Controller, ReconcileContext, ReconcilePlan, network, storage};
+use crate::{Controller, ReconcileContext, ReconcilePlan, storage};
 
 const SYSTEM_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 const ROOT_CA: &str = "kube-root-ca.crt";

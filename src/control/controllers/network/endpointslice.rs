@@ -27,15 +27,13 @@ use super::settled_slices::{ServiceVersion, SettledSlices};
 use crate::controllers::keys_of;
 use crate::index_cache::PodIndexReader;
 use crate::network::backends::{self, ServiceBackendPort};
-use crate::network::service_families;
+use crate::network::{SERVICE_NAME, service_families};
 use crate::node::placement;
 use crate::object::{event, query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// Maximum number of endpoints that the controller puts into one slice.
 pub(super) const MAX_ENDPOINTS_PER_SLICE: usize = 100;
-/// The label with the name of an EndpointSlice's Service.
-pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// The label with the name of the controller that manages an EndpointSlice.
 pub(crate) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";

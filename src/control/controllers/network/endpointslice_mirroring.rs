@@ -15,11 +15,12 @@ use state::resource::{ENDPOINT_SLICES, ENDPOINTS, SERVICES};
 use state::{ChangeEvent, Key, State};
 
 use super::endpoints::sibling_key;
-use super::endpointslice::{self, MANAGED_BY, SERVICE_NAME};
+use super::endpointslice::{self, MANAGED_BY};
 use crate::controllers::keys_of;
+use crate::network::SERVICE_NAME;
 use crate::network::backends::ServiceBackendPort;
-use crate::object::{event, record, write};
-use crate::{Controller, ReconcileContext, ReconcilePlan, budget};
+use crate::object::{budget, event, record, write};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 /// The label that exempts an Endpoints object from mirroring if its value is `true`.

@@ -7,8 +7,8 @@ use objects::typed::{self, DecodeError, TypedJson as _, items};
 use state::resource::{INGRESS_CLASSES, INGRESSES, NODES, SERVICES};
 use state::{ChangeEvent, Key, Resource, State};
 
-use super::published_ports::has_node_addresses;
 use crate::controllers::keys_of;
+use crate::network::load_balancer::has_node_addresses;
 use crate::network::node_addresses::{self, ServingNode};
 use crate::network::{self, INGRESS_SERVICE, SYSTEM_NAMESPACE};
 use crate::object::{query, record};

@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use state::resource::{CLAIMS, CSI_DRIVERS, NODES, PODS, VOLUME_ATTACHMENTS, VOLUMES};
 use state::{ChangeEvent, Key, Precondition, Record, Resource, State};
 
+use crate::context::TimerClock;
 use crate::controllers::keys_of;
 use crate::failover::fence::lease::is_fenced;
 use crate::failover::health::taints::{OUT_OF_SERVICE, is_out_of_service};
@@ -262,7 +263,7 @@ fn is_unmount_overdue(
     cx: &ReconcileContext,
 ) -> bool {
     // No object records when the last pod left, so only a monotonic timer can tell.
-    if cx.timers.is_none() {
+    if matches!(cx.timers, TimerClock::Wall) {
         return false;
     }
     let name = format!("{}/term-{}", attachment.header.uid, state.applied().term);

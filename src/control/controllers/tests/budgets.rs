@@ -6,9 +6,9 @@ use state::resource::{DEPLOYMENTS, JOBS, NAMESPACES, PODS, REPLICA_SETS, RESOURC
 use state::{Command, Key, SetQuotaOp, StoreTransactionOp, op};
 
 use crate::admission::AdmittedPlan;
-use crate::budget::{self, MAX_PLAN_BYTES, MAX_PLAN_COMMANDS};
 use crate::controllers::ALL;
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, pod, with};
+use crate::object::budget::{self, MAX_PLAN_BYTES, MAX_PLAN_COMMANDS};
 use crate::object::{event, json, record};
 
 /// Returns the admitted plan for a key. If a write is rejected, applies the writes before it and reconciles again.

@@ -4,10 +4,9 @@ use serde_json::{Value, json};
 use state::Key;
 use state::resource::{DEPLOYMENTS, ENDPOINT_SLICES, ENDPOINTS, INGRESSES, NODES, PODS, SERVICES};
 
-use crate::controllers::network::endpointslice::SERVICE_NAME;
 use crate::controllers::network::gateway::service_key;
 use crate::harness::{ControllerTestHarness, deployment, named, node, pod, with};
-use crate::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE};
+use crate::network::{self, DNS_SERVICE, INGRESS_SERVICE, SERVICE_NAME, SYSTEM_NAMESPACE};
 use crate::object::json;
 
 const BOTH: &[&str] = &["IPv4", "IPv6"];

@@ -32,6 +32,7 @@ fn replace(world: &mut ControllerTestHarness, resource: Resource<'_>, mut object
         now: cx.now,
         seed: 0,
         settings: &cx.settings,
+        services: &world.services,
     };
     let authorizer = &RequestAuthorizer::default();
     let client =
@@ -105,7 +106,13 @@ fn each_writer_of_a_pod_owns_what_it_wrote() {
         let changed = with(world.object(&key), &format!("status.{field}"), "a".into());
         let cx = world.cx();
         let intent = write::update_status(&key, &current, &changed, &cx).expect("a change");
-        let admitting = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane(component), &world.state, &cx);
+        let admitting = admission::admit_intent(
+            intent,
+            WriteBatchAuthor::ControlPlane(component),
+            &world.state,
+            &cx,
+            &world.services,
+        );
         let command = admission::poll_once(admitting).expect("no webhooks").expect("admitted");
         world.apply(&command);
     }

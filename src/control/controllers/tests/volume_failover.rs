@@ -160,7 +160,9 @@ impl Cluster {
     fn assert_predicts(&self, pod: &Key, outcome: PodOutcome, words: &str) {
         let master = MasterPlacement { name: "m".into(), node: None, voter: true, reachable: true, leader: false };
         let target = FailureTarget::Node(OLD.into());
-        let report = what_if::simulate(&self.world.state, &target, &[master], &self.world.settings).expect("a node");
+        let report =
+            what_if::simulate(&self.world.state, &target, &[master], &self.world.settings, &self.world.services)
+                .expect("a node");
         let predicted = report.pods.iter().find(|one| one.name == pod.name).expect("an affected pod");
         assert!(predicted.outcome == outcome && predicted.reason.contains(words), "{}", predicted.reason);
     }
@@ -177,6 +179,7 @@ impl Cluster {
             now: self.world.now,
             seed: 1,
             settings: &self.world.settings,
+            services: &self.world.services,
         };
         let warnings = admission::diagnostics(&request, &self.world.state).warnings;
         warnings.into_iter().filter(|warning| warning.contains(AT_MOST_ONCE)).collect()

@@ -14,7 +14,7 @@ use serde_json::Value;
 use state::resource::CSI_DRIVERS;
 use state::{Key, Record, State};
 
-use crate::cloud::disks;
+use crate::cloud_resources::journal;
 use crate::failover::fence::lease;
 use crate::object::header::{AttachmentHeader, ClaimHeader, CsiDriverHeader, VolumeHeader};
 use crate::object::{json, record};
@@ -311,7 +311,8 @@ fn attachment(state: &State, key: &Key, node: &str) -> Attachment {
     let Some(volume) = state.get(key) else { return Attachment::Absent };
     if VolumeHeader::new(volume).driver() == CLOUD_DRIVER {
         // A cloud attaches a disk to one machine at a time, so the order to detach it is enough.
-        return if disks::is_assigned(state, &key.name, node) { Attachment::Present } else { Attachment::Absent };
+        let is_assigned = journal::is_disk_assigned(state, &key.name, node);
+        return if is_assigned { Attachment::Present } else { Attachment::Absent };
     }
 
     let Ok(volume) = CsiVolume::from_record(volume) else { return Attachment::Present };

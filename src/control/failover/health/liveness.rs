@@ -1,7 +1,6 @@
 //! Proves that a machine is alive now. Its Node stays Ready for the grace period after a failure, which is too stale
 //! for a step that cannot be undone.
 
-use std::fmt::Debug;
 use std::time::Duration;
 
 use super::LATE_AFTER;
@@ -12,19 +11,29 @@ const MAX_PROOF_AGE: Duration = Duration::from_millis(1250);
 /// Interval for looking for the next heartbeat, which is short enough to see a relayed one while it counts.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The leader's record of heartbeats.
-pub trait HeartbeatAges: Debug + Send + Sync {
-    /// Returns the age of the named node's last heartbeat, or `None` if none was received.
-    fn heartbeat_age(&self, node: &str) -> Option<Duration>;
-}
-
 /// Returns whether the node has just sent a heartbeat, and otherwise requeues the plan.
 pub(crate) fn confirm_alive(node: &str, plan: &mut ReconcilePlan, cx: &ReconcileContext) -> bool {
-    let Some(heartbeats) = &cx.heartbeats else { return true };
-    match heartbeats.heartbeat_age(node) {
+    match cx.heartbeats.heartbeat_age(node) {
         Some(age) if age <= MAX_PROOF_AGE => return true,
         Some(age) if age <= LATE_AFTER => plan.requeue_after(POLL_INTERVAL),
         _ => plan.requeue_after(MAX_PROOF_AGE),
     }
     false
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use jiff::Timestamp;
+    use state::State;
+
+    use super::*;
+    use crate::Services;
+
+    #[test]
+    fn without_the_leaders_heartbeats_no_machine_is_alive() {
+        let cx = Services::default().context(&State::default(), Timestamp::UNIX_EPOCH, 0, Arc::default());
+        assert!(!confirm_alive("node", &mut ReconcilePlan::default(), &cx));
+    }
 }

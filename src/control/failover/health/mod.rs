@@ -24,7 +24,6 @@ mod verdict;
 
 pub use self::doubt::DOUBT_PERIOD;
 pub(crate) use self::doubt::Loss;
-pub use self::liveness::HeartbeatAges;
 pub(crate) use self::liveness::confirm_alive;
 pub use self::marks::{Degradation, Marks};
 pub use self::memory::{EPISODE_GAP, Now};

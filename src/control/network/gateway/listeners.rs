@@ -22,8 +22,7 @@ use super::references::{self, Resolver};
 use super::status::{Problem, Update, accepted, condition};
 use super::types::{GatewayAddress, ListenerSpec};
 use super::{GROUP, RouteKind, class, service_name};
-use crate::controllers::network::published_ports;
-use crate::network::load_balancer_ingress;
+use crate::network::{load_balancer, load_balancer_ingress};
 use crate::object::json::{items, text};
 use crate::object::query;
 
@@ -529,8 +528,8 @@ impl Translation {
             return Err(not_assigned(format!("no address is assigned; {advice}")));
         }
 
-        if published_ports::has_node_addresses(service) {
-            let served = published_ports::served_ports(service);
+        if load_balancer::has_node_addresses(service) {
+            let served = load_balancer::served_ports(service);
             if let Some(port) = self.ports.iter().find(|port| served.iter().all(|one| one.number != **port)) {
                 return Err(not_assigned(format!("the nodes do not serve port {port}; {advice}")));
             }

@@ -267,8 +267,14 @@ fn what_if_names_the_pulls_and_a_registry_that_fails_too() {
 
         let masters = [MasterPlacement { voter: true, reachable: true, ..MasterPlacement::default() }];
         let target = FailureTarget::Node("a".to_owned());
-        let report =
-            what_if::simulate(&cluster.world.state, &target, &masters, &cluster.world.settings).expect("a node");
+        let report = what_if::simulate(
+            &cluster.world.state,
+            &target,
+            &masters,
+            &cluster.world.settings,
+            &cluster.world.services,
+        )
+        .expect("a node");
         let pull = report.pods[0].pulls.first();
         assert_eq!(report.pods[0].outcome, outcome, "{image}");
         assert_eq!(pull.map(|pull| pull.registry), registry, "{image}");

@@ -9,7 +9,7 @@ use base::health::Registry;
 use base::task::Tasks;
 use control::object::header::NodeHeader;
 use control::object::record;
-use control::{Controller, ReconcilePlan, Services};
+use control::{Controller, ReconcilePlan, Settings};
 use replica::memory::{self, TestControls};
 use serde_json::{Value, json};
 use state::resource::{CONFIG_MAPS, NODES, SERVICE_ACCOUNTS};
@@ -53,7 +53,7 @@ struct Fixture {
     leader: LeaderContext,
     controls: TestControls,
     tasks: Tasks,
-    _settings: watch::Sender<Arc<Services>>,
+    _settings: watch::Sender<Arc<Settings>>,
 }
 
 impl Fixture {

@@ -22,7 +22,7 @@ impl FeedCompiler {
     pub(super) fn compile_challenges(&mut self, key: &Key, current: Option<&Record>) {
         let Some(namespace) = acme::ledger_namespace(key) else { return };
         let mut challenges = BTreeMap::new();
-        match current.map(|stored| acme::decode::<Ledger>(stored, self.settings.encryptor.as_deref())) {
+        match current.map(|stored| acme::decode::<Ledger>(stored, self.encryptor.as_deref())) {
             Some(Ok(ledger)) => {
                 for (host, response) in ledger.into_challenges() {
                     challenges.insert(format!("challenge/{host}/{}", acme::token(&response)), response);
@@ -54,7 +54,6 @@ impl FeedCompiler {
 mod tests {
     use std::sync::Arc;
 
-    use control::ReconcileContext;
     use control::object::record;
     use state::State;
 
@@ -63,10 +62,10 @@ mod tests {
     #[test]
     fn a_challenge_is_served_while_a_ledger_has_it_and_tenants_cannot_forge_one() {
         let state = State::default();
-        let mut cx = ReconcileContext::new(&state, jiff::Timestamp::UNIX_EPOCH, 1, Arc::default());
+        let mut cx = control::Services::default().context(&state, jiff::Timestamp::UNIX_EPOCH, 1, Arc::default());
         let order = acme::Order { challenges: [("a.test".into(), "token.print".into())].into(), ..Default::default() };
         let ledger = Ledger { orders: [("site".into(), order)].into(), ..Ledger::default() };
-        let mut compiler = FeedCompiler::new(&state, Arc::default());
+        let mut compiler = FeedCompiler::new(&state, Arc::default(), None);
 
         for (key, exists, is_served) in [
             (Key { namespace: "one".into(), ..acme::ledger_key("one") }, true, false),

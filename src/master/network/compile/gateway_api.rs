@@ -109,7 +109,7 @@ impl FeedCompiler {
 
     fn compile_gateway(&mut self, state: &State, source: Source<'_>) {
         let Source { key, record, object } = source;
-        let is_valid = |secret: &Key| self.secret_checks.is_valid(state, secret, &self.settings);
+        let is_valid = |secret: &Key| self.secret_checks.is_valid(state, secret, self.encryptor.as_deref());
         let mut translation = listeners::translate_cached(state, &self.cache, object, &is_valid);
         translation.dependencies.insert(service_key(key));
         self.dependencies.set(key, take(&mut translation.dependencies));

@@ -15,7 +15,8 @@ mod services;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use control::Services;
+use control::Settings;
+use control::context::SecretEncryptor;
 use control::failover::health::Verdict;
 use control::network::dns_records::{self, DnsRecords};
 use control::network::gateway::cache::Cache;
@@ -80,7 +81,8 @@ pub struct FeedCompiler {
     pub revision: Revision,
     /// Warnings that the caller has not taken yet, by namespace.
     pub warnings: BTreeMap<String, Vec<FeedWarning>>,
-    settings: Arc<Services>,
+    settings: Arc<Settings>,
+    encryptor: Option<Arc<dyn SecretEncryptor>>,
     /// The key in the cluster's item.
     election_key: String,
     budget: FeedBudget,
@@ -160,8 +162,8 @@ fn depends_on(event: &ChangeEvent) -> bool {
 
 impl FeedCompiler {
     /// Compiles the whole network feed from the given state.
-    pub fn new(state: &State, settings: Arc<Services>) -> Self {
-        let mut compiler = Self { revision: state.revision(), settings, ..Self::default() };
+    pub fn new(state: &State, settings: Arc<Settings>, encryptor: Option<Arc<dyn SecretEncryptor>>) -> Self {
+        let mut compiler = Self { revision: state.revision(), settings, encryptor, ..Self::default() };
         compiler.compile(state, &dns_records_key());
         for namespace in acme::ledger_namespaces(state) {
             compiler.compile(state, &acme::ledger_key(namespace));
@@ -182,7 +184,7 @@ impl FeedCompiler {
     /// Applies the store events since the last compiled revision, or recompiles everything if they have been compacted.
     pub fn update(&mut self, state: &State) {
         let Ok(events) = state.events_after(self.revision) else {
-            *self = Self::new(state, self.settings.clone());
+            *self = Self::new(state, self.settings.clone(), self.encryptor.clone());
             return;
         };
 
@@ -208,17 +210,17 @@ impl FeedCompiler {
     }
 
     /// Returns whether the items reflect these settings.
-    pub fn has_settings(&self, settings: &Services) -> bool {
+    pub fn has_settings(&self, settings: &Settings) -> bool {
         self.settings.network == settings.network
             && self.settings.cluster_cidr == settings.cluster_cidr
             && self.settings.service_cidr == settings.service_cidr
-            && self.election_key == election_keys::for_services(settings)
+            && self.election_key == election_keys::for_services(self.encryptor.as_deref())
     }
 
     /// Compiles the items that depend on the settings again, if those have changed. `state` is that of the last update.
-    pub fn set_settings(&mut self, state: &State, settings: Arc<Services>) {
+    pub fn set_settings(&mut self, state: &State, settings: Arc<Settings>) {
         if self.settings.service_cidr != settings.service_cidr {
-            *self = Self::new(state, settings);
+            *self = Self::new(state, settings, self.encryptor.clone());
         } else if !self.has_settings(&settings) {
             self.settings = settings;
             self.compile(state, &dns_records_key());
@@ -341,7 +343,7 @@ impl FeedCompiler {
         if !records.errors.is_empty() {
             self.warn(key, "InvalidDNSRecords", objects::aggregate(&records.errors));
         }
-        self.election_key = election_keys::for_services(&self.settings);
+        self.election_key = election_keys::for_services(self.encryptor.as_deref());
         let cluster = items::cluster(&self.settings, records, self.election_key.clone());
         self.items.set("cluster", Some(Item::Cluster(cluster)));
     }

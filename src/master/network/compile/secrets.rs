@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use control::Services;
+use control::context::SecretEncryptor;
 use control::object::{encryption, quarantine, record};
 use parking_lot::Mutex;
 use prost::Message as _;
-use rpc::pb::{self, feed_item::Item};
+use rpc::pb;
+use rpc::pb::feed_item::Item;
 use rpc::pki::{self, CertifiedKeyPem};
 use state::{Key, Record, Revision, State};
 
@@ -23,7 +24,7 @@ pub struct SecretChecks(Mutex<BTreeMap<Key, (Revision, bool)>>);
 
 impl SecretChecks {
     /// Returns whether the Secret `key` has a certificate and its private key.
-    pub fn is_valid(&self, state: &State, key: &Key, settings: &Services) -> bool {
+    pub fn is_valid(&self, state: &State, key: &Key, encryptor: Option<&dyn SecretEncryptor>) -> bool {
         let Some(secret) = state.get(key).filter(|secret| !quarantine::contains(secret)) else { return false };
         let mut checked = self.0.lock();
         if let Some(&(revision, is_valid)) = checked.get(key)
@@ -33,7 +34,7 @@ impl SecretChecks {
         }
 
         let _scope = quarantine::suspect(secret).enter();
-        let Some(pb::RouteSecret { certificate_pem, key_pem, .. }) = read(key, secret, settings) else { return false };
+        let Some(pb::RouteSecret { certificate_pem, key_pem, .. }) = read(key, secret, encryptor) else { return false };
         let is_valid = rpc::tls::web_server(&CertifiedKeyPem { certificate_pem, key_pem }).is_ok();
         checked.insert(key.clone(), (secret.revision, is_valid));
         is_valid
@@ -45,8 +46,8 @@ impl SecretChecks {
     }
 }
 
-fn read(key: &Key, secret: &Record, settings: &Services) -> Option<pb::RouteSecret> {
-    let decrypted = encryption::decrypt_record(secret, settings.encryptor.as_deref())
+fn read(key: &Key, secret: &Record, encryptor: Option<&dyn SecretEncryptor>) -> Option<pb::RouteSecret> {
+    let decrypted = encryption::decrypt_record(secret, encryptor)
         .inspect_err(|reason| tracing::error!(%key, %reason, "failed to decrypt the Secret of an Ingress or Gateway"))
         .ok()?;
     Some(items::secret(&record::parse(&decrypted).ok()?))
@@ -68,7 +69,7 @@ impl FeedCompiler {
         }
 
         let current = current.filter(|_| self.secrets.count(key) > 0);
-        let item = current.and_then(|secret| read(key, secret, &self.settings));
+        let item = current.and_then(|secret| read(key, secret, self.encryptor.as_deref()));
         let charge = current.zip(item.as_ref()).map(|(current, item)| byte_charge(current, item.encoded_len()));
         let is_admitted = self.admit(key, charge);
         let item = item.filter(|_| is_admitted);

@@ -102,7 +102,7 @@ impl Fixture {
                 let status = self.compiler.results.statuses.get(&key);
                 let Some(write) = status.and_then(|status| status.write(&self.root, &key, &cx)) else { continue };
                 assert!(is_first_round, "{key} is written again");
-                for op in admission::admit_now(write, &self.root, &cx).expect("admitted").ops {
+                for op in admission::admit_now(write, &self.root, &cx, &Default::default()).expect("admitted").ops {
                     self.apply(op);
                 }
             }
@@ -412,7 +412,7 @@ fn an_edit_of_a_gateway_translates_no_route_beyond_the_estimated_budget() {
 
     cluster.apply(StoreTransactionOp::delete(key(HTTP_ROUTES, "b/r0")));
     assert_eq!(["b/r2", "b/r3"].map(|name| cluster.serves(name)), [true, false]);
-    assert_eq!(cluster.compiler.items, FeedCompiler::new(&cluster.root, Arc::default()).items);
+    assert_eq!(cluster.compiler.items, FeedCompiler::new(&cluster.root, Arc::default(), None).items);
 }
 
 #[test]

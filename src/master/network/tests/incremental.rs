@@ -127,7 +127,7 @@ fn incremental_updates_and_diffs_match_a_full_compilation() {
         if compiler.is_outdated(state) {
             compiler.update(state);
         }
-        let full = FeedCompiler::new(state, Arc::default());
+        let full = FeedCompiler::new(state, Arc::default(), None);
         assert_eq!(compiler.items, full.items, "at {index}");
         assert_eq!(compiler.results.certificates, full.results.certificates, "at {index}");
         assert_eq!(compiler.results.expiries, full.results.expiries, "at {index}");

@@ -4,6 +4,7 @@ mod gateways;
 mod incremental;
 mod statuses;
 
+use control::Services;
 use control::admission::{self, AdmissionOperation};
 use control::network::INGRESS_CONTROLLER;
 use control::network::claims::SHARE_ANNOTATION;
@@ -23,7 +24,7 @@ use crate::leader::catch_panic;
 struct Fixture {
     root: State,
     compiler: FeedCompiler,
-    settings: Arc<Services>,
+    settings: Arc<Settings>,
 }
 
 fn named(name: &str, mut object: Value) -> Value {
@@ -43,7 +44,7 @@ impl Fixture {
     fn new() -> Self {
         let state = State::default();
         let mut cluster =
-            Self { compiler: FeedCompiler::new(&state, Arc::default()), root: state, settings: Arc::default() };
+            Self { compiler: FeedCompiler::new(&state, Arc::default(), None), root: state, settings: Arc::default() };
         for namespace in ["a", "b", "c", "default"] {
             cluster.store(NAMESPACES, named(namespace, json!({})));
         }
@@ -59,7 +60,7 @@ impl Fixture {
     }
 
     fn cx(&self) -> ReconcileContext {
-        ReconcileContext::new(&self.root, Default::default(), self.root.revision(), self.settings.clone())
+        Services::default().context(&self.root, Default::default(), self.root.revision(), self.settings.clone())
     }
 
     /// Writes an object without admission.
@@ -97,6 +98,7 @@ impl Fixture {
             now: Default::default(),
             seed: 0,
             settings: &Default::default(),
+            services: &Default::default(),
         };
         admission::mutate(&mut request, &self.root).expect("admitted");
         self.store(resource, object);
@@ -124,7 +126,7 @@ impl Fixture {
 
     /// Takes the warnings, and checks that a master that starts now would compile the same items.
     fn warnings(&mut self) -> Vec<String> {
-        assert_eq!(self.compiler.items.digest, FeedCompiler::new(&self.root, Arc::default()).items.digest);
+        assert_eq!(self.compiler.items.digest, FeedCompiler::new(&self.root, Arc::default(), None).items.digest);
         let all = std::mem::take(&mut self.compiler.warnings).into_values().flatten();
         let mut all = Vec::from_iter(all.map(|one| format!("{}/{} {}", one.key.namespace, one.key.name, one.reason)));
         all.dedup();
@@ -262,7 +264,7 @@ fn the_newest_services_of_a_namespace_over_budget_are_left_out() {
 fn endpoints_lead_neither_to_the_node_itself_nor_into_a_metric() {
     let addresses = ["127.0.0.1", "::ffff:127.0.0.1", "::1", "169.254.169.254", "0.0.0.0", "10.0.0.1"];
     let endpoints = addresses.map(|address| json!({"addresses": [address], "targetRef": {"name": "a\"} 1\n"}}));
-    let slice = items::slice(&named("a/s", json!({"endpoints": endpoints})), &Services::default());
+    let slice = items::slice(&named("a/s", json!({"endpoints": endpoints})), &Settings::default());
     assert_eq!(slice.endpoints, [pb::Endpoint { address: "10.0.0.1".into(), ready: true, ..Default::default() }]);
 }
 
@@ -271,7 +273,7 @@ fn nodes_get_the_real_address_of_a_master_on_loopback() {
     let metadata = json!({"labels": {"kubernetes.io/service-name": "kubernetes"}});
     let slice = json!({"metadata": metadata, "endpoints": [{"addresses": ["10.96.0.1"]}]});
     for (name, expected) in [("default/s", "127.0.0.1"), ("a/s", "10.96.0.1")] {
-        assert_eq!(items::slice(&named(name, slice.clone()), &Services::default()).endpoints[0].address, expected);
+        assert_eq!(items::slice(&named(name, slice.clone()), &Settings::default()).endpoints[0].address, expected);
     }
 }
 
@@ -456,7 +458,7 @@ fn the_endpoint_limit_of_a_service_applies_to_each_family() {
 fn no_ipv6_endpoint_leads_to_a_metadata_service() {
     let addresses = ["fd00:ec2::254", "FD00:EC2:0::23", "fd20:ce::254", "::ffff:169.254.169.254", "fd00::1"];
     let endpoints = addresses.map(|address| json!({"addresses": [address]}));
-    let slice = crate::network::items::slice(&json!({"endpoints": endpoints}), &Services::default());
+    let slice = crate::network::items::slice(&json!({"endpoints": endpoints}), &Settings::default());
     assert_eq!(Vec::from_iter(slice.endpoints.into_iter().map(|endpoint| endpoint.address)), ["fd00::1"]);
 }
 
@@ -469,5 +471,5 @@ fn changed_settings_reach_the_feed_as_if_it_had_started_with_them() {
 
     cluster.compiler.set_settings(&cluster.root, cluster.settings.clone());
     assert_ne!(cluster.compiler.items.digest, before);
-    assert_eq!(cluster.compiler.items.digest, FeedCompiler::new(&cluster.root, cluster.settings).items.digest);
+    assert_eq!(cluster.compiler.items.digest, FeedCompiler::new(&cluster.root, cluster.settings, None).items.digest);
 }

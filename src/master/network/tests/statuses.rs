@@ -57,7 +57,7 @@ async fn the_writer_is_fenced_retries_and_leaves_nothing_to_its_successor() {
 
     drop(first);
     controls.lead(3);
-    results.send_replace(FeedCompiler::new(&replica.local_state(), Arc::default()).results);
+    results.send_replace(FeedCompiler::new(&replica.local_state(), Arc::default(), None).results);
     let _second = start(3);
     assert_eq!(writes().await, 102);
 }

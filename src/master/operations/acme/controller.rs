@@ -56,8 +56,9 @@ impl Controller {
         let Self { replica, sessions, feed } = self;
         let mut applied = replica.applied_rate_limited();
         let directory = config.as_ref().map(AcmeConfig::directory_id).unwrap_or_default();
+        let services = sessions.services().clone();
         let context = Arc::new(move || sessions.context());
-        let store = Store { replica, term, directory, context, writing: Arc::default() };
+        let store = Store { replica, term, directory, context, services, writing: Arc::default() };
         let mut dispatcher = Dispatcher::new(config, store, feed);
 
         let mut resync = tokio::time::interval(RESYNC_INTERVAL);

@@ -9,10 +9,10 @@ use std::time::Duration;
 use base::backoff::Backoff;
 use base::task;
 use control::admission::{self, WriteAdmissionError, WriteBatchAuthor};
-use control::object::encryption::{self, EncryptionError};
+use control::context::EncryptionError;
 use control::object::event::{self, EventSpec, EventType};
-use control::object::{record, write};
-use control::{ReconcileContext, WriteBatch};
+use control::object::{budget, encryption, record, write};
+use control::{ReconcileContext, Services, WriteBatch};
 use objects::kinds::builtin::SECRET;
 use replica::{Replica, Term};
 use rpc::pki::CertifiedKeyPem;
@@ -64,8 +64,10 @@ pub struct Store {
     pub term: Term,
     /// The ID of the directory.
     pub directory: String,
-    /// Supplies the time, the encryptor and admission.
+    /// Supplies the time and the encryptor.
     pub context: Arc<dyn Fn() -> ReconcileContext + Send + Sync>,
+    /// The services that the write path calls.
+    pub services: Arc<Services>,
     /// Serializes the writes of ledgers, which the Secrets of a namespace share.
     pub writing: Arc<Mutex<()>>,
 }
@@ -86,7 +88,7 @@ impl Store {
             let mut ledger = read_ledger(&state, &key.namespace, &cx)?;
             plan::prune(&mut ledger, &directory, cx.now.as_second());
 
-            let encryptor = cx.settings.encryptor.as_deref();
+            let encryptor = cx.encryptor.as_deref();
             let stored = state.get(&key).map(|stored| encryption::decrypt_record(stored, encryptor)).transpose()?;
             let secret = stored.map(|stored| record::parse(&stored)).transpose()?;
             Ok(Observed { state, secret, ledger })
@@ -138,7 +140,7 @@ impl Store {
     pub async fn account(&self) -> Result<Option<Account>, StoreError> {
         let state = self.replica.read().await?;
         let Some(stored) = state.get(&acme::account_key(&self.directory)) else { return Ok(None) };
-        Ok(Some(acme::decode(stored, (self.context)().settings.encryptor.as_deref())?))
+        Ok(Some(acme::decode(stored, (self.context)().encryptor.as_deref())?))
     }
 
     /// Stores or deletes the account at the directory.
@@ -152,7 +154,7 @@ impl Store {
     /// Checks that no quota forbids the creation of a TLS Secret, so that no certificate is ordered in vain.
     pub fn check_quota(&self, key: &Key) -> Result<(), StoreError> {
         let put = record::put(&SECRET, &secret::empty(key)).map_err(EncryptionError::from)?;
-        Ok(admission::check_quota(&self.replica.local_state(), &put).map_err(Box::new)?)
+        Ok(budget::check_quota(&self.replica.local_state(), &put).map_err(Box::new)?)
     }
 
     /// Writes a certificate to its Secret, through admission, and ends its order.
@@ -166,7 +168,7 @@ impl Store {
             Some(stored) => write::update(key, stored, &object, &cx),
             None => Some(write::create(SECRETS, object, &mut cx)),
         };
-        let command = admit(intent, &observed.state, &cx).await?;
+        let command = admit(intent, &observed.state, &cx, &self.services).await?;
         self.update_with(command, &key.namespace, |ledger| plan::complete(ledger, &key.name)).await
     }
 
@@ -182,7 +184,7 @@ impl Store {
         });
 
         let write = async {
-            let command = admit(intent.await, &self.replica.local_state(), &(self.context)()).await?;
+            let command = admit(intent.await, &self.replica.local_state(), &(self.context)(), &self.services).await?;
             self.propose(command).await
         };
         if let Err(error) = write.await {
@@ -230,20 +232,25 @@ impl Store {
 
 fn read_ledger(state: &State, namespace: &str, cx: &ReconcileContext) -> Result<Ledger, EncryptionError> {
     match state.get(&acme::ledger_key(namespace)) {
-        Some(stored) => acme::decode(stored, cx.settings.encryptor.as_deref()),
+        Some(stored) => acme::decode(stored, cx.encryptor.as_deref()),
         None => Ok(Ledger::default()),
     }
 }
 
-async fn admit(intent: Option<WriteBatch>, state: &State, cx: &ReconcileContext) -> Result<Command, StoreError> {
+async fn admit(
+    intent: Option<WriteBatch>,
+    state: &State,
+    cx: &ReconcileContext,
+    services: &Services,
+) -> Result<Command, StoreError> {
     let Some(intent) = intent else { return Ok(Command::default()) };
     let author = WriteBatchAuthor::ControlPlane(admission::CONTROLLER_MANAGER);
-    let admitted = Box::pin(admission::admit_intent(intent, author, state, cx)).await;
+    let admitted = Box::pin(admission::admit_intent(intent, author, state, cx, services)).await;
     Ok(admitted.map_err(|rejection| Box::new(rejection.error))?)
 }
 
 fn encrypt(mut command: Command, cx: &ReconcileContext) -> Result<Command, EncryptionError> {
-    let encryptor = cx.settings.encryptor.as_deref().ok_or(EncryptionError::NoKeys)?;
+    let encryptor = cx.encryptor.as_deref().ok_or(EncryptionError::NoKeys)?;
     for op in &mut command.ops {
         if let Some(op::OpKind::Put(put)) = &mut op.kind {
             *put = encryption::encrypt_put(std::mem::take(put), encryptor)?;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use control::object::encryption::SecretEncryptor;
+use control::context::SecretEncryptor;
 use state::State;
 
 use crate::Error;

@@ -7,7 +7,7 @@ mod node_writes;
 mod old_store;
 mod volumes;
 
-use control::object::encryption::EncryptionError;
+use control::context::EncryptionError;
 use serde_json::{Value, json};
 use state::{Command, RaftEntryId, StoreTransactionOp};
 
@@ -30,14 +30,14 @@ impl SecretEncryptor for PlaintextTestEncryptor {
 pub(super) type SessionWatchSenders = (watch::Sender<Vec<String>>, watch::Sender<pb::Trust>);
 
 pub(super) fn sessions(state: State) -> (SessionManager, SessionWatchSenders) {
-    sessions_with_settings(state, control::Services::default())
+    sessions_with_services(state, control::Services::default())
 }
 
-fn sessions_with_settings(state: State, settings: control::Services) -> (SessionManager, SessionWatchSenders) {
-    sessions_on(replica::memory::start_with(state), settings)
+fn sessions_with_services(state: State, services: control::Services) -> (SessionManager, SessionWatchSenders) {
+    sessions_on(replica::memory::start_with(state), services)
 }
 
-fn sessions_on(replica: Replica, settings: control::Services) -> (SessionManager, SessionWatchSenders) {
+fn sessions_on(replica: Replica, services: control::Services) -> (SessionManager, SessionWatchSenders) {
     let senders = SessionWatchSenders::default();
     let parts = SessionDependencies {
         replica,
@@ -49,7 +49,8 @@ fn sessions_on(replica: Replica, settings: control::Services) -> (SessionManager
         cluster_settings: Default::default(),
         now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
         seeds: Arc::new(SeedGenerator::new(1)),
-        settings: watch::channel(Arc::new(settings)).1,
+        settings: watch::channel(Arc::default()).1,
+        services: Arc::new(services),
         encryptor: Arc::new(PlaintextTestEncryptor),
         epochs: None,
         other_masters: None,

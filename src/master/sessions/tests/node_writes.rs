@@ -250,7 +250,7 @@ async fn webhooks_mutate_and_deny_a_pod_status() {
     store(&mut state, "pods", &pod("tenant", "hanging", "Pending"));
     store(&mut state, "pods", &pod("other", "api", "Pending"));
     state.apply(RaftEntryId { term: 1, index: state.revision() + 1 }, &crate::test_webhooks::configurations());
-    let sessions = sessions_with_settings(state, crate::test_webhooks::PodWebhooks { waits: true }.settings()).0;
+    let sessions = sessions_with_services(state, crate::test_webhooks::PodWebhooks { waits: true }.services()).0;
     assert_eq!(write(&sessions, pod_status("tenant", "web", &json!({"phase": "Running"}))).await, 200);
     assert_eq!(write(&sessions, pod_status("tenant", "web", &json!({"reason": "forbidden"}))).await, 503);
     let hanging = (0..32).map(|_| write(&sessions, pod_status("tenant", "hanging", &json!({"phase": "Running"}))));

@@ -251,10 +251,15 @@ async fn replay_with(file: &str, settings: &Settings) {
         let (name, text) = case.split_once('\n').expect("a name and requests");
         let resources: Value = serde_json::from_str(&expand(&resources, name)).expect("JSON");
         let webhooks = FakeWebhookClient::new(|url, review| Some(scripted_webhook(url, review)));
-        let settings =
-            Services { settings: settings.clone(), webhook_client: Some(Arc::new(webhooks)), ..Services::default() };
+        let services = Services { webhook_client: Some(Arc::new(webhooks)), ..Services::default() };
         let limits = apiserver::ApiServerLimits::default();
-        let api = TestApiServer::with_settings(replica::memory::start(), limits, Arc::new(()), Arc::new(settings));
+        let api = TestApiServer::with_services(
+            replica::memory::start(),
+            limits,
+            Arc::new(()),
+            Arc::new(services),
+            Arc::new(settings.clone()),
+        );
         assert!(api.post("/api/v1/namespaces", json!({"metadata": {"name": name}})).await.status.is_success());
         api.post(&format!("/api/v1/namespaces/{name}/serviceaccounts"), json!({"metadata": {"name": "default"}})).await;
         for RecordedExchange { request, response: mut expected, compared_lines } in parse_exchanges(text) {

@@ -37,8 +37,9 @@ impl Master {
     async fn start() -> Self {
         let (replica, controls) = replica::memory::start_controlled(state::State::default());
         let webhook = Arc::new(Unreachable::default());
-        let settings = control::Services { webhook_client: Some(webhook.clone()), ..Default::default() };
-        let api = TestApiServer::with_settings(replica, Default::default(), Arc::new(()), Arc::new(settings));
+        let services = control::Services { webhook_client: Some(webhook.clone()), ..Default::default() };
+        let api =
+            TestApiServer::with_services(replica, Default::default(), Arc::new(()), Arc::new(services), Arc::default());
         let master = Self { api, controls, webhook };
         master.write("POST", NAMESPACES, named("default")).await;
         master

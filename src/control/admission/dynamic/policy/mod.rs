@@ -29,8 +29,8 @@ use state::resource::{
 };
 use state::{Key, Resource, State};
 
-use super::{AdmissionStatus, AdmissionTarget, CompiledObjectCache, DynamicAdmissionRequest, GroupVersion};
-use crate::admission::AdmissionError;
+use super::{AdmissionTarget, CompiledObjectCache, DynamicAdmissionRequest, GroupVersion};
+use crate::admission::{AdmissionError, AdmissionStatus};
 use crate::object::{quarantine, resource_of};
 use compiled::{CompiledPolicy, CompiledPolicyBinding};
 use parameters::{PolicyParameter, PolicyParameterLoader};

@@ -19,8 +19,8 @@ use super::compiled::CompiledPolicyBinding;
 use crate::admission::dynamic::DynamicAdmissionRequest;
 use crate::admission::{AdmissionError, AdmissionRequest};
 use crate::auth::authorizer::{AuthorizationAttributes, RequestAuthorizer, UserIdentity};
-use crate::object::encryption::{self, EncryptionError};
-use crate::object::{quarantine, query, record, resource_of};
+use crate::context::EncryptionError;
+use crate::object::{encryption, quarantine, query, record, resource_of};
 use crate::registry::conversion::{self, ConversionError};
 
 /// Maximum total size of the distinct parameter objects that one phase of a write reads, in bytes.
@@ -236,7 +236,7 @@ async fn read(
     let mut objects = Vec::with_capacity(records.len());
     for (key, stored) in records {
         quarantine::check(request.state, key)?;
-        let mut object = record::parse(&*encryption::decrypt_record(stored, request.settings.encryptor.as_deref())?)?;
+        let mut object = record::parse(&*encryption::decrypt_record(stored, request.services.encryptor.as_deref())?)?;
         if let Some(served) = resource.served_version {
             served.convert_from_storage(&mut object);
         }
@@ -244,7 +244,14 @@ async fn read(
     }
     let kind = resource.kind;
     if let Some(custom) = request.kinds.custom_resource(&kind.group, &kind.plural) {
-        conversion::convert(request.settings, &request.flow(), custom, &mut objects, &kind.version).await?;
+        conversion::convert(
+            request.services.webhook_client.as_deref(),
+            &request.flow(),
+            custom,
+            &mut objects,
+            &kind.version,
+        )
+        .await?;
         objects.iter_mut().for_each(|object| kind.coerce(object, true));
     }
     Ok(objects)
@@ -271,7 +278,7 @@ pub(crate) fn authorize_parameters(
     if object["spec"][field].is_null() || request.old.is_some_and(is_same) {
         return Ok(());
     }
-    let kinds = request.settings.kind_registry.kinds(state);
+    let kinds = request.services.kind_registry.kinds(state);
     let (attributes, refusal) = match policies {
         None => policy_permission(object, request.user, &kinds),
         Some(policies) => {

@@ -21,10 +21,10 @@ use state::resource::{MUTATING_WEBHOOKS, VALIDATING_WEBHOOKS};
 use state::{Key, Resource, State};
 
 use super::{
-    AdmissionMatcher, AdmissionStatus, AdmissionTarget, CompiledObjectCache, DynamicAdmissionRequest, GROUP,
-    GroupVersion, MatchConditions, VersionedAdmissionAttributes,
+    AdmissionMatcher, AdmissionTarget, CompiledObjectCache, DynamicAdmissionRequest, GROUP, GroupVersion,
+    MatchConditions, VersionedAdmissionAttributes,
 };
-use crate::admission::{AdmissionError, AdmissionOutput};
+use crate::admission::{AdmissionError, AdmissionOutput, AdmissionStatus};
 use crate::backend::{BackendError, WebhookClientConfig, WebhookRequest};
 pub use monitor::{
     AdmissionWebhookCall, AdmissionWebhookId, AdmissionWebhookMonitor, WebhookCallOutcome, WebhookCallPermit,
@@ -294,7 +294,7 @@ impl AdmissionWebhook {
             operation: request.target.operation,
             is_api_request: request.is_api_request(),
         };
-        let permit = match &request.settings.webhook_monitor {
+        let permit = match &request.services.webhook_monitor {
             Some(monitor) => Some(monitor.try_acquire(call).ok_or(WebhookCallError::Overloaded)?),
             None => None,
         };
@@ -305,7 +305,7 @@ impl AdmissionWebhook {
             timeout: self.timeout,
             max_response_bytes: MAX_RESPONSE_BYTES,
         };
-        let body = match &request.settings.webhook_client {
+        let body = match &request.services.webhook_client {
             Some(client) => client.post(post).await,
             None => Err(BackendError::Connection("this process cannot call webhooks".into())),
         };

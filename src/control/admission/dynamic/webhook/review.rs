@@ -10,7 +10,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{AdmissionWebhookPhase, WebhookCallError};
-use crate::admission::dynamic::{AdmissionStatus, VersionedAdmissionAttributes};
+use crate::admission::AdmissionStatus;
+use crate::admission::dynamic::VersionedAdmissionAttributes;
 
 const KIND: &str = "AdmissionReview";
 const JSON_PATCH: &str = "JSONPatch";

@@ -37,8 +37,8 @@ use crate::failover::fence::lease;
 use crate::index_cache::{IndexChange, PodIndex, PodIndexReader};
 use crate::object::event::EventType;
 use crate::object::header::PodHeader;
-use crate::object::{query, record, write};
-use crate::{Controller, ReconcileContext, ReconcilePlan, budget};
+use crate::object::{budget, query, record, write};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 type DeploymentSync<'a> = WorkloadReconciler<'a, Deployment>;
 

@@ -22,11 +22,11 @@ use serde_json::Value;
 use state::resource::{JOBS, PODS};
 use state::{ChangeEvent, Key, Record, Resource, State};
 
-use crate::budget::MAX_PLAN_COMMANDS;
 use crate::controllers::apps::start_order;
 use crate::controllers::apps::workload::{self, WorkloadReconciler};
 use crate::controllers::keys_of;
 use crate::controllers::range_set::RangeSet;
+use crate::object::budget::MAX_PLAN_COMMANDS;
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::event::EventType;
 use crate::object::header::{JOB_TRACKING_FINALIZER, JobHeader, JobOutcome, NodeHeader, PodHeader, PodPhase};

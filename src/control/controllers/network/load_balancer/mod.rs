@@ -22,9 +22,9 @@ use objects::typed::{self, DecodeError, text};
 use state::resource::SERVICES;
 use state::{Key, Record, State};
 
-use super::published_ports::has_node_addresses;
 use crate::index_cache::{IndexChange, IndexScope, PodIndex, PodIndexReader};
-use crate::network::{self, IpRanges, node_addresses};
+use crate::network::load_balancer::{ASSIGNED, has_node_addresses, is_foreign, is_from_pool};
+use crate::network::{self, IpRanges, gateway, node_addresses};
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::ServiceHeader;
 use crate::object::{event, record, write};
@@ -33,8 +33,6 @@ use sharing::{Conflict, Usage};
 
 /// The component and the reason of the Event about a request that cannot be met.
 pub(crate) const FAILED: (&str, &str) = ("service-controller", "AllocationFailed");
-/// Condition type that marks a Service's address as allocated from the pool, so that a node announces it.
-const ASSIGNED: &str = "hactl.io/AddressFromPool";
 
 /// The controller that allocates load balancer addresses on bare metal.
 pub const CONTROLLER: Controller = Controller {
@@ -251,7 +249,7 @@ struct PoolUsers(usize);
 
 impl PodIndex for PoolUsers {
     type Inputs = ();
-    const SCOPE: IndexScope = IndexScope::ServicesAndGateways;
+    const SCOPE: IndexScope = IndexScope::ServicesAnd(gateway::GATEWAYS);
 
     fn scan<'a>(_: &'a (), state: &'a State, _: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
         state.list(SERVICES, None).collect()
@@ -366,28 +364,9 @@ fn publish(service: &mut Service, addresses: &[IpAddr], cx: &ReconcileContext) {
     conditions::set(&mut status.conditions, &assigned, cx.now);
 }
 
-/// Returns whether the Service's load balancer address comes from the pool, so that a node must announce it.
-pub fn is_from_pool(service: &Service) -> bool {
-    network::uses_builtin_load_balancer(service)
-        && service.status.as_ref().is_some_and(|status| conditions::find(&status.conditions, ASSIGNED).is_some())
-}
-
-/// Returns whether another controller has written the addresses in the Service's status.
-pub(super) fn is_foreign(service: &Service) -> bool {
-    !network::load_balancer_ingress(service).is_empty() && !is_from_pool(service) && !has_node_addresses(service)
-}
-
 /// Returns whether the Service asks for a specific address.
 pub(super) fn requests_address(service: &Service) -> bool {
     !network::requested_address(service).is_empty() || metallb_annotation(service, "loadBalancerIPs").is_some()
-}
-
-/// Returns the addresses that a Service has received from the pool, which may have changed since.
-pub(crate) fn assigned_addresses(service: &Service) -> Vec<IpAddr> {
-    if !is_from_pool(service) {
-        return Vec::new();
-    }
-    network::load_balancer_ingress(service).iter().filter_map(|point| text(&point.ip).parse().ok()).collect()
 }
 
 /// Returns whether the Service's sharing key, ports or backends have changed since its address was confirmed.

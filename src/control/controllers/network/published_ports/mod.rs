@@ -12,21 +12,23 @@
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use objects::typed::{self, DecodeError, items, text};
+use objects::typed::{DecodeError, items, text};
 use routing::gateway::{HTTP_PORT, HTTPS_PORT};
 use state::resource::{ENDPOINT_SLICES, NODES, SERVICES};
 use state::{ChangeEvent, Key, Record, Resource, State};
 
 use super::gateway::{gateway_of, service_key};
 use super::{ingress, load_balancer};
-use crate::admission::services::is_node_port;
 use crate::index_cache::{IndexChange, IndexScope, PodIndex, PodIndexReader};
+use crate::network::load_balancer::{
+    GRANTED, Port, desired_ports, has_node_addresses, has_source_ranges, is_from_pool, is_reserved, recorded_ports,
+    served_ports,
+};
 use crate::network::node_addresses::{self, ServingNode};
 use crate::network::{self, gateway};
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
@@ -34,10 +36,6 @@ use crate::object::header::ServiceHeader;
 use crate::object::{event, query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, Settings};
 
-/// Type of the condition whose message lists the granted ports, such as `53/UDP,5432/TCP`.
-const GRANTED: &str = "hactl.io/PortsOnNodes";
-/// The ports of SSH, of DHCP clients and of hactl. Each node also keeps the ports on which its programs listen.
-const MACHINE_PORTS: [u16; 11] = [22, 68, 546, 6442, 6443, 6444, 6445, 8472, 10250, 10256, 51871];
 /// Maximum number of ports of one namespace, besides 80 and 443. Every node checks each of them continually.
 const MAX_NAMESPACE_PORTS: usize = 64;
 /// The remedy for a Service that asks for a port of the edge, and belongs to no Gateway.
@@ -53,28 +51,6 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
     resync: |state| published(state).chain([Key::default()]).collect(),
 };
-
-/// A port of a Service.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Port {
-    /// The number to which clients connect.
-    pub number: u16,
-    /// `TCP`, `UDP` or `SCTP`.
-    pub protocol: String,
-}
-
-impl Port {
-    /// Returns whether the port belongs to the edge.
-    pub fn is_shared(&self) -> bool {
-        [HTTP_PORT, HTTPS_PORT].contains(&self.number)
-    }
-}
-
-impl fmt::Display for Port {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.number, self.protocol)
-    }
-}
 
 /// The reason why a Service gets none of its new ports.
 #[derive(Debug, thiserror::Error)]
@@ -140,7 +116,7 @@ struct PortIndex {
 impl PodIndex for PortIndex {
     /// Whether new ports are granted.
     type Inputs = bool;
-    const SCOPE: IndexScope = IndexScope::ServicesAndGateways;
+    const SCOPE: IndexScope = IndexScope::ServicesAnd(gateway::GATEWAYS);
 
     fn scan<'a>(_: &'a bool, state: &'a State, _: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
         state.list(SERVICES, None).collect()
@@ -160,49 +136,6 @@ impl PodIndex for PortIndex {
         }
         true
     }
-}
-
-fn recorded_ports(service: &Service) -> BTreeSet<Port> {
-    let condition = service.status.as_ref().and_then(|status| conditions::find(&status.conditions, GRANTED));
-    let entries = condition.into_iter().flat_map(|condition| condition.message.split(','));
-    let parse = |entry: &str| {
-        let (number, protocol) = entry.split_once('/')?;
-        Some(Port { number: number.parse().ok()?, protocol: protocol.into() })
-    };
-    entries.filter_map(parse).collect()
-}
-
-/// Returns no ports for a Service that another load balancer serves.
-fn desired_ports(service: &Service) -> BTreeSet<Port> {
-    if !network::uses_builtin_load_balancer(service) || load_balancer::is_foreign(service) {
-        return BTreeSet::new();
-    }
-    let ports = service.spec.iter().flat_map(|spec| items(&spec.ports));
-    let ports = ports.filter_map(|port| {
-        let protocol = port.protocol.as_deref().unwrap_or("TCP");
-        Some(Port { number: port.port.try_into().ok()?, protocol: protocol.into() })
-    });
-    ports.collect()
-}
-
-/// Returns the ports that the nodes serve for a Service: those that were granted, and that no edit has invalidated.
-pub fn served_ports(service: &Service) -> BTreeSet<Port> {
-    let mut ports = &recorded_ports(service) & &desired_ports(service);
-    if has_source_ranges(service) {
-        ports.retain(|port| !port.is_shared());
-    }
-    ports
-}
-
-fn has_source_ranges(service: &Service) -> bool {
-    typed::annotation(&service.metadata, network::SOURCE_RANGES_ANNOTATION).is_some_and(|ranges| !ranges.is_empty())
-        || service.spec.as_ref().is_some_and(|spec| !items(&spec.load_balancer_source_ranges).is_empty())
-}
-
-/// Returns whether this controller maintains the addresses in the Service's status.
-pub(crate) fn has_node_addresses(service: &Service) -> bool {
-    !recorded_ports(service).is_empty()
-        && network::load_balancer_ingress(service).iter().all(|point| text(&point.ip_mode) == "Proxy")
 }
 
 /// Returns whether a stored Service may have the condition, without parsing it.
@@ -277,7 +210,7 @@ fn grant(state: &State, index: &mut PortIndex, cx: &mut ReconcileContext) -> Res
             ports.retain(|port| !misused.contains(&port.number));
         }
         let new = &desired_ports(&service) - &ports;
-        let needs_ports = !new.is_empty() && is_enabled(&cx.settings) && !load_balancer::is_from_pool(&service);
+        let needs_ports = !new.is_empty() && is_enabled(&cx.settings) && !is_from_pool(&service);
         if needs_ports {
             let may_share = |port: &Port| {
                 *key == ingress_service || misused.as_ref().is_some_and(|all| !all.contains(&port.number))
@@ -320,12 +253,6 @@ fn misused_ports(state: &State, service: &Key) -> Option<Vec<u16>> {
         }
     }
     Some(misused)
-}
-
-/// Returns whether no Service may use this port at a machine's address.
-pub(crate) fn is_reserved(number: u16, settings: &Settings) -> bool {
-    let is_api = settings.masters.iter().any(|master| master.port() == number);
-    is_api || MACHINE_PORTS.contains(&number) || is_node_port(number)
 }
 
 fn check_port(port: &Port, service: &Service, may_share: bool, settings: &Settings) -> Result<(), Rejection> {

@@ -9,8 +9,7 @@ mod sources;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use control::ReconcileContext;
-use control::object::encryption::{EncryptionError, SecretEncryptor};
+use control::context::{EncryptionError, SecretEncryptor};
 use control::object::json::text;
 use control::object::record;
 use jiff::Timestamp;
@@ -97,11 +96,11 @@ impl Cluster {
     fn store(&self) -> Store {
         let replica = self.replica.clone();
         let now = Timestamp::from_second(self.authority.lock().now + self.clock_error_s).unwrap();
-        let settings = Arc::new(control::Services { encryptor: Some(Arc::new(Reverser)), ..Default::default() });
-        let context =
-            Arc::new(move || ReconcileContext::new(&replica.local_state(), now, rand::random(), settings.clone()));
+        let services = Arc::new(control::Services { encryptor: Some(Arc::new(Reverser)), ..Default::default() });
+        let source = services.clone();
+        let context = Arc::new(move || source.context(&replica.local_state(), now, rand::random(), Arc::default()));
         let directory = self.config.directory_id();
-        Store { replica: self.replica.clone(), term: 1, directory, context, writing: Arc::default() }
+        Store { replica: self.replica.clone(), term: 1, directory, context, services, writing: Arc::default() }
     }
 
     async fn observe(&self) -> Observed {

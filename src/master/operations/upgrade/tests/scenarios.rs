@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::{SeedGenerator, Services};
+use control::{SeedGenerator, Settings};
 use futures::FutureExt as _;
 use objects::kinds::builtin;
 use replica::memory::{self, TestControls};
@@ -125,7 +125,8 @@ impl UpgradeSimulation {
                 usages: Arc::new(()),
                 aggregation: Arc::new(()),
                 replica: self.operations.replica.clone(),
-                settings: tokio::sync::watch::channel(Arc::new(Services::default())).1,
+                settings: tokio::sync::watch::channel(Arc::new(Settings::default())).1,
+                services: Arc::default(),
                 heartbeats: Default::default(),
                 now: self.operations.now.clone(),
                 seeds: Arc::new(SeedGenerator::new(self.term)),

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use state::{Key, Precondition, PutObjectOp, Record, RecordHeader, Resource, State};
 
 use super::model::{CloudAssignedAttributes, CloudError, CloudErrorKind, DesiredCloudResource};
+use crate::object::header::NodeHeader;
 use crate::object::{record, write};
 use crate::{ReconcileContext, WriteBatch};
 
@@ -87,13 +88,13 @@ impl JournalEntry {
         matches!(self.phase, CloudResourcePhase::Wanted | CloudResourcePhase::Done)
     }
 
-    pub(super) fn enter(&mut self, phase: CloudResourcePhase, cx: &ReconcileContext) {
+    pub(crate) fn enter(&mut self, phase: CloudResourcePhase, cx: &ReconcileContext) {
         if self.phase != phase {
             (self.phase, self.phase_ms) = (phase, cx.now_ms());
         }
     }
 
-    pub(super) fn set_desired(&mut self, resource: DesiredCloudResource, cx: &ReconcileContext) {
+    pub(crate) fn set_desired(&mut self, resource: DesiredCloudResource, cx: &ReconcileContext) {
         if self.resource != resource || !self.is_wanted() {
             self.resource = resource;
             self.enter(CloudResourcePhase::Wanted, cx);
@@ -101,7 +102,7 @@ impl JournalEntry {
     }
 
     /// Returns the error of the last attempt, unless it only means that the operation is still in progress.
-    pub(super) fn failure(&self) -> Option<&CloudError> {
+    pub(crate) fn failure(&self) -> Option<&CloudError> {
         self.problem.as_ref().filter(|problem| problem.cause != CloudErrorKind::Pending)
     }
 }
@@ -125,9 +126,19 @@ pub fn get(state: &State, name: &str) -> Option<JournalEntry> {
 }
 
 /// Returns the journal entry of a PersistentVolume's disk, and decodes no other.
-pub(super) fn disk(state: &State, volume: &str) -> Option<JournalEntry> {
+fn disk(state: &State, volume: &str) -> Option<JournalEntry> {
     let (_, stored) = state.list(EFFECTS, None).find(|(key, _)| key.name.ends_with(volume))?;
     read(stored)
+}
+
+/// Returns whether the disk of a PersistentVolume is to be attached to a node's machine, or to any machine if that Node
+/// is deleted.
+pub(crate) fn is_disk_assigned(state: &State, volume: &str, node: &str) -> bool {
+    let Some(DesiredCloudResource::Disk(disk)) = disk(state, volume).map(|entry| entry.resource) else {
+        return false;
+    };
+    !disk.instance.is_empty()
+        && state.get(&Key::node(node)).is_none_or(|node| NodeHeader::new(node).provider_id() == disk.instance)
 }
 
 /// Returns the journal entries of one resource kind by name, or all entries if `kind` is empty.
@@ -138,7 +149,7 @@ pub fn all(state: &State, kind: &str) -> BTreeMap<String, JournalEntry> {
 }
 
 /// Returns the intent that stores a journal entry, or `None` if it is unchanged.
-pub(super) fn put(state: &State, name: &str, effect: &JournalEntry) -> Option<WriteBatch> {
+pub(crate) fn put(state: &State, name: &str, effect: &JournalEntry) -> Option<WriteBatch> {
     let key = key(name);
     let head = format!(r#"{{"metadata":{{"name":{},"resourceVersion":"#, serde_json::Value::from(name));
     let body = format!(r#"{head}}},"spec":{}}}"#, serde_json::to_string(effect).ok()?);
@@ -170,7 +181,7 @@ pub fn mark_for_deletion(state: &State, name: &str, cx: &ReconcileContext) -> Op
 }
 
 /// Returns the intent that drops a journal entry without deleting its resource in the cloud.
-pub(super) fn forget(state: &State, name: &str) -> Option<WriteBatch> {
+pub(crate) fn forget(state: &State, name: &str) -> Option<WriteBatch> {
     Some(write::remove_key(key(name)).if_unchanged(&key(name), state.get(&key(name))?))
 }
 

@@ -11,10 +11,12 @@
 
 use std::collections::BTreeSet;
 
+use serde::Deserialize;
 use state::resource::PODS;
 use state::{Command, PutObjectOp, QuotaExceeded, Record, Resource, State, op};
 
 use crate::WriteBatch;
+use crate::context::{BudgetExceeded, WriteAdmissionError};
 use crate::object::header::PodHeader;
 use crate::object::query;
 use crate::object::record::{self, MAX_OBJECT_BYTES};
@@ -34,28 +36,6 @@ const STATUS_HEADROOM_BYTES: usize = 64 << 10;
 pub(crate) const KEY_BYTES: u64 = 128;
 /// A namespace below this size, or below a sixteenth of `store-quota`, is always within its share.
 const MIN_SHARE_BYTES: u64 = 8 << 20;
-
-/// The budget that a write exceeds. The messages hold no current figures, so that Events with them are aggregated.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BudgetExceeded {
-    /// A controller's command is too large for one Raft entry.
-    #[error("one change would write more than {MAX_COMMAND_BYTES} bytes")]
-    CommandTooLarge,
-    /// A controller would make an object of this resource too large.
-    #[error("an object of {0} would be larger than the limit of {MAX_OBJECT_BYTES} bytes")]
-    ObjectTooLarge(String),
-    /// The namespace must delete objects before it can store more.
-    #[error(
-        "namespace {namespace} has used up its share of the store: it may take as many bytes as remain free of {quota} \
-         (setting store-quota); delete objects, which is always possible, or raise the setting"
-    )]
-    ShareUsedUp {
-        /// The name of the namespace.
-        namespace: String,
-        /// The quota of the whole store, in bytes.
-        quota: u64,
-    },
-}
 
 /// The batches of one plan, limited in number and size. A full list accepts no more and does not consume the iterators
 /// passed to it.
@@ -214,12 +194,49 @@ pub fn check_reserved_quota(state: &State, put: &PutObjectOp) -> Result<(), Quot
     if owners.into_iter().any(|owner| lacks_replicas(state, owner)) { Err(exceeded) } else { Ok(()) }
 }
 
+/// A controller of any kind that has `spec.replicas`.
+#[derive(Deserialize)]
+struct Replicated {
+    spec: ReplicatedSpec,
+}
+
+#[derive(Deserialize)]
+struct ReplicatedSpec {
+    replicas: u64,
+}
+
 /// Returns whether the controller with this UID has yet to create a pod. An unreadable one creates none.
 fn lacks_replicas(state: &State, uid: &str) -> bool {
-    let owner = state.by_uid(uid).and_then(|key| record::parse_or_skip(state.get(key)?));
-    let desired = owner.and_then(|owner| owner["spec"]["replicas"].as_u64()).unwrap_or(0);
+    let owner = state.by_uid(uid).and_then(|key| record::typed::<Replicated>(state.get(key)?));
+    let desired = owner.map_or(0, |owner| owner.spec.replicas);
     let pods = query::controlled_by(state, uid, PODS).map(|(_, pod)| PodHeader::new(pod));
     desired > pods.filter(|pod| pod.is_active() && !pod.is_lost()).count() as u64
+}
+
+/// Rejects a client's or kubelet's object that exceeds the size limit. Controllers have a higher limit.
+///
+/// # Errors
+/// [`WriteAdmissionError::TooLarge`] if the object exceeds the limit.
+pub fn check_size(put: &PutObjectOp) -> Result<(), WriteAdmissionError> {
+    if put.body.len() + put.managed_fields.len() > MAX_OBJECT_BYTES {
+        Err(WriteAdmissionError::TooLarge(MAX_OBJECT_BYTES))
+    } else {
+        Ok(())
+    }
+}
+
+/// Checks an object against its namespace's share of the store and ResourceQuotas. The state machine has the last word
+/// on ResourceQuotas.
+///
+/// # Errors
+/// [`WriteAdmissionError::OverBudget`] or [`WriteAdmissionError::QuotaExceeded`].
+pub fn check_quota(state: &State, put: &PutObjectOp) -> Result<(), WriteAdmissionError> {
+    check_share(state, put)?;
+    check_reserved_quota(state, put).map_err(WriteAdmissionError::QuotaExceeded)?;
+    if let Some(exceeded) = state.exceeded_quota(&put.key, &put.header) {
+        return Err(WriteAdmissionError::QuotaExceeded(exceeded));
+    }
+    Ok(())
 }
 
 /// Checks the size of a controller's command, the size of its objects, and their namespace's share of the store.
@@ -228,7 +245,7 @@ fn lacks_replicas(state: &State, uid: &str) -> bool {
 /// Returns the first limit that is exceeded.
 pub(crate) fn check(state: &State, command: &Command) -> Result<(), BudgetExceeded> {
     if command_bytes(command) > MAX_COMMAND_BYTES {
-        return Err(BudgetExceeded::CommandTooLarge);
+        return Err(BudgetExceeded::CommandTooLarge(MAX_COMMAND_BYTES));
     }
 
     puts(command).try_for_each(|put| {
@@ -240,7 +257,7 @@ pub(crate) fn check(state: &State, command: &Command) -> Result<(), BudgetExceed
         });
 
         if put.body.len() + put.managed_fields.len() > max_bytes {
-            return Err(BudgetExceeded::ObjectTooLarge(put.key.resource.clone()));
+            return Err(BudgetExceeded::ObjectTooLarge { resource: put.key.resource.clone(), limit: MAX_OBJECT_BYTES });
         }
         check_share(state, put)
     })
