@@ -122,7 +122,7 @@ async fn wait_for_return(cluster: &SimCluster, kept: &BTreeSet<String>, total: u
         ready.len() == total && ready.is_superset(kept) && ready == pod_uids(cluster, |_| true)
     };
     // The stand-in of a rebooted pod without probes stays until that pod has warmed up.
-    cluster.wait_until(INVARIANT, READY_TIMEOUT + control::failover::replica::WARM_UP_TIME, is_whole).await.map_err(
+    cluster.wait_until(INVARIANT, READY_TIMEOUT + control::failover::timing::WARM_UP_TIME, is_whole).await.map_err(
         |reason| {
             let ready = pod_uids(cluster, is_ready);
             let missing = kept.difference(&ready).count();

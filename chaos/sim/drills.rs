@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::failover::health;
 use control::failover::health::taints::OUT_OF_SERVICE;
+use control::failover::timing::RESTART_GRACE;
 use control::object::header::NodeHeader;
 use futures::future::BoxFuture;
 use http::Method;
@@ -191,7 +191,7 @@ async fn failed_restart(cluster: &Arc<SimCluster>, node: u64) -> Result<(), Stri
     let _exemption = cluster.stability.exempt(SimFaultTarget::Machine(nodes::name(node)));
     cluster.net.block(&cluster.links_of(node));
     wait_for_failover(cluster, node, &[STATELESS], FAILOVER_TIMEOUT).await?;
-    wait_for_failover(cluster, node, &[FENCED], health::RESTART_GRACE + FAILOVER_TIMEOUT).await
+    wait_for_failover(cluster, node, &[FENCED], RESTART_GRACE + FAILOVER_TIMEOUT).await
 }
 
 async fn kubelet_outage(cluster: &Arc<SimCluster>, node: u64) -> Result<(), String> {

@@ -33,6 +33,13 @@ pub fn texts(object: &Value) -> BTreeMap<String, String> {
     entries.map(|(name, text)| (name, text.as_str().unwrap_or_default().to_owned())).collect()
 }
 
+/// Returns the settings that `state` stores, for code that has no context. They are the defaults while the ConfigMap is
+/// missing or unreadable.
+pub(crate) fn stored(state: &State) -> Settings {
+    let object = state.get(&key()).and_then(|stored| record::parse_or_skip(stored)).unwrap_or_default();
+    Settings::default().with_cluster(&ClusterSettings::from_stored(&texts(&object)))
+}
+
 /// Validates the ConfigMap's data like [`ClusterSettings::parse`], and also the files that it holds.
 ///
 /// # Errors

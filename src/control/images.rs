@@ -8,6 +8,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::{Container, Pod};
+use objects::typed::{items, text};
 use objects::workload_images::{CopyState, RunningImage, WorkloadImages};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -116,9 +118,9 @@ pub fn report(state: &State, node: &str, (uid, revision): (&str, u64), is_held: 
 }
 
 /// Iterates over a pod's containers, init containers first, except those whose images are never pulled.
-pub(crate) fn pulling_containers(pod: &Value) -> impl Iterator<Item = &Value> {
-    let all = json::items(pod, "spec.initContainers").iter().chain(json::items(pod, "spec.containers"));
-    all.filter(|one| one["imagePullPolicy"] != "Never" && !json::text(one, "image").starts_with(BUILTIN_PREFIX))
+pub(crate) fn pulling_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+    let all = pod.spec.iter().flat_map(|spec| items(&spec.init_containers).iter().chain(&spec.containers));
+    all.filter(|one| text(&one.image_pull_policy) != "Never" && !text(&one.image).starts_with(BUILTIN_PREFIX))
 }
 
 /// Hashes an image name, ignoring the default registry and the default tag.
@@ -155,8 +157,8 @@ impl ImageRecord {
     }
 
     /// Returns the [`image_id`]s under which a Node lists an image that a container can use without a registry.
-    pub(crate) fn usable_ids(&self, container: &Value) -> Vec<u32> {
-        let name = json::text(container, "image");
+    pub(crate) fn usable_ids(&self, container: &Container) -> Vec<u32> {
+        let name = text(&container.image);
         let (tagged, digest) = match name.split_once('@') {
             Some((tagged, digest)) => (tagged, Some(digest)),
             None => (name, self.digest(name)),
@@ -165,7 +167,7 @@ impl ImageRecord {
         let repository = tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(tagged, |(name, _)| name);
 
         let mut ids = Vec::from_iter(digest.map(|digest| image_id(&format!("{repository}@{digest}"))));
-        if container["imagePullPolicy"] != "Always" {
+        if text(&container.image_pull_policy) != "Always" {
             ids.push(image_id(name));
         }
         ids

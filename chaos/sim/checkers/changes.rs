@@ -57,7 +57,7 @@ fn is_active(pod: &Record) -> bool {
 }
 
 fn is_marked(pod: &Record) -> bool {
-    PodHeader::new(pod).replacement_reason().is_some()
+    !PodHeader::new(pod).role().counts()
 }
 
 impl ChangeChecker {

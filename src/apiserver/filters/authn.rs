@@ -140,9 +140,9 @@ pub async fn verify_locally(
     let now = (server.config.now)();
     let state = &server.config.replica.local_state();
     match bootstrap_tokens::parse_token(token) {
-        Some(parts) => {
+        Some((id, secret)) => {
             let encryptor = server.encryptor.as_deref();
-            bootstrap_tokens::authenticate(parts, audiences, state, encryptor, now)
+            bootstrap_tokens::authenticate(id, secret, audiences, state, encryptor, now)
         }
         None => verify_service_account_token(&**keys, token, audiences, state, now),
     }

@@ -8,6 +8,7 @@ use control::admission::dynamic::{AdmissionRequestOptions, AdmissionTarget, Grou
 use control::admission::{
     self, AdmissionError, AdmissionOperation, WriteAdmissionError, WriteContext, WriteOrigin, WriteUnderAdmission,
 };
+use control::context::QuotaMessage;
 use control::object::{budget, encryption, resource_of};
 use http::StatusCode;
 use objects::apply::{self, ApplyError, DetachedManagedFields};
@@ -343,9 +344,8 @@ pub fn write_error(kind: &Kind, name: &str, error: WriteAdmissionError) -> Statu
         WriteAdmissionError::Invalid(errors) | WriteAdmissionError::Denied(AdmissionError::Invalid(errors)) => {
             StatusError::invalid(kind, name, &errors)
         }
-        WriteAdmissionError::Denied(AdmissionError::Forbidden(_)) | WriteAdmissionError::QuotaExceeded(_) => {
-            StatusError::forbidden(kind, name, error.to_string())
-        }
+        WriteAdmissionError::Denied(AdmissionError::Forbidden(_) | AdmissionError::ForbiddenBeforeNaming(_))
+        | WriteAdmissionError::QuotaExceeded(_) => StatusError::forbidden(kind, name, error.to_string()),
         WriteAdmissionError::Denied(AdmissionError::NamespaceNotFound(namespace)) => {
             StatusError::namespace_not_found(&namespace)
         }
@@ -485,7 +485,7 @@ pub fn rejection_error(call: &RequestContext, name: &str, rejection: CommandReje
         CommandRejection::Invalid(reason) => StatusError::bad_request(reason),
         CommandRejection::StoreFull(reason) => StatusError::insufficient_storage(reason),
         CommandRejection::QuotaExceeded(exceeded) => {
-            StatusError::forbidden(kind, name, admission::quota_exceeded_message(&exceeded))
+            StatusError::forbidden(kind, name, QuotaMessage::new(&exceeded).to_string())
         }
     }
 }

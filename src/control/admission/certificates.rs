@@ -1,9 +1,7 @@
 //! Admission for CertificateSigningRequests: restricts the subject, and sets the timestamps of conditions.
 
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
-use objects::meta;
-use objects::typed::TypedJson as _;
-use serde_json::Value;
+use objects::typed::{self, TypedApiObject, TypedJson as _, items};
 use state::State;
 
 use super::{AdmissionError, AdmissionRequest};
@@ -12,24 +10,29 @@ use crate::auth::csr;
 /// Rejects a request for the built-in signer whose subject could never be signed (`CertificateSubjectRestriction`).
 pub(super) fn restrict_subject(request: &AdmissionRequest<'_>, _root: &State) -> Result<(), AdmissionError> {
     let spec = CertificateSigningRequest::from_json(request.object)?.spec;
-    match (&request.services.certificate_signer, csr::builtin_signer_request(&spec)) {
-        (Some(signer), Some(pem)) => {
-            csr::check_subject(pem, &**signer).map_err(|error| AdmissionError::Forbidden(error.to_string()))
-        }
-        _ => Ok(()),
+    if let Some(signer) = &request.services.certificate_signer
+        && let Some(pem) = csr::builtin_signer_request(&spec)
+    {
+        csr::check_subject(pem, &**signer).map_err(|error| AdmissionError::Forbidden(error.to_string()))?;
     }
+    Ok(())
 }
 
 /// Fills in `lastTransitionTime` and `lastUpdateTime` of conditions that lack them.
-pub(super) fn default_condition_times(request: &mut AdmissionRequest<'_>, _root: &State) -> Result<(), AdmissionError> {
-    let now = meta::format_time(request.now);
-    let before = request.old.map(|old| meta::list(old, &["status", "conditions"])).unwrap_or_default();
-    for condition in meta::list_mut(request.object, &["status", "conditions"]) {
-        let same = |other: &&Value| ["type", "status"].iter().all(|field| other[*field] == condition[*field]);
-        let since = before.iter().find(same).map(|before| meta::text(before, &["lastTransitionTime"]).to_owned());
-        let since = since.filter(|since| !since.is_empty()).unwrap_or_else(|| now.clone());
-        meta::set_if_empty(condition, &["lastTransitionTime"], since.into());
-        meta::set_if_empty(condition, &["lastUpdateTime"], now.as_str().into());
+pub(super) fn default_condition_times(request: &mut AdmissionRequest<'_>, _: &State) -> Result<(), AdmissionError> {
+    let now = typed::time(request.now);
+    let old = request.old.map(CertificateSigningRequest::from_json).transpose()?;
+    let old_status = old.and_then(|old| old.status).unwrap_or_default();
+
+    let mut new = TypedApiObject::<CertificateSigningRequest>::decode(request.object.clone())?;
+    let Some(status) = &mut new.edit().status else { return Ok(()) };
+    for condition in status.conditions.iter_mut().flatten() {
+        let mut stored = items(&old_status.conditions).iter();
+        let same = stored.find(|stored| stored.type_ == condition.type_ && stored.status == condition.status);
+        let since = same.and_then(|same| same.last_transition_time.as_ref()).unwrap_or(&now);
+        condition.last_transition_time.get_or_insert_with(|| since.clone());
+        condition.last_update_time.get_or_insert_with(|| now.clone());
     }
+    *request.object = new.into_json();
     Ok(())
 }

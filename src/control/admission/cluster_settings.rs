@@ -5,6 +5,8 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use k8s_openapi::api::core::v1::ConfigMap;
+use objects::typed::{TypedJson as _, items};
 use objects::{FieldError, FieldErrorType, meta};
 use serde_json::Value;
 use settings::ClusterSettings;
@@ -15,7 +17,7 @@ use super::node_restriction::{HOLLOW, WIREGUARD_KEY};
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest, controller_user};
 use crate::auth::authorizer::AuthorizationAttributes;
 use crate::object::header::NodeHeader;
-use crate::object::{record, resource_of};
+use crate::object::{json, record, resource_of};
 use crate::{cluster_settings, network};
 
 /// Returns whether the request is about the ConfigMap.
@@ -32,8 +34,10 @@ pub(super) fn complete(request: &mut AdmissionRequest<'_>, _: &State) -> Result<
         return Ok(());
     }
     for setting in settings::definitions().iter().filter(|setting| setting.is_immutable) {
-        if let Some(fixed) = meta::at(old, &["data", setting.name]) {
-            meta::set_if_absent(request.object, &["data", setting.name], fixed.clone());
+        if json::entry(request.object, "data", setting.name).is_none()
+            && let Some(fixed) = json::entry(old, "data", setting.name)
+        {
+            json::set_entry(request.object, "data", setting.name, fixed.into());
         }
     }
 
@@ -55,7 +59,7 @@ pub(super) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<
         return Ok(());
     }
 
-    let mut errors = forbidden_fields(request.object);
+    let mut errors = forbidden_fields(&ConfigMap::from_json(request.object)?);
     if let Err(error) = check_data(request, state) {
         errors.push(FieldError::new(format!("data[{}]", error.name()), FieldErrorType::Invalid, error.to_string()));
     }
@@ -83,16 +87,16 @@ fn check_operation(request: &AdmissionRequest<'_>, state: &State) -> Result<(), 
     }
 }
 
-fn forbidden_fields(object: &Value) -> Vec<FieldError> {
+fn forbidden_fields(map: &ConfigMap) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let mut forbid = |field: &str, reason: &str| errors.push(FieldError::new(field, FieldErrorType::Forbidden, reason));
-    if object["binaryData"].as_object().is_some_and(|entries| !entries.is_empty()) {
+    if map.binary_data.as_ref().is_some_and(|entries| !entries.is_empty()) {
         forbid("binaryData", "settings belong in `data`");
     }
-    if object["immutable"].as_bool() == Some(true) {
+    if map.immutable == Some(true) {
         forbid("immutable", "the cluster's settings must stay writable");
     }
-    if !meta::list(object, &["metadata", "ownerReferences"]).is_empty() {
+    if !items(&map.metadata.owner_references).is_empty() {
         forbid("metadata.ownerReferences", "the cluster's settings would be deleted with their owner");
     }
     errors

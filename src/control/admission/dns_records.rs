@@ -1,6 +1,8 @@
 //! Rejects invalid content in the ConfigMap with the operator's DNS records, so that the previous records stay in use.
 
+use k8s_openapi::api::core::v1::ConfigMap;
 use objects::meta;
+use objects::typed::TypedJson as _;
 use state::State;
 
 use super::{AdmissionError, AdmissionRequest};
@@ -12,8 +14,11 @@ pub(super) fn validate(request: &AdmissionRequest<'_>, _: &State) -> Result<(), 
         return Ok(());
     }
     // Content that an earlier version accepted must stay writable.
-    if request.old.is_some_and(|old| old["data"] == new["data"] && old["binaryData"] == new["binaryData"]) {
-        return Ok(());
+    if let Some(Ok(stored)) = request.old.map(ConfigMap::from_json) {
+        let sent = ConfigMap::from_json(new)?;
+        if stored.data == sent.data && stored.binary_data == sent.binary_data {
+            return Ok(());
+        }
     }
 
     let errors = DnsRecords::parse(new).errors;

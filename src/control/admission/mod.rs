@@ -32,6 +32,7 @@ mod settings_retention;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod views;
 
 use jiff::Timestamp;
 use objects::Kind;
@@ -56,7 +57,6 @@ pub use pipeline::{
 
 pub use crate::context::{
     AdmissionError, AdmissionOperation, AdmissionStatus, WriteAdmissionError, WriteAdmissionRejection,
-    quota_exceeded_message,
 };
 
 /// One write as the admission plugins see it, like Kubernetes' `admission.Attributes`.

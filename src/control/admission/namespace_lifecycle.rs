@@ -2,10 +2,10 @@
 //! finalizer, and system namespaces cannot be deleted.
 
 use objects::meta;
-use serde_json::json;
 use state::{Key, State};
 
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
+use crate::object::json;
 
 /// The label by which selectors find a namespace by its name.
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
@@ -31,12 +31,13 @@ pub(super) fn require_active(request: &mut AdmissionRequest<'_>, state: &State) 
 
 pub(super) fn set_label_and_finalizer(request: &mut AdmissionRequest<'_>, _root: &State) -> Result<(), AdmissionError> {
     let name = meta::name(request.object).to_owned();
-    meta::set(request.object, &["metadata", "labels", NAME_LABEL], name.into());
-    let finalizers = meta::list(request.object, &["spec", "finalizers"]);
-    if request.operation == AdmissionOperation::Create && !finalizers.iter().any(|f| f == FINALIZER) {
-        let mut finalizers = finalizers.to_vec();
-        finalizers.push(json!(FINALIZER));
-        meta::set(request.object, &["spec", "finalizers"], finalizers.into());
+    json::set_entry(request.object, "metadata.labels", NAME_LABEL, name.into());
+
+    if request.operation == AdmissionOperation::Create {
+        let finalizers = json::list(request.object, "spec.finalizers");
+        if !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
+            finalizers.push(FINALIZER.into());
+        }
     }
     Ok(())
 }

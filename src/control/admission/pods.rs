@@ -10,9 +10,10 @@ use serde_json::{Value, json};
 use state::resource::SERVICE_ACCOUNTS;
 use state::{Record, State};
 
+use super::views::{self, PodHost, PodOptions, PodTolerations};
 use super::{AdmissionError, AdmissionRequest};
 use crate::failover::health::taints::{NOT_READY, UNREACHABLE, added_toleration_seconds};
-use crate::object::{pod_edit, quarantine, record};
+use crate::object::{json, pod_edit, quarantine, record};
 
 /// The ServiceAccount that a controller creates in every namespace.
 const DEFAULT_ACCOUNT: &str = "default";
@@ -31,12 +32,19 @@ pub(super) fn service_account(request: &mut AdmissionRequest<'_>, state: &State)
     if !meta::annotation(pod, MIRROR).is_empty() {
         return Ok(());
     }
-    if meta::text(pod, &["spec", "serviceAccountName"]).is_empty() {
-        meta::set(pod, &["spec", "serviceAccountName"], DEFAULT_ACCOUNT.into());
-    }
+
+    let options: PodOptions = views::pod_spec(pod)?;
+    let name = match options.service_account_name {
+        None | Some("") => DEFAULT_ACCOUNT.to_owned(),
+        Some(name) => name.to_owned(),
+    };
+    let has_pull_secrets = !items(&options.image_pull_secrets).is_empty();
+    let own_automount = options.automount_service_account_token;
+
+    json::set(pod, "spec.serviceAccountName", name.as_str().into());
     // The deprecated alias, which older clients read.
-    let name = meta::text(pod, &["spec", "serviceAccountName"]).to_owned();
-    meta::set(pod, &["spec", "serviceAccount"], name.as_str().into());
+    json::set(pod, "spec.serviceAccount", name.as_str().into());
+
     let namespace = meta::namespace(pod);
     let key = SERVICE_ACCOUNTS.key(namespace, &name);
     quarantine::check(state, &key)?;
@@ -45,19 +53,18 @@ pub(super) fn service_account(request: &mut AdmissionRequest<'_>, state: &State)
         Some(_) => ServiceAccount::default(),
         None if name == DEFAULT_ACCOUNT => ServiceAccount::default(),
         None => {
-            return Err(AdmissionError::Forbidden(format!(
+            return Err(AdmissionError::ForbiddenBeforeNaming(format!(
                 "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
             )));
         }
     };
 
     let secrets = items(&account.image_pull_secrets);
-    if !secrets.is_empty() && meta::list(pod, &["spec", "imagePullSecrets"]).is_empty() {
-        meta::set(pod, &["spec", "imagePullSecrets"], json!(secrets));
+    if !secrets.is_empty() && !has_pull_secrets {
+        json::set(pod, "spec.imagePullSecrets", json!(secrets));
     }
 
-    let of_pod = meta::at(pod, &["spec", "automountServiceAccountToken"]).and_then(Value::as_bool);
-    let automount = of_pod.or(account.automount_service_account_token).unwrap_or(true);
+    let automount = own_automount.or(account.automount_service_account_token).unwrap_or(true);
     if automount && request.settings.mount_tokens {
         mount_token(pod, request.seed);
     }
@@ -73,28 +80,24 @@ fn may_affect_pods(account: &Record) -> bool {
 
 /// Mounts the ServiceAccount token into every container that has no other mount at that path.
 fn mount_token(pod: &mut Value, seed: u64) {
-    let volumes = meta::list(pod, &["spec", "volumes"]);
     // The name is copied into every container before the pod is validated, so an invalid one may be megabytes long.
     let is_token = |name: &&str| name.starts_with(TOKEN_VOLUME_PREFIX) && names::label(name).is_empty();
-    let current = volumes.iter().map(|volume| meta::text(volume, &["name"])).find(is_token);
-    let is_new = current.is_none();
+    let current = json::items(pod, "spec.volumes").iter().map(|volume| json::text(volume, "name")).find(is_token);
+    let has_volume = current.is_some();
     let name = current.map_or_else(|| format!("{TOKEN_VOLUME_PREFIX}{}", meta::suffix(seed)), str::to_owned);
-    let mut used = false;
-    for list in ["initContainers", "containers"] {
-        for container in meta::list_mut(pod, &["spec", list]) {
-            let mounts = meta::list(container, &["volumeMounts"]);
-            if !mounts.iter().any(|mount| meta::text(mount, &["mountPath"]) == TOKEN_DIR) {
-                meta::push(
-                    container,
-                    &["volumeMounts"],
-                    json!({"name": name, "readOnly": true, "mountPath": TOKEN_DIR}),
-                );
-                used = true;
+
+    let mut is_used = false;
+    for path in ["spec.initContainers", "spec.containers"] {
+        for container in json::items_mut(pod, path) {
+            let mounts = json::list(container, "volumeMounts");
+            if !mounts.iter().any(|mount| json::text(mount, "mountPath") == TOKEN_DIR) {
+                mounts.push(json!({"name": name, "readOnly": true, "mountPath": TOKEN_DIR}));
+                is_used = true;
             }
         }
     }
-    if used && is_new {
-        meta::push(pod, &["spec", "volumes"], token_volume(&name));
+    if is_used && !has_volume {
+        json::list(pod, "spec.volumes").push(token_volume(&name));
     }
 }
 
@@ -109,47 +112,41 @@ fn token_volume(name: &str) -> Value {
         ]}})
     });
     let mut volume = VOLUME.clone();
-    meta::set(&mut volume, &["name"], name.into());
+    json::set(&mut volume, "name", name.into());
     volume
 }
 
 /// The `DefaultTolerationSeconds` plugin: sets how long a pod stays on a not-ready or unreachable node, unless the pod
 /// has its own toleration. An update gets them back if it omits them, as the pod's original manifest does.
-pub(super) fn default_tolerations(request: &mut AdmissionRequest<'_>, _root: &State) -> Result<(), AdmissionError> {
-    let current = meta::list(request.object, &["spec", "tolerations"]);
-    let added: Vec<Value> = [NOT_READY, UNREACHABLE]
-        .into_iter()
-        .filter(|taint| !current.iter().any(|toleration| tolerates(toleration, taint)))
-        .filter(|taint| {
-            let before = request.old.map(|old| meta::list(old, &["spec", "tolerations"]));
-            before.is_none_or(|before| before.iter().any(|toleration| tolerates(toleration, taint)))
-        })
-        .map(|taint| {
-            json!({
+pub(super) fn default_tolerations(request: &mut AdmissionRequest<'_>, _: &State) -> Result<(), AdmissionError> {
+    let current: PodTolerations = views::pod_spec(request.object)?;
+    let stored: Option<PodTolerations> = request.old.map(views::pod_spec).transpose()?;
+
+    let mut added = Vec::new();
+    for taint in [NOT_READY, UNREACHABLE] {
+        let is_expected = stored.as_ref().is_none_or(|stored| stored.covers_no_execute(taint));
+        if is_expected && !current.covers_no_execute(taint) {
+            added.push(json!({
                 "key": taint, "operator": "Exists", "effect": "NoExecute",
                 "tolerationSeconds": added_toleration_seconds(request.settings),
-            })
-        })
-        .collect();
-    for toleration in added {
-        meta::push(request.object, &["spec", "tolerations"], toleration);
+            }));
+        }
+    }
+    if !added.is_empty() {
+        json::list(request.object, "spec.tolerations").extend(added);
     }
     Ok(())
 }
 
 /// The `PodTopologyLabels` plugin, for a pod that is created with its node. Others get the labels when they are bound.
 pub(super) fn topology_labels(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
-    let node = meta::text(request.object, &["spec", "nodeName"]).to_owned();
+    let host: PodHost = views::pod_spec(request.object)?;
+    let node = host.node_name.unwrap_or_default().to_owned();
     // A mirror pod has exactly the labels of its manifest.
     if !node.is_empty() && meta::annotation(request.object, MIRROR).is_empty() {
         pod_edit::copy_topology_labels(request.object, &node, state);
     }
     Ok(())
-}
-
-fn tolerates(toleration: &Value, taint: &str) -> bool {
-    let is = |field, values: &[&str]| values.contains(&meta::text(toleration, &[field]));
-    is("key", &[taint, ""]) && is("effect", &["NoExecute", ""])
 }
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
 //! ResourceQuota admission: requires pods to specify the resources that a quota limits. The state machine's `apply`
-//! enforces the quota itself, and [`super::quota_exceeded_message`] formats its rejection.
+//! enforces the quota itself, and [`QuotaMessage`](crate::context::QuotaMessage) formats its rejection.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use objects::{meta, quota};
-use serde_json::Value;
 use state::State;
 
+use super::views::{self, ContainerResources, PodContainers};
 use super::{AdmissionError, AdmissionRequest};
 
 /// Rejects a pod in which a container does not specify a compute resource that a quota limits.
@@ -16,32 +16,34 @@ pub(super) fn require_limited_resources(request: &AdmissionRequest<'_>, state: &
     if quotas.peek().is_none() {
         return Ok(());
     }
-    let class = request.kind.quota_usage(pod).scope_tags.join(",");
-    for (key, limits) in quotas.filter(|(_, limits)| limits.matches_scope(&class)) {
+
+    let containers: PodContainers<ContainerResources> = views::pod_spec(pod)?;
+    let scope_tags = request.kind.quota_usage(pod).scope_tags.join(",");
+    for (key, limits) in quotas.filter(|(_, limits)| limits.matches_scope(&scope_tags)) {
         let names = limits.limits.iter().map(|limit| limit.name.as_str());
-        let required: Vec<&str> = names.filter(|name| quota::COMPUTE_RESOURCES.contains(name)).collect();
-        let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-        for container in ["containers", "initContainers"].iter().flat_map(|list| meta::list(pod, &["spec", list])) {
-            for name in required.iter().filter(|name| !specifies(container, name)) {
-                missing.entry(*name).or_default().insert(meta::text(container, &["name"]));
+        let required: BTreeSet<&str> = names.filter(|name| quota::COMPUTE_RESOURCES.contains(name)).collect();
+
+        let mut missing = Vec::new();
+        for name in required {
+            let lacking = containers.with_resources().filter(|container| !specifies(container, name));
+            let lacking: BTreeSet<&str> = lacking.map(|container| container.name.unwrap_or_default()).collect();
+            if !lacking.is_empty() {
+                missing.push(format!("{name} for: {}", Vec::from_iter(lacking).join(",")));
             }
         }
         if !missing.is_empty() {
-            let missing: Vec<String> = missing
-                .into_iter()
-                .map(|(name, of)| format!("{name} for: {}", of.into_iter().collect::<Vec<_>>().join(",")))
-                .collect();
-            return Err(AdmissionError::Forbidden(format!(
-                "failed quota: {}: must specify {}",
-                key.name,
-                missing.join("; ")
-            )));
+            let reason = format!("failed quota: {}: must specify {}", key.name, missing.join("; "));
+            return Err(AdmissionError::Forbidden(reason));
         }
     }
     Ok(())
 }
 
-fn specifies(container: &Value, name: &str) -> bool {
-    let (list, resource) = name.split_once('.').unwrap_or(("requests", name));
-    meta::at(container, &["resources", list, resource]).is_some()
+/// Returns whether a container has a value for a quota's resource, such as `limits.cpu`. A plain `cpu` is a request.
+fn specifies(container: &ContainerResources<'_>, name: &str) -> bool {
+    if let Some(resource) = name.strip_prefix("limits.") {
+        return container.limits().is_some_and(|limits| limits.contains(resource));
+    }
+    let resource = name.strip_prefix("requests.").unwrap_or(name);
+    container.requests().is_some_and(|requests| requests.contains(resource))
 }

@@ -10,7 +10,9 @@ use state::State;
 use state::resource::PODS;
 
 use super::{AdmissionError, AdmissionRequest};
-use crate::object::{query, record};
+use crate::object::{json, query, record};
+
+const TEMPLATE_ANNOTATIONS: &str = "spec.template.metadata.annotations";
 
 pub(super) fn inherit_last(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let workload = &mut *request.object;
@@ -18,15 +20,15 @@ pub(super) fn inherit_last(request: &mut AdmissionRequest<'_>, state: &State) ->
         return Ok(());
     }
 
-    let selector = LabelSelector::from_stored(&workload["spec"]["selector"]);
+    let selector = LabelSelector::from_stored(json::at(workload, "spec.selector"));
     let pods = query::selected(state, PODS, meta::namespace(workload), &selector);
     let newest = pods.into_iter().map(|(_, pod)| pod).max_by_key(|pod| pod.created);
     // An unreadable pod costs only a restart.
     let Some(newest) = newest.and_then(|pod| record::parse_or_skip(pod)) else { return Ok(()) };
 
     let cause = meta::annotation(&newest, RESTARTED_FOR);
-    if !cause.is_empty() {
-        meta::set_if_absent(workload, &["spec", "template", "metadata", "annotations", RESTARTED_FOR], cause.into());
+    if !cause.is_empty() && json::entry(workload, TEMPLATE_ANNOTATIONS, RESTARTED_FOR).is_none() {
+        json::set_entry(workload, TEMPLATE_ANNOTATIONS, RESTARTED_FOR, cause.into());
     }
     Ok(())
 }

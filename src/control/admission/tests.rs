@@ -471,7 +471,7 @@ fn quotas_require_pods_to_specify_limited_resources() {
     };
     let parts = vec![beyond("cpu", 1500, 0, 1000), beyond("requests.memory", 1 << 30, 512 << 20, 1 << 30)];
     assert_eq!(
-        super::quota_exceeded_message(&state::QuotaExceeded { quota_name: "q".into(), limits: parts }),
+        crate::context::QuotaMessage::new(&state::QuotaExceeded { quota_name: "q".into(), limits: parts }).to_string(),
         "exceeded quota: q, requested: cpu=1500m,requests.memory=1Gi, used: cpu=0,requests.memory=512Mi, limited: cpu=1,requests.memory=1Gi"
     );
 }

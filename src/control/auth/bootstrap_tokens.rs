@@ -5,10 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
-use serde_json::Value;
+use k8s_openapi::api::core::v1::Secret;
+use objects::typed::TypedJson as _;
 use state::State;
 use state::resource::SECRETS;
 
@@ -16,7 +15,7 @@ use crate::auth::authorizer::UserIdentity;
 use crate::auth::tokens::{ISSUER, InvalidTokenError, TokenAuthenticationResult};
 use crate::context::SecretEncryptor;
 use crate::object::header::SecretHeader;
-use crate::object::{encryption, json, record};
+use crate::object::{encryption, record};
 
 const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 const BOOTSTRAPPERS_GROUP: &str = "system:bootstrappers";
@@ -29,7 +28,8 @@ const MAX_GROUP_SUFFIX_BYTES: usize = 256;
 pub fn parse_token(token: &str) -> Option<(&str, &str)> {
     let (id, secret) = token.split_once('.')?;
     let plain = |text: &str| text.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
-    ((id.len(), secret.len()) == ID_AND_SECRET_LENGTHS && plain(id) && plain(secret)).then_some((id, secret))
+    let is_valid = (id.len(), secret.len()) == ID_AND_SECRET_LENGTHS && plain(id) && plain(secret);
+    if is_valid { Some((id, secret)) } else { None }
 }
 
 /// Authenticates a bootstrap token for one of `audiences` (empty means this API server).
@@ -38,7 +38,8 @@ pub fn parse_token(token: &str) -> Option<(&str, &str)> {
 /// Fails if no Secret matches the token, or if the token is expired, not meant for authentication, or used for another
 /// audience.
 pub fn authenticate(
-    (id, secret): (&str, &str),
+    id: &str,
+    secret: &str,
     audiences: &[String],
     state: &State,
     encryptor: Option<&dyn SecretEncryptor>,
@@ -54,12 +55,13 @@ pub fn authenticate(
     }
     let decrypted = encryption::decrypt_record(current, encryptor);
     let decrypted = decrypted.map_err(|error| InvalidTokenError::InCurrentState(error.to_string()))?;
-    let object = record::parse(&decrypted).map_err(|error| InvalidTokenError::InCurrentState(error.to_string()))?;
+    let object = record::parse(&decrypted).and_then(|object| Secret::from_json(&object));
+    let object = object.map_err(|error| InvalidTokenError::InCurrentState(error.to_string()))?;
     let value = |name: &str| secret_value(&object, name);
     if !constant_time_eq(value("token-secret").as_bytes(), secret.as_bytes()) || value("token-id") != id {
         return Err(unknown());
     }
-    let until = match value("expiration").as_str() {
+    let until = match value("expiration") {
         "" => Timestamp::MAX,
         end => end.parse().unwrap_or(Timestamp::MIN),
     };
@@ -86,9 +88,10 @@ pub fn authenticate(
     Ok(TokenAuthenticationResult { user, audiences: vec![ISSUER.to_owned()], valid_until: until.as_second() })
 }
 
-fn secret_value(secret: &Value, name: &str) -> String {
-    let value = json::entry(secret, "data", name).and_then(|text| STANDARD.decode(text).ok());
-    value.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default()
+/// Returns an entry of a Secret, or an empty string if it is missing or not UTF-8.
+fn secret_value<'a>(secret: &'a Secret, name: &str) -> &'a str {
+    let bytes = secret.data.as_ref().and_then(|data| data.get(name));
+    bytes.and_then(|bytes| str::from_utf8(&bytes.0).ok()).unwrap_or_default()
 }
 
 /// Compares two byte strings in a time that does not depend on where they differ.

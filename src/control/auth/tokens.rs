@@ -10,17 +10,20 @@
 //! **Invariant:** a token is valid only while its ServiceAccount and its bound object exist with the UIDs that they had
 //! when it was issued.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
-use objects::{FieldError, FieldErrorType, meta};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeSpec, PodSpec};
+use objects::typed::{self, items, text};
+use objects::{FieldError, FieldErrorType};
 use serde::{Deserialize, Serialize};
-use state::resource::{CLAIMS, CSI_DRIVERS, NODES, PODS, SECRETS, SERVICE_ACCOUNTS, VOLUMES};
+use state::resource::{CSI_DRIVERS, NODES, PODS, SECRETS, SERVICE_ACCOUNTS};
 use state::{Key, Record, Resource, State};
 
 use crate::auth::authorizer::{SERVICE_ACCOUNTS_GROUP, UserIdentity, service_account_username};
 use crate::object::header::PodHeader;
-use crate::object::record;
+use crate::object::{json, record};
+use crate::storage;
 
 /// The issuer (`iss`) of ServiceAccount tokens, which is the URL under which pods reach the API. It is also the default
 /// audience.
@@ -287,25 +290,36 @@ pub fn pod_service_account(pod: &Record) -> &str {
 
 /// Returns the audiences that the CSI drivers of a pod's inline volumes and claims request in their `tokenRequests`.
 /// An unreadable claim, volume or driver grants none.
-fn csi_audiences(state: &State, namespace: &str, pod: &Record, spec: &serde_json::Value) -> Vec<String> {
-    let of_claim = |name: &str| {
-        let claim = state.get(&CLAIMS.key(namespace, name))?;
-        let name = meta::text(&record::parse_or_skip(claim)?, &["spec", "volumeName"]).to_owned();
-        let volume = record::parse_or_skip(state.get(&VOLUMES.key("", name.as_str()))?)?;
-        let is_bound = meta::text(&volume, &["spec", "claimRef", "uid"]) == claim.header.uid;
-        is_bound.then(|| meta::text(&volume, &["spec", "csi", "driver"]).to_owned())
-    };
-    let inline =
-        meta::list(spec, &["spec", "volumes"]).iter().map(|one| meta::text(one, &["csi", "driver"]).to_owned());
-    let drivers: std::collections::BTreeSet<String> =
-        inline.chain(PodHeader::new(pod).claim_names().filter_map(of_claim)).collect();
+fn csi_audiences(state: &State, namespace: &str, pod: &Record, spec: &PodSpec) -> Vec<String> {
+    let inline = items(&spec.volumes).iter().filter_map(|volume| Some(volume.csi.as_ref()?.driver.clone()));
+    let claimed = PodHeader::new(pod).claim_names().filter_map(|name| driver_of_claim(state, namespace, name));
+    let drivers: BTreeSet<String> = inline.chain(claimed).collect();
+
     let mut audiences = Vec::new();
     for driver in drivers.iter().filter_map(|name| state.get(&CSI_DRIVERS.key("", name))) {
         let Some(driver) = record::parse_or_skip(driver) else { continue };
-        let requests = meta::list(&driver, &["spec", "tokenRequests"]);
-        audiences.extend(requests.iter().map(|request| meta::text(request, &["audience"]).to_owned()));
+        let requests = json::items(&driver, "spec.tokenRequests");
+        audiences.extend(requests.iter().map(|request| json::text(request, "audience").to_owned()));
     }
     audiences
+}
+
+/// Returns the CSI driver of a claim's volume, provided that the volume is bound to that claim.
+fn driver_of_claim(state: &State, namespace: &str, name: &str) -> Option<String> {
+    let claim: PersistentVolumeClaim = record::decode_or_skip(state.get(&storage::claim_key(namespace, name))?)?;
+    let volume = record::parse_or_skip(state.get(&storage::volume_key(storage::named_volume(&claim)))?)?;
+    let spec: PersistentVolumeSpec = typed::spec(&volume).ok()?;
+    if text(&spec.claim_ref?.uid) != text(&claim.metadata.uid) {
+        return None;
+    }
+    Some(spec.csi?.driver)
+}
+
+/// Returns the audience of each source of a pod's projected volumes. It is empty for a source that names none.
+fn projected_audiences(spec: &PodSpec) -> Vec<&str> {
+    let projected = items(&spec.volumes).iter().filter_map(|volume| volume.projected.as_ref());
+    let sources = projected.flat_map(|volume| items(&volume.sources));
+    sources.map(|source| source.service_account_token.as_ref().map_or("", |token| text(&token.audience))).collect()
 }
 
 /// Checks that a node requests only a token that is bound to one of its own pods, with an audience from the pod's spec
@@ -332,15 +346,19 @@ fn check_node_request(node: &str, request: &TokenRequestParams, state: &State) -
         return Ok(());
     }
 
-    let spec = record::parse(pod).map_err(|error| TokenIssueError::Forbidden(format!("the pod {error}")))?;
-    let named = |audience: &str| {
-        let sources = meta::list(&spec, &["spec", "volumes"])
-            .iter()
-            .flat_map(|volume| meta::list(volume, &["projected", "sources"]));
-        sources.into_iter().any(|source| meta::text(source, &["serviceAccountToken", "audience"]) == audience)
-    };
-    let mut others = request.audiences.iter().filter(|audience| *audience != ISSUER && !named(audience)).peekable();
-    let of_drivers = others.peek().map(|_| csi_audiences(state, &request.namespace, pod, &spec)).unwrap_or_default();
+    let spec = record::parse(pod).and_then(|pod| typed::spec::<PodSpec>(&pod));
+    let spec = spec.map_err(|error| TokenIssueError::Forbidden(format!("the pod {error}")))?;
+    let projected = projected_audiences(&spec);
+    let mut others = request
+        .audiences
+        .iter()
+        .filter(|audience| *audience != ISSUER && !projected.contains(&audience.as_str()))
+        .peekable();
+    if others.peek().is_none() {
+        return Ok(());
+    }
+
+    let of_drivers = csi_audiences(state, &request.namespace, pod, &spec);
     match others.find(|audience| !of_drivers.contains(audience)) {
         Some(audience) => forbidden(&format!("audience {audience:?} not found in pod spec volume")),
         None => Ok(()),

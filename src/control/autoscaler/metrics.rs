@@ -23,10 +23,10 @@ use super::remote::{RemoteMetricError, RemoteMetricResult, RemoteMetricSamples};
 use super::replica_calculator::{self, PodMetric, PodSample, PodTarget};
 use super::{ContainerResourceUsage, HpaMetricSamples};
 use crate::network;
-use crate::network::gateway::{self, RouteKind, route};
+use crate::network::gateway::{self, RouteKind, route, views};
 use crate::network::traffic::{self, PodTrafficRate};
 use crate::object::header::PodHeader;
-use crate::object::{json, record};
+use crate::object::record;
 use crate::timers;
 
 /// A pod that has been unready since this many milliseconds after its start has never been ready. Upstream:
@@ -318,8 +318,7 @@ impl TargetMetrics<'_> {
         let mut granted = BTreeSet::new();
         for (_, grant) in self.state.list(gateway::GRANTS, Some(self.namespace)) {
             let grant = record::parse(grant)?;
-            let sources = json::items(&grant, "spec.from");
-            granted.extend(sources.iter().map(|source| json::text(source, "namespace").to_owned()));
+            granted.extend(views::granted_namespaces(&grant).map(str::to_owned));
         }
 
         let is_selected = |service: &Key| service.namespace == self.namespace && is_included(&service.name);

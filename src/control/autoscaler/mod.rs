@@ -18,9 +18,10 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, HorizontalPodAutoscalerStatus, MetricStatus};
+use objects::Kind;
+use objects::kinds::Role;
 use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError, TypedApiObject, items};
-use objects::{Kind, meta};
 use state::resource::{AUTOSCALERS, PODS};
 use state::{Key, Record, State};
 
@@ -262,16 +263,15 @@ impl<'a> SingleHpaReconciler<'a> {
 
         let now_ms = self.cx.now_ms();
         let replicas = kind.replicas(&scaled);
-        let scale = kind.scale(&scaled);
-        let observed_replicas = meta::int(&scale, &["status", "replicas"]).unwrap_or(0);
-        let selector = match meta::text(&scale, &["status", "selector"]) {
+        let observed_replicas = kind.observed_replicas(&scaled);
+        let selector = match kind.pod_selector(&scaled).as_str() {
             "" => LabelSelector::nothing(),
             text => LabelSelector::parse(text).unwrap_or_else(|_| LabelSelector::nothing()),
         };
         let state = self.state;
         let namespace = self.namespace;
         let mut pods = query::selected(state, PODS, namespace, &selector);
-        pods.retain(|(_, pod)| PodHeader::new(pod).is_active() && !PodHeader::new(pod).is_lost());
+        pods.retain(|(_, pod)| PodHeader::new(pod).is_active() && PodHeader::new(pod).role() != Role::Lost);
         let behavior = HpaScalingBehavior::from_spec(&self.autoscaler.spec);
         let target = TargetMetrics { state, namespace, replicas, observed_replicas, pods, behavior, samples, now_ms };
         let history = history.get_or_insert_with(|| {

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, MetricIdentifier, MetricSpec};
+use objects::ServedKindSet;
 use objects::crd::formats::parse_duration;
 use objects::quantity::Quantity;
 use objects::selector::LabelSelector;
 use objects::typed::items;
-use objects::{ServedKindSet, meta};
 use serde::Deserialize;
 use state::resource::NAMESPACES;
 use state::{Key, State};
@@ -111,12 +111,11 @@ impl InstalledMetricsServers {
             kind.and_then(|kind| Some((kind, state.get(&record::key(kind, &key.namespace, &reference.name))?)));
         let Some((kind, target)) = target else { return Vec::new() };
         let Some(target) = record::parse_or_skip(target) else { return Vec::new() };
-        let scale = kind.scale(&target);
-        let pods = meta::text(&scale, &["status", "selector"]);
+        let pods = kind.pod_selector(&target);
         let request = |metric| {
             let server = self.server_of(metric)?;
             let path = match server.is_available {
-                true => path_in_namespace(metric, pods, kinds).ok_or(RemoteMetricError::InvalidName),
+                true => path_in_namespace(metric, &pods, kinds).ok_or(RemoteMetricError::InvalidName),
                 false => Err(RemoteMetricError::Unavailable),
             };
             let path = path.map(|path| format!("{}/namespaces/{}/{path}", server.path(), key.namespace));

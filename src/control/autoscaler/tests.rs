@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use objects::meta;
 use serde_json::{Value, json};
 use state::resource::{API_SERVICES, AUTOSCALERS, DEPLOYMENTS, INGRESSES, PODS, SERVICES};
 

@@ -190,7 +190,7 @@ struct AnnotationParser {
 /// Checks text that is stored in the journal, once for each port, and sent to the provider.
 fn printable(value: &str) -> Result<String, ValueError> {
     let is_printable = value.len() <= MAX_VALUE_BYTES && value.bytes().all(|byte| byte.is_ascii_graphic());
-    is_printable.then(|| value.to_owned()).ok_or(ValueError::NotPrintable)
+    if is_printable { Ok(value.to_owned()) } else { Err(ValueError::NotPrintable) }
 }
 
 /// Returns whether a value is the first of the keywords, provided that it is one of them.
@@ -244,7 +244,8 @@ impl AnnotationParser {
             AnnotationKind::OneOf(keywords) => return is_first_choice(value, keywords).map(drop),
             AnnotationKind::Certificate => listener.certificate = printable(value)?,
             AnnotationKind::TlsPorts => {
-                (self.tls_ports, self.tls_ports_annotation) = (list(value), name);
+                self.tls_ports = list(value);
+                self.tls_ports_annotation = name;
                 if self.tls_ports.len() > MAX_PORTS {
                     return Err(ValueError::TooManyPorts);
                 }

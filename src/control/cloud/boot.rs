@@ -73,7 +73,10 @@ pub fn admitted_machines(state: &State, observed: &ObservedCloudState) -> BTreeM
         };
         let owner = if master { name } else { &instance.pool };
         let is_new = !has_joined && !instance.stopping && observed.listed_ms - since_ms < super::JOIN_TIMEOUT_MS;
-        let effect = is_new.then(|| journal::get(state, owner)).flatten().filter(journal::JournalEntry::is_wanted);
+        if !is_new {
+            continue;
+        }
+        let effect = journal::get(state, owner).filter(journal::JournalEntry::is_wanted);
         let Some(
             DesiredCloudResource::Machine(machine) | DesiredCloudResource::Pool(CloudInstancePool { machine, .. }),
         ) = effect.map(|one| one.resource)

@@ -28,10 +28,9 @@ use super::{ObservedCloudState, has_finalizer, nodes, read_or_warn, warn};
 use crate::cloud_resources::journal::{self, CloudResourcePhase, JournalEntry};
 use crate::cloud_resources::model::{CloudDisk, CloudError, CloudErrorKind, DesiredCloudResource};
 use crate::controllers::storage::provision;
-use crate::failover::fence::lease;
 use crate::failover::health::taints::is_out_of_service;
 use crate::node::placement;
-use crate::object::header::{ClaimHeader, NodeHeader};
+use crate::object::header::{ClaimHeader, NodeHeader, PodHeader};
 use crate::object::write;
 use crate::storage::{self, SharingMode, csi};
 use crate::{ReconcileContext, WriteBatch};
@@ -323,7 +322,7 @@ impl DiskVolume<'_> {
             Some(node) => nodes::instance_id(node) == self.disk.instance,
             None => self.observed.instance(name).is_some_and(|instance| instance.id == self.disk.instance),
         };
-        self.state.pods_with_claim(claim).any(|(_, pod)| lease::is_fenced(pod) && is_holder(&pod.header.node))
+        self.state.pods_with_claim(claim).any(|(_, pod)| PodHeader::new(pod).is_fenced() && is_holder(&pod.header.node))
     }
 
     /// Returns the Node that the disk is attached to, and whether that Node's status is up to date.

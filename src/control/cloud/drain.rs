@@ -105,7 +105,7 @@ pub(super) fn awaited_replacement(state: &State, fleet: &PoolsByName<'_>, group:
     instances.find_map(|one| {
         let node = state.get(&Key::node(&one.name)).filter(|node| body_contains(node, SUCCESSORS))?;
         // The scale-down step reports a damaged Node.
-        let Some(PartialObjectMetadata { metadata }) = record::decode_or_skip(node) else { return None };
+        let PartialObjectMetadata { metadata } = record::decode_or_skip(node)?;
         Some((annotation(&metadata, SUCCESSORS)?.parse().ok()?, one.zone.clone()))
     })
 }
@@ -231,9 +231,11 @@ struct ScaleDownPlanner<'a> {
 }
 
 pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
-    let Some(spec) = &CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list()) else {
+    if !observed.has_current_list() {
         return Vec::new();
-    };
+    }
+    let Some(spec) = &CloudClusterSpec::from_state(state) else { return Vec::new() };
+
     let fleet = &node_groups::fleet(state, observed);
     let mut nodes = Vec::new();
     let mut writes = Vec::new();

@@ -153,7 +153,9 @@ impl LoadBalancerPlanner<'_> {
             .get(&name)
             .cloned()
             .unwrap_or(CloudLoadBalancer { options: requested.options.clone(), ..CloudLoadBalancer::default() });
-        if let Some(first) = balancer.listeners.first().filter(|_| balancer.options != requested.options) {
+        if balancer.options != requested.options
+            && let Some(first) = balancer.listeners.first()
+        {
             return Err(CloudErrorKind::Invalid.with_message(format!(
                 "its annotations differ from those of {}, whose load balancer it shares",
                 first.service

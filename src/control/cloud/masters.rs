@@ -91,18 +91,22 @@ fn is_outdated(spec: &CloudClusterSpec, effect: &JournalEntry) -> bool {
 }
 
 pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
-    let Some(spec) =
-        CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list() && !observed.members.is_empty())
-    else {
+    if !observed.has_current_list() || observed.members.is_empty() {
         return Vec::new();
-    };
+    }
+    let Some(spec) = CloudClusterSpec::from_state(state) else { return Vec::new() };
+
     let known = journal::all(state, "machine");
     let voters =
         observed.members.iter().filter(|member| member.voter).filter_map(|member| observed.instance(&member.name));
     let targets = Vec::from_iter(voters.filter(|one| !one.stopping && !one.address.is_empty()).map(|one| one.target()));
-    let balanced =
-        (!targets.is_empty()).then(|| journal::ensure(state, &api_name(&observed.cloud), api(&spec, targets), cx));
-    Vec::from_iter(balanced.flatten().into_iter().chain(next_machine_change(state, observed, &spec, &known, cx)))
+
+    let mut writes = Vec::new();
+    if !targets.is_empty() {
+        writes.extend(journal::ensure(state, &api_name(&observed.cloud), api(&spec, targets), cx));
+    }
+    writes.extend(next_machine_change(state, observed, &spec, &known, cx));
+    writes
 }
 
 fn next_machine_change(
@@ -137,8 +141,8 @@ fn next_machine_change(
         let is_late = cx.now_ms() - effect.phase_ms > JOIN_TIMEOUT_MS;
         let is_rejected = effect.failure().is_some_and(|problem| problem.cause == CloudErrorKind::QuotaExceeded)
             && cx.now_ms() - effect.phase_ms > 60_000;
-        return journal::mark_for_deletion(state, name, cx)
-            .filter(|_| member(name).is_none() && (is_late || is_rejected || is_outdated(spec, effect)));
+        let is_given_up = member(name).is_none() && (is_late || is_rejected || is_outdated(spec, effect));
+        return if is_given_up { journal::mark_for_deletion(state, name, cx) } else { None };
     }
     if let Some((name, effect)) = wanted.iter().find(|(_, effect)| effect.owner != JOINED) {
         return journal::put(state, name, &JournalEntry { owner: JOINED.into(), ..(*effect).clone() });
@@ -173,7 +177,10 @@ fn all_members_healthy(observed: &ObservedCloudState) -> bool {
 /// Returns the master to remove from the cluster now, if any: a dead one, or else a surplus one. The leader is chosen
 /// last, and transfers leadership first.
 pub fn member_to_remove<'a>(state: &State, observed: &'a ObservedCloudState) -> Option<&'a ObservedMasterHealth> {
-    let spec = CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list())?;
+    if !observed.has_current_list() {
+        return None;
+    }
+    let spec = CloudClusterSpec::from_state(state)?;
     let ours =
         Vec::from_iter(observed.members.iter().filter_map(|member| Some((member, journal::get(state, &member.name)?))));
     let dead = ours.iter().find(|(member, effect)| {
@@ -181,6 +188,10 @@ pub fn member_to_remove<'a>(state: &State, observed: &'a ObservedCloudState) -> 
             silent > UNRESPONSIVE_TIMEOUT || observed.gone.contains(&effect.outputs.id) || !effect.is_wanted()
         })
     });
+    if let Some((member, _)) = dead {
+        return Some(*member);
+    }
+
     let masters_in_zone = |effect: &JournalEntry| ours.iter().filter(|(_, other)| zone(other) == zone(effect)).count();
     let surplus = ours
         .iter()
@@ -191,8 +202,8 @@ pub fn member_to_remove<'a>(state: &State, observed: &'a ObservedCloudState) -> 
             matches!(&api.resource, DesiredCloudResource::Balancer(all) if all.targets.len() >= ours.len().max(2));
         has_all && api.phase == CloudResourcePhase::Done && observed.listed_ms - api.phase_ms >= HEALTHY_AFTER_MS
     });
-    dead.or(
-        surplus.filter(|_| observed.members.len() > spec.masters.count && all_members_healthy(observed) && is_balanced)
-    )
-    .map(|(member, _)| *member)
+    if observed.members.len() <= spec.masters.count || !all_members_healthy(observed) || !is_balanced {
+        return None;
+    }
+    surplus.map(|(member, _)| *member)
 }

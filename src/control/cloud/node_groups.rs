@@ -149,7 +149,7 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
     }
     // If many nodes are unresponsive, the fault is more likely in the masters or the network.
     let repairs = observed.unresponsive_nodes.len() <= state.list(NODES, None).count().div_ceil(3);
-    let spec = CloudClusterSpec::from_state(state).filter(|_| !observed.members.is_empty());
+    let spec = if observed.members.is_empty() { None } else { CloudClusterSpec::from_state(state) };
     let mut writes = Vec::new();
     for (name, mut pool_state) in fleet(state, observed) {
         let listed = BTreeSet::from_iter(
@@ -164,15 +164,14 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
             timers::delay_end_ms(since_ms, POOL_BACKOFF_MS + POOL_PENALTY_MS, cx.now_ms()) <= cx.now_ms()
         });
         for instance in pool_state.instances.clone() {
-            let silence = observed
-                .unresponsive_nodes
-                .get(&instance.name)
-                .filter(|_| !drain::has_local_volumes(state, &instance.name));
             if boot::has_reported_status(state, &instance.name) {
                 let is_lost = |silence| {
                     silence > UNRESPONSIVE_TIMEOUT && !drain::has_serving_pods(state, &instance.name, cx.now_ms())
                 };
-                if silence.is_some_and(|silence| instance.stopped || repairs && is_lost(*silence)) {
+                if let Some(&silence) = observed.unresponsive_nodes.get(&instance.name)
+                    && !drain::has_local_volumes(state, &instance.name)
+                    && (instance.stopped || (repairs && is_lost(silence)))
+                {
                     pool_state.terminate_instance(instance);
                 }
             } else if observed
@@ -216,8 +215,11 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
 fn handle_shortage(PoolState { effect, pool, instances }: &mut PoolState<'_>, cx: &ReconcileContext) {
     let actual = instances.len() as u32;
     effect.shortage_since_ms.take_if(|since_ms| timers::is_future(*since_ms, cx.now_ms()));
-    effect.shortage_since_ms = (actual < pool.size).then(|| effect.shortage_since_ms.unwrap_or(cx.now_ms()));
-    let Some(since_ms) = effect.shortage_since_ms else { return };
+    if actual >= pool.size {
+        effect.shortage_since_ms = None;
+        return;
+    }
+    let since_ms = *effect.shortage_since_ms.get_or_insert(cx.now_ms());
     let is_rejected = effect
         .failure()
         .is_some_and(|problem| matches!(problem.cause, CloudErrorKind::QuotaExceeded | CloudErrorKind::Invalid));
@@ -252,11 +254,11 @@ struct ScaleUpPlanner<'a> {
 }
 
 pub(super) fn scale_up(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
-    let Some(spec) =
-        &CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list() && !observed.members.is_empty())
-    else {
+    if !observed.has_current_list() || observed.members.is_empty() {
         return Vec::new();
-    };
+    }
+    let Some(spec) = &CloudClusterSpec::from_state(state) else { return Vec::new() };
+
     // Wait until all machine types are looked up, so that none is skipped only because it is not known yet.
     if !spec.groups.values().flat_map(|group| &group.types).all(|one| observed.machine_types.contains_key(one)) {
         return Vec::new();

@@ -58,13 +58,12 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
         set_disk_limit_label(node.edit(), observed, &instance.machine_type);
         set_taint(node.edit(), SHUTDOWN, instance.stopping);
         writes.extend(node.changed().and_then(|mut node| write::update_spec(key, current, &mut node, cx)));
-        // Ignore disruption budgets, because they cannot keep a stopping machine running.
-        let evicted = super::drain::evictable_pods(state, &key.name).filter(|_| instance.stopping);
-        writes.extend(
-            evicted.filter_map(|(key, pod)| {
-                write::delete_with(key, pod, cx, |pod| eviction::set_disruption_target(pod, cx))
-            }),
-        );
+        if instance.stopping {
+            // Ignore disruption budgets, because they cannot keep a stopping machine running.
+            for (key, pod) in super::drain::evictable_pods(state, &key.name) {
+                writes.extend(write::delete_with(key, pod, cx, |pod| eviction::set_disruption_target(pod, cx)));
+            }
+        }
     }
     writes
 }

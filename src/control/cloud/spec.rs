@@ -211,8 +211,10 @@ impl CloudClusterSpec {
     /// Names the first invalid field.
     pub fn validate(&self) -> Result<(), CloudSpecError> {
         let must = |holds: bool, field: &str, requirement: &str| {
-            let error = || CloudSpecError::InvalidField { field: field.into(), requirement: requirement.into() };
-            holds.then_some(()).ok_or_else(error)
+            if holds {
+                return Ok(());
+            }
+            Err(CloudSpecError::InvalidField { field: field.into(), requirement: requirement.into() })
         };
         let is_word = |text: &String| !text.is_empty() && names::label_value(text).is_empty();
         let CloudInitInstallFiles { url, sha256, ssh_key } = &self.install;

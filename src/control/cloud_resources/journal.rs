@@ -90,7 +90,8 @@ impl JournalEntry {
 
     pub(crate) fn enter(&mut self, phase: CloudResourcePhase, cx: &ReconcileContext) {
         if self.phase != phase {
-            (self.phase, self.phase_ms) = (phase, cx.now_ms());
+            self.phase = phase;
+            self.phase_ms = cx.now_ms();
         }
     }
 

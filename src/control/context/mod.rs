@@ -8,6 +8,7 @@ mod clock;
 mod heartbeats;
 mod index_store;
 mod keys;
+mod quota_message;
 mod rejection;
 mod settings;
 
@@ -26,9 +27,9 @@ pub(crate) use self::index_store::{CachedIndex, MIN_CACHED_OBJECTS};
 pub use self::keys::{
     ClientCertificateParams, ClientCertificateSigner, CsrSubject, EncryptionError, SecretEncryptor, SignerError,
 };
+pub use self::quota_message::QuotaMessage;
 pub use self::rejection::{
     AdmissionError, AdmissionOperation, AdmissionStatus, BudgetExceeded, WriteAdmissionError, WriteAdmissionRejection,
-    quota_exceeded_message,
 };
 pub use self::settings::{CloudSettings, ClusterNetworkSettings, Settings};
 

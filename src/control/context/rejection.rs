@@ -1,9 +1,11 @@
 //! The reasons for which a write is rejected. The write path returns them, and a controller gets them in its context.
 
+use objects::FieldError;
 use objects::typed::DecodeError;
-use objects::{FieldError, quota};
 use serde_json::Value;
 use state::{Key, QuotaExceeded};
+
+use super::QuotaMessage;
 
 /// The kind of write that an admission request is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +63,7 @@ pub enum WriteAdmissionError {
     #[error(transparent)]
     OverBudget(#[from] BudgetExceeded),
     /// The write would exceed a ResourceQuota (403).
-    #[error("{}", quota_exceeded_message(.0))]
+    #[error("{}", QuotaMessage::new(.0))]
     QuotaExceeded(QuotaExceeded),
     /// The resource is not served.
     #[error("{resource} of {group:?} are not known here")]
@@ -89,6 +91,9 @@ pub enum AdmissionError {
     /// The write is forbidden (403). The text follows `<resource> "<name>" is forbidden: ` in the response.
     #[error("{0}")]
     Forbidden(String),
+    /// Like [`Self::Forbidden`], for a check that kube-apiserver makes before it generates the object's name.
+    #[error("{0}")]
+    ForbiddenBeforeNaming(String),
     /// Fields of the object are invalid (422).
     #[error("{}", objects::aggregate(.0))]
     Invalid(Vec<FieldError>),
@@ -171,17 +176,4 @@ pub enum BudgetExceeded {
         /// The quota of the whole store, in bytes.
         quota: u64,
     },
-}
-
-/// Formats a quota violation as Kubernetes does: `exceeded quota: q, requested: pods=1, used: pods=2, limited: pods=2`.
-pub fn quota_exceeded_message(exceeded: &QuotaExceeded) -> String {
-    let list = |amount: fn(&state::ExceededQuotaLimit) -> u64| {
-        let parts =
-            exceeded.limits.iter().map(|part| format!("{}={}", part.name, quota::quantity(&part.name, amount(part))));
-        parts.collect::<Vec<_>>().join(",")
-    };
-    let requested = list(|part| part.requested);
-    let used = list(|part| part.used);
-    let limit = list(|part| part.limit);
-    format!("exceeded quota: {}, requested: {requested}, used: {used}, limited: {limit}", exceeded.quota_name)
 }

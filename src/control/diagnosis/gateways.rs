@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The stored status conditions tell whether an object is served. A Gateway or Service of another namespace is named,
-//! but its problems appear only upstream. Objects are read as JSON, because their definitions may be of any release.
+//! but its problems appear only upstream.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -23,9 +23,10 @@ use super::routes::{Backends, CHAIN_COST, Sender, are_equal, causes, entry_of, t
 use super::{CONTROLLER_GRACE_MS, Cause, Cluster, Entry, Link, Target, certificates, kinds, or_unreadable, worst};
 use crate::network::ACME_ANNOTATION;
 use crate::network::gateway::cache::Cache;
-use crate::network::gateway::{CLASS, CLASSES, GATEWAYS, GRANTS, RouteKind, listeners, route};
+use crate::network::gateway::views::{Gateway, Reference, Route, Status};
+use crate::network::gateway::{CLASS, CLASSES, GATEWAYS, GRANTS, RouteKind, class_name, listeners, route};
 use crate::network::hosts::{Claimant, HostClaims};
-use crate::object::json::{int, items, text, time_ms};
+use crate::object::conditions::ConditionStatus;
 use crate::object::record;
 
 /// The limit of the specification for a route's parents.
@@ -44,13 +45,13 @@ struct Fault {
 }
 
 impl Fault {
-    /// Returns whether it concerns a route with this `parentRef` and these `hostnames`.
-    fn affects(&self, parent: &Value, hosts: &[Value]) -> bool {
-        let section = text(parent, "sectionName");
+    /// Returns whether it concerns a route through one of its parents.
+    fn affects(&self, route: Route<'_>, parent: Reference<'_>) -> bool {
+        let section = parent.section_name();
         let covers =
             |host: &str| self.host.strip_prefix('*').map_or(self.host == host, |domain| host.ends_with(domain));
         (self.listener.is_empty() || section.is_empty() || section == self.listener)
-            && (self.host.is_empty() || hosts.is_empty() || hosts.iter().filter_map(Value::as_str).any(covers))
+            && (self.host.is_empty() || route.hostname_count() == 0 || route.hostnames().any(covers))
     }
 }
 
@@ -102,11 +103,6 @@ fn read_claimant(cluster: &Cluster<'_>, cache: &Cache, key: &Key, stored: &Recor
     Some(claimant)
 }
 
-/// Returns whether a `backendRef` names a Service.
-fn is_service(reference: &Value) -> bool {
-    text(reference, "group").is_empty() && matches!(text(reference, "kind"), "" | "Service")
-}
-
 /// A Gateway or a route.
 struct Inspection<'a> {
     cluster: &'a Cluster<'a>,
@@ -117,16 +113,16 @@ struct Inspection<'a> {
 
 impl Inspection<'_> {
     fn gateway_entry(&self, faults: &[Fault]) -> Entry {
-        let class = text(&self.object, "spec.gatewayClassName");
-        let status = &self.object["status"];
+        let class = class_name(&self.object);
+        let gateway = Gateway(&self.object);
         let mut found = Vec::from_iter(faults.iter().map(|fault| fault.cause.clone()));
 
         // A listener's reason is more precise than the Gateway's.
-        for listener in items(status, "listeners") {
-            found.extend(self.condition_cause(listener, &format!("Listener {}: ", text(listener, "name"))));
+        for (name, status) in gateway.listener_statuses() {
+            found.extend(self.condition_cause(status, &format!("Listener {name}: ")));
         }
-        found.extend(self.condition_cause(status, ""));
-        if items(status, "conditions").iter().all(|condition| condition["status"] == "Unknown") {
+        found.extend(self.condition_cause(gateway.status(), ""));
+        if gateway.status().conditions().all(|condition| condition.status() == Some(ConditionStatus::Unknown)) {
             found.push(self.pending(&format!("The controller of GatewayClass {class} has not accepted this Gateway")));
         }
 
@@ -135,12 +131,12 @@ impl Inspection<'_> {
             found.truncate(faults.len());
         }
 
-        let address = status["addresses"][0]["value"].as_str().unwrap_or("without an address");
+        let address = gateway.first_address().unwrap_or("without an address");
         Entry::new(self.key, format!("Class {class}, {address}"), worst(found))
     }
 
     fn faults(&self) -> Vec<Fault> {
-        let class = text(&self.object, "spec.gatewayClassName");
+        let class = class_name(&self.object);
         if self.cluster.state.get(&CLASSES.key("", class)).is_none() {
             let message = format!("GatewayClass {class} does not exist, so nothing serves this Gateway");
             let command = kinds::patch_spec(self.key, &format!(r#""gatewayClassName":"{CLASS}""#));
@@ -150,12 +146,12 @@ impl Inspection<'_> {
         }
 
         let mut faults = Vec::new();
-        for listener in items(&self.object, "spec.listeners").iter().filter(|one| one["tls"]["mode"] != "Passthrough") {
-            let references = items(listener, "tls.certificateRefs").iter();
+        for listener in listeners::declared(&self.object).filter(|listener| !listener.tls.is_passthrough()) {
+            let references = listener.tls.certificates();
             let affordable = references.take_while(|_| self.cluster.budget.spend(self.key, CHAIN_COST));
             let Some(mut cause) = worst(affordable.filter_map(|one| self.certificate_cause(one))) else { continue };
-            let name = text(listener, "name");
-            let host = text(listener, "hostname");
+            let name = listener.name;
+            let host = listener.hostname;
             let site = if host.is_empty() { format!("Listener {name}") } else { host.to_owned() };
             cause.problem.message = truncated(&format!("{site}: {}", cause.problem.message));
             faults.push(Fault { listener: name.to_owned(), host: host.to_owned(), cause: cause.about(self.key) });
@@ -163,15 +159,15 @@ impl Inspection<'_> {
         faults
     }
 
-    fn certificate_cause(&self, reference: &Value) -> Option<Cause> {
-        if !matches!(text(reference, "kind"), "" | "Secret") {
+    fn certificate_cause(&self, reference: Reference<'_>) -> Option<Cause> {
+        if !matches!(reference.kind(), "" | "Secret") {
             return None;
         }
-        let secret = SECRETS.key(self.namespace_of(reference), text(reference, "name"));
+        let secret = SECRETS.key(self.namespace_of(reference), reference.name());
         let is_local = self.is_local(reference);
         let uses_acme = is_local && meta::annotation(&self.object, ACME_ANNOTATION) == "true";
         let cause = certificates::cause(self.cluster, self.key, self.stored, &secret, uses_acme)?;
-        (is_local || self.is_granted(&secret)).then_some(cause)
+        if is_local || self.is_granted(&secret) { Some(cause) } else { None }
     }
 
     /// Returns whether a Secret of another namespace exists, and a ReferenceGrant lets this Gateway use it.
@@ -191,15 +187,15 @@ impl Inspection<'_> {
     }
 
     fn route_entry(&self, services: &Backends<'_>, faults: &Faults<'_>, cache: &Cache) -> Entry {
-        let names = items(&self.object, "spec.hostnames").iter().filter_map(Value::as_str);
-        let mut names = Vec::from_iter(names.map(str::to_owned));
+        let route = Route(&self.object);
+        let mut names = Vec::from_iter(route.hostnames().map(str::to_owned));
         if names.is_empty() {
             names.push("*".to_owned());
         }
         let hosts = names.join(", ");
         let parents = self.parents_link(faults);
         let events = self.cluster.events(self.key, self.stored, &[routing::BACKEND_REFUSED]);
-        let references = items(&self.object, "spec.rules").iter().flat_map(|rule| items(rule, "backendRefs"));
+        let references = route.rules().flat_map(|rule| rule.backends());
         let has_one_backend = are_equal(references);
         let sender = Sender { cluster: self.cluster, key: self.key, refusal: events.first(), has_one_backend };
         let is_affordable = || self.cluster.budget.spend(self.key, CHAIN_COST + hosts.len());
@@ -207,18 +203,18 @@ impl Inspection<'_> {
         let mut chains = Vec::new();
         let mut targets = Vec::new();
         let mut rates = BTreeMap::new();
-        for rule in items(&self.object, "spec.rules").iter().take_while(|_| is_affordable()) {
-            let host = Link::new("Host", format!("{hosts}{}", text(&rule["matches"][0], "path.value")), None);
+        for rule in route.rules().take_while(|_| is_affordable()) {
+            let host = Link::new("Host", format!("{hosts}{}", rule.first_path()), None);
             let start = vec![host, parents.clone()];
             // The backend of a finished canary release has the weight 0, and usually no pods.
-            let backends = Vec::from_iter(items(rule, "backendRefs").iter().filter(|one| one["weight"] != 0));
+            let backends = Vec::from_iter(rule.backends().filter(|backend| backend.weight() != Some(0)));
             if backends.is_empty() {
                 chains.push(start.clone());
             }
 
             for reference in backends.into_iter().take_while(|_| is_affordable()) {
-                if is_service(reference) {
-                    let service = SERVICES.key(self.namespace_of(reference), text(reference, "name"));
+                if reference.is_service() {
+                    let service = SERVICES.key(self.namespace_of(reference), reference.name());
                     targets.push(Target { hosts: names.clone(), service });
                 }
 
@@ -243,11 +239,11 @@ impl Inspection<'_> {
 
     /// Returns a cause if a `backendRef` names a Service of another namespace that is granted, but has no ready
     /// endpoint. The route's conditions report a missing grant, Service or port.
-    fn foreign_service_cause(&self, reference: &Value, services: &Backends<'_>, cache: &Cache) -> Option<Cause> {
-        if !is_service(reference) || self.is_local(reference) {
+    fn foreign_service_cause(&self, reference: Reference<'_>, services: &Backends<'_>, cache: &Cache) -> Option<Cause> {
+        if !reference.is_service() || self.is_local(reference) {
             return None;
         }
-        let service = SERVICES.key(self.namespace_of(reference), text(reference, "name"));
+        let service = SERVICES.key(self.namespace_of(reference), reference.name());
         let origin = services.get(&service)?.endpoints_cause()?;
         let kind = RouteKind::from_resource(Resource::of(self.key))?;
         if !route::may_use(self.cluster.state, cache, kind, &self.object, &service) {
@@ -264,7 +260,7 @@ impl Inspection<'_> {
 
     /// Returns one link for all parents of the route, with the worst of their causes.
     fn parents_link(&self, faults: &Faults<'_>) -> Link {
-        let parents = items(&self.object, "spec.parentRefs").iter().take(MAX_PARENTS);
+        let parents = Route(&self.object).parents().take(MAX_PARENTS);
         let names = Vec::from_iter(parents.clone().map(|parent| self.display_name(parent)));
         if names.is_empty() {
             let cause = self.missing_gateway("It has no parentRefs, so no Gateway serves it").with_severity(Warning);
@@ -274,7 +270,8 @@ impl Inspection<'_> {
     }
 
     fn missing_gateway(&self, message: &str) -> Cause {
-        let command = match items(&self.object, "spec.parentRefs") {
+        let parents = Vec::from_iter(Route(&self.object).parents().take(2));
+        let command = match parents[..] {
             [only] if self.is_local(only) => kinds::patch_spec(self.key, r#""parentRefs":[{"name":"GATEWAY"}]"#),
             _ => kinds::edit(self.key),
         };
@@ -282,15 +279,15 @@ impl Inspection<'_> {
         Cause::new(Code::MissingGateway, message, remedy)
     }
 
-    fn parent_cause(&self, parent: &Value, faults: &Faults<'_>) -> Option<Cause> {
+    fn parent_cause(&self, parent: Reference<'_>, faults: &Faults<'_>) -> Option<Cause> {
         let name = self.display_name(parent);
-        let is_gateway = matches!(text(parent, "kind"), "" | "Gateway");
-        let gateway = GATEWAYS.key(self.namespace_of(parent), text(parent, "name"));
-        let hosts = items(&self.object, "spec.hostnames");
+        let is_gateway = matches!(parent.kind(), "" | "Gateway");
+        let gateway = GATEWAYS.key(self.namespace_of(parent), parent.name());
+        let route = Route(&self.object);
         let known = faults.get(&gateway).into_iter().flatten();
         let fault = known
-            .take_while(|_| self.cluster.budget.spend(self.key, 1 + hosts.len()))
-            .find(|fault| is_gateway && fault.cause.problem.severity == Outage && fault.affects(parent, hosts));
+            .take_while(|_| self.cluster.budget.spend(self.key, 1 + route.hostname_count()))
+            .find(|fault| is_gateway && fault.cause.problem.severity == Outage && fault.affects(route, parent));
         let inherited = fault.map(|Fault { cause, .. }| {
             let remedy = format!("Repair the Gateway, as `hactl why {}` advises", kinds::arguments(&gateway));
             Cause::new(cause.problem.code, format!("Gateway {name} cannot serve it"), remedy).caused_by(cause)
@@ -299,16 +296,14 @@ impl Inspection<'_> {
             return inherited;
         }
 
-        let status = items(&self.object, "status.parents").iter().take(MAX_PARENTS).find(|status| {
-            let reported = &status["parentRef"];
-            self.namespace_of(reported) == self.namespace_of(parent)
-                && ["name", "sectionName", "port"].into_iter().all(|field| reported[field] == parent[field])
+        let reported = route.parent_statuses().take(MAX_PARENTS).find(|&(reported, _)| {
+            self.namespace_of(reported) == self.namespace_of(parent) && reported.names_same_listeners(parent)
         });
-        if let Some(status) = status {
+        if let Some((_, status)) = reported {
             return self.condition_cause(status, &format!("Gateway {name}: ")).or(inherited);
         }
         // A service mesh need not report a status.
-        if parent["kind"] == "Service" {
+        if parent.kind() == "Service" {
             return None;
         }
 
@@ -324,24 +319,23 @@ impl Inspection<'_> {
     }
 
     /// Returns the worst problem in `status.conditions`, with `prefix` before its message.
-    fn condition_cause(&self, status: &Value, prefix: &str) -> Option<Cause> {
+    fn condition_cause(&self, status: Status<'_>, prefix: &str) -> Option<Cause> {
         let problems = [
-            ("Accepted", "False", Outage),
-            ("Conflicted", "True", Outage),
-            ("ResolvedRefs", "False", Outage),
-            ("PartiallyInvalid", "True", Degraded),
-            ("Programmed", "False", Outage),
+            ("Accepted", ConditionStatus::False, Outage),
+            ("Conflicted", ConditionStatus::True, Outage),
+            ("ResolvedRefs", ConditionStatus::False, Outage),
+            ("PartiallyInvalid", ConditionStatus::True, Degraded),
+            ("Programmed", ConditionStatus::False, Outage),
         ];
-        worst(problems.into_iter().filter_map(|(type_, value, severity)| {
-            let found =
-                items(status, "conditions").iter().find(|one| one["type"] == type_ && one["status"] == value)?;
-            let message = format!("{prefix}{} ({})", text(found, "message"), text(found, "reason"));
-            if int(found, "observedGeneration").is_some_and(|observed| observed < meta::generation(&self.object)) {
+        worst(problems.into_iter().filter_map(|(kind, value, severity)| {
+            let found = status.conditions().find(|one| one.kind() == kind && one.status() == Some(value))?;
+            let message = format!("{prefix}{} ({})", found.message(), found.reason());
+            if found.observed_generation().is_some_and(|observed| observed < meta::generation(&self.object)) {
                 return Some(Cause::new(Code::Starting, "The controller has not yet seen the latest change", ""));
             }
 
             let correct = format!("Correct what the message names: {}", kinds::edit(self.key));
-            let mut cause = match text(found, "reason") {
+            let mut cause = match found.reason() {
                 "Pending" => return Some(self.pending(&message)),
                 "BackendNotFound" => Cause::new(Code::MissingService, message, correct),
                 "InvalidCertificateRef" => Cause::new(Code::InvalidSecret, message, correct),
@@ -351,7 +345,7 @@ impl Inspection<'_> {
                 }
                 _ => Cause::new(Code::NotAccepted, message, correct),
             };
-            cause.problem.since = time_ms(found, "lastTransitionTime").map(|since_ms| since_ms / 1000);
+            cause.problem.since = found.since_ms().map(|since_ms| since_ms / 1000);
             Some(cause.with_severity(severity))
         }))
     }
@@ -364,24 +358,24 @@ impl Inspection<'_> {
     }
 
     /// Returns the target of a `backendRef` if it is a Service of the route's namespace.
-    fn local_service(&self, reference: &Value) -> Option<routing::Backend> {
-        if !is_service(reference) || !self.is_local(reference) {
+    fn local_service(&self, reference: Reference<'_>) -> Option<routing::Backend> {
+        if !reference.is_service() || !self.is_local(reference) {
             return None;
         }
-        let port = Port::Number(int(reference, "port")?.try_into().ok()?);
-        Some(routing::Backend { service: text(reference, "name").to_owned(), port })
+        let port = Port::Number(reference.port()?.try_into().ok()?);
+        Some(routing::Backend { service: reference.name().to_owned(), port })
     }
 
-    fn namespace_of<'a>(&'a self, reference: &'a Value) -> &'a str {
-        reference["namespace"].as_str().unwrap_or(&self.key.namespace)
+    fn namespace_of<'a>(&'a self, reference: Reference<'a>) -> &'a str {
+        reference.namespace().unwrap_or(&self.key.namespace)
     }
 
-    fn is_local(&self, reference: &Value) -> bool {
+    fn is_local(&self, reference: Reference<'_>) -> bool {
         self.namespace_of(reference) == self.key.namespace
     }
 
-    fn display_name(&self, reference: &Value) -> String {
-        let name = text(reference, "name");
+    fn display_name(&self, reference: Reference<'_>) -> String {
+        let name = reference.name();
         if self.is_local(reference) { name.to_owned() } else { format!("{}/{name}", self.namespace_of(reference)) }
     }
 }

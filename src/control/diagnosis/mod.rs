@@ -45,6 +45,7 @@ pub use self::kinds::{group_of, resource_of, runs_pods, subject_of};
 pub use self::report::{Cause, Entry, Link, LogSource, RequestRate, Target};
 pub use self::workloads::RESOURCES as WORKLOAD_RESOURCES;
 use self::workloads::Workloads;
+use crate::object::event::EventType;
 use crate::object::header::{ClaimHeader, EventHeader, PodHeader};
 use crate::object::record;
 
@@ -150,6 +151,7 @@ struct Cluster<'a> {
 
 /// The parts of an Event that explain a failure.
 struct Evidence {
+    reason: String,
     message: String,
     field_path: String,
     last_seen_ms: i64,
@@ -161,7 +163,7 @@ impl<'a> Cluster<'a> {
     fn new(state: &'a State, namespace: Option<&str>, observations: &'a Observations, now_ms: i64) -> Self {
         let mut events = BTreeMap::<_, Vec<&Record>>::new();
         for (key, event) in state.list(EVENTS, namespace) {
-            let is_relevant = event.header.fields.get("type") == Some("Warning")
+            let is_relevant = event.header.fields.get(event_fields::TYPE) == Some(EventType::Warning.as_str())
                 || matches!(
                     EventHeader::new(event).reason(),
                     "Killing" | "Pulling" | "Pulled" | "FailedBinding" | "ExternalProvisioning"
@@ -189,6 +191,7 @@ impl<'a> Cluster<'a> {
         let read = |stored: &&Record| {
             let event = record::decode_or_skip::<Event>(stored)?;
             Some(Evidence {
+                reason: event.reason.unwrap_or_default(),
                 message: event.message?.chars().take(MAX_EVENT_CHARS).collect(),
                 field_path: event.involved_object.field_path.unwrap_or_default(),
                 last_seen_ms: stored.header.fields.get(event_fields::LAST_SEEN)?.parse().ok()?,

@@ -1,6 +1,7 @@
 //! Finds why one pod does not work, and tells that from an ordinary start.
 
-use k8s_openapi::api::core::v1::{Container, ContainerStateTerminated, ContainerStatus, Pod, PodSpec, PodStatus};
+use k8s_openapi::api::core::v1::{Container, ContainerStateTerminated, ContainerStatus, Node, Pod, PodSpec, PodStatus};
+use objects::kinds::WAITING_FOR_PREDECESSOR;
 use objects::typed::{self, items, text};
 use problem::Code;
 use problem::Severity::{Notice, Outage, Warning};
@@ -11,12 +12,12 @@ use super::{
     Cause, Cluster, Evidence, LogSource, claim_cause, deletion_cause, kinds, nodes, unreadable, volumes, workloads,
     worst,
 };
-use crate::failover::fence::lease;
 use crate::failover::outage::{self, outlook};
 use crate::failover::replica;
 use crate::node::problems;
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
 use crate::object::{conditions, record};
+use crate::scheduler::UnschedulableMessage;
 
 /// A container that has run this long is not in a crash loop. The kubelet resets its back-off after the same time.
 const STABLE_RUN_MS: i64 = 600_000;
@@ -55,7 +56,7 @@ pub(super) fn stalled_volume(cluster: &Cluster<'_>, key: &Key, stored: &Record) 
         return None;
     }
 
-    let mut reported = problems::reported(name, &record::parse_or_skip(node)?);
+    let mut reported = problems::reported(name, &record::decode_or_skip::<Node>(node)?);
     reported.retain(|problem| problem.code == Code::VolumeStalled);
     let problem = reported.into_iter().find(|one| events.iter().any(|event| event.message == one.to_string()))?;
     let message = format!("On node {}, {}", kinds::word(name), problem.message);
@@ -103,7 +104,7 @@ impl Inspection<'_> {
             return Some(self.failure().at_most(Warning));
         }
 
-        if lease::is_fenced(self.stored)
+        if PodHeader::new(self.stored).is_fenced()
             && let Some(cause) = volumes::cause(self.cluster, self.key, self.stored)
             && cause.problem.severity != Notice
         {
@@ -120,7 +121,7 @@ impl Inspection<'_> {
             {
                 remedy = format!("Bring the node back; `hactl why node/{name}` says how. {advice}");
             }
-            let message = match outlook::describe(self.cluster.state, self.key, self.stored) {
+            let message = match outlook::describe(self.cluster.state, self.key, self.stored, self.cluster.now_ms) {
                 None => format!("Its node {name} is not Ready"),
                 Some(outlook) => format!("Its node {name} is not Ready. {outlook}"),
             };
@@ -132,7 +133,7 @@ impl Inspection<'_> {
             return Some(Cause { nodes: vec![name.to_owned()], ..cause });
         }
         if let Some(cause) = deletion_cause(self.cluster, self.key, self.stored) {
-            return (cause.problem.severity != Notice).then_some(cause);
+            return if cause.problem.severity == Notice { None } else { Some(cause) };
         }
 
         let of_containers = self.containers();
@@ -167,7 +168,7 @@ impl Inspection<'_> {
         let events = self.cluster.events(self.key, self.stored, &["Pulling", "Pulled"]);
         let is_finished = |event: &Evidence| {
             let newest = events.iter().find(|other| other.field_path == event.field_path);
-            newest.is_some_and(|newest| !newest.message.starts_with("Pulling"))
+            newest.is_some_and(|newest| newest.reason == "Pulled")
         };
         events.iter().find(|event| !is_finished(event) && is_current(event)).map(|event| event.message.clone())
     }
@@ -315,9 +316,8 @@ impl Inspection<'_> {
             return None;
         }
 
-        // Further sentences of kube-scheduler's wording say only that preemption does not help.
-        let obstacles = text(&scheduled.message).split(". ").next()?;
-        let node_remedy = if obstacles.contains("node(s) were unschedulable") {
+        let message = UnschedulableMessage::parse(text(&scheduled.message));
+        let node_remedy = if message.has_cordoned_node() {
             "Uncordon a node with `kubectl uncordon NODE`, add one"
         } else {
             "Add or repair a node"
@@ -328,7 +328,7 @@ impl Inspection<'_> {
             kinds::arguments(self.key)
         );
         let nodes = nodes::awaited_by(self.cluster, self.key, self.stored, &self.spec);
-        Some(Cause { nodes, ..Cause::new(Code::Unschedulable, obstacles, remedy) })
+        Some(Cause { nodes, ..Cause::new(Code::Unschedulable, message.obstacles(), remedy) })
     }
 
     fn containers(&self) -> Option<Cause> {
@@ -362,7 +362,8 @@ impl Inspection<'_> {
             }
             let is_stopped_sidecar =
                 text(&spec.restart_policy) == "Always" && PodHeader::new(self.stored).is_finished();
-            return (must_keep_running || (run.exit_code != 0 && !is_stopped_sidecar)).then(|| ended(run, false));
+            let has_failed = must_keep_running || (run.exit_code != 0 && !is_stopped_sidecar);
+            return if has_failed { Some(ended(run, false)) } else { None };
         }
 
         let last_crash =
@@ -370,7 +371,7 @@ impl Inspection<'_> {
         if let Some(waiting) = &state.waiting {
             return match text(&waiting.reason) {
                 "PodInitializing" => None,
-                "WaitingForPredecessor" => Some(self.predecessor(text(&waiting.message))),
+                WAITING_FOR_PREDECESSOR => Some(self.predecessor(text(&waiting.message))),
                 "" | "ContainerCreating" => last_crash.map(|run| ended(run, false)),
                 "CrashLoopBackOff" if last_run.is_some() => last_run.map(|run| ended(run, false)),
                 reason => Some(self.start_failure(subject, spec, reason, text(&waiting.message))),
@@ -392,8 +393,11 @@ impl Inspection<'_> {
         if probed_ms < PROBE_GRACE_MS {
             return None;
         }
-        let failure = self.event(spec, "Unhealthy", "Readiness probe").map(|event| event.message);
-        let failure = failure.or_else(|| (probed_ms > SLOW_MS).then(|| "Readiness probe failed".into()))?;
+        let failure = match self.event(spec, "Unhealthy", "Readiness probe") {
+            Some(event) => event.message,
+            None if probed_ms > SLOW_MS => "Readiness probe failed".to_owned(),
+            None => return None,
+        };
         let message = format!("{subject} is not Ready. {failure}");
         Some(self.program_failure(Code::ProbeFailed, &message, "readinessProbe", log_of(status, false)))
     }

@@ -4,6 +4,7 @@
 //! may still serve.
 
 use objects::kinds::ATTACHED;
+use objects::typed::{self, PartialObjectMetadata};
 use problem::Code;
 use problem::Severity::Notice;
 use state::{Key, Record};
@@ -11,7 +12,7 @@ use state::{Key, Record};
 use super::{CONTROLLER_GRACE_MS, Cause, Cluster, kinds, worst};
 use crate::failover::health::taints::OUT_OF_SERVICE;
 use crate::object::header::{AttachmentHeader, NodeHeader};
-use crate::object::{json, record};
+use crate::object::record;
 use crate::storage;
 use crate::storage::csi::{self, CsiVolume};
 
@@ -30,8 +31,8 @@ fn of_claim(cluster: &Cluster<'_>, claim: &Key, pod: &Record) -> Option<Cause> {
     }
 
     let Some(volume) = CsiVolume::from_record(stored).ok()? else {
-        let disk = record::parse_or_skip(stored)?;
-        let (holder, _) = json::entry(&disk, "metadata.annotations", ATTACHED)?.split_once(' ')?;
+        let disk = record::decode_or_skip::<PartialObjectMetadata>(stored)?;
+        let (holder, _) = typed::annotation(&disk.metadata, ATTACHED)?.split_once(' ')?;
         return held_by(cluster, claim, pod, holder, "when the cloud reports that the machine has stopped");
     };
     let own = volume.attachment_key(&pod.header.node);
@@ -88,12 +89,8 @@ fn awaits_driver(cluster: &Cluster<'_>, claim: &Key, key: &Key, attachment: &Rec
     if header.is_usable() || !cluster.budget.spend(claim, attachment.body.len()) {
         return None;
     }
-    let (action, error_path) = match attachment.header.deletion_ms {
-        0 => ("attach its volume to", "status.attachError.message"),
-        _ => ("detach its volume from", "status.detachError.message"),
-    };
-    let object = record::parse_or_skip(attachment)?;
-    let error = json::text(&object, error_path);
+    let action = if attachment.header.deletion_ms == 0 { "attach its volume to" } else { "detach its volume from" };
+    let error = csi::attachment_error(attachment).ok()?;
 
     let message = format!(
         "Claim {} waits for driver {} to {action} node {}. {error}",

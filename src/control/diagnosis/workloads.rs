@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use objects::kinds::Role;
 use objects::typed;
 use problem::Code;
 use problem::Severity::{Degraded, Notice, Outage, Warning};
@@ -15,6 +16,7 @@ use state::{Key, Record, Resource};
 
 use super::budget::not_diagnosed;
 use super::{CONTROLLER_GRACE_MS, Cause, Cluster, Entry, kinds, pods, unreadable, worst};
+use crate::context::QuotaMessage;
 use crate::controllers::apps::start_order::{self, STARTED};
 use crate::object::header::{JobHeader, JobOutcome, PodHeader};
 use crate::object::{query, record};
@@ -307,7 +309,12 @@ fn inspect<'a>(cluster: &Cluster<'_>, mut pods: Objects<'a>) -> Vec<(&'a Record,
 
 /// Explains the API's `message` with which the pods of the workload at `key` are rejected.
 fn rejection(cluster: &Cluster<'_>, key: &Key, message: &str) -> Cause {
-    if let Some((quota, resource)) = exceeded_quota(message) {
+    if let Some(exceeded) = QuotaMessage::find(message)
+        && let Some(resource) = exceeded.first_resource()
+        && kinds::is_plain(&exceeded.quota)
+        && kinds::is_plain(resource)
+    {
+        let quota = &exceeded.quota;
         let patch = format!(r#"'{{"spec":{{"hard":{{"{resource}":"LIMIT"}}}}}}'"#);
         let remedy = format!("Raise the quota: `kubectl patch resourcequota/{quota} -n {} -p {patch}`", key.namespace);
         return Cause::new(Code::QuotaExceeded, message, remedy);
@@ -318,21 +325,13 @@ fn rejection(cluster: &Cluster<'_>, key: &Key, message: &str) -> Cause {
     Cause::new(Code::FailedCreate, message, format!("Repair what the message names, or correct the pods: {commands}"))
 }
 
-/// Returns the quota and the first resource in Kubernetes' error, for which conditions and Events have no field.
-fn exceeded_quota(message: &str) -> Option<(&str, &str)> {
-    let (_, details) = message.split_once("exceeded quota: ")?;
-    let (quota, requested) = details.split_once(", requested: ")?;
-    let (resource, _) = requested.split_once('=')?;
-    (kinds::is_plain(quota) && kinds::is_plain(resource)).then_some((quota, resource))
-}
-
 /// Returns why a controller could not create an object, unless it has created one since.
 fn failed_create(cluster: &Cluster<'_>, key: &Key, owner: &Record, created: &Objects<'_>) -> Option<Cause> {
     let events = cluster.events(key, owner, &["FailedCreate"]);
     let event = events.first()?;
     // Revisions would be too exact: one plan can create some pods after it has recorded the rejection of others.
     let is_current = created.iter().all(|(_, child)| child.header.creation_ms <= event.last_seen_ms);
-    is_current.then(|| rejection(cluster, key, &event.message))
+    if is_current { Some(rejection(cluster, key, &event.message)) } else { None }
 }
 
 /// Returns what a workload with `hactl.io/start-after` waits for.
@@ -380,7 +379,7 @@ fn diagnose_replicas(
     mut pods: Objects<'_>,
 ) -> Entry {
     let desired = workload.spec.replicas.unwrap_or(workload.status.desired_number_scheduled);
-    let is_active = |pod: &Record| PodHeader::new(pod).is_active() && !PodHeader::new(pod).is_lost();
+    let is_active = |pod: &Record| PodHeader::new(pod).is_active() && PodHeader::new(pod).role() != Role::Lost;
     let active = pods.iter().filter(|(_, pod)| is_active(pod)).count();
     let ready = pods.iter().filter(|(_, pod)| is_active(pod) && PodHeader::new(pod).is_ready()).count();
 

@@ -146,8 +146,8 @@ impl TestCluster {
         let key = PODS.key("default", name);
         self.run(format_args!("the inspection of {key}"), |state, context| {
             let Some(pod) = state.get(&key) else { return };
-            explain(state, &key, pod);
-            outage::explain_pod(state, &key, pod);
+            explain(state, &key, pod, 0);
+            outage::explain_pod(state, &key, pod, 0);
             AutoscalerSchedulingSimulator::from_state(state).place(&key, pod);
             // A budget may forbid the eviction.
             let _ = eviction::decrement_budget(state, &key, pod, context);

@@ -115,6 +115,6 @@ pub(crate) fn is_reserved(number: u16, settings: &Settings) -> bool {
 }
 
 /// Returns whether a port is in the range from which node ports are allocated.
-fn is_node_port(port: u16) -> bool {
+pub(crate) fn is_node_port(port: u16) -> bool {
     port.checked_sub(FIRST_NODE_PORT).is_some_and(|offset| u32::from(offset) < NODE_PORT_COUNT)
 }

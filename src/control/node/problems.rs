@@ -2,12 +2,13 @@
 //!
 //! **Invariant:** a node is not trusted. It speaks only about itself, in bounded texts, and cannot declare an outage.
 
-use objects::meta;
+use k8s_openapi::api::core::v1::{Node, NodeCondition};
+use objects::typed::{self, items, text};
 use problem::node::{ANNOTATION, CLIENT_PREFIX, CONDITIONS, MAX_ANNOTATION_BYTES};
 use problem::{Code, Problem, Severity, Subject};
-use serde_json::Value;
 use state::State;
 
+use crate::object::conditions::{Condition as _, ConditionStatus};
 use crate::object::header::PodHeader;
 
 /// Maximum number of problems of one node.
@@ -15,12 +16,12 @@ const MAX_PROBLEMS: usize = 32;
 
 /// Returns at most 32 problems of the Node `name`: those in its annotation, and those that only a condition states,
 /// such as a pressure or the finding of another program. They are out of date if the node is silent.
-pub fn reported(name: &str, node: &Value) -> Vec<Problem> {
+pub fn reported(name: &str, node: &Node) -> Vec<Problem> {
     let mut problems = from_annotation(node).unwrap_or_default();
     let annotated = Vec::from_iter(problems.iter().map(|problem| problem.code));
 
-    for condition in meta::list(node, &["status", "conditions"]) {
-        let is_summary = !annotated.is_empty() && CONDITIONS.contains(&meta::text(condition, &["type"]));
+    for condition in node.status.iter().flat_map(|status| items(&status.conditions)) {
+        let is_summary = !annotated.is_empty() && CONDITIONS.contains(&condition.kind());
         if is_summary {
             continue;
         }
@@ -45,24 +46,23 @@ pub(crate) fn name_client(state: &State, node: &str, problem: &mut Problem) {
 }
 
 /// Returns `None` if the annotation is absent, too long or damaged. The conditions then stand in for it.
-fn from_annotation(node: &Value) -> Option<Vec<Problem>> {
-    let text = meta::text(node, &["metadata", "annotations", ANNOTATION]);
+fn from_annotation(node: &Node) -> Option<Vec<Problem>> {
+    let text = typed::annotation(&node.metadata, ANNOTATION)?;
     if text.len() > MAX_ANNOTATION_BYTES {
         return None;
     }
     serde_json::from_str(text).ok()
 }
 
-fn from_condition(name: &str, condition: &Value) -> Option<Problem> {
-    let field = |key: &str| meta::text(condition, &[key]);
-    let kind = field("type");
-    let failing_status = if kind == "Ready" { "False" } else { "True" };
-    if field("status") != failing_status {
+fn from_condition(name: &str, condition: &NodeCondition) -> Option<Problem> {
+    let kind = condition.kind();
+    let failing_status = if kind == "Ready" { ConditionStatus::False } else { ConditionStatus::True };
+    if condition.status() != Some(failing_status) {
         return None;
     }
 
-    let reason = Code::from_name(field("reason"));
-    let message = field("message");
+    let reason = Code::from_name(text(&condition.reason));
+    let message = text(&condition.message);
     let describe = format!("See the node's conditions and Events with `kubectl describe node {name}`");
     let problem = match kind {
         "Ready" if reason == Code::ContainerRuntimeNotReady => {
@@ -91,7 +91,7 @@ fn from_condition(name: &str, condition: &Value) -> Option<Problem> {
         _ if kind.ends_with("Problem") => Problem::new(Code::Unknown, format!("{kind}: {message}"), describe),
         _ => return None,
     };
-    let since = meta::time(condition, &["lastTransitionTime"]).map(|time| time.as_second());
+    let since = condition.since().map(|time| time.0.as_second());
     Some(Problem { since, ..problem })
 }
 
@@ -109,16 +109,18 @@ fn restrict(problem: Problem, name: &str) -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use objects::typed::TypedJson;
     use serde_json::json;
     use state::resource::PODS;
 
     use super::*;
     use crate::harness::{ControllerTestHarness, pod};
 
-    fn node(annotation: &str, conditions: &[[&str; 3]]) -> Value {
+    fn node(annotation: &str, conditions: &[[&str; 3]]) -> Node {
         let to_json = |[kind, status, reason]: &[&str; 3]| json!({"type": kind, "status": status, "reason": reason});
         let conditions = Vec::from_iter(conditions.iter().map(to_json));
-        json!({"metadata": {"annotations": {ANNOTATION: annotation}}, "status": {"conditions": conditions}})
+        let node = json!({"metadata": {"annotations": {ANNOTATION: annotation}}, "status": {"conditions": conditions}});
+        Node::from_json(&node).expect("a Node")
     }
 
     #[test]

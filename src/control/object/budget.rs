@@ -11,6 +11,7 @@
 
 use std::collections::BTreeSet;
 
+use objects::kinds::Role;
 use serde::Deserialize;
 use state::resource::PODS;
 use state::{Command, PutObjectOp, QuotaExceeded, Record, Resource, State, op};
@@ -170,7 +171,8 @@ pub fn check_share(state: &State, put: &PutObjectOp) -> Result<(), BudgetExceede
 fn replaces_lost_pod(state: &State, put: &PutObjectOp) -> bool {
     let Some(owner) = put.header.owners.iter().find(|owner| owner.controller) else { return false };
     Resource::of(&put.key) == PODS
-        && query::controlled_by(state, owner.uid.as_str(), PODS).any(|(_, pod)| PodHeader::new(pod).is_lost())
+        && query::controlled_by(state, owner.uid.as_str(), PODS)
+            .any(|(_, pod)| PodHeader::new(pod).role() == Role::Lost)
 }
 
 /// Keeps the quota that lost pods have freed for their replacements, until all of those exist. Like [`check_share`],
@@ -189,7 +191,7 @@ pub fn check_reserved_quota(state: &State, put: &PutObjectOp) -> Result<(), Quot
     }
 
     let pods = state.list(PODS, Some(put.key.namespace.as_str()));
-    let lost = pods.filter(|(_, pod)| PodHeader::new(pod).is_lost() && PodHeader::new(pod).is_active());
+    let lost = pods.filter(|(_, pod)| PodHeader::new(pod).role() == Role::Lost && PodHeader::new(pod).is_active());
     let owners = BTreeSet::from_iter(lost.filter_map(|(_, pod)| query::controller_of(pod)));
     if owners.into_iter().any(|owner| lacks_replicas(state, owner)) { Err(exceeded) } else { Ok(()) }
 }
@@ -210,7 +212,7 @@ fn lacks_replicas(state: &State, uid: &str) -> bool {
     let owner = state.by_uid(uid).and_then(|key| record::typed::<Replicated>(state.get(key)?));
     let desired = owner.map_or(0, |owner| owner.spec.replicas);
     let pods = query::controlled_by(state, uid, PODS).map(|(_, pod)| PodHeader::new(pod));
-    desired > pods.filter(|pod| pod.is_active() && !pod.is_lost()).count() as u64
+    desired > pods.filter(|pod| pod.is_active() && pod.role() != Role::Lost).count() as u64
 }
 
 /// Rejects a client's or kubelet's object that exceeds the size limit. Controllers have a higher limit.

@@ -218,6 +218,13 @@ pub fn set_observed_on_pod(pod: &mut Value, desired: &StatusConditionFields<'_>,
     }
 }
 
+/// Like [`remove`], for a pod's JSON.
+pub fn remove_from_pod(pod: &mut Value, kind: &str) {
+    if let Some(all) = meta::at_mut(pod, &["status", "conditions"]).and_then(Value::as_array_mut) {
+        all.retain(|condition| condition["type"] != kind);
+    }
+}
+
 /// Removes the condition of the given type, if there is one.
 pub fn remove<C: Condition>(conditions: &mut Option<Vec<C>>, kind: &str) {
     if let Some(conditions) = conditions {

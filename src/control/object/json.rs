@@ -38,6 +38,14 @@ pub fn items<'a>(value: &'a Value, path: &str) -> &'a [Value] {
     at(value, path).as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
+/// Returns the items of the array at a dotted path for modification, or an empty slice if there is none.
+pub fn items_mut<'a>(value: &'a mut Value, path: &str) -> &'a mut [Value] {
+    match path.split('.').try_fold(value, meta::field_mut) {
+        Some(Value::Array(items)) => items,
+        _ => &mut [],
+    }
+}
+
 /// Parses the RFC 3339 timestamp at a dotted path into milliseconds since the Unix epoch.
 pub fn time_ms(value: &Value, path: &str) -> Option<i64> {
     text(value, path).parse::<Timestamp>().ok().map(Timestamp::as_millisecond)
@@ -51,6 +59,11 @@ pub fn entry<'a>(value: &'a Value, path: &str, key: &str) -> Option<&'a str> {
 /// Sets the value at a dotted path, creating missing parent objects.
 pub fn set(value: &mut Value, path: &str, to: Value) {
     meta::set(value, &path.split('.').collect::<Vec<_>>(), to);
+}
+
+/// Copies the value at a dotted path from `from`, or removes it if `from` has none.
+pub fn copy(value: &mut Value, from: &Value, path: &str) {
+    meta::copy(value, from, &path.split('.').collect::<Vec<_>>());
 }
 
 /// Clamps a count to the range of the API's `int32` fields. Typed clients cannot decode a list that contains a larger

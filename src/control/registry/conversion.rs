@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use siphasher::sip128::{Hasher128, SipHasher13};
 
 use crate::backend::{BackendError, Flow, WebhookClient, WebhookClientConfig, WebhookRequest};
+use crate::object::json;
 use crate::object::record::MAX_OBJECT_BYTES;
 
 /// Time limit for one call of a conversion webhook.
@@ -96,11 +97,11 @@ pub async fn convert(
         match resource.version_of(object) {
             Some(source) if source.version == version => {}
             Some(_) => pending.push(object),
-            None => return Err(ConversionError::UnknownSourceVersion(meta::text(object, &["apiVersion"]).to_owned())),
+            None => return Err(ConversionError::UnknownSourceVersion(json::text(object, "apiVersion").to_owned())),
         }
     }
     if let (Some(webhook), Some(first)) = (&resource.definition.conversion_webhook, pending.first()) {
-        let source = meta::text(first, &["apiVersion"]).to_owned();
+        let source = json::text(first, "apiVersion").to_owned();
         call_webhook(client, flow, webhook, target, &mut pending).await.map_err(|failure| match failure {
             ConversionWebhookFailure::Call(_, BackendError::Overloaded) => {
                 ConversionError::Overloaded(target.kind.clone())
@@ -109,7 +110,7 @@ pub async fn convert(
         })?;
     }
     for object in pending {
-        meta::set(object, &["apiVersion"], api_version.as_str().into());
+        json::set(object, "apiVersion", api_version.as_str().into());
         target.coerce(object, false);
     }
     Ok(())
@@ -163,29 +164,38 @@ fn review_uid(objects: &str) -> String {
 
 /// Checks a ConversionReview and takes its `convertedObjects`. For `v1beta1`, Kubernetes checks neither kind nor UID.
 fn converted_objects(mut review: Value, version: &str, uid: &str) -> Result<Vec<Value>, ConversionWebhookFailure> {
-    let text = |path: &[&str]| meta::text(&review, path);
-    let api_version = text(&["apiVersion"]);
-    let kind = text(&["kind"]);
+    check_review(&review, version, uid).map_err(ConversionWebhookFailure::Unsuccessful)?;
+    Ok(json::items_mut(&mut review, "response.convertedObjects").iter_mut().map(Value::take).collect())
+}
+
+/// Fails with the reason if a ConversionReview is no successful response to the request with this UID.
+fn check_review(review: &Value, version: &str, uid: &str) -> Result<(), String> {
+    let api_version = json::text(review, "apiVersion");
+    let kind = json::text(review, "kind");
     let expected = format!("{}/v1", objects::crd::GROUP);
-    let status = text(&["response", "result", "status"]);
-    let message = text(&["response", "result", "message"]);
-    let reason = if version == "v1" && (api_version != expected || kind != "ConversionReview") {
-        format!("expected webhook response of {expected}, Kind=ConversionReview, got {api_version}, Kind={kind}")
-    } else if !review["response"].is_object() {
-        "no response provided".to_owned()
-    } else if version == "v1" && text(&["response", "uid"]) != uid {
-        format!("expected response.uid={uid:?}, got {:?}", text(&["response", "uid"]))
-    } else if status == "Success" {
-        return Ok(match meta::remove(&mut review, &["response", "convertedObjects"]) {
-            Some(Value::Array(objects)) => objects,
-            _ => Vec::new(),
-        });
-    } else if message.is_empty() {
-        format!("response.result.status was '{status}', not 'Success'")
-    } else {
-        message.to_owned()
-    };
-    Err(ConversionWebhookFailure::Unsuccessful(reason))
+    if version == "v1" && (api_version != expected || kind != "ConversionReview") {
+        return Err(format!(
+            "expected webhook response of {expected}, Kind=ConversionReview, got {api_version}, Kind={kind}"
+        ));
+    }
+
+    let response = json::at(review, "response");
+    if !response.is_object() {
+        return Err("no response provided".to_owned());
+    }
+    let received = json::text(response, "uid");
+    if version == "v1" && received != uid {
+        return Err(format!("expected response.uid={uid:?}, got {received:?}"));
+    }
+
+    let status = json::text(response, "result.status");
+    if status == "Success" {
+        return Ok(());
+    }
+    match json::text(response, "result.message") {
+        "" => Err(format!("response.result.status was '{status}', not 'Success'")),
+        message => Err(message.to_owned()),
+    }
 }
 
 /// Checks that a converted object is the one that was sent, and gives it the original's metadata other than labels and
@@ -197,20 +207,16 @@ fn accept_converted(
     target: &Kind,
 ) -> Result<Value, ConversionWebhookFailure> {
     let expected = target.api_version();
-    let received = meta::text(&converted, &["apiVersion"]);
+    let received = json::text(&converted, "apiVersion");
     if received != expected {
         let reason = format!("invalid groupVersion (expected {expected}, received {received})");
         return Err(ConversionWebhookFailure::InvalidObject(index, reason));
     }
-    let identity: [(&str, &[&str]); 4] = [
-        ("kind", &["kind"]),
-        ("name", &["metadata", "name"]),
-        ("namespace", &["metadata", "namespace"]),
-        ("UID", &["metadata", "uid"]),
-    ];
+    let identity =
+        [("kind", "kind"), ("name", "metadata.name"), ("namespace", "metadata.namespace"), ("UID", "metadata.uid")];
     for (field, path) in identity {
-        let expected = meta::text(original, path);
-        let received = meta::text(&converted, path);
+        let expected = json::text(original, path);
+        let received = json::text(&converted, path);
         if received != expected {
             let reason = format!("must have the same {field}: {expected} != {received}");
             return Err(ConversionWebhookFailure::InvalidObject(index, reason));
@@ -223,10 +229,10 @@ fn accept_converted(
             if !errors.is_empty() {
                 return Err(ConversionWebhookFailure::InvalidMetadata(index, errors));
             }
-            meta::copy(&mut metadata, &converted["metadata"], &[field]);
+            json::copy(&mut metadata, &converted["metadata"], field);
         }
     }
-    meta::set(&mut converted, &["metadata"], metadata);
+    json::set(&mut converted, "metadata", metadata);
     Ok(converted)
 }
 

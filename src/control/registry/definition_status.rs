@@ -15,9 +15,10 @@ use state::State;
 
 use super::definition_key;
 use crate::object::conditions::{ConditionStatus, StatusConditionFields};
+use crate::object::json;
 
-const ACCEPTED_NAMES: &[&str] = &["status", "acceptedNames"];
-const CONDITIONS: &[&str] = &["status", "conditions"];
+const ACCEPTED_NAMES: &str = "status.acceptedNames";
+const CONDITIONS: &str = "status.conditions";
 const API_APPROVAL_URL: &str = "https://github.com/kubernetes/enhancements/pull/1111";
 /// Maximum number of conflicting short names that the `NamesAccepted` condition lists.
 const MAX_LISTED_CONFLICTS: usize = 20;
@@ -37,33 +38,38 @@ const NAME_FIELDS: [(&str, &str, NameAllocationFn); 5] = [
 /// Accepts the names of a definition that no other one holds in `state`, and sets the conditions `NamesAccepted`,
 /// `Established` and `KubernetesAPIApprovalPolicyConformant`. `old` is the stored definition, if there is one.
 pub fn update(definition: &mut Value, old: Option<&Value>, state: &State, now: Timestamp) {
-    let held = old.and_then(|old| meta::at(old, ACCEPTED_NAMES)).cloned();
-    let mut accepted = held.unwrap_or_else(|| json!({"plural": "", "kind": ""}));
+    let mut accepted = match old.map(|old| json::at(old, ACCEPTED_NAMES)) {
+        None | Some(Value::Null) => json!({"plural": "", "kind": ""}),
+        Some(held) => held.clone(),
+    };
     let conflict = accept_names(definition, &mut accepted, state);
-    meta::set(definition, ACCEPTED_NAMES, accepted);
+    json::set(definition, ACCEPTED_NAMES, accepted);
+
     let (status, reason, message) = match &conflict {
         Some((reason, message)) => (ConditionStatus::False, *reason, message.as_str()),
         None => (ConditionStatus::True, "NoConflicts", "no conflicts found"),
     };
     set_condition(definition, &StatusConditionFields { kind: "NamesAccepted", status, reason, message }, now);
+
     let is_established = |condition: &Value| condition["type"] == "Established" && condition["status"] == "True";
-    let was_established = old.is_some_and(|old| meta::list(old, CONDITIONS).iter().any(is_established));
+    let was_established = old.is_some_and(|old| json::items(old, CONDITIONS).iter().any(is_established));
     let (status, reason, message) = if was_established || conflict.is_none() {
         (ConditionStatus::True, "InitialNamesAccepted", "the initial names have been accepted")
     } else {
         (ConditionStatus::False, "NotAccepted", "not all names are accepted")
     };
     set_condition(definition, &StatusConditionFields { kind: "Established", status, reason, message }, now);
-    if crd::is_protected_group(meta::text(definition, &["spec", "group"])) {
+
+    if crd::is_protected_group(json::text(definition, "spec.group")) {
         set_api_approval_condition(definition, now);
     }
 }
 
 /// Copies each free name of the spec to `accepted`. Returns the reason and the message of a conflict, if there is one.
 fn accept_names(definition: &Value, accepted: &mut Value, state: &State) -> Option<(&'static str, String)> {
-    let group = meta::text(definition, &["spec", "group"]);
+    let group = json::text(definition, "spec.group");
     let key = definition_key(meta::name(definition));
-    let requested = &definition["spec"]["names"];
+    let requested = json::at(definition, "spec.names");
     let mut conflict = None;
     for (field, reason, allocation) in NAME_FIELDS {
         let names = requested[field].as_array().map_or(std::slice::from_ref(&requested[field]), Vec::as_slice);
@@ -82,9 +88,9 @@ fn accept_names(definition: &Value, accepted: &mut Value, state: &State) -> Opti
 
 fn accept(field: &str, requested: &Value, accepted: &mut Value) {
     if meta::is_empty(&requested[field]) {
-        meta::remove(accepted, &[field]);
+        json::remove(accepted, field);
     } else {
-        meta::set(accepted, &[field], requested[field].clone());
+        json::set(accepted, field, requested[field].clone());
     }
 }
 
@@ -115,7 +121,7 @@ fn set_api_approval_condition(definition: &mut Value, now: Timestamp) {
 pub(crate) fn set_condition(definition: &mut Value, condition: &StatusConditionFields<'_>, now: Timestamp) {
     let StatusConditionFields { kind, status, reason, message } = *condition;
     let status = status.as_str();
-    let mut conditions = meta::list(definition, CONDITIONS).to_vec();
+    let mut conditions = json::items(definition, CONDITIONS).to_vec();
     let mut new = json!({
         "type": kind, "status": status, "reason": reason, "message": message,
         "lastTransitionTime": meta::format_time(now),
@@ -123,11 +129,11 @@ pub(crate) fn set_condition(definition: &mut Value, condition: &StatusConditionF
     match conditions.iter_mut().find(|old| old["type"] == kind) {
         Some(old) => {
             if old["status"] == status {
-                meta::copy(&mut new, old, &["lastTransitionTime"]);
+                json::copy(&mut new, old, "lastTransitionTime");
             }
             *old = new;
         }
         None => conditions.push(new),
     }
-    meta::set(definition, CONDITIONS, conditions.into());
+    json::set(definition, CONDITIONS, conditions.into());
 }

@@ -41,7 +41,7 @@ impl Scheduler {
         pod.claims.clear();
         while nodes.len() < replicas.len() {
             let fits = self.find_feasible_nodes(&pod);
-            let Some((node, _)) = scores::best(&pod, &self.cache, &fits) else { break };
+            let Some(node) = scores::best(&pod, &self.cache, &fits) else { break };
             self.cache.assume(state, node, pod.info.clone());
             nodes.push(self.cache.nodes[node].name.clone());
         }

@@ -11,6 +11,7 @@ use state::{Key, Record, State};
 
 use super::cache::SchedulerCache;
 use super::filters::{self, InsufficientResource, SchedulerFilterFailure};
+use super::message::{CORDONED, UnschedulableMessage};
 use super::node::{NodeInfo, RequestTotals};
 use super::pod::{PodBeingScheduled, UnschedulablePodError};
 use super::scores;
@@ -19,7 +20,7 @@ use super::volumes::VolumeNodeConflict::{
     InUse, NoCapacity, NoVolume, NodeAffinityMismatch, StaleMount, TooManyDisks, ZoneMismatch,
 };
 use crate::failover::health::taints::{NOT_READY, UNREACHABLE};
-use crate::failover::{outage, replica};
+use crate::failover::outage::{self, outlook};
 use crate::node::placement;
 use crate::object::header::PodHeader;
 use crate::object::record;
@@ -46,7 +47,9 @@ pub struct SchedulerFilterExplanation {
 
 /// Explains a pod's scheduling state and checks the pod against every node. The cost is proportional to the number of
 /// pods in the cluster.
-pub fn explain(state: &State, key: &Key, current: &Record) -> SchedulingExplanation {
+///
+/// `now_ms` is Unix time.
+pub fn explain(state: &State, key: &Key, current: &Record, now_ms: i64) -> SchedulingExplanation {
     let header = PodHeader::new(current);
     let mut nodes = BTreeMap::new();
     let summary = if !current.header.node.is_empty() {
@@ -83,12 +86,12 @@ pub fn explain(state: &State, key: &Key, current: &Record) -> SchedulingExplanat
             }
         }
     };
-    let summary = match outage::explain_pod(state, key, current) {
+    let summary = match outage::explain_pod(state, key, current, now_ms) {
         Some(outage) if current.header.node.is_empty() => format!("{summary}\n{outage}"),
         Some(outage) => outage,
         None => summary,
     };
-    let summary = match replica::explain(state, key, current) {
+    let summary = match outlook::describe_role(state, key, current, now_ms) {
         Some(role) => format!("{summary}\n{role}"),
         None => summary,
     };
@@ -142,13 +145,14 @@ impl UnschedulableSummary {
         let list = |counts: BTreeMap<String, usize>| {
             let mut parts = Vec::from_iter(counts.into_iter().map(|(reason, nodes)| format!("{nodes} {reason}")));
             parts.sort_unstable();
-            format!("0/{} nodes are available: {}.", nodes.len(), parts.join(", "))
+            format!("0/{} nodes are available: {}", nodes.len(), parts.join(", "))
         };
         let preemption = match pod.spec.preemption_policy.as_deref() {
             Some("Never") => "not eligible due to preemptionPolicy=Never.".to_owned(),
-            _ => list(of_preemption),
+            _ => format!("{}.", list(of_preemption)),
         };
-        Self { filters: (!nodes.is_empty()).then(|| list(of_filters)), preemption }
+        let filters = if nodes.is_empty() { None } else { Some(list(of_filters)) };
+        Self { filters, preemption }
     }
 
     /// Returns the summary for a pod that would preempt if it were not a stand-in.
@@ -162,7 +166,7 @@ impl UnschedulableSummary {
         let Some(filters) = &self.filters else { return "no nodes available to schedule pods".to_owned() };
         let waiting = "not eligible due to a terminating pod on the nominated node.";
         let preemption = if has_victims { waiting } else { &self.preemption };
-        format!("{filters} no new claims to deallocate, preemption: {preemption}")
+        UnschedulableMessage { filters, preemption: Some(preemption) }.to_string()
     }
 }
 
@@ -191,7 +195,7 @@ impl SchedulerFilterFailure<'_> {
                 };
                 return short.map(reason).collect();
             }
-            Self::Cordoned => "were unschedulable",
+            Self::Cordoned => return vec![CORDONED.to_owned()],
             Self::Taint(_) => "had untolerated taint(s)",
             Self::NotReady => "were not ready",
             Self::Selector => "didn't match Pod's node affinity/selector",

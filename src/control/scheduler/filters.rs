@@ -49,13 +49,20 @@ pub fn check_node<'a>(spec: &PodSpec, node: &'a NodeInfo) -> Option<SchedulerFil
         let taint = Taint { key: key.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() };
         placement::untolerated(spec, &[taint], &["NoSchedule"]).next().is_some()
     };
-    (*unschedulable && is_repelled_by(UNSCHEDULABLE))
-        .then_some(SchedulerFilterFailure::Cordoned)
-        .or_else(|| {
-            placement::untolerated(spec, taints, &["NoSchedule", "NoExecute"]).next().map(SchedulerFilterFailure::Taint)
-        })
-        .or_else(|| (!node.exists || !ready && is_repelled_by(NOT_READY)).then_some(SchedulerFilterFailure::NotReady))
-        .or_else(|| (!placement::matches_node(spec, &node.name, labels)).then_some(SchedulerFilterFailure::Selector))
+
+    if *unschedulable && is_repelled_by(UNSCHEDULABLE) {
+        return Some(SchedulerFilterFailure::Cordoned);
+    }
+    if let Some(taint) = placement::untolerated(spec, taints, &["NoSchedule", "NoExecute"]).next() {
+        return Some(SchedulerFilterFailure::Taint(taint));
+    }
+    if !node.exists || (!ready && is_repelled_by(NOT_READY)) {
+        return Some(SchedulerFilterFailure::NotReady);
+    }
+    if !placement::matches_node(spec, &node.name, labels) {
+        return Some(SchedulerFilterFailure::Selector);
+    }
+    None
 }
 
 type FilterFn = for<'a> fn(&'a PodBeingScheduled<'_>, &'a SchedulerCache, usize) -> Option<SchedulerFilterFailure<'a>>;
@@ -94,7 +101,7 @@ fn lost_replicas<'a>(
     let has_lost = cluster.lost_replicas.contains_key(&(pod.info.owner?, node));
     // `check_node` reports the usual case.
     let is_rejected = has_lost && check_node(&pod.spec, &cluster.nodes[node]).is_none();
-    is_rejected.then_some(SchedulerFilterFailure::NotReady)
+    if is_rejected { Some(SchedulerFilterFailure::NotReady) } else { None }
 }
 
 /// Keeps a pod with required anti-affinity off a node that has just returned, until its lost pods are unmarked and
@@ -110,7 +117,7 @@ fn returning_pods<'a>(
 
     let NodeInfo { properties, pods, .. } = &cluster.nodes[node];
     let is_returning = properties.ready && pods.iter().any(|other| other.may_return());
-    is_returning.then_some(SchedulerFilterFailure::NotReady)
+    if is_returning { Some(SchedulerFilterFailure::NotReady) } else { None }
 }
 
 fn host_ports<'a>(
@@ -187,17 +194,23 @@ fn spread<'a>(
     cluster: &'a SchedulerCache,
     node: usize,
 ) -> Option<SchedulerFilterFailure<'a>> {
-    pod.inter_pod.required_spread.iter().find_map(|spread| {
+    for spread in &pod.inter_pod.required_spread {
         let counts = &cluster.shared.topology_counts[spread.counts_index];
         let Some(in_domain) = counts.in_domain_of(node) else {
             // If the node has the label, another filter or constraint reports why it is not eligible.
-            return (!cluster.nodes[node].properties.labels.contains_key(&counts.topology))
-                .then_some(SchedulerFilterFailure::NoTopology(counts));
+            if cluster.nodes[node].properties.labels.contains_key(&counts.topology) {
+                continue;
+            }
+            return Some(SchedulerFilterFailure::NoTopology(counts));
         };
-        let skew = in_domain + spread.self_match
-            - if counts.domains.count < spread.min_domains { 0 } else { counts.min_count() };
-        (skew > spread.max_skew).then_some(SchedulerFilterFailure::Skew(counts, skew))
-    })
+
+        let minimum = if counts.domains.count < spread.min_domains { 0 } else { counts.min_count() };
+        let skew = in_domain + spread.self_match - minimum;
+        if skew > spread.max_skew {
+            return Some(SchedulerFilterFailure::Skew(counts, skew));
+        }
+    }
+    None
 }
 
 fn affinity<'a>(
@@ -205,12 +218,14 @@ fn affinity<'a>(
     cluster: &'a SchedulerCache,
     node: usize,
 ) -> Option<SchedulerFilterFailure<'a>> {
-    pod.inter_pod.required_affinity.iter().find_map(|(counts, matches_self)| {
-        let counts = &cluster.shared.topology_counts[*counts];
-        let holds =
-            counts.in_domain_of(node).is_some_and(|in_domain| in_domain > 0 || (*matches_self && counts.is_empty()));
-        (!holds).then_some(SchedulerFilterFailure::Affinity(counts))
-    })
+    for &(index, matches_self) in &pod.inter_pod.required_affinity {
+        let counts = &cluster.shared.topology_counts[index];
+        let is_met = |in_domain: i64| in_domain > 0 || (matches_self && counts.is_empty());
+        if !counts.in_domain_of(node).is_some_and(is_met) {
+            return Some(SchedulerFilterFailure::Affinity(counts));
+        }
+    }
+    None
 }
 
 fn anti_affinity<'a>(
@@ -218,8 +233,11 @@ fn anti_affinity<'a>(
     cluster: &'a SchedulerCache,
     node: usize,
 ) -> Option<SchedulerFilterFailure<'a>> {
-    pod.inter_pod.required_anti_affinity.iter().find_map(|(counts, theirs)| {
-        let counts = &cluster.shared.topology_counts[*counts];
-        (counts.in_domain_of(node) > Some(0)).then_some(SchedulerFilterFailure::AntiAffinity(counts, *theirs))
-    })
+    for &(index, is_theirs) in &pod.inter_pod.required_anti_affinity {
+        let counts = &cluster.shared.topology_counts[index];
+        if counts.in_domain_of(node) > Some(0) {
+            return Some(SchedulerFilterFailure::AntiAffinity(counts, is_theirs));
+        }
+    }
+    None
 }

@@ -19,6 +19,7 @@ mod explain;
 mod fair_queue;
 mod filters;
 mod images;
+mod message;
 mod node;
 mod pod;
 mod preemption;
@@ -29,6 +30,7 @@ mod simulation;
 mod tests;
 mod topology;
 mod volumes;
+mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,14 +53,17 @@ use cache::{EquallyPreferredNodes, SchedulerCache};
 pub use deschedule::{drain, rebalance};
 use explain::UnschedulableSummary;
 pub use explain::{SchedulingExplanation, explain};
+pub(crate) use message::UnschedulableMessage;
 use node::PodInfo;
 pub(crate) use pod::MAX_CLAIMS;
 use pod::PodBeingScheduled;
 use preemption::{PreemptionCandidate, PreemptionState};
 use queue::{PodPlacementChanges, QueuedPod, SchedulingQueue};
+use scores::FeasibleNode;
 pub use simulation::AutoscalerSchedulingSimulator;
 use topology::NamespacedPodSelector;
 pub(crate) use volumes::is_in_zone;
+pub(crate) use workload::WorkloadView;
 
 /// Maximum number of pods that one scheduling pass writes. The rest wait for the next pass.
 const MAX_PODS_PER_PASS: usize = 1000;
@@ -73,6 +78,23 @@ const MAX_EVENTS_PER_PASS: usize = 100;
 const MAX_NODES_TO_SCORE: usize = 100;
 /// The type of the pod condition that reports the result of scheduling.
 const POD_SCHEDULED: &str = "PodScheduled";
+/// The reason of that condition if no node can take the pod.
+const UNSCHEDULABLE_REASON: &str = "Unschedulable";
+
+/// The pod of one scheduling attempt.
+struct Attempt<'a> {
+    queued: &'a QueuedPod,
+    current: &'a Record,
+    info: Arc<PodInfo>,
+    /// The pod's JSON, which is edited and written back.
+    object: Value,
+}
+
+impl Attempt<'_> {
+    fn equivalence_class(&self) -> String {
+        pod::equivalence_class(&self.info, &self.object)
+    }
+}
 
 /// The scheduler's decision for one pending pod.
 #[derive(Clone, Debug, PartialEq)]
@@ -268,7 +290,9 @@ impl Scheduler {
             let _scope = quarantine::suspect(current).enter();
             // A damaged pod cannot be bound. It is queued again if its record changes.
             let Some(object) = record::parse_or_skip(current) else { continue };
-            let (placement, is_parked) = self.schedule_one(state, &queued, current, object, &mut pass, cx);
+            let info = Arc::new(PodInfo::from_record(&queued.key, current));
+            let attempt = Attempt { queued: &queued, current, info, object };
+            let (placement, is_parked) = self.schedule_one(state, attempt, &mut pass, cx);
 
             // A pod that waits for its victims is not charged for itself, because every pass must reserve its capacity
             // again.
@@ -449,22 +473,22 @@ impl Scheduler {
     fn wait_for_volumes(
         &mut self,
         state: &State,
-        (queued, current): (&QueuedPod, &Record),
-        (pod, object): (Arc<PodInfo>, &Value),
-        (node, writes): (usize, WriteBatch),
+        attempt: Attempt<'_>,
+        node: usize,
+        writes: WriteBatch,
     ) -> (PodSchedulingOutcome, bool) {
-        let key = &queued.key;
+        let key = &attempt.queued.key;
         let is_parked = writes.is_empty();
         if is_parked {
-            let equivalence_class = pod::equivalence_class(&pod, object);
-            self.queue.add_unschedulable(queued.clone(), &equivalence_class, Arc::default());
+            let equivalence_class = attempt.equivalence_class();
+            self.queue.add_unschedulable(attempt.queued.clone(), &equivalence_class, Arc::default());
         }
 
-        self.cache.add(state, node, pod);
+        self.cache.add(state, node, attempt.info);
         self.reservations.insert(key.clone(), node);
 
         let decision = SchedulingDecision::WaitForVolumes(self.cache.nodes[node].name.clone());
-        let writes = if is_parked { Vec::new() } else { vec![writes.if_unchanged(key, current)] };
+        let writes = if is_parked { Vec::new() } else { vec![writes.if_unchanged(key, attempt.current)] };
         (PodSchedulingOutcome { pod: key.clone(), decision, writes }, is_parked)
     }
 
@@ -472,24 +496,20 @@ impl Scheduler {
     fn schedule_one(
         &mut self,
         state: &State,
-        queued: &QueuedPod,
-        current: &Record,
-        mut object: Value,
+        mut attempt: Attempt<'_>,
         pass: &mut SchedulerBatchState,
         cx: &mut ReconcileContext,
     ) -> (PodSchedulingOutcome, bool) {
+        let queued = attempt.queued;
         let key = &queued.key;
-        let pod_info = Arc::new(PodInfo::from_record(key, current));
         let has_unschedulable = self.queue.has_unschedulable() || !pass.unschedulable.is_empty();
-        let equivalence_class = if has_unschedulable { Some(pod::equivalence_class(&pod_info, &object)) } else { None };
+        let equivalence_class = if has_unschedulable { Some(attempt.equivalence_class()) } else { None };
 
         let reserved = self.release_reservation(key);
         let result =
             match equivalence_class.as_ref().and_then(|equivalence_class| pass.unschedulable.get(equivalence_class)) {
                 Some((why, selectors)) => SchedulingAttemptResult::Unschedulable(why.clone(), selectors.clone()),
-                None => {
-                    self.select_node(state, (pod_info.clone(), current), (&object, reserved), &mut pass.preemptions, cx)
-                }
+                None => self.select_node(state, &attempt, reserved, &mut pass.preemptions, cx),
             };
         if let Some(node) = reserved
             && !matches!(result, SchedulingAttemptResult::Fits(chosen, _) if chosen == node)
@@ -498,19 +518,19 @@ impl Scheduler {
         }
         let result = match result {
             SchedulingAttemptResult::Fits(node, claims) if claims.is_pending => {
-                return self.wait_for_volumes(state, (queued, current), (pod_info, &object), (node, claims.writes));
+                return self.wait_for_volumes(state, attempt, node, claims.writes);
             }
             result => result,
         };
 
         let (decision, intent) =
-            self.build_intent(state, (key, current), &mut object, &result, pass.written < MAX_EVENTS_PER_PASS, cx);
+            self.build_intent(state, &mut attempt, &result, pass.written < MAX_EVENTS_PER_PASS, cx);
         let is_parked = intent.is_none() && matches!(result, SchedulingAttemptResult::Unschedulable(..));
 
         match result {
             SchedulingAttemptResult::Fits(node, _)
             | SchedulingAttemptResult::Nominated(PreemptionCandidate { node, .. }, _) => {
-                self.cache.assume(state, node, pod_info);
+                self.cache.assume(state, node, attempt.info);
                 if intent.is_some()
                     && let Some(equivalence_class) = &equivalence_class
                 {
@@ -518,7 +538,7 @@ impl Scheduler {
                 }
             }
             SchedulingAttemptResult::Unschedulable(why, selectors) => {
-                let equivalence_class = equivalence_class.unwrap_or_else(|| pod::equivalence_class(&pod_info, &object));
+                let equivalence_class = equivalence_class.unwrap_or_else(|| attempt.equivalence_class());
                 if is_parked {
                     self.queue.add_unschedulable(queued.clone(), &equivalence_class, selectors.clone());
                 } else {
@@ -533,12 +553,13 @@ impl Scheduler {
     fn select_node(
         &mut self,
         state: &State,
-        (pod_info, current): (Arc<PodInfo>, &Record),
-        (object, reserved): (&Value, Option<usize>),
+        attempt: &Attempt<'_>,
+        reserved: Option<usize>,
         preemptions: &mut PreemptionState,
         cx: &ReconcileContext,
     ) -> SchedulingAttemptResult {
-        let pod = match PodBeingScheduled::read(state, &mut self.cache, (pod_info, current), object) {
+        let Attempt { current, info, object, .. } = attempt;
+        let pod = match PodBeingScheduled::read(state, &mut self.cache, info.clone(), current, object) {
             Ok(pod) => pod,
             Err(why) => {
                 // kube-scheduler appends these words to every failure that precedes its filters.
@@ -606,13 +627,13 @@ impl Scheduler {
 
     /// Returns feasible nodes for a pod, the most preferred first. The number is limited, unless the pod is bin-packed
     /// or has a positive affinity that few nodes may satisfy. Last choices are returned only if no other node fits.
-    fn find_feasible_nodes(&mut self, pod: &PodBeingScheduled<'_>) -> Vec<scores::FeasibleNode> {
+    fn find_feasible_nodes(&mut self, pod: &PodBeingScheduled<'_>) -> Vec<FeasibleNode> {
         let searches_all =
             pod.profile.bin_packs || pod.inter_pod.preferred_affinity.iter().any(|(_, worth)| *worth > 0);
         self.with_candidates(pod, |cluster, tiers| {
-            let mut fits = Vec::<scores::FeasibleNode>::with_capacity(MAX_NODES_TO_SCORE);
+            let mut fits = Vec::<FeasibleNode>::with_capacity(MAX_NODES_TO_SCORE);
             for EquallyPreferredNodes { preference, nodes, next } in tiers {
-                if !preference.is_sound && fits.first().is_some_and(|(_, best)| best.is_sound) {
+                if !preference.is_sound && fits.first().is_some_and(|best| best.preference.is_sound) {
                     break;
                 }
                 for at in (*next..nodes.len()).chain(0..*next) {
@@ -620,11 +641,11 @@ impl Scheduler {
                         *next = at;
                         // The node with the spare copy may be beyond the limit.
                         let spare = pod.image_hints.spare.and_then(|node| images::feasible(pod, cluster, node));
-                        fits.extend(spare.filter(|(_, preference)| preference.is_sound));
+                        fits.extend(spare.filter(|spare| spare.preference.is_sound));
                         return fits;
                     }
                     if filters::check_against_pods(pod, cluster, nodes[at]).is_none() {
-                        fits.push((nodes[at], *preference));
+                        fits.push(FeasibleNode { node: nodes[at], preference: *preference });
                     }
                 }
                 // Rotate the start, so that equally good nodes take turns.
@@ -639,12 +660,14 @@ impl Scheduler {
     fn build_intent(
         &self,
         state: &State,
-        (key, current): (&Key, &Record),
-        object: &mut Value,
+        attempt: &mut Attempt<'_>,
         result: &SchedulingAttemptResult,
         records_event: bool,
         cx: &mut ReconcileContext,
     ) -> (SchedulingDecision, Option<WriteBatch>) {
+        let key = &attempt.queued.key;
+        let current = attempt.current;
+        let object = &mut attempt.object;
         let component = PodHeader::new(current).scheduler_name();
         pod_edit::set_nominated_node(object, None);
         let (decision, extra) = match result {
@@ -674,7 +697,7 @@ impl Scheduler {
         let (status, reason, message) = match &decision {
             SchedulingDecision::WaitForVolumes(_) => return (decision, None),
             SchedulingDecision::Bind(_) => (ConditionStatus::True, "", ""),
-            SchedulingDecision::Unschedulable(why) => (ConditionStatus::False, "Unschedulable", why.as_str()),
+            SchedulingDecision::Unschedulable(why) => (ConditionStatus::False, UNSCHEDULABLE_REASON, why.as_str()),
         };
         let condition = StatusConditionFields { kind: POD_SCHEDULED, status, reason, message };
         let update = match decision {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ContainerImage, NodeStatus, Taint};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use objects::kinds::{metadata_fields, pod_fields};
+use objects::kinds::{Role, metadata_fields, pod_fields};
 use objects::quantity;
 use objects::typed::{TypedJson, items};
 use serde::Deserialize;
@@ -16,7 +16,6 @@ use siphasher::sip128::{Hasher128 as _, SipHasher13};
 use state::resource::PODS;
 use state::{Key, Record, StringMap};
 
-use crate::failover::replica::Reason;
 use crate::images::image_id;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, query, record};
@@ -178,7 +177,7 @@ impl PodInfo {
             claims: crate::storage::claims_of(&key.namespace, pod).collect(),
             ports: header.host_ports().map(str::to_owned).collect(),
         };
-        let affinity = if header.is_lost() { "" } else { header.pod_affinity_json() };
+        let affinity = if header.role() == Role::Lost { "" } else { header.pod_affinity_json() };
         let properties = PodSchedulingProperties {
             namespace: key.namespace.clone(),
             labels: pod.header.labels.clone(),
@@ -187,10 +186,10 @@ impl PodInfo {
             // Deleting a mirror pod frees no resources.
             priority: if header.is_mirror() { i64::MAX } else { header.priority() },
             terminating: pod.header.deletion_ms != 0,
-            lost: header.is_lost(),
+            lost: header.role() == Role::Lost,
             awaited: header.is_awaited(),
             deschedule: header.allows_descheduling(),
-            moving: header.is_active() && header.replacement_reason() == Some(Reason::Rebalance),
+            moving: header.is_active() && header.role() == Role::Rebalancing,
             // A pod beyond the limit is not scheduled; if it names its node itself, its affinity binds no other pod.
             affinity: if affinity.len() <= MAX_AFFINITY_BYTES { affinity.to_owned() } else { String::new() },
         };
@@ -259,7 +258,11 @@ impl RequestTotals {
         for (prefix, address) in pod.request.ports.iter().map(|port| split_host_port(port)) {
             adjust_count(&mut self.ports, &(prefix + address.as_str()), sign);
         }
-        pod.owner.iter().filter(|_| !pod.terminating).for_each(|owner| adjust_count(&mut self.owners, owner, sign));
+        if !pod.terminating
+            && let Some(owner) = &pod.owner
+        {
+            adjust_count(&mut self.owners, owner, sign);
+        }
     }
 }
 
@@ -406,7 +409,8 @@ impl NodeInfo {
         });
         self.images = images.collect();
         let changed = properties != self.properties || self.exists != current.is_some();
-        (self.properties, self.exists) = (properties, current.is_some());
+        self.properties = properties;
+        self.exists = current.is_some();
         changed
     }
 }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PodSpec, TopologySpreadConstraint};
-use objects::meta;
 use objects::selector::{LabelOperator, LabelRequirement, LabelSelector};
 use objects::typed::{DecodeError, items};
 use serde_json::Value;
@@ -20,7 +19,8 @@ use super::volumes::{self, ClaimError, SchedulerVolumeClaim};
 use crate::images::image_id;
 use crate::node::placement::{self, ZONE};
 use crate::object::header::PodHeader;
-use crate::object::{budget, query, record};
+use crate::object::{budget, json, query, record};
+use crate::storage;
 
 /// Labels that number the pods of one workload. They are left out of equivalence classes, because no selector uses them
 /// to match several pods.
@@ -125,7 +125,8 @@ pub fn cache_key(namespace: &str, text: &str) -> String {
 /// Rejects a pod whose scheduling attempt would hold up other pods. Validation limits the number of its terms.
 fn check_limits(
     state: &State,
-    (pod_info, current): (&PodInfo, &Record),
+    pod_info: &PodInfo,
+    current: &Record,
     spec: &Value,
     node_constraints: &str,
 ) -> Result<(), UnschedulablePodError> {
@@ -169,7 +170,7 @@ impl<'a> PodBeingScheduled<'a> {
         key: &Key,
         current: &Record,
     ) -> Result<Self, UnschedulablePodError> {
-        Self::read(state, cluster, (PodInfo::from_record(key, current).into(), current), &record::parse(current)?)
+        Self::read(state, cluster, PodInfo::from_record(key, current).into(), current, &record::parse(current)?)
     }
 
     /// Prepares a pod whose header has been read and whose JSON has been parsed for a scheduling attempt.
@@ -180,21 +181,23 @@ impl<'a> PodBeingScheduled<'a> {
     pub fn read(
         state: &'a State,
         cluster: &mut SchedulerCache,
-        (pod_info, current): (Arc<PodInfo>, &Record),
+        pod_info: Arc<PodInfo>,
+        current: &Record,
         object: &Value,
     ) -> Result<Self, UnschedulablePodError> {
         let spec = &object["spec"];
         let node_constraints =
             to_json(&[&spec["nodeSelector"], &spec["affinity"]["nodeAffinity"], &spec["tolerations"]]);
-        check_limits(state, (&pod_info, current), spec, &node_constraints)?;
+        check_limits(state, &pod_info, current, spec, &node_constraints)?;
         let key = cache_key(&pod_info.namespace, &node_constraints);
         cluster.trim();
-        volumes::check_ephemeral_claims(state, object)?;
+        volumes::check_ephemeral_claims(state, current, &storage::ephemeral_volumes(current)?)?;
         let claims =
             pod_info.request.claims.iter().map(|claim| {
                 SchedulerVolumeClaim::read(state, claim, cluster.nodes_using_claim(claim).next().is_some())
             });
-        let images = meta::list(spec, &["containers"]).iter().map(|container| meta::text(container, &["image"]));
+        // The containers are not decoded, because they are most of a pod.
+        let images = json::items(spec, "containers").iter().map(|container| json::text(container, "image"));
         let mut pod = Self {
             claims: claims.collect::<Result<_, _>>()?,
             info: pod_info,

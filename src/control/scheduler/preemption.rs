@@ -48,7 +48,7 @@ impl PreemptionState {
             let stored = || state.list(DISRUPTION_BUDGETS, Some(&pod.namespace)).map(|(_, budget)| &**budget);
             // A damaged budget protects no pod. The disruption controller reports it.
             let readable = stored().take(budget::readable_count(stored()));
-            let all = readable.filter_map(|budget| record::decode_or_skip::<PodDisruptionBudget>(budget));
+            let all = readable.filter_map(record::decode_or_skip::<PodDisruptionBudget>);
             all.map(|budget| (eviction::selector(&budget), eviction::disruptions_allowed(&budget).into())).collect()
         });
         let matching = budgets.iter_mut().filter(|(selector, _)| query::matches(selector, &pod.labels));

@@ -48,8 +48,12 @@ impl QueuedPod {
 
     /// Returns the queue entry for a pod, or `None` unless it [`is_waiting`].
     pub fn from_record(key: &Key, pod: &Record) -> Option<Self> {
+        if !is_waiting(pod) {
+            return None;
+        }
+
         let header = PodHeader::new(pod);
-        is_waiting(pod).then(|| Self {
+        Some(Self {
             priority: Reverse(header.priority()),
             not_nominated: header.nominated_node().is_none(),
             created_ms: pod.header.creation_ms,
@@ -73,7 +77,9 @@ impl PodPlacementChanges {
         let pods = self.pods.entry(pod.namespace.clone()).or_default();
         if pods.last().is_none_or(|last| last.properties != pod.properties) {
             pods.push(pod.clone());
-            self.terms.extend((!pod.affinity.is_empty()).then(terms));
+            if !pod.affinity.is_empty() {
+                self.terms.push(terms());
+            }
         }
     }
 

@@ -44,8 +44,14 @@ impl NodePreferenceScore {
     }
 }
 
-/// A node that has passed all filters for a pod: its cache index and the pod's preference for it.
-pub type FeasibleNode = (usize, NodePreferenceScore);
+/// A node that has passed all filters for a pod.
+#[derive(Clone, Copy)]
+pub struct FeasibleNode {
+    /// The index of the node in the cache.
+    pub node: usize,
+    /// The pod's preference for the node.
+    pub preference: NodePreferenceScore,
+}
 
 type ScoreFn = fn(&PodBeingScheduled<'_>, &SchedulerCache, FeasibleNode) -> i64;
 
@@ -71,8 +77,8 @@ pub struct SchedulerProfile {
 
 /// The scores for a pod's explicit preferences, which all profiles apply and which outweigh their own scores.
 const PREFERENCE_SCORES: &[(i64, ScoreNormalization, ScoreFn)] = &[
-    (6, Relative, |_, _, (_, preference)| preference.taints),
-    (5, Relative, |_, _, (_, preference)| preference.affinity),
+    (6, Relative, |_, _, fit| fit.preference.taints),
+    (5, Relative, |_, _, fit| fit.preference.affinity),
     (5, Relative, inter_pod_affinity),
     (2, Relative, topology_spread),
 ];
@@ -107,8 +113,8 @@ pub fn profile(pod: &Record) -> Option<&'static SchedulerProfile> {
     PROFILES.iter().find(|profile| name.is_empty() || profile.name == name)
 }
 
-/// Returns the feasible node with the highest total score, or the first of several with the same score.
-pub fn best(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fits: &[FeasibleNode]) -> Option<FeasibleNode> {
+/// Returns the index of the feasible node with the highest total score, or of the first of several.
+pub fn best(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fits: &[FeasibleNode]) -> Option<usize> {
     let mut totals = vec![0; fits.len()];
     let mut scores = Vec::with_capacity(fits.len());
     for (weight, scale, score) in PREFERENCE_SCORES.iter().chain(pod.profile.scores) {
@@ -125,12 +131,12 @@ pub fn best(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fits: &[Feasi
                 .for_each(|(total, score)| *total += weight * (score - least) * 100 / (most - least));
         }
     }
-    fits.iter().zip(totals).min_by_key(|(_, total)| -total).map(|(fit, _)| *fit)
+    fits.iter().zip(totals).min_by_key(|(_, total)| -total).map(|(fit, _)| fit.node)
 }
 
 /// Scores a node by the percentage of its CPU and memory that would remain free.
-fn least_allocated(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
-    let node = &cluster.nodes[node];
+fn least_allocated(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fit: FeasibleNode) -> i64 {
+    let node = &cluster.nodes[fit.node];
     let requested = pod.info.request.non_zero();
     let allocatable = node.properties.allocatable;
     let used = node.requested.non_zero;
@@ -142,40 +148,46 @@ fn least_allocated(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node,
 
 /// Scores a node higher if it has fewer pods of the same controller, unless the pod has its own soft spread
 /// constraints.
-pub fn owner_spread(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+pub fn owner_spread(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fit: FeasibleNode) -> i64 {
     let stated = pod.inter_pod.preferred_spread.first().is_some_and(|counts| {
         matches!(cluster.shared.topology_counts[*counts].counted, CountSelector::SelectedActive(_))
     });
-    -pod.info.owner.filter(|_| !stated).and_then(|owner| cluster.nodes[node].requested.owners.get(&owner)).unwrap_or(&0)
+    if stated {
+        return 0;
+    }
+
+    let owners = &cluster.nodes[fit.node].requested.owners;
+    let replicas = pod.info.owner.and_then(|owner| owners.get(&owner));
+    -replicas.copied().unwrap_or(0)
 }
 
 /// Scores a node higher if its topology domains have fewer pods that match the pod's soft spread constraints.
-pub fn topology_spread(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+pub fn topology_spread(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fit: FeasibleNode) -> i64 {
     let constraints = pod.inter_pod.preferred_spread.iter().map(|counts| &cluster.shared.topology_counts[*counts]);
     let around = constraints.map(|counts| match counts.counted {
-        CountSelector::Owned(..) => counts.in_domain_of(node).unwrap_or(counts.min_count()),
-        _ => counts.in_domain_of(node).unwrap_or(counts.max_count() + 1),
+        CountSelector::Owned(..) => counts.in_domain_of(fit.node).unwrap_or(counts.min_count()),
+        _ => counts.in_domain_of(fit.node).unwrap_or(counts.max_count() + 1),
     });
     -around.sum::<i64>()
 }
 
 /// Scores a node by the weighted number of pods in its domains that match preferred affinity and anti-affinity terms.
-pub fn inter_pod_affinity(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+pub fn inter_pod_affinity(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fit: FeasibleNode) -> i64 {
     pod.inter_pod
         .preferred_affinity
         .iter()
-        .map(|(counts, weight)| weight * cluster.shared.topology_counts[*counts].in_domain_of(node).unwrap_or(0))
+        .map(|(counts, weight)| weight * cluster.shared.topology_counts[*counts].in_domain_of(fit.node).unwrap_or(0))
         .sum()
 }
 
 /// Scores the node with the workload's spare copy, until it has a replica.
-fn spare_copy(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
-    if pod.image_hints.spare == Some(node) && !has_replica(&cluster.nodes[node], &pod.info) { 100 } else { 0 }
+fn spare_copy(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fit: FeasibleNode) -> i64 {
+    if pod.image_hints.spare == Some(fit.node) && !has_replica(&cluster.nodes[fit.node], &pod.info) { 100 } else { 0 }
 }
 
-fn image_locality(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+fn image_locality(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fit: FeasibleNode) -> i64 {
     let (least, most) = IMAGE_LOCALITY_BYTES;
-    let there = &cluster.nodes[node].images;
+    let there = &cluster.nodes[fit.node].images;
     let bytes = pod.images.iter().filter_map(|image| there.get(image)).fold(0, |sum, bytes| most.min(sum + bytes));
     (bytes - least).max(0) * 100 / (most - least)
 }

@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::PodSpec;
+use objects::Kind;
 use objects::kinds::builtin;
-use objects::{Kind, meta};
+use objects::typed::TypedJson;
 use serde_json::Value;
 use state::resource::DAEMON_SETS;
 use state::{Key, Record, State};
@@ -14,15 +16,15 @@ use super::cache::{SchedulerCache, occupies};
 use super::node::PodInfo;
 use super::pod::PodBeingScheduled;
 use super::{Scheduler, filters};
-use crate::node::placement;
 use crate::object::header::NodeHeader;
-use crate::object::record;
+use crate::object::{json, record};
+use crate::storage::HOSTNAME;
 
 /// A private copy of the scheduler's cache on which the node autoscaler tries adding and removing nodes.
 pub struct AutoscalerSchedulingSimulator<'a> {
     state: &'a State,
     scheduler: Scheduler,
-    /// A template pod for each DaemonSet, with the scheduling fields of its spec.
+    /// A template pod for each DaemonSet, with its spec.
     daemons: Vec<(Arc<PodInfo>, PodSpec)>,
     /// Indexes of the nodes that have received pods in this simulation.
     receiving_nodes: BTreeSet<usize>,
@@ -30,9 +32,9 @@ pub struct AutoscalerSchedulingSimulator<'a> {
 
 /// Builds the record that a named object would have, or returns `None` if it could not be stored.
 fn synthetic_record(kind: &Kind, namespace: &str, name: &str, mut object: Value) -> Option<Record> {
-    meta::set(&mut object, &["metadata", "name"], name.into());
+    json::set(&mut object, "metadata.name", name.into());
     if kind.namespaced {
-        meta::set(&mut object, &["metadata", "namespace"], namespace.into());
+        json::set(&mut object, "metadata.namespace", namespace.into());
     }
     kind.default(&mut object);
     let put = record::put(kind, &object).ok()?;
@@ -51,10 +53,9 @@ impl<'a> AutoscalerSchedulingSimulator<'a> {
     pub fn from_state(state: &'a State) -> Self {
         let daemons = state.list(DAEMON_SETS, None).filter_map(|(key, set)| {
             // A DaemonSet whose template is unusable creates no pods, so it takes no capacity on a new node.
-            let template = record::parse_or_skip(set)?["spec"]["template"].take();
-            let spec = placement::scheduling_spec(&template["spec"]).ok()?;
-            let pod = synthetic_record(&builtin::POD, &key.namespace, &key.name, template)?;
-            Some((PodInfo::from_record(key, &pod).into(), spec))
+            let template = record::decode_or_skip::<DaemonSet>(set)?.spec?.template;
+            let pod = synthetic_record(&builtin::POD, &key.namespace, &key.name, template.to_json())?;
+            Some((PodInfo::from_record(key, &pod).into(), template.spec.unwrap_or_default()))
         });
         let scheduler = Scheduler { cache: SchedulerCache::from_state(state), ..Scheduler::default() };
         Self { state, scheduler, daemons: daemons.collect(), receiving_nodes: BTreeSet::new() }
@@ -81,7 +82,7 @@ impl<'a> AutoscalerSchedulingSimulator<'a> {
         let cluster = &mut self.scheduler.cache;
         // This is not a valid Node name, so it cannot collide with a real node.
         let name = format!("New_{}", cluster.nodes.len());
-        meta::set(&mut node, &["metadata", "labels", "kubernetes.io/hostname"], name.as_str().into());
+        json::set_entry(&mut node, "metadata.labels", HOSTNAME, name.as_str().into());
         cluster.set_node(&name, synthetic_record(&builtin::NODE, "", &name, node).as_ref());
         let at = cluster.node_index(&name);
         for (pod, spec) in &self.daemons {
@@ -99,7 +100,7 @@ impl<'a> AutoscalerSchedulingSimulator<'a> {
         let fits = self.scheduler.find_feasible_nodes(&pod);
         let node = fits
             .into_iter()
-            .map(|(node, _)| node)
+            .map(|fit| fit.node)
             .max_by_key(|node| self.scheduler.cache.nodes[*node].requested.non_zero)?;
         self.scheduler.cache.assume(self.state, node, pod.info);
         self.receiving_nodes.insert(node);

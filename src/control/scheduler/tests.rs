@@ -476,7 +476,7 @@ fn every_filter_failure_has_advice() {
         (apart("db", HOST), "n0", "InterPodAffinity: there are pods with app=db"),
     ] {
         let key = world.create(PODS, pod("it", spec));
-        let all = &explain(&world.state, &key, world.state.get(&key).expect("there")).nodes[node];
+        let all = &explain(&world.state, &key, world.state.get(&key).expect("there"), 0).nodes[node];
         assert!(
             all.iter().any(|one| format!("{}: {}", one.filter, one.advice).starts_with(expected)),
             "{expected}: {all:?}"
@@ -494,7 +494,7 @@ fn tolerating_a_failed_node_is_not_advised() {
     node["spec"]["taints"] = json!([{"key": "node.kubernetes.io/unreachable", "effect": "NoSchedule"}]);
     world.put(&node, &node_key);
 
-    let all = &explain(&world.state, &key, world.state.get(&key).expect("there")).nodes["n0"];
+    let all = &explain(&world.state, &key, world.state.get(&key).expect("there"), 0).nodes["n0"];
     assert!(all.iter().any(|one| one.advice.starts_with("it is not Ready (taint")), "{all:?}");
 }
 
@@ -521,7 +521,7 @@ proptest::proptest! {
             world.settle();
             assert!(world.state.on_node(&node.name).count() <= 3);
             for (key, pod) in world.pods() {
-                let nodes = explain(&world.state, &key, &pod).nodes;
+                let nodes = explain(&world.state, &key, &pod, 0).nodes;
                 assert!(nodes.values().all(|all| !all.is_empty()), "{key} at step {at}");
             }
         }

@@ -175,7 +175,9 @@ impl DomainCounts {
 
         if !pod.lost {
             self.add(node, sign);
-        } else if let Some(domain) = self.domains.domain_of(node).filter(|_| pod.may_return()) {
+        } else if pod.may_return()
+            && let Some(domain) = self.domains.domain_of(node)
+        {
             self.adjust_level(domain, sign);
         }
     }

@@ -12,6 +12,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use objects::kinds::CLOUD_DRIVER;
 use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError, TypedApiObject, text};
+use serde::Deserialize;
 use serde_json::Value;
 use state::resource::{CSI_CAPACITIES, CSI_DRIVERS, CSI_NODES};
 use state::{Key, Precondition, Record, State, StringMap};
@@ -23,7 +24,7 @@ use crate::object::header::{
     AttachmentHeader, ClaimHeader, CsiDriverHeader, CsiNodeHeader, StorageCapacityHeader, VolumeHeader,
 };
 use crate::object::{query, record, write};
-use crate::storage::{self, CandidatePersistentVolume, SELECTED_NODE, SharingMode, csi};
+use crate::storage::{self, CandidatePersistentVolume, EphemeralVolume, SELECTED_NODE, SharingMode, csi};
 use crate::{ReconcileContext, WriteBatch};
 
 /// The labels that confine a PersistentVolume to zones or regions, each with the node label that also satisfies it.
@@ -51,6 +52,14 @@ pub struct SchedulerVolumeClaim<'a> {
     capacity: Option<TopologySegments>,
 }
 
+/// The part of a CSIStorageCapacity that is not in its header.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CapacityView {
+    /// The label selector of the nodes that have the capacity. Without it, no node has.
+    node_topology: Option<Value>,
+}
+
 /// The node selectors of CSIStorageCapacity objects. There may be one for each node, so they are indexed by a label
 /// that they require.
 #[derive(Default)]
@@ -62,8 +71,11 @@ struct TopologySegments {
 impl TopologySegments {
     /// Returns the segments with room for a claim, or `None` if the driver of its class reports no capacity.
     fn with_room_for(state: &State, claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<Self> {
-        let driver = state.get(&CSI_DRIVERS.key("", &class.provisioner));
-        driver.filter(|driver| CsiDriverHeader::new(driver).reports_capacity())?;
+        let driver = state.get(&CSI_DRIVERS.key("", &class.provisioner))?;
+        if !CsiDriverHeader::new(driver).reports_capacity() {
+            return None;
+        }
+
         let name = text(&class.metadata.name);
         let bytes = storage::requested_bytes(claim);
         let mut segments = Self::default();
@@ -72,9 +84,8 @@ impl TopologySegments {
                 continue;
             }
             // An unreadable object offers no capacity.
-            let Some(mut capacity) = record::parse_or_skip(capacity) else { continue };
-            let topology = capacity["nodeTopology"].take();
-            let selector = if topology.is_null() { continue } else { LabelSelector::from_stored(&topology) };
+            let Some(CapacityView { node_topology: Some(topology) }) = record::typed(capacity) else { continue };
+            let selector = LabelSelector::from_stored(&topology);
             let label = selector.required_labels().first().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
             match label {
                 Some((key, value)) => {
@@ -144,10 +155,10 @@ pub enum VolumeNodeConflict {
 ///
 /// # Errors
 /// Returns the reason why the pod cannot be scheduled on any node now.
-pub fn check_ephemeral_claims(state: &State, pod: &Value) -> Result<(), ClaimError> {
-    for (key, _) in storage::ephemeral_volumes(pod) {
-        let claim = state.get(&key).ok_or_else(|| ClaimError::NotCreated(key.name.clone()))?;
-        storage::check_ephemeral_owner(pod, &key, claim)?;
+pub fn check_ephemeral_claims(state: &State, pod: &Record, volumes: &[EphemeralVolume]) -> Result<(), ClaimError> {
+    for EphemeralVolume { claim: key, .. } in volumes {
+        let claim = state.get(key).ok_or_else(|| ClaimError::NotCreated(key.name.clone()))?;
+        storage::check_ephemeral_owner(pod, key, claim)?;
     }
     Ok(())
 }
@@ -185,12 +196,14 @@ impl<'a> SchedulerVolumeClaim<'a> {
             None => storage::candidate_volumes(state, key, &object),
         };
         // Without a class that can provision, only existing volumes are considered. The volume controller says why.
-        let provisioning_class = storage::provisioning_class(state, &object)
-            .ok()
-            .filter(|_| !candidates.iter().any(CandidatePersistentVolume::is_reserved));
+        let has_reserved_volume = candidates.iter().any(CandidatePersistentVolume::is_reserved);
+        let provisioning_class =
+            if has_reserved_volume { None } else { storage::provisioning_class(state, &object).ok() };
         // Once provisioning has begun, the reported capacity may already exclude this volume.
-        let capacity = provisioning_class.as_ref().filter(|_| !has_selected_node);
-        let capacity = capacity.and_then(|class| TopologySegments::with_room_for(state, &object, class));
+        let capacity = match &provisioning_class {
+            Some(class) if !has_selected_node => TopologySegments::with_room_for(state, &object, class),
+            Some(_) | None => None,
+        };
         Ok(Self {
             state,
             key: key.clone(),
@@ -224,7 +237,7 @@ impl<'a> SchedulerVolumeClaim<'a> {
             Some(VolumeNodeConflict::NoVolume)
         } else {
             let has_room = self.capacity.as_ref().is_none_or(|segments| segments.contains(labels));
-            (!has_room).then_some(VolumeNodeConflict::NoCapacity)
+            if has_room { None } else { Some(VolumeNodeConflict::NoCapacity) }
         }
     }
 }
@@ -316,7 +329,9 @@ fn is_within_driver_limit(state: &State, node: &NodeInfo, driver: &str, added: &
             None => storage::class_of(state, ClaimHeader::new(claim).storage_class())
                 .is_ok_and(|one| one.provisioner == driver),
         };
-        volumes.extend(is_of_driver.then(|| identity(key, claim)));
+        if is_of_driver {
+            volumes.insert(identity(key, claim));
+        }
     }
     let before = volumes.len();
     volumes.extend(added.iter().map(|claim| identity(&claim.key, claim.current)));

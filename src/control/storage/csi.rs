@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::storage::v1::VolumeAttachment;
 use objects::kinds::{CLOUD_DRIVER, node_attachments_prefix, volume_attachments_prefix};
 use objects::typed::{DecodeError, items, text};
 use serde_json::Value;
 use state::resource::{CSI_DRIVERS, SECRETS, VOLUME_ATTACHMENTS};
 use state::{Key, Record, State};
 
-use crate::failover::fence::lease;
 use crate::object::header::{CsiDriverHeader, PodHeader, VolumeHeader};
 use crate::object::{json, record};
 
@@ -78,7 +78,7 @@ impl CsiVolume {
     pub fn attachment_key(&self, node: &str) -> Key {
         let text = format!("{}{}{node}", self.handle, self.driver);
         let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-        VOLUME_ATTACHMENTS.key("", &format!("csi-{}", hex::encode(digest.as_ref())))
+        VOLUME_ATTACHMENTS.key("", format!("csi-{}", hex::encode(digest.as_ref())))
     }
 
     /// Returns whether the volume must be attached before it is mounted, which is so unless its CSIDriver says no.
@@ -99,6 +99,17 @@ pub(crate) fn attachments_of_volume<'a>(state: &'a State, volume: &str) -> Vec<(
     state.allocation_holders(&volume_attachments_prefix(volume))
 }
 
+/// Returns the error that the driver reports for a VolumeAttachment: that of the detachment if it is being deleted, and
+/// otherwise that of the attachment. It is empty if there is none.
+///
+/// # Errors
+/// Fails if the VolumeAttachment is unreadable.
+pub(crate) fn attachment_error(attachment: &Record) -> Result<String, DecodeError> {
+    let status = record::decode::<VolumeAttachment>(attachment)?.status.unwrap_or_default();
+    let error = if attachment.header.deletion_ms == 0 { status.attach_error } else { status.detach_error };
+    Ok(error.and_then(|error| error.message).unwrap_or_default())
+}
+
 fn volumes_of_pods(state: &State, node: &str, is_selected: fn(&Record) -> bool) -> BTreeSet<Key> {
     let pods = state.on_node(node).filter_map(|key| Some((key, state.get(key)?)));
     let claims = pods.filter(|(_, pod)| is_selected(pod)).flat_map(|(key, pod)| super::claims_of(&key.namespace, pod));
@@ -107,7 +118,7 @@ fn volumes_of_pods(state: &State, node: &str, is_selected: fn(&Record) -> bool) 
 
 /// Returns whether a pod keeps its volumes attached, which it does until it has finished or is fenced.
 pub(crate) fn holds_volumes(pod: &Record) -> bool {
-    !PodHeader::new(pod).is_finished() && !lease::is_fenced(pod)
+    !PodHeader::new(pod).is_finished() && !PodHeader::new(pod).is_fenced()
 }
 
 /// Returns the PersistentVolumes that the pods of a node keep attached.
@@ -117,7 +128,7 @@ pub(crate) fn volumes_on_node(state: &State, node: &str) -> BTreeSet<Key> {
 
 /// Returns the PersistentVolumes of the fenced pods of a node.
 pub(crate) fn fenced_volumes(state: &State, node: &str) -> BTreeSet<Key> {
-    volumes_of_pods(state, node, lease::is_fenced)
+    volumes_of_pods(state, node, |pod| PodHeader::new(pod).is_fenced())
 }
 
 /// Returns the `status.volumesInUse` of a parsed Node.

@@ -7,10 +7,11 @@ pub mod csi;
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{NodeSelector, ObjectReference, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{NodeSelector, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 pub(crate) use objects::kinds::SELECTED_NODE;
+use objects::kinds::annotations::NFS_FENCE;
 use objects::kinds::{CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM};
 use objects::local_data::{self, LocalData};
 use objects::selector::LabelSelector;
@@ -21,7 +22,7 @@ use serde_json::Value;
 use state::resource::{CLAIMS, STORAGE_CLASSES, VOLUMES};
 use state::{Key, Record, State, StringMap};
 
-use crate::object::header::{ClaimHeader, PodHeader, VolumeHeader};
+use crate::object::header::{ClaimHeader, ObjectHeader, PodHeader, VolumeHeader};
 use crate::object::{query, record, write};
 use crate::{ReconcileContext, WriteBatch};
 
@@ -63,7 +64,7 @@ pub(crate) fn volume_key(name: &str) -> Key {
 /// Returns the key of the PersistentVolume that a claim is bound to, if it is bound.
 pub fn volume_of(claim: &Record) -> Option<Key> {
     let claim = ClaimHeader::new(claim);
-    claim.is_bound().then(|| volume_key(claim.volume_name()))
+    if claim.is_bound() { Some(volume_key(claim.volume_name())) } else { None }
 }
 
 /// Returns the key of the claim that a PersistentVolume is bound to, was bound to, or is reserved for.
@@ -76,12 +77,44 @@ pub fn claims_of<'a>(namespace: &'a str, pod: &'a Record) -> impl Iterator<Item 
     PodHeader::new(pod).claim_names().map(move |name| claim_key(namespace, name))
 }
 
-/// Returns the generic ephemeral volumes of a parsed pod, each with the key of its claim.
-pub(crate) fn ephemeral_volumes(pod: &Value) -> impl Iterator<Item = (Key, &Value)> {
-    let volumes = meta::list(pod, &["spec", "volumes"]).iter().filter(|volume| volume["ephemeral"].is_object());
-    volumes.map(|volume| {
-        (claim_key(meta::namespace(pod), &format!("{}-{}", meta::name(pod), meta::text(volume, &["name"]))), volume)
-    })
+/// A generic ephemeral volume of a pod.
+pub(crate) struct EphemeralVolume {
+    /// The name of the volume.
+    pub name: String,
+    /// The position of the volume in `spec.volumes`.
+    pub index: usize,
+    /// The key of the volume's claim, which is named `<pod>-<volume>`.
+    pub claim: Key,
+}
+
+/// Returns whether a pod uses a claim that is named as that of an ephemeral volume would be. It reads only the header.
+pub(crate) fn may_have_ephemeral_volumes(pod: &Record) -> bool {
+    let is_named_after_pod = |claim: &str| {
+        let suffix = claim.strip_prefix(ObjectHeader::new(pod).name());
+        suffix.is_some_and(|suffix| suffix.starts_with('-'))
+    };
+    PodHeader::new(pod).claim_names().any(is_named_after_pod)
+}
+
+/// Returns the generic ephemeral volumes of a pod, which is decoded only if it [`may_have_ephemeral_volumes`].
+///
+/// # Errors
+/// Fails if the pod is unreadable.
+pub(crate) fn ephemeral_volumes(pod: &Record) -> Result<Vec<EphemeralVolume>, DecodeError> {
+    if !may_have_ephemeral_volumes(pod) {
+        return Ok(Vec::new());
+    }
+
+    let header = ObjectHeader::new(pod);
+    let volumes = record::decode::<Pod>(pod)?.spec.and_then(|spec| spec.volumes).unwrap_or_default();
+    let mut found = Vec::new();
+    for (index, volume) in volumes.into_iter().enumerate() {
+        if volume.ephemeral.is_some() {
+            let claim = claim_key(header.namespace(), &format!("{}-{}", header.name(), volume.name));
+            found.push(EphemeralVolume { name: volume.name, index, claim });
+        }
+    }
+    Ok(found)
 }
 
 /// A claim has the name that a pod's ephemeral volume needs, but was not created for that pod.
@@ -97,20 +130,20 @@ pub struct ForeignEphemeralClaim {
 ///
 /// # Errors
 /// Fails if the pod is not the claim's controller.
-pub(crate) fn check_ephemeral_owner(pod: &Value, key: &Key, claim: &Record) -> Result<(), ForeignEphemeralClaim> {
-    if query::controller_of(claim) == Some(meta::uid(pod)) {
+pub(crate) fn check_ephemeral_owner(pod: &Record, key: &Key, claim: &Record) -> Result<(), ForeignEphemeralClaim> {
+    if query::controller_of(claim) == Some(pod.header.uid.as_str()) {
         return Ok(());
     }
     let namespace = key.namespace.clone();
     let claim = key.name.clone();
-    Err(ForeignEphemeralClaim { namespace, claim, pod: meta::name(pod).to_owned() })
+    Err(ForeignEphemeralClaim { namespace, claim, pod: ObjectHeader::new(pod).name().to_owned() })
 }
 
 /// Returns whether a claim is that of an ephemeral volume of this pod, and so is deleted with it. The claims of an
 /// unreadable pod count as persistent.
 pub(crate) fn is_ephemeral(state: &State, claim: &Key, pod: &Record) -> bool {
     state.get(claim).and_then(|claim| query::controller_of(claim)) == Some(pod.header.uid.as_str())
-        && record::parse_or_skip(pod).is_some_and(|pod| ephemeral_volumes(&pod).any(|(key, _)| key == *claim))
+        && ephemeral_volumes(pod).is_ok_and(|volumes| volumes.iter().any(|volume| volume.claim == *claim))
 }
 
 /// Returns the selector of the nodes from which a volume is accessible, or `None` if it is accessible from all.
@@ -192,9 +225,8 @@ fn is_on_node(state: &State, claim: &Key, node: &str) -> bool {
 
 /// Returns whether a node can discard pending NFS writes, or `None` without a readable report. Parses the Node.
 pub fn node_can_fence(node: &Record) -> Option<bool> {
-    let path = ["metadata", "annotations", objects::kinds::annotations::NFS_FENCE];
     let node = record::parse_or_skip(node)?;
-    meta::text(&node, &path).parse().ok()
+    meta::annotation(&node, NFS_FENCE).parse().ok()
 }
 
 /// Returns the bound, unfinished pods that reference a claim.

@@ -27,6 +27,16 @@ impl Timers {
         Self { clock: cx.timers.clone(), now_ms: cx.now_ms(), previous, used: Starts::new() }
     }
 
+    /// Returns timers that take timestamps as they are stored, for explaining a decision outside the leader.
+    pub(crate) fn wall_clock(now_ms: i64) -> Self {
+        Self { clock: TimerClock::Wall, now_ms, previous: Starts::new(), used: Starts::new() }
+    }
+
+    /// Returns the time of the reconcile, in Unix milliseconds.
+    pub(crate) fn now_ms(&self) -> i64 {
+        self.now_ms
+    }
+
     /// Returns a timestamp of the object `uid` in Unix milliseconds, corrected for later steps of the wall clock.
     pub(crate) fn corrected_ms(&mut self, uid: &str, stored_ms: i64) -> i64 {
         let age_ms = self.now_ms.saturating_sub(stored_ms).max(0);

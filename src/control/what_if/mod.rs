@@ -25,11 +25,12 @@ mod webhooks;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use objects::kinds::Role;
 use state::resource::{MUTATING_WEBHOOKS, NODES};
 use state::{Key, Record, State};
 
-use crate::controllers::node::eviction_limiter::RATE_WINDOW_MS;
 use crate::failover::replica;
+use crate::failover::timing::RELEASE_WINDOW;
 use crate::node::placement::ZONE;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::query;
@@ -117,7 +118,7 @@ struct AffectedPod<'a> {
 /// Returns whether a pod is active, and is not being replaced already.
 fn counts_as_replica(pod: &Record) -> bool {
     let header = PodHeader::new(pod);
-    header.is_active() && header.replacement_reason().is_none()
+    header.is_active() && header.role().counts()
 }
 
 /// Adds the pods on failed nodes that have returned and still have a stand-in, which is their replacement. The
@@ -129,7 +130,7 @@ fn add_returned<'a>(
     affected: &mut Vec<AffectedPod<'a>>,
 ) {
     for key in failed.iter().copied().flat_map(|node| state.on_node(node)) {
-        let Some(record) = state.get(key).filter(|pod| !PodHeader::new(pod).is_lost()) else { continue };
+        let Some(record) = state.get(key).filter(|pod| PodHeader::new(pod).role() != Role::Lost) else { continue };
         let Some((stand_in_key, stand_in)) = replica::stand_in_of(state, key, record) else { continue };
         let node = &stand_in.header.node;
         let replacement = match affected.iter().find(|pod| pod.key == stand_in_key) {
@@ -365,7 +366,7 @@ fn describe_limits(
 fn describe_eviction_rate(state: &State, failed: &BTreeSet<&str>, settings: &Settings) -> Option<String> {
     let nodes = failed.iter().filter(|node| state.on_node(node).next().is_some()).count();
     let limit = settings.eviction_nodes;
-    let window_seconds = RATE_WINDOW_MS as usize / 1000;
+    let window_seconds = RELEASE_WINDOW.as_secs() as usize;
     let delay_seconds = nodes.saturating_sub(1).checked_div(limit)? * window_seconds;
     (delay_seconds > 0).then(|| {
         format!(

@@ -5,8 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{PersistentVolume, Taint};
-use objects::meta;
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Taint};
+use objects::typed::{items, text};
 use state::resource::{DEPLOYMENTS, JOBS, NODES, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS};
 use state::{Key, Record, Resource, State};
 
@@ -14,12 +15,14 @@ use super::simulation::HORIZON_MS;
 use super::{AffectedPod, PodOutcome, PodPrediction, ReplacementProgress};
 use crate::failover::fence::{self, lease};
 use crate::failover::health::taints::{self, UNREACHABLE};
-use crate::failover::outage;
+use crate::failover::replica::facts::{self, TaintedPod};
+use crate::failover::replica::fate::Anchor;
 use crate::failover::replica::{self, can_overlap};
+use crate::failover::{outage, timing};
 use crate::node::placement;
 use crate::object::header::{AttachmentHeader, NodeHeader, PodHeader};
 use crate::object::{json, query, record};
-use crate::scheduler;
+use crate::scheduler::{self, UnschedulableMessage, WorkloadView};
 use crate::storage;
 use crate::storage::csi::{self, CsiVolume};
 
@@ -70,11 +73,12 @@ impl WorkloadProperties {
             let key = state.by_uid(query::controller_of(object)?)?;
             Some((key, &**state.get(key)?))
         };
-        let object = record::parse_or_skip(pod);
+        let object = record::decode_or_skip::<Pod>(pod);
         let owner = controller(pod);
-        let reference = object.as_ref().and_then(meta::controller);
+        let mut references = object.iter().flat_map(|pod| items(&pod.metadata.owner_references));
+        let reference = references.find(|reference| reference.controller == Some(true));
         let is = |resource: Resource<'_>| owner.is_some_and(|(key, _)| Resource::of(key) == resource);
-        let kind = match &reference {
+        let kind = match reference {
             Some(reference) if reference.kind == "DaemonSet" => ControllerKind::DaemonSet,
             _ if owner.is_none() => ControllerKind::None,
             _ if is(REPLICA_SETS) || is(REPLICATION_CONTROLLERS) => ControllerKind::ReplicaSet,
@@ -87,24 +91,30 @@ impl WorkloadProperties {
             _ => reference.map(|reference| format!("{}/{}", reference.kind, reference.name)).unwrap_or_default(),
         };
         let taint = Taint { key: UNREACHABLE.to_owned(), effect: "NoExecute".to_owned(), ..Taint::default() };
-        // As in the node lifecycle controller, a malformed spec tolerates nothing, and an unreadable pod stays.
-        let spec = object.map(|object| placement::scheduling_spec(&object["spec"]).unwrap_or_default());
-        let toleration_ms = spec.and_then(|spec| taints::toleration_ms(&spec, &taint));
+        // As in the node lifecycle controller, an unreadable pod stays.
+        let spec = object.map(|pod| pod.spec.unwrap_or_default());
+        let toleration_ms = spec.and_then(|spec| taints::toleration(&spec, &taint)).map(timing::millis);
 
         // These fields only explain why a pod is not replaced, so an unreadable workload may lack them.
         let workload = match owner {
-            Some((_, owner)) if kind != ControllerKind::Custom => record::parse_or_skip(owner),
+            Some((_, owner)) if kind != ControllerKind::Custom => WorkloadView::read(owner),
             _ => None,
         };
-        let workload = workload.unwrap_or_default();
+        let named_node = workload.as_ref().and_then(WorkloadView::node_name);
         Self {
             name,
             kind,
             tolerates_failure: toleration_ms.is_none_or(|ms| ms >= HORIZON_MS),
-            awaits_termination: json::text(&workload, "spec.podReplacementPolicy") == "Failed",
-            names_failed_node: failed.contains(json::text(&workload, "spec.template.spec.nodeName")),
+            awaits_termination: kind == ControllerKind::Job && owner.is_some_and(|(_, job)| awaits_termination(job)),
+            names_failed_node: named_node.is_some_and(|node| failed.contains(node)),
         }
     }
+}
+
+/// Returns whether a Job replaces a pod only after it has stopped.
+fn awaits_termination(job: &Record) -> bool {
+    let spec = record::decode_or_skip::<Job>(job).and_then(|job| job.spec);
+    spec.is_some_and(|spec| text(&spec.pod_replacement_policy) == "Failed")
 }
 
 /// Decides the outcomes of pods, from the state before the failure.
@@ -202,13 +212,15 @@ impl<'a> OutcomeClassifier<'a> {
             self.workload(pod);
         let state = self.state;
         let header = PodHeader::new(pod);
-        Some(if header.is_mirror() {
-            (NodeBound, "A static pod runs only on its own node.")
-        } else if kind == ControllerKind::DaemonSet {
-            (NodeBound, "A DaemonSet pod runs only on its own node.")
-        } else if !self.has_quorum {
+        let anchor = TaintedPod::read(key, pod).and_then(|pod| facts::anchor(state, &pod));
+        match anchor {
+            Some(Anchor::StaticPod) => return Some((NodeBound, "A static pod runs only on its own node.")),
+            Some(Anchor::DaemonSet) => return Some((NodeBound, "A DaemonSet pod runs only on its own node.")),
+            Some(Anchor::LocalVolume) | None => {}
+        }
+        Some(if !self.has_quorum {
             (NoQuorum, "The masters cannot replace it without quorum.")
-        } else if header.has_claims() && storage::is_pinned(state, pod, &pod.header.node) {
+        } else if anchor == Some(Anchor::LocalVolume) {
             (PinnedByVolume, "Its volume is on the failed node. It resumes when the node returns.")
         } else if tolerates_failure {
             (WaitsForNode, "It tolerates an unreachable node for an hour or longer, so it is not evicted.")
@@ -287,9 +299,8 @@ fn inherited_volumes<'a>(state: &'a State, key: &Key, pod: &Record) -> Vec<(Key,
 fn explain_progress(replacement: &ReplacementProgress, kind: ControllerKind) -> (PodOutcome, String) {
     let (outcome, reason) = match (replacement, kind) {
         (ReplacementProgress::Unschedulable(why), _) => {
-            // The rest of the message says why preemption does not help, and is several times as long.
-            let filters = why.split(" no new claims to deallocate").next().unwrap_or(why);
-            return (PodOutcome::DoesNotFit, format!("Its replacement stays Pending: {}", json::truncated(filters)));
+            let filters = UnschedulableMessage::parse(why).without_preemption();
+            return (PodOutcome::DoesNotFit, format!("Its replacement stays Pending: {}", json::truncated(&filters)));
         }
         (ReplacementProgress::Rejected(why), _) => {
             return (PodOutcome::DoesNotFit, format!("Its replacement is rejected: {}", json::truncated(why)));

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{Node, NodeStatus, Pod, Service, ServiceSpec};
+use objects::typed::{items, text};
 use state::resource::{NODES, SERVICES};
 use state::{Key, Record, State};
 
@@ -40,17 +41,21 @@ pub struct PullPredictor<'a> {
     workloads: BTreeMap<(String, String), Vec<NeededImage>>,
 }
 
-/// Returns a stored object, or null if it is unreadable. It then has neither addresses nor images.
-fn read(state: &State, key: &Key) -> Value {
-    state.get(key).and_then(|stored| record::parse_or_skip(stored)).unwrap_or_default()
+/// Returns the status of a Node, or `None` if it is unreadable. It then has neither addresses nor images.
+fn node_status(state: &State, name: &str) -> Option<NodeStatus> {
+    record::decode_or_skip::<Node>(state.get(&Key::node(name))?)?.status
+}
+
+fn service_spec(state: &State, key: &Key) -> Option<ServiceSpec> {
+    record::decode_or_skip::<Service>(state.get(key)?)?.spec
 }
 
 fn listed_images(state: &State, node: &str) -> BTreeMap<u32, u64> {
-    let node = read(state, &Key::node(node));
+    let status = node_status(state, node).unwrap_or_default();
     let mut sizes = BTreeMap::new();
-    for image in json::items(&node, "status.images") {
-        let names = json::items(image, "names").iter().filter_map(Value::as_str);
-        sizes.extend(names.map(|name| (image_id(name), image["sizeBytes"].as_u64().unwrap_or(0))));
+    for image in items(&status.images) {
+        let bytes = u64::try_from(image.size_bytes.unwrap_or(0)).unwrap_or(0);
+        sizes.extend(items(&image.names).iter().map(|name| (image_id(name), bytes)));
     }
     sizes
 }
@@ -69,15 +74,15 @@ impl<'a> PullPredictor<'a> {
             addresses.extend(site.hosts.iter().map(|host| (host.clone(), outcome(site.recovers))));
         }
         for ServicePrediction { namespace, name, recovers, .. } in services {
-            let service = read(state, &SERVICES.key(namespace, name));
-            let mut hosts = vec![format!("{name}.{namespace}"), json::text(&service, "spec.clusterIP").to_owned()];
-            let ports = json::items(&service, "spec.ports").iter().filter_map(|port| port["nodePort"].as_u64());
+            let spec = service_spec(state, &SERVICES.key(namespace, name)).unwrap_or_default();
+            let mut hosts = vec![format!("{name}.{namespace}"), text(&spec.cluster_ip).to_owned()];
+            let ports = items(&spec.ports).iter().filter_map(|port| port.node_port);
             hosts.extend(ports.map(|port| format!(":{port}")));
             addresses.extend(hosts.into_iter().map(|host| (host, outcome(*recovers))));
         }
         for &name in failed {
-            let node = read(state, &Key::node(name));
-            let hosts = json::items(&node, "status.addresses").iter().map(|address| json::text(address, "address"));
+            let status = node_status(state, name).unwrap_or_default();
+            let hosts = items(&status.addresses).iter().map(|address| address.address.as_str());
             addresses.extend(hosts.chain([name]).map(|host| (host.to_owned(), RegistryOutcome::Down)));
         }
         Self { state, failed, addresses, listed: BTreeMap::new(), surviving: None, workloads: BTreeMap::new() }
@@ -122,14 +127,14 @@ impl<'a> PullPredictor<'a> {
         }
 
         // Nothing is known about the images of an unreadable pod.
-        let Some(object) = record::parse_or_skip(pod) else { return Vec::new() };
+        let Some(object) = record::decode_or_skip::<Pod>(pod) else { return Vec::new() };
         let stored = ImageRecord::of_pod(self.state, namespace, pod).unwrap_or_default();
         let holders = stored.holder().into_iter().chain([stored.origin.as_str()]);
         let holders = Vec::from_iter(holders.filter(|node| self.is_survivor(node)).map(str::to_owned));
 
         let mut needed = Vec::<NeededImage>::new();
         for container in images::pulling_containers(&object).take(MAX_CONTAINERS) {
-            let name = json::text(container, "image");
+            let name = text(&container.image);
             let ids = stored.usable_ids(container);
             let node = &pod.header.node;
             let bytes = self.size_on(node, &ids).or_else(|| self.size_on(node, &[image_id(name)]));

@@ -25,6 +25,7 @@ use crate::failover::fence;
 use crate::failover::fence::lease::{self, LeaseExpiryTracker};
 use crate::failover::health::{self, NodeLivenessObservations, taints};
 use crate::failover::replica::pod_deletion;
+use crate::failover::timing;
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::{LeaseHeader, NodeHeader, PodHeader};
 use crate::object::{budget, json, query, record, write};
@@ -134,7 +135,9 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         let mut kubelet_queue = BTreeSet::new();
         for (key, pod) in before.list(PODS, None) {
             latest_ms = latest_ms.max(pod.header.creation_ms);
-            kubelet_queue.extend((pod.header.deletion_ms != 0).then(|| key.clone()));
+            if pod.header.deletion_ms != 0 {
+                kubelet_queue.insert(key.clone());
+            }
         }
         let webhooks = Arc::new(SimulatedWebhooks::new(before, failed));
         Self {
@@ -191,8 +194,9 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
                 self.settle();
             }
             let mut pods = fenced.iter().filter_map(|key| self.state.get(key));
-            let awaits_lease =
-                pods.any(|pod| pod.header.deletion_ms != 0 && lease::duration(pod).is_some() && !lease::is_fenced(pod));
+            let awaits_lease = pods.any(|pod| {
+                pod.header.deletion_ms != 0 && lease::duration(pod).is_some() && !PodHeader::new(pod).is_fenced()
+            });
             let next_ms = self
                 .timers
                 .values()
@@ -204,7 +208,9 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
             self.elapsed_ms = next_ms;
             self.work += self.timers.len() as u64;
             self.timers.retain(|item, due_ms| {
-                self.queue.extend((*due_ms <= next_ms).then(|| item.clone()));
+                if *due_ms <= next_ms {
+                    self.queue.insert(item.clone());
+                }
                 *due_ms > next_ms
             });
         }
@@ -286,7 +292,7 @@ impl<'a, 'b> FailureSimulation<'a, 'b> {
         self.queue.insert((EVICTION_LIMITER, Key::default()));
         self.queue.extend(self.simulated_nodes.iter().map(|node| (NODE_LIFECYCLE, Key::node(*node))));
         self.work = 0;
-        is_in_doubt.then_some(health::DOUBT_PERIOD.as_millis() as i64)
+        is_in_doubt.then_some(timing::millis(timing::DOUBT_PERIOD))
     }
 
     /// Runs controllers, the scheduler and kubelets until none has anything to do at this time.

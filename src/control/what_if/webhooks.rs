@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::Service;
-use objects::meta;
 use objects::selector::LabelSelector;
 use parking_lot::Mutex;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use state::resource::SERVICES;
 use state::{Key, Record, State};
@@ -35,6 +35,20 @@ pub struct SimulatedWebhooks {
     outages: Mutex<BTreeMap<Key, Outage>>,
 }
 
+/// The fields that are read from a mutating or validating webhook configuration.
+#[derive(Deserialize)]
+struct Configuration {
+    webhooks: Option<Vec<Webhook>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Webhook {
+    failure_policy: Option<String>,
+    #[serde(default)]
+    client_config: Value,
+}
+
 fn service_of(config: &WebhookClientConfig) -> Option<Key> {
     let WebhookAddress::Service { service, .. } = &config.address else { return None };
     Some(SERVICES.key(service.namespace.as_str(), service.name.as_str()))
@@ -46,10 +60,10 @@ fn required_services(state: &State) -> BTreeSet<Key> {
     for phase in [AdmissionWebhookPhase::Mutating, AdmissionWebhookPhase::Validating] {
         for (_, stored) in state.list(phase.resource(), None) {
             // An unreadable configuration has its own line in the cluster status.
-            let Some(configuration) = record::parse_or_skip(stored) else { continue };
-            for webhook in meta::list(&configuration, &["webhooks"]) {
-                if webhook["failurePolicy"] != "Ignore" {
-                    required.extend(service_of(&WebhookClientConfig::from_json(&webhook["clientConfig"])));
+            let Some(configuration) = record::typed::<Configuration>(stored) else { continue };
+            for webhook in configuration.webhooks.unwrap_or_default() {
+                if webhook.failure_policy.as_deref() != Some("Ignore") {
+                    required.extend(service_of(&WebhookClientConfig::from_json(&webhook.client_config)));
                 }
             }
         }

@@ -6,7 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use control::context::{HeartbeatAges, TimerStore};
-use control::failover::health::{LATE_AFTER, MAX_GRACE_EXTENSION, NodeSilence};
+use control::failover::health::NodeSilence;
+use control::failover::timing::{LATE_AFTER, MAX_GRACE_EXTENSION};
 use parking_lot::{Mutex, MutexGuard};
 use rpc::pb;
 use state::State;

@@ -336,7 +336,7 @@ mod tests {
         let mut monitor = NodeMonitor::new();
         let settings = Settings::default();
         heartbeats.start_grace_period(&state);
-        tokio::time::advance(health::LATE_AFTER).await;
+        tokio::time::advance(control::failover::timing::LATE_AFTER).await;
         assert!(monitor.observe(&state, &heartbeats, &settings, Timestamp::UNIX_EPOCH).silence_ms.is_empty());
         ["1", "2", "3"].into_iter().for_each(|name| heartbeats.record(name, Duration::ZERO));
         assert_eq!(heartbeats.alive_after("2", settings.node_monitor_grace_period, 2), ["3", "1"]);
@@ -374,7 +374,7 @@ mod tests {
         leader.record_report(&follower.report(vec!["1".to_owned()]));
         assert_eq!(Vec::from_iter(leader.reachability().paths()["1"].faults.keys()), ["0"]);
 
-        tokio::time::advance(health::LATE_AFTER).await;
+        tokio::time::advance(control::failover::timing::LATE_AFTER).await;
         assert!(leader.reachability().paths().is_empty());
     }
 

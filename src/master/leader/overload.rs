@@ -97,7 +97,7 @@ impl OverloadMonitor {
     }
 
     /// Ends a period of measurement and returns its delay. `late_nodes` is the number of this master's nodes whose last
-    /// heartbeat is older than [`control::failover::health::LATE_AFTER`].
+    /// heartbeat is older than [`control::failover::timing::LATE_AFTER`].
     pub fn finish_period(&self, late_nodes: usize) -> Duration {
         let mut state = self.state();
         let round_trips = std::mem::take(&mut state.round_trips);

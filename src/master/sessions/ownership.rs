@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use control::failover::health;
+use control::failover::{health, timing};
 use control::object::header::{NodeHeader, PodHeader};
 use control::object::{event, json, quarantine, record, write};
 use parking_lot::{Mutex, MutexGuard};
@@ -185,7 +185,7 @@ fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: OwnerLivenes
 /// Returns how long a Node must be Unknown before an unrelated machine gets it. An Unknown Node gets no leases.
 fn takeover_delay(state: &State, name: &str, node: &Record) -> Duration {
     let pods = || state.on_node(name).filter_map(|key| state.get(key));
-    let extension = NodeHeader::new(node).restarting_instance().map_or(Duration::ZERO, |_| health::RESTART_GRACE);
+    let extension = NodeHeader::new(node).restarting_instance().map_or(Duration::ZERO, |_| timing::RESTART_GRACE);
     let lease =
         pods().filter_map(|pod| control::failover::fence::lease::duration(pod)).max().map(|lease| lease + extension);
     let lease = lease.map_or(Duration::ZERO, |lease| lease + lease / 100 + LEASE_MARGIN);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base::task;
 use bytes::Bytes;
-use control::failover::health;
+use control::failover::{health, timing};
 use control::object::header::NodeHeader;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
@@ -226,7 +226,7 @@ impl Session {
                 .iter()
                 .map(|(uid, duration)| pb::PodGrant { uid: (*uid).to_owned(), seconds: duration.as_secs() })
                 .collect(),
-            extension_seconds: if is_extended { health::RESTART_GRACE.as_secs() } else { 0 },
+            extension_seconds: if is_extended { timing::RESTART_GRACE.as_secs() } else { 0 },
         })
     }
 
@@ -394,7 +394,7 @@ impl<'a> MessageLoop<'a> {
 
     fn on_heartbeat_timeout(&mut self) -> Result<(), CloseReason> {
         let silence = self.session.handle.last_heartbeat.borrow().elapsed();
-        if silence > health::MAX_GRACE_EXTENSION || !self.session.sessions.overload().is_overloaded() {
+        if silence > timing::MAX_GRACE_EXTENSION || !self.session.sessions.overload().is_overloaded() {
             return Err(CloseReason::HeartbeatTimeout(silence));
         }
 

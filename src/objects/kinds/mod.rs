@@ -49,7 +49,7 @@ pub use core::event::event_fields;
 pub use core::namespace::validate_finalize as validate_namespace_finalize;
 pub use core::node::{AWAITING_BOOT, EVICTABLE_SINCE, EVIDENCE, PENALTY, PODS_UNREACHABLE, RESTARTING};
 pub use core::node::{SHUTDOWN_MESSAGE, STATUS_LATE_REASON, node_fields, node_ready_status};
-pub use core::pod::{PodCells, WAITING_FOR_PREDECESSOR, exempted_pod_fields, pod_fields};
+pub use core::pod::{PodCells, Role, WAITING_FOR_PREDECESSOR, exempted_pod_fields, pod_fields};
 pub use core::pod::{PodReferences, ResourceQuantities, amounts, annotations, pod_amounts, pod_references};
 pub use core::secret::secret_fields;
 pub use core::service::{service_fields, validate_cluster_ips};

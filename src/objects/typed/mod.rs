@@ -110,6 +110,7 @@ typed_json! {
     core::v1 { ConfigMap, Endpoints, Event, LimitRange, Namespace, Node, PersistentVolume, PersistentVolumeClaim }
     core::v1 { Pod, ReplicationController, ResourceQuota, Secret, Service, ServiceAccount }
     core::v1 { PodSpec, PodStatus, PodTemplateSpec }
+    core::v1 { PersistentVolumeClaimSpec, PersistentVolumeSpec, ServiceSpec }
     core::v1 { Affinity, NodeSelector, NodeSpec, NodeStatus, PodCondition, Taint, Toleration }
     discovery::v1 { EndpointSlice }
     metav1 { LabelSelector, ObjectMeta, OwnerReference }
@@ -208,6 +209,17 @@ impl<T> std::ops::Deref for TypedApiObject<T> {
 
     fn deref(&self) -> &T {
         &self.value
+    }
+}
+
+/// Decodes only the `spec` of an object, so that a malformed status does not matter. An absent spec is empty.
+///
+/// # Errors
+/// Fails like [`TypedJson::from_json`].
+pub fn spec<T: TypedJson + Default>(object: &Value) -> Result<T, DecodeError> {
+    match &object["spec"] {
+        Value::Null => Ok(T::default()),
+        spec => T::from_json(spec),
     }
 }
 

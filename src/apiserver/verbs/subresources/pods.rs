@@ -200,9 +200,10 @@ pub async fn explain_scheduling(call: &RequestContext) -> Result<Response> {
     let state = call.replica().read().await?;
     let key = call.key();
     let pod = state.get(&key).cloned().ok_or_else(|| StatusError::not_found(&call.kind, &key.name))?;
+    let now_ms = (call.server.config.now)().as_millisecond();
     let explanation = task::blocking(move || {
         let _turn = guard;
-        serde_json::json!(control::scheduler::explain(&state, &key, &pod)).to_string()
+        serde_json::json!(control::scheduler::explain(&state, &key, &pod, now_ms)).to_string()
     })
     .await;
     call.encoder(crate::request::negotiate::ResponseEncoding::Json).json(http::StatusCode::OK, explanation.into_bytes())

@@ -45,7 +45,7 @@ impl<T> CompiledObjectCache<T> {
         &self,
         state: &State,
         resource: Resource<'_>,
-        compile: impl Fn(&Value) -> T,
+        compile: impl Fn(&Value) -> Result<T, DecodeError>,
     ) -> Result<Vec<Arc<T>>, DecodeError> {
         let hash = state.resource_hash(resource);
         if hash == 0 {
@@ -63,8 +63,8 @@ impl<T> CompiledObjectCache<T> {
                     Some((known, compiled)) if is_same(known) => compiled.clone(),
                     _ => {
                         let _scope = quarantine::suspect(stored).enter();
-                        match record::parse(stored) {
-                            Ok(object) => Arc::new(compile(&object)),
+                        match record::parse(stored).and_then(|object| compile(&object)) {
+                            Ok(compiled) => Arc::new(compiled),
                             Err(_) if quarantine::contains(stored) => continue,
                             Err(error) => {
                                 damaged = Some(error);

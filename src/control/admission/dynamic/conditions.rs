@@ -4,10 +4,10 @@ use objects::cel::{
     Activation, AuthorizationCheck, AuthorizationDecision, Authorizer, CompileError, CostBudget, Environment,
     EvaluationError, Program, ResultType,
 };
-use objects::meta;
 use objects::selector::FieldSelector;
-use serde_json::Value;
+use objects::typed::text;
 
+use super::config::Expression;
 use super::{DynamicAdmissionRequest, VersionedAdmissionAttributes};
 use crate::auth::authorizer::{AuthorizationAttributes, UserIdentity, service_account_username};
 
@@ -36,8 +36,8 @@ pub struct MatchConditions(Vec<Result<Program, CompileError>>);
 
 impl MatchConditions {
     /// Compiles a list of `MatchCondition`s. An expression that does not compile fails the requests that reach it.
-    pub fn compile(list: &Value) -> Self {
-        let sources = meta::list(list, &[]).iter().map(|condition| meta::text(condition, &["expression"]));
+    pub fn compile(conditions: &[Expression]) -> Self {
+        let sources = conditions.iter().map(|condition| text(&condition.expression));
         Self(sources.map(|source| Environment::admission().compile(source, ResultType::Bool)).collect())
     }
 

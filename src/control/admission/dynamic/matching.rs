@@ -1,14 +1,15 @@
 //! Decides whether the rules and selectors of a webhook, policy or binding select a request.
 
-use objects::meta;
 use objects::selector::LabelSelector;
+use objects::typed::{items, text};
 use serde_json::Value;
 use state::Key;
 use state::resource::NAMESPACES;
 
+use super::config::{MatchResources, Rule, Webhook};
 use super::{AdmissionTarget, DynamicAdmissionRequest, GroupVersion, versions};
 use crate::admission::{AdmissionError, AdmissionOperation};
-use crate::object::resource_of;
+use crate::object::{json, resource_of};
 
 /// The rules and selectors of a webhook, or the `MatchResources` of a policy or binding.
 #[derive(Debug)]
@@ -42,21 +43,18 @@ fn allows(patterns: &[String], value: &str) -> bool {
 }
 
 impl AdmissionRule {
-    fn from_list(rules: &Value) -> Vec<Self> {
-        meta::list(rules, &[]).iter().map(Self::from_json).collect()
+    fn from_list(rules: &Option<Vec<Rule>>) -> Vec<Self> {
+        items(rules).iter().map(Self::new).collect()
     }
 
-    fn from_json(rule: &Value) -> Self {
-        let strings = |field: &str| -> Vec<String> {
-            meta::list(rule, &[field]).iter().filter_map(Value::as_str).map(str::to_owned).collect()
-        };
+    fn new(rule: &Rule) -> Self {
         Self {
-            operations: strings("operations"),
-            groups: strings("apiGroups"),
-            versions: strings("apiVersions"),
-            resources: strings("resources"),
-            names: strings("resourceNames"),
-            namespaced: match meta::text(rule, &["scope"]) {
+            operations: items(&rule.operations).to_vec(),
+            groups: items(&rule.api_groups).to_vec(),
+            versions: items(&rule.api_versions).to_vec(),
+            resources: items(&rule.resources).to_vec(),
+            names: items(&rule.resource_names).to_vec(),
+            namespaced: match text(&rule.scope) {
                 "Namespaced" => Some(true),
                 "Cluster" => Some(false),
                 _ => None,
@@ -86,23 +84,25 @@ impl AdmissionRule {
 
 impl AdmissionMatcher {
     /// Reads the `rules`, `matchPolicy` and selectors of a webhook. A webhook without rules matches nothing.
-    pub fn from_webhook(webhook: &Value) -> Self {
-        Self { rules: Some(AdmissionRule::from_list(&webhook["rules"])), ..Self::from_match_resources(webhook) }
+    pub fn from_webhook(webhook: &Webhook) -> Self {
+        Self {
+            rules: Some(AdmissionRule::from_list(&webhook.rules)),
+            excluded_rules: Vec::new(),
+            matches_equivalent: text(&webhook.match_policy) != "Exact",
+            namespace_selector: restricting_selector(&webhook.namespace_selector),
+            object_selector: restricting_selector(&webhook.object_selector),
+        }
     }
 
     /// Reads a `MatchResources`. Without `resourceRules` it matches every resource that is not excluded.
-    pub fn from_match_resources(match_resources: &Value) -> Self {
-        let selector = |field: &str| {
-            let selector = match_resources.get(field).filter(|selector| selector.is_object())?;
-            let is_empty = ["matchLabels", "matchExpressions"].iter().all(|part| meta::is_empty(&selector[*part]));
-            (!is_empty).then(|| LabelSelector::from_stored(selector))
-        };
+    pub fn from_match_resources(resources: &MatchResources) -> Self {
+        let rules = AdmissionRule::from_list(&resources.resource_rules);
         Self {
-            rules: Some(AdmissionRule::from_list(&match_resources["resourceRules"])).filter(|rules| !rules.is_empty()),
-            excluded_rules: AdmissionRule::from_list(&match_resources["excludeResourceRules"]),
-            matches_equivalent: meta::text(match_resources, &["matchPolicy"]) != "Exact",
-            namespace_selector: selector("namespaceSelector"),
-            object_selector: selector("objectSelector"),
+            rules: if rules.is_empty() { None } else { Some(rules) },
+            excluded_rules: AdmissionRule::from_list(&resources.exclude_resource_rules),
+            matches_equivalent: text(&resources.match_policy) != "Exact",
+            namespace_selector: restricting_selector(&resources.namespace_selector),
+            object_selector: restricting_selector(&resources.object_selector),
         }
     }
 
@@ -158,7 +158,9 @@ impl AdmissionMatcher {
         let Some(selector) = &self.namespace_selector else { return Ok(true) };
         let AdmissionTarget { kind, subresource, .. } = request.target;
         if resource_of(kind) == NAMESPACES {
-            if let Some(namespace) = request.object().filter(|_| subresource.is_empty()) {
+            if subresource.is_empty()
+                && let Some(namespace) = request.object()
+            {
                 return Ok(has_labels(selector, namespace));
             }
         } else if !kind.namespaced {
@@ -170,6 +172,11 @@ impl AdmissionMatcher {
     }
 }
 
+/// Reads a stored selector, or returns `None` if it is absent or empty, and so selects everything.
+fn restricting_selector(selector: &Option<Value>) -> Option<LabelSelector> {
+    selector.as_ref().map(LabelSelector::from_stored).filter(|selector| !selector.is_empty())
+}
+
 fn has_labels(selector: &LabelSelector, object: &Value) -> bool {
-    selector.matches_with(|key| object["metadata"]["labels"][key].as_str())
+    selector.matches_with(|key| json::entry(object, "metadata.labels", key))
 }

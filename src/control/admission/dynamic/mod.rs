@@ -12,6 +12,7 @@
 
 mod cache;
 mod conditions;
+mod config;
 mod matching;
 pub(crate) mod policy;
 mod request;
@@ -26,9 +27,10 @@ use state::State;
 use super::AdmissionError;
 use crate::auth::authorizer::RequestAuthorizer;
 use crate::object::quarantine;
-pub use cache::CompiledObjectCache;
-pub use conditions::{MatchConditionError, MatchConditions};
-pub use matching::AdmissionMatcher;
+use cache::CompiledObjectCache;
+pub use conditions::MatchConditionError;
+use conditions::MatchConditions;
+use matching::AdmissionMatcher;
 pub use request::{
     AdmissionRequestOptions, AdmissionTarget, DynamicAdmissionRequest, DynamicAdmissionSubject,
     VersionedAdmissionAttributes,

@@ -18,7 +18,7 @@ use crate::Services;
 use crate::admission::{AdmissionError, AdmissionOperation, AdmissionOutput, AdmissionStatus};
 use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
 use crate::backend::Flow;
-use crate::object::{record, resource_of, write};
+use crate::object::{json, record, resource_of, write};
 
 /// Maximum size to which mutations may grow an object before it is validated, in bytes. It is that of a request body.
 const MAX_MUTATED_OBJECT_BYTES: u64 = 3 << 20;
@@ -319,14 +319,14 @@ impl<'a> DynamicAdmissionRequest<'a> {
             Some((version, kind)) => (version.api_version(), kind),
             None => (self.target.kind.api_version(), self.target.kind.kind.as_str()),
         };
-        meta::set(&mut object, &["apiVersion"], api_version.into());
-        meta::set(&mut object, &["kind"], kind.into());
+        json::set(&mut object, "apiVersion", api_version.into());
+        json::set(&mut object, "kind", kind.into());
         object
     }
 
     /// Checks the types of the fields that the handlers of subresources rely on. They validate the rest.
     fn decode_subresource_object(&self, mut object: Value) -> Result<Value, AdmissionError> {
-        let replicas = &object["spec"]["replicas"];
+        let replicas = json::at(&object, "spec.replicas");
         if !object.is_object() || !(replicas.is_null() || replicas.is_i64()) {
             return Err(AdmissionError::Internal("the mutated object cannot be decoded".into()));
         }
@@ -406,7 +406,9 @@ impl<'a> DynamicAdmissionRequest<'a> {
         let mut options = self.options.fields.clone();
         options.insert("apiVersion".into(), "meta.k8s.io/v1".into());
         options.insert("kind".into(), kind.into());
-        options.extend(self.options.dry_run.then(|| ("dryRun".to_owned(), json!(["All"]))));
+        if self.options.dry_run {
+            options.insert("dryRun".into(), json!(["All"]));
+        }
         options.into()
     }
 }

@@ -361,7 +361,7 @@ impl SingleWriteAdmitter<'_> {
     }
 
     fn kind(&self) -> Result<&Kind, WriteAdmissionError> {
-        write::kind(Resource::of(&self.key), self.cx)
+        write::kind(Resource::of(self.key), self.cx)
     }
 
     /// Parses a record, and decrypts it if it is a Secret, because webhooks and policies must see the plaintext.

@@ -31,22 +31,23 @@ use state::{Key, Resource, State};
 
 use self::checks::{PodSecurityViolation, violations};
 use self::policy::{LevelVersion, NamespacePolicy, PodSecurityLevel};
+use super::views::{self, ContainerImage, PodContainers};
 use super::{AdmissionError, AdmissionOperation, AdmissionOutput, AdmissionRequest};
-use crate::object::{record, resource_of};
+use crate::object::{json, record, resource_of};
 
 /// Maximum number of existing pods that are checked when a namespace tightens its enforce level.
 const MAX_CHECKED_PODS: usize = 3000;
 
 /// The resources that contain a pod template, with the path of the template.
-const TEMPLATES: &[(Resource<'static>, &[&str])] = &[
-    (POD_TEMPLATES, &["template"]),
-    (REPLICATION_CONTROLLERS, &["spec", "template"]),
-    (DAEMON_SETS, &["spec", "template"]),
-    (DEPLOYMENTS, &["spec", "template"]),
-    (REPLICA_SETS, &["spec", "template"]),
-    (STATEFUL_SETS, &["spec", "template"]),
-    (CRON_JOBS, &["spec", "jobTemplate", "spec", "template"]),
-    (JOBS, &["spec", "template"]),
+const TEMPLATES: &[(Resource<'static>, &str)] = &[
+    (POD_TEMPLATES, "template"),
+    (REPLICATION_CONTROLLERS, "spec.template"),
+    (DAEMON_SETS, "spec.template"),
+    (DEPLOYMENTS, "spec.template"),
+    (REPLICA_SETS, "spec.template"),
+    (STATEFUL_SETS, "spec.template"),
+    (CRON_JOBS, "spec.jobTemplate.spec.template"),
+    (JOBS, "spec.template"),
 ];
 
 const ENFORCE_POLICY_ANNOTATION: &str = "pod-security.kubernetes.io/enforce-policy";
@@ -93,11 +94,13 @@ pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
     if let (NAMESPACES, Some(old)) = (resource, request.old) {
         return AdmissionOutput { warnings: existing_pod_warnings(old, object, state), ..AdmissionOutput::default() };
     }
-    let template = TEMPLATES.iter().find(|(kind, _)| *kind == resource);
-    match template.and_then(|(_, path)| meta::at(object, path)) {
-        Some(template) => pod_diagnostics(request, template, false, state),
-        None => AdmissionOutput::default(),
+    if let Some((_, path)) = TEMPLATES.iter().find(|(kind, _)| *kind == resource) {
+        let template = json::at(object, path);
+        if !template.is_null() {
+            return pod_diagnostics(request, template, false, state);
+        }
     }
+    AdmissionOutput::default()
 }
 
 fn pod_diagnostics(request: &AdmissionRequest<'_>, pod: &Value, enforced: bool, state: &State) -> AdmissionOutput {
@@ -137,11 +140,14 @@ fn describe_violations(standard: LevelVersion, pod: &CheckedPod) -> Option<Strin
     let found = violations(standard, pod);
     let messages: Vec<String> =
         found.iter().map(|PodSecurityViolation { reason, detail }| format!("{reason} ({detail})")).collect();
-    (!messages.is_empty()).then(|| format!("PodSecurity \"{standard}\": {}", messages.join(", ")))
+    if messages.is_empty() {
+        return None;
+    }
+    Some(format!("PodSecurity \"{standard}\": {}", messages.join(", ")))
 }
 
 fn policy_from_object(namespace: &Value) -> (NamespacePolicy, Vec<FieldError>) {
-    NamespacePolicy::from_labels(|label| meta::at(namespace, &["metadata", "labels", label]).and_then(Value::as_str))
+    NamespacePolicy::from_labels(|label| json::entry(namespace, "metadata.labels", label))
 }
 
 fn policy_for_namespace(namespace: &str, state: &State) -> (NamespacePolicy, Vec<FieldError>) {
@@ -151,19 +157,24 @@ fn policy_for_namespace(namespace: &str, state: &State) -> (NamespacePolicy, Vec
 
 /// Returns whether a pod is new, or has an update that requires a new Pod Security check.
 fn is_significant_change(request: &AdmissionRequest<'_>) -> bool {
-    /// Returns the fields whose change triggers a check: container names and images, and the legacy seccomp
-    /// annotations.
-    fn significant_fields(pod: &Value) -> BTreeSet<(&str, &str)> {
-        let lists =
-            ["initContainers", "containers", "ephemeralContainers"].map(|list| meta::list(pod, &["spec", list]));
-        let containers = lists.into_iter().flatten();
-        let images = containers.map(|container| (meta::text(container, &["name"]), meta::text(container, &["image"])));
-        let annotations = meta::at(pod, &["metadata", "annotations"]).and_then(Value::as_object).into_iter().flatten();
-        let seccomp = annotations.filter(|(name, _)| name.contains("seccomp.security.alpha.kubernetes.io/"));
-        images.chain(seccomp.map(|(name, value)| (name.as_str(), value.as_str().unwrap_or("")))).collect()
-    }
     request.operation != AdmissionOperation::Delete
         && request.old.is_none_or(|old| significant_fields(old) != significant_fields(request.object))
+}
+
+/// Returns the fields whose change triggers a check: container names and images, and the legacy seccomp annotations.
+/// Returns `None` if the containers are malformed.
+fn significant_fields(pod: &Value) -> Option<BTreeSet<(&str, &str)>> {
+    let containers: PodContainers<ContainerImage> = views::spec(pod).ok()?;
+    let mut fields = BTreeSet::new();
+    for container in containers.all() {
+        fields.insert((container.name.unwrap_or_default(), container.image.unwrap_or_default()));
+    }
+    for (name, value) in json::at(pod, "metadata.annotations").as_object().into_iter().flatten() {
+        if name.contains("seccomp.security.alpha.kubernetes.io/") {
+            fields.insert((name.as_str(), value.as_str().unwrap_or_default()));
+        }
+    }
+    Some(fields)
 }
 
 /// Returns warnings about the existing pods that violate a namespace's new, stricter enforce level.

@@ -3,45 +3,51 @@
 //!
 //! **Invariant:** a Service loses its secondary cluster IP only if its policy becomes `SingleStack`.
 
-use objects::ip::{DualCidr, IpFamily};
-use objects::{FieldError, FieldErrors, FieldRef, meta};
-use serde_json::Value;
+use std::collections::BTreeMap;
 
-const POLICY: &[&str] = &["spec", "ipFamilyPolicy"];
-const FAMILIES: &[&str] = &["spec", "ipFamilies"];
-const CLUSTER_IPS: &[&str] = &["spec", "clusterIPs"];
+use k8s_openapi::api::core::v1::{Service, ServiceSpec};
+use objects::ip::{DualCidr, IpFamily};
+use objects::typed::{TypedJson as _, items, text};
+use objects::{FieldError, FieldErrors};
+
+use super::invalid_field;
+
+const POLICY: &str = "spec.ipFamilyPolicy";
 
 const SINGLE_STACK: &str = "SingleStack";
 const PREFER_DUAL_STACK: &str = "PreferDualStack";
 const REQUIRE_DUAL_STACK: &str = "RequireDualStack";
 
-/// Validates and completes the policy and the families of a Service whose type is not ExternalName.
+/// Validates and completes the policy and the families of a Service whose type is not ExternalName. `old` is empty for
+/// a new Service.
 ///
 /// # Errors
 /// The errors of the first stage that fails, as in Kubernetes.
-pub(super) fn resolve(service: &mut Value, old: Option<&Value>, ranges: DualCidr) -> Result<(), Vec<FieldError>> {
-    let old = old.unwrap_or(&Value::Null);
-    if keeps_preference(service, old) {
+pub(super) fn resolve(spec: &mut ServiceSpec, old: &ServiceSpec, ranges: DualCidr) -> Result<(), Vec<FieldError>> {
+    if keeps_preference(spec, old) {
         return Ok(());
     }
 
     // A headless Service without a selector needs no address of the cluster.
-    let allows_any_family = meta::text(service, &["spec", "clusterIP"]) == "None"
-        && meta::at(service, &["spec", "selector"]).is_none_or(meta::is_empty);
-    let default = if allows_any_family { REQUIRE_DUAL_STACK } else { SINGLE_STACK };
-    meta::set_if_absent(service, POLICY, meta::at(old, POLICY).cloned().unwrap_or_else(|| default.into()));
-    check(|errors| objects::kinds::validate_cluster_ips(service, errors))?;
+    let allows_any_family = text(&spec.cluster_ip) == "None" && spec.selector.as_ref().is_none_or(BTreeMap::is_empty);
+    if spec.ip_family_policy.is_none() {
+        let default = if allows_any_family { REQUIRE_DUAL_STACK } else { SINGLE_STACK };
+        spec.ip_family_policy = Some(old.ip_family_policy.as_deref().unwrap_or(default).to_owned());
+    }
+    let service = Service { spec: Some(spec.clone()), ..Service::default() }.to_json();
+    check(|errors| objects::kinds::validate_cluster_ips(&service, errors))?;
 
-    let is_single_stack = meta::text(service, POLICY) == SINGLE_STACK;
+    let is_single_stack = text(&spec.ip_family_policy) == SINGLE_STACK;
     if is_single_stack {
-        release_secondary(service, old);
+        release_secondary(&mut spec.cluster_ips, items(&old.cluster_ips));
+        release_secondary(&mut spec.ip_families, items(&old.ip_families));
     }
     let mut families = check(|errors| {
-        validate_policy(service, old, errors);
-        requested_families(service, ranges, errors)
+        validate_policy(spec, old, errors);
+        requested_families(spec, ranges, errors)
     })?;
     if !allows_any_family {
-        check(|errors| validate_configured(service, ranges, errors))?;
+        check(|errors| validate_configured(spec, ranges, errors))?;
     }
 
     let wanted = if is_single_stack { 1 } else { 2 };
@@ -51,13 +57,13 @@ pub(super) fn resolve(service: &mut Value, old: Option<&Value>, ranges: DualCidr
             families.push(family);
         }
     }
-    meta::set(service, FAMILIES, families.into_iter().map(IpFamily::name).collect());
+    spec.ip_families = Some(families.into_iter().map(|family| family.name().to_owned()).collect());
     Ok(())
 }
 
 /// Returns the Service's `ipFamilies`.
-pub(super) fn listed(service: &Value) -> Vec<IpFamily> {
-    meta::list(service, FAMILIES).iter().filter_map(Value::as_str).filter_map(IpFamily::from_name).collect()
+pub(super) fn listed(spec: &ServiceSpec) -> Vec<IpFamily> {
+    items(&spec.ip_families).iter().filter_map(|name| IpFamily::from_name(name)).collect()
 }
 
 /// Runs one stage of validation, and fails if it reports an error.
@@ -69,47 +75,51 @@ fn check<T>(stage: impl FnOnce(&mut FieldErrors) -> T) -> Result<T, Vec<FieldErr
 
 /// Returns whether an update leaves the type and the addresses of a `PreferDualStack` Service alone. Such a Service
 /// does not follow a change of the cluster's families.
-fn keeps_preference(service: &Value, old: &Value) -> bool {
-    let is_same = |field: &str| meta::at(service, &["spec", field]) == meta::at(old, &["spec", field]);
-    meta::text(service, POLICY) == PREFER_DUAL_STACK
-        && ["type", "ipFamilyPolicy", "ipFamilies", "clusterIP", "clusterIPs"].into_iter().all(is_same)
+fn keeps_preference(spec: &ServiceSpec, old: &ServiceSpec) -> bool {
+    text(&spec.ip_family_policy) == PREFER_DUAL_STACK
+        && spec.type_ == old.type_
+        && spec.ip_family_policy == old.ip_family_policy
+        && spec.ip_families == old.ip_families
+        && spec.cluster_ip == old.cluster_ip
+        && spec.cluster_ips == old.cluster_ips
 }
 
-/// Removes the secondary entry from each list that the update leaves unchanged.
-fn release_secondary(service: &mut Value, old: &Value) {
-    for path in [CLUSTER_IPS, FAMILIES] {
-        let before = meta::list(old, path);
-        if before.len() > 1 && meta::list(service, path) == before {
-            meta::set(service, path, Value::Array(before[..1].to_vec()));
-        }
+/// Removes the secondary entry from a list of cluster IPs or families, if the update leaves the list unchanged.
+fn release_secondary(list: &mut Option<Vec<String>>, old: &[String]) {
+    if let Some(list) = list
+        && list.as_slice() == old
+    {
+        list.truncate(1);
     }
 }
 
 /// Validates that the policy allows the number of cluster IPs and families.
-fn validate_policy(service: &Value, old: &Value, errors: &mut FieldErrors) {
-    let policy = FieldRef::root(service).fields(POLICY);
-    let is_single_stack = policy.text() == SINGLE_STACK;
-    for (path, one, many) in [(CLUSTER_IPS, "cluster IP", "cluster IPs"), (FAMILIES, "IP family", "IP families")] {
-        let count = meta::list(service, path).len();
-        if is_single_stack && count > 1 {
+fn validate_policy(spec: &ServiceSpec, old: &ServiceSpec, errors: &mut FieldErrors) {
+    let policy = text(&spec.ip_family_policy);
+    let mut check_list = |new: &[String], old: &[String], one: &str, many: &str| {
+        if policy == SINGLE_STACK && new.len() > 1 {
             let message = format!("must be 'RequireDualStack' or 'PreferDualStack' when multiple {many} are specified");
-            errors.push(policy.invalid(message));
-        } else if !is_single_stack && count == 1 && meta::list(old, path).len() > 1 {
-            errors.push(policy.invalid(format!("must be 'SingleStack' to release the secondary {one}")));
+            errors.push(invalid_field(POLICY, policy, message));
+        } else if policy != SINGLE_STACK && new.len() == 1 && old.len() > 1 {
+            let message = format!("must be 'SingleStack' to release the secondary {one}");
+            errors.push(invalid_field(POLICY, policy, message));
         }
-    }
+    };
+    check_list(items(&spec.cluster_ips), items(&old.cluster_ips), "cluster IP", "cluster IPs");
+    check_list(items(&spec.ip_families), items(&old.ip_families), "IP family", "IP families");
 }
 
 /// Returns the listed families, followed by those of further cluster IPs.
-fn requested_families(service: &Value, ranges: DualCidr, errors: &mut FieldErrors) -> Vec<IpFamily> {
-    let mut families = listed(service);
-    let ips = FieldRef::root(service).fields(CLUSTER_IPS);
-    for ip in ips.items().skip(families.len()) {
+fn requested_families(spec: &ServiceSpec, ranges: DualCidr, errors: &mut FieldErrors) -> Vec<IpFamily> {
+    let mut families = listed(spec);
+    let ips = items(&spec.cluster_ips);
+    for (index, ip) in ips.iter().enumerate().skip(families.len()) {
         // The only other value that gets here is `None`.
-        let Ok(address) = ip.text().parse() else { break };
+        let Ok(address) = ip.parse() else { break };
         let family = IpFamily::of(address);
         if ranges.get(family).is_none() {
-            errors.push(ip.invalid_value(ips.value.clone(), format!("{family} is not configured on this cluster")));
+            let message = format!("{family} is not configured on this cluster");
+            errors.push(invalid_field(&format!("spec.clusterIPs[{index}]"), ips, message));
         }
         families.push(family);
     }
@@ -117,16 +127,16 @@ fn requested_families(service: &Value, ranges: DualCidr, errors: &mut FieldError
 }
 
 /// Validates that the cluster has the families that the Service demands.
-fn validate_configured(service: &Value, ranges: DualCidr, errors: &mut FieldErrors) {
-    let policy = FieldRef::root(service).fields(POLICY);
-    if policy.text() == REQUIRE_DUAL_STACK && ranges.secondary.is_none() {
-        errors.push(policy.invalid("this cluster is not configured for dual-stack services"));
+fn validate_configured(spec: &ServiceSpec, ranges: DualCidr, errors: &mut FieldErrors) {
+    let policy = text(&spec.ip_family_policy);
+    if policy == REQUIRE_DUAL_STACK && ranges.secondary.is_none() {
+        errors.push(invalid_field(POLICY, policy, "this cluster is not configured for dual-stack services"));
     }
 
-    let families = FieldRef::root(service).fields(FAMILIES);
-    for family in families.items() {
-        if !ranges.families().any(|configured| configured.name() == family.text()) {
-            errors.push(family.invalid("not configured on this cluster"));
+    for (index, family) in items(&spec.ip_families).iter().enumerate() {
+        if !ranges.families().any(|configured| configured.name() == family.as_str()) {
+            let field = format!("spec.ipFamilies[{index}]");
+            errors.push(invalid_field(&field, family.as_str(), "not configured on this cluster"));
         }
     }
 }

@@ -12,9 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use objects::ip::{self, IpFamily};
+use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
+use objects::ip::{self, DualCidr, IpFamily};
+use objects::typed::{self, TypedApiObject, items, text};
 use objects::{FieldError, FieldErrorType, meta};
-use serde_json::{Value, json};
+use serde_json::Value;
 use state::State;
 use state::resource::SERVICES;
 
@@ -28,20 +30,35 @@ use crate::object::record;
 /// Dynamic allocation uses at most this many addresses from the start of a range.
 const MAX_DYNAMIC_ADDRESSES: u128 = 1 << 30;
 
+/// Gives a Service its IP families, cluster IPs and node ports, and checks those that it requests.
 pub(super) fn allocate(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
-    carry_over(request);
+    let old: Option<ServiceSpec> = request.old.map(typed::spec).transpose()?;
+    let mut service = TypedApiObject::<Service>::decode(request.object.clone())?;
+    let spec = service.edit().spec.get_or_insert_default();
+
+    if let Some(old) = &old {
+        carry_over(spec, old);
+    } else if items(&spec.cluster_ips).is_empty() {
+        derive_cluster_ips(spec);
+    }
+
     // A spec that an earlier version accepted must stay writable.
-    if request.old.is_some_and(|old| old["spec"] == request.object["spec"]) {
-        return Ok(());
+    if old.as_ref() != Some(&*spec) {
+        let key = record::key(request.kind, meta::namespace(request.object), meta::name(request.object));
+        let is_taken = |allocation: &str| state.allocation_holder(allocation).is_some_and(|holder| *holder != key);
+        if service_type(spec) != "ExternalName" {
+            let old = old.unwrap_or_default();
+            let ranges = request.settings.service_cidr;
+            families::resolve(spec, &old, ranges).map_err(AdmissionError::Invalid)?;
+            allocate_cluster_ips(spec, items(&old.cluster_ips), ranges, request.seed, &is_taken)?;
+        }
+        if has_node_ports(spec) {
+            allocate_node_ports(spec, request.seed, &is_taken)?;
+        }
     }
-    if service_type(request.object) != "ExternalName" {
-        families::resolve(request.object, request.old, request.settings.service_cidr)
-            .map_err(AdmissionError::Invalid)?;
-    }
-    let service_key = record::key(request.kind, meta::namespace(request.object), meta::name(request.object));
-    let taken = |allocation: &str| state.allocation_holder(allocation).is_some_and(|holder| *holder != service_key);
-    allocate_cluster_ips(request, &taken)?;
-    allocate_node_ports(request, &taken)
+
+    *request.object = service.into_json();
+    Ok(())
 }
 
 /// Validates `spec.externalIPs`. A Service can intercept all cluster traffic to such an address (CVE-2020-8554), so the
@@ -50,17 +67,23 @@ pub(super) fn allocate(request: &mut AdmissionRequest<'_>, state: &State) -> Res
 pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let service = &*request.object;
     let network = &request.settings.network;
-    let addresses = external_addresses(service);
-    let ports = port_numbers(service);
-    let (old_addresses, old_ports) =
-        request.old.map(|old| (external_addresses(old), port_numbers(old))).unwrap_or_default();
+    let spec: ServiceSpec = typed::spec(service)?;
+    let old: ServiceSpec = request.old.map(typed::spec).transpose()?.unwrap_or_default();
+    let addresses = external_addresses(&spec);
+    let ports = port_numbers(&spec);
+    let old_addresses = external_addresses(&old);
+    let old_ports = port_numbers(&old);
     if addresses.is_empty() || (addresses.is_subset(&old_addresses) && ports.is_subset(&old_ports)) {
         return Ok(());
     }
+
     let reject_first = |is_rejected: &dyn Fn(IpAddr) -> bool, reason: &str| {
-        let mut all = meta::list(service, &["spec", "externalIPs"]).iter().enumerate();
-        let found = all.find(|(_, value)| parse_ip(value).is_some_and(is_rejected));
-        found.map_or(Ok(()), |(i, value)| Err(invalid(&format!("spec.externalIPs[{i}]"), value.clone(), reason)))
+        for (index, address) in items(&spec.external_ips).iter().enumerate() {
+            if address.parse::<IpAddr>().is_ok_and(is_rejected) {
+                return Err(invalid(&format!("spec.externalIPs[{index}]"), address.as_str(), reason));
+            }
+        }
+        Ok(())
     };
     // These come first, so that an address which is not allowed causes no search of all Services.
     let new_ports = &ports - &old_ports;
@@ -77,6 +100,7 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
         },
         "is reserved by the setting load-balancer-pool or virtual-ip",
     )?;
+
     let mut taken = BTreeSet::new();
     // These may no longer be in the pool.
     let mut assigned = BTreeSet::new();
@@ -92,7 +116,7 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
         if !may_have_external_ips(other) {
             continue;
         }
-        let Some(other) = record::parse_or_skip(other) else {
+        let Some(Ok(other)) = record::parse_or_skip(other).as_ref().map(typed::spec::<ServiceSpec>) else {
             // An unreadable Service may use any port of the addresses that it mentions.
             let body = String::from_utf8_lossy(&other.body);
             let mentioned = body.split('"').filter_map(|text| text.parse::<IpAddr>().ok());
@@ -135,169 +159,169 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
 }
 
 /// Returns the external IPs. Validation has rejected malformed ones.
-fn external_addresses(service: &Value) -> BTreeSet<IpAddr> {
-    meta::list(service, &["spec", "externalIPs"]).iter().filter_map(parse_ip).collect()
+fn external_addresses(spec: &ServiceSpec) -> BTreeSet<IpAddr> {
+    items(&spec.external_ips).iter().filter_map(|address| address.parse().ok()).collect()
 }
 
-fn parse_ip(value: &Value) -> Option<IpAddr> {
-    value.as_str()?.parse().ok()
+/// Returns the protocol and the number of each port.
+fn port_numbers(spec: &ServiceSpec) -> BTreeSet<(&str, i32)> {
+    items(&spec.ports).iter().map(|port| (protocol(port), port.port)).collect()
 }
 
-fn port_numbers(service: &Value) -> BTreeSet<(&str, i64)> {
-    let ports = meta::list(service, &["spec", "ports"]).iter();
-    ports.filter_map(|port| Some((protocol(port), meta::int(port, &["port"])?))).collect()
-}
-
-fn service_type(service: &Value) -> &str {
-    match meta::text(service, &["spec", "type"]) {
+fn service_type(spec: &ServiceSpec) -> &str {
+    match text(&spec.type_) {
         "" => "ClusterIP",
         kind => kind,
     }
 }
 
 /// Returns whether the Service's type allows node ports.
-fn has_node_ports(service: &Value) -> bool {
-    matches!(service_type(service), "NodePort" | "LoadBalancer")
+fn has_node_ports(spec: &ServiceSpec) -> bool {
+    matches!(service_type(spec), "NodePort" | "LoadBalancer")
 }
 
 /// Returns whether node ports are allocated for ports that specify none.
-fn wants_node_ports(service: &Value) -> bool {
-    match service_type(service) {
+fn wants_node_ports(spec: &ServiceSpec) -> bool {
+    match service_type(spec) {
         "NodePort" => true,
-        "LoadBalancer" => {
-            meta::at(service, &["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool).unwrap_or(true)
-        }
+        "LoadBalancer" => spec.allocate_load_balancer_node_ports.unwrap_or(true),
         _ => false,
     }
 }
 
 /// Keeps the allocated values that an update omits, releases those that the Service's new type does not use, and
 /// derives `clusterIPs` from `clusterIP`. Upstream: `patchAllocatedValues` and `normalizeClusterIPs`.
-fn carry_over(request: &mut AdmissionRequest<'_>) {
-    let service = &mut *request.object;
-    let old = request.old.unwrap_or(&Value::Null);
-    let is_same = |service: &Value, field: &str| meta::at(service, &["spec", field]) == meta::at(old, &["spec", field]);
-    let had_cluster_ip = request.old.is_some() && service_type(old) != "ExternalName";
-    let is_external = service_type(service) == "ExternalName";
-    for field in ["clusterIP", "clusterIPs"] {
-        let keeps_address = had_cluster_ip && (!is_external || is_same(service, "clusterIP"));
-        if keeps_address && meta::at(service, &["spec", field]).is_none_or(meta::is_empty) {
-            meta::copy(service, old, &["spec", field]);
+fn carry_over(spec: &mut ServiceSpec, old: &ServiceSpec) {
+    let had_cluster_ip = service_type(old) != "ExternalName";
+    let is_external = service_type(spec) == "ExternalName";
+    if had_cluster_ip && (!is_external || spec.cluster_ip == old.cluster_ip) {
+        if text(&spec.cluster_ip).is_empty() {
+            spec.cluster_ip.clone_from(&old.cluster_ip);
+        }
+        if items(&spec.cluster_ips).is_empty() {
+            spec.cluster_ips.clone_from(&old.cluster_ips);
         }
     }
+
     // A client that knows only `clusterIP` leaves `clusterIPs` out or unchanged.
-    if meta::list(service, &["spec", "clusterIPs"]).is_empty()
-        || (is_same(service, "clusterIPs") && !is_same(service, "clusterIP"))
-    {
-        match meta::text(service, &["spec", "clusterIP"]).to_owned() {
-            ip if ip.is_empty() => drop(meta::remove(service, &["spec", "clusterIPs"])),
-            ip => meta::set(service, &["spec", "clusterIPs"], json!([ip])),
-        }
+    let changes_only_primary = spec.cluster_ips == old.cluster_ips && spec.cluster_ip != old.cluster_ip;
+    if items(&spec.cluster_ips).is_empty() || changes_only_primary {
+        derive_cluster_ips(spec);
     }
+
     if had_cluster_ip && is_external {
-        for fields in [&["clusterIP", "clusterIPs"][..], &["ipFamilies"], &["ipFamilyPolicy"]] {
-            if fields.iter().all(|field| is_same(service, field)) {
-                fields.iter().for_each(|field| drop(meta::remove(service, &["spec", field])));
-            }
+        if spec.cluster_ip == old.cluster_ip && spec.cluster_ips == old.cluster_ips {
+            spec.cluster_ip = None;
+            spec.cluster_ips = None;
+        }
+        if spec.ip_families == old.ip_families {
+            spec.ip_families = None;
+        }
+        if spec.ip_family_policy == old.ip_family_policy {
+            spec.ip_family_policy = None;
         }
     }
-    if request.old.is_none() {
-        return;
-    }
-    keep_node_ports(service, old);
-    if needs_health_check(service) && needs_health_check(old) && health_check_port(service) == 0 {
-        meta::copy(service, old, &["spec", "healthCheckNodePort"]);
+
+    keep_node_ports(spec, old);
+    if needs_health_check(spec) && needs_health_check(old) && health_check_port(spec).is_none() {
+        spec.health_check_node_port = old.health_check_node_port;
     }
 }
 
-/// Keeps the node port of each port with an unchanged name, even if its other fields change.
-fn keep_node_ports(service: &mut Value, old: &Value) {
-    let node_port = |port: &Value| meta::int(port, &["nodePort"]).filter(|number| *number != 0);
-    let numbers = |service: &Value| -> BTreeSet<i64> {
-        meta::list(service, &["spec", "ports"]).iter().filter_map(node_port).collect()
+/// Sets `clusterIPs` to the `clusterIP`, or removes the list if there is none.
+fn derive_cluster_ips(spec: &mut ServiceSpec) {
+    spec.cluster_ips = match text(&spec.cluster_ip) {
+        "" => None,
+        ip => Some(vec![ip.to_owned()]),
     };
-    let before = numbers(old);
-    let now = numbers(service);
-    if has_node_ports(old) && !has_node_ports(service) && now.is_subset(&before) {
-        for port in ports_mut(service) {
-            meta::remove(port, &["nodePort"]);
+}
+
+/// Keeps the node port of each port with an unchanged name, even if its other fields change.
+fn keep_node_ports(spec: &mut ServiceSpec, old: &ServiceSpec) {
+    let held: BTreeSet<i32> = items(&old.ports).iter().filter_map(node_port).collect();
+    let requested: BTreeSet<i32> = items(&spec.ports).iter().filter_map(node_port).collect();
+    if has_node_ports(old) && !has_node_ports(spec) && requested.is_subset(&held) {
+        for port in spec.ports.iter_mut().flatten() {
+            port.node_port = None;
         }
     }
-    if !wants_node_ports(old) || !wants_node_ports(service) {
+    if !wants_node_ports(old) || !wants_node_ports(spec) {
         return;
     }
-    let old_ports = meta::list(old, &["spec", "ports"]).iter();
-    let by_name = BTreeMap::from_iter(old_ports.map(|port| (meta::text(port, &["name"]), port)));
-    for port in ports_mut(service).iter_mut().filter(|port| node_port(port).is_none()) {
-        let same = by_name.get(meta::text(port, &["name"])).copied();
-        if let Some(number) = same.and_then(node_port).filter(|number| !now.contains(number)) {
-            meta::set(port, &["nodePort"], number.into());
+
+    let by_name = BTreeMap::from_iter(items(&old.ports).iter().map(|port| (text(&port.name), port)));
+    for port in spec.ports.iter_mut().flatten() {
+        if node_port(port).is_none()
+            && let Some(number) = by_name.get(text(&port.name)).copied().and_then(node_port)
+            && !requested.contains(&number)
+        {
+            port.node_port = Some(number);
         }
     }
 }
 
 /// Returns whether the Service needs a `healthCheckNodePort`, on which load balancers check each node for local
 /// endpoints.
-fn needs_health_check(service: &Value) -> bool {
-    service_type(service) == "LoadBalancer" && meta::text(service, &["spec", "externalTrafficPolicy"]) == "Local"
+fn needs_health_check(spec: &ServiceSpec) -> bool {
+    service_type(spec) == "LoadBalancer" && text(&spec.external_traffic_policy) == "Local"
 }
 
-fn health_check_port(service: &Value) -> i64 {
-    meta::int(service, &["spec", "healthCheckNodePort"]).unwrap_or(0)
+fn health_check_port(spec: &ServiceSpec) -> Option<i32> {
+    spec.health_check_node_port.filter(|number| *number != 0)
 }
 
-fn protocol(port: &Value) -> &str {
-    match meta::text(port, &["protocol"]) {
+fn node_port(port: &ServicePort) -> Option<i32> {
+    port.node_port.filter(|number| *number != 0)
+}
+
+fn protocol(port: &ServicePort) -> &str {
+    match text(&port.protocol) {
         "" => "TCP",
         protocol => protocol,
     }
 }
 
-fn ports_mut(service: &mut Value) -> &mut [Value] {
-    match service.pointer_mut("/spec/ports") {
-        Some(Value::Array(ports)) => ports,
-        _ => &mut [],
-    }
+fn invalid_field(field: &str, value: impl Into<Value>, message: impl Into<String>) -> FieldError {
+    FieldError::new(field, FieldErrorType::Invalid, message).with_value(value.into())
 }
 
 fn invalid(field: &str, value: impl Into<Value>, message: impl Into<String>) -> AdmissionError {
-    AdmissionError::Invalid(vec![FieldError::new(field, FieldErrorType::Invalid, message).with_value(value.into())])
+    AdmissionError::Invalid(vec![invalid_field(field, value, message)])
 }
 
-/// Allocates a cluster IP, or checks the requested one, for each entry of `ipFamilies` that had none before. Validation
-/// rejects a change of the others. Upstream: `allocClusterIPs` and `updateClusterIPs`.
+/// Allocates a cluster IP, or checks the requested one, for each entry of `ipFamilies` beyond the `held` addresses.
+/// Validation rejects a change of those. Upstream: `allocClusterIPs` and `updateClusterIPs`.
 fn allocate_cluster_ips(
-    request: &mut AdmissionRequest<'_>,
-    taken: &dyn Fn(&str) -> bool,
+    spec: &mut ServiceSpec,
+    held: &[String],
+    ranges: DualCidr,
+    seed: u64,
+    is_taken: &dyn Fn(&str) -> bool,
 ) -> Result<(), AdmissionError> {
-    let service = &mut *request.object;
-    let held = meta::list(request.old.unwrap_or(&Value::Null), &["spec", "clusterIPs"]);
-    let families = families::listed(service);
-    let mut ips = meta::list(service, &["spec", "clusterIPs"]).to_vec();
+    let families = families::listed(spec);
+    let mut ips = items(&spec.cluster_ips).to_vec();
     let is_headless = held.first().or(ips.first()).is_some_and(|ip| ip == "None");
-    if service_type(service) == "ExternalName" || is_headless || families.len() <= held.len() {
+    if is_headless || families.len() <= held.len() {
         return Ok(());
     }
 
-    ips.resize(families.len(), json!(""));
+    ips.resize(families.len(), String::new());
     let requested = ips.clone();
     let reject = |message: String| invalid("spec.clusterIPs", requested.as_slice(), message);
-    let is_free = |address: IpAddr| !taken(&format!("clusterip/{address}"));
+    let is_free = |address: IpAddr| !is_taken(&format!("clusterip/{address}"));
     for (entry, family) in ips.iter_mut().zip(families).skip(held.len()) {
-        let range = request.settings.service_cidr.get(family);
-        let range = range.ok_or_else(|| reject(format!("{family} is not configured on this cluster")))?;
-        if let Some(address) = parse_ip(entry) {
-            let text = entry.as_str().unwrap_or_default();
+        let range = ranges.get(family).ok_or_else(|| reject(format!("{family} is not configured on this cluster")))?;
+        if let Ok(address) = entry.parse::<IpAddr>() {
             check_ip(address, range, &is_free)
-                .map_err(|reason| reject(format!("failed to allocate IP {text}: {reason}")))?;
+                .map_err(|reason| reject(format!("failed to allocate IP {entry}: {reason}")))?;
         } else {
             let full = || reject("failed to allocate a service IP: range is full".to_owned());
-            *entry = free_ip(range, request.seed, &is_free).ok_or_else(full)?.to_string().into();
+            *entry = free_ip(range, seed, &is_free).ok_or_else(full)?.to_string();
         }
     }
 
-    meta::set(service, &["spec", "clusterIP"], ips[0].clone());
-    meta::set(service, &["spec", "clusterIPs"], ips.into());
+    spec.cluster_ip = ips.first().cloned();
+    spec.cluster_ips = Some(ips);
     Ok(())
 }
 
@@ -348,72 +372,92 @@ fn free_ip(range: IpNet, seed: u64, is_free: &dyn Fn(IpAddr) -> bool) -> Option<
         .find(|address| is_free(*address))
 }
 
-fn allocate_node_ports(request: &mut AdmissionRequest<'_>, taken: &dyn Fn(&str) -> bool) -> Result<(), AdmissionError> {
-    let service = &mut *request.object;
-    if !has_node_ports(service) {
-        return Ok(());
-    }
-    let mut used: BTreeSet<String> = BTreeSet::new();
-    let ports = meta::list(service, &["spec", "ports"]).iter().enumerate();
-    let requested = ports
-        .map(|(i, port)| (format!("spec.ports[{i}].nodePort"), protocol(port), meta::int(port, &["nodePort"])))
-        .chain([("spec.healthCheckNodePort".to_owned(), "TCP", Some(health_check_port(service)))]);
-    for (field, protocol, number) in requested {
-        let Some(number) = number.filter(|number| *number != 0) else { continue };
-        let allocation = format!("nodeport/{protocol}/{number}");
-        if !(i64::from(FIRST_NODE_PORT)..i64::from(FIRST_NODE_PORT) + i64::from(NODE_PORT_COUNT)).contains(&number) {
-            return Err(invalid(
-                &field,
-                number,
-                "provided port is not in the valid range. The range of valid ports is 30000-32767",
-            ));
+/// Checks the node ports that a Service requests, and allocates those that it lacks.
+fn allocate_node_ports(
+    spec: &mut ServiceSpec,
+    seed: u64,
+    is_taken: &dyn Fn(&str) -> bool,
+) -> Result<(), AdmissionError> {
+    const HEALTH_CHECK_FIELD: &str = "spec.healthCheckNodePort";
+    let port_field = |index: usize| format!("spec.ports[{index}].nodePort");
+    let mut allocator = NodePortAllocator { is_taken, used: BTreeSet::new(), seed };
+
+    // The first node port of each port number.
+    let mut assigned = BTreeMap::new();
+    for (index, port) in items(&spec.ports).iter().enumerate() {
+        if let Some(number) = node_port(port) {
+            allocator.reserve(&port_field(index), protocol(port), number)?;
+            assigned.entry(port.port).or_insert(number);
         }
-        if taken(&allocation) {
-            return Err(invalid(&field, number, "provided port is already allocated"));
-        }
-        used.insert(allocation);
     }
-    let chosen: Vec<Value> = meta::list(service, &["spec", "ports"]).to_vec();
-    let mut seed = request.seed;
-    let mut free = |protocol: &str, used: &BTreeSet<String>| {
-        seed = mix_seed(seed);
-        allocation_order(NODE_PORT_COUNT, seed).map(|offset| FIRST_NODE_PORT + offset as u16).find(|port| {
-            let allocation = format!("nodeport/{protocol}/{port}");
-            !used.contains(&allocation) && !taken(&allocation)
-        })
-    };
-    let full = |field: &str| invalid(field, 0, "failed to allocate a nodePort: range is full");
-    let mut assigned: Vec<(i64, u16)> = chosen
-        .iter()
-        .filter_map(|p| {
-            Some((meta::int(p, &["port"])?, u16::try_from(meta::int(p, &["nodePort"])?).ok().filter(|n| *n > 0)?))
-        })
-        .collect();
-    let allocates_node_ports = wants_node_ports(service);
+    if let Some(number) = health_check_port(spec) {
+        allocator.reserve(HEALTH_CHECK_FIELD, "TCP", number)?;
+    }
+
+    let allocates = wants_node_ports(spec);
     let mut seen = BTreeSet::new();
-    for (i, port) in ports_mut(service).iter_mut().enumerate() {
-        if !allocates_node_ports || meta::int(port, &["nodePort"]).is_some_and(|n| n != 0) {
+    for (index, port) in spec.ports.iter_mut().flatten().enumerate() {
+        if !allocates || node_port(port).is_some() {
             continue;
         }
-        let number = meta::int(port, &["port"]).unwrap_or(0);
-        let protocol = protocol(port).to_owned();
-        let is_repeated = !seen.insert((number, protocol.clone()));
+        let protocol = protocol(port);
+        // Validation reports both a repeated port and its node port.
+        let is_repeated = !seen.insert((port.port, protocol.to_owned()));
         // The TCP and UDP entries of one port number share a node port if possible.
-        let shared =
-            assigned.iter().find(|(other, _)| *other == number).map(|(_, node_port)| *node_port).filter(|node_port| {
-                let allocation = format!("nodeport/{protocol}/{node_port}");
-                // Validation reports both the repeated port and its node port.
-                is_repeated || (!used.contains(&allocation) && !taken(&allocation))
-            });
-        let node_port =
-            shared.or_else(|| free(&protocol, &used)).ok_or_else(|| full(&format!("spec.ports[{i}].nodePort")))?;
-        used.insert(format!("nodeport/{protocol}/{node_port}"));
-        assigned.push((number, node_port));
-        meta::set(port, &["nodePort"], node_port.into());
+        let number = match assigned.get(&port.port) {
+            Some(&shared) if is_repeated || allocator.is_free(protocol, shared) => shared,
+            Some(_) | None => allocator.find_free(&port_field(index), protocol)?,
+        };
+        allocator.used.insert(node_port_allocation(protocol, number));
+        assigned.entry(port.port).or_insert(number);
+        port.node_port = Some(number);
     }
-    if needs_health_check(service) && health_check_port(service) == 0 {
-        let port = free("TCP", &used).ok_or_else(|| full("spec.healthCheckNodePort"))?;
-        meta::set(service, &["spec", "healthCheckNodePort"], port.into());
+
+    if needs_health_check(spec) && health_check_port(spec).is_none() {
+        spec.health_check_node_port = Some(allocator.find_free(HEALTH_CHECK_FIELD, "TCP")?);
     }
     Ok(())
+}
+
+fn node_port_allocation(protocol: &str, number: i32) -> String {
+    format!("nodeport/{protocol}/{number}")
+}
+
+/// Chooses the node ports of one Service. Its errors name the `field` that it is given.
+struct NodePortAllocator<'a> {
+    /// Returns whether another Service holds an allocation.
+    is_taken: &'a dyn Fn(&str) -> bool,
+    /// The allocations of this Service so far.
+    used: BTreeSet<String>,
+    seed: u64,
+}
+
+impl NodePortAllocator<'_> {
+    fn is_free(&self, protocol: &str, number: i32) -> bool {
+        let allocation = node_port_allocation(protocol, number);
+        !self.used.contains(&allocation) && !(self.is_taken)(&allocation)
+    }
+
+    /// Checks a requested node port, and marks it as used.
+    fn reserve(&mut self, field: &str, protocol: &str, number: i32) -> Result<(), AdmissionError> {
+        if !u16::try_from(number).is_ok_and(load_balancer::is_node_port) {
+            let message = "provided port is not in the valid range. The range of valid ports is 30000-32767";
+            return Err(invalid(field, number, message));
+        }
+        let allocation = node_port_allocation(protocol, number);
+        if (self.is_taken)(&allocation) {
+            return Err(invalid(field, number, "provided port is already allocated"));
+        }
+        self.used.insert(allocation);
+        Ok(())
+    }
+
+    /// Returns a random free node port.
+    fn find_free(&mut self, field: &str, protocol: &str) -> Result<i32, AdmissionError> {
+        self.seed = mix_seed(self.seed);
+        let mut numbers =
+            allocation_order(NODE_PORT_COUNT, self.seed).map(|offset| i32::from(FIRST_NODE_PORT + offset as u16));
+        let free = numbers.find(|number| self.is_free(protocol, *number));
+        free.ok_or_else(|| invalid(field, 0, "failed to allocate a nodePort: range is full"))
+    }
 }

@@ -15,7 +15,7 @@ use state::resource::CONTROLLER_REVISIONS;
 use super::kinds::PodTemplateWorkload;
 use super::template_hash;
 use super::workload::{self, KeyedRecord, WorkloadReconciler};
-use crate::object::{budget, record, write};
+use crate::object::{budget, json, record, write};
 
 /// The pod label that names the ControllerRevision from which the pod was created.
 pub const REVISION_HASH_LABEL: &str = "controller-revision-hash";
@@ -35,7 +35,7 @@ impl<'a> DecodedControllerRevision<'a> {
     fn read(owned: KeyedRecord<'a>) -> Result<Self, DecodeError> {
         let ControllerRevision { data, revision, .. } = record::decode::<ControllerRevision>(owned.1)?;
         let mut template = data.map_or(Value::Null, |data| workload::raw_template(&data.0).clone());
-        meta::remove(&mut template, &["$patch"]);
+        json::remove(&mut template, "$patch");
         Ok(Self { owned, number: revision, template })
     }
 

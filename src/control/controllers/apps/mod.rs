@@ -14,6 +14,7 @@ mod stand_ins;
 pub(crate) mod start_order;
 pub(crate) mod statefulset;
 mod statefulset_pods;
+mod statefulset_recreation;
 pub(crate) mod template_hash;
 #[cfg(test)]
 mod tests;

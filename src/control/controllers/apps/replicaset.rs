@@ -16,12 +16,12 @@ use super::kinds::PodTemplateWorkload;
 use super::replicaset_pods::{
     DeletionOrderInputs, ExclusivePodCounts, PodCounts, PodDeletionOrder, ReplicaSetPodIndex, ReplicaSetPodInputs,
 };
-use super::stand_ins::{self, Replica};
+use super::stand_ins;
 use super::template_hash::HASH_LABEL;
 use super::workload::{self, CreateError, WorkloadReconciler};
 use crate::admission::{AdmissionError, WriteAdmissionError};
 use crate::controllers::keys_of;
-use crate::failover::replica::STAND_IN_FOR;
+use crate::failover::replica::{Replica, STAND_IN_FOR, Vacancy};
 use crate::object::budget::MAX_PLAN_COMMANDS;
 use crate::object::conditions::{self, Condition as _, ConditionStatus, StatusConditionFields};
 use crate::object::header::PodHeader;
@@ -30,8 +30,6 @@ use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// The condition type that reports why a ReplicaSet cannot create its pods.
 pub const REPLICA_FAILURE: &str = "ReplicaFailure";
-/// The starts of the messages of the admission plugins that kube-apiserver runs before it generates a pod's name.
-const CAUSES_BEFORE_NAMING: [&str; 3] = ["error looking up service account", "no PriorityClass", "pod rejected"];
 /// Length in bytes up to which the cause of a failure is compared with the `ReplicaFailure` condition.
 const MAX_COMPARED_MESSAGE_BYTES: usize = 1024;
 /// Interval for polling the pods of a deleted predecessor, whose termination does not trigger this ReplicaSet.
@@ -218,8 +216,7 @@ fn add_returned_pods(
     PodCounts { ready: counts.ready.min(counts.active), available: counts.available.min(counts.active), ..counts }
 }
 
-/// Handles the replicas without a stand-in. A returned pod is unmarked, and lost pods are deleted if the ReplicaSet has
-/// been scaled down so far that they could fill none of its `unavailable` places.
+/// Handles the replicas without a stand-in. The ReplicaSet has `unavailable` places that no available pod fills.
 fn sync_vacancies(
     set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>,
     displaced: &[Replica<'_>],
@@ -230,15 +227,15 @@ fn sync_vacancies(
 
     let mut vacancies = Vacancies::default();
     for replica in displaced.iter().filter(|replica| replica.stand_in.is_none()) {
-        if let Some(at) = replica.first_returned() {
-            vacancies.restored += 1;
-            if set.has_budget() {
-                stand_ins::restore(set, replica, at, None);
+        match replica.fill(starting + vacancies.names.len() < unavailable) {
+            Vacancy::Restore(at) => {
+                vacancies.restored += 1;
+                if set.has_budget() {
+                    stand_ins::restore(set, replica, at, None);
+                }
             }
-        } else if starting + vacancies.names.len() < unavailable {
-            vacancies.names.push(replica.name.to_owned());
-        } else {
-            replica.originals.iter().for_each(|original| set.delete(*original));
+            Vacancy::CreateStandIn => vacancies.names.push(replica.name.to_owned()),
+            Vacancy::Delete => replica.originals.iter().for_each(|original| set.delete(*original)),
         }
     }
     vacancies
@@ -288,9 +285,7 @@ fn sync_failure_condition<T: PodTemplateWorkload>(set: &mut WorkloadReconciler<'
 
     // Each write of the status triggers another attempt, so the message must not change with every attempt.
     let (message, stable_part) = match (&error, &set.cx.rejection) {
-        (CreateError::Forbidden { resource, cause, .. }, Some(rejection))
-            if !CAUSES_BEFORE_NAMING.iter().any(|start| cause.starts_with(start)) =>
-        {
+        (CreateError::Forbidden { resource, cause, precedes_naming: false, .. }, Some(rejection)) => {
             (format!("{resource} {:?} is forbidden: {cause}", rejection.key.name), cause.clone())
         }
         // A webhook or policy may word every denial differently.

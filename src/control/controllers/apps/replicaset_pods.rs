@@ -5,15 +5,15 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use objects::kinds::Role;
 use objects::selector::LabelSelector;
 use state::resource::PODS;
 use state::{Key, Record, Revision, State};
 
 use super::claimed_pods::{ClaimedPods, PodClaimRule};
-use super::stand_ins::Replica;
 use super::workload::KeyedRecord;
 use crate::failover::fence::lease;
-use crate::failover::replica::{self, Reason};
+use crate::failover::replica::{self, Replica};
 use crate::index_cache::{IndexChange, PodIndex};
 use crate::object::header::{PodHeader, PodPhase};
 use crate::object::query;
@@ -131,11 +131,12 @@ impl PodIndex for ReplicaSetPodIndex {
             return true;
         }
         let entry = || (replica::replica_name(key, pod).to_owned(), pod.created, key.clone());
-        if let Some(reason) = header.replacement_reason() {
-            match reason {
-                Reason::NodeFailure | Reason::NodeReturned => change.update_set(&mut self.originals, entry()),
-                Reason::Rebalance => change.update_set(&mut self.moving, key.clone()),
-            }
+        match header.role() {
+            Role::Lost | Role::Returned => change.update_set(&mut self.originals, entry()),
+            Role::Rebalancing => change.update_set(&mut self.moving, key.clone()),
+            Role::Replica | Role::Restored => {}
+        }
+        if !header.role().counts() {
             return true;
         }
 
@@ -170,7 +171,7 @@ pub fn worth_and_seniority(pod: &Record) -> (PodWorth, PodSeniority) {
     let header = PodHeader::new(pod);
     let phase = match header.phase() {
         // A pod that starts again after a reboot outranks its replacement, unless that is ready.
-        _ if header.is_ready() || header.has_returned() => 3,
+        _ if header.is_ready() || header.role() == Role::Restored => 3,
         Some(PodPhase::Pending) | None => 0,
         Some(PodPhase::Unknown) => 1,
         Some(_) => 2,
@@ -255,7 +256,7 @@ impl PodIndex for PodDeletionOrder {
         if !is_own && !query::controller_of(pod).is_some_and(|uid| inputs.siblings.contains(uid)) {
             return false;
         }
-        if !PodHeader::new(pod).is_active() || PodHeader::new(pod).replacement_reason().is_some() {
+        if !PodHeader::new(pod).is_active() || !PodHeader::new(pod).role().counts() {
             return true;
         }
         let node = self.nodes.entry(pod.header.node.clone()).or_default();

@@ -61,17 +61,23 @@ fn digest(state: &State, key: &Key, cx: &ReconcileContext) -> Result<Option<Stri
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     match key.resource.as_str() {
         "daemonsets" => restart::<DaemonSet>(
-            (state, key, cx),
+            state,
+            key,
+            cx,
             |status| Some(status.number_ready),
             |set| Some(&mut set.spec.as_mut()?.template),
         ),
         "statefulsets" => restart::<StatefulSet>(
-            (state, key, cx),
+            state,
+            key,
+            cx,
             |status| status.ready_replicas,
             |set| Some(&mut set.spec.as_mut()?.template),
         ),
         _ => restart::<Deployment>(
-            (state, key, cx),
+            state,
+            key,
+            cx,
             |status| status.ready_replicas,
             |deployment| Some(&mut deployment.spec.as_mut()?.template),
         ),
@@ -80,7 +86,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 
 /// Records the digests of a workload's sources, and annotates its template if one of them has changed.
 fn restart<T: PodTemplateWorkload>(
-    (state, key, cx): (&State, &Key, &mut ReconcileContext),
+    state: &State,
+    key: &Key,
+    cx: &mut ReconcileContext,
     ready_pods: fn(&T::Status) -> Option<i32>,
     template_mut: fn(&mut T) -> Option<&mut PodTemplateSpec>,
 ) -> Result<ReconcilePlan, DecodeError> {

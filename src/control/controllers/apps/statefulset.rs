@@ -7,14 +7,12 @@
 //! **Invariant:** each identity is a pod name, so it has at most one pod. The next pod is created only when the
 //! previous one is gone, which means that it is known to have stopped.
 
-use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{RollingUpdateStatefulSetStrategy, StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use objects::meta;
 use objects::typed::{self, DecodeError, PartialObjectMetadata, PercentRoundingDirection, TypedJson};
 use serde_json::Value;
 use state::resource::{CLAIMS, CONTROLLER_REVISIONS, PODS, STATEFUL_SETS};
@@ -23,24 +21,20 @@ use state::{Key, Record, State};
 use super::claimed_pods::PodClaimRule;
 use super::history::{DecodedControllerRevision, REVISION_HASH_LABEL};
 use super::statefulset_pods::{DesiredPods, POD_NAME_LABEL, PodCounts, StatefulSetPodIndex, StatefulSetPodInputs};
+use super::statefulset_recreation::{MAX_RECREATED_PODS, RECREATING, RecreationMessage};
 use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, WorkloadReconciler};
 use crate::controllers::keys_of;
 use crate::eviction::was_evicted;
 use crate::failover::replica::pod_deletion::was_shut_down;
-use crate::object::conditions::{self, Condition, ConditionStatus, StatusConditionFields};
+use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::header::PodHeader;
-use crate::object::{query, record, write};
+use crate::object::{json, query, record, write};
 use crate::scheduler::MAX_CLAIMS;
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 const POD_INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
 /// Interval for retrying a pod whose claim is being deleted or whose name is taken by another pod.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The condition of an OrderedReady set whose pods planned work has ended. Its message lists their ordinals, because
-/// nothing else remembers them between the deletion of a pod and the creation of the next.
-const RECREATING: &str = "hactl.io/RecreatingPods";
-/// Maximum number of ordinals in that condition. The lowest come first.
-const MAX_RECREATED_PODS: usize = 64;
 
 /// The controller that manages the pods and claims of StatefulSets.
 pub const CONTROLLER: Controller = Controller {
@@ -230,7 +224,13 @@ impl StatefulSetReconciler<'_, '_> {
         // While a wanted pod is unavailable, a condemned pod that is evicted must not take its claims with it.
         let goes_with_pod =
             is_condemned && desired.deletes_claims_when_scaled && (self.pods.may_shrink || is_handed_over);
-        let owner = pod.filter(|_| goes_with_pod).or(desired.deletes_claims_when_deleted.then_some(set));
+        let owner = if goes_with_pod && pod.is_some() {
+            pod
+        } else if desired.deletes_claims_when_deleted {
+            Some(set)
+        } else {
+            None
+        };
 
         let is_managed_owner = |uid: &str| uid == set.header.uid || pod.is_some_and(|pod| uid == pod.header.uid);
         let owners = || current.header.owners.iter().map(|owner| &owner.uid).filter(|uid| is_managed_owner(uid));
@@ -286,8 +286,8 @@ impl StatefulSetReconciler<'_, '_> {
         let state = self.workload.state;
         let inputs = self.inputs;
         let stored = conditions::find(&self.workload.status.conditions, RECREATING);
-        let listed = stored.map_or("", |condition| condition.spec().message).split(' ');
-        let mut recorded = BTreeSet::from_iter(listed.filter_map(|ordinal| ordinal.parse::<usize>().ok()));
+        let message = stored.map_or("", |condition| typed::text(&condition.message));
+        let mut recorded = RecreationMessage::parse(message).ordinals;
         recorded.retain(|ordinal| {
             let is_replaced = inputs.pod(state, *ordinal).is_some_and(|(_, pod)| PodHeader::new(pod).is_active());
             inputs.desired.ordered && inputs.desired.ordinals.contains(ordinal) && !is_replaced
@@ -317,8 +317,7 @@ impl StatefulSetReconciler<'_, '_> {
             conditions::remove(conditions, RECREATING);
             return;
         }
-        let ordinals = Vec::from_iter(recorded.iter().take(MAX_RECREATED_PODS).map(usize::to_string));
-        let message = &format!("Recreating the pods with the ordinals {}", ordinals.join(" "));
+        let message = &RecreationMessage { ordinals: recorded }.to_string();
         let condition =
             StatusConditionFields { kind: RECREATING, status: ConditionStatus::True, reason: "Disruption", message };
         if conditions::set(conditions, &condition, self.workload.cx.now).is_some() {
@@ -348,8 +347,8 @@ impl StatefulSetReconciler<'_, '_> {
         }
         // An unreadable pod keeps its labels, and does not hold up the others.
         let Some(mut object) = record::parse_or_skip(pod) else { return };
-        meta::set(&mut object, &["metadata", "labels", POD_NAME_LABEL], key.name.as_str().into());
-        meta::set(&mut object, &["metadata", "labels", POD_INDEX_LABEL], ordinal.to_string().into());
+        json::set_entry(&mut object, "metadata.labels", POD_NAME_LABEL, key.name.as_str().into());
+        json::set_entry(&mut object, "metadata.labels", POD_INDEX_LABEL, ordinal.to_string().into());
         if let Some(update) = write::update(key, pod, &object, self.workload.cx) {
             let message = format!("update Pod {} in StatefulSet {} successful", key.name, self.workload.key.name);
             self.workload.push(update, "SuccessfulUpdate", &message);
@@ -390,7 +389,8 @@ impl StatefulSetReconciler<'_, '_> {
             workload::set_label(&mut pod.metadata, POD_INDEX_LABEL, &ordinal.to_string());
             pod.metadata.name = Some(name.clone());
             let spec = pod.spec.get_or_insert_default();
-            (spec.hostname, spec.subdomain) = (Some(name), subdomain);
+            spec.hostname = Some(name);
+            spec.subdomain = subdomain;
             for PodClaim { key, volume_name, .. } in claims.into_iter().rev() {
                 let volumes = spec.volumes.get_or_insert_default();
                 volumes.retain(|volume| volume.name != volume_name);
@@ -429,10 +429,12 @@ impl StatefulSetReconciler<'_, '_> {
             annotations: template.annotations.clone(),
             ..self.workload.child_metadata(&claim.key.name)
         };
-        metadata.owner_references.take_if(|_| !self.inputs.desired.deletes_claims_when_deleted);
+        if !self.inputs.desired.deletes_claims_when_deleted {
+            metadata.owner_references = None;
+        }
         let mut object = PersistentVolumeClaim { metadata, ..PersistentVolumeClaim::default() }.to_json();
         let raw_template = &self.workload.object.raw()["spec"]["volumeClaimTemplates"][claim.template_index];
-        meta::copy(&mut object, raw_template, &["spec"]);
+        json::copy(&mut object, raw_template, "spec");
         object
     }
 

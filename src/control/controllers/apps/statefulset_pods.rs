@@ -233,7 +233,7 @@ impl StatefulSetPodIndex {
     /// One reconcile replaces only one stuck pod, and one unscheduled pod is enough to requeue the set, so only the
     /// first of each is returned.
     pub fn next_unsettled(&self, from: usize) -> usize {
-        let only_pod = self.pods.keys().next().filter(|_| self.pods.len() == 1);
+        let only_pod = if self.pods.len() == 1 { self.pods.keys().next() } else { None };
         let firsts = [self.stuck.first(), self.unscheduled.first(), only_pod].into_iter().flatten().copied();
         firsts.filter(|ordinal| *ordinal >= from).fold(self.settled.next_missing(from), usize::min)
     }

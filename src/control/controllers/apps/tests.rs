@@ -7,6 +7,7 @@ use state::resource::{CONTROLLER_REVISIONS, DEPLOYMENTS, REPLICA_SETS};
 
 use super::{replicaset, template_hash, workload};
 use crate::harness::{ControllerTestHarness, deployment, named};
+use crate::object::json;
 
 #[test]
 fn template_hashes_never_change() {
@@ -68,4 +69,20 @@ fn a_damaged_workload_is_reported_and_keeps_its_pods() {
     plan.writes.into_iter().for_each(|intent| drop(world.write(intent)));
     assert!(world.has_event(&key.name, "FailedReconcile"));
     assert_eq!(world.pods().len(), 1);
+}
+
+#[test]
+fn a_rejection_before_naming_shows_the_prefix_of_the_pod_name() {
+    for field in ["serviceAccountName", "priorityClassName", "runtimeClassName"] {
+        let mut world = ControllerTestHarness::with_nodes(1);
+        let mut object = deployment("web", 1);
+        object["spec"]["template"]["spec"][field] = "missing".into();
+        world.create(DEPLOYMENTS, object);
+        world.settle();
+
+        let (key, set) = world.list(REPLICA_SETS, "default").remove(0);
+        let failure = json::condition(&set, replicaset::REPLICA_FAILURE).expect("the failure is reported");
+        let start = format!("pods \"{}-\" is forbidden: ", key.name);
+        assert!(json::text(failure, "message").starts_with(&start), "{field}: {failure}");
+    }
 }

@@ -28,7 +28,7 @@ use crate::failover::gate::back_off::{self, Eviction, History};
 use crate::index_cache::PodIndexReader;
 use crate::object::event::{self, EventType};
 use crate::object::header::PodHeader;
-use crate::object::{query, record, write};
+use crate::object::{json, query, record, write};
 use crate::{ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// A workload creates no more pods while its Pending pods take this many bytes, which is some 15,000 ordinary pods.
@@ -92,6 +92,8 @@ pub enum CreateError {
         name: String,
         /// The reason that admission gave.
         cause: String,
+        /// Whether kube-apiserver would have rejected the object before it generated a name.
+        precedes_naming: bool,
     },
     /// A webhook, a policy, validation or a limit of the write path rejected the object.
     #[error(transparent)]
@@ -212,7 +214,7 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
     /// # Errors
     /// Fails if the write path has just rejected an object of this resource.
     pub fn creation(&mut self, resource: Resource<'_>, object: Value) -> Result<WriteBatch, CreateError> {
-        self.check_not_rejected(resource, meta::name(&object), meta::text(&object, &["metadata", "generateName"]))?;
+        self.check_not_rejected(resource, meta::name(&object), json::text(&object, "metadata.generateName"))?;
         Ok(write::create(resource, object, self.cx).require(self.exists()))
     }
 
@@ -229,7 +231,8 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
         let Some(error) = self.cx.rejected_create(resource) else { return Ok(()) };
         if !matches!(
             error,
-            WriteAdmissionError::QuotaExceeded(_) | WriteAdmissionError::Denied(AdmissionError::Forbidden(_))
+            WriteAdmissionError::QuotaExceeded(_)
+                | WriteAdmissionError::Denied(AdmissionError::Forbidden(_) | AdmissionError::ForbiddenBeforeNaming(_))
         ) {
             return Err(error.clone().into());
         }
@@ -238,12 +241,13 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
             resource: write::kind(resource, self.cx)?.qualified_plural(),
             name: if is_generated { generate_name } else { name }.to_owned(),
             cause: error.to_string(),
+            precedes_naming: matches!(error, WriteAdmissionError::Denied(AdmissionError::ForbiddenBeforeNaming(_))),
         })
     }
 
     /// Returns the message of the Event for a created or deleted pod, or a CronJob's Job, in the words of the
     /// workload's upstream controller. `verb` is `create` or `delete`, and `done` is `Created` or `Deleted`.
-    fn success_message(&self, (verb, done): (&str, &str), name: &str) -> String {
+    fn success_message(&self, verb: &str, done: &str, name: &str) -> String {
         match self.key.resource.as_str() {
             "statefulsets" => format!("{verb} Pod {name} in StatefulSet {} successful", self.key.name),
             "cronjobs" => format!("{done} job {name}"),
@@ -261,7 +265,7 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
         if self.has_budget()
             && let Some(deletion) = write::delete(key, owned, self.cx)
         {
-            let message = self.success_message(("delete", "Deleted"), &key.name);
+            let message = self.success_message("delete", "Deleted", &key.name);
             self.push(deletion, "SuccessfulDelete", &message);
         }
     }
@@ -382,7 +386,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
 
     /// Notes on the workload which pods have put their nodes under pressure, and finds the replacements that wait.
     fn record_evictions(&mut self, pods: &ClaimedPods) {
-        let stored = self.object.raw()["metadata"]["annotations"][back_off::ANNOTATION].as_str();
+        let stored = typed::annotation(self.object.metadata(), back_off::ANNOTATION);
         // The pod of a DaemonSet cannot go on to another node.
         if (stored.is_none() && pods.evicted.is_empty()) || self.key.resource == "daemonsets" {
             return;
@@ -391,7 +395,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         let mut history = History::parse(stored);
         let template = template_hash::hash(self.raw_template(), None);
         if history.record(self.state, &pods.evicted, &template, self.cx.now_ms()) {
-            let metadata = k8s_openapi::Metadata::metadata_mut(self.object.edit());
+            let metadata = self.object.edit().metadata_mut();
             typed::set_annotation(metadata, back_off::ANNOTATION, serde_json::json!(history).to_string());
         }
         self.delayed = history.into_waiting(&template, self.cx.now_ms());
@@ -436,10 +440,9 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         let metadata = ObjectMeta { generate_name: Some(name_prefix.to_owned()), ..self.child_metadata(&name) };
         let template = template.unwrap_or(self.raw_template());
         let mut pod = Pod { metadata, ..Pod::default() }.to_json();
-        for part in ["labels", "annotations", "finalizers"] {
-            meta::copy(&mut pod, template, &["metadata", part]);
+        for path in ["metadata.labels", "metadata.annotations", "metadata.finalizers", "spec"] {
+            json::copy(&mut pod, template, path);
         }
-        meta::copy(&mut pod, template, &["spec"]);
         Ok(TypedApiObject::decode(pod)?)
     }
 
@@ -465,7 +468,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         if self.pending_bytes >= MAX_PENDING_BYTES {
             return Err(CreateError::TooManyPendingPods);
         }
-        let message = self.success_message(("create", "Created"), typed::text(&pod.metadata.name));
+        let message = self.success_message("create", "Created", typed::text(&pod.metadata.name));
         let mut creation = self.creation(PODS, pod.into_json())?;
         creation.preconditions.extend(precondition);
         self.pending_bytes += creation.bytes();
@@ -526,7 +529,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
 
 /// Returns the pod template in the JSON of a workload, or in the data of a ControllerRevision.
 pub fn raw_template(workload: &Value) -> &Value {
-    &workload["spec"]["template"]
+    json::at(workload, "spec.template")
 }
 
 /// Sets a label in an object's metadata.

@@ -19,7 +19,7 @@ use state::{ChangeEvent, Key, State};
 use crate::controllers::apps::workload::{self, CreateError, KeyedRecord, WorkloadReconciler};
 use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{JobHeader, JobOutcome};
-use crate::object::{budget, query, record, write};
+use crate::object::{budget, json, query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, timers};
 
 type CronJobSync<'a> = WorkloadReconciler<'a, CronJob>;
@@ -224,10 +224,11 @@ fn start_job(cron_job: &mut CronJobSync<'_>, time: Timestamp, active: &[KeyedRec
 fn new_job(cron_job: &CronJobSync<'_>, name: &str, time: Timestamp) -> Value {
     let mut metadata = cron_job.child_metadata(name);
     if let Some(template) = &cron_job.spec().job_template.metadata {
-        (metadata.labels, metadata.annotations) = (template.labels.clone(), template.annotations.clone());
+        metadata.labels.clone_from(&template.labels);
+        metadata.annotations.clone_from(&template.annotations);
     }
     typed::set_annotation(&mut metadata, "batch.kubernetes.io/cronjob-scheduled-timestamp", meta::format_time(time));
     let mut job = Job { metadata, ..Job::default() }.to_json();
-    meta::copy(&mut job, &cron_job.object.raw()["spec"]["jobTemplate"], &["spec"]);
+    json::copy(&mut job, &cron_job.object.raw()["spec"]["jobTemplate"], "spec");
     job
 }

@@ -1,23 +1,18 @@
-//! The fencing controller. It removes a fenced pod when its volumes are detached. It also removes the fencing lease
-//! from a pod that cannot fail over, because a volume pins it or has no I/O fence, so that losing the masters no longer
-//! stops it.
+//! The fencing controller, which carries out the steps of [`fence::step`]. It removes a fenced pod when its volumes are
+//! detached, and takes the fencing lease from a pod that cannot fail over.
 //!
 //! **Invariant:** the leader stops relying on a lease in the same write that tells the kubelet to stop enforcing it.
-
-use std::time::Duration;
 
 use objects::kinds::annotations::FENCING_LEASE_SECONDS;
 use objects::typed::DecodeError;
 use state::resource::{CLAIMS, CSI_DRIVERS, NODES, PODS, VOLUME_ATTACHMENTS, VOLUMES};
 use state::{ChangeEvent, Key, Record, Resource, State};
 
-use crate::failover::fence::{self, lease};
-use crate::object::header::AttachmentHeader;
+use crate::failover::fence::{self, Step, UnfencedVolume, lease};
+use crate::failover::timing::DETACH_POLL;
+use crate::object::header::{AttachmentHeader, PodHeader};
 use crate::object::{event, json, query, record, write};
-use crate::{Controller, ReconcileContext, ReconcilePlan, storage};
-
-/// Interval at which a fenced pod is checked, for the changes that are not watched: of other pods and of cloud disks.
-const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(5);
+use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, storage};
 
 /// The controller that removes fenced pods, and fencing leases that are of no use.
 pub const CONTROLLER: Controller = Controller {
@@ -29,7 +24,7 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 fn is_managed(pod: &Record) -> bool {
-    lease::duration(pod).is_some() || lease::is_fenced(pod)
+    lease::duration(pod).is_some() || PodHeader::new(pod).is_fenced()
 }
 
 fn resync(state: &State) -> Vec<Key> {
@@ -58,35 +53,34 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let Some(pod) = state.get(key) else { return Ok(plan) };
-    if lease::awaits_removal(pod) {
-        if fence::claims_to_detach(state, key, pod).is_empty() {
-            plan.writes.extend(lease::remove(key, pod, cx));
-        } else {
-            plan.requeue_after(DETACH_POLL_INTERVAL);
-        }
-        return Ok(plan);
+    match fence::step(state, key, pod) {
+        None => {}
+        Some(Step::AwaitDetach) => plan.requeue_after(DETACH_POLL),
+        Some(Step::Remove) => plan.writes.extend(lease::remove(key, pod, cx)),
+        Some(Step::DropLease(unfenced)) => plan.writes.extend(drop_lease(state, key, pod, unfenced, cx)?),
     }
-    if lease::duration(pod).is_none() {
-        return Ok(plan);
-    }
+    Ok(plan)
+}
 
-    let warning = match fence::check_pod(state, key, pod) {
-        _ if storage::is_pinned(state, pod, &pod.header.node) => None,
-        Ok(()) => return Ok(plan),
-        // A pod never gets its lease back.
-        Err(volume) if volume.cause.is_transient() => return Ok(plan),
-        Err(volume) => Some(format!("The pod will not fail over automatically, because {volume}")),
-    };
+fn drop_lease(
+    state: &State,
+    key: &Key,
+    pod: &Record,
+    unfenced: Option<UnfencedVolume>,
+    cx: &mut ReconcileContext,
+) -> Result<Option<WriteBatch>, DecodeError> {
+    let warning = unfenced.map(|volume| format!("The pod will not fail over automatically, because {volume}"));
     let mut object = record::parse(pod)?;
     let source = ("node-controller", "NoIOFence");
     let recorded = warning.and_then(|message| event::warn_once(state, &object, source, &message, cx));
     json::remove_entry(&mut object, "metadata.annotations", FENCING_LEASE_SECONDS);
-    plan.writes.extend(write::update(key, pod, &object, cx).map(|update| update.and(recorded)));
-    Ok(plan)
+    Ok(write::update(key, pod, &object, cx).map(|update| update.and(recorded)))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use objects::kinds::annotations::AT_MOST_ONCE;
     use serde_json::{Value, json};
     use state::resource::{DAEMON_SETS, STATEFUL_SETS};
@@ -94,7 +88,6 @@ mod tests {
     use super::*;
     use crate::failover::health::taints::OUT_OF_SERVICE;
     use crate::harness::{ControllerTestHarness, deployment, named, pod};
-    use crate::object::header::PodHeader;
 
     /// Creates the StatefulSet `db` with one pod, and returns that pod.
     fn stateful_pod(world: &mut ControllerTestHarness, annotations: Value, has_local_claim: bool) -> Key {

@@ -1,5 +1,6 @@
 //! Controllers for node lifecycle, eviction rate limits, pod CIDRs, fencing leases and the masters' label.
 
+mod capacity;
 pub(crate) mod eviction_limiter;
 pub(crate) mod fencing;
 pub(crate) mod master_label;

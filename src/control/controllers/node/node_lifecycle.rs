@@ -1,41 +1,24 @@
-//! The node lifecycle controller. It derives taints and pod readiness from a Node's conditions, evicts pods for
-//! `NoExecute` taints, and removes the pods of deleted Nodes. Counterpart of `pkg/controller/nodelifecycle` and
+//! The node lifecycle controller. It derives a Node's taints from its conditions, and carries out the steps that
+//! [`crate::failover::replica`] decides for its pods. Counterpart of `pkg/controller/nodelifecycle` and
 //! `pkg/controller/tainteviction`.
-//!
-//! ```text
-//! conditions ─▶ taints ─(pod-eviction-timeout)─▶ pods marked lost ─▶ ReplicaSets create stand-ins
-//!                      ─(toleration expires)─▶ pods marked deleted
-//! node or pod Ready again ─▶ lost pods marked returned ─▶ ReplicaSets keep them or their stand-ins
-//! Ready, but isolated from other nodes ─▶ pods marked lost            (never evicted for that)
-//! pods unreachable ─▶ pods Ready=False ─▶ endpoints drop them         (restored from ContainersReady)
-//! not Ready and out-of-service ─▶ terminating pods removed ─▶ StatefulSets replace them
-//! no Node object ─▶ its pods removed                                  (after a wait, if the Node may yet join)
-//! ```
-//!
-//! Only the `health` module sees heartbeats. It sets the conditions of a node without heartbeats to Unknown.
-//!
-//! **Invariant:** no pod is evicted for its node's failure before the eviction limiter has released that node, nor
-//! within `REACHABLE_TOLERATION` while it may still serve (see `pod_health`), nor ever if nothing could replace it.
 
-use k8s_openapi::api::core::v1::{Node, Taint};
+use k8s_openapi::api::core::v1::Node;
 use objects::kinds::EVICTABLE_SINCE;
 use objects::typed::{self, DecodeError, TypedApiObject};
 use serde_json::Value;
-use state::resource::{NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS};
+use state::resource::{NODES, PODS};
 use state::{ChangeEvent, Key, Record, Resource, State};
 
+use super::capacity::Capacity;
 use crate::controllers::keys_of;
-use crate::failover::fence::lease;
-use crate::failover::gate::serving::{self, EvictionGate};
-use crate::failover::health::taints::{
-    NOT_READY, UNREACHABLE, is_out_of_service, replaceable_since_ms, sync_taints, taints_of,
-};
-use crate::failover::health::{self, Degradation, STATUS_UNKNOWN_REASON};
-use crate::failover::replica::deadlines::{DeadlinePolicy, TaintedPod};
-use crate::failover::replica::pod_deletion::{delete_orphaned_pod, force_delete, was_shut_down};
-use crate::failover::replica::pod_health::ReadinessPolicy;
-use crate::failover::replica::{self, Reason};
-use crate::node::placement;
+use crate::failover::clock::Clock;
+use crate::failover::gate;
+use crate::failover::health::taints::{is_out_of_service, sync_taints, taints_of};
+use crate::failover::health::{self, STATUS_UNKNOWN_REASON};
+use crate::failover::replica::facts::{TaintedNode, TaintedPod};
+use crate::failover::replica::pod_deletion::{delete_orphaned_pod, force_delete};
+use crate::failover::replica::{self, Mark, Role, fate, status};
+use crate::failover::timing::{CAPACITY_POLL, Timing};
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
@@ -45,8 +28,6 @@ use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, eviction};
 
 /// Pods smaller than this many bytes are handled before all others.
 const LARGE_POD_BYTES: u64 = 32 << 10;
-/// Time in milliseconds for which a new pod waits for the node that it names to join. Upstream: `quarantineTime`.
-const NODE_JOIN_TIMEOUT_MS: i64 = 40_000;
 /// The Node annotation with the seconds for which a kubelet may cache ConfigMaps and Secrets. Kubelets are sent every
 /// change, so it is always 0. Counterpart of `pkg/controller/ttl`.
 const OBJECT_TTL: &str = "node.alpha.kubernetes.io/ttl";
@@ -55,14 +36,14 @@ const OBJECT_TTL: &str = "node.alpha.kubernetes.io/ttl";
 pub const CONTROLLER: Controller = Controller { name: "node", watches: &[NODES, PODS], keys, reconcile, resync };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
-    if event.key.resource == "nodes" {
+    if Resource::of(&event.key) == NODES {
         return vec![event.key.clone()];
     }
 
     let Some(pod) = event.new.as_ref().filter(|pod| !pod.header.node.is_empty()) else { return Vec::new() };
     let key = Key::node(&pod.header.node);
     let has_failed = |pod: &Record| PodHeader::new(pod).phase() == Some(PodPhase::Failed);
-    if PodHeader::new(pod).is_lost() || (has_failed(pod) && query::changes(event, has_failed)) {
+    if PodHeader::new(pod).role() == Role::Lost || (has_failed(pod) && query::changes(event, has_failed)) {
         return vec![key];
     }
 
@@ -70,11 +51,11 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let is_newly_bound = event.old.as_ref().is_none_or(|old| old.header.node != pod.header.node);
     let is_unaffected = state.get(&key).is_some_and(|node| {
         let header = NodeHeader::new(node);
-        if is_newly_bound && header.taints().iter().any(|taint| eviction_start_ms(node, taint).is_some()) {
+        if is_newly_bound && header.taints().iter().any(|taint| TaintedNode::is_acting(node, taint)) {
             return false;
         }
         header.is_ready()
-            || !(is_out_of_service(node) || PodHeader::new(pod).is_ready() || released_since_ms(node).is_some())
+            || !(is_out_of_service(node) || PodHeader::new(pod).is_ready() || gate::released_since_ms(node).is_some())
     });
     if is_unaffected { Vec::new() } else { vec![key] }
 }
@@ -89,21 +70,6 @@ fn resync(state: &State) -> Vec<Key> {
     keys
 }
 
-/// Returns when the eviction limiter released a Node for eviction, or else for stand-ins, in Unix milliseconds.
-fn released_since_ms(node: &Record) -> Option<i64> {
-    NodeHeader::new(node).evictable_since_ms().or_else(|| replaceable_since_ms(node))
-}
-
-/// Returns the earliest time, in Unix milliseconds, from which tolerations of this taint are counted, or `None` while
-/// the taint neither replaces nor evicts pods.
-fn eviction_start_ms(node: &Record, taint: &Taint) -> Option<i64> {
-    match taint.key.as_str() {
-        _ if taint.effect != "NoExecute" => None,
-        UNREACHABLE | NOT_READY => released_since_ms(node),
-        _ => Some(i64::MIN),
-    }
-}
-
 /// Returns the pods of a node with the large ones last. Three of those fill a plan, and their owner can make its
 /// writes conflict, which must not delay the failover of other pods.
 fn small_pods_first<'a>(state: &'a State, node: &'a str) -> Vec<(&'a Key, &'a Record)> {
@@ -112,203 +78,118 @@ fn small_pods_first<'a>(state: &'a State, node: &'a str) -> Vec<(&'a Key, &'a Re
     pods
 }
 
-/// Returns the plan that removes the pods of a Node that does not exist.
-fn remove_orphaned_pods(state: &State, key: &Key, cx: &ReconcileContext) -> ReconcilePlan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
-    let mut pods = small_pods_first(state, &key.name);
-    // Pods with a fencing lease may still be running. The fencing tracker removes them.
-    pods.retain(|(_, pod)| lease::duration(pod).is_none());
+    let mut clock = Clock::at(cx.now_ms());
     let mut timers = Timers::load(key, cx);
-    pods.retain(|(_, pod)| {
-        let created_ms = timers.corrected_ms(&pod.header.uid, pod.header.creation_ms);
-        let deadline_ms = created_ms.saturating_add(NODE_JOIN_TIMEOUT_MS);
-        let is_new = PodHeader::new(pod).is_pending() && pod.header.deletion_ms == 0 && cx.now_ms() < deadline_ms;
-        !is_new || query::was_deleted_after(state, key, pod.created) || plan.is_due(deadline_ms, cx)
-    });
-    timers.save(key);
+    let pods = small_pods_first(state, &key.name);
 
-    plan.writes.extend(pods.into_iter().filter_map(|(key, pod)| delete_orphaned_pod(key, pod, cx)));
-    plan
+    if let Some(current) = state.get(key) {
+        let node = sync_node(key, current, cx, &mut plan)?;
+        let mut policy = status::Policy::new(state, current);
+        for &(key, pod) in &pods {
+            if plan.writes.is_full() {
+                break;
+            }
+            let step = policy.step(key, pod, &mut clock);
+            plan.writes.extend(step.and_then(|step| sync_pod(key, pod, step, cx)));
+        }
+
+        let timing = Timing::of(&cx.settings);
+        if let Some(tainted) = TaintedNode::read(state, &key.name, taints_of(&node), timing, &mut timers) {
+            evict(state, &tainted, &pods, &mut timers, &mut clock, cx, &mut plan);
+        }
+    } else {
+        let orphans = status::orphans(state, key, pods, &mut timers, &mut clock);
+        plan.writes.extend(orphans.into_iter().filter_map(|(key, pod)| delete_orphaned_pod(key, pod, cx)));
+    }
+
+    timers.save(key);
+    clock.requeue(&mut plan);
+    Ok(plan)
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
-    let Some(current) = state.get(key) else { return Ok(remove_orphaned_pods(state, key, cx)) };
-    let mut plan = ReconcilePlan::default();
-
+/// Updates the Node's taints and annotations, and returns it as updated.
+fn sync_node(
+    key: &Key,
+    current: &Record,
+    cx: &ReconcileContext,
+    plan: &mut ReconcilePlan,
+) -> Result<TypedApiObject<Node>, DecodeError> {
     let mut node: TypedApiObject<Node> = record::read(current)?;
-    let header = NodeHeader::new(current);
     sync_taints(node.edit(), cx);
     if conditions::status_on_node(&node, "Ready") != Some(ConditionStatus::Unknown) {
         health::clear_saved_conditions(node.edit());
     }
-    if header.is_ready() {
+    if NodeHeader::new(current).is_ready() {
         typed::remove_annotation(&mut node.edit().metadata, EVICTABLE_SINCE);
     }
     if typed::annotation(&node.metadata, OBJECT_TTL).is_none() {
         typed::set_annotation(&mut node.edit().metadata, OBJECT_TTL, "0");
     }
-    if let Some(update) = write::update_spec(key, current, &mut node.to_json(), cx) {
-        plan.writes.push(update);
-    }
-
-    let out_of_service = is_out_of_service(current);
-    let is_isolated = Degradation::of(current).is_some_and(Degradation::isolates_pods);
-    let mut readiness = ReadinessPolicy::new(state, current);
-    for (pod_key, pod) in small_pods_first(state, &key.name) {
-        if plan.writes.is_full() {
-            break;
-        }
-        let intent = if out_of_service && pod.header.deletion_ms != 0 {
-            force_delete(pod_key, pod, cx)
-        } else {
-            sync_pod_readiness(pod_key, pod, readiness.is_down(pod_key, pod), cx)
-                .or_else(|| {
-                    if is_isolated {
-                        mark_isolated(state, pod_key, pod, cx)
-                    } else {
-                        mark_returned(pod_key, pod, header, cx)
-                    }
-                })
-                .or_else(|| delete_shut_down(state, pod_key, pod, cx))
-        };
-        if let Some(intent) = intent {
-            plan.writes.push(intent);
-        }
-    }
-    if let Some(delay) = readiness.requeue_after() {
-        plan.requeue_after(delay);
-    }
-
-    let mut timers = Timers::load(key, cx);
-    evict(state, (key, current), &node, &mut timers, cx, &mut plan);
-    timers.save(key);
-    Ok(plan)
+    plan.writes.extend(write::update_spec(key, current, &mut node.to_json(), cx));
+    Ok(node)
 }
 
-/// Marks a pod as not ready while it is down, and afterwards restores readiness from `ContainersReady`.
-fn sync_pod_readiness(key: &Key, pod: &Record, is_down: bool, cx: &ReconcileContext) -> Option<WriteBatch> {
-    let pod_header = PodHeader::new(pod);
-    if pod_header.is_finished() || pod_header.is_ready() != is_down {
-        return None;
-    }
-
-    // An unreadable pod cannot be changed, and must not hold up the other pods of its node.
-    let mut object = record::parse_or_skip(pod)?;
-    let can_restore = || {
-        let [ready, containers] = ["Ready", "ContainersReady"].map(|kind| conditions::find_on_pod(&object, kind));
-        ready.is_some_and(|ready| ready.reason.as_deref() == Some(STATUS_UNKNOWN_REASON))
-            && containers.is_some_and(|containers| containers.status == "True")
+fn sync_pod(key: &Key, pod: &Record, step: status::Step, cx: &ReconcileContext) -> Option<WriteBatch> {
+    let set_ready = |status: ConditionStatus, reason: &str| {
+        let mut object = record::parse_or_skip(pod)?;
+        let ready = StatusConditionFields { kind: "Ready", status, reason, message: "" };
+        conditions::set_on_pod(&mut object, &ready, cx.now);
+        write::update_status(key, pod, &object, cx)
     };
-    let (status, reason) = if is_down {
-        (ConditionStatus::False, STATUS_UNKNOWN_REASON)
-    } else if can_restore() {
-        (ConditionStatus::True, "")
-    } else {
-        return None;
-    };
-
-    conditions::set_on_pod(&mut object, &StatusConditionFields { kind: "Ready", status, reason, message: "" }, cx.now);
-    write::update_status(key, pod, &object, cx)
-}
-
-/// Marks a pod that other nodes cannot reach as lost.
-fn mark_isolated(state: &State, key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
-    let header = PodHeader::new(pod);
-    let needs_stand_in = header.is_active() && !header.is_lost() && replica::can_overlap(state, key, pod);
-    if needs_stand_in { replica::mark(key, pod, Reason::NodeFailure, cx) } else { None }
-}
-
-/// Marks a lost pod as returned if it or its node is Ready again. Halted evictions and a new leader leave it lost.
-fn mark_returned(key: &Key, pod: &Record, node: NodeHeader<'_>, cx: &ReconcileContext) -> Option<WriteBatch> {
-    let header = PodHeader::new(pod);
-    let has_returned = header.is_lost() && (node.is_ready() || header.is_ready());
-    if has_returned { replica::mark(key, pod, Reason::NodeReturned, cx) } else { None }
-}
-
-/// Deletes a replica that a shutdown of its node has ended. Other controllers delete or count their own failed pods.
-fn delete_shut_down(state: &State, key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
-    if !PodHeader::new(pod).is_finished() || pod.header.deletion_ms != 0 {
-        return None;
+    match step {
+        status::Step::Remove => force_delete(key, pod, cx),
+        status::Step::StopTraffic => set_ready(ConditionStatus::False, STATUS_UNKNOWN_REASON),
+        status::Step::ResumeTraffic => set_ready(ConditionStatus::True, ""),
+        status::Step::MarkLost => replica::mark(key, pod, Mark::Lost, cx),
+        status::Step::MarkReturned => replica::mark(key, pod, Mark::Returned, cx),
+        status::Step::Delete => write::delete(key, pod, cx),
     }
-    let owner = state.by_uid(query::controller_of(pod)?)?;
-    if Resource::of(owner) != REPLICA_SETS && Resource::of(owner) != REPLICATION_CONTROLLERS {
-        return None;
-    }
-
-    if was_shut_down(pod) { write::delete(key, pod, cx) } else { None }
 }
 
-/// Marks for replacement or evicts the pods whose deadline for a `NoExecute` taint has passed.
+/// Marks or evicts those of a node's `pods` whose step is due.
 fn evict(
     state: &State,
-    (key, current): (&Key, &Record),
-    node: &Node,
+    node: &TaintedNode<'_>,
+    pods: &[(&Key, &Record)],
     timers: &mut Timers,
+    clock: &mut Clock,
     cx: &mut ReconcileContext,
     plan: &mut ReconcilePlan,
 ) {
-    let mut corrected_ms = |stored_ms: i64| timers.corrected_ms(&current.header.uid, stored_ms);
-    let taints = Vec::from_iter(taints_of(node).iter().filter_map(|taint| {
-        let start_ms = corrected_ms(eviction_start_ms(current, taint)?);
-        let added_ms = corrected_ms(typed::time_ms(&taint.time_added).unwrap_or_else(|| cx.now_ms()));
-        Some((taint, start_ms.max(added_ms)))
-    }));
-    if taints.is_empty() {
-        return;
-    }
-    let policy = DeadlinePolicy::new(state, current, &cx.settings, timers);
-    let is_evictable = NodeHeader::new(current).evictable_since_ms().is_some();
-    let mut gate = EvictionGate::new(state, current);
-
-    for (pod_key, pod) in small_pods_first(state, &key.name) {
-        let header = PodHeader::new(pod);
-        if !header.is_active() {
-            continue;
-        }
-
+    let mut capacity = Capacity::new(state);
+    for &(key, stored) in pods.iter().filter(|(_, pod)| PodHeader::new(pod).is_active()) {
         // A crash on a tenant's pod must not be attributed to the Node.
-        let _scope = quarantine::suspect(pod).enter();
-        // An unreadable pod may tolerate the taints.
-        let Some(object) = record::parse_or_skip(pod) else { continue };
-        // A malformed spec tolerates nothing, so that it cannot keep a pod on a failed node.
-        let spec = placement::scheduling_spec(&object["spec"]).unwrap_or_default();
-        let pod = TaintedPod { key: pod_key, record: pod, object, spec };
-
-        let may_mark = !header.is_lost() && !header.is_ready();
-        let mut must_evict = false;
-        let mut must_mark = false;
-        let mut is_ordered = false;
-        for &(taint, since_ms) in &taints {
-            let Some(deadlines) = policy.deadlines(&pod, taint, since_ms, timers) else { continue };
-            let is_failure = matches!(taint.key.as_str(), UNREACHABLE | NOT_READY);
-            let is_due = (is_evictable || !is_failure) && plan.is_due(deadlines.evict_ms, cx);
-            must_evict |= is_due;
-            is_ordered |= is_due && !is_failure;
-            must_mark |= may_mark && deadlines.replace_ms.is_some_and(|at_ms| plan.is_due(at_ms, cx));
-        }
-        if !must_evict && !must_mark {
-            continue;
-        }
+        let _scope = quarantine::suspect(stored).enter();
+        let Some(pod) = TaintedPod::read(key, stored) else { continue };
+        let Some(step) = node.step(&pod, timers, clock) else { continue };
         if plan.writes.is_full() {
             timers.keep_all();
-            break;
+            return;
         }
 
-        if must_evict && !is_ordered && gate.check(pod_key, pod.record, cx).is_err() {
-            let source = ("node-controller", "EvictionsStopped");
-            plan.writes.extend(event::warn_once(state, &pod.object, source, serving::KEPT_MESSAGE, cx));
-            plan.requeue_after(serving::RETRY_INTERVAL);
-            continue;
-        }
-
-        let intent = if must_evict { evict_pod(state, &pod, cx) } else { mark_lost(state, &pod, cx) };
+        let intent = match step {
+            fate::Step::MarkLost => mark_lost(state, &pod, cx),
+            fate::Step::EvictByOrder => evict_pod(state, &pod, cx),
+            fate::Step::Evict => {
+                match gate::check_eviction(node.record, stored, || capacity.reserve(key, stored, cx)) {
+                    Ok(()) => evict_pod(state, &pod, cx),
+                    Err(_) => {
+                        clock.wake_after(CAPACITY_POLL);
+                        let source = ("node-controller", "EvictionsStopped");
+                        event::warn_once(state, &pod.object, source, gate::KEPT_MESSAGE, cx)
+                    }
+                }
+            }
+        };
         plan.writes.extend(intent);
     }
 }
 
 fn mark_lost(state: &State, pod: &TaintedPod<'_>, cx: &mut ReconcileContext) -> Option<WriteBatch> {
-    let marked = replica::mark(pod.key, pod.record, Reason::NodeFailure, cx)?;
-    let message = Reason::NodeFailure.message();
+    let marked = replica::mark(pod.key, pod.record, Mark::Lost, cx)?;
+    let message = Mark::Lost.message();
     let spec = EventSpec { component: "node-controller", event_type: EventType::Normal, reason: "Replacing", message };
     Some(marked.and(event::record_event(state, &pod.object, &spec, cx)))
 }
@@ -334,14 +215,16 @@ fn evict_pod(state: &State, pod: &TaintedPod<'_>, cx: &mut ReconcileContext) -> 
 mod tests {
     use std::time::Duration;
 
-    use k8s_openapi::api::core::v1::Toleration;
+    use k8s_openapi::api::core::v1::{Taint, Toleration};
     use objects::kinds::RESTARTING;
     use objects::typed::TypedJson;
     use serde_json::json;
     use state::resource::DEPLOYMENTS;
 
     use super::*;
+    use crate::failover::health::taints::UNREACHABLE;
     use crate::harness::{ControllerTestHarness, deployment};
+    use crate::node::placement;
     use crate::object::json;
 
     fn taints(world: &ControllerTestHarness, name: &str) -> Vec<String> {
@@ -430,7 +313,7 @@ mod tests {
         let pod = match world.state.get(pod) {
             None => "gone",
             Some(pod) if pod.header.deletion_ms != 0 => "terminating",
-            Some(pod) if PodHeader::new(pod).is_lost() => "lost",
+            Some(pod) if PodHeader::new(pod).role() == Role::Lost => "lost",
             Some(pod) if PodHeader::new(pod).is_ready() => "ready",
             Some(_) => "not ready",
         };
@@ -594,12 +477,14 @@ mod tests {
         world.report_silence(&[("node-1", 70_000), ("node-2", 0)]);
         world.settle();
         assert!(
-            on(&world, "node-1").iter().all(|(_, pod)| pod.header.deletion_ms == 0 && !PodHeader::new(pod).is_lost()),
+            on(&world, "node-1")
+                .iter()
+                .all(|(_, pod)| pod.header.deletion_ms == 0 && PodHeader::new(pod).role() != Role::Lost),
             "the first to be back does not make the others late"
         );
         world.advance(Duration::from_secs(6));
         assert!(
-            on(&world, "node-1").iter().all(|(_, pod)| PodHeader::new(pod).is_lost()),
+            on(&world, "node-1").iter().all(|(_, pod)| PodHeader::new(pod).role() == Role::Lost),
             "now there is somewhere to go"
         );
     }

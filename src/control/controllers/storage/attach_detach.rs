@@ -15,19 +15,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use objects::meta;
-use objects::typed::{self, DecodeError, PartialObjectMetadata};
-use serde_json::{Value, json};
+use k8s_openapi::api::core::v1::{AttachedVolume, Node};
+use objects::typed::{self, DecodeError, PartialObjectMetadata, items};
+use serde_json::json;
 use state::resource::{CLAIMS, CSI_DRIVERS, NODES, PODS, VOLUME_ATTACHMENTS, VOLUMES};
 use state::{ChangeEvent, Key, Precondition, Record, Resource, State};
 
 use crate::context::TimerClock;
 use crate::controllers::keys_of;
-use crate::failover::fence::lease::is_fenced;
 use crate::failover::health::taints::{OUT_OF_SERVICE, is_out_of_service};
+use crate::failover::timing::{self, MAX_UNMOUNT_WAIT};
 use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{AttachmentHeader, NodeHeader, PodHeader, VolumeHeader};
-use crate::object::{json, query, record, write};
+use crate::object::{query, record, write};
 use crate::storage;
 use crate::storage::csi::{self, CONTROLLER_MANAGED, CsiVolume};
 use crate::timers::monotonic::Timers;
@@ -38,9 +38,6 @@ const FAILED: (EventType, &str) = (EventType::Warning, "FailedAttachVolume");
 /// Interval at which a volume is checked while it waits for a detachment, which may be that of another
 /// PersistentVolume with the same handle.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Time in milliseconds after which an unused volume is detached from a node that is not Ready and has not unmounted
-/// it. Upstream: `ReconcilerMaxWaitForUnmountDuration`.
-const MAX_UNMOUNT_WAIT_MS: i64 = 360_000;
 /// Maximum number of pods per volume and node that get an Event about the attachment.
 const MAX_NOTIFIED_PODS: usize = 16;
 
@@ -73,7 +70,10 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let mut found = Vec::new();
     let mut volumes = BTreeSet::new();
     match Resource::of(key) {
-        PODS if query::changes(event, |pod| (&pod.header.node, PodHeader::new(pod).is_finished(), is_fenced(pod))) => {
+        PODS if query::changes(event, |pod| {
+            (&pod.header.node, PodHeader::new(pod).is_finished(), PodHeader::new(pod).is_fenced())
+        }) =>
+        {
             let claims = records.flat_map(|pod| storage::claims_of(&key.namespace, pod));
             volumes.extend(claims.filter_map(|claim| storage::volume_of(state.get(&claim)?)));
         }
@@ -175,14 +175,18 @@ fn attach(
             }
             (Some(attachment), _) => {
                 // An unreadable attachment must not hold up the other nodes.
-                let Some(attachment) = record::parse_or_skip(attachment) else { continue };
-                match json::text(&attachment, "status.attachError.message") {
-                    "" => continue,
-                    error => (FAILED, format!("AttachVolume.Attach failed {subject} : {error}")),
+                let error = csi::attachment_error(attachment).unwrap_or_default();
+                if error.is_empty() {
+                    continue;
                 }
+                (FAILED, format!("AttachVolume.Attach failed {subject} : {error}"))
             }
             // Storage systems release the volume of a terminating pod by deleting its attachment.
-            (None, _) if users.iter().all(|(_, pod)| pod.header.deletion_ms != 0 || is_fenced(pod)) => continue,
+            (None, _)
+                if users.iter().all(|(_, pod)| pod.header.deletion_ms != 0 || PodHeader::new(pod).is_fenced()) =>
+            {
+                continue;
+            }
             (None, _) if !accepts_attachments(state, node)? => continue,
             (None, Some(holder)) if !volume.allows_multi_attach => {
                 let blocking = pods.get(holder).into_iter().flatten().take(MAX_NOTIFIED_PODS);
@@ -238,7 +242,7 @@ fn detach(
             let header = NodeHeader::new(node);
             let is_released = header.has_taint(OUT_OF_SERVICE)
                 || includes(state, &csi::fenced_volumes(state, &node_key.name), current, &volume)?
-                || !csi::volumes_in_use(&record::parse(node)?).any(|name| name == volume.unique_name());
+                || !is_in_use(node, &volume)?;
             let is_healthy = header.is_ready() || header.is_status_late();
             if !is_released && (!is_unmount_overdue(state, current, timers, plan, cx) || is_healthy) {
                 return Ok(());
@@ -251,6 +255,12 @@ fn detach(
         plan.writes.push(deletion.require(precondition));
     }
     Ok(())
+}
+
+/// Returns whether a Node lists a volume in `status.volumesInUse`.
+fn is_in_use(node: &Record, volume: &CsiVolume) -> Result<bool, DecodeError> {
+    let status = record::decode::<Node>(node)?.status.unwrap_or_default();
+    Ok(items(&status.volumes_in_use).contains(&volume.unique_name()))
 }
 
 /// Runs the timer of an unused attachment, and returns whether it has expired. Each term starts it again, because a
@@ -268,7 +278,7 @@ fn is_unmount_overdue(
     }
     let name = format!("{}/term-{}", attachment.header.uid, state.applied().term);
     let since_ms = timers.first_seen_ms(&name, attachment.header.creation_ms);
-    plan.is_due(since_ms.saturating_add(MAX_UNMOUNT_WAIT_MS), cx)
+    plan.is_due(timing::after(since_ms, MAX_UNMOUNT_WAIT), cx)
 }
 
 /// Returns whether the PersistentVolumes `used` include that of an attachment, or another with the same handle.
@@ -298,16 +308,16 @@ fn report_attached(
             names.extend(read_volume(state, &volume_of(attachment))?.map(|volume| volume.unique_name()));
         }
     }
-    let mut node = record::parse(current)?;
-    let listed = json::items(&node, "status.volumesAttached").iter().map(|volume| json::text(volume, "name"));
-    if listed.eq(names.iter().map(String::as_str)) || !is_managed(current)? {
+
+    let mut node = record::read::<Node>(current)?;
+    let listed = node.status.iter().flat_map(|status| items(&status.volumes_attached));
+    if listed.map(|volume| &volume.name).eq(&names) || !is_managed(current)? {
         return Ok(());
     }
-    meta::remove(&mut node, &["status", "volumesAttached"]);
-    if !names.is_empty() {
-        let attached = Value::from_iter(names.iter().map(|name| json!({"name": name, "devicePath": ""})));
-        json::set(&mut node, "status.volumesAttached", attached);
-    }
-    plan.update_status(key, current, &node, cx);
+
+    let attached = Vec::from_iter(names.into_iter().map(|name| AttachedVolume { name, device_path: String::new() }));
+    let status = node.edit().status.get_or_insert_default();
+    status.volumes_attached = if attached.is_empty() { None } else { Some(attached) };
+    plan.update_status(key, current, &node.into_json(), cx);
     Ok(())
 }

@@ -3,15 +3,14 @@
 
 use std::time::Duration;
 
-use objects::meta;
 use objects::typed::DecodeError;
 use serde_json::{Value, json};
 use state::resource::{CLAIMS, PODS};
 use state::{ChangeEvent, Key, Record, Resource, State};
 
-use crate::object::header::PodHeader;
-use crate::object::{event, record};
-use crate::{Controller, ReconcileContext, ReconcilePlan, storage};
+use crate::object::{event, json, record};
+use crate::storage::{self, may_have_ephemeral_volumes};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// Delay before a claim that was rejected, for example by a quota, is created again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -23,16 +22,10 @@ pub const CONTROLLER: Controller = Controller {
     keys,
     reconcile,
     resync: |state| {
-        let pods = state.list(PODS, None).filter(|(key, pod)| may_have_ephemeral_volumes(key, pod));
+        let pods = state.list(PODS, None).filter(|(_, pod)| may_have_ephemeral_volumes(pod));
         pods.map(|(key, _)| key.clone()).collect()
     },
 };
-
-/// Returns whether a pod uses a claim that is named as that of an ephemeral volume would be.
-fn may_have_ephemeral_volumes(key: &Key, pod: &Record) -> bool {
-    let mut claims = PodHeader::new(pod).claim_names();
-    claims.any(|claim| claim.strip_prefix(key.name.as_str()).is_some_and(|volume| volume.starts_with('-')))
-}
 
 /// Returns the pods to reconcile: a new pod, or those that may own a deleted claim.
 fn keys(state: &State, ChangeEvent { key, old, new, .. }: &ChangeEvent) -> Vec<Key> {
@@ -45,7 +38,7 @@ fn keys(state: &State, ChangeEvent { key, old, new, .. }: &ChangeEvent) -> Vec<K
         }
         _ => Vec::new(),
     };
-    pods.into_iter().filter(|key| state.get(key).is_some_and(|pod| may_have_ephemeral_volumes(key, pod))).collect()
+    pods.into_iter().filter(|key| state.get(key).is_some_and(|pod| may_have_ephemeral_volumes(pod))).collect()
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -53,33 +46,34 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let Some(current) = state.get(key).filter(|pod| pod.header.deletion_ms == 0) else { return Ok(plan) };
     let pod = record::parse(current)?;
 
-    for (claim_key, volume) in storage::ephemeral_volumes(&pod) {
-        let problem = match (state.get(&claim_key), cx.rejected_create(CLAIMS)) {
-            (Some(claim), _) => match storage::check_ephemeral_owner(&pod, &claim_key, claim) {
+    for volume in storage::ephemeral_volumes(current)? {
+        let problem = match (state.get(&volume.claim), cx.rejected_create(CLAIMS)) {
+            (Some(claim), _) => match storage::check_ephemeral_owner(current, &volume.claim, claim) {
                 Ok(()) => continue,
                 Err(foreign) => foreign.to_string(),
             },
             (None, Some(rejected)) => {
                 plan.requeue_after(RETRY_DELAY);
-                format!("create PVC {}: {rejected}", claim_key.name)
+                format!("create PVC {}: {rejected}", volume.claim.name)
             }
             (None, None) => {
-                let claim = new_claim(key, current, &claim_key, volume);
+                let raw_volume = &json::items(&pod, "spec.volumes")[volume.index];
+                let claim = new_claim(key, current, &volume.claim, raw_volume);
                 plan.create(CLAIMS, claim, cx);
                 continue;
             }
         };
 
-        let message = format!("ephemeral volume {}: {problem}", meta::text(volume, &["name"]));
+        let message = format!("ephemeral volume {}: {problem}", volume.name);
         plan.writes.extend(event::warn_once(state, &pod, ("ephemeral_volume", "FailedBinding"), &message, cx));
         break;
     }
     Ok(plan)
 }
 
-/// Builds the claim of an ephemeral volume from its template, with the pod as its owner.
+/// Builds the claim of an ephemeral volume from the template in its JSON, with the pod as its owner.
 fn new_claim(pod_key: &Key, pod: &Record, claim_key: &Key, volume: &Value) -> Value {
-    let template = &volume["ephemeral"]["volumeClaimTemplate"];
+    let template = json::at(volume, "ephemeral.volumeClaimTemplate");
     let owner = json!({
         "apiVersion": "v1",
         "kind": "Pod",
@@ -91,7 +85,7 @@ fn new_claim(pod_key: &Key, pod: &Record, claim_key: &Key, volume: &Value) -> Va
     let metadata = json!({"name": claim_key.name, "namespace": pod_key.namespace, "ownerReferences": [owner]});
 
     let mut claim = json!({"metadata": metadata, "spec": template["spec"]});
-    meta::copy(&mut claim, template, &["metadata", "labels"]);
-    meta::copy(&mut claim, template, &["metadata", "annotations"]);
+    json::copy(&mut claim, template, "metadata.labels");
+    json::copy(&mut claim, template, "metadata.annotations");
     claim
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use objects::kinds::Role;
 use serde_json::{Value, json};
 use state::resource::{
     CLAIMS, CSI_CAPACITIES, CSI_DRIVERS, CSI_NODES, DEPLOYMENTS, PODS, STORAGE_CLASSES, VOLUME_ATTRIBUTES_CLASSES,
@@ -205,7 +206,7 @@ fn a_short_absence_is_hidden_from_storage_systems_but_stateless_pods_move() {
     world.dead_nodes.insert("node-1".into());
     world.observe("node-1", 5_100, Some(false));
     world.advance(Duration::from_secs(6));
-    assert!(world.pods().iter().any(|(_, pod)| PodHeader::new(pod).is_lost()));
+    assert!(world.pods().iter().any(|(_, pod)| PodHeader::new(pod).role() == Role::Lost));
     assert_eq!(world.state.on_node("node-2").count(), 4);
 
     world.advance(Duration::from_secs(38));

@@ -8,7 +8,7 @@ use state::resource::{DEPLOYMENTS, JOBS, NODES, PODS, PRIORITY_CLASSES, REPLICA_
 
 use crate::failover::health::NodeLivenessObservations;
 use crate::failover::outage;
-use crate::failover::replica::{self, Reason};
+use crate::failover::replica::{self, Mark};
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
 use crate::object::header::PodHeader;
 
@@ -251,7 +251,7 @@ fn a_waiting_workload_does_not_take_the_quota_of_a_lost_pod() {
     world.silence("node-1", true);
 
     let (key, lost) = world.pods().remove(0);
-    let mark = replica::mark(&key, &lost, Reason::NodeFailure, &world.cx()).expect("a write");
+    let mark = replica::mark(&key, &lost, Mark::Lost, &world.cx()).expect("a write");
     world.write(mark);
     // This name is reconciled first.
     world.create(REPLICA_SETS, named("a", deployment("a", 1)["spec"].clone()));

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use objects::kinds::Role;
 use problem::{Code, Problem, Subject};
 use serde_json::json;
 use state::Key;
@@ -37,7 +38,7 @@ fn after(world: &mut ControllerTestHarness, seconds: u64) -> [&'static str; 2] {
     world.advance(Duration::from_secs(seconds));
     ["web", "plain"].map(|app| match world.state.get(&pod_on(world, "node-1", app)).expect("a pod") {
         pod if pod.header.deletion_ms != 0 => "evicted",
-        pod if PodHeader::new(pod).is_lost() => "lost",
+        pod if PodHeader::new(pod).role() == Role::Lost => "lost",
         pod if PodHeader::new(pod).is_ready() => "ready",
         _ => "not ready",
     })
@@ -129,7 +130,7 @@ fn a_node_with_a_disk_or_runtime_fault_loses_only_the_pods_that_do_not_serve() {
         report_not_ready(&mut world, &Key::node("node-1"), reason);
         world.advance(Duration::from_secs(16));
         assert!(world.pods().iter().all(|(key, pod)| *key == stuck || PodHeader::new(pod).is_ready()), "{reason}");
-        assert!(world.state.get(&stuck).is_some_and(|pod| PodHeader::new(pod).is_lost()), "{reason}");
+        assert!(world.state.get(&stuck).is_some_and(|pod| PodHeader::new(pod).role() == Role::Lost), "{reason}");
         assert_eq!(after(&mut world, 600), ["ready"; 2], "{reason}");
 
         let web = pod_on(&world, "node-1", "web");
@@ -149,7 +150,7 @@ fn a_replica_that_has_not_started_leaves_a_silent_node_whose_pods_serve() {
 
     for (seconds, stays) in [(28, true), (4, false)] {
         assert_eq!(after(&mut world, seconds), ["ready"; 2]);
-        assert_eq!(world.state.get(&stuck).is_some_and(|pod| !PodHeader::new(pod).is_lost()), stays);
+        assert_eq!(world.state.get(&stuck).is_some_and(|pod| PodHeader::new(pod).role() != Role::Lost), stays);
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use objects::kinds::Role;
 use objects::local_data::SAFE_TO_EVICT;
 use serde_json::{Value, json};
 use state::resource::{
@@ -10,9 +11,10 @@ use state::resource::{
 };
 use state::{Key, Resource};
 
+use crate::cluster_settings;
 use crate::failover::health::taints::{NOT_READY, OUT_OF_SERVICE, UNREACHABLE};
 use crate::failover::health::{DEGRADED, UNSTEADY};
-use crate::failover::replica::{self, Reason};
+use crate::failover::replica::{self, Mark};
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
 use crate::object::header::PodHeader;
 use crate::object::json;
@@ -110,7 +112,7 @@ impl Cluster {
         let pod = self.world.state.get(&self.original).map(|pod| PodHeader::new(pod));
         match pod.filter(|pod| pod.is_active()) {
             None => "deleted",
-            Some(pod) if pod.is_lost() => "lost",
+            Some(pod) if pod.role() == Role::Lost => "lost",
             Some(pod) if pod.is_awaited() => "returned",
             Some(pod) if pod.is_ready() => "ready",
             Some(_) => "not ready",
@@ -120,7 +122,7 @@ impl Cluster {
     /// Returns the numbers of lost and of other active pods.
     fn counts(&self) -> (usize, usize) {
         let pods = self.world.pods();
-        let lost = pods.iter().filter(|(_, pod)| PodHeader::new(pod).is_lost()).count();
+        let lost = pods.iter().filter(|(_, pod)| PodHeader::new(pod).role() == Role::Lost).count();
         (lost, pods.len() - lost)
     }
 
@@ -133,7 +135,13 @@ impl Cluster {
 
     fn explain_original(&self) -> String {
         let state = &self.world.state;
-        crate::scheduler::explain(state, &self.original, state.get(&self.original).expect("the original")).summary
+        crate::scheduler::explain(
+            state,
+            &self.original,
+            state.get(&self.original).expect("the original"),
+            self.world.now.as_millisecond(),
+        )
+        .summary
     }
 
     fn edit_pod(&mut self, key: &Key, path: &str, value: Value) {
@@ -363,7 +371,13 @@ fn deleting_the_original_makes_the_stand_in_ordinary() {
     let mut cluster = Cluster::with_stand_in(json!({}));
     let key = cluster.replacement();
     let why = |world: &ControllerTestHarness| {
-        crate::scheduler::explain(&world.state, &key, world.state.get(&key).expect("the stand-in")).summary
+        crate::scheduler::explain(
+            &world.state,
+            &key,
+            world.state.get(&key).expect("the stand-in"),
+            world.now.as_millisecond(),
+        )
+        .summary
     };
     assert!(why(&cluster.world).contains(&format!("stands in for pod {}", cluster.original.name)));
 
@@ -531,7 +545,7 @@ fn a_pod_that_is_being_rebalanced_counts_in_the_status_until_it_is_scaled_down()
     let before = cluster.world.object(&cluster.workload);
     let cx = cluster.world.cx();
     let original = cluster.world.state.get(&cluster.original).expect("the pod exists");
-    let mark = replica::mark(&cluster.original, original, Reason::Rebalance, &cx);
+    let mark = replica::mark(&cluster.original, original, Mark::Rebalancing, &cx);
     cluster.world.write(mark.expect("a change"));
 
     assert_eq!(cluster.after(0), "ready");
@@ -663,6 +677,45 @@ fn a_pod_without_a_stand_in_is_evicted_when_its_explanation_says() {
         assert!(why.contains(&format!("evicted at about {time}")) && why.contains(advice), "{why}");
         assert_eq!([seconds - 7, 2].map(|step| cluster.after(step)), ["not ready", "deleted"]);
     }
+}
+
+#[test]
+fn the_explained_time_of_an_eviction_follows_the_settings_of_the_cluster() {
+    let mut cluster = Cluster::with_field("spec.strategy", json!({"type": "Recreate"}));
+    let key = cluster_settings::key();
+    let metadata = json!({"name": key.name, "namespace": key.namespace, "uid": "settings"});
+    let data = json!({"node-monitor-grace-period": "20s"});
+    cluster.world.put(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}), &key);
+    cluster.world.settings.node_monitor_grace_period = Duration::from_secs(20);
+
+    let time = cluster.world.cx().now + Duration::from_secs(330);
+    cluster.fail();
+    let why = cluster.explain_original();
+    assert!(why.contains(&format!("evicted at about {time}, when Kubernetes would evict it")), "{why}");
+    assert_eq!([323, 2].map(|step| cluster.after(step)), ["not ready", "deleted"]);
+}
+
+#[test]
+fn the_explanation_of_a_pod_that_is_never_evicted_says_why() {
+    let patient = json!([{"key": UNREACHABLE, "operator": "Exists", "effect": "NoExecute"}]);
+    let mut cluster = Cluster::new(PODS, pod("bare", json!({"tolerations": patient})));
+    cluster.fail();
+    let why = cluster.explain_original();
+    assert!(why.contains("not evicted, because it tolerates the failure without a limit"), "{why}");
+    assert_eq!(cluster.after(1000), "not ready");
+}
+
+#[test]
+fn the_explanation_of_a_returned_pod_says_what_its_stand_in_waits_for() {
+    let mut cluster = Cluster::with_stand_in(json!({}));
+    cluster.reconnect();
+    cluster.report_restart("True");
+    for (seconds, reason) in [(1, "it has not yet served for 10 s"), (20, "has not yet run for 60 s")] {
+        assert_eq!(cluster.after(seconds), "returned");
+        let why = cluster.explain_original();
+        assert!(why.contains(&cluster.replacement().name) && why.contains(reason), "{why}");
+    }
+    assert_eq!(cluster.after(40), "ready");
 }
 
 #[test]

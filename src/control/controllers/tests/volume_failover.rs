@@ -16,6 +16,7 @@ use crate::failover::fence::{self, Fence};
 use crate::failover::health::taints::OUT_OF_SERVICE;
 use crate::failover::outage;
 use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
+use crate::object::header::PodHeader;
 use crate::object::json;
 use crate::storage::csi;
 use crate::what_if::{self, FailureTarget, MasterPlacement, PodOutcome};
@@ -211,7 +212,9 @@ fn drivers_have_the_fence_that_they_enforce_or_declare() {
         ("b.cephfs.csi.ceph.com", "", RWO, Some(Fence::Detach)),
         ("c", "", RWO, None),
     ] {
-        let actual = fence::of_driver(&world.state, driver, &json!({"imageFeatures": features}), &[mode.into()]);
+        let attributes = [("imageFeatures".to_owned(), features.to_owned())].into();
+        let volume = fence::DriverVolume { driver, attributes: Some(&attributes), access_modes: &[mode.into()] };
+        let actual = fence::of_driver(&world.state, volume);
         assert_eq!(actual.ok(), expected, "{driver} {features} {mode}");
     }
 }
@@ -222,7 +225,7 @@ fn a_successor_is_created_only_after_the_detach_even_under_a_new_leader() {
         let (mut cluster, writer) = Cluster::with_writer(resource, csi_source(DRIVER), mode);
         cluster.assert_predicts(&writer, PodOutcome::Moves, "");
         cluster.fail();
-        assert!(lease::is_fenced(&cluster.record(&writer)));
+        assert!(PodHeader::new(&cluster.record(&writer)).is_fenced());
         cluster.world.become_leader();
         cluster.world.settle();
         assert_eq!(cluster.pod_nodes(), [OLD], "{resource} {mode}");
@@ -295,7 +298,7 @@ fn a_pod_keeps_its_lease_but_stays_until_its_node_has_reported_a_fence() {
     cluster.fail();
     assert!(cluster.has_lease(&writer));
     assert_eq!(cluster.pod_nodes(), [OLD]);
-    let explanation = outage::explain_pod(&cluster.world.state, &writer, &cluster.record(&writer));
+    let explanation = outage::explain_pod(&cluster.world.state, &writer, &cluster.record(&writer), 0);
     assert!(explanation.expect("a failed node").contains("has not reported"));
     cluster.annotate(&Key::node(OLD), NFS_FENCE, "true");
     cluster.expire_leases();
@@ -374,7 +377,7 @@ fn ephemeral_and_read_only_volumes_are_detached_but_need_no_fence() {
     let read_only = with(claim_volumes()[0].take(), "persistentVolumeClaim.readOnly", true.into());
     for volume in [ephemeral, read_only] {
         let mut cluster = Cluster::new(csi_source("cephfs.csi.ceph.com"), RWX);
-        if fence::claim_name(&volume).is_some() {
+        if volume["persistentVolumeClaim"].is_object() {
             cluster.world.create(CLAIMS, claim(RWX));
         }
         let once = with(workload(json!([volume])), "spec.template.metadata.annotations", json!({AT_MOST_ONCE: "true"}));
@@ -406,7 +409,7 @@ fn a_pod_without_a_fence_loses_its_lease_and_is_not_replaced() {
         cluster.assert_predicts(&writer, PodOutcome::WaitsForNode, cause);
 
         cluster.fail();
-        let explanation = outage::explain_pod(&cluster.world.state, &writer, &cluster.record(&writer));
+        let explanation = outage::explain_pod(&cluster.world.state, &writer, &cluster.record(&writer), 0);
         assert!(explanation.expect("a failed node").contains(cause));
         cluster.world.advance(Duration::from_secs(900));
         assert_eq!(cluster.pod_nodes(), [OLD]);

@@ -3,21 +3,32 @@
 //!
 //! This module only classifies. The attach/detach controller and the node's guard carry the fences out.
 //!
+//! [`check_pod`] decides whether a pod may fail over. It follows each volume to the storage behind it:
+//!
+//! ```text
+//! writable_volumes ─▶ of_volume ─┬─ bound claim ─▶ of_persistent_volume ─ CSI ─┬─▶ of_driver
+//!                                └─ inline CSI ────────────────────────────────┘
+//! ```
+//!
+//! [`claims_to_detach`] then says which volumes must leave the failed node first. The rule for a particular CSI driver
+//! belongs in `infer_fence`.
+//!
 //! **Invariant:** a volume that cannot be read has no fence.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::api::core::v1::{PersistentVolumeSpec, PodSpec, Volume};
 use objects::kinds::annotations::IO_FENCE;
 use objects::kinds::{CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER};
 use objects::meta;
-use serde_json::Value;
+use objects::typed::{self, TypedJson, items};
 use state::resource::CSI_DRIVERS;
 use state::{Key, Record, State};
 
 use crate::cloud_resources::journal;
 use crate::failover::fence::lease;
 use crate::object::header::{AttachmentHeader, ClaimHeader, CsiDriverHeader, VolumeHeader};
-use crate::object::{json, record};
+use crate::object::record;
 use crate::storage;
 use crate::storage::csi::{self, CsiVolume};
 
@@ -83,19 +94,39 @@ pub(crate) struct UnfencedVolume {
     pub cause: NoFence,
 }
 
-fn parse(stored: &Record) -> Result<Value, NoFence> {
-    record::parse_or_skip(stored).ok_or(NoFence::Unreadable)
+/// The properties that decide the fence of a CSI volume, which may be yet to be provisioned.
+#[derive(Clone, Copy)]
+pub(crate) struct DriverVolume<'a> {
+    /// The name of the CSI driver.
+    pub driver: &'a str,
+    /// The volume's `volumeAttributes`, or the `parameters` of its StorageClass.
+    pub attributes: Option<&'a BTreeMap<String, String>>,
+    /// The volume's access modes, such as `ReadWriteOnce`.
+    pub access_modes: &'a [String],
 }
 
-/// Returns the fence of a driver's volume. `attributes` are its `volumeAttributes` or the `parameters` of its class,
-/// and `modes` its access modes.
+impl DriverVolume<'_> {
+    /// Returns the value of an attribute, or an empty string if it is not set.
+    fn attribute(&self, name: &str) -> &str {
+        self.attributes.and_then(|attributes| attributes.get(name)).map_or("", String::as_str)
+    }
+}
+
+/// Decodes the spec of a stored pod or PersistentVolume.
+fn read_spec<T: TypedJson + Default>(stored: &Record) -> Result<T, NoFence> {
+    let object = record::parse_or_skip(stored).ok_or(NoFence::Unreadable)?;
+    typed::spec(&object).or(Err(NoFence::Unreadable))
+}
+
+/// Returns the fence of a CSI volume: the one that its CSIDriver declares, or else the one that hactl infers.
 ///
 /// # Errors
 /// Returns why there is none.
-pub(crate) fn of_driver(state: &State, driver: &str, attributes: &Value, modes: &[Value]) -> Result<Fence, NoFence> {
-    let stored = state.get(&CSI_DRIVERS.key("", driver));
-    if let Some(stored) = stored {
-        match meta::annotation(&parse(stored)?, IO_FENCE) {
+pub(crate) fn of_driver(state: &State, volume: DriverVolume<'_>) -> Result<Fence, NoFence> {
+    let csi_driver = state.get(&CSI_DRIVERS.key("", volume.driver));
+    if let Some(csi_driver) = csi_driver {
+        let csi_driver = record::parse_or_skip(csi_driver).ok_or(NoFence::Unreadable)?;
+        match meta::annotation(&csi_driver, IO_FENCE) {
             "" => {}
             "detach" => return Ok(Fence::Detach),
             "node" => return Ok(Fence::Node),
@@ -103,33 +134,41 @@ pub(crate) fn of_driver(state: &State, driver: &str, attributes: &Value, modes: 
         }
     }
 
-    let is_multi_node = modes.iter().filter_map(Value::as_str).any(|mode| mode.ends_with("Many"));
-    let fence = match driver {
+    let requires_attach = csi_driver.is_none_or(|csi_driver| CsiDriverHeader::new(csi_driver).requires_attach());
+    let inferred = infer_fence(volume, requires_attach);
+    if csi_driver.is_none() && csi::is_external(volume.driver) {
+        // The CSIDriver may yet be installed, and declare a fence.
+        return inferred.map_err(|cause| NoFence::MissingDriver(Box::new(cause)));
+    }
+    inferred
+}
+
+/// Returns the fence of a volume whose CSIDriver declares none. The first rule that matches decides.
+fn infer_fence(volume: DriverVolume<'_>, requires_attach: bool) -> Result<Fence, NoFence> {
+    let driver = volume.driver;
+    let is_multi_node = volume.access_modes.iter().any(|mode| mode.ends_with("Many"));
+    let has_many_writers = volume.access_modes.iter().any(|mode| mode == "ReadWriteMany");
+
+    match driver {
         LOCAL_DRIVER => Ok(Fence::Unneeded),
         CLOUD_DRIVER => Ok(Fence::Detach),
         DOCKER_DRIVER => Err(NoFence::NotAttached(driver.into())),
         "nfs.csi.k8s.io" => Ok(Fence::Node),
         // Longhorn serves shared volumes over NFS, except for the block devices of migrating virtual machines.
-        LONGHORN_DRIVER if attributes["migratable"] == "true" => Err(NoFence::NotEnforced(driver.into())),
-        LONGHORN_DRIVER if is_multi_node || attributes["share"] == "true" => Ok(Fence::Node),
+        LONGHORN_DRIVER if volume.attribute("migratable") == "true" => Err(NoFence::NotEnforced(driver.into())),
+        LONGHORN_DRIVER if is_multi_node || volume.attribute("share") == "true" => Ok(Fence::Node),
         // Rook prefixes the names of ceph-csi, which blocklists a node on a detach only if it is out of service. But it
         // maps no image that a live client watches, and breaking the exclusive lock of a silent one blocklists it.
         _ if driver.ends_with("rbd.csi.ceph.com") => {
-            let has_lock = json::text(attributes, "imageFeatures").split(',').any(|name| name == "exclusive-lock");
+            let has_lock = volume.attribute("imageFeatures").split(',').any(|name| name == "exclusive-lock");
             if has_lock && !is_multi_node { Ok(Fence::Detach) } else { Err(NoFence::NoExclusiveLock) }
         }
         _ if driver.ends_with("nfs.csi.ceph.com") => Ok(Fence::Node),
         _ if driver.ends_with(".csi.ceph.com") => Err(NoFence::NotEnforced(driver.into())),
-        _ if stored.is_some_and(|stored| !CsiDriverHeader::new(stored).requires_attach()) => {
-            Err(NoFence::NotAttached(driver.into()))
-        }
+        _ if !requires_attach => Err(NoFence::NotAttached(driver.into())),
         // A file server usually keeps serving a node from which its volume is detached.
-        _ if modes.iter().any(|mode| mode == "ReadWriteMany") => Err(NoFence::Shared(driver.into())),
+        _ if has_many_writers => Err(NoFence::Shared(driver.into())),
         _ => Ok(Fence::PresumedDetach),
-    };
-    match fence {
-        Err(cause) if stored.is_none() && csi::is_external(driver) => Err(NoFence::MissingDriver(Box::new(cause))),
-        fence => fence,
     }
 }
 
@@ -149,10 +188,10 @@ pub(crate) fn check_kernel(name: &str, node: &Record) -> Result<(), NoFence> {
 ///
 /// # Errors
 /// Fails for a [`Fence::Node`] that would shut down the lock client that a node's NFSv3 mounts of one server share.
-pub(crate) fn with_mount_options(fence: Fence, options: &[Value]) -> Result<Fence, NoFence> {
+pub(crate) fn with_mount_options(fence: Fence, options: &[String]) -> Result<Fence, NoFence> {
     let mut is_v3 = false;
     let mut has_remote_locks = true;
-    for option in options.iter().filter_map(Value::as_str).flat_map(|list| list.split(',')) {
+    for option in options.iter().flat_map(|list| list.split(',')) {
         match option.split_once('=').unwrap_or((option, "")) {
             ("vers" | "nfsvers", version) => is_v3 = version == "3",
             ("v3", _) => is_v3 = true,
@@ -169,23 +208,32 @@ pub(crate) fn with_mount_options(fence: Fence, options: &[Value]) -> Result<Fenc
 /// # Errors
 /// Returns why there is none.
 pub(crate) fn of_persistent_volume(state: &State, key: &Key) -> Result<Fence, NoFence> {
-    let volume = parse(state.get(key).ok_or(NoFence::Unreadable)?)?;
-    let spec = &volume["spec"];
-    if is_read_only(spec) || spec["local"].is_object() || spec["hostPath"].is_object() {
+    let stored = state.get(key).ok_or(NoFence::Unreadable)?;
+    let spec: PersistentVolumeSpec = read_spec(stored)?;
+    let mount_options = items(&spec.mount_options);
+
+    let is_local = spec.local.is_some() || spec.host_path.is_some();
+    let is_read_only = spec.nfs.as_ref().is_some_and(|nfs| nfs.read_only == Some(true))
+        || spec.csi.as_ref().is_some_and(|csi| csi.read_only == Some(true));
+    if is_local || is_read_only {
         return Ok(Fence::Unneeded);
     }
-    let options = json::items(spec, "mountOptions");
-    if spec["nfs"].is_object() {
-        return with_mount_options(Fence::Node, options);
+    if spec.nfs.is_some() {
+        return with_mount_options(Fence::Node, mount_options);
     }
-    let driver = spec["csi"]["driver"].as_str().ok_or(NoFence::UnknownType)?;
-    let fence = of_driver(state, driver, &spec["csi"]["volumeAttributes"], json::items(spec, "accessModes"))?;
+    let Some(source) = &spec.csi else { return Err(NoFence::UnknownType) };
 
-    let mut attachments = csi::attachments_of_volume(state, &key.name).into_iter();
-    if fence == Fence::PresumedDetach && attachments.any(|(_, attachment)| lacks_attacher(attachment)) {
+    let volume = DriverVolume {
+        driver: &source.driver,
+        attributes: source.volume_attributes.as_ref(),
+        access_modes: items(&spec.access_modes),
+    };
+    let fence = of_driver(state, volume)?;
+    let attachments = csi::attachments_of_volume(state, &key.name);
+    if fence == Fence::PresumedDetach && attachments.iter().any(|(_, attachment)| lacks_attacher(attachment)) {
         return Err(NoFence::NoAttacher);
     }
-    with_mount_options(fence, options)
+    with_mount_options(fence, mount_options)
 }
 
 /// Returns whether a VolumeAttachment would disappear without a call to its driver. An attacher that makes such calls
@@ -194,54 +242,65 @@ fn lacks_attacher(attachment: &Record) -> bool {
     AttachmentHeader::new(attachment).is_usable() && attachment.header.finalizers.is_empty()
 }
 
-fn is_read_only(volume: &Value) -> bool {
-    ["persistentVolumeClaim", "nfs", "csi"].into_iter().any(|source| volume[source]["readOnly"] == true)
+/// Returns the name of the claim of a pod's volume. The claim of a generic ephemeral volume is left out, because no
+/// successor inherits it.
+pub(crate) fn claim_name(volume: &Volume) -> Option<&str> {
+    volume.persistent_volume_claim.as_ref().map(|source| source.claim_name.as_str())
 }
 
-/// Returns the name of the claim of an entry of a pod's `spec.volumes`. The claim of a generic ephemeral volume is left
-/// out, because no successor inherits it.
-pub(crate) fn claim_name(volume: &Value) -> Option<&str> {
-    volume["persistentVolumeClaim"]["claimName"].as_str()
-}
-
-/// Returns the fence of an entry of a pod's `spec.volumes`. A claim needs none until it is bound.
+/// Returns the fence of a pod's volume. A claim needs none until it is bound.
 ///
 /// # Errors
 /// Returns why there is none.
-pub(crate) fn of_volume(state: &State, namespace: &str, volume: &Value) -> Result<Fence, NoFence> {
+pub(crate) fn of_volume(state: &State, namespace: &str, volume: &Volume) -> Result<Fence, NoFence> {
     if let Some(name) = claim_name(volume) {
-        return match state.get(&storage::claim_key(namespace, name)).map(|claim| ClaimHeader::new(claim)) {
-            Some(claim) if !claim.is_pending() => {
-                of_persistent_volume(state, &storage::volume_key(claim.volume_name()))
-            }
-            _ => Ok(Fence::Unneeded),
-        };
+        let Some(claim) = state.get(&storage::claim_key(namespace, name)) else { return Ok(Fence::Unneeded) };
+        let claim = ClaimHeader::new(claim);
+        if claim.is_pending() {
+            return Ok(Fence::Unneeded);
+        }
+        return of_persistent_volume(state, &storage::volume_key(claim.volume_name()));
     }
-    if let Some(driver) = volume["csi"]["driver"].as_str() {
-        return match of_driver(state, driver, &volume["csi"]["volumeAttributes"], &[])? {
+
+    if let Some(source) = &volume.csi {
+        let inline =
+            DriverVolume { driver: &source.driver, attributes: source.volume_attributes.as_ref(), access_modes: &[] };
+        return match of_driver(state, inline)? {
             // An inline volume is never attached.
-            Fence::Detach | Fence::PresumedDetach => Err(NoFence::NotAttached(driver.into())),
-            fence => Ok(fence),
+            Fence::Detach | Fence::PresumedDetach => Err(NoFence::NotAttached(source.driver.clone())),
+            fence @ (Fence::Node | Fence::Unneeded) => Ok(fence),
         };
     }
-    Ok(if volume["nfs"].is_object() { Fence::Node } else { Fence::Unneeded })
+
+    if volume.nfs.is_some() { Ok(Fence::Node) } else { Ok(Fence::Unneeded) }
 }
 
 /// Returns the volumes of a pod or pod template, except those whose source or whose every mount is read-only.
-pub(crate) fn writable_volumes(pod: &Value) -> Vec<&Value> {
+pub(crate) fn writable_volumes(pod: &PodSpec) -> Vec<&Volume> {
+    let containers = items(&pod.init_containers).iter().chain(&pod.containers);
+    let mounts = containers.flat_map(|container| items(&container.volume_mounts));
+    let ephemeral_mounts =
+        items(&pod.ephemeral_containers).iter().flat_map(|container| items(&container.volume_mounts));
+
     let mut read = BTreeSet::new();
     let mut written = BTreeSet::new();
-    for path in ["spec.initContainers", "spec.containers", "spec.ephemeralContainers"] {
-        for mount in json::items(pod, path).iter().flat_map(|container| json::items(container, "volumeMounts")) {
-            let names = if mount["readOnly"] == true { &mut read } else { &mut written };
-            names.insert(json::text(mount, "name"));
+    for mount in mounts.chain(ephemeral_mounts) {
+        if mount.read_only == Some(true) {
+            read.insert(&mount.name);
+        } else {
+            written.insert(&mount.name);
         }
     }
 
-    Vec::from_iter(json::items(pod, "spec.volumes").iter().filter(|volume| {
-        let name = json::text(volume, "name");
-        !is_read_only(volume) && (written.contains(name) || !read.contains(name))
-    }))
+    // A volume without any mount counts as writable, because it may be used as a block device.
+    let is_only_read = |volume: &Volume| read.contains(&volume.name) && !written.contains(&volume.name);
+    items(&pod.volumes).iter().filter(|volume| !has_read_only_source(volume) && !is_only_read(volume)).collect()
+}
+
+fn has_read_only_source(volume: &Volume) -> bool {
+    volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true))
+        || volume.nfs.as_ref().is_some_and(|nfs| nfs.read_only == Some(true))
+        || volume.csi.as_ref().is_some_and(|csi| csi.read_only == Some(true))
 }
 
 /// Checks that every volume to which both a bound pod and its successor could write has a fence. Parses the pod.
@@ -249,11 +308,13 @@ pub(crate) fn writable_volumes(pod: &Value) -> Vec<&Value> {
 /// # Errors
 /// Returns the first volume without one. Its name is empty if the pod is unreadable.
 pub(crate) fn check_pod(state: &State, key: &Key, pod: &Record) -> Result<(), UnfencedVolume> {
-    let object = parse(pod).map_err(|cause| UnfencedVolume { name: String::new(), cause })?;
+    let spec: PodSpec = read_spec(pod).map_err(|cause| UnfencedVolume { name: String::new(), cause })?;
     let node = state.get(&Key::node(&pod.header.node));
-    for volume in writable_volumes(&object) {
-        let unfenced = |cause: NoFence| UnfencedVolume { name: json::text(volume, "name").to_owned(), cause };
-        if of_volume(state, &key.namespace, volume).map_err(unfenced)? == Fence::Node
+
+    for volume in writable_volumes(&spec) {
+        let unfenced = |cause: NoFence| UnfencedVolume { name: volume.name.clone(), cause };
+        let fence = of_volume(state, &key.namespace, volume).map_err(unfenced)?;
+        if fence == Fence::Node
             && let Some(node) = node
         {
             check_kernel(&pod.header.node, node).map_err(unfenced)?;
@@ -265,23 +326,35 @@ pub(crate) fn check_pod(state: &State, key: &Key, pod: &Record) -> Result<(), Un
 /// Returns the claims whose volumes must leave the node before a pod with an expired lease is removed.
 ///
 /// A detach that is a fence must have ended. Any other must only have begun, because without the fenced pod it would
-/// wait for the node to unmount the volume.
+/// wait for the node to unmount the volume. For an unreadable pod, the result is all of its claims.
 pub(crate) fn claims_to_detach(state: &State, key: &Key, pod: &Record) -> Vec<Key> {
     let claims = storage::claims_of(&key.namespace, pod);
-    let Ok(object) = parse(pod) else { return claims.collect() };
-    let written = BTreeSet::from_iter(writable_volumes(&object).into_iter().filter_map(claim_name));
+    let Ok(spec) = read_spec::<PodSpec>(pod) else { return claims.collect() };
+    let written = BTreeSet::from_iter(writable_volumes(&spec).into_iter().filter_map(claim_name));
     let node = pod.header.node.as_str();
 
-    Vec::from_iter(claims.filter(|claim| {
-        let Some(volume) = state.get(claim).and_then(|claim| storage::volume_of(claim)) else { return false };
-        let is_fence = written.contains(claim.name.as_str())
-            && !matches!(of_persistent_volume(state, &volume), Ok(Fence::Node | Fence::Unneeded));
-        match attachment(state, &volume, node) {
-            Attachment::Present => is_fence || !has_staying_user(state, claim, node),
+    let mut to_detach = Vec::new();
+    for claim in claims {
+        let Some(volume) = state.get(&claim).and_then(|claim| storage::volume_of(claim)) else { continue };
+        let is_fence = written.contains(claim.name.as_str()) && relies_on_detach(state, &volume);
+        let must_leave = match attachment(state, &volume, node) {
+            Attachment::Present => is_fence || !has_staying_user(state, &claim, node),
             Attachment::Ending => is_fence,
             Attachment::Absent => false,
+        };
+        if must_leave {
+            to_detach.push(claim);
         }
-    }))
+    }
+    to_detach
+}
+
+/// Returns whether nothing but a detach can keep a failed node from writing to a PersistentVolume.
+fn relies_on_detach(state: &State, volume: &Key) -> bool {
+    match of_persistent_volume(state, volume) {
+        Ok(Fence::Detach | Fence::PresumedDetach) | Err(_) => true,
+        Ok(Fence::Node | Fence::Unneeded) => false,
+    }
 }
 
 /// Returns whether a volume that must be detached for a pod's failover stays attached for another pod.

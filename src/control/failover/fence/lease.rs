@@ -27,45 +27,32 @@ use state::{ChangeEvent, Key, Precondition, Record, Resource, Revision, State};
 use crate::failover::fence::io;
 use crate::failover::health;
 use crate::failover::replica::pod_deletion::{delete_orphaned_pod, force_delete};
+use crate::failover::timing::{self, RESTART_GRACE};
 use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{json, record, write};
 use crate::{ReconcileContext, WriteBatch};
 
-/// Extra wait after a fencing lease expires, so that the node's guard process can notice and kill the pod.
-const MARGIN: Duration = Duration::from_secs(2);
-/// Tolerated clock drift: a node's clock may be slower than the leader's by one part in this number.
-const CLOCK_DRIFT_DIVISOR: u32 = 100;
-
 /// Returns the duration of a pod's fencing lease, or `None` if the pod needs none, is not bound or has finished.
 pub fn duration(pod: &Record) -> Option<Duration> {
     let seconds = PodHeader::new(pod).fencing_lease_seconds()?;
-    (!pod.header.node.is_empty() && !PodHeader::new(pod).is_finished()).then(|| Duration::from_secs(seconds))
-}
-
-/// Returns whether the pod's lease has expired for good. Its processes have ended, so its volumes may be detached
-/// although its node still reports them as in use. The pod exists until they are.
-pub fn is_fenced(pod: &Record) -> bool {
-    let header = PodHeader::new(pod);
-    header.has_fenced_mark() && header.fencing_lease_seconds().is_some()
+    if pod.header.node.is_empty() || PodHeader::new(pod).is_finished() {
+        return None;
+    }
+    Some(Duration::from_secs(seconds))
 }
 
 /// Returns whether a pod with a lease may still have processes or mounts on its node. A kubelet reports a terminating
 /// pod as finished before it has dropped its mounts, so the phase alone does not end that.
 pub(crate) fn occupies_node(pod: &Record) -> bool {
     let header = PodHeader::new(pod);
-    let has_grace_period = || {
-        pod.header.deletion_ms != 0
-            && record::parse_or_skip(pod)
-                .is_some_and(|pod| json::count(&pod, "metadata.deletionGracePeriodSeconds") > 0)
-    };
     let is_leased = header.fencing_lease_seconds().is_some() && !pod.header.node.is_empty();
-    is_leased && (!header.is_finished() || has_grace_period())
+    is_leased && (!header.is_finished() || header.deletion_grace_seconds().is_some_and(|seconds| seconds > 0))
 }
 
 /// Returns whether a fenced pod is yet to be removed.
 pub(crate) fn awaits_removal(pod: &Record) -> bool {
-    is_fenced(pod) && occupies_node(pod)
+    PodHeader::new(pod).is_fenced() && occupies_node(pod)
 }
 
 /// Returns the intent that removes a pod whose lease has expired, and which is terminating or has lost its Node.
@@ -104,7 +91,11 @@ impl EligiblePods {
     }
 
     fn covers(self, pod: &Record) -> bool {
-        self == Self::All || (self == Self::NotTerminating && pod.header.deletion_ms == 0)
+        match self {
+            Self::All => true,
+            Self::NotTerminating => pod.header.deletion_ms == 0,
+            Self::None => false,
+        }
     }
 }
 
@@ -113,7 +104,8 @@ impl EligiblePods {
 pub fn leases_for_node<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a str, Duration)> {
     let eligibility = EligiblePods::for_node_name(state, node);
     let pods = state.on_node(node).filter_map(|key| state.get(key)).filter(move |pod| eligibility.covers(pod));
-    pods.filter(|pod| !is_fenced(pod)).filter_map(|pod| Some((pod.header.uid.as_str(), duration(pod)?)))
+    pods.filter(|pod| !PodHeader::new(pod).is_fenced())
+        .filter_map(|pod| Some((pod.header.uid.as_str(), duration(pod)?)))
 }
 
 /// Returns the intents that record a restart on every Node with a fenced pod. A restored or recovered state needs them,
@@ -146,7 +138,7 @@ impl LeaseExpiryTracker {
     pub fn reconcile(&mut self, state: &State, now: Duration, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
         match self.revision.replace(state.revision()).map(|revision| state.events_after(revision)) {
             Some(Ok(events)) => events.for_each(|event| self.handle_event(state, event, now)),
-            _ => {
+            Some(Err(_)) | None => {
                 self.withheld.clear();
                 self.deleted_without_restart.clear();
                 let fenced = state.list(PODS, None).filter(|(_, pod)| occupies_node(pod));
@@ -154,22 +146,29 @@ impl LeaseExpiryTracker {
             }
         }
         self.deleted_without_restart.retain(|node| state.on_node(node).next().is_some());
-        let due = self.withheld.iter().filter_map(|(key, since)| {
-            let pod = state.get(key)?;
-            let may_be_extended = match state.get(&Key::node(&pod.header.node)) {
-                Some(node) => NodeHeader::new(node).restarting_instance().is_some(),
-                None => !self.deleted_without_restart.contains(&pod.header.node),
-            };
-            let extension = if may_be_extended { health::RESTART_GRACE } else { Duration::ZERO };
-            let lease_duration = Duration::from_secs(PodHeader::new(pod).fencing_lease_seconds()?) + extension;
-            let wait = if state::mutants::is_chosen("hasty-fence") {
-                Duration::ZERO
-            } else {
-                lease_duration + lease_duration / CLOCK_DRIFT_DIVISOR + MARGIN
-            };
-            (now.saturating_sub(*since) >= wait).then_some((key, pod))
-        });
-        due.filter_map(|(key, pod)| fence_pod(state, key, pod, cx)).collect()
+
+        let mut writes = Vec::new();
+        for (key, &since) in &self.withheld {
+            if let Some(pod) = state.get(key)
+                && self.expiry(state, pod).is_some_and(|expiry| now.saturating_sub(since) >= expiry)
+            {
+                writes.extend(fence_pod(state, key, pod, cx));
+            }
+        }
+        writes
+    }
+
+    /// Returns how long a pod's lease must have been withheld, or `None` if it has no lease.
+    fn expiry(&self, state: &State, pod: &Record) -> Option<Duration> {
+        let lease = Duration::from_secs(PodHeader::new(pod).fencing_lease_seconds()?);
+        if state::mutants::is_chosen("hasty-fence") {
+            return Some(Duration::ZERO);
+        }
+        let may_be_extended = match state.get(&Key::node(&pod.header.node)) {
+            Some(node) => NodeHeader::new(node).restarting_instance().is_some(),
+            None => !self.deleted_without_restart.contains(&pod.header.node),
+        };
+        Some(timing::lease_expiry(if may_be_extended { lease + RESTART_GRACE } else { lease }))
     }
 
     fn handle_event(&mut self, state: &State, event: &ChangeEvent, now: Duration) {
@@ -201,7 +200,7 @@ impl LeaseExpiryTracker {
     fn track_pod(&mut self, state: &State, key: &Key, now: Duration) {
         let is_withheld =
             |pod: &Record| occupies_node(pod) && !EligiblePods::for_node_name(state, &pod.header.node).covers(pod);
-        if state.get(key).is_some_and(|pod| is_withheld(pod) && !is_fenced(pod)) {
+        if state.get(key).is_some_and(|pod| is_withheld(pod) && !PodHeader::new(pod).is_fenced()) {
             self.withheld.entry(key.clone()).or_insert(now);
         } else {
             self.withheld.remove(key);

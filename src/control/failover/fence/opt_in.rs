@@ -7,33 +7,42 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use objects::kinds::annotations::{AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCING_LEASE_SECONDS_RANGE, FENCING_OPT_IN};
 use objects::meta;
 use objects::typed::{self, items};
+use serde::Deserialize;
 use serde_json::Value;
 use state::{Key, State};
 
-use crate::failover::fence::io;
 use crate::object::header::{ClaimHeader, VolumeHeader};
 use crate::object::json;
 use crate::{Settings, storage};
 
+const ANNOTATIONS: &str = "metadata.annotations";
+
 /// Gives a pod that opts in the annotations of a fencing lease. The pod must be in the write that creates or binds it.
 pub fn apply(pod: &mut Value, state: &State, settings: &Settings) {
-    let path = |name: &'static str| ["metadata", "annotations", name];
+    if json::entry(pod, ANNOTATIONS, AT_MOST_ONCE).is_none() && opts_in_implicitly(state, pod) {
+        json::set_entry(pod, ANNOTATIONS, AT_MOST_ONCE, "true".into());
+    }
+    if meta::annotation(pod, AT_MOST_ONCE) != "true" {
+        return;
+    }
+
+    if json::entry(pod, ANNOTATIONS, FENCING_LEASE_SECONDS).is_none() {
+        let (min, max) = FENCING_LEASE_SECONDS_RANGE.into_inner();
+        let seconds = settings.node_monitor_grace_period.as_secs().clamp(min, max);
+        json::set_entry(pod, ANNOTATIONS, FENCING_LEASE_SECONDS, seconds.to_string().into());
+    }
+    json::set_entry(pod, ANNOTATIONS, FENCING_OPT_IN, "true".into());
+}
+
+/// Returns whether a pod without the at-most-once annotation runs at most once.
+fn opts_in_implicitly(state: &State, pod: &Value) -> bool {
     let is_owned_by = |kind: &str| meta::controller(pod).is_some_and(|owner| owner.kind == kind);
     // For a stateful pod, setting only the lease duration counts as opting in.
-    let by_duration = meta::at(pod, &path(FENCING_LEASE_SECONDS)).is_some()
+    let by_duration = json::entry(pod, ANNOTATIONS, FENCING_LEASE_SECONDS).is_some()
         && (is_owned_by("StatefulSet") || !objects::kinds::pod_references(pod).claims.is_empty());
     // The pod of a DaemonSet never fails over.
     let by_class = is_requested_by_volumes(state, meta::namespace(pod), pod) && !is_owned_by("DaemonSet");
-    if by_duration || by_class {
-        meta::set_if_absent(pod, &path(AT_MOST_ONCE), "true".into());
-    }
-
-    if meta::annotation(pod, AT_MOST_ONCE) == "true" {
-        let (min, max) = FENCING_LEASE_SECONDS_RANGE.into_inner();
-        let seconds = settings.node_monitor_grace_period.as_secs().clamp(min, max);
-        meta::set_if_absent(pod, &path(FENCING_LEASE_SECONDS), seconds.to_string().into());
-        meta::set(pod, &path(FENCING_OPT_IN), "true".into());
-    }
+    by_duration || by_class
 }
 
 /// Returns whether the pods of a workload run at most once. Such a workload never exceeds its replica count, even
@@ -48,10 +57,25 @@ pub(crate) fn is_requested_by_workload(state: &State, workload: &Key, template: 
         && claims.any(|claim| is_requested_by_claim(state, &workload.namespace, &claim.claim_name))
 }
 
-/// Returns whether a pod or pod template uses a claim whose class opts in.
+/// Returns whether a pod or pod template uses a claim whose class opts in. It runs for every new and every bound pod,
+/// so it decodes only the names of the claims.
 pub(crate) fn is_requested_by_volumes(state: &State, namespace: &str, pod: &Value) -> bool {
-    let mut claims = json::items(pod, "spec.volumes").iter().filter_map(io::claim_name);
-    claims.any(|claim| is_requested_by_claim(state, namespace, claim))
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Volume<'a> {
+        #[serde(borrow)]
+        persistent_volume_claim: Option<ClaimSource<'a>>,
+    }
+
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct ClaimSource<'a> {
+        claim_name: &'a str,
+    }
+
+    let volumes = json::items(pod, "spec.volumes").iter().filter_map(|volume| Volume::deserialize(volume).ok());
+    let mut claims = volumes.filter_map(|volume| volume.persistent_volume_claim);
+    claims.any(|claim| is_requested_by_claim(state, namespace, claim.claim_name))
 }
 
 fn is_requested_by_claim(state: &State, namespace: &str, name: &str) -> bool {

@@ -6,22 +6,19 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use objects::meta;
+use k8s_openapi::api::core::v1::Pod;
+use objects::{meta, typed};
 use problem::disruption::{BYSTANDER_MESSAGE, PRESSURE_MESSAGE};
 use serde::{Deserialize, Serialize};
 use state::{Key, Record, State};
 
+use crate::failover::timing::{self, PRESSURE_DELAYS, PRESSURE_WINDOW};
 use crate::object::header::{PodHeader, PodPhase};
-use crate::object::{json, record};
+use crate::object::{conditions, record};
 use crate::timers;
 
 /// The workload annotation that holds its [`History`] as JSON.
 pub(crate) const ANNOTATION: &str = "hactl.io/pressure-evictions";
-/// The delays in milliseconds after the first, second and further nodes. From the second on, they outlast a node's
-/// pressure condition, so that one node has recovered before the next is at risk.
-const DELAYS_MS: [i64; 4] = [30_000, 360_000, 720_000, 1_440_000];
-/// Time in milliseconds for which an eviction counts.
-const WINDOW_MS: u64 = 3_600_000;
 /// Maximum number of evictions that are recorded.
 const MAX_EVICTIONS: usize = 64;
 
@@ -30,12 +27,12 @@ pub(crate) fn evicted_at_ms(pod: &Record) -> Option<i64> {
     if PodHeader::new(pod).phase() != Some(PodPhase::Failed) {
         return None;
     }
-    let pod = record::parse_or_skip(pod)?;
-    let message = json::text(&pod, "status.message");
+    let status = record::decode_or_skip::<Pod>(pod)?.status?;
+    let message = typed::text(&status.message);
     if !message.starts_with(PRESSURE_MESSAGE) || message.ends_with(BYSTANDER_MESSAGE) {
         return None;
     }
-    json::time_ms(json::condition(&pod, "DisruptionTarget")?, "lastTransitionTime")
+    typed::time_ms(&conditions::find(&status.conditions, "DisruptionTarget")?.last_transition_time)
 }
 
 /// The eviction of one pod.
@@ -49,13 +46,14 @@ pub(crate) struct Eviction {
     template: String,
     /// When the leader learned of it, in Unix milliseconds.
     at_ms: i64,
-    /// The index in `DELAYS_MS`.
+    /// The index in `PRESSURE_DELAYS`.
     level: u8,
 }
 
 impl Eviction {
     fn end_ms(&self, now_ms: i64) -> i64 {
-        timers::delay_end_ms(self.at_ms, DELAYS_MS[usize::from(self.level).min(DELAYS_MS.len() - 1)], now_ms)
+        let delay = PRESSURE_DELAYS[usize::from(self.level).min(PRESSURE_DELAYS.len() - 1)];
+        timers::delay_end_ms(self.at_ms, timing::millis(delay), now_ms)
     }
 
     /// Explains why the replacement waits.
@@ -85,10 +83,11 @@ impl History {
 
     /// Records the new ones of the `evicted` pods, sorted by [`evicted_at_ms`]. Returns whether there was one.
     pub fn record(&mut self, state: &State, evicted: &BTreeSet<(i64, Key)>, template: &str, now_ms: i64) -> bool {
+        let window_ms = timing::millis(PRESSURE_WINDOW).unsigned_abs();
         // An entry outlasts the time in which its pod counts as new, even by a node's wrong clock.
-        self.0.retain(|one| one.at_ms.abs_diff(now_ms) < 2 * WINDOW_MS);
+        self.0.retain(|one| one.at_ms.abs_diff(now_ms) < 2 * window_ms);
         let known = self.0.len();
-        let is_recent = |at_ms: i64| at_ms.abs_diff(now_ms) < WINDOW_MS;
+        let is_recent = |at_ms: i64| at_ms.abs_diff(now_ms) < window_ms;
 
         let mut present = BTreeSet::new();
         for (_, key) in evicted.iter().rev().take(MAX_EVICTIONS).filter(|(at_ms, _)| is_recent(*at_ms)) {

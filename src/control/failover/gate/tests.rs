@@ -174,3 +174,10 @@ fn a_full_history_still_records_evictions() {
     }
     assert_eq!(history.into_waiting("t", 70).len(), 64);
 }
+
+#[test]
+fn without_the_leaders_heartbeats_no_machine_is_proven_alive() {
+    let world = ControllerTestHarness::with_nodes(1);
+    let cx = world.services.context(&world.state, world.now, 0, Default::default());
+    assert!(!is_proven_alive("node-1", &cx, &mut Clock::at(cx.now_ms())));
+}

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use state::resource::NODES;
@@ -12,10 +11,6 @@ use crate::failover::gate::is_mass_failure;
 use crate::node::placement::ZONE;
 use crate::object::header::NodeHeader;
 use crate::object::record;
-
-/// How long a silent machine keeps its endpoints while its observers doubt themselves. It is Kubernetes'
-/// `node-monitor-grace-period`.
-pub const DOUBT_PERIOD: Duration = Duration::from_secs(50);
 
 /// Returns whether an observer that has lost `lost` of the `others` that it watches must doubt itself first.
 pub(super) fn doubts_itself(lost: usize, others: usize) -> bool {
@@ -51,7 +46,7 @@ impl Loss<'_> {
         if self.lost.len() == 1 && !self.is_confirmed() { self.lost.first().copied() } else { None }
     }
 
-    /// Returns whether even reversible steps wait for [`DOUBT_PERIOD`]. Reads all Nodes only if most are lost.
+    /// Returns whether even reversible steps wait for `timing::DOUBT_PERIOD`. Reads all Nodes only if most are lost.
     pub(crate) fn is_doubtful(&self, state: &State) -> bool {
         self.is_most()
             && (!self.is_confirmed() || is_mass_failure(self.count_causes(state), self.lost.len(), self.witnesses))

@@ -43,8 +43,11 @@ impl Evidence {
     /// Returns the evidence that a Node records. Only an Unknown Node has any.
     pub fn of(node: &Record) -> Option<Self> {
         let header = NodeHeader::new(node);
+        if !header.is_unknown() {
+            return None;
+        }
         let all = [Self::Serving, Self::Frozen, Self::Missing];
-        all.into_iter().find(|evidence| header.is_unknown() && evidence.as_str() == header.evidence())
+        all.into_iter().find(|evidence| evidence.as_str() == header.evidence())
     }
 
     /// Returns the value of the Node's annotation.
@@ -107,14 +110,10 @@ impl RemoteProbe {
         let build = |protocol: Protocol, port: i32, path: &str| {
             let port = u16::try_from(port).ok()?;
             let timeout_seconds = probe.timeout_seconds.map_or(1, i32::unsigned_abs);
-            (path.len() <= MAX_PATH_BYTES).then(|| Self {
-                protocol,
-                address,
-                port,
-                path: path.to_owned(),
-                timeout_seconds,
-                is_unfiltered: false,
-            })
+            if path.len() > MAX_PATH_BYTES {
+                return None;
+            }
+            Some(Self { protocol, address, port, path: path.to_owned(), timeout_seconds, is_unfiltered: false })
         };
         if let Some(call) = &probe.grpc {
             return build(Protocol::Grpc, call.port, text(&call.service));

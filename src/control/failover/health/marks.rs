@@ -138,7 +138,7 @@ impl Marks {
                 events.push((EventType::Normal, "NodeNotDegraded", format!("Node {name} is no longer degraded")));
             }
         }
-        node.spec.get_or_insert_default().taints = (!taints.is_empty()).then_some(taints);
+        node.spec.get_or_insert_default().taints = if taints.is_empty() { None } else { Some(taints) };
 
         let mut object = typed_node.changed()?;
         let mut batch = write::update_spec(&key, current, &mut object, cx)?;

@@ -9,17 +9,8 @@ use jiff::Timestamp;
 use problem::damping::Penalty;
 
 use super::marks::{Degradation, Marks};
+use crate::failover::timing::{COUNT_AFTER, DEGRADED_AFTER, EPISODE_GAP, RECOVERED_AFTER, SHARED_WITHIN};
 
-/// Time without trouble that ends an episode.
-pub const EPISODE_GAP: Duration = Duration::from_secs(3);
-/// Time after which a fault counts. By then it is known whether it was announced, or most machines share it.
-const COUNT_AFTER: Duration = Duration::from_secs(5);
-/// Faults that begin within this time may have one cause.
-const SHARED_WITHIN: Duration = Duration::from_secs(10);
-/// Time for which a machine must work badly to be degraded.
-const DEGRADED_AFTER: Duration = Duration::from_secs(10);
-/// Time for which it must then work well.
-const RECOVERED_AFTER: Duration = Duration::from_secs(30);
 /// A smaller penalty is removed from the Node.
 const MIN_PENALTY: f64 = 0.05;
 

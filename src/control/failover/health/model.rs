@@ -1,4 +1,5 @@
-//! Turns all observations of the leader into findings about each machine.
+//! Turns all observations of the leader into findings about each machine. This module weighs what concerns several
+//! machines, and `machine` has the rules about one.
 //!
 //! A check reads only the Nodes that have changed, are late, are accused or have something to remember.
 //!
@@ -10,54 +11,25 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use objects::typed::text;
 use state::resource::NODES;
-use state::{Key, Record, Resource, Revision, State, WatchTopic};
+use state::{Key, Resource, Revision, State, WatchTopic};
 
-use super::doubt::{DOUBT_PERIOD, Loss, doubts_itself, has_remote_master};
-use super::evidence::Evidence;
-use super::marks::{Degradation, Marks};
-use super::memory::{Memory, Now, Symptoms};
+use super::doubt::{Loss, doubts_itself, has_remote_master};
+use super::machine::{Circumstances, Facts, Machine, NodeSilence, Silence, Trouble};
+use super::marks::Marks;
+use super::memory::Now;
 use super::paths::{self, PathFault, PathReport};
-use super::probation::Probation;
-use super::readiness::{MACHINE_STALLS, NodeLivenessObservations, ready_condition};
-use super::suspects::{ProbeOrder, ProbeResult, Suspects};
+use super::readiness::NodeLivenessObservations;
+use super::suspects::{ProbeOrder, ProbeResult, Reachability, Suspects};
 use crate::Settings;
-use crate::object::header::{NodeHeader, NodeReadiness};
+use crate::failover::timing::{
+    DOUBT_EXTENSION, DOUBT_PERIOD, LATE_AFTER, MAX_GRACE_EXTENSION, MAX_RECONNECT_EXTENSION, RECONNECT_PROGRESS_PERIOD,
+};
 
-/// Time without a heartbeat after which a node counts as late. A healthy node's heartbeat is at most 2 s old on the
-/// leader: one interval of the kubelet and one of the master that reports it.
-pub const LATE_AFTER: Duration = Duration::from_secs(3);
-/// The most that overload adds to a node's grace period. With the default settings, the sum is Kubernetes' 50 s.
-pub const MAX_GRACE_EXTENSION: Duration = Duration::from_secs(45);
 /// Number of nodes that, if they are late at the same time, more likely share a cause than have all failed.
 pub const MIN_LATE_NODES: usize = 16;
-/// Replaces [`MAX_GRACE_EXTENSION`] while silent nodes keep returning. The thousands of nodes of a failed master can
-/// need more than a minute to open new sessions with busy masters.
-const MAX_RECONNECT_EXTENSION: Duration = Duration::from_secs(295);
-/// Silent nodes count as returning for this long after their number has fallen by [`MIN_LATE_NODES`].
-const RECONNECT_PROGRESS_PERIOD: Duration = Duration::from_secs(15);
 /// Maximum number of Ready nodes whose pods are pinged at once. Under overload, thousands of nodes can be late.
 const MAX_READY_SUSPECTS: usize = 128;
-/// Time for which the leader's doubt outlasts its cause. Meanwhile the other nodes return, and the failures that were
-/// seen during the doubt expire.
-const DOUBT_EXTENSION: Duration = Duration::from_secs(10);
-/// The message of the Ready condition during a graceful node shutdown, as in Kubernetes.
-const SHUTDOWN_MESSAGE: &str = "node is shutting down";
-
-/// The time for which a node has sent no heartbeat.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct NodeSilence {
-    /// The time since the last heartbeat, or since the start of the initial grace period.
-    pub age: Duration,
-    /// The part of `age` during which a master could not have seen a heartbeat.
-    pub stalled: Duration,
-    /// Whether no heartbeat has been received yet. If the initial grace period counted as one, a new leader would
-    /// consider every dead node alive.
-    pub assumed: bool,
-    /// Whether the node has sent no heartbeat since all masters started.
-    pub unseen: bool,
-}
 
 /// What the masters have collected for one check. Maps are by node name.
 #[derive(Debug, Default)]
@@ -96,47 +68,6 @@ pub struct Summary {
     pub is_in_doubt: bool,
 }
 
-/// What a Node says about its machine.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Trouble {
-    is_not_ready: bool,
-    is_unknown: bool,
-    is_restarting: bool,
-    is_shutting_down: bool,
-    is_stalled: bool,
-    has_slow_disk: bool,
-    has_unreachable_pods: bool,
-}
-
-impl Trouble {
-    fn of(node: &Record) -> Self {
-        let header = NodeHeader::new(node);
-        let reported = if header.readiness() == NodeReadiness::NotReady { ready_condition(node) } else { None };
-        Self {
-            is_not_ready: !header.is_ready(),
-            is_unknown: header.is_unknown(),
-            is_restarting: header.restarting_instance().is_some(),
-            is_shutting_down: reported.as_ref().is_some_and(|ready| text(&ready.message) == SHUTDOWN_MESSAGE),
-            is_stalled: reported.as_ref().is_some_and(|ready| MACHINE_STALLS.contains(&text(&ready.reason))),
-            has_slow_disk: header.has_slow_disk() && !header.is_unknown(),
-            has_unreachable_pods: header.pods_unreachable_since_ms().is_some(),
-        }
-    }
-}
-
-#[derive(Debug, Default)]
-struct Machine {
-    trouble: Trouble,
-    memory: Memory,
-    probation: Probation,
-}
-
-impl Machine {
-    fn needs_watching(&self) -> bool {
-        self.trouble != Trouble::default() || !self.memory.is_empty() || self.probation.is_running()
-    }
-}
-
 /// The health model of one leader. Each check calls [`Self::sync`] and then [`Self::check`].
 #[derive(Debug, Default)]
 pub struct Model {
@@ -172,7 +103,7 @@ impl Model {
                 let events = events.filter(|event| Resource::of(&event.key) == NODES);
                 names.extend(events.map(|event| event.key.name.clone()));
             }
-            _ => {
+            Some(Err(_)) | None => {
                 names.extend(state.list(NODES, None).map(|(key, _)| key.name.clone()));
                 names.extend(self.nodes.iter().cloned());
             }
@@ -255,16 +186,16 @@ impl Model {
             self.machines.entry((*name).to_owned()).or_default();
         }
 
-        observed.results.iter().for_each(|result| self.suspects.record(result));
+        for result in &observed.results {
+            self.suspects.record(result);
+        }
         let suspects = self.select_suspects(&observed.silences, grace);
         self.suspects.select(state, suspects, settings, time);
         let evidence = self.suspects.probe(state, time, grace);
 
-        let is_in_doubt = self.update_doubt(state, &observed.silences, settings, time);
-        self.summary = Summary { is_in_doubt, ..Summary::default() };
+        let circumstances = self.assess_cluster(state, observed, settings, time);
         let mut findings = NodeLivenessObservations { evidence, ..Default::default() };
-        self.remember(observed, &accused, now, grace, &mut findings);
-        self.judge_silence(observed, &accused, time, grace, &mut findings);
+        self.judge_machines(observed, &accused, circumstances, now, &mut findings);
         self.machines.retain(|_, machine| machine.needs_watching());
         findings
     }
@@ -304,7 +235,7 @@ impl Model {
         for (name, silence) in silences.iter().filter(|(_, silence)| silence.age > Self::suspect_after(grace)) {
             let trouble = self.trouble(name);
             let is_explained = trouble.has_unreachable_pods || trouble.is_restarting || silence.unseen;
-            if self.suspects.is_reachable(name, now, grace) == Some(true) {
+            if self.suspects.reachability(name, now, grace) == Reachability::Reachable {
                 continue;
             }
             missing.insert(name.as_str());
@@ -357,107 +288,83 @@ impl Model {
         is_in_doubt || self.doubted_at.is_some_and(|at| now <= at + DOUBT_EXTENSION)
     }
 
-    /// Updates the memory of each machine, and adds the marks that change to `findings`.
-    fn remember(
+    /// Returns what holds for all machines in this check.
+    fn assess_cluster(
         &mut self,
+        state: &State,
         observed: &Observations,
-        accused: &BTreeMap<&str, PathFault>,
-        now: Now,
-        grace: Duration,
-        findings: &mut NodeLivenessObservations,
-    ) {
-        let time = now.monotonic;
-        let new_faults = self.machines.values().filter(|machine| machine.memory.has_new_fault(time)).count();
-        let is_shared =
-            self.excused_until.is_some_and(|until| time <= until) || doubts_itself(new_faults, self.nodes.len());
-        for (name, Machine { trouble, memory, probation }) in &mut self.machines {
-            let silence = observed.silences.get(name).copied().unwrap_or_default();
-            let is_silent = silence.age > grace;
-            let path = accused.get(name.as_str()).copied();
-            let evidence = findings.evidence.get(name).copied();
-            let have_pings_failed = is_silent && self.suspects.is_reachable(name, time, grace) == Some(false);
-            let has_path_fault = path.is_some_and(|fault| fault != PathFault::Frozen);
-            let is_unconfirmed = self.unconfirmed.as_ref() == Some(name);
-            let symptoms = Symptoms {
-                has_trouble: trouble.is_not_ready || trouble.is_restarting || silence.age > Self::suspect_after(grace),
-                is_silent,
-                has_fault: trouble.is_stalled
-                    || has_path_fault
-                    || have_pings_failed
-                    || evidence == Some(Evidence::Frozen),
-                looks_frozen: is_silent && path == Some(PathFault::Frozen),
-                is_serving: evidence == Some(Evidence::Serving),
-                is_excused: is_shared || trouble.is_restarting || trouble.is_shutting_down || silence.unseen,
-                is_witnessed: is_unconfirmed.then(|| self.suspects.is_loss_witnessed(name, time, grace)),
-            };
-            memory.observe(&symptoms, time);
-            if !silence.assumed && (trouble.is_unknown || probation.is_running()) {
-                probation.observe(silence.age > Self::suspect_after(grace), time, grace);
-            }
-
-            let cause = match path {
-                Some(PathFault::LargePackets) => Some(Degradation::LargePackets),
-                Some(PathFault::Loss) => Some(Degradation::Loss),
-                // A silent machine is down instead, and is not degraded on its return.
-                Some(PathFault::Unreachable) if !is_silent && !trouble.is_unknown => Some(Degradation::Unreachable),
-                _ => trouble.has_slow_disk.then_some(Degradation::SlowDisk),
-            };
-            let marks = memory.update_marks(cause, now);
-            self.summary.unsteady += u32::from(marks.is_unsteady);
-            self.summary.degraded += u32::from(marks.degradation.is_some());
-            if marks != *memory.stored() {
-                findings.marks.insert(name.clone(), marks);
-            }
+        settings: &Settings,
+        now: Duration,
+    ) -> Circumstances {
+        let is_in_doubt = self.update_doubt(state, &observed.silences, settings, now);
+        let is_excused = self.excused_until.is_some_and(|until| now <= until);
+        let new_faults = self.machines.values().filter(|machine| machine.memory.has_new_fault(now)).count();
+        let silent_nodes = observed.silences.values().filter(|silence| silence.age > LATE_AFTER).count();
+        Circumstances {
+            grace: settings.node_monitor_grace_period,
+            max_extension: self.max_extension(silent_nodes, now),
+            is_overloaded: observed.is_overloaded,
+            is_in_doubt,
+            are_faults_shared: is_excused || doubts_itself(new_faults, self.nodes.len()),
         }
     }
 
-    /// Adds to `findings` whose pods are reachable, and the silences whose verdict is not postponed.
-    fn judge_silence(
+    /// Applies the rules of `machine` to each watched machine, and adds the results to `findings` and the summary.
+    fn judge_machines(
         &mut self,
         observed: &Observations,
         accused: &BTreeMap<&str, PathFault>,
-        now: Duration,
-        grace: Duration,
+        cluster: Circumstances,
+        now: Now,
         findings: &mut NodeLivenessObservations,
     ) {
-        let silent_nodes = observed.silences.values().filter(|silence| silence.age > LATE_AFTER).count();
-        let max_extension = self.max_extension(silent_nodes, now);
-        for (name, silence) in &observed.silences {
-            let Some(Machine { trouble, memory, probation }) = self.machines.get(name) else { continue };
-            let is_silent = silence.age > grace;
-            let drops_large_packets = memory.stored().degradation == Some(Degradation::LargePackets);
-            let is_cut_off = is_silent && accused.get(name.as_str()) == Some(&PathFault::Unreachable);
-            let witnessed = if drops_large_packets && (trouble.is_unknown || (is_silent && !trouble.is_restarting)) {
-                // Pings are small, so their replies prove nothing.
-                Some(false)
-            } else {
-                self.suspects.is_reachable(name, now, grace).or(is_cut_off.then_some(false))
+        let grace = cluster.grace;
+        let time = now.monotonic;
+        self.summary = Summary { is_in_doubt: cluster.is_in_doubt, ..Summary::default() };
+        for (name, machine) in &mut self.machines {
+            let silence = observed.silences.get(name).copied().unwrap_or_default();
+            let is_unconfirmed = self.unconfirmed.as_ref() == Some(name);
+            let facts = Facts {
+                cluster,
+                silence,
+                is_late: silence.age > Self::suspect_after(grace),
+                path: accused.get(name.as_str()).copied(),
+                pings: self.suspects.reachability(name, time, grace),
+                evidence: findings.evidence.get(name).copied(),
+                runs_nothing: self.suspects.runs_nothing(name),
+                is_witnessed: if is_unconfirmed {
+                    Some(self.suspects.is_loss_witnessed(name, time, grace))
+                } else {
+                    None
+                },
             };
-            let reachable = if self.suspects.runs_nothing(name) {
-                // Pods that have not started may move, unless the kubelet is about to return.
-                (trouble.is_not_ready || !trouble.is_restarting).then_some(false)
-            } else {
-                witnessed
-            };
-            let is_trusted = !self.summary.is_in_doubt || silence.age > DOUBT_PERIOD;
-            if let Some(reachable) = reachable.filter(|reachable| *reachable || is_trusted) {
-                findings.pods_reachable.insert(name.clone(), reachable);
+
+            let marks = machine.remember(&facts, now);
+            self.summary.unsteady += u32::from(marks.is_unsteady);
+            self.summary.degraded += u32::from(marks.degradation.is_some());
+            if marks != *machine.memory.stored() {
+                findings.marks.insert(name.clone(), marks);
             }
 
-            // What witnesses see does not depend on the masters' load.
-            let is_conclusive =
-                silence.age > grace + silence.stalled && (!observed.is_overloaded || witnessed == Some(false));
-            let is_due = is_conclusive || silence.age > grace + max_extension || trouble.is_unknown;
-            let is_unproven =
-                trouble.is_unknown && probation.has_relapsed() && witnessed != Some(true) && !observed.is_overloaded;
-            if is_silent && !is_due {
-                self.summary.postponed += 1;
-            } else if !is_silent && is_unproven {
-                // The node still counts as silent.
-                findings.silence_ms.insert(name.clone(), grace.as_millis() as u64 + 1);
-            } else if is_silent || !silence.assumed {
-                findings.silence_ms.insert(name.clone(), silence.age.as_millis() as u64);
-                findings.unseen.extend(silence.unseen.then(|| name.clone()));
+            if !observed.silences.contains_key(name) {
+                continue;
+            }
+            let pods = machine.judge_pods(&facts);
+            if pods != Reachability::Inconclusive {
+                findings.pods_reachable.insert(name.clone(), pods == Reachability::Reachable);
+            }
+            match machine.judge_silence(&facts) {
+                Silence::Unobserved => {}
+                Silence::Postponed => self.summary.postponed += 1,
+                Silence::Continues => {
+                    findings.silence_ms.insert(name.clone(), grace.as_millis() as u64 + 1);
+                }
+                Silence::Measured => {
+                    findings.silence_ms.insert(name.clone(), silence.age.as_millis() as u64);
+                    if silence.unseen {
+                        findings.unseen.insert(name.clone());
+                    }
+                }
             }
         }
     }

@@ -3,13 +3,7 @@
 use std::time::Duration;
 
 use super::evidence::Evidence;
-
-/// Time without a heartbeat or response after which evidence is missing. Kubernetes' `node-monitor-grace-period`.
-const MISSING_AFTER: Duration = Duration::from_secs(50);
-/// Time for which a result is current. It is longer than the slowest round of probes.
-const RESULT_LIFETIME: Duration = Duration::from_secs(15);
-/// Minimum time between the first and the latest timeout of a frozen node, so that they come from several rounds.
-const MIN_TIMEOUT_SPAN: Duration = Duration::from_secs(5);
+use crate::failover::timing::{MIN_TIMEOUT_SPAN, MISSING_AFTER, RESULT_LIFETIME};
 
 /// The results of probing one node. Times are on the model's monotonic clock.
 #[derive(Debug, Default)]
@@ -40,7 +34,7 @@ impl ProbeHistory {
     /// Returns the evidence about a node that has sent no heartbeat for `silence`, or `None` while it is undecided.
     /// Evidence is missing only after another node has had the time to collect it.
     pub(super) fn evaluate(&mut self, silence: Duration, has_prober: bool, now: Duration) -> Option<Evidence> {
-        self.probed_since = has_prober.then_some(self.probed_since.unwrap_or(now));
+        self.probed_since = if has_prober { self.probed_since.or(Some(now)) } else { None };
 
         let response_age = self.last_response.map_or(Duration::MAX, |response| now.saturating_sub(response));
         if response_age <= RESULT_LIFETIME {
@@ -51,7 +45,7 @@ impl ProbeHistory {
         }
 
         let was_probed = self.probed_since.is_some_and(|since| now >= since + RESULT_LIFETIME);
-        (was_probed && silence.min(response_age) >= MISSING_AFTER).then_some(Evidence::Missing)
+        if was_probed && silence.min(response_age) >= MISSING_AFTER { Some(Evidence::Missing) } else { None }
     }
 }
 

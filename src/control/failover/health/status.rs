@@ -8,6 +8,7 @@ use problem::{Code, Problem, Subject};
 use state::{Key, Record, State};
 
 use super::marks::{Degradation, Marks};
+use crate::failover::timing::RECOVERED_AFTER;
 use crate::object::header::NodeHeader;
 
 /// Describes the Node `name` if it is unsteady.
@@ -35,7 +36,7 @@ pub(crate) fn faulty_network(name: &str, node: &Record) -> Option<Problem> {
     let remedy = match cause {
         Degradation::SlowDisk => return None,
         Degradation::Unreachable | Degradation::Recovering if is_silent => return None,
-        Degradation::Recovering => "Wait: this ends after 30 s without a fault".to_owned(),
+        Degradation::Recovering => format!("Wait: this ends after {} s without a fault", RECOVERED_AFTER.as_secs()),
         Degradation::Unreachable => format!("Check the firewall and the routes of {name}; run `hactl doctor` there"),
         Degradation::LargePackets => format!("Give the switch port and the interface of {name} the network's MTU"),
         Degradation::Loss => format!("Check the cable, the switch port and the load of the link of {name}"),

@@ -8,18 +8,33 @@
 
 use std::time::Duration;
 
+use serde::Deserialize;
 use state::resource::CSI_NODES;
 use state::{Key, Record, State};
 
 use crate::failover::fence::lease;
 use crate::failover::health::taints::OUT_OF_SERVICE;
 use crate::failover::replica;
+use crate::failover::timing::UPSTREAM_GRACE_PERIOD;
 use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{json, query, record};
+use crate::object::{query, record};
 use crate::storage::{self, csi};
 
-/// Time in milliseconds after which Kubernetes taints a silent node: its default `--node-monitor-grace-period`.
-pub(crate) const UPSTREAM_GRACE_PERIOD_MS: i64 = 50_000;
+/// The part of a CSINode that names its drivers.
+#[derive(Deserialize)]
+struct CsiNode {
+    spec: CsiNodeSpec,
+}
+
+#[derive(Deserialize)]
+struct CsiNodeSpec {
+    drivers: Option<Vec<CsiNodeDriver>>,
+}
+
+#[derive(Deserialize)]
+struct CsiNodeDriver {
+    name: String,
+}
 
 /// Returns whether a node runs a storage system: a CSI driver, or an operator's pod with a claim, such as a database.
 pub(crate) fn applies_to(state: &State, node: &str) -> bool {
@@ -33,19 +48,18 @@ pub(crate) fn applies_to(state: &State, node: &str) -> bool {
 
 /// Returns whether an external CSI driver has registered on a node. A damaged CSINode lists none.
 fn has_driver(state: &State, node: &str) -> bool {
-    let Some(node) = state.get(&CSI_NODES.key("", node)).and_then(|node| record::parse_or_skip(node)) else {
-        return false;
-    };
-    json::items(&node, "spec.drivers").iter().any(|driver| csi::is_external(json::text(driver, "name")))
+    let Some(stored) = state.get(&CSI_NODES.key("", node)) else { return false };
+    let Some(CsiNode { spec }) = record::typed(stored) else { return false };
+    spec.drivers.iter().flatten().any(|driver| csi::is_external(&driver.name))
 }
 
 /// Returns whether storage systems must learn of a node's silence: it has lasted as long as Kubernetes waits, or a
 /// volume is failing over, which some allow only from a Node that is not Ready.
-pub(crate) fn has_ended(state: &State, (key, node): (&Key, &Record), silence: Duration) -> bool {
+pub(super) fn has_ended(state: &State, name: &str, node: &Record, silence: Duration) -> bool {
     let is_failing_over = |pod: &Record| pod.header.deletion_ms != 0 && lease::occupies_node(pod) && has_claim(pod);
-    silence > Duration::from_millis(UPSTREAM_GRACE_PERIOD_MS.unsigned_abs())
+    silence > UPSTREAM_GRACE_PERIOD
         || NodeHeader::new(node).has_taint(OUT_OF_SERVICE)
-        || state.on_node(&key.name).filter_map(|pod| state.get(pod)).any(|pod| is_failing_over(pod))
+        || state.on_node(name).filter_map(|pod| state.get(pod)).any(|pod| is_failing_over(pod))
 }
 
 /// Returns whether a pod holds data, in a claim or on its node, and gets neither a stand-in nor a fencing lease.

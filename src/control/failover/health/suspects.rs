@@ -14,22 +14,17 @@ use state::resource::NODES;
 
 use super::evidence::{self, Evidence, RemoteProbe};
 use super::probe_history::ProbeHistory;
-use super::readiness::pod_addresses;
 use crate::Settings;
+use crate::failover::fence::lease;
+use crate::failover::timing::{FAILOVER_PERIOD, MIN_PING_SPAN, PING_CONFIRMATION, SELECTION_LIFETIME};
+use crate::object::header::PodHeader;
 
-/// Time that other nodes have to report a success after the first failed ping, because the pinging node's own network
-/// may be at fault.
-const CONFIRMATION_PERIOD: Duration = Duration::from_secs(1);
-/// Minimum time between the first and the latest failed ping, so that failures come from at least two rounds.
-const MIN_FAILURE_SPAN: Duration = Duration::from_millis(500);
-/// Expected time from first suspecting a node to the end of its failover.
-const FAILOVER_PERIOD: Duration = Duration::from_secs(20);
+/// The number of pods of one node that are pinged.
+const MAX_PING_ADDRESSES: usize = 4;
 /// Maximum number of nodes whose pods are probed at once. Of the others, only the dataplane is probed.
 const MAX_PROBED_NODES: usize = 32;
 /// Maximum number of nodes whose probes are selected in one check, which decodes their pods.
 const MAX_SELECTIONS: usize = 4;
-/// Time after which the probes of a node are selected again.
-const SELECTION_LIFETIME: Duration = Duration::from_secs(30);
 
 /// What other nodes are asked to send to one node.
 #[derive(Debug, Default)]
@@ -59,6 +54,42 @@ pub struct ProbeResult {
     pub serving: Option<bool>,
     /// Whether the sender's default gateway was pinged too, and responded.
     pub gateway_responds: bool,
+}
+
+/// Whether other nodes reach the pods of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reachability {
+    Reachable,
+    Unreachable,
+    /// Nobody has tried, or the results are too few or too old.
+    Inconclusive,
+}
+
+/// The addresses at which other nodes can check whether the pods of a node still run.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct PingTargets {
+    /// The pod IP addresses to ping.
+    pub addresses: Vec<String>,
+    /// Whether the only address is that of the machine, which its `hostNetwork` pods share.
+    pub is_host_network: bool,
+}
+
+/// Selects a few running pods of the node to ping. Ordinary pods are preferred: a fenced pod stops when its kubelet is
+/// silent, and the address of a `hostNetwork` pod shows only that the machine is up.
+pub fn pod_addresses(state: &State, node: &str) -> PingTargets {
+    let pods = state.on_node(node).filter_map(|key| state.get(key));
+    let has_address = |pod: PodHeader<'_>| !pod.is_finished() && !pod.pod_ip().is_empty();
+    let mut pods = Vec::from_iter(pods.filter(|pod| has_address(PodHeader::new(pod))));
+    pods.sort_by_key(|pod| {
+        let header = PodHeader::new(pod);
+        // A pod that is starting or terminating can have an address and no sandbox.
+        let is_serving = header.is_active() && header.is_ready();
+        (lease::duration(pod).is_some(), !is_serving, header.uses_host_network())
+    });
+    let is_host_network = pods.first().is_some_and(|pod| PodHeader::new(pod).uses_host_network());
+    let alike = pods.iter().map(|pod| PodHeader::new(pod)).filter(|pod| pod.uses_host_network() == is_host_network);
+    let selected = alike.take(if is_host_network { 1 } else { MAX_PING_ADDRESSES });
+    PingTargets { addresses: selected.map(|pod| pod.pod_ip().to_owned()).collect(), is_host_network }
 }
 
 #[derive(Debug, Default)]
@@ -91,13 +122,13 @@ impl Suspect {
         self.selected_at = None;
     }
 
-    fn is_reachable(&self, now: Duration, grace: Duration) -> Option<bool> {
+    fn reachability(&self, now: Duration, grace: Duration) -> Reachability {
         if self.last_success.is_some_and(|success| now <= success + grace) {
-            return Some(true);
+            return Reachability::Reachable;
         }
-        let (first, latest) = self.failures?;
-        let is_confirmed = now >= first + CONFIRMATION_PERIOD && latest >= first + MIN_FAILURE_SPAN;
-        (is_confirmed && now <= latest + grace).then_some(false)
+        let Some((first, latest)) = self.failures else { return Reachability::Inconclusive };
+        let is_confirmed = now >= first + PING_CONFIRMATION && latest >= first + MIN_PING_SPAN;
+        if is_confirmed && now <= latest + grace { Reachability::Unreachable } else { Reachability::Inconclusive }
     }
 }
 
@@ -140,7 +171,7 @@ impl Suspects {
         let mut probed_nodes = 0;
         let mut selections = 0;
         for (name, suspect) in &mut self.0 {
-            if suspect.silence <= grace || suspect.is_reachable(now, grace) == Some(false) {
+            if suspect.silence <= grace || suspect.reachability(now, grace) == Reachability::Unreachable {
                 suspect.clear_probes();
                 suspect.order.dataplane.clear();
                 suspect.history = ProbeHistory::default();
@@ -167,9 +198,9 @@ impl Suspects {
         results
     }
 
-    /// Returns whether the pods of `node` answer pings, or `None` if the results are inconclusive.
-    pub(super) fn is_reachable(&self, node: &str, now: Duration, grace: Duration) -> Option<bool> {
-        self.0.get(node)?.is_reachable(now, grace)
+    /// Returns whether the pods of `node` answer pings.
+    pub(super) fn reachability(&self, node: &str, now: Duration, grace: Duration) -> Reachability {
+        self.0.get(node).map_or(Reachability::Inconclusive, |suspect| suspect.reachability(now, grace))
     }
 
     /// Has the senders of pings to `node` check their own link too, until the next [`Self::select`].
@@ -182,7 +213,7 @@ impl Suspects {
     /// Returns whether the pods of `node` answer no pings, although the senders reached their gateway each time.
     pub(super) fn is_loss_witnessed(&self, node: &str, now: Duration, grace: Duration) -> bool {
         let Some(suspect) = self.0.get(node) else { return false };
-        !suspect.has_unwitnessed_failure && suspect.is_reachable(now, grace) == Some(false)
+        !suspect.has_unwitnessed_failure && suspect.reachability(now, grace) == Reachability::Unreachable
     }
 
     /// Returns whether `node` is suspected, and has no pod with an address.
@@ -203,25 +234,26 @@ impl Suspects {
 
 #[cfg(test)]
 mod tests {
+    use super::Reachability::{Inconclusive, Reachable, Unreachable};
     use super::*;
 
     #[test]
     fn pods_are_unreachable_only_after_confirmed_failures_without_a_recent_success() {
         for (case, results, at_ms, expected) in [
-            ("nobody tried", vec![], 60_000, None),
-            ("others may still succeed", vec![(0, false), (900, false)], 900, None),
-            ("two rounds", vec![(0, false), (900, false)], 1_000, Some(false)),
-            ("one round is not enough", vec![(0, false)], 2_000, None),
-            ("the result is out of date", vec![(0, false), (900, false)], 6_000, None),
-            ("one success is enough", vec![(0, false), (500, true), (1_000, false)], 4_000, Some(true)),
-            ("results stopped arriving", vec![(0, true)], 6_000, None),
-            ("the success is out of date", vec![(0, true), (2_000, false), (5_000, false)], 5_100, Some(false)),
+            ("nobody tried", vec![], 60_000, Inconclusive),
+            ("others may still succeed", vec![(0, false), (900, false)], 900, Inconclusive),
+            ("two rounds", vec![(0, false), (900, false)], 1_000, Unreachable),
+            ("one round is not enough", vec![(0, false)], 2_000, Inconclusive),
+            ("the result is out of date", vec![(0, false), (900, false)], 6_000, Inconclusive),
+            ("one success is enough", vec![(0, false), (500, true), (1_000, false)], 4_000, Reachable),
+            ("results stopped arriving", vec![(0, true)], 6_000, Inconclusive),
+            ("the success is out of date", vec![(0, true), (2_000, false), (5_000, false)], 5_100, Unreachable),
         ] {
             let mut suspect = Suspect::default();
             for (ms, reachable) in results {
                 suspect.record_ping(reachable, Duration::from_millis(ms));
             }
-            assert_eq!(suspect.is_reachable(Duration::from_millis(at_ms), Duration::from_secs(5)), expected, "{case}");
+            assert_eq!(suspect.reachability(Duration::from_millis(at_ms), Duration::from_secs(5)), expected, "{case}");
         }
     }
 }

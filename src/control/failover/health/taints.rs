@@ -1,11 +1,13 @@
 //! The taints that the control plane derives from a Node's conditions, and how long a pod tolerates them.
 
+use std::time::Duration;
+
 use k8s_openapi::api::core::v1::{Node, PodSpec, Taint};
 use objects::kinds::RESTARTING;
 use objects::typed::{self, items};
 use state::Record;
 
-use crate::failover::health::REACHABLE_TOLERATION;
+use crate::failover::timing::Timing;
 use crate::node::placement::tolerates;
 use crate::object::conditions::{self, ConditionStatus};
 use crate::object::header::NodeHeader;
@@ -124,16 +126,20 @@ pub(crate) fn taints_of(node: &Node) -> &[Taint] {
     node.spec.as_ref().map(|spec| items(&spec.taints)).unwrap_or_default()
 }
 
-/// Returns the `tolerationSeconds` that admission adds for [`NOT_READY`] and [`UNREACHABLE`]: Kubernetes' 300, or
-/// `pod-eviction-timeout` if that is longer.
+/// Returns the `tolerationSeconds` that admission adds for [`NOT_READY`] and [`UNREACHABLE`].
 pub(crate) fn added_toleration_seconds(settings: &Settings) -> i64 {
-    settings.default_toleration_seconds.max(REACHABLE_TOLERATION.as_secs() as i64)
+    i64::try_from(Timing::of(settings).default_toleration().as_secs()).unwrap_or(i64::MAX)
 }
 
-/// How long the pod tolerates this `NoExecute` taint, in milliseconds. `None` means forever.
-pub(crate) fn toleration_ms(spec: &PodSpec, taint: &Taint) -> Option<i64> {
+/// Returns whether a taint is one of those that a failed node gets.
+pub(crate) fn is_failure(taint: &Taint) -> bool {
+    taint.key == UNREACHABLE || taint.key == NOT_READY
+}
+
+/// Returns how long a pod tolerates a taint. `None` means without a limit.
+pub(crate) fn toleration(spec: &PodSpec, taint: &Taint) -> Option<Duration> {
     match items(&spec.tolerations).iter().find(|toleration| tolerates(toleration, taint)) {
-        None => Some(0),
-        Some(toleration) => toleration.toleration_seconds.map(|seconds| seconds.max(0).saturating_mul(1000)),
+        None => Some(Duration::ZERO),
+        Some(toleration) => Some(Duration::from_secs(toleration.toleration_seconds?.max(0).unsigned_abs())),
     }
 }

@@ -1,13 +1,21 @@
-//! The verdict on a machine, as its Node records it.
+//! The verdict on a machine, as its Node records it, and the cause that the kubelet gives for a NotReady one.
 
+use k8s_openapi::api::core::v1::{Node, NodeCondition};
+use objects::kinds::SHUTDOWN_MESSAGE;
+use objects::typed::text;
 use state::Record;
 
-use crate::object::header::NodeHeader;
+use crate::object::header::{NodeHeader, NodeReadiness};
+use crate::object::{conditions, record};
 
 /// The key of the `PreferNoSchedule` taint of a machine that works, but badly.
 pub const DEGRADED: &str = "hactl.io/degraded";
 /// The key of the `PreferNoSchedule` taint of a machine that has failed repeatedly.
 pub const UNSTEADY: &str = "hactl.io/unsteady";
+/// The reasons of a false Ready condition that mean that the disk or the container runtime completes no work.
+const MACHINE_STALLS: [&str; 4] = ["ContainerRuntimeNotReady", "RuntimeStalled", "DiskStalled", "DiskFailed"];
+/// The reason of a false Ready condition that means that the kubelet itself completes no work.
+const KUBELET_STALLED: &str = "KubeletStalled";
 
 /// How well a machine works now, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,4 +62,36 @@ impl Verdict {
     pub fn is_last_choice(self) -> bool {
         self.is_unsteady || self.health != Health::Healthy
     }
+}
+
+/// Decodes a Node's Ready condition. A damaged Node has none; the node lifecycle controller reports it.
+pub(crate) fn ready_condition(node: &Record) -> Option<NodeCondition> {
+    let node = record::decode_or_skip::<Node>(node)?;
+    conditions::find_on_node(&node, "Ready").cloned()
+}
+
+/// Returns the Ready condition if it is false. No other Node is decoded.
+fn not_ready_condition(node: &Record) -> Option<NodeCondition> {
+    match NodeHeader::new(node).readiness() {
+        NodeReadiness::NotReady => ready_condition(node),
+        NodeReadiness::Ready | NodeReadiness::Unknown => None,
+    }
+}
+
+/// Returns whether the kubelet reports that it, its disk or its container runtime completes no work. Its pods may
+/// still serve, but it can neither start nor stop any.
+pub(crate) fn is_stalled(node: &Record) -> bool {
+    let Some(ready) = not_ready_condition(node) else { return false };
+    let reason = text(&ready.reason);
+    reason == KUBELET_STALLED || MACHINE_STALLS.contains(&reason)
+}
+
+/// Like [`is_stalled`], but only if the machine is at fault, and not hactl.
+pub(super) fn is_machine_stalled(node: &Record) -> bool {
+    not_ready_condition(node).is_some_and(|ready| MACHINE_STALLS.contains(&text(&ready.reason)))
+}
+
+/// Returns whether the kubelet reports a graceful node shutdown. The report ends when the Node becomes Unknown.
+pub(crate) fn is_shutting_down(node: &Record) -> bool {
+    not_ready_condition(node).is_some_and(|ready| text(&ready.message) == SHUTDOWN_MESSAGE)
 }

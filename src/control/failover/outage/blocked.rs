@@ -3,12 +3,14 @@
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::api::core::v1::Pod;
+use objects::kinds::Role;
+use objects::typed;
 use problem::{Code, Problem, Subject};
 use state::resource::{NODES, PODS};
-use state::{Key, Record, State};
+use state::{Key, State};
 
-use crate::failover::gate::{Census, Refusal, serving};
-use crate::failover::health::taints::is_out_of_service;
+use crate::failover::gate::{self, Failures, Refusal};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, event, json, query, record};
 
@@ -19,37 +21,27 @@ const MAX_WORKLOADS: usize = 500;
 /// Maximum number of characters that are quoted from a condition's message.
 const MAX_MESSAGE_CHARS: usize = 400;
 
-/// Time in milliseconds that a machine has to boot after a start of all masters. Kubernetes' default toleration.
-pub(crate) const BOOT_GRACE_MS: i64 = 300_000;
-
-/// Returns since when a silent Node keeps its pods because it may be booting, in Unix milliseconds.
-pub(crate) fn awaited_since_ms(node: &Record) -> Option<i64> {
-    let header = NodeHeader::new(node);
-    let since_ms = header.awaiting_boot_since_ms()?;
-    (header.is_unknown() && header.evictable_since_ms().is_none() && !is_out_of_service(node)).then_some(since_ms)
-}
-
 /// Returns whether a node has pods, and keeps them because it may be booting.
 pub(super) fn is_in_boot_grace(state: &State, node: &str) -> bool {
-    let is_awaited = state.get(&Key::node(node)).is_some_and(|node| awaited_since_ms(node).is_some());
+    let is_awaited = state.get(&Key::node(node)).is_some_and(|node| gate::booting_since_ms(node).is_some());
     is_awaited && state.on_node(node).next().is_some()
 }
 
 /// Returns a problem for each refusal of the gate, with the first of the nodes that keep their pods.
 pub(super) fn halted_evictions(state: &State) -> Vec<(&str, Problem)> {
-    let census = Census::take(state, |_, _| false);
-    let (cause, remedy) = match census.check_release(true) {
+    let failures = Failures::count(state, |_, _| false);
+    let (cause, remedy) = match failures.census.check_evictions() {
         Ok(()) => return kept_pods(state),
         Err(Refusal::NoGain) => {
             ("no node is ready to take their pods", "Bring one back, or add one with `hactl cluster join`")
         }
-        Err(_) => (
+        Err(Refusal::Unconfirmed | Refusal::OverLimit) => (
             "most nodes are not ready, which suggests a network failure",
             "Bring them back, or run `kubectl delete node NAME` for each machine that is gone for good",
         ),
     };
-    let Some(&(first, _)) = census.failed.first() else { return Vec::new() };
-    let held = Vec::from_iter(census.failed.iter().map(|(key, _)| key.name.clone()));
+    let Some(&(first, _)) = failures.nodes.first() else { return Vec::new() };
+    let held = Vec::from_iter(failures.nodes.iter().map(|(key, _)| key.name.clone()));
     let message = format!("evictions are halted on {}: {cause}", name_some(&held));
     vec![(first.name.as_str(), Problem::new(Code::EvictionsHalted, message, remedy))]
 }
@@ -59,8 +51,8 @@ fn kept_pods(state: &State) -> Vec<(&str, Problem)> {
     let mut problems = Vec::new();
     for (key, node) in state.list(NODES, None).filter(|(_, node)| !NodeHeader::new(node).is_ready()) {
         let kept = state.on_node(&key.name).filter(|pod| {
-            state.get(pod).is_some_and(|pod| serving::is_serving(node, pod))
-                && event::exists(state, pod, serving::KEPT_MESSAGE)
+            state.get(pod).is_some_and(|pod| gate::is_serving(node, pod))
+                && event::exists(state, pod, gate::KEPT_MESSAGE)
         });
         let kept = Vec::from_iter(kept.map(|pod| format!("{}/{}", pod.namespace, pod.name)));
         if !kept.is_empty() {
@@ -88,7 +80,8 @@ pub(super) fn blocked_replacements(state: &State) -> Vec<(&str, Problem)> {
     let mut problems = Vec::new();
     for (node, _) in state.list(NODES, None).filter(|(_, node)| !NodeHeader::new(node).is_ready()) {
         for key in state.on_node(&node.name) {
-            let evicted = state.get(key).filter(|pod| pod.header.deletion_ms != 0 || PodHeader::new(pod).is_lost());
+            let evicted =
+                state.get(key).filter(|pod| pod.header.deletion_ms != 0 || PodHeader::new(pod).role() == Role::Lost);
             let Some(owner) = evicted.and_then(|pod| query::controller_of(pod)) else { continue };
             if checked.len() < MAX_WORKLOADS
                 && checked.insert(owner)
@@ -134,10 +127,10 @@ fn rejection(state: &State, owner: &str) -> Option<(String, String)> {
 fn unschedulable_pod(state: &State, owner: &str) -> Option<(String, String)> {
     let mut pods = query::controlled_by(state, owner, PODS);
     let (key, pod) = pods.find(|(_, pod)| pod.header.node.is_empty() && PodHeader::new(pod).is_active())?;
-    let pod = record::parse_or_skip(pod)?;
-    let scheduled = conditions::find_on_pod(&pod, "PodScheduled")?;
-    let mut message = quote(&scheduled.message?);
-    if !json::items(&pod, "spec.topologySpreadConstraints").is_empty() {
+    let pod = record::decode_or_skip::<Pod>(pod)?;
+    let scheduled = conditions::find(&pod.status.as_ref()?.conditions, "PodScheduled")?;
+    let mut message = quote(scheduled.message.as_deref()?);
+    if !typed::items(&pod.spec.as_ref()?.topology_spread_constraints).is_empty() {
         message.push_str(". A spread constraint counts the failed node unless it has `nodeTaintsPolicy: Honor`");
     }
 

@@ -12,21 +12,21 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-use objects::kinds::{AWAITING_BOOT, builtin};
-use objects::typed::text;
+use k8s_openapi::api::core::v1::{Node, NodeCondition, PersistentVolumeClaim};
+use objects::kinds::AWAITING_BOOT;
+use objects::typed::{self, text};
 use problem::{Code, Problem, Subject};
-use serde_json::Value;
 use state::resource::{DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS};
 use state::{Key, Record, Resource, State};
 
 use crate::failover::fence::{self, lease};
 use crate::failover::health::evidence::Evidence;
-use crate::failover::health::status;
 use crate::failover::health::taints::OUT_OF_SERVICE;
+use crate::failover::health::{self, status};
+use crate::failover::timing::BOOT_GRACE;
 use crate::node::problems::{self, reported};
 use crate::object::header::{JobHeader, NodeHeader, NodeReadiness, PodHeader};
-use crate::object::{json, quarantine, query, record};
+use crate::object::{query, record};
 use crate::storage::{self, SharingMode};
 
 /// Maximum number of nodes whose waiting pods are searched for.
@@ -63,7 +63,9 @@ impl OutageState {
         let header = NodeHeader::new(node);
         match header.readiness() {
             NodeReadiness::Ready => None,
-            _ if has_out_of_service_taint(node) => Some(Self::OutOfService),
+            NodeReadiness::NotReady | NodeReadiness::Unknown if has_out_of_service_taint(node) => {
+                Some(Self::OutOfService)
+            }
             NodeReadiness::NotReady => Some(Self::NotReady),
             NodeReadiness::Unknown if header.pods_unreachable_since_ms().is_none() => Some(match Evidence::of(node) {
                 Some(Evidence::Serving) => Self::KubeletSilent,
@@ -112,7 +114,7 @@ impl OutageState {
             return text.to_owned();
         }
 
-        let seconds = blocked::BOOT_GRACE_MS / 1000;
+        let seconds = BOOT_GRACE.as_secs();
         format!(
             "{text}. It has not been seen since the masters started, and has {seconds} s to boot before its pods are \
              replaced"
@@ -149,10 +151,13 @@ impl OutageState {
 
 /// Returns how to start a node of `hactl local`, which has a loopback address. `None` for any other or a damaged Node.
 fn local_remedy(state: &State, node: &str) -> Option<String> {
-    let object = record::parse_or_skip(state.get(&Key::node(node))?)?;
-    let primary = json::items(&object, "status.addresses").first()?;
-    let address = json::text(primary, "address").parse::<IpAddr>().ok()?;
-    address.is_loopback().then(|| format!("Start the node. In a local cluster, run `hactl local start {node}`"))
+    let object = record::decode_or_skip::<Node>(state.get(&Key::node(node))?)?;
+    let addresses = object.status?.addresses?;
+    let primary = addresses.first()?.address.parse::<IpAddr>().ok()?;
+    if !primary.is_loopback() {
+        return None;
+    }
+    Some(format!("Start the node. In a local cluster, run `hactl local start {node}`"))
 }
 
 fn has_ready_node(state: &State) -> bool {
@@ -247,7 +252,14 @@ impl WaitReason {
             (Self::LocalVolume, OutageState::Frozen | OutageState::NotReady) => {
                 Some(format!("A pod with a local volume cannot move: it resumes when {node} is repaired"))
             }
-            _ => None,
+            // The pod may still run there.
+            (Self::LocalVolume, OutageState::KubeletSilent | OutageState::NoEvidence) => None,
+            // The operator has already released the pod.
+            (Self::Unconfirmed | Self::Termination | Self::FencingLease, OutageState::OutOfService) => None,
+            (
+                Self::FencingLease,
+                OutageState::NotReady | OutageState::KubeletSilent | OutageState::NoEvidence | OutageState::Frozen,
+            ) => None,
         }
     }
 }
@@ -314,38 +326,53 @@ fn pods_on<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a Key
 }
 
 /// Explains, for `hactl why`, which node that is not Ready a pod is on or waits for. `None` if there is no such node.
-pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
-    let is_bound = !pod.header.node.is_empty();
-    let nodes = state.list(NODES, None).filter(|(node, _)| !is_bound || node.name == pod.header.node);
-    nodes.filter_map(|(node, record)| Some((node.name.as_str(), OutageState::from_node(record)?))).find_map(
-        |(node, outage)| {
-            let reason = WaitReason::for_pod(state, key, pod, node);
-            let subject = match (is_bound, reason) {
-                (true, _) if pod.header.deletion_ms != 0 => "It is terminating on".to_owned(),
-                (true, _) => match outlook::describe(state, key, pod) {
-                    Some(outlook) => format!("{outlook}. It is on"),
-                    None => "It is on".to_owned(),
-                },
-                (false, None) => return None,
-                (false, Some(_)) => match claim_holder(state, key, pod, node) {
-                    Some((holder, _)) => format!("Its claim is held by pod {} on", holder.name),
-                    None => "Its volume is on".to_owned(),
-                },
-            };
-            let advice =
-                if outage.holds_up(pod) { reason.and_then(|reason| reason.advice(node, outage)) } else { None };
-            let mut advice = advice.map(|advice| format!("\n{advice}.")).unwrap_or_default();
-            if reason == Some(WaitReason::Unconfirmed)
-                && lease::is_exclusive(pod)
-                && let Err(volume) = fence::check_pod(state, key, pod)
-            {
-                advice = format!("\nIt does not fail over automatically, because {volume}.{advice}");
-            }
-            let description = outage.describe(state, node, has_ready_node(state));
-            let remedy = outage.remedy(state, node);
-            Some(format!("{subject} node {node}. Node {node} {description}. {remedy}.{advice}"))
-        },
-    )
+pub fn explain_pod(state: &State, key: &Key, pod: &Record, now_ms: i64) -> Option<String> {
+    if !pod.header.node.is_empty() {
+        let node = pod.header.node.as_str();
+        let outage = OutageState::from_node(state.get(&Key::node(node))?)?;
+        let subject = if pod.header.deletion_ms != 0 {
+            "It is terminating on".to_owned()
+        } else if let Some(outlook) = outlook::describe(state, key, pod, now_ms) {
+            format!("{outlook}. It is on")
+        } else {
+            "It is on".to_owned()
+        };
+        return Some(format!("{subject} node {node}. {}", explain_outage(state, key, pod, node, outage)));
+    }
+
+    let (node, outage) = failed_nodes(state).find(|(node, _)| WaitReason::for_pod(state, key, pod, node).is_some())?;
+    let subject = match claim_holder(state, key, pod, node) {
+        Some((holder, _)) => format!("Its claim is held by pod {} on", holder.name),
+        None => "Its volume is on".to_owned(),
+    };
+    Some(format!("{subject} node {node}. {}", explain_outage(state, key, pod, node, outage)))
+}
+
+/// Describes a failed node and its remedy, and on further lines why the pod waits for it and what releases the pod.
+fn explain_outage(state: &State, key: &Key, pod: &Record, node: &str, outage: OutageState) -> String {
+    let description = outage.describe(state, node, has_ready_node(state));
+    let remedy = outage.remedy(state, node);
+    let mut lines = vec![format!("Node {node} {description}. {remedy}.")];
+
+    let reason = WaitReason::for_pod(state, key, pod, node);
+    if reason == Some(WaitReason::Unconfirmed)
+        && lease::is_exclusive(pod)
+        && let Err(volume) = fence::check_pod(state, key, pod)
+    {
+        lines.push(format!("It does not fail over automatically, because {volume}."));
+    }
+    if outage.holds_up(pod)
+        && let Some(reason) = reason
+        && let Some(advice) = reason.advice(node, outage)
+    {
+        lines.push(format!("{advice}."));
+    }
+    lines.join("\n")
+}
+
+/// Returns the name and the state of each node that is not Ready.
+fn failed_nodes(state: &State) -> impl Iterator<Item = (&str, OutageState)> {
+    state.list(NODES, None).filter_map(|(key, node)| Some((key.name.as_str(), OutageState::from_node(node)?)))
 }
 
 /// Returns the problems of all nodes, one for each node and cause. It parses every Node.
@@ -365,30 +392,30 @@ fn problems_where(state: &State, is_wanted: impl Fn(&str) -> bool) -> Vec<Proble
     let any_ready = has_ready_node(state);
     let mut blocked = blocked_failovers(state);
     let mut all = Vec::new();
-    for (Key { name, .. }, stored) in state.list(NODES, None).filter(|(key, _)| is_wanted(&key.name)) {
-        let node = quarantine::parse_or_placeholder(&builtin::NODE, stored);
-        let mut reports = if NodeHeader::new(stored).is_unknown() { Vec::new() } else { reported(name, &node) };
-        let mut network = status::faulty_network(name, stored);
-        let mut unsteady = status::unsteady(name, stored);
-        for report in reports.iter_mut().filter(|report| report.code == Code::ConntrackFull) {
-            problems::name_client(state, name, report);
-        }
-        match OutageState::from_node(stored) {
-            Some(outage) => {
-                let ready = json::condition(&node, "Ready").unwrap_or(&Value::Null);
-                let cause = reports.iter().position(|report| report.code.as_str() == json::text(ready, "reason"));
-                let mut problem = match cause {
-                    Some(position) if outage == OutageState::NotReady => reports.remove(position),
-                    _ => not_ready(state, name, outage, ready, any_ready),
-                };
-                if let Some(cause) = network.take_if(|cause| cause.code == problem.code) {
-                    problem = Problem { since: problem.since, ..cause };
-                }
-                problem.consequences = blocked.remove(name.as_str()).unwrap_or_default();
-                problem.consequences.extend(unsteady.take());
-                all.push(problem);
+    for (key, node) in state.list(NODES, None).filter(|(key, _)| is_wanted(&key.name)) {
+        let name = key.name.as_str();
+        let mut reports = current_reports(state, name, node);
+        let mut network = status::faulty_network(name, node);
+        let mut unsteady = status::unsteady(name, node);
+        if let Some(outage) = OutageState::from_node(node) {
+            // What explains the outage or follows from it is taken out of the node's other problems.
+            let ready = health::ready_condition(node).unwrap_or_default();
+            let cause = reports.iter().position(|report| report.code.as_str() == text(&ready.reason));
+            let mut problem = if outage == OutageState::NotReady
+                && let Some(position) = cause
+            {
+                reports.remove(position)
+            } else {
+                not_ready(state, name, outage, &ready, any_ready)
+            };
+            if let Some(cause) = network.take_if(|cause| cause.code == problem.code) {
+                problem = Problem { since: problem.since, ..cause };
             }
-            None => all.extend(takes_no_pods(name, stored)),
+            problem.consequences = blocked.remove(name).unwrap_or_default();
+            problem.consequences.extend(unsteady.take());
+            all.push(problem);
+        } else {
+            all.extend(takes_no_pods(name, node));
         }
         all.extend(reports);
         all.extend(network);
@@ -397,16 +424,30 @@ fn problems_where(state: &State, is_wanted: impl Fn(&str) -> bool) -> Vec<Proble
     all
 }
 
+/// Returns the problems that a node reports about itself. Those of a silent node are out of date, and are left out.
+fn current_reports(state: &State, name: &str, node: &Record) -> Vec<Problem> {
+    if NodeHeader::new(node).is_unknown() {
+        return Vec::new();
+    }
+    // An unreadable Node is a problem of its own in the status.
+    let Some(node) = record::decode_or_skip::<Node>(node) else { return Vec::new() };
+    let mut reports = reported(name, &node);
+    for report in reports.iter_mut().filter(|report| report.code == Code::ConntrackFull) {
+        problems::name_client(state, name, report);
+    }
+    reports
+}
+
 /// Describes a node that is not Ready, given its Ready condition.
-fn not_ready(state: &State, name: &str, outage: OutageState, ready: &Value, any_ready: bool) -> Problem {
+fn not_ready(state: &State, name: &str, outage: OutageState, ready: &NodeCondition, any_ready: bool) -> Problem {
     let mut message = format!("node {name} {}", outage.describe(state, name, any_ready));
-    let cause = json::text(ready, "message");
+    let cause = text(&ready.message);
     if outage == OutageState::NotReady && !cause.is_empty() {
         message = format!("{message}: {cause}");
     }
 
     let problem = Problem::new(outage.code(), message, outage.remedy(state, name)).about(Subject::node(name));
-    Problem { since: json::time_ms(ready, "lastTransitionTime").map(|ms| ms / 1000), ..problem }
+    Problem { since: typed::time_ms(&ready.last_transition_time).map(|ms| ms / 1000), ..problem }
 }
 
 /// Describes a Ready node that is out of service or restarting.
@@ -428,8 +469,7 @@ fn takes_no_pods(name: &str, node: &Record) -> Option<Problem> {
 
 /// Returns the failovers that cannot finish, by the name of their node.
 fn blocked_failovers(state: &State) -> BTreeMap<&str, Vec<Problem>> {
-    let nodes = state.list(NODES, None);
-    let mut failed = Vec::from_iter(nodes.filter_map(|(key, node)| Some((key, OutageState::from_node(node)?))));
+    let mut failed = Vec::from_iter(failed_nodes(state));
     let mut blocked = BTreeMap::<&str, Vec<Problem>>::new();
     if failed.is_empty() {
         return blocked;
@@ -441,8 +481,8 @@ fn blocked_failovers(state: &State) -> BTreeMap<&str, Vec<Problem>> {
         pod.header.node.is_empty() && PodHeader::new(pod).is_active() && PodHeader::new(pod).has_claims()
     });
     let pending = Vec::from_iter(pending.take(MAX_PENDING_PODS));
-    for (key, outage) in failed.into_iter().take(MAX_NODES) {
-        blocked.insert(&key.name, waiting_pods(state, &key.name, outage, &pending));
+    for (node, outage) in failed.into_iter().take(MAX_NODES) {
+        blocked.insert(node, waiting_pods(state, node, outage, &pending));
     }
     for (node, problem) in blocked::halted_evictions(state).into_iter().chain(blocked::blocked_replacements(state)) {
         blocked.entry(node).or_default().push(problem);
@@ -477,12 +517,13 @@ fn waiting_pods(state: &State, node: &str, outage: OutageState, pending: &[(&Key
 mod tests {
     use std::time::Duration;
 
-    use serde_json::json;
+    use serde_json::{Value, json};
     use state::Resource;
     use state::resource::{CLAIMS, STORAGE_CLASSES};
 
     use super::*;
     use crate::harness::{ControllerTestHarness, deployment, job_spec, named, with};
+    use crate::object::json;
     use crate::scheduler::explain;
 
     const RELEASE: &str = "`kubectl taint node node-1 node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`";
@@ -513,7 +554,7 @@ mod tests {
     /// Returns what `hactl why` says about each pod that does not run on node-2.
     fn why(world: &ControllerTestHarness) -> Vec<String> {
         let pods = world.state.list(PODS, None).filter(|(_, pod)| pod.header.node != "node-2");
-        pods.map(|(key, pod)| explain(&world.state, key, pod).summary).collect()
+        pods.map(|(key, pod)| explain(&world.state, key, pod, world.now.as_millisecond()).summary).collect()
     }
 
     fn codes(world: &ControllerTestHarness) -> Vec<Code> {

@@ -1,28 +1,37 @@
-//! Says what becomes of a pod whose node has failed, for `hactl why` and the status of applications.
+//! Says what becomes of a pod whose node has failed, for `hactl why` and the status of applications. It asks the same
+//! decisions as the controllers do, with the cluster's settings.
+
+use std::time::Duration;
 
 use jiff::Timestamp;
 use state::{Key, Record, State};
 
+use crate::failover::clock::Clock;
 use crate::failover::outage;
-use crate::failover::replica::{self, deadlines};
-use crate::object::header::PodHeader;
-use crate::object::query;
-use crate::storage;
+use crate::failover::replica::facts::{self, TaintedNode, TaintedPod};
+use crate::failover::replica::fate::{Deadline, Fate};
+use crate::failover::replica::survivor::Survivor;
+use crate::failover::replica::{self, Role};
+use crate::failover::timing::Timing;
+use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::{json, query, record};
+use crate::timers::monotonic::Timers;
+use crate::{cluster_settings, storage};
 
 /// Returns sentences, without the last full stop, about the pod's stand-in or eviction. `None` if the pod has ended,
-/// or may get a stand-in and needs none yet.
-pub(crate) fn describe(state: &State, key: &Key, pod: &Record) -> Option<String> {
+/// or may get a stand-in and needs none yet. `now_ms` is Unix time.
+pub(crate) fn describe(state: &State, key: &Key, pod: &Record, now_ms: i64) -> Option<String> {
     let header = PodHeader::new(pod);
     if !header.is_active() {
         return None;
     }
-    if header.is_lost() {
+    if header.role() == Role::Lost {
         return Some(describe_stand_in(state, key, pod));
     }
 
     let cause = replica::check_overlap(state, key, pod).err()?;
     let mut sentences = vec![cause.explain()];
-    sentences.extend(describe_eviction(state, key, pod));
+    sentences.extend(describe_eviction(state, key, pod, now_ms));
     Some(sentences.join(". "))
 }
 
@@ -39,17 +48,68 @@ fn describe_stand_in(state: &State, key: &Key, pod: &Record) -> String {
     format!("{stand_in}. The pod stays if its node returns in time{ending}")
 }
 
-fn describe_eviction(state: &State, key: &Key, pod: &Record) -> Option<String> {
+fn describe_eviction(state: &State, key: &Key, pod: &Record, now_ms: i64) -> Option<String> {
+    // The gate may keep a pod that serves, and an eviction alone does not move a stateful one.
     if PodHeader::new(pod).is_ready() || outage::is_stateful(state, key, pod) {
         return None;
     }
-    let time = Timestamp::from_second(deadlines::estimate_eviction_ms(state, key, pod)? / 1000).ok()?;
+    let Deadline { at_ms, rule } = match fate(state, key, pod, now_ms)?.eviction {
+        Ok(deadline) => deadline,
+        Err(reason) => return Some(format!("It is not evicted, because {reason}")),
+    };
+
+    let time = Timestamp::from_second(at_ms / 1000).ok()?;
     if query::controller_of(pod).is_none() {
-        return Some(format!("It is evicted at about {time}, and nothing replaces it: create it under another name"));
+        return Some(format!(
+            "It is evicted at about {time}, {rule}, and nothing replaces it: create it under another name"
+        ));
     }
     Some(format!(
-        "It is evicted at about {time}. To do that now, although it may still run there, use `kubectl delete pod {} \
-         -n {} --wait=false`",
+        "It is evicted at about {time}, {rule}. To do that now, although it may still run there, use `kubectl delete \
+         pod {} -n {} --wait=false`",
         key.name, key.namespace
     ))
+}
+
+/// Returns the pod's fate by the stored times. The leader's own timers can only be later, as after an election.
+fn fate(state: &State, key: &Key, pod: &Record, now_ms: i64) -> Option<Fate> {
+    let taints = NodeHeader::new(state.get(&Key::node(&pod.header.node))?).taints();
+    let timing = Timing::of(&cluster_settings::stored(state));
+    let mut timers = Timers::wall_clock(now_ms);
+    let node = TaintedNode::read(state, &pod.header.node, &taints, timing, &mut timers)?;
+    node.fate(&TaintedPod::read(key, pod)?, &mut timers)
+}
+
+/// Describes a returned pod's or a stand-in's part in a move that is not final. `now_ms` is Unix time.
+pub(crate) fn describe_role(state: &State, key: &Key, pod: &Record, now_ms: i64) -> Option<String> {
+    let header = PodHeader::new(pod);
+    if header.is_active() && header.role() == Role::Returned {
+        return Some(format!("Its node has returned. {}.", describe_overlap(state, key, pod, now_ms)));
+    }
+    let original = replica::original_of(state, &key.namespace, pod)?;
+    Some(format!(
+        "It stands in for pod {original}, whose node failed, and preempts nothing while that pod may stay. To make \
+         the move final and give up any local data of that pod, run `kubectl delete pod {original} -n {} \
+         --wait=false`.",
+        key.namespace
+    ))
+}
+
+fn describe_overlap(state: &State, key: &Key, pod: &Record, now_ms: i64) -> String {
+    let Some((Key { name, .. }, stand_in)) = replica::stand_in_of(state, key, pod) else {
+        return "It is about to count as a replica again".to_owned();
+    };
+    match facts::survivor(state, key, pod, stand_in, min_ready(state, pod), &mut Clock::at(now_ms)) {
+        Ok(Survivor::Original) => format!("It stays, and its stand-in {name} is deleted unless a budget needs it"),
+        Ok(Survivor::OverdueOriginal) => format!("It stays, and its stand-in {name} is deleted"),
+        Ok(Survivor::StandIn) => format!("It is deleted, and its stand-in {name} stays"),
+        Err(reason) => format!("It runs beside its stand-in {name}, because {reason}"),
+    }
+}
+
+/// Returns the `minReadySeconds` of a pod's controller, which may be of several kinds.
+fn min_ready(state: &State, pod: &Record) -> Duration {
+    let owner = query::controller_of(pod).and_then(|uid| state.get(state.by_uid(uid)?));
+    let owner = owner.and_then(|owner| record::parse_or_skip(owner)).unwrap_or_default();
+    Duration::from_secs(json::size(&owner, "spec.minReadySeconds") as u64)
 }

@@ -1,118 +1,109 @@
-//! Marks a pod for replacement, so that its ReplicaSet creates another pod while this one still exists (make before
-//! break).
+//! Decides what happens to each pod of a failed node. `failover/mod.rs` has the diagram of a pod's [`Role`].
 //!
-//! | Reason | Marked by | Deleted or unmarked by |
-//! |---|---|---|
-//! | `NodeFailure` | the node lifecycle controller | the same when Kubernetes would evict it, or its ReplicaSet |
-//! | `NodeReturned` | the node lifecycle controller | its ReplicaSet, which keeps either it or its stand-in |
-//! | `Rebalance` | the descheduler | the descheduler, within the PodDisruptionBudget |
+//! | File | Decides |
+//! |---|---|
+//! | `status.rs` | when a pod loses its traffic and gets it back, and when it counts as returned |
+//! | `fate.rs` | when it gets a stand-in, and **when it is evicted** |
+//! | `overlap.rs` | whether it may run twice, which a stand-in requires |
+//! | `survivor.rs` | whether it or its stand-in stays |
+//! | `facts.rs` | nothing: it reads the input of `fate` and `survivor` |
+//! | `mark.rs`, `pod_deletion.rs` | nothing: they build the writes that carry out a step |
 //!
-//! The mark is a status condition, which neither a kubelet's report nor a user without access to `pods/status` changes.
-//! A stand-in has an annotation instead, until the move is final. Users can set that, but it grants nothing.
+//! The role is stored in a status condition, which neither a kubelet's report nor a user without access to
+//! `pods/status` changes. A stand-in has an annotation with the name of its original, until the move is final. Users
+//! can set that, but it grants nothing. If the node of a stand-in fails too, it gets a stand-in of its own.
 
-pub(crate) mod deadlines;
+pub(crate) mod facts;
+pub(crate) mod fate;
+mod mark;
+mod overlap;
 pub mod pod_deletion;
-pub(crate) mod pod_health;
+pub(crate) mod status;
+pub(crate) mod survivor;
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{PodTemplateSpec, ReplicationController};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+pub use objects::kinds::Role;
 use objects::kinds::pod_fields;
-use objects::local_data::LocalData;
-use objects::meta;
-use objects::typed::{DecodeError, text};
-use serde_json::Value;
-use state::resource::{DEPLOYMENTS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS};
-use state::{Key, Record, Resource, State};
+use state::resource::PODS;
+use state::{Key, Record, State};
 
-use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
+pub use self::mark::{Mark, mark, unmark};
+pub use self::overlap::{OverlapError, can_overlap, check_overlap};
+use self::survivor::Survivor;
+use crate::ReconcileContext;
+use crate::failover::clock::Clock;
+use crate::failover::gate;
 use crate::object::header::PodHeader;
-use crate::object::{query, record, write};
-use crate::storage::{self, SharingMode};
-use crate::{ReconcileContext, WriteBatch};
+use crate::object::query;
 
-/// The type of the pod condition that is true while the pod is being replaced.
+/// The type of the pod condition that stores the [`Role`].
 pub const CONDITION: &str = pod_fields::REPLACING;
 /// The annotation of a stand-in, whose value is the [`replica_name`] of its original.
 pub const STAND_IN_FOR: &str = pod_fields::STAND_IN_FOR;
-/// Time after which a container without a readiness or startup probe is taken to serve.
-pub const WARM_UP_TIME: Duration = Duration::from_secs(60);
 
-/// Why a pod is being replaced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reason {
-    /// The pod's node has failed, and the pod does not serve.
-    NodeFailure,
-    /// The pod's node has returned, and the pod's stand-in still exists.
-    NodeReturned,
-    /// The pod serves, but another node fits it better.
-    Rebalance,
+/// The pods that exist for one replica of a ReplicaSet after a node failure.
+pub(crate) struct Replica<'a> {
+    /// The name that these pods share. See [`replica_name`].
+    pub name: &'a str,
+    /// The lost and returned pods, oldest first. There are several if the node of a stand-in has failed too.
+    pub originals: Vec<(&'a Key, &'a Arc<Record>)>,
+    /// The pod that counts as the replica.
+    pub stand_in: Option<(&'a Key, &'a Arc<Record>)>,
 }
 
-impl Reason {
-    /// Returns the `reason` of the pod's condition.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::NodeFailure => "NodeFailure",
-            Self::NodeReturned => "NodeReturned",
-            Self::Rebalance => "Rebalance",
+/// What a ReplicaSet does with a replica that has no stand-in.
+pub(crate) enum Vacancy {
+    /// Make the original at this position the replica again, and delete the younger ones.
+    Restore(usize),
+    CreateStandIn,
+    /// Delete the originals.
+    Delete,
+}
+
+impl Replica<'_> {
+    /// Returns the position in `originals` of the oldest pod whose node has returned.
+    pub fn first_returned(&self) -> Option<usize> {
+        self.originals.iter().position(|(_, pod)| PodHeader::new(pod).role() == Role::Returned)
+    }
+
+    /// Decides about a replica without a stand-in. It `is_needed` unless its ReplicaSet has been scaled down so far
+    /// that the other pods fill all places.
+    pub fn fill(&self, is_needed: bool) -> Vacancy {
+        match self.first_returned() {
+            Some(at) => Vacancy::Restore(at),
+            None if is_needed => Vacancy::CreateStandIn,
+            None => Vacancy::Delete,
         }
     }
 
-    /// Returns the `message` of the pod's condition.
-    pub(crate) fn message(self) -> &'static str {
-        match self {
-            Self::NodeFailure => "The pod's node has failed. A stand-in runs until the pod returns or is evicted",
-            Self::NodeReturned => {
-                "The pod's node has returned. It stays if it has local data, or serves on a steady node"
+    /// Decides about a replica with a stand-in. Returns the position of the oldest original whose overlap ends now,
+    /// and which of the two remains. `min_ready` is the workload's `minReadySeconds`.
+    pub fn resolve(
+        &self,
+        state: &State,
+        min_ready: Duration,
+        cx: &ReconcileContext,
+        clock: &mut Clock,
+    ) -> Option<(usize, Survivor)> {
+        let (_, stand_in) = self.stand_in?;
+        for (at, &(key, original)) in self.originals.iter().enumerate() {
+            let mut decided = facts::survivor(state, key, original, stand_in, min_ready, clock);
+            if state::mutants::is_chosen("stand-in-is-final") && PodHeader::new(stand_in).is_ready() {
+                decided = Ok(Survivor::StandIn);
             }
-            Self::Rebalance => "Another node fits the pod better. The pod is evicted when a replacement is available",
+            let Ok(survivor) = decided else { continue };
+
+            let kept = match survivor {
+                Survivor::Original | Survivor::OverdueOriginal => original,
+                Survivor::StandIn => stand_in,
+            };
+            // A stand-in without a node has never run, so its deletion loses nothing.
+            let is_safe = stand_in.header.node.is_empty() || gate::is_proven_alive(&kept.header.node, cx, clock);
+            return if is_safe { Some((at, survivor)) } else { None };
         }
-    }
-}
-
-/// Returns the write that marks a pod, or `None` if it has this mark or is unreadable. Check [`can_overlap`] first.
-pub fn mark(key: &Key, pod: &Record, reason: Reason, cx: &ReconcileContext) -> Option<WriteBatch> {
-    let mut object = record::parse_or_skip(pod)?;
-    if PodHeader::new(pod).replacement_reason() != Some(reason) {
-        // The transition time is that of the reason.
-        remove_mark(&mut object);
-    }
-    let condition = StatusConditionFields {
-        kind: CONDITION,
-        status: ConditionStatus::True,
-        reason: reason.as_str(),
-        message: reason.message(),
-    };
-    conditions::set_on_pod(&mut object, &condition, cx.now);
-    write::update_status(key, pod, &object, cx)
-}
-
-/// Returns the write after which a pod counts as a replica again, or `None` if it has no mark or is unreadable.
-///
-/// A lost pod keeps the condition with the status `False`, so that its ReplicaSet prefers it to an unready replacement.
-pub fn unmark(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteBatch> {
-    let reason = PodHeader::new(pod).replacement_reason()?;
-    let mut object = record::parse_or_skip(pod)?;
-    if reason != Reason::Rebalance {
-        let condition = StatusConditionFields {
-            kind: CONDITION,
-            status: ConditionStatus::False,
-            reason: "NodeReturned",
-            message: "",
-        };
-        conditions::set_on_pod(&mut object, &condition, cx.now);
-    } else {
-        remove_mark(&mut object);
-    }
-    write::update_status(key, pod, &object, cx)
-}
-
-fn remove_mark(pod: &mut Value) {
-    if let Some(all) = meta::at_mut(pod, &["status", "conditions"]).and_then(Value::as_array_mut) {
-        all.retain(|condition| condition["type"] != CONDITION);
+        None
     }
 }
 
@@ -152,146 +143,4 @@ pub(crate) fn stand_in_of<'a>(state: &'a State, key: &Key, pod: &'a Record) -> O
         }
     }
     None
-}
-
-/// Describes a pod's part in a move that is not final, for `hactl why`.
-pub(crate) fn explain(state: &State, key: &Key, pod: &Record) -> Option<String> {
-    let header = PodHeader::new(pod);
-    if header.is_awaited() && !header.is_lost() {
-        return Some(format!("{}.", Reason::NodeReturned.message()));
-    }
-    let original = original_of(state, &key.namespace, pod)?;
-    Some(format!(
-        "It stands in for pod {original}, whose node failed, and preempts nothing while that pod may stay. To make \
-         the move final and give up any local data of that pod, run `kubectl delete pod {original} -n {} \
-         --wait=false`.",
-        key.namespace
-    ))
-}
-
-/// Why a second copy of a pod is unsafe or useless. The text is a clause about the pod.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum OverlapError {
-    /// Nothing would create the copy.
-    #[error("it has no controller")]
-    NoController,
-    /// The pod belongs to a Job, a StatefulSet, a DaemonSet or an operator.
-    #[error("its controller is not a ReplicaSet or ReplicationController")]
-    OtherController,
-    /// The pod has opted in to fencing.
-    #[error("it runs at most once")]
-    AtMostOnce,
-    /// The copy would be on the same node.
-    #[error("its template sets nodeName")]
-    NamedNode,
-    /// The Deployment stops old pods before it starts new ones.
-    #[error("its Deployment has the strategy Recreate")]
-    Recreate,
-    /// The Deployment allows no extra pod.
-    #[error("its Deployment has maxSurge 0")]
-    NoSurge,
-    /// The pod has data that outlasts it, and the copy would lack.
-    #[error("{0}")]
-    PersistentData(LocalData),
-    /// The copy would accept writes that are lost with it. Only several replicas declare that any copy will do.
-    #[error("it is the only replica and {0}")]
-    OnlyReplica(LocalData),
-    /// A claim is not known to allow pods on several nodes.
-    #[error("its claim allows only one writer")]
-    ExclusiveClaim,
-    /// A record is damaged.
-    #[error("it or its controller is unreadable")]
-    Unreadable,
-}
-
-impl From<DecodeError> for OverlapError {
-    fn from(_: DecodeError) -> Self {
-        Self::Unreadable
-    }
-}
-
-impl OverlapError {
-    /// Returns sentences, without the last full stop, that say why the pod gets no stand-in, and how to opt in.
-    pub(crate) fn explain(&self) -> String {
-        let refusal = format!("It gets no stand-in, because {self}");
-        let (Self::PersistentData(data) | Self::OnlyReplica(data)) = self else { return refusal };
-        let Some(annotation) = data.opt_out() else { return refusal };
-        format!(
-            "{refusal}. If the pod can do without that data, annotate its template with `{annotation}`, which replaces \
-             the pod and lets a reboot move it"
-        )
-    }
-}
-
-/// Returns whether [`check_overlap`] succeeds.
-pub fn can_overlap(state: &State, key: &Key, pod: &Record) -> bool {
-    check_overlap(state, key, pod).is_ok()
-}
-
-/// Checks that a replacement may run on another node while this pod still runs. Parses the pod, its owners and claims.
-///
-/// # Errors
-/// Returns the first reason against it.
-pub fn check_overlap(state: &State, key: &Key, pod: &Record) -> Result<(), OverlapError> {
-    if PodHeader::new(pod).is_at_most_once() {
-        return Err(OverlapError::AtMostOnce);
-    }
-    let replicas = check_owners(state, key, pod)?;
-
-    let data = storage::local_data(state, key, pod)?.into_iter().next();
-    if let Some(data @ (LocalData::Claim(_) | LocalData::HostPath(_))) = data {
-        return Err(OverlapError::PersistentData(data));
-    }
-    if !storage::claims_of(&key.namespace, pod).all(|claim| claim_allows_overlap(state, &claim, pod)) {
-        return Err(OverlapError::ExclusiveClaim);
-    }
-    match data {
-        Some(data) if replicas <= 1 => Err(OverlapError::OnlyReplica(data)),
-        _ => Ok(()),
-    }
-}
-
-/// Returns the number of replicas of the pod's workload, if that allows an extra pod on another node.
-fn check_owners(state: &State, key: &Key, pod: &Record) -> Result<i32, OverlapError> {
-    let controller = |owned: &Record, resource: Resource<'_>| {
-        let owner = state.by_uid(query::controller_of(owned)?)?;
-        if owner.namespace == key.namespace && Resource::of(owner) == resource { state.get(owner) } else { None }
-    };
-    query::controller_of(pod).ok_or(OverlapError::NoController)?;
-    if let Some(owner) = controller(pod, REPLICATION_CONTROLLERS) {
-        let spec = record::decode::<ReplicationController>(owner)?.spec.unwrap_or_default();
-        check_template(spec.template.as_ref())?;
-        return spec.replicas.ok_or(OverlapError::Unreadable);
-    }
-
-    let set = controller(pod, REPLICA_SETS).ok_or(OverlapError::OtherController)?;
-    let spec = record::decode::<ReplicaSet>(set)?.spec.unwrap_or_default();
-    check_template(spec.template.as_ref())?;
-    let Some(deployment) = controller(set, DEPLOYMENTS) else { return spec.replicas.ok_or(OverlapError::Unreadable) };
-
-    let spec = record::decode::<Deployment>(deployment)?.spec.unwrap_or_default();
-    let strategy = spec.strategy.unwrap_or_default();
-    if text(&strategy.type_) == "Recreate" {
-        return Err(OverlapError::Recreate);
-    }
-    let surge = match strategy.rolling_update.and_then(|update| update.max_surge) {
-        Some(IntOrString::Int(pods)) => Some(pods),
-        Some(IntOrString::String(percent)) => percent.trim_end_matches('%').parse().ok(),
-        None => None,
-    };
-    if surge == Some(0) {
-        return Err(OverlapError::NoSurge);
-    }
-    spec.replicas.ok_or(OverlapError::Unreadable)
-}
-
-fn check_template(template: Option<&PodTemplateSpec>) -> Result<(), OverlapError> {
-    let spec = template.and_then(|template| template.spec.as_ref());
-    if spec.is_some_and(|spec| !text(&spec.node_name).is_empty()) { Err(OverlapError::NamedNode) } else { Ok(()) }
-}
-
-fn claim_allows_overlap(state: &State, key: &Key, pod: &Record) -> bool {
-    let Some(claim) = state.get(key) else { return false };
-    storage::is_ephemeral(state, key, pod)
-        || record::decode_or_skip(claim).is_some_and(|claim| SharingMode::from_claim(&claim) == SharingMode::Any)
 }

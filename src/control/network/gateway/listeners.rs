@@ -21,7 +21,7 @@ use super::fields::{Field, MAX_ITEMS};
 use super::references::{self, Resolver};
 use super::status::{Problem, Update, accepted, condition};
 use super::types::{GatewayAddress, ListenerSpec};
-use super::{GROUP, RouteKind, class, service_name};
+use super::{GROUP, RouteKind, class, service_name, views};
 use crate::network::{load_balancer, load_balancer_ingress};
 use crate::object::json::{items, text};
 use crate::object::query;
@@ -84,6 +84,8 @@ pub struct DeclaredListener<'a> {
     pub port: Option<u64>,
     /// Its protocol, such as `HTTPS`.
     pub protocol: &'a str,
+    /// Its TLS settings.
+    pub tls: views::Tls<'a>,
 }
 
 /// Iterates over all entries of a Gateway's `spec.listeners`, even beyond [`MAX_LISTENERS`].
@@ -93,6 +95,7 @@ pub fn declared(gateway: &Value) -> impl Iterator<Item = DeclaredListener<'_>> {
         hostname: text(entry, "hostname"),
         port: entry["port"].as_u64(),
         protocol: text(entry, "protocol"),
+        tls: views::Tls(&entry["tls"]),
     })
 }
 

@@ -25,6 +25,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod types;
+pub mod views;
 
 use std::collections::BTreeMap;
 

@@ -3,11 +3,10 @@
 use std::net::IpAddr;
 
 use objects::ip::IpFamily;
-use objects::kinds::pod_fields;
+use objects::kinds::{Role, pod_fields};
 use objects::{meta, quantity};
 
 use super::{is_true, non_empty, parsed, text};
-use crate::failover::replica::Reason;
 use crate::object::record;
 
 /// The finalizer that keeps a pod until its Job has counted it.
@@ -66,40 +65,31 @@ impl<'a> PodHeader<'a> {
     /// Returns whether the pod may still be running: it is bound to a node, has not finished, and was not
     /// force-deleted. This parses the body of a pod that is being deleted. An unreadable one may run.
     pub fn may_run(self) -> bool {
-        let is_force_deleted = || {
-            self.0.header.deletion_ms != 0
-                && record::parse_or_skip(self.0)
-                    .is_some_and(|pod| meta::int(&pod, &["metadata", "deletionGracePeriodSeconds"]) == Some(0))
-        };
-        !self.0.header.node.is_empty() && !self.is_finished() && !is_force_deleted()
+        !self.0.header.node.is_empty() && !self.is_finished() && self.deletion_grace_seconds() != Some(0)
     }
 
-    /// Returns why the pod is being replaced, if it is. A terminating pod keeps its reason.
-    pub fn replacement_reason(self) -> Option<Reason> {
-        let stored = text(self.0, pod_fields::REPLACING);
-        [Reason::NodeFailure, Reason::NodeReturned, Reason::Rebalance]
-            .into_iter()
-            .find(|reason| reason.as_str() == stored)
+    /// Returns the `metadata.deletionGracePeriodSeconds` of a pod that is being deleted, whose body this parses.
+    /// Returns `None` for any other or an unreadable pod.
+    pub fn deletion_grace_seconds(self) -> Option<i64> {
+        if self.0.header.deletion_ms == 0 {
+            return None;
+        }
+        meta::int(&record::parse_or_skip(self.0)?, &["metadata", "deletionGracePeriodSeconds"])
     }
 
-    /// Returns whether the pod is marked for replacement because its node has failed. It may be terminating.
-    pub fn is_lost(self) -> bool {
-        self.replacement_reason() == Some(Reason::NodeFailure)
+    /// Returns the pod's part in a move to another node. A terminating pod keeps it.
+    pub fn role(self) -> Role {
+        Role::from_field(self.0.header.fields.get(pod_fields::REPLACING))
     }
 
     /// Returns whether the pod is active and has left its place to a stand-in, in a move that is not final.
     pub fn is_awaited(self) -> bool {
-        self.is_active() && matches!(self.replacement_reason(), Some(Reason::NodeFailure | Reason::NodeReturned))
+        self.is_active() && self.role().is_displaced()
     }
 
     /// Returns the name of the pod for which this one was created as a stand-in. That pod may be gone.
     pub fn stand_in_for(self) -> Option<&'a str> {
         non_empty(self.0, pod_fields::STAND_IN_FOR)
-    }
-
-    /// Returns whether the pod was lost, and counts as a replica again.
-    pub fn has_returned(self) -> bool {
-        self.0.header.fields.get(pod_fields::REPLACING) == Some("")
     }
 
     /// Returns whether the pod has the [`JOB_TRACKING_FINALIZER`], which means that its Job has not counted it yet.
@@ -240,9 +230,10 @@ impl<'a> PodHeader<'a> {
         parsed(self.0, pod_fields::FENCING_LEASE_SECONDS)
     }
 
-    /// Returns whether the pod has the annotation with which the leader marks it as fenced.
-    pub fn has_fenced_mark(self) -> bool {
-        is_true(self.0, pod_fields::FENCED)
+    /// Returns whether the pod's fencing lease has expired for good. Its processes have ended, so its volumes may be
+    /// detached although its node still reports them as in use. The pod exists until they are.
+    pub fn is_fenced(self) -> bool {
+        is_true(self.0, pod_fields::FENCED) && self.fencing_lease_seconds().is_some()
     }
 
     /// Returns whether the pod is the mirror pod of a static pod.

@@ -4,16 +4,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use objects::typed::DecodeError;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::storage::v1::CSINode;
+use objects::typed::{self, DecodeError};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use state::resource::CSI_NODES;
 use state::{Key, Record, Revision, State};
 
 use crate::object::header::PodHeader;
-use crate::object::{json, query, record};
+use crate::object::{query, record};
 
-const ANNOTATIONS: &str = "metadata.annotations";
 /// Node annotation with a [`Baseline`] as JSON.
 const ANNOTATION: &str = "hactl.io/reboot";
 
@@ -55,8 +55,8 @@ pub fn pods_on<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a
 
 fn registered_drivers(state: &State, node: &str) -> Result<BTreeSet<String>, DecodeError> {
     let Some(stored) = state.get(&CSI_NODES.key("", node)) else { return Ok(BTreeSet::new()) };
-    let object = record::parse(stored)?;
-    Ok(json::items(&object, "spec.drivers").iter().map(|driver| json::text(driver, "name").to_owned()).collect())
+    let drivers = record::decode::<CSINode>(stored)?.spec.drivers;
+    Ok(drivers.into_iter().map(|driver| driver.name).collect())
 }
 
 impl Baseline {
@@ -85,18 +85,18 @@ impl Baseline {
     }
 
     /// Reads the baseline of a Node. Returns `None` if it has none, or if a user has made it unreadable.
-    pub fn read(node: &Value) -> Option<Self> {
-        serde_json::from_str(json::entry(node, ANNOTATIONS, ANNOTATION)?).ok()
+    pub fn read(node: &Node) -> Option<Self> {
+        serde_json::from_str(typed::annotation(&node.metadata, ANNOTATION)?).ok()
     }
 
     /// Stores the baseline in a Node.
-    pub fn write(&self, node: &mut Value) {
-        json::set_entry(node, ANNOTATIONS, ANNOTATION, serde_json::json!(self).to_string().into());
+    pub fn write(&self, node: &mut Node) {
+        typed::set_annotation(&mut node.metadata, ANNOTATION, serde_json::json!(self).to_string());
     }
 
     /// Removes the baseline from a Node.
-    pub fn remove(node: &mut Value) {
-        json::remove_entry(node, ANNOTATIONS, ANNOTATION);
+    pub fn remove(node: &mut Node) {
+        typed::remove_annotation(&mut node.metadata, ANNOTATION);
     }
 
     /// Returns the number of pods that the controller with this UID had, or 0 if it did not serve on the node.

@@ -14,12 +14,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use objects::kinds::Role;
 use objects::kinds::annotations::DESCHEDULE;
 use objects::local_data::LocalData;
-use objects::typed::{self, DecodeError};
-use serde_json::Value;
+use objects::typed::{self, DecodeError, TypedApiObject};
 use state::resource::{DAEMON_SETS, JOBS};
 use state::{Key, Record, Resource, State};
 
@@ -29,7 +29,7 @@ use super::workload::Workload;
 use super::{Move, evict, has_elapsed};
 use crate::failover::replica;
 use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{conditions, json, query, record, write};
+use crate::object::{conditions, query, record, write};
 use crate::scheduler::pod::PodBeingScheduled;
 use crate::scheduler::{POD_SCHEDULED, Scheduler, scores};
 use crate::{ReconcileContext, WriteBatch, eviction, storage};
@@ -73,7 +73,7 @@ pub struct Forecast {
 pub fn step(state: &State, node: &str, started_ms: i64, cx: &mut ReconcileContext) -> Result<Progress, DecodeError> {
     let key = Key::node(node);
     let Some(current) = state.get(&key) else { return Ok(Progress::default()) };
-    let mut object = record::parse(current)?;
+    let mut object = record::read::<Node>(current)?;
     let is_cordoned = NodeHeader::new(current).is_unschedulable();
     if is_cordoned && let Some(baseline) = Baseline::read(&object) {
         let scheduler = &mut Scheduler::default();
@@ -83,9 +83,9 @@ pub fn step(state: &State, node: &str, started_ms: i64, cx: &mut ReconcileContex
 
     let mut baseline = Baseline::observe(state, node, cx.now_ms())?;
     baseline.owns_cordon = !is_cordoned;
-    baseline.write(&mut object);
-    json::set(&mut object, "spec.unschedulable", true.into());
-    let writes = Vec::from_iter(write::update_spec(&key, current, &mut object, cx));
+    baseline.write(object.edit());
+    object.edit().spec.get_or_insert_default().unschedulable = Some(true);
+    let writes = Vec::from_iter(write::update_spec(&key, current, &mut object.into_json(), cx));
     Ok(Progress { writes, waiting_for: Some(format!("{node} is not cordoned yet")), ..Progress::default() })
 }
 
@@ -96,12 +96,12 @@ pub fn step(state: &State, node: &str, started_ms: i64, cx: &mut ReconcileContex
 pub fn resume(state: &State, node: &str, cx: &ReconcileContext) -> Result<Progress, DecodeError> {
     let key = Key::node(node);
     let Some(current) = state.get(&key) else { return Ok(Progress::default()) };
-    let mut object = record::parse(current)?;
+    let mut object = record::read::<Node>(current)?;
     let Some(mut baseline) = Baseline::read(&object) else { return Ok(Progress::default()) };
     if baseline.owns_cordon {
         baseline.owns_cordon = false;
-        baseline.write(&mut object);
-        json::remove(&mut object, "spec.unschedulable");
+        baseline.write(object.edit());
+        remove_cordon(object.edit());
         return Ok(uncordoning(&key, current, object, cx));
     }
 
@@ -118,18 +118,24 @@ pub fn resume(state: &State, node: &str, cx: &ReconcileContext) -> Result<Progre
 pub fn uncordon(state: &State, node: &str, cx: &ReconcileContext) -> Result<Progress, DecodeError> {
     let key = Key::node(node);
     let Some(current) = state.get(&key) else { return Ok(Progress::default()) };
-    let mut object = record::parse(current)?;
+    let mut object = record::read::<Node>(current)?;
     let Some(baseline) = Baseline::read(&object) else { return Ok(Progress::default()) };
 
     if baseline.owns_cordon {
-        json::remove(&mut object, "spec.unschedulable");
+        remove_cordon(object.edit());
     }
-    Baseline::remove(&mut object);
+    Baseline::remove(object.edit());
     Ok(uncordoning(&key, current, object, cx))
 }
 
-fn uncordoning(key: &Key, current: &Record, mut node: Value, cx: &ReconcileContext) -> Progress {
-    let writes = Vec::from_iter(write::update_spec(key, current, &mut node, cx));
+fn remove_cordon(node: &mut Node) {
+    if let Some(spec) = &mut node.spec {
+        spec.unschedulable = None;
+    }
+}
+
+fn uncordoning(key: &Key, current: &Record, node: TypedApiObject<Node>, cx: &ReconcileContext) -> Progress {
+    let writes = Vec::from_iter(write::update_spec(key, current, &mut node.into_json(), cx));
     Progress { writes, waiting_for: Some(format!("{} is being uncordoned", key.name)), ..Progress::default() }
 }
 
@@ -360,11 +366,11 @@ impl<'a> Drain<'a, '_> {
 
         scheduler.cache.count(from, &placed.info, -1);
         let mut fits = scheduler.find_feasible_nodes(&placed);
-        fits.retain(|(node, _)| *node != from);
+        fits.retain(|fit| fit.node != from);
         let best = scores::best(&placed, &scheduler.cache, &fits);
         scheduler.cache.count(from, &placed.info, 1);
 
-        let (to, _) = best?;
+        let to = best?;
         scheduler.cache.assume(self.state, to, placed.info.clone());
         Some(Move { key: pod.key, current: pod.current, info: placed.info, from, to, can_overlap: false })
     }
@@ -487,14 +493,17 @@ impl<'a> Drain<'a, '_> {
         if !pod.serves() || pod.is_owned_by(JOBS) {
             return Ok(None);
         }
-        let desired = json::size(&workload.object, "spec.replicas");
+        let desired = workload.desired_replicas();
         if workload.pods.len() < self.baseline.replicas(&workload.current.header.uid).min(desired) {
             return Ok(Some(format!("pod {} waits for a missing replica", name(pod.key))));
         }
 
         for &(key, replica) in &workload.pods {
             let header = PodHeader::new(replica);
-            if replica.header.node == self.node || header.is_lost() || (header.is_ready() && !header.is_awaited()) {
+            if replica.header.node == self.node
+                || header.role() == Role::Lost
+                || (header.is_ready() && !header.is_awaited())
+            {
                 continue;
             }
             let object = record::parse(replica)?;

@@ -1,5 +1,6 @@
 //! Ends the moves in flight: evicts a marked pod once its replacement is available, or gives up.
 
+use objects::typed;
 use state::{Key, Record, State};
 
 use super::workload::{Failure, Workload, is_on_ready_node};
@@ -7,10 +8,10 @@ use super::{FAILED_REBALANCE, MAX_MOVES, NODE_FAILED, evict, has_elapsed, warn_o
 use crate::failover::gate::{self, Refusal};
 use crate::failover::replica;
 use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{json, quarantine, query, record, write};
+use crate::object::{conditions, quarantine, query, record, write};
 use crate::scheduler::node::PodInfo;
 use crate::scheduler::pod::PodBeingScheduled;
-use crate::scheduler::{POD_SCHEDULED, Scheduler};
+use crate::scheduler::{POD_SCHEDULED, Scheduler, UNSCHEDULABLE_REASON};
 use crate::{ReconcileContext, WriteBatch};
 
 /// Time that a replacement gets to become Ready. It is the default `progressDeadlineSeconds` of a Deployment.
@@ -59,7 +60,7 @@ impl Scheduler {
             return replica::unmark(key, current, cx);
         }
 
-        let step = self.next_step(state, &workload, (key, current), cx);
+        let step = self.next_step(state, &workload, key, current, cx);
         let reason = if matches!(step, Step::NodeFailed) { NODE_FAILED } else { FAILED_REBALANCE };
         let cause = match step {
             Step::Evict(evicted) => return Some(evicted),
@@ -81,7 +82,8 @@ impl Scheduler {
         &mut self,
         state: &State,
         workload: &Workload<'_>,
-        (key, current): (&Key, &Record),
+        key: &Key,
+        current: &Record,
         cx: &mut ReconcileContext,
     ) -> Step {
         let mut others = workload.pods.iter().filter(|(other, pod)| *other != key && !pod.header.node.is_empty());
@@ -90,10 +92,10 @@ impl Scheduler {
         }
 
         let mut replicas = workload.pods.clone();
-        replicas.retain(|(_, pod)| PodHeader::new(pod).replacement_reason().is_none());
-        if replicas.len() < json::size(&workload.object, "spec.replicas") {
-            let Some(failure) = json::condition(&workload.object, "ReplicaFailure") else { return Step::Wait };
-            return Step::GiveUp(format!("its replacement cannot be created: {}", json::text(failure, "message")));
+        replicas.retain(|(_, pod)| PodHeader::new(pod).role().counts());
+        if replicas.len() < workload.desired_replicas() {
+            let Some(why) = workload.creation_failure() else { return Step::Wait };
+            return Step::GiveUp(format!("its replacement cannot be created: {why}"));
         }
 
         // No replica preempts during a move, so any that cannot be scheduled must end it.
@@ -103,14 +105,14 @@ impl Scheduler {
             let Some(why) = unschedulable_message(new) else { return Step::Wait };
             return Step::GiveUp(format!("its replacement cannot be scheduled: {why}"));
         }
-        if !self.has_landed_better(state, (key, current), (new_key, new)) {
+        if !self.has_landed_better(state, key, current, new_key, new) {
             return Step::GiveUp(format!("its replacement was placed on {}, which is no better", new.header.node));
         }
         if PodHeader::new(new).is_crash_looping() {
             return Step::GiveUp(format!("its replacement keeps crashing on {}", new.header.node));
         }
 
-        let min_ready_ms = min_ready_ms(workload);
+        let min_ready_ms = workload.min_ready_ms();
         if !replicas.iter().all(|(_, pod)| has_been_ready(pod, min_ready_ms, cx)) {
             return Step::Wait;
         }
@@ -129,12 +131,7 @@ impl Scheduler {
         }
     }
 
-    fn has_landed_better(
-        &mut self,
-        state: &State,
-        (key, current): (&Key, &Record),
-        (new_key, new): (&Key, &Record),
-    ) -> bool {
+    fn has_landed_better(&mut self, state: &State, key: &Key, current: &Record, new_key: &Key, new: &Record) -> bool {
         if state.get(&Key::node(&current.header.node)).is_some_and(|node| NodeHeader::new(node).is_unschedulable()) {
             return new.header.node != current.header.node;
         }
@@ -155,14 +152,10 @@ impl Scheduler {
 /// node, which a PodDisruptionBudget may just have forbidden. Otherwise it rightly chooses one that is not Ready.
 fn delete_replacement(workload: &Workload<'_>, cx: &ReconcileContext) -> Option<WriteBatch> {
     let &(key, newest) = workload.pods.iter().max_by_key(|(_, pod)| pod.created)?;
-    let is_surplus = workload.pods.len() > json::size(&workload.object, "spec.replicas")
-        && PodHeader::new(newest).replacement_reason().is_none()
+    let is_surplus = workload.pods.len() > workload.desired_replicas()
+        && PodHeader::new(newest).role().counts()
         && workload.pods.iter().all(|(_, pod)| PodHeader::new(pod).is_ready());
     if is_surplus { write::delete(key, newest, cx) } else { None }
-}
-
-fn min_ready_ms(workload: &Workload<'_>) -> i64 {
-    json::count(&workload.object, "spec.minReadySeconds") * 1000
 }
 
 fn has_been_ready(pod: &Record, duration_ms: i64, cx: &ReconcileContext) -> bool {
@@ -173,13 +166,16 @@ fn has_been_ready(pod: &Record, duration_ms: i64, cx: &ReconcileContext) -> bool
 /// Returns whether the move of a marked pod has timed out, or has no known start.
 fn is_overdue(workload: &Workload<'_>, pod: &Record, cx: &ReconcileContext) -> bool {
     let Some(pod) = record::parse_or_skip(pod) else { return true };
-    let mark = json::condition(&pod, replica::CONDITION);
-    let since_ms = mark.and_then(|mark| json::time_ms(mark, "lastTransitionTime"));
-    since_ms.is_none_or(|since_ms| has_elapsed(since_ms, READY_TIMEOUT_MS + min_ready_ms(workload), cx))
+    let mark = conditions::find_on_pod(&pod, replica::CONDITION);
+    let since_ms = mark.and_then(|mark| typed::time_ms(&mark.last_transition_time));
+    since_ms.is_none_or(|since_ms| has_elapsed(since_ms, READY_TIMEOUT_MS + workload.min_ready_ms(), cx))
 }
 
 fn unschedulable_message(pod: &Record) -> Option<String> {
     let pod = record::parse_or_skip(pod)?;
-    let condition = json::condition(&pod, POD_SCHEDULED)?;
-    (condition["reason"] == "Unschedulable").then(|| json::text(condition, "message").to_owned())
+    let scheduled = conditions::find_on_pod(&pod, POD_SCHEDULED)?;
+    if typed::text(&scheduled.reason) != UNSCHEDULABLE_REASON {
+        return None;
+    }
+    Some(scheduled.message.unwrap_or_default())
 }

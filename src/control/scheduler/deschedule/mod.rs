@@ -25,7 +25,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::Node;
 use objects::kinds::annotations::DESCHEDULE;
+use objects::{meta, typed};
 use state::{Key, Record, State};
 
 use self::obstacle::Obstacle;
@@ -36,9 +38,9 @@ use super::pod::PodBeingScheduled;
 use super::scores::{self, FeasibleNode, NodePreferenceScore};
 use super::{MAX_PASS_COST, Scheduler, attempt_cost, filters};
 use crate::failover::gate;
-use crate::failover::replica::{self, Reason};
+use crate::failover::replica::{self, Mark};
 use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{event, json, quarantine, query, record, write};
+use crate::object::{conditions, event, json, quarantine, query, record, write};
 use crate::{ReconcileContext, WriteBatch, eviction, storage, timers};
 
 /// The source of the descheduler's Events.
@@ -115,8 +117,9 @@ impl Scheduler {
         if !planned.info.deschedule && !storage::local_data(state, planned.key, planned.current).ok()?.is_empty() {
             return None;
         }
-        let target = record::parse_or_skip(state.get(&Key::node(&self.cache.nodes[planned.to].name))?)?;
-        let ready_since_ms = json::time_ms(json::condition(&target, "Ready")?, "lastTransitionTime");
+        let target = state.get(&Key::node(&self.cache.nodes[planned.to].name))?;
+        let target = record::decode_or_skip::<Node>(target)?;
+        let ready_since_ms = typed::time_ms(&conditions::find_on_node(&target, "Ready")?.last_transition_time);
         if !has_elapsed(ready_since_ms.unwrap_or(0), MIN_NODE_READY_MS, cx) {
             return None;
         }
@@ -148,7 +151,7 @@ impl Scheduler {
         planned: Move<'_>,
         cx: &mut ReconcileContext,
     ) -> Option<WriteBatch> {
-        let marked = replica::mark(planned.key, planned.current, Reason::Rebalance, cx)?;
+        let marked = replica::mark(planned.key, planned.current, Mark::Rebalancing, cx)?;
         let mut info = Arc::unwrap_or_clone(planned.info);
         Arc::make_mut(&mut info.properties).moving = true;
         self.cache.assume(state, planned.to, Arc::new(info));
@@ -208,23 +211,23 @@ impl Scheduler {
         }
 
         let object = record::parse_or_skip(current)?;
-        if json::entry(&object, "metadata.annotations", DESCHEDULE) == Some("false") {
+        if meta::annotation(&object, DESCHEDULE) == "false" {
             return None;
         }
         let info = Arc::new(PodInfo::from_record(key, current));
-        PodBeingScheduled::read(state, &mut self.cache, (info, current), &object).ok()
+        PodBeingScheduled::read(state, &mut self.cache, info, current, &object).ok()
     }
 
     /// Returns the node that the scheduler would choose for the pod's replacement, if it is better than `from`.
     fn find_better_node(&mut self, pod: &PodBeingScheduled<'_>, from: usize, can_overlap: bool) -> Option<usize> {
-        if !can_overlap {
+        let best = if can_overlap {
+            self.best_node(pod, Some((from, pod.info.clone())))
+        } else {
             self.cache.count(from, &pod.info, -1);
-        }
-        let best = self.best_node(pod, can_overlap.then(|| (from, pod.info.clone())));
-        if !can_overlap {
+            let best = self.best_node(pod, None);
             self.cache.count(from, &pod.info, 1);
-        }
-
+            best
+        };
         best.filter(|to| self.is_better(pod, from, *to))
     }
 
@@ -250,12 +253,12 @@ impl Scheduler {
         };
 
         let candidates = if better.is_empty() { fits } else { better };
-        scores::best(pod, &self.cache, &candidates).map(|(node, _)| node)
+        scores::best(pod, &self.cache, &candidates)
     }
 
     fn is_better(&mut self, pod: &PodBeingScheduled<'_>, from: usize, to: usize) -> bool {
         let preference = NodePreferenceScore::compute(&pod.spec, &self.cache.nodes[to]);
-        !self.better_nodes(pod, &pod.info, from, &[(to, preference)]).is_empty()
+        !self.better_nodes(pod, &pod.info, from, &[FeasibleNode { node: to, preference }]).is_empty()
     }
 
     /// Returns the candidates that suit a pod better than `from`, on which the cache counts it as `old`. More free
@@ -271,19 +274,23 @@ impl Scheduler {
         let cluster = &self.cache;
         let fits = |node: usize| filters::all_failures(pod, cluster, node).next().is_none();
         let rank = |fit: FeasibleNode| Rank {
-            preference: fit.1,
+            preference: fit.preference,
             affinity: scores::inter_pod_affinity(pod, cluster, fit),
             spread: [scores::topology_spread(pod, cluster, fit), node_spread(pod, cluster, fit)],
         };
 
-        let here = rank((from, NodePreferenceScore::compute(&pod.spec, &cluster.nodes[from])));
+        let preference = NodePreferenceScore::compute(&pod.spec, &cluster.nodes[from]);
+        let here = rank(FeasibleNode { node: from, preference });
         let must_leave = old.deschedule && !fits(from);
         let is_gain = |there: Rank| {
             let spreads = there.spread > here.spread && !pod.profile.bin_packs;
             must_leave || (there > here && (old.deschedule || spreads))
         };
-        let better =
-            candidates.iter().copied().filter(|fit| fit.1.is_sound && is_gain(rank(*fit)) && fits(fit.0)).collect();
+        let better = candidates
+            .iter()
+            .copied()
+            .filter(|fit| fit.preference.is_sound && is_gain(rank(*fit)) && fits(fit.node))
+            .collect();
         self.cache.count(from, old, 1);
         better
     }
@@ -306,7 +313,7 @@ fn node_spread(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fit: Feasi
         return scores::owner_spread(pod, cluster, fit);
     }
 
-    let owners = &cluster.nodes[fit.0].requested.owners;
+    let owners = &cluster.nodes[fit.node].requested.owners;
     let replicas = pod.info.owner.and_then(|owner| owners.get(&owner));
     -replicas.copied().unwrap_or(0)
 }

@@ -5,8 +5,9 @@ use state::resource::PODS;
 
 use super::workload::{HEADER_COST, is_stopping};
 use super::{MAX_MOVES, Move};
+use crate::context::QuotaMessage;
+use crate::eviction;
 use crate::scheduler::Scheduler;
-use crate::{admission, eviction};
 
 /// Why a move cannot start.
 pub(super) enum Obstacle {
@@ -39,7 +40,7 @@ impl Scheduler {
                 return Some(Obstacle::Busy);
             }
         }
-        let reason = admission::quota_exceeded_message(&exceeded);
+        let reason = QuotaMessage::new(&exceeded);
         Some(Obstacle::Refused(format!("there is no room for an extra pod: {reason}")))
     }
 }

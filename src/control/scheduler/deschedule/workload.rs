@@ -1,10 +1,13 @@
 //! The descheduler's view of one controller and its pods.
+//!
+//! The controller can be of any kind, such as that of an operator, so it has no struct. Only this file reads it.
 
+use objects::kinds::Role;
 use serde_json::{Value, json};
 use state::resource::{DEPLOYMENTS, PODS, REPLICA_SETS};
 use state::{Key, Record, Resource, State};
 
-use crate::failover::replica::Reason;
+use crate::object::conditions::ConditionStatus;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{json, quarantine, query, record, write};
 use crate::{ReconcileContext, WriteBatch};
@@ -29,8 +32,7 @@ pub struct Workload<'a> {
     pub key: &'a Key,
     /// The stored controller.
     pub current: &'a Record,
-    /// The controller as JSON.
-    pub object: Value,
+    object: Value,
     /// The pods that are neither finished nor terminating.
     pub pods: Vec<(&'a Key, &'a Record)>,
     /// Whether an earlier move has not ended.
@@ -53,7 +55,7 @@ pub fn public_key<'a>(state: &'a State, key: &'a Key, controller: &Record) -> &'
 fn is_moving(state: &State, pod: &Record) -> bool {
     let header = PodHeader::new(pod);
     if header.is_active() {
-        return header.replacement_reason() == Some(Reason::Rebalance);
+        return header.role() == Role::Rebalancing;
     }
 
     // Annotated pods also move for affinity and capacity, in which a terminating pod still counts.
@@ -95,6 +97,22 @@ impl<'a> Workload<'a> {
         self.current.stored_bytes() + HEADER_COST * self.pods.len() as u64
     }
 
+    /// Returns the controller's `spec.replicas`, or 0 if it has none.
+    pub fn desired_replicas(&self) -> usize {
+        json::size(&self.object, "spec.replicas")
+    }
+
+    /// Returns the controller's `spec.minReadySeconds`, in milliseconds.
+    pub fn min_ready_ms(&self) -> i64 {
+        json::count(&self.object, "spec.minReadySeconds") * 1000
+    }
+
+    /// Returns why the controller cannot create pods, if it reports that.
+    pub fn creation_failure(&self) -> Option<&str> {
+        let condition = json::condition(&self.object, "ReplicaFailure")?;
+        Some(json::text(condition, "message"))
+    }
+
     /// Returns why no pod of the workload may start to move now.
     pub fn instability(&self, state: &State) -> Option<&'static str> {
         let parent = query::controller_of(self.current).into_iter();
@@ -105,7 +123,7 @@ impl<'a> Workload<'a> {
 
         let is_scaling = json::int(&self.object, "spec.replicas").is_some_and(|count| count != self.pods.len() as i64);
         let mut headers = self.pods.iter().map(|(_, pod)| PodHeader::new(pod));
-        if is_scaling || headers.any(|pod| !pod.is_ready() || pod.is_lost() || pod.is_awaited()) {
+        if is_scaling || headers.any(|pod| !pod.is_ready() || pod.role() == Role::Lost || pod.is_awaited()) {
             return Some("not all of its replicas are Ready");
         }
         None
@@ -129,7 +147,7 @@ impl<'a> Workload<'a> {
         conditions.retain(|condition| condition["type"] != FAILURE_CONDITION);
         if let Some(Failure { reason, message }) = failure {
             conditions.push(json!({
-                "type": FAILURE_CONDITION, "status": "True", "reason": reason,
+                "type": FAILURE_CONDITION, "status": ConditionStatus::True.as_str(), "reason": reason,
                 "message": json::truncated(message), "lastTransitionTime": cx.time(),
             }));
         }

@@ -16,20 +16,22 @@ mod tests;
 
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::Pod;
+use objects::typed::{items, text};
 use objects::workload_images::{CopyState, RunningImage, TEMPLATE_LABEL};
 use serde_json::Value;
-use state::resource::{PODS, SECRETS};
-use state::{Key, Record, State};
+use state::resource::{DAEMON_SETS, JOBS, PODS, SECRETS};
+use state::{Key, Record, Resource, State};
 
 pub use self::queue::ImageQueue;
 use super::cache::SchedulerCache;
 use super::node::{NodeInfo, PodInfo};
 use super::pod::PodBeingScheduled;
 use super::scores::{FeasibleNode, NodePreferenceScore};
-use super::{BASE_ATTEMPT_COST, Scheduler, filters};
+use super::{BASE_ATTEMPT_COST, Scheduler, WorkloadView, filters};
 use crate::images::{self, ImageRecord};
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
-use crate::object::{json, quarantine, query, record, write};
+use crate::object::{quarantine, query, record, write};
 use crate::{ReconcileContext, WriteBatch, storage};
 
 /// The work after which a round ends, on the scale of bytes parsed. No pod is scheduled during a round.
@@ -49,7 +51,8 @@ const MAX_NAME_BYTES: usize = 528;
 struct Workload<'a> {
     key: &'a Key,
     uid: &'a str,
-    object: Value,
+    current: &'a Record,
+    view: WorkloadView,
     /// Some or all of its active pods.
     pods: Vec<(&'a Key, &'a Arc<Record>)>,
 }
@@ -57,7 +60,7 @@ struct Workload<'a> {
 impl Workload<'_> {
     /// Returns whether a replacement could run on another node.
     fn can_move(&self) -> bool {
-        self.key.resource != "daemonsets" && json::text(&self.object, "spec.template.spec.nodeName").is_empty()
+        Resource::of(self.key) != DAEMON_SETS && self.view.node_name().is_none()
     }
 }
 
@@ -87,8 +90,10 @@ impl ImageHints {
 
 /// Returns the node with the pod's preference for it, if it passes all filters.
 pub fn feasible(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, node: usize) -> Option<FeasibleNode> {
-    let fits = filters::all_failures(pod, cluster, node).next().is_none();
-    fits.then(|| (node, NodePreferenceScore::compute(&pod.spec, &cluster.nodes[node])))
+    if filters::all_failures(pod, cluster, node).next().is_some() {
+        return None;
+    }
+    Some(FeasibleNode { node, preference: NodePreferenceScore::compute(&pod.spec, &cluster.nodes[node]) })
 }
 
 /// Returns whether a node has a pod of the same controller that is not terminating.
@@ -101,7 +106,7 @@ fn is_ready(state: &State, node: &str) -> bool {
 }
 
 /// Returns for each image that a pod must pull the IDs under which a node's status can list a usable one.
-fn usable_ids(images: &ImageRecord, pod: &Value) -> Vec<Vec<u32>> {
+fn usable_ids(images: &ImageRecord, pod: &Pod) -> Vec<Vec<u32>> {
     images::pulling_containers(pod).map(|container| images.usable_ids(container)).collect()
 }
 
@@ -110,15 +115,18 @@ fn lists_all(node: &NodeInfo, usable: &[Vec<u32>]) -> bool {
 }
 
 /// Returns the images of a running pod. Its node reports only the digest, so it cannot name another repository.
-fn running_images(pod: &Value) -> Vec<RunningImage> {
-    let lists = ["status.initContainerStatuses", "status.containerStatuses"].map(|path| json::items(pod, path));
+fn running_images(pod: &Pod) -> Vec<RunningImage> {
+    let statuses = pod
+        .status
+        .iter()
+        .flat_map(|status| items(&status.init_container_statuses).iter().chain(items(&status.container_statuses)));
     let mut found = Vec::<RunningImage>::new();
     for container in images::pulling_containers(pod).take(MAX_ENTRIES) {
-        let name = json::text(container, "image");
-        let status = lists.into_iter().flatten().find(|status| status["name"] == container["name"]);
+        let name = text(&container.image);
+        let status = statuses.clone().find(|status| status.name == container.name);
         // After a change of the pod's image, the status still describes the old one.
-        let status = status.filter(|status| status["image"] == container["image"]);
-        let reported = status.and_then(|status| json::text(status, "imageID").split_once('@'));
+        let status = status.filter(|status| status.image == name);
+        let reported = status.and_then(|status| status.image_id.split_once('@'));
         let Some((_, digest)) = name.split_once('@').or(reported) else { continue };
 
         let is_valid = name.len().max(digest.len()) <= MAX_NAME_BYTES
@@ -131,8 +139,9 @@ fn running_images(pod: &Value) -> Vec<RunningImage> {
 }
 
 /// Records a pod's pull Secrets. If they are other objects than before, the copy's node must check them.
-fn update_secrets(state: &State, images: &mut ImageRecord, pod: &Value) {
-    let names = json::items(pod, "spec.imagePullSecrets").iter().map(|secret| json::text(secret, "name"));
+fn update_secrets(state: &State, images: &mut ImageRecord, pod: &Pod) {
+    let references = pod.spec.iter().flat_map(|spec| items(&spec.image_pull_secrets));
+    let names = references.map(|secret| secret.name.as_str());
     let valid = names.filter(|name| (1..=MAX_NAME_BYTES).contains(&name.len()));
     images.pull_secrets = valid.take(MAX_ENTRIES).map(str::to_owned).collect();
 
@@ -165,7 +174,7 @@ impl Scheduler {
             self.cache.cost += BASE_ATTEMPT_COST;
             let batch = if key.resource == images::SIGNALS.name {
                 let is_orphan = state.get(&key).is_some() && state.get(&Key::node(&key.name)).is_none();
-                is_orphan.then(|| write::remove_key(key.clone()))
+                if is_orphan { Some(write::remove_key(key.clone())) } else { None }
             } else {
                 self.sync_workload(state, &key.name, cx)
             };
@@ -189,22 +198,22 @@ impl Scheduler {
         }
 
         // The workload's own controller reports an unreadable one.
-        let object = record::parse_or_skip(current)?;
+        let view = WorkloadView::read(current)?;
         self.cache.cost += current.stored_bytes();
-        if current.header.deletion_ms != 0 || json::int(&object, "spec.replicas") == Some(0) {
+        if current.header.deletion_ms != 0 || view.is_scaled_to_zero() {
             return ImageRecord::default().store(state, uid);
         }
         let mut pods = Vec::from_iter(query::controlled_by(state, uid, PODS).take(MAX_PODS));
         self.cache.cost += ITEM_COST * pods.len() as u64;
         pods.retain(|(_, pod)| PodHeader::new(pod).is_active());
-        let workload = Workload { key, uid, object, pods };
+        let workload = Workload { key, uid, current, view, pods };
 
         let mut images = state.get(&images::key(uid)).and_then(|stored| ImageRecord::parse(stored)).unwrap_or_default();
         images.namespace.clone_from(&key.namespace);
         if !cx.settings.spare_images || !workload.can_move() {
             images.spare = None;
         }
-        if key.resource != "jobs" {
+        if Resource::of(key) != JOBS {
             self.follow_running_pod(state, &workload, &mut images, cx);
         }
 
@@ -226,7 +235,7 @@ impl Scheduler {
         if !is_ready(state, &current.header.node) {
             return;
         }
-        let Some(object) = record::parse_or_skip(current) else { return };
+        let Some(object) = record::read_or_skip::<Pod>(current) else { return };
         let _scope = quarantine::suspect(current).enter();
         self.cache.cost += current.stored_bytes();
 
@@ -248,7 +257,7 @@ impl Scheduler {
 
         if cx.settings.spare_images && workload.can_move() && !images.images.is_empty() {
             let known = Vec::from_iter(images.spare.iter().map(|spare| spare.node.as_str()));
-            let fits = self.replacement_nodes(state, (key, current), &object, &known, cx);
+            let fits = self.replacement_nodes(state, key, current, object.raw(), &known, cx);
             let choice = spare::Choice { state, cluster: &self.cache, workload, usable: usable_ids(images, &object) };
             choice.update(images, &PodInfo::from_record(key, current), fits, cx.now_ms());
         }
@@ -258,7 +267,8 @@ impl Scheduler {
     fn replacement_nodes(
         &mut self,
         state: &State,
-        (key, current): (&Key, &Record),
+        key: &Key,
+        current: &Record,
         object: &Value,
         known: &[&str],
         cx: &mut ReconcileContext,
@@ -266,11 +276,12 @@ impl Scheduler {
         let bound = PodInfo::from_record(key, current);
         let mut info = bound.clone();
         // The replacement gets new ephemeral volumes.
-        let ephemeral = Vec::from_iter(storage::ephemeral_volumes(object).map(|(claim, _)| claim));
-        Arc::make_mut(&mut info.properties).request.claims.retain(|claim| !ephemeral.contains(claim));
+        let Ok(ephemeral) = storage::ephemeral_volumes(current) else { return Vec::new() };
+        let claims = &mut Arc::make_mut(&mut info.properties).request.claims;
+        claims.retain(|claim| ephemeral.iter().all(|volume| volume.claim != *claim));
         let Some(&from) = self.cache.by_name.get(&current.header.node) else { return Vec::new() };
         // The error means that no node can take the pod.
-        let Ok(pod) = PodBeingScheduled::read(state, &mut self.cache, (Arc::new(info), current), object) else {
+        let Ok(pod) = PodBeingScheduled::read(state, &mut self.cache, Arc::new(info), current, object) else {
             return Vec::new();
         };
 

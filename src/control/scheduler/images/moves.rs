@@ -4,14 +4,17 @@
 //! **Invariant:** a move is recorded with the deletion, and its node is not tried again until a replacement has run
 //! there. Each move thus starts a pod or uses up one of a few attempts.
 
-use serde_json::Value;
-use state::{Key, Record, State};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::Pod;
+use objects::kinds::Role;
+use objects::typed::text;
+use state::resource::JOBS;
+use state::{Key, Record, Resource, State};
 
 use super::{Workload, is_ready, lists_all, usable_ids};
-use crate::failover::replica::Reason;
 use crate::images::{self, ImageRecord, PodMove};
 use crate::object::header::{PodHeader, PodPhase};
-use crate::object::{event, json, quarantine, query, record, write};
+use crate::object::{event, quarantine, query, record, write};
 use crate::scheduler::Scheduler;
 use crate::{ReconcileContext, WriteBatch, eviction, timers};
 
@@ -34,7 +37,7 @@ fn has_elapsed(since_ms: i64, delay_ms: i64, cx: &ReconcileContext) -> bool {
 pub(super) fn target_of<'a>(images: &'a ImageRecord, pod: &Record) -> Option<&'a str> {
     let last = images.moves.last()?;
     let is_replacement = pod.created > last.revision && pod.header.creation_ms < last.at_ms + MOVE_TIMEOUT_MS;
-    is_replacement.then_some(last.to.as_str())
+    if is_replacement { Some(last.to.as_str()) } else { None }
 }
 
 fn has_succeeded(state: &State, uid: &str, attempt: &PodMove) -> bool {
@@ -46,10 +49,12 @@ fn has_succeeded(state: &State, uid: &str, attempt: &PodMove) -> bool {
 }
 
 /// Returns whether a Job certainly survives the deletion of a pod, which counts as a failure, with a retry to spare.
-fn can_afford_failure(job: &Value) -> bool {
-    json::at(job, "spec.podFailurePolicy").is_null()
-        && json::at(job, "spec.backoffLimitPerIndex").is_null()
-        && json::count(job, "status.failed") + 1 < json::count(job, "spec.backoffLimit")
+fn can_afford_failure(job: &Record) -> bool {
+    let Some(Job { spec: Some(spec), status, .. }) = record::decode_or_skip(job) else { return false };
+    let failed = status.and_then(|status| status.failed).unwrap_or(0);
+    spec.pod_failure_policy.is_none()
+        && spec.backoff_limit_per_index.is_none()
+        && failed.saturating_add(1) < spec.backoff_limit.unwrap_or(0)
 }
 
 impl Scheduler {
@@ -71,12 +76,11 @@ impl Scheduler {
         }
 
         let may_move = workload.can_move()
-            && (workload.key.resource != "jobs" || can_afford_failure(&workload.object))
+            && (Resource::of(workload.key) != JOBS || can_afford_failure(workload.current))
             && images.moves.len() < MAX_FAILED_MOVES
             && images.moves.last().is_none_or(|last| has_elapsed(last.at_ms, MOVE_TIMEOUT_MS, cx));
         // The descheduler ends its own moves.
-        let is_rebalancing =
-            workload.pods.iter().any(|(_, pod)| PodHeader::new(pod).replacement_reason() == Some(Reason::Rebalance));
+        let is_rebalancing = workload.pods.iter().any(|(_, pod)| PodHeader::new(pod).role() == Role::Rebalancing);
         if !may_move || is_rebalancing {
             return None;
         }
@@ -87,7 +91,7 @@ impl Scheduler {
         if !is_due || PodHeader::new(current).is_awaited() || !is_ready(state, &current.header.node) {
             return None;
         }
-        let to = self.find_holder(state, (key, current), images, cx)?;
+        let to = self.find_holder(state, key, current, images, cx)?;
         let deletion = write::delete_with(key, current, cx, |pod| eviction::set_disruption_target(pod, cx))?;
 
         let message = format!("Replacing the pod: node {} cannot pull its image, and {to} has it", current.header.node);
@@ -101,11 +105,12 @@ impl Scheduler {
     fn find_holder(
         &mut self,
         state: &State,
-        (key, current): (&Key, &Record),
+        key: &Key,
+        current: &Record,
         images: &ImageRecord,
         cx: &mut ReconcileContext,
     ) -> Option<String> {
-        let object = record::parse_or_skip(current)?;
+        let object = record::read_or_skip::<Pod>(current)?;
         let _scope = quarantine::suspect(current).enter();
         self.cache.cost += current.stored_bytes();
         let usable = usable_ids(images, &object);
@@ -115,19 +120,20 @@ impl Scheduler {
 
         // A Node's status lists only its largest images.
         let mut known = Vec::new();
-        if images::pulling_containers(&object).all(|one| images.digest(json::text(one, "image")).is_some()) {
+        if images::pulling_containers(&object).all(|one| images.digest(text(&one.image)).is_some()) {
             known.push(images.origin.as_str());
             known.extend(images.holder());
         }
 
-        let fits = self.replacement_nodes(state, (key, current), &object, &known, cx);
-        let holders = fits.into_iter().filter_map(|(node, preference)| {
-            let node = &self.cache.nodes[node];
+        let mut best = None;
+        for fit in self.replacement_nodes(state, key, current, object.raw(), &known, cx) {
+            let node = &self.cache.nodes[fit.node];
             let is_known = known.contains(&node.name.as_str());
             let is_untried = images.moves.iter().all(|attempt| attempt.to != node.name);
-            let is_candidate = node.properties.ready && is_untried && (is_known || lists_all(node, &usable));
-            is_candidate.then_some(((is_known, preference), &node.name))
-        });
-        holders.max().map(|(_, node)| node.clone())
+            if node.properties.ready && is_untried && (is_known || lists_all(node, &usable)) {
+                best = best.max(Some((is_known, fit.preference, &node.name)));
+            }
+        }
+        best.map(|(_, _, name)| name.clone())
     }
 }

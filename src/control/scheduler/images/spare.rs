@@ -45,21 +45,21 @@ impl Choice<'_> {
     /// is one.
     pub fn update(&self, images: &mut ImageRecord, pod: &PodInfo, mut fits: Vec<FeasibleNode>, now_ms: i64) {
         let nodes = &self.cluster.nodes;
-        fits.retain(|(node, _)| !has_replica(&nodes[*node], pod));
+        fits.retain(|fit| !has_replica(&nodes[fit.node], pod));
         let zone = |node: usize| nodes[node].properties.labels.get(ZONE);
         let used = self.workload.pods.iter().filter_map(|(_, pod)| self.cluster.by_name.get(&pod.header.node));
         let zones = BTreeSet::from_iter(used.filter_map(|node| zone(*node)));
-        let rank = |fit: FeasibleNode| (fit.1, zone(fit.0).is_some_and(|zone| !zones.contains(zone)));
+        let rank = |fit: FeasibleNode| (fit.preference, zone(fit.node).is_some_and(|zone| !zones.contains(zone)));
 
         let mut failed_node = None;
         if let Some(spare) = images.spare.clone() {
-            if let Some(current) = fits.iter().copied().find(|(node, _)| nodes[*node].name == spare.node) {
+            if let Some(current) = fits.iter().copied().find(|fit| nodes[fit.node].name == spare.node) {
                 let is_recent = timers::delay_end_ms(spare.since_ms, MIN_STAY_MS, now_ms) > now_ms;
                 if is_recent || images.declined.len() >= MAX_DECLINED {
                     return;
                 }
                 if spare.state == CopyState::Failed {
-                    fits.retain(|fit| fit.0 != current.0);
+                    fits.retain(|fit| fit.node != current.node);
                     failed_node = Some(spare.node);
                 } else {
                     fits.retain(|fit| rank(*fit) > rank(current));
@@ -78,16 +78,16 @@ impl Choice<'_> {
             images.declined.clear();
         }
 
-        fits.retain(|(node, _)| !images.declined.contains(&nodes[*node].name));
+        fits.retain(|fit| !images.declined.contains(&nodes[fit.node].name));
         fits.sort_by_cached_key(|fit| {
-            let node = &nodes[fit.0];
+            let node = &nodes[fit.node];
             // The hash spreads the copies of different workloads.
             let hash = json::fnv32(format!("{} {}", node.name, self.workload.uid).as_bytes());
             let has_images = lists_all(node, &self.usable);
             // After a failure the registry may be down, so a node that needs no pull comes first.
             (Reverse(has_images && failed_node.is_some()), Reverse((rank(*fit), has_images)), hash)
         });
-        let mut best = fits.iter().take(MAX_COUNTED_NODES).map(|(node, _)| nodes[*node].name.as_str());
+        let mut best = fits.iter().take(MAX_COUNTED_NODES).map(|fit| nodes[fit.node].name.as_str());
         if let Some(node) = best.find(|node| self.accepts_copy(node)) {
             images.spare = Some(SpareCopy { node: node.to_owned(), state: CopyState::Wanted, since_ms: now_ms });
             images.declined.extend(failed_node);

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Pod;
+use objects::kinds::Role;
+use objects::typed::TypedJson;
 use serde_json::{Value, json};
 use state::Key;
 use state::resource::{DEPLOYMENTS, EVENTS, JOBS, NODES, PODS, SECRETS};
@@ -109,7 +112,7 @@ impl Cluster {
     }
 
     fn nodes(&self) -> Vec<String> {
-        let pods = self.world.pods().into_iter().filter(|(_, pod)| !PodHeader::new(pod).is_lost());
+        let pods = self.world.pods().into_iter().filter(|(_, pod)| PodHeader::new(pod).role() != Role::Lost);
         pods.map(|(_, pod)| pod.header.node.clone()).collect()
     }
 
@@ -177,6 +180,7 @@ fn a_changed_image_does_not_inherit_the_old_digest() {
     let status = json!({"containerStatuses": [{"name": "c", "image": IMAGE, "imageID": "image@sha256:0a"}]});
     for (image, expected) in [(IMAGE, 1), ("image:2", 0)] {
         let pod = json!({"spec": {"containers": [{"name": "c", "image": image}]}, "status": status});
+        let pod = Pod::from_json(&pod).expect("a pod");
         assert_eq!(super::running_images(&pod).len(), expected, "{image}");
     }
 }

@@ -7,10 +7,14 @@ use std::sync::OnceLock;
 
 use objects::cel::{CompileError, Environment, Program, ResultType};
 use objects::meta;
+use objects::typed::{DecodeError, items, text};
 use serde_json::Value;
 
 use super::parameters::{PolicyParameterKind, PolicyParameterReference};
 use crate::admission::dynamic::AdmissionMatcher;
+use crate::admission::dynamic::config::{
+    self, BindingSpec, Expression, MatchResources, Mutation, PolicySpec, Validation,
+};
 
 /// A compiled expression. One that another version of the master accepted may fail to compile; that counts as an error
 /// of each evaluation.
@@ -26,7 +30,7 @@ pub(super) struct CompiledPolicy {
     pub ignores_errors: bool,
     /// Whether `reinvocationPolicy` is `IfNeeded`.
     pub is_reinvocable: bool,
-    spec: Value,
+    spec: PolicySpec,
     expressions: OnceLock<CompiledPolicyExpressions>,
 }
 
@@ -59,17 +63,19 @@ pub(super) enum PolicyMutation {
 }
 
 impl CompiledPolicy {
-    pub fn new(policy: &Value) -> Self {
-        let spec = &policy["spec"];
-        Self {
+    pub fn new(policy: &Value) -> Result<Self, DecodeError> {
+        let spec: PolicySpec = config::spec(policy)?;
+        Ok(Self {
             name: meta::name(policy).to_owned(),
-            matcher: AdmissionMatcher::from_match_resources(&spec["matchConstraints"]),
-            param_kind: PolicyParameterKind::of_policy(policy),
-            ignores_errors: spec["failurePolicy"] == "Ignore",
-            is_reinvocable: spec["reinvocationPolicy"] == "IfNeeded",
-            spec: spec.clone(),
+            matcher: AdmissionMatcher::from_match_resources(
+                spec.match_constraints.as_ref().unwrap_or(&MatchResources::default()),
+            ),
+            param_kind: spec.param_kind.as_ref().map(PolicyParameterKind::new),
+            ignores_errors: text(&spec.failure_policy) == "Ignore",
+            is_reinvocable: text(&spec.reinvocation_policy) == "IfNeeded",
+            spec,
             expressions: OnceLock::new(),
-        }
+        })
     }
 
     pub fn expressions(&self) -> &CompiledPolicyExpressions {
@@ -77,61 +83,70 @@ impl CompiledPolicy {
     }
 
     fn compile(&self) -> CompiledPolicyExpressions {
-        let items = |field| meta::list(&self.spec, &[field]).iter();
+        let spec = &self.spec;
         let mut environment = Environment::admission();
         if self.param_kind.is_some() {
             environment = environment.with_params();
         }
-        let match_conditions = items("matchConditions")
-            .map(|condition| environment.compile(meta::text(condition, &["expression"]), ResultType::Bool))
-            .collect();
-        // A variable that does not compile is left out, so that only the expressions that use it fail.
-        let variables = items("variables")
-            .filter_map(|variable| {
-                let name = meta::text(variable, &["name"]);
-                Some((name.to_owned(), environment.compile_variable(name, meta::text(variable, &["expression"])).ok()?))
-            })
-            .collect();
-        let for_messages = environment.clone().without_authorizer();
-        let for_patches = environment.clone().with_patch_types();
-        CompiledPolicyExpressions {
-            match_conditions,
-            variables,
-            validations: items("validations")
-                .map(|item| compile_validation(item, &environment, &for_messages))
-                .collect(),
-            audit_annotations: items("auditAnnotations")
-                .map(|item| {
-                    let value = environment.compile(meta::text(item, &["valueExpression"]), ResultType::StringOrNull);
-                    (meta::text(item, &["key"]).to_owned(), value)
-                })
-                .collect(),
-            mutations: items("mutations").map(|item| compile_mutation(item, &for_patches)).collect(),
+
+        let mut match_conditions = Vec::new();
+        for condition in items(&spec.match_conditions) {
+            match_conditions.push(environment.compile(text(&condition.expression), ResultType::Bool));
         }
+
+        let mut variables = Vec::new();
+        for variable in items(&spec.variables) {
+            let name = text(&variable.name);
+            // A variable that does not compile is left out, so that only the expressions that use it fail.
+            if let Ok(program) = environment.compile_variable(name, text(&variable.expression)) {
+                variables.push((name.to_owned(), program));
+            }
+        }
+
+        let mut audit_annotations = Vec::new();
+        for annotation in items(&spec.audit_annotations) {
+            let value = environment.compile(text(&annotation.value_expression), ResultType::StringOrNull);
+            audit_annotations.push((text(&annotation.key).to_owned(), value));
+        }
+
+        let for_messages = environment.clone().without_authorizer();
+        let validations =
+            items(&spec.validations).iter().map(|item| compile_validation(item, &environment, &for_messages)).collect();
+        let for_patches = environment.with_patch_types();
+        let mutations = items(&spec.mutations).iter().map(|item| compile_mutation(item, &for_patches)).collect();
+        CompiledPolicyExpressions { match_conditions, variables, validations, audit_annotations, mutations }
     }
 }
 
-fn compile_validation(validation: &Value, environment: &Environment, for_messages: &Environment) -> PolicyValidation {
-    let text = |field| meta::text(validation, &[field]);
+fn compile_validation(
+    validation: &Validation,
+    environment: &Environment,
+    for_messages: &Environment,
+) -> PolicyValidation {
+    let expression = text(&validation.expression);
     PolicyValidation {
-        expression: environment.compile(text("expression"), ResultType::Bool),
-        message_expression: Some(text("messageExpression"))
-            .filter(|source| !source.is_empty())
-            .map(|source| for_messages.compile(source, ResultType::String)),
-        message: match text("message").trim() {
-            "" => format!("failed expression: {}", text("expression").trim()),
+        expression: environment.compile(expression, ResultType::Bool),
+        message_expression: match text(&validation.message_expression) {
+            "" => None,
+            source => Some(for_messages.compile(source, ResultType::String)),
+        },
+        message: match text(&validation.message).trim() {
+            "" => format!("failed expression: {}", expression.trim()),
             message => message.to_owned(),
         },
-        reason: validation["reason"].as_str().map(str::to_owned),
+        reason: validation.reason.clone(),
     }
 }
 
-fn compile_mutation(mutation: &Value, environment: &Environment) -> PolicyMutation {
-    let compile = |field, result| environment.compile(meta::text(mutation, &[field, "expression"]), result);
-    if mutation["patchType"] == "JSONPatch" {
-        PolicyMutation::JsonPatch(compile("jsonPatch", ResultType::JsonPatch))
+fn compile_mutation(mutation: &Mutation, environment: &Environment) -> PolicyMutation {
+    let compile = |patch: &Option<Expression>, result: ResultType| {
+        let source = patch.as_ref().map_or("", |patch| text(&patch.expression));
+        environment.compile(source, result)
+    };
+    if text(&mutation.patch_type) == "JSONPatch" {
+        PolicyMutation::JsonPatch(compile(&mutation.json_patch, ResultType::JsonPatch))
     } else {
-        PolicyMutation::ApplyConfiguration(compile("applyConfiguration", ResultType::ApplyConfiguration))
+        PolicyMutation::ApplyConfiguration(compile(&mutation.apply_configuration, ResultType::ApplyConfiguration))
     }
 }
 
@@ -147,15 +162,14 @@ pub(super) struct CompiledPolicyBinding {
 }
 
 impl CompiledPolicyBinding {
-    pub fn new(binding: &Value) -> Self {
-        let spec = &binding["spec"];
-        let actions = meta::list(spec, &["validationActions"]).iter().filter_map(Value::as_str);
-        Self {
+    pub fn new(binding: &Value) -> Result<Self, DecodeError> {
+        let spec: BindingSpec = config::spec(binding)?;
+        Ok(Self {
             name: meta::name(binding).to_owned(),
-            policy_name: meta::text(spec, &["policyName"]).to_owned(),
-            matcher: AdmissionMatcher::from_match_resources(&spec["matchResources"]),
-            param_ref: PolicyParameterReference::of_binding(binding),
-            actions: actions.map(str::to_owned).collect(),
-        }
+            policy_name: spec.policy_name.unwrap_or_default(),
+            matcher: AdmissionMatcher::from_match_resources(&spec.match_resources.unwrap_or_default()),
+            param_ref: spec.param_ref.map(PolicyParameterReference::new),
+            actions: spec.validation_actions.unwrap_or_default(),
+        })
     }
 }

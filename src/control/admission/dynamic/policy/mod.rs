@@ -21,7 +21,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use objects::cel::CelValue;
-use objects::meta;
 use objects::typed::DecodeError;
 use serde_json::{Value, json};
 use state::resource::{
@@ -31,7 +30,7 @@ use state::{Key, Resource, State};
 
 use super::{AdmissionTarget, CompiledObjectCache, DynamicAdmissionRequest, GroupVersion};
 use crate::admission::{AdmissionError, AdmissionStatus};
-use crate::object::{quarantine, resource_of};
+use crate::object::{json, quarantine, resource_of};
 use compiled::{CompiledPolicy, CompiledPolicyBinding};
 use parameters::{PolicyParameter, PolicyParameterLoader};
 pub(crate) use parameters::{PolicyParameterKind, authorize_parameters};
@@ -238,7 +237,7 @@ pub(super) fn is_exempt(target: &AdmissionTarget<'_>) -> bool {
 
 /// Returns the name by which a response refers to the request's object. Upstream: `admission.extractResourceName`.
 fn object_name<'a>(request: &'a DynamicAdmissionRequest<'_>) -> &'a str {
-    let prefix = request.object().map_or("", |object| meta::text(object, &["metadata", "generateName"]));
+    let prefix = request.object().map_or("", |object| json::text(object, "metadata.generateName"));
     [request.name.as_str(), prefix].into_iter().find(|name| !name.is_empty()).unwrap_or("Unknown")
 }
 
@@ -253,7 +252,7 @@ fn denied_status(
     let causes: Vec<Value> = causes.iter().map(|cause| json!({"message": cause})).collect();
     let mut details = json!({"name": object_name(request), "kind": kind.plural, "causes": causes});
     if !kind.group.is_empty() {
-        meta::set(&mut details, &["group"], kind.group.as_str().into());
+        json::set(&mut details, "group", kind.group.as_str().into());
     }
     AdmissionError::Status(Box::new(AdmissionStatus {
         code,

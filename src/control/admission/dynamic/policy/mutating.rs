@@ -3,7 +3,7 @@
 use objects::apply::{self, ApplyMutationError, ApplySchemaType};
 use objects::cel::{CostBudget, EvaluationError};
 use objects::patch::{self, JsonPatchOutcome, PatchError};
-use objects::{FieldError, Kind, NonStorageApiVersion, meta};
+use objects::{FieldError, Kind, NonStorageApiVersion};
 use serde_json::Value;
 
 use super::compiled::PolicyMutation;
@@ -11,6 +11,7 @@ use super::evaluation::{PolicyEvaluator, PolicyExpressionError};
 use super::{PolicyDenial, PolicyInvocation, denied_status};
 use crate::admission::AdmissionError;
 use crate::admission::dynamic::{DynamicAdmissionRequest, VersionedAdmissionAttributes};
+use crate::object::json;
 use crate::object::write::json_bytes;
 
 /// Maximum number of failed mutations that a response lists.
@@ -173,14 +174,14 @@ fn merge(
     schema: MutatedObjectSchema<'_>,
 ) -> Result<Value, PolicyMutationError> {
     for field in ["apiVersion", "kind"] {
-        meta::copy(&mut configuration, object, &[field]);
+        json::copy(&mut configuration, object, field);
     }
     if let Some(field) = schema.unknown_field(&configuration).map_err(PolicyMutationError::WrongFieldType)? {
         return Err(PolicyMutationError::UndeclaredField(field));
     }
     let schema = match schema {
         MutatedObjectSchema::Kind(kind) => ApplySchemaType::for_kind(kind),
-        _ => ApplySchemaType::of(meta::text(object, &["apiVersion"]), meta::text(object, &["kind"])),
+        _ => ApplySchemaType::of(json::text(object, "apiVersion"), json::text(object, "kind")),
     };
     Ok(apply::merge_mutation(schema, object, &configuration)?)
 }

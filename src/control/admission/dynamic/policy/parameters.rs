@@ -9,16 +9,18 @@ use std::sync::Arc;
 use objects::cel::CelValue;
 use objects::quarantine::Quarantined;
 use objects::selector::LabelSelector;
-use objects::{FieldError, FieldErrorType, Kind, NonStorageApiVersion, ServedKindSet, meta};
+use objects::typed::{DecodeError, text};
+use objects::{FieldError, FieldErrorType, Kind, NonStorageApiVersion, ServedKindSet};
 use serde_json::Value;
 use state::resource::{MUTATING_POLICIES, MUTATING_POLICY_BINDINGS, VALIDATING_POLICIES, VALIDATING_POLICY_BINDINGS};
-use state::{Key, Record, State};
+use state::{Key, Record, Resource, State};
 
 use super::MAX_INVOCATIONS;
 use super::compiled::CompiledPolicyBinding;
 use crate::admission::dynamic::DynamicAdmissionRequest;
+use crate::admission::dynamic::config::{self, BindingSpec, ParamKind, ParamRef, PolicySpec};
 use crate::admission::{AdmissionError, AdmissionRequest};
-use crate::auth::authorizer::{AuthorizationAttributes, RequestAuthorizer, UserIdentity};
+use crate::auth::authorizer::{AuthorizationAttributes, RequestAuthorizer};
 use crate::context::EncryptionError;
 use crate::object::{encryption, quarantine, query, record, resource_of};
 use crate::registry::conversion::{self, ConversionError};
@@ -56,7 +58,7 @@ pub(crate) enum PolicyParameterError {
     Quarantined(#[from] Quarantined),
     /// The record of a parameter object is damaged.
     #[error("a parameter {0}")]
-    Damaged(#[from] objects::typed::DecodeError),
+    Damaged(#[from] DecodeError),
     /// Neither the binding nor the request has the namespace in which to look.
     #[error("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources")]
     MissingNamespace,
@@ -90,12 +92,16 @@ impl PolicyParameterError {
 }
 
 impl PolicyParameterKind {
-    /// Returns the `paramKind` of a policy, or `None` if it has no parameters.
-    pub(crate) fn of_policy(policy: &Value) -> Option<Self> {
-        let param_kind = meta::at(policy, &["spec", "paramKind"])?;
-        let api_version = meta::text(param_kind, &["apiVersion"]);
+    pub(super) fn new(param_kind: &ParamKind) -> Self {
+        let api_version = text(&param_kind.api_version);
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-        Some(Self { group: group.into(), version: version.into(), kind: meta::text(param_kind, &["kind"]).into() })
+        Self { group: group.into(), version: version.into(), kind: text(&param_kind.kind).into() }
+    }
+
+    /// Returns the `paramKind` of a policy, or `None` if it has no parameters or is malformed.
+    pub(crate) fn of_policy(policy: &Value) -> Option<Self> {
+        let spec: PolicySpec = config::spec(policy).ok()?;
+        spec.param_kind.as_ref().map(Self::new)
     }
 
     /// Looks up the resource of the parameters.
@@ -132,14 +138,13 @@ pub(super) struct PolicyParameterReference {
 }
 
 impl PolicyParameterReference {
-    pub fn of_binding(binding: &Value) -> Option<Self> {
-        let param_ref = meta::at(binding, &["spec", "paramRef"])?;
-        Some(Self {
-            name: meta::text(param_ref, &["name"]).to_owned(),
-            namespace: meta::text(param_ref, &["namespace"]).to_owned(),
-            selector: meta::at(param_ref, &["selector"]).map(LabelSelector::from_stored),
-            is_required: param_ref["parameterNotFoundAction"] == "Deny",
-        })
+    pub fn new(param_ref: ParamRef) -> Self {
+        Self {
+            name: param_ref.name.unwrap_or_default(),
+            namespace: param_ref.namespace.unwrap_or_default(),
+            selector: param_ref.selector.as_ref().map(LabelSelector::from_stored),
+            is_required: text(&param_ref.parameter_not_found_action) == "Deny",
+        }
     }
 
     /// Returns the stored parameters for a request in `request_namespace`, in the order of their names.
@@ -267,30 +272,29 @@ pub(crate) fn authorize_parameters(
     authorizer: &RequestAuthorizer,
     state: &State,
 ) -> Result<(), FieldError> {
-    let (field, policies) = match resource_of(request.kind) {
-        VALIDATING_POLICIES | MUTATING_POLICIES => ("paramKind", None),
-        VALIDATING_POLICY_BINDINGS => ("paramRef", Some(VALIDATING_POLICIES)),
-        MUTATING_POLICY_BINDINGS => ("paramRef", Some(MUTATING_POLICIES)),
+    let required = match resource_of(request.kind) {
+        VALIDATING_POLICIES | MUTATING_POLICIES => policy_permission(request, state),
+        VALIDATING_POLICY_BINDINGS => binding_permission(request, VALIDATING_POLICIES, state),
+        MUTATING_POLICY_BINDINGS => binding_permission(request, MUTATING_POLICIES, state),
         _ => return Ok(()),
     };
-    let object = &*request.object;
-    let is_same = |old: &Value| [field, "policyName"].iter().all(|field| old["spec"][field] == object["spec"][field]);
-    if object["spec"][field].is_null() || request.old.is_some_and(is_same) {
-        return Ok(());
+    let required = required.map_err(|error| FieldError::new("spec", FieldErrorType::Forbidden, error.to_string()))?;
+
+    if let Some(required) = required
+        && !authorizer.decide(request.user, &required.attributes, state).allowed
+    {
+        return Err(FieldError::new(required.field, FieldErrorType::Forbidden, required.refusal));
     }
-    let kinds = request.services.kind_registry.kinds(state);
-    let (attributes, refusal) = match policies {
-        None => policy_permission(object, request.user, &kinds),
-        Some(policies) => {
-            let key = policies.key("", meta::text(object, &["spec", "policyName"]));
-            let policy = state.get(&key).and_then(|policy| record::typed(policy));
-            binding_permission(object, policy.as_ref(), request.user, &kinds)
-        }
-    };
-    if authorizer.decide(request.user, &attributes, state).allowed {
-        return Ok(());
-    }
-    Err(FieldError::new(format!("spec.{field}"), FieldErrorType::Forbidden, refusal))
+    Ok(())
+}
+
+/// A permission that the author of a policy or binding needs.
+struct RequiredPermission {
+    attributes: AuthorizationAttributes,
+    /// The path of the field that refers to the parameters.
+    field: &'static str,
+    /// The message for an author who lacks the permission.
+    refusal: String,
 }
 
 /// Returns the API group and resource of a `paramKind` as attributes. What is not known must be allowed for `*`.
@@ -303,40 +307,70 @@ fn resource_attributes(kind: Option<&PolicyParameterKind>, kinds: &ServedKindSet
     }
 }
 
-/// Returns the permission that the author of a policy needs, and the message for one who lacks it.
-fn policy_permission(policy: &Value, user: &UserIdentity, kinds: &ServedKindSet) -> (AuthorizationAttributes, String) {
-    let all = resource_attributes(PolicyParameterKind::of_policy(policy).as_ref(), kinds);
-    let [kind, api_version] = ["kind", "apiVersion"].map(|field| meta::text(policy, &["spec", "paramKind", field]));
+/// Returns the permission that the author of a policy needs, or `None` if the write sets no new `paramKind`.
+fn policy_permission(request: &AdmissionRequest<'_>, state: &State) -> Result<Option<RequiredPermission>, DecodeError> {
+    let spec: PolicySpec = config::spec(request.object)?;
+    let Some(param_kind) = &spec.param_kind else { return Ok(None) };
+    if let Some(Ok(old)) = request.old.map(config::spec::<PolicySpec>)
+        && old.param_kind == spec.param_kind
+    {
+        return Ok(None);
+    }
+
+    let kinds = request.services.kind_registry.kinds(state);
+    let all = resource_attributes(Some(&PolicyParameterKind::new(param_kind)), &kinds);
     let refusal = format!(
-        "user {} must have \"get\" permission on all objects of the referenced paramKind (kind={kind}, \
-         apiVersion={api_version})",
-        user.name
+        "user {} must have \"get\" permission on all objects of the referenced paramKind (kind={}, apiVersion={})",
+        request.user.name,
+        text(&param_kind.kind),
+        text(&param_kind.api_version),
     );
-    (AuthorizationAttributes { verb: "get".into(), name: "*".into(), namespace: "*".into(), ..all }, refusal)
+    let attributes = AuthorizationAttributes { verb: "get".into(), name: "*".into(), namespace: "*".into(), ..all };
+    Ok(Some(RequiredPermission { attributes, field: "spec.paramKind", refusal }))
 }
 
-/// Returns the permission that the author of a binding needs, and the message for one who lacks it.
+/// Returns the permission that the author of a binding of one of `policies` needs, or `None` if the write gives the
+/// policy no new `paramRef`.
 fn binding_permission(
-    binding: &Value,
-    policy: Option<&Value>,
-    user: &UserIdentity,
-    kinds: &ServedKindSet,
-) -> (AuthorizationAttributes, String) {
-    let [name, namespace] = ["name", "namespace"].map(|field| meta::text(binding, &["spec", "paramRef", field]));
+    request: &AdmissionRequest<'_>,
+    policies: Resource<'_>,
+    state: &State,
+) -> Result<Option<RequiredPermission>, DecodeError> {
+    let spec: BindingSpec = config::spec(request.object)?;
+    let Some(param_ref) = &spec.param_ref else { return Ok(None) };
+    if let Some(Ok(old)) = request.old.map(config::spec::<BindingSpec>)
+        && old.param_ref == spec.param_ref
+        && old.policy_name == spec.policy_name
+    {
+        return Ok(None);
+    }
+
+    let policy_name = text(&spec.policy_name);
+    let policy: Option<Value> = state.get(&policies.key("", policy_name)).and_then(|policy| record::typed(policy));
+    let kind = policy.as_ref().and_then(PolicyParameterKind::of_policy);
+    let all = resource_attributes(kind.as_ref(), &request.services.kind_registry.kinds(state));
+
+    let name = text(&param_ref.name);
     let verb = if name.is_empty() { "list" } else { "get" };
-    let kind = policy.and_then(PolicyParameterKind::of_policy);
-    let all = resource_attributes(kind.as_ref(), kinds);
-    let lack = format!("user {} does not have \"{verb}\" permission", user.name);
+    let lack = format!("user {} does not have \"{verb}\" permission", request.user.name);
     let undetermined = |failed: String| {
         format!(
             "unable to {failed} to determine minimum required permissions and {lack} for all groups, versions and \
              resources"
         )
     };
-    let refusal = match (policy, kind) {
-        (None, _) => undetermined(format!("get policy {}", meta::text(binding, &["spec", "policyName"]))),
-        (_, Some(kind)) if all.resource == "*" => undetermined(format!("resolve paramKind {}", kind.kind)),
-        _ => format!("{lack} on the object referenced by paramRef"),
+    let refusal = if policy.is_none() {
+        undetermined(format!("get policy {policy_name}"))
+    } else if let Some(kind) = kind
+        && all.resource == "*"
+    {
+        undetermined(format!("resolve paramKind {}", kind.kind))
+    } else {
+        format!("{lack} on the object referenced by paramRef")
     };
-    (AuthorizationAttributes { verb: verb.into(), name: name.into(), namespace: namespace.into(), ..all }, refusal)
+
+    let namespace = text(&param_ref.namespace);
+    let attributes =
+        AuthorizationAttributes { verb: verb.into(), name: name.into(), namespace: namespace.into(), ..all };
+    Ok(Some(RequiredPermission { attributes, field: "spec.paramRef", refusal }))
 }

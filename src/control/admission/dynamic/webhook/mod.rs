@@ -14,12 +14,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use objects::typed::{items, text};
 use objects::{meta, names, patch};
 use problem::truncate;
 use serde_json::{Value, json};
 use state::resource::{MUTATING_WEBHOOKS, VALIDATING_WEBHOOKS};
 use state::{Key, Resource, State};
 
+use super::config::{self, Webhook};
 use super::{
     AdmissionMatcher, AdmissionTarget, CompiledObjectCache, DynamicAdmissionRequest, GROUP, GroupVersion,
     MatchConditions, VersionedAdmissionAttributes,
@@ -173,8 +175,8 @@ impl AdmissionWebhooks {
         }
         let cache = if phase == AdmissionWebhookPhase::Mutating { &self.mutating } else { &self.validating };
         let configurations = cache.list(state, phase.resource(), |configuration| {
-            let webhooks = meta::list(configuration, &["webhooks"]).iter();
-            webhooks.map(|webhook| AdmissionWebhook::compile(phase, configuration, webhook)).collect()
+            let webhooks = config::webhooks(configuration)?;
+            Ok(webhooks.iter().map(|webhook| AdmissionWebhook::compile(phase, configuration, webhook)).collect())
         });
         configurations.map_err(AdmissionError::unreadable)
     }
@@ -248,19 +250,20 @@ fn flatten(configurations: &[Arc<Vec<AdmissionWebhook>>]) -> Vec<&AdmissionWebho
 }
 
 impl AdmissionWebhook {
-    fn compile(phase: AdmissionWebhookPhase, configuration: &Value, webhook: &Value) -> Self {
-        let name = meta::text(webhook, &["name"]).to_owned();
+    fn compile(phase: AdmissionWebhookPhase, configuration: &Value, webhook: &Webhook) -> Self {
+        let name = text(&webhook.name).to_owned();
+        let timeout_seconds = webhook.timeout_seconds.and_then(|seconds| u64::try_from(seconds).ok());
         Self {
             id: AdmissionWebhookId { phase, configuration: meta::name(configuration).to_owned(), name },
             // A stored object always has a numeric resourceVersion.
             revision: meta::resource_version(configuration).parse().unwrap_or_default(),
-            client_config: WebhookClientConfig::from_json(&webhook["clientConfig"]),
+            client_config: WebhookClientConfig::from_json(webhook.client_config.as_ref().unwrap_or(&Value::Null)),
             matcher: AdmissionMatcher::from_webhook(webhook),
-            conditions: MatchConditions::compile(&webhook["matchConditions"]),
-            review_version: AdmissionReviewVersion::negotiate(meta::list(webhook, &["admissionReviewVersions"])),
-            timeout: Duration::from_secs(webhook["timeoutSeconds"].as_u64().unwrap_or(DEFAULT_TIMEOUT_SECONDS)),
-            fails_open: webhook["failurePolicy"] == "Ignore",
-            is_reinvocable: webhook["reinvocationPolicy"] == "IfNeeded",
+            conditions: MatchConditions::compile(items(&webhook.match_conditions)),
+            review_version: AdmissionReviewVersion::negotiate(items(&webhook.admission_review_versions)),
+            timeout: Duration::from_secs(timeout_seconds.unwrap_or(DEFAULT_TIMEOUT_SECONDS)),
+            fails_open: text(&webhook.failure_policy) == "Ignore",
+            is_reinvocable: text(&webhook.reinvocation_policy) == "IfNeeded",
         }
     }
 
@@ -315,7 +318,7 @@ impl AdmissionWebhook {
                 BackendError::Status { code, .. } => WebhookCallError::Status(code),
                 error => WebhookCallError::Request { url: self.client_config.url(self.timeout), error },
             })
-            .and_then(|body| self.review_version.decode_response(&body, uid, (&self.id.name, self.id.phase)));
+            .and_then(|body| self.review_version.decode_response(&body, uid, &self.id.name, self.id.phase));
         if let Some(permit) = permit {
             permit.finish(match &result {
                 Ok(AdmissionResponse { denial: Some(denial), .. }) => WebhookCallOutcome::Denied(denial.code),

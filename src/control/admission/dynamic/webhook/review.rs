@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use objects::meta;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::{AdmissionWebhookPhase, WebhookCallError};
 use crate::admission::AdmissionStatus;
 use crate::admission::dynamic::VersionedAdmissionAttributes;
+use crate::object::json;
 
 const KIND: &str = "AdmissionReview";
 const JSON_PATCH: &str = "JSONPatch";
@@ -92,8 +92,8 @@ pub(super) struct AdmissionResponse {
 
 impl AdmissionReviewVersion {
     /// Returns the first supported version of a webhook's `admissionReviewVersions`, which validation guarantees.
-    pub fn negotiate(accepted: &[Value]) -> Self {
-        match accepted.iter().filter_map(Value::as_str).find(|version| matches!(*version, "v1" | "v1beta1")) {
+    pub fn negotiate(accepted: &[String]) -> Self {
+        match accepted.iter().map(String::as_str).find(|version| matches!(*version, "v1" | "v1beta1")) {
             Some("v1beta1") => Self::V1beta1,
             _ => Self::V1,
         }
@@ -123,7 +123,8 @@ impl AdmissionReviewVersion {
         self,
         body: &[u8],
         uid: &str,
-        (name, phase): (&str, AdmissionWebhookPhase),
+        name: &str,
+        phase: AdmissionWebhookPhase,
     ) -> Result<AdmissionResponse, WebhookCallError> {
         let mut review: AdmissionReviewBody =
             serde_json::from_slice(body).map_err(|error| WebhookCallError::Undecodable(error.to_string()))?;
@@ -136,13 +137,14 @@ impl AdmissionReviewVersion {
         let patch = match response.patch.as_deref() {
             Some(patch) if is_allowed && phase == AdmissionWebhookPhase::Mutating && !patch.is_empty() => {
                 // In v1beta1 the type of a patch is not checked.
-                decode_patch(patch, response.patch_type.as_deref().filter(|_| self == Self::V1))?
+                let patch_type = if self == Self::V1 { response.patch_type.as_deref() } else { None };
+                decode_patch(patch, patch_type)?
             }
             _ => None,
         };
 
         Ok(AdmissionResponse {
-            denial: (!is_allowed).then(|| denial(name, response.status.unwrap_or_default())),
+            denial: if is_allowed { None } else { Some(denial(name, response.status.unwrap_or_default())) },
             patch,
             warnings: response.warnings.unwrap_or_default(),
             audit_annotations: response.audit_annotations.unwrap_or_default(),
@@ -194,7 +196,7 @@ fn decode_patch(encoded: &str, patch_type: Option<&str>) -> Result<Option<Value>
 
     // Webhooks that are written in Go omit a value that is null, which Kubernetes accepts.
     for operation in &mut operations {
-        if matches!(meta::text(operation, &["op"]), "add" | "replace" | "test") && operation.get("value").is_none() {
+        if matches!(json::text(operation, "op"), "add" | "replace" | "test") && operation.get("value").is_none() {
             operation["value"] = Value::Null;
         }
     }

@@ -12,7 +12,7 @@ use objects::typed::{self, DecodeError, TypedApiObject, TypedJson};
 use super::{DeploymentReplicaSets, DeploymentSync, OwnedReplicaSet};
 use crate::controllers::apps::template_hash::{self, HASH_LABEL, without_hash_label};
 use crate::controllers::apps::workload;
-use crate::object::{private, write};
+use crate::object::{json, private, write};
 
 /// Annotation with the rollout revision of a ReplicaSet or Deployment.
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -70,7 +70,7 @@ pub fn new_set(
     let min_ready_seconds = deployment.spec().min_ready_seconds.filter(|seconds| *seconds != 0);
     let spec = ReplicaSetSpec { replicas: Some(0), min_ready_seconds, selector, template: None };
     let mut json = ReplicaSet { metadata: deployment.child_metadata(name), spec: Some(spec), status: None }.to_json();
-    meta::copy(&mut json, deployment.object.raw(), &["spec", "template"]);
+    json::copy(&mut json, deployment.object.raw(), "spec.template");
     let mut set = TypedApiObject::<ReplicaSet>::decode(json)?;
     let ReplicaSet { metadata, spec, .. } = set.edit();
     let of_pods = spec.get_or_insert_default().template.get_or_insert_default().metadata.get_or_insert_default();

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use objects::meta;
 use objects::typed::{self, DecodeError};
 use state::resource::PODS;
 use state::{Key, Record, State};
@@ -22,7 +21,7 @@ use crate::object::conditions::{self, Condition};
 use crate::object::event::EventType;
 use crate::object::header::{NodeHeader, PodHeader, WorkloadHeader};
 use crate::object::private::{KEPT, UNDONE};
-use crate::object::{query, record, write};
+use crate::object::{json, query, record, write};
 use crate::{ReconcileContext, WriteBatch, timers};
 
 const MAX_UNREADY_MS: i64 = 30_000;
@@ -154,7 +153,7 @@ fn restore(
     let to = good.annotation(REVISION)?;
     let mut restored = deployment.object.to_json();
     let template = template_hash::without_hash_label(workload::raw_template(good.object.raw()));
-    meta::set(&mut restored, &["spec", "template"], template);
+    json::set(&mut restored, "spec.template", template);
     let marks = [(failed, UNDONE, from), (good, KEPT, from.saturating_add(1))].map(|(set, mark, revision)| {
         let mut marked = set.clone();
         marked.set_annotation(mark, &revision.to_string());

@@ -16,7 +16,6 @@ use std::time::Duration;
 use k8s_openapi::api::batch::v1::{Job, UncountedTerminatedPods};
 use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use objects::meta;
 use objects::typed::{self, DecodeError, PartialObjectMetadata};
 use serde_json::Value;
 use state::resource::{JOBS, PODS};
@@ -30,7 +29,7 @@ use crate::object::budget::MAX_PLAN_COMMANDS;
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::event::EventType;
 use crate::object::header::{JOB_TRACKING_FINALIZER, JobHeader, JobOutcome, NodeHeader, PodHeader, PodPhase};
-use crate::object::{query, record, write};
+use crate::object::{json, query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch, timers};
 use pods::{ActivePod, JobPodIndex, JobPodInputs, UncountedPod};
 use policy::{JobTerminationDecision, PodFailureAction};
@@ -422,7 +421,7 @@ impl<'a, 'b> JobReconciler<'a, 'b> {
         let mut untracked = pod.clone();
         untracked.header.finalizers.retain(|finalizer| finalizer != JOB_TRACKING_FINALIZER);
         let finalizers = Value::from(untracked.header.finalizers.clone());
-        let untrack = |pod: &mut Value| meta::set(pod, &["metadata", "finalizers"], finalizers);
+        let untrack = |pod: &mut Value| json::set(pod, "metadata.finalizers", finalizers);
         if let Some(deletion) = write::delete_with(key, &untracked, self.workload.cx, untrack) {
             self.workload.push(deletion, "SuccessfulDelete", &format!("Deleted pod: {}", key.name));
         }

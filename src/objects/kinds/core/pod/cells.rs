@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::pod_fields;
 use super::printed::{Condition, ContainerStatus, Pod, Terminated};
-use crate::kinds::{TableColumn, table};
+use crate::kinds::{Role, TableColumn, table};
 use crate::meta;
 
 pub(super) static COLUMNS: &[TableColumn] = &[
@@ -173,7 +173,7 @@ fn is_true(pod: &Pod<'_>, kind: &str) -> bool {
 
 fn is_lost(pod: &Pod<'_>) -> bool {
     condition(pod, pod_fields::REPLACING)
-        .is_some_and(|mark| mark.status.as_str() == "True" && mark.reason.as_str() == "NodeFailure")
+        .is_some_and(|mark| Role::from_condition(mark.status.as_str() == "True", mark.reason.as_str()) == Role::Lost)
 }
 
 fn summarize(pod: &Pod<'_>) -> PodStatusSummary {

@@ -8,6 +8,7 @@ mod profiles;
 mod references;
 mod requests;
 mod resize;
+mod role;
 mod scheduling;
 mod spec;
 mod status;
@@ -20,6 +21,7 @@ mod warnings;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
+pub use self::role::Role;
 use crate::kinds::validation::status::report_new;
 use crate::kinds::{
     BuiltinKind, HeaderFields, KindCodec, KindStrategy, PROXY_VERBS, SubresourceDiscoveryInfo,
@@ -303,9 +305,8 @@ fn fields(pod: &Value, fields: &mut HeaderFields) {
         fields.insert(pod_fields::READY_SINCE.into(), since.as_millisecond().to_string());
     }
     if let Some(replacing) = condition(pod, pod_fields::REPLACING) {
-        let is_true = meta::text(replacing, &["status"]) == "True";
-        let reason = if is_true { meta::text(replacing, &["reason"]) } else { "" };
-        fields.insert(pod_fields::REPLACING.into(), reason.into());
+        let field = Role::field(replacing["status"] == "True", meta::text(replacing, &["reason"]));
+        fields.insert(pod_fields::REPLACING.into(), field.into());
     }
     let original = meta::text(pod, &["metadata", "annotations", pod_fields::STAND_IN_FOR]);
     // A longer value is not the name of a pod.
@@ -374,7 +375,7 @@ fn add_quota_usage(pod: &Value, uses: &mut ObjectQuotaUsage) {
 /// Returns whether the pod is being replaced because its node has failed.
 fn is_lost(pod: &Value) -> bool {
     condition(pod, pod_fields::REPLACING)
-        .is_some_and(|mark| mark["status"] == "True" && mark["reason"] == "NodeFailure")
+        .is_some_and(|mark| Role::from_condition(mark["status"] == "True", meta::text(mark, &["reason"])) == Role::Lost)
 }
 
 /// Returns whether the pod was certainly placed while its node was Ready. A tenant can put any number of pods on a

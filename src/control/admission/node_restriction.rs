@@ -3,28 +3,26 @@
 //!
 //! **Invariant:** on an update, only values that change are checked, so a stored object never blocks its node.
 
-mod views;
-
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use self::views::{NodeMachine, PodAddresses, PodHost, PodProgress};
 use ipnet::{IpNet, Ipv4Net};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Event, NodeSpec, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::kinds::annotations::{MIRROR, NFS_FENCE};
-use objects::typed::{PartialObjectMetadata, TypedJson, items, text};
+use objects::typed::{self, PartialObjectMetadata, TypedJson, items, text};
 use objects::{meta, names};
 use serde_json::Value;
 use state::resource::{EVENTS, LEASES, NODES, PODS};
 use state::{Key, Record, State};
 
+use super::views::{self, NodeMachine, PodAddresses, PodHost, PodProgress};
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::auth::authorizer::{MASTERS_GROUP, NODE_LEASE_NAMESPACE};
 use crate::network;
 use crate::object::header::NodeHeader;
-use crate::object::{record, resource_of};
+use crate::object::{json, record, resource_of};
 
 /// Node annotation: the kubelet's report on its certificate. Of the `hactl.io/` annotations, a node sets only this one,
 /// [`NFS_FENCE`] and [`problem::node::ANNOTATION`] itself.
@@ -170,7 +168,8 @@ fn check_pod(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Resul
 /// Returns whether a pod on `node` may have the address `ip`: one of the Node's InternalIPs with `host_network`,
 /// otherwise an address in one of the node's pod CIDRs.
 pub fn may_assign_pod_ip(state: &State, node: &str, host_network: bool, ip: &str) -> bool {
-    let (Some(node), Ok(parsed)) = (state.get(&Key::node(node)), ip.parse::<IpAddr>()) else { return false };
+    let Some(node) = state.get(&Key::node(node)) else { return false };
+    let Ok(parsed) = ip.parse::<IpAddr>() else { return false };
     if host_network {
         return record::parse_or_skip(node).is_some_and(|node| network::internal_ips(&node).any(|own| own == ip));
     }
@@ -217,7 +216,7 @@ fn check_event(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Res
 /// Decodes an Event in its storage form, whichever of the two API groups its `apiVersion` names.
 fn decode_event(event: &Value) -> Result<Event, String> {
     let mut event = event.clone();
-    meta::remove(&mut event, &["apiVersion"]);
+    json::remove(&mut event, "apiVersion");
     decode(&event)
 }
 
@@ -336,10 +335,7 @@ fn first_change(fields: &[(&'static str, bool)]) -> Option<&'static str> {
 }
 
 fn node_spec(node: &Value) -> Result<NodeSpec, String> {
-    match &node["spec"] {
-        Value::Null => Ok(NodeSpec::default()),
-        spec => decode(spec),
-    }
+    typed::spec(node).map_err(|error| error.to_string())
 }
 
 /// Returns whether a cloud provider sets the ExternalIPs of a Node, instead of the node itself.
