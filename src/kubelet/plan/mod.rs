@@ -7,14 +7,15 @@
 //! Stop ─► BeginTermination, PreStop ─► Signal ─► grace ─► Kill ─► Remove ─► Release
 //! ```
 //!
-//! Submodules cover init containers, termination, resizing, restart policies and back-off. `housekeeping` adds the
-//! steps for the pod as a whole. The pod worker executes the plan.
+//! Submodules cover init containers, draining, termination, resizing, restart policies and back-off. `housekeeping`
+//! adds the steps for the pod as a whole. The pod worker executes the plan.
 //!
 //! **Invariants:** after a plan's actions are executed, the next plan is empty. Restart count and back-off are stored
 //! in container labels, so a restarted kubelet continues where it stopped. A finished pod never runs again.
 
 pub(crate) mod allocation;
 mod back_off;
+mod drain;
 mod housekeeping;
 mod init;
 mod resize;
@@ -32,6 +33,7 @@ use crate::spec::podspec::{self, spec_hash};
 use crate::spec::roles;
 
 pub use back_off::{MAX_BACK_OFF_STEP, add_seconds, back_off, pull_retry_at, retry_at};
+pub use drain::DrainInputs;
 pub use housekeeping::{AliasGoal, DEFERRED_RETRY_INTERVAL, Housekeeping, RETRY_DELAY, has_ended};
 pub use init::has_initialized;
 pub use restart::{restarts, restarts_after};

@@ -69,7 +69,7 @@ impl LeaseState {
 /// Whether the stop signal waits for the proxies to stop sending traffic to the pod.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DrainState {
-    /// The pod is neither deleted nor suspended.
+    /// The pod should run and is not suspended.
     #[default]
     Serving,
     /// No Service selected the pod when it began to terminate.

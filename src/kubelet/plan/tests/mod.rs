@@ -4,6 +4,7 @@ use super::*;
 use crate::store::checkpoint::PodCheckpoint;
 use serde_json::{Value, json};
 
+mod drain;
 mod housekeeping;
 mod init;
 mod termination;

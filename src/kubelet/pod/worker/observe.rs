@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1 as core;
 use super::error::{ActionError, Postponed};
 use super::timers::Reading;
 use super::{DesiredState, Phase, PodWorker, admit, lease, mounts, network};
-use crate::plan::{self, DrainState, PodGoal, RETRY_DELAY};
+use crate::plan::{self, DrainInputs, PodGoal, RETRY_DELAY};
 use crate::pod::static_pods;
 use crate::runtime::{RuntimeContainer, label};
 use crate::spec::podspec;
@@ -48,7 +48,9 @@ impl PodWorker {
         self.observe_containers(desired.pod.as_ref(), &mut containers, now, clock).await;
 
         if let Some(pod) = &desired.pod {
-            self.observe_routing(now);
+            if self.context.proxy.is_routed(&self.facts.uid) {
+                self.observe_drain(pod, goal, Some(now));
+            }
             self.observe_network(&containers).await;
             self.probes.sync(&self.context, &mut self.facts, pod, goal, &containers, now);
             if goal == PodGoal::Run {
@@ -78,20 +80,25 @@ impl PodWorker {
         let labels = pod.metadata.labels.clone().unwrap_or_default();
         facts.checkpoint.policy_identity = Some(PolicyIdentity { namespace: podspec::namespace(pod).into(), labels });
 
-        let state = &mut facts.state;
-        state.suspended = context.store.suspended.borrow().get(&facts.uid).copied();
-        let is_leaving = goal != PodGoal::Run || state.suspended.is_some();
-        state.drain = match state.drain {
-            _ if !is_leaving => DrainState::Serving,
-            DrainState::Serving if context.proxy.is_behind_service(&context.store, pod) => {
-                DrainState::Draining { last_routed: None }
-            }
-            DrainState::Serving | DrainState::Unneeded => DrainState::Unneeded,
-            draining @ DrainState::Draining { .. } => draining,
-        };
+        facts.state.suspended = context.store.suspended.borrow().get(&facts.uid).copied();
+        self.observe_drain(pod, goal, None);
 
-        let is_ending = facts.checkpoint.finished || goal != PodGoal::Run;
-        self.images.cancel_unneeded(&mut state.images, pod, is_ending);
+        let is_ending = self.facts.checkpoint.finished || goal != PodGoal::Run;
+        self.images.cancel_unneeded(&mut self.facts.state.images, pod, is_ending);
+    }
+
+    /// Advances the pod's drain state. `routed_at` is the time of this sync, if it has found that this node's rules
+    /// send traffic to the pod.
+    fn observe_drain(&mut self, pod: &core::Pod, goal: PodGoal, routed_at: Option<Timestamp>) {
+        let context = &*self.context;
+        let state = &mut self.facts.state;
+        let inputs = DrainInputs {
+            goal,
+            is_deleted: pod.metadata.deletion_timestamp.is_some(),
+            is_suspended: state.suspended.is_some(),
+            routed_at,
+        };
+        state.drain = state.drain.next(inputs, || context.proxy.is_behind_service(&context.store, pod));
     }
 
     async fn list_containers(&mut self) -> Result<Vec<RuntimeContainer>, Postponed> {
@@ -190,15 +197,6 @@ impl PodWorker {
 
         let sandbox = plan::latest(containers).remove(label::SANDBOX);
         self.facts.state.sandbox_restarted = sandbox.is_some_and(|sandbox| history.is_restarted(sandbox));
-    }
-
-    /// Records whether this node's rules still send traffic to a draining pod.
-    fn observe_routing(&mut self, now: Timestamp) {
-        if let DrainState::Draining { last_routed } = &mut self.facts.state.drain
-            && self.context.proxy.is_routed(&self.facts.uid)
-        {
-            *last_routed = Some(now);
-        }
     }
 
     /// Records whether a sandbox runs, and recovers its IPv6 address if the checkpoint lacks it.
