@@ -79,7 +79,7 @@ fn reports_status(inputs: &PlanInputs<'_>) -> bool {
     let is_removed = inputs.desired_state != PodGoal::Run && inputs.containers.is_empty();
     let is_final = is_removed && inputs.progress.has_terminal_status;
     // Report `Failed` only after the containers have stopped, because a controller then creates a replacement.
-    let is_failing = inputs.worker_state.failed_by_node.is_some() && runs_application(inputs.containers);
+    let is_failing = inputs.progress.has_failure && runs_application(inputs.containers);
 
     inputs.pod.is_some() && !is_final && !is_failing
 }

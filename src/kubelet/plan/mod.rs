@@ -88,8 +88,6 @@ pub struct PlanInputs<'a> {
     pub worker_state: &'a PodWorkerState,
     /// The facts from the pod's checkpoint.
     pub progress: PodProgress<'a>,
-    /// Whether the pod's volumes must be mounted again, which needs a new sandbox.
-    pub has_stale_mounts: bool,
     /// Time at which this node admitted the pod. `activeDeadlineSeconds` counts from it.
     pub start_time: Timestamp,
     /// The current wall-clock time.
@@ -207,7 +205,7 @@ fn plan_running_pod(inputs: &PlanInputs<'_>, pod: &core::Pod, plan: &mut PodSync
         return;
     }
     if let Some((since, grace_seconds)) = inputs.worker_state.suspended {
-        if termination::terminate_all(inputs, since, grace_seconds, plan) && inputs.has_stale_mounts {
+        if termination::terminate_all(inputs, since, grace_seconds, plan) && inputs.worker_state.has_stale_mounts {
             // If the pod resumes, a new sandbox mounts its volumes again.
             for sandbox in inputs.containers.iter().filter(|c| c.state == RuntimeContainerState::Running) {
                 plan.push(PodSyncAction::Kill { id: sandbox.id.clone() });
@@ -216,7 +214,7 @@ fn plan_running_pod(inputs: &PlanInputs<'_>, pod: &core::Pod, plan: &mut PodSync
         return;
     }
     remove_old(inputs, &newest, plan);
-    let needs_new_sandbox = inputs.worker_state.sandbox_restarted || inputs.has_stale_mounts;
+    let needs_new_sandbox = inputs.worker_state.sandbox_restarted || inputs.worker_state.has_stale_mounts;
     match newest.get(label::SANDBOX) {
         Some(sandbox) if sandbox.state == RuntimeContainerState::Running && !needs_new_sandbox => {
             for desired in podspec::ephemeral(pod) {

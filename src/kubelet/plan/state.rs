@@ -85,6 +85,8 @@ pub struct PodWorkerState {
     pub drain: DrainState,
     /// The state of the pod's fencing lease.
     pub lease: LeaseState,
+    /// Whether the pod's volumes must be mounted again, which needs a new sandbox. Only unmounting them clears it.
+    pub has_stale_mounts: bool,
     /// Image pull states, by container name.
     pub images: BTreeMap<String, ImagePullState>,
     /// Failed actions, by container name. A sandbox failure is stored under `label::SANDBOX`, a resize failure under
@@ -128,6 +130,8 @@ pub struct PodProgress<'a> {
     pub finished: bool,
     /// Whether the pod was terminated because it exceeded `activeDeadlineSeconds`.
     pub deadline_exceeded: bool,
+    /// Whether this node has rejected, evicted or shut down the pod.
+    pub has_failure: bool,
     /// Whether the phase in the pod's last computed status is `Succeeded` or `Failed`.
     pub has_terminal_status: bool,
     /// The highest attempt number ever observed for each container, by name.

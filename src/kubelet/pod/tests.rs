@@ -100,7 +100,6 @@ fn plan_and_report(pod: &core::Pod, containers: &[RuntimeContainer]) {
             containers,
             worker_state: memory,
             progress: checkpoint.progress(),
-            has_stale_mounts: false,
             start_time: begun,
             now: NOW,
         });

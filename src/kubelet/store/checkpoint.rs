@@ -156,6 +156,7 @@ impl PodCheckpoint {
         PodProgress {
             finished: self.finished,
             deadline_exceeded: self.deadline_exceeded,
+            has_failure: self.failure.is_some(),
             has_terminal_status: self.has_terminal_status(),
             attempts: &self.attempts,
             post_started: &self.post_started,

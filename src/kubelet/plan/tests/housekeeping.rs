@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::plan::allocation::InsufficientResource;
+use crate::store::pod_failure::PodFailure;
 
 const EXPIRING: LeaseState = LeaseState::Expiring { left: Duration::from_secs(3) };
 
@@ -73,6 +74,7 @@ fn a_terminal_status_is_kept_after_the_containers_are_removed() {
 fn an_eviction_is_reported_after_the_containers_have_stopped() {
     let evicted = |case: TestCase| {
         case.with_checkpoint(|checkpoint| checkpoint.finished = true)
+            .with_checkpoint(|checkpoint| checkpoint.failure = Some(PodFailure::evicted(String::new())))
             .with_state(|memory| memory.failed_by_node = Some((at(NOW), 1)))
     };
     check(evicted(running()), "alias");

@@ -122,7 +122,6 @@ impl TestCase {
             containers: &self.containers,
             worker_state: &self.worker_state,
             progress: self.checkpoint.progress(),
-            has_stale_mounts: false,
             start_time: at(NOW - 100),
             now: at(NOW),
         })
@@ -266,7 +265,6 @@ fn containers_without_a_pod_object_are_left_alone() {
         containers: &containers,
         worker_state: memory,
         progress: checkpoint.progress(),
-        has_stale_mounts: false,
         start_time: at(NOW),
         now: at(NOW),
     };

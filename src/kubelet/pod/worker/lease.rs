@@ -2,9 +2,8 @@
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::PodWorkerContext;
 use super::facts::PodFacts;
-use super::mounts::Mounts;
+use super::{PodWorkerContext, mounts};
 use crate::fencing::lease::needs_lease;
 use crate::plan::LeaseState;
 use crate::runtime::{Error, RuntimeContainer, SandboxStartHook};
@@ -12,16 +11,12 @@ use crate::spec::podspec;
 use crate::store::history;
 
 /// Takes the pod away from the guard after the leader has removed its fencing lease.
-pub async fn release_if_unneeded(
-    context: &PodWorkerContext,
-    facts: &mut PodFacts,
-    mounts: &mut Mounts,
-    pod: &core::Pod,
-) {
+pub async fn release_if_unneeded(context: &PodWorkerContext, facts: &mut PodFacts, pod: &core::Pod) {
     if needs_lease(pod) || !context.leases.is_guarded(&facts.uid) {
         return;
     }
-    mounts.ask_guard(context, &facts.uid);
+    // Only the guard knows of an expiry, and only until the pod is unregistered.
+    mounts::latch_staleness(context, facts);
     facts.state.lease = LeaseState::Unguarded;
     if let Err(error) = context.leases.unregister_pod(&facts.uid).await {
         context.recorder.record_pod_event(pod, None, "Warning", "FailedGuard", &error.to_string());

@@ -1,23 +1,26 @@
 //! The pod worker: one task per pod, so that one pod's image pull, slow start or grace period never delays another.
 //!
 //! ```text
-//!     ┌──► observe ──► plan (pure) ──► report ──► execute ──┐
-//!     │       └───────── postponed ───────┴──────────┴──────┤
-//!     └──────────── wait for a change or a timer ◄──────────┘
+//!     ┌──► observe ──► plan (pure) ──► settle ──► report ──► execute ──┐
+//!     │       └───────── postponed ───────┴─────────────────────┴──────┤
+//!     └───────────────── wait for a change or a timer ◄────────────────┘
 //! ```
 //!
-//! A sync has four stages, which [`PodWorker::sync_pod`] calls in turn:
+//! A sync has five stages, which [`PodWorker::sync_pod`] calls in turn:
 //!
 //! 1. [`observe`] lists the containers and updates the facts: probes, admission, fencing lease and mounts.
 //! 2. [`plan::compute_pod_actions`] decides, from these facts alone.
-//! 3. [`report`] tells the masters, the proxy and waiting pods what was found. It precedes the actions because they can
+//! 3. [`settle`] records that the pod has finished, releases its address, and completes or discards its NFS writes.
+//!    Fencing requires that it succeeds before the report, which lets a successor start.
+//! 4. [`report`] tells the masters, the proxy and waiting pods what was found. It precedes the actions because they can
 //!    take long. The next sync reports their result.
-//! 4. [`execute`] carries out the actions, and saves the checkpoint.
+//! 5. [`execute`] updates the volume aliases, drops stale mounts, carries out the actions, and saves the checkpoint.
 //!
 //! Between two syncs, [`updates`] records the results of background work.
 //!
 //! Only these modules see the worker's fields. The others are its parts, such as [`images`], [`probes`] and [`mounts`].
-//! A part keeps its own state private, and gets the shared [`PodFacts`] as an argument.
+//! What the plan or the status reads, such as the results of pulls and probes, is in [`PodFacts`], which both stages
+//! and parts change. A part gets the facts as an argument, and keeps only the rest private, such as tasks and channels.
 //!
 //! **Invariant:** a worker acts only on containers that are labelled with its pod's UID.
 
@@ -25,6 +28,7 @@
 mod execute;
 mod observe;
 mod report;
+mod settle;
 mod updates;
 
 // The parts.
@@ -60,7 +64,6 @@ use error::Postponed;
 use facts::PodFacts;
 use hooks::Hooks;
 use images::ImagePulls;
-use mounts::Mounts;
 use network::Network;
 use observe::Observation;
 use probes::Probes;
@@ -115,7 +118,6 @@ pub struct PodWorker {
     hooks: Hooks,
     probes: Probes,
     images: ImagePulls,
-    mounts: Mounts,
     network: Network,
     renewal: TokenRenewal,
     secrets: Secrets,
@@ -144,7 +146,6 @@ impl PodWorker {
             hooks: Hooks::default(),
             probes: Probes::new(),
             images: ImagePulls::new(),
-            mounts: Mounts::default(),
             network: Network::default(),
             renewal: TokenRenewal::default(),
             secrets: Secrets::default(),
@@ -256,11 +257,11 @@ impl PodWorker {
             containers: &observed.containers,
             worker_state: &self.facts.state,
             progress: self.facts.checkpoint.progress(),
-            has_stale_mounts: self.mounts.is_stale(),
             start_time: observed.start_time,
             now: observed.now,
         });
-        self.report(&observed, &plan).await?;
+        self.settle(&observed, &plan).await?;
+        self.report(&observed, &plan).await;
         self.execute(&observed, &plan).await
     }
 

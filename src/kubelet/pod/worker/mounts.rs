@@ -9,61 +9,45 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorkerContext;
 use super::error::ActionError;
+use super::facts::PodFacts;
 use crate::spec::podspec;
 
-/// The remote mounts of one pod.
-#[derive(Default)]
-pub struct Mounts {
-    /// Once set, it is cleared only by unmounting the volumes.
-    is_stale: bool,
+/// Marks the pod's mounts as stale if they have outlived a lease. They stay so until [`drop_stale`] unmounts them.
+///
+/// It must be called before a pod that may still run is unregistered from the guard, which then forgets the expiry.
+pub fn latch_staleness(context: &PodWorkerContext, facts: &mut PodFacts) {
+    facts.state.has_stale_mounts |= context.leases.has_stale_mounts(&facts.uid);
 }
 
-impl Mounts {
-    /// Returns whether the pod's volumes must be mounted again.
-    pub fn is_stale(&self) -> bool {
-        self.is_stale
+/// Completes the NFS writes of a pod that has ended, or discards them when its lease ends.
+///
+/// # Errors
+/// Fails if writes may still be pending.
+pub async fn finish_writes(context: &PodWorkerContext, facts: &mut PodFacts) -> Result<(), ActionError> {
+    if !context.leases.has_nfs_mounts(&facts.uid) {
+        return Ok(());
     }
+    let Err(error) = context.leases.release_mounts(&facts.uid).await else { return Ok(()) };
+    tracing::debug!(pod = %facts.uid, %error, "failed to flush the pod's NFS mounts; unmounting them");
+    // Other pods may keep the connection busy. A superblock that the kernel has freed has no pending writes.
+    facts.state.has_stale_mounts = true;
+    drop_stale(context, facts).await
+}
 
-    /// Records whether the mounts have outlived a lease.
-    pub fn ask_guard(&mut self, context: &PodWorkerContext, uid: &str) {
-        self.is_stale |= context.leases.has_stale_mounts(uid);
+/// Unmounts the pod's volumes if they are stale. None of its containers may be running.
+///
+/// # Errors
+/// Fails if a volume stays mounted or has pending writes.
+pub async fn drop_stale(context: &PodWorkerContext, facts: &mut PodFacts) -> Result<(), ActionError> {
+    if !facts.state.has_stale_mounts {
+        return Ok(());
     }
-
-    /// Records the result of [`check`].
-    pub fn record_check(&mut self, result: &Result<(), ActionError>) {
-        self.is_stale |= matches!(result, Err(ActionError::StaleMount));
-    }
-
-    /// Completes the NFS writes of a pod that has ended, or discards them when its lease ends.
-    ///
-    /// # Errors
-    /// Fails if writes may still be pending.
-    pub async fn finish_writes(&mut self, context: &PodWorkerContext, uid: &str) -> Result<(), ActionError> {
-        if !context.leases.has_nfs_mounts(uid) {
-            return Ok(());
-        }
-        let Err(error) = context.leases.release_mounts(uid).await else { return Ok(()) };
-        tracing::debug!(pod = %uid, %error, "failed to flush the pod's NFS mounts; unmounting them");
-        // Other pods may keep the connection busy. A superblock that the kernel has freed has no pending writes.
-        self.is_stale = true;
-        self.drop_stale(context, uid).await
-    }
-
-    /// Unmounts the pod's volumes if they are stale. None of its containers may be running.
-    ///
-    /// # Errors
-    /// Fails if a volume stays mounted or has pending writes.
-    pub async fn drop_stale(&mut self, context: &PodWorkerContext, uid: &str) -> Result<(), ActionError> {
-        if !self.is_stale {
-            return Ok(());
-        }
-        // An unmount would send the pending writes.
-        context.leases.discard_writes(uid).await?;
-        context.volumes.unmount(uid).await?;
-        context.leases.release_mounts(uid).await?;
-        self.is_stale = false;
-        Ok(())
-    }
+    // An unmount would send the pending writes.
+    context.leases.discard_writes(&facts.uid).await?;
+    context.volumes.unmount(&facts.uid).await?;
+    context.leases.release_mounts(&facts.uid).await?;
+    facts.state.has_stale_mounts = false;
+    Ok(())
 }
 
 /// Returns whether any volume of the pod may be an NFS or CSI mount.

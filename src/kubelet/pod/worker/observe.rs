@@ -74,7 +74,7 @@ impl PodWorker {
         let context = &*self.context;
         let facts = &mut self.facts;
         facts.checkpoint.finished |= plan::is_reported_finished(pod, goal);
-        lease::release_if_unneeded(context, facts, &mut self.mounts, pod).await;
+        lease::release_if_unneeded(context, facts, pod).await;
 
         context.proxy.announce(pod, &facts.checkpoint);
         let labels = pod.metadata.labels.clone().unwrap_or_default();
@@ -215,17 +215,17 @@ impl PodWorker {
 
     /// Finds out whether the pod must stop because its mounts are stale.
     async fn observe_mounts(&mut self, pod: &core::Pod, goal: PodGoal, containers: &[RuntimeContainer]) {
-        self.mounts.ask_guard(&self.context, &self.facts.uid);
+        mounts::latch_staleness(&self.context, &mut self.facts);
         let finished = self.facts.checkpoint.finished;
         // Fencing must not wait for a disk.
-        let is_stopping = self.mounts.is_stale() || self.facts.state.lease.is_lacking() || finished;
+        let is_stopping = self.facts.state.has_stale_mounts || self.facts.state.lease.is_lacking() || finished;
         if !is_stopping
             && !plan::has_ended(goal, finished, containers)
             && let Err(error) = self.check_mounts(pod).await
         {
             self.context.recorder.record_pod_event(pod, None, "Warning", "FailedMount", &error.to_string());
         }
-        if self.mounts.is_stale() {
+        if self.facts.state.has_stale_mounts {
             self.facts.state.interrupt(containers);
         }
     }
@@ -240,7 +240,7 @@ impl PodWorker {
         }
         let check = Box::pin(mounts::check(self.context.clone(), self.facts.uid.clone()));
         let result = self.while_probing(check).await;
-        self.mounts.record_check(&result);
+        self.facts.state.has_stale_mounts |= matches!(result, Err(ActionError::StaleMount));
         result
     }
 }

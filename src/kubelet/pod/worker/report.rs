@@ -6,41 +6,17 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::error::Postponed;
+use super::PodWorker;
 use super::observe::Observation;
-use super::{PodWorker, network};
-use crate::plan::{PodSyncPlan, RETRY_DELAY};
-use crate::pod::status::DEADLINE_EXCEEDED;
+use crate::plan::PodSyncPlan;
 
 /// The time for which the results of probes wait for a call.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 
 impl PodWorker {
-    /// Records whether the pod has finished, gives up what it no longer needs, and reports its status.
-    ///
-    /// # Errors
-    /// Fails if the pod has ended, but its writes may still be pending. Its end is reported only after them.
-    pub(super) async fn report(&mut self, observed: &Observation, plan: &PodSyncPlan) -> Result<(), Postponed> {
+    /// Lets a successor start and reports the pod's status, if the plan says so. [`Self::settle`] must have succeeded.
+    pub(super) async fn report(&mut self, observed: &Observation, plan: &PodSyncPlan) {
         let steps = &plan.housekeeping;
-        self.facts.checkpoint.finished |= plan.finished;
-        if steps.releases_address {
-            network::release_address(&self.context, &mut self.facts);
-        }
-        if plan.deadline_exceeded
-            && let Some(pod) = &observed.pod
-        {
-            self.facts.checkpoint.deadline_exceeded = true;
-            let (reason, message) = DEADLINE_EXCEEDED;
-            self.context.recorder.record_pod_event(pod, None, "Normal", reason, message);
-        }
-
-        if steps.finishes_writes
-            && let Err(error) = Box::pin(self.mounts.finish_writes(&self.context, &self.facts.uid)).await
-        {
-            tracing::warn!(pod = %self.facts.uid, %error, "failed to complete the pod's NFS writes; retrying");
-            self.facts.save(&self.context.store);
-            return Err(Postponed(RETRY_DELAY));
-        }
         if steps.admits_successor {
             self.context.store.clear_leaving(&self.facts.uid);
         }
@@ -52,7 +28,6 @@ impl PodWorker {
             // The proxy serves the host ports only while the sandbox runs.
             self.context.proxy.announce(pod, &self.facts.checkpoint);
         }
-        Ok(())
     }
 
     async fn report_status(&mut self, observed: &Observation, now: Timestamp) {

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use crate::devices::{self, Devices};
 use crate::pod::worker::error::{ContainerStartFailure, SANDBOX_FAILED, reported_as};
-use crate::pod::worker::{PodWorker, lease, network, token_renewal};
+use crate::pod::worker::{PodWorker, lease, mounts, network, token_renewal};
 use crate::runtime::{Error, RunSandboxError, label};
 use crate::spec::{container, podspec};
 use crate::util::limiter;
@@ -40,12 +40,12 @@ impl PodWorker {
         if has_never_run && let Some(reason) = context.store.withheld_reason(pod) {
             return Err(ContainerStartFailure::new("FailedMount", reason));
         }
-        self.mounts.drop_stale(&context, &self.facts.uid).await.map_err(reported_as("FailedMount"))?;
+        mounts::drop_stale(&context, &mut self.facts).await.map_err(reported_as("FailedMount"))?;
         token_renewal::fetch_missing(&context, &mut self.facts, pod).await.map_err(reported_as("FailedMount"))?;
         let volumes = context.volumes.set_up(pod).await.map_err(reported_as("FailedMount"))?;
         if let Err(error) = self.check_mounts(pod).await {
             // A new mount that has joined a broken NFS client would keep that client alive.
-            self.mounts.drop_stale(&context, &self.facts.uid).await.map_err(reported_as("FailedMount"))?;
+            mounts::drop_stale(&context, &mut self.facts).await.map_err(reported_as("FailedMount"))?;
             return Err(ContainerStartFailure::new("FailedMount", error));
         }
 

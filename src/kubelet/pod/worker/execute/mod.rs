@@ -40,7 +40,7 @@ impl PodWorker {
         let steps = &plan.housekeeping;
         self.aliases.sync(&self.context, &self.facts.uid, observed.pod.as_ref(), steps.aliases).await;
         if steps.drops_stale_mounts
-            && let Err(error) = Box::pin(self.mounts.drop_stale(&self.context, &self.facts.uid)).await
+            && let Err(error) = Box::pin(mounts::drop_stale(&self.context, &mut self.facts)).await
         {
             tracing::warn!(pod = %self.facts.uid, %error, "failed to unmount the pod's stale volumes; retrying");
             self.facts.save(&self.context.store);
