@@ -157,8 +157,12 @@ fn policy_for_namespace(namespace: &str, state: &State) -> (NamespacePolicy, Vec
 
 /// Returns whether a pod is new, or has an update that requires a new Pod Security check.
 fn is_significant_change(request: &AdmissionRequest<'_>) -> bool {
-    request.operation != AdmissionOperation::Delete
-        && request.old.is_none_or(|old| significant_fields(old) != significant_fields(request.object))
+    if request.operation == AdmissionOperation::Delete {
+        return false;
+    }
+    // Two malformed pods are not known to be equal.
+    let old = request.old.and_then(significant_fields);
+    old.is_none() || old != significant_fields(request.object)
 }
 
 /// Returns the fields whose change triggers a check: container names and images, and the legacy seccomp annotations.
