@@ -85,7 +85,10 @@ pub(crate) fn replaceable_since_ms(node: &Record) -> Option<i64> {
 pub fn sync_taints(node: &mut Node, cx: &ReconcileContext) {
     let mut desired: Vec<(&str, &str)> = Vec::new();
     for rule in CONDITION_TAINTS {
-        if rule.statuses.contains(&conditions::status_on_node(node, rule.condition)) {
+        let status = conditions::status_on_node(node, rule.condition);
+        // The API accepts any text as a status. As in Kubernetes, an unknown one implies no taint.
+        let has_text = conditions::find_on_node(node, rule.condition).is_some_and(|one| !one.status.is_empty());
+        if rule.statuses.contains(&status) && (status.is_some() || !has_text) {
             desired.extend(rule.effects.iter().map(|effect| (rule.key, *effect)));
         }
     }
@@ -141,5 +144,31 @@ pub(crate) fn toleration(spec: &PodSpec, taint: &Taint) -> Option<Duration> {
     match items(&spec.tolerations).iter().find(|toleration| tolerates(toleration, taint)) {
         None => Some(Duration::ZERO),
         Some(toleration) => Some(Duration::from_secs(toleration.toleration_seconds?.max(0).unsigned_abs())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use objects::typed::TypedJson;
+    use serde_json::json;
+
+    use super::*;
+    use crate::harness::ControllerTestHarness;
+
+    #[test]
+    fn only_a_known_or_missing_ready_status_taints_a_node() {
+        let cx = ControllerTestHarness::new().cx();
+        for (status, expected) in [
+            ("True", None),
+            ("true", None),
+            ("False", Some(NOT_READY)),
+            ("", Some(NOT_READY)),
+            ("Unknown", Some(UNREACHABLE)),
+        ] {
+            let object = json!({"status": {"conditions": [{"type": "Ready", "status": status}]}});
+            let mut node = Node::from_json(&object).expect("a Node");
+            sync_taints(&mut node, &cx);
+            assert_eq!(taints_of(&node).first().map(|taint| taint.key.as_str()), expected, "{status:?}");
+        }
     }
 }
