@@ -2,7 +2,7 @@
 //! rules.
 //!
 //! **Invariant:** a context that was not given the leader's heartbeats and timers proves no machine to be alive, and
-//! lets none of those timers expire.
+//! lets no time pass on those timers.
 
 mod clock;
 mod heartbeats;

@@ -5,9 +5,9 @@
 //! | Time | Step | Delay |
 //! |---|---|---|
 //! | 2.5 s | other nodes start to ping its pods | half of [`Timing::grace_period`] |
-//! | 5 s | it is Down and is released, and its pods lose their endpoints | [`Timing::grace_period`] |
+//! | 5 s | it is Down and is released; its pods lose their endpoints and leases | [`Timing::grace_period`] |
 //! | 10 s | its replicas get stand-ins, and pods with a fencing lease are evicted | + [`Timing::timeout`] |
-//! | 12 s | a pod with a fencing lease of 5 s is known to have stopped | 5 s + [`lease_expiry`] |
+//! | 12 s | a pod with the default lease of 5 s is known to have stopped | 5 s + [`lease_expiry`] |
 //! | 350 s | the other pods are evicted | [`UPSTREAM_GRACE_PERIOD`] + [`UPSTREAM_TOLERATION`] |
 //!
 //! Three delays belong to other processes. A kubelet sends a heartbeat every second. Its guard checks fencing leases
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use crate::Settings;
 
-// Kubernetes' defaults. A step that cannot be undone comes no sooner than it would there.
+// Kubernetes' defaults, which the steps that cannot be undone follow.
 
 /// How long Kubernetes waits for a heartbeat before it taints a node: its `--node-monitor-grace-period`.
 pub const UPSTREAM_GRACE_PERIOD: Duration = Duration::from_secs(50);
@@ -25,8 +25,8 @@ pub const UPSTREAM_GRACE_PERIOD: Duration = Duration::from_secs(50);
 pub const UPSTREAM_TOLERATION: Duration = Duration::from_secs(300);
 /// How long a new pod waits for the node that it names to join. Upstream: `quarantineTime`.
 pub const NODE_JOIN_TIMEOUT: Duration = Duration::from_secs(40);
-/// How long a node that is not Ready has to unmount an unused volume, before that is detached regardless. Upstream:
-/// `ReconcilerMaxWaitForUnmountDuration`.
+/// How long a node that is not Ready has to unmount a volume whose last pod there has finished or was removed. It is
+/// then detached regardless. Upstream: `ReconcilerMaxWaitForUnmountDuration`.
 pub const MAX_UNMOUNT_WAIT: Duration = Duration::from_secs(360);
 
 // Heartbeats: when silence counts.
@@ -107,7 +107,7 @@ pub const MAX_PROOF_AGE: Duration = Duration::from_millis(1250);
 
 // The gate.
 
-/// The period in which at most `node-eviction-limit` nodes are released.
+/// The period in which at most `node-eviction-limit` nodes that are Down are released, and as many others.
 pub const RELEASE_WINDOW: Duration = Duration::from_secs(10);
 /// How long a node counts as a failure after its release. Machines that are gone for good must not halt all evictions.
 pub const FAILURE_RETENTION: Duration = Duration::from_secs(300);
@@ -173,7 +173,8 @@ const _: () = {
 pub struct Timing {
     /// `node-monitor-grace-period`, by default 5 s: the silence after which a node is not Ready.
     pub grace_period: Duration,
-    /// `pod-eviction-timeout`, by default 5 s: how long a pod is down before its replacement starts.
+    /// `pod-eviction-timeout`, by default 5 s: how long a pod is down before its stand-in starts. Despite its name,
+    /// it times an eviction only with a fencing lease or on a node that is out of service.
     pub timeout: Duration,
 }
 
@@ -211,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn by_default_nothing_irreversible_comes_sooner_than_in_kubernetes() {
+    fn the_default_delays_add_up_to_those_of_kubernetes() {
         let timing = Timing::of(&Settings::default());
         assert_eq!(timing.grace_period + timing.upstream_delay(), UPSTREAM_GRACE_PERIOD);
         assert_eq!(timing.grace_period + MAX_GRACE_EXTENSION, UPSTREAM_GRACE_PERIOD);

@@ -7,18 +7,31 @@
 //! |---|---|---|
 //! | a StatefulSet | the name of the pod | `controllers/apps/statefulset.rs` |
 //! | the scheduler | a claim that allows only one node or pod | `scheduler/volumes.rs` |
-//! | the ReplicaSet of a pod that runs at most once | [`lease::is_exclusive`] | `controllers/apps/replicaset.rs` |
+//! | the ReplicaSet or Job of a pod that runs at most once | [`lease::is_exclusive`] | `controllers/apps`, `batch` |
+//! | the detaching of its CSI volumes, unless it is fenced | the pod's end | `controllers/storage/attach_detach.rs` |
 //!
-//! Neither of these pods ever gets a stand-in (`replica/overlap.rs`). No timeout removes the object. Only these do:
+//! None of these pods ever gets a stand-in (`replica/overlap.rs`). Waiting alone never removes the object. These do:
 //!
 //! 1. **Its kubelet**, after it has stopped the containers. This needs the machine to return.
 //! 2. **The operator**, who declares the machine to be off: by the taint `out-of-service`, by deleting the Node
-//!    (`replica/status.rs`), or by a forced deletion. hactl believes that, so a wrong declaration allows two writers.
-//! 3. **The expiry of its fencing lease**, if the pod has opted in ([`opt_in`]). Two things make that safe. The node's
-//!    guard kills the pod when its [`lease`] ends, and the leader waits longer than that. And each volume needs an I/O
-//!    fence (`io.rs`), which stops the writes that are still in the node's kernel. Without one, the pod waits for 1 or 2.
+//!    (`replica/status.rs`), or by a forced deletion.
+//! 3. **The cloud provider**, which reports that the instance is gone (`cloud/nodes.rs`).
+//! 4. **The expiry of its fencing lease**, if it has opted in with the annotation `hactl.io/at-most-once` ([`opt_in`]).
+//!    The leader grants no lease to a silent node. There the *guard*, a process apart from the kubelet
+//!    (`kubelet/fencing/`), kills the pod when its last [`lease`] ends, and the leader waits longer than that. Each
+//!    volume also needs an I/O fence (`io.rs`), which stops the writes that are still in the node's kernel. Without
+//!    one, the pod waits for 1, 2 or 3.
 //!
-//! Nothing protects the other pods: an ordinary replica runs beside its stand-in, also on a ReadWriteMany volume.
+//! The price of the opt-in is that the pod also stops while no majority of masters responds.
+//!
+//! # Limits
+//!
+//! There can be two writers if:
+//!
+//! - the operator's declaration is wrong, or a CSIDriver declares a fence that it lacks;
+//! - the guard and the kubelet both hang or die while the pod runs on, or a pause of the machine stops its boot clock;
+//! - the pod is in no row of the table. An ordinary replica runs beside its stand-in, and a Job's pod beside the
+//!   replacement that follows its eviction, also on a ReadWriteMany volume.
 
 mod io;
 pub mod lease;

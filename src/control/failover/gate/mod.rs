@@ -1,16 +1,17 @@
 //! The gate for everything that stops a healthy pod of hactl's own accord. It asks for a second witness and a real
-//! gain, and limits the disruption of the whole cluster. **Its rules are in `rules.rs`**, and the rest reads their facts.
+//! gain, and limits the disruption of the whole cluster. **Its rules are in `rules.rs`.** The rest reads their facts.
 //!
 //! | Disruption | Check |
 //! |---|---|
 //! | the release of a failed node for replacement and eviction | `Limiter`, in `release.rs` |
 //! | the eviction of a pod that still serves there | `check_eviction` |
 //! | the end of a move, to a stand-in or for rebalancing | [`check_move`] |
-//! | the deletion of an original or its stand-in, which cannot be undone | `is_proven_alive` |
+//! | the choice between an original and a stand-in that has a node | `is_proven_alive` |
 //! | descheduling without overlap, and the drain of an idle cloud machine | `check_optimization` |
 //! | the next node for a pod that has exhausted one | `back_off` |
 //!
-//! What users order does not pass it: a drain, their own `NoExecute` taints, preemption and a pod's own limits.
+//! What users order does not pass it: a drain, a scale-down, their own `NoExecute` taints, preemption and a pod's own
+//! limits.
 
 pub(crate) mod back_off;
 mod release;

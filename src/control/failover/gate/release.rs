@@ -1,5 +1,6 @@
-//! Counts the failed nodes, and offers them to the rules for their release: at most `node-eviction-limit` nodes every
-//! ten seconds. A node that has not been seen since all masters started first gets 300 s to boot.
+//! Counts the failed nodes, and offers them to the rules for their release: every ten seconds, at most
+//! `node-eviction-limit` nodes that are Down, and as many others. A node that has not been seen since all masters
+//! started first gets 300 s to boot.
 //!
 //! **Invariant:** tolerations count from the release for evictions, so after evictions resume, each pod has its whole
 //! toleration for its node to return.

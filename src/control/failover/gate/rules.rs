@@ -3,11 +3,13 @@
 //!
 //! | Disruption | Is it confirmed? | Does it help? | Is it within the limit? |
 //! |---|---|---|---|
-//! | release for evictions | it is no mass failure | a node is Ready | `node-eviction-limit` in 10 s |
+//! | release for evictions | it is no mass failure | a node is Ready | by default 5 nodes in 10 s |
 //! | release for stand-ins only | the node is Down | a node is Ready | the same |
 //! | eviction of a serving pod | by the release | a replacement would fit | by the release |
-//! | end of a move | the successor and its node are Ready | its node is steady and no worse | it frees capacity |
+//! | end of a move | the successor and its node are Ready | see [`may_gain`] | it frees capacity |
 //! | optimization | by the caller | by the caller | at most 10 % of the nodes have failed |
+//!
+//! In a *mass failure*, at least 55 % of the nodes have failed, for at least three causes. A whole zone is one cause.
 
 use std::time::Duration;
 
@@ -142,7 +144,7 @@ pub(super) fn check_move(from: Verdict, to: Verdict, is_successor_ready: bool) -
     decide(Proposal { is_confirmed, helps: may_gain(from, to), is_within_limit: true })
 }
 
-/// Returns whether the machine `to` is steady, and no worse than the machine `from`.
+/// Returns whether the machine `to` is steady, and the machine `from` is unsteady or no healthier.
 pub(super) fn may_gain(from: Verdict, to: Verdict) -> bool {
     !to.is_unsteady && (from.is_unsteady || to.health <= from.health)
 }

@@ -138,16 +138,21 @@ impl<'a> TaintedNode<'a> {
             Mobility::Anchored(_) | Mobility::Leased => None,
             Mobility::Sequential | Mobility::Overlapping => self.idle(pod),
         };
+        let toleration = self.toleration(pod, taint);
+        // This decodes the pod, which a failover cannot afford for every pod at every event.
+        let has_storage_grace = *has_storage_system
+            && matches!(toleration, Toleration::Own(_))
+            && storage_grace::covers(self.state, pod.key, pod.record);
         let no_schedule = Taint { effect: "NoSchedule".into(), ..(*taint).clone() };
 
         let facts = PodFacts {
             created_ms: created_ms(pod, timers),
-            toleration: self.toleration(pod, taint),
+            toleration,
             mobility,
             idle: idle.map(|idle| (idle, not_ready_since_ms(pod, timers))),
             has_controller: query::controller_of(pod.record).is_some(),
-            has_storage_grace: *has_storage_system && storage_grace::covers(self.state, pod.key, pod.record),
-            lacks_stand_in: header.role() != Role::Lost && !header.is_ready(),
+            has_storage_grace,
+            needs_stand_in: header.role() != Role::Lost && !header.is_ready(),
             accepts_failed_node: taints::toleration(&pod.spec, &no_schedule).is_none(),
         };
         Some(fate::decide(node, &facts, self.timing))

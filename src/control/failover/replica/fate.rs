@@ -1,26 +1,35 @@
 //! Decides when a pod of a failed node gets a stand-in, and when it is evicted. It is pure; `facts` reads its input.
 //!
-//! The times count from the gate's release of the node, or from the pod's creation if that is later. The first row
-//! that applies counts. The numbers are the defaults, of which 5 s is `pod-eviction-timeout`.
+//! These times count from the node's release, which is 5 s after a power cut, or from the pod's creation if that is
+//! later. *Own* is a toleration of the failure that the pod's author chose. 5 s is the default `pod-eviction-timeout`.
+//! The first row that applies counts.
 //!
 //! | Pod | Stand-in | Evicted |
 //! |---|---|---|
 //! | tolerates the failure without a limit | never | never |
 //! | could run on no other node | never | never |
-//! | has a fencing lease, or its node is out of service | never | after 5 s, or its own toleration |
-//! | may not run twice (see `overlap`) | never | after 300 s, or its own toleration |
-//! | its machine is shutting down | at once | after 300 s, or 45 s after its own toleration |
-//! | its machine is unsteady and Down, and it has no own toleration | 5 s sooner than below | the same |
-//! | any other | after 5 s, or its own toleration | the same |
+//! | has a fencing lease | never | after 5 s, or own |
+//! | its node is out of service | never | after 5 s, or own |
+//! | cannot overlap with a copy (see `overlap`) | never | after 300 s, or own |
+//! | is still Ready, or was placed on the failed node knowingly | never | after 300 s, or own + 45 s |
+//! | its machine is shutting down | at once | after 300 s, or own + 45 s |
+//! | its machine is unsteady and Down, and it has no own | 5 s sooner than below | after 300 s |
+//! | **any other: an ordinary replica** | after 5 s, or own | after 300 s, or own + 45 s |
 //!
 //! Three rules can only postpone these times:
 //!
-//! 1. Both wait until the pod is known not to serve, or else for 300 s: see [`earliest_ms`].
-//! 2. On a silent node, a toleration of at least 300 s begins 45 s later, when Kubernetes would have tainted the node.
-//!    So does any toleration of a pod with storage grace. Neither ends until this leader has watched for 50 s.
+//! 1. Both wait until the pod is known not to serve: see [`earliest_ms`]. A pod with a fencing lease and the stand-in
+//!    for a shutdown do not.
+//! 2. While the kubelet is silent, as on a machine that is Silent or has lost power, 300 s or more begin 45 s later,
+//!    when Kubernetes would have tainted the node. **That makes 350 s after a power cut.** The same holds for a short
+//!    own toleration of a pod that holds data on a node with a storage system, unless one of the first four rows
+//!    applies. Such a time does not end until this leader has watched the silence for 50 s.
 //! 3. While the gate has halted evictions, only stand-ins start.
 //!
 //! The controller also asks `gate::check_eviction`, which keeps a pod that still serves and would fit nowhere else.
+//!
+//! A user's `NoExecute` taint overrides all of this: it evicts each pod when its toleration of that taint ends. The
+//! usual `out-of-service=nodeshutdown:NoExecute` is such a taint, and so evicts at once.
 
 use std::fmt;
 use std::time::Duration;
@@ -61,10 +70,11 @@ pub(crate) struct PodFacts {
     /// Why the pod itself is known not to serve, and since when this leader knows that.
     pub idle: Option<(Idle, i64)>,
     pub has_controller: bool,
-    /// Whether the pod holds data on a node with a storage system. See `health::storage_grace`.
+    /// Whether the pod has an own toleration, and holds data on a node with a storage system. See
+    /// `health::storage_grace`.
     pub has_storage_grace: bool,
     /// Whether the pod neither is Ready nor has been marked as lost.
-    pub lacks_stand_in: bool,
+    pub needs_stand_in: bool,
     /// Whether the pod lets the scheduler choose a failed node.
     pub accepts_failed_node: bool,
 }
@@ -263,11 +273,12 @@ fn toleration_end(node: &NodeFacts, pod: &PodFacts, own: Option<Duration>, timin
     deadline
 }
 
-/// Returns when a pod that may run twice gets its stand-in, which is at `usual_ms` without a special reason.
+/// Returns when a pod that can overlap gets its stand-in. Without a special reason that is at `usual_ms`, which already
+/// respects [`earliest_ms`].
 fn stand_in_start_ms(node: &NodeFacts, pod: &PodFacts, usual_ms: i64) -> Option<i64> {
     // The scheduler chose the failed node for this pod, and would choose it for every stand-in.
     let would_repeat = pod.accepts_failed_node && pod.created_ms > node.since_ms;
-    if would_repeat || !pod.lacks_stand_in {
+    if would_repeat || !pod.needs_stand_in {
         return None;
     }
     if node.is_shutting_down {
@@ -337,7 +348,7 @@ mod tests {
         idle: None,
         has_controller: true,
         has_storage_grace: false,
-        lacks_stand_in: true,
+        needs_stand_in: true,
         accepts_failed_node: false,
     };
     const JOB: PodFacts = PodFacts { mobility: Mobility::Sequential, ..REPLICA };
@@ -417,7 +428,7 @@ mod tests {
         let accepting = PodFacts { accepts_failed_node: true, ..REPLICA };
         check(DOWN, PodFacts { created_ms: 0, ..accepting }, Some(5), Ok((345, Rule::Upstream)));
         check(DOWN, PodFacts { created_ms: 1_000, ..accepting }, None, Ok((345, Rule::Upstream)));
-        check(DOWN, PodFacts { lacks_stand_in: false, ..REPLICA }, None, Ok((345, Rule::Upstream)));
+        check(DOWN, PodFacts { needs_stand_in: false, ..REPLICA }, None, Ok((345, Rule::Upstream)));
         check(NodeFacts { allows_evictions: false, ..DOWN }, REPLICA, Some(5), Err(Stay::Halted));
     }
 

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `status.rs` | when a pod loses its traffic and gets it back, and when it counts as returned |
 //! | `fate.rs` | when it gets a stand-in, and **when it is evicted** |
-//! | `overlap.rs` | whether it may run twice, which a stand-in requires |
+//! | `overlap.rs` | whether it can overlap with a copy, which a stand-in requires |
 //! | `survivor.rs` | whether it or its stand-in stays |
 //! | `facts.rs` | nothing: it reads the input of `fate` and `survivor` |
 //! | `mark.rs`, `pod_deletion.rs` | nothing: they build the writes that carry out a step |

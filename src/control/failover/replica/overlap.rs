@@ -1,4 +1,7 @@
-//! Decides whether a pod may run twice, which a stand-in and a move for rebalancing require.
+//! Decides whether a pod can overlap with a copy, which a stand-in and a move for rebalancing require.
+//!
+//! A refusal does not keep the pod from ever running twice, because it is still replaced after its eviction. That is
+//! the job of `fence`.
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{PodTemplateSpec, ReplicationController};

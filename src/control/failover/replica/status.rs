@@ -5,7 +5,7 @@
 //! | is terminating, and its node is out of service | [`Step::Remove`] |
 //! | is Ready, but down by the table below | [`Step::StopTraffic`] |
 //! | was down, is not any more, and its containers are ready | [`Step::ResumeTraffic`] |
-//! | may run twice, and other nodes cannot reach its Ready node | [`Step::MarkLost`]; it is never evicted for that |
+//! | can overlap, and other nodes cannot reach its Ready node | [`Step::MarkLost`]; it is never evicted for that |
 //! | is lost, and it or its node is Ready again and reachable | [`Step::MarkReturned`] |
 //! | is a replica that a shutdown has ended | [`Step::Delete`] |
 //!
@@ -14,8 +14,8 @@
 //! | `storage_grace` lasts, and the pod holds data | no |
 //! | Down, or silent while the pod has a fencing lease | yes |
 //! | frozen, and the pod can be probed | yes |
-//! | frozen otherwise, or no evidence either way | yes, unless it is in no Service or a Service's last endpoint |
 //! | no evidence, but after an announced restart | no |
+//! | frozen otherwise, or no evidence either way | yes, unless it is in no Service or a Service's last endpoint |
 //! | any other | no; its kubelet's last report stands |
 //!
 //! If the Node itself is deleted, its pods are removed: see [`orphans`].

@@ -11,10 +11,13 @@
 //! | it returned 300 s ago | keep the original, whatever a PodDisruptionBudget says |
 //! | the stand-in has no node, or the original is Ready and no Service selects it | keep the original |
 //! | the original should leave | wait |
-//! | the original has served for 10 s, and is not colder than the stand-in | keep the original |
+//! | the original has served for 10 s, and needs no more time to warm up | keep the original |
 //! | any other | wait |
 //!
-//! `Replica::resolve` also asks the gate for a fresh heartbeat from the machine of the pod that stays.
+//! A container without a probe is Ready at once, so it counts as serving only after 60 s of warming up. An original
+//! needs that time only if it has restarted since its stand-in was created, and the stand-in is Ready.
+//!
+//! If the stand-in has a node, `Replica::resolve` also needs a fresh heartbeat from the machine of the pod that stays.
 
 use std::fmt;
 use std::time::Duration;
