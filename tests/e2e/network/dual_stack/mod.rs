@@ -46,8 +46,11 @@ fn an_ipv4_cluster_gains_ipv6_without_restarting_a_pod() {
 
     for (pod, is_direct) in [("pod/near", true), ("pod/far", false)] {
         let address = cluster.kubectl.get(pod, "{.status.podIPs[1].ip}");
-        let route = cluster.sh("m1", &format!("ip route get {address}"));
-        assert_eq!(route.contains("dev eth0"), is_direct, "{route}");
+        // A new path whose first probes are answered only through the tunnel becomes direct ten seconds later.
+        eventually(&format!("the route to {pod} has settled"), || {
+            let route = cluster.sh("m1", &format!("ip route get {address}"));
+            if route.contains("dev eth0") == is_direct { Ok(()) } else { Err(route) }
+        });
     }
     cluster.kubectl.wait_for("pod/near", "{.status.hostIPs[*].ip}", "192.0.2.12 2001:db8:1::c");
 }
