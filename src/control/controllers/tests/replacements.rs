@@ -660,6 +660,8 @@ fn the_explanation_of_a_lost_pod_names_its_stand_in_and_says_when_the_pod_stays(
         let why = cluster.explain_original();
         assert!(why.contains(&format!("{} is Ready on node node-2", cluster.replacement().name)), "{why}");
         assert_eq!(why.contains("and is steady"), needs_steady_node, "{why}");
+        let time = cluster.world.now + Duration::from_secs(345 - 6);
+        assert!(why.contains(&format!("Otherwise it is evicted at about {time}")), "{why}");
     }
 }
 
@@ -693,6 +695,21 @@ fn the_explained_time_of_an_eviction_follows_the_settings_of_the_cluster() {
     let why = cluster.explain_original();
     assert!(why.contains(&format!("evicted at about {time}, when Kubernetes would evict it")), "{why}");
     assert_eq!([323, 2].map(|step| cluster.after(step)), ["not ready", "deleted"]);
+}
+
+#[test]
+fn the_explained_time_of_an_eviction_follows_a_users_taint() {
+    let toleration = json!({"key": "u", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 25});
+    let mut cluster = Cluster::new(PODS, pod("bare", json!({"tolerations": [toleration]})));
+    cluster.fail();
+    let taint = json!({"key": "u", "effect": "NoExecute"});
+    cluster.world.edit(&Key::node("node-1"), |node| json::list(node, "spec.taints").push(taint));
+    cluster.world.settle();
+
+    let time = cluster.world.now + Duration::from_secs(25);
+    let why = cluster.explain_original();
+    assert!(why.contains(&format!("evicted at about {time}, because a user has given")), "{why}");
+    assert_eq!([24, 2].map(|step| cluster.after(step)), ["not ready", "deleted"]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use state::{Key, Record, State};
 use crate::failover::clock::Clock;
 use crate::failover::outage;
 use crate::failover::replica::facts::{self, TaintedNode, TaintedPod};
-use crate::failover::replica::fate::{Deadline, Fate};
+use crate::failover::replica::fate::{Deadline, Stay};
 use crate::failover::replica::survivor::Survivor;
 use crate::failover::replica::{self, Role};
 use crate::failover::timing::Timing;
@@ -26,7 +26,7 @@ pub(crate) fn describe(state: &State, key: &Key, pod: &Record, now_ms: i64) -> O
         return None;
     }
     if header.role() == Role::Lost {
-        return Some(describe_stand_in(state, key, pod));
+        return Some(describe_stand_in(state, key, pod, now_ms));
     }
 
     let cause = replica::check_overlap(state, key, pod).err()?;
@@ -35,7 +35,7 @@ pub(crate) fn describe(state: &State, key: &Key, pod: &Record, now_ms: i64) -> O
     Some(sentences.join(". "))
 }
 
-fn describe_stand_in(state: &State, key: &Key, pod: &Record) -> String {
+fn describe_stand_in(state: &State, key: &Key, pod: &Record, now_ms: i64) -> String {
     let stand_in = match replica::stand_in_of(state, key, pod) {
         Some((key, pod)) if PodHeader::new(pod).is_ready() => {
             format!("Its stand-in {} is Ready on node {}", key.name, pod.header.node)
@@ -45,7 +45,13 @@ fn describe_stand_in(state: &State, key: &Key, pod: &Record) -> String {
     };
     let keeps_data = storage::local_data(state, key, pod).is_ok_and(|data| !data.is_empty());
     let ending = if keeps_data { ", because it has local data" } else { " and is steady" };
-    format!("{stand_in}. The pod stays if its node returns in time{ending}")
+    let outlook = format!("{stand_in}. The pod stays if its node returns in time{ending}");
+
+    let deadline = eviction(state, key, pod, now_ms).and_then(Result::ok);
+    match deadline.and_then(describe_deadline) {
+        Some(when) => format!("{outlook}. Otherwise it is evicted {when}"),
+        None => outlook,
+    }
 }
 
 fn describe_eviction(state: &State, key: &Key, pod: &Record, now_ms: i64) -> Option<String> {
@@ -53,31 +59,33 @@ fn describe_eviction(state: &State, key: &Key, pod: &Record, now_ms: i64) -> Opt
     if PodHeader::new(pod).is_ready() || outage::is_stateful(state, key, pod) {
         return None;
     }
-    let Deadline { at_ms, rule } = match fate(state, key, pod, now_ms)?.eviction {
-        Ok(deadline) => deadline,
+    let when = match eviction(state, key, pod, now_ms)? {
+        Ok(deadline) => describe_deadline(deadline)?,
         Err(reason) => return Some(format!("It is not evicted, because {reason}")),
     };
-
-    let time = Timestamp::from_second(at_ms / 1000).ok()?;
     if query::controller_of(pod).is_none() {
-        return Some(format!(
-            "It is evicted at about {time}, {rule}, and nothing replaces it: create it under another name"
-        ));
+        return Some(format!("It is evicted {when}, and nothing replaces it: create it under another name"));
     }
     Some(format!(
-        "It is evicted at about {time}, {rule}. To do that now, although it may still run there, use `kubectl delete \
-         pod {} -n {} --wait=false`",
+        "It is evicted {when}. To do that now, although it may still run there, use `kubectl delete pod {} -n {} \
+         --wait=false`",
         key.name, key.namespace
     ))
 }
 
-/// Returns the pod's fate by the stored times. The leader's own timers can only be later, as after an election.
-fn fate(state: &State, key: &Key, pod: &Record, now_ms: i64) -> Option<Fate> {
+/// Returns `None` for a time beyond the calendar.
+fn describe_deadline(deadline: Deadline) -> Option<String> {
+    let time = Timestamp::from_second(deadline.at_ms / 1000).ok()?;
+    Some(format!("at about {time}, {}", deadline.rule))
+}
+
+/// Returns the pod's eviction by the stored times. The leader's own timers can only be later, as after an election.
+fn eviction(state: &State, key: &Key, pod: &Record, now_ms: i64) -> Option<Result<Deadline, Stay>> {
     let taints = NodeHeader::new(state.get(&Key::node(&pod.header.node))?).taints();
     let timing = Timing::of(&cluster_settings::stored(state));
     let mut timers = Timers::wall_clock(now_ms);
     let node = TaintedNode::read(state, &pod.header.node, &taints, timing, &mut timers)?;
-    node.fate(&TaintedPod::read(key, pod)?, &mut timers)
+    node.eviction(&TaintedPod::read(key, pod)?, &mut timers)
 }
 
 /// Describes a returned pod's or a stand-in's part in a move that is not final. `now_ms` is Unix time.

@@ -8,7 +8,7 @@ use objects::typed::{self, items};
 use serde_json::Value;
 use state::{Key, Record, State};
 
-use super::fate::{self, Anchor, Fate, Idle, Mobility, NodeFacts, PodFacts, Step, Toleration};
+use super::fate::{self, Anchor, Deadline, Fate, Idle, Mobility, NodeFacts, PodFacts, Stay, Step, Toleration};
 use super::survivor::{self, Readiness, StandIn, Survivor, Wait};
 use super::{CONDITION, Role, can_overlap};
 use crate::failover::clock::Clock;
@@ -120,17 +120,29 @@ impl<'a> TaintedNode<'a> {
 
     /// Returns the step that is due for one of the node's pods, if any.
     pub fn step(&self, pod: &TaintedPod<'_>, timers: &mut Timers, clock: &mut Clock) -> Option<Step> {
-        let mut orders_ms = Vec::new();
-        for &(taint, added_ms) in &self.orders {
-            if let Some(toleration) = taints::toleration(&pod.spec, taint) {
-                orders_ms.push(timing::after(added_ms.max(created_ms(pod, timers)), toleration));
-            }
-        }
+        let orders_ms = self.orders_ms(pod, timers);
         fate::step(self.fate(pod, timers), &orders_ms, clock)
     }
 
+    /// Returns when one of the node's pods is evicted, or why it is not.
+    pub fn eviction(&self, pod: &TaintedPod<'_>, timers: &mut Timers) -> Option<Result<Deadline, Stay>> {
+        let orders_ms = self.orders_ms(pod, timers);
+        fate::first_eviction(self.fate(pod, timers), &orders_ms)
+    }
+
+    /// Returns the end of the pod's toleration of each user's taint, in Unix milliseconds.
+    fn orders_ms(&self, pod: &TaintedPod<'_>, timers: &mut Timers) -> Vec<i64> {
+        let mut ends_ms = Vec::new();
+        for &(taint, added_ms) in &self.orders {
+            if let Some(toleration) = taints::toleration(&pod.spec, taint) {
+                ends_ms.push(timing::after(added_ms.max(created_ms(pod, timers)), toleration));
+            }
+        }
+        ends_ms
+    }
+
     /// Returns what the node's failure means for one of its pods, or `None` unless it has failed and is released.
-    pub fn fate(&self, pod: &TaintedPod<'_>, timers: &mut Timers) -> Option<Fate> {
+    fn fate(&self, pod: &TaintedPod<'_>, timers: &mut Timers) -> Option<Fate> {
         let Failure { taint, facts: node, has_storage_system } = self.failure.as_ref()?;
         let header = PodHeader::new(pod.record);
         let mobility = self.mobility(pod);

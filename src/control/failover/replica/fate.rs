@@ -9,7 +9,7 @@
 //! | tolerates the failure without a limit | never | never |
 //! | could run on no other node | never | never |
 //! | has a fencing lease | never | after 5 s, or own |
-//! | its node is out of service | never | after 5 s, or own |
+//! | its node has the taint `out-of-service`, with any effect | never | after 5 s, or own |
 //! | cannot overlap with a copy (see `overlap`) | never | after 300 s, or own |
 //! | is still Ready, or was placed on the failed node knowingly | never | after 300 s, or own + 45 s |
 //! | its machine is shutting down | at once | after 300 s, or own + 45 s |
@@ -23,8 +23,10 @@
 //! 2. While the kubelet is silent, as on a machine that is Silent or has lost power, 300 s or more begin 45 s later,
 //!    when Kubernetes would have tainted the node. **That makes 350 s after a power cut.** The same holds for a short
 //!    own toleration of a pod that holds data on a node with a storage system, unless one of the first four rows
-//!    applies. Such a time does not end until this leader has watched the silence for 50 s.
-//! 3. While the gate has halted evictions, only stand-ins start.
+//!    applies. Such a time does not end until this leader has watched the silence for 50 s. The 45 s
+//!    count once, also where the table has them.
+//! 3. While the gate has halted evictions, only stand-ins start. If the leader doubts its own view, they also wait
+//!    50 s for the node to count as Down (`health/doubt.rs`).
 //!
 //! The controller also asks `gate::check_eviction`, which keeps a pod that still serves and would fit nowhere else.
 //!
@@ -157,6 +159,7 @@ pub(crate) enum Rule {
     Upstream,
     MayServe,
     NewLeader,
+    Order,
 }
 
 /// Formats the rule as a clause that follows the time.
@@ -168,6 +171,7 @@ impl fmt::Display for Rule {
             Self::Upstream => "when Kubernetes would evict it",
             Self::MayServe => "because it may serve until then",
             Self::NewLeader => "when the leader has had time to hear from its node",
+            Self::Order => "because a user has given its node a NoExecute taint",
         })
     }
 }
@@ -321,6 +325,15 @@ pub(crate) fn step(fate: Option<Fate>, orders_ms: &[i64], clock: &mut Clock) -> 
     step
 }
 
+/// Returns the eviction that comes first, or why there is none. The arguments are those of [`step`].
+pub(crate) fn first_eviction(fate: Option<Fate>, orders_ms: &[i64]) -> Option<Result<Deadline, Stay>> {
+    let Some(&at_ms) = orders_ms.iter().min() else { return fate.map(|fate| fate.eviction) };
+    match fate.and_then(|fate| fate.eviction.ok()) {
+        Some(deadline) if deadline.at_ms < at_ms => Some(Ok(deadline)),
+        Some(_) | None => Some(Ok(Deadline { at_ms, rule: Rule::Order })),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -445,6 +458,17 @@ mod tests {
             assert_eq!(step(Some(fate), orders_ms, &mut clock), expected, "{seconds} s");
             assert_eq!(clock.wait(), wait.map(Duration::from_secs), "{seconds} s");
         }
+    }
+
+    #[test]
+    fn a_users_taint_is_named_unless_the_failure_evicts_first() {
+        let fate = decide(&DOWN, &REPLICA, TIMING);
+        let order = |at_ms| Some(Ok(Deadline { at_ms, rule: Rule::Order }));
+        assert_eq!(first_eviction(None, &[]), None);
+        assert_eq!(first_eviction(Some(fate), &[]), Some(fate.eviction));
+        assert_eq!(first_eviction(Some(fate), &[345_001]), Some(fate.eviction));
+        assert_eq!(first_eviction(Some(fate), &[400_000, 345_000]), order(345_000));
+        assert_eq!(first_eviction(Some(Fate::stay(Stay::Tolerant)), &[400_000]), order(400_000));
     }
 
     #[test]
