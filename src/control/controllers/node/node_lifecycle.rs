@@ -223,7 +223,7 @@ mod tests {
 
     use super::*;
     use crate::failover::health::taints::UNREACHABLE;
-    use crate::harness::{ControllerTestHarness, deployment};
+    use crate::harness::{ControllerTestHarness, deployment, pod, with};
     use crate::node::placement;
     use crate::object::json;
 
@@ -244,7 +244,7 @@ mod tests {
         let mut world = ControllerTestHarness::with_nodes(1);
         for (name, bytes) in [("a", 100_000), ("b", 0), ("c", 100_000), ("d", 0)] {
             let containers = json!([{ "name": "c", "image": "i", "args": ["x".repeat(bytes)] }]);
-            world.create(PODS, crate::harness::pod(name, json!({ "nodeName": "node-1", "containers": containers })));
+            world.create(PODS, pod(name, json!({ "nodeName": "node-1", "containers": containers })));
         }
         let pods = small_pods_first(&world.state, "node-1");
         assert!(pods[..2].iter().all(|(key, _)| key.name == "b" || key.name == "d"));
@@ -290,7 +290,7 @@ mod tests {
     fn a_pod_that_is_created_on_a_failed_node_gets_its_whole_toleration() {
         let mut world = with_silent_node();
         world.advance(Duration::from_secs(60));
-        let pod = world.create(PODS, crate::harness::pod("late", json!({ "nodeName": "node-1" })));
+        let pod = world.create(PODS, pod("late", json!({ "nodeName": "node-1" })));
         world.settle();
         world.advance(Duration::from_secs(299));
         assert_eq!(summary(&world, &pod).1, "not ready");
@@ -500,7 +500,7 @@ mod tests {
             |s: i64| json!([{ "key": "k", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": s }]);
         for (name, s) in [("short", 30), ("long", i64::MAX)] {
             let spec = json!({ "tolerations": for_seconds(s), "terminationGracePeriodSeconds": 1 });
-            world.create(PODS, crate::harness::pod(name, spec));
+            world.create(PODS, pod(name, spec));
         }
         world.settle();
         assert_eq!(on(&world, "node-1").len(), 2);
@@ -517,6 +517,38 @@ mod tests {
         world.settle_and_verify();
         assert!(on(&world, "node-1").is_empty());
         assert_eq!(world.pods().len(), 6);
+    }
+
+    #[test]
+    fn only_a_new_pod_waits_for_its_node_to_join() {
+        let mut world = ControllerTestHarness::with_nodes(1);
+        world.dead_nodes.insert("node-1".into());
+        let mut create = |name: &str, node: &str| world.create(PODS, pod(name, json!({ "nodeName": node })));
+        let waiting = create("waiting", "joining");
+        let running = create("running", "joining");
+        let terminating = create("terminating", "joining");
+        create("abandoned", "node-1");
+        world.put(&with(world.object(&running), "status.phase", json!("Running")), &running);
+        world.delete(&terminating);
+        world.remove(&Key::node("node-1"));
+        world.settle();
+
+        let names = |world: &ControllerTestHarness| Vec::from_iter(world.pods().into_iter().map(|(key, _)| key));
+        assert_eq!(names(&world), std::slice::from_ref(&waiting));
+        world.advance(Duration::from_secs(39));
+        assert_eq!(names(&world), [waiting]);
+        world.advance(Duration::from_secs(2));
+        assert_eq!(names(&world), []);
+    }
+
+    #[test]
+    fn a_pod_without_a_controller_that_a_shutdown_has_ended_is_kept() {
+        let mut world = ControllerTestHarness::with_nodes(1);
+        let key = world.create(PODS, pod("bare", json!({ "nodeName": "node-1" })));
+        world.settle();
+        world.put(&with(world.object(&key), "status", json!({ "phase": "Failed", "reason": "Terminated" })), &key);
+        world.settle();
+        assert!(world.state.get(&key).is_some_and(|pod| pod.header.deletion_ms == 0));
     }
 
     #[test]

@@ -95,6 +95,17 @@ fn a_frozen_node_loses_its_endpoints_and_only_the_pods_that_can_be_probed() {
 }
 
 #[test]
+fn a_frozen_node_keeps_the_last_endpoint_of_a_service_only_if_that_cannot_be_probed() {
+    let mut world = cluster();
+    for app in ["web", "plain"] {
+        let other = pod_on(&world, "node-2", app);
+        report_not_ready(&mut world, &other, "ContainersNotReady");
+    }
+    observe(&mut world, "node-1", Evidence::Frozen);
+    assert_eq!(after(&mut world, 2), ["not ready", "ready"]);
+}
+
+#[test]
 fn without_evidence_endpoints_go_unless_they_are_the_last() {
     let mut world = cluster();
     observe(&mut world, "node-1", Evidence::Missing);

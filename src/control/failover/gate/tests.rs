@@ -5,7 +5,7 @@ use std::time::Duration;
 use problem::{Code, Problem};
 use serde_json::json;
 use state::Resource;
-use state::resource::{DEPLOYMENTS, NODES, PODS};
+use state::resource::{DEPLOYMENTS, EVENTS, NODES, PODS};
 
 use super::*;
 use crate::failover::outage;
@@ -180,4 +180,73 @@ fn without_the_leaders_heartbeats_no_machine_is_proven_alive() {
     let world = ControllerTestHarness::with_nodes(1);
     let cx = world.services.context(&world.state, world.now, 0, Default::default());
     assert!(!is_proven_alive("node-1", &cx, &mut Clock::at(cx.now_ms())));
+}
+
+#[test]
+fn a_serving_pod_leaves_a_node_that_is_out_of_service_even_without_room() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    world.create(DEPLOYMENTS, deployment("web", 1));
+    world.settle();
+    let pod = active(&world).remove(0);
+    let node = Key::node("node-1");
+    let check = |world: &ControllerTestHarness| {
+        check_eviction(world.state.get(&node).unwrap(), world.state.get(&pod).unwrap(), || false)
+    };
+
+    world.silence("node-1", false);
+    assert_eq!(check(&world), Err(Refusal::NoGain));
+    let taint = json!({"key": taints::OUT_OF_SERVICE, "effect": "NoSchedule"});
+    world.edit(&node, |node| crate::object::json::list(node, "spec.taints").push(taint));
+    assert_eq!(check(&world), Ok(()));
+}
+
+#[test]
+fn a_pod_gains_nothing_by_a_move_to_a_failed_or_missing_node() {
+    let mut world = ControllerTestHarness::with_nodes(2);
+    world.silence("node-2", false);
+    assert!(may_gain(&world.state, "node-2", "node-1"));
+    assert!(!may_gain(&world.state, "node-1", "node-2"));
+    assert!(!may_gain(&world.state, "node-2", "missing"));
+}
+
+#[test]
+fn a_released_node_stops_counting_as_a_failure_after_five_minutes() {
+    let mut world = ControllerTestHarness::with_nodes(2);
+    world.create(PODS, pod("p", json!({"nodeName": "node-1"})));
+    world.settle();
+    world.silence("node-1", true);
+    let released_ms = released_since_ms(world.state.get(&Key::node("node-1")).unwrap()).expect("a release");
+    assert_eq!(check_optimization(&world.state, released_ms + 299_999), Err(Refusal::OverLimit));
+    assert_eq!(check_optimization(&world.state, released_ms + 300_000), Ok(()));
+}
+
+#[test]
+fn silent_nodes_do_not_use_up_the_rate_of_those_that_are_down() {
+    let mut world = ControllerTestHarness::with_nodes(8);
+    world.settings.eviction_nodes = 1;
+    let failures = [("node-1", false), ("node-2", false), ("node-3", true), ("node-4", true)];
+    for (name, _) in failures {
+        world.create(PODS, pod(name, json!({"nodeName": name})));
+    }
+    world.settle();
+    for (name, is_down) in failures {
+        world.silence(name, is_down);
+    }
+
+    let releases = failures.map(|(name, _)| Release::of(world.state.get(&Key::node(name)).unwrap()));
+    assert_eq!(releases, [Release::Evictions, Release::Held, Release::Evictions, Release::Held]);
+}
+
+#[test]
+fn an_event_says_when_evictions_are_halted() {
+    let mut world = ControllerTestHarness::with_nodes(2);
+    for name in ["node-1", "node-2"] {
+        world.create(PODS, pod(name, json!({"nodeName": name})));
+    }
+    world.settle();
+    for (name, expected) in [("node-1", false), ("node-2", true)] {
+        world.silence(name, true);
+        let mut events = world.state.list(EVENTS, None);
+        assert_eq!(events.any(|(key, _)| world.object(key)["reason"] == "EvictionsStopped"), expected, "{name}");
+    }
 }
