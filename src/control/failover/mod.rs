@@ -83,14 +83,14 @@
 //!
 //! 1. Put its delay in [`timing`], with the reason and any order that it must keep.
 //! 2. Add the fact to the input of the decision below, and the rule to its function.
-//! 3. Add a row to the table at the top of that file, and to the test of that table.
+//! 3. Add it to the comment at the top of that file, and to its tests.
 //!
 //! | A rule about | Goes into | Its facts are read in |
 //! |---|---|---|
 //! | when a pod gets a stand-in or is evicted | `replica/fate.rs` | `replica/facts.rs` |
 //! | which of two pods stays | `replica/survivor.rs` | `replica/facts.rs` |
 //! | which pods get no stand-in; they are still replaced after their eviction | `replica/overlap.rs` | the same file |
-//! | which pods must never run twice | `fence/opt_in.rs` | the same file |
+//! | which pods must never run twice | `fence/opt_in.rs`, for pods and for workloads | the same file |
 //! | how much of the cluster is disrupted at once | `gate/rules.rs` | `gate/release.rs` |
 //! | when a machine has failed or is degraded | see [`health`] | |
 //!

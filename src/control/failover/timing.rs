@@ -46,7 +46,8 @@ pub const RECONNECT_PROGRESS_PERIOD: Duration = Duration::from_secs(15);
 pub const RESTART_GRACE: Duration = Duration::from_secs(120);
 /// How long a machine has to boot after a start of all masters, which suggests a power cut of the whole site.
 pub const BOOT_GRACE: Duration = UPSTREAM_TOLERATION;
-/// How long a silent machine keeps its endpoints while the leader may be the one that is cut off.
+/// How long a silent machine does not count as Down while the leader may be the one that is cut off. Meanwhile its pods
+/// keep their endpoints and get no stand-ins.
 pub const DOUBT_PERIOD: Duration = UPSTREAM_GRACE_PERIOD;
 /// How long that doubt outlasts its cause. Meanwhile the other nodes return, and the failures seen during it expire.
 pub const DOUBT_EXTENSION: Duration = Duration::from_secs(10);

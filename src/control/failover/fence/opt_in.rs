@@ -1,5 +1,7 @@
 //! Decides which pods run at most once: those with the annotation, and those with a claim whose StorageClass has it.
 //!
+//! [`apply`] decides for a pod, and `is_requested_by_workload` for its controller. The two must agree.
+//!
 //! **Invariant:** a pod gets its fencing lease when it is created or bound, and so before its kubelet sees it. The
 //! leader could not rely on a later one, because a node that is cut off would not know of it.
 
