@@ -262,7 +262,7 @@ impl Reporter {
 }
 
 /// Returns the verdict on the stored nodes and applications alone, such as `Nothing is wrong`, for masters without a
-/// [`Reporter`]. `now_ms` is Unix time. Pure; its cost grows with the cluster.
+/// `Reporter`. `now_ms` is Unix time. Pure; its cost grows with the cluster.
 pub fn describe_objects(state: &state::State, now_ms: i64) -> String {
     let applications = control::diagnosis::diagnose(state, &Default::default(), now_ms);
     let problems = control::failover::outage::problems(state);

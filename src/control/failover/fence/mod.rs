@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | a StatefulSet | the name of the pod | `controllers/apps/statefulset.rs` |
 //! | the scheduler | a claim that allows only one node or pod | `scheduler/volumes.rs` |
-//! | the ReplicaSet or Job of a pod that runs at most once | [`lease::is_exclusive`] | `controllers/apps`, `batch` |
+//! | the ReplicaSet or Job of a pod that runs at most once | `lease::is_exclusive` | `controllers/apps`, `batch` |
 //! | the detaching of its CSI volumes, unless it is fenced | the pod's end | `controllers/storage/attach_detach.rs` |
 //!
 //! None of these pods ever gets a stand-in (`replica/overlap.rs`). Waiting alone never removes the object. These do:

@@ -383,7 +383,7 @@ pub fn problems(state: &State) -> Vec<Problem> {
     status::group_paths(state, problems_where(state, |_| true))
 }
 
-/// Like [`problems`], but for one node, which is the only one that is parsed.
+/// Like [`problems()`], but for one node, which is the only one that is parsed.
 pub fn problems_of(state: &State, node: &str) -> Vec<Problem> {
     problems_where(state, |name| name == node)
 }

@@ -7,7 +7,7 @@
 //! | has other local data, has opted out, has failed to move, or fits nowhere else | evicted if a budget needs it |
 //! | has none of these | moved as for rebalancing, or else evicted |
 //!
-//! [`step`] carries out one [`Plan`], and [`forecast`] describes it.
+//! [`step`] carries out one `Plan`, and [`forecast`] describes it.
 //!
 //! **Invariant:** a pod that serves stops only within its PodDisruptionBudget, and not while another replica is
 //! recovering. That includes the pods that stop with the machine.
