@@ -25,6 +25,8 @@ pub const HUNG: Duration = Duration::from_secs(4);
 /// Time window of [`SyncStats`].
 const STATS_WINDOW: Duration = Duration::from_secs(60);
 const MAX_SAMPLES: usize = 50;
+/// The fewest syncs whose median is not decided by one outlier.
+const MIN_SAMPLES: u64 = 3;
 /// The base of [`Penalty::probation`] for a disk that hangs repeatedly.
 const BASE_PROBATION: Duration = Duration::from_secs(2);
 
@@ -64,6 +66,13 @@ pub struct SyncStats {
     pub p99: Duration,
     /// The longest.
     pub max: Duration,
+}
+
+impl SyncStats {
+    /// Returns whether the median exceeds [`SLOW`], in a sample that is large enough to tell.
+    pub fn is_slow(&self) -> bool {
+        self.count >= MIN_SAMPLES && self.p50 > SLOW
+    }
 }
 
 impl SyncMonitor {
@@ -113,6 +122,11 @@ impl SyncMonitor {
         self.writes.age().max(last).max(second.min(third))
     }
 
+    /// Returns whether the last sync or the median exceeds [`SLOW`], which further syncs would confirm or refute.
+    pub fn may_be_slow(&self) -> bool {
+        self.last_sync() > SLOW || self.stats().is_some_and(|stats| stats.p50 > SLOW)
+    }
+
     /// Returns the time since the last sync ended, or else since the monitor was created.
     pub fn since_sync(&self) -> Duration {
         let history = self.history.lock();
@@ -157,6 +171,21 @@ mod tests {
     fn one_earlier_stall_does_not_raise_the_expected_sync() {
         for (syncs, expected) in [([1, 900, 1], 1), ([900, 1, 1], 1), ([1, 1, 900], 900), ([300, 900, 1], 300)] {
             assert_eq!(after_syncs(&syncs).expected_sync(), Duration::from_millis(expected), "{syncs:?}");
+        }
+    }
+
+    #[test]
+    fn one_slow_sync_raises_a_doubt_and_only_a_series_counts_as_slow() {
+        for (syncs, may_be_slow, is_slow) in [
+            (vec![1], false, false),
+            (vec![1, 1, 200], true, false),
+            (vec![200, 1], true, false),
+            (vec![200, 1, 1], false, false),
+            (vec![200, 200, 1], true, true),
+        ] {
+            let monitor = after_syncs(&syncs);
+            assert_eq!(monitor.may_be_slow(), may_be_slow, "{syncs:?}");
+            assert_eq!(monitor.stats().expect("recent syncs").is_slow(), is_slow, "{syncs:?}");
         }
     }
 

@@ -725,7 +725,9 @@ impl RaftInstance {
                 error.map_or_else(|| "consensus has stopped".to_owned(), |error| error.to_string())
             }
             reason = self.store.failure() => reason,
-            error = self.log.probe_until_failure(&self.disk.log) => error.to_string(),
+            error = self.log.probe_until_failure(&self.disk.log, || self.fitness.is_leader_in_doubt()) => {
+                error.to_string()
+            }
             () = self.log.writer_stopped() => "the log thread has stopped".into(),
             failure = self.tasks.failed() => failure.to_string(),
         }

@@ -1,4 +1,5 @@
-//! Probes an idle Raft log, so that a hung or read-only disk is found without a client's write.
+//! Probes an idle Raft log. A disk that nobody writes to harms nobody, and every write is a test of the disk, so probes
+//! are frequent only while a decision waits for their result.
 
 use std::time::Duration;
 
@@ -7,19 +8,29 @@ use base::disk_latency::SyncMonitor;
 use super::RaftLogStore;
 use super::writer::WriteJob;
 
-/// Time without a sync after which the disk is probed.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// Time without a sync after which the disk is probed. In a cluster with nodes, their Leases are renewed more often.
+const IDLE_INTERVAL: Duration = Duration::from_secs(50);
+/// The same while this disk may be slow, or may have to prove that it is better than the leader's.
+const DOUBT_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl RaftLogStore {
-    /// Probes the disk whenever the log is idle. Returns the error of the first probe that fails.
-    pub async fn probe_until_failure(&self, progress: &SyncMonitor) -> std::io::Error {
+    /// Probes the disk whenever the log has been idle for long enough. Returns the error of the first probe that fails.
+    pub async fn probe_until_failure(
+        &self,
+        disk: &SyncMonitor,
+        is_leader_in_doubt: impl Fn() -> bool,
+    ) -> std::io::Error {
         loop {
-            let is_writing = !progress.writes.age().is_zero();
-            let idle = if is_writing { Duration::ZERO } else { progress.since_sync() };
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let is_in_doubt = disk.may_be_slow() || is_leader_in_doubt();
+            let interval = if is_in_doubt { DOUBT_INTERVAL } else { IDLE_INTERVAL };
+            let is_writing = !disk.writes.age().is_zero();
+            if is_writing || disk.since_sync() < interval {
+                continue;
+            }
 
-            if idle < PROBE_INTERVAL {
-                tokio::time::sleep(PROBE_INTERVAL - idle).await;
-            } else if let Err(error) = self.write_and_wait(|done| WriteJob::Probe { done }).await {
+            if let Err(error) = self.write_and_wait(|done| WriteJob::Probe { done }).await {
                 return error;
             }
         }

@@ -200,7 +200,7 @@ impl Monitor {
         self.yield_checks = if is_yielding { self.yield_checks.saturating_add(1) } else { 0 };
 
         let is_commit_late = uncommitted_age >= fitness.doubt_limit();
-        let seeks_successor = is_yielding || is_commit_late;
+        let seeks_successor = is_yielding || is_commit_late || view.better_sync.is_some();
         let requests_echoes = is_commit_late || view.followers.iter().any(|(_, report)| report.is_waiting);
         fitness.observed.lock().leader = LeaderReport { seeks_successor, has_steady_follower, requests_echoes };
         Some(View {

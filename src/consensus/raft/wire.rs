@@ -162,7 +162,7 @@ pub struct FitnessReport {
 /// What a leader tells its followers about its succession. These are further fields of a heartbeat.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct LeaderReport {
-    /// Whether it may soon hand over, so that the followers should test their paths to each other.
+    /// Whether it may soon hand over, so that the followers should test their disks and their paths to each other.
     #[prost(bool, tag = "101")]
     pub seeks_successor: bool,
     /// Whether a follower could lead that is not a last choice.

@@ -10,6 +10,7 @@ use crate::Config;
 use crate::storage::RaftDatabaseKind;
 
 pub const MAX_PAUSE: Duration = Duration::from_secs(5);
+const MINUTE: Duration = Duration::from_secs(60);
 
 /// Starts this many voters, of which member 1 leads.
 pub async fn voters(count: u64) -> RaftTestCluster {
@@ -71,6 +72,29 @@ async fn a_leader_with_a_hung_disk_hands_over_and_leads_again_only_after_recover
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_idle_member_syncs_about_once_a_minute() {
+    let cluster = voters(3).await;
+    let before = Vec::from_iter(cluster.sims.values().map(|disk| disk.syncs()));
+    sleep(10 * MINUTE).await;
+    for (disk, before) in cluster.sims.values().zip(before) {
+        let syncs = disk.syncs() - before;
+        assert!(syncs <= 15, "{syncs} syncs");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_write_makes_a_leader_with_a_hung_disk_hand_over() {
+    let cluster = voters(3).await;
+    cluster.sims[&1].set_hung(true);
+    let started = Instant::now();
+    accepted(cluster.replica(2).propose(put("thing", "value")).await);
+
+    tokio::time::sleep_until(started + MAX_PAUSE).await;
+    assert_ne!(cluster.leader().await, 1);
+    assert!(started.elapsed() <= MAX_PAUSE + Duration::from_millis(100), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_idle_leader_finds_its_hung_slow_or_failed_disk() {
     for fault in ["hung", "slow", "failed"] {
         let cluster = voters(3).await;
@@ -80,7 +104,7 @@ async fn an_idle_leader_finds_its_hung_slow_or_failed_disk() {
             _ => cluster.sims[&1].fail_syncs(RaftDatabaseKind::Log),
         }
 
-        sleep(4 * MAX_PAUSE).await;
+        sleep(MINUTE + MAX_PAUSE).await;
         assert_ne!(cluster.leader().await, 1, "{fault}");
         let health = cluster.members[&1].health();
         assert_eq!(health.is_disk_slow, fault == "slow", "{fault}");

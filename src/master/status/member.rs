@@ -243,7 +243,7 @@ fn disk_status(status: &consensus::RaftStatus, state: &State) -> pb::DiskStatus 
 /// Returns a problem if the median sync of the last minute was slow. Every write waits for the syncs of a quorum.
 fn slow_disk_problem(status: &consensus::RaftStatus) -> Option<Problem> {
     let limit = disk_latency::SLOW;
-    let syncs = status.syncs.filter(|syncs| syncs.p50 > limit)?;
+    let syncs = status.syncs.filter(disk_latency::SyncStats::is_slow)?;
     let message = format!(
         "has a slow disk: {} syncs in the last minute took {:.0?} at the median and {:.0?} at most, and the limit is \
          {limit:?}. Writes that wait for it are slow, but no data is lost",
