@@ -1,6 +1,6 @@
 //! Reports the disks of the data directory and of the container runtime's directories. Each round creates a file on
-//! each file system, which reveals a full or read-only one. Syncing a new file commits the file system's journal and
-//! wears the disk, so recent fast syncs in the [`SyncMonitor`] count instead.
+//! each file system, which reveals a full or read-only one. A new file commits the file system's journal and wears the
+//! disk, so recent fast syncs in the [`SyncMonitor`] and ample free space count instead.
 //!
 //! **Invariant:** one write is in flight at a time and has no timeout, so a disk that hangs blocks only one thread.
 
@@ -18,7 +18,8 @@ use tokio::time::{Instant, timeout};
 
 use super::Monitor;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// It exceeds the interval at which Leases are renewed, so that a master's log always has a recent sync.
+const CHECK_INTERVAL: Duration = Duration::from_secs(12);
 /// The delay after a write that failed or was slow.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const STALL_LIMIT: Duration = Duration::from_secs(15);
@@ -56,7 +57,7 @@ pub(super) async fn run(
 
             let syncs = &file_system.syncs;
             // The interval begins at the sync, so that relying on an earlier one delays no detection.
-            if syncs.has_synced_within(SLOW_WRITE) {
+            if syncs.has_synced_within(CHECK_INTERVAL) {
                 delay = delay.min(CHECK_INTERVAL.saturating_sub(syncs.since_sync()));
             }
             // The directories usually share a disk, which needs only one report.
@@ -79,7 +80,6 @@ struct FileSystem {
     /// The first directory on it.
     dir: PathBuf,
     syncs: SyncMonitor,
-    is_written: bool,
     is_synced: bool,
 }
 
@@ -123,7 +123,7 @@ impl Disk {
             }
         }
         let syncs = if dir == monitor.data_dir { monitor.disk.clone() } else { self.own_syncs.clone() };
-        known.push(FileSystem { dir: dir.to_owned(), syncs, is_written: false, is_synced: false });
+        known.push(FileSystem { dir: dir.to_owned(), syncs, is_synced: false });
         known.len() - 1
     }
 
@@ -135,21 +135,21 @@ impl Disk {
         let is_fast = self.latency < FAST_WRITE && syncs.stats().is_some_and(|stats| stats.max < FAST_WRITE);
         let is_in_doubt = is_requested || !is_fast || self.bad_since.is_some();
         let needs_timing = is_in_doubt && dir != monitor.data_dir && !file_system.is_synced;
+        let max_sync_age = if is_in_doubt { SLOW_WRITE } else { CHECK_INTERVAL };
 
         // A stall ends with a write that is in time, so that a very slow disk does not make the node's readiness flap.
         let pending = self.writes.begin();
         let (result, started) = loop {
             let started = Instant::now();
-            let is_idle = !syncs.has_synced_within(SLOW_WRITE);
+            let is_idle = !syncs.has_synced_within(max_sync_age);
             let needs_sync = is_idle || needs_timing;
-            let is_covered = file_system.is_written && !needs_sync && self.bad_since.is_none();
+            let is_covered = !needs_sync && self.bad_since.is_none();
             let result = if is_covered && monitor.host.is_writable(dir).await {
                 Ok(())
             } else {
                 monitor.host.check_disk(dir, needs_sync).await
             };
             if result.is_ok() {
-                file_system.is_written = true;
                 file_system.is_synced |= needs_sync;
             }
             if is_idle && result.is_ok() {

@@ -148,7 +148,7 @@ async fn the_data_dir_is_synced_once_per_round_and_only_without_real_work() {
     let node = Node::start().await;
     node.host.is_one_file_system.store(true, Ordering::Relaxed);
     node.host.syncs.store(0, Ordering::Relaxed);
-    sleep(Duration::from_secs(30)).await;
+    sleep(Duration::from_secs(36)).await;
     assert_eq!(node.host.syncs.swap(0, Ordering::Relaxed), 3);
 
     // The log's syncs succeed on a file system that has no inodes left.
@@ -162,18 +162,21 @@ async fn the_data_dir_is_synced_once_per_round_and_only_without_real_work() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_system_gets_one_sync_per_round_and_none_while_the_log_is_fast() {
-    for (log_millis, expected) in [(None, vec![true]), (Some(1), vec![false]), (Some(80), vec![false, true])] {
+async fn a_file_system_gets_one_synced_file_per_round_and_none_while_the_log_is_fast() {
+    for (log_millis, expected) in [(None, 9..=11), (Some(1), 0..=0), (Some(80), 9..=13)] {
         let node = Node::start().await;
         node.host.is_one_file_system.store(true, Ordering::Relaxed);
         node.host.files.lock().clear();
-        for _ in 0..12 {
+        // An idle master's log is synced only when Leases are renewed.
+        for _ in 0..11 {
             if let Some(millis) = log_millis {
                 node.monitor.disk.record_sync(Duration::from_millis(millis));
             }
-            sleep(Duration::from_secs(1)).await;
+            sleep(Duration::from_secs(11)).await;
         }
-        assert_eq!(*node.host.files.lock(), expected, "{log_millis:?}");
+        let files = node.host.files.lock();
+        assert!(expected.contains(&files.len()), "{log_millis:?}: {files:?}");
+        assert!(files.iter().all(|is_synced| *is_synced), "{log_millis:?}: {files:?}");
     }
 }
 
