@@ -29,6 +29,7 @@ use crate::raft::batcher::{
     MAX_COMMAND_BYTES, ProposalBatcherContext, REQUEST_TIMEOUT, RaftProposalBatcher, RaftProposalResult,
 };
 use crate::raft::commit_updates::AwaitedCommitIndex;
+use crate::raft::compaction;
 use crate::raft::fitness::Fitness;
 use crate::raft::handover;
 use crate::raft::heartbeats;
@@ -138,7 +139,7 @@ impl Config {
             max_payload_entries: 256,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_entries),
             replication_lag_threshold: self.snapshot_entries.saturating_mul(2),
-            // This crate purges the log itself, also by size: see `purge_behind_snapshots`.
+            // This crate purges the log itself, also by size: see the `compaction` module.
             max_in_snapshot_log_to_keep: u64::MAX,
             // The defaults allocate capacity for tens of thousands of messages.
             api_channel_size: Some(4096),
@@ -370,8 +371,8 @@ pub(crate) async fn open(
     let rejoin =
         Rejoin { guard: guard.clone(), raft: raft.clone(), transport: transport.clone(), contact: contact.clone() };
     tasks.essential("raft-rollback", rejoin.run());
-    tasks.essential("raft-snapshots", snapshot_by_bytes(raft.clone(), published.clone()));
-    tasks.essential("raft-log-purge", purge_behind_snapshots(raft.clone(), published.clone()));
+    tasks.essential("raft-snapshots", compaction::snapshot_by_bytes(raft.clone(), published.clone()));
+    tasks.essential("raft-log-purge", compaction::purge_behind_snapshots(raft.clone(), published.clone()));
 
     let parts = ProposalBatcherContext {
         id,
@@ -472,39 +473,6 @@ async fn complete_membership_changes(
             }
         }
         if leadership.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Triggers a snapshot when the log has grown by `snapshot_bytes`. openraft itself counts only entries.
-async fn snapshot_by_bytes(raft: RaftHandle, published: Arc<PublishedState>) {
-    loop {
-        published.snapshot_wanted.notified().await;
-        if raft.trigger().snapshot().await.is_err() {
-            // Pass the notification on: the next instance may already be waiting for it.
-            published.snapshot_wanted.notify_one();
-            return;
-        }
-    }
-}
-
-/// After each snapshot, purges the log entries that it covers except the retained ones, and requests the next snapshot
-/// if one is already due.
-async fn purge_behind_snapshots(raft: RaftHandle, published: Arc<PublishedState>) {
-    let mut metrics = raft.metrics();
-    loop {
-        let upto = published.snapshot_taken().await;
-        // Nothing can be purged until openraft has registered the snapshot.
-        let recorded = metrics.wait_until(|metrics| metrics.snapshot.is_some_and(|id| id.index >= upto)).await;
-        if recorded.is_err() {
-            return;
-        }
-        // openraft ignores snapshot requests while it is building one, so repeat the request.
-        published.request_snapshot_if_due();
-        if let Some(last_purgeable) = published.last_purgeable()
-            && raft.trigger().purge_log(last_purgeable.min(upto)).await.is_err()
-        {
             return;
         }
     }

@@ -7,6 +7,7 @@ pub(crate) mod batcher;
 pub(crate) mod clock;
 pub(crate) mod commit_latency;
 pub(crate) mod commit_updates;
+pub(crate) mod compaction;
 pub(crate) mod deferred_wakeup;
 pub(crate) mod fitness;
 pub(crate) mod handover;
