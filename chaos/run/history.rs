@@ -175,6 +175,37 @@ pub struct WatchSegment {
     pub changes: Vec<RecordedWatchEvent>,
 }
 
+/// One response to a list request with a `limit`.
+#[derive(Clone, Debug, Serialize)]
+pub struct Page {
+    /// Name of the master that sent it.
+    pub on: String,
+    pub revision: ObservedRevision,
+    /// The name and revision of each object.
+    pub items: Vec<(String, ObservedRevision)>,
+}
+
+/// All pages of one list, in the order of their continue tokens.
+#[derive(Clone, Debug, Serialize)]
+pub struct PagedList {
+    pub client: String,
+    /// Time at which the first page was requested.
+    pub begun: Micros,
+    pub pages: Vec<Page>,
+}
+
+/// A 410 Gone for a watch or a continue token.
+#[derive(Clone, Debug, Serialize)]
+pub struct Expiry {
+    pub client: String,
+    /// Name of the master that sent it.
+    pub on: String,
+    pub revision: ObservedRevision,
+    /// Time at which the client sent the request that gave it the revision.
+    pub since: Micros,
+    pub at: Micros,
+}
+
 /// The node and phase of a pod at one time, as reported by a watch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct PodObservation {
@@ -285,6 +316,8 @@ pub struct History {
     pub leadership: Vec<LeadershipStatus>,
     pub restores: Vec<RecordedSnapshotRestore>,
     pub followers: BTreeMap<String, WatchHistory>,
+    pub paged_lists: Vec<PagedList>,
+    pub expiries: Vec<Expiry>,
     pub pods: Vec<PodObservation>,
     #[serde(rename = "rest")]
     pub final_state: FinalState,

@@ -41,7 +41,7 @@ pub(super) enum Schedule {
     Sequence(&'static [Step]),
 }
 
-const STORE: &[&str] = &["registers", "set", "append", "counter", "leases", "services", "followers"];
+const STORE: &[&str] = &["registers", "set", "append", "counter", "leases", "services", "followers", "pages"];
 const EVERYTHING: &[&str] = &[
     "registers",
     "set",
@@ -50,6 +50,7 @@ const EVERYTHING: &[&str] = &[
     "leases",
     "services",
     "followers",
+    "pages",
     "deployments",
     "statefulsets",
     "daemonsets",

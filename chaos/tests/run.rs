@@ -34,7 +34,9 @@ fn a_short_run_passes_all_checkers_and_writes_its_report() {
         let found = verdicts.iter().find(|verdict| verdict["law"].as_str().is_some_and(|name| name.contains(checker)));
         found.unwrap_or_else(|| panic!("{checker} in {out}"))["checked"].as_u64().expect("a number")
     };
-    for checker in ["registers", "set", "lists", "counters", "lock", "followers", "revisions", "masters converge"] {
+    for checker in
+        ["registers", "set", "lists", "counters", "lock", "followers", "pages", "revisions", "masters converge"]
+    {
         assert!(checked(checker) > 0, "nothing was checked for {checker}: {out}");
     }
     let faults = json["faults"].as_array().expect("faults");

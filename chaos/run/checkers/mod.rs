@@ -6,12 +6,14 @@
 mod append;
 mod controllers;
 mod counter;
+mod expiries;
 mod failover;
 pub mod final_state;
 mod leaders;
 mod leases;
 mod node_ports;
 pub mod objects;
+mod pages;
 pub mod pods;
 mod registers;
 mod revisions;
@@ -113,6 +115,18 @@ pub const ALL: &[Checker] = &[
         CheckerInput::Workload("followers"),
         "changes",
         watches::check_watches,
+    ),
+    checker(
+        "the pages of a list are the list at its revision",
+        CheckerInput::Workload("pages"),
+        "lists",
+        pages::check_paged_lists,
+    ),
+    checker(
+        "watches and continue tokens do not expire early",
+        CheckerInput::Workload("followers"),
+        "resumptions",
+        expiries::check_expiries,
     ),
     checker(
         "revisions never repeat and follow the order of calls",

@@ -7,7 +7,7 @@ use super::Findings;
 use crate::run::history::{ClientRequest, History, ObservedRevision, Outcome, RecordedWatchEvent};
 
 /// The workloads whose objects the watch clients follow.
-const WATCHED_WORKLOADS: [&str; 5] = ["writers", "registers", "set", "append", "counter"];
+const WATCHED_WORKLOADS: [&str; 6] = ["writers", "registers", "set", "append", "counter", "pages"];
 
 /// Checks the changes that the clients of the `followers` workload received.
 pub fn check_watches(record: &History) -> Findings {

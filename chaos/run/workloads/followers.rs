@@ -12,10 +12,18 @@ use kube::core::WatchEvent;
 
 use super::LABEL;
 use crate::run::clients::{WorkloadClient, revision};
-use crate::run::history::{ObservedRevision, RecordedWatchEvent, Recorder, WatchSegment};
+use crate::run::history::{Expiry, Micros, ObservedRevision, RecordedWatchEvent, Recorder, WatchSegment};
 
 /// Range of the time for which a client watches one master, in milliseconds.
 const STAY_MS: (u64, u64) = (4_000, 15_000);
+
+/// The revision from which a watch resumes.
+#[derive(Clone, Copy)]
+struct Position {
+    revision: ObservedRevision,
+    /// Time at which the list or watch that reached the revision was requested.
+    since: Micros,
+}
 
 /// Watches the workloads' ConfigMaps and records every change until stopped.
 pub async fn run(client: &mut WorkloadClient) {
@@ -25,7 +33,13 @@ pub async fn run(client: &mut WorkloadClient) {
             position = begin(client).await;
         }
         if let Some(from) = position {
-            position = follow(client, from).await;
+            match follow(client, from).await {
+                Ok(reached) => position = Some(reached),
+                Err(expired) => {
+                    record_expiry(client, expired);
+                    position = None;
+                }
+            }
         }
         moved(client);
         client.fail_over().await;
@@ -36,48 +50,60 @@ fn moved(client: &WorkloadClient) {
     client.history.record().followers.entry(client.name.clone()).or_default().moves += 1;
 }
 
+fn record_expiry(client: &WorkloadClient, position: Position) {
+    let Position { revision, since } = position;
+    let on = client.master_client().master.clone();
+    let expiry = Expiry { client: client.name.clone(), on, revision, since, at: client.history.now() };
+    client.history.record().expiries.push(expiry);
+}
+
 /// Starts a new watch segment at the revision of a fresh list, and returns that revision.
-async fn begin(client: &WorkloadClient) -> Option<ObservedRevision> {
+async fn begin(client: &WorkloadClient) -> Option<Position> {
+    let since = client.history.now();
     let path = format!("{}?labelSelector={LABEL}&limit=1", client.path("configmaps", ""));
     let list = client.master_client().get(&path).await.ok()?;
     let after = revision(&list);
     let mut record = client.history.record();
     let followed = record.followers.entry(client.name.clone()).or_default();
     followed.parts.push(WatchSegment { after, until: after, changes: Vec::new() });
-    Some(after)
+    Some(Position { revision: after, since })
 }
 
-/// Watches one master for a while. Returns the revision to resume from, or `None` if it has been compacted (410 Gone).
-async fn follow(client: &mut WorkloadClient, mut position: ObservedRevision) -> Option<ObservedRevision> {
+/// Watches one master for a while. Returns the position to resume from, as an error if it has expired (410 Gone).
+async fn follow(client: &mut WorkloadClient, mut position: Position) -> Result<Position, Position> {
+    let since = client.history.now();
     let stay = Duration::from_millis(client.random.between(STAY_MS.0, STAY_MS.1));
     let path = format!(
-        "{}?watch=1&allowWatchBookmarks=true&labelSelector={LABEL}&resourceVersion={position}",
-        client.path("configmaps", "")
+        "{}?watch=1&allowWatchBookmarks=true&labelSelector={LABEL}&resourceVersion={}",
+        client.path("configmaps", ""),
+        position.revision
     );
-    let Ok(request) = Request::get(path).body(Vec::new()) else { return Some(position) };
+    let Ok(request) = Request::get(path).body(Vec::new()) else { return Ok(position) };
     let until = tokio::time::Instant::now() + stay;
     let api = client.master_client().client();
     let events = tokio::time::timeout_at(until, api.request_events::<ConfigMap>(request)).await;
     let events = match events {
         Ok(Ok(events)) => events,
-        Ok(Err(kube::Error::Api(status))) if status.code == 410 => return None,
-        _ => return Some(position),
+        Ok(Err(kube::Error::Api(status))) if status.code == 410 => return Err(position),
+        _ => return Ok(position),
     };
     let mut events = std::pin::pin!(events);
     loop {
         let next = tokio::select! {
             next = tokio::time::timeout_at(until, events.next()) => next,
-            () = client.stop.cancelled() => return Some(position),
+            () = client.stop.cancelled() => return Ok(position),
         };
         let (change, seen) = match next {
             Ok(Some(Ok(event))) => match parse_event(event) {
                 Ok(understood) => understood,
-                Err(410) => return None,
-                Err(_) => return Some(position),
+                Err(410) => return Err(position),
+                Err(_) => return Ok(position),
             },
-            _ => return Some(position),
+            _ => return Ok(position),
         };
-        position = position.max(seen);
+        if seen > position.revision {
+            position = Position { revision: seen, since };
+        }
         let mut record = client.history.record();
         let followed = record.followers.entry(client.name.clone()).or_default();
         if let Some(part) = followed.parts.last_mut() {

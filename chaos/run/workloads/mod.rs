@@ -11,6 +11,7 @@ mod deployments;
 mod followers;
 mod hostile;
 mod leases;
+mod pages;
 mod registers;
 mod services;
 mod set;
@@ -28,6 +29,7 @@ use super::history::Outcome;
 
 pub use followers::wait_for_watchers;
 pub use hostile::HOSTILE_TENANT;
+pub use pages::PAGED_PREFIX;
 
 type WorkloadFn = for<'a> fn(&'a mut WorkloadClient) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
@@ -103,6 +105,14 @@ pub const ALL: &[Workload] = &[
         clients: 3,
         stops_last: true,
         run: |client| Box::pin(followers::run(client)),
+        finish: |_| Box::pin(async {}),
+    },
+    Workload {
+        name: "pages",
+        about: "lists that follow continue tokens from master to master, while their objects change",
+        clients: 2,
+        stops_last: false,
+        run: |client| Box::pin(pages::run(client)),
         finish: |_| Box::pin(async {}),
     },
     Workload {
