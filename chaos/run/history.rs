@@ -314,6 +314,8 @@ pub struct History {
     pub steps: Vec<StepResult>,
     #[serde(rename = "seats")]
     pub leadership: Vec<LeadershipStatus>,
+    /// The times at which a master's metrics showed that it had installed another snapshot.
+    pub installed_snapshots: Vec<Micros>,
     pub restores: Vec<RecordedSnapshotRestore>,
     pub followers: BTreeMap<String, WatchHistory>,
     pub paged_lists: Vec<PagedList>,

@@ -267,6 +267,9 @@ fn cluster_spec(masters: usize, nodes: usize, nemeses: &[&NemesisRegistryEntry])
     if plan.small_disks {
         plan.settings.push(("disk-reserve".into(), "16MiB".into()));
     }
+    if has(nemeses::LAG) {
+        plan.settings.push(("raft-log-entries".into(), "100".into()));
+    }
     if has("certificates") {
         plan.settings.push(("certificate-ttl".into(), format!("{}s", nemeses::CERTIFICATE_LIFE.as_secs())));
     }

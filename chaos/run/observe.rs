@@ -81,13 +81,14 @@ pub async fn report_progress(history: &Recorder, stop: CancellationToken) {
     }
 }
 
-/// Records a master's leadership status whenever it changes, until stopped.
+/// Records a master's leadership status whenever it changes, and the snapshots that it installs, until stopped.
 ///
 /// Frequent scrapes would overload an unoptimized master. They therefore back off until the status changes, or the
 /// master's timeline, which is cheap to read and lists each election.
 pub async fn record_leadership(master_client: ApiClient, history: &Recorder, stop: CancellationToken) {
     let mut last: Option<LeadershipStatus> = None;
     let mut last_timeline = None;
+    let mut last_installed = 0;
     let mut pause = POLL_INTERVAL;
     let mut next_scrape = Instant::now();
     while !stop.is_cancelled() {
@@ -100,12 +101,21 @@ pub async fn record_leadership(master_client: ApiClient, history: &Recorder, sto
         }
 
         if next_scrape <= Instant::now() {
-            let sample = sample_leadership(&master_client, history, is_reachable).await;
+            let metrics = if is_reachable { scrape(&master_client).await } else { None };
+            if let Some(metrics) = &metrics {
+                // A restart resets the counter.
+                let installed = metric(metrics, "hactl_raft_snapshots_installed_total") as u64;
+                if installed > 0 && installed != last_installed {
+                    let at = history.now();
+                    history.record().installed_snapshots.push(at);
+                }
+                last_installed = installed;
+            }
+
+            let sample = parse_leadership(&master_client, history, metrics);
             let has_changed = !last.as_ref().is_some_and(|last| is_same_status(last, &sample));
             // Confirm a new leader with a second sample, because the metrics are not updated or read atomically.
-            if has_changed
-                && (!sample.leads || is_same_status(&sample, &sample_leadership(&master_client, history, true).await))
-            {
+            if has_changed && (!sample.leads || is_confirmed(&master_client, history, &sample).await) {
                 history.record().leadership.push(sample.clone());
                 last = Some(sample);
             }
@@ -126,19 +136,29 @@ async fn read_timeline(master_client: &ApiClient) -> Result<Value> {
     document.get_mut("timeline").map(Value::take).context("the history has no timeline")
 }
 
-async fn sample_leadership(master_client: &ApiClient, history: &Recorder, is_reachable: bool) -> LeadershipStatus {
-    let text = if is_reachable { master_client.text("/metrics", SCRAPE_TIMEOUT).await.ok() } else { None };
-    let metric = |name: &str| {
-        let text = text.as_deref().unwrap_or_default();
-        let line = text.lines().find(|line| line.starts_with(name));
-        line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).unwrap_or_default()
-    };
+async fn is_confirmed(master_client: &ApiClient, history: &Recorder, sample: &LeadershipStatus) -> bool {
+    let metrics = scrape(master_client).await;
+    is_same_status(sample, &parse_leadership(master_client, history, metrics))
+}
+
+async fn scrape(master_client: &ApiClient) -> Option<String> {
+    master_client.text("/metrics", SCRAPE_TIMEOUT).await.ok()
+}
+
+/// Returns the value of a metric without labels, or 0 if it is absent.
+fn metric(metrics: &str, name: &str) -> f64 {
+    let line = metrics.lines().find(|line| line.starts_with(name));
+    line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).unwrap_or_default()
+}
+
+fn parse_leadership(master_client: &ApiClient, history: &Recorder, metrics: Option<String>) -> LeadershipStatus {
+    let text = metrics.as_deref().unwrap_or_default();
     LeadershipStatus {
         at: history.now(),
         master: master_client.master.clone(),
-        reachable: text.is_some(),
-        leads: metric("hactl_raft_is_leader") > 0.5,
-        term: metric("hactl_raft_term") as u64,
+        reachable: metrics.is_some(),
+        leads: metric(text, "hactl_raft_is_leader") > 0.5,
+        term: metric(text, "hactl_raft_term") as u64,
     }
 }
 

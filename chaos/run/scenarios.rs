@@ -62,6 +62,7 @@ const NETWORK: &[&str] = &["halves", "one-way", "deaf", "bridge", "cut-off", "fl
 /// Nemeses that disrupt processes, disks and clocks.
 const MACHINES: &[&str] = &[
     "kill",
+    "lag",
     "pause",
     "restart",
     "transfer",
@@ -193,6 +194,19 @@ pub const ALL: &[ChaosScenario] = &[
         pace: 1,
         schedule: Schedule::Random {
             nemeses: &[&["disk-full", "slow-disk", "damage", "members", "remove", "kill", "blackout"]],
+            at_once: 2,
+            duration: Duration::from_secs(180),
+        },
+    },
+    ChaosScenario {
+        name: "small-log",
+        about: "the log is so short that masters need snapshots, while their senders and receivers fail",
+        masters: 3,
+        nodes: 0,
+        workloads: STORE,
+        pace: 1,
+        schedule: Schedule::Random {
+            nemeses: &[&["lag", "kill", "pause", "transfer", "blackout", "cut-off", "flapping", "damage"]],
             at_once: 2,
             duration: Duration::from_secs(180),
         },

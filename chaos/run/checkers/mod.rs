@@ -18,6 +18,7 @@ pub mod pods;
 mod registers;
 mod revisions;
 mod set;
+mod snapshots;
 mod tenants;
 mod undisturbed;
 mod watches;
@@ -27,6 +28,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 
 use super::history::{History, Micros, Operation, RunConfig};
+use super::nemeses::LAG;
 use super::stability;
 use super::workloads::HOSTILE_TENANT;
 
@@ -59,8 +61,8 @@ pub enum CheckerInput {
     Nemeses,
     /// Clients of the API, which every workload but `database` has.
     ApiClients,
-    /// A machine that is powered off.
-    PowerOff,
+    /// The nemesis with this name.
+    Nemesis(&'static str),
 }
 
 impl CheckerInput {
@@ -73,7 +75,7 @@ impl CheckerInput {
             Self::PodsOf(name) => works(name) && intended.nodes,
             Self::Nemeses => !intended.nemeses.is_empty(),
             Self::ApiClients => !works(stability::WORKLOAD),
-            Self::PowerOff => intended.nemeses.contains(&stability::POWER_OFF),
+            Self::Nemesis(name) => intended.nemeses.contains(&name),
         }
     }
 }
@@ -182,7 +184,7 @@ pub const ALL: &[Checker] = &[
     ),
     checker(
         "pods leave a dead machine in time, and never run twice",
-        CheckerInput::PowerOff,
+        CheckerInput::Nemesis(stability::POWER_OFF),
         "pods",
         failover::check_failover,
     ),
@@ -194,6 +196,12 @@ pub const ALL: &[Checker] = &[
     ),
     checker("no process restarts", CheckerInput::Workload(HOSTILE_TENANT), "processes", tenants::no_process_restarts),
     checker("each fault stays within its limits", CheckerInput::Workload("writers"), "faults", check_steps),
+    checker(
+        "masters caught up by snapshots",
+        CheckerInput::Nemesis(LAG),
+        "snapshots",
+        snapshots::count_installed_snapshots,
+    ),
     checker("clients made progress", CheckerInput::ApiClients, "writes", count_writes_during_faults),
     checker("faults were injected", CheckerInput::Nemeses, "faults", check_faults_injected),
     checker("a healed cluster converges", CheckerInput::Always, "runs", |record| Findings {

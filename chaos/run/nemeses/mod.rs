@@ -22,6 +22,9 @@ use super::targets::Capability;
 pub use disk::corruption::{is_quarantined, replace};
 pub use process::certificates::LIFE as CERTIFICATE_LIFE;
 
+/// The name of the nemesis that gives the whole run the smallest Raft log, so that other faults cause snapshots too.
+pub const LAG: &str = "lag";
+
 /// The description of a fault that a nemesis has injected.
 pub struct InjectedFaultDescription {
     /// The text that describes the fault in the output and the report.
@@ -94,6 +97,9 @@ use Capability::{Delay, Files, Join, Nodes, Partitions, PrivateDocker, Settings,
 /// All nemeses that scenarios can use.
 pub const ALL: &[NemesisRegistryEntry] = &[
     nemesis("kill", "kill -9 of a master", &[], (100, 4_000), || Box::new(process::kill::MasterKillNemesis::default())),
+    nemesis(LAG, "a master is down for longer than a small log lasts", &[Settings], (5_000, 10_000), || {
+        Box::new(process::kill::MasterKillNemesis::default())
+    }),
     nemesis("pause", "SIGSTOP of a master, later SIGCONT", &[], (500, 6_000), || {
         Box::new(process::pause::MasterPauseNemesis::default())
     }),

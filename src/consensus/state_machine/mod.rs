@@ -371,6 +371,7 @@ impl RaftStateMachine<RaftTypes> for ClusterStateMachine {
             .unwrap_or_default();
         self.publish(&events);
         self.published.hub.publish_all();
+        metrics::counter!("hactl_raft_snapshots_installed_total").increment(1);
         Ok(())
     }
 

@@ -227,6 +227,7 @@ pub const ALL: &[MetricDescription] = &[
         "1 while this master leads: a quorum has acknowledged it within the lease",
     ),
     describe("hactl_raft_leader_changes_total", Counter, "", "Leader changes seen by this master"),
+    describe("hactl_raft_snapshots_installed_total", Counter, "", "Times that this master caught up by a snapshot"),
     describe("hactl_raft_term", Gauge, "", "The term this master is in"),
     describe(
         "hactl_raft_round_trip_seconds",
