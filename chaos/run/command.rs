@@ -123,7 +123,7 @@ impl RunArgs {
         let seed = self.seed.unwrap_or_else(fresh_seed);
         let masters = self.masters.unwrap_or(scenario.masters);
         let nodes = self.nodes.unwrap_or(scenario.nodes);
-        let target = self.target_args.create(cluster_spec(masters, nodes, &script.nemeses), seed)?;
+        let target = self.target_args.create(cluster_spec(masters, nodes, &script), seed)?;
         check_capabilities(&*target, &script.nemeses)?;
         self.run_and_report(&*target, seed, self.run_on_target(&target, &script, scenario, seed, stop)).await
     }

@@ -64,7 +64,7 @@ pub enum Outcome {
     /// A precondition failed. The request had no effect, and the rejection reveals something about the state.
     #[serde(rename = "refused")]
     Rejected(String),
-    /// The request certainly had no effect.
+    /// The request certainly had no effect. The text begins with the HTTP status, if there was a response.
     Failed(String),
     Unknown(String),
 }
@@ -73,6 +73,11 @@ impl Outcome {
     /// Returns whether the request succeeded.
     pub fn is_ok(&self) -> bool {
         matches!(self, Self::Done(_) | Self::Value(..) | Self::Names(..))
+    }
+
+    /// Returns whether the response had the status 507, with which a full store or disk rejects a write.
+    pub fn is_insufficient_storage(&self) -> bool {
+        matches!(self, Self::Failed(status) if status.starts_with("507 "))
     }
 }
 
@@ -336,6 +341,8 @@ pub struct History {
     /// The observations after a machine was powered off.
     pub failover: Option<PowerOffObservations>,
     pub tenants: TenantObservations,
+    /// For each master with a memory limit, the number of processes that the kernel killed during the run.
+    pub oom_kills: BTreeMap<String, u64>,
     /// Violations that the runner or a nemesis found itself, such as a cluster that did not recover.
     #[serde(rename = "found")]
     pub violations: Vec<String>,

@@ -75,6 +75,8 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(180);
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A run of at least this duration first checks the idle cluster.
 const LONG_RUN: Duration = Duration::from_secs(120);
+/// The memory of the smallest master of `docs/requirements.md`.
+const MASTER_MEMORY_MIB: u64 = 1024;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A group of client or observer tasks that record into the history until they are cancelled.
@@ -257,15 +259,24 @@ struct RunSpec {
     schedule: Schedule,
 }
 
-/// Returns the cluster configuration that the given nemeses require.
-fn cluster_spec(masters: usize, nodes: usize, nemeses: &[&NemesisRegistryEntry]) -> ClusterSpec {
-    let has = |name: &str| nemeses.iter().any(|nemesis| nemesis.name == name);
+impl RunSpec {
+    fn has_workload(&self, name: &str) -> bool {
+        self.workloads.iter().any(|workload| workload.name == name)
+    }
+}
+
+/// Returns the cluster configuration that the nemeses and workloads of a run require.
+fn cluster_spec(masters: usize, nodes: usize, script: &RunSpec) -> ClusterSpec {
+    let has = |name: &str| script.nemeses.iter().any(|nemesis| nemesis.name == name);
     let mut plan = ClusterSpec { masters, nodes, ..ClusterSpec::default() };
     plan.shim = has("slow-disk") || has("clock");
     plan.small_disks = has("disk-full");
     plan.private_docker = has("docker");
     if plan.small_disks {
         plan.settings.push(("disk-reserve".into(), "16MiB".into()));
+    }
+    if script.has_workload(workloads::HOARD) {
+        plan.master_memory_mib = Some(MASTER_MEMORY_MIB);
     }
     if has(nemeses::LAG) {
         plan.settings.push(("raft-log-entries".into(), "100".into()));
@@ -302,7 +313,7 @@ async fn run_spec(session: &mut RunningChaosTest, script: &RunSpec, interrupted:
     if matches!(script.schedule, Schedule::Random { duration, .. } if duration >= LONG_RUN) {
         session.check_idle_cluster().await?;
     }
-    let has_hostile_tenant = script.workloads.iter().any(|workload| workload.name == workloads::HOSTILE_TENANT);
+    let has_hostile_tenant = script.has_workload(workloads::HOSTILE_TENANT);
     if has_hostile_tenant {
         let processes = observe::processes(&*session.context.target).await;
         session.context.history.record().tenants.processes_before = processes;
@@ -356,6 +367,12 @@ async fn run_spec(session: &mut RunningChaosTest, script: &RunSpec, interrupted:
     if has_hostile_tenant {
         let processes = observe::processes(&*session.context.target).await;
         history.record().tenants.processes_after = processes;
+    }
+    if script.has_workload(workloads::HOARD) {
+        for master in session.context.masters() {
+            let kills = session.context.target.machine(&master.name)?.oom_kills()?;
+            history.record().oom_kills.insert(master.name, kills);
+        }
     }
     let ended = history.now();
     history.record().ended = ended;

@@ -212,6 +212,19 @@ pub const ALL: &[ChaosScenario] = &[
         },
     },
     ChaosScenario {
+        name: "memory",
+        about: "masters with 1 GiB fail and catch up, while clients fill the store and its history",
+        masters: 3,
+        nodes: 0,
+        workloads: &[workloads::HOARD, workloads::CHURN, "registers", "followers", "pages"],
+        pace: 1,
+        schedule: Schedule::Random {
+            nemeses: &[&["lag", "transfer", "snapshot"]],
+            at_once: 1,
+            duration: Duration::from_secs(180),
+        },
+    },
+    ChaosScenario {
         name: "restore",
         about: "all masters are lost with their disks, repeatedly, and the cluster is restored from a snapshot",
         masters: 3,

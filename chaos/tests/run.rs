@@ -82,6 +82,7 @@ fn unsupported_runs_are_rejected_with_an_explanation() {
         assert!(!output.status.success() && error.contains(word), "{arguments:?}: {error}");
     };
     rejected(&["--scenario", "partitions", "--target", "local"], "take another --target");
+    rejected(&["--scenario", "memory", "--target", "local"], "needs --target lab");
     rejected(&["--scenario", "nothing"], "chaos list");
     rejected(&["--scenario", "upgrade"], "--target systemd");
     rejected(&["--scenario", "calm", "--upgrade-to", "hactl"], "only the scenario upgrade");

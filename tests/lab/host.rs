@@ -63,6 +63,15 @@ impl Host {
         Ok(root.join(&self.id).join(machine))
     }
 
+    /// Returns the cgroup that limits a machine's memory. On cgroup v1 it is a second one, below that of this process.
+    pub fn memory_cgroup(&self, machine: &str) -> Result<PathBuf> {
+        let own = std::fs::read_to_string("/proc/self/cgroup")?;
+        match own.lines().find_map(|line| line.split_once(":memory:")) {
+            Some((_, path)) => Ok(format!("/sys/fs/cgroup/memory{path}/{}/{machine}", self.id).into()),
+            None => self.cgroup(machine),
+        }
+    }
+
     /// Returns the library of `shim.c`, and compiles it on first use.
     pub fn shim(&self) -> Result<PathBuf> {
         let mut compiled = self.shim.lock();

@@ -5,8 +5,9 @@ shopt -s nullglob
 export PATH=$PATH:/usr/sbin:/sbin
 dir=${1:?} id=${2:?} status=0
 unified=$(findmnt -nft cgroup2 -o TARGET)
-# The lab's cgroup for the pids controller, if the host has that on cgroup v1.
+# The lab's cgroups for the pids and memory controllers, if the host has those on cgroup v1.
 legacy_pids=$(sed -n "s|^[0-9]*:pids:\(.*\)|/sys/fs/cgroup/pids\1/$id|p" /proc/self/cgroup)
+legacy_memory=$(sed -n "s|^[0-9]*:memory:\(.*\)|/sys/fs/cgroup/memory\1/$id|p" /proc/self/cgroup)
 
 # Runs a step. After a failure the remaining steps still run, and the script fails at its end.
 step() { "$@" || { echo "failed: $*" >&2; status=1; }; }
@@ -81,6 +82,17 @@ limit_threads() {
         for pid in $(find "$unified/$id/$1" -name cgroup.procs -exec cat {} +); do echo "$pid" >"$legacy_pids/$1/cgroup.procs"; done
     done 2>/dev/null
     grep -qxFf "$dir/$1/pid" "$legacy_pids/$1/cgroup.procs" && echo "$2" >"$legacy_pids/$1/pids.max"
+}
+
+# MACHINE BYTES, before it has processes. Swap would hide what exceeds the limit.
+limit_memory() {
+    local group=${legacy_memory:-$unified/$id}/$1
+    if [ -z "$legacy_memory" ]; then
+        echo +memory >"$unified/$id/cgroup.subtree_control" && echo "$2" >"$group/memory.max" &&
+            { [ ! -e "$group/memory.swap.max" ] || echo 0 >"$group/memory.swap.max"; }
+        return
+    fi
+    mkdir -p "$group" && echo "$2" >"$group/memory.limit_in_bytes" && echo 0 >"$group/memory.swappiness"
 }
 
 # Makes frames as large as on a wire. The router and the machines that are off have no such link.
@@ -175,6 +187,7 @@ clean_up() {
     for path in "$unified/$id"/*/; do power_off "$(basename "$path")"; done
     step await remove_group "$unified/$id"
     [ -z "$legacy_pids" ] || step await remove_group "$legacy_pids"
+    [ -z "$legacy_memory" ] || step await remove_group "$legacy_memory"
 
     [ ! -e "/sys/class/net/$id" ] || step ip link delete "$id"
     # The router's namespace may serve another lab of the same process.

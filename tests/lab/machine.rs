@@ -22,6 +22,8 @@ use crate::{Backend, Docker, Fault, Host, Role, Stack, run, systemd, wait_for};
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_TAIL_LINES: usize = 25;
+/// Runs its arguments in the cgroup `$0`.
+const JOIN_CGROUP: &str = r#"echo $$ >"$0/cgroup.procs"; exec "$@""#;
 
 /// The file system of hactl's data directory and, with [`Backend::Systemd`], of Docker's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +57,8 @@ pub struct Spec {
     pub disk: Disk,
     /// Whether hactl runs with the preloaded library that [`Fault::ShiftClock`] and [`Fault::SlowDisk`] need.
     pub shim: bool,
+    /// The limit for the memory of all its processes, in MiB. Needs [`Backend::Namespaces`].
+    pub memory_mib: Option<u64>,
 }
 
 impl Spec {
@@ -70,6 +74,7 @@ impl Spec {
             flavour: "stable",
             disk: Disk::Host,
             shim: false,
+            memory_mib: None,
         }
     }
 }
@@ -230,7 +235,10 @@ impl Machine {
     pub(crate) fn in_cgroup(&self, program: impl AsRef<OsStr>) -> Result<Command> {
         ensure!(self.state().is_on, "{} is off", self.name());
         let mut command = Command::new("sh");
-        command.args(["-ec", r#"echo $$ >"$0/cgroup.procs"; exec "$@""#]).arg(self.host.cgroup(self.name())?);
+        command.args(["-ec", JOIN_CGROUP]).arg(self.host.cgroup(self.name())?);
+        if self.spec.memory_mib.is_some() {
+            command.args(["sh", "-ec", JOIN_CGROUP]).arg(self.host.memory_cgroup(self.name())?);
+        }
         if self.host.backend != Backend::Processes {
             command.arg("nsenter").arg(namespace_option(&self.dir()));
         }
@@ -284,6 +292,10 @@ impl Machine {
             let cgroup = self.host.cgroup(self.name())?;
             std::fs::create_dir_all(&cgroup).context("failed to create a cgroup; the lab needs root")?;
             ensure!(cgroup.join("cgroup.kill").exists(), "the lab needs Linux 5.14 or later");
+        }
+        if let Some(mib) = self.spec.memory_mib {
+            ensure!(backend == Backend::Namespaces, "only a machine in namespaces can have a memory limit");
+            self.host.call(&["limit_memory", self.name(), &format!("{mib}M")])?;
         }
         if backend != Backend::Processes {
             self.create_network()?;
@@ -420,6 +432,20 @@ impl Machine {
     /// When it still runs or never started.
     pub fn hactl_exit(&self) -> Result<ExitStatus> {
         self.state().daemons.get_mut("hactl").context("hactl was not started")?.try_wait()?.context("hactl runs")
+    }
+
+    /// Returns how many of the machine's processes the kernel has killed for lack of memory. A power cycle may reset
+    /// the count.
+    ///
+    /// # Errors
+    /// Without [`Spec::memory_mib`].
+    pub fn oom_kills(&self) -> Result<u64> {
+        let cgroup = self.host.memory_cgroup(self.name())?;
+        let read = |file| std::fs::read_to_string(cgroup.join(file));
+        let events = read("memory.events").or_else(|_| read("memory.oom_control"));
+        let events = events.with_context(|| format!("{} has no memory limit", self.name()))?;
+        let count = events.lines().find_map(|line| line.strip_prefix("oom_kill "));
+        Ok(count.context("the kernel does not count its kills")?.parse()?)
     }
 
     /// Sends a signal to hactl, if it runs.

@@ -11,6 +11,7 @@ mod failover;
 pub mod final_state;
 mod leaders;
 mod leases;
+mod memory;
 mod node_ports;
 pub mod objects;
 mod pages;
@@ -30,7 +31,7 @@ use std::collections::BTreeMap;
 use super::history::{History, Micros, Operation, RunConfig};
 use super::nemeses::LAG;
 use super::stability;
-use super::workloads::HOSTILE_TENANT;
+use super::workloads::{HOARD, HOSTILE_TENANT};
 
 /// Maximum number of violations reported in full per checker. The rest are only counted.
 const MAX_REPORTED_VIOLATIONS: usize = 10;
@@ -195,6 +196,13 @@ pub const ALL: &[Checker] = &[
         tenants::pods_start_in_time,
     ),
     checker("no process restarts", CheckerInput::Workload(HOSTILE_TENANT), "processes", tenants::no_process_restarts),
+    checker("no master runs out of memory", CheckerInput::Workload(HOARD), "masters", memory::check_no_oom_kills),
+    checker(
+        "a full store rejects creates and accepts deletes",
+        CheckerInput::Workload(HOARD),
+        "rejections",
+        memory::check_full_store,
+    ),
     checker("each fault stays within its limits", CheckerInput::Workload("writers"), "faults", check_steps),
     checker(
         "masters caught up by snapshots",

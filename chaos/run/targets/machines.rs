@@ -108,6 +108,7 @@ impl LabDriver {
                     format!("--listen-peer={ip}:6444"),
                 ];
                 machine.disk = if self.spec.small_disks { Disk::Small(SMALL_DISK_MIB) } else { Disk::Host };
+                machine.memory_mib = self.spec.master_memory_mib;
             }
         }
         if self.has_shared_engine() {

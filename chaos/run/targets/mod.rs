@@ -96,6 +96,8 @@ pub struct ClusterSpec {
     pub shim: bool,
     pub small_disks: bool,
     pub private_docker: bool,
+    /// The memory limit of each master, in MiB.
+    pub master_memory_mib: Option<u64>,
 }
 
 /// A cluster that chaos tests run against, with administrative access to its machines.
@@ -244,6 +246,9 @@ impl TargetArgs {
     /// # Errors
     /// Fails if an argument, program or privilege that the target needs is missing.
     pub fn create(&self, mut spec: ClusterSpec, seed: u64) -> Result<Arc<dyn Target>> {
+        if spec.master_memory_mib.is_some() && self.target != "lab" {
+            bail!("the scenario limits the memory of the masters, which needs --target lab");
+        }
         spec.settings.extend(self.parsed_settings()?);
         let dir = || self.directory(seed);
         Ok(match self.target.as_str() {

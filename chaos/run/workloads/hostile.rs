@@ -4,11 +4,12 @@
 //! of one attack, leaves them for a few seconds, deletes them, and continues with the next attack. The API may reject
 //! any of them. The `tenants` checkers evaluate the result.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::Method;
 use serde_json::{Value, json};
 
+use super::delete_namespace;
 use crate::run::clients::{ApiRequestError, WorkloadClient};
 use crate::run::history::StartupSample;
 use crate::run::observe::is_ready;
@@ -21,8 +22,6 @@ const IMAGE: &str = "hactl.local/sample:1";
 const POD_QUOTA: &str = "6";
 /// How long the bystander waits for one pod.
 const POD_START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the deletion of the tenant's namespace may take at the end.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A function that returns the objects of one attack for a seed.
@@ -181,20 +180,7 @@ pub async fn attack(client: &mut WorkloadClient) {
 
 /// Deletes the tenant's namespace, which must finish whatever it holds.
 pub async fn clean_up(client: &mut WorkloadClient) {
-    let path = format!("/api/v1/namespaces/{}", namespace(client));
-    let since = Instant::now();
-    while !matches!(
-        client.master_client().request(Method::DELETE, &path, None).await,
-        Err(ApiRequestError::Rejected(404, _))
-    ) {
-        if since.elapsed() > CLEANUP_TIMEOUT {
-            let seconds = CLEANUP_TIMEOUT.as_secs();
-            return client
-                .history
-                .record_violation(format!("the hostile tenant's namespace is not gone after {seconds} s"));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    delete_namespace(client, &namespace(client)).await;
 }
 
 /// Starts one pod after another in the run's own namespace, and records how long each takes to become Ready.

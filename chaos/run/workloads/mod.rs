@@ -10,6 +10,7 @@ mod counter;
 mod deployments;
 mod followers;
 mod hostile;
+mod large;
 mod leases;
 mod pages;
 mod registers;
@@ -24,11 +25,12 @@ use anyhow::{Result, bail};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::clients::WorkloadClient;
+use super::clients::{ApiRequestError, WorkloadClient};
 use super::history::Outcome;
 
 pub use followers::wait_for_watchers;
 pub use hostile::HOSTILE_TENANT;
+pub use large::{CHURN, HOARD, LARGE_BYTES};
 pub use pages::PAGED_PREFIX;
 
 type WorkloadFn = for<'a> fn(&'a mut WorkloadClient) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
@@ -164,6 +166,22 @@ pub const ALL: &[Workload] = &[
         finish: |client| Box::pin(hostile::clean_up(client)),
     },
     Workload {
+        name: HOARD,
+        about: "large objects are created until the store is full, and some deleted, repeatedly",
+        clients: 1,
+        stops_last: false,
+        run: |client| Box::pin(large::hoard(client)),
+        finish: |client| Box::pin(large::clean_up(client)),
+    },
+    Workload {
+        name: CHURN,
+        about: "a few large objects are replaced as fast as possible",
+        clients: 1,
+        stops_last: false,
+        run: |client| Box::pin(large::churn(client)),
+        finish: |client| Box::pin(large::clean_up(client)),
+    },
+    Workload {
         name: "bystander",
         about: "one pod after another is started in another namespace, and timed",
         clients: 1,
@@ -188,6 +206,9 @@ pub const LABEL: &str = "hactl.local/chaos";
 const GENERATION_DURATION: Duration = Duration::from_secs(20);
 /// How long a final read is retried.
 const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the deletion of a workload's namespace may take at the end.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
+const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns the number of the current generation of objects. A restore starts a new one, because it may roll the old
 /// objects back.
@@ -252,6 +273,23 @@ async fn read_all(client: &mut WorkloadClient, read: ReadObjectFn) {
                 return;
             }
         }
+    }
+}
+
+/// Deletes a namespace and waits until it is gone. Records a violation if it stays.
+async fn delete_namespace(client: &WorkloadClient, name: &str) {
+    let path = format!("/api/v1/namespaces/{name}");
+    let since = std::time::Instant::now();
+    loop {
+        let deleted = client.master_client().request(Method::DELETE, &path, None).await;
+        if matches!(deleted, Err(ApiRequestError::Rejected(404, _))) {
+            return;
+        }
+        if since.elapsed() > CLEANUP_TIMEOUT {
+            let seconds = CLEANUP_TIMEOUT.as_secs();
+            return client.history.record_violation(format!("the namespace {name} is not gone after {seconds} s"));
+        }
+        tokio::time::sleep(CLEANUP_POLL_INTERVAL).await;
     }
 }
 

@@ -155,6 +155,18 @@ fn a_machine_runs_out_of_connections_and_threads_and_reboots() {
 }
 
 #[test]
+fn the_kernel_kills_a_process_above_the_memory_limit() {
+    with_lab(Backend::Namespaces, |lab| {
+        let machine = lab.add(Spec { memory_mib: Some(64), ..Spec::new("a", 2, Role::Master) })?;
+        machine.sh("dd if=/dev/zero of=/dev/null bs=16M count=1")?;
+        assert_eq!(machine.oom_kills()?, 0);
+        assert!(machine.sh("dd if=/dev/zero of=/dev/null bs=128M count=1").is_err());
+        assert!(machine.oom_kills()? > 0);
+        Ok(())
+    });
+}
+
+#[test]
 fn a_port_is_blocked_in_one_direction() {
     with_lab(Backend::Namespaces, |lab| {
         let victim = lab.add(Spec::new("a", 2, Role::Master))?;
