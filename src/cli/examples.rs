@@ -4,7 +4,7 @@
 fn shell_words(line: &str) -> Vec<String> {
     let word = regex::Regex::new(r#"(?:[^\s'"]|'[^']*'|"[^"]*")+"#).expect("a valid pattern");
     let words = word.find_iter(line).map(|word| word.as_str()).take_while(|word| !matches!(*word, "|" | ">"));
-    words.skip_while(|word| *word == "sudo").map(|word| word.replace(['\'', '"'], "")).collect()
+    words.skip_while(|word| matches!(*word, "sudo" | "-E")).map(|word| word.replace(['\'', '"'], "")).collect()
 }
 
 /// Collects what is wrong with the examples of `command`, which is invoked as `path`, and of its subcommands.

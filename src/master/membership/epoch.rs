@@ -102,7 +102,7 @@ pub struct ClusterRecoverySummary {
 /// # Errors
 /// Fails if the snapshot is inconsistent, too old or too new, or if the data directory cannot be written.
 pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> Result<ClusterRecoverySummary, Error> {
-    let DecryptedSnapshot { header, manifest, mut state } = opened;
+    let DecryptedSnapshot { header, manifest, mut state, .. } = opened;
     if state.is_obsolete() || state.version() > state::VERSION {
         return Err(Error::Invalid(format!(
             "the snapshot has state version {}, this hactl supports {}; use the hactl that saved it",

@@ -158,6 +158,15 @@ pub fn check(input: &mut dyn Read) -> Result<(SnapshotFileHeader, SnapshotChunkT
         .map_err(|error| Error::Invalid(error.to_string()))
 }
 
+/// Reads only the header of a snapshot file, which is not authenticated. Blocks.
+///
+/// # Errors
+/// Fails if the input is no snapshot of this format, or the header is corrupt.
+pub fn read_header(input: &mut dyn Read) -> Result<SnapshotFileHeader, Error> {
+    let reader = SnapshotFileReader::begin(input).map_err(|error| Error::Invalid(error.to_string()))?;
+    Ok(reader.header().clone())
+}
+
 /// A snapshot file that has been decrypted and verified.
 pub struct DecryptedSnapshot {
     /// The snapshot's unencrypted header.
@@ -166,16 +175,18 @@ pub struct DecryptedSnapshot {
     pub manifest: SnapshotManifest,
     /// The cluster state stored in the snapshot, without history.
     pub state: State,
+    /// The size of the encrypted content.
+    pub totals: SnapshotChunkTotals,
 }
 
 /// Decrypts a snapshot file and verifies its origin, its checksums, every row and the hash of the resulting state.
-/// Blocks, and needs as much memory as a master of that cluster.
+/// Reads the input once. Blocks, and needs as much memory as a master of that cluster.
 ///
 /// # Errors
 /// Fails if the file is encrypted to another key, is corrupt or is not authentic.
 pub fn open(input: &mut dyn Read, key: &SnapshotRecoveryKey) -> Result<DecryptedSnapshot, Error> {
     let invalid = |what: String| Error::Invalid(what);
-    let reader = SnapshotFileReader::begin(input).map_err(|error| invalid(error.to_string()))?;
+    let mut reader = SnapshotFileReader::begin(input).map_err(|error| invalid(error.to_string()))?;
     let header = reader.header().clone();
     let header_digest = reader.header_digest();
     if header.recipient != key.recipient() {
@@ -187,12 +198,12 @@ pub fn open(input: &mut dyn Read, key: &SnapshotRecoveryKey) -> Result<Decrypted
     }
     let undecryptable =
         |error: &dyn std::fmt::Display| invalid(format!("it cannot be decrypted with this recovery key: {error}"));
-    let reader = limit_age_header(reader).map_err(|error| undecryptable(&error))?;
-    let decryptor = age::Decryptor::new(reader).map_err(|error| undecryptable(&error))?;
+    let damaged = |error: io::Error| invalid(format!("its content is damaged: {error}"));
+    let encrypted = limit_age_header(&mut reader).map_err(damaged)?;
+    let decryptor = age::Decryptor::new(encrypted).map_err(|error| undecryptable(&error))?;
     let plain =
         decryptor.decrypt(std::iter::once(&key.0 as &dyn age::Identity)).map_err(|error| undecryptable(&error))?;
     let mut plain = BufReader::with_capacity(128 << 10, plain);
-    let damaged = |error: io::Error| invalid(format!("its content is damaged: {error}"));
 
     let Some(ItemKind::Manifest(manifest)) = read_item(&mut plain).map_err(damaged)? else {
         return Err(invalid("its content does not begin with a manifest".into()));
@@ -224,12 +235,15 @@ pub fn open(input: &mut dyn Read, key: &SnapshotRecoveryKey) -> Result<Decrypted
     if plain.read(&mut [0]).map_err(damaged)? != 0 {
         return Err(invalid("its content has trailing data".into()));
     }
+    drop(plain);
+    let (_, totals) = reader.check_rest().map_err(damaged)?;
+
     // This recomputes the hash from the objects and compares it with the saved one.
     let state = restore.finish().map_err(|error| invalid(error.to_string()))?;
     if state.revision() != header.revision || format!("{:032x}", state.hash()) != header.state_hash {
         return Err(invalid("its state is not the one its header names".into()));
     }
-    Ok(DecryptedSnapshot { header, manifest, state })
+    Ok(DecryptedSnapshot { header, manifest, state, totals })
 }
 
 /// Returns the whole input, provided that its age header ends within [`MAX_AGE_HEADER_BYTES`].

@@ -5,17 +5,20 @@
 //! - [`content`]: the encrypted content, written from a state and read back into one.
 //! - [`key`]: the recovery key, and the authentication key that is derived from it.
 //! - [`target`]: the destinations to which `operations::backup` saves snapshots.
+//! - [`location`]: one saved snapshot, which is read from a file or a bucket.
 
 pub mod content;
 pub mod format;
 pub mod key;
+pub mod location;
 pub(crate) mod s3;
 pub(crate) mod source;
 pub mod target;
 
-pub use content::{DecryptedSnapshot, SnapshotManifest, check, open};
+pub use content::{DecryptedSnapshot, SnapshotManifest, check, open, read_header};
 pub use format::{SnapshotChunkTotals, SnapshotFileHeader};
 pub use key::SnapshotRecoveryKey;
+pub use location::SnapshotLocation;
 pub use target::{AutoSnapshotConfig, SnapshotDestination};
 
 /// The folder of automatic snapshots in the data directory, unless `snapshot-dir` is set.

@@ -1,6 +1,9 @@
 //! S3-compatible storage: `object_store` over our own HTTP client, so that no second TLS library and no second HTTP
 //! client is built. Endpoint, region, credentials and proxy come from the same variables and files as for the AWS
 //! command line, unless a Secret has such variables.
+//!
+//! **Invariant:** of an S3 error document only the code and the message are passed on. The rest can repeat the request,
+//! with its session token.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -23,6 +26,10 @@ use crate::settings::secrets::Values;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
 const MAX_RETRIES: usize = 3;
+/// Size after which the rest of an error response is not read.
+const MAX_ERROR_BYTES: usize = 64 << 10;
+/// Maximum length of a server's text in an error.
+const MAX_MESSAGE_BYTES: usize = 400;
 
 /// The Secret in `kube-system` with the `AWS_…` variables for `snapshot-dir`.
 pub const SECRET: &str = "hactl-snapshot-s3";
@@ -51,15 +58,37 @@ pub(super) fn from_secret(secret: &Values) -> Result<AmazonS3Builder, Error> {
         if !SECRET_KEYS.contains(&key.as_str()) {
             return Err(invalid(format!("has the key {key}, which is none of {}", SECRET_KEYS.join(", "))));
         }
-        // object_store panics on a value that does not fit into a URL or a header.
-        let is_url = url::Url::parse(value).is_ok_and(|url| url.has_host()) && value.parse::<http::Uri>().is_ok();
-        if !value.bytes().all(|byte| byte.is_ascii_graphic()) || (key == "AWS_ENDPOINT_URL" && !is_url) {
-            return Err(invalid(format!("has an invalid {key}")));
-        }
+        check_value(key, value).map_err(|rule| invalid(format!("has an invalid {key}: {rule}")))?;
         let key = key.to_ascii_lowercase().parse::<AmazonS3ConfigKey>().map_err(|error| invalid(error.to_string()))?;
         settings = settings.with_config(key, value);
     }
     Ok(settings)
+}
+
+/// Checks that the value of a variable fits into a URL or a header, because object_store panics otherwise. Returns the
+/// rule that it breaks.
+fn check_value(key: &str, value: &str) -> Result<(), &'static str> {
+    if !value.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err("it must have only ASCII characters, and no spaces or line breaks");
+    }
+    let is_url = url::Url::parse(value).is_ok_and(|url| url.has_host()) && value.parse::<http::Uri>().is_ok();
+    if key == "AWS_ENDPOINT_URL" && !is_url {
+        return Err("it must be a URL such as https://s3.example.com");
+    }
+    Ok(())
+}
+
+fn check_environment(environment: &CloudEnvironmentVariables) -> Result<(), Error> {
+    for key in SECRET_KEYS {
+        let value = match key {
+            "AWS_REGION" => environment.aws_region(),
+            "AWS_ENDPOINT_URL" => environment.aws_endpoint("S3"),
+            _ => environment.first(&[key]),
+        };
+        let Some(value) = value else { continue };
+        check_value(key, value).map_err(|rule| Error::Invalid(format!("{key} is invalid: {rule}")))?;
+    }
+    Ok(())
 }
 
 /// Creates a client for an S3 bucket from the values of [`SECRET`], or else from the environment. Blocks briefly.
@@ -73,8 +102,19 @@ pub fn bucket(name: &str, secret: Option<&Values>) -> Result<AmazonS3, Error> {
         return build_bucket(from_secret(secret)?, name, connector);
     }
 
-    // `from_env` also reads object_store's own variables, such as those for server-side encryption.
-    let mut settings = AmazonS3Builder::from_env();
+    check_environment(&environment)?;
+    let mut settings = AmazonS3Builder::new();
+    // These include object_store's own variables, such as those for server-side encryption. Its `from_env` would take
+    // an empty variable for a value.
+    for (name, _) in std::env::vars_os() {
+        if let Some(name) = name.to_str()
+            && name.starts_with("AWS_")
+            && let Ok(key) = name.to_ascii_lowercase().parse::<AmazonS3ConfigKey>()
+            && let Some(value) = environment.first(&[name])
+        {
+            settings = settings.with_config(key, value);
+        }
+    }
     if let Some(region) = environment.aws_region() {
         settings = settings.with_region(region);
     }
@@ -167,9 +207,103 @@ impl HttpService for S3HttpService {
             };
             HttpError::new(kind, error)
         })?;
-        Ok(response
-            .map(|body| HttpResponseBody::new(body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error)))))
+        let interrupted = |error: std::io::Error| HttpError::new(HttpErrorKind::Interrupted, error);
+        let (head, mut body) = response.into_parts();
+        if head.status.is_success() {
+            return Ok(HttpResponse::from_parts(head, HttpResponseBody::new(body.map_err(interrupted))));
+        }
+
+        let mut document = Vec::new();
+        while document.len() < MAX_ERROR_BYTES
+            && let Some(frame) = body.frame().await
+        {
+            if let Ok(data) = frame.map_err(interrupted)?.into_data() {
+                document.extend_from_slice(&data);
+            }
+        }
+        let Some(rejection) = Rejection::parse(&head.headers, &String::from_utf8_lossy(&document)) else {
+            return Ok(HttpResponse::from_parts(head, document.into()));
+        };
+        // object_store retries these by their status.
+        if head.status.is_server_error() || matches!(head.status.as_u16(), 408 | 429) {
+            return Ok(HttpResponse::from_parts(head, rejection.to_string().into()));
+        }
+        Err(HttpError::new(HttpErrorKind::Unknown, rejection))
     }
+}
+
+/// An [S3 error response](https://docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html).
+#[derive(Debug)]
+struct Rejection {
+    code: String,
+    message: String,
+    /// The bucket's region, if the server names it.
+    region: Option<String>,
+}
+
+impl std::fmt::Display for Rejection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} ({})", self.code, self.message)?;
+        self.remedy().map_or(Ok(()), |remedy| write!(f, "; {remedy}"))
+    }
+}
+
+impl std::error::Error for Rejection {}
+
+impl Rejection {
+    /// Returns `None` unless `document` is an S3 error document.
+    fn parse(headers: &http::HeaderMap, document: &str) -> Option<Self> {
+        let element = |name: &str| {
+            let (_, rest) = document.split_once(&format!("<{name}>"))?;
+            let (text, _) = rest.split_once('<')?;
+            Some(problem::truncate(text.replace(char::is_control, " "), MAX_MESSAGE_BYTES))
+        };
+        let region = headers.get("x-amz-bucket-region").and_then(|region| region.to_str().ok());
+        Some(Self {
+            code: element("Code")?,
+            message: element("Message").unwrap_or_else(|| "no message".to_owned()),
+            region: region.map(str::to_owned).or_else(|| element("Region")),
+        })
+    }
+
+    fn remedy(&self) -> Option<String> {
+        let remedy = match self.code.as_str() {
+            "InvalidAccessKeyId" => "check AWS_ACCESS_KEY_ID, and that AWS_ENDPOINT_URL names the right provider",
+            "SignatureDoesNotMatch" => "check AWS_SECRET_ACCESS_KEY",
+            "ExpiredToken" | "InvalidToken" => "renew or remove AWS_SESSION_TOKEN",
+            "AccessDenied" => "check the credentials, and their permissions for this bucket",
+            "RequestTimeTooSkewed" => "correct this machine's clock",
+            "NoSuchBucket" => "check the bucket's name and AWS_ENDPOINT_URL",
+            "NoSuchKey" => "`hactl cluster snapshot list` shows the snapshots of a folder",
+            "PermanentRedirect" | "AuthorizationHeaderMalformed" | "IllegalLocationConstraintException" => {
+                return Some(format!("set AWS_REGION to {}", self.region.as_deref().unwrap_or("the bucket's region")));
+            }
+            _ => return None,
+        };
+        Some(remedy.to_owned())
+    }
+}
+
+/// Describes a failed request by its cause and its remedy.
+pub(super) fn request_error(error: object_store::Error) -> Error {
+    let mut next: Option<&(dyn std::error::Error + 'static)> = Some(&error);
+    while let Some(cause) = next {
+        if let Some(rejection) = cause.downcast_ref::<Rejection>() {
+            return Error::Rejected(format!("the server responds with {rejection}"));
+        }
+        if let Some(failure) = cause.downcast_ref::<web::Error>() {
+            let remedy = "check AWS_ENDPOINT_URL, the network and, for a private certificate authority, AWS_CA_BUNDLE";
+            return Error::Rejected(format!("{failure}; {remedy}"));
+        }
+        if let Some(failure) = cause.downcast_ref::<std::io::Error>() {
+            return Error::Rejected(match failure.kind() {
+                std::io::ErrorKind::TimedOut => format!("the server sent nothing for {} s", REQUEST_TIMEOUT.as_secs()),
+                _ => base::error::chain(failure),
+            });
+        }
+        next = cause.source();
+    }
+    Error::Rejected(problem::truncate(error.to_string(), MAX_MESSAGE_BYTES))
 }
 
 #[cfg(test)]
@@ -178,6 +312,21 @@ mod tests {
     use tokio::io::{AsyncBufReadExt, BufReader};
 
     use super::*;
+
+    #[test]
+    fn a_variable_that_cannot_be_sent_is_named_but_not_shown() {
+        for (key, value) in [
+            ("AWS_ENDPOINT_URL", "hidden.example.com"),
+            ("AWS_ENDPOINT_URL", "hidden:9000"),
+            ("AWS_ACCESS_KEY_ID", "hidden\r"),
+            ("AWS_SECRET_ACCESS_KEY", "hidden "),
+            ("AWS_REGION", "hidden one"),
+        ] {
+            let environment = CloudEnvironmentVariables::from_variables([(key, value)]);
+            let error = check_environment(&environment).expect_err(value).to_string();
+            assert!(error.contains(key) && !error.contains("hidden"), "{error}");
+        }
+    }
 
     #[tokio::test]
     async fn plain_requests_are_forwarded_by_the_proxy_with_its_credentials() {

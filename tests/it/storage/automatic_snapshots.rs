@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use problem::{Code, Subject};
+use serde_json::Value;
 
 use crate::support::{LocalTestCluster, eventually, install_packages, reserve_port, text};
 
@@ -64,6 +65,9 @@ fn by_default_every_master_keeps_a_snapshot() {
             names(&directory).into_iter().find(|name| name.starts_with("hactl-auto-")).ok_or("it has none")
         });
         let file = directory.join(name).display().to_string();
+        let data_dir = local.dir().join(&master).display().to_string();
+        let listed = local.ok(&["cluster", "snapshot", "list", "--data-dir", &data_dir]);
+        assert!(listed.contains(&file), "{listed}");
         local.ok(&["cluster", "snapshot", "verify", &file, "--recovery-key-file", &key]);
     }
 }
@@ -183,23 +187,41 @@ fn a_bucket_keeps_the_newest_snapshots_and_they_can_be_restored() {
         names => Err(format!("{names:?}")),
     };
     let first = eventually("two are there", two);
-    let newest = eventually("others have taken their place", || match two() {
-        Ok(names) if names.iter().all(|name| !first.contains(name)) => Ok(names.last().cloned().expect("one")),
+    eventually("others have taken their place", || match two() {
+        Ok(names) if names.iter().all(|name| !first.contains(name)) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    // That snapshot may have been pruned by now, so fetch the newest one.
-    let bytes = eventually("one is fetched", || {
-        let name = s3.names().pop().unwrap_or_else(|| newest.clone());
-        s3.request("GET", &format!("/backups/{name}"))
-    });
-    let file = local.dir().join("fetched.snapshot");
-    std::fs::write(&file, bytes).expect("write");
-    let file = file.display().to_string();
-    let key = local.dir().join("recovery.key").display().to_string();
-    let printed = local.ok(&["cluster", "snapshot", "verify", &file, "--recovery-key-file", &key]);
-    assert!(printed.contains("recomputed state hash matches"), "{printed}");
     local.ok(&["local", "kill", "master-1"]);
-    std::fs::remove_dir_all(local.dir().join("master-1")).expect("remove");
-    let command = local.restore_command(&file, &key, "master-1");
-    local.ok(&command.iter().map(String::as_str).collect::<Vec<_>>());
+    let data_dir = local.dir().join("master-1");
+    std::fs::remove_dir_all(&data_dir).expect("remove");
+
+    let saved = s3.names();
+    let urls = Vec::from_iter(saved.iter().map(|name| format!("s3://backups/{name}")));
+    for foreign in ["nightly/empty.snapshot", "nightly/notes.txt"] {
+        s3.request("PUT", &format!("/backups/{foreign}")).expect("put");
+    }
+    let listed = local.ok(&["cluster", "snapshot", "list", "s3://backups/nightly/", "-o", "json"]);
+    let listed: Vec<Value> = serde_json::from_str(&listed).expect("JSON");
+    assert_eq!(Vec::from_iter(listed.iter().filter_map(|entry| entry["file"].as_str())), urls);
+    let listed = local.ok(&["cluster", "snapshot", "list", "s3://backups/nightly"]);
+    assert!(listed.contains(&format!("hactl cluster snapshot restore {} ", urls[urls.len() - 1])), "{listed}");
+    for (folder, reason) in [("s3://backups", "such as: nightly"), ("s3://missing/nightly", "NoSuchBucket")] {
+        let error = local.fails(&["cluster", "snapshot", "list", folder]);
+        assert!(error.contains(reason), "{error}");
+    }
+
+    let key = local.dir().join("recovery.key").display().to_string();
+    let printed = local.ok(&["cluster", "snapshot", "verify", &urls[0], "--recovery-key-file", &key]);
+    assert!(printed.contains("recomputed state hash matches"), "{printed}");
+    for (url, reason) in [("s3://backups/nightly", "NoSuchKey"), ("s3://backups/nightly/empty.snapshot", "ends early")]
+    {
+        let command = local.restore_command(url, &key, "master-1");
+        let error = local.fails(&Vec::from_iter(command.iter().map(String::as_str)));
+        assert!(error.contains(reason) && !data_dir.exists(), "{error}");
+    }
+
+    let command = local.restore_command(&urls[0], &key, "master-1");
+    local.ok(&Vec::from_iter(command.iter().map(String::as_str).chain(["--start"])));
+    let added = || Vec::from_iter(s3.names().into_iter().filter(|name| !saved.contains(name)));
+    eventually("the restored cluster saves to the bucket", || added().pop().ok_or("it has not"));
 }

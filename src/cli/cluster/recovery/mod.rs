@@ -4,3 +4,4 @@ pub(crate) mod next_steps;
 pub(crate) mod recover;
 pub(crate) mod replace;
 pub(crate) mod snapshot;
+mod snapshot_list;

@@ -1,8 +1,8 @@
 //! `hactl cluster snapshot …`: saves the whole cluster to one encrypted file, verifies such a file, and restores from
-//! it.
+//! it. The file can be in a bucket.
 
 use std::fs::File;
-use std::io::{BufReader, IsTerminal, Write};
+use std::io::{IsTerminal, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,10 +13,13 @@ use daemon::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig
 use daemon::settings::SettingFlags;
 use daemon::{advertise, cleanup, config, lock, prepare, setting, systemd};
 use master::membership::epoch;
-use master::snapshot::{self, DecryptedSnapshot, SnapshotChunkTotals, SnapshotFileHeader, SnapshotRecoveryKey};
+use master::snapshot::{
+    self, DecryptedSnapshot, SnapshotChunkTotals, SnapshotFileHeader, SnapshotLocation, SnapshotRecoveryKey,
+};
 use rpc::{pb, pki};
 use serde_json::json;
 
+use super::snapshot_list::SnapshotListArgs;
 use super::{next_steps, replace};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
@@ -28,7 +31,7 @@ use crate::cli::recovery_key::RecoveryKeyFlag;
 /// Time without data from the master after which a snapshot download fails.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How far in the future a snapshot may be dated without a warning.
-const CLOCK_TOLERANCE_SECONDS: i64 = 60;
+pub(super) const CLOCK_TOLERANCE_SECONDS: i64 = 60;
 /// The entries that a restore moves aside, including the keys: the database can be read only with these keys.
 const DATABASE_KEYS: [&str; 2] = ["pki", "master.json"];
 const START_FAILED: &str = "the restore succeeded (do not repeat it), but the master does not start";
@@ -46,6 +49,8 @@ const REJOIN_WARNING: &str = "The snapshot has other issuers than the cluster ha
 pub enum SnapshotCommand {
     /// Save the whole cluster to one file, encrypted to the recovery key
     Save(SnapshotSaveArgs),
+    /// List the snapshots in a bucket or a directory
+    List(SnapshotListArgs),
     /// Verify a snapshot's checksums, and with the recovery key also its origin and contents
     Verify(SnapshotVerifyArgs),
     /// Restore the cluster from a snapshot, with this machine as its only master
@@ -57,6 +62,7 @@ impl SnapshotCommand {
     pub async fn run(self) -> Result<()> {
         match self {
             SnapshotCommand::Save(command) => command.run().await,
+            SnapshotCommand::List(command) => command.run().await,
             SnapshotCommand::Verify(command) => command.run().await,
             SnapshotCommand::Restore(command) => command.run().await,
         }
@@ -100,21 +106,22 @@ impl SnapshotSaveArgs {
         let file = File::options().create_new(true).write(true).mode(0o600).open(&pending.0);
         let file = file.with_context(|| format!("cannot write in {}", dir.display()))?;
         self.receive(file, &pending.0).await?;
-        let (header, sums) = check(&pending.0).context("the received snapshot was not saved")?;
+        let received = SnapshotLocation::File(pending.0.clone());
+        let (header, sums) = check(&received).await.context("the received snapshot was not saved")?;
         let file = self.file.clone().unwrap_or_else(|| dir.join(default_file_name(&header)));
         if file.exists() {
             bail!("{} exists; a snapshot is not overwritten, give another name", file.display());
         }
         base::fs::rename(&pending.0, &file).with_context(|| format!("cannot write {}", file.display()))?;
         if self.output.is_some() {
-            println!("{}", serde_json::to_string_pretty(&to_json(&file, &header, sums))?);
+            println!("{}", serde_json::to_string_pretty(&to_json(file.display(), &header, sums))?);
         } else {
             println!(
                 "saved {} ({} at revision {}, {})",
                 file.display(),
                 pluralize(header.objects, "object"),
                 header.revision,
-                size(&file)
+                size(std::fs::metadata(&file)?.len())
             );
         }
         Ok(())
@@ -155,37 +162,28 @@ fn default_file_name(header: &SnapshotFileHeader) -> String {
     format!("hactl-{cluster}-{}.snapshot", snapshot::compact_time(header.created))
 }
 
-fn size(file: &Path) -> String {
-    let bytes = std::fs::metadata(file).map_or(0, |metadata| metadata.len());
+/// Formats the size of a snapshot.
+pub(super) fn size(bytes: u64) -> String {
     if bytes < 10 << 20 { format!("{} KiB", bytes.div_ceil(1024)) } else { format!("{} MiB", bytes >> 20) }
 }
 
-fn to_json(file: &Path, header: &SnapshotFileHeader, sums: SnapshotChunkTotals) -> serde_json::Value {
+fn to_json(file: impl std::fmt::Display, header: &SnapshotFileHeader, sums: SnapshotChunkTotals) -> serde_json::Value {
     json!({
-        "file": file, "clusterId": header.cluster_id, "epoch": header.epoch, "revision": header.revision,
+        "file": file.to_string(), "clusterId": header.cluster_id, "epoch": header.epoch, "revision": header.revision,
         "created": header.created, "objects": header.objects, "stateHash": header.state_hash,
         "recipient": header.recipient, "version": header.version, "chunks": sums.chunks, "bytes": sums.bytes,
     })
 }
 
-fn open(file: &Path) -> Result<BufReader<File>> {
-    if file.is_dir() {
-        bail!("{} is a directory: name one snapshot file in it", file.display());
-    }
-
-    let opened = File::open(file).with_context(|| format!("cannot read {}", file.display()))?;
-    Ok(BufReader::with_capacity(256 << 10, opened))
+async fn check(location: &SnapshotLocation) -> Result<(SnapshotFileHeader, SnapshotChunkTotals)> {
+    location.read(snapshot::check).await.with_context(|| format!("{location} cannot be used"))
 }
 
-fn check(file: &Path) -> Result<(SnapshotFileHeader, SnapshotChunkTotals)> {
-    snapshot::check(&mut open(file)?).with_context(|| format!("{} cannot be used", file.display()))
-}
-
-/// Decrypts and verifies a snapshot file in memory. Blocks.
-fn decrypt(file: &Path, key: &SnapshotRecoveryKey) -> Result<DecryptedSnapshot> {
-    let unusable = || format!("{} cannot be used", file.display());
-    let opened = snapshot::open(&mut open(file)?, key).with_context(unusable)?;
-    master::check_snapshot_name(file, &opened.header).with_context(unusable)?;
+/// Decrypts and verifies a snapshot in memory.
+async fn decrypt(location: &SnapshotLocation, key: SnapshotRecoveryKey) -> Result<DecryptedSnapshot> {
+    let unusable = || format!("{location} cannot be used");
+    let opened = location.read(move |input| snapshot::open(input, &key)).await.with_context(unusable)?;
+    master::check_snapshot_name(location.path(), &opened.header).with_context(unusable)?;
     if opened.header.created > pki::unix_now() + CLOCK_TOLERANCE_SECONDS {
         note("this snapshot is dated in the future, so a clock is or was wrong: one with an earlier date may be newer");
     }
@@ -199,9 +197,13 @@ fn decrypt(file: &Path, key: &SnapshotRecoveryKey) -> Result<DecryptedSnapshot> 
   hactl cluster snapshot verify cluster.snapshot
 
   # Also prove that the cluster saved it, and that the recovery key decrypts it
-  hactl cluster snapshot verify cluster.snapshot --recovery-key-file recovery.key")]
+  hactl cluster snapshot verify cluster.snapshot --recovery-key-file recovery.key
+
+  # Verify a snapshot in a bucket, with the credentials of the AWS_… variables
+  hactl cluster snapshot verify s3://bucket/folder/cluster.snapshot")]
 pub struct SnapshotVerifyArgs {
-    file: PathBuf,
+    /// A snapshot file, or its s3:// URL
+    snapshot: String,
     #[command(flatten)]
     key: RecoveryKeyFlag,
     /// Output format: `json`
@@ -212,18 +214,14 @@ pub struct SnapshotVerifyArgs {
 impl SnapshotVerifyArgs {
     async fn run(self) -> Result<()> {
         let key = self.key.find()?;
-        let file = self.file.clone();
+        let location = SnapshotLocation::parse(&self.snapshot)?;
         let has_key = key.is_some();
-        let (header, sums) = blocking(move || -> Result<_> {
-            let (header, sums) = check(&file)?;
-            let Some(key) = key else { return Ok((header, sums)) };
-            // The file may have been replaced since it was checked, so report the header that was authenticated.
-            let opened = decrypt(&file, &key)?;
-            Ok((opened.header, sums))
-        })
-        .await?;
+        let (header, sums) = match key {
+            Some(key) => decrypt(&location, key).await.map(|opened| (opened.header, opened.totals))?,
+            None => check(&location).await?,
+        };
         if self.output.is_some() {
-            let mut document = to_json(&self.file, &header, sums);
+            let mut document = to_json(&location, &header, sums);
             document["contentVerified"] = json!(has_key);
             document["authenticated"] = json!(has_key);
             println!("{}", serde_json::to_string_pretty(&document)?);
@@ -254,9 +252,13 @@ impl SnapshotVerifyArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Restore the cluster on this machine and start it
-  sudo hactl cluster snapshot restore cluster.snapshot --recovery-key-file recovery.key --start")]
+  sudo hactl cluster snapshot restore cluster.snapshot --recovery-key-file recovery.key --start
+
+  # Restore from a bucket, with the credentials of the AWS_… variables, and also run pods
+  sudo -E hactl cluster snapshot restore s3://bucket/cluster.snapshot --recovery-key-file recovery.key --start --node")]
 pub struct SnapshotRestoreArgs {
-    file: PathBuf,
+    /// A snapshot file, or its s3:// URL; `hactl cluster snapshot list` shows them
+    snapshot: String,
     #[command(flatten)]
     key: RecoveryKeyFlag,
     #[command(flatten)]
@@ -292,16 +294,12 @@ impl SnapshotRestoreArgs {
         let current = if Installation::exists(&data_dir) { Some(Installation::load(&data_dir)?) } else { None };
         let former_name = current.as_ref().map(|current| &current.name).or(local.as_ref().map(|master| &master.name));
         let name = prepare::machine_name(self.node_name.as_ref().or(former_name).map(String::as_str))?;
-        let pending = if current.is_none() { Some(SetupGuard::begin(&data_dir)?) } else { None };
+        let location = SnapshotLocation::parse(&self.snapshot)?;
         let key = self.key.require()?;
         let progress = ProgressLine::start("reading and checking the snapshot");
-        let file = self.file.clone();
-        let opened = blocking(move || -> Result<_> {
-            check(&file)?;
-            decrypt(&file, &key)
-        })
-        .await?;
+        let opened = decrypt(&location, key).await?;
         progress.done("intact and authenticated");
+        let pending = if current.is_none() { Some(SetupGuard::begin(&data_dir)?) } else { None };
 
         let mut flags = self.flags.clone();
         let mut recorded = current.as_ref().map(|current| current.settings.clone()).unwrap_or_default();

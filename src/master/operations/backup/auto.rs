@@ -204,11 +204,11 @@ impl Saver {
     async fn catch_up(&self, schedule: &AutoSnapshotConfig, saved: i64) -> Result<(), Error> {
         let cluster_id = &self.config.cluster_id;
         let pending = self.begin(schedule);
-        let names = schedule.target.list().await?;
+        let files = schedule.target.list().await?.files;
         drop(pending);
 
         let recent = name(cluster_id, saved)..=name(cluster_id, saved.max(unix_now()));
-        if names.iter().any(|name| recent.contains(name)) {
+        if files.keys().any(|name| recent.contains(name)) {
             return Ok(());
         }
 
@@ -292,7 +292,7 @@ impl Saver {
 
     /// Applies the retention after the snapshot of the Unix time `saved`.
     async fn prune(&self, schedule: &AutoSnapshotConfig, saved: i64) -> Result<(), Error> {
-        let names = schedule.target.list().await?;
+        let names = Vec::from_iter(schedule.target.list().await?.files.into_keys());
         // The snapshot has brought the state up to date, but the schedule follows it with a delay.
         let is_outdated = crate::settings::read(&self.replica.local_state())
             .is_some_and(|stored| stored.snapshots_kept() > schedule.keep);

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** a snapshot appears under its final name only when it is complete, and no other file is touched.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, BufWriter, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,9 +10,12 @@ use std::time::Duration;
 
 use base::task;
 use futures::{StreamExt, TryStreamExt};
+use object_store::aws::AmazonS3;
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::{ObjectStore, ObjectStoreExt, WriteMultipart};
 
 use super::content;
+use super::location::SnapshotLocation;
 use super::s3;
 use super::source::SnapshotFileInputs;
 use crate::Error;
@@ -19,6 +23,10 @@ use crate::settings::paths::Reserved;
 use crate::settings::secrets::Values;
 
 const S3: &str = "s3://";
+/// The end of the name of every file that is listed.
+const SUFFIX: &str = ".snapshot";
+/// Maximum number of pages of one listing, each of up to 1,000 objects.
+const MAX_LIST_PAGES: usize = 1000;
 /// Size of one part of a multipart S3 upload, in bytes.
 const PART_BYTES: usize = 8 << 20;
 const MAX_CONCURRENT_PARTS: usize = 2;
@@ -47,7 +55,7 @@ pub enum SnapshotDestination {
     /// A prefix in an S3-compatible bucket.
     ObjectStore {
         /// The client for the bucket.
-        store: Arc<dyn ObjectStore>,
+        store: Arc<AmazonS3>,
         /// The prefix of the snapshot files in the bucket.
         folder: object_store::path::Path,
         /// The `s3://` URL as it was configured, for messages.
@@ -62,6 +70,15 @@ impl std::fmt::Display for SnapshotDestination {
             Self::ObjectStore { url, .. } => f.write_str(url),
         }
     }
+}
+
+/// The snapshot files directly in a folder, and its subfolders.
+#[derive(Debug, Default)]
+pub struct Listing {
+    /// The size in bytes of each file whose name ends in `.snapshot`, by name.
+    pub files: BTreeMap<String, u64>,
+    /// The names of the subfolders.
+    pub folders: BTreeSet<String>,
 }
 
 fn storage_error(error: impl std::fmt::Display) -> Error {
@@ -80,6 +97,11 @@ impl SnapshotDestination {
             if bucket.is_empty() {
                 return Err(Error::Invalid(format!("{text} names no bucket; write s3://bucket/folder")));
             }
+            // The text is not repeated, because it may contain credentials.
+            let has_credentials = bucket.contains(':') && folder.contains('@');
+            if has_credentials || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte)) {
+                return Err(Error::Invalid("the bucket's name is invalid; write s3://bucket/folder".into()));
+            }
             let folder = object_store::path::Path::parse(folder.trim_end_matches('/'))
                 .map_err(|error| Error::Invalid(error.to_string()))?;
             return Ok(Self::ObjectStore {
@@ -95,6 +117,23 @@ impl SnapshotDestination {
         Ok(Self::Directory(dir))
     }
 
+    /// Like [`Self::parse`] without a Secret, for the argument of a command, which may be a relative path.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn from_argument(text: &str) -> Result<Self, Error> {
+        if text.starts_with(S3) {
+            return Self::parse(text, None);
+        }
+        // The text is not repeated, because a signed URL is a secret.
+        if text.contains("://") {
+            return Err(Error::Invalid(
+                "the URL is not supported; write s3://bucket/folder, and name the server in AWS_ENDPOINT_URL".into(),
+            ));
+        }
+        Ok(Self::Directory(text.into()))
+    }
+
     /// Checks, without writing, that the directory exists, is writable and is not `reserved`, or that the bucket can be
     /// listed. A missing directory may be a missing mount, so it is created only with `may_create`.
     pub(crate) async fn probe(&self, reserved: Reserved, may_create: bool) -> Result<(), Error> {
@@ -104,34 +143,38 @@ impl SnapshotDestination {
                 task::blocking(move || probe_directory(&reserved.check(&dir)?, may_create)).await.map_err(storage_error)
             }
             Self::ObjectStore { store, folder, .. } => {
-                store.list(Some(folder)).try_next().await.map(drop).map_err(storage_error)
+                store.list(Some(folder)).try_next().await.map(drop).map_err(s3::request_error)
             }
         }
     }
 
-    /// Lists the file names at the destination.
+    /// Lists the destination. A directory that does not exist is empty.
     ///
     /// # Errors
     /// Fails if the destination cannot be read.
-    pub async fn list(&self) -> Result<Vec<String>, Error> {
+    pub async fn list(&self) -> Result<Listing, Error> {
         match self {
             Self::Directory(dir) => {
                 let dir = dir.clone();
-                task::blocking(move || list_directory(&dir)).await
+                task::blocking(move || list_directory(&dir)).await.map_err(storage_error)
             }
-            Self::ObjectStore { store, folder, .. } => {
-                let objects: Vec<_> = store.list(Some(folder)).try_collect().await.map_err(storage_error)?;
-                let direct = |path: &object_store::path::Path| {
-                    path.prefix_match(folder).map(|rest| rest.map(|part| part.as_ref().to_owned()).collect::<Vec<_>>())
-                };
-                Ok(objects
-                    .iter()
-                    .filter_map(|object| match direct(&object.location)?.as_slice() {
-                        [name] => Some(name.clone()),
-                        _ => None,
-                    })
-                    .collect())
-            }
+            Self::ObjectStore { store, folder, .. } => list_bucket(store, folder).await,
+        }
+    }
+
+    /// Returns the location of a file that [`Self::list`] has named.
+    ///
+    /// # Errors
+    /// Fails if no object can have that name.
+    pub fn location(&self, name: &str) -> Result<SnapshotLocation, Error> {
+        match self {
+            Self::Directory(dir) => Ok(SnapshotLocation::File(dir.join(name))),
+            Self::ObjectStore { store, folder, url } => Ok(SnapshotLocation::Object {
+                store: store.clone(),
+                // `join` would escape characters of the name.
+                path: object_store::path::Path::parse(format!("{folder}/{name}")).map_err(storage_error)?,
+                url: format!("{}/{name}", url.trim_end_matches('/')),
+            }),
         }
     }
 
@@ -146,7 +189,7 @@ impl SnapshotDestination {
                 task::blocking(move || std::fs::remove_file(path)).await.map_err(storage_error)
             }
             Self::ObjectStore { store, folder, .. } => {
-                store.delete(&folder.clone().join(name)).await.map_err(storage_error)
+                store.delete(&folder.clone().join(name)).await.map_err(s3::request_error)
             }
         }
     }
@@ -204,12 +247,53 @@ fn probe_directory(dir: &Path, may_create: bool) -> io::Result<()> {
     Ok(nix::unistd::access(dir, nix::unistd::AccessFlags::W_OK)?)
 }
 
-fn list_directory(dir: &Path) -> Result<Vec<String>, Error> {
-    match std::fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(storage_error(error)),
-        Ok(entries) => Ok(entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()),
+fn list_directory(dir: &Path) -> io::Result<Listing> {
+    let mut listing = Listing::default();
+    let entries = match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(listing),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        // The file may have been deleted meanwhile, or be a dangling link.
+        let Ok(metadata) = std::fs::metadata(entry.path()) else { continue };
+        if metadata.is_dir() {
+            listing.folders.insert(name);
+        } else if metadata.is_file() && name.ends_with(SUFFIX) {
+            listing.files.insert(name, metadata.len());
+        }
     }
+    Ok(listing)
+}
+
+async fn list_bucket(store: &AmazonS3, folder: &object_store::path::Path) -> Result<Listing, Error> {
+    let prefix = if folder.as_ref().is_empty() { None } else { Some(format!("{folder}/")) };
+    let name_of = |path: &object_store::path::Path| {
+        let name = path.as_ref().strip_prefix(prefix.as_deref().unwrap_or_default())?;
+        if name.contains('/') { None } else { Some(name.to_owned()) }
+    };
+
+    let mut listing = Listing::default();
+    let mut options = PaginatedListOptions { delimiter: Some("/".into()), ..PaginatedListOptions::default() };
+    for _ in 0..MAX_LIST_PAGES {
+        let page = store.list_paginated(prefix.as_deref(), options.clone()).await.map_err(s3::request_error)?;
+        listing.folders.extend(page.result.common_prefixes.iter().filter_map(name_of));
+        for object in page.result.objects {
+            if let Some(name) = name_of(&object.location)
+                && name.ends_with(SUFFIX)
+            {
+                listing.files.insert(name, object.size);
+            }
+        }
+        if page.page_token.as_deref().is_none_or(str::is_empty) {
+            return Ok(listing);
+        }
+        options.page_token = page.page_token;
+    }
+    Err(Error::Rejected(format!(
+        "the listing has more than {MAX_LIST_PAGES} pages; give the snapshots their own folder"
+    )))
 }
 
 fn write_to_directory(dir: &Path, name: &str, material: SnapshotFileInputs) -> Result<(), Error> {
@@ -232,11 +316,11 @@ async fn upload(
     source: SnapshotFileInputs,
 ) -> Result<(), Error> {
     let mut upload =
-        WriteMultipart::new_with_chunk_size(store.put_multipart(path).await.map_err(storage_error)?, PART_BYTES);
+        WriteMultipart::new_with_chunk_size(store.put_multipart(path).await.map_err(s3::request_error)?, PART_BYTES);
     let mut parts = source.stream();
     while let Some(part) = parts.next().await {
         let taken = match part {
-            Ok(part) => upload.wait_for_capacity(MAX_CONCURRENT_PARTS).await.map(|()| part).map_err(storage_error),
+            Ok(part) => upload.wait_for_capacity(MAX_CONCURRENT_PARTS).await.map(|()| part).map_err(s3::request_error),
             Err(status) => Err(storage_error(status.message())),
         };
         match taken {
@@ -248,7 +332,7 @@ async fn upload(
             }
         }
     }
-    upload.finish().await.map(drop).map_err(storage_error)
+    upload.finish().await.map(drop).map_err(s3::request_error)
 }
 
 #[cfg(test)]
