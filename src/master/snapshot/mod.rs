@@ -23,6 +23,8 @@ pub use target::{AutoSnapshotConfig, SnapshotDestination};
 
 /// The folder of automatic snapshots in the data directory, unless `snapshot-dir` is set.
 pub const DEFAULT_DIR: &str = "auto-snapshots";
+/// For this many days after a restore or a recovery, the automatic snapshots from before it are not deleted.
+pub const EARLIER_EPOCH_RETENTION_DAYS: u64 = 7;
 
 /// Formats a Unix time in seconds for display, such as `2026-11-21 05:15:00 UTC`.
 pub fn display_time(seconds: i64) -> String {

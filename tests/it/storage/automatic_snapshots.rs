@@ -223,5 +223,7 @@ fn a_bucket_keeps_the_newest_snapshots_and_they_can_be_restored() {
     let command = local.restore_command(&urls[0], &key, "master-1");
     local.ok(&Vec::from_iter(command.iter().map(String::as_str).chain(["--start"])));
     let added = || Vec::from_iter(s3.names().into_iter().filter(|name| !saved.contains(name)));
-    eventually("the restored cluster saves to the bucket", || added().pop().ok_or("it has not"));
+    let first = eventually("the restored cluster saves to the bucket", || added().get(1).cloned().ok_or("it has not"));
+    eventually("it prunes its own snapshots", || if added().contains(&first) { Err("it has not") } else { Ok(()) });
+    assert!(s3.names().starts_with(&saved), "those of the lost cluster stay: {:?}", s3.names());
 }

@@ -390,6 +390,14 @@ impl SnapshotRestoreArgs {
             new_epoch.epoch, saved.epoch, new_epoch.revision, saved.revision
         );
         println!("new snapshots use this snapshot's recovery key; if you had replaced that key, rotate it again");
+        if !settings.snapshot_interval.is_zero() {
+            let default_dir = data_dir.join(snapshot::DEFAULT_DIR).display().to_string();
+            println!(
+                "they are saved to {}, where the earlier ones stay for at least {} days",
+                settings.snapshot_dir.as_ref().unwrap_or(&default_dir),
+                snapshot::EARLIER_EPOCH_RETENTION_DAYS
+            );
+        }
         if issuers_differ {
             println!("this machine is its only master (id {})", new_epoch.member_id);
         } else {

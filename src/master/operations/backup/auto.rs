@@ -32,9 +32,9 @@ use crate::Error;
 use crate::check::Check;
 use crate::config::Config;
 use crate::operations::backup::capture::Capturer;
-use crate::snapshot::SnapshotFileHeader;
 use crate::snapshot::source::AUTOMATIC_SLOT;
 use crate::snapshot::target::{AutoSnapshotConfig, SnapshotDestination};
+use crate::snapshot::{EARLIER_EPOCH_RETENTION_DAYS, SnapshotFileHeader};
 use crate::storage::records::{self, AutomaticSnapshotRecord};
 
 /// The start of the file name of every automatic snapshot.
@@ -300,7 +300,7 @@ impl Saver {
             return Ok(());
         }
 
-        for name in names_to_prune(names, &self.config.cluster_id, schedule, saved) {
+        for name in names_to_prune(names, &self.config.cluster_id, self.config.epoch, schedule, saved) {
             schedule.target.remove(&name).await?;
             tracing::info!(name, "old automatic snapshot removed");
         }
@@ -441,7 +441,14 @@ pub fn check_name(file: &Path, header: &SnapshotFileHeader) -> Result<(), Error>
 /// except the newest `keep`.
 ///
 /// Others may be able to add files. So names from the future do not count, and those of the last `keep` intervals stay.
-fn names_to_prune(names: Vec<String>, cluster_id: &str, config: &AutoSnapshotConfig, saved: i64) -> Vec<String> {
+/// Those from before a recent `epoch` stay too, because the wrong snapshot may have been restored.
+fn names_to_prune(
+    names: Vec<String>,
+    cluster_id: &str,
+    epoch: u64,
+    config: &AutoSnapshotConfig,
+    saved: i64,
+) -> Vec<String> {
     let period_seconds = config.interval.as_secs().saturating_mul(config.keep as u64);
     let newest_expired = name(cluster_id, saved.saturating_sub_unsigned(period_seconds).max(0));
     let newest = name(cluster_id, saved);
@@ -458,6 +465,14 @@ fn names_to_prune(names: Vec<String>, cluster_id: &str, config: &AutoSnapshotCon
     own.retain(|name| *name <= newest);
     own.truncate(own.len().saturating_sub(config.keep));
     own.retain(|name| *name <= newest_expired);
+
+    // Every epoch but the first is the Unix time at which it began.
+    if let Ok(began) = i64::try_from(epoch)
+        && saved.abs_diff(began) < EARLIER_EPOCH_RETENTION_DAYS * 24 * 3600
+    {
+        let last_earlier = name(cluster_id, began);
+        own.retain(|name| *name > last_earlier);
+    }
     own
 }
 
@@ -471,10 +486,29 @@ mod tests {
 
     /// Applies the retention of daily snapshots.
     fn pruned(names: Vec<String>, keep: usize) -> Vec<String> {
+        pruned_in_epoch(names, keep, 1)
+    }
+
+    fn pruned_in_epoch(names: Vec<String>, keep: usize, epoch: i64) -> Vec<String> {
         let target = SnapshotDestination::Directory("/".into());
         let config =
             AutoSnapshotConfig { interval: Duration::from_secs(DAY as u64), keep, target, on_every_master: false };
-        names_to_prune(names, "c-1", &config, NOW)
+        names_to_prune(names, "c-1", epoch as u64, &config, NOW)
+    }
+
+    #[test]
+    fn snapshots_from_before_a_restore_outlive_it_by_a_week() {
+        let times = [NOW - 40 * DAY, NOW - 30 * DAY, NOW - 2 * DAY, NOW];
+        let names = times.map(|time| name("c-1", time));
+        for (case, epoch, expected) in [
+            ("just restored", NOW, &names[..0]),
+            ("restored twice within a second", NOW + 1, &names[..0]),
+            ("the new epoch prunes its own", NOW - 6 * DAY, &names[2..3]),
+            ("a week later", NOW - 7 * DAY, &names[..3]),
+            ("the clock was ahead", NOW + 365 * DAY, &names[..3]),
+        ] {
+            assert_eq!(pruned_in_epoch(names.to_vec(), 1, epoch), expected, "{case}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
