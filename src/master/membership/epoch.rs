@@ -200,6 +200,11 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
     })
 }
 
+/// Returns the number of masters that belong to the cluster in `state`.
+pub fn master_count(state: &State) -> usize {
+    records::members(state).iter().filter(|(_, member)| !member.removed).count()
+}
+
 /// Returns the UID for this machine's Node and appends the commands that register it. An existing UID is kept, so that
 /// the kubelet still owns its containers.
 fn register_local_node(

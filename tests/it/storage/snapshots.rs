@@ -90,7 +90,8 @@ async fn a_lost_cluster_is_restored_from_a_snapshot_file() {
     assert!(error.contains("cannot be used") && !to.exists(), "{error}");
 
     let printed = local.ok(&strings(&command));
-    assert!(printed.contains("hactl local start master-1"), "{printed}");
+    assert!(printed.contains("hactl local start master-1") && printed.contains("cluster replace"), "{printed}");
+    assert!(printed.contains(&format!(": {} objects\n", saved["objects"])), "as many as were saved: {printed}");
     local.ok(&["local", "start", "master-1"]);
     local.serves("master-1").await;
     // The old kubeconfig works, and exactly the saved objects exist, with their UIDs and revisions.
@@ -136,6 +137,7 @@ async fn restore_with_start_runs_the_master() {
     command.push("--start".to_owned());
     let printed = local.ok(&strings(&command));
     assert!(!printed.contains("start this master") && printed.contains("hactl local up"), "{printed}");
+    assert!(!printed.contains("other master"), "there was only one: {printed}");
     local.serves("master-1").await;
     api.get("kept").await.expect("it is there");
     assert!(local.status()["masters"][0]["pid"].is_i64(), "by the local cluster");
@@ -270,8 +272,10 @@ fn restore_keeps_the_uid_of_the_local_node() {
         let extra = revision(&after) > revision(&before).map(|revision| revision + 1_000_000_000);
         if extra { Ok(()) } else { Err(after.to_string()) }
     });
-    let printed = std::fs::read_to_string(machine.file("restore.out")).expect("read");
-    assert!(printed.contains("hactl cluster join"), "how the others come back: {printed}");
+    eventually("it says how to add machines", || {
+        let printed = std::fs::read_to_string(machine.file("restore.out")).expect("read");
+        if printed.contains("hactl cluster join") { Ok(()) } else { Err(printed) }
+    });
 }
 
 #[test]

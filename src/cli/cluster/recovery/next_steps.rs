@@ -98,19 +98,30 @@ pub fn print_start_command(data_dir: &Path) {
     }
 }
 
-/// Prints the commands with which the other masters rejoin.
+/// Prints the commands with which the other masters rejoin, and new machines join.
 pub fn print_rejoin_commands(data_dir: &Path, api: &str) {
     match find_local_cluster(data_dir) {
         Some((dir, _)) => {
             println!("Then, for each other master that still has its data dir:");
             println!("  hactl cluster replace --data-dir {}", dir.join("NAME").display());
-            println!("and for those that have none:");
-            println!("  hactl local up --dir {}", dir.display());
         }
         None => {
             println!("Then, on each other master that still has its data dir (its volumes are kept):");
             println!("  hactl cluster replace      # says what to do if the cluster does not know that node");
-            println!("and on each new machine, with a token from `hactl cluster token create --master --node` here:");
+        }
+    }
+    print_join_commands(data_dir, api);
+}
+
+/// Prints the commands with which new machines join the master at `api`.
+pub fn print_join_commands(data_dir: &Path, api: &str) {
+    match find_local_cluster(data_dir) {
+        Some((dir, _)) => {
+            println!("To add the machines that have no data dir:");
+            println!("  hactl local up --dir {}", dir.display());
+        }
+        None => {
+            println!("To add a new machine, run `hactl cluster token create --master --node` here, and there:");
             let api = master::shell_word(api);
             println!("  hactl cluster join {api} --master --node --token …      # without --node, it runs no pods");
         }

@@ -329,6 +329,7 @@ impl SnapshotRestoreArgs {
         let node_name = present_node.map(|node| node.name.clone()).or_else(|| self.node.then(|| name.clone()));
         let saved = opened.header.clone();
         let other_nodes = next_steps::other_nodes(&opened.state, node_name.as_deref());
+        let has_other_masters = has_other_masters(&data_dir, current.as_ref(), &opened);
         let options = epoch::SnapshotRestoreOptions {
             data_dir: data_dir.clone(),
             kubeconfig: data_dir.join(ADMIN_KUBECONFIG),
@@ -346,7 +347,7 @@ impl SnapshotRestoreArgs {
         let issuers_differ = current.as_ref().is_some_and(|current| has_other_issuers(&data_dir, current, &opened));
         let in_place = match &current {
             Some(current) => {
-                self.confirm(&data_dir, current, &opened, issuers_differ).await?;
+                self.confirm(&data_dir, current, &opened, issuers_differ, has_other_masters).await?;
                 Some(InPlaceRestore::begin(&data_dir, current).await?)
             }
             None => None,
@@ -383,7 +384,7 @@ impl SnapshotRestoreArgs {
             "cluster {} as of {}: {}",
             new_epoch.cluster_id,
             snapshot::display_time(saved.created),
-            pluralize(new_epoch.objects, "object")
+            pluralize(saved.objects, "object")
         );
         println!(
             "epoch {} (the snapshot's: {}), revision {} (the snapshot's: {})",
@@ -405,19 +406,23 @@ impl SnapshotRestoreArgs {
                 "this machine is its only master (id {}); existing kubeconfigs and node certificates still work",
                 new_epoch.member_id
             );
-            println!(
-                "\nThe other masters are locked out until they are replaced. Nodes that know {advertise_api} \
-                 reconnect automatically and keep"
-            );
-            println!(
-                "their volumes and the pods that the snapshot knows. Changes to objects after it was saved are gone."
-            );
+        }
+        init::print_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG));
+
+        println!("\nChanges to objects after the snapshot was saved are gone.");
+        if has_other_masters && !issuers_differ {
+            println!("The other masters are locked out until they are replaced.");
+        }
+        if !other_nodes.is_empty() && !issuers_differ {
+            println!("Nodes that know {advertise_api} reconnect, and keep their volumes and the snapshot's pods.");
         }
         let print_next_steps = || {
             if issuers_differ {
                 println!("{REJOIN_WARNING}.");
-            } else {
+            } else if has_other_masters {
                 next_steps::print_rejoin_commands(&data_dir, &advertise_api);
+            } else {
+                next_steps::print_join_commands(&data_dir, &advertise_api);
             }
             next_steps::print_node_command(&data_dir, &installation);
         };
@@ -426,9 +431,11 @@ impl SnapshotRestoreArgs {
             _ => START_FAILED,
         };
         let announce = async {
+            // A new machine can take the name of a lost node only after that Node is deleted, so this comes first.
+            let waited = next_steps::wait_for_nodes(&data_dir, &installation, &advertise_api).await;
             println!();
             print_next_steps();
-            next_steps::wait_for_nodes(&data_dir, &installation, &advertise_api).await.with_context(start_failure)
+            waited.with_context(start_failure)
         };
         let started = if self.start || was_running { next_steps::start_now(&data_dir).await } else { Ok(false) };
         if started.inspect_err(|_| print_next_steps()).with_context(start_failure)? {
@@ -462,6 +469,7 @@ impl SnapshotRestoreArgs {
         current: &Installation,
         opened: &DecryptedSnapshot,
         issuers_differ: bool,
+        has_other_masters: bool,
     ) -> Result<()> {
         let belongs =
             format!("{} already belongs to cluster {} as `{}`", data_dir.display(), current.cluster_id, current.name);
@@ -502,9 +510,10 @@ impl SnapshotRestoreArgs {
         if self.yes {
             return Ok(());
         }
+        let lockout = if has_other_masters { " and locks out the other masters" } else { "" };
         let effect = format!(
-            "{belongs}. Restoring undoes all changes to objects since {} and locks out the other masters. This \
-             machine's node, pods and volumes are kept",
+            "{belongs}. Restoring undoes all changes to objects since {}{lockout}. This machine's node, pods and \
+             volumes are kept",
             snapshot::display_time(opened.header.created)
         );
         if !std::io::stdin().is_terminal() {
@@ -516,6 +525,13 @@ impl SnapshotRestoreArgs {
             _ => bail!("nothing was changed"),
         }
     }
+}
+
+/// Returns whether the cluster had several masters when the snapshot was saved, or this machine knows of one besides
+/// itself.
+fn has_other_masters(data_dir: &Path, current: Option<&Installation>, opened: &DecryptedSnapshot) -> bool {
+    let is_only_node = current.is_some_and(|current| current.master.is_none());
+    is_only_node || epoch::master_count(&opened.state) > 1 || master::last_known_masters(data_dir).len() > 1
 }
 
 /// Returns whether the snapshot has other certificate authorities than this machine, as after `rotate-issuers`. Returns
