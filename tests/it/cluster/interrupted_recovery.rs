@@ -163,7 +163,7 @@ async fn an_interrupted_command_is_not_completed_while_other_masters_serve() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_in_place_rejects_other_issuers_while_masters_answer_and_symbolic_links() {
+async fn a_restore_in_place_rejects_other_issuers_while_masters_answer() {
     let local = LocalTestCluster::up(3, 0);
     let file = path(&local.dir().join("all.snapshot"));
     let key = path(&local.dir().join("recovery.key"));
@@ -174,12 +174,6 @@ async fn a_restore_in_place_rejects_other_issuers_while_masters_answer_and_symbo
     let restore = ["cluster", "snapshot", "restore", &file, "--recovery-key-file", &key, "--yes", "--data-dir", &dir];
     let rejected = local.fails(&restore);
     assert!(rejected.contains("stop hactl there first") && rejected.contains("must rejoin"), "{rejected}");
-
-    local.ok(&["local", "kill", "master-1"]);
-    std::fs::rename(data_dir.join("pki"), local.dir().join("keys")).expect("move");
-    std::os::unix::fs::symlink(local.dir().join("keys"), data_dir.join("pki")).expect("link");
-    let rejected = local.fails(&restore);
-    assert!(rejected.contains("symbolic link"), "{rejected}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,6 +6,7 @@
 //!
 //! The old database is moved aside, not deleted, because it may hold the last copy of some data.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -425,25 +426,72 @@ pub(crate) fn aside_name(current: &Installation) -> String {
 /// Moves `entries` of the data dir into the directory `aside_name` in it. Can be repeated after an interruption.
 pub(crate) fn move_aside(data_dir: &Path, aside_name: &str, entries: &[&str]) -> Result<Option<PathBuf>> {
     let aside = data_dir.join(aside_name);
+    // A link may lead to a lost disk.
+    let is_present = |path: &Path| path.exists() || path.is_symlink();
     let mut moved = false;
     for name in entries {
         let from = data_dir.join(name);
         let to = aside.join(name);
-        if !from.exists() {
+        if !is_present(&from) {
             continue;
         }
         std::fs::create_dir_all(&aside).with_context(|| format!("cannot create {}", aside.display()))?;
-        if to.exists() {
-            // An earlier attempt ended before the new member was recorded, so the current files were never used.
-            std::fs::remove_dir_all(&from)
-                .or_else(|_| std::fs::remove_file(&from))
-                .with_context(|| format!("cannot remove {}", from.display()))?;
+        if is_present(&to) {
+            // An earlier attempt ended before the new member was recorded, so the current files were copied or never
+            // used.
+            cleanup::remove(&from)?;
             continue;
         }
-        base::fs::rename(&from, &to).with_context(|| format!("cannot move {} aside", from.display()))?;
+        move_entry(&from, &to).with_context(|| format!("cannot move {} aside", from.display()))?;
         moved = true;
     }
     Ok((moved || aside.exists()).then_some(aside))
+}
+
+/// Moves a file, a directory or a link. `to` appears only when it is complete, and `from` is unchanged until then. A
+/// mount point is left empty, and the target of a link is not touched.
+fn move_entry(from: &Path, to: &Path) -> Result<()> {
+    if from.is_symlink() && from.exists() {
+        // A relative link would lead elsewhere from its new place.
+        let target = from.canonicalize()?;
+        std::os::unix::fs::symlink(&target, to)?;
+        base::fs::sync(to.parent().context("it has no parent")?)?;
+        note(format!(
+            "{} was a link to {}, which keeps the previous files; the new ones are in the data dir",
+            from.display(),
+            target.display()
+        ));
+        return Ok(cleanup::remove(from)?);
+    }
+
+    match base::fs::rename(from, to) {
+        // A mount point cannot be renamed, nor can a directory of a lower layer of overlayfs.
+        Err(error) if matches!(error.kind(), ErrorKind::ResourceBusy | ErrorKind::CrossesDevices) => {}
+        renamed => return Ok(renamed?),
+    }
+    let staged = to.with_extension("partial");
+    cleanup::remove(&staged)?;
+    if let Err(error) = copy_tree(from, &staged) {
+        // The part that was copied may have filled the disk.
+        cleanup::remove(&staged)?;
+        return Err(error.context("move its contents elsewhere or delete them, and run the same command again"));
+    }
+    base::fs::commit_tree(&staged, to)?;
+    Ok(cleanup::remove(from)?)
+}
+
+fn copy_tree(from: &Path, to: &Path) -> Result<()> {
+    if from.is_symlink() {
+        std::os::unix::fs::symlink(from.read_link()?, to)?;
+    } else if from.is_dir() {
+        base::fs::create_dirs(to, 0o700)?;
+        for child in cleanup::children(from)? {
+            copy_tree(&child, &to.join(child.strip_prefix(from)?))?;
+        }
+    } else {
+        std::fs::copy(from, to).with_context(|| format!("cannot copy {}", from.display()))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -458,10 +506,11 @@ mod tests {
         std::fs::write(dir.path().join("log/000001.log"), "old").expect("write");
         std::fs::write(dir.path().join("log.synced"), "7").expect("write");
         std::fs::create_dir(dir.path().join("pki")).expect("pki");
+        std::os::unix::fs::symlink("/lost-disk/state", dir.path().join("state")).expect("link");
         let aside = move_aside(dir.path(), "replaced-2", &DATABASE_ENTRIES).expect("moved").expect("somewhere");
         assert_eq!(std::fs::read_to_string(aside.join("log/000001.log")).expect("there"), "old");
         assert!(!dir.path().join("log").exists() && !dir.path().join("log.synced").exists());
-        assert!(dir.path().join("pki").exists());
+        assert!(dir.path().join("pki").exists() && !dir.path().join("state").is_symlink());
         assert_eq!(move_aside(dir.path(), "replaced-2", &DATABASE_ENTRIES).expect("again"), Some(aside));
     }
 }

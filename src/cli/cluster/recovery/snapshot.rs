@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io::{IsTerminal, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -478,17 +478,6 @@ impl SnapshotRestoreArgs {
         }
         if opened.state.is_obsolete() || opened.state.version() > state::VERSION {
             bail!("the snapshot has an unsupported state version; use the hactl that saved it. Nothing was changed");
-        }
-        let device = data_dir.metadata()?.dev();
-        for path in replace::DATABASE_ENTRIES.iter().chain(&DATABASE_KEYS).map(|name| data_dir.join(name)) {
-            // On overlayfs, a file has another device than its directory.
-            let is_mount_point = |entry: &std::fs::Metadata| entry.is_dir() && entry.dev() != device;
-            if path.symlink_metadata().is_ok_and(|entry| entry.is_symlink() || is_mount_point(&entry)) {
-                bail!(
-                    "{} is a mount point or a symbolic link and cannot be moved aside; restore on another machine",
-                    path.display()
-                );
-            }
         }
         if data_dir.join(cleanup::RESTORE_MARKER).exists() {
             replace::reject_if_another_leads(data_dir, current).await?;
