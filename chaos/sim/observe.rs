@@ -127,7 +127,7 @@ async fn follow(cluster: &SimCluster, follower: &str, process: &SimMasterProcess
                 cluster.checker.record_watch_events(follower, seen, batch.revision);
             }
             Err(_) => {
-                let compacted = process.replica.local_state().compacted();
+                let compacted = process.replica.local_state().complete_after();
                 cluster.checker.record_watch_gap(follower, compacted);
                 watcher = process.replica.watch(WatchFilter::resource(Resource::new(GROUP, resource)), compacted);
             }

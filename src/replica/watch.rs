@@ -82,15 +82,12 @@ impl WatchFilter {
             && (on_node(&event.old) || on_node(&event.new))
     }
 
-    /// Returns the narrowest watch topic that contains every matching event.
-    fn topic(&self) -> WatchTopic {
+    /// Returns the watch topics that each contain every matching event, the narrowest first. There is at least one.
+    fn topics(&self) -> Vec<WatchTopic> {
         let resource = Resource::new(&self.group, &self.resource);
-        match (&self.name, &self.node, &self.namespace) {
-            (Some(name), _, _) => WatchTopic::name(resource, name),
-            (_, Some(node), _) if !node.is_empty() => WatchTopic::node(resource, node),
-            (_, _, Some(namespace)) if !namespace.is_empty() => WatchTopic::namespace(resource, namespace),
-            _ => WatchTopic::resource(resource),
-        }
+        let name = self.name.iter().map(|name| WatchTopic::name(resource, name));
+        let node = self.node.iter().filter(|node| !node.is_empty()).map(|node| WatchTopic::node(resource, node));
+        name.chain(node).chain([WatchTopic::list(resource, self.namespace.as_deref())]).collect()
     }
 }
 
@@ -108,16 +105,17 @@ pub struct WatchEventBatch {
 pub struct StoreWatchCursor {
     replica: Replica,
     filter: WatchFilter,
-    topic: WatchTopic,
+    /// The topics of `filter`, the narrowest first.
+    topics: Vec<WatchTopic>,
     subscription: WatchTopicSubscription,
     position: Revision,
 }
 
 impl StoreWatchCursor {
     pub(crate) fn new(replica: Replica, filter: WatchFilter, after: Revision) -> Self {
-        let topic = filter.topic();
-        let subscription = replica.hub().subscribe(topic);
-        Self { replica, filter, topic, subscription, position: after }
+        let topics = filter.topics();
+        let subscription = replica.hub().subscribe(topics[0]);
+        Self { replica, filter, topics, subscription, position: after }
     }
 
     /// Returns the revision up to which all matching events have been delivered. A watch can resume from it on any
@@ -139,7 +137,8 @@ impl StoreWatchCursor {
     /// Waits for and returns the next batch of matching events. Cancel-safe.
     ///
     /// # Errors
-    /// Returns `CompactedError` if the history after the position has been compacted. The client must list again.
+    /// Returns `CompactedError` if the position has been compacted, or if a matching event after it may have been
+    /// evicted. The client must list again.
     pub async fn next(&mut self) -> Result<WatchEventBatch, CompactedError> {
         loop {
             let notified = self.subscription.notify().notified();
@@ -158,7 +157,8 @@ impl StoreWatchCursor {
     }
 
     fn collect_batch(&self, state: &State) -> Result<WatchEventBatch, CompactedError> {
-        let events = state.events_on(self.topic, self.position)?;
+        state.check_complete(&self.topics, self.position)?;
+        let events = state.retained_events_on(self.topics[0], self.position);
         let mut batch = WatchEventBatch { events: Vec::new(), revision: self.position.max(state.revision()) };
         let mut bytes = 0;
         for event in events.filter(|event| self.filter.matches(event)) {

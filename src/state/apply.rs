@@ -34,13 +34,7 @@ impl State {
         if let Some(id) = id
             && let Some(outcome) = self.outcome_of(id)
         {
-            let outcome = outcome.clone();
-            return AppliedCommandEffects {
-                outcome,
-                events: Vec::new(),
-                compacted_events: Vec::new(),
-                recorded_outcome: None,
-            };
+            return effects(outcome.clone(), Vec::new());
         }
 
         let mut applied = match self.execute(entry, command) {
@@ -55,11 +49,11 @@ impl State {
 
     fn rejected(&self, rejection: CommandRejection) -> AppliedCommandEffects {
         let outcome = CommandOutcome { revision: self.revision, revisions: Vec::new(), rejection: Some(rejection) };
-        AppliedCommandEffects { outcome, events: Vec::new(), compacted_events: Vec::new(), recorded_outcome: None }
+        effects(outcome, Vec::new())
     }
 
     fn execute(&mut self, entry: RaftEntryId, command: &Command) -> Result<AppliedCommandEffects, CommandRejection> {
-        let ops = command.ops.iter().map(validate_op).collect::<Result<Vec<_>, _>>()?;
+        let ops = command.ops.iter().map(|op| validate_op(op, self.version)).collect::<Result<Vec<_>, _>>()?;
         if command.term != 0 && command.term != entry.term {
             return Err(CommandRejection::Deposed(command.term));
         }
@@ -84,18 +78,17 @@ impl State {
             self.append_to_history(event);
         }
 
-        let mut compacted_events = Vec::new();
+        let mut applied = effects(CommandOutcome { revision: self.revision, revisions, rejection: None }, events);
         for op in ops {
             match op {
-                op::OpKind::Compact(compact) => compacted_events.extend(self.compact(compact.revision)),
+                op::OpKind::Compact(compact) => self.compact(compact.revision, &mut applied),
+                op::OpKind::Evict(evict) => self.evict(evict, &mut applied),
                 op::OpKind::RaiseVersion(raise) => self.version = self.version.max(raise.version),
                 op::OpKind::SetQuota(quota) => self.quota = quota.bytes,
                 op::OpKind::Put(_) | op::OpKind::Delete(_) => {}
             }
         }
-
-        let outcome = CommandOutcome { revision: self.revision, revisions, rejection: None };
-        Ok(AppliedCommandEffects { outcome, events, compacted_events, recorded_outcome: None })
+        Ok(applied)
     }
 
     fn check_precondition(&self, precondition: &Precondition) -> Result<(), CommandRejection> {
@@ -141,7 +134,9 @@ impl State {
                 Some((key, _)) => (key.clone(), None),
                 None => return Ok(0),
             },
-            op::OpKind::Compact(_) | op::OpKind::RaiseVersion(_) | op::OpKind::SetQuota(_) => return Ok(self.revision),
+            op::OpKind::Compact(_) | op::OpKind::Evict(_) | op::OpKind::RaiseVersion(_) | op::OpKind::SetQuota(_) => {
+                return Ok(self.revision);
+            }
         };
 
         self.revision += 1;
@@ -244,6 +239,10 @@ impl State {
     }
 }
 
+fn effects(outcome: CommandOutcome, events: Vec<Arc<ChangeEvent>>) -> AppliedCommandEffects {
+    AppliedCommandEffects { outcome, events, ..AppliedCommandEffects::default() }
+}
+
 /// Checks that a pod is bound only once and is never moved. Its node need not exist yet.
 fn check_binding(key: &Key, old: &str, new: &str) -> Result<(), CommandRejection> {
     if old.is_empty() || old == new {
@@ -264,9 +263,13 @@ fn proposal_id(bytes: &Bytes) -> Result<Option<ProposalId>, CommandRejection> {
 /// running and shrink.
 const HEADROOM_DIVISOR: u64 = 16;
 
-/// Validates an op without reading any object, and returns its kind.
-fn validate_op(op: &StoreTransactionOp) -> Result<&op::OpKind, CommandRejection> {
-    let kind = op.kind.as_ref().ok_or_else(|| CommandRejection::Invalid("an unknown operation".into()))?;
+/// Validates an op for the state version `version` without reading any object, and returns its kind.
+fn validate_op(op: &StoreTransactionOp, version: u32) -> Result<&op::OpKind, CommandRejection> {
+    let unknown = || CommandRejection::Invalid("an unknown operation".into());
+    let kind = op.kind.as_ref().ok_or_else(unknown)?;
+    if matches!(kind, op::OpKind::Evict(_)) && version < crate::EVICTION_VERSION {
+        return Err(unknown());
+    }
     if let op::OpKind::Put(put) = kind {
         validate_key(&put.key)?;
         if put.split as usize > put.body.len() {

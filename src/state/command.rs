@@ -66,14 +66,14 @@ pub enum PreconditionKind {
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct StoreTransactionOp {
     /// The operation to perform. `None` is an operation from a newer version, and the command is rejected.
-    #[prost(oneof = "op::OpKind", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "op::OpKind", tags = "1, 2, 3, 4, 5, 6")]
     pub kind: Option<op::OpKind>,
 }
 
 pub mod op {
     //! The variants of a command operation.
 
-    /// The variants of a command operation: put, delete, compact, raise version and set quota.
+    /// The variants of a command operation: put, delete, compact, raise version, set quota and evict.
     #[derive(Clone, PartialEq, prost::Oneof)]
     #[expect(clippy::large_enum_variant, reason = "nearly every operation is the large one")]
     pub enum OpKind {
@@ -92,6 +92,9 @@ pub mod op {
         /// Sets the store's byte quota.
         #[prost(message, tag = "5")]
         SetQuota(super::SetQuotaOp),
+        /// Discards single events of the change history.
+        #[prost(message, tag = "6")]
+        Evict(super::EvictHistoryOp),
     }
 }
 
@@ -123,6 +126,18 @@ pub struct CompactHistoryOp {
     pub revision: Revision,
 }
 
+/// An operation that discards the oldest events of some collections, and expires only the readers that needed them.
+/// It is rejected before [`crate::EVICTION_VERSION`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct EvictHistoryOp {
+    /// Revisions of the events to discard, in order. One that is not the oldest of its collection by then is skipped.
+    #[prost(uint64, repeated, tag = "1")]
+    pub revisions: Vec<Revision>,
+    /// Number of [`crate::EvictionMark`]s from which further names and nodes share one mark.
+    #[prost(uint64, tag = "2")]
+    pub max_marks: u64,
+}
+
 /// An operation that raises the state version once all members support it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RaiseVersionOp {
@@ -149,6 +164,11 @@ impl StoreTransactionOp {
     /// Creates an operation that deletes the object with this key.
     pub fn delete(key: Key) -> Self {
         Self { kind: Some(op::OpKind::Delete(key)) }
+    }
+
+    /// Creates an operation that evicts events from the history; see [`EvictHistoryOp`].
+    pub fn evict(revisions: Vec<Revision>, max_marks: u64) -> Self {
+        Self { kind: Some(op::OpKind::Evict(EvictHistoryOp { revisions, max_marks })) }
     }
 }
 

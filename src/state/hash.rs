@@ -11,7 +11,7 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 use crate::{Key, Record};
 
 /// Hashes a list of names into a 64-bit index key, which needs no allocation. Hashes can collide, so readers must check
-/// the object they find. The hash is never stored or sent.
+/// the object they find. The result is the same in every build, because eviction marks are stored under it.
 pub(crate) fn index_key(kind: u8, names: &[&str]) -> u64 {
     let mut hasher = siphasher::sip::SipHasher13::new();
     hasher.write(&[kind]);

@@ -3,51 +3,84 @@
 //! An event holds the previous version of its object, and a version's revision names the event that wrote it. The
 //! versions of an object therefore form a chain, which starts at the current version or at an entry of the deletion
 //! index. A read at a past revision follows only the chains of the keys that it passes.
+//!
+//! **Invariant:** a read returns what it would return with the whole history, or fails. Only the methods named
+//! `retained_…` skip the gaps that [eviction](crate::EvictHistoryOp) leaves.
 
 use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::key::SharedKey;
 use crate::replace::history_size;
-use crate::{ChangeEvent, CompactedError, Key, Record, Resource, Revision, State, WatchTopic, visits};
+use crate::{
+    AppliedCommandEffects, ChangeEvent, CompactedError, Key, Record, Resource, Revision, State, WatchTopic, visits,
+};
+
+/// One object of a list at a past revision, or the error that its version has been evicted.
+type ListedObject<'a> = Result<(&'a Key, &'a Arc<Record>), CompactedError>;
 
 impl State {
+    /// Returns the revision after which the history has every event.
+    pub fn complete_after(&self) -> Revision {
+        self.compacted.max(self.marks.newest())
+    }
+
+    /// Checks that the history has every event after `revision` that belongs to all of `topics`.
+    ///
+    /// # Errors
+    /// Fails if `revision` has been compacted, or if each of the topics has lost a later event.
+    pub fn check_complete(&self, topics: &[WatchTopic], revision: Revision) -> Result<(), CompactedError> {
+        let evicted = topics.iter().map(|topic| self.marks.get(*topic).event).min();
+        self.check_readable(revision, evicted.unwrap_or_else(|| self.marks.newest()))
+    }
+
+    /// Returns the change event of `revision`, if the history has it.
+    pub fn event(&self, revision: Revision) -> Option<&Arc<ChangeEvent>> {
+        self.events.get(&revision)
+    }
+
     /// Iterates over the change events after `revision`, in order.
     ///
     /// # Errors
-    /// Fails if `revision` has been compacted.
+    /// Fails if one of them has been dropped.
     pub fn events_after(&self, revision: Revision) -> Result<impl Iterator<Item = &Arc<ChangeEvent>>, CompactedError> {
-        self.check_not_compacted(revision)?;
-        Ok(self.events.range((Bound::Excluded(revision), Bound::Unbounded)).map(|(_, event)| event))
+        self.check_readable(revision, self.marks.newest())?;
+        Ok(self.retained_events(revision))
+    }
+
+    /// Like [`Self::events_after`], but skips the events that have been dropped.
+    pub fn retained_events(&self, revision: Revision) -> impl Iterator<Item = &Arc<ChangeEvent>> {
+        self.events.range((Bound::Excluded(revision), Bound::Unbounded)).map(|(_, event)| event)
     }
 
     /// Iterates over a topic's change events after `revision`, in order, without visiting other topics. Topics can
     /// collide, so the caller must still filter the events.
     ///
     /// # Errors
-    /// Fails if `revision` has been compacted.
+    /// Fails if `revision` has been compacted, or if the topic has lost a later event.
     pub fn events_on(
         &self,
         topic: WatchTopic,
         revision: Revision,
     ) -> Result<impl Iterator<Item = &Arc<ChangeEvent>>, CompactedError> {
-        self.check_not_compacted(revision)?;
+        self.check_complete(&[topic], revision)?;
+        Ok(self.retained_events_on(topic, revision))
+    }
+
+    /// Like [`Self::events_on`], but skips the events that have been dropped.
+    pub fn retained_events_on(&self, topic: WatchTopic, revision: Revision) -> impl Iterator<Item = &Arc<ChangeEvent>> {
         let range = (Bound::Excluded((topic, revision)), Bound::Included((topic, Revision::MAX)));
-        Ok(self
-            .topics
-            .range(range)
-            .inspect(|_| visits::increment())
-            .filter_map(|(_, revision)| self.events.get(revision)))
+        self.topics.range(range).inspect(|_| visits::increment()).filter_map(|(_, revision)| self.events.get(revision))
     }
 
     /// Returns the object as it was at `revision`.
     ///
     /// # Errors
-    /// Fails if `revision` has been compacted.
+    /// Fails if `revision` has been compacted, or if a later change of the object may have been evicted.
     pub fn get_at(&self, key: &Key, revision: Revision) -> Result<Option<Arc<Record>>, CompactedError> {
         let topic = WatchTopic::name(Resource::of(key), &key.name);
-        let mut later = self.events_on(topic, revision)?;
-        Ok(match later.find(|event| event.key == *key) {
+        self.check_complete(&[topic, WatchTopic::collection(key)], revision)?;
+        Ok(match self.retained_events_on(topic, revision).find(|event| event.key == *key) {
             Some(event) => event.old.clone(),
             None => self.get(key).cloned(),
         })
@@ -58,15 +91,16 @@ impl State {
     /// their changes since `revision`, and its deletions that have not been compacted.
     ///
     /// # Errors
-    /// Fails if `revision` has been compacted.
+    /// Fails if `revision` has been compacted, or if a later deletion in the list has been evicted. An object whose
+    /// version at `revision` has been evicted yields an error in its place.
     pub fn list_at<'a>(
         &'a self,
         resource: Resource<'_>,
         namespace: Option<&str>,
         after: Option<&Key>,
         revision: Revision,
-    ) -> Result<impl Iterator<Item = (&'a Key, &'a Arc<Record>)> + use<'a>, CompactedError> {
-        self.check_not_compacted(revision)?;
+    ) -> Result<impl Iterator<Item = ListedObject<'a>> + use<'a>, CompactedError> {
+        self.check_readable(revision, self.marks.get(WatchTopic::list(resource, namespace)).deletion)?;
         let mut current = self.list_after(resource, namespace, after).peekable();
         let deletions = (revision < self.revision).then(|| self.deletions_after(resource, namespace, after));
         let mut deletions = deletions.into_iter().flatten().peekable();
@@ -81,8 +115,10 @@ impl State {
                     Some(event) => (&event.key, event.old.as_ref()),
                     None => current.next().map(|(key, record)| (key, Some(record)))?,
                 };
-                if let Some(record) = newest.and_then(|newest| self.version_at(newest, revision)) {
-                    return Some((key, record));
+                if let Some(newest) = newest
+                    && newest.created <= revision
+                {
+                    return Some(self.version_at(newest, revision).map(|record| (key, record)));
                 }
             }
         }))
@@ -105,22 +141,24 @@ impl State {
         })
     }
 
-    /// Follows an object's versions from `record` back to `revision`. Returns `None` if it was created later.
-    fn version_at<'a>(&'a self, mut record: &'a Arc<Record>, revision: Revision) -> Option<&'a Arc<Record>> {
-        if record.created > revision {
-            return None;
-        }
+    /// Follows the versions of an object that existed at `revision` from `record` back to that revision.
+    fn version_at<'a>(
+        &'a self,
+        mut record: &'a Arc<Record>,
+        revision: Revision,
+    ) -> Result<&'a Arc<Record>, CompactedError> {
         while record.revision > revision {
             visits::increment();
-            record = self.events.get(&record.revision)?.old.as_ref()?;
+            let old = self.event(record.revision).and_then(|event| event.old.as_ref());
+            record = old.ok_or(CompactedError { requested: revision, compacted: record.revision })?;
         }
-        Some(record)
+        Ok(record)
     }
 
-    /// Returns the lowest revision to compact to so that the remaining history takes at most `bytes`. The cost is
-    /// proportional to the number of events that would be dropped.
+    /// Returns a revision to compact to so that the remaining history takes at most `bytes`: the lowest one, unless
+    /// there are eviction marks. The cost is proportional to the number of events that would be dropped.
     pub fn compaction_revision_for(&self, bytes: u64) -> Revision {
-        let mut left = self.history_bytes;
+        let mut left = self.history_bytes();
         let mut upto = self.compacted;
         for (revision, event) in &self.events {
             if left <= bytes {
@@ -129,28 +167,31 @@ impl State {
             left -= history_size(event);
             upto = *revision;
         }
-        upto
+        if left <= bytes { upto } else { self.revision }
     }
 
-    fn check_not_compacted(&self, revision: Revision) -> Result<(), CompactedError> {
-        if revision < self.compacted {
-            return Err(CompactedError { requested: revision, compacted: self.compacted });
+    /// Checks that `revision` is neither compacted nor before `evicted`, the newest evicted event that a reader needs.
+    fn check_readable(&self, revision: Revision, evicted: Revision) -> Result<(), CompactedError> {
+        let compacted = self.compacted.max(evicted);
+        if revision < compacted {
+            return Err(CompactedError { requested: revision, compacted });
         }
         Ok(())
     }
 
-    /// Drops history up to and including `revision` and returns the dropped events. The cost is proportional to their
-    /// number, so compact often.
-    pub(crate) fn compact(&mut self, revision: Revision) -> Vec<Arc<ChangeEvent>> {
+    /// Drops history up to and including `revision`, and adds the dropped events and marks to `applied`. The cost is
+    /// proportional to their number, so compact often.
+    pub(crate) fn compact(&mut self, revision: Revision, applied: &mut AppliedCommandEffects) {
         let revision = revision.min(self.revision);
         if revision <= self.compacted {
-            return Vec::new();
+            return;
         }
-        let compacted_events: Vec<_> = self.events.range(..=revision).map(|(_, event)| event.clone()).collect();
-        for event in &compacted_events {
+        let events: Vec<_> = self.events.range(..=revision).map(|(_, event)| event.clone()).collect();
+        for event in &events {
             self.remove_from_history(event);
         }
+        applied.compacted_events.extend(events);
+        applied.marks.extend(self.marks.compact(revision).into_iter().map(|topic| (topic, None)));
         self.compacted = revision;
-        compacted_events
     }
 }

@@ -16,6 +16,7 @@ mod apply;
 pub mod codec;
 mod command;
 mod event;
+mod eviction;
 mod hash;
 mod history;
 mod index;
@@ -36,10 +37,11 @@ mod tests;
 pub use codec::export::EPOCH_REVISION_BUMP;
 pub use codec::restore::{CorruptStateError, StateLoader};
 pub use command::{
-    Command, CommandOutcome, CommandRejection, CompactHistoryOp, Precondition, PreconditionKind, ProposalId,
-    PutObjectOp, RaiseVersionOp, SetQuotaOp, StoreTransactionOp, op,
+    Command, CommandOutcome, CommandRejection, CompactHistoryOp, EvictHistoryOp, Precondition, PreconditionKind,
+    ProposalId, PutObjectOp, RaiseVersionOp, SetQuotaOp, StoreTransactionOp, op,
 };
 pub use event::{ChangeEvent, ChangeKind, WatchTopic};
+pub use eviction::{EvictionMark, MARK_BYTES};
 pub use key::Key;
 pub use namespace_quota::{ExceededQuotaLimit, QuotaExceeded, QuotaLimit, QuotaLimits};
 pub use outcomes::{MAX_OUTCOMES, RecordedProposalOutcome};
@@ -53,7 +55,10 @@ pub type Revision = u64;
 
 /// The newest state version whose apply rules this build implements. A member whose state has a higher version must
 /// stop, because it would apply commands differently from the others.
-pub const VERSION: u32 = 11;
+pub const VERSION: u32 = 12;
+
+/// The first state version that accepts an [`EvictHistoryOp`].
+pub const EVICTION_VERSION: u32 = 12;
 
 /// The oldest state version whose apply rules this build implements.
 pub const OLDEST_VERSION: u32 = 11;

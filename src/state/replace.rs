@@ -96,11 +96,17 @@ impl State {
         if event.new.is_none() {
             self.deletions.insert((SharedKey::new(event.key.clone()), event.revision), event.clone());
         }
-        self.history_bytes += history_size(event);
+        let bytes = history_size(event);
+        let collection = event.collection();
+        match self.history_sizes.get_mut(&collection) {
+            Some(size) => *size += bytes,
+            None => drop(self.history_sizes.insert(collection, bytes)),
+        }
+        self.history_bytes += bytes;
         self.events.insert(event.revision, event.clone());
     }
 
-    /// Removes the oldest change from the history.
+    /// Removes the oldest change of its collection from the history.
     pub(crate) fn remove_from_history(&mut self, event: &ChangeEvent) {
         for topic in event.topics() {
             self.topics.remove(&(topic, event.revision));
@@ -108,7 +114,13 @@ impl State {
         if event.new.is_none() {
             self.deletions.remove(&(SharedKey::new(event.key.clone()), event.revision));
         }
-        self.history_bytes -= history_size(event);
+        let bytes = history_size(event);
+        let collection = event.collection();
+        match self.history_sizes.get_mut(&collection) {
+            Some(size) if *size > bytes => *size -= bytes,
+            _ => drop(self.history_sizes.remove(&collection)),
+        }
+        self.history_bytes -= bytes;
         self.events.remove(&event.revision);
     }
 }
@@ -135,7 +147,15 @@ impl PutObjectOp {
 /// Returns the bytes that history holds for one event. `new` is not counted, because it is the current version or the
 /// next event's `old`.
 pub(crate) fn history_size(event: &ChangeEvent) -> u64 {
-    OVERHEAD_BYTES + event.old.as_deref().map_or(0, size)
+    /// The memory of an event with its key and index entries.
+    const EVENT_BYTES: u64 = 512;
+    /// The memory of an entry in the index of deletions.
+    const DELETION_BYTES: u64 = 256;
+    /// The memory of an old version beyond its stored size.
+    const VERSION_BYTES: u64 = 256;
+
+    let deletion = if event.new.is_none() { DELETION_BYTES } else { 0 };
+    EVENT_BYTES + deletion + event.old.as_deref().map_or(0, |old| old.stored_bytes() + VERSION_BYTES)
 }
 
 fn allocations(header: Option<&RecordHeader>) -> impl Iterator<Item = &str> + Clone {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
+use crate::eviction::{EvictionMark, EvictionMarks};
 use crate::index::{SecondaryIndex, SecondaryIndexKey, is_load_balancer, keys, keys_from, volume_claims};
 use crate::key::{BorrowedObjectKey, SharedKey};
 use crate::namespace_quota::{NamespaceQuotas, QuotaExceeded, QuotaLimits};
@@ -31,19 +32,21 @@ pub struct RaftEntryId {
 pub struct CompactedError {
     /// Revision that the caller requested.
     pub requested: Revision,
-    /// Revision up to which history has been compacted.
+    /// Revision up to which the history that the caller needs is incomplete.
     pub compacted: Revision,
 }
 
 /// The effects of applying one command. [`crate::codec::rows`] converts them into storage writes.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct AppliedCommandEffects {
     /// Result to return to the proposer.
     pub outcome: CommandOutcome,
     /// Change events that the command produced, in revision order.
     pub events: Vec<Arc<ChangeEvent>>,
-    /// Events that a compaction in the command dropped from history.
+    /// Events that a compaction or an eviction in the command dropped from history.
     pub compacted_events: Vec<Arc<ChangeEvent>>,
+    /// Eviction marks that the command set or, with `None`, removed, in that order.
+    pub marks: Vec<(WatchTopic, Option<EvictionMark>)>,
     /// The entry added to the outcome table. `None` if the command has no proposal ID or is a duplicate of an earlier
     /// proposal.
     pub recorded_outcome: Option<RecordedProposalOutcome>,
@@ -53,12 +56,15 @@ pub struct AppliedCommandEffects {
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
     pub(crate) objects: OrdMap<SharedKey, Arc<Record>>,
-    /// All change events after `compacted`, without gaps.
+    /// All change events after `compacted`, except those that were evicted.
     pub(crate) events: OrdMap<Revision, Arc<ChangeEvent>>,
     /// Index of the change history by watch topic.
     pub(crate) topics: OrdSet<(WatchTopic, Revision)>,
     /// Index of the deletions in the change history by object key.
     pub(crate) deletions: OrdMap<(SharedKey, Revision), Arc<ChangeEvent>>,
+    /// Size of each collection's events in the change history, in bytes. Derived and never stored.
+    pub(crate) history_sizes: OrdMap<WatchTopic, u64>,
+    pub(crate) marks: EvictionMarks,
     pub(crate) index: SecondaryIndex,
     pub(crate) allocations: OrdMap<Arc<str>, SharedKey>,
     /// Number of objects in each non-empty namespace.
@@ -89,6 +95,8 @@ impl Default for State {
             events: OrdMap::new(),
             topics: OrdSet::new(),
             deletions: OrdMap::new(),
+            history_sizes: OrdMap::new(),
+            marks: EvictionMarks::default(),
             index: SecondaryIndex::new(),
             allocations: OrdMap::new(),
             namespace_object_counts: OrdMap::new(),
@@ -115,7 +123,8 @@ impl State {
         self.revision
     }
 
-    /// Returns the revision up to which the change history has been compacted.
+    /// Returns the revision up to which the change history has been compacted. Later events may be missing too; see
+    /// [`Self::complete_after`].
     pub fn compacted(&self) -> Revision {
         self.compacted
     }
@@ -165,7 +174,7 @@ impl State {
 
     /// Returns the size of the change history in bytes, which is what a full compaction would free.
     pub fn history_bytes(&self) -> u64 {
-        self.history_bytes
+        self.history_bytes + self.mark_bytes()
     }
 
     /// Returns the number of objects in the store.

@@ -96,7 +96,7 @@ impl<'a> Pager<'a> {
     /// Reads the page. As in Kubernetes, it has a `remainingItemCount` only if it has no selectors and is not the last.
     ///
     /// # Errors
-    /// Fails if the revision has been compacted.
+    /// Fails if the revision has been compacted, or if a version that the page needs has been evicted.
     pub fn read(&self) -> Result<ListPage, CompactedError> {
         let state = self.state;
         let resource = resource_of(self.kind);
@@ -106,13 +106,29 @@ impl<'a> Pager<'a> {
         let after = after.as_ref();
 
         Ok(match &self.index {
-            None => self.collect(state.list_at(resource, self.namespace, after, self.revision)?),
+            None => self.collect_versions(state.list_at(resource, self.namespace, after, self.revision)?)?,
             Some(ListIndex::Name(name)) => self.collect_keys(std::iter::once(&resource.key(namespace, *name)), after),
             Some(ListIndex::Node(node)) => self.collect_keys(state.on_node(node), after),
             Some(ListIndex::Labels(labels)) => {
                 self.collect(state.list_by_labels_after(resource, namespace, labels, after))
             }
         })
+    }
+
+    /// Builds the page from the versions after the continue key. Fails if it reaches one that has been evicted.
+    fn collect_versions<'k>(
+        &self,
+        versions: impl Iterator<Item = Result<(&'k Key, &'k Arc<Record>), CompactedError>>,
+    ) -> Result<ListPage, CompactedError> {
+        let mut evicted = None;
+        let page = self.collect(versions.map_while(|version| match version {
+            Ok(object) => Some(object),
+            Err(error) => {
+                evicted = Some(error);
+                None
+            }
+        }));
+        evicted.map_or(Ok(page), Err)
     }
 
     /// Builds the page from a few sorted keys, which may lie outside the list.

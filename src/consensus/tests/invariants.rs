@@ -166,7 +166,8 @@ async fn check_random_history(seed: u64) {
         let stored = rows(&cluster.sims[&id], &cluster.data_dir(id));
         assert!(stored[1..] == codec::dump(&expected)[1..], "seed {seed}: what {id} stored is not what the log gives");
         for (revision, was) in &then {
-            let now = roots[&id].list_at(Resource::new("", "things"), None, None, *revision).map(Vec::from_iter);
+            let objects = roots[&id].list_at(Resource::new("", "things"), None, None, *revision);
+            let now = objects.and_then(|objects| objects.collect::<Result<Vec<_>, _>>());
             match now {
                 Ok(list) => assert_eq!(
                     list,

@@ -40,8 +40,7 @@ pub fn changes<'a, T: PartialEq>(event: &'a state::ChangeEvent, part: impl Fn(&'
 /// Returns whether the history that is still kept shows a deletion of the object at `key` after `revision`.
 pub fn was_deleted_after(state: &State, key: &Key, revision: Revision) -> bool {
     let topic = WatchTopic::name(Resource::of(key), &key.name);
-    let mut events = state.events_on(topic, revision.max(state.compacted())).into_iter().flatten();
-    events.any(|event| event.new.is_none() && event.key == *key)
+    state.retained_events_on(topic, revision).any(|event| event.new.is_none() && event.key == *key)
 }
 
 /// Returns whether the selector matches the object's labels.

@@ -61,8 +61,8 @@ fn early_keys(controllers: &[Controller], state: &State) -> Vec<WorkItem> {
 /// Iterates over the objects that have changed recently, the latest first. A deleted object's controller stands in for
 /// it. Old versions are never returned: one that has crashed the previous leader could not be quarantined.
 fn recently_changed(state: &State) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
-    let since = state.revision().saturating_sub(RECENT_REVISIONS).max(state.compacted());
-    let mut events = Vec::from_iter(state.events_after(since).into_iter().flatten());
+    let since = state.revision().saturating_sub(RECENT_REVISIONS);
+    let mut events = Vec::from_iter(state.retained_events(since));
     events.retain(|event| Resource::of(&event.key) != EVENTS && Resource::of(&event.key) != LEASES);
 
     let keys = events.into_iter().rev().filter_map(|event| match &event.new {

@@ -105,7 +105,7 @@ fn map_events(controllers: &[Controller], leader: &LeaderContext, result: &mut R
     let started = Instant::now();
     let state = leader.replica.local_state();
     while let Some(revision) = result.unfinished.events.pop_front() {
-        let Some(event) = state.events_after(revision - 1).ok().and_then(|mut events| events.next()) else {
+        let Some(event) = state.event(revision) else {
             let flow = &result.unfinished.flow;
             let items = resync::all_keys(controllers, &state);
             result.to_enqueue.extend(items.into_iter().filter(|(_, key)| may_affect(flow, key)));

@@ -4,7 +4,7 @@
 //! a large state is written without a second copy in memory.
 
 use crate::codec;
-use crate::{Revision, State};
+use crate::{AppliedCommandEffects, Revision, State};
 
 /// Amount by which a new epoch advances the revision. It exceeds any revision that the previous epoch can have reached.
 pub const EPOCH_REVISION_BUMP: Revision = 1_000_000_000;
@@ -13,7 +13,7 @@ impl State {
     /// Compacts all history and advances the revision by `ahead`, which may be 0. Objects keep their revisions. Open
     /// watches get 410 Gone and must list again.
     pub fn discard_history(&mut self, ahead: Revision) {
-        self.compact(self.revision);
+        self.compact(self.revision, &mut AppliedCommandEffects::default());
         self.revision += ahead;
         self.compacted = self.revision;
     }

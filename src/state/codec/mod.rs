@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   10                                              meta: revision, compaction, version, last applied entry, hash
+//!   10 t                                            the eviction mark of the watch topic t
 //!   11 group 00 resource 00 namespace 00 name 00 r  the version of that key at revision r, or its deletion
 //!   12 n                                            outcome number n in the table of outcomes
 //! ```
@@ -20,7 +21,7 @@ pub(crate) mod restore;
 use bytes::Bytes;
 use prost::{Message, encoding};
 
-use crate::{AppliedCommandEffects, ChangeEvent, CommandOutcome, Key, Record, RecordHeader, Revision, State};
+use crate::{AppliedCommandEffects, CommandOutcome, Key, Record, RecordHeader, Revision, State, WatchTopic};
 
 /// Format version, which is the first byte of every stored value.
 pub const FORMAT: u8 = 1;
@@ -57,6 +58,12 @@ pub fn rows(applied: &AppliedCommandEffects, visit: &mut impl FnMut(DatabaseRowW
             visit(DatabaseRowWrite::Delete(object_key(&event.key, event.revision)));
         }
     }
+    for (topic, mark) in &applied.marks {
+        visit(match mark {
+            Some(mark) => DatabaseRowWrite::Put(mark_key(*topic), value(mark)),
+            None => DatabaseRowWrite::Delete(mark_key(*topic)),
+        });
+    }
     if let Some(row) = &applied.recorded_outcome {
         visit(outcome_row(row.number, row.proposal, &applied.outcome));
         if let Some(evicted) = row.evicted {
@@ -76,21 +83,32 @@ pub fn meta(state: &State) -> DatabaseRowWrite {
         proposals_next: state.outcomes.next,
         hash: Bytes::copy_from_slice(&state.hash.to_be_bytes()),
         quota: state.quota,
+        evicted_events: evicted_events(state),
+        marks: state.marks.count(),
     };
     DatabaseRowWrite::Put(vec![META], value(&meta))
+}
+
+/// Returns the number of revisions after the compacted one whose events the history lacks.
+pub(crate) fn evicted_events(state: &State) -> u64 {
+    state.revision - state.compacted - state.events.len() as u64
 }
 
 /// Returns all rows of a state in key order. They equal the result of applying the row writes of every command so far.
 pub fn dump(state: &State) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut all = vec![meta(state)];
-    let before = |event: &&ChangeEvent| event.old.as_ref().is_some_and(|old| old.revision <= state.compacted);
-    for event in state.events.values().map(AsRef::as_ref) {
+    for (topic, mark) in &state.marks.by_topic {
+        all.push(DatabaseRowWrite::Put(mark_key(*topic), value(mark)));
+    }
+    for event in state.events.values() {
         all.push(version_row(&event.key, event.revision, event.new.as_deref()));
-        if let Some(old) = Some(event).filter(before).and_then(|event| event.old.as_deref()) {
+        if let Some(old) = event.old.as_deref()
+            && state.event(old.revision).is_none()
+        {
             all.push(version_row(&event.key, old.revision, Some(old)));
         }
     }
-    for (key, record) in state.objects.iter().filter(|(_, record)| record.revision <= state.compacted) {
+    for (key, record) in state.objects.iter().filter(|(_, record)| state.event(record.revision).is_none()) {
         all.push(version_row(key, record.revision, Some(record)));
     }
     for (number, (proposal, outcome)) in &state.outcomes.entries {
@@ -134,6 +152,12 @@ pub(crate) struct StoredStateMetadata {
     /// Byte quota of the store; 0 means unlimited.
     #[prost(uint64, tag = "8")]
     pub quota: u64,
+    /// Number of events after `compacted` that were evicted. It tells them from lost rows.
+    #[prost(uint64, tag = "9")]
+    pub evicted_events: u64,
+    /// Number of eviction marks.
+    #[prost(uint64, tag = "10")]
+    pub marks: u64,
 }
 
 /// The stored value of one version of an object. The object's key and revision are in the row key.
@@ -225,6 +249,14 @@ pub fn first_outcome(state: &State) -> Option<Vec<u8>> {
 /// Returns whether a row key belongs to the table of outcomes.
 pub fn is_outcome(key: &[u8]) -> bool {
     key.first() == Some(&OUTCOME)
+}
+
+/// Returns the row key of an eviction mark. It precedes the objects, because a restore needs the marks to tell which
+/// versions are events.
+fn mark_key(topic: WatchTopic) -> Vec<u8> {
+    let mut bytes = vec![META];
+    bytes.extend_from_slice(&topic.0.to_be_bytes());
+    bytes
 }
 
 fn outcome_key(number: u64) -> Vec<u8> {

@@ -5,12 +5,13 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use prost::Message;
 
-use crate::codec::{FORMAT, META, OBJECT, OUTCOME, StoredObjectVersion, StoredProposalOutcome, StoredStateMetadata};
+use crate::codec::{
+    FORMAT, META, OBJECT, OUTCOME, StoredObjectVersion, StoredProposalOutcome, StoredStateMetadata, evicted_events,
+};
 use crate::key::SharedKey;
-use crate::{ChangeEvent, Key, MAX_OUTCOMES, RaftEntryId, Record, Revision, State};
+use crate::{ChangeEvent, EvictionMark, Key, MAX_OUTCOMES, RaftEntryId, Record, Revision, State, WatchTopic};
 
 /// An error that reports that the stored rows do not form a valid state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,8 +26,8 @@ fn corrupt<T>(what: impl Into<String>) -> Result<T, CorruptStateError> {
 #[derive(Debug, Default)]
 pub struct StateLoader {
     state: State,
-    /// State hash recorded in the meta row; `None` until that row has been read.
-    hash: Option<Bytes>,
+    /// The meta row; `None` until it has been read.
+    meta: Option<StoredStateMetadata>,
     last_key: Vec<u8>,
     /// The object key being restored, and its newest version read so far.
     pending: Option<(SharedKey, Option<Arc<Record>>)>,
@@ -56,7 +57,8 @@ impl StateLoader {
         };
         match key.split_first() {
             Some((&META, [])) => self.restore_meta(value),
-            _ if self.hash.is_none() => corrupt("the first row is not the meta row"),
+            _ if self.meta.is_none() => corrupt("the first row is not the meta row"),
+            Some((&META, topic)) => self.restore_mark(topic, value),
             Some((&OBJECT, rest)) => self.restore_version(rest, value),
             Some((&OUTCOME, rest)) => self.restore_outcome(rest, value),
             _ => corrupt("unknown row type"),
@@ -74,7 +76,17 @@ impl StateLoader {
         self.state.quota = meta.quota;
         self.state.applied = RaftEntryId { term: meta.applied_term, index: meta.applied_index };
         self.state.outcomes.next = meta.proposals_next;
-        self.hash = Some(meta.hash);
+        self.meta = Some(meta);
+        Ok(())
+    }
+
+    fn restore_mark(&mut self, topic: &[u8], value: &[u8]) -> Result<(), CorruptStateError> {
+        let topic = WatchTopic(number(topic)?);
+        let mark: EvictionMark = decode(value)?;
+        if mark.event <= self.state.compacted || mark.event > self.state.revision {
+            return corrupt(format!("an eviction mark at revision {} is outside the history", mark.event));
+        }
+        self.state.marks.raise(topic, mark);
         Ok(())
     }
 
@@ -99,7 +111,7 @@ impl StateLoader {
             return corrupt(format!("{key} is at revision {revision}, the store at {}", self.state.revision));
         }
         let (key, old) = self.pending.take().unwrap_or_else(|| (SharedKey::new(key), None));
-        if revision > self.state.compacted {
+        if revision > self.state.compacted && revision > self.state.marks.get(WatchTopic::collection(&key)).event {
             let continues = new.as_ref().is_none_or(|new| new.created < revision);
             if continues != old.is_some() {
                 return corrupt(format!("{} at revision {revision} is inconsistent with its previous version", *key));
@@ -144,19 +156,13 @@ impl StateLoader {
     pub fn finish(mut self) -> Result<State, CorruptStateError> {
         self.flush_pending();
         let mut state = self.state;
-        self.events.sort_unstable_by_key(|event| event.revision);
-        let mut expected = state.compacted;
-        for event in &self.events {
-            expected += 1;
-            if event.revision != expected {
-                return corrupt(format!("missing row for revision {expected}"));
-            }
-            state.append_to_history(event);
+        restore_history(&mut state, self.events)?;
+        if let Some(meta) = &self.meta {
+            check_evictions(&state, meta)?;
         }
-        if expected != state.revision {
-            return corrupt(format!("history ends at revision {expected}, the store is at {}", state.revision));
-        }
-        if let Some(hash) = self.hash.filter(|hash| **hash != state.hash.to_be_bytes()) {
+        if let Some(StoredStateMetadata { hash, .. }) = &self.meta
+            && hash[..] != state.hash.to_be_bytes()
+        {
             return corrupt(format!("the objects have the hash {:032x}, but the meta row has {hash:x}", state.hash));
         }
         if crate::mutants::is_chosen("reused-revision") {
@@ -173,6 +179,42 @@ impl StateLoader {
         }
         Ok(state)
     }
+}
+
+/// Appends the events to the history, which must have no gap after its newest eviction mark.
+fn restore_history(state: &mut State, mut events: Vec<Arc<ChangeEvent>>) -> Result<(), CorruptStateError> {
+    events.sort_unstable_by_key(|event| event.revision);
+    let complete_after = state.complete_after();
+    let mut previous = state.compacted;
+    for event in &events {
+        let expected = previous.max(complete_after) + 1;
+        if event.revision > expected {
+            return corrupt(format!("missing row for revision {expected}"));
+        }
+        if event.revision == previous {
+            return corrupt(format!("two rows for revision {previous}"));
+        }
+        state.append_to_history(event);
+        previous = event.revision;
+    }
+
+    let end = previous.max(complete_after);
+    if end != state.revision {
+        return corrupt(format!("history ends at revision {end}, the store is at {}", state.revision));
+    }
+    Ok(())
+}
+
+/// Checks that the history has as many gaps and marks as the meta row says.
+fn check_evictions(state: &State, meta: &StoredStateMetadata) -> Result<(), CorruptStateError> {
+    if state.marks.count() != meta.marks {
+        return corrupt(format!("{} eviction marks, of {}", state.marks.count(), meta.marks));
+    }
+    let missing = evicted_events(state);
+    if missing != meta.evicted_events {
+        return corrupt(format!("history lacks {missing} events, but {} were evicted", meta.evicted_events));
+    }
+    Ok(())
 }
 
 fn decode<M: Message + Default>(value: &[u8]) -> Result<M, CorruptStateError> {

@@ -16,8 +16,8 @@ fn seeded_state() -> State {
 }
 
 fn list(state: &State, revision: u64) -> Result<String, CompactedError> {
-    let list = state.list_at(PODS, Some("a"), None, revision)?;
-    Ok(list.map(|(key, record)| format!("{}@{}", key.name, record.revision)).collect::<Vec<_>>().join(" "))
+    let list = state.list_at(PODS, Some("a"), None, revision)?.collect::<Result<Vec<_>, _>>()?;
+    Ok(list.iter().map(|(key, record)| format!("{}@{}", key.name, record.revision)).collect::<Vec<_>>().join(" "))
 }
 
 #[test]

@@ -156,7 +156,7 @@ proptest! {
                 for after in [None, Some("0/x"), Some("a/x"), Some("a/y"), Some("b/x")].map(|short| short.map(key)) {
                     let rest = was.iter().copied().filter(|(key, _)| Some(*key) > after.as_ref());
                     match state.list_at(PODS, namespace, after.as_ref(), then.revision()) {
-                        Ok(list) => prop_assert_eq!(Vec::from_iter(list), Vec::from_iter(rest)),
+                        Ok(list) => prop_assert_eq!(Vec::from_iter(list), Vec::from_iter(rest.map(Ok))),
                         Err(_) => prop_assert!(then.revision() < state.compacted()),
                     }
                 }

@@ -2,6 +2,7 @@
 
 mod apply;
 mod codec;
+mod eviction;
 mod golden;
 mod history;
 mod invariants;

@@ -38,6 +38,9 @@ fn log(version: u32) -> Vec<Command> {
         };
         let op = match draw(12) {
             0..=2 => delete(&short),
+            3 if version >= crate::EVICTION_VERSION && draw(4) > 0 => {
+                StoreTransactionOp::evict((0..number).filter(|_| draw(4) > 0).collect(), 8)
+            }
             3 => compact(draw(number + 1)),
             4 => quota(draw(3) * 2000),
             _ => {

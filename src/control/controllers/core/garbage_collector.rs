@@ -140,7 +140,7 @@ pub(crate) fn has_unknown_owner(state: &State, kinds: &ServedKindSet, key: &Key,
 fn was_definition_deleted(state: &State, group: &str, kind: &str, dependent: &Record) -> bool {
     let topic = WatchTopic::resource(CRDS);
     let name = kind_name_allocation(group, kind);
-    let mut events = state.events_on(topic, dependent.created.max(state.compacted())).into_iter().flatten();
+    let mut events = state.retained_events_on(topic, dependent.created);
     state.allocation_holder(&name).is_none()
         && events.any(|event| event.new.is_none() && event.old.iter().any(|old| old.header.allocations.contains(&name)))
 }

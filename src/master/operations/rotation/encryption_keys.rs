@@ -211,9 +211,7 @@ fn old_keys_in_use(state: &State, active: &str) -> bool {
     present
         || token_signing::uses_old_encryption_key(state, active)
         || crate::aggregation::front_proxy::uses_old_encryption_key(state, active)
-        || state.events_after(state.compacted()).map_or(true, |mut events| {
-            events.any(|event| {
-                encryption::is_encrypted_resource(&event.key) && event.old.iter().chain(event.new.iter()).any(other)
-            })
+        || state.retained_events(0).any(|event| {
+            encryption::is_encrypted_resource(&event.key) && event.old.iter().chain(event.new.iter()).any(other)
         })
 }
