@@ -83,12 +83,21 @@ impl State {
             match op {
                 op::OpKind::Compact(compact) => self.compact(compact.revision, &mut applied),
                 op::OpKind::Evict(evict) => self.evict(evict, &mut applied),
-                op::OpKind::RaiseVersion(raise) => self.version = self.version.max(raise.version),
+                op::OpKind::RaiseVersion(raise) => self.raise_version(raise.version),
                 op::OpKind::SetQuota(quota) => self.quota = quota.bytes,
                 op::OpKind::Put(_) | op::OpKind::Delete(_) => {}
             }
         }
         Ok(applied)
+    }
+
+    fn raise_version(&mut self, version: u32) {
+        // The objects count for more from this version on, which must not take the headroom from a running cluster.
+        let changes_measure = self.version < crate::MEMORY_QUOTA_VERSION && version >= crate::MEMORY_QUOTA_VERSION;
+        if changes_measure && self.quota != 0 {
+            self.quota = self.quota.max(self.memory_bytes);
+        }
+        self.version = self.version.max(version);
     }
 
     fn check_precondition(&self, precondition: &Precondition) -> Result<(), CommandRejection> {
@@ -165,9 +174,9 @@ impl State {
         }
     }
 
-    /// Enforces the store's byte quota. Users cannot create objects beyond the quota or grow them beyond half of the
-    /// headroom; system writes may use all of the headroom. Objects that shrink or are being deleted are always
-    /// accepted.
+    /// Enforces the store's byte quota. Users cannot create objects beyond the quota. They may grow them into half of
+    /// the headroom, and terminating ones into all of it. System writes have as much again for themselves. Writes that
+    /// shrink an object or start its deletion are always accepted, and so are system writes to a terminating object.
     fn check_store_quota(
         &self,
         key: &Key,
@@ -175,22 +184,30 @@ impl State {
         new: &Record,
         is_system: bool,
     ) -> Result<(), CommandRejection> {
-        if self.quota == 0 || new.header.deletion_ms != 0 {
+        let counts_memory = self.version >= crate::MEMORY_QUOTA_VERSION;
+        let is_terminating = new.header.deletion_ms != 0;
+        let starts_deletion = is_terminating && old.is_none_or(|old| old.header.deletion_ms == 0);
+        if self.quota == 0 || starts_deletion || (is_terminating && (is_system || !counts_memory)) {
             return Ok(());
         }
 
-        let before = old.map_or(0, |old| size(old));
-        let after = size(new);
+        let measure = |record: &Record| if counts_memory { record.memory_bytes(key) } else { size(record) };
+        let used = if counts_memory { self.memory_bytes } else { self.bytes };
+        let before = old.map_or(0, |old| measure(old));
+        let after = measure(new);
         let headroom = self.quota / HEADROOM_DIVISOR;
-        let limit = if is_system {
-            self.quota + headroom
+        let beyond_quota = if is_system && counts_memory {
+            2 * headroom
+        } else if is_system || is_terminating {
+            headroom
         } else if old.is_some() {
-            self.quota + headroom / 2
+            headroom / 2
         } else {
-            self.quota
+            0
         };
 
-        let projected_bytes = self.bytes - before + after;
+        let limit = self.quota.saturating_add(beyond_quota);
+        let projected_bytes = used - before + after;
         if after <= before || projected_bytes <= limit {
             return Ok(());
         }
@@ -259,8 +276,7 @@ fn proposal_id(bytes: &Bytes) -> Result<Option<ProposalId>, CommandRejection> {
     }
 }
 
-/// The store accepts writes up to `quota / HEADROOM_DIVISOR` bytes beyond its quota, so that a full cluster can keep
-/// running and shrink.
+/// The headroom is `quota / HEADROOM_DIVISOR` bytes beyond the quota, so that a full cluster can keep running.
 const HEADROOM_DIVISOR: u64 = 16;
 
 /// Validates an op for the state version `version` without reading any object, and returns its kind.

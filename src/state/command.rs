@@ -146,8 +146,8 @@ pub struct RaiseVersionOp {
     pub version: u32,
 }
 
-/// An operation that limits the total size of all current objects, as [`crate::State::bytes`] counts it. The limit is
-/// in the Raft log, so that every member rejects the same commands regardless of its local settings.
+/// An operation that limits the total size of all current objects, as [`crate::State::memory_bytes`] counts it. The
+/// limit is in the Raft log, so that every member rejects the same commands regardless of its local settings.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetQuotaOp {
     /// The store's quota in bytes; 0 means unlimited.

@@ -21,6 +21,8 @@ mod hash;
 mod history;
 mod index;
 mod key;
+mod marks;
+mod memory;
 pub mod mutants;
 pub mod namespace_quota;
 mod outcomes;
@@ -41,8 +43,9 @@ pub use command::{
     ProposalId, PutObjectOp, RaiseVersionOp, SetQuotaOp, StoreTransactionOp, op,
 };
 pub use event::{ChangeEvent, ChangeKind, WatchTopic};
-pub use eviction::{EvictionMark, MARK_BYTES};
 pub use key::Key;
+pub use marks::{EvictionMark, MARK_BYTES};
+pub use memory::MEMORY_QUOTA_VERSION;
 pub use namespace_quota::{ExceededQuotaLimit, QuotaExceeded, QuotaLimit, QuotaLimits};
 pub use outcomes::{MAX_OUTCOMES, RecordedProposalOutcome};
 pub use record::{Record, RecordHeader, StoredOwnerReference};

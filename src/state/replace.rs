@@ -24,9 +24,10 @@ impl State {
     }
 
     fn reindex(&mut self, key: &SharedKey, old: Option<&Record>, new: Option<&Record>) {
-        let old_bytes = old.map_or(0, size);
-        let new_bytes = new.map_or(0, size);
-        self.bytes = self.bytes - old_bytes + new_bytes;
+        self.bytes = self.bytes - old.map_or(0, size) + new.map_or(0, size);
+        let old_bytes = old.map_or(0, |old| old.memory_bytes(key));
+        let new_bytes = new.map_or(0, |new| new.memory_bytes(key));
+        self.memory_bytes = self.memory_bytes - old_bytes + new_bytes;
         if !key.namespace.is_empty() && old_bytes != new_bytes {
             self.resize_namespace(&key.namespace, old_bytes, new_bytes);
         }

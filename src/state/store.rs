@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use crate::eviction::{EvictionMark, EvictionMarks};
 use crate::index::{SecondaryIndex, SecondaryIndexKey, is_load_balancer, keys, keys_from, volume_claims};
 use crate::key::{BorrowedObjectKey, SharedKey};
+use crate::marks::{EvictionMark, EvictionMarks};
 use crate::namespace_quota::{NamespaceQuotas, QuotaExceeded, QuotaLimits};
 use crate::outcomes::OutcomeTable;
 use crate::resource::PODS;
@@ -71,7 +71,7 @@ pub struct State {
     pub(crate) namespace_object_counts: OrdMap<Arc<str>, u64>,
     /// Number of objects of each resource, in total and in each namespace, if there are any. Derived and never stored.
     pub(crate) collection_sizes: OrdMap<WatchTopic, usize>,
-    /// Total object size in each non-empty namespace, in bytes. Derived from the objects and never stored.
+    /// Memory of the objects in each non-empty namespace, in bytes. Derived from the objects and never stored.
     pub(crate) namespace_bytes: OrdMap<Arc<str>, u64>,
     /// The hash of each resource's objects, for the resources that have any. Derived and never stored.
     pub(crate) resource_hashes: OrdMap<WatchTopic, u128>,
@@ -83,6 +83,7 @@ pub struct State {
     pub(crate) applied: RaftEntryId,
     pub(crate) hash: u128,
     pub(crate) bytes: u64,
+    pub(crate) memory_bytes: u64,
     pub(crate) history_bytes: u64,
     pub(crate) quota: u64,
 }
@@ -111,6 +112,7 @@ impl Default for State {
             applied: RaftEntryId::default(),
             hash: 0,
             bytes: 0,
+            memory_bytes: 0,
             history_bytes: 0,
             quota: 0,
         }
@@ -139,7 +141,7 @@ impl State {
         self.applied = entry;
     }
 
-    /// Returns the store's byte quota, which limits [`Self::bytes`]. 0 means unlimited.
+    /// Returns the store's byte quota, which limits [`Self::memory_bytes`]. 0 means unlimited.
     pub fn quota(&self) -> u64 {
         self.quota
     }
@@ -167,9 +169,14 @@ impl State {
         self.resource_hashes.get(&WatchTopic::resource(resource)).copied().unwrap_or(0)
     }
 
-    /// Returns the total size of all current objects, in bytes.
+    /// Returns the total encoded size of all current objects, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Returns the estimated memory of all current objects with their keys and index entries, in bytes.
+    pub fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
     }
 
     /// Returns the size of the change history in bytes, which is what a full compaction would free.
@@ -369,7 +376,12 @@ impl State {
         held.filter_map(|(_, key)| Some((&**key, self.get(key)?))).collect()
     }
 
-    /// Returns the total size of a namespace's objects in bytes, as [`Self::bytes`] counts it.
+    /// Returns the namespaces that have objects, each with its [`Self::namespace_bytes`].
+    pub fn namespace_sizes(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.namespace_bytes.iter().map(|(namespace, bytes)| (&**namespace, *bytes))
+    }
+
+    /// Returns the total size of a namespace's objects in bytes, as [`Self::memory_bytes`] counts it.
     pub fn namespace_bytes(&self, namespace: &str) -> u64 {
         self.namespace_bytes.get(namespace).copied().unwrap_or(0)
     }

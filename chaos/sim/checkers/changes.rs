@@ -12,7 +12,7 @@ use state::{ChangeEvent, Key, Record, Revision, State};
 /// this long ago.
 const MAX_RECONCILE_LAG: Duration = Duration::from_secs(15);
 /// A store may exceed its quota by the quota divided by this number, for writes that a running cluster needs.
-const HEADROOM_DIVISOR: u64 = 16;
+const HEADROOM_DIVISOR: u64 = 8;
 /// Allowance above the quota for deletion timestamps that are added to objects, in bytes.
 const DELETION_MARK_BYTES: u64 = 64 << 10;
 const JOB_INVARIANT: &str = "a Job completes exactly its completions";
@@ -74,7 +74,9 @@ impl ChangeChecker {
             Err(_) => *self = Self::from_state(state),
         }
         self.position = state.revision();
-        found.extend(self.check_quota(state.quota(), state.bytes()));
+        // Earlier versions limit another measure.
+        let quota = if state.version() >= state::MEMORY_QUOTA_VERSION { state.quota() } else { 0 };
+        found.extend(self.check_quota(quota, state.memory_bytes()));
         found
     }
 

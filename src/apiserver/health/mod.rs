@@ -49,7 +49,7 @@ fn update_store_metrics(state: &State) {
     metrics::gauge!("hactl_store_objects").set(state.len() as f64);
     metrics::gauge!("hactl_store_quarantined_objects").set(control::object::quarantine::list(state).len() as f64);
     metrics::gauge!("hactl_store_bytes").set(state.bytes() as f64);
-    metrics::gauge!("hactl_bound_used", "setting" => "store-quota").set(state.bytes() as f64);
+    metrics::gauge!("hactl_bound_used", "setting" => "store-quota").set(state.memory_bytes() as f64);
     metrics::gauge!("hactl_store_history_bytes").set(state.history_bytes() as f64);
 }
 

@@ -155,10 +155,10 @@ pub fn check_share(state: &State, put: &PutObjectOp) -> Result<(), BudgetExceede
     }
 
     let old = state.get(&put.key);
-    let growth = put.stored_bytes().saturating_sub(old.map_or(0, |old| old.stored_bytes()));
+    let growth = put.memory_bytes().saturating_sub(old.map_or(0, |old| old.memory_bytes(&put.key)));
     let starts_deletion = old.is_some_and(|old| old.header.deletion_ms == 0 && put.header.deletion_ms != 0);
 
-    let free = quota.saturating_sub(state.bytes() + growth);
+    let free = quota.saturating_sub(state.memory_bytes() + growth);
     let fits = |share: u64| state.namespace_bytes(namespace) + growth <= share.max(quota / 16).max(MIN_SHARE_BYTES);
     let has_headroom = || old.is_some() || put.key.resource == "events" || replaces_lost_pod(state, put);
     if growth == 0 || starts_deletion || fits(free) || (fits(free.saturating_mul(2)) && has_headroom()) {

@@ -137,7 +137,7 @@ fn build(
         namespace => namespace,
     };
     let owner_namespace = state.get(&Key::namespace(namespace))?;
-    let full = state.quota() != 0 && state.bytes() > state.quota();
+    let full = state.quota() != 0 && state.memory_bytes() > state.quota();
     if owner_namespace.header.deletion_ms != 0 || full {
         return None;
     }

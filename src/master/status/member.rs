@@ -234,7 +234,7 @@ fn disk_status(status: &consensus::RaftStatus, state: &State) -> pb::DiskStatus 
         sync_p50_us: micros(syncs.p50),
         sync_p99_us: micros(syncs.p99),
         sync_max_us: micros(syncs.max),
-        store_bytes: state.bytes(),
+        store_bytes: state.memory_bytes(),
         store_quota_bytes: state.quota(),
         history_bytes: state.history_bytes(),
     }

@@ -202,6 +202,7 @@ proptest! {
         prop_assert_eq!(&state.namespace_object_counts, &fresh.namespace_object_counts);
         prop_assert_eq!(&state.namespace_bytes, &fresh.namespace_bytes);
         prop_assert_eq!(&state.quotas, &fresh.quotas);
+        prop_assert_eq!(state.memory_bytes, fresh.memory_bytes);
         prop_assert_eq!((state.hash, state.bytes), (fresh.hash, fresh.bytes));
         prop_assert_eq!(state.events.len() as u64, state.revision() - state.compacted());
     }
