@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io::Write as _;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use axum::body::Body;
 use axum::response::Response;
@@ -23,7 +23,7 @@ use crate::request::negotiate::{self, ResponseEncoding};
 use crate::response::custom_objects::CustomObjectReader;
 use crate::response::encode::{JSON, MIN_GZIP_BYTES, ResponseEncoder, YAML, pretty_print};
 use crate::response::encodings::{COPY_DISCOUNT, RecordEncoder};
-use crate::response::list_cursor::{ObjectBatch, ObjectListCursor};
+use crate::response::list_cursor::{ListedState, ObjectBatch, ObjectListCursor};
 use crate::response::render::{ListResponseMeta, ObjectJsonRenderer};
 use crate::response::stale_reads::close_when_compacted;
 use crate::response::status::{Result, StatusError};
@@ -49,6 +49,7 @@ impl ResponseEncoder<'_> {
             ResponseEncoding::Yaml => YAML,
             ResponseEncoding::Protobuf => protobuf::MEDIA_TYPE,
         };
+        let cursor = items.cursor_state();
         let mut chunks = ListChunkEncoder::new(call, self.encoding, renderer, meta, items).await?;
         // As in Kubernetes, only a long list is compressed. Its larger chunks need fewer turns on the worker pool.
         let gzip = negotiate::accepts_gzip(self.headers);
@@ -80,7 +81,7 @@ impl ResponseEncoder<'_> {
         if let Some(length) = content_length {
             response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
         }
-        Ok(hold_until_sent(response, close_when_compacted(call, meta.revision)))
+        Ok(hold_until_sent(response, close_when_compacted(call, meta.revision, cursor)))
     }
 }
 
@@ -95,14 +96,24 @@ pub enum ItemSource {
 
 impl ItemSource {
     /// Returns the next objects. The batch is empty only at the end.
-    pub async fn next_batch(&mut self, work: &WorkerHandle) -> ObjectBatch {
+    ///
+    /// # Errors
+    /// Fails like [`ObjectListCursor::next_batch`].
+    pub async fn next_batch(&mut self, work: &WorkerHandle) -> Result<ObjectBatch> {
         match self {
             Self::Page(records) => {
                 let mut batch = ObjectBatch::default();
                 while records.next().is_some_and(|record| batch.push(record)) {}
-                batch
+                Ok(batch)
             }
             Self::All(rows) => rows.next_batch(work).await,
+        }
+    }
+
+    fn cursor_state(&self) -> Weak<ListedState> {
+        match self {
+            Self::Page(_) => Weak::new(),
+            Self::All(rows) => rows.state(),
         }
     }
 
@@ -229,7 +240,7 @@ impl ListChunkEncoder {
 
     /// Returns the next objects in the requested version, and the cost of encoding them.
     async fn next_batch(&mut self) -> Result<(ObjectBatch, usize)> {
-        let mut batch = self.items.next_batch(&self.work).await;
+        let mut batch = self.items.next_batch(&self.work).await?;
         if let Some((reader, fields)) = &self.custom {
             batch.records = reader.select(std::mem::take(&mut batch.records), fields).await?;
         }

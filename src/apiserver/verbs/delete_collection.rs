@@ -42,7 +42,7 @@ pub async fn delete(call: RequestContext, body: Body) -> Result<Response> {
     if let Some(reader) = CustomObjectReader::new(&call).filter(|_| !fields.is_empty()) {
         let mut items = ItemSource::Page(std::mem::take(&mut page.records).into_iter());
         while !items.is_exhausted() {
-            let batch = items.next_batch(&call.work).await;
+            let batch = items.next_batch(&call.work).await?;
             page.records.extend(reader.select(batch.records, fields).await?);
         }
     }

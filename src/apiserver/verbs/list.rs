@@ -32,15 +32,7 @@ pub async fn list(call: &RequestContext) -> Result<Response> {
     let (meta, items) = if is_unpaginated && !is_indexed {
         let state = read::state_for_request(call, options.consistency).await?;
         let meta = ListResponseMeta { revision: state.revision(), ..ListResponseMeta::default() };
-        (
-            meta,
-            ItemSource::All(ObjectListCursor::new(
-                state,
-                call.kind.clone(),
-                &call.resource.namespace,
-                options.selectors,
-            )),
-        )
+        (meta, ItemSource::All(ObjectListCursor::new(call, state, options.selectors)))
     } else {
         let page = read_page(call, &options).await?;
         (page.meta, ItemSource::Page(page.records.into_iter()))

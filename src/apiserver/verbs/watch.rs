@@ -98,7 +98,12 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
     let now = Instant::now();
     let end = now + Duration::from_secs(seconds);
     let end = call.access.expiry().map_or(end, |token_expiry| token_expiry.min(end));
-    let namespace = call.resource.namespace.as_str();
+    let listed_revision = state.revision();
+    let cursor = if initial {
+        ObjectListCursor::new(&call, state, options.selectors.clone())
+    } else {
+        ObjectListCursor::empty(call.kind.clone(), options.selectors.clone())
+    };
     let mut leadership = call.replica().leadership();
     let shed = call.connection.shed.clone();
     let frames = WatchEventStream {
@@ -112,12 +117,8 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
         watcher: call.replica().watch(replica_filter(&call, &options.selectors), start),
         now: call.server.config.now.clone(),
         shutdown: call.server.config.shutdown.clone(),
-        initial_guard: initial.then(|| close_when_compacted(&call, state.revision())),
-        initial: if initial {
-            ObjectListCursor::new(state, call.kind.clone(), namespace, options.selectors.clone())
-        } else {
-            ObjectListCursor::empty(call.kind.clone(), options.selectors.clone())
-        },
+        initial_guard: initial.then(|| close_when_compacted(&call, listed_revision, cursor.state())),
+        initial: cursor,
         custom: CustomObjectReader::new(&call),
         definition_changed: custom_resources::definition_changed(&call),
         end_revision: None,
@@ -273,7 +274,7 @@ impl WatchEventStream {
 
     /// Writes the next batch of initial events, and after the last one the bookmark that marks their end.
     async fn write_initial(&mut self, out: &mut Vec<u8>) -> Result<()> {
-        let mut batch = self.initial.next_batch(&self.work).await;
+        let mut batch = self.initial.next_batch(&self.work).await?;
         if let Some(reader) = &self.custom {
             batch.records = reader.select(batch.records, &self.selectors.selectable_fields).await?;
         }
@@ -354,6 +355,7 @@ impl WatchEventStream {
     fn fail(&mut self, error: &StatusError, out: &mut Vec<u8>) {
         self.done = true;
         self.initial = ObjectListCursor::empty(self.encoder.renderer.kind.clone(), self.selectors.clone());
+        self.initial_guard = None;
         self.initial_end = None;
         self.encoder.write_error(error, out);
     }

@@ -11,6 +11,7 @@ mod definitions;
 mod deletion;
 mod discovery;
 mod encodings;
+mod eviction;
 mod gateway_definitions;
 mod hostile;
 mod large_requests;
