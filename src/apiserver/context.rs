@@ -111,16 +111,17 @@ impl ApiServer {
     /// Creates an API server from its dependencies and settings.
     pub fn new(config: Config) -> Self {
         let encryptor = config.services.encryptor.clone();
+        let limits = (config.limits)();
         Self {
             encryptor,
             catalogs: CatalogCache::default(),
             openapi: OpenApiDocuments::new(format!("{} {}", config.version, config.commit), config.aggregation.clone()),
             remote_discovery: remote_version_cache(),
             proxied_requests: RequestLimiter::default(),
-            encodings: Encodings::default(),
-            limiter: InflightLimiter::new(&(config.limits)()),
+            encodings: Encodings::new(limits.cache_bytes),
+            limiter: InflightLimiter::new(&limits),
             sign_in_limiter: SignInLimiter::default(),
-            workers: Arc::default(),
+            workers: Arc::new(WorkerPool::per_core(limits.parsed_bytes)),
             node_writes: KeyedRateLimiter::new(NODE_WRITE_RATE),
             node_events: KeyedRateLimiter::new(NODE_EVENT_RATE),
             request_metrics: RequestMetrics::default(),

@@ -10,8 +10,8 @@
 //! thread. The work therefore borrows from its request, and a panic unwinds into the request. On a single-threaded
 //! runtime (tests and the simulation) the permits apply, but the work stays on that thread.
 //!
-//! **Invariant:** one user occupies at most half of the workers and a quarter of the bytes. The queues are first in,
-//! first out, and bounded by the inflight limits, because every waiter is an admitted request.
+//! **Invariant:** one user occupies at most half of the workers and [`MAX_USER_BYTES`]. The queues are first in, first
+//! out, and bounded by the inflight limits, because every waiter is an admitted request.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,8 +37,6 @@ pub const SCHEMA_COMPILE_BYTES: usize = 4 * MAX_INLINE_BYTES;
 pub const MAX_USER_BYTES: usize = 4 << 20;
 /// The least that a call of a conversion webhook is charged, in bytes. A user thus has at most 16 per resource.
 const MIN_CONVERSION_BYTES: usize = MAX_USER_BYTES / 16;
-/// Maximum total input of all large requests in progress, in bytes.
-const MAX_TOTAL_BYTES: usize = 4 * MAX_USER_BYTES;
 /// The pool has one worker per CPU core, but at least `MIN_WORKERS` and at most `MAX_WORKERS`.
 const MIN_WORKERS: usize = 2;
 const MAX_WORKERS: usize = 16;
@@ -76,16 +74,15 @@ pub struct WorkerPermit {
     _user: Arc<Capacity>,
 }
 
-impl Default for WorkerPool {
-    fn default() -> Self {
-        let cores = std::thread::available_parallelism().map_or(MIN_WORKERS, usize::from);
-        Self::new(cores.clamp(MIN_WORKERS, MAX_WORKERS))
-    }
-}
-
 impl WorkerPool {
-    fn new(workers: usize) -> Self {
-        Self { total: Capacity::new(workers, MAX_TOTAL_BYTES), workers_per_user: workers / 2, users: Mutex::default() }
+    /// Creates a pool with a worker for each core, whose requests may have `total_bytes` of input together.
+    pub fn per_core(total_bytes: usize) -> Self {
+        let cores = std::thread::available_parallelism().map_or(MIN_WORKERS, usize::from);
+        Self::new(cores.clamp(MIN_WORKERS, MAX_WORKERS), total_bytes.max(MAX_USER_BYTES))
+    }
+
+    fn new(workers: usize, total_bytes: usize) -> Self {
+        Self { total: Capacity::new(workers, total_bytes), workers_per_user: workers / 2, users: Mutex::default() }
     }
 
     fn capacity_of(&self, user: &str) -> Arc<Capacity> {
@@ -275,7 +272,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_busy_user_blocks_neither_the_runtime_nor_other_users() {
-        let pool = Arc::new(WorkerPool::new(2));
+        let pool = Arc::new(WorkerPool::new(2, 4 * MAX_USER_BYTES));
         let (started, has_started) = oneshot::channel();
         let (release, released) = std::sync::mpsc::channel::<()>();
         let work = WorkerHandle::new(pool.clone(), "busy");
@@ -303,7 +300,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bytes_in_progress_are_limited_per_user() {
-        let pool = Arc::new(WorkerPool::new(2));
+        let pool = Arc::new(WorkerPool::new(2, 4 * MAX_USER_BYTES));
         let [first, second, other] = ["a", "a", "b"].map(|user| WorkerHandle::new(pool.clone(), user));
         assert!(first.reserve(usize::MAX).await.is_ok());
         assert_eq!(second.reserve(LARGE).await.err().map(|failure| failure.code), Some(429));
@@ -314,7 +311,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_panic_returns_its_worker() {
-        let work = WorkerHandle::new(Arc::new(WorkerPool::new(2)), "a");
+        let work = WorkerHandle::new(Arc::new(WorkerPool::new(2, 4 * MAX_USER_BYTES)), "a");
         let failing = work.clone();
         assert!(tokio::spawn(async move { failing.run::<()>(LARGE, || panic!("on purpose")).await }).await.is_err());
         assert_eq!(work.0.pool.total.workers.available_permits(), 2);

@@ -13,6 +13,7 @@ pub mod error;
 pub mod fs;
 pub mod health;
 pub mod limit;
+pub mod memory;
 pub mod notify;
 pub mod task;
 pub mod tcp;

@@ -70,7 +70,7 @@ pub fn set_quota(bytes: u64) -> Command {
 pub fn raise_quota(state: &State, write: &Command) -> Option<Command> {
     let put = budget::puts(write).find(|put| put.key.name == settings::NAME && put.key == key())?;
     let object: Value = record::typed(&record::from_put(put.clone(), state.revision()))?;
-    let bytes = ClusterSettings::from_stored(&texts(&object)).store_quota;
+    let bytes = ClusterSettings::from_stored(&texts(&object)).store_quota?;
     let is_higher = state.quota() != 0 && (bytes == 0 || bytes > state.quota());
     is_higher.then(|| Command { preconditions: write.preconditions.clone(), ..set_quota(bytes) })
 }

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use apiserver::{ApiServerLimits, Current};
+use control::object::master_memory;
 use problem::Problem;
+use replica::Replica;
 use rpc::pb::MemberInfo;
 use serde::{Deserialize, Serialize};
 
@@ -99,6 +101,8 @@ pub struct Config {
     pub timing: RaftTimeoutConfig,
     /// Limits on the size of the store. Those that are settings of the cluster are not read from here.
     pub store_limits: StoreLimits,
+    /// Reads the memory that this master may use, in bytes. Blocks.
+    pub read_memory: fn() -> std::io::Result<u64>,
     /// The `snapshot-dir` that this machine's own flags or file name. The master creates no other.
     pub own_snapshot_dir: Option<String>,
     /// The file from which a missing Secret of the console's OpenID Connect client is created.
@@ -159,6 +163,7 @@ impl Config {
             cluster_settings: Default::default(),
             timing: RaftTimeoutConfig::default(),
             store_limits: StoreLimits::default(),
+            read_memory: base::memory::limit_bytes,
             own_snapshot_dir: None,
             client_secret_file: None,
             registries_file: None,
@@ -198,14 +203,28 @@ impl Config {
         std::sync::Arc::new(move || read(&channel.current()))
     }
 
-    /// Returns the source of the store's limits in effect.
-    pub(crate) fn current_store_limits(&self) -> Current<StoreLimits> {
+    /// Lowers the limits on this master's caches, requests and responses to what fits into `memory_bytes`.
+    pub(crate) fn fit_into(&mut self, memory_bytes: u64) {
+        let limits = ::settings::MemoryLimits::new(memory_bytes);
+        let lower = |limit: &mut usize, to: u64| *limit = (*limit).min(usize::try_from(to).unwrap_or(usize::MAX));
+        let bodies = limits.body_bytes / self.api_limits.body_bytes.max(1) as u64;
+        lower(&mut self.api_limits.large_bodies, bodies);
+        lower(&mut self.api_limits.parsed_bytes, limits.parsed_bytes);
+        lower(&mut self.api_limits.cache_bytes, limits.cache_bytes);
+        lower(&mut self.port_limits.unsent_bytes, limits.unsent_bytes);
+    }
+
+    /// Returns the source of the store's limits in effect: the settings, or what fits into the smallest master.
+    pub(crate) fn current_store_limits(&self, replica: Replica) -> Current<StoreLimits> {
         let fixed = self.store_limits;
-        self.current(move |settings| StoreLimits {
-            history: settings.history_retention,
-            history_bytes: settings.history_bytes,
-            quota: settings.store_quota,
-            ..fixed
+        self.current(move |settings| {
+            let defaults = master_memory::limits(&replica.local_state());
+            StoreLimits {
+                history: settings.history_retention,
+                history_bytes: settings.history_bytes.unwrap_or(defaults.history_bytes),
+                quota: settings.store_quota.unwrap_or(defaults.store_quota),
+                ..fixed
+            }
         })
     }
 
@@ -427,6 +446,8 @@ pub struct ListenerConnectionLimits {
     /// Maximum number of concurrent requests, watches and node streams on one connection
     /// (`http2-max-streams-per-connection`).
     pub streams: u32,
+    /// Maximum size of the responses that one user has not received yet, in bytes.
+    pub unsent_bytes: usize,
 }
 
 impl Default for ListenerConnectionLimits {
@@ -440,6 +461,7 @@ impl Default for ListenerConnectionLimits {
             idle_timeout: Duration::from_secs(300),
             stall_timeout: Duration::from_secs(60),
             streams: 2_000,
+            unsent_bytes: 256 << 20,
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::check::Check;
 use crate::controllers::{cloud_controller, token_secrets};
 use crate::leader::{LeaderContext, Task};
 use crate::membership::fence::{self, Fence};
-use crate::membership::{address_change, hash_check, heartbeat_relay, maintenance, voter};
+use crate::membership::{address_change, hash_check, heartbeat_relay, maintenance, memory, voter};
 use crate::operations::rotation::Rotations;
 use crate::operations::upgrade::UpgradeDriver;
 use crate::operations::upgrade::versions::StateVersionUpgrader;
@@ -40,6 +40,8 @@ use crate::{AcmeConfig, Config, Error, oidc, server};
 
 /// Timeout for each stage of a graceful shutdown, except for stopping Raft.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval at which the limits are exported although no setting has changed, because some follow from the memory.
+const LIMIT_METRICS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs this master until `shutdown` or a fatal error.
 ///
@@ -61,6 +63,11 @@ pub(crate) async fn run_with(
     let extensions = Extensions::load(&config, &health)?;
     let peers = identity.peer_clients(&config);
     fence::check_no_duplicate(&peers, &config).await?;
+
+    match base::task::blocking(config.read_memory).await {
+        Ok(bytes) => config.fit_into(bytes),
+        Err(error) => tracing::warn!(%error, "failed to read this master's memory; its caches are not limited by it"),
+    }
 
     // Bind both ports before opening the databases.
     let listeners = Listeners::bind(&config, &identity.trust).await?;
@@ -169,7 +176,7 @@ fn spawn_controllers(
         heartbeats: services.heartbeats.clone(),
         now: Arc::new(Timestamp::now),
         seeds: services.seeds.clone(),
-        store_limits: config.current_store_limits(),
+        store_limits: config.current_store_limits(store.replica.clone()),
         usages: services.usages.clone(),
         aggregation: services.backends.clone(),
         progress: Default::default(),
@@ -360,6 +367,10 @@ fn spawn_membership_tasks(
         fence: fence.clone(),
     };
     tasks.restarting("address-change", move || updater.clone().run());
+
+    let config = config.clone();
+    let replica = store.replica.clone();
+    tasks.restarting("member-memory", move || memory::run(config.clone(), replica.clone()));
 }
 
 fn spawn_heartbeat_relay(tasks: &Supervisor, store: &Store, services: &Services) {
@@ -469,11 +480,11 @@ fn spawn_monitoring(
     tasks.restarting("settings-audit", record);
 
     let mut changes = config.cluster_settings.subscribe();
-    let store_limits = config.current_store_limits();
+    let store_limits = config.current_store_limits(store.replica.clone());
     let port_limits = config.current_port_limits();
     changes.mark_changed();
     tasks.once("limit-metrics", async move {
-        while changes.changed().await.is_ok() {
+        while !matches!(tokio::time::timeout(LIMIT_METRICS_INTERVAL, changes.changed()).await, Ok(Err(_))) {
             store_limits().export_metrics();
             port_limits().export_metrics();
         }

@@ -186,6 +186,10 @@ codes! {
         MasterAddressChanged: Degraded,
         /// The objects fill the store's quota.
         StoreFull: Outage,
+        /// The objects nearly fill the store's quota, or a namespace its share of it.
+        StoreNearlyFull: Warning,
+        /// The settings let the store grow beyond the memory of a master.
+        StoreExceedsMemory: Warning,
         /// An aggregated API server does not respond.
         APIServiceUnavailable: Degraded,
         /// All replicas of a workload run on one machine, although they could spread.

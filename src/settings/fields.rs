@@ -167,11 +167,13 @@ pub struct Settings {
     #[arg(long, default_value = "5m", value_parser = units::duration, group = CLUSTER)]
     pub history_retention: Duration,
     /// Maximum total size of old object versions; above it they are compacted early, with a warning.
-    #[arg(long, default_value = "128MiB", value_parser = units::size, group = CLUSTER)]
-    pub history_bytes: u64,
-    /// Maximum total size of all objects. Above it, creates are rejected until objects are deleted.
-    #[arg(long, default_value = "2GiB", value_parser = units::size, group = CLUSTER)]
-    pub store_quota: u64,
+    /// The default follows from the smallest master's memory: 64MiB for 1 GiB, and at most 128MiB.
+    #[arg(long, value_parser = units::size, group = CLUSTER)]
+    pub history_bytes: Option<u64>,
+    /// Maximum memory of all objects. Above it, creates are rejected until objects are deleted. The default follows
+    /// from the smallest master's memory: 256MiB for 1 GiB, and at most 2GiB.
+    #[arg(long, value_parser = units::size, group = CLUSTER)]
+    pub store_quota: Option<u64>,
     /// How often the leader saves a snapshot of the whole cluster, encrypted to the recovery key; `off` turns automatic
     /// snapshots off.
     #[arg(long, default_value = "12h", value_parser = units::duration_or_off)]

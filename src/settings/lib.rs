@@ -9,6 +9,7 @@ mod catalog;
 mod cluster;
 mod error;
 mod fields;
+mod memory;
 pub mod network;
 mod rules;
 pub mod units;
@@ -17,3 +18,4 @@ pub use catalog::{Scope, SettingDefinition, definition_of_field, definitions, fi
 pub use cluster::{ClusterSettings, NAME, NAMESPACE, with_restart_texts};
 pub use error::Error;
 pub use fields::Settings;
+pub use memory::MemoryLimits;

@@ -48,6 +48,10 @@ pub struct ApiServerLimits {
     pub body_bytes: usize,
     /// Maximum number of in-flight requests with a body over 64 KiB. One user may hold half of them.
     pub large_bodies: usize,
+    /// Maximum total input of the large requests that are being processed, in bytes. Read at the start.
+    pub parsed_bytes: usize,
+    /// Maximum size of all caches of encoded objects, in bytes. Read at the start.
+    pub cache_bytes: usize,
     /// Maximum number of in-flight requests (`max-requests-inflight`).
     pub requests: usize,
     /// Maximum number of in-flight requests of one user.
@@ -71,6 +75,8 @@ impl Default for ApiServerLimits {
         Self {
             body_bytes: 3 << 20,
             large_bodies: 100,
+            parsed_bytes: 16 << 20,
+            cache_bytes: 128 << 20,
             requests: 600,
             requests_per_user: 300,
             requests_system: 200,

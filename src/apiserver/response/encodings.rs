@@ -27,10 +27,6 @@ use crate::response::render::{IncludeObjectPolicy, ObjectJsonRenderer};
 use crate::response::status::{Result, StatusError};
 use crate::workers::record_bytes;
 
-const MAX_PROTOBUF_BYTES: usize = 64 << 20;
-const MAX_POD_CELL_BYTES: usize = 16 << 20;
-const MAX_EVENT_BYTES: usize = 16 << 20;
-const MAX_READ_AHEAD_BYTES: usize = 32 << 20;
 /// Minimum size of a watch event whose buffer all watches share. A smaller one is cheaper to copy.
 pub const MIN_SHARED_EVENT_BYTES: usize = 16 << 10;
 /// Copying an object is taken to be this many times cheaper than parsing it.
@@ -48,15 +44,16 @@ pub struct Encodings {
     pub read_ahead: Arc<Semaphore>,
 }
 
-impl Default for Encodings {
-    fn default() -> Self {
+impl Encodings {
+    /// Creates empty caches that take at most `max_bytes` together.
+    pub fn new(max_bytes: usize) -> Self {
         protobuf::load_schema();
         Self {
-            protobuf: Cache::new(Retention::Objects, MAX_PROTOBUF_BYTES),
+            protobuf: Cache::new(Retention::Objects, max_bytes / 2),
             listed_metadata: Doorkeeper::default(),
-            pod_cells: Cache::new(Retention::Objects, MAX_POD_CELL_BYTES),
-            events: Cache::new(Retention::Changes, MAX_EVENT_BYTES),
-            read_ahead: Arc::new(Semaphore::new(MAX_READ_AHEAD_BYTES)),
+            pod_cells: Cache::new(Retention::Objects, max_bytes / 8),
+            events: Cache::new(Retention::Changes, max_bytes / 8),
+            read_ahead: Arc::new(Semaphore::new(max_bytes / 4)),
         }
     }
 }

@@ -483,7 +483,10 @@ pub fn rejection_error(call: &RequestContext, name: &str, rejection: CommandReje
         CommandRejection::InvalidBinding(reason) => StatusError::conflict(kind, name, reason),
         CommandRejection::Deposed(term) => StatusError::unavailable(format!("term {term} is over")),
         CommandRejection::Invalid(reason) => StatusError::bad_request(reason),
-        CommandRejection::StoreFull(reason) => StatusError::insufficient_storage(reason),
+        CommandRejection::StoreFull(reason) => {
+            let advice = control::object::master_memory::advice(&call.replica().local_state());
+            StatusError::insufficient_storage(format!("{reason}. {advice}"))
+        }
         CommandRejection::QuotaExceeded(exceeded) => {
             StatusError::forbidden(kind, name, QuotaMessage::new(&exceeded).to_string())
         }

@@ -509,12 +509,7 @@ fn split_node_capacity(flags: &mut SettingFlags, nodes: usize) -> Result<()> {
         flags.set(setting!(node_cpu), format!("{}m", cores * 1000 / nodes));
     }
     if !flags.is_given(setting!(node_memory)) {
-        let text = std::fs::read_to_string("/proc/meminfo").context("cannot read /proc/meminfo")?;
-        let total = text
-            .lines()
-            .find_map(|line| line.strip_prefix("MemTotal:"))
-            .and_then(|rest| rest.trim().trim_end_matches(" kB").trim().parse::<u64>().ok())
-            .context("/proc/meminfo does not say how much memory there is")?;
+        let total = base::memory::machine_bytes()? / 1024;
         flags.set(setting!(node_memory), format!("{}KiB", total / nodes));
     }
     Ok(())

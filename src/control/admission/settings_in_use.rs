@@ -30,8 +30,8 @@ fn change(request: &AdmissionRequest<'_>) -> Option<(ClusterSettings, ClusterSet
 
 pub(super) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let Some((old, new)) = change(request) else { return Ok(()) };
-    let quota =
-        settings_retention::quota_conflict(state.memory_bytes(), &old, &new).map(|message| ("store-quota", message));
+    let quota = settings_retention::quota_conflict(state.memory_bytes(), state.quota(), &old, &new);
+    let quota = quota.map(|message| ("store-quota", message));
     let old = Settings::default().with_cluster(&old);
     let new = Settings::default().with_cluster(&new);
     let Some((name, message)) =

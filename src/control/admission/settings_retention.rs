@@ -3,10 +3,14 @@
 
 use settings::Settings;
 
-/// Returns why the quota cannot be changed while the objects take `used_bytes`.
-pub(super) fn quota_conflict(used_bytes: u64, old: &Settings, new: &Settings) -> Option<String> {
-    let is_lower = new.store_quota != 0 && (old.store_quota == 0 || new.store_quota < old.store_quota);
-    (is_lower && new.store_quota < used_bytes).then(|| format!("the objects already take {used_bytes} bytes"))
+/// Returns why the setting cannot be changed while the objects take `used_bytes` of a quota of `enforced_bytes`.
+pub(super) fn quota_conflict(used_bytes: u64, enforced_bytes: u64, old: &Settings, new: &Settings) -> Option<String> {
+    let quota = new.store_quota?;
+    let is_lower = quota != 0 && (enforced_bytes == 0 || quota < enforced_bytes);
+    if new.store_quota == old.store_quota || !is_lower || quota >= used_bytes {
+        return None;
+    }
+    Some(format!("the objects already take {used_bytes} bytes"))
 }
 
 pub(super) fn warnings(old: &Settings, new: &Settings) -> Vec<String> {
@@ -58,9 +62,11 @@ mod tests {
 
     #[test]
     fn the_quota_cannot_fall_below_what_is_stored() {
-        let quota = |store_quota| Settings { store_quota, ..Settings::default() };
+        let quota = |bytes| Settings { store_quota: Some(bytes), ..Settings::default() };
+        assert!(quota_conflict(100, 200, &Settings::default(), &quota(99)).is_some());
+        assert!(quota_conflict(100, 200, &quota(200), &Settings::default()).is_none());
         for (old, new, is_rejected) in [(200, 99, true), (0, 99, true), (200, 150, false), (90, 95, false)] {
-            assert_eq!(quota_conflict(100, &quota(old), &quota(new)).is_some(), is_rejected, "{old} to {new}");
+            assert_eq!(quota_conflict(100, old, &quota(old), &quota(new)).is_some(), is_rejected, "{old} to {new}");
         }
     }
 }

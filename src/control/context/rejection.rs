@@ -168,12 +168,14 @@ pub enum BudgetExceeded {
     /// The namespace must delete objects before it can store more.
     #[error(
         "namespace {namespace} has used up its share of the store: it may take as many bytes as remain free of {quota} \
-         (setting store-quota); delete objects, which is always possible, or raise the setting"
+         (setting store-quota); delete objects, which is always possible. {advice}"
     )]
     ShareUsedUp {
         /// The name of the namespace.
         namespace: String,
         /// The quota of the whole store, in bytes.
         quota: u64,
+        /// How the store can become larger.
+        advice: Box<str>,
     },
 }

@@ -13,14 +13,14 @@ use std::collections::BTreeSet;
 
 use objects::kinds::Role;
 use serde::Deserialize;
-use state::resource::PODS;
+use state::resource::{LEASES, PODS};
 use state::{Command, PutObjectOp, QuotaExceeded, Record, Resource, State, op};
 
 use crate::WriteBatch;
 use crate::context::{BudgetExceeded, WriteAdmissionError};
 use crate::object::header::PodHeader;
-use crate::object::query;
 use crate::object::record::{self, MAX_OBJECT_BYTES};
+use crate::object::{master_memory, query};
 
 /// The number of commands after which a plan is full.
 pub const MAX_PLAN_COMMANDS: usize = 500;
@@ -37,6 +37,8 @@ const STATUS_HEADROOM_BYTES: usize = 64 << 10;
 pub(crate) const KEY_BYTES: u64 = 128;
 /// A namespace below this size, or below a sixteenth of `store-quota`, is always within its share.
 const MIN_SHARE_BYTES: u64 = 8 << 20;
+/// A Lease up to this size holds no more than an election needs.
+const SMALL_LEASE_BYTES: u64 = 2 << 10;
 
 /// The batches of one plan, limited in number and size. A full list accepts no more and does not consume the iterators
 /// passed to it.
@@ -138,9 +140,29 @@ pub(crate) fn readable_count<'a>(records: impl IntoIterator<Item = &'a Record>) 
     fitting.count()
 }
 
+/// Returns whether a namespace is limited to a share of the store.
+pub fn has_share(namespace: &str) -> bool {
+    !matches!(namespace, "" | "kube-system" | "kube-node-lease")
+}
+
+/// Returns the size up to which a namespace gets new objects, while `free` bytes of the `quota` are free.
+pub fn share_bytes(quota: u64, free: u64) -> u64 {
+    free.max(quota / 16).max(MIN_SHARE_BYTES)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Writer {
+    Client,
+    Controller,
+}
+
 /// Checks a write against its namespace's share of the store: a namespace gets new objects only while it takes no more
 /// bytes than the store has free. One namespace can thus fill half of `store-quota`, and others always find room.
-/// Existing objects, Events and the replacements of lost pods may take it to twice the free bytes.
+/// Existing objects and Events may take it to twice the free bytes.
+///
+/// What keeps an application running or completes a deletion must not fail because others have filled the store:
+/// replacements of lost pods, and updates by controllers, of Leases and of terminating objects. These may take a
+/// namespace to three quarters of the quota, and may use the headroom of a full store.
 ///
 /// The check reads a recent state and is not a rule of `apply`, so concurrent writes can exceed the share by their own
 /// size.
@@ -148,23 +170,43 @@ pub(crate) fn readable_count<'a>(records: impl IntoIterator<Item = &'a Record>) 
 /// # Errors
 /// [`BudgetExceeded::ShareUsedUp`] if the write would exceed the share.
 pub fn check_share(state: &State, put: &PutObjectOp) -> Result<(), BudgetExceeded> {
+    check_writer_share(state, put, Writer::Client)
+}
+
+fn check_writer_share(state: &State, put: &PutObjectOp, writer: Writer) -> Result<(), BudgetExceeded> {
     let namespace = put.key.namespace.as_str();
     let quota = state.quota();
-    if quota == 0 || matches!(namespace, "" | "kube-system" | "kube-node-lease") {
+    if quota == 0 || !has_share(namespace) {
         return Ok(());
     }
 
     let old = state.get(&put.key);
     let growth = put.memory_bytes().saturating_sub(old.map_or(0, |old| old.memory_bytes(&put.key)));
-    let starts_deletion = old.is_some_and(|old| old.header.deletion_ms == 0 && put.header.deletion_ms != 0);
-
-    let free = quota.saturating_sub(state.memory_bytes() + growth);
-    let fits = |share: u64| state.namespace_bytes(namespace) + growth <= share.max(quota / 16).max(MIN_SHARE_BYTES);
-    let has_headroom = || old.is_some() || put.key.resource == "events" || replaces_lost_pod(state, put);
-    if growth == 0 || starts_deletion || fits(free) || (fits(free.saturating_mul(2)) && has_headroom()) {
+    let is_terminating = put.header.deletion_ms != 0;
+    let starts_deletion = is_terminating && old.is_some_and(|old| old.header.deletion_ms == 0);
+    if growth == 0 || starts_deletion {
         return Ok(());
     }
-    Err(BudgetExceeded::ShareUsedUp { namespace: namespace.to_owned(), quota })
+
+    let bytes = state.namespace_bytes(namespace) + growth;
+    let free = quota.saturating_sub(state.memory_bytes() + growth);
+    let has_headroom = old.is_some() || put.key.resource == "events";
+    if bytes <= share_bytes(quota, if has_headroom { free.saturating_mul(2) } else { free }) {
+        return Ok(());
+    }
+
+    let is_small_lease = Resource::of(&put.key) == LEASES && put.stored_bytes() <= SMALL_LEASE_BYTES;
+    let is_essential = match old {
+        Some(_) => writer == Writer::Controller || is_terminating || is_small_lease,
+        None => replaces_lost_pod(state, put),
+    };
+    let is_store_full = state.memory_bytes() >= quota - quota / 16;
+    if is_essential && (bytes <= quota / 4 * 3 || is_store_full) {
+        return Ok(());
+    }
+
+    let advice = master_memory::advice(state).into();
+    Err(BudgetExceeded::ShareUsedUp { namespace: namespace.to_owned(), quota, advice })
 }
 
 /// Returns whether the object is a pod whose controller has lost a pod to a node failure.
@@ -261,6 +303,6 @@ pub(crate) fn check(state: &State, command: &Command) -> Result<(), BudgetExceed
         if put.body.len() + put.managed_fields.len() > max_bytes {
             return Err(BudgetExceeded::ObjectTooLarge { resource: put.key.resource.clone(), limit: MAX_OBJECT_BYTES });
         }
-        check_share(state, put)
+        check_writer_share(state, put, Writer::Controller)
     })
 }

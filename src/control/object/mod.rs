@@ -7,6 +7,7 @@ pub mod encryption;
 pub mod event;
 pub mod header;
 pub mod json;
+pub mod master_memory;
 pub mod pod_edit;
 pub mod private;
 pub mod quarantine;

@@ -399,6 +399,7 @@ impl Registrar {
             api_address: request.api_address.clone(),
             removed: false,
             joiner: nonce_fingerprint(request),
+            memory_bytes: 0,
         };
         let now = self.now().as_second();
         let (id, command) = records::registration(state, &record, self.now());

@@ -58,7 +58,12 @@ impl Updater {
             self.change_membership(&own, &members).await?;
             tracing::info!(api = own.api_address, peer = own.peer_address, "recorded this master's new address");
         }
-        Ok(records::set_member_addresses(&self.replica, &self.config.member(), Timestamp::now()).await?)
+        let current = self.config.member();
+        let set = |record: &mut records::RaftMemberRecord| {
+            record.peer_address.clone_from(&current.peer_address);
+            record.api_address.clone_from(&current.api_address);
+        };
+        Ok(records::update_member(&self.replica, current.id, set, Timestamp::now()).await?)
     }
 
     /// Proposes this master's new address. The leader still sends to the old address, so a follower does not know who

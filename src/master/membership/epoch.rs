@@ -129,6 +129,7 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
         api_address: options.advertise_api.clone(),
         removed: false,
         joiner: String::new(),
+        memory_bytes: 0,
     };
     let mut commands = vec![records::remove_members(&state, None, now)];
     commands.extend(assume_leases_extended(&state, now)?);

@@ -10,6 +10,7 @@ pub(crate) mod hash_check;
 pub(crate) mod heartbeat_relay;
 pub(crate) mod join_checks;
 pub(crate) mod maintenance;
+pub(crate) mod memory;
 pub(crate) mod registration;
 pub(crate) mod tunnel_probe;
 pub(crate) mod voter;

@@ -137,6 +137,7 @@ impl Promoter {
                 api_address: own.api_address,
                 removed: false,
                 joiner: String::new(),
+                memory_bytes: 0,
             };
             let (_, command) = records::registration(&state, &record, Timestamp::now());
             records::check_applied(records::propose(&self.replica, command).await?)?;

@@ -396,6 +396,7 @@ struct ConnectionRequestHandler {
     stalls: SlowClientDetector,
     /// The anonymous requests so far, in units of one request for a file of the console.
     anonymous_requests: AtomicUsize,
+    max_unsent_bytes: usize,
     /// The expiry of an API client's certificate in Unix seconds, and the histogram of the time that is left.
     certificate_expiry: Option<(i64, metrics::Histogram)>,
 }
@@ -455,7 +456,7 @@ impl ConnectionRequestHandler {
         })?;
         // The gRPC streams of a node are few, and their queues are bounded.
         let response = match self.registration.budget().filter(|_| !is_grpc) {
-            Some(budget) => budget.meter(response)?,
+            Some(budget) => budget.meter(response, self.max_unsent_bytes)?,
             None => response,
         };
         Ok(self.stalls.track(apiserver::hold_until_sent(response, open)))
@@ -507,6 +508,7 @@ async fn serve_connection(
         activity: activity.clone(),
         stalls: stalls.clone(),
         anonymous_requests: AtomicUsize::new(0),
+        max_unsent_bytes: limits.unsent_bytes,
         certificate_expiry: expiry
             .filter(|_| profile.closes_on_certificate_expiry)
             .map(|expiry| (expiry, metrics::histogram!("apiserver_client_certificate_expiration_seconds"))),

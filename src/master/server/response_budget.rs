@@ -19,11 +19,6 @@ use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use parking_lot::{Mutex, MutexGuard};
 
-/// Large chunks are rejected while one user's unsent responses exceed this many bytes.
-const MAX_UNSENT_BYTES: usize = 256 << 20;
-/// Hard limit on one user's unsent response bytes. Small chunks are accepted up to it, so that a user with stalled
-/// watches can still work.
-const MAX_UNSENT_BYTES_HARD: usize = MAX_UNSENT_BYTES + (64 << 20);
 /// Size in bytes from which a response chunk counts as large. The API server shares such chunks between watches, so
 /// each is charged only once.
 const LARGE_CHUNK_BYTES: usize = 16 << 10;
@@ -47,16 +42,17 @@ struct Reservation {
 }
 
 impl ResponseBudget {
-    /// Charges a response, and each chunk of its body when it is produced.
+    /// Charges a response, and each chunk of its body when it is produced. Large chunks are rejected beyond
+    /// `max_bytes`. Small ones may take a quarter more, so that a user with stalled watches can still work.
     ///
     /// # Errors
     /// Fails if the budget is exhausted. The body fails in the same way later.
-    pub fn meter(self: &Arc<Self>, response: Response) -> io::Result<Response> {
-        let overhead = Arc::new(self.charge(RESPONSE_OVERHEAD_BYTES, None)?);
-        Ok(response.map(|body| Body::new(MeteredResponseBody { body, overhead })))
+    pub fn meter(self: &Arc<Self>, response: Response, max_bytes: usize) -> io::Result<Response> {
+        let overhead = Arc::new(self.charge(RESPONSE_OVERHEAD_BYTES, None, max_bytes)?);
+        Ok(response.map(|body| Body::new(MeteredResponseBody { body, overhead, max_bytes })))
     }
 
-    fn charge(self: &Arc<Self>, bytes: usize, address: Option<usize>) -> io::Result<Reservation> {
+    fn charge(self: &Arc<Self>, bytes: usize, address: Option<usize>, max_bytes: usize) -> io::Result<Reservation> {
         let is_new = address.is_none_or(|address| {
             let mut chunks = self.large_chunks();
             let holders = chunks.entry((address, bytes)).or_default();
@@ -65,7 +61,7 @@ impl ResponseBudget {
         });
         let before = if is_new { self.unsent_bytes.fetch_add(bytes, Ordering::Relaxed) } else { 0 };
         let charge = Reservation { budget: self.clone(), bytes, address };
-        let limit = if address.is_some() { MAX_UNSENT_BYTES } else { MAX_UNSENT_BYTES_HARD };
+        let limit = if address.is_some() { max_bytes } else { max_bytes + max_bytes / 4 };
         if before >= limit {
             metrics::counter!("hactl_api_responses_aborted_total").increment(1);
             return Err(io::Error::other(format!("the user's unsent responses exceed {limit} bytes")));
@@ -95,6 +91,7 @@ impl Drop for Reservation {
 struct MeteredResponseBody {
     body: Body,
     overhead: Arc<Reservation>,
+    max_bytes: usize,
 }
 
 struct MeteredResponseChunk {
@@ -122,7 +119,7 @@ impl http_body::Body for MeteredResponseBody {
                 Err(trailers) => return Ok(trailers),
             };
             let address = (data.len() >= LARGE_CHUNK_BYTES).then(|| data.as_ptr().addr());
-            let charge = self.overhead.budget.charge(data.len(), address).map_err(axum::Error::new)?;
+            let charge = self.overhead.budget.charge(data.len(), address, self.max_bytes).map_err(axum::Error::new)?;
             Ok(Frame::data(Bytes::from_owner(MeteredResponseChunk {
                 _charge: charge,
                 _overhead: self.overhead.clone(),
@@ -146,9 +143,11 @@ mod tests {
 
     use super::*;
 
+    const MAX_UNSENT_BYTES: usize = 48 << 20;
+
     /// Returns the chunk of a response whose body is dropped, as HTTP/2 holds it for a client that does not read.
     async fn unsent(budget: &Arc<ResponseBudget>, data: Bytes) -> Option<Bytes> {
-        let mut body = budget.meter(Response::new(Body::from(data))).ok()?.into_body();
+        let mut body = budget.meter(Response::new(Body::from(data)), MAX_UNSENT_BYTES).ok()?.into_body();
         body.frame().await?.ok()?.into_data().ok()
     }
 

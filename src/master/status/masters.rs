@@ -48,7 +48,6 @@ impl Survey {
             }
         }
         problems.extend_from_slice(&self.clocks);
-        problems.extend(store_full(&self.members));
         problems.extend(state_mismatch(&self.members));
         problems
     }
@@ -128,27 +127,6 @@ fn no_response(master: &pb::MemberInfo) -> Problem {
     Problem::new(Code::MasterUnreachable, message, remedy).about(Subject::master(name))
 }
 
-fn store_full(members: &[pb::MemberStatus]) -> Option<Problem> {
-    let disks = members.iter().filter_map(|member| member.status.as_ref()?.disk.as_ref());
-    let disk = disks.max_by_key(|disk| disk.store_bytes)?;
-    if !is_store_full(disk.store_bytes, disk.store_quota_bytes) {
-        return None;
-    }
-
-    let message = format!(
-        "new objects are rejected, because the store is full: its objects take {} MiB of {}",
-        disk.store_bytes >> 20,
-        disk.store_quota_bytes >> 20
-    );
-    Some(Problem::new(Code::StoreFull, message, "Delete objects, or raise the setting store-quota"))
-}
-
-/// Returns whether the store has no room for an object of 1 MiB, or of a sixteenth of a small quota. Creates are
-/// rejected before they exceed the quota, so a full store is usually just below it. A quota of 0 is no limit.
-fn is_store_full(bytes: u64, quota_bytes: u64) -> bool {
-    quota_bytes.saturating_sub(bytes) < (quota_bytes / 16).min(1 << 20)
-}
-
 fn state_mismatch(members: &[pb::MemberStatus]) -> Option<Problem> {
     let mut hashes = BTreeMap::<u64, &str>::new();
     for own in members.iter().filter_map(|member| member.status.as_ref()) {
@@ -165,20 +143,6 @@ fn state_mismatch(members: &[pb::MemberStatus]) -> Option<Problem> {
 mod tests {
     use super::*;
     use crate::status::grouping::group;
-
-    #[test]
-    fn a_store_just_below_its_quota_is_full() {
-        const GIB: u64 = 1 << 30;
-        for (bytes, quota, is_full) in [
-            (GIB, 0, false),
-            (0, 4096, false),
-            (GIB / 100 * 99, GIB, false),
-            (GIB - 100, GIB, true),
-            (GIB + 1, GIB, true),
-        ] {
-            assert_eq!(is_store_full(bytes, quota), is_full, "{bytes} of {quota}");
-        }
-    }
 
     /// Returns a survey in which the first `responding` voters respond.
     fn survey(voters: u64, responding: u64, leader: Option<u64>) -> Survey {

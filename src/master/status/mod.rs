@@ -20,6 +20,7 @@ mod nodes;
 mod ports;
 mod redundancy;
 pub(crate) mod snapshots;
+mod store;
 mod summary;
 pub(crate) mod upgrade;
 mod write_probe;
@@ -245,12 +246,14 @@ impl Reporter {
         let changed_at = if masters == 1 { self.config.address.borrow().changed_at } else { None };
         let now = unix_now();
         let settings = self.sessions.settings();
+        let cluster_settings = self.config.cluster_settings.current();
         let check = task::blocking(move || {
             let nodes = node_summaries(&state);
             let mut problems = control::failover::outage::problems(&state);
             problems.extend(nodes.iter().filter_map(|node| nodes::certificate_problem(node, now)));
             problems.extend(address_problems::describe(&state, changed_at.map(|at| (api_address.as_str(), at))));
             problems.extend(addresses::notices(addresses::in_use(&state), &settings.network));
+            problems.extend(store::problems(&state, &cluster_settings));
             problems.extend(crate::quarantine::problems(&state));
             problems.extend(sessions::rollback::problem(&state, epoch));
             problems.extend(control::aggregation::availability::problems(&state));

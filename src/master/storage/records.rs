@@ -6,6 +6,7 @@
 //!
 //! **Invariant:** a member ID is registered once and its record is never deleted, so IDs are never reused.
 
+use control::object::master_memory::MEMBERS;
 use replica::Replica;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,6 @@ use crate::snapshot::key::AuthenticationKey;
 /// The API group of the masters' internal records.
 pub const GROUP: &str = "hactl.io";
 const TOKENS: Resource<'static> = Resource::new(GROUP, "jointokens");
-const MEMBERS: Resource<'static> = Resource::new(GROUP, "members");
 const RECOVERY: Resource<'static> = Resource::new(GROUP, "recovery");
 /// The header field that marks the record of a removed member.
 const REMOVED_FIELD: &str = "removed";
@@ -70,6 +70,9 @@ pub struct RaftMemberRecord {
     /// Fingerprint of the nonce in the member's join request, so that a retried join gets the same member ID.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub joiner: String,
+    /// The memory that the master may use, in bytes; 0 until it has stored it. See [`control::object::master_memory`].
+    #[serde(default)]
+    pub memory_bytes: u64,
 }
 
 /// What the cluster knows of its recovery key.
@@ -110,7 +113,7 @@ pub fn member_key(id: u64) -> Key {
     MEMBERS.key("", format!("{id:020}"))
 }
 
-/// Returns a watch filter that matches the registration and removal of one member.
+/// Returns a watch filter that matches the record of one member.
 pub fn member_filter(id: u64) -> replica::watch::WatchFilter {
     let key = member_key(id);
     replica::watch::WatchFilter::resource(Resource::of(&key)).named(key.name)
@@ -168,23 +171,23 @@ pub async fn delete_tokens(replica: &Replica, ids: &[String], now: jiff::Timesta
     check_applied(propose(replica, Command { ops, time_ms: now.as_millisecond(), ..Command::default() }).await?)
 }
 
-/// Updates the addresses in the record of a member, if it has one and they differ.
+/// Applies `change` to the record of a member, and stores the result if it differs. Does nothing if the member has no
+/// record or was removed.
 ///
 /// # Errors
 /// Fails if the leader cannot be reached or the record changed concurrently.
-pub async fn set_member_addresses(
+pub async fn update_member(
     replica: &Replica,
-    own: &rpc::pb::MemberInfo,
+    id: u64,
+    change: impl FnOnce(&mut RaftMemberRecord),
     now: jiff::Timestamp,
 ) -> Result<(), Status> {
-    let state = replica.local_state();
-    let key = member_key(own.id);
-    let Some((revision, current)) = state.get(&key).map(|record| record.revision).zip(member(&state, own.id)) else {
-        return Ok(());
-    };
-    let peer_address = own.peer_address.clone();
-    let api_address = own.api_address.clone();
-    let updated = RaftMemberRecord { peer_address, api_address, ..current.clone() };
+    let key = member_key(id);
+    let Some(stored) = replica.local_state().get(&key).cloned() else { return Ok(()) };
+    let Some(current) = spec::<RaftMemberRecord>(&stored) else { return Ok(()) };
+    let revision = stored.revision;
+    let mut updated = current.clone();
+    change(&mut updated);
     if current.removed || updated == current {
         return Ok(());
     }
@@ -423,6 +426,7 @@ mod tests {
             api_address: String::new(),
             removed: false,
             joiner: String::new(),
+            memory_bytes: 0,
         };
         let (id, command) = registration(&stale, &member, jiff::Timestamp::UNIX_EPOCH);
         replica.propose(command).await.expect("registered");

@@ -147,7 +147,7 @@ impl RunningTestMaster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_master_starts_serves_and_lets_a_second_master_join_and_leave() {
-    let one = start_first_master().await;
+    let one = start_first_master_with(|config| config.read_memory = || Ok(1 << 30)).await;
     assert_eq!(one.get("/livez").await, StatusCode::OK);
     let status = one.wait_for_leader().await;
     assert_eq!((status.leader, status.members.len()), (1, 1), "{status:?}");
@@ -196,7 +196,9 @@ async fn a_master_starts_serves_and_lets_a_second_master_join_and_leave() {
     let joined = join(&options).await.expect("joins again");
     assert_eq!((joined.member_id, first_answer.member_id), (Some(2), Some(2)));
     assert_eq!(joined.settings["service-cluster-ip-range"], control::Settings::default().service_cidr.to_string());
-    let two = start(on_loopback(Config::new(data.path(), joined.cluster_id, 2)), data).await;
+    let mut config = on_loopback(Config::new(data.path(), joined.cluster_id, 2));
+    config.read_memory = || Ok(512 << 20);
+    let two = start(config, data).await;
     let voters = async {
         loop {
             let status = one.wait_for_leader().await;
@@ -208,6 +210,7 @@ async fn a_master_starts_serves_and_lets_a_second_master_join_and_leave() {
     };
     tokio::time::timeout(TIMEOUT, voters).await.expect("the second becomes a voter in time");
     assert_eq!(two.get("/livez").await, StatusCode::OK);
+    one.wait_for_quota_of(85 << 20).await;
 
     // Any master accepts a request to transfer leadership.
     let transfer = pb::TransferLeaderRequest { to: 2 };
@@ -226,6 +229,7 @@ async fn a_master_starts_serves_and_lets_a_second_master_join_and_leave() {
         }
     };
     tokio::time::timeout(TIMEOUT, alone).await.expect("one is left in time");
+    one.wait_for_quota_of(256 << 20).await;
     two.stop().await;
     one.stop().await;
 }

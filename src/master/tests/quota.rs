@@ -1,5 +1,7 @@
 //! Tests of the store quota as API clients and nodes experience it.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use axum::body::Body;
 use http::Method;
 use http_body_util::BodyExt;
@@ -116,11 +118,15 @@ impl HeartbeatSession {
 impl RunningTestMaster {
     /// Waits until the quota is enforced: the state version has been raised and the quota is stored.
     async fn wait_for_quota(&self) {
+        self.wait_for_quota_of(QUOTA).await;
+    }
+
+    pub(super) async fn wait_for_quota_of(&self, bytes: u64) {
         let in_force = async {
             loop {
                 let status = self.wait_for_leader().await;
                 let own = status.members[0].status.as_ref();
-                let quota = own.and_then(|own| own.disk).is_some_and(|disk| disk.store_quota_bytes == QUOTA);
+                let quota = own.and_then(|own| own.disk).is_some_and(|disk| disk.store_quota_bytes == bytes);
                 let has_namespace = self.get("/api/v1/namespaces/default").await == StatusCode::OK;
                 if quota && has_namespace && own.is_some_and(|own| own.state_version == state::VERSION) {
                     return;
@@ -262,5 +268,29 @@ async fn a_full_store_accepts_the_write_that_raises_its_quota() {
 
     super::live_settings::replace(&one, json!({"store-quota": "100MiB", "history-retention": "10m"})).await;
     assert_eq!(api.create("again").await.0, StatusCode::CREATED);
+    one.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_quota_follows_the_memory_of_a_running_master() {
+    static MEMORY: AtomicU64 = AtomicU64::new(1 << 30);
+    let one = start_first_master_with(|config| config.read_memory = || Ok(MEMORY.load(Ordering::Relaxed))).await;
+    one.wait_for_quota_of(256 << 20).await;
+    MEMORY.store(300 << 20, Ordering::Relaxed);
+    one.wait_for_quota_of(32 << 20).await;
+
+    let mut api = one.api().await;
+    let mut number = 0;
+    let rejection = loop {
+        number += 1;
+        match api.create(&format!("big-{number}")).await {
+            (StatusCode::CREATED, _) => {}
+            (StatusCode::INSUFFICIENT_STORAGE, body) => break body["message"].to_string(),
+            other => panic!("{other:?}"),
+        }
+    };
+    assert!(rejection.contains("Master master-1 has 300 MiB of memory"), "{rejection}");
+    let problems = rpc::problem::decode(&one.wait_for_leader().await.problems);
+    assert!(problems.iter().any(|problem| problem.code == problem::Code::StoreNearlyFull), "{problems:?}");
     one.stop().await;
 }

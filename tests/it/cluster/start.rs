@@ -114,7 +114,9 @@ fn number(value: &str) -> f64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_limit_is_exported_as_a_metric() {
-    let local = LocalTestCluster::up_with(1, 0, &["--max-requests-inflight", "1234"]);
+    // The defaults of the last two depend on the machine's memory.
+    let flags = ["--max-requests-inflight", "1234", "--store-quota", "100MiB", "--history-bytes", "20MiB"];
+    let local = LocalTestCluster::up_with(1, 0, &flags);
     let request = http::Request::get("/metrics").body(Vec::new()).expect("request");
     let metrics = local.client("local").await.request_text(request).await.expect("metrics");
     let shown = |setting: &str| -> Option<f64> {
@@ -126,17 +128,20 @@ async fn every_limit_is_exported_as_a_metric() {
     for setting in daemon::settings::definitions() {
         let label = setting.name;
         if bounds.iter().any(|bound| label.starts_with(bound)) {
-            let wanted = if label == "max-requests-inflight" { 1234.0 } else { number(setting.default.expect(label)) };
+            let given = flags.chunks(2).find(|flag| flag[0] == format!("--{label}")).map(|flag| flag[1]);
+            let wanted = number(given.or(setting.default).expect(label));
             assert_eq!(shown(label), Some(wanted), "{label}");
             count += 1;
         }
     }
+    let memory = ::settings::MemoryLimits::new(base::memory::limit_bytes().expect("the memory"));
+    let large_bodies = (memory.body_bytes / (3 << 20)).to_string();
     let without_setting = [
         ("max-requests-inflight-per-user", "617"),
         ("raft-log-bytes", "64MiB"),
         ("raft-batch-bytes", "2MiB"),
         ("api-body", "3MiB"),
-        ("api-large-bodies", "100"),
+        ("api-large-bodies", large_bodies.as_str()),
         ("max-requests-inflight-system", "200"),
         ("api-administrators", "20"),
         ("api-watches", "20000"),

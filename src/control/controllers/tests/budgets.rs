@@ -106,6 +106,40 @@ fn a_namespace_leaves_as_much_of_the_store_free_as_it_takes() {
 }
 
 #[test]
+fn an_application_keeps_running_in_a_store_that_others_have_filled() {
+    let mut world = ControllerTestHarness::new();
+    world.create(NAMESPACES, json!({ "metadata": { "name": "other" } }));
+    let key = world.create(REPLICA_SETS, deployment("web", 1));
+    let object = |namespace: &str| json!({ "metadata": { "name": "a", "namespace": namespace } });
+    store_padded(&mut world, "configmaps", &object("default"), 9 << 20);
+    store_padded(&mut world, "configmaps", &object("other"), 11 << 20);
+    let put = |key: Key, bytes: usize, deletion_ms: i64| state::PutObjectOp {
+        key,
+        header: state::RecordHeader { deletion_ms, ..Default::default() },
+        body: vec![b' '; bytes].into(),
+        ..Default::default()
+    };
+    let lease = state::resource::LEASES.key("default", "lock");
+    let terminating = Key::new("example.com", "databases", "default", "old");
+    let puts = [put(lease.clone(), 500, 0), put(terminating.clone(), 500, 1)];
+    world
+        .state
+        .apply(Default::default(), &Command { ops: puts.map(StoreTransactionOp::put).to_vec(), ..Command::default() });
+    world.apply(&crate::cluster_settings::set_quota(20 << 20));
+
+    for (write, is_accepted) in [
+        (put(lease.clone(), 600, 0), true),
+        (put(lease, 60_000, 0), false),
+        (put(terminating, 600, 1), true),
+        (put(key.clone(), 60_000, 0), false),
+    ] {
+        assert_eq!(budget::check_share(&world.state, &write).is_ok(), is_accepted, "{}", write.key);
+    }
+    let plan = reconcile(&mut world, "replicaset", &key);
+    assert_eq!(["pods", "replicasets"].map(|resource| written(&plan, resource)), [0, 1], "only its status is written");
+}
+
+#[test]
 fn a_controller_writes_no_object_beyond_the_size_limit() {
     let mut world = ControllerTestHarness::new();
     let key = world.create(DEPLOYMENTS, huge_workload(record::MAX_OBJECT_BYTES));

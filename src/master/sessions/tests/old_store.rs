@@ -12,6 +12,7 @@ fn cluster_with_masters(names: &[&str]) -> State {
             api_address: String::new(),
             removed: false,
             joiner: String::new(),
+            memory_bytes: 0,
         };
         let (_, command) = records::registration(&state, &member, jiff::Timestamp::UNIX_EPOCH);
         state.apply(RaftEntryId { term: 1, index: state.revision() + 1 }, &command);
