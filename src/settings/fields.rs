@@ -166,7 +166,7 @@ pub struct Settings {
     /// How long old versions of objects stay readable, for resumed watches and paginated lists; at least 5m.
     #[arg(long, default_value = "5m", value_parser = units::duration, group = CLUSTER)]
     pub history_retention: Duration,
-    /// Maximum total size of old object versions; above it they are compacted early, with a warning.
+    /// Maximum total size of old object versions; above it, the busiest kinds and namespaces lose theirs early.
     /// The default follows from the smallest master's memory: 64MiB for 1 GiB, and at most 128MiB.
     #[arg(long, value_parser = units::size, group = CLUSTER)]
     pub history_bytes: Option<u64>,
