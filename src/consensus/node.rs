@@ -276,7 +276,8 @@ pub(crate) async fn open(
     let (snapshots, log) = opened.await??;
     let loaded = async {
         let snapshots = Arc::new(snapshots?);
-        let (store, loaded) = load_state(&config, &storage, &transport, &log, &snapshots).await?;
+        let in_memory = published.as_ref().map(|published| published.state.load_full()).unwrap_or_default();
+        let (store, loaded) = load_state(&config, &storage, &transport, &log, &snapshots, in_memory).await?;
         Ok::<_, Error>((store, loaded, snapshots))
     };
     let (store, loaded, snapshots) = match loaded.await {
@@ -421,6 +422,7 @@ async fn load_state(
     transport: &Arc<dyn PeerTransport>,
     log: &RaftLogStore,
     snapshots: &Arc<RaftSnapshotStore>,
+    published: Arc<State>,
 ) -> Result<(StateWriterHandle, LoadedStateDatabase), Error> {
     let id = config.member.id;
     let data_dir = config.data_dir.as_path();
@@ -435,10 +437,15 @@ async fn load_state(
         let dir = data_dir.to_owned();
         let log = log.clone();
         let snapshots = snapshots.clone();
+        let published = published.clone();
         let open = storage.executor().call(move || {
             let from_the_start = log.is_complete();
-            let rebuild =
-                RebuildSources { log_is_complete: from_the_start, purged: log.purged(), snapshots: &snapshots };
+            let rebuild = RebuildSources {
+                log_is_complete: from_the_start,
+                purged: log.purged(),
+                snapshots: &snapshots,
+                published: &published,
+            };
             StateWriterHandle::open(storage, &dir, &rebuild, newest)
         });
         async move { open.await? }

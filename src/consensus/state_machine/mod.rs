@@ -352,7 +352,8 @@ impl RaftStateMachine<RaftTypes> for ClusterStateMachine {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
         self.rows.clear();
         self.rows_bytes = 0;
-        let loaded = self.store.install(snapshot.data()).await.inspect_err(|error| {
+        let published = self.published.state.load_full();
+        let loaded = self.store.install(snapshot.data(), published).await.inspect_err(|error| {
             if let crate::Error::Mismatch(reason) = error {
                 let _ = self.published.unsupported_version.set(reason.clone());
             }

@@ -64,7 +64,7 @@ struct PendingStateRows {
 enum WriteJob {
     Write,
     Checkpoint { dir: PathBuf, done: oneshot::Sender<Result<SnapshotMeta, Error>> },
-    Install { from: PathBuf, done: oneshot::Sender<Result<LoadedStateDatabase, Error>> },
+    Install { from: PathBuf, published: Arc<State>, done: oneshot::Sender<Result<LoadedStateDatabase, Error>> },
     Stop { flush: bool },
 }
 
@@ -86,6 +86,8 @@ pub struct RebuildSources<'a> {
     pub purged: Option<LogId>,
     /// The local snapshots.
     pub snapshots: &'a RaftSnapshotStore,
+    /// The state that readers still have if the storage is being reopened, or else an empty one.
+    pub published: &'a State,
 }
 
 impl StateWriterHandle {
@@ -112,8 +114,8 @@ impl StateWriterHandle {
             }
         }
         let path = dir.join(&current);
-        let opened =
-            storage.database(&path, RaftDatabaseKind::State).and_then(|db| Ok((load(db.as_ref(), &path, newest)?, db)));
+        let opened = storage.database(&path, RaftDatabaseKind::State);
+        let opened = opened.and_then(|db| Ok((load_beside(db.as_ref(), &path, newest, rebuild.published)?, db)));
         let opened = opened.and_then(|(loaded, db)| match loaded.applied < rebuild.purged {
             true => Err(corrupt(&path, "it ends before the log begins")),
             false => Ok((loaded, db)),
@@ -189,10 +191,11 @@ impl StateWriterHandle {
         outcome.await.map_err(|_| stopped())?
     }
 
-    /// Replaces the database by a copy of the one in `from`.
-    pub async fn install(&self, from: PathBuf) -> Result<LoadedStateDatabase, Error> {
+    /// Replaces the database by a copy of the one in `from`. Readers keep the `published` state meanwhile, so the new
+    /// one shares its unchanged objects.
+    pub async fn install(&self, from: PathBuf, published: Arc<State>) -> Result<LoadedStateDatabase, Error> {
         let (done, outcome) = oneshot::channel();
-        self.send(WriteJob::Install { from, done }).await?;
+        self.send(WriteJob::Install { from, published, done }).await?;
         outcome.await.map_err(|_| stopped())?
     }
 
@@ -223,6 +226,15 @@ pub fn members(storage: &dyn StorageBackend, data_dir: &Path) -> Option<StoredMe
 }
 
 pub(crate) fn load(db: &dyn KeyValueDatabase, dir: &Path, newest: u32) -> Result<LoadedStateDatabase, Error> {
+    load_beside(db, dir, newest, &State::default())
+}
+
+fn load_beside(
+    db: &dyn KeyValueDatabase,
+    dir: &Path,
+    newest: u32,
+    published: &State,
+) -> Result<LoadedStateDatabase, Error> {
     let meta = match db.get(APPLIED_META_KEY)? {
         Some(bytes) => {
             let decoded = wire::decode_snapshot_meta(&bytes.into());
@@ -230,7 +242,7 @@ pub(crate) fn load(db: &dyn KeyValueDatabase, dir: &Path, newest: u32) -> Result
         }
         None => SnapshotMeta::default(),
     };
-    let state = rows::load(db, dir)?;
+    let state = rows::load_beside(db, dir, published)?;
     crate::state_machine::check_version_supported(&state, newest)?;
     Ok(LoadedStateDatabase { state, applied: meta.last_log_id, membership: meta.last_membership })
 }
@@ -249,7 +261,7 @@ impl RebuildSources<'_> {
         let path = dir.join(&name);
         let open = || {
             let db = storage.database(&path, RaftDatabaseKind::State)?;
-            Ok::<_, Error>((load(db.as_ref(), &path, newest)?, db))
+            Ok::<_, Error>((load_beside(db.as_ref(), &path, newest, self.published)?, db))
         };
         let reaches = |snapshot: &RaftSnapshot| snapshot.meta.last_log_id >= self.purged;
         let of_snapshot = match self.snapshots.current().filter(reaches) {
@@ -322,8 +334,8 @@ impl StateWriter {
                     }
                     let _ = done.send(outcome);
                 }
-                WriteJob::Install { from, done } => {
-                    let outcome = self.install(&from);
+                WriteJob::Install { from, published, done } => {
+                    let outcome = self.install(&from, &published);
                     if let Err(error) = &outcome {
                         self.fail(error);
                     }
@@ -409,13 +421,13 @@ impl StateWriter {
         Ok(self.meta.clone())
     }
 
-    fn install(&mut self, from: &Path) -> Result<LoadedStateDatabase, Error> {
+    fn install(&mut self, from: &Path, published: &State) -> Result<LoadedStateDatabase, Error> {
         let name = next_name(&self.current);
         let dir = self.dir.join(&name);
         self.storage.remove_directory(&dir)?;
         self.storage.link_directory(from, &dir)?;
         let db = self.storage.database(&dir, RaftDatabaseKind::State)?;
-        let loaded = load(db.as_ref(), &dir, self.newest)?;
+        let loaded = load_beside(db.as_ref(), &dir, self.newest, published)?;
         self.storage.replace(&self.dir.join("current"), name.as_bytes())?;
         let old = self.dir.join(std::mem::replace(&mut self.current, name));
         self.db = db;

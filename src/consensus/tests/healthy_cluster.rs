@@ -102,6 +102,33 @@ async fn a_new_member_catches_up_from_a_snapshot_after_the_log_is_purged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_installed_snapshot_shares_unchanged_objects_with_the_previous_state() {
+    let mut cluster = RaftTestCluster::new(TestDisk::Sim);
+    cluster.tune = |config| (config.snapshot_entries, config.keep_entries) = (50, 10);
+    cluster.start(1).await.expect("starts");
+    cluster.members[&1].initialize().await.expect("the first member");
+    cluster.join(2).await;
+    cluster.join(3).await;
+    accepted(cluster.replica(1).propose(put("unchanged", "1")).await);
+    cluster.catch_up(3, 1).await;
+    let before = cluster.state(3);
+
+    cluster.net.set_cut(3, true);
+    let mut metrics = cluster.members[&1].inner().raft.metrics();
+    for n in 0..200 {
+        accepted(cluster.replica(1).propose(put("changed", &n.to_string())).await);
+    }
+    let purged = metrics.wait_until(|metrics| metrics.purged.is_some_and(|id| id.index > before.applied().index + 50));
+    tokio::time::timeout(super::cluster::TEST_TIMEOUT, purged).await.expect("the log is purged").expect("running");
+    cluster.net.set_cut(3, false);
+    cluster.catch_up(3, 1).await;
+
+    cluster.assert_equal(&[1, 3]);
+    let record = |state: &state::State| state.get(&key("unchanged")).cloned().expect("exists");
+    assert!(std::sync::Arc::ptr_eq(&record(&before), &record(&cluster.state(3))));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_is_bounded_by_count_and_by_bytes() {
     const ENTRY: usize = 100 << 10;
     let by_count: fn(&mut crate::Config) = |config| (config.snapshot_entries, config.keep_entries) = (20, 5);

@@ -30,7 +30,8 @@ impl StoreBuilder<RaftTypes, RaftLogStore, ClusterStateMachine, tempfile::TempDi
         )
         .expect("log");
         let snapshots = Arc::new(RaftSnapshotStore::open(storage.clone(), dir.path()).expect("snapshots"));
-        let rebuild = RebuildSources { log_is_complete: true, purged: None, snapshots: &snapshots };
+        let empty = state::State::default();
+        let rebuild = RebuildSources { log_is_complete: true, purged: None, snapshots: &snapshots, published: &empty };
         let (store, loaded) = StateWriterHandle::open(storage, dir.path(), &rebuild, state::VERSION).expect("state");
         let published = Arc::new(PublishedState::new(&loaded, u64::MAX, RetentionTracker::new(u64::MAX, u64::MAX)));
         Ok((dir, log, ClusterStateMachine::new(loaded, published, store, snapshots)))

@@ -3,6 +3,7 @@
 //! **Invariant:** the result equals the state that produced the rows, including hash, history and indexes. A missing,
 //! duplicate or misplaced row is always an error.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
@@ -32,12 +33,37 @@ pub struct StateLoader {
     /// The object key being restored, and its newest version read so far.
     pending: Option<(SharedKey, Option<Arc<Record>>)>,
     events: Vec<Arc<ChangeEvent>>,
+    /// The state that is in memory already, and the old versions in its history by their revision.
+    loaded: State,
+    loaded_history: BTreeMap<Revision, Arc<Record>>,
 }
 
 impl StateLoader {
     /// Creates a restorer that has read no rows yet.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Creates a restorer whose result shares the memory of every object version that `loaded` has too. The result
+    /// does not depend on `loaded`, which may be older, newer or unrelated.
+    pub fn beside(loaded: &State) -> Self {
+        let old_versions = loaded.events.values().filter_map(|event| event.old.clone());
+        let loaded_history = old_versions.map(|record| (record.revision, record)).collect();
+        Self { loaded: loaded.clone(), loaded_history, ..Self::default() }
+    }
+
+    /// Returns the equal record of the loaded state, or else `record`.
+    fn share_record(&self, key: &Key, record: Record) -> Arc<Record> {
+        let mut candidates = self.loaded_history.get(&record.revision).into_iter().chain(self.loaded.get(key));
+        let equal = candidates.find(|known| known.revision == record.revision && ***known == record);
+        equal.cloned().unwrap_or_else(|| Arc::new(record))
+    }
+
+    fn share_key(&self, key: Key) -> SharedKey {
+        match self.loaded.get_entry(&key) {
+            Some((known, _)) => known.clone(),
+            None => SharedKey::new(key),
+        }
     }
 
     /// Adds the next stored row to the state being restored.
@@ -98,19 +124,20 @@ impl StateLoader {
         }
         let new = version.header.map(|mut header| {
             header.shrink();
-            Arc::new(Record {
+            let record = Record {
                 header,
                 body: version.body,
                 split: version.split,
                 managed_fields: version.managed_fields,
                 created: version.created,
                 revision,
-            })
+            };
+            self.share_record(&key, record)
         });
         if revision > self.state.revision {
             return corrupt(format!("{key} is at revision {revision}, the store at {}", self.state.revision));
         }
-        let (key, old) = self.pending.take().unwrap_or_else(|| (SharedKey::new(key), None));
+        let (key, old) = self.pending.take().unwrap_or_else(|| (self.share_key(key), None));
         if revision > self.state.compacted && revision > self.state.marks.get(WatchTopic::collection(&key)).event {
             let continues = new.as_ref().is_none_or(|new| new.created < revision);
             if continues != old.is_some() {

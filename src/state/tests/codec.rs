@@ -122,3 +122,27 @@ fn export_without_history_restores_the_same_state() {
     assert_eq!(restored.compacted(), restored.revision());
     assert_eq!(restored, state);
 }
+
+#[test]
+fn a_state_that_is_loaded_beside_another_shares_the_versions_of_both() {
+    let older = seeded_state();
+    let mut newer = older.clone();
+    apply(&mut newer, &command(vec![test_object("a/x").body("2").put(), test_object("a/z").put()]));
+    let mut diverged = older.clone();
+    apply(&mut diverged, &command(vec![test_object("a/x").body("3").put()]));
+
+    let both = older.revision();
+    for (stored, loaded) in [(&newer, &older), (&older, &newer), (&newer, &diverged)] {
+        let mut loader = StateLoader::beside(loaded);
+        for (key, value) in codec::dump(stored) {
+            loader.add_row(&key, &value).expect("a row of a state");
+        }
+        let restored = loader.finish().expect("a state");
+        assert_eq!(&restored, stored);
+
+        for short in ["@a", "a/x", "n1"] {
+            let version = |state: &State| state.get_at(&key(short), both).expect("not compacted").expect("exists");
+            assert!(std::sync::Arc::ptr_eq(&version(&restored), &version(loaded)), "{short}");
+        }
+    }
+}
