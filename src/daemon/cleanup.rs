@@ -46,7 +46,7 @@ const KEY_FILES: [&str; 25] = [
 /// The user's seccomp profiles, which are kept although they are in a directory of hactl.
 const SECCOMP_PROFILES: &str = "kubelet/seccomp";
 /// All other entries that hactl creates in a data dir, except `volumes`.
-const OTHER_ENTRIES: [&str; 28] = [
+const OTHER_ENTRIES: [&str; 29] = [
     SETTINGS_TRIAL,
     master::settings::cache::FILE,
     "address.json",
@@ -74,6 +74,7 @@ const OTHER_ENTRIES: [&str; 28] = [
     "draft",
     FORMER_DATA_DIR_MARKER,
     "lock",
+    INSTALLATION_COPY,
     // Last, so that an interrupted `hactl cluster leave` can be repeated.
     "hactl.json",
 ];
@@ -86,6 +87,8 @@ pub const FORMER_DATA_DIR_MARKER: &str = "former-data-dir";
 pub(crate) const LAST_FAILURE: &str = "last-failure";
 /// The file that holds the settings with which this machine restarts on trial.
 pub(crate) const SETTINGS_TRIAL: &str = "settings-trial.json";
+/// The copy of `hactl.json`.
+pub(crate) const INSTALLATION_COPY: &str = "hactl.json.copy";
 /// The default directory of automatic snapshots. Emptying the data directory keeps it, because it may hold the last
 /// copy of the cluster.
 pub const AUTO_SNAPSHOTS: &str = master::snapshot::DEFAULT_DIR;

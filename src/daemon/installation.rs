@@ -1,5 +1,6 @@
 //! `<data-dir>/hactl.json`: the cluster membership and roles that `init` or `join` set up for this machine. The file is
-//! written last, so a data directory without it does not belong to any cluster.
+//! written last, so a data directory without it does not belong to any cluster. Every command that repairs a machine
+//! needs it, and nothing else records its contents, so a copy beside it takes its place if it is lost or damaged.
 //!
 //! **Invariant:** a command loads this file before it opens a database or writes to the directory, so a directory of
 //! another format stays untouched.
@@ -14,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use state::DATA_FORMAT;
 
-use crate::error::{DataDirError, ErrorContextExt, Result};
+use crate::error::{DataDirError, Error, ErrorContextExt, Result};
 use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::{cleanup, lock, setting};
 
@@ -23,6 +24,7 @@ pub const DEFAULT_DATA_DIR: &str = "/var/lib/hactl";
 /// File name of the administrator's kubeconfig, which `init` writes into the data directory.
 pub const ADMIN_KUBECONFIG: &str = "admin.kubeconfig";
 const FILE: &str = "hactl.json";
+const COPY: &str = cleanup::INSTALLATION_COPY;
 /// File in the data directory that holds the nonce by which the masters recognize a retried join.
 pub const JOIN_NONCE_FILE: &str = "join.nonce";
 /// Marker file that exists while a data directory is being prepared.
@@ -94,17 +96,25 @@ impl Installation {
         Ok(())
     }
 
-    /// Returns whether `data_dir` contains `hactl.json`.
+    /// Returns whether `data_dir` contains `hactl.json` or its copy.
     pub fn exists(data_dir: &Path) -> bool {
-        data_dir.join(FILE).exists()
+        data_dir.join(FILE).exists() || data_dir.join(COPY).exists()
     }
 
-    /// Reads `hactl.json` from `data_dir`.
+    /// Reads `hactl.json` from `data_dir`, or its copy if it is missing, unreadable or corrupt.
     ///
     /// # Errors
-    /// Fails if the file is missing, unreadable or corrupt, or if the directory has another format.
+    /// Fails if neither can be used, or if the directory has another format.
     pub fn load(data_dir: &Path) -> Result<Self> {
-        let text = Self::read(data_dir)?;
+        match Self::load_file(data_dir, FILE) {
+            Err(Error::DataDir(DataDirError::NotInstalled(_))) => Self::load_file(data_dir, COPY),
+            Err(error @ Error::Failed { .. }) => Self::load_file(data_dir, COPY).map_err(|_| error),
+            loaded => loaded,
+        }
+    }
+
+    fn load_file(data_dir: &Path, name: &str) -> Result<Self> {
+        let text = Self::read(data_dir, name)?;
         let header: FormatHeader = Self::decode(data_dir, &text)?;
         match header.format.cmp(&DATA_FORMAT) {
             Ordering::Less => Err(DataDirError::OlderFormat(data_dir.to_owned()).into()),
@@ -119,13 +129,12 @@ impl Installation {
     /// # Errors
     /// Fails if the file is missing, unreadable or corrupt, or if the directory has a newer format.
     pub fn load_for_removal(data_dir: &Path) -> Result<Self> {
-        let text = Self::read(data_dir)?;
-        let header: FormatHeader = Self::decode(data_dir, &text)?;
-        if header.format >= DATA_FORMAT {
-            return Self::load(data_dir);
+        match Self::load(data_dir) {
+            Err(Error::DataDir(DataDirError::OlderFormat(_))) => {}
+            loaded => return loaded,
         }
 
-        let mut installation: Self = Self::decode(data_dir, &text)?;
+        let mut installation: Self = Self::decode(data_dir, &Self::read(data_dir, FILE)?)?;
         let cluster_cidr = setting!(cluster_cidr).name;
         let kept = [setting!(docker_host).name, cluster_cidr];
         installation.settings.retain(|name, _| kept.contains(&name.as_str()));
@@ -138,8 +147,8 @@ impl Installation {
         Ok(installation)
     }
 
-    fn read(data_dir: &Path) -> Result<Vec<u8>> {
-        let path = data_dir.join(FILE);
+    fn read(data_dir: &Path, name: &str) -> Result<Vec<u8>> {
+        let path = data_dir.join(name);
         match std::fs::read(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 Err(DataDirError::NotInstalled(data_dir.to_owned()).into())
@@ -151,20 +160,43 @@ impl Installation {
     fn decode<T: DeserializeOwned>(data_dir: &Path, text: &[u8]) -> Result<T> {
         serde_json::from_slice(text).with_context(|| {
             format!(
-                "{} is damaged; restore it. If another master serves, you can instead move everything out of the data \
-                 dir except `volumes`, which holds the data of claims, and join this machine again under the same name",
+                "{} is damaged, and has no intact copy; restore it from a backup. Or move everything out of the data \
+                 dir except `volumes`, which holds the data of claims. Then join this machine again under the same \
+                 name, or, if no master is left, run `hactl cluster snapshot restore`",
                 data_dir.join(FILE).display()
             )
         })
     }
 
-    /// Writes `hactl.json` to `data_dir` atomically.
+    /// Writes `hactl.json` to `data_dir` atomically, and then its copy.
     ///
     /// # Errors
-    /// Fails if the file cannot be written.
+    /// Fails if a file cannot be written.
     pub fn save(&self, data_dir: &Path) -> Result<()> {
-        let path = data_dir.join(FILE);
         let json = serde_json::to_vec_pretty(self).context("cannot encode hactl.json")?;
+        Self::write(data_dir, FILE, &json)?;
+        Self::write(data_dir, COPY, &json)
+    }
+
+    /// Makes the copy equal to `hactl.json`, or restores that file from the copy. Call it once the roles have accepted
+    /// the contents. Blocks.
+    pub(crate) fn synchronize_copy(data_dir: &Path) -> Result<()> {
+        if let Err(error) = Self::load_file(data_dir, FILE) {
+            let cause = std::error::Error::source(&error).map(ToString::to_string);
+            tracing::warn!(cause, "hactl.json is missing or damaged; restoring it from its copy");
+            Self::load_file(data_dir, COPY)?;
+            return Self::write(data_dir, FILE, &Self::read(data_dir, COPY)?);
+        }
+
+        let json = Self::read(data_dir, FILE)?;
+        if Self::read(data_dir, COPY).is_ok_and(|copy| copy == json) {
+            return Ok(());
+        }
+        Self::write(data_dir, COPY, &json)
+    }
+
+    fn write(data_dir: &Path, name: &str, json: &[u8]) -> Result<()> {
+        let path = data_dir.join(name);
         base::fs::replace(&path, json, 0o600).with_context(|| format!("cannot write {}", path.display()))
     }
 
@@ -351,6 +383,27 @@ mod tests {
         std::fs::write(dir.path().join(FILE), stored.to_string()).expect("write");
         for loaded in [Installation::load(dir.path()), Installation::load_for_removal(dir.path())] {
             assert!(matches!(loaded, Err(crate::Error::DataDir(DataDirError::NewerFormat(_)))), "{loaded:?}");
+        }
+    }
+
+    #[test]
+    fn either_file_restores_the_other() {
+        let dir = tempfile::tempdir().expect("dir");
+        let stored = serde_json::json!({"format": DATA_FORMAT, "cluster_id": "c1", "epoch": 7, "name": "m"});
+        serde_json::from_value::<Installation>(stored).expect("valid").save(dir.path()).expect("save");
+        let intact = std::fs::read(dir.path().join(FILE)).expect("read");
+
+        for path in [FILE, COPY].map(|name| dir.path().join(name)) {
+            for damaged in [None, Some(""), Some("\0\0"), Some(r#"{"format": "#)] {
+                match damaged {
+                    Some(text) => std::fs::write(&path, text).expect("write"),
+                    None => std::fs::remove_file(&path).expect("remove"),
+                }
+                assert!(Installation::reject_existing(dir.path()).is_err(), "{path:?}: {damaged:?}");
+                assert_eq!(Installation::load(dir.path()).expect("one is intact").epoch, 7);
+                Installation::synchronize_copy(dir.path()).expect("restored");
+                assert_eq!(std::fs::read(&path).expect("read"), intact, "{path:?}: {damaged:?}");
+            }
         }
     }
 

@@ -121,6 +121,11 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         config.disk = disk.clone();
         config.retry = retry.clone();
         started.push(config.started.clone());
+        if let Some(node) = &installation.node
+            && let Err(error) = master::repair_node_certificate(&config, &node.name, &node.uid)
+        {
+            tracing::warn!(%error, "failed to check or replace the node's certificate");
+        }
         let api = listen_addresses(&settings, &role.advertise_api).api;
         let virtual_ip = VirtualIp::new(&config, api, link.standing.subscribe());
         roles.spawn(run_master(config, virtual_ip, installation.node.is_some(), shutdown.clone()));
@@ -158,6 +163,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     if roles.is_empty() {
         return Err(DataDirError::NoRole(data_dir.to_owned()).into());
     }
+    tasks.once("installation-copy", synchronize_installation(data_dir.to_owned(), started.clone()));
     tracing::info!(name = installation.name, cluster = installation.cluster_id, "started");
 
     // The address must not change during the shutdown, so its watcher ends here.
@@ -201,6 +207,16 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         return reexec(data_dir, flags);
     }
     result
+}
+
+/// Updates the copy of `hactl.json` once all roles have `started`, so that a file which they reject never replaces it.
+async fn synchronize_installation(data_dir: PathBuf, started: Vec<CancellationToken>) {
+    for role in started {
+        role.cancelled().await;
+    }
+    if let Err(error) = base::task::blocking(move || Installation::synchronize_copy(&data_dir)).await {
+        tracing::warn!(error = base::error::chain(&error), "failed to update hactl.json or its copy");
+    }
 }
 
 fn follow_settings_trial(tasks: &Supervisor, data_dir: &Path, trial: Result<Start>, restart: &CancellationToken) {

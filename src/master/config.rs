@@ -322,24 +322,26 @@ impl BootstrapFile {
     /// Fails if the file is missing, unreadable or corrupt.
     pub fn load(data_dir: &Path) -> Result<Self, Error> {
         let path = data_dir.join(Self::NAME);
-        let bytes = match std::fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                return Err(Error::Fenced(format!(
-                    "there is no {}, though this machine is a master: its data was lost. A new member takes its place: `hactl cluster \
-                     replace --data-dir {}`",
-                    path.display(),
-                    data_dir.display()
-                )));
-            }
-            Err(source) => return Err(Error::File { path, source }),
-        };
-        serde_json::from_slice(&bytes).map_err(|cause| {
-            Error::Fenced(format!(
-                "{} is damaged ({cause}); restore it, or make this machine a new member with `hactl cluster replace`",
-                path.display()
-            ))
-        })
+        let read = std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        read.map_err(|source| Error::File { path, source })
+    }
+
+    /// Reads `master.json`, and writes it again if it is missing, damaged or another member's.
+    ///
+    /// The new file says that the member has started, so it neither creates a cluster nor takes part without its log.
+    pub(crate) fn load_or_rebuild(config: &Config) -> Self {
+        match Self::load(&config.data_dir) {
+            Ok(file) if file.cluster_id == config.cluster_id && file.member_id == config.member_id => return file,
+            Ok(file) => tracing::warn!(?file, "master.json is another member's; replacing it"),
+            Err(error) => tracing::warn!(%error, "master.json is missing or damaged; replacing it"),
+        }
+
+        let cluster_id = config.cluster_id.clone();
+        let file = Self { cluster_id, member_id: config.member_id, members: Vec::new(), started: true };
+        if let Err(error) = file.save(&config.data_dir) {
+            tracing::warn!(%error, "failed to replace master.json");
+        }
+        file
     }
 
     /// Writes `master.json` to the data directory.
@@ -496,11 +498,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_or_damaged_master_file_needs_replacement() {
+    fn a_rebuilt_master_file_never_begins_a_cluster() {
         let dir = tempfile::tempdir().expect("dir");
-        assert!(BootstrapFile::load(dir.path()).expect_err("missing").needs_replacement());
-        std::fs::write(dir.path().join(BootstrapFile::NAME), "{").expect("write");
-        assert!(BootstrapFile::load(dir.path()).expect_err("damaged").needs_replacement());
+        let config = Config::new(dir.path(), "ours", 1);
+        let path = dir.path().join(BootstrapFile::NAME);
+        assert!(BootstrapFile::load_or_rebuild(&config).started, "it is missing");
+
+        for (text, started) in [
+            ("", true),
+            ("{", true),
+            (r#"{"cluster_id": "theirs", "member_id": 1, "members": []}"#, true),
+            (r#"{"cluster_id": "ours", "member_id": 2, "members": []}"#, true),
+            (r#"{"cluster_id": "ours", "member_id": 1, "members": []}"#, false),
+        ] {
+            std::fs::write(&path, text).expect("write");
+            assert_eq!(BootstrapFile::load_or_rebuild(&config).started, started, "{text}");
+            assert_eq!(BootstrapFile::load(dir.path()).expect(text).started, started, "{text}");
+        }
     }
 
     #[test]

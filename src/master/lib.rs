@@ -62,7 +62,7 @@ pub use operations::backup::auto::check_name as check_snapshot_name;
 pub use operations::upgrade::versions::StateVersionUpgrader;
 pub use operations::upgrade::{ClusterView, MachineView, UpgradeDriver, UpgradeOperations, UpgradeTarget};
 pub use peers::port_probe::connect as probe_tcp;
-pub use pki::trust::{RenewalOptions, renew_offline};
+pub use pki::trust::{RenewalOptions, renew_offline, repair_node_certificate};
 pub use run::run;
 pub use server::metrics::{
     install as install_metrics, render as render_process_metrics, render_node_metrics, run_upkeep as run_metrics_upkeep,

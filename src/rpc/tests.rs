@@ -176,6 +176,19 @@ fn the_pki_directory_round_trips_credentials_and_encrypts_ca_keys() {
 }
 
 #[test]
+fn a_damaged_checkpoint_key_is_replaced_once() {
+    use crate::pki::encryption::FileEncryptionKey;
+
+    let dir = tempfile::tempdir().expect("dir");
+    let path = dir.path().join("key");
+    for damaged in [&[][..], &[0; 64], &[0xff; 64]] {
+        std::fs::write(&path, damaged).expect("writes");
+        let key = FileEncryptionKey::load_or_create(&path).expect("replaced");
+        assert_eq!(FileEncryptionKey::load_or_create(&path).expect("loaded").to_hex(), key.to_hex());
+    }
+}
+
+#[test]
 fn tokens_parse_and_show_no_secret() {
     let pin = TestPki::new().bundles.pin().expect("pin");
     let token = JoinToken::generate(&pin).expect("token");

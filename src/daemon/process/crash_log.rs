@@ -151,14 +151,14 @@ pub(crate) async fn record_failure(data_dir: &Path, error: &Error) {
 /// Fails if the record exists but cannot be read or removed.
 pub(crate) async fn report_restart<K: Kind>(data_dir: PathBuf, health: Registry<K>) -> Result<()> {
     let path = data_dir.join(LAST_FAILURE);
-    let cause = match tokio::fs::read_to_string(&path).await {
+    let cause = match tokio::fs::read(&path).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
     tokio::fs::remove_file(&path).await.with_context(|| format!("cannot remove {}", path.display()))?;
 
-    let is_watchdog = cause.as_bytes().starts_with(WATCHDOG_MARKER);
-    let cause = if is_watchdog { WATCHDOG_CAUSE } else { cause.as_str() };
+    let is_watchdog = cause.starts_with(WATCHDOG_MARKER);
+    let cause = String::from_utf8_lossy(if is_watchdog { WATCHDOG_CAUSE.as_bytes() } else { &cause });
 
     // The last process ended before its own count could be scraped.
     metrics::counter!("hactl_task_failures_total", "task" => "previous-process").increment(1);

@@ -259,6 +259,7 @@ pub fn join_instance<'a>(
                 started: false,
             };
             file.save(&options.data_dir)?;
+            super::fence::remove_damaged_marker(&options.data_dir)?;
             let mut servers = vec![server("hactl", &master.advertise_api)];
             servers.extend(response.api_addresses.iter().map(|address| server(&format!("hactl-{address}"), address)));
             write_kubeconfig(&options.data_dir, &master.kubeconfig, &servers, &CertificateLifetimes::default())?;

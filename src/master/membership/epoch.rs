@@ -185,6 +185,7 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
     )?;
     let file = BootstrapFile { cluster_id: header.cluster_id.clone(), member_id, members: Vec::new(), started: true };
     file.save(&options.data_dir)?;
+    super::fence::remove_damaged_marker(&options.data_dir)?;
     let server = kubeconfig::KubeconfigServer {
         context: "hactl".to_owned(),
         url: format!("https://{}", options.advertise_api),
@@ -298,6 +299,7 @@ pub fn recover(
     let state = recovery::start_new_epoch(data_dir, cluster_id, member, offline.state, beginning, &commands)?;
     let file = BootstrapFile { cluster_id: cluster_id.to_owned(), member_id, members: Vec::new(), started: true };
     file.save(data_dir)?;
+    super::fence::remove_damaged_marker(data_dir)?;
     Ok(ClusterRecoverySummary {
         cluster_id: cluster_id.to_owned(),
         epoch,

@@ -136,33 +136,75 @@ struct StaleEpochMarker {
     epoch: u64,
 }
 
-/// Checks the marker file, so that a superseded member stays fenced even when no other member is reachable.
-///
-/// # Errors
-/// Fails if a higher epoch is recorded or the marker cannot be read.
-pub fn check_not_superseded(config: &Config) -> Result<(), Error> {
-    let known = known_epoch(&config.data_dir)?;
-    // A recovery from this member has started an even later epoch.
-    if known <= config.epoch {
-        return Ok(());
-    }
-    Err(Error::Fenced(superseded_message(&config.data_dir, &config.cluster_id, config.epoch, known)))
+/// What the marker file says.
+enum Marker {
+    Absent,
+    Epoch(u64),
+    /// There is a later epoch, whose number is lost.
+    Damaged,
 }
 
-/// Returns the epoch that superseded the master of this data directory, or 0 if none is recorded.
+fn read_marker(data_dir: &Path) -> Result<Marker, Error> {
+    let path = data_dir.join(SUPERSEDED_MARKER_FILE);
+    match std::fs::read(&path) {
+        Ok(bytes) => match serde_json::from_slice::<StaleEpochMarker>(&bytes) {
+            Ok(known) => Ok(Marker::Epoch(known.epoch)),
+            Err(_) => Ok(Marker::Damaged),
+        },
+        Err(source) if source.kind() == std::io::ErrorKind::NotFound => Ok(Marker::Absent),
+        Err(source) => Err(Error::File { path, source }),
+    }
+}
+
+fn remove_marker(data_dir: &Path) -> Result<(), Error> {
+    let path = data_dir.join(SUPERSEDED_MARKER_FILE);
+    std::fs::remove_file(&path).and_then(|()| base::fs::sync(data_dir)).map_err(|source| Error::File { path, source })
+}
+
+/// Checks the marker file, so that a superseded member stays fenced even when no other member is reachable. Removes a
+/// marker that no longer applies, because its damage would fence this member.
 ///
 /// # Errors
-/// Fails if the marker file cannot be read or parsed.
+/// Fails if a higher epoch is recorded, or the marker is damaged or cannot be read.
+pub fn check_not_superseded(config: &Config) -> Result<(), Error> {
+    let data_dir = &config.data_dir;
+    match read_marker(data_dir)? {
+        Marker::Absent => Ok(()),
+        Marker::Epoch(known) if known > config.epoch => {
+            Err(Error::Fenced(superseded_message(data_dir, &config.cluster_id, config.epoch, known)))
+        }
+        Marker::Epoch(_) => {
+            if let Err(error) = remove_marker(data_dir) {
+                tracing::warn!(%error, "failed to remove the record of an epoch that this master has reached");
+            }
+            Ok(())
+        }
+        Marker::Damaged => Err(Error::Fenced(format!(
+            "{0}/{SUPERSEDED_MARKER_FILE} is damaged. It recorded that the cluster moved to a later epoch without this \
+             member. `hactl cluster replace --data-dir {0}` makes this machine a master again. If all other masters \
+             are lost, remove that file to start this one with its old data",
+            data_dir.display()
+        ))),
+    }
+}
+
+/// Returns the epoch that superseded the master of this data directory, or 0 if none is recorded or readable.
+///
+/// # Errors
+/// Fails if the marker file cannot be read.
 pub fn known_epoch(data_dir: &Path) -> Result<u64, Error> {
-    let path = data_dir.join(SUPERSEDED_MARKER_FILE);
-    let bytes = match std::fs::read(&path) {
-        Ok(bytes) => bytes,
-        Err(source) if source.kind() == std::io::ErrorKind::NotFound => return Ok(0),
-        Err(source) => return Err(Error::File { path, source }),
-    };
-    let known: StaleEpochMarker = serde_json::from_slice(&bytes)
-        .map_err(|cause| Error::Invalid(format!("{} is damaged: {cause}", path.display())))?;
-    Ok(known.epoch)
+    match read_marker(data_dir)? {
+        Marker::Epoch(known) => Ok(known),
+        Marker::Absent | Marker::Damaged => Ok(0),
+    }
+}
+
+/// Removes a damaged marker from a data directory that has entered another epoch. An intact one ends by its number.
+pub(super) fn remove_damaged_marker(data_dir: &Path) -> Result<(), Error> {
+    match read_marker(data_dir)? {
+        Marker::Damaged => remove_marker(data_dir),
+        Marker::Absent | Marker::Epoch(_) => Ok(()),
+    }
 }
 
 fn record_superseding_epoch(config: &Config, epoch: u64) {

@@ -18,10 +18,10 @@ use parking_lot::{Mutex, MutexGuard};
 use problem::{Code, Problem, Severity};
 use rpc::pb;
 use rpc::pki::files::CaGeneration;
-use rpc::pki::grace::GracePeriod;
+use rpc::pki::grace::{GracePeriod, SkippedTime};
 use rpc::pki::{
-    CaBundles, CaPurpose, CertificateAuthorities, PeerSubject, PkiDir, PkiError, expiry, files, inspect, kubeconfig,
-    signing_request_for_key, summarize,
+    CaBundles, CaPurpose, CertificateAuthorities, CertifiedKeyPem, NodeSubject, PeerSubject, PkiDir, PkiError, expiry,
+    files, inspect, kubeconfig, signing_request, signing_request_for_key, summarize,
 };
 use rpc::tls::{self, CertificateAuthenticator, ReloadableCertificate, ReloadableTlsConfig};
 use rustls::{ClientConfig, ServerConfig};
@@ -92,26 +92,33 @@ impl std::fmt::Debug for CertificateManager {
 }
 
 impl CertificateManager {
-    /// Loads the CAs and certificates from disk, and renews those that are due or expired.
+    /// Loads the CAs and certificates from disk. Renews the certificates that are due, and replaces those that are
+    /// missing or damaged.
     ///
     /// # Errors
-    /// Fails if a file is missing or a key does not match its certificate.
+    /// Fails if the CAs cannot be read, or a damaged certificate cannot be replaced.
     pub fn load(dir: PkiDir, config: Config, now: i64) -> Result<Arc<Self>, PkiError> {
         let (signing_cas, serving_cas) = read_cas(&dir)?;
         let bundles = signing_cas.bundles();
         for file_name in MASTER_CERTIFICATES {
             let issuers = if file_name == files::API { &serving_cas } else { &signing_cas };
-            if is_due(&describe_certificate(&dir, &bundles, file_name)?, issuers, now)
-                || has_outdated_names(&dir, &config, file_name)?
-            {
+            if !is_intact(&dir, &bundles, file_name) {
+                tracing::warn!(file_name, "a certificate or its key is missing or damaged; issuing another");
                 renew(&dir, issuers, &config, file_name, now)?;
+            }
+
+            let needs_renewal = is_due(&describe_certificate(&dir, &bundles, file_name)?, issuers, now)
+                || has_outdated_names(&dir, &config, file_name)?;
+            // A full disk must not prevent the start.
+            if needs_renewal && let Err(error) = renew(&dir, issuers, &config, file_name, now) {
+                tracing::error!(%error, "failed to renew a certificate; will retry");
             }
         }
         let peer = ReloadableCertificate::new(&dir.credential(files::PEER)?, files::PEER)?;
         let api = ReloadableCertificate::new(&dir.credential(files::API)?, files::API)?;
         let trust = Self {
             peer_server: tls::peer_server(&peer, &bundles)?.into(),
-            api_server: tls::api_server(&api, &bundles, grace_period(&dir, &config)?)?.into(),
+            api_server: tls::api_server(&api, &bundles, grace_period(&dir, &config))?.into(),
             peer_client: tls::peer_client(&peer, &bundles)?.into(),
             identifier: CertificateAuthenticator::new(&bundles)?,
             node_trust: watch::Sender::new(trust_message(&signing_cas, 0)?),
@@ -185,7 +192,7 @@ impl CertificateManager {
         }
         let bundles = signing_cas.bundles();
         let peer_server = tls::peer_server(&self.peer, &bundles)?;
-        let api_server = tls::api_server(&self.api, &bundles, grace_period(&self.dir, &self.config)?)?;
+        let api_server = tls::api_server(&self.api, &bundles, grace_period(&self.dir, &self.config))?;
         let peer_client = tls::peer_client(&self.peer, &bundles)?;
         let _one_at_a_time = self.lock();
         // This order ensures that after a crash every key has its certificate and no key that is still needed is lost.
@@ -236,7 +243,7 @@ impl CertificateManager {
     /// Makes the API port use the `certificate-grace-period` in effect.
     fn reload_grace_period(&self) -> Result<(), PkiError> {
         let _one_at_a_time = self.lock();
-        self.api_server.replace(tls::api_server(&self.api, &self.bundles(), grace_period(&self.dir, &self.config)?)?);
+        self.api_server.replace(tls::api_server(&self.api, &self.bundles(), grace_period(&self.dir, &self.config))?);
         Ok(())
     }
 
@@ -254,7 +261,7 @@ impl CertificateManager {
             {
                 renew(&self.dir, &issuers, &self.config, file_name, now)?;
                 certificate.replace(&self.dir.credential(file_name)?, file_name)?;
-                let grace = grace_period(&self.dir, &self.config)?;
+                let grace = grace_period(&self.dir, &self.config);
                 self.api_server.replace(tls::api_server(&self.api, &bundles, grace)?);
                 tracing::info!(file_name, "certificate renewed");
             }
@@ -461,20 +468,52 @@ fn has_outdated_names(dir: &PkiDir, config: &Config, file_name: &str) -> Result<
             != config.api_name().subject_alt_names())
 }
 
-fn grace_period(dir: &PkiDir, config: &Config) -> Result<GracePeriod, PkiError> {
-    Ok(GracePeriod { length: config.cluster_settings.current().certificate_grace_period, skipped: dir.skipped_time()? })
+fn grace_period(dir: &PkiDir, config: &Config) -> GracePeriod {
+    GracePeriod { length: config.cluster_settings.current().certificate_grace_period, skipped: skipped_time(dir) }
+}
+
+/// Reads the skipped time. Without it, the grace period is only stricter.
+fn skipped_time(dir: &PkiDir) -> SkippedTime {
+    dir.skipped_time().unwrap_or_else(|error| {
+        tracing::warn!(%error, "failed to read the time that this master has skipped; assuming none");
+        SkippedTime::default()
+    })
 }
 
 /// Updates the skipped time from the peer certificate that is about to be replaced.
 fn record_skipped_time(dir: &PkiDir, now: i64) -> Result<(), PkiError> {
     // A damaged certificate shows no time, and must still be replaced.
-    let Ok(old) = expiry(&dir.credential(files::PEER)?.certificate_pem, files::PEER) else { return Ok(()) };
-    let known = dir.skipped_time()?;
+    let old = dir.credential(files::PEER).and_then(|old| expiry(&old.certificate_pem, files::PEER));
+    let Ok(old) = old else { return Ok(()) };
+    let known = skipped_time(dir);
     let skipped = known.after_renewal(old, now);
     if skipped == known { Ok(()) } else { dir.write_skipped_time(skipped) }
 }
 
-/// Reissues one of this master's certificates with its existing private key.
+/// Reads a certificate and its key, and checks that they belong together.
+fn read_pair(dir: &PkiDir, file_name: &str) -> Result<CertifiedKeyPem, PkiError> {
+    let pair = dir.credential(file_name)?;
+    ReloadableCertificate::new(&pair, file_name)?;
+    Ok(pair)
+}
+
+/// Returns whether a certificate has its key, and the signature of a trusted CA. It may have expired.
+fn is_intact(dir: &PkiDir, bundles: &CaBundles, file_name: &str) -> bool {
+    read_pair(dir, file_name).is_ok()
+        && describe_certificate(dir, bundles, file_name).is_ok_and(|about| !about.issuer.is_empty())
+}
+
+/// Replaces a certificate with the one that `sign` makes of a signing request. The key stays, unless the pair is
+/// missing or damaged.
+fn reissue(dir: &PkiDir, file_name: &str, sign: &dyn Fn(&str) -> Result<String, PkiError>) -> Result<(), PkiError> {
+    if let Ok(old) = read_pair(dir, file_name) {
+        return dir.write_certificate(file_name, &sign(&signing_request_for_key(&old.key_pem)?)?);
+    }
+    let (key_pem, csr) = signing_request()?;
+    dir.write_credential(file_name, &CertifiedKeyPem { certificate_pem: sign(&csr)?, key_pem })
+}
+
+/// Reissues one of this master's certificates.
 fn renew(
     dir: &PkiDir,
     issuers: &CertificateAuthorities,
@@ -482,15 +521,34 @@ fn renew(
     file_name: &str,
     now: i64,
 ) -> Result<(), PkiError> {
-    let csr = signing_request_for_key(&dir.credential(file_name)?.key_pem)?;
-    let pem = if file_name == files::PEER {
-        record_skipped_time(dir, now)?;
-        let name = PeerSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
-        issuers.issue_peer(&csr, &name, config.lifetimes().peer, now)?
-    } else {
-        issuers.issue_api(&csr, &config.api_name(), config.lifetimes().api, now)?
-    };
-    dir.write_certificate(file_name, &pem)
+    let lifetimes = config.lifetimes();
+    if file_name == files::API {
+        return reissue(dir, file_name, &|csr| issuers.issue_api(csr, &config.api_name(), lifetimes.api, now));
+    }
+    record_skipped_time(dir, now)?;
+    let name = PeerSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
+    reissue(dir, file_name, &|csr| issuers.issue_peer(csr, &name, lifetimes.peer, now))
+}
+
+/// Reissues the certificate of the node on this master's machine.
+fn renew_node(issuers: &CertificateAuthorities, config: &Config, name: &str, uid: &str) -> Result<(), PkiError> {
+    let subject = NodeSubject { cluster_id: config.cluster_id.clone(), name: name.to_owned(), uid: uid.to_owned() };
+    let sign = |csr: &str| issuers.issue_node(csr, &subject, config.lifetimes().node, rpc::pki::unix_now());
+    reissue(&PkiDir::new(&config.data_dir), files::NODE, &sign)
+}
+
+/// Replaces the certificate of the node on this master's machine if it or its key is missing or damaged. Call it
+/// before that node starts. Blocks.
+///
+/// # Errors
+/// Fails if the CAs cannot be read, or the files cannot be written.
+pub fn repair_node_certificate(config: &Config, name: &str, uid: &str) -> Result<(), PkiError> {
+    let dir = PkiDir::new(&config.data_dir);
+    if is_intact(&dir, &dir.bundles()?, files::NODE) {
+        return Ok(());
+    }
+    tracing::warn!(file_name = files::NODE, "a certificate or its key is missing or damaged; issuing another");
+    renew_node(&dir.authorities()?, config, name, uid)
 }
 
 /// Returns the file name and the PEM text of each named certificate that can be read.
@@ -559,10 +617,7 @@ pub fn renew_offline(offline: &RenewalOptions, kubeconfig: &PathBuf) -> Result<V
     renew(&dir, &issuers, config, files::PEER, now)?;
     renew(&dir, &serving_cas, config, files::API, now)?;
     if let Some((name, uid)) = &offline.node {
-        let csr = signing_request_for_key(&dir.credential(files::NODE)?.key_pem)?;
-        let name =
-            rpc::pki::NodeSubject { cluster_id: config.cluster_id.clone(), name: name.clone(), uid: uid.clone() };
-        dir.write_certificate(files::NODE, &issuers.issue_node(&csr, &name, config.lifetimes().node, now)?)?;
+        renew_node(&issuers, config, name, uid)?;
         file_name.push(files::NODE);
     }
     let credential = kubeconfig::admin_credential(&issuers, &config.lifetimes(), now)?;
@@ -579,4 +634,32 @@ pub fn renew_offline(offline: &RenewalOptions, kubeconfig: &PathBuf) -> Result<V
     base::fs::replace_private(kubeconfig, text)
         .map_err(|source| PkiError::File { path: kubeconfig.clone(), source })?;
     Ok(list_certificates(&dir, &bundles, &config.name, &read_certificates(&dir, &file_name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_damaged_node_certificate_is_replaced() {
+        let data_dir = tempfile::tempdir().expect("dir");
+        let config = Config::new(data_dir.path(), "c1", 1);
+        let dir = PkiDir::new(data_dir.path());
+        let issuers = CertificateAuthorities::create("c1", &config.lifetimes(), rpc::pki::unix_now()).expect("CAs");
+        dir.write_authorities(&issuers).expect("written");
+        let repaired = || {
+            repair_node_certificate(&config, "n1", "uid-1").expect("repaired");
+            read_pair(&dir, files::NODE).expect("a matching pair")
+        };
+
+        let first = repaired();
+        assert_eq!(repaired(), first);
+
+        // The last case is a valid key of another certificate.
+        for (name, text) in [("node.pem", ""), ("node.key", "\0"), ("node.key", first.key_pem.as_str())] {
+            std::fs::write(dir.path().join(name), text).expect("write");
+            let identity = inspect::identity_of_pem(&repaired().certificate_pem, &issuers.bundles()).expect(name);
+            assert!(matches!(identity, Some(rpc::AuthenticatedCertIdentity::Node { uid, .. }) if uid == "uid-1"));
+        }
+    }
 }

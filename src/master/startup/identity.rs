@@ -26,16 +26,16 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Reads the credentials, and renews the certificates that are due.
+    /// Reads the credentials. Renews the certificates that are due, and replaces the files that follow from others.
     ///
     /// # Errors
-    /// Fails if a file is missing, damaged or another member's, or if a later epoch has superseded this member.
+    /// Fails if the keys are missing, damaged or another member's, or if a later epoch has superseded this member.
     pub fn load(config: &Config) -> Result<Self, Error> {
-        let file = BootstrapFile::load(&config.data_dir)?;
         let dir = PkiDir::new(&config.data_dir);
-        check_owner(config, &file, &dir, &dir.bundles()?)?;
+        check_owner(config, &dir, &dir.bundles()?)?;
         fence::check_not_superseded(config)?;
 
+        let file = BootstrapFile::load_or_rebuild(config);
         let keys = EncryptionKeyring::load(dir.clone())?;
         let trust = CertificateManager::load(dir, config.clone(), unix_now())?;
         Ok(Self { file, trust, keys, incarnation: rand::random() })
@@ -49,35 +49,25 @@ impl Identity {
     }
 }
 
-/// Checks that the data directory, its peer certificate and the configuration all belong to the same member and
-/// cluster.
-fn check_owner(config: &Config, file: &BootstrapFile, dir: &PkiDir, bundles: &CaBundles) -> Result<(), Error> {
-    let theirs = |what: &str, cluster: &str, member: u64| {
-        Error::Invalid(format!(
-            "{what} in {} is of member {member} of cluster {cluster}, this machine is configured as member {} of {}: \
-             the data dir belongs to another cluster or member; give its own --data-dir",
-            config.data_dir.display(),
-            config.member_id,
-            config.cluster_id
-        ))
+/// Checks that the peer certificate names no other cluster, epoch or member than the configuration. A damaged
+/// certificate names none; the log has an owner of its own.
+fn check_owner(config: &Config, dir: &PkiDir, bundles: &CaBundles) -> Result<(), Error> {
+    let named = dir.credential(files::PEER).and_then(|own| inspect::identity_of_pem(&own.certificate_pem, bundles));
+    let Ok(Some(AuthenticatedCertIdentity::Peer { cluster_id, epoch, member })) = named else { return Ok(()) };
+    if cluster_id == config.cluster_id && epoch == config.epoch && member == config.member_id {
+        return Ok(());
+    }
+
+    let data_dir = config.data_dir.display();
+    let remedy = if cluster_id == config.cluster_id {
+        format!("if a replacement was interrupted, complete it with `hactl cluster replace --data-dir {data_dir}`")
+    } else {
+        "the data dir belongs to another cluster or member; give its own --data-dir".to_owned()
     };
-    if file.cluster_id != config.cluster_id || file.member_id != config.member_id {
-        return Err(theirs("master.json", &file.cluster_id, file.member_id));
-    }
-    let pem = dir.credential(files::PEER)?.certificate_pem;
-    match inspect::identity_of_pem(&pem, bundles)? {
-        Some(AuthenticatedCertIdentity::Peer { cluster_id, member, .. })
-            if cluster_id == config.cluster_id && member == config.member_id =>
-        {
-            Ok(())
-        }
-        Some(AuthenticatedCertIdentity::Peer { cluster_id, member, .. }) => {
-            Err(theirs("pki/peer.pem", &cluster_id, member))
-        }
-        _ => Err(Error::Fenced(format!(
-            "{}/peer.pem was not issued by peer-issuer.pem beside it: restore both from one backup, or make this \
-             machine a new member with `hactl cluster replace`",
-            dir.path().display()
-        ))),
-    }
+    Err(Error::Invalid(format!(
+        "{data_dir}/pki/peer.pem is of member {member} of cluster {cluster_id} in epoch {epoch}, but hactl.json names \
+         member {} of {} in epoch {}: {remedy}. If hactl.json is wrong, move it away: hactl.json.copy then takes its \
+         place",
+        config.member_id, config.cluster_id, config.epoch
+    )))
 }

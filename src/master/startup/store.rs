@@ -56,8 +56,9 @@ impl Store {
             consensus.shutdown().await;
             return Err(Error::Fenced(format!(
                 "{0} holds no log, though this master took part in the cluster before: its data was lost, and its id \
-                 must not come back with an empty log. A new member takes its place: `hactl cluster replace \
-                 --data-dir {0}`",
+                 must not come back with an empty log. If the other masters serve, a new member takes its place: \
+                 `hactl cluster replace --data-dir {0}`. If not, run `hactl cluster recover --from-this-member` on one \
+                 that has its data, or else `hactl cluster snapshot restore FILE --data-dir {0}`",
                 config.data_dir.display()
             )));
         }

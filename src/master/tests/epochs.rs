@@ -107,7 +107,12 @@ async fn a_peer_call_from_a_later_epoch_fences_the_master() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callers_from_an_earlier_epoch_learn_the_current_one() {
     const NOW: u64 = 5;
-    let one = start_first_master_with(|config| config.epoch = NOW).await;
+    let one = start_first_master_with(|config| {
+        config.epoch = NOW;
+        // The master issues another, for this epoch.
+        std::fs::remove_file(config.data_dir.join("pki/peer.pem")).expect("removed");
+    })
+    .await;
     one.wait_for_leader().await;
     one.wait_for_node().await;
 
@@ -141,8 +146,7 @@ async fn callers_from_an_earlier_epoch_learn_the_current_one() {
     assert_eq!(welcome.epoch, NOW);
     let proof = std::str::from_utf8(&welcome.epoch_proof).expect("PEM");
     let proven = inspect::identity_of_pem(proof, &one.dir().bundles().expect("bundles"));
-    // The proof is the peer certificate, which was issued before this test overrode the configured epoch.
-    assert!(matches!(proven, Ok(Some(AuthenticatedCertIdentity::Peer { epoch: 1, .. }))), "{proven:?}");
+    assert!(matches!(proven, Ok(Some(AuthenticatedCertIdentity::Peer { epoch: NOW, .. }))), "{proven:?}");
     one.stop().await;
 }
 

@@ -35,21 +35,24 @@ impl FileEncryptionKey {
         Ok(Self(key))
     }
 
-    /// Reads the key from `path`, or generates and writes one if the file does not exist. Blocks.
+    /// Reads the key from `path`. If the file is missing or holds no key, generates and writes another, with which
+    /// earlier data cannot be decrypted. Blocks.
     ///
     /// # Errors
-    /// When the file cannot be read or written, or holds no key.
+    /// When the file cannot be read or written.
     pub fn load_or_create(path: &std::path::Path) -> Result<Self, PkiError> {
-        match std::fs::read_to_string(path) {
-            Ok(text) => Self::parse(&text).map_err(|cause| PkiError::malformed(path.display().to_string(), cause)),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                let key = Self::generate()?;
-                base::fs::replace_private(path, key.to_hex())
-                    .map_err(|source| PkiError::File { path: path.to_owned(), source })?;
-                Ok(key)
-            }
-            Err(cause) => Err(PkiError::malformed(path.display().to_string(), cause)),
+        let file_error = |source| PkiError::File { path: path.to_owned(), source };
+        let stored = match std::fs::read(path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+            read => read.map_err(file_error)?,
+        };
+        if let Ok(key) = Self::parse(&String::from_utf8_lossy(&stored)) {
+            return Ok(key);
         }
+
+        let key = Self::generate()?;
+        base::fs::replace_private(path, key.to_hex()).map_err(file_error)?;
+        Ok(key)
     }
 
     /// Returns the key as 64 hex digits, the form in which it is stored.

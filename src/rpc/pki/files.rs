@@ -249,9 +249,11 @@ impl PkiDir {
         self.write(SKIPPED_TIME, &json)
     }
 
+    /// Reads a text file. Bytes that are not text are left to its parser to reject.
     fn read(&self, name: &str) -> Result<String, PkiError> {
         let path = self.0.join(name);
-        fs::read_to_string(&path).map_err(|source| PkiError::File { path, source })
+        let bytes = fs::read(&path).map_err(|source| PkiError::File { path, source })?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), PkiError> {

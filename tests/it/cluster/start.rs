@@ -242,13 +242,14 @@ fn a_data_dir_of_another_cluster_is_rejected() {
         assert!(error.contains("hactl cluster leave"), "{error}");
     }
 
-    // Swap in another cluster's log, and then also its `master.json`.
+    // Swap in another cluster's log, and then also its keys.
     std::fs::rename(data.join("log"), data.join("own-log")).expect("move");
     std::fs::rename(foreign.join("log"), data.join("log")).expect("move");
     let error = fails(&["run"], &data);
     let whose = format!("belongs to member 1 of cluster {theirs}, but this is member 1 of cluster {ours}");
     assert!(error.contains(&whose), "{error}");
-    std::fs::copy(foreign.join("master.json"), data.join("master.json")).expect("copy");
+    std::fs::rename(data.join("pki"), data.join("own-pki")).expect("move");
+    std::fs::rename(foreign.join("pki"), data.join("pki")).expect("move");
     let error = fails(&["run"], &data);
     assert!(error.contains(&format!("of cluster {theirs}")) && error.contains("give its own --data-dir"), "{error}");
 }

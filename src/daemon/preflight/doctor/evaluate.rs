@@ -233,7 +233,6 @@ fn node_rejoin_steps(is_master: bool) -> &'static str {
 pub(super) fn certificates(files: &[CertificateFile], now: i64, findings: &mut PreflightFindings) {
     let date = |second| jiff::Timestamp::from_second(second).map(|time| time.to_string()).unwrap_or_default();
     let is_master = files.iter().any(|file| file.name == rpc::pki::files::PEER);
-    let rejoin = node_rejoin_steps(is_master);
     for CertificateFile { name, validity } in files {
         let remedy = match *name {
             AUTHORITY => "run `hactl cluster certs rotate-issuers` on a master",
@@ -243,10 +242,10 @@ pub(super) fn certificates(files: &[CertificateFile], now: i64, findings: &mut P
             _ => "run `systemctl restart hactl`, or `hactl cluster certs renew --offline` while it is stopped",
         };
         let Some(validity) = validity else {
-            let remedy = if is_master && *name != rpc::pki::files::NODE {
-                "run `hactl cluster replace`, or on the only master restore a snapshot"
+            let remedy = if is_master {
+                "run `systemctl restart hactl`, which replaces it or says how to"
             } else {
-                rejoin
+                node_rejoin_steps(false)
             };
             findings.error(PreflightCheck::Certificates, format!("pki/{name}.pem is missing or damaged: {remedy}"));
             continue;

@@ -172,7 +172,7 @@ fn examine(
 ) -> (Option<ExaminedMachine>, PreflightFindings) {
     let mut findings = PreflightFindings::default();
     let is_installed = match std::fs::File::open(options.data_dir.join("hactl.json")).map_err(|error| error.kind()) {
-        Err(ErrorKind::NotFound) => Some(false),
+        Err(ErrorKind::NotFound) => Some(Installation::exists(&options.data_dir)),
         Err(ErrorKind::PermissionDenied) => None,
         _ => Some(true),
     };
