@@ -46,13 +46,14 @@ const KEY_FILES: [&str; 25] = [
 /// The user's seccomp profiles, which are kept although they are in a directory of hactl.
 const SECCOMP_PROFILES: &str = "kubelet/seccomp";
 /// All other entries that hactl creates in a data dir, except `volumes`.
-const OTHER_ENTRIES: [&str; 29] = [
+const OTHER_ENTRIES: [&str; 30] = [
     SETTINGS_TRIAL,
     master::settings::cache::FILE,
     "address.json",
     "admin.kubeconfig",
     objects::quarantine::CRASH_LOG,
     LAST_FAILURE,
+    MASTER_ERROR,
     "founder",
     "join.nonce",
     "log",
@@ -83,6 +84,8 @@ const OTHER_ENTRIES: [&str; 29] = [
 pub const RESTORE_MARKER: &str = "restoring";
 /// Marker file left next to files that hactl did not create, so that a later join accepts the non-empty data directory.
 pub const FORMER_DATA_DIR_MARKER: &str = "former-data-dir";
+/// The file with the error that keeps this machine's master from starting.
+pub(crate) const MASTER_ERROR: &str = "master-error.json";
 /// The file in the data dir with the error that ended the last process. Unlike the log, masters do not exchange it.
 pub(crate) const LAST_FAILURE: &str = "last-failure";
 /// The file that holds the settings with which this machine restarts on trial.

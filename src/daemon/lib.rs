@@ -22,6 +22,7 @@ mod error;
 pub mod installation;
 mod live_settings;
 pub mod lock;
+pub mod master_error;
 pub mod nat;
 mod node_report;
 pub mod preflight;

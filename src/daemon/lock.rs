@@ -35,7 +35,9 @@ fn try_lock(data_dir: &Path) -> Result<Flock<File>> {
     use std::io::Write;
     let path = data_dir.join("lock");
     let file = File::options().create(true).truncate(false).write(true).open(&path);
-    let file = file.with_context(|| format!("cannot write to {}; are you root?", data_dir.display()))?;
+    let is_denied = file.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied);
+    let hint = if is_denied { "are you root?" } else { "check its disk with `df` and `dmesg`" };
+    let file = file.with_context(|| format!("cannot write to {}; {hint}", data_dir.display()))?;
     let mut lock = match Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| error) {
         Err(nix::errno::Errno::EWOULDBLOCK) => return Err(DataDirError::Locked(data_dir.to_owned()).into()),
         locked => locked.with_context(|| format!("cannot lock {}", path.display()))?,

@@ -21,6 +21,7 @@ use crate::error::{DataDirError, Error, ErrorContextExt, Result};
 use crate::installation::{Installation, InstalledNodeConfig};
 use crate::live_settings::Follower;
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
+use crate::master_error::Recorder;
 use crate::node_report;
 use crate::process::{cancel_on_signal, crash_log, health, init_logging, raise_open_file_limit, reexec};
 use crate::settings::{ResolvedSettings, SettingFlags};
@@ -47,10 +48,24 @@ pub fn run<'a>(
     flags: &'a SettingFlags,
     commit: &'a str,
 ) -> LocalBoxFuture<'a, Result<()>> {
-    Box::pin(run_roles(data_dir, installation, flags, commit))
+    Box::pin(async move {
+        let _lock = lock_data_dir(data_dir)?;
+        let recorder = Recorder::new(data_dir, installation);
+        let result = run_roles(data_dir, installation, flags, commit, &recorder).await;
+        if let Err(error) = &result {
+            recorder.record(error).await;
+        }
+        result
+    })
 }
 
-async fn run_roles(data_dir: &Path, installation: &Installation, flags: &SettingFlags, commit: &str) -> Result<()> {
+async fn run_roles(
+    data_dir: &Path,
+    installation: &Installation,
+    flags: &SettingFlags,
+    commit: &str,
+    recorder: &Recorder,
+) -> Result<()> {
     let mut settings = flags.resolve_in(data_dir, &installation.settings)?;
     let trial = settings_trial::begin(data_dir, &mut settings);
     let is_trial = matches!(trial, Ok(Start::Trying));
@@ -64,7 +79,6 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     warn_of_untrusted_paths(data_dir, flags);
     raise_open_file_limit()?;
 
-    let _lock = lock_data_dir(data_dir)?;
     crash_log::start(data_dir, commit)?;
     reject_interrupted_restore(data_dir)?;
     if master::membership::epoch::is_recovery_interrupted(data_dir) {
@@ -128,7 +142,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
         }
         let api = listen_addresses(&settings, &role.advertise_api).api;
         let virtual_ip = VirtualIp::new(&config, api, link.standing.subscribe());
-        roles.spawn(run_master(config, virtual_ip, installation.node.is_some(), shutdown.clone()));
+        roles.spawn(run_master(config, virtual_ip, installation.node.is_some(), recorder.clone(), shutdown.clone()));
     }
 
     let stop_kubelet = CancellationToken::new();
@@ -163,7 +177,7 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
     if roles.is_empty() {
         return Err(DataDirError::NoRole(data_dir.to_owned()).into());
     }
-    tasks.once("installation-copy", synchronize_installation(data_dir.to_owned(), started.clone()));
+    tasks.once("installation-copy", synchronize_installation(data_dir.to_owned(), started.clone(), recorder.clone()));
     tracing::info!(name = installation.name, cluster = installation.cluster_id, "started");
 
     // The address must not change during the shutdown, so its watcher ends here.
@@ -210,9 +224,13 @@ async fn run_roles(data_dir: &Path, installation: &Installation, flags: &Setting
 }
 
 /// Updates the copy of `hactl.json` once all roles have `started`, so that a file which they reject never replaces it.
-async fn synchronize_installation(data_dir: PathBuf, started: Vec<CancellationToken>) {
+async fn synchronize_installation(data_dir: PathBuf, started: Vec<CancellationToken>, recorder: Recorder) {
     for role in started {
         role.cancelled().await;
+    }
+    // A master that has failed beside a node counts as started.
+    if recorder.has_recorded() {
+        return;
     }
     if let Err(error) = base::task::blocking(move || Installation::synchronize_copy(&data_dir)).await {
         tracing::warn!(error = base::error::chain(&error), "failed to update hactl.json or its copy");
@@ -318,12 +336,13 @@ async fn drain(mut tasks: JoinSet<Result<()>>, timeout: Duration) -> Result<()> 
 
 /// Runs the master, and holds `virtual_ip` for as long as it runs.
 ///
-/// If the master needs to be replaced and the machine `has_node`, the process keeps running: pods must not depend on
+/// If the master needs a repair and the machine `has_node`, the process keeps running: pods must not depend on
 /// the local master.
 async fn run_master(
     config: master::Config,
     virtual_ip: VirtualIp,
     has_node: bool,
+    recorder: Recorder,
     shutdown: CancellationToken,
 ) -> Result<()> {
     let stop = shutdown.child_token();
@@ -333,17 +352,27 @@ async fn run_master(
         let _release_virtual_ip = stop.clone().drop_guard();
         master::run(config, stop.clone()).await
     };
-    let ((), master_result) = tokio::join!(virtual_ip.run(stop.clone()), master_role);
-
-    match master_result {
-        Err(error) if has_node && error.needs_replacement() => {
-            tracing::error!("the master stopped, and the node keeps running: {error}");
-            started.cancel();
-            shutdown.cancelled().await;
-            Ok(())
+    let clear_earlier_error = async {
+        tokio::select! {
+            biased;
+            () = started.cancelled() => recorder.clear().await,
+            () = stop.cancelled() => {}
         }
-        result => result.context("the master stopped"),
+    };
+    let ((), master_result, ()) = tokio::join!(virtual_ip.run(stop.clone()), master_role, clear_earlier_error);
+
+    let Err(error) = master_result else { return Ok(()) };
+    let keeps_node = has_node && error.needs_repair();
+    let error = Error::Failed { operation: "the master stopped".to_owned(), source: error.into() };
+    recorder.record(&error).await;
+    if !keeps_node {
+        return Err(error);
     }
+
+    tracing::error!("the node keeps running, but {}", base::error::chain(&error));
+    started.cancel();
+    shutdown.cancelled().await;
+    Ok(())
 }
 
 /// Checks that no snapshot restore was interrupted in this data directory.

@@ -8,6 +8,22 @@ pub enum Error {
     /// A certificate or key could not be read, written or issued.
     #[error("{0}")]
     Pki(#[from] rpc::pki::PkiError),
+    /// The CAs or the keys for Secrets are missing or damaged. The database is not affected.
+    #[error(
+        "{cause}. This master cannot start without its keys. If the other masters serve, run `hactl cluster replace \
+         --data-dir {dir}`. Otherwise take only the keys from the newest snapshot, which keeps the database and needs \
+         the recovery key: `hactl cluster snapshot restore {} --keys-only --data-dir {dir}`",
+        .snapshot.display(),
+        dir = .data_dir.display()
+    )]
+    Keys {
+        /// Which file cannot be used, and why.
+        cause: Box<rpc::pki::PkiError>,
+        /// The master's data directory.
+        data_dir: PathBuf,
+        /// The newest automatic snapshot in the data directory, or a placeholder.
+        snapshot: PathBuf,
+    },
     /// The machine could not reach or verify the cluster that it tries to join.
     #[error(transparent)]
     Join(#[from] rpc::join::JoinConnectError),
@@ -55,9 +71,9 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns whether only `hactl cluster replace` can make this machine a master again. A restart does not help, and
-    /// the machine's other roles are not affected.
-    pub fn needs_replacement(&self) -> bool {
-        matches!(self, Self::Fenced(_) | Self::Consensus(consensus::Error::Corrupt(_)))
+    /// Returns whether only a command of the operator can make this machine a master again. A restart does not help,
+    /// and the machine's other roles are not affected.
+    pub fn needs_repair(&self) -> bool {
+        matches!(self, Self::Keys { .. } | Self::Fenced(_) | Self::Consensus(consensus::Error::Corrupt(_)))
     }
 }

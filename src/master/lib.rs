@@ -62,6 +62,7 @@ pub use operations::backup::auto::check_name as check_snapshot_name;
 pub use operations::upgrade::versions::StateVersionUpgrader;
 pub use operations::upgrade::{ClusterView, MachineView, UpgradeDriver, UpgradeOperations, UpgradeTarget};
 pub use peers::port_probe::connect as probe_tcp;
+pub use pki::key_files;
 pub use pki::trust::{RenewalOptions, renew_offline, repair_node_certificate};
 pub use run::run;
 pub use server::metrics::{

@@ -19,8 +19,8 @@ use rpc::transport::ByteStreamTransport;
 use super::api::{self, client};
 use crate::cli::local_dir;
 
-/// Timeout for reading the list of masters from a disk that may hang.
-const DISK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for reading about the masters from a disk that may hang.
+pub(crate) const DISK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Flags that select the cluster and the credentials for a command.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -16,7 +16,8 @@ use rpc::transport::{ByteStreamTransport, TcpTransport};
 use crate::Error;
 use crate::config::{BootstrapFile, api_hosts, shared_ips};
 use crate::peers::port_probe;
-use crate::pki::local_certificates;
+use crate::pki::trust::CaKeySet;
+use crate::pki::{key_files, local_certificates};
 
 /// The epoch of a cluster that was never restored.
 const FIRST_EPOCH: u64 = 1;
@@ -239,17 +240,14 @@ pub fn join_instance<'a>(
         };
         let dir = PkiDir::new(&options.data_dir);
         if let Some(master) = master {
-            let keys: [String; 3] = serde_json::from_slice(&response.master_secrets)
-                .map_err(|cause| Error::Rejected(format!("the master's response is invalid: {cause}")))?;
-            dir.write_authorities(&CertificateAuthorities::from_parts(&bundles, &keys)?)?;
-            if !response.previous_secrets.is_empty() {
-                let keys: [String; 3] = serde_json::from_slice(&response.previous_secrets)
-                    .map_err(|cause| Error::Rejected(format!("the master's response is invalid: {cause}")))?;
-                dir.write_rotation_keys(files::CaGeneration::Previous, Some(&keys))?;
-            }
-            if !response.data_keys.is_empty() {
-                dir.write_data_keys(&DataEncryptionKeys::from_json(&response.data_keys)?)?;
-            }
+            let parse = |json: &[u8]| {
+                serde_json::from_slice::<[String; 3]>(json)
+                    .map_err(|cause| Error::Rejected(format!("the master's response is invalid: {cause}")))
+            };
+            let previous =
+                if response.previous_secrets.is_empty() { None } else { Some(parse(&response.previous_secrets)?) };
+            let cas = CaKeySet { bundles, keys: parse(&response.master_secrets)?, next: None, previous };
+            key_files::write(&dir, &cas, &DataEncryptionKeys::from_json(&response.data_keys)?)?;
             dir.write_credential(files::PEER, &credential(&response.peer_certificate_pem, peer_key))?;
             dir.write_credential(files::API, &credential(&response.api_certificate_pem, api_key))?;
             let file = BootstrapFile {

@@ -17,8 +17,8 @@ use consensus::recovery;
 use control::failover::fence::lease;
 use futures::future::BoxFuture;
 use rpc::pki::{
-    ApiServerSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, DataEncryptionKeys, NodeSubject,
-    PeerSubject, PkiDir, files, kubeconfig, unix_now,
+    ApiServerSubject, CertificateLifetimes, DataEncryptionKeys, NodeSubject, PeerSubject, PkiDir, files, kubeconfig,
+    unix_now,
 };
 use serde::{Deserialize, Serialize};
 use state::{Command, Key, RaftEntryId, Revision, State, StoreTransactionOp};
@@ -26,7 +26,7 @@ use state::{Command, Key, RaftEntryId, Revision, State, StoreTransactionOp};
 use crate::config::{BootstrapFile, api_hosts, shared_ips};
 use crate::membership::bootstrap::write_kubeconfig;
 use crate::peers::port_probe;
-use crate::pki::local_certificates;
+use crate::pki::{key_files, local_certificates};
 use crate::snapshot::DecryptedSnapshot;
 use crate::storage::records::{self, RaftMemberRecord};
 use crate::{Error, sessions};
@@ -114,14 +114,7 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
     let seconds = now.as_second();
     let age = u64::try_from(seconds.saturating_sub(header.created)).unwrap_or(0);
     let epoch = restored_epoch(header.epoch, age, options.known_epoch, seconds);
-    let bundles = CaBundles {
-        peer: manifest.peer_issuer_pem,
-        node: manifest.node_issuer_pem,
-        client: manifest.client_issuer_pem,
-    };
-    let keys: [String; 3] = serde_json::from_slice(&manifest.master_secrets)
-        .map_err(|cause| Error::Invalid(format!("the CA keys in the snapshot are invalid: {cause}")))?;
-    let issuers = CertificateAuthorities::from_parts(&bundles, &keys)?;
+    let issuers = key_files::authorities(&manifest)?;
 
     let record = RaftMemberRecord {
         name: options.name.clone(),
@@ -146,9 +139,7 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
 
     let dir = PkiDir::new(&options.data_dir);
     dir.write_authorities(&issuers)?;
-    if !manifest.data_keys.is_empty() {
-        dir.write_data_keys(&DataEncryptionKeys::from_json(&manifest.data_keys)?)?;
-    }
+    dir.write_data_keys(&DataEncryptionKeys::from_json(&manifest.data_keys)?)?;
     let peer = PeerSubject { cluster_id: header.cluster_id.clone(), epoch, member: member_id };
     dir.write_credential(files::PEER, &local_certificates::issue_peer(&issuers, &peer, &options.lifetimes, seconds)?)?;
     let api = ApiServerSubject {
@@ -343,6 +334,7 @@ pub fn probe_other_members<'a>(
     lifetimes: &'a CertificateLifetimes,
 ) -> BoxFuture<'a, Result<Vec<PeerProbe>, Error>> {
     Box::pin(async move {
+        key_files::check(data_dir)?;
         let issuers = PkiDir::new(data_dir).authorities()?;
         let credential = local_certificates::issue_peer(&issuers, me, lifetimes, unix_now())?;
         let certificate = rpc::tls::ReloadableCertificate::new(&credential, files::PEER)?;

@@ -12,7 +12,7 @@
 //! Consensus itself detects and repairs an outdated copy.
 //!
 //! A superseded master records the new epoch on disk and stops. The machine's node keeps running
-//! (`Error::needs_replacement`).
+//! (`Error::needs_repair`).
 //!
 //! Members that restart together query each other before they serve, so none can be elected before it has run these
 //! checks.

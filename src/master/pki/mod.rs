@@ -2,6 +2,7 @@
 
 pub(crate) mod csr_signer;
 pub(crate) mod epoch_proof;
+pub mod key_files;
 pub(crate) mod keyring;
 pub(crate) mod local_certificates;
 pub(crate) mod rotation_state;

@@ -423,7 +423,7 @@ fn fingerprint(bundle: &str, what: &str) -> Result<String, PkiError> {
 }
 
 /// Reads the signing CAs and the CAs for API serving certificates from disk.
-fn read_cas(dir: &PkiDir) -> Result<(Arc<CertificateAuthorities>, Arc<CertificateAuthorities>), PkiError> {
+pub(super) fn read_cas(dir: &PkiDir) -> Result<(Arc<CertificateAuthorities>, Arc<CertificateAuthorities>), PkiError> {
     let signing_cas = Arc::new(dir.authorities()?);
     let serving_cas = match dir.rotation_keys(CaGeneration::Previous)? {
         Some(keys) => Arc::new(CertificateAuthorities::from_parts(&signing_cas.bundles(), &keys)?),
@@ -610,6 +610,7 @@ pub struct RenewalOptions {
 /// Fails if the data directory is not a master's, or the files cannot be written.
 pub fn renew_offline(offline: &RenewalOptions, kubeconfig: &PathBuf) -> Result<Vec<pb::CertificateInfo>, crate::Error> {
     let config = &offline.config;
+    super::key_files::check(&config.data_dir)?;
     let dir = PkiDir::new(&config.data_dir);
     let (issuers, serving_cas) = read_cas(&dir)?;
     let now = rpc::pki::unix_now();

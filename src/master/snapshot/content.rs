@@ -48,7 +48,7 @@ pub struct SnapshotManifest {
     /// The private keys of the CAs, in the JSON format that a joining master receives.
     #[prost(bytes = "vec", tag = "5")]
     pub master_secrets: Vec<u8>,
-    /// The Secret encryption keys, in the JSON format that a joining master receives. Empty if there are none.
+    /// The Secret encryption keys, in the JSON format that a joining master receives.
     #[prost(bytes = "vec", tag = "6")]
     pub data_keys: Vec<u8>,
     /// The network settings fixed by `hactl cluster init`, keyed by name.

@@ -10,6 +10,7 @@ use rpc::transport::TcpTransport;
 use crate::Error;
 use crate::config::{BootstrapFile, Config};
 use crate::membership::fence;
+use crate::pki::key_files;
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::trust::CertificateManager;
 
@@ -31,6 +32,7 @@ impl Identity {
     /// # Errors
     /// Fails if the keys are missing, damaged or another member's, or if a later epoch has superseded this member.
     pub fn load(config: &Config) -> Result<Self, Error> {
+        key_files::check(&config.data_dir)?;
         let dir = PkiDir::new(&config.data_dir);
         check_owner(config, &dir, &dir.bundles()?)?;
         fence::check_not_superseded(config)?;

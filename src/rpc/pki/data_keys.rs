@@ -217,7 +217,7 @@ mod tests {
     fn keys_round_trip_through_disk_and_never_appear_in_clear() {
         let dir = tempfile::tempdir().expect("dir");
         let dir = super::super::PkiDir::new(dir.path());
-        assert_eq!(dir.data_keys().expect("none yet"), DataEncryptionKeys::default());
+        dir.data_keys().expect_err("a lost file must not turn the encryption off");
         let keys = DataEncryptionKeys::generate().expect("randomness");
         dir.write_data_keys(&keys).expect("written");
         assert_eq!(dir.data_keys().expect("read"), keys);

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use super::encryption::FileEncryptionKey;
 use super::grace::SkippedTime;
-use super::{CaBundles, CertificateAuthorities, DataEncryptionKeys, PkiError};
+use super::{CaBundles, CertificateAuthorities, DataEncryptionKeys, PkiError, certificate_to_pem, inspect};
 
 /// A certificate chain and its private key, both in PEM.
 #[derive(Clone, PartialEq, Eq)]
@@ -44,6 +44,7 @@ const SKIPPED_TIME: &str = "skipped-time.json";
 
 const DATA_KEYS: &str = "data-keys.sealed";
 const ISSUERS: &str = "issuers.sealed";
+const SEAL_KEY: &str = "seal.key";
 
 /// A generation of CAs that exists beside the signing one during a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,13 +83,26 @@ impl PkiDir {
     /// Reads the trusted CA certificates.
     ///
     /// # Errors
-    /// Fails if a file is missing or unreadable.
+    /// Fails if a file is missing, unreadable or damaged.
     pub fn bundles(&self) -> Result<CaBundles, PkiError> {
         Ok(CaBundles {
-            peer: self.read("peer-issuer.pem")?,
-            node: self.read("node-issuer.pem")?,
-            client: self.read("client-issuer.pem")?,
+            peer: self.read_bundle("peer-issuer.pem")?,
+            node: self.read_bundle("node-issuer.pem")?,
+            client: self.read_bundle("client-issuer.pem")?,
         })
+    }
+
+    /// Reads CA certificates. Each has signed itself, so its signature serves as a checksum.
+    fn read_bundle(&self, name: &str) -> Result<String, PkiError> {
+        let bundle = self.read(name)?;
+        let what = self.0.join(name).display().to_string();
+        for certificate in inspect::certificates(&bundle, &what)? {
+            let pem = certificate_to_pem(&certificate);
+            if inspect::summarize(&pem, &pem, &what)?.issuer.is_empty() {
+                return Err(PkiError::malformed(what, "its signature is wrong"));
+            }
+        }
+        Ok(bundle)
     }
 
     /// Writes the trusted CA certificates.
@@ -176,24 +190,40 @@ impl PkiDir {
     }
 
     fn read_keys(&self, name: &str) -> Result<[String; 3], PkiError> {
+        let malformed = |cause| PkiError::malformed(self.0.join(name).display().to_string(), cause);
+        serde_json::from_slice(&self.decrypt(name)?).map_err(malformed)
+    }
+
+    fn decrypt(&self, name: &str) -> Result<Vec<u8>, PkiError> {
         let path = self.0.join(name);
         let encrypted = fs::read(&path).map_err(|source| PkiError::File { path: path.clone(), source })?;
-        let key = FileEncryptionKey::parse(&self.read("seal.key")?)?;
-        let plain = key.decrypt(&encrypted, &path.display().to_string())?;
-        serde_json::from_slice(&plain).map_err(|cause| PkiError::malformed(path.display().to_string(), cause))
+        let what = path.display().to_string();
+        let plain = self.read_encryption_key()?.decrypt(&encrypted, &what);
+        plain.map_err(|_| PkiError::Decryption { what, key: self.0.join(SEAL_KEY).display().to_string() })
+    }
+
+    fn read_encryption_key(&self) -> Result<FileEncryptionKey, PkiError> {
+        let malformed = |_| PkiError::malformed(self.0.join(SEAL_KEY).display().to_string(), "expected 64 hex digits");
+        FileEncryptionKey::parse(&self.read(SEAL_KEY)?).map_err(malformed)
     }
 
     /// Returns this machine's key for encrypting the other key files, and creates it on first use.
     fn encryption_key(&self) -> Result<FileEncryptionKey, PkiError> {
-        match self.read("seal.key") {
-            Ok(text) => FileEncryptionKey::parse(&text),
+        match self.read_encryption_key() {
             Err(PkiError::File { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
-                let key = FileEncryptionKey::generate()?;
-                self.write("seal.key", key.to_hex().as_bytes())?;
-                Ok(key)
+                FileEncryptionKey::load_or_create(&self.0.join(SEAL_KEY))
             }
-            Err(error) => Err(error),
+            read => read,
         }
+    }
+
+    /// Replaces this machine's key for encrypting the other key files, if it is damaged. The caller must then write
+    /// all of those again.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or written.
+    pub fn repair_encryption_key(&self) -> Result<(), PkiError> {
+        FileEncryptionKey::load_or_create(&self.0.join(SEAL_KEY)).map(drop)
     }
 
     /// Writes the data encryption keys for Secrets, encrypted with this machine's own key.
@@ -204,19 +234,12 @@ impl PkiDir {
         self.write(DATA_KEYS, &self.encryption_key()?.encrypt(&keys.to_json()?)?)
     }
 
-    /// Reads the data encryption keys for Secrets. The set is empty if the file does not exist.
+    /// Reads the data encryption keys for Secrets.
     ///
     /// # Errors
-    /// Fails if the file cannot be read or decrypted.
+    /// Fails if the file is missing, or cannot be read or decrypted.
     pub fn data_keys(&self) -> Result<DataEncryptionKeys, PkiError> {
-        let path = self.0.join(DATA_KEYS);
-        let encrypted = match fs::read(&path) {
-            Ok(encrypted) => encrypted,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(DataEncryptionKeys::default()),
-            Err(source) => return Err(PkiError::File { path, source }),
-        };
-        let key = FileEncryptionKey::parse(&self.read("seal.key")?)?;
-        DataEncryptionKeys::from_json(&key.decrypt(&encrypted, &path.display().to_string())?)
+        DataEncryptionKeys::from_json(&self.decrypt(DATA_KEYS)?)
     }
 
     /// Reads the certificate authorities with their signing keys.

@@ -1,6 +1,7 @@
 //! Tests of disk failures, damaged databases and snapshot files.
 
 pub(crate) mod automatic_snapshots;
+mod damaged_files;
 mod data_dirs;
 mod disks;
 pub(crate) mod durability;

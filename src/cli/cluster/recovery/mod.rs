@@ -1,5 +1,6 @@
 //! The `hactl cluster` subcommands for backup and disaster recovery: snapshots, quorum recovery and master replacement.
 
+mod keys;
 pub(crate) mod next_steps;
 pub(crate) mod recover;
 pub(crate) mod replace;

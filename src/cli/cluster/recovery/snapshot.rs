@@ -279,6 +279,9 @@ pub struct SnapshotRestoreArgs {
     /// Do not ask for confirmation before replacing the cluster state on this machine
     #[arg(long)]
     yes: bool,
+    /// Only replace this master's damaged keys with those in the snapshot, and keep its database
+    #[arg(long, conflicts_with_all = ["advertise", "node", "node_name"])]
+    keys_only: bool,
     #[command(flatten)]
     flags: SettingFlags,
 }
@@ -299,6 +302,10 @@ impl SnapshotRestoreArgs {
         let progress = ProgressLine::start("reading and checking the snapshot");
         let opened = decrypt(&location, key).await?;
         progress.done("intact and authenticated");
+        if self.keys_only {
+            let options = super::keys::Options { start: self.start, allows_retired_cas: self.yes };
+            return super::keys::restore(&data_dir, opened, options).await;
+        }
         let pending = if current.is_none() { Some(SetupGuard::begin(&data_dir)?) } else { None };
 
         let mut flags = self.flags.clone();

@@ -2,15 +2,19 @@
 
 pub(crate) mod round_trips;
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use daemon::installation::Installation;
+use daemon::master_error;
 use master::status_json::{failures_tolerated, node_round_trips_us, to_json, verdict};
 use rpc::pb;
 use rpc::problem::decode;
 
 use crate::cli::client::admin;
-use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::client::credentials::{DISK_TIMEOUT, KubeconfigFlags};
+use crate::cli::local::LocalClusterLayout;
 use crate::cli::output::{self, colored_table, failure, printable, success, warning};
 
 /// Time to wait for a leader election in progress; a healthy cluster elects a leader sooner.
@@ -43,6 +47,7 @@ impl ClusterStatusArgs {
     /// Fails if there is no leader or, with `--strict`, if the cluster reports any problem.
     pub async fn run(mut self) -> Result<()> {
         self.access = self.access.with_local_master();
+        self.print_master_errors().await;
         let mut status = self.fetch_after_election().await?;
         mark_unconfirmed_nodes(&mut status);
         if self.output.is_some() {
@@ -57,6 +62,19 @@ impl ClusterStatusArgs {
 }
 
 impl ClusterStatusArgs {
+    /// Prints why masters on this machine do not run, which no other master knows.
+    async fn print_master_errors(&self) {
+        let access = self.access.clone();
+        let read = base::task::blocking(move || {
+            let data_dirs = master_data_dirs(&access);
+            Vec::from_iter(data_dirs.iter().filter_map(|data_dir| master_error::describe(data_dir)))
+        });
+        // The status of the cluster reports a disk that hangs.
+        for error in tokio::time::timeout(DISK_TIMEOUT, read).await.unwrap_or_default() {
+            output::print_warning(error);
+        }
+    }
+
     /// Fetches the cluster status, and waits briefly if an election is in progress. Does not wait if the majority is
     /// lost.
     async fn fetch_after_election(&self) -> Result<pb::ClusterStatusResponse> {
@@ -69,6 +87,21 @@ impl ClusterStatusArgs {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Returns the data directories of the masters beside the kubeconfig, or else this machine's. Blocks.
+fn master_data_dirs(access: &KubeconfigFlags) -> Vec<PathBuf> {
+    if let Ok(kubeconfig) = access.path()
+        && let Some(dir) = kubeconfig.parent()
+    {
+        if let Ok(layout) = LocalClusterLayout::load(dir) {
+            return layout.spec.masters.iter().map(|master| layout.data_dir(&master.name)).collect();
+        }
+        if Installation::exists(dir) {
+            return vec![dir.to_owned()];
+        }
+    }
+    vec![access.data_dir()]
 }
 
 /// Marks the readiness of all nodes as unknown if there is no leader, because only the leader records node failures.

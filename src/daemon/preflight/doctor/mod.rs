@@ -25,7 +25,7 @@ use crate::installation::Installation;
 use crate::node_report::{self, NodeSelfReport};
 use crate::prepare::{self, MachineJoinOptions};
 use crate::settings::{ResolvedSettings, SettingFlags};
-use crate::{advertise, config, docker_host, routes, systemd};
+use crate::{advertise, config, docker_host, master_error, routes, systemd};
 use observe::DaemonProcess;
 
 /// Timeout for one group of checks. All groups run at the same time.
@@ -94,6 +94,8 @@ struct ExaminedMachine {
     installation: Option<Installation>,
     process: Option<DaemonProcess>,
     node_report: Option<NodeSelfReport>,
+    /// Why this machine's master does not run.
+    master_error: Option<String>,
 }
 
 /// Checks this machine, in about 30 s at most. `running` holds the settings of the calling process if that is the
@@ -214,6 +216,7 @@ fn examine(
         is_node,
         is_privileged: host::may_configure_network(),
         settings,
+        master_error: if installation.is_some() { master_error::describe(&options.data_dir) } else { None },
         installation,
         process: observe::daemon_process(&options.data_dir),
         node_report: node_report::read(&options.data_dir),
@@ -276,6 +279,10 @@ async fn service(machine: Arc<ExaminedMachine>) -> PreflightFindings {
     let data_dir = machine.options.data_dir.clone();
     if machine.is_installed == Some(false) {
         return blocking(machine, future_service).await;
+    }
+    if let Some(error) = &machine.master_error {
+        findings.error(PreflightCheck::Service, error.clone());
+        return findings;
     }
     let owned = data_dir.clone();
     let program = task::blocking(move || systemd::installed_program(&owned));
