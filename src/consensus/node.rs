@@ -29,7 +29,7 @@ use crate::raft::batcher::{
     MAX_COMMAND_BYTES, ProposalBatcherContext, REQUEST_TIMEOUT, RaftProposalBatcher, RaftProposalResult,
 };
 use crate::raft::commit_updates::AwaitedCommitIndex;
-use crate::raft::compaction;
+use crate::raft::compaction::{self, LogPurger};
 use crate::raft::fitness::Fitness;
 use crate::raft::handover;
 use crate::raft::heartbeats;
@@ -135,7 +135,6 @@ impl Config {
             enable_leader_restore: Some(false),
             // A rolled-back follower responds only once it is safe for it to catch up.
             allow_log_reversion: Some(rollback::is_enabled()),
-            install_snapshot_timeout: 30 * 60 * 1000,
             max_payload_entries: 256,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_entries),
             replication_lag_threshold: self.snapshot_entries.saturating_mul(2),
@@ -373,7 +372,13 @@ pub(crate) async fn open(
         Rejoin { guard: guard.clone(), raft: raft.clone(), transport: transport.clone(), contact: contact.clone() };
     tasks.essential("raft-rollback", rejoin.run());
     tasks.essential("raft-snapshots", compaction::snapshot_by_bytes(raft.clone(), published.clone()));
-    tasks.essential("raft-log-purge", compaction::purge_behind_snapshots(raft.clone(), published.clone()));
+    let purger = LogPurger {
+        raft: raft.clone(),
+        published: published.clone(),
+        snapshots: snapshots.clone(),
+        disk: disk.clone(),
+    };
+    tasks.essential("raft-log-purge", purger.run());
 
     let parts = ProposalBatcherContext {
         id,

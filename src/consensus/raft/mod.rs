@@ -19,6 +19,7 @@ pub(crate) mod peer_disks;
 pub(crate) mod peers;
 pub(crate) mod probes;
 pub(crate) mod reads;
+pub(crate) mod snapshot_transfer;
 mod standing;
 mod starvation;
 pub(crate) mod tasks;

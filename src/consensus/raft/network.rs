@@ -21,15 +21,18 @@ use openraft::raft::{
 use openraft::{AnyError, OptionalSend};
 use tonic::Status;
 
+use crate::log::retention::Holder;
 use crate::raft::clock::REAL_TIME;
 use crate::raft::commit_updates::AwaitedCommitIndex;
 use crate::raft::fitness::Fitness;
 use crate::raft::peer_disks::FullDisks;
+use crate::raft::snapshot_transfer::SnapshotTransfer;
 use crate::raft::timers::{AdaptiveTimers, CandidateRank, RESPONSE_TIMEOUT};
 use crate::raft::transport::PeerTransport;
 use crate::raft::types::{RaftMember, RaftTypes, RaftVote};
 use crate::raft::wire::{self, WireError};
-use crate::state_machine::snapshot::{self, RaftSnapshot, SnapshotData};
+use crate::state_machine::PublishedState;
+use crate::state_machine::snapshot::{RaftSnapshot, SnapshotData};
 
 /// An append stream is abandoned when a request has had no response for between one and two times this duration. It is
 /// long enough for a follower with a slow disk.
@@ -167,6 +170,20 @@ impl PeerConnection {
         }
     }
 
+    /// Sends a snapshot, and returns the encoded response once the member has installed it.
+    async fn send_snapshot(&mut self, vote: RaftVote, snapshot: RaftSnapshot) -> Result<Bytes, RPCError<RaftTypes>> {
+        let published = self.fitness.published.clone();
+        let transfer = SnapshotTransfer::begin(published, Holder::Follower(self.to.id), snapshot.snapshot);
+
+        tracing::info!(to = self.to.name, last = ?snapshot.meta.last_log_id, "sending a snapshot");
+        let call = self.transport.snapshot(&self.to, transfer.chunks(vote));
+        tokio::select! {
+            biased;
+            response = call => response.map_err(status),
+            () = transfer.stalled() => Err(unreachable(format!("the snapshot for {} has stalled", self.to.name))),
+        }
+    }
+
     /// Logs once when the member becomes unreachable and once when it is reachable again, instead of once per attempt.
     fn log_reachability(&mut self, error: Option<&Status>) {
         match error {
@@ -235,7 +252,12 @@ impl RaftNetworkV2<RaftTypes> for PeerConnection {
         async move {
             let sent = Arc::new(AtomicU64::new(0));
             let counter = sent.clone();
+            let first_entry = Arc::new(AtomicU64::new(u64::MAX));
+            let first_sent = first_entry.clone();
             let requests = input.map(move |request| {
+                if let Some(entry) = request.entries.first() {
+                    first_sent.fetch_min(entry.log_id.index, Ordering::Relaxed);
+                }
                 counter.fetch_add(1, Ordering::Relaxed);
                 wire::encode_append(request)
             });
@@ -254,7 +276,19 @@ impl RaftNetworkV2<RaftTypes> for PeerConnection {
             }
             let responses = self.transport.append(&self.to, requests.boxed()).await;
             self.log_reachability(responses.as_ref().err());
-            Ok(decode_append_responses(responses.map_err(status)?, sent).boxed())
+            let responses = decode_append_responses(responses.map_err(status)?, sent);
+            let published = self.fitness.published.clone();
+            let follower = self.to.id;
+            let responses = responses.map(move |response| {
+                // Requests without entries go on during a snapshot transfer, and their responses repeat an old index.
+                if let Ok(Ok(Some(matched))) = &response
+                    && matched.index >= first_entry.load(Ordering::Relaxed)
+                {
+                    record_progress(&published, follower, matched.index)?;
+                }
+                response
+            });
+            Ok(responses.boxed())
         }
         .boxed()
     }
@@ -299,14 +333,11 @@ impl RaftNetworkV2<RaftTypes> for PeerConnection {
         vote: RaftVote,
         snapshot: RaftSnapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<SnapshotResponse<RaftTypes>, StreamingError<RaftTypes>> {
-        tracing::info!(to = self.to.name, last = ?snapshot.meta.last_log_id, "sending a snapshot");
-        let chunks = snapshot::chunks(snapshot.snapshot, vote).boxed();
-        let call = self.with_timeout(option.hard_ttl(), self.transport.snapshot(&self.to, chunks));
         tokio::select! {
             closed = cancel => Err(closed.into()),
-            response = call => Ok(wire::decode_snapshot_response(response?).map_err(malformed)?),
+            response = self.send_snapshot(vote, snapshot) => Ok(wire::decode_snapshot_response(response?).map_err(malformed)?),
         }
     }
 
@@ -324,6 +355,17 @@ impl RaftNetworkV2<RaftTypes> for PeerConnection {
         self.with_timeout(RESPONSE_TIMEOUT, call).await?;
         Ok(Ok(()))
     }
+}
+
+/// Passes a follower's progress to the log's retention. Fails if the follower is too far behind: openraft purges
+/// nothing that an open append stream still needs, and sends a snapshot once the stream has failed.
+fn record_progress(published: &PublishedState, follower: u64, matched: u64) -> Result<(), RPCError<RaftTypes>> {
+    let mut retention = published.retention();
+    if retention.is_abandoned(matched) {
+        return Err(unreachable("the follower is too far behind to catch up from the log"));
+    }
+    retention.record_progress(follower, matched, tokio::time::Instant::now());
+    Ok(())
 }
 
 /// Decodes the responses of an append stream, and ends the stream with an error when pending requests time out.

@@ -11,11 +11,13 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::Error;
+use crate::log::retention::Holder;
 use crate::raft::batcher::{REQUEST_TIMEOUT, RaftProposalResult};
+use crate::raft::snapshot_transfer::SnapshotTransfer;
 use crate::raft::timers::CandidateRank;
 use crate::raft::transport::{ForwardedProposalOutcomes, MembershipChange, RaftSnapshotChunk, insufficient_space};
 use crate::raft::wire::{self, WireError};
-use crate::state_machine::snapshot::{self, RaftSnapshot};
+use crate::state_machine::snapshot::RaftSnapshot;
 use crate::supervisor::RaftSupervisor;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
@@ -222,10 +224,11 @@ impl RaftPeerService {
                 current.ok_or_else(|| Status::aborted("no snapshot is available"))?
             }
         };
+        let transfer = SnapshotTransfer::begin(inner.published.clone(), Holder::Repair, snapshot.snapshot);
         tracing::info!(last = ?snapshot.meta.last_log_id, "sending a snapshot to a member that is repairing its state");
         // Any vote will do: the requester ignores it.
         let vote = inner.raft.metrics().borrow_watched().vote;
-        Ok(snapshot::chunks(snapshot.snapshot, vote).map(Ok).boxed())
+        Ok(transfer.chunks(vote).map(Ok).boxed())
     }
 
     /// Handles the leader's request that leadership be transferred (Raft's TimeoutNow).

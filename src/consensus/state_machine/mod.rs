@@ -143,6 +143,7 @@ impl PublishedState {
     /// Initializes the size accounting from the index and size of the entries on disk. Those between `snapshot` and
     /// `applied` are not in a snapshot yet.
     pub fn init_log_sizes(&self, sizes: &[(u64, u64)], snapshot: Option<LogId>, applied: Option<LogId>) {
+        self.retention().reset_holds();
         let mut unsnapshotted = 0;
         for (index, bytes) in sizes.iter().filter(|(index, _)| applied.is_some_and(|applied| *index <= applied.index)) {
             self.retention().record(*index, *bytes);
@@ -162,7 +163,8 @@ impl PublishedState {
         }
     }
 
-    fn retention(&self) -> MutexGuard<'_, RetentionTracker> {
+    /// Locks the tracker of the retained log entries.
+    pub fn retention(&self) -> MutexGuard<'_, RetentionTracker> {
         self.retention.lock()
     }
 

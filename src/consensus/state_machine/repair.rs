@@ -27,7 +27,8 @@ use crate::state_machine::snapshot::RaftSnapshotStore;
 /// Pause between two rounds of snapshot requests to the other members.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Returns the other members, according to the membership stored on this member's disk.
+/// Returns the other members, according to the membership stored on this member's disk. The last known leader comes
+/// first, because it keeps the log that follows a snapshot only if it has sent that snapshot itself.
 pub fn other_members(
     id: u64,
     log: &RaftLogStore,
@@ -37,7 +38,12 @@ pub fn other_members(
     let of_snapshot = || snapshots.current().map(|snapshot| snapshot.meta.last_membership.clone());
     let stored = || noted.or_else(of_snapshot).map(|stored| stored.membership().clone());
     let known = log.membership().cloned().or_else(stored).unwrap_or_default();
-    known.nodes().filter(|(other, _)| **other != id).map(|(_, member)| member.clone()).collect()
+    let others = known.nodes().filter(|(other, _)| **other != id);
+    let mut others: Vec<RaftMember> = others.map(|(_, member)| member.clone()).collect();
+
+    let leader = log.vote().map(|vote| vote.leader_id.voted_for);
+    others.sort_by_key(|member| Some(member.id) != leader);
+    others
 }
 
 /// Fetches a snapshot that covers `purged` from any other member, retrying until one provides it.

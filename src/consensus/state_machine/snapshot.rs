@@ -38,6 +38,8 @@ pub struct RaftSnapshotDir {
     dir: PathBuf,
     /// The last log id and the membership that the snapshot covers.
     pub meta: SnapshotMeta,
+    /// Total size of the database files, in bytes.
+    bytes: u64,
     replaced: AtomicBool,
 }
 
@@ -47,6 +49,12 @@ pub type SnapshotData = Arc<RaftSnapshotDir>;
 pub type RaftSnapshot = openraft::alias::SnapshotOf<RaftTypes, SnapshotData>;
 
 impl RaftSnapshotDir {
+    /// Describes the complete snapshot in `dir`. Blocks.
+    fn new(storage: Arc<dyn StorageBackend>, dir: PathBuf, meta: SnapshotMeta) -> Result<Self, Error> {
+        let bytes = storage.files(&dir.join("data"))?.iter().map(|(_, bytes)| bytes).sum();
+        Ok(Self { storage, dir, meta, bytes, replaced: false.into() })
+    }
+
     /// Returns the directory that holds the snapshot's database files.
     pub fn data(&self) -> PathBuf {
         self.dir.join("data")
@@ -91,7 +99,7 @@ impl RaftSnapshotStore {
             let meta = meta.and_then(|bytes| wire::decode_snapshot_meta(&bytes.into()).ok()).map(|(meta, _)| meta);
             match meta {
                 Some(meta) if newest.as_ref().is_none_or(|known| known.meta.last_log_id < meta.last_log_id) => {
-                    let found = RaftSnapshotDir { storage: storage.clone(), dir: path, meta, replaced: false.into() };
+                    let found = RaftSnapshotDir::new(storage.clone(), path, meta)?;
                     if let Some(older) = newest.replace(Arc::new(found)) {
                         older.replaced.store(true, Ordering::Relaxed);
                     }
@@ -106,6 +114,11 @@ impl RaftSnapshotStore {
     pub fn current(&self) -> Option<RaftSnapshot> {
         let current = self.current.lock().clone()?;
         Some(RaftSnapshot { meta: current.meta.clone(), snapshot: current })
+    }
+
+    /// Returns the size of the current snapshot in bytes, or 0 if there is none.
+    pub fn bytes(&self) -> u64 {
+        self.current.lock().as_ref().map_or(0, |current| current.bytes)
     }
 
     /// Marks the current snapshot as corrupt, so that it is no longer used. It stays on disk until there is a new one,
@@ -151,7 +164,7 @@ impl RaftSnapshotStore {
             self.storage.sync_directory(&dir.join("data"))?;
         }
         self.storage.replace(&dir.join("meta"), &wire::encode_snapshot_meta(&meta, None))?;
-        Ok(Arc::new(RaftSnapshotDir { storage: self.storage.clone(), dir, meta, replaced: false.into() }))
+        Ok(Arc::new(RaftSnapshotDir::new(self.storage.clone(), dir, meta)?))
     }
 
     /// Builds a snapshot from a checkpoint of the state database and makes it current.

@@ -102,6 +102,11 @@ impl DiskMonitor {
         self.full.load(Ordering::Relaxed)
     }
 
+    /// Returns the free space above the watermark at the last check, in bytes.
+    pub fn headroom(&self) -> u64 {
+        self.free.load(Ordering::Relaxed).saturating_sub(self.watermark)
+    }
+
     /// Records that the Raft log is corrupt, so that it is never reopened.
     pub fn record_corruption(&self, reason: &str) {
         // Keep the first report, which names the cause.

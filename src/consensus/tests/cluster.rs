@@ -34,6 +34,10 @@ pub struct TestNetwork {
     round_trips: Mutex<BTreeMap<(u64, u64), Duration>>,
     /// The size of the largest message, in bytes, by sender and receiver.
     size_limits: Mutex<BTreeMap<(u64, u64), usize>>,
+    /// The bytes per second at which a member receives entries and snapshots.
+    bandwidths: Mutex<BTreeMap<u64, u64>>,
+    /// The number of snapshots that leaders have sent up to their last chunk.
+    pub sent_snapshots: Mutex<usize>,
     /// The payload of all echoes so far, in bytes and in both directions.
     pub echoed_bytes: Mutex<usize>,
     changed: tokio::sync::Notify,
@@ -86,6 +90,18 @@ impl TestNetwork {
                 return;
             }
             changed.await;
+        }
+    }
+
+    pub fn set_bandwidth(&self, to: u64, bytes_per_second: u64) {
+        self.bandwidths.lock().insert(to, bytes_per_second);
+    }
+
+    /// Sleeps for as long as `bytes` occupy the link of member `to`.
+    async fn transmit(&self, to: u64, bytes: usize) {
+        let bandwidth = self.bandwidths.lock().get(&to).copied();
+        if let Some(bandwidth) = bandwidth {
+            tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / bandwidth as f64)).await;
         }
     }
 
@@ -208,6 +224,7 @@ impl PeerTransport for TestTransport {
             let net = net.clone();
             async move {
                 net.wait_until_fits(from, receiver, request.len()).await;
+                net.transmit(receiver, request.len()).await;
                 request
             }
         });
@@ -217,7 +234,17 @@ impl PeerTransport for TestTransport {
     }
 
     async fn snapshot(&self, to: &RaftMember, chunks: BoxStream<'static, RaftSnapshotChunk>) -> Result<Bytes, Status> {
-        let chunks = self.guard(to.id, chunks);
+        let net = self.net.clone();
+        let receiver = to.id;
+        let chunks = chunks.then(move |chunk| {
+            let net = net.clone();
+            async move {
+                net.transmit(receiver, chunk.data.len()).await;
+                *net.sent_snapshots.lock() += usize::from(chunk.last);
+                chunk
+            }
+        });
+        let chunks = self.guard(to.id, chunks.boxed());
         self.call(to, |peers| async move { peers.snapshot(chunks).await }).await
     }
 
@@ -295,7 +322,13 @@ impl RaftTestCluster {
 
     /// Starts a cluster of `n` voters.
     pub async fn with_voters(n: u64, disk: TestDisk) -> Self {
+        Self::tuned(n, disk, |_| {}).await
+    }
+
+    /// Starts a cluster of `n` voters whose configuration `tune` has changed.
+    pub async fn tuned(n: u64, disk: TestDisk, tune: fn(&mut Config)) -> Self {
         let mut cluster = Self::new(disk);
+        cluster.tune = tune;
         cluster.start(1).await.expect("starts");
         cluster.members[&1].initialize().await.expect("the first member");
         for id in 2..=n {

@@ -2,6 +2,7 @@
 //!
 //! Election timeouts are longer than in production, so that a busy machine does not cause elections.
 
+mod catch_up;
 mod cluster;
 mod disks;
 mod faults;
