@@ -147,6 +147,14 @@ pub fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
+/// Drops a file's pages from the page cache, so that the next read comes from the disk. Unwritten pages stay.
+///
+/// # Errors
+/// Fails if `file` is not a regular file or a directory.
+pub fn evict(file: &File) -> io::Result<()> {
+    Ok(nix::fcntl::posix_fadvise(file, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
+}
+
 /// Writes to a file of `/proc` or `/sys`, which cannot be replaced and is not on a disk.
 ///
 /// # Errors

@@ -16,6 +16,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
 
 mod error;
+mod integrity;
 mod log;
 mod node;
 pub mod recovery;
@@ -30,6 +31,7 @@ pub mod raft;
 mod tests;
 
 pub use error::Error;
+pub use integrity::scrub_delay;
 pub use node::{Config, RaftMemberHandle, start, start_on_current_runtime, start_with_storage};
 pub use raft::async_runtime::seed_thread;
 pub use raft::fitness::{DISK_STALL_LIMIT, DiskProgress, MemberHealth};

@@ -189,11 +189,13 @@ base::thread_safe! {
         /// Monitor of this member's disk.
         pub disk: Arc<DiskMonitor>,
         peer_disks: Arc<FullDisks>,
-        random: Arc<Mutex<StdRng>>,
+        /// Generator of proposal ids and of delays.
+        pub random: Arc<Mutex<StdRng>>,
         /// Id, name and addresses of this member.
         pub member: RaftMember,
         log: RaftLogStore,
-        store: StateWriterHandle,
+        /// Handle to the thread that writes the state database.
+        pub store: StateWriterHandle,
     }
 }
 
@@ -328,6 +330,7 @@ pub(crate) async fn open(
         timers: timers.clone(),
         config: raft_config.clone(),
         awaited_commit: awaited_commit.clone(),
+        snapshots: snapshots.clone(),
     };
     let last_at_start = log.last().map(|id| id.index);
     let raft = timers.clock.clone().scope(RaftHandle::new(id, raft_config, network, log.clone(), machine)).await;
@@ -705,6 +708,8 @@ impl RaftInstance {
                 error.map_or_else(|| "consensus has stopped".to_owned(), |error| error.to_string())
             }
             reason = self.store.failure() => reason,
+            reason = self.scrub_until_failure() => reason,
+            reason = self.repair_until_failure() => reason,
             error = self.log.probe_until_failure(&self.disk.log, || self.fitness.is_leader_in_doubt()) => {
                 error.to_string()
             }

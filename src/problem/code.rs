@@ -240,6 +240,8 @@ codes! {
         MasterQuarantined: Degraded,
         /// The states of the masters differ, and no majority decides.
         StateMismatch: Degraded,
+        /// A check of a running master's files has found damage.
+        DiskCorrupt: Warning,
         /// A master's disk has little space left.
         DiskSpaceLow: Warning,
         /// A setting or a configuration file of a master is invalid, or differs from the cluster's.

@@ -155,9 +155,9 @@ fn millis(duration: Duration) -> u64 {
 }
 
 impl Fitness {
-    /// Returns the master's last verdict.
+    /// Returns the master's last verdict, or false if this member cannot produce a snapshot for its followers.
     pub fn may_lead(&self) -> bool {
-        self.observed.lock().may_lead
+        !self.published.findings.has_repair_failed() && self.observed.lock().may_lead
     }
 
     /// Returns whether this member should take over leadership.

@@ -32,11 +32,13 @@ use crate::raft::transport::PeerTransport;
 use crate::raft::types::{RaftMember, RaftTypes, RaftVote};
 use crate::raft::wire::{self, WireError};
 use crate::state_machine::PublishedState;
-use crate::state_machine::snapshot::{RaftSnapshot, SnapshotData};
+use crate::state_machine::snapshot::{RaftSnapshot, RaftSnapshotStore, SnapshotData};
 
 /// An append stream is abandoned when a request has had no response for between one and two times this duration. It is
 /// long enough for a follower with a slow disk.
 const APPEND_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limit of the pause between two verifications for a member that responds, but keeps rejecting the snapshot.
+const MAX_VERIFY_PAUSE: Duration = Duration::from_secs(60);
 
 /// Creates openraft's connections to the other members.
 pub struct ConnectionFactory {
@@ -52,6 +54,8 @@ pub struct ConnectionFactory {
     pub config: Arc<openraft::Config>,
     /// The commit index that followers wait for, which is sent without delay.
     pub awaited_commit: Arc<AwaitedCommitIndex>,
+    /// The snapshots on disk.
+    pub snapshots: Arc<RaftSnapshotStore>,
 }
 
 /// openraft's client for the RPCs to one other member.
@@ -62,10 +66,13 @@ pub struct PeerConnection {
     timers: Arc<AdaptiveTimers>,
     config: Arc<openraft::Config>,
     awaited_commit: Arc<AwaitedCommitIndex>,
+    snapshots: Arc<RaftSnapshotStore>,
     to: RaftMember,
     heartbeats: bool,
     /// Whether the last attempt to open an append stream failed.
     unreachable: bool,
+    /// The pause before the next verification of a snapshot. openraft uses a connection until one snapshot has arrived.
+    verify_pause: Duration,
 }
 
 impl RaftNetworkFactory<RaftTypes> for ConnectionFactory {
@@ -89,9 +96,11 @@ impl ConnectionFactory {
             timers: self.timers.clone(),
             config: self.config.clone(),
             awaited_commit: self.awaited_commit.clone(),
+            snapshots: self.snapshots.clone(),
             to: to.clone(),
             heartbeats,
             unreachable: false,
+            verify_pause: Duration::ZERO,
         }
     }
 }
@@ -175,8 +184,21 @@ impl PeerConnection {
         let published = self.fitness.published.clone();
         let transfer = SnapshotTransfer::begin(published, Holder::Follower(self.to.id), snapshot.snapshot);
 
+        // openraft retries twice a second, and each verification reads the whole snapshot.
+        if self.peer_disks.contains(self.to.id) {
+            return Err(unreachable(format!("the disk of {} is full", self.to.name)));
+        }
+        self.with_timeout(RESPONSE_TIMEOUT, self.transport.echo(&self.to, Bytes::new())).await?;
+        if !self.verify_pause.is_zero() {
+            tokio::time::sleep(self.verify_pause).await;
+        }
+
+        let began = tokio::time::Instant::now();
+        let chunks = transfer.chunks(&self.snapshots, vote).await.map_err(unreachable)?;
+        self.verify_pause = MAX_VERIFY_PAUSE.min(2 * self.verify_pause + began.elapsed());
+
         tracing::info!(to = self.to.name, last = ?snapshot.meta.last_log_id, "sending a snapshot");
-        let call = self.transport.snapshot(&self.to, transfer.chunks(vote));
+        let call = self.transport.snapshot(&self.to, chunks);
         tokio::select! {
             biased;
             response = call => response.map_err(status),

@@ -27,6 +27,11 @@ impl FullDisks {
         });
     }
 
+    /// Returns whether a member has reported a full disk.
+    pub fn contains(&self, member: u64) -> bool {
+        self.0.borrow().contains_key(&member)
+    }
+
     /// Returns a receiver that is notified when a member's disk becomes full or recovers.
     pub fn watch(&self) -> watch::Receiver<BTreeMap<u64, String>> {
         self.0.subscribe()

@@ -225,10 +225,12 @@ impl RaftPeerService {
             }
         };
         let transfer = SnapshotTransfer::begin(inner.published.clone(), Holder::Repair, snapshot.snapshot);
-        tracing::info!(last = ?snapshot.meta.last_log_id, "sending a snapshot to a member that is repairing its state");
         // Any vote will do: the requester ignores it.
         let vote = inner.raft.metrics().borrow_watched().vote;
-        Ok(transfer.chunks(vote).map(Ok).boxed())
+        let chunks = transfer.chunks(&inner.snapshots, vote).await;
+        let chunks = chunks.map_err(|error| Status::failed_precondition(format!("has no intact snapshot: {error}")))?;
+        tracing::info!(last = ?snapshot.meta.last_log_id, "sending a snapshot to a member that is repairing its state");
+        Ok(chunks.map(Ok).boxed())
     }
 
     /// Handles the leader's request that leadership be transferred (Raft's TimeoutNow).

@@ -2,7 +2,8 @@
 //!
 //! A transfer may take any time, because a link may be slow and a state large. It only has to make progress.
 //!
-//! **Invariant:** the log that follows the snapshot is held from the start of the transfer.
+//! **Invariant:** the log that follows the snapshot is held from the start of the transfer, and no chunk is sent before
+//! the snapshot has been verified.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +13,12 @@ use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::Error;
 use crate::log::retention::{Holder, STALL_TIMEOUT};
 use crate::raft::transport::RaftSnapshotChunk;
 use crate::raft::types::RaftVote;
 use crate::state_machine::PublishedState;
-use crate::state_machine::snapshot::{self, SnapshotData};
+use crate::state_machine::snapshot::{self, RaftSnapshotStore, SnapshotData};
 
 /// Timeout for a step that reads the whole snapshot and reports no progress, such as its installation.
 const READ_TIMEOUT: Duration = Duration::from_secs(600);
@@ -38,12 +40,31 @@ impl SnapshotTransfer {
         Arc::new(transfer)
     }
 
-    /// Returns the chunks of the snapshot. Each one that the transport takes counts as progress.
-    pub fn chunks(self: &Arc<Self>, vote: RaftVote) -> BoxStream<'static, RaftSnapshotChunk> {
+    /// Verifies the snapshot and returns its chunks. Each one that the transport takes counts as progress.
+    ///
+    /// # Errors
+    /// Fails if the snapshot is damaged, which starts its repair, or cannot be read.
+    pub async fn chunks(
+        self: &Arc<Self>,
+        snapshots: &RaftSnapshotStore,
+        vote: RaftVote,
+    ) -> Result<BoxStream<'static, RaftSnapshotChunk>, Error> {
+        match snapshots.verify(&self.snapshot, &self.published.findings).await {
+            Ok(()) => {}
+            Err(error @ Error::Corrupt(_)) => return Err(error),
+            Err(error) => {
+                tracing::warn!(%error, "failed to verify a snapshot before sending it");
+                return Err(error);
+            }
+        }
+
         self.extend(STALL_TIMEOUT);
         let transfer = self.clone();
         let chunks = snapshot::chunks(self.snapshot.clone(), vote);
-        chunks.inspect(move |chunk| transfer.extend(if chunk.last { READ_TIMEOUT } else { STALL_TIMEOUT })).boxed()
+        let extend = move |chunk: &RaftSnapshotChunk| {
+            transfer.extend(if chunk.last { READ_TIMEOUT } else { STALL_TIMEOUT });
+        };
+        Ok(chunks.inspect(extend).boxed())
     }
 
     /// Waits until the receiver has stalled.

@@ -25,9 +25,10 @@ use parking_lot::{Mutex, MutexGuard};
 use problem::Problem;
 use replica::hub::WatchNotificationHub;
 use state::{ChangeEvent, CommandOutcome, RaftEntryId, Revision, State};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
+use crate::integrity::Findings;
 use crate::log::retention::RetentionTracker;
 use crate::raft::commit_latency::CommitLatencyTracker;
 use crate::raft::types::{BatchOutcomes, CommandBatch, LogId, RaftTypes, SnapshotMeta, StoredMembership};
@@ -89,6 +90,8 @@ pub struct PublishedState {
     pub apply_wait: Progress,
     /// The flushes of the state database for snapshots.
     pub flushes: Progress,
+    /// The damage that was found in this member's files.
+    pub findings: Findings,
     /// The hash of the state at the latest revisions.
     hashes: Mutex<VecDeque<(Revision, u128)>>,
 }
@@ -117,6 +120,7 @@ impl PublishedState {
             commit_latency: CommitLatencyTracker::default(),
             apply_wait: Progress::default(),
             flushes: Progress::default(),
+            findings: Findings::default(),
             hashes: Mutex::new(known),
         }
     }
@@ -216,6 +220,11 @@ impl ClusterStateMachine {
             rows: Vec::new(),
             rows_bytes: 0,
         }
+    }
+
+    /// Begins to rewrite the state database from memory; see [`StateWriterHandle::begin_rewrite`].
+    pub async fn begin_rewrite(&mut self) -> Result<oneshot::Receiver<Result<(), crate::Error>>, crate::Error> {
+        self.store.begin_rewrite(self.state.clone()).await
     }
 
     async fn apply_batch(
@@ -395,8 +404,17 @@ impl RaftSnapshotBuilder<RaftTypes> for StateSnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
-        let _pending = self.published.flushes.begin();
-        let snapshot = self.snapshots.build(&self.store).await?;
+        let snapshot = loop {
+            let pending = self.published.flushes.begin();
+            let built = self.snapshots.build(&self.store).await;
+            drop(pending);
+
+            // An error would stop openraft, and the repair needs it.
+            match built {
+                Err(crate::Error::Corrupt(_)) => self.store.wait_replaced().await?,
+                built => break built?,
+            }
+        };
         let upto = snapshot.meta.last_log_id.map_or(0, |id| id.index);
         self.published.snapshot_upto.store(upto, Ordering::Relaxed);
         self.published.snapshot_taken.notify_one();

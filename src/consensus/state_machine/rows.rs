@@ -1,5 +1,7 @@
 //! Converts between the rows of [`state::codec`] and the state database.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::mpsc;
 
@@ -76,6 +78,50 @@ pub fn meta(state: &State) -> DatabaseWriteOp {
     write(codec::meta(state))
 }
 
+/// Returns the writes that store all of `state`, in pieces of about [`CHUNK_BYTES`].
+pub fn pieces(state: &State) -> impl Iterator<Item = Vec<DatabaseWriteOp>> {
+    let mut rows = codec::unordered_rows(state);
+    std::iter::from_fn(move || {
+        let mut piece = Vec::new();
+        let mut bytes = 0;
+        for (key, value) in rows.by_ref() {
+            bytes += key.len() + value.len();
+            piece.push(DatabaseWriteOp::Put(key, value));
+            if bytes >= CHUNK_BYTES {
+                break;
+            }
+        }
+        if piece.is_empty() { None } else { Some(piece) }
+    })
+}
+
+/// The keys that were written after a copy of the state began. The copy's rows for them are out of date.
+#[derive(Default)]
+pub struct ChangedKeys {
+    keys: BTreeSet<Vec<u8>>,
+    ranges: Vec<Range<Vec<u8>>>,
+}
+
+impl ChangedKeys {
+    /// Records the keys that `writes` put or delete.
+    pub fn record(&mut self, writes: &[DatabaseWriteOp]) {
+        for write in writes {
+            match write {
+                DatabaseWriteOp::Put(key, _) | DatabaseWriteOp::Delete(key) => {
+                    self.keys.insert(key.clone());
+                }
+                DatabaseWriteOp::DeleteRange(from, to) => self.ranges.push(from.clone()..to.clone()),
+            }
+        }
+    }
+
+    /// Removes the rows of the recorded keys from one of the [`pieces`].
+    pub fn remove_outdated(&self, piece: &mut Vec<DatabaseWriteOp>) {
+        let is_changed = |key: &Vec<u8>| self.keys.contains(key) || self.ranges.iter().any(|range| range.contains(key));
+        piece.retain(|write| !matches!(write, DatabaseWriteOp::Put(key, _) if is_changed(key)));
+    }
+}
+
 /// Approximate size, in bytes, of the chunks of rows passed from the reading thread to the decoding thread.
 const CHUNK_BYTES: usize = 256 << 10;
 const MAX_QUEUED_CHUNKS: usize = 8;
@@ -137,6 +183,17 @@ pub fn load_beside(db: &dyn KeyValueDatabase, dir: &Path, published: &State) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_copy_neither_overwrites_nor_revives_a_changed_row() {
+        let put = |key: u8| DatabaseWriteOp::Put(vec![key], Vec::new());
+        let mut changed = ChangedKeys::default();
+        changed.record(&[put(1), DatabaseWriteOp::Delete(vec![2]), DatabaseWriteOp::DeleteRange(vec![4], vec![6])]);
+
+        let mut piece = (0..7).map(put).collect();
+        changed.remove_outdated(&mut piece);
+        assert_eq!(piece, [0, 3, 6].map(put));
+    }
 
     #[test]
     fn evicted_outcomes_are_deleted_in_ranges() {

@@ -19,12 +19,13 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 use crate::Error;
+use crate::integrity::{self, Findings};
 use crate::log::RaftLogStore;
 use crate::raft::transport::RaftSnapshotChunk;
 use crate::raft::types::{LogId, RaftTypes, RaftVote, SnapshotMeta};
 use crate::raft::wire;
 use crate::state_machine::store::StateWriterHandle;
-use crate::storage::StorageBackend;
+use crate::storage::{RaftDatabaseKind, StorageBackend, rocks::corrupt};
 
 /// Maximum size of the file data in one snapshot chunk, in bytes.
 const CHUNK_BYTES: usize = 512 << 10;
@@ -40,6 +41,8 @@ pub struct RaftSnapshotDir {
     pub meta: SnapshotMeta,
     /// Total size of the database files, in bytes.
     bytes: u64,
+    /// The damage that a verification has found. The lock makes concurrent verifications take turns.
+    damage: tokio::sync::Mutex<Option<String>>,
     replaced: AtomicBool,
 }
 
@@ -52,7 +55,23 @@ impl RaftSnapshotDir {
     /// Describes the complete snapshot in `dir`. Blocks.
     fn new(storage: Arc<dyn StorageBackend>, dir: PathBuf, meta: SnapshotMeta) -> Result<Self, Error> {
         let bytes = storage.files(&dir.join("data"))?.iter().map(|(_, bytes)| bytes).sum();
-        Ok(Self { storage, dir, meta, bytes, replaced: false.into() })
+        Ok(Self { storage, dir, meta, bytes, damage: Default::default(), replaced: false.into() })
+    }
+
+    /// Verifies the files against their checksums and the metadata.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if they are damaged, or were at an earlier call.
+    pub async fn verify(&self) -> Result<(), Error> {
+        let mut damage = self.damage.lock().await;
+        if let Some(reason) = &*damage {
+            return Err(Error::Corrupt(reason.clone()));
+        }
+        let verified = verify_files(&self.storage, self.data(), &self.meta).await;
+        if let Err(Error::Corrupt(reason)) = &verified {
+            *damage = Some(reason.clone());
+        }
+        verified
     }
 
     /// Returns the directory that holds the snapshot's database files.
@@ -114,6 +133,20 @@ impl RaftSnapshotStore {
     pub fn current(&self) -> Option<RaftSnapshot> {
         let current = self.current.lock().clone()?;
         Some(RaftSnapshot { meta: current.meta.clone(), snapshot: current })
+    }
+
+    /// Verifies one of this member's snapshots, and records damage in `findings`, which starts the repair.
+    ///
+    /// # Errors
+    /// Fails like [`RaftSnapshotDir::verify`].
+    pub async fn verify(&self, snapshot: &SnapshotData, findings: &Findings) -> Result<(), Error> {
+        let verified = snapshot.verify().await;
+        // A snapshot that was replaced meanwhile may predate a repair.
+        let is_current = self.current.lock().as_ref().is_some_and(|current| Arc::ptr_eq(current, snapshot));
+        if is_current && let Err(Error::Corrupt(reason)) = &verified {
+            findings.record_state_damage(reason);
+        }
+        verified
     }
 
     /// Returns the size of the current snapshot in bytes, or 0 if there is none.
@@ -204,8 +237,11 @@ impl RaftSnapshotStore {
             wire::decode_snapshot_meta(&first.header).map_err(|error| Status::invalid_argument(error.0))?;
         let vote = vote.ok_or_else(|| Status::invalid_argument("a snapshot without a vote"))?;
         let dir = self.fresh_dir(meta.last_log_id);
-        let received = self.receive_files(&dir, first, chunks).await;
-        if let Err(status) = received {
+        let received = async {
+            self.receive_files(&dir, first, chunks).await?;
+            self.verify_received(&dir, &meta).await
+        };
+        if let Err(status) = received.await {
             let storage = self.storage.clone();
             let dir = dir.clone();
             let _ = self.blocking(move || storage.remove_directory(&dir)).await;
@@ -217,6 +253,19 @@ impl RaftSnapshotStore {
         // The directory is deleted again unless the snapshot is installed.
         snapshot.replaced.store(true, Ordering::Relaxed);
         Ok((vote, RaftSnapshot { meta: snapshot.meta.clone(), snapshot }))
+    }
+
+    /// Rejects a damaged snapshot, whose installation would fail this member's storage. The chunks had their checksums,
+    /// so the files were damaged when the sender read them.
+    async fn verify_received(&self, dir: &Path, meta: &SnapshotMeta) -> Result<(), Status> {
+        match verify_files(&self.storage, dir.join("data"), meta).await {
+            Ok(()) => Ok(()),
+            Err(Error::Corrupt(reason)) => {
+                tracing::warn!(reason, "rejected a snapshot that its sender has read from damaged files");
+                Err(Status::data_loss(format!("the sender's snapshot is damaged: {reason}")))
+            }
+            Err(error) => Err(Status::internal(error.to_string())),
+        }
     }
 
     async fn receive_files(
@@ -259,6 +308,15 @@ impl RaftSnapshotStore {
         snapshot.replaced.store(false, Ordering::Relaxed);
         self.set_current(snapshot);
     }
+}
+
+/// Verifies the database in `dir`, and that it ends where `meta` says: a truncated manifest has no bad checksum.
+async fn verify_files(storage: &Arc<dyn StorageBackend>, dir: PathBuf, meta: &SnapshotMeta) -> Result<(), Error> {
+    let applied = integrity::verify(storage, dir.clone(), RaftDatabaseKind::State).await?;
+    if applied != meta.last_log_id {
+        return Err(corrupt(&dir, "the snapshot's content does not match its header"));
+    }
+    Ok(())
 }
 
 fn validate_chunk(chunk: &RaftSnapshotChunk, expected_offset: u64) -> Result<(), Status> {

@@ -10,7 +10,10 @@
 //! flush, so they wait in memory until there are enough to be worth waking the thread. A full queue blocks `apply`.
 //! After the first failed write nothing more is written: `failure` reports it, and the storage is reopened.
 //!
-//! A corrupt database is rebuilt from the local snapshot, or from scratch, if the log holds all later entries.
+//! A database that turns out to be corrupt while it is open is rewritten from memory; see the `integrity` module. If it
+//! rejects writes for that reason, the rows are dropped until then: the log has them, because no snapshot is taken.
+//!
+//! At startup, a corrupt database is rebuilt from the local snapshot, or from scratch, if the log holds all later entries.
 //! Otherwise the `repair` module fetches a snapshot from another member. Raft's guarantees depend only on the vote and
 //! the log, which have their own checks.
 //!
@@ -58,6 +61,8 @@ struct PendingStateRows {
     bytes: usize,
     /// Applied log id and membership of the last batch.
     meta: SnapshotMeta,
+    /// Set while a rewrite is queued. The rows stay here until it begins, because they may be newer than its state.
+    awaits_rewrite: bool,
 }
 
 /// A request to the thread. It writes the pending rows before every job, so `Write` only wakes it.
@@ -65,6 +70,7 @@ enum WriteJob {
     Write,
     Checkpoint { dir: PathBuf, done: oneshot::Sender<Result<SnapshotMeta, Error>> },
     Install { from: PathBuf, published: Arc<State>, done: oneshot::Sender<Result<LoadedStateDatabase, Error>> },
+    Rewrite { state: Box<State>, done: oneshot::Sender<Result<(), Error>> },
     Stop { flush: bool },
 }
 
@@ -75,6 +81,7 @@ pub struct StateWriterHandle {
     pending: Arc<Mutex<PendingStateRows>>,
     worker: Arc<Mutex<Option<storage::WorkerHandle>>>,
     failure: watch::Receiver<Option<String>>,
+    corruption: watch::Receiver<Option<String>>,
     newest: u32,
 }
 
@@ -128,6 +135,7 @@ impl StateWriterHandle {
         let meta = SnapshotMeta { last_log_id: loaded.applied, last_membership: loaded.membership.clone() };
         let (jobs, queue) = mpsc::channel(MAX_QUEUED_JOBS);
         let (failed, failure) = watch::channel(None);
+        let (corrupted, corruption) = watch::channel(None);
         let executor = storage.executor();
         let members = data_dir.join(MEMBERS_FILE);
         let pending = Arc::new(Mutex::new(PendingStateRows::default()));
@@ -141,12 +149,14 @@ impl StateWriterHandle {
             members,
             recorded_membership: StoredMembership::default(),
             failed,
+            corrupted,
+            next_job: None,
             newest,
             evicted: rows::EvictedProposalOutcomes::from(&loaded.state),
         };
         worker.record_membership();
         let worker = executor.start("hactl-state", worker.run(queue))?;
-        Ok((Self { jobs, pending, worker: Arc::new(Mutex::new(Some(worker))), failure, newest }, loaded))
+        Ok((Self { jobs, pending, worker: Arc::new(Mutex::new(Some(worker))), failure, corruption, newest }, loaded))
     }
 
     /// Returns the newest state version that this member supports.
@@ -159,6 +169,38 @@ impl StateWriterHandle {
         let mut failure = self.failure.clone();
         let reason = failure.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
         reason.unwrap_or_else(|| "the state thread has stopped".into())
+    }
+
+    /// Returns the reason if the database rejects writes because it is corrupt.
+    pub fn corruption(&self) -> Option<String> {
+        self.corruption.borrow().clone()
+    }
+
+    /// Waits until the database rejects writes because it is corrupt, and returns the reason.
+    pub async fn wait_corrupt(&self) -> String {
+        let mut corruption = self.corruption.clone();
+        let reason = corruption.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+        match reason {
+            Some(reason) => reason,
+            // `failure` reports that the thread has ended.
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Waits until a database that rejects writes because it is corrupt has been replaced.
+    pub async fn wait_replaced(&self) -> Result<(), Error> {
+        let mut corruption = self.corruption.clone();
+        corruption.wait_for(Option::is_none).await.map(drop).map_err(|_| stopped())
+    }
+
+    /// Begins to replace the database by a new one that holds `state`, which must be the result of the batches queued
+    /// so far. Later batches do not wait for it. Returns the receiver of the outcome, which is [`Error::Stopped`] if a
+    /// snapshot is installed first.
+    pub async fn begin_rewrite(&self, state: State) -> Result<oneshot::Receiver<Result<(), Error>>, Error> {
+        let (done, outcome) = oneshot::channel();
+        self.pending.lock().awaits_rewrite = true;
+        self.send(WriteJob::Rewrite { state: Box::new(state), done }).await?;
+        Ok(outcome)
     }
 
     /// Queues the rows of an applied batch, which must include the metadata row. Waits while the queue is full.
@@ -215,6 +257,13 @@ impl StateWriterHandle {
 
 fn stopped() -> Error {
     Error::Storage("the state thread has stopped".into())
+}
+
+/// Returns the directory of the database that is in use. Blocks.
+pub fn current_dir(storage: &dyn StorageBackend, data_dir: &Path) -> Result<PathBuf, Error> {
+    let dir = data_dir.join("state");
+    let name = storage.read(&dir.join("current"))?.ok_or_else(|| corrupt(&dir, "the file `current` is missing"))?;
+    Ok(dir.join(String::from_utf8_lossy(&name).trim()))
 }
 
 /// Reads the membership from the `members` file next to the database. Blocks.
@@ -297,6 +346,11 @@ impl RebuildSources<'_> {
     }
 }
 
+/// Returns the first queued job that does more than wake the thread, and discards those before it.
+fn next_request(queue: &mut mpsc::Receiver<WriteJob>) -> Option<WriteJob> {
+    std::iter::from_fn(|| queue.try_recv().ok()).find(|job| !matches!(job, WriteJob::Write))
+}
+
 fn next_name(name: &str) -> String {
     (name.parse::<u64>().unwrap_or(0) + 1).to_string()
 }
@@ -308,31 +362,34 @@ struct StateWriter {
     dir: PathBuf,
     current: String,
     db: Arc<dyn KeyValueDatabase>,
-    /// Applied log id and membership of the last batch written.
+    /// Applied log id and membership of the last batch taken.
     meta: SnapshotMeta,
     /// Path of the `members` file.
     members: PathBuf,
     recorded_membership: StoredMembership,
     failed: watch::Sender<Option<String>>,
+    /// Set while the database rejects writes because it is corrupt.
+    corrupted: watch::Sender<Option<String>>,
+    /// A job that was taken from the queue during a rewrite.
+    next_job: Option<WriteJob>,
     newest: u32,
     evicted: rows::EvictedProposalOutcomes,
 }
 
 impl StateWriter {
     async fn run(mut self, mut queue: mpsc::Receiver<WriteJob>) {
-        while let Some(job) = queue.recv().await {
+        while let Some(job) = self.receive(&mut queue).await {
             storage::wait_while_hung(self.db.as_ref()).await;
-            if let Err(error) = self.write_pending() {
-                self.fail(&error);
+            if let Some(writes) = self.take_pending() {
+                self.write(writes);
             }
             match job {
                 WriteJob::Write => {}
                 WriteJob::Checkpoint { dir, done } => {
-                    let outcome = self.checkpoint(&dir);
-                    if let Err(error) = &outcome {
-                        self.fail(error);
-                    }
-                    let _ = done.send(outcome);
+                    let _ = done.send(self.checkpoint(&dir));
+                }
+                WriteJob::Rewrite { state, done } => {
+                    let _ = done.send(self.rewrite(&state, &mut queue));
                 }
                 WriteJob::Install { from, published, done } => {
                     let outcome = self.install(&from, &published);
@@ -343,7 +400,7 @@ impl StateWriter {
                 }
                 WriteJob::Stop { flush } => {
                     if flush
-                        && self.failed.borrow().is_none()
+                        && self.ensure_healthy().is_ok()
                         && let Err(error) = self.delete_evicted().and_then(|()| self.db.flush())
                     {
                         self.fail(&error);
@@ -351,6 +408,21 @@ impl StateWriter {
                     return;
                 }
             }
+        }
+    }
+
+    async fn receive(&mut self, queue: &mut mpsc::Receiver<WriteJob>) -> Option<WriteJob> {
+        match self.next_job.take() {
+            Some(job) => Some(job),
+            None => queue.recv().await,
+        }
+    }
+
+    /// Records an error of the database in use. Corruption does not fail the storage, because a rewrite repairs it.
+    fn record_error(&mut self, error: &Error) {
+        match error {
+            Error::Corrupt(reason) => drop(self.corrupted.send_replace(Some(reason.clone()))),
+            _ => self.fail(error),
         }
     }
 
@@ -369,28 +441,48 @@ impl StateWriter {
         });
     }
 
-    fn ensure_healthy(&self) -> Result<(), Error> {
+    fn ensure_not_failed(&self) -> Result<(), Error> {
         match &*self.failed.borrow() {
             Some(error) => Err(Error::Storage(error.clone())),
             None => Ok(()),
         }
     }
 
-    fn write_pending(&mut self) -> Result<(), Error> {
-        let (mut writes, meta) = {
-            let mut pending = self.pending.lock();
-            (std::mem::take(&mut pending.writes), pending.meta.clone())
-        };
-        if writes.is_empty() {
-            return Ok(());
+    fn ensure_healthy(&self) -> Result<(), Error> {
+        self.ensure_not_failed()?;
+        match &*self.corrupted.borrow() {
+            Some(reason) => Err(Error::Corrupt(reason.clone())),
+            None => Ok(()),
         }
-        self.ensure_healthy()?;
+    }
+
+    /// Takes the pending rows, if there are any, and adds the row with their applied id.
+    fn take_pending(&mut self) -> Option<Vec<DatabaseWriteOp>> {
+        let mut pending = self.pending.lock();
+        if pending.writes.is_empty() || pending.awaits_rewrite {
+            return None;
+        }
+        let mut writes = std::mem::take(&mut pending.writes);
+        self.meta = pending.meta.clone();
+        drop(pending);
+
         self.evicted.coalesce_deletes(&mut writes);
-        writes.push(DatabaseWriteOp::Put(APPLIED_META_KEY.to_vec(), wire::encode_snapshot_meta(&meta, None).into()));
-        self.db.write(writes, WriteDurability::Buffered)?;
-        self.meta = meta;
-        self.record_membership();
-        Ok(())
+        writes.push(self.applied_row());
+        Some(writes)
+    }
+
+    fn applied_row(&self) -> DatabaseWriteOp {
+        DatabaseWriteOp::Put(APPLIED_META_KEY.to_vec(), wire::encode_snapshot_meta(&self.meta, None).into())
+    }
+
+    fn write(&mut self, writes: Vec<DatabaseWriteOp>) {
+        if self.ensure_healthy().is_err() {
+            return;
+        }
+        match self.db.write(writes, WriteDurability::Buffered) {
+            Ok(()) => self.record_membership(),
+            Err(error) => self.record_error(&error),
+        }
     }
 
     /// Rewrites the `members` file if the membership has changed, which is rare.
@@ -416,9 +508,73 @@ impl StateWriter {
 
     fn checkpoint(&mut self, dir: &Path) -> Result<SnapshotMeta, Error> {
         self.ensure_healthy()?;
-        self.delete_evicted()?;
-        self.db.checkpoint(dir)?;
+        let created = self.delete_evicted().and_then(|()| self.db.checkpoint(dir));
+        created.inspect_err(|error| self.record_error(error))?;
         Ok(self.meta.clone())
+    }
+
+    /// Replaces the database by a new one that holds `state` and the later batches. The old one is written too until
+    /// the new one is complete, so a failure changes nothing.
+    fn rewrite(&mut self, state: &State, queue: &mut mpsc::Receiver<WriteJob>) -> Result<(), Error> {
+        self.pending.lock().awaits_rewrite = false;
+        self.ensure_not_failed()?;
+
+        let name = next_name(&self.current);
+        let dir = self.dir.join(&name);
+        self.storage.remove_directory(&dir)?;
+        let db = match self.copy_state(state, &dir, queue) {
+            Ok(db) => db,
+            Err(error) => {
+                self.storage.remove_directory(&dir)?;
+                return Err(error);
+            }
+        };
+
+        // After an error, only reopening shows which database is in use.
+        self.storage.replace(&self.dir.join("current"), name.as_bytes()).inspect_err(|error| self.fail(error))?;
+        let old = self.dir.join(std::mem::replace(&mut self.current, name));
+        self.db = db;
+        self.corrupted.send_replace(None);
+        self.record_membership();
+        self.storage.remove_directory(&old)
+    }
+
+    /// Writes `state` to a new database in `dir`, piece by piece, and serves the queue in between.
+    fn copy_state(
+        &mut self,
+        state: &State,
+        dir: &Path,
+        queue: &mut mpsc::Receiver<WriteJob>,
+    ) -> Result<Arc<dyn KeyValueDatabase>, Error> {
+        let db = self.storage.database(dir, RaftDatabaseKind::State)?;
+        db.write(vec![self.applied_row()], WriteDurability::Buffered)?;
+
+        let is_checkpoint = |job: &mut WriteJob| matches!(job, WriteJob::Checkpoint { .. });
+        let mut changed = rows::ChangedKeys::default();
+        for mut piece in rows::pieces(state) {
+            changed.remove_outdated(&mut piece);
+            db.write(piece, WriteDurability::Buffered)?;
+
+            if self.next_job.is_none() {
+                self.next_job = next_request(queue);
+            }
+            if let Some(writes) = self.take_pending() {
+                changed.record(&writes);
+                self.write(writes.clone());
+                db.write(writes, WriteDurability::Buffered)?;
+            }
+
+            if let Some(WriteJob::Checkpoint { dir, done }) = self.next_job.take_if(is_checkpoint) {
+                let _ = done.send(self.checkpoint(&dir));
+            }
+            // A clean stop waits, because the memory may be the only intact copy.
+            if matches!(self.next_job, Some(WriteJob::Install { .. } | WriteJob::Stop { flush: false })) {
+                return Err(Error::Stopped("the rewrite of the state was cancelled".into()));
+            }
+        }
+
+        db.flush()?;
+        Ok(db)
     }
 
     fn install(&mut self, from: &Path, published: &State) -> Result<LoadedStateDatabase, Error> {
@@ -431,6 +587,7 @@ impl StateWriter {
         self.storage.replace(&self.dir.join("current"), name.as_bytes())?;
         let old = self.dir.join(std::mem::replace(&mut self.current, name));
         self.db = db;
+        self.corrupted.send_replace(None);
         self.meta = SnapshotMeta { last_log_id: loaded.applied, last_membership: loaded.membership.clone() };
         self.evicted = rows::EvictedProposalOutcomes::from(&loaded.state);
         self.record_membership();

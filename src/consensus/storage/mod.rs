@@ -10,6 +10,7 @@ pub(crate) mod disk_space;
 mod executor;
 pub mod rocks;
 pub mod sim;
+mod verify;
 mod wal;
 
 use std::path::{Path, PathBuf};
@@ -109,6 +110,12 @@ pub trait StorageBackend: Send + Sync + 'static {
     }
     /// Opens or creates the database in `dir`.
     fn database(&self, dir: &Path, purpose: RaftDatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error>;
+    /// Reads the database in `dir` from the disk, verifies its checksums and visits its rows, which may include deleted
+    /// ones. Writes nothing, and the database may be open meanwhile.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if a file is damaged, unreadable or missing. Any other error says nothing about the files.
+    fn verify(&self, dir: &Path, purpose: RaftDatabaseKind, visit: &mut ScanVisitor<'_>) -> Result<(), Error>;
     /// Opens or creates a small file that is overwritten in place.
     fn in_place_file(&self, path: &Path) -> Result<Box<dyn InPlaceFile>, Error>;
     /// Reads a whole small file. Returns `None` if it does not exist.

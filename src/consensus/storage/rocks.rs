@@ -184,6 +184,10 @@ impl StorageBackend for RocksDbBackend {
         Ok(Arc::new(RocksDatabase { db, dir: dir.to_path_buf(), purpose }))
     }
 
+    fn verify(&self, dir: &Path, purpose: RaftDatabaseKind, visit: &mut ScanVisitor<'_>) -> Result<(), Error> {
+        super::verify::run(self.options(purpose, DBRecoveryMode::TolerateCorruptedTailRecords), dir, visit)
+    }
+
     fn in_place_file(&self, path: &Path) -> Result<Box<dyn InPlaceFile>, Error> {
         let new = !path.exists();
         let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;

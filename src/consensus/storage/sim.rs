@@ -663,6 +663,23 @@ impl StorageBackend for SimulatedDisk {
         Ok(Arc::new(SimDatabase { sim: self.clone(), dir: dir.to_path_buf(), incarnation, purpose }))
     }
 
+    fn verify(&self, dir: &Path, _purpose: RaftDatabaseKind, visit: &mut ScanVisitor<'_>) -> Result<(), Error> {
+        let disk = self.lock_mounted()?;
+        let rows = match disk.databases.get(dir) {
+            Some(table) if table.damaged.is_empty() => Some(table.current.clone()),
+            Some(_) => None,
+            None => disk.files.get(&dir.join(ROWS_FILE)).map(|bytes| decode(bytes)),
+        };
+        drop(disk);
+
+        for (key, value) in rows.ok_or_else(|| unreadable(dir))? {
+            if !visit(&key, &value)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     fn in_place_file(&self, path: &Path) -> Result<Box<dyn InPlaceFile>, Error> {
         let incarnation = self.lock_mounted()?.incarnation;
         Ok(Box::new(SimFile { sim: self.clone(), path: path.to_path_buf(), incarnation }))

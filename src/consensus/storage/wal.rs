@@ -62,6 +62,19 @@ pub fn first_damage(dir: &Path) -> Result<Option<WalCorruption>, Error> {
 /// # Errors
 /// When a log or manifest file cannot be read or written.
 pub fn invalidate_recyclable_records(dir: &Path) -> Result<(), Error> {
+    for (path, offset) in recyclable_records(dir)? {
+        // Every start repeats this, so it needs no sync.
+        fs::OpenOptions::new().write(true).open(&path)?.write_all_at(&[INVALID_TYPE], offset)?;
+    }
+    Ok(())
+}
+
+/// Returns the file and the offset of the type of each record that [`invalidate_recyclable_records`] would change.
+///
+/// # Errors
+/// When a log or manifest file cannot be read.
+pub fn recyclable_records(dir: &Path) -> std::io::Result<Vec<(PathBuf, u64)>> {
+    let mut found = Vec::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -72,12 +85,11 @@ pub fn invalidate_recyclable_records(dir: &Path) -> Result<(), Error> {
             let Some(record) = damage_in(block) else { continue };
             if block.get(record + TYPE_OFFSET).is_some_and(|kind| RECYCLABLE_TYPES.contains(kind)) {
                 let offset = index * BLOCK_BYTES + record + TYPE_OFFSET;
-                // Every start repeats this, so it needs no sync.
-                fs::OpenOptions::new().write(true).open(&path)?.write_all_at(&[INVALID_TYPE], offset as u64)?;
+                found.push((path.clone(), offset as u64));
             }
         }
     }
-    Ok(())
+    Ok(found)
 }
 
 enum WalScanStep {

@@ -7,6 +7,7 @@ mod cluster;
 mod disks;
 mod faults;
 mod healthy_cluster;
+mod integrity;
 mod invariants;
 mod openraft_suite;
 mod progress;

@@ -150,6 +150,7 @@ impl Reporter {
     fn task_problems(&self) -> Vec<Problem> {
         let mut problems = raised_task_problems(&self.health.current());
         problems.extend(self.oidc.problems());
+        problems.extend(self.consensus.integrity_problem());
         problems
     }
 

@@ -96,33 +96,30 @@ pub(crate) fn evicted_events(state: &State) -> u64 {
 
 /// Returns all rows of a state in key order. They equal the result of applying the row writes of every command so far.
 pub fn dump(state: &State) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut all = vec![meta(state)];
-    for (topic, mark) in &state.marks.by_topic {
-        all.push(DatabaseRowWrite::Put(mark_key(*topic), value(mark)));
-    }
-    for event in state.events.values() {
-        all.push(version_row(&event.key, event.revision, event.new.as_deref()));
-        if let Some(old) = event.old.as_deref()
-            && state.event(old.revision).is_none()
-        {
-            all.push(version_row(&event.key, old.revision, Some(old)));
-        }
-    }
-    for (key, record) in state.objects.iter().filter(|(_, record)| state.event(record.revision).is_none()) {
-        all.push(version_row(key, record.revision, Some(record)));
-    }
-    for (number, (proposal, outcome)) in &state.outcomes.entries {
-        all.push(outcome_row(*number, *proposal, outcome));
-    }
-    let mut rows: Vec<_> = all
-        .into_iter()
-        .filter_map(|row| match row {
-            DatabaseRowWrite::Put(key, value) => Some((key, value)),
-            DatabaseRowWrite::Delete(_) => None,
-        })
-        .collect();
+    let mut rows: Vec<_> = unordered_rows(state).collect();
     rows.sort();
     rows
+}
+
+/// Iterates over the rows of [`dump`] in any order, without holding them all.
+pub fn unordered_rows(state: &State) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+    let marks = state.marks.by_topic.iter().map(|(topic, mark)| DatabaseRowWrite::Put(mark_key(*topic), value(mark)));
+    let has_no_event = move |record: &Record| state.event(record.revision).is_none();
+    let history = state.events.values().flat_map(move |event| {
+        let old = event.old.as_deref().filter(|old| has_no_event(old));
+        let old = old.map(|old| version_row(&event.key, old.revision, Some(old)));
+        old.into_iter().chain([version_row(&event.key, event.revision, event.new.as_deref())])
+    });
+    let unchanged = state.objects.iter().filter(move |(_, record)| has_no_event(record));
+    let unchanged = unchanged.map(|(key, record)| version_row(key, record.revision, Some(record)));
+    let outcomes = state.outcomes.entries.iter();
+    let outcomes = outcomes.map(|(number, (proposal, outcome))| outcome_row(*number, *proposal, outcome));
+
+    let rows = std::iter::once(meta(state)).chain(marks).chain(unchanged).chain(history).chain(outcomes);
+    rows.filter_map(|row| match row {
+        DatabaseRowWrite::Put(key, value) => Some((key, value)),
+        DatabaseRowWrite::Delete(_) => None,
+    })
 }
 
 /// The value of the meta row: the store-wide counters and the state hash.

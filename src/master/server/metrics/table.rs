@@ -293,6 +293,8 @@ pub const ALL: &[MetricDescription] = &[
     describe("hactl_disk_free_bytes", Gauge, "", "Free space on the data dir's file system"),
     describe("hactl_disk_full", Gauge, "", "1 while free space is below `disk-reserve` and writes are rejected"),
     describe("hactl_disk_failed", Gauge, "", "1 while the disk has failed and storage is not open again"),
+    describe("hactl_disk_corruptions_total", Counter, "part", "Times that damage was found in this master's files"),
+    describe("hactl_state_repairs_total", Counter, "result", "Rewrites of a damaged state database from memory"),
     describe(
         "hactl_certificate_end_seconds",
         Gauge,
