@@ -39,6 +39,8 @@ use crate::storage::records::{self, AutomaticSnapshotRecord};
 
 /// The start of the file name of every automatic snapshot.
 const NAME_PREFIX: &str = "hactl-auto-";
+/// The subject under which a damaged file is raised in the health registry.
+const SCRUB_SUBJECT: &str = "snapshot-files";
 /// Delay before a failed or interrupted automatic snapshot is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Maximum interval between checks whether an automatic snapshot is due.
@@ -96,6 +98,7 @@ impl Saver {
         let health = self.health.about(::settings::setting!(snapshot_dir).name);
         health.clear(Check::Snapshots);
         self.health.clear(Check::SnapshotAge);
+        self.health.about(SCRUB_SUBJECT).clear(Check::Snapshots);
         let schedule = match schedule {
             Ok(Some(schedule)) => schedule,
             Ok(None) => return metrics::gauge!("hactl_snapshot_interval_seconds").set(f64::INFINITY),
@@ -107,13 +110,20 @@ impl Saver {
 
         let own = async {
             if schedule.on_every_master {
-                self.follow(&schedule, &health).await
+                tokio::join!(self.follow(&schedule, &health), self.scrub(&schedule));
             } else {
                 self.probe_periodically(&schedule, &health).await
             }
         };
         let overdue = report_overdue(self.replica.clone(), schedule.interval, self.health.clone());
         tokio::join!(own, overdue, export_metrics(self.replica.clone(), schedule.interval));
+    }
+
+    /// Checks the snapshots on this master's own disk.
+    async fn scrub(&self, schedule: &AutoSnapshotConfig) {
+        if let SnapshotDestination::Directory(dir) = &schedule.target {
+            super::scrub::run(dir.clone(), prefix(&self.config.cluster_id), self.health.about(SCRUB_SUBJECT)).await;
+        }
     }
 
     async fn probe_periodically(&self, schedule: &AutoSnapshotConfig, health: &Registry<Check>) {

@@ -3,3 +3,4 @@
 pub(crate) mod auto;
 pub(crate) mod capture;
 mod schedule;
+mod scrub;
