@@ -44,7 +44,7 @@ use crate::raft::tasks::InstanceTasks;
 use crate::raft::timers::{AdaptiveTimers, MeasuredRaftTiming};
 use crate::raft::transport::{MembershipChange, PeerTransport};
 use crate::raft::types::{RaftHandle, RaftMember};
-use crate::recovery::quarantine;
+use crate::recovery::{damaged, quarantine};
 use crate::rollback::{self, GuardedTransport, Rejoin};
 use crate::runtime::RaftTokioRuntime;
 use crate::state_machine::repair;
@@ -271,7 +271,7 @@ pub(crate) async fn open(
     let executor = storage.executor();
     let opened = executor.call(move || {
         watched.release_reserve_if_low();
-        let log = RaftLogStore::open(files.as_ref(), watched, &dir, &owner)?;
+        let log = damaged::open_log(files.as_ref(), watched, &dir, &owner)?;
         Ok::<_, Error>((RaftSnapshotStore::open(files, &dir), log))
     });
     let (snapshots, log) = opened.await??;
@@ -311,7 +311,8 @@ pub(crate) async fn open(
     let machine = ClusterStateMachine::new(loaded, published.clone(), store.clone(), snapshots.clone());
     let peer_disks = Arc::new(FullDisks::default());
     let timers = Arc::new(AdaptiveTimers::new(&config));
-    let raft_config = Arc::new(config.to_openraft()?);
+    // A damaged member may be the only voter that its old state knows, and would then need nobody's vote.
+    let raft_config = Arc::new(openraft::Config { enable_elect: !guard.is_damaged(), ..config.to_openraft()? });
     let awaited_commit = Arc::new(AwaitedCommitIndex::default());
     let contact = Arc::new(LastLeaderContact::new());
     let fitness = Arc::new(Fitness {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   open ──▶ run ──a write or sync failed──▶ hand over, close ──▶ free disk space?  ──▶ open ──▶ …
-//!                                                                      └─ the data cannot be trusted: quarantine, stop
+//!                                                                      └─ the state is lost: quarantine, stop
 //! ```
 //!
 //! openraft treats every storage error as fatal. Only the disk knows what a failed write or sync left behind, so
@@ -204,11 +204,6 @@ async fn reopen_on_failure(supervisor: Arc<RaftSupervisor>, context: RaftMemberC
             let inner = supervisor.current();
             let _ = tokio::time::timeout(TRANSFER_TIMEOUT, inner.transfer_to_best_voter()).await;
             inner.close(true).await;
-        }
-        if let Some(reason) = supervisor.disk.corruption() {
-            let error = quarantine_if_corrupt(&context, Error::Corrupt(reason.to_owned())).await;
-            supervisor.set_fatal_error(&error);
-            return;
         }
         if opened.elapsed() > BACKOFF_RESET_AFTER {
             backoff = MIN_BACKOFF;

@@ -46,7 +46,7 @@ const KEY_FILES: [&str; 25] = [
 /// The user's seccomp profiles, which are kept although they are in a directory of hactl.
 const SECCOMP_PROFILES: &str = "kubelet/seccomp";
 /// All other entries that hactl creates in a data dir, except `volumes`.
-const OTHER_ENTRIES: [&str; 30] = [
+const OTHER_ENTRIES: [&str; 32] = [
     SETTINGS_TRIAL,
     master::settings::cache::FILE,
     "address.json",
@@ -63,6 +63,8 @@ const OTHER_ENTRIES: [&str; 30] = [
     "members",
     "snapshots",
     "quarantine",
+    "damaged",
+    "salvage.tmp",
     "reserve",
     "master.json",
     "last-boot",
@@ -134,7 +136,7 @@ impl std::fmt::Display for KeptPaths {
 
 /// Returns the position of a data directory entry in the removal order, or `None` if hactl does not create the entry.
 fn removal_order(name: &str) -> Option<usize> {
-    if name.starts_with("replaced-") || name.starts_with(".bench-") || name.starts_with(TEMPORARY_PREFIX) {
+    if ["replaced-", "damaged-", ".bench-", TEMPORARY_PREFIX].iter().any(|prefix| name.starts_with(prefix)) {
         return Some(0);
     }
     KEY_DIRECTORIES.iter().chain(&OTHER_ENTRIES).position(|known| name == *known)

@@ -230,6 +230,8 @@ codes! {
     Master {
         /// A master's data dir is older than what it has acknowledged.
         MasterRolledBack: Degraded,
+        /// A master's Raft log is damaged, so it does not vote.
+        MasterDamaged: Degraded,
         /// The whole database is older than what a node has followed, so no master holds the newer data.
         DatabaseRolledBack: Outage,
         /// A master and the leader cannot reach each other.

@@ -20,7 +20,7 @@ const EPOCH_GAP: u64 = 1_000_000;
 /// The interval at which a master of an old epoch looks for a newer one.
 const FENCE_INTERVAL: Duration = Duration::from_secs(2);
 
-fn data_dir(id: u64) -> PathBuf {
+pub(super) fn data_dir(id: u64) -> PathBuf {
     format!("/m{id}").into()
 }
 

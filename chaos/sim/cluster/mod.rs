@@ -18,7 +18,8 @@ use std::time::Duration;
 
 use consensus::storage::StorageBackend as _;
 use consensus::storage::sim::SimulatedDisk;
-use consensus::{Config, Error, RaftMember, RaftMemberHandle};
+use consensus::{Config, Error, RaftMember, RaftMemberHandle, recovery};
+use epochs::data_dir;
 use parking_lot::{Mutex, MutexGuard};
 use replica::Replica;
 use tokio::time::Instant;
@@ -368,6 +369,11 @@ impl SimCluster {
                     self.net.listen(id, process.consensus.peers(), shutdown);
                     if let Some(machine) = self.machines().get_mut(&id) {
                         (machine.process, machine.starting) = (Some(process.clone()), false);
+                        if !machine.damaged
+                            && let Ok(Some(reason)) = recovery::damage_on(&disk, &data_dir(id))
+                        {
+                            self.checker.report_violation("a sound disk is never refused", format!("m{id}: {reason}"));
+                        }
                     }
                     observe::spawn_observers(self.clone(), id, process);
                     return;
@@ -410,7 +416,7 @@ impl SimCluster {
         shutdown: &CancellationToken,
     ) -> Result<SimMasterProcess, Error> {
         let seed = self.random().next_u64();
-        let usual = Config::new(format!("/m{id}"), super::control_plane::CLUSTER_ID, member(id), seed);
+        let usual = Config::new(data_dir(id), super::control_plane::CLUSTER_ID, member(id), seed);
         // All consensus timers are measured by the machine's own, possibly drifting, clock.
         let million = 1_000_000;
         let speed = million + self.clock(id).drift_ppm;
@@ -521,6 +527,21 @@ impl SimCluster {
         if let Some(machine) = self.machines().get_mut(&id) {
             machine.damaged = true;
         }
+    }
+
+    /// Waits until a master runs without a damaged log. Call [`Self::begin_replacing`] before damaging it.
+    pub async fn wait_until_repaired(&self, id: u64) {
+        loop {
+            tokio::time::sleep(MEMBERSHIP_RETRY_DELAY).await;
+            let mut machines = self.machines();
+            let Some(machine) = machines.get_mut(&id).filter(|machine| !machine.retired) else { break };
+            if machine.process.is_some() && matches!(recovery::damage_on(&machine.disk, &data_dir(id)), Ok(None)) {
+                machine.damaged = false;
+                break;
+            }
+        }
+        self.trace.log(format_args!("m{id} is repaired"));
+        self.replacing.store(false, Ordering::Relaxed);
     }
 
     /// Removes a master and then adds a new machine and member in its place.

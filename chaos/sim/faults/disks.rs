@@ -51,7 +51,7 @@ pub async fn failing(cluster: Arc<SimCluster>, mut random: SeededRng, duration: 
     runs
 }
 
-/// Makes a row of one master's Raft log unreadable, and replaces the master.
+/// Makes a row of one master's Raft log unreadable, and waits until the master has repaired itself.
 pub async fn damaged_log(cluster: Arc<SimCluster>, random: SeededRng, duration: Duration) -> bool {
     corrupt_row(cluster, random, duration, RaftDatabaseKind::Log).await
 }
@@ -61,8 +61,7 @@ pub async fn damaged_state(cluster: Arc<SimCluster>, random: SeededRng, duration
     corrupt_row(cluster, random, duration, RaftDatabaseKind::State).await
 }
 
-/// Corrupts a row on one master and then replaces it. Only one master at a time, because data that a majority has lost
-/// cannot be recovered.
+/// Corrupts a row on one master. Only one master at a time, because data that a majority has lost needs an operator.
 async fn corrupt_row(
     cluster: Arc<SimCluster>,
     mut random: SeededRng,
@@ -79,6 +78,11 @@ async fn corrupt_row(
     let damaged = disk.damage(purpose, |rows| random.between(0, rows as u64) as usize);
     tokio::time::sleep(duration).await;
     cluster.release(id).await;
+    if purpose == RaftDatabaseKind::Log {
+        cluster.wait_until_repaired(id).await;
+        return damaged;
+    }
+
     tokio::time::sleep(DETECTION_DELAY).await;
     // The master has repaired its state or refused to start. Its disk is discarded in both cases.
     cluster.replace(id).await;

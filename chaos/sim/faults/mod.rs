@@ -90,7 +90,7 @@ pub const ALL: &[SimFault] = &[
     fault!(5, "slow-disk", "syncs of one master take up to a second", disks::slow),
     fault!(3, "full-disk", "a disk is full, with or without reporting it first", disks::full),
     fault!(3, "failing-disk", "every sync of one master fails", disks::failing),
-    fault!(2, "damaged-log", "a row of a log becomes unreadable: the member is replaced", disks::damaged_log),
+    fault!(2, "damaged-log", "a row of a log becomes unreadable: the member repairs itself", disks::damaged_log),
     fault!(
         2,
         "damaged-state",

@@ -15,6 +15,10 @@ pub const MAX_ATTEMPTS: usize = 5;
 /// The period of [`MAX_ATTEMPTS`], and for which the status shows a repair.
 const PERIOD: Duration = Duration::from_secs(24 * 3600);
 const CHECK_DISK: &str = "Check its disk and the kernel log (`dmesg`), and replace the disk if this happens again";
+const REPAIR_LOG: &str = "Check its disk, and start the other masters: it repairs itself once they have a quorum. If \
+                          it is the only one, run `hactl cluster snapshot save cluster.snapshot` and restore that file";
+const REPAIR_STATE: &str = "Save a snapshot with `hactl cluster snapshot save cluster.snapshot` before it restarts. \
+                            Then check its disk, its free space and the kernel log (`dmesg`)";
 
 /// What is known about damage in this member's files.
 #[derive(Default)]
@@ -52,12 +56,18 @@ impl Findings {
 
     /// Records the result of the last verification of the log.
     pub fn set_log_damage(&self, damage: Option<String>) {
-        let is_known = self.0.borrow().log.is_some();
-        if !is_known && let Some(reason) = &damage {
+        if !self.is_log_damaged()
+            && let Some(reason) = &damage
+        {
             tracing::error!(reason, "a file of the Raft log is damaged. Check this disk for errors");
             metrics::counter!("hactl_disk_corruptions_total", "part" => "log").increment(1);
         }
         self.0.send_modify(|record| record.log = damage);
+    }
+
+    /// Returns whether the last verification of the log has found damage.
+    pub fn is_log_damaged(&self) -> bool {
+        self.0.borrow().log.is_some()
     }
 
     /// Returns whether a repair may begin at `now`.
@@ -107,16 +117,14 @@ impl Findings {
         let problem = |severity: Severity, message: String, remedy: &str| {
             Some(Problem::new(Code::DiskCorrupt, message, remedy).with_severity(severity))
         };
-        let replace = "Save a snapshot with `hactl cluster snapshot save cluster.snapshot` before it restarts. Then \
-                       check its disk, its free space and the kernel log (`dmesg`)";
 
         if let Some(reason) = &record.log {
             let message = format!("has a damaged Raft log on its disk, and serves from memory: {reason}");
-            return problem(Severity::Degraded, message, replace);
+            return problem(Severity::Degraded, message, REPAIR_LOG);
         }
         if let Some(failure) = &record.repair_failure {
             let message = format!("cannot repair the damaged state on its disk, and serves from memory: {failure}");
-            return problem(Severity::Degraded, message, replace);
+            return problem(Severity::Degraded, message, REPAIR_STATE);
         }
         if let Some(reason) = &record.state {
             let message = format!("is repairing the damaged state on its disk: {reason}");

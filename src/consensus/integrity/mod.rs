@@ -20,13 +20,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use problem::Problem;
 use rand::Rng as _;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use findings::Findings;
 
 use crate::node::RaftInstance;
-use crate::raft::timers::RESPONSE_TIMEOUT;
 use crate::raft::types::LogId;
 use crate::raft::wire;
 use crate::state_machine::store::{self, APPLIED_META_KEY};
@@ -82,6 +81,8 @@ impl RaftMemberHandle {
 impl RaftInstance {
     /// Checks the files now and then. Returns the reason if the storage must be closed, because the log is damaged.
     pub(crate) async fn scrub_until_failure(&self) -> String {
+        // The supervisor may have replaced the log of the previous instance.
+        self.published.findings.set_log_damage(None);
         let mut delay = scrub_delay(true, self.random.lock().random());
         loop {
             sleep(delay).await;
@@ -90,7 +91,6 @@ impl RaftInstance {
                 Ok(None) => delay = scrub_delay(false, self.random.lock().random()),
                 Ok(Some(reason)) if self.is_dispensable().await => {
                     self.disk.record_corruption(&reason);
-                    self.published.findings.set_log_damage(None);
                     return reason;
                 }
                 Ok(Some(_)) => {}
@@ -147,7 +147,10 @@ impl RaftInstance {
                 () = findings.wait_state_damage() => {}
             }
 
-            match self.repair_state().await {
+            let permit = self.check_repair_possible().await;
+            let is_possible = permit.is_ok();
+            let repaired = if is_possible { self.repair_state().await } else { permit };
+            match repaired {
                 Ok(()) => {
                     findings.record_repair(Instant::now());
                     continue;
@@ -157,7 +160,7 @@ impl RaftInstance {
             }
 
             sleep(RETRY_INTERVAL).await;
-            if !findings.may_attempt(Instant::now())
+            if !is_possible
                 && let Some(reason) = self.store.corruption()
                 && self.is_dispensable().await
             {
@@ -166,19 +169,24 @@ impl RaftInstance {
         }
     }
 
-    /// Rewrites the state database from memory, replaces the snapshot, and verifies both.
-    async fn repair_state(&self) -> Result<(), Error> {
-        let findings = &self.published.findings;
-        if !findings.may_attempt(Instant::now()) {
+    /// Fails if the repairs of a day are used up, or a second copy of the state database does not fit on the disk.
+    async fn check_repair_possible(&self) -> Result<(), Error> {
+        if !self.published.findings.may_attempt(Instant::now()) {
             return Err(Error::Storage(format!("it was rewritten {} times within a day", findings::MAX_ATTEMPTS)));
         }
         let disk = self.disk.clone();
         let [_, state_bytes, _] = self.storage.executor().call(move || disk.sizes()).await?;
-        if self.disk.headroom() < state_bytes {
-            return Err(Error::Storage("a second copy does not fit above disk-reserve".into()));
+        // If the database rejects writes, only the repair lets the log be purged, so it may use the disk reserve.
+        let available = if self.store.corruption().is_some() { self.disk.free() } else { self.disk.headroom() };
+        if available < state_bytes {
+            return Err(Error::Storage("the disk has no space for a second copy".into()));
         }
+        Ok(())
+    }
 
-        findings.record_attempt(Instant::now());
+    /// Rewrites the state database from memory, replaces the snapshot, and verifies both.
+    async fn repair_state(&self) -> Result<(), Error> {
+        self.published.findings.record_attempt(Instant::now());
         let begun = self.raft.with_state_machine(|machine| Box::pin(machine.begin_rewrite())).await;
         let rewritten = begun.map_err(stopped)??;
         rewritten.await.map_err(stopped)??;
@@ -189,7 +197,13 @@ impl RaftInstance {
         self.verify_state().await
     }
 
-    /// Returns whether a majority of the voters responds, without this member.
+    /// Returns whether no other member may count on this one when it gives up its own storage. A member records damage
+    /// before it asks, so two damaged members never count on each other.
+    pub(crate) fn is_impaired(&self) -> bool {
+        self.published.findings.is_log_damaged() || self.store.corruption().is_some() || self.disk.is_full()
+    }
+
+    /// Returns whether a majority of the voters responds and is intact, without this member.
     async fn is_dispensable(&self) -> bool {
         let voters: Vec<_> = self.members().into_iter().filter(|one| one.voter).collect();
         let mut responding = 0;
@@ -197,8 +211,7 @@ impl RaftInstance {
             if other.member.id == self.id {
                 continue;
             }
-            let echo = timeout(RESPONSE_TIMEOUT, self.transport.echo(&other.member, Bytes::new())).await;
-            responding += usize::from(matches!(echo, Ok(Ok(()))));
+            responding += usize::from(self.rollback.is_intact_witness(self.transport.as_ref(), &other.member).await);
         }
         responding > voters.len() / 2
     }

@@ -7,7 +7,7 @@
 //!
 //! Entries and votes are written through one queue, so they reach the disk in openraft's order. The file `log.synced`
 //! next to the database is the watermark: the last index known to be synced. A log that ends below it after a crash has
-//! lost acknowledged writes, and the member refuses to start.
+//! lost acknowledged writes, and counts as damaged.
 //!
 //! **Invariant:** an entry leaves the tail only after it was synced.
 
@@ -37,6 +37,7 @@ use tokio::sync::oneshot;
 use crate::Error;
 use crate::raft::types::{LogId, RaftLogEntry, RaftMembership, RaftTypes, RaftVote};
 use crate::raft::wire;
+use crate::state_machine::store;
 use crate::storage::disk_space::DiskMonitor;
 use crate::storage::{
     BlockingExecutor, DatabaseWriteOp, KeyValueDatabase, RaftDatabaseKind, StorageBackend, WriteDurability,
@@ -104,23 +105,10 @@ impl RaftLogStore {
         let db = storage.database(&dir, RaftDatabaseKind::Log)?;
         // Everything read below counts as synced, but after a failed sync it may be only in the page cache.
         db.flush()?;
-        check_owner(db.as_ref(), &dir, owner)?;
-        let damaged = |what: &str, error: wire::WireError| error.into_storage_error(&dir, &format!("the {what}"));
-        let read_id = |key: &[u8], what: &str| {
-            let id = db.get(key)?.map(|bytes| wire::decode_log_id(&bytes.into())).transpose();
-            id.map_err(|error| damaged(what, error))
-        };
-        let vote = db.get(VOTE_KEY)?.map(|bytes| wire::decode_stored_vote(&bytes.into())).transpose();
-        let vote = vote.map_err(|error| damaged("vote", error))?;
-        let purged = read_id(PURGED_KEY, "purged id")?;
-        let committed = read_id(COMMITTED_KEY, "committed id")?;
-        let Verification { first, last, membership, sizes } = check_entries(db.as_ref(), &dir, purged)?;
-        let mut watermark = Watermark::open(storage, &data_dir.join("log.synced"))?;
-        if next_index(last) < watermark.next() {
-            let cause =
-                format!("the log holds entries up to {}, but {} had been synced", next_index(last), watermark.next());
-            return Err(corrupt(&dir, &cause));
-        }
+        let mut watermark = Watermark::open(storage, data_dir)?;
+        let LogContents { vote, purged, committed, entries } =
+            verify(storage, db.as_ref(), data_dir, owner, watermark.next())?;
+        let Verification { first, last, membership, sizes } = entries;
         watermark.set(next_index(last), WriteDurability::Buffered)?;
         let tail = Arc::new(TailCache::new(vote, committed, purged, last, TAIL_BYTES));
         let thread = Arc::new(LogWriterHandle::start(storage.executor(), db.clone(), tail.clone(), watermark, disk)?);
@@ -246,6 +234,47 @@ impl RaftLogStore {
 
 fn index_of(key: &[u8]) -> u64 {
     key.get(1..9).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes)
+}
+
+/// What an intact log holds.
+struct LogContents {
+    vote: Option<RaftVote>,
+    purged: Option<LogId>,
+    committed: Option<LogId>,
+    entries: Verification,
+}
+
+/// Reads all of `db`, which is the log of `data_dir` or a copy of it, and verifies that it ends no earlier than before
+/// the index `synced`.
+fn verify(
+    storage: &dyn StorageBackend,
+    db: &dyn KeyValueDatabase,
+    data_dir: &Path,
+    owner: &LogIdentity,
+    synced: u64,
+) -> Result<LogContents, Error> {
+    let dir = data_dir.join("log");
+    if db.get(OWNER_KEY)?.is_none() && store::members(storage, data_dir).is_some() {
+        return Err(corrupt(&dir, "it is empty, though this member has taken part in the cluster"));
+    }
+    check_owner(db, &dir, owner)?;
+
+    let damaged = |what: &str, error: wire::WireError| error.into_storage_error(&dir, &format!("the {what}"));
+    let read_id = |key: &[u8], what: &str| {
+        let id = db.get(key)?.map(|bytes| wire::decode_log_id(&bytes.into())).transpose();
+        id.map_err(|error| damaged(what, error))
+    };
+    let vote = db.get(VOTE_KEY)?.map(|bytes| wire::decode_stored_vote(&bytes.into())).transpose();
+    let vote = vote.map_err(|error| damaged("vote", error))?;
+    let purged = read_id(PURGED_KEY, "purged id")?;
+    let committed = read_id(COMMITTED_KEY, "committed id")?;
+
+    let entries = check_entries(db, &dir, purged)?;
+    let end = next_index(entries.last);
+    if end < synced {
+        return Err(corrupt(&dir, &format!("the log holds entries up to {end}, but {synced} had been synced")));
+    }
+    Ok(LogContents { vote, purged, committed, entries })
 }
 
 fn check_owner(db: &dyn KeyValueDatabase, dir: &Path, owner: &LogIdentity) -> Result<(), Error> {

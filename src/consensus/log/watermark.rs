@@ -19,9 +19,9 @@ pub struct Watermark {
 }
 
 impl Watermark {
-    /// Opens or creates the watermark file.
-    pub fn open(storage: &dyn StorageBackend, path: &Path) -> Result<Self, Error> {
-        let cell = storage.in_place_file(path)?;
+    /// Opens or creates the watermark file of a data directory.
+    pub fn open(storage: &dyn StorageBackend, data_dir: &Path) -> Result<Self, Error> {
+        let cell = storage.in_place_file(&data_dir.join("log.synced"))?;
         // A file torn by a power failure counts as zero, which is as safe as an old value.
         let next = cell.load()?.and_then(|bytes| decode(&bytes)).unwrap_or(0);
         Ok(Self { cell, next })

@@ -15,7 +15,7 @@ use tonic::Code;
 use crate::Error;
 use crate::node::RaftInstance;
 use crate::raft::transport::MembershipChange;
-use crate::raft::types::{LogId, RaftHandle, RaftMember, RaftTypes};
+use crate::raft::types::{LogId, RaftHandle, RaftMember, RaftTypes, StoredMembership, entry_id};
 use crate::supervisor::stopped_problem;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
@@ -89,6 +89,8 @@ pub struct RaftStatus {
     pub leader: Option<MemberId>,
     /// Index of the last entry in the local log.
     pub last_log_index: u64,
+    /// The last entry that a recovery from this member would keep. After damage, it may be ahead of the log.
+    pub last_readable: state::RaftEntryId,
     /// Index of the last entry applied to the local state.
     pub applied_index: u64,
     /// Index of the last entry covered by the latest snapshot, or 0 if there is none.
@@ -123,9 +125,9 @@ fn role(state: ServerState) -> RaftRole {
     }
 }
 
-fn members(metrics: &RaftMetrics<RaftTypes>) -> Vec<MemberProgress> {
-    let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
-    let nodes = metrics.membership_config.nodes();
+fn members(metrics: &RaftMetrics<RaftTypes>, membership: &StoredMembership) -> Vec<MemberProgress> {
+    let voters: BTreeSet<u64> = membership.voter_ids().collect();
+    let nodes = membership.nodes();
     let last = metrics.last_log_index.unwrap_or(0);
     let mut members: Vec<MemberProgress> = nodes
         .map(|(id, member)| {
@@ -185,11 +187,12 @@ impl RaftInstance {
             term: metrics.current_term,
             leader: metrics.current_leader,
             last_log_index: metrics.last_log_index.unwrap_or(0),
+            last_readable: self.rollback.last_readable().map(entry_id).unwrap_or_default(),
             applied_index: self.published.applied.borrow().next.saturating_sub(1),
             snapshot_index: metrics.snapshot.map_or(0, |id| id.index),
             revision: state.revision(),
             state_hash: format!("{:032x}", state.hash()),
-            members: members(&metrics),
+            members: self.members(),
             log_bytes,
             state_bytes,
             snapshot_bytes,
@@ -209,7 +212,9 @@ impl RaftInstance {
     }
 
     pub(crate) fn members(&self) -> Vec<MemberProgress> {
-        members(&self.raft.metrics().borrow_watched())
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        members(&metrics, &self.rollback.membership(&metrics))
     }
 
     fn leader(&self) -> Option<RaftMember> {
@@ -416,7 +421,7 @@ impl RaftInstance {
         let live = |metrics: &RaftMetrics<RaftTypes>| -> BTreeSet<MemberId> {
             let answered =
                 |one: &MemberProgress| one.last_contact.is_some_and(|last_contact| last_contact < since.elapsed());
-            let all = members(metrics).into_iter();
+            let all = members(metrics, &metrics.membership_config).into_iter();
             all.filter(|one| one.voter && (one.member.id == self.id || answered(one)))
                 .map(|one| one.member.id)
                 .collect()

@@ -64,7 +64,7 @@ impl RaftPeerService {
             let _ = tokio::time::timeout_at(deadline, crate::raft::leadership::wait_for_term(raft, rival.term)).await;
         }
         if let Some(denial) = inner.rollback.deny(&request) {
-            return Ok(inner.rollback.attach_for(&caller, &wire::encode_vote_response(&denial)));
+            return Ok(inner.rollback.attach_for(&caller, inner.is_impaired(), &wire::encode_vote_response(&denial)));
         }
         let response = if pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
         let response = response.map_err(fatal)?;
@@ -72,7 +72,7 @@ impl RaftPeerService {
         if pre_vote && response.vote_granted && inner.fitness.is_election_pending() {
             return Err(Status::failed_precondition(format!("member {} awaits the result of an election", inner.id)));
         }
-        Ok(inner.rollback.attach_for(&caller, &wire::encode_vote_response(&response)))
+        Ok(inner.rollback.attach_for(&caller, inner.is_impaired(), &wire::encode_vote_response(&response)))
     }
 
     /// Handles a heartbeat. openraft responds only when all earlier entries are synced, but a slow disk must not cost

@@ -40,6 +40,16 @@ pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(term.into(), index)
 }
 
+/// Returns the term and index of a log id.
+pub fn entry_id(id: LogId) -> state::RaftEntryId {
+    state::RaftEntryId { term: id.leader_id.term, index: id.index }
+}
+
+/// Returns the membership that a later log entry has introduced, or `first` if neither is later.
+pub fn newer_membership(first: StoredMembership, second: StoredMembership) -> StoredMembership {
+    if second.log_id() > first.log_id() { second } else { first }
+}
+
 /// The identity and network addresses of a master in the Raft cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftMember {

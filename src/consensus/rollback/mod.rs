@@ -9,6 +9,9 @@
 //!      └──────the same as a leader────▶ Resumed ──log reopened──▶ Waiting
 //! ```
 //!
+//! A member whose log is damaged goes on with an empty one (`recovery::damaged`). That is a rollback too, and it starts
+//! as `Waiting`.
+//!
 //! **Invariant:** a row names only what Raft never takes back, a synced term and a synced, committed entry. So neither
 //! a power cut, a truncation by a new leader nor a delayed message looks like a rollback.
 
@@ -18,7 +21,7 @@ mod rules;
 mod transport;
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -36,10 +39,11 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::log::RaftLogStore;
-use crate::raft::types::{LogId, RaftTypes, RaftVote, SnapshotMeta, StoredMembership};
+use crate::raft::types::{LogId, RaftTypes, RaftVote, SnapshotMeta, StoredMembership, newer_membership};
 use crate::raft::wire;
+use crate::recovery::damaged::{self, Damage};
 use crate::state_machine::PublishedState;
-use crate::storage::{BlockingExecutor, StorageBackend};
+use crate::storage::StorageBackend;
 use crate::{Config, Error, RaftMemberHandle};
 use report::{Acknowledged, Report, ReportFile};
 use rules::{Phase, Position};
@@ -49,25 +53,33 @@ pub use transport::GuardedTransport;
 
 const MESSAGE: &str = "was rolled back: its disk holds less than it once acknowledged, so it does not vote. It \
     catches up by itself once the other masters form a majority";
-const REMEDY: &str = "Start the masters that are down. If they are permanently lost, stop this master and run `hactl \
-    cluster recover --from-this-member` on an intact one. If they run and this lasts, run `hactl cluster replace` on \
-    this machine";
+const REMEDY: &str = "Start the masters that are down. If no intact majority is left, `hactl cluster status` names the \
+    master on which to run `hactl cluster recover --from-this-member`. If the others have a leader and this lasts, run \
+    `hactl cluster replace` on this machine";
+const DAMAGE_REMEDY: &str = "Check its disk. It repairs itself while most masters are intact and run. Otherwise `hactl \
+    cluster status` names the master on which to run `hactl cluster recover --from-this-member`. If the others have a \
+    leader and this lasts, run `hactl cluster replace` on this machine";
 /// Time for which a member reports a rollback from which it has recovered.
 const NOTICE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
 impl RaftMemberHandle {
-    /// Describes a rollback from which this member has recovered within the last day, unless it has restarted since.
-    /// The message follows the member's name.
+    /// Describes a rollback or a damaged log from which this member has recovered within the last day, unless it has
+    /// restarted since. The message follows the member's name.
     pub fn rollback_notice(&self) -> Option<Problem> {
         let inner = self.supervisor.current();
-        let recovered_at = *inner.rollback.recovered_at.lock();
-        let age = recovered_at?.elapsed();
-        (age < NOTICE_PERIOD).then(|| {
-            let minutes = age.as_secs() / 60;
-            let message = format!("was rolled back, and caught up with the other masters {minutes} min ago");
+        let recovery = *inner.rollback.recovery.lock();
+        let recovery = recovery.filter(|recovery| recovery.at.elapsed() < NOTICE_PERIOD)?;
+
+        let minutes = recovery.at.elapsed().as_secs() / 60;
+        let caught_up = format!("and caught up with the other masters {minutes} min ago");
+        let problem = if recovery.was_damaged {
+            let remedy = "Check its disk and the kernel log (`dmesg`), and that the disk does not lose synced writes";
+            Problem::new(Code::MasterDamaged, format!("had a damaged Raft log, {caught_up}"), remedy)
+        } else {
             let remedy = "If nobody restored its disk from an image, check that the disk does not lose synced writes";
-            Problem::new(Code::MasterRolledBack, message, remedy).with_severity(Severity::Notice)
-        })
+            Problem::new(Code::MasterRolledBack, format!("was rolled back, {caught_up}"), remedy)
+        };
+        Some(problem.with_severity(Severity::Notice))
     }
 }
 
@@ -91,9 +103,19 @@ pub struct Guard {
     table: Mutex<Table>,
     table_changed: Notify,
     phase: watch::Sender<Phase>,
-    recovered_at: Mutex<Option<Instant>>,
+    /// Set until this member has caught up, if it has lost its log to damage.
+    damage: Mutex<Option<Damage>>,
+    recovery: Mutex<Option<Recovery>>,
     file: Mutex<ReportFile>,
-    executor: BlockingExecutor,
+    storage: Arc<dyn StorageBackend>,
+    data_dir: PathBuf,
+}
+
+/// The end of a rollback.
+#[derive(Clone, Copy)]
+struct Recovery {
+    at: Instant,
+    was_damaged: bool,
 }
 
 struct Table {
@@ -130,16 +152,18 @@ impl Guard {
         applied: Option<LogId>,
     ) -> Result<Arc<Self>, Error> {
         let id = config.member.id;
-        let data_dir = config.data_dir.clone();
+        let files = storage.clone();
+        let member = config.clone();
         let executor = storage.executor();
         let opened = executor.call(move || {
-            let file = ReportFile::open(storage.as_ref(), &data_dir)?;
-            Ok::<_, Error>((file.load()?, file))
+            let file = ReportFile::open(files.as_ref(), &member.data_dir)?;
+            Ok::<_, Error>((file.load()?, file, Damage::load(files.as_ref(), &member, applied)?))
         });
-        let (stored, file) = opened.await??;
+        let (stored, file, damage) = opened.await??;
         let stored = stored.filter(|_| !state::mutants::is_chosen("rolled-back-vote"));
         // A file of another member says nothing about this one.
         let stored = stored.filter(|stored| stored.author == id).unwrap_or_default();
+        let is_damaged = damage.is_some();
 
         let guard = Arc::new(Self {
             id,
@@ -148,13 +172,17 @@ impl Guard {
             metrics: OnceLock::new(),
             table: Mutex::new(Table { rows: rows(&stored).collect(), led_term: None }),
             table_changed: Notify::new(),
-            phase: watch::Sender::new(if stored.rolled_back { Phase::Waiting } else { Phase::Intact }),
-            recovered_at: Mutex::default(),
+            phase: watch::Sender::new(if stored.rolled_back || is_damaged { Phase::Waiting } else { Phase::Intact }),
+            damage: Mutex::new(damage),
+            recovery: Mutex::default(),
             file: Mutex::new(file),
-            executor,
+            storage,
+            data_dir: config.data_dir.clone(),
         });
         if stored.resumed {
             log.drop_uncommitted(applied).await?;
+        }
+        if stored.resumed || is_damaged {
             guard.save().await?;
         }
         Ok(guard)
@@ -166,7 +194,8 @@ impl Guard {
     /// Fails if the disk does.
     pub async fn save(self: &Arc<Self>) -> Result<(), Error> {
         let guard = self.clone();
-        let saved = self.executor.call(move || {
+        let executor = self.storage.executor();
+        let saved = executor.call(move || {
             // Locking first keeps an older report from overwriting a newer one.
             let mut file = guard.file.lock();
             file.store(&guard.report())
@@ -183,9 +212,52 @@ impl Guard {
         self.phase() == Phase::Intact
     }
 
+    /// Returns whether this member has lost its log to damage, and has not caught up yet.
+    pub fn is_damaged(&self) -> bool {
+        self.damage.lock().is_some()
+    }
+
+    /// Returns the last entry that a recovery from this member would keep.
+    pub fn last_readable(&self) -> Option<LogId> {
+        let kept = self.damage.lock().as_ref().and_then(|damage| damage.last_readable);
+        kept.max(self.log.last())
+    }
+
+    /// Returns the newest membership that this member knows. After damage, openraft may know only an older one.
+    pub fn membership(&self, metrics: &RaftMetrics<RaftTypes>) -> StoredMembership {
+        let effective = StoredMembership::clone(&metrics.membership_config);
+        let kept = self.damage.lock().as_ref().map(|damage| damage.membership.clone());
+        kept.into_iter().fold(effective, newer_membership)
+    }
+
+    /// Makes this member intact, because it has caught up.
+    ///
+    /// # Errors
+    /// Fails if its damaged files, which would mark it as damaged again, cannot be deleted.
+    async fn finish_rejoin(&self) -> Result<(), Error> {
+        let was_damaged = self.is_damaged();
+        if was_damaged {
+            let storage = self.storage.clone();
+            let data_dir = self.data_dir.clone();
+            let executor = storage.executor();
+            executor.call(move || damaged::remove(storage.as_ref(), &data_dir)).await??;
+        }
+        *self.recovery.lock() = Some(Recovery { at: Instant::now(), was_damaged });
+        self.phase.send_replace(Phase::Intact);
+        self.damage.lock().take();
+        Ok(())
+    }
+
     /// Describes the rollback and its remedy until this member has caught up. The message follows the member's name.
     pub fn problem(&self) -> Option<Problem> {
-        (!self.is_intact()).then(|| Problem::new(Code::MasterRolledBack, MESSAGE, REMEDY))
+        if self.is_intact() {
+            return None;
+        }
+        let Some(reason) = self.damage.lock().as_ref().map(|damage| damage.reason.clone()) else {
+            return Some(Problem::new(Code::MasterRolledBack, MESSAGE, REMEDY));
+        };
+        let message = format!("has a damaged Raft log, so it does not vote: {reason}");
+        Some(Problem::new(Code::MasterDamaged, message, DAMAGE_REMEDY))
     }
 
     /// Fails with `FAILED_PRECONDITION` if this member must not acknowledge the leader of `term`.
@@ -220,12 +292,13 @@ impl Guard {
     }
 
     /// Like [`Self::attach`], but also tells a rolled-back `caller` the current members, which it may not know.
-    pub fn attach_for(&self, caller: &Report, body: &[u8]) -> Bytes {
+    /// `impaired` is [`Report::impaired`].
+    pub fn attach_for(&self, caller: &Report, impaired: bool, body: &[u8]) -> Bytes {
         let membership = self.metrics.get().filter(|_| caller.rolled_back).map(|metrics| {
             let last_membership = StoredMembership::clone(&metrics.borrow_watched().membership_config);
             wire::encode_snapshot_meta(&SnapshotMeta { last_log_id: None, last_membership }, None)
         });
-        Report { membership, ..self.report() }.append_to(body)
+        Report { membership, impaired, ..self.report() }.append_to(body)
     }
 
     /// Takes in the report of a received Raft message and returns it. It is empty if the message has none.
@@ -301,6 +374,8 @@ impl Guard {
             rolled_back: phase != Phase::Intact,
             resumed: phase == Phase::Resumed,
             membership: None,
+            damaged: self.is_damaged(),
+            impaired: false,
         }
     }
 }

@@ -23,6 +23,8 @@ use crate::raft::wire::{self, WireError};
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which a rolled-back member asks for witnesses, and then checks whether it has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Pause after a failure to remove the damaged files.
+const REMOVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The background work of a [`Guard`].
 pub struct Rejoin {
@@ -38,6 +40,7 @@ pub struct Rejoin {
 struct Response {
     member: MemberId,
     witness: Witness,
+    is_impaired: bool,
     membership: Option<StoredMembership>,
 }
 
@@ -98,14 +101,17 @@ impl Rejoin {
             while !self.has_reached(bound) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
+            while let Err(error) = self.guard.finish_rejoin().await {
+                tracing::warn!(%error, "failed to remove the damaged files; retrying");
+                tokio::time::sleep(REMOVE_INTERVAL).await;
+            }
             tracing::info!("this master has caught up after its rollback, and votes again");
-            *self.guard.recovered_at.lock() = Some(Instant::now());
-            self.guard.phase.send_replace(Phase::Intact);
+            self.raft.runtime_config().elect(self.guard.published.quarantined.get().is_none());
         }
     }
 
     fn membership(&self) -> StoredMembership {
-        StoredMembership::clone(&self.raft.metrics().borrow_watched().membership_config)
+        self.guard.membership(&self.raft.metrics().borrow_watched())
     }
 
     /// Waits for enough witnesses, and returns a position beyond which this member cannot have forgotten anything.
@@ -129,9 +135,12 @@ impl Rejoin {
                 witnesses.clear();
             }
 
-            // A member with an empty log knows nobody to ask, and must be replaced.
-            let voter_sets = membership.membership().get_joint_config();
-            if !witnesses.is_empty() && voter_sets.iter().all(|voters| has_enough_witnesses(own, voters, &witnesses)) {
+            // A member that has lost its membership knows nobody to ask, and must be replaced.
+            let mut voter_sets = membership.membership().get_joint_config().iter();
+            let is_damaged = self.guard.is_damaged();
+            if !witnesses.is_empty()
+                && voter_sets.all(|voters| has_enough_witnesses(own, is_damaged, voters, &witnesses))
+            {
                 let acknowledged = self.guard.table.lock().get(own);
                 return witnesses.values().map(|witness| witness.position).fold(acknowledged, Position::merge);
             }
@@ -151,7 +160,7 @@ impl Rejoin {
         let mut calls = Vec::new();
         for (id, member) in membership.nodes() {
             if *id != self.guard.id {
-                calls.push(self.ask(member.clone()));
+                calls.push(self.guard.ask(self.transport.as_ref(), member));
             }
         }
 
@@ -164,23 +173,31 @@ impl Rejoin {
         }
         responses
     }
+}
+
+impl Guard {
+    /// Returns whether another member responds, and could be a witness and take writes if this one lost its log.
+    pub async fn is_intact_witness(&self, transport: &dyn PeerTransport, member: &RaftMember) -> bool {
+        self.ask(transport, member).await.is_ok_and(|response| response.witness.is_intact && !response.is_impaired)
+    }
 
     /// Asks for a member's position with a pre-vote for term 0, which changes nothing.
-    async fn ask(&self, member: RaftMember) -> Result<Response, Status> {
-        let request = VoteRequest::<RaftTypes>::new(RaftVote::new(0, self.guard.id), None);
-        let call = self.transport.vote(&member, self.guard.attach(&wire::encode_vote(&request, true)));
+    async fn ask(&self, transport: &dyn PeerTransport, member: &RaftMember) -> Result<Response, Status> {
+        let request = VoteRequest::<RaftTypes>::new(RaftVote::new(0, self.id), None);
+        let call = transport.vote(member, self.attach(&wire::encode_vote(&request, true)));
         let body = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
         let body = body.map_err(|_| Status::deadline_exceeded("no response in time"))??;
 
         let malformed = |error: WireError| Status::invalid_argument(error.0);
-        let report = self.guard.receive(&body)?;
+        let report = self.receive(&body)?;
         let vote = wire::decode_vote_response(body).map_err(malformed)?;
         let meta = report.membership.as_ref().map(wire::decode_snapshot_meta).transpose().map_err(malformed)?;
 
         let position = Position { term: vote.vote.leader_id.term, entry: vote.last_log_id };
         Ok(Response {
             member: member.id,
-            witness: Witness { position, is_intact: !report.rolled_back },
+            is_impaired: report.impaired,
+            witness: Witness { position, is_intact: !report.rolled_back, is_damaged: report.damaged },
             membership: meta.map(|(meta, _)| meta.last_membership),
         })
     }

@@ -32,6 +32,12 @@ pub struct Report {
     /// The author's membership as snapshot metadata. Set only in the response to a rolled-back member.
     #[prost(bytes = "bytes", optional, tag = "144")]
     pub membership: Option<Bytes>,
+    /// Whether the author has lost its log to damage. It then counts as rolled back too.
+    #[prost(bool, tag = "145")]
+    pub damaged: bool,
+    /// Whether the author has all that it acknowledged, but on a damaged or full disk. Set only in a vote response.
+    #[prost(bool, tag = "146")]
+    pub impaired: bool,
 }
 
 /// The latest term and the last committed entry that a member is known to have synced.

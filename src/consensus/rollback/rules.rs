@@ -60,22 +60,31 @@ impl Phase {
 }
 
 /// Another member's response to a rolled-back one.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Witness {
     pub position: Position,
     /// False if the witness was rolled back too.
     pub is_intact: bool,
+    /// Whether the witness has lost its log to damage.
+    pub is_damaged: bool,
 }
 
 /// Returns whether every majority of `voters` that includes `own` has an intact witness, or nobody is left to ask.
+///
+/// The latter accepts that writes may be lost. That is the operator's decision if this member (`is_damaged`) or a
+/// witness has a damaged log, because they may still be readable in it.
 pub fn has_enough_witnesses(
     own: MemberId,
+    is_damaged: bool,
     voters: &BTreeSet<MemberId>,
     witnesses: &BTreeMap<MemberId, Witness>,
 ) -> bool {
     let mut others = voters.iter().filter(|id| **id != own);
     let intact = others.clone().filter_map(|id| witnesses.get(id)).filter(|witness| witness.is_intact).count();
-    intact >= voters.len().div_ceil(2) || (intact > 0 && others.all(|id| witnesses.contains_key(id)))
+    if intact >= voters.len().div_ceil(2) {
+        return true;
+    }
+    intact > 0 && !is_damaged && others.all(|id| witnesses.get(id).is_some_and(|witness| !witness.is_damaged))
 }
 
 #[cfg(test)]
@@ -95,10 +104,32 @@ mod tests {
             (5, 2, 1, false),
             (5, 3, 0, true),
         ] {
-            let witness = |n: u64| (n + 2, Witness { position: Position::default(), is_intact: n < intact });
+            let witness = |n: u64| (n + 2, Witness { is_intact: n < intact, ..Witness::default() });
             let witnesses = BTreeMap::from_iter((0..intact + rolled_back).map(witness));
-            let found = has_enough_witnesses(1, &BTreeSet::from_iter(1..=voters), &witnesses);
+            let found = has_enough_witnesses(1, false, &BTreeSet::from_iter(1..=voters), &witnesses);
             assert_eq!(found, expected, "{voters} voters, {intact} intact, {rolled_back} rolled back");
+        }
+    }
+
+    /// Each letter is a voter, beginning with the one that asks: intact, rolled back or damaged.
+    #[test]
+    fn no_write_in_a_damaged_log_is_given_up() {
+        for (voters, expected) in [
+            ("d", false),
+            ("di", true),
+            ("dii", true),
+            ("ddi", false),
+            ("dri", false),
+            ("rdi", false),
+            ("ddd", false),
+            ("ddiii", true),
+            ("dddii", false),
+        ] {
+            let witness =
+                |letter| Witness { is_intact: letter == 'i', is_damaged: letter == 'd', ..Witness::default() };
+            let witnesses = BTreeMap::from_iter((1..).zip(voters.chars().map(witness)).skip(1));
+            let ids = BTreeSet::from_iter(1..=voters.len() as u64);
+            assert_eq!(has_enough_witnesses(1, voters.starts_with('d'), &ids, &witnesses), expected, "{voters}");
         }
     }
 

@@ -9,7 +9,7 @@
 //! The vote and the log are intact, so this member has not violated Raft's guarantees and keeps its id. Any member can
 //! provide the snapshot, because applied entries are committed. The member neither serves nor votes during the repair.
 //!
-//! A corrupt log or vote cannot be repaired; the member must be replaced.
+//! A corrupt log or vote is handled by `recovery::damaged`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

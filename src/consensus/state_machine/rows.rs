@@ -153,11 +153,8 @@ impl DatabaseRowChunk {
 
 /// Loads the state from a database. One thread reads and decompresses while another builds the state, because this
 /// dominates the startup time of a member with a large state.
-pub fn load(db: &dyn KeyValueDatabase, dir: &Path) -> Result<State, Error> {
-    load_beside(db, dir, &State::default())
-}
-
-/// Like [`load`], but takes no memory for the object versions that `published` has too.
+///
+/// It takes no memory for the object versions that `published` has too.
 pub fn load_beside(db: &dyn KeyValueDatabase, dir: &Path, published: &State) -> Result<State, Error> {
     let (chunks, read) = mpsc::sync_channel::<DatabaseRowChunk>(MAX_QUEUED_CHUNKS);
     std::thread::scope(|scope| {

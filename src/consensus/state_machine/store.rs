@@ -41,7 +41,7 @@ const MAX_QUEUED_JOBS: usize = 16;
 const WAKE_BYTES: usize = 64 << 10;
 
 pub(crate) const APPLIED_META_KEY: &[u8] = b"m/applied";
-const MEMBERS_FILE: &str = "members";
+pub(crate) const MEMBERS_FILE: &str = "members";
 
 /// The contents of the state database, loaded into memory.
 pub struct LoadedStateDatabase {
@@ -137,6 +137,7 @@ impl StateWriterHandle {
         let (failed, failure) = watch::channel(None);
         let (corrupted, corruption) = watch::channel(None);
         let executor = storage.executor();
+        let recorded_membership = members(storage.as_ref(), data_dir).unwrap_or_default();
         let members = data_dir.join(MEMBERS_FILE);
         let pending = Arc::new(Mutex::new(PendingStateRows::default()));
         let mut worker = StateWriter {
@@ -147,7 +148,7 @@ impl StateWriterHandle {
             db,
             meta,
             members,
-            recorded_membership: StoredMembership::default(),
+            recorded_membership,
             failed,
             corrupted,
             next_job: None,
@@ -274,6 +275,13 @@ pub fn members(storage: &dyn StorageBackend, data_dir: &Path) -> Option<StoredMe
     Some(meta.last_membership)
 }
 
+/// Reads the last applied entry and the membership of a state database, without its objects.
+pub(crate) fn applied(db: &dyn KeyValueDatabase, dir: &Path) -> Result<SnapshotMeta, Error> {
+    let Some(bytes) = db.get(APPLIED_META_KEY)? else { return Ok(SnapshotMeta::default()) };
+    let decoded = wire::decode_snapshot_meta(&bytes.into());
+    Ok(decoded.map_err(|error| error.into_storage_error(dir, "the applied id"))?.0)
+}
+
 pub(crate) fn load(db: &dyn KeyValueDatabase, dir: &Path, newest: u32) -> Result<LoadedStateDatabase, Error> {
     load_beside(db, dir, newest, &State::default())
 }
@@ -284,13 +292,7 @@ fn load_beside(
     newest: u32,
     published: &State,
 ) -> Result<LoadedStateDatabase, Error> {
-    let meta = match db.get(APPLIED_META_KEY)? {
-        Some(bytes) => {
-            let decoded = wire::decode_snapshot_meta(&bytes.into());
-            decoded.map_err(|error| error.into_storage_error(dir, "the applied id"))?.0
-        }
-        None => SnapshotMeta::default(),
-    };
+    let meta = applied(db, dir)?;
     let state = rows::load_beside(db, dir, published)?;
     crate::state_machine::check_version_supported(&state, newest)?;
     Ok(LoadedStateDatabase { state, applied: meta.last_log_id, membership: meta.last_membership })
@@ -485,10 +487,10 @@ impl StateWriter {
         }
     }
 
-    /// Rewrites the `members` file if the membership has changed, which is rare.
+    /// Rewrites the `members` file if the membership is newer, which is rare. After a crash the state is older.
     fn record_membership(&mut self) {
         let now = &self.meta.last_membership;
-        if *now == self.recorded_membership {
+        if now.log_id() <= self.recorded_membership.log_id() {
             return;
         }
         match self.storage.replace(&self.members, &wire::encode_snapshot_meta(&self.meta, None)) {

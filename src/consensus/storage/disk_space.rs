@@ -13,8 +13,8 @@
 //! its reads fall behind.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use base::disk_latency::SyncMonitor;
@@ -43,7 +43,7 @@ pub struct DiskMonitor {
     free: AtomicU64,
     reserved: AtomicBool,
     /// Description of log corruption that was detected while the member was running.
-    corruption: OnceLock<String>,
+    corruption: Mutex<Option<String>>,
     voted_at: Mutex<Option<Instant>>,
     /// The monitor of the file system, which the writes of the Raft log feed.
     pub log: SyncMonitor,
@@ -59,7 +59,7 @@ impl DiskMonitor {
             full: AtomicBool::new(false),
             free: AtomicU64::new(u64::MAX),
             reserved: AtomicBool::new(false),
-            corruption: OnceLock::new(),
+            corruption: Mutex::new(None),
             voted_at: Mutex::new(None),
             log,
         })
@@ -102,20 +102,30 @@ impl DiskMonitor {
         self.full.load(Ordering::Relaxed)
     }
 
-    /// Returns the free space above the watermark at the last check, in bytes.
-    pub fn headroom(&self) -> u64 {
-        self.free.load(Ordering::Relaxed).saturating_sub(self.watermark)
+    /// Returns the free space at the last check, in bytes.
+    pub fn free(&self) -> u64 {
+        self.free.load(Ordering::Relaxed)
     }
 
-    /// Records that the Raft log is corrupt, so that it is never reopened.
+    /// Returns the free space above the watermark at the last check, in bytes.
+    pub fn headroom(&self) -> u64 {
+        self.free().saturating_sub(self.watermark)
+    }
+
+    /// Records that the Raft log is corrupt, so that it is replaced when the storage is reopened.
     pub fn record_corruption(&self, reason: &str) {
         // Keep the first report, which names the cause.
-        let _ = self.corruption.set(reason.to_owned());
+        self.corruption.lock().get_or_insert_with(|| reason.to_owned());
     }
 
     /// Returns the description of the log corruption, if any was detected.
-    pub fn corruption(&self) -> Option<&str> {
-        self.corruption.get().map(String::as_str)
+    pub fn corruption(&self) -> Option<String> {
+        self.corruption.lock().clone()
+    }
+
+    /// Records that the corrupt log has been replaced.
+    pub fn clear_corruption(&self) {
+        self.corruption.lock().take();
     }
 
     fn reserve_file(&self) -> PathBuf {

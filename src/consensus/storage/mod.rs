@@ -134,6 +134,14 @@ pub trait StorageBackend: Send + Sync + 'static {
     fn sync_directory(&self, dir: &Path) -> Result<(), Error>;
     /// Copies a directory's files, using hard links for files that are never modified in place.
     fn link_directory(&self, from: &Path, to: &Path) -> Result<(), Error>;
+    /// Hard-links all files of a directory into another, which keeps them from being deleted or replaced. Names that
+    /// exist there stay. Unlike [`Self::link_directory`], it copies and syncs nothing.
+    fn link_files(&self, from: &Path, to: &Path) -> Result<(), Error>;
+    /// Rebuilds the closed log database in `dir` from the readable ones among its files and records. Writes may then be
+    /// missing anywhere in it.
+    fn repair_log(&self, dir: &Path) -> Result<(), Error>;
+    /// Deletes the closed database in `dir`. After an interruption, it is empty or corrupt.
+    fn destroy_database(&self, dir: &Path) -> Result<(), Error>;
     /// Renames a file or directory durably.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), Error>;
     /// Removes a directory recursively. Succeeds if it does not exist.

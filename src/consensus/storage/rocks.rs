@@ -15,7 +15,7 @@
 use std::collections::HashSet;
 use std::fs;
 use std::io::{Read as _, Seek as _, Write as _};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -57,6 +57,8 @@ const SYNC_BYTES: u64 = 512 << 10;
 const MAX_OPEN_FILES: i32 = 64;
 /// Size at which a `MANIFEST`, which grows with every flush and compaction, is rewritten. The default is 1 GiB.
 const MAX_MANIFEST_BYTES: usize = 1 << 20;
+/// Mode of a directory with a copy of a database, because RocksDB creates world-readable files.
+const PRIVATE_MODE: u32 = 0o700;
 
 /// The RocksDB storage backend. There is one per process, and its databases share a block cache.
 pub struct RocksDbBackend {
@@ -126,6 +128,22 @@ impl RocksDbBackend {
         DB::open(&self.options(purpose, recovery), dir)
     }
 
+    /// Checks that a database with data names its manifest. Otherwise RocksDB would silently create an empty one, or
+    /// report an I/O error.
+    fn check_current(&self, dir: &Path) -> Result<(), Error> {
+        let files = self.files(dir)?;
+        let Some(current) = self.read(&dir.join("CURRENT"))? else {
+            if files.iter().any(|(name, _)| name.ends_with(".sst") || name.ends_with(".log")) {
+                return Err(corrupt(dir, "the file CURRENT is missing"));
+            }
+            return Ok(());
+        };
+        if !files.iter().any(|(name, _)| name.as_bytes() == current.trim_ascii_end()) {
+            return Err(corrupt(dir, "the file CURRENT names no manifest that exists"));
+        }
+        Ok(())
+    }
+
     /// Opens a log with a damaged record, provided that no valid record follows it.
     fn open_torn(&self, dir: &Path, error: rocksdb::Error) -> Result<DB, Error> {
         let cause = format!("{}: {error}", dir.display());
@@ -163,15 +181,20 @@ impl RocksDatabase {
             _ => Error::Storage(format!("{}: {error}", self.dir.display())),
         }
     }
+
+    /// Converts the error of a read. Unlike a failed write, a bad sector does not go away when the file is reopened.
+    fn convert_read_error(&self, error: rocksdb::Error) -> Error {
+        match error.kind() {
+            rocksdb::ErrorKind::IOError => super::verify::rocksdb_error(&self.dir, &error),
+            _ => self.convert_error(error),
+        }
+    }
 }
 
 impl StorageBackend for RocksDbBackend {
     fn database(&self, dir: &Path, purpose: RaftDatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error> {
         fs::create_dir_all(dir)?;
-        // Without `CURRENT`, RocksDB would silently create an empty database.
-        if !dir.join("CURRENT").exists() && self.files(dir)?.iter().any(|(name, _)| name.ends_with(".sst")) {
-            return Err(corrupt(dir, "the file CURRENT is missing"));
-        }
+        self.check_current(dir)?;
         wal::invalidate_recyclable_records(dir)?;
         let db = match self.open(dir, purpose, DBRecoveryMode::TolerateCorruptedTailRecords) {
             Ok(db) => db,
@@ -179,6 +202,10 @@ impl StorageBackend for RocksDbBackend {
                 RaftDatabaseKind::Log => self.open_torn(dir, error)?,
                 RaftDatabaseKind::State => return Err(corrupt(dir, error.as_ref())),
             },
+            // Only RocksDB's text tells a failed read of a table from a failed write.
+            Err(error) if error.as_ref().contains("While pread") => {
+                return Err(super::verify::rocksdb_error(dir, &error));
+            }
             Err(error) => return Err(Error::Storage(format!("cannot open {}: {error}", dir.display()))),
         };
         Ok(Arc::new(RocksDatabase { db, dir: dir.to_path_buf(), purpose }))
@@ -260,16 +287,49 @@ impl StorageBackend for RocksDbBackend {
     }
 
     fn link_directory(&self, from: &Path, to: &Path) -> Result<(), Error> {
-        fs::create_dir_all(to)?;
+        base::fs::create_dirs(to, PRIVATE_MODE)?;
         for (name, _) in self.files(from)? {
             // RocksDB never changes a table file in place; all others it may append to.
             if name.ends_with(".sst") {
-                fs::hard_link(from.join(&name), to.join(&name))?;
-            } else {
-                fs::copy(from.join(&name), to.join(&name))?;
+                match fs::hard_link(from.join(&name), to.join(&name)) {
+                    Ok(()) => continue,
+                    Err(error) if error.kind() == std::io::ErrorKind::CrossesDevices => {}
+                    Err(error) => return Err(error.into()),
+                }
             }
+            copy_readable(&from.join(&name), &to.join(&name))?;
         }
         self.sync_directory(to)
+    }
+
+    fn link_files(&self, from: &Path, to: &Path) -> Result<(), Error> {
+        fs::DirBuilder::new().recursive(true).mode(PRIVATE_MODE).create(to)?;
+        for (name, _) in self.files(from)? {
+            match fs::hard_link(from.join(&name), to.join(&name)) {
+                Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => return Err(error.into()),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn repair_log(&self, dir: &Path) -> Result<(), Error> {
+        wal::invalidate_recyclable_records(dir)?;
+        let options = self.options(RaftDatabaseKind::Log, DBRecoveryMode::SkipAnyCorruptedRecord);
+        DB::repair(&options, dir).map_err(|error| match error.kind() {
+            rocksdb::ErrorKind::IOError => Error::Storage(format!("cannot repair {}: {error}", dir.display())),
+            _ => corrupt(dir, error.as_ref()),
+        })
+    }
+
+    fn destroy_database(&self, dir: &Path) -> Result<(), Error> {
+        let mut files = self.files(dir)?;
+        // What remains without `CURRENT` is not mistaken for a database. The directory may be a mount point, and stays.
+        files.sort_by_key(|(name, _)| name != "CURRENT");
+        for (name, _) in files {
+            fs::remove_file(dir.join(name))?;
+        }
+        Ok(())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), Error> {
@@ -305,6 +365,24 @@ impl StorageBackend for RocksDbBackend {
         let len = i64::try_from(bytes).unwrap_or(i64::MAX);
         Ok(nix::fcntl::posix_fallocate(&file, 0, len).map_err(std::io::Error::from)?)
     }
+}
+
+/// Copies a file. Pages that a bad sector makes unreadable become zeros, so that the rest can still be used.
+fn copy_readable(from: &Path, to: &Path) -> Result<(), Error> {
+    const PAGE_BYTES: usize = 4096;
+    if fs::copy(from, to).is_ok() {
+        return Ok(());
+    }
+
+    let source = fs::File::open(from)?;
+    let mut bytes = vec![0; source.metadata()?.len() as usize];
+    for (offset, page) in (0..).step_by(PAGE_BYTES).zip(bytes.chunks_mut(PAGE_BYTES)) {
+        match source.read_exact_at(page, offset).map_err(|error| super::verify::io_error(from, &error)) {
+            Err(Error::Corrupt(_)) => page.fill(0),
+            read => read?,
+        }
+    }
+    Ok(fs::File::create(to)?.write_all(&bytes)?)
 }
 
 /// Returns the allocated size of a directory tree, in bytes. File lengths would be wrong for preallocated and sparse
@@ -355,7 +433,7 @@ impl KeyValueDatabase for RocksDatabase {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        self.db.get(key).map_err(|error| self.convert_error(error))
+        self.db.get(key).map_err(|error| self.convert_read_error(error))
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), Error> {
@@ -364,7 +442,7 @@ impl KeyValueDatabase for RocksDatabase {
         options.fill_cache(false);
         let start = IteratorMode::From(from, rocksdb::Direction::Forward);
         for row in self.db.iterator_opt(start, options) {
-            let (key, value) = row.map_err(|error| self.convert_error(error))?;
+            let (key, value) = row.map_err(|error| self.convert_read_error(error))?;
             if !visit(&key, &value)? {
                 break;
             }

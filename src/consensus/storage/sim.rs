@@ -320,7 +320,8 @@ impl SimulatedDisk {
         self.lock().failing = of.into();
     }
 
-    /// Makes every sync of the given kind of database report corruption, as a RocksDB compaction would.
+    /// Makes every sync of the given kind of database report corruption, as a RocksDB compaction would, until a
+    /// database is destroyed.
     pub fn report_corruption(&self, of: RaftDatabaseKind) {
         self.lock().damaged = Some(of);
     }
@@ -638,6 +639,14 @@ impl InPlaceFile for SimFile {
     }
 }
 
+/// Moves the entries at or below `from` to `to`.
+fn move_paths<T>(entries: &mut BTreeMap<PathBuf, T>, from: &Path, to: &Path) {
+    for (path, entry) in std::mem::take(entries) {
+        let moved = path.strip_prefix(from).map(|rest| to.join(rest)).ok();
+        entries.insert(moved.unwrap_or(path), entry);
+    }
+}
+
 impl StorageBackend for SimulatedDisk {
     fn executor(&self) -> BlockingExecutor {
         self.executor
@@ -748,17 +757,37 @@ impl StorageBackend for SimulatedDisk {
             .filter_map(|(path, bytes)| Some((to.join(path.file_name()?), bytes.clone())))
             .collect();
         disk.files.extend(copies);
+        if let Some(mut copy) = disk.databases.get(from).cloned() {
+            copy.sync();
+            disk.databases.insert(to.to_path_buf(), copy);
+        }
         Ok(())
+    }
+
+    fn link_files(&self, from: &Path, to: &Path) -> Result<(), Error> {
+        self.link_directory(from, to)
+    }
+
+    fn repair_log(&self, dir: &Path) -> Result<(), Error> {
+        if let Some(table) = self.lock_mounted()?.databases.get_mut(dir) {
+            for key in std::mem::take(&mut table.damaged) {
+                table.durable.remove(&key);
+                table.current.remove(&key);
+            }
+        }
+        Ok(())
+    }
+
+    fn destroy_database(&self, dir: &Path) -> Result<(), Error> {
+        self.lock_mounted()?.damaged = None;
+        self.remove_directory(dir)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), Error> {
         let mut disk = self.lock_mounted()?;
-        let moved: Vec<PathBuf> = disk.files.keys().filter(|path| path.starts_with(from)).cloned().collect();
-        for path in moved {
-            if let (Some(bytes), Ok(rest)) = (disk.files.remove(&path), path.strip_prefix(from)) {
-                disk.files.insert(to.join(rest), bytes);
-            }
-        }
+        move_paths(&mut disk.files, from, to);
+        move_paths(&mut disk.databases, from, to);
+        move_paths(&mut disk.cells, from, to);
         Ok(())
     }
 
@@ -766,6 +795,7 @@ impl StorageBackend for SimulatedDisk {
         let mut disk = self.lock_mounted()?;
         disk.files.retain(|path, _| !path.starts_with(dir));
         disk.databases.retain(|path, _| !path.starts_with(dir));
+        disk.cells.retain(|path, _| !path.starts_with(dir));
         disk.unsynced.retain(|path| !path.starts_with(dir));
         Ok(())
     }

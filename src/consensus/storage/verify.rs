@@ -82,12 +82,14 @@ fn evict_files(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn io_error(dir: &Path, error: &io::Error) -> Error {
+/// Converts the error of a read in `dir`: to [`Error::Corrupt`] if the file is damaged, else to [`Error::Storage`].
+pub fn io_error(dir: &Path, error: &io::Error) -> Error {
     let is_damage = error.raw_os_error().is_some_and(|code| DAMAGE_ERRORS.contains(&Errno::from_raw(code)));
     classify(dir, is_damage, error)
 }
 
-fn rocksdb_error(dir: &Path, error: &rocksdb::Error) -> Error {
+/// Like [`io_error`], for a read by RocksDB.
+pub fn rocksdb_error(dir: &Path, error: &rocksdb::Error) -> Error {
     // RocksDB passes an error of the kernel on only as the text of `strerror`.
     let names = |errno: &Errno| {
         let text = io::Error::from(*errno).to_string();
@@ -101,7 +103,7 @@ fn classify(dir: &Path, is_damage: bool, error: &dyn std::fmt::Display) -> Error
     if is_damage {
         return corrupt(dir, &error.to_string());
     }
-    Error::Storage(format!("cannot verify {}: {error}", dir.display()))
+    Error::Storage(format!("cannot read {}: {error}", dir.display()))
 }
 
 #[cfg(test)]

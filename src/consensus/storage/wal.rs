@@ -8,6 +8,7 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use super::verify;
 use crate::Error;
 
 const BLOCK_BYTES: usize = 32 << 10;
@@ -62,7 +63,7 @@ pub fn first_damage(dir: &Path) -> Result<Option<WalCorruption>, Error> {
 /// # Errors
 /// When a log or manifest file cannot be read or written.
 pub fn invalidate_recyclable_records(dir: &Path) -> Result<(), Error> {
-    for (path, offset) in recyclable_records(dir)? {
+    for (path, offset) in recyclable_records(dir).map_err(|error| verify::io_error(dir, &error))? {
         // Every start repeats this, so it needs no sync.
         fs::OpenOptions::new().write(true).open(&path)?.write_all_at(&[INVALID_TYPE], offset)?;
     }

@@ -9,7 +9,7 @@ use problem::Code;
 use super::cluster::{TEST_TIMEOUT, accepted, create, key, put};
 use super::{RaftTestCluster, TestDisk};
 use crate::Error;
-use crate::storage::{RaftDatabaseKind, StorageBackend as _};
+use crate::storage::RaftDatabaseKind;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 impl RaftTestCluster {
@@ -27,6 +27,17 @@ impl RaftTestCluster {
         tokio::time::timeout(TEST_TIMEOUT, reported)
             .await
             .unwrap_or_else(|_| panic!("member {id}: its disk is wrong: {wrong}"))
+    }
+
+    /// Waits until a member has replaced its damaged log, has caught up and serves.
+    async fn wait_until_repaired(&self, id: u64) {
+        let repaired = async {
+            while self.members[&id].rollback_notice().is_none_or(|notice| notice.code != Code::MasterDamaged) {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(TEST_TIMEOUT, repaired).await.unwrap_or_else(|_| panic!("member {id} is not repaired"));
+        self.wait_until_serving(id).await;
     }
 
     async fn wait_until_serving(&self, id: u64) {
@@ -74,15 +85,15 @@ async fn a_task_that_returns_early_reopens_the_storage() {
 
 /// Corruption in purged entries matters too: startup does not read them, but every compaction does and fails.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn log_corruption_found_at_run_time_quarantines_the_member() {
+async fn log_corruption_found_at_run_time_is_repaired() {
     let cluster = RaftTestCluster::with_voters(3, TestDisk::Sim).await;
     let leader = cluster.leader().await;
     cluster.sims[&leader].report_corruption(RaftDatabaseKind::Log);
     accepted(cluster.replica(another(leader)).propose(create("in-spite")).await);
-    let reason = tokio::time::timeout(TEST_TIMEOUT, cluster.members[&leader].failed()).await.expect("it stops");
-    assert!(reason.contains("block checksum mismatch") && reason.contains("hactl cluster replace"), "{reason}");
-    let mark = cluster.sims[&leader].read(&cluster.data_dir(leader).join("quarantine")).expect("readable");
-    assert!(String::from_utf8_lossy(&mark.expect("marked")).contains("block checksum mismatch"));
+
+    cluster.wait_until_repaired(leader).await;
+    accepted(cluster.replica(leader).propose(create("afterwards")).await);
+    assert!(cluster.state(leader).get(&key("in-spite")).is_some());
 }
 
 /// A snapshot may exceed the free space. It is aborted before it uses the space that the log needs.
@@ -406,6 +417,7 @@ async fn a_state_that_cannot_be_rebuilt_quarantines_the_member() {
         let Some(Error::Corrupt(reason)) = &rejected else { panic!("{start}: {rejected:?}") };
         let remedy = format!("`hactl cluster replace m1 --data-dir {}`", dir.display());
         assert!(reason.contains(&remedy), "the cure is named: {reason}");
+        assert!(reason.contains("hactl cluster recover --from-this-member"), "{reason}");
         assert_eq!(reason.contains("is quarantined"), start == "quarantined", "{reason}");
     }
     assert!(dir.join("quarantine").exists());
@@ -506,27 +518,26 @@ async fn state_repair_waits_until_a_peer_is_available() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_log_quarantines_the_member_even_with_healthy_peers() {
-    for name in ["log.synced", "log"] {
+async fn a_lost_log_is_repaired_from_healthy_peers() {
+    for lost in ["manifest", "log and watermark", "log and state"] {
         let (mut cluster, victim) = three_with_one_stopped().await;
         let dir = cluster.data_dir(victim);
-        match name {
-            "log" => damage(&dir.join("log"), "MANIFEST"),
-            file => {
-                let far = 1_000_000u64.to_le_bytes();
-                let bytes = [&far[..], &crc32fast::hash(&far).to_le_bytes()].concat();
-                std::fs::write(dir.join(file), bytes).expect("write");
+        match lost {
+            "manifest" => damage(&dir.join("log"), "MANIFEST"),
+            "log and watermark" => {
+                remove(&dir.join("log")).await;
+                std::fs::remove_file(dir.join("log.synced")).expect("removed");
             }
+            _ => damage(&dir, "MANIFEST"),
         }
-        let rejected = cluster.start(victim).await.err();
-        let Some(Error::Corrupt(reason)) = &rejected else { panic!("{name}: {rejected:?}") };
-        for remedy in
-            [format!("hactl cluster replace m{victim} --data-dir {}", dir.display()), "--from".into(), "--token".into()]
-        {
-            assert!(reason.contains(&remedy), "{name}: {reason}");
-        }
-        assert!(dir.join("quarantine").exists(), "{name}");
-        accepted(cluster.replica(cluster.leader().await).propose(create("without it")).await);
+        cluster.start(victim).await.unwrap_or_else(|error| panic!("{lost}: {error}"));
+        cluster.wait_until_repaired(victim).await;
+        assert!(!dir.join("damaged").exists(), "{lost}");
+
+        // The member votes again: it forms a quorum with one other member.
+        cluster.kill(another(victim)).await;
+        accepted(cluster.replica(victim).propose(create("with two of three")).await);
+        assert_eq!(cluster.state(victim).len(), 61, "{lost}");
     }
 }
 

@@ -233,20 +233,44 @@ async fn a_repair_waits_for_disk_space() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_member_without_space_for_a_repair_does_not_let_its_log_fill_the_disk() {
+    crate::seed_thread(0);
+    let cluster = RaftTestCluster::tuned(3, TestDisk::Tasks, |config| config.disk_reserve = 1000).await;
+    cluster.fill("thing", 15).await;
+    cluster.sims[&2].set_free(2000);
+    sleep(Duration::from_secs(2)).await;
+
+    cluster.sims[&2].report_corruption(RaftDatabaseKind::State);
+    cluster.members[&2].snapshot().await.expect("requested");
+    wait_until("it closes its storage", || cluster.members[&2].disk_problem().is_some()).await;
+    assert!(cluster.members[&2].inner().published.findings.may_attempt(tokio::time::Instant::now()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_damaged_log_closes_the_storage_only_beside_a_quorum() {
-    for others_down in [0, 1] {
+    for third in ["healthy", "down", "damaged", "full"] {
         crate::seed_thread(0);
-        let mut cluster = RaftTestCluster::with_voters(3, TestDisk::Tasks).await;
+        let mut cluster = RaftTestCluster::tuned(3, TestDisk::Tasks, |config| config.disk_reserve = 64 << 20).await;
         cluster.fill("thing", 5).await;
-        if others_down == 1 {
-            cluster.kill(3).await;
+        match third {
+            "down" => cluster.kill(3).await,
+            "full" => cluster.sims[&3].set_free(1 << 20),
+            "damaged" => {
+                assert!(cluster.sims[&3].damage(RaftDatabaseKind::Log, |_| 1));
+                cluster.members[&3].inner().scrub().await.expect("a scrub").expect("damage");
+            }
+            _ => {}
         }
         let before = cluster.members[&2].inner();
         assert!(cluster.sims[&2].damage(RaftDatabaseKind::Log, |_| 1));
+        if third == "damaged" {
+            // Otherwise member 3 might repair itself first.
+            before.scrub().await.expect("a scrub").expect("damage");
+        }
 
         let closed = crate::raft::leadership::wait_until_stopped(&before.raft);
         let is_closed = tokio::time::timeout(FIRST_SCRUB, closed).await.is_ok();
-        assert_eq!(is_closed, others_down == 0);
+        assert_eq!(is_closed, third == "healthy", "{third}");
         assert!(is_closed || cluster.severity(2) == Some(Severity::Degraded));
         cluster.fill("afterwards", 1).await;
     }

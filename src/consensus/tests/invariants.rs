@@ -13,7 +13,8 @@ use state::{
 
 use super::cluster::{TEST_TIMEOUT, create, key, member, put};
 use super::{RaftTestCluster, TestDisk};
-use crate::log::offline;
+use crate::log::LogIdentity;
+use crate::log::offline::LogCopy;
 use crate::storage::{RaftDatabaseKind, StorageBackend};
 
 const STEPS: usize = 160;
@@ -44,9 +45,12 @@ fn random_command(random: &mut StdRng, now: Revision) -> Command {
 fn replay_log(storage: &dyn StorageBackend, data_dir: &Path) -> (State, BTreeMap<Revision, State>) {
     let mut state = State::default();
     let mut roots = BTreeMap::new();
-    offline::entries(storage, data_dir, None, &mut |entry| {
+    let owner = LogIdentity { cluster_id: "cluster".into(), member_id: WITNESS };
+    let log = LogCopy::open(storage, data_dir, &data_dir.join("copy"), &owner).expect("the log");
+    let last = log.last_after(None).expect("read");
+    assert_eq!(last.map(|id| id.index + 1), Some(log.end), "a snapshot has replaced a part of the log");
+    log.replay(None, last, &mut |entry| {
         let at = RaftEntryId { term: entry.log_id.leader_id.term, index: entry.log_id.index };
-        assert!(at.index <= state.applied().index + 1, "a snapshot replaced the log before entry {}", at.index);
         state.skip(at);
         if let EntryPayload::Normal(batch) = &entry.payload {
             for command in batch.commands() {
@@ -54,7 +58,6 @@ fn replay_log(storage: &dyn StorageBackend, data_dir: &Path) -> (State, BTreeMap
                 roots.insert(state.revision(), state.clone());
             }
         }
-        Ok(())
     })
     .expect("a whole log");
     (state, roots)

@@ -12,6 +12,7 @@ mod invariants;
 mod openraft_suite;
 mod progress;
 mod rollback;
+mod salvage;
 mod slow_links;
 mod succession;
 

@@ -1,4 +1,4 @@
-//! Tests of members whose disk went back in time, in virtual time.
+//! Tests of members whose disk went back in time or whose log is damaged, in virtual time.
 
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use crate::raft::timers::RESPONSE_TIMEOUT;
 use crate::raft::types::{RaftTypes, RaftVote, log_id};
 use crate::raft::wire;
 use crate::rollback::report::{Acknowledged, Report};
+use crate::storage::RaftDatabaseKind;
 
 /// Long enough for several elections, and for every member to save its table.
 const SETTLE: Duration = Duration::from_secs(10);
@@ -25,6 +26,12 @@ impl RaftTestCluster {
     async fn write_and_settle(&self, name: &str) {
         accepted(self.replica(self.leader().await).propose(put(name, "1")).await);
         sleep(SETTLE).await;
+    }
+
+    /// Cuts a member's power, and makes the log entry `index` unreadable.
+    async fn damage_log(&mut self, id: u64, index: u64) {
+        self.power_off(id).await;
+        assert!(self.sims[&id].damage(RaftDatabaseKind::Log, |_| index as usize));
     }
 
     fn is_rolled_back(&self, id: u64) -> bool {
@@ -154,6 +161,104 @@ async fn a_leader_resumed_with_its_memory_discards_its_uncommitted_entries() {
 
     cluster.write_and_settle("late").await;
     cluster.net.set_cut(1, false);
+    cluster.heals_with("late").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn damaged_members_catch_up_with_an_intact_majority_and_are_elected() {
+    // Member 1 is the leader, and was the only voter at first.
+    for (voters, victims) in [(2, &[2][..]), (3, &[1]), (3, &[3]), (5, &[1, 2])] {
+        let mut cluster = RaftTestCluster::with_voters(voters, TestDisk::Tasks).await;
+        cluster.write_and_settle("late").await;
+        for id in victims {
+            cluster.damage_log(*id, 2).await;
+        }
+        for id in victims {
+            cluster.start(*id).await.expect("starts");
+            assert!(cluster.is_rolled_back(*id));
+        }
+        cluster.heals_with("late").await;
+
+        // It campaigns by itself again, and a restart finds no damage.
+        let victim = victims[0];
+        assert!(cluster.members[&victim].inner().raft.runtime_config().is_elect_enabled());
+        cluster.power_off(victim).await;
+        cluster.start(victim).await.expect("starts");
+        assert!(!cluster.is_rolled_back(victim));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_an_intact_majority_damaged_members_wait_and_report_what_they_hold() {
+    for (voters, victims) in [(1, &[1][..]), (3, &[1, 2]), (3, &[1, 2, 3])] {
+        let mut cluster = RaftTestCluster::with_voters(voters, TestDisk::Tasks).await;
+        cluster.write_and_settle("early").await;
+        // Member 3 is intact in one case, but lacks a committed write.
+        cluster.net.set_cut(3, true);
+        cluster.write_and_settle("late").await;
+        for id in victims {
+            cluster.damage_log(*id, id + 1).await;
+        }
+        cluster.net.set_cut(3, false);
+
+        for start in ["first", "second"] {
+            for id in victims {
+                cluster.start(*id).await.expect("starts");
+            }
+            sleep(3 * SETTLE).await;
+            for id in 1..=voters {
+                assert_eq!(cluster.replica(id).leadership().borrow().leading, None, "{victims:?}, {start} start");
+            }
+            for id in victims {
+                let status = cluster.members[id].status().await.expect("a status");
+                assert_eq!(status.problem.map(|problem| problem.code), Some(Code::MasterDamaged));
+                assert_eq!((status.last_readable.index, status.members.len() as u64), (*id, voters));
+                assert_eq!(status.term, 0, "member {id} has voted");
+            }
+            for id in victims {
+                cluster.power_off(*id).await;
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_member_whose_state_knows_only_itself_remembers_the_others() {
+    let mut cluster = RaftTestCluster::with_voters(1, TestDisk::Tasks).await;
+    cluster.members[&1].snapshot().await.expect("flushes the state");
+    sleep(SETTLE).await;
+    cluster.join(2).await;
+    cluster.join(3).await;
+    cluster.write_and_settle("late").await;
+    cluster.net.set_cut(1, true);
+    cluster.damage_log(1, 2).await;
+
+    for _ in 0..2 {
+        cluster.power_off(1).await;
+        cluster.start(1).await.expect("starts");
+        sleep(SETTLE).await;
+        let status = cluster.members[&1].status().await.expect("a status");
+        assert_eq!((status.members.len(), status.term), (3, 0));
+    }
+    cluster.net.set_cut(1, false);
+    cluster.heals_with("late").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_member_elects_nobody_who_lacks_what_it_lost() {
+    let mut cluster = RaftTestCluster::with_voters(3, TestDisk::Tasks).await;
+    cluster.power_off(2).await;
+    cluster.write_and_settle("late").await;
+    cluster.power_off(1).await;
+    cluster.damage_log(3, 2).await;
+
+    for id in [2, 3] {
+        cluster.start(id).await.expect("starts");
+    }
+    sleep(SETTLE).await;
+    assert!(cluster.replica(2).propose(put("lost", "1")).await.is_err());
+
+    cluster.start(1).await.expect("starts");
     cluster.heals_with("late").await;
 }
 

@@ -51,6 +51,11 @@ fn restored_epoch(saved: u64, age: u64, known: u64, now: i64) -> u64 {
     next_epoch(saved.max(known), now).max(saved.saturating_add(age))
 }
 
+/// Returns an increase of the revision that exceeds what a cluster can have used in the `lost` seconds since a state.
+fn revision_bump(lost: u64) -> Revision {
+    state::EPOCH_REVISION_BUMP.saturating_add(lost.saturating_mul(MAX_REVISIONS_PER_SECOND))
+}
+
 /// Options for restoring a master from a snapshot file.
 #[derive(Clone, Debug)]
 pub struct SnapshotRestoreOptions {
@@ -95,6 +100,8 @@ pub struct ClusterRecoverySummary {
     pub revision: Revision,
     /// Number of objects in the store at the start of the new epoch.
     pub objects: usize,
+    /// The directory that keeps the files of a damaged master, if a recovery has salvaged one.
+    pub damaged_files: Option<PathBuf>,
 }
 
 /// Restores a snapshot into a data directory without a database, as the only master of a new epoch. Blocks.
@@ -157,7 +164,7 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
     }
 
     // A second restore of the same file must not reuse the revisions of the first.
-    let ahead = state::EPOCH_REVISION_BUMP + age.saturating_mul(MAX_REVISIONS_PER_SECOND);
+    let ahead = revision_bump(age);
     let at = RaftEntryId { term: state.applied().term + 1, index: state.applied().index + 1 };
     state.discard_history(0);
     let member = RaftMember {
@@ -190,6 +197,7 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
         node_uid,
         revision: state.revision(),
         objects: state.len(),
+        damaged_files: None,
     })
 }
 
@@ -220,10 +228,10 @@ fn register_local_node(
     Ok(uid)
 }
 
-/// Reads the state and membership from the data directory of a stopped master. Blocks.
+/// Reads what is readable of the state and membership in the data directory of a stopped master. Blocks.
 ///
 /// # Errors
-/// Fails if the directory belongs to another member or is corrupt.
+/// Fails if the directory belongs to another member, or nothing is readable.
 pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> Result<StoppedMember, Error> {
     Ok(recovery::read_offline_state(data_dir, cluster_id, member_id)?)
 }
@@ -251,7 +259,7 @@ pub fn is_recovery_interrupted(data_dir: &Path) -> bool {
     data_dir.join(RECOVERY_MARKER_FILE).exists()
 }
 
-/// Makes a surviving master the only member of a new epoch, keeping every entry of its log. Blocks.
+/// Makes a surviving master the only member of a new epoch, keeping every readable entry of its log. Blocks.
 ///
 /// The call can be repeated until `complete_recovery`, which the caller invokes after it has also recorded the new
 /// epoch.
@@ -283,11 +291,31 @@ pub fn recover(
         files::PEER,
         &local_certificates::issue_peer(&dir.authorities()?, &peer, lifetimes, now.as_second())?,
     )?;
-    let beginning = recovery::EpochStart { at: offline.next_position(), revision_bump: state::EPOCH_REVISION_BUMP };
+
+    let is_dated_loss = !offline.damage.is_empty() && offline.changed_at_ms > 0;
+    let lost_ms = if is_dated_loss { now.as_millisecond().saturating_sub(offline.changed_at_ms) } else { 0 };
+    let revision_bump = revision_bump(u64::try_from(lost_ms / 1000).unwrap_or(0));
+    let beginning = recovery::EpochStart { at: offline.next_position(), revision_bump };
     let mut commands = vec![records::remove_members(&offline.state, Some(member.id), now)];
+    // What is readable may end before this master joined, and its ID must not be given to another.
+    if records::member(&offline.state, member.id).is_none() {
+        let record = RaftMemberRecord {
+            name: member.name.clone(),
+            peer_address: member.peer_address.clone(),
+            api_address: member.api_address.clone(),
+            removed: false,
+            joiner: String::new(),
+            memory_bytes: 0,
+        };
+        commands.push(records::register_id(member.id, &record, now));
+    }
     commands.extend(assume_leases_extended(&offline.state, now)?);
+
     let member_id = member.id;
+    recovery::keep_damaged_files(data_dir, &offline)?;
     let state = recovery::start_new_epoch(data_dir, cluster_id, member, offline.state, beginning, &commands)?;
+    let archive = unused_archive(data_dir, epoch);
+    let is_archived = recovery::archive_damaged_files(data_dir, &archive)?;
     let file = BootstrapFile { cluster_id: cluster_id.to_owned(), member_id, members: Vec::new(), started: true };
     file.save(data_dir)?;
     super::fence::remove_damaged_marker(data_dir)?;
@@ -298,7 +326,17 @@ pub fn recover(
         node_uid: None,
         revision: state.revision(),
         objects: state.len(),
+        damaged_files: is_archived.then_some(archive),
     })
+}
+
+/// Returns the directory for the damaged files from which `epoch` began. An interrupted attempt may have used its name.
+fn unused_archive(data_dir: &Path, epoch: u64) -> PathBuf {
+    let mut name = format!("damaged-{epoch}");
+    while data_dir.join(&name).exists() {
+        name.push_str("-again");
+    }
+    data_dir.join(name)
 }
 
 /// Completes a recovery by removing its marker file.
@@ -320,6 +358,8 @@ pub struct PeerProbe {
     pub alive: bool,
     /// The reason why the probe failed or was rejected; empty on success.
     pub message: String,
+    /// What the probed member holds, if it has said so.
+    pub copy: Option<rpc::pb::StoredCopy>,
 }
 
 /// Probes whether the other members are running. Uses a newly issued peer certificate, because the one on disk may have
@@ -346,7 +386,9 @@ pub fn probe_other_members<'a>(
             async move {
                 let mut client = peers.client(member.id, &member.peer_address, rpc::peer::TrafficClass::General);
                 let requested = client.member_status(rpc::pb::MemberStatusRequest::default());
-                let (alive, message) = match tokio::time::timeout(PROBE_TIMEOUT, requested).await {
+                let response = tokio::time::timeout(PROBE_TIMEOUT, requested).await;
+                let copy = if let Ok(Ok(status)) = &response { status.get_ref().copy.clone() } else { None };
+                let (alive, message) = match response {
                     Ok(Ok(_)) => (true, String::new()),
                     Ok(Err(status)) if rpc::channel::NeverConnectedError::is_cause_of(&status) => {
                         (false, "cannot be reached".into())
@@ -362,7 +404,7 @@ pub fn probe_other_members<'a>(
                 } else {
                     (alive, message)
                 };
-                PeerProbe { voter: offline.voters.contains(&member.id), member: member.clone(), alive, message }
+                PeerProbe { voter: offline.voters.contains(&member.id), member: member.clone(), alive, message, copy }
             }
         });
         Ok(futures::future::join_all(others).await)

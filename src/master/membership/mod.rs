@@ -3,6 +3,7 @@
 pub(crate) mod address_change;
 pub(crate) mod bootstrap;
 pub(crate) mod clock_monitor;
+pub mod copies;
 pub mod epoch;
 mod error;
 pub(crate) mod fence;

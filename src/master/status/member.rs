@@ -87,6 +87,15 @@ impl Reporter {
                 response.applied_index = status.applied_index;
                 response.revision = status.revision;
                 response.last_log_index = status.last_log_index;
+                // A state that differs from the majority's is nothing to recover from.
+                if health.quarantined.is_none() {
+                    response.copy = Some(pb::StoredCopy {
+                        term: status.last_readable.term,
+                        index: status.last_readable.index,
+                        intact: health.rolled_back.is_none(),
+                        data_dir: self.config.data_dir.display().to_string(),
+                    });
+                }
                 // The verdict has described a disk that is worse than slow.
                 if !is_disk_broken && !problems.iter().any(|problem| problem.code == Code::DiskSlow) {
                     problems.extend(slow_disk_problem(&status));

@@ -231,8 +231,13 @@ pub fn registration(state: &State, member: &RaftMemberRecord, now: jiff::Timesta
     }
 
     let id = last_member_id(state) + 1;
+    (id, register_id(id, member, now))
+}
+
+/// Returns the command that registers a member under `id`. It is rejected if that ID was ever allocated.
+pub fn register_id(id: u64, member: &RaftMemberRecord, now: jiff::Timestamp) -> Command {
     let key = member_key(id);
-    (id, command(vec![Precondition::absent(key.clone())], put(key, member, member.removed, now), now))
+    command(vec![Precondition::absent(key.clone())], put(key, member, member.removed, now), now)
 }
 
 /// Returns a command that marks all members except `keep` as removed. Used offline, during a restore or recovery.

@@ -252,6 +252,8 @@ async fn a_wiped_data_dir_is_rejected() {
     std::fs::remove_dir_all(data_dir.join("state")).expect("remove");
     let _ = std::fs::remove_dir_all(data_dir.join("snapshots"));
     std::fs::remove_file(data_dir.join("log.synced")).expect("remove");
+    // With this file, the master would repair itself.
+    std::fs::remove_file(data_dir.join("members")).expect("remove");
     let error = run_rejected(&data_dir, &[]);
     assert!(error.contains("its data was lost") && error.contains("hactl cluster replace --data-dir"), "{error}");
     std::fs::remove_dir_all(&data_dir).expect("remove");

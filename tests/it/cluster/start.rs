@@ -181,9 +181,9 @@ fn local_start_waits_until_the_master_serves_or_reports_its_exit() {
 
     local.ok(&["local", "kill", "master-1"]);
     let data = local.dir().join("master-1");
-    std::fs::rename(data.join("log"), data.join("lost")).expect("move");
+    std::fs::remove_file(data.join("pki/seal.key")).expect("remove");
     let error = local.fails(&["local", "start", "master-1"]);
-    assert!(error.contains("may be lost") && !error.contains("--listen-api"), "why it ended this time: {error}");
+    assert!(error.contains("seal.key") && !error.contains("--listen-api"), "why it ended this time: {error}");
     let started = local.hactl(&["local", "start", "master-1", "--no-wait"]);
     assert!(started.status.success(), "{}", text(&started.stderr));
 }

@@ -1,14 +1,12 @@
-//! Tests a damaged Raft log: a torn last record is dropped, while corruption before it stops the start with advice.
+//! Tests a damaged Raft log: a torn last record is dropped, and corruption before it is repaired from the others.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
-use problem::{Code, Subject};
 
 use crate::cluster::replication::{config_map, list_all_objects};
-use crate::support::{HACTL, LocalTestCluster, eventually, text};
+use crate::support::LocalTestCluster;
 
 /// Returns the largest write-ahead log file in `log/`.
 fn write_ahead_log(data_dir: &Path) -> PathBuf {
@@ -45,7 +43,7 @@ async fn a_torn_last_record_is_dropped_at_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flipped_byte_in_the_log_prevents_the_start() {
+async fn a_flipped_byte_in_the_log_is_repaired_from_the_others() {
     let local = LocalTestCluster::up(3, 0);
     write_config_maps(&local).await;
     let victim = local.masters().into_iter().find(|name| *name != local.leader()).expect("a follower");
@@ -55,23 +53,10 @@ async fn a_flipped_byte_in_the_log_prevents_the_start() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 0x40;
     std::fs::write(&file, bytes).expect("write");
-    let output = Command::new(HACTL)
-        .args(["run", "--data-dir"])
-        .arg(local.dir().join(&victim))
-        .stdin(Stdio::null())
-        .output()
-        .expect("run hactl");
-    let error = text(&output.stderr);
-    assert!(!output.status.success(), "it started with a damaged log: {error}");
-    let last = error.lines().last().unwrap_or_default();
-    assert!(
-        last.starts_with("error: ") && last.contains("hactl cluster replace"),
-        "the message says what to do: {error}"
-    );
-    // The other masters continue without it.
-    let api: Api<ConfigMap> = Api::default_namespaced(local.client("local").await);
-    api.create(&PostParams::default(), &config_map("after", "1")).await.expect("two of three accept writes");
-    eventually("the status names it", || {
-        local.cluster_status().find(Code::MasterUnreachable, &Subject::master(&victim), &[])
-    });
+
+    local.ok(&["local", "start", &victim]);
+    local.serves(&victim).await;
+    local.wait_for_log(&victim, "the Raft log is damaged");
+    let expected = list_all_objects(&local.client("local").await).await;
+    assert_eq!(list_all_objects(&local.client(&victim).await).await, expected);
 }

@@ -4,5 +4,6 @@ mod keys;
 pub(crate) mod next_steps;
 pub(crate) mod recover;
 pub(crate) mod replace;
+mod salvage;
 pub(crate) mod snapshot;
 mod snapshot_list;

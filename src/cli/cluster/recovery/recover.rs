@@ -1,36 +1,38 @@
 //! `hactl cluster recover`: turns one surviving master into a single-member cluster after a majority of the masters is
-//! permanently lost.
+//! permanently lost or damaged. Of a damaged master, it salvages what is readable.
 
 use std::io::{BufRead, IsTerminal};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use daemon::installation::{ADMIN_KUBECONFIG, Installation, InstalledMasterConfig};
-use daemon::{config, lock, roles, systemd};
+use daemon::{config, lock, master_error, roles, systemd};
+use master::membership::copies;
 use master::membership::epoch::{self, PeerProbe, StoppedMember};
 use master::sessions::rollback;
 use problem::{Code, Problem};
 use rpc::pki::{CertificateLifetimes, PeerSubject};
 
-use super::{next_steps, replace};
+use super::{next_steps, replace, salvage};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::flags::DataDirFlag;
 use crate::cli::output::{ProgressLine, pluralize};
 
 const NEEDS_YES: &str = "nothing was changed, and there is no terminal for confirmation: add --yes if the other \
-                         masters are permanently lost";
+                         masters are permanently lost or damaged";
 
 const CONSEQUENCES: &str = "What may be lost: writes that the others acknowledged and this member had not received \
                             when they were lost.\n\
      What happens: a new epoch begins with this member alone. The other masters are locked out until `hactl cluster \
-     replace`\nis run on them. The revision increases by 1000000000 and history is compacted (watches relist). \
-     Objects, kubeconfigs,\ncertificates, nodes and volumes stay, and containers keep running.\n";
+     replace`\nis run on them. The revision increases by at least 1000000000 and history is compacted (watches \
+     relist). Objects, kubeconfigs,\ncertificates, nodes and volumes stay, and containers keep running.\n";
 
-/// Continue with only this master after a majority of masters is permanently lost
+/// Continue with only this master after a majority of masters is permanently lost or damaged
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  # On the surviving master, when the others will never return
+  # On the surviving master, when the others will never return,
+  # or on the damaged master that `hactl cluster status` names
   sudo hactl cluster recover --from-this-member")]
 pub struct ClusterRecoverArgs {
     /// Make this machine's master the only member, with the data that it has
@@ -68,7 +70,9 @@ impl ClusterRecoverArgs {
             self.stop(&data_dir, &installation, &role).await?;
         }
         let lock = lock::lock_data_dir(&data_dir).context("cannot recover a running master")?;
-        let survey = match self.inspect_and_confirm(&data_dir, &installation, &role, &lifetimes).await {
+        let snapshots =
+            settings.snapshot_dir.as_ref().map_or_else(|| data_dir.join(master::snapshot::DEFAULT_DIR), PathBuf::from);
+        let survey = match self.inspect_and_confirm(&data_dir, &snapshots, &installation, &role, &lifetimes).await {
             Ok(survey) => survey,
             Err(error) if was_running => {
                 // Nothing has been changed yet, so undo the stop too.
@@ -96,10 +100,11 @@ impl ClusterRecoverArgs {
     }
 
     /// Reads this member's data, probes the other members and asks for confirmation. Fails if a recovery is unsafe or
-    /// unnecessary.
+    /// unnecessary. `snapshots` is the folder of the automatic snapshots, if they are on this machine.
     async fn inspect_and_confirm(
         &self,
         data_dir: &Path,
+        snapshots: &Path,
         installation: &Installation,
         role: &InstalledMasterConfig,
         lifetimes: &CertificateLifetimes,
@@ -110,8 +115,21 @@ impl ClusterRecoverArgs {
         let dir = data_dir.to_owned();
         let cluster_id = installation.cluster_id.clone();
         let member_id = role.member_id;
-        let survey = base::task::blocking(move || epoch::read_offline_state(&dir, &cluster_id, member_id)).await?;
-        progress.done("intact");
+        let survey = base::task::blocking(move || epoch::read_offline_state(&dir, &cluster_id, member_id)).await;
+        let newer_snapshot = |revision| salvage::describe_newer_snapshot(snapshots, data_dir, installation, revision);
+        let survey = match survey {
+            Ok(survey) => survey,
+            Err(error) if error.needs_repair() => {
+                drop(progress);
+                print!("{}", newer_snapshot(0));
+                bail!(
+                    "{error}. Nothing can be salvaged from this member: run this on another master, or restore the \
+                     newest snapshot (`hactl cluster snapshot restore`). Nothing was changed"
+                );
+            }
+            Err(error) => return Err(error.into()),
+        };
+        progress.done(if survey.damage.is_empty() { "intact" } else { "damaged" });
         let progress = ProgressLine::start("probing the other members");
         let me = PeerSubject {
             cluster_id: installation.cluster_id.clone(),
@@ -122,6 +140,7 @@ impl ClusterRecoverArgs {
         progress.done("done");
 
         print!("{}", describe(installation, role, &survey, &others));
+        print!("{}", newer_snapshot(survey.state.revision()));
         if interrupted {
             println!("\nA recovery of this member was interrupted; this completes it.");
             replace::reject_if_another_leads(data_dir, installation).await?;
@@ -129,6 +148,9 @@ impl ClusterRecoverArgs {
             println!("\nThis master was rolled back. The nodes will stop the pods that it does not know.");
         } else {
             reject_if_quorum_is_reachable(&survey, &others)?;
+            if !survey.damage.is_empty() || others.iter().any(|other| other.alive) {
+                reject_if_another_leads(data_dir, installation).await?;
+            }
         }
         self.confirm()?;
         Ok(survey)
@@ -138,6 +160,10 @@ impl ClusterRecoverArgs {
     async fn stop(&self, data_dir: &Path, installation: &Installation, role: &InstalledMasterConfig) -> Result<()> {
         let Ok(status) = admin::status_with_leader(&KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG))).await
         else {
+            // The process of a node outlives its master.
+            if self.can_confirm() && master_error::describe(data_dir).is_some() {
+                return stop_process(data_dir, "the master has failed: stopping hactl").await;
+            }
             bail!("the master of {} is running but does not respond; stop it, then run this again", data_dir.display());
         };
         let problems = rpc::problem::decode(&status.problems);
@@ -153,16 +179,8 @@ impl ClusterRecoverArgs {
             print!("{}", describe_running(installation, role, &status));
             bail!("{NEEDS_YES}");
         }
-        lock::reject_container_init(data_dir)?;
-        let progress = ProgressLine::start(if is_rolled_back {
-            "stopping the local master"
-        } else {
-            "no leader: stopping the local master"
-        });
-        systemd::stop(data_dir)?;
-        lock::stop_daemon(data_dir).await?;
-        progress.done("stopped");
-        Ok(())
+        let step = if is_rolled_back { "stopping the local master" } else { "no leader: stopping the local master" };
+        stop_process(data_dir, step).await
     }
 
     /// Returns whether `--yes` was given or a terminal is available to ask for confirmation.
@@ -177,7 +195,7 @@ impl ClusterRecoverArgs {
         if !self.can_confirm() {
             bail!("{NEEDS_YES}");
         }
-        eprint!("\nContinue? Only if the other masters are permanently lost (yes/no): ");
+        eprint!("\nContinue? Only if the other masters are permanently lost or damaged (yes/no): ");
         let mut response = String::new();
         std::io::stdin().lock().read_line(&mut response)?;
         if response.trim() != "yes" {
@@ -187,24 +205,52 @@ impl ClusterRecoverArgs {
     }
 }
 
-/// Fails if a majority of the masters is reachable, or this is the only master: then no recovery is needed.
+/// Stops the process that uses the data directory, and shows `step` meanwhile.
+async fn stop_process(data_dir: &Path, step: &'static str) -> Result<()> {
+    lock::reject_container_init(data_dir)?;
+    let progress = ProgressLine::start(step);
+    systemd::stop(data_dir)?;
+    lock::stop_daemon(data_dir).await?;
+    progress.done("stopped");
+    Ok(())
+}
+
+/// Fails if the masters can continue without a recovery once this one is started.
 fn reject_if_quorum_is_reachable(survey: &StoppedMember, others: &[PeerProbe]) -> Result<()> {
-    let alive: Vec<&str> =
-        others.iter().filter(|other| other.voter && other.alive).map(|other| other.member.name.as_str()).collect();
-    // The others may already be a majority; with this member started, they certainly are.
-    if (alive.len() + 1) * 2 > survey.voters.len() && !alive.is_empty() {
+    let alive = Vec::from_iter(others.iter().filter(|other| other.voter && other.alive));
+    let intact_others = alive.iter().filter(|other| other.copy.as_ref().is_none_or(|copy| copy.intact)).count();
+    let intact = intact_others + usize::from(survey.is_intact);
+    let running = alive.len() + usize::from(!survey.is_quarantined);
+    if !alive.is_empty() && copies::can_continue(survey.voters.len(), running, intact) {
+        let repair = if survey.is_intact {
+            "and replace only what is lost"
+        } else {
+            "and it repairs itself. If it does not, run `hactl cluster replace` here"
+        };
         bail!(
             "{} can be reached: with this member that is a majority of the {} masters, which can continue without \
-             data loss. Start this one (`hactl run`, `systemctl start hactl`), and replace only what is lost. Nothing \
-             was changed",
-            alive.join(", "),
+             data loss. Start this one (`hactl run`, `systemctl start hactl`), {repair}. Nothing was changed",
+            Vec::from_iter(alive.iter().map(|other| other.member.name.as_str())).join(", "),
             survey.voters.len()
         );
     }
-    if survey.voters.len() == 1 && others.is_empty() {
+    if survey.voters.len() == 1 && others.is_empty() && survey.is_intact && survey.damage.is_empty() {
         bail!(
             "this is the only master of its cluster: there is nothing to recover from. Start it (`hactl run`). \
              Nothing was changed"
+        );
+    }
+    Ok(())
+}
+
+/// Fails if masters have a leader although the members that this one knows are no intact majority. It may have lost a
+/// change of the members, or another master was recovered already.
+async fn reject_if_another_leads(data_dir: &Path, installation: &Installation) -> Result<()> {
+    if let Some(leader) = replace::other_leader(data_dir, installation).await? {
+        bail!(
+            "{leader} is the leader, so the cluster serves, and a recovery would undo its changes. Rejoin it with \
+             `hactl cluster replace --data-dir {}`. Nothing was changed",
+            data_dir.display()
         );
     }
     Ok(())
@@ -224,9 +270,9 @@ fn describe(
         installation.epoch,
         pluralize(survey.state.len(), "object"),
         survey.state.revision(),
-        survey.last_index
+        survey.last.index
     );
-    if survey.unconfirmed > 0 {
+    if survey.unconfirmed > 0 && survey.damage.is_empty() {
         text.push_str(&format!(
             "  of these, {} it does not know to be committed: all are kept, since they may have been acknowledged\n",
             match survey.unconfirmed {
@@ -235,10 +281,11 @@ fn describe(
             }
         ));
     }
-    text.push_str("The other members:\n");
+    text.push_str(&salvage::describe_loss(survey));
+    text.push_str(if others.is_empty() { "There is no other member.\n" } else { "The other members:\n" });
     for other in others {
         let vote = if other.voter { "" } else { ", does not vote" };
-        let state = if other.alive { "LIVES" } else { "lost" };
+        let state = if other.alive { describe_living(other.copy.as_ref()) } else { "lost".to_owned() };
         let message = if other.message.is_empty() { String::new() } else { format!(" ({})", other.message) };
         text.push_str(&format!(
             "  {} (id {}{vote}) at {}: {state}{message}\n",
@@ -246,7 +293,23 @@ fn describe(
         ));
     }
     text.push_str(CONSEQUENCES);
-    text
+
+    let own = rpc::pb::StoredCopy {
+        term: survey.last.term,
+        index: survey.last.index,
+        intact: survey.is_intact,
+        ..Default::default()
+    };
+    let copies = others.iter().filter_map(|other| Some((other.member.name.as_str(), other.copy.as_ref()?)));
+    text + &salvage::describe_better_copy(&own, copies)
+}
+
+/// Describes another member that runs.
+fn describe_living(copy: Option<&rpc::pb::StoredCopy>) -> String {
+    match copy {
+        Some(copy) if !copy.intact => format!("runs, but has lost data and holds up to log entry {}", copy.index),
+        _ => "LIVES".to_owned(),
+    }
 }
 
 /// Describes a running member like `describe`, but from its reported status, because it holds the lock on its data
@@ -262,7 +325,14 @@ fn describe_running(
         installation.name, role.member_id, installation.cluster_id, installation.epoch
     );
     let own = all().find(|(_, info)| info.id == role.member_id).and_then(|(one, _)| one.status.as_ref());
-    if let Some(own) = own {
+    let own_copy = own.and_then(|own| own.copy.as_ref());
+    if let Some(copy) = own_copy.filter(|copy| !copy.intact) {
+        let problems = own.into_iter().flat_map(|own| rpc::problem::decode(&own.problems));
+        for damage in problems.filter(|problem| problem.code == Code::MasterDamaged) {
+            text.push_str(&format!("  {}\n", damage.message));
+        }
+        text.push_str(&format!("  it can be read up to log entry {}; the writes after that are LOST\n", copy.index));
+    } else if let Some(own) = own {
         text.push_str(&format!(
             "  it is at revision {}, and holds up to log entry {}\n",
             own.revision, own.last_log_index
@@ -271,10 +341,16 @@ fn describe_running(
     text.push_str("The other members:\n");
     for (one, info) in all().filter(|(_, info)| info.id != role.member_id) {
         let vote = if one.voter { "" } else { ", does not vote" };
-        let state = if one.reachable { "LIVES" } else { "lost (cannot be reached)" };
+        let copy = one.status.as_ref().and_then(|status| status.copy.as_ref());
+        let state = if one.reachable { describe_living(copy) } else { "lost (cannot be reached)".to_owned() };
         text.push_str(&format!("  {} (id {}{vote}) at {}: {state}\n", info.name, info.id, info.peer_address));
     }
     text.push_str(CONSEQUENCES);
+
+    if let Some(own) = own_copy {
+        let copies = all().filter_map(|(one, info)| Some((info.name.as_str(), one.status.as_ref()?.copy.as_ref()?)));
+        text.push_str(&salvage::describe_better_copy(own, copies));
+    }
     text
 }
 
@@ -310,5 +386,8 @@ async fn recover(
         before.1,
         pluralize(new_epoch.objects, "object")
     );
+    if let Some(dir) = &new_epoch.damaged_files {
+        println!("the damaged files are in {}; remove them when you no longer need them", dir.display());
+    }
     Ok(())
 }

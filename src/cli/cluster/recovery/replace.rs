@@ -29,9 +29,9 @@ use crate::cli::output::{ProgressLine, note, print_warning};
 const TOKEN_TTL: Duration = Duration::from_secs(600);
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
 const TOKEN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The data directory entries that make up a member's database, including its quarantine marker.
-pub(crate) const DATABASE_ENTRIES: [&str; 7] =
-    ["log", "log.acknowledged", "log.synced", "state", "members", "snapshots", "quarantine"];
+/// The data directory entries that make up a member's database, including its quarantine marker and damaged files.
+pub(crate) const DATABASE_ENTRIES: [&str; 8] =
+    ["log", "log.acknowledged", "log.synced", "state", "members", "snapshots", "quarantine", "damaged"];
 
 /// Replace a failed master with this machine
 #[derive(Debug, clap::Args)]
@@ -378,12 +378,17 @@ pub(crate) async fn other_masters(
     Ok(statuses)
 }
 
+/// Returns the name of the leader that other masters of this or a later epoch follow, if they have one.
+pub(crate) async fn other_leader(data_dir: &Path, present: &Installation) -> Result<Option<String>> {
+    let statuses = other_masters(data_dir, present).await?;
+    let mut current = statuses.iter().filter(|(_, status)| status.epoch >= present.epoch);
+    Ok(current.find_map(|(_, status)| admin::leader_name(status)))
+}
+
 /// Fails if other masters have a leader that this machine can rejoin, because completing an interrupted restore or
 /// recovery would undo their changes.
 pub(crate) async fn reject_if_another_leads(data_dir: &Path, present: &Installation) -> Result<()> {
-    let statuses = other_masters(data_dir, present).await?;
-    let mut current = statuses.iter().filter(|(_, status)| status.epoch >= present.epoch);
-    if let Some(leader) = current.find_map(|(_, status)| admin::leader_name(status)) {
+    if let Some(leader) = other_leader(data_dir, present).await? {
         bail!(
             "{leader} is the leader, so the cluster has kept serving since the interruption, and completing this \
              would undo its changes. Rejoin it with `hactl cluster replace --data-dir {}`; a snapshot can be restored \
