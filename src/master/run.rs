@@ -500,6 +500,9 @@ fn spawn_monitoring(
     let reporter = operations.reporter.clone();
     tasks.restarting("status-metrics", move || gauges::export_status(reporter.clone()));
 
+    let reporter = operations.reporter.clone();
+    tasks.restarting("salvage-advice", move || crate::status::salvage::log_advice(reporter.clone()));
+
     let replica = store.replica.clone();
     tasks.restarting("upgrade-metrics", move || crate::status::upgrade::export_gauge(replica.clone()));
 

@@ -9,6 +9,7 @@ use rpc::problem::decode;
 use super::grouping::Effect;
 use super::json::{can_store_writes, failures_tolerated};
 use super::ports::peer_port_closed;
+use super::salvage;
 use crate::peers::port_probe;
 
 /// What this master has learned by asking all masters.
@@ -32,7 +33,7 @@ impl Survey {
         if is_isolated {
             problems.iter_mut().for_each(|problem| problem.severity = Severity::Outage);
         } else if self.leader.is_none() {
-            problems.push(no_leader(&self.members));
+            problems.push(salvage::problem(&self.members).unwrap_or_else(|| no_leader(&self.members)));
         } else {
             problems.extend(even_count(&self.members));
         }

@@ -19,6 +19,7 @@ mod node_summary;
 mod nodes;
 mod ports;
 mod redundancy;
+pub(crate) mod salvage;
 pub(crate) mod snapshots;
 mod store;
 mod summary;

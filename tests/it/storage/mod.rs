@@ -2,6 +2,7 @@
 
 pub(crate) mod automatic_snapshots;
 mod damaged_files;
+mod damaged_log;
 mod data_dirs;
 mod disks;
 pub(crate) mod durability;
