@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use problem::{Code, Problem};
 
 use super::clients::ApiClients;
 use super::history::{LeadershipStatus, Recorder};
+use super::status::Status;
 use super::targets::{Target, TargetMachine};
 use crate::SeededRng;
 
@@ -114,16 +116,6 @@ impl NemesisContext {
         Some(names)
     }
 
-    /// Returns the masters that are unreachable although they are not under a fault.
-    pub fn unreachable_masters(&self) -> Vec<String> {
-        let record = self.history.record();
-        let reachable = |name: &String| {
-            record.leadership.iter().rev().find(|sample| sample.master == *name).is_some_and(|sample| sample.reachable)
-        };
-        let free = self.masters().into_iter().map(|master| master.name).filter(|name| !self.busy.contains(name));
-        free.filter(|name| !reachable(name)).collect()
-    }
-
     /// Releases a reserved machine, so that other nemeses can use it.
     pub fn release(&mut self, machine: &str) {
         self.busy.remove(machine);
@@ -164,7 +156,7 @@ impl NemesisContext {
     }
 
     /// Waits until all masters are ready and are voters. A master that has just joined does not count towards the
-    /// quorum yet.
+    /// quorum yet. Records a violation for a master that has repaired a disk which no fault has damaged.
     pub async fn wait_until_healthy(&self, within: Duration) -> Result<()> {
         let since = Instant::now();
         let names: Vec<String> = self.masters().into_iter().map(|master| master.name).collect();
@@ -173,6 +165,9 @@ impl NemesisContext {
             let status = self.target.hactl(&["cluster", "status", "-o", "json"]).await;
             let voters = status.as_ref().map_or(0, |status| voters(status));
             if voters == names.len() {
+                for master in false_alarms(&Status::parse(&status?)?, &self.damaged) {
+                    self.history.record_violation(format!("{master} reports damage that no fault has caused"));
+                }
                 return Ok(());
             }
             if since.elapsed() > within {
@@ -200,9 +195,25 @@ fn voters(status: &str) -> usize {
     if members.iter().all(|member| member["voter"] == true) { members.len() } else { 0 }
 }
 
+/// Returns the masters that report present or repaired damage, and are not among the `damaged` ones.
+fn false_alarms(status: &Status, damaged: &BTreeSet<String>) -> Vec<String> {
+    let all = status.problems.iter().chain(&status.notices).flat_map(Problem::flatten);
+    let reporters = all.filter(|problem| problem.code == Code::MasterDamaged).map(|problem| &problem.subject.name);
+    reporters.filter(|master| !damaged.contains(*master)).cloned().collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_damaged_master_may_report_damage() {
+        let notice = |code, master: &str| Problem::new(code, "", "").about(problem::Subject::master(master));
+        let notices =
+            vec![notice(Code::MasterDamaged, "a"), notice(Code::MasterDamaged, "b"), notice(Code::DiskFull, "c")];
+        let status = Status { leader: None, members: Vec::new(), problems: Vec::new(), notices };
+        assert_eq!(false_alarms(&status, &["a".to_owned()].into()), ["b"]);
+    }
 
     #[test]
     fn a_cluster_with_a_learner_is_not_healthy() {

@@ -129,11 +129,11 @@ pub struct RecordedFault {
     pub effective: bool,
 }
 
-/// A restore of the cluster from a snapshot. Writes acknowledged between `saved` and `restored` may be missing after
-/// `lost`.
+/// A restore of the cluster from a snapshot, or its recovery from a damaged log. Writes acknowledged between `saved`
+/// and `restored` may be missing after `lost`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct RecordedSnapshotRestore {
-    /// Time at which the snapshot was requested.
+    /// Time at which the snapshot was requested, or the last write that a recovery keeps.
     pub saved: Micros,
     /// Time at which the last master of the old cluster was gone.
     pub lost: Micros,

@@ -347,7 +347,7 @@ async fn run_spec(session: &mut RunningChaosTest, script: &RunSpec, interrupted:
     }
     let healed = history.now();
     history.record().healed = healed;
-    if let Err(error) = scheduler::recover(&mut session.context).await {
+    if let Err(error) = session.context.wait_until_healthy(RECOVERY_TIMEOUT).await {
         history.record_violation(format!("after all faults were undone: {error:#}"));
     }
     tokio::time::sleep(FAULT_FREE_PERIOD).await;

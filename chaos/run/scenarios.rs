@@ -71,6 +71,7 @@ const MACHINES: &[&str] = &[
     "slow-disk",
     "clock",
     "damage",
+    "damage-all",
     "members",
     "remove",
     "restore",
@@ -233,6 +234,19 @@ pub const ALL: &[ChaosScenario] = &[
         pace: 1,
         schedule: Schedule::Random {
             nemeses: &[&["restore", "kill", "snapshot"]],
+            at_once: 1,
+            duration: Duration::from_secs(120),
+        },
+    },
+    ChaosScenario {
+        name: "last-copy",
+        about: "every log is damaged, repeatedly, and the cluster returns by the advice that hactl prints",
+        masters: 3,
+        nodes: 0,
+        workloads: STORE,
+        pace: 1,
+        schedule: Schedule::Random {
+            nemeses: &[&["damage-all", "damage", "kill"]],
             at_once: 1,
             duration: Duration::from_secs(120),
         },

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::RECOVERY_TIMEOUT;
 use super::context::NemesisContext;
 use super::history::RecordedFault;
-use super::nemeses::{InjectedFaultDescription, Nemesis, NemesisRegistryEntry, is_quarantined, replace};
+use super::nemeses::{InjectedFaultDescription, Nemesis, NemesisRegistryEntry};
 
 /// Range of the pause between two fault injections, in milliseconds.
 const PAUSE_MS: (u64, u64) = (300, 2_500);
@@ -68,7 +68,6 @@ impl NemesisScheduler {
                 continue;
             }
             if next <= Instant::now() {
-                replace_quarantined_masters(context).await;
                 if let Some(spec) = self.choose(context) {
                     self.inject(context, spec).await;
                 }
@@ -91,7 +90,7 @@ impl NemesisScheduler {
             let deadline = Instant::now() + INJECTION_TIMEOUT;
             while self.pending.iter().any(|other| other.name == spec.name) && !interrupted.is_cancelled() {
                 ensure!(Instant::now() < deadline, "{} has no effect on a healthy cluster", spec.name);
-                recover(context).await?;
+                context.wait_until_healthy(RECOVERY_TIMEOUT).await?;
                 context.wait_for_leader(RECOVERY_TIMEOUT).await?;
                 self.inject(context, spec).await;
                 self.heal_all(context, interrupted).await?;
@@ -188,44 +187,4 @@ impl NemesisScheduler {
             stuck_since: None,
         });
     }
-}
-
-/// Waits until all masters serve and vote, and replaces those that have quarantined themselves.
-///
-/// # Errors
-/// Fails if the cluster does not become healthy in time.
-pub async fn recover(context: &mut NemesisContext) -> Result<()> {
-    while let Err(error) = context.wait_until_healthy(RECOVERY_TIMEOUT).await {
-        if replace_quarantined_masters(context).await == 0 {
-            return Err(error);
-        }
-    }
-    Ok(())
-}
-
-/// Replaces masters that are not under a fault but have quarantined themselves because of earlier corruption. Returns
-/// the number replaced. A failed replacement is retried on the next call.
-async fn replace_quarantined_masters(context: &mut NemesisContext) -> usize {
-    let mut mended = 0;
-    for victim in context.unreachable_masters() {
-        let begun = context.history.now();
-        if !is_quarantined(context, &victim).await {
-            continue;
-        }
-        if context.damaged.insert(victim.clone()) {
-            context.history.record_violation(format!("{victim} quarantined itself although no fault damaged its disk"));
-        }
-        let replaced = replace(context, &victim).await;
-        let effective = replaced.is_ok();
-        mended += usize::from(effective);
-        let what = match replaced {
-            Ok(()) => format!("{victim} detected earlier corruption and was replaced"),
-            Err(error) => format!("{victim} detected earlier corruption and cannot be replaced: {error:#}"),
-        };
-        eprintln!("{:>8.1} s  damage: {what}", begun as f64 / 1e6);
-        let fault = RecordedFault { nemesis: "damage", what, begun, ended: None, leader: false, effective };
-        let fault = context.history.record_fault(fault);
-        context.history.record_healed(fault);
-    }
-    mended
 }

@@ -19,7 +19,6 @@ use async_trait::async_trait;
 use super::context::NemesisContext;
 use super::targets::Capability;
 
-pub use disk::corruption::{is_quarantined, replace};
 pub use process::certificates::LIFE as CERTIFICATE_LIFE;
 
 /// The name of the nemesis that gives the whole run the smallest Raft log, so that other faults cause snapshots too.
@@ -147,10 +146,17 @@ pub const ALL: &[NemesisRegistryEntry] = &[
     }),
     exclusive(nemesis(
         "damage",
-        "files of a stopped master are truncated or corrupted; it is replaced if quarantined",
+        "files of a stopped master are truncated or corrupted; it must repair itself",
         &[Files],
         (0, 1_000),
         || Box::new(disk::corruption::FileCorruptionNemesis::default()),
+    )),
+    exclusive(nemesis(
+        "damage-all",
+        "all masters are killed and the end of every log is damaged; hactl's advice is followed",
+        &[Files, Join],
+        (0, 1_000),
+        || Box::new(disk::every_copy::EveryCopyNemesis::default()),
     )),
     exclusive(nemesis(
         "members",

@@ -1,19 +1,62 @@
-//! Truncates or corrupts a file of a stopped master. The master must then either repair itself and serve, or quarantine
-//! itself. A quarantined master is replaced with the command that it prints.
+//! Truncates or corrupts a file of a stopped master. Beside a sound majority, the master must repair itself.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::{NemesisContext, NemesisVictimPreference};
+use crate::run::nemeses::admin::replacement::replace;
 use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::targets::{ProcessSignal, shell_quote};
 
-/// Timeout for a corrupted master to serve again or to quarantine itself.
-const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
-const READYZ_TIMEOUT: Duration = Duration::from_secs(1);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Prints the largest data file of a database.
+const LARGEST_FILE: &str = r"find . -type f \( -name '*.log' -o -name '*.sst' \) -size +0 -printf '%s %p\n' |
+    sort -n | tail -n 1 | cut -d' ' -f2-";
+/// Prints the write-ahead log with a database's latest writes.
+const NEWEST_FILE: &str = "find . -type f -name '*.log' -size +0 | sort | tail -n 1";
+
+/// Where a database is damaged.
+#[derive(Clone, Copy, Debug)]
+pub enum Place {
+    /// In the middle of its largest file.
+    Middle,
+    /// This many bytes before the end of its latest writes, or in the middle of a shorter file.
+    Tail(u64),
+}
+
+/// What happens at a [`Place`].
+#[derive(Clone, Copy, Debug)]
+pub enum Damage {
+    Truncated,
+    /// All bits of one byte are inverted.
+    Flipped,
+}
+
+impl Damage {
+    /// Chooses one by the seed.
+    pub fn random(context: &mut NemesisContext) -> Self {
+        if context.random.between(0, 2) == 0 { Self::Truncated } else { Self::Flipped }
+    }
+
+    /// Returns a script that damages the database in `dir`. It fails if there is no such file.
+    pub fn script(self, dir: &str, place: Place) -> String {
+        let (find, offset) = match place {
+            Place::Middle => (LARGEST_FILE, "size / 2".to_owned()),
+            Place::Tail(bytes) => (NEWEST_FILE, format!("size > {bytes} * 2 ? size - {bytes} : size / 2")),
+        };
+        let act = match self {
+            Self::Truncated => r#"truncate -s $offset "$file""#,
+            Self::Flipped => {
+                r#"byte=$(od -An -tu1 -j $offset -N 1 "$file")
+                printf "\\$(printf %o $((255 - $byte)))" | dd of="$file" bs=1 seek=$offset conv=notrunc status=none"#
+            }
+        };
+        let dir = shell_quote(dir);
+        format!(r#"set -e; cd {dir}; file=$({find}); size=$(stat -c %s "$file"); offset=$(({offset})); {act}"#)
+    }
+}
 
 /// Nemesis that truncates or corrupts a database file of one master.
 #[derive(Default)]
@@ -21,97 +64,43 @@ pub struct FileCorruptionNemesis {
     victim: Option<String>,
 }
 
-/// Returns a script that truncates or corrupts the largest data file of the log or the state, and the name of that
-/// part. `dice` selects among the four cases.
-fn script(data_dir: &str, dice: u64) -> (String, &'static str) {
-    let (dir, part) = if dice.is_multiple_of(2) { ("log", "its log") } else { ("state", "its state") };
-    let dir = shell_quote(&format!("{data_dir}/{dir}"));
-    let pick = format!(
-        "file=$(find {dir} -type f \\( -name '*.log' -o -name '*.sst' \\) -size +0 -printf '%s %p\\n' | sort -n | tail -n 1 | cut -d' ' -f2-); [ -n \"$file\" ]"
-    );
-    let size = "size=$(stat -c %s \"$file\")";
-    let act = if dice % 4 < 2 {
-        "truncate -s $((size / 2)) \"$file\"".to_owned()
-    } else {
-        "printf '\\377\\000\\377\\000' | dd of=\"$file\" bs=1 seek=$((size / 2)) conv=notrunc status=none".to_owned()
-    };
-    (format!("{pick} && {size} && {act}"), part)
-}
-
 #[async_trait]
 impl Nemesis for FileCorruptionNemesis {
     async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
-        // Replacing the victim needs a quorum of the other masters.
+        // The repair needs a quorum of the other masters.
         context.wait_until_healthy(RECOVERY_TIMEOUT).await?;
         let leader = context.leader();
         let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
         self.victim = Some(victim.clone());
         context.target.signal(&victim, ProcessSignal::Kill).await?;
-        let dice = context.random.between(0, 4);
-        let (script, part) = script(&context.target.data_dir(&victim), dice);
-        let how = if dice % 4 < 2 { "truncated" } else { "corrupted" };
-        let leads = leader.as_ref() == Some(&victim);
-        let damaged = context.target.shell(&victim, &script).await.is_ok();
-        let what = if damaged { format!("a file of {part} {how}") } else { format!("{part} holds no file yet") };
+
+        let part = if context.random.between(0, 2) == 0 { "log" } else { "state" };
+        let damage = Damage::random(context);
+        let script = damage.script(&format!("{}/{part}", context.target.data_dir(&victim)), Place::Middle);
+        let effective = context.target.shell(&victim, &script).await.is_ok();
         context.damaged.insert(victim.clone());
         context.target.start(&victim).await?;
-        Ok(Some(InjectedFaultDescription {
-            description: format!("{victim} killed, {what}"),
-            leader: leads,
-            effective: damaged,
-        }))
+
+        let description = if effective {
+            format!("{victim} killed, a file of its {part} damaged ({damage:?})")
+        } else {
+            format!("{victim} killed, its {part} holds no file yet")
+        };
+        Ok(Some(InjectedFaultDescription { description, leader: leader == Some(victim), effective }))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {
         let Some(victim) = self.victim.clone() else { return Ok(()) };
-        let serves = wait_serving_or_quarantined(context, &victim).await;
-        if let Err(error) = &serves {
-            // Record the violation, and replace the master anyway.
-            context.history.record_violation(format!(
-                "{victim}, whose files were damaged, neither serves nor is quarantined: {error:#}"
-            ));
-        }
-        if !serves.unwrap_or(false) {
+        if let Err(error) = context.wait_until_ready(std::slice::from_ref(&victim), RECOVERY_TIMEOUT).await {
+            context.history.record_violation(format!("a damaged master has not repaired itself: {error:#}"));
+            // The run continues with a new member.
+            context.target.signal(&victim, ProcessSignal::Kill).await?;
             replace(context, &victim).await?;
         }
         context.release(&victim);
         self.victim = None;
         Ok(())
     }
-}
-
-/// Waits until a corrupted master serves or has quarantined itself. Returns whether it serves.
-async fn wait_serving_or_quarantined(context: &NemesisContext, victim: &str) -> Result<bool> {
-    let since = Instant::now();
-    loop {
-        let served = context.wait_until_ready(&[victim.to_owned()], READYZ_TIMEOUT).await;
-        match served {
-            Ok(()) => return Ok(true),
-            Err(_) if is_quarantined(context, victim).await => return Ok(false),
-            Err(error) if since.elapsed() > DETECTION_TIMEOUT => return Err(error),
-            Err(_) => {}
-        }
-    }
-}
-
-/// Returns whether the master's data directory has a quarantine marker.
-pub async fn is_quarantined(context: &NemesisContext, master: &str) -> bool {
-    let mark = shell_quote(&format!("{}/quarantine", context.target.data_dir(master)));
-    context.target.shell(master, &format!("test -e {mark}")).await.is_ok()
-}
-
-/// Replaces a master with a new member, using `hactl cluster replace` as the quarantine message advises.
-pub async fn replace(context: &mut NemesisContext, victim: &str) -> Result<()> {
-    context.target.signal(victim, ProcessSignal::Kill).await?;
-    let program = shell_quote(&context.target.program(victim));
-    let dir = shell_quote(&context.target.data_dir(victim));
-    context.target.shell(victim, &format!("{program} cluster replace --no-start --data-dir {dir}")).await?;
-    context.damaged.remove(victim);
-    context.target.start(victim).await?;
-    context.wait_until_ready(&[victim.to_owned()], RECOVERY_TIMEOUT).await?;
-    // Delete the old data that was moved aside, because the disks are small.
-    let aside = format!("rm -rf {dir}/replaced-*");
-    context.target.shell(victim, &aside).await.map(drop)
 }
 
 #[cfg(test)]
@@ -121,27 +110,29 @@ mod tests {
     #[test]
     fn scripts_damage_one_file() {
         let dir = tempfile::tempdir().expect("dir");
-        for part in ["log", "state"] {
-            std::fs::create_dir(dir.path().join(part)).expect("dir");
+        let run = |damage: Damage, place| {
+            let script = damage.script(&dir.path().display().to_string(), place);
+            std::process::Command::new("sh").args(["-c", &script]).output().expect("sh").status.success()
+        };
+        assert!(!run(Damage::Truncated, Place::Middle), "there is no file");
+
+        let flipped = |length: usize, offset: usize| {
+            let mut bytes = vec![1_u8; length];
+            bytes[offset] = 254;
+            bytes
+        };
+        let files = [dir.path().join("000004.sst"), dir.path().join("000007.log")];
+        for (damage, place, expected) in [
+            (Damage::Truncated, Place::Middle, [vec![1; 50], vec![1; 40]]),
+            (Damage::Flipped, Place::Middle, [flipped(100, 50), vec![1; 40]]),
+            (Damage::Truncated, Place::Tail(5), [vec![1; 100], vec![1; 35]]),
+            (Damage::Flipped, Place::Tail(5), [vec![1; 100], flipped(40, 35)]),
+            (Damage::Truncated, Place::Tail(500), [vec![1; 100], vec![1; 20]]),
+        ] {
+            std::fs::write(&files[0], [1_u8; 100]).expect("write");
+            std::fs::write(&files[1], [1_u8; 40]).expect("write");
+            assert!(run(damage, place), "{damage:?} {place:?}");
+            assert_eq!(files.each_ref().map(|file| std::fs::read(file).expect("read")), expected);
         }
-        let path = dir.path().join("log/000004.log");
-        for (dice, part) in [(0, "log"), (2, "log")] {
-            std::fs::write(&path, "0123456789".repeat(10)).expect("write");
-            std::fs::write(dir.path().join("log/small.log"), "x").expect("write");
-            let (script, _) = script(&dir.path().display().to_string(), dice);
-            let status = std::process::Command::new("sh").args(["-c", &script]).status().expect("sh");
-            assert!(status.success(), "{script}");
-            let left = std::fs::read(&path).expect("read");
-            assert!(
-                if dice == 0 { left.len() == 50 } else { left.len() == 100 && left[50] == 0xFF },
-                "{part}: {left:?}"
-            );
-            assert_eq!(std::fs::read(dir.path().join("log/small.log")).expect("read"), b"x");
-        }
-        let (script, _) = script(&dir.path().display().to_string(), 1);
-        assert!(
-            !std::process::Command::new("sh").args(["-c", &script]).status().expect("sh").success(),
-            "no file there"
-        );
     }
 }

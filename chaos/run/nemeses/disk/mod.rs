@@ -2,4 +2,5 @@
 
 pub(crate) mod corruption;
 pub(crate) mod disk_full;
+pub(crate) mod every_copy;
 pub(crate) mod slow_disk;
