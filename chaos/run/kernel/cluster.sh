@@ -19,12 +19,16 @@ import_image() {
         tar -C /run/image -c . | docker import - $IMAGE >/dev/null"
 }
 
-# MACHINE OPTION...: replaces the cluster with one that has only this master.
-init() {
+remove_cluster() {
     local machine
     for machine in vm m1; do
         quietly $machine '[ ! -e /var/lib/hactl/hactl.json ] || hactl cluster leave --force --delete-last-copy'
     done
+}
+
+# MACHINE OPTION...: replaces the cluster with one that has only this master.
+init() {
+    remove_cluster
     "$1" "mkdir -p /etc/hactl; echo 'node-monitor-grace-period: 45s' >/etc/hactl/hactl.yaml"
     quietly "$1" hactl cluster init "${@:2}"
     grep -m 1 -o 'hactl cluster join .* --node .*' "$lab/output" >"$lab/join"
@@ -66,3 +70,33 @@ logs() {
 has_logged() { k logs "$1" | grep -- "$2"; }
 restarts() { field "pod/$1" '.status.containerStatuses[0].restartCount'; }
 delete_pods() { quietly k delete statefulsets,pods --all --timeout ${TIMEOUT}s; }
+
+# NAME COUNT [OPTION...]: creates ConfigMaps one after another, and prints each one that is acknowledged. Needs a subshell.
+write() {
+    seq "$2" | sed 's/.*/{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "'"$1"'-&"}}/' >"$lab/$1.json"
+    exec timeout $TIMEOUT kubectl --kubeconfig "$lab/admin.kubeconfig" --cache-dir "$lab/cache" "${@:3}" \
+        create --validate=false -o name -f "$lab/$1.json"
+}
+
+# NAME [OPTION...]: writes in the background until cut_power, and appends to the file `acknowledged`.
+start_writer() {
+    write "$1" 5000 "${@:2}" >>"$lab/acknowledged" 2>>"$lab/writers.log" &
+    writers+=($!)
+}
+
+# COUNT
+has_written() { [ "$(wc -l <"$lab/acknowledged")" -ge "$1" ]; }
+
+# VM...
+cut_power() {
+    power_off "$@"
+    kill "${writers[@]}" || fail "the writes had ended before the cut"
+    writers=()
+    say "the power is cut after $(wc -l <"$lab/acknowledged") acknowledged writes"
+}
+
+# FILE [OPTION...]: prints how many of its ConfigMaps the cluster lacks.
+count_lost() {
+    k "${@:2}" get configmaps -o name >"$lab/stored" || return
+    grep -cvxFf "$lab/stored" "$lab/$1" || true
+}

@@ -2,10 +2,11 @@
 export PATH=$PATH:/usr/sbin:/sbin
 unset {http,https}_proxy {HTTP,HTTPS}_PROXY
 M1=192.0.2.11 VM=192.0.2.12 ROUTER=192.0.2.254
+declare -A ADDRESS=([vm]=$VM [vm2]=192.0.2.13 [vm3]=192.0.2.14)
 # Seconds for one command or one wait. An emulated machine is about twenty times slower than its host.
 TIMEOUT=600
-# The VM's files, as the host and as m1 see them.
-vm_dir=$lab/m1/var/containerd/vm VM_DIR=/var/lib/containerd/vm
+# The folder with a folder for each VM, as the host and as m1 see it.
+vms_dir=$lab/m1/var/containerd/vms VMS_DIR=/var/lib/containerd/vms
 
 say() { printf '%-10s %4d s  %s\n' "$trial" $SECONDS "$*"; }
 fail() { say "$*" >&2; exit 1; }
@@ -32,30 +33,37 @@ await() {
 # [OPTION...] COMMAND...: runs a program of the image in the router's network. It ends with m1 at the latest.
 tool() { env -i HOME=/root PATH=/usr/local/bin:/usr/sbin:/usr/bin timeout $TIMEOUT nsenter --target "$(<"$lab/m1/pid")" --mount --pid "$@"; }
 
+# VM ARGUMENT...
 ssh_vm() {
-    tool ssh -F /dev/null -i $VM_DIR/key -o BatchMode=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=ERROR \
-        -o KexAlgorithms=curve25519-sha256 -o ControlMaster=auto -o ControlPath=/run/vm.ssh -o ControlPersist=yes $VM "$@"
+    tool ssh -F /dev/null -i "$VMS_DIR/$1/key" -o BatchMode=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=ERROR \
+        -o KexAlgorithms=curve25519-sha256 -o ControlMaster=auto -o "ControlPath=/run/$1.ssh" -o ControlPersist=yes "${ADDRESS[$1]}" "${@:2}"
 }
 
 # SCRIPT...: these run it on the machine.
 m1() { tool --uts --ipc --net --cgroup bash -ec "$*"; }
-vm() { ssh_vm "set -e; $*"; }
+vm() { ssh_vm vm "set -e; $*"; }
+vm2() { ssh_vm vm2 "set -e; $*"; }
+vm3() { ssh_vm vm3 "set -e; $*"; }
 
-create_vm() {
-    mkdir -p "$vm_dir"/{upper,work,root}
-    tool ssh-keygen -q -t ed25519 -N '' -f $VM_DIR/key
-    unshare --mount bash "$scripts/disk.sh" "$lab/files:$lab/m1/image" "$vm_dir" $VM $ROUTER
-
-    m1 'mkdir -p /dev/net; mknod /dev/net/tun c 10 200; mknod /dev/kvm c 10 232'
-    ip tuntap add vm mode tap
-    ip link set vm group 1 master near up
-    power_on
+# VM...: creates and boots them.
+create_vms() {
+    local name
+    m1 'mkdir -p /dev/net; [ -e /dev/net/tun ] || mknod /dev/net/tun c 10 200; [ -e /dev/kvm ] || mknod /dev/kvm c 10 232'
+    for name; do
+        mkdir -p "$vms_dir/$name"/{upper,work,root}
+        tool ssh-keygen -q -t ed25519 -N '' -f "$VMS_DIR/$name/key"
+        unshare --mount bash "$scripts/disk.sh" "$lab/files:$lab/m1/image" "$vms_dir/$name" "${ADDRESS[$name]}" $ROUTER
+        ip tuntap add "$name" mode tap
+        ip link set "$name" group 1 master near up
+    done
+    power_on "$@"
 }
 
+# VM...
 power_on() {
-    local accelerator=tcg cpu=Nehalem,+aes,+pclmulqdq,+rdrand
+    local name accelerator=tcg cpu=Nehalem,+aes,+pclmulqdq,+rdrand
     local options=(root=/dev/nvme0n1 rootwait rw console=ttyS0 quiet mitigations=off cryptomgr.notests nosoftlockup init_on_alloc=0
-        lsm=apparmor norandmaps highres=off hardened_usercopy=off systemd.hostname=vm systemd.default_timeout_start_sec=$TIMEOUT systemd.service_watchdogs=0)
+        lsm=apparmor norandmaps highres=off hardened_usercopy=off systemd.default_timeout_start_sec=$TIMEOUT systemd.service_watchdogs=0)
     # Some hosts have a /dev/kvm without hardware support, on which Debian's kernel does not boot.
     if [ -w /dev/kvm ] && grep -qwE 'vmx|svm' /proc/cpuinfo; then
         accelerator=kvm cpu=host
@@ -65,19 +73,22 @@ power_on() {
     fi
 
     # The kernel has NVMe and ext4 built in, so it needs no initrd.
-    tool qemu-system-x86_64 -machine q35 -accel $accelerator -cpu $cpu -m 1536 -nodefaults -display none \
-        -kernel /vmlinuz -append "${options[*]}" -serial file:$VM_DIR/console.log \
-        -drive file=$VM_DIR/disk,format=raw,if=none,id=disk,cache=unsafe -device nvme,drive=disk,serial=lab \
-        -netdev tap,id=link,ifname=vm,script=no,downscript=no -device virtio-net-pci,netdev=link,romfile= \
-        -pidfile /run/vm.pid -daemonize
-    await "the VM has booted with $accelerator" vm true
-    say "its kernel is $(vm uname -r)"
+    for name; do
+        tool qemu-system-x86_64 -machine q35 -accel $accelerator -cpu $cpu -m 1536 -nodefaults -display none \
+            -kernel /vmlinuz -append "${options[*]} systemd.hostname=$name" -serial "file:$VMS_DIR/$name/console.log" \
+            -drive "file=$VMS_DIR/$name/disk,format=raw,if=none,id=disk,cache=unsafe" -device nvme,drive=disk,serial=lab \
+            -netdev "tap,id=link,ifname=$name,script=no,downscript=no" \
+            -device "virtio-net-pci,netdev=link,romfile=,mac=52:54:00:00:00:${ADDRESS[$name]##*.}" -pidfile "/run/$name.pid" -daemonize
+    done
+    for name; do await "$name has booted with $accelerator" "$name" true; done
+    say "the kernel is $("$1" uname -r)"
 }
 
-# Loses the VM's page cache. What its kernel has sent to the disk stays.
+# VM...: they lose their page caches at the same moment. What their kernels have sent to the disks stays.
 power_off() {
-    m1 'pid=$(</run/vm.pid); kill -KILL $pid; tail --pid $pid -f /dev/null'
-    quietly ssh_vm -O exit
+    local name
+    m1 "cd /run; pids=\$(cat ${*/%/.pid})"'; kill -KILL $pids; for pid in $pids; do tail --pid $pid -f /dev/null; done'
+    for name; do quietly ssh_vm "$name" -O exit; done
 }
 
 # on|off: whether the machines are cut off from each other. The router still reaches both.

@@ -1,4 +1,4 @@
-//! Tests what needs a kernel of its own, on one virtual machine with Debian's kernel beside a systemd machine.
+//! Tests what needs a kernel of its own, on virtual machines with Debian's kernel beside a systemd machine.
 //!
 //! A trial consists of an operator's commands, so it is a shell script in this folder. `run.sh` describes the machines.
 
@@ -15,7 +15,7 @@ use super::targets::{blocking, create_lab};
 use super::trials::{Selection, seconds};
 
 /// The names of the trials, in the order in which they run. Each has a script `NAME.sh`.
-pub const TRIALS: [&str; 5] = ["apparmor", "oom", "nfs", "wireguard", "power-cut"];
+pub const TRIALS: [&str; 6] = ["apparmor", "oom", "nfs", "wireguard", "power-cut", "blackout"];
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Arguments of `chaos kernel`.

@@ -8,26 +8,13 @@ init vm
 vm 'echo pending 1<>/canary'
 expect "the canary before the cut" "$(vm cat /canary)" pending
 
-# NAME: creates ConfigMaps one after another, and prints each one that is acknowledged.
-write() {
-    seq 5000 | sed 's/.*/{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "'"$1"'-&"}}/' >"$lab/$1.json"
-    exec timeout $TIMEOUT kubectl --kubeconfig "$lab/admin.kubeconfig" --cache-dir "$lab/cache" create --validate=false -o name -f "$lab/$1.json"
-}
-writers=()
 : >"$lab/acknowledged"
-for name in a b c d; do
-    write $name >>"$lab/acknowledged" 2>>"$lab/writers.log" &
-    writers+=($!)
-done
-has_written() { [ "$(wc -l <"$lab/acknowledged")" -ge $MIN_WRITES ]; }
-await "the master acknowledges writes" has_written
-power_off
-kill "${writers[@]}" || fail "the writes had ended before the cut"
-say "the power is cut after $(wc -l <"$lab/acknowledged") acknowledged writes"
+for name in a b c d; do start_writer $name; done
+await "the master acknowledges writes" has_written $MIN_WRITES
+cut_power vm
 
-power_on
+power_on vm
 expect "the canary after the cut" "$(vm cat /canary)" flushed
 await "the master serves again" k get namespace default
-k get configmaps -o name >"$lab/stored"
-expect "acknowledged writes that are lost" "$(grep -cvxFf "$lab/stored" "$lab/acknowledged")" 0
+expect "acknowledged writes that are lost" "$(count_lost acknowledged)" 0
 quietly k create configmap after-the-cut

@@ -2,6 +2,7 @@
 #
 #   m1   192.0.2.11   a systemd machine of the lab
 #   vm   192.0.2.12   a virtual machine with the same image and Debian's kernel
+#   vm2, vm3          two more, only in the trial `blackout`
 #
 # The first trial boots the VM, and the later ones reuse it. A trial fails at its first failed command.
 set -eEuo pipefail
@@ -14,11 +15,11 @@ report_failure() {
     trap - ERR
     k get nodes,pods -o wide
     k get events --field-selector type=Warning
-    vm journalctl --output short-iso-precise >"$lab/vm.log"
-    rm -f "$vm_dir/disk"
+    for name in $(ls "$vms_dir"); do "$name" journalctl --output short-iso-precise >"$lab/$name.log"; done
+    rm -f "$vms_dir"/*/disk
 } >&2
 trap '[ $BASH_SUBSHELL != 0 ] || say "${BASH_SOURCE[0]##*/}:$LINENO failed: $BASH_COMMAND" >&2' ERR
 trap '[ $? = 0 ] || report_failure' EXIT
 
-[ -e /proc/sys/net/ipv4/conf/vm ] || create_vm
+[ -e /proc/sys/net/ipv4/conf/vm ] || create_vms vm
 . "$scripts/$trial.sh"
