@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use objects::selector::LabelSelector;
-use state::{Key, Record, Resource, Revision, State, StringMap, WatchTopic};
+use state::{ChangeEvent, CompactedError, Key, Record, Resource, Revision, State, StringMap, WatchTopic};
 
 /// Iterates over all API objects of all kinds, in key order.
 pub fn all_objects(state: &State) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
@@ -33,8 +33,25 @@ pub fn dependents<'a>(
 }
 
 /// Returns whether an event creates or deletes the object, or changes the value that `part` extracts from it.
-pub fn changes<'a, T: PartialEq>(event: &'a state::ChangeEvent, part: impl Fn(&'a Record) -> T) -> bool {
+pub fn changes<'a, T: PartialEq>(event: &'a ChangeEvent, part: impl Fn(&'a Record) -> T) -> bool {
     event.old.as_deref().map(&part) != event.new.as_deref().map(&part)
+}
+
+/// Iterates over the events of some resources after `revision`, in order.
+///
+/// # Errors
+/// Fails if one of them may have been dropped from the history. Evictions of other resources do not matter.
+pub fn events_of<'a>(
+    state: &'a State,
+    resources: &'a [Resource<'a>],
+    revision: Revision,
+) -> Result<impl Iterator<Item = &'a Arc<ChangeEvent>>, CompactedError> {
+    if revision < state.complete_after() {
+        for resource in resources {
+            state.check_complete(&[WatchTopic::resource(*resource)], revision)?;
+        }
+    }
+    Ok(state.retained_events(revision).filter(move |event| resources.contains(&Resource::of(&event.key))))
 }
 
 /// Returns whether the history that is still kept shows a deletion of the object at `key` after `revision`.

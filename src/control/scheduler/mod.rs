@@ -47,7 +47,7 @@ use crate::node::placement;
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::PodHeader;
-use crate::object::{budget, pod_edit, quarantine, record, write};
+use crate::object::{budget, pod_edit, quarantine, query, record, write};
 use crate::{ReconcileContext, WriteBatch, eviction, storage};
 use cache::{EquallyPreferredNodes, SchedulerCache};
 pub use deschedule::{drain, rebalance};
@@ -119,6 +119,20 @@ pub struct PodSchedulingOutcome {
     pub writes: Vec<WriteBatch>,
 }
 
+/// The resources whose changes can affect scheduling.
+const RESOURCES: &[Resource<'static>] = &[
+    PODS,
+    NODES,
+    NAMESPACES,
+    CLAIMS,
+    VOLUMES,
+    STORAGE_CLASSES,
+    VOLUME_ATTACHMENTS,
+    CSI_CAPACITIES,
+    CSI_DRIVERS,
+    CSI_NODES,
+];
+
 /// Returns whether a change can affect scheduling. Most changes to pods cannot: those to pods that wait for another
 /// scheduler, and the status updates of running pods.
 fn is_relevant(ChangeEvent { key, old, new, .. }: &ChangeEvent) -> bool {
@@ -132,18 +146,7 @@ fn is_relevant(ChangeEvent { key, old, new, .. }: &ChangeEvent) -> bool {
             _ => true,
         };
     }
-    matches!(
-        Resource::of(key),
-        NODES
-            | NAMESPACES
-            | CLAIMS
-            | VOLUMES
-            | STORAGE_CLASSES
-            | VOLUME_ATTACHMENTS
-            | CSI_CAPACITIES
-            | CSI_DRIVERS
-            | CSI_NODES
-    )
+    RESOURCES.contains(&Resource::of(key))
 }
 
 /// The pod scheduler, with the cache and queue that it has derived from earlier states. A new instance schedules
@@ -234,7 +237,8 @@ impl Scheduler {
     /// Returns whether no event after the revision `position` can affect scheduling. The next pass then starts after
     /// these events, and does not need the history to keep them.
     pub fn skip_irrelevant_events(&mut self, state: &State, position: Revision) -> bool {
-        let is_quiet = state.events_after(position).is_ok_and(|mut events| !events.any(|event| is_relevant(event)));
+        let events = query::events_of(state, RESOURCES, position);
+        let is_quiet = events.is_ok_and(|mut events| !events.any(|event| is_relevant(event)));
         if is_quiet && self.revision.is_some_and(|revision| (position..state.revision()).contains(&revision)) {
             self.revision = Some(state.revision());
         }
@@ -328,7 +332,7 @@ impl Scheduler {
         let known = self
             .revision
             .filter(|revision| *revision <= state.revision() && self.deleted_nodes <= self.cache.nodes.len() / 2);
-        if let Some(Ok(events)) = known.map(|revision| state.events_after(revision)) {
+        if let Some(Ok(events)) = known.map(|revision| query::events_of(state, RESOURCES, revision)) {
             let mut changes = PodPlacementChanges::default();
             let mut concerns_all = false;
             for event in events.filter(|event| is_relevant(event)) {

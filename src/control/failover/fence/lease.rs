@@ -30,7 +30,7 @@ use crate::failover::replica::pod_deletion::{delete_orphaned_pod, force_delete};
 use crate::failover::timing::{self, RESTART_GRACE};
 use crate::object::event::{self, EventSpec, EventType};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
-use crate::object::{json, record, write};
+use crate::object::{json, query, record, write};
 use crate::{ReconcileContext, WriteBatch};
 
 /// Returns the duration of a pod's fencing lease, or `None` if the pod needs none, is not bound or has finished.
@@ -136,7 +136,8 @@ impl LeaseExpiryTracker {
     /// Returns the intents that end pods that must be replaced and whose leases have expired. `now` comes from a
     /// monotonic clock and must be read after the state was taken.
     pub fn reconcile(&mut self, state: &State, now: Duration, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
-        match self.revision.replace(state.revision()).map(|revision| state.events_after(revision)) {
+        match self.revision.replace(state.revision()).map(|revision| query::events_of(state, &[PODS, NODES], revision))
+        {
             Some(Ok(events)) => events.for_each(|event| self.handle_event(state, event, now)),
             Some(Err(_)) | None => {
                 self.withheld.clear();
@@ -244,7 +245,8 @@ fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) 
 mod tests {
     use objects::kinds::annotations::AT_MOST_ONCE;
     use serde_json::json;
-    use state::resource::DEPLOYMENTS;
+    use state::resource::{CONFIG_MAPS, DEPLOYMENTS};
+    use state::{Command, StoreTransactionOp};
 
     use super::*;
     use crate::harness::{ControllerTestHarness, deployment};
@@ -285,6 +287,23 @@ mod tests {
         world.advance(Duration::from_secs(3600));
         assert!(!has_moved(&mut world, &mut fence, 7), "whatever the wall clock says");
         assert!(!has_moved(&mut world, &mut LeaseExpiryTracker::default(), 100));
+        assert!(has_moved(&mut world, &mut fence, 8));
+    }
+
+    #[test]
+    fn the_wait_goes_on_when_the_history_of_another_resource_is_evicted() {
+        let (mut world, node) = cluster_with_dead_node();
+        let mut fence = LeaseExpiryTracker::default();
+        world.report_silence(&[(&node, 6000)]);
+        assert!(!has_moved(&mut world, &mut fence, 0));
+        world.advance(Duration::from_secs(3600));
+
+        world.create(CONFIG_MAPS, json!({"metadata": {"name": "busy", "namespace": "default"}}));
+        let revision = world.state.revision();
+        let changes = query::events_of(&world.state, &[CONFIG_MAPS], 0).expect("complete");
+        let evict = StoreTransactionOp::evict(changes.map(|event| event.revision).collect(), u64::MAX);
+        world.apply(&Command { ops: vec![evict], ..Command::default() });
+        assert_eq!(world.state.complete_after(), revision);
         assert!(has_moved(&mut world, &mut fence, 8));
     }
 

@@ -56,7 +56,7 @@ impl ImageQueue {
     /// Adds what has changed since the last call, or everything if that is unknown, and continues the sweep.
     pub fn refill(&mut self, state: &State) {
         let known = self.revision.filter(|revision| *revision <= state.revision());
-        if let Some(Ok(events)) = known.map(|revision| state.events_after(revision)) {
+        if let Some(Ok(events)) = known.map(|revision| query::events_of(state, &[PODS, NODES], revision)) {
             events.for_each(|event| self.observe(state, event));
         } else {
             self.stuck.clear();
