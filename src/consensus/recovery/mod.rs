@@ -21,7 +21,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::Path;
 use std::sync::Arc;
 
-use state::{Command, RaftEntryId, Revision, State, codec};
+use state::{Command, RaftEntryId, Revision, SetQuotaOp, State, StoreTransactionOp, codec, op};
 
 use crate::Error;
 use crate::log::{LogIdentity, offline};
@@ -136,7 +136,10 @@ pub fn start_new_epoch_on(
     commands: &[Command],
 ) -> Result<State, Error> {
     state.skip(at);
-    for command in commands {
+    // A store beyond its quota must start too, because only a running master can delete objects.
+    let lift_quota = set_quota(0);
+    let restore_quota = set_quota(state.quota());
+    for command in std::iter::once(&lift_quota).chain(commands).chain([&restore_quota]) {
         if let Some(refusal) = state.apply(at, command).outcome.rejection {
             return Err(Error::Invalid(format!("the state does not allow a new epoch: {refusal:?}")));
         }
@@ -206,9 +209,37 @@ fn write_state(storage: &dyn StorageBackend, data_dir: &Path, state: &State, met
     others.iter().try_for_each(|name| storage.remove_directory(&dir.join(name)))
 }
 
+fn set_quota(bytes: u64) -> Command {
+    let set = StoreTransactionOp { kind: Some(op::OpKind::SetQuota(SetQuotaOp { bytes })) };
+    Command { ops: vec![set], ..Command::default() }
+}
+
 fn row_hash(key: &[u8], value: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     key.hash(&mut hasher);
     value.hash(&mut hasher);
     hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use state::{Key, PutObjectOp};
+
+    use super::*;
+
+    #[test]
+    fn a_store_beyond_its_quota_starts_a_new_epoch_and_keeps_the_quota() {
+        let dir = tempfile::tempdir().expect("dir");
+        let put = PutObjectOp { key: Key::namespace("a"), body: vec![0; 100].into(), ..PutObjectOp::default() };
+        let grow = Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() };
+        let at = RaftEntryId { term: 1, index: 1 };
+        let mut state = State::default();
+        state.apply(at, &set_quota(1));
+        assert!(state.apply(at, &grow).outcome.rejection.is_some());
+
+        let member = RaftMember { id: 1, name: "m".into(), peer_address: String::new(), api_address: String::new() };
+        let start = EpochStart { at: RaftEntryId { term: 2, index: 2 }, revision_bump: state::EPOCH_REVISION_BUMP };
+        let state = start_new_epoch(dir.path(), "cluster", member, state, start, &[grow]).expect("a new epoch");
+        assert_eq!((state.len(), state.quota()), (1, 1));
+    }
 }
