@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use consensus::recovery;
 use control::failover::fence::lease;
@@ -51,9 +52,10 @@ fn restored_epoch(saved: u64, age: u64, known: u64, now: i64) -> u64 {
     next_epoch(saved.max(known), now).max(saved.saturating_add(age))
 }
 
-/// Returns an increase of the revision that exceeds what a cluster can have used in the `lost` seconds since a state.
-fn revision_bump(lost: u64) -> Revision {
-    state::EPOCH_REVISION_BUMP.saturating_add(lost.saturating_mul(MAX_REVISIONS_PER_SECOND))
+/// Returns an increase of the revision that exceeds what a cluster can have used in the time `lost` since a state.
+fn revision_bump(lost: Duration) -> Revision {
+    let millis = u64::try_from(lost.as_millis()).unwrap_or(u64::MAX);
+    state::EPOCH_REVISION_BUMP.saturating_add(millis.saturating_mul(MAX_REVISIONS_PER_SECOND / 1000))
 }
 
 /// Options for restoring a master from a snapshot file.
@@ -164,7 +166,7 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
     }
 
     // A second restore of the same file must not reuse the revisions of the first.
-    let ahead = revision_bump(age);
+    let ahead = revision_bump(Duration::from_secs(age));
     let at = RaftEntryId { term: state.applied().term + 1, index: state.applied().index + 1 };
     state.discard_history(0);
     let member = RaftMember {
@@ -275,7 +277,7 @@ pub fn recover(
     lifetimes: &CertificateLifetimes,
 ) -> Result<ClusterRecoverySummary, Error> {
     let now = jiff::Timestamp::now();
-    let epoch = next_epoch(epoch, now.as_second());
+    let epoch = next_epoch(epoch.max(super::fence::known_epoch(data_dir)?), now.as_second());
     let mut masters = masters_before_recovery(data_dir);
     if masters.is_empty() {
         masters.extend(offline.members.iter().map(|member| member.api_address.clone()));
@@ -292,9 +294,10 @@ pub fn recover(
         &local_certificates::issue_peer(&dir.authorities()?, &peer, lifetimes, now.as_second())?,
     )?;
 
-    let is_dated_loss = !offline.damage.is_empty() && offline.changed_at_ms > 0;
-    let lost_ms = if is_dated_loss { now.as_millisecond().saturating_sub(offline.changed_at_ms) } else { 0 };
-    let revision_bump = revision_bump(u64::try_from(lost_ms / 1000).unwrap_or(0));
+    // The lost end of the log has used revisions since the last change, and so may an epoch that began without it.
+    let lost_ms =
+        if offline.changed_at_ms > 0 { now.as_millisecond().saturating_sub(offline.changed_at_ms) } else { 0 };
+    let revision_bump = revision_bump(Duration::from_millis(u64::try_from(lost_ms).unwrap_or(0)));
     let beginning = recovery::EpochStart { at: offline.next_position(), revision_bump };
     let mut commands = vec![records::remove_members(&offline.state, Some(member.id), now)];
     // What is readable may end before this master joined, and its ID must not be given to another.

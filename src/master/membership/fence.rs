@@ -328,7 +328,8 @@ fn superseded_message(data_dir: &Path, cluster_id: &str, epoch: u64, now: u64) -
         "cluster {cluster_id} moved to epoch {now} without this member, after `hactl cluster recover` or `snapshot \
          restore`; {} belongs to epoch {epoch} and can no longer be used for a master. `hactl cluster replace \
          --data-dir {0}` makes this machine a master again, and keeps its node, pods and volumes. If all masters of \
-         epoch {now} are lost, run `hactl cluster snapshot restore` here, even if you have just done so",
+         epoch {now} are lost, run `hactl cluster snapshot restore` here, even if you have just done so; without a \
+         snapshot of that epoch, run `hactl cluster recover --from-this-member --discard-epoch {now}`",
         data_dir.display()
     )
 }

@@ -151,6 +151,8 @@ async fn an_interrupted_command_is_not_completed_while_other_masters_serve() {
     std::fs::write(data_dir.join("overtaken.json"), r#"{"epoch": 7}"#).expect("write");
     let rejected = local.fails(&recover);
     assert!(rejected.contains("moved to epoch 7") && rejected.contains("hactl cluster replace"), "{rejected}");
+    let rejected = local.fails(&[&recover[..], &["--discard-epoch", "7"]].concat());
+    assert!(rejected.contains("is the leader"), "{rejected}");
     std::fs::remove_file(data_dir.join("overtaken.json")).expect("remove");
 
     for (marker, command) in [("recovery.json", &recover[..]), ("restoring", &restore[..])] {

@@ -49,6 +49,37 @@ fn recover(data_dir: &Path) -> [&str; 5] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_superseded_master_is_the_last_copy_once_the_later_epoch_is_lost() {
+    let local = LocalTestCluster::up(3, 0);
+    write(&local, "master-2", "kept", 1).await;
+    assert!(has(&local, "master-1", "kept").await);
+    for master in local.masters() {
+        local.ok(&["local", "kill", &master]);
+    }
+    let revision_in = async |master: &str| {
+        let api: Api<ConfigMap> = Api::default_namespaced(local.client(master).await);
+        let version = api.list(&Default::default()).await.expect("list").metadata.resource_version;
+        version.expect("a revision").parse::<u64>().expect("a number")
+    };
+
+    local.ok(&[&recover(&local.dir().join("master-1"))[..], &["--yes"]].concat());
+    local.ok(&["local", "start", "master-1"]);
+    write(&local, "master-1", "lost", 1).await;
+    let used = revision_in("master-1").await;
+    let rejected = local.fails(&["local", "start", "master-2"]);
+    local.ok(&["local", "kill", "master-1"]);
+
+    let advice = rejected.split("--discard-epoch ").nth(1).expect(&rejected);
+    let epoch = advice.split('`').next().expect("a number");
+    let data_dir = local.dir().join("master-2");
+    local.fails(&[&recover(&data_dir)[..], &["--yes"]].concat());
+    local.ok(&[&recover(&data_dir)[..], &["--yes", "--discard-epoch", epoch]].concat());
+    local.ok(&["local", "start", "master-2"]);
+    assert!(has(&local, "master-2", "kept").await && !has(&local, "master-2", "lost").await);
+    assert!(revision_in("master-2").await > used);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_only_master_is_salvaged() {
     let local = LocalTestCluster::up(1, 0);
     write(&local, "master-1", "kept", 1).await;

@@ -38,6 +38,9 @@ pub struct ClusterRecoverArgs {
     /// Make this machine's master the only member, with the data that it has
     #[arg(long, required = true)]
     from_this_member: bool,
+    /// Give up this later epoch, which began without this member and whose masters are all lost
+    #[arg(long, value_name = "EPOCH")]
+    discard_epoch: Option<u64>,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -58,12 +61,7 @@ impl ClusterRecoverArgs {
         roles::reject_interrupted_restore(&data_dir)?;
         let known_epoch = master::known_epoch(&data_dir)?;
         if known_epoch > installation.epoch {
-            bail!(
-                "the cluster moved to epoch {known_epoch} without this member, and a recovery would undo all \
-                 changes since. Rejoin it with `hactl cluster replace --data-dir {}`; if its masters are all lost, \
-                 restore a snapshot. Nothing was changed",
-                data_dir.display()
-            );
+            self.check_discarded(&data_dir, &installation, known_epoch).await?;
         }
         let was_running = lock::is_daemon_running(&data_dir)?;
         if was_running {
@@ -99,6 +97,21 @@ impl ClusterRecoverArgs {
         Ok(())
     }
 
+    /// Fails unless the operator has given up the later `epoch` by name, and none of its masters is known to lead.
+    async fn check_discarded(&self, data_dir: &Path, installation: &Installation, epoch: u64) -> Result<()> {
+        if self.discard_epoch != Some(epoch) {
+            bail!(
+                "the cluster moved to epoch {epoch} without this member, and a recovery would undo all changes since. \
+                 Rejoin it with `hactl cluster replace --data-dir {}`. If its masters are all lost, restore its \
+                 newest snapshot; if it has none, run this again with `--discard-epoch {epoch}`. Nothing was changed",
+                data_dir.display()
+            );
+        }
+        reject_if_another_leads(data_dir, installation).await?;
+        println!("All changes of epoch {epoch} will be LOST.");
+        Ok(())
+    }
+
     /// Reads this member's data, probes the other members and asks for confirmation. Fails if a recovery is unsafe or
     /// unnecessary. `snapshots` is the folder of the automatic snapshots, if they are on this machine.
     async fn inspect_and_confirm(
@@ -110,6 +123,7 @@ impl ClusterRecoverArgs {
         lifetimes: &CertificateLifetimes,
     ) -> Result<StoppedMember> {
         let interrupted = epoch::is_recovery_interrupted(data_dir);
+        let is_superseded = master::known_epoch(data_dir)? > installation.epoch;
 
         let progress = ProgressLine::start("reading this member's data");
         let dir = data_dir.to_owned();
@@ -147,7 +161,9 @@ impl ClusterRecoverArgs {
         } else if others.is_empty() && rollback::problem(&survey.state, installation.epoch).is_some() {
             println!("\nThis master was rolled back. The nodes will stop the pods that it does not know.");
         } else {
-            reject_if_quorum_is_reachable(&survey, &others)?;
+            if !is_superseded {
+                reject_if_quorum_is_reachable(&survey, &others)?;
+            }
             if !survey.damage.is_empty() || others.iter().any(|other| other.alive) {
                 reject_if_another_leads(data_dir, installation).await?;
             }
