@@ -35,8 +35,11 @@ use crate::server::response_budget::ResponseBudget;
 const MAX_HANDSHAKING_CONNECTIONS: usize = 4096;
 /// Maximum number of connections that have presented neither a certificate nor a valid token.
 const MAX_ANONYMOUS_CONNECTIONS: usize = 512;
-/// Maximum number of bytes that a client may send during its TLS handshake.
-const MAX_HANDSHAKE_BYTES: usize = 16 << 10;
+/// The largest TLS record: its header, 16 KiB of data, and what encryption may add (RFC 5246, section 6.2.3).
+const MAX_RECORD_BYTES: usize = 5 + (16 << 10) + 2048;
+/// Maximum number of bytes that are read until a TLS handshake is complete. The TLS library also reads the first record
+/// of a request that arrives together with the end of the handshake.
+const MAX_HANDSHAKE_BYTES: usize = (16 << 10) + MAX_RECORD_BYTES;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ConnectionAuthenticationStage {

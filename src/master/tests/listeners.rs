@@ -160,6 +160,26 @@ async fn at_shutdown_the_port_closes_before_its_connections() {
 }
 
 #[tokio::test]
+async fn a_large_request_may_arrive_together_with_the_end_of_the_handshake() {
+    let peers = peers();
+    let port = peers.port(ListenerConnectionLimits::for_peer_port()).await;
+    let address = port.address().expect("bound").to_string();
+    let stop = CancellationToken::new();
+    tokio::spawn(port.serve(handlers(None), stop.clone()));
+
+    // The server shares this thread, so it reads nothing between the client's last handshake message and its data.
+    let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
+    let mut stream = connect_tls(&transport, &address, &peers.name, peers.client, TIMEOUT).await.expect("connects");
+    // The HTTP/2 preface, empty settings, and a frame of an unknown type and 16 KiB, which the server ignores.
+    let mut data = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\x40\0\xf0\0\0\0\0\0".to_vec();
+    data.resize(data.len() + (16 << 10), 0);
+    stream.write_all(&data).await.expect("sent");
+
+    stream.read_u8().await.expect("the server's settings");
+    stop.cancel();
+}
+
+#[tokio::test]
 async fn a_stalled_handshake_blocks_no_other_client() {
     let peers = peers();
     // The handshake timeout is too long to free the permit during the test.

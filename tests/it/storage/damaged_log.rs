@@ -17,8 +17,6 @@ const LAST_BYTES: u64 = 200_000;
 
 async fn write(local: &LocalTestCluster, master: &str, name: &str, bytes: u64) {
     let api: Api<ConfigMap> = Api::default_namespaced(local.client(master).await);
-    // A large first request on a connection can count towards the size limit of its TLS handshake.
-    assert!(api.get_opt(name).await.expect("get").is_none());
     api.create(&PostParams::default(), &config_map(name, &"x".repeat(bytes as usize))).await.expect("create");
 }
 
