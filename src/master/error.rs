@@ -12,7 +12,8 @@ pub enum Error {
     #[error(
         "{cause}. This master cannot start without its keys. If the other masters serve, run `hactl cluster replace \
          --data-dir {dir}`. Otherwise take only the keys from the newest snapshot, which keeps the database and needs \
-         the recovery key: `hactl cluster snapshot restore {} --keys-only --data-dir {dir}`",
+         the recovery key: `hactl cluster snapshot restore {} --keys-only --recovery-key-file recovery.key \
+         --data-dir {dir}`",
         .snapshot.display(),
         dir = .data_dir.display()
     )]

@@ -272,7 +272,7 @@ fn verify(
     let entries = check_entries(db, &dir, purged)?;
     let end = next_index(entries.last);
     if end < synced {
-        return Err(corrupt(&dir, &format!("the log holds entries up to {end}, but {synced} had been synced")));
+        return Err(corrupt(&dir, &format!("the log ends after {end} entries, but {synced} had been synced")));
     }
     Ok(LogContents { vote, purged, committed, entries })
 }

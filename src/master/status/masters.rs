@@ -122,7 +122,8 @@ fn no_response(master: &pb::MemberInfo) -> Problem {
     let message = format!("master {name} does not respond at {peer_address}");
     let remedy = format!(
         "Check its machine and port {}, and start hactl (`systemctl start hactl` there, or `hactl local start \
-         {name}`). If it runs, check the MTU of its link",
+         {name}`). If hactl runs there, `hactl doctor` there says why its master does not. If both run, check the \
+         MTU of its link",
         port_probe::port(peer_address)
     );
     Problem::new(Code::MasterUnreachable, message, remedy).about(Subject::master(name))

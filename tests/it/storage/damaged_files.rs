@@ -76,12 +76,15 @@ async fn assert_serves_secret(local: &LocalTestCluster, master: &str) {
     assert_eq!(api.get("kept").await.expect("the Secret").data.expect("its data")["password"].0, b"secret");
 }
 
-/// Runs the command in backticks in `advice` that contains `word`, with `further` arguments. Returns its standard error
-/// if it fails.
-fn follow(local: &LocalTestCluster, advice: &str, word: &str, further: &[&str]) -> Result<(), String> {
+/// Runs the command in backticks in `advice` that contains `word`, with the path of the recovery key. Returns its
+/// standard error if it fails.
+fn follow(local: &LocalTestCluster, advice: &str, word: &str) -> Result<(), String> {
     let mut commands = advice.split('`').filter_map(|quoted| quoted.strip_prefix("hactl "));
     let command = commands.find(|command| command.contains(word)).unwrap_or_else(|| panic!("no {word} in {advice}"));
-    let output = local.hactl(&Vec::from_iter(command.split(' ').chain(further.iter().copied())));
+    let key = local.dir().join("recovery.key");
+    let key = key.to_str().expect("a path");
+    let words = command.split(' ').map(|word| if word == "recovery.key" { key } else { word });
+    let output = local.hactl(&Vec::from_iter(words));
     if output.status.success() { Ok(()) } else { Err(text(&output.stderr)) }
 }
 
@@ -90,8 +93,6 @@ async fn the_only_master_keeps_its_objects_whichever_file_is_damaged() {
     let local = LocalTestCluster::up(1, 0);
     let data_dir = local.dir().join("master-1");
     let dir = data_dir.to_str().expect("a path");
-    let key = local.dir().join("recovery.key");
-    let key = ["--recovery-key-file", key.to_str().expect("a path")];
     eventually("an automatic snapshot is saved", || {
         let mut files = std::fs::read_dir(data_dir.join("auto-snapshots")).into_iter().flatten().flatten();
         files.find(|file| file.file_name().to_string_lossy().ends_with(".snapshot")).ok_or("there is none")
@@ -123,7 +124,7 @@ async fn the_only_master_keeps_its_objects_whichever_file_is_damaged() {
         let doctor = text(&local.hactl(&["doctor", "--data-dir", dir]).stdout);
         assert!(doctor.contains(advice), "{doctor}");
 
-        follow(&local, advice, "--keys-only", &key).expect(file);
+        follow(&local, advice, "--keys-only").expect(file);
         local.ok(&["local", "start", "master-1"]);
         assert_serves_secret(&local, "master-1").await;
     }
@@ -150,7 +151,7 @@ async fn the_only_master_keeps_its_objects_whichever_file_is_damaged() {
     let intact = std::fs::read(&keys).expect("read");
     Damage::Empty.apply(&keys);
     let advice = local.fails(&["run", "--data-dir", dir]);
-    let error = follow(&local, &advice, "--keys-only", &key).expect_err("too old");
+    let error = follow(&local, &advice, "--keys-only").expect_err("too old");
     assert!(error.contains("newer than this snapshot"), "{error}");
 
     // A start ends the report, however the cause was removed.
@@ -176,6 +177,6 @@ async fn a_master_with_damaged_keys_gets_them_from_the_others() {
 
     local.fails(&["local", "start", &victim]);
     let advice = text(&local.hactl(&["cluster", "status"]).stderr);
-    follow(&local, &advice, "replace", &[]).expect("replaced");
+    follow(&local, &advice, "replace").expect("replaced");
     assert_serves_secret(&local, &victim).await;
 }

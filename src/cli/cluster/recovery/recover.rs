@@ -22,8 +22,11 @@ use crate::cli::output::{ProgressLine, pluralize};
 const NEEDS_YES: &str = "nothing was changed, and there is no terminal for confirmation: add --yes if the other \
                          masters are permanently lost or damaged";
 
-const CONSEQUENCES: &str = "What may be lost: writes that the others acknowledged and this member had not received \
-                            when they were lost.\n\
+/// What a recovery costs if another member is lost.
+const UNRECEIVED_WRITES: &str =
+    "What may be lost: writes that the lost members acknowledged and this member had not received.\n";
+
+const CONSEQUENCES: &str = "\
      What happens: a new epoch begins with this member alone. The other masters are locked out until `hactl cluster \
      replace`\nis run on them. The revision increases by at least 1000000000 and history is compacted (watches \
      relist). Objects, kubeconfigs,\ncertificates, nodes and volumes stay, and containers keep running.\n";
@@ -308,6 +311,9 @@ fn describe(
             other.member.name, other.member.id, other.member.peer_address
         ));
     }
+    if others.iter().any(|other| !other.alive) {
+        text.push_str(UNRECEIVED_WRITES);
+    }
     text.push_str(CONSEQUENCES);
 
     let own = rpc::pb::StoredCopy {
@@ -348,18 +354,23 @@ fn describe_running(
             text.push_str(&format!("  {}\n", damage.message));
         }
         text.push_str(&format!("  it can be read up to log entry {}; the writes after that are LOST\n", copy.index));
+        text.push_str("  lost changes must be applied again; their time is printed once this master is stopped\n");
     } else if let Some(own) = own {
         text.push_str(&format!(
             "  it is at revision {}, and holds up to log entry {}\n",
             own.revision, own.last_log_index
         ));
     }
-    text.push_str("The other members:\n");
+    let has_others = all().any(|(_, info)| info.id != role.member_id);
+    text.push_str(if has_others { "The other members:\n" } else { "There is no other member.\n" });
     for (one, info) in all().filter(|(_, info)| info.id != role.member_id) {
         let vote = if one.voter { "" } else { ", does not vote" };
         let copy = one.status.as_ref().and_then(|status| status.copy.as_ref());
         let state = if one.reachable { describe_living(copy) } else { "lost (cannot be reached)".to_owned() };
         text.push_str(&format!("  {} (id {}{vote}) at {}: {state}\n", info.name, info.id, info.peer_address));
+    }
+    if all().any(|(one, info)| info.id != role.member_id && !one.reachable) {
+        text.push_str(UNRECEIVED_WRITES);
     }
     text.push_str(CONSEQUENCES);
 

@@ -306,6 +306,12 @@ impl ReplaceMasterArgs {
             match self.find_master(access, role, known_epoch).await {
                 Ok(found) => return Ok(found),
                 Err(error) if since.elapsed() > TOKEN_TIMEOUT => {
+                    if lacks_leader(access, role, known_epoch).await {
+                        return Err(error.context(
+                            "nothing was changed, because the cluster has no leader; `hactl cluster status` says how \
+                             to get one",
+                        ));
+                    }
                     return Err(error.context(
                         "nothing was changed; give --from <host:port> and --token (`hactl cluster token create \
                          --master` on another master)",
@@ -343,6 +349,14 @@ impl ReplaceMasterArgs {
         let created = client.create_token(admin::with_timeout(request)).await.map_err(admin::rpc_error);
         Ok((address, created.context("cannot create a token")?.into_inner().token))
     }
+}
+
+/// Returns whether other masters in `known_epoch` or later respond, and none of them has a leader.
+async fn lacks_leader(access: &KubeconfigFlags, role: &InstalledMasterConfig, known_epoch: u64) -> bool {
+    // The caller reports why the masters cannot be asked.
+    let Ok(mut statuses) = admin::all_statuses(access).await else { return false };
+    statuses.retain(|(address, status)| status.epoch >= known_epoch && *address != role.advertise_api);
+    !statuses.is_empty() && statuses.iter().all(|(_, status)| status.leader == 0)
 }
 
 /// Returns this machine's credentials with the address of every master that it has recorded, including those from

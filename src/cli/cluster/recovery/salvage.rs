@@ -29,6 +29,9 @@ pub fn describe_loss(member: &StoppedMember) -> String {
     if member.changed_at_ms > 0 {
         let time = display_time(member.changed_at_ms / 1000);
         text.push_str(&format!("  The newest change that is known to survive is from {time}.\n"));
+        text.push_str("  Changes after that time may be lost, and must then be applied again.\n");
+    } else {
+        text.push_str("  The latest changes may be lost, and must then be applied again.\n");
     }
     text + "  The damaged files are kept.\n"
 }
@@ -55,7 +58,7 @@ pub fn describe_newer_snapshot(dir: &Path, data_dir: &Path, installation: &Insta
     match snapshots.max_by_key(|(_, header)| (header.epoch, header.revision)) {
         Some((file, header)) if (header.epoch, header.revision) > (installation.epoch, revision) => format!(
             "WARNING: the automatic snapshot from {} is newer, with {} objects at revision {}. To lose less, restore \
-             it instead:\n  hactl cluster snapshot restore {} --recovery-key-file FILE --data-dir {}\n",
+             it instead:\n  hactl cluster snapshot restore {} --recovery-key-file recovery.key --data-dir {}\n",
             display_time(header.created),
             header.objects,
             header.revision,

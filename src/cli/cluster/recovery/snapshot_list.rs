@@ -86,7 +86,11 @@ impl SnapshotListArgs {
         if entries.iter().any(|entry| entry.header.created > now + CLOCK_TOLERANCE_SECONDS) {
             note("a snapshot is dated in the future: check this machine's clock before you restore");
         }
-        let text = render_table(&entries, now) + &render_advice(&entries, &restore_flags(&data_dir));
+        let mut text = render_table(&entries, now);
+        if matches!(&folder, SnapshotDestination::Directory(dir) if dir.ends_with(snapshot::DEFAULT_DIR)) {
+            text += "\nThese are the files of one master. Other masters keep their own, which may be newer.\n";
+        }
+        text += &render_advice(&entries, &restore_flags(&data_dir));
         print_all(text.as_bytes())
     }
 }
@@ -209,7 +213,7 @@ fn render_advice(entries: &[Entry], flags: &str) -> String {
     let mut text = String::new();
     for cluster in entries.chunk_by(is_same_cluster) {
         let newest = Vec::from_iter(cluster.iter().filter(|entry| entry.is_newest));
-        text += "\n";
+        text += "\nRestoring a snapshot loses all changes since the time at which it was saved.\n";
         if newest.len() > 1 {
             text += "Two copies of a cluster have saved here, as after a rehearsal. Choose the real one.\n";
         } else if cluster.chunk_by(is_same_epoch).count() > 1 {
