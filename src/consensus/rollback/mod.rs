@@ -56,9 +56,8 @@ const MESSAGE: &str = "was rolled back: its disk holds less than it once acknowl
 const REMEDY: &str = "Start the masters that are down. If no intact majority is left, `hactl cluster status` names the \
     master on which to run `hactl cluster recover --from-this-member`. If the others have a leader and this lasts, run \
     `hactl cluster replace` on this machine";
-const DAMAGE_REMEDY: &str = "Check its disk. It repairs itself while most masters are intact and run. Otherwise `hactl \
-    cluster status` names the master on which to run `hactl cluster recover --from-this-member`. If the others have a \
-    leader and this lasts, run `hactl cluster replace` on this machine";
+const DAMAGE_REMEDY: &str = "Check its disk. It repairs itself once the others have a leader. If they have one and \
+    this lasts, run `hactl cluster replace` on its machine";
 /// Time for which a member reports a rollback from which it has recovered.
 const NOTICE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 

@@ -95,7 +95,8 @@ impl Rejoin {
             let _ = phases.wait_for(|phase| *phase == Phase::Waiting).await.map(drop);
 
             let bound = self.find_bound().await;
-            tracing::info!(?bound, "enough masters have responded; catching up after the rollback");
+            let cause = if self.guard.is_damaged() { "the damage to its log" } else { "its rollback" };
+            tracing::info!(?bound, "enough masters have responded; this master catches up after {cause}");
             self.guard.phase.send_replace(Phase::CatchingUp(bound));
 
             while !self.has_reached(bound) {
@@ -105,7 +106,7 @@ impl Rejoin {
                 tracing::warn!(%error, "failed to remove the damaged files; retrying");
                 tokio::time::sleep(REMOVE_INTERVAL).await;
             }
-            tracing::info!("this master has caught up after its rollback, and votes again");
+            tracing::info!("this master has caught up after {cause}, and votes again");
             self.raft.runtime_config().elect(self.guard.published.quarantined.get().is_none());
         }
     }

@@ -45,10 +45,12 @@ pub fn no_leader_message(
     let others = voters.filter(|known| known.member.id != config.member_id);
     let others = others
         .map(|known| VoterContact { last_contact: peers.since_last_contact(known.member.id), name: known.member.name });
-    describe(&config.name, &others.collect::<Vec<_>>())
+    let has_lost_data = consensus.health().rolled_back.is_some();
+    describe(&config.name, has_lost_data, &others.collect::<Vec<_>>())
 }
 
-fn describe(own: &str, others: &[VoterContact]) -> String {
+/// `has_lost_data` says that the master `own` is damaged or was rolled back.
+fn describe(own: &str, has_lost_data: bool, others: &[VoterContact]) -> String {
     let all = others.len() + 1;
     let needed = all / 2 + 1;
     let living = 1 + others.iter().filter(|other| other.is_alive()).count();
@@ -61,6 +63,11 @@ fn describe(own: &str, others: &[VoterContact]) -> String {
         })
         .collect();
     let received = if seen.is_empty() { String::new() } else { format!("{own} last heard {}; ", seen.join(", ")) };
+    if has_lost_data {
+        return format!(
+            "{received}{own} has lost data and does not vote: run `hactl cluster status` on a master to see what to do"
+        );
+    }
     if living >= needed {
         return format!("{received}an election is in progress, which usually takes a second: try again");
     }
@@ -80,13 +87,15 @@ mod tests {
             name: name.into(),
             last_contact: received.map(Duration::from_secs),
         };
-        let lost = describe("a", &[other("b", Some(14)), other("c", None)]);
+        let lost = describe("a", false, &[other("b", Some(14)), other("c", None)]);
         assert!(
             lost.starts_with("a last heard b 14 s ago, c not since it started; 2 of 3 masters are needed: start"),
             "{lost}"
         );
-        let election = describe("a", &[other("b", Some(0)), other("c", Some(60))]);
+        let election = describe("a", false, &[other("b", Some(0)), other("c", Some(60))]);
         assert!(election.starts_with("a last heard b just now, c 60 s ago; an election is in progress"), "{election}");
-        assert!(describe("a", &[]).starts_with("an election"), "one alone");
+        assert!(describe("a", false, &[]).starts_with("an election"), "one alone");
+        let damaged = describe("a", true, &[other("b", Some(0)), other("c", Some(0))]);
+        assert!(damaged.contains("`hactl cluster status`") && !damaged.contains("election"), "{damaged}");
     }
 }

@@ -161,7 +161,7 @@ fn merge_leader_loss(entries: &mut Vec<Problem>) {
     let is_quorum_lost = loss.code == Code::QuorumLost;
     let is_part = |problem: &Problem| match problem.code {
         Code::NoLeader | Code::MasterNotServing => true,
-        Code::MasterUnreachable | Code::MasterCutOff => is_quorum_lost,
+        Code::MasterUnreachable | Code::MasterCutOff | Code::MasterDamaged | Code::MasterRolledBack => is_quorum_lost,
         _ => false,
     };
     for part in entries.extract_if(.., |entry| entry.flatten().any(is_part)) {
@@ -265,6 +265,11 @@ pub(super) mod tests {
                  MasterUnreachable Master//b, MasterUnreachable Master//c",
                 "Outage QuorumLost NodeUnreachable MasterUnreachable MasterCutOff MasterUnreachable; Warning DiskSlow",
             ),
+            (
+                "QuorumLost Cluster//, MasterDamaged Master//a, MasterRolledBack Master//b",
+                "Outage QuorumLost MasterDamaged MasterRolledBack",
+            ),
+            ("NoLeader Cluster//, MasterDamaged Master//a", "Outage NoLeader; Degraded MasterDamaged"),
             (
                 "NoLeader Cluster//, MasterNotServing Master//a, MasterUnreachable Master//c",
                 "Outage NoLeader MasterNotServing; Degraded MasterUnreachable",

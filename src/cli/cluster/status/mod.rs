@@ -9,6 +9,7 @@ use anyhow::Result;
 use daemon::installation::Installation;
 use daemon::master_error;
 use master::status_json::{failures_tolerated, node_round_trips_us, to_json, verdict};
+use problem::Code;
 use rpc::pb;
 use rpc::problem::decode;
 
@@ -127,21 +128,25 @@ pub fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
     for member in &status.members {
         let info = member.member.clone().unwrap_or_default();
         let own = member.status.clone().unwrap_or_default();
+        let is_damaged = is_damaged(&own);
         let disk = own.disk.unwrap_or_default();
         let role = match (member.reachable, member.voter) {
             (false, _) => "unreachable".to_owned(),
+            (true, _) if is_damaged => "damaged".to_owned(),
             (true, false) => "learner".to_owned(),
             (true, true) => own.role.clone(),
         };
         // A master whose disk hangs cannot measure it.
         let usage = |bytes| if disk.log_bytes == 0 { "-".to_owned() } else { size(bytes) };
         let known = |text: String| if member.reachable { text } else { "-".to_owned() };
+        // A damaged master runs on an empty log, which says nothing about its copy.
+        let progress = |text: String| if is_damaged { "-".to_owned() } else { known(text) };
         rows.push(vec![
             info.name,
             role,
             known(own.term.to_string()),
-            known(own.revision.to_string()),
-            known(member.lag.to_string()),
+            progress(own.revision.to_string()),
+            progress(member.lag.to_string()),
             usage(disk.log_bytes),
             usage(disk.state_bytes),
             usage(disk.snapshot_bytes),
@@ -174,16 +179,25 @@ pub fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
     text.push('\n');
     text.push_str(&describe_tolerance(&status.members));
     text.push_str(&round_trips::summary(status));
-    text.extend(status.automatic_snapshots.as_ref().map(describe_snapshots));
+    text.extend(describe_store(status));
+    let has_leader = admin::leader_name(status).is_some();
+    text.extend(status.automatic_snapshots.as_ref().map(|last| describe_snapshots(last, has_leader)));
     text.push_str(&render_problems(status, now));
     text
+}
+
+/// Returns whether a master has lost its log to damage, and has not caught up yet.
+fn is_damaged(own: &pb::MemberStatusResponse) -> bool {
+    let has_lost_data = own.copy.as_ref().is_some_and(|copy| !copy.intact);
+    has_lost_data && decode(&own.problems).iter().any(|problem| problem.code == Code::MasterDamaged)
 }
 
 /// Formats the notices, the problems and, as the last line, the verdict. `now` is in Unix seconds.
 pub fn render_problems(status: &pb::ClusterStatusResponse, now: i64) -> String {
     let mut text = String::new();
     for notice in decode(&status.notices) {
-        let subject = if notice.subject.name.is_empty() { String::new() } else { format!("{}: ", notice.subject) };
+        let is_named = notice.subject.name.is_empty() || notice.message.starts_with(&format!("{} ", notice.subject));
+        let subject = if is_named { String::new() } else { format!("{}: ", notice.subject) };
         text.push_str(&printable(&format!("Note: {subject}{notice} ({}).", notice.code)));
         text.push('\n');
     }
@@ -216,7 +230,7 @@ fn paint(column: usize, cell: &str) -> String {
     match (column, cell) {
         (1, "leader" | "yes") => success(cell),
         (1, "learner" | "candidate" | "unknown" | "yes,cordoned" | "unknown,cordoned") => warning(cell),
-        (1, "unreachable" | "no" | "no,cordoned") | (2.., "expired") => failure(cell),
+        (1, "unreachable" | "damaged" | "no" | "no,cordoned") | (2.., "expired") => failure(cell),
         _ => cell.to_owned(),
     }
 }
@@ -234,10 +248,26 @@ fn describe_tolerance(members: &[pb::MemberStatus]) -> String {
     }
 }
 
+/// Returns the line with the size of all objects and their quota, or `None` if no leader has reported them.
+fn describe_store(status: &pb::ClusterStatusResponse) -> Option<String> {
+    let mut reports = status.members.iter().filter_map(|member| member.status.as_ref());
+    let leader = reports.find(|own| status.leader != 0 && own.id == status.leader)?;
+    let disk = leader.disk.as_ref()?;
+    let used = size(disk.store_bytes);
+    match disk.store_quota_bytes {
+        0 => Some(format!("Store: {used}, without a quota\n")),
+        quota => Some(format!("Store: {used} of {}\n", size(quota))),
+    }
+}
+
 /// Returns the line that names the last automatic snapshot.
-fn describe_snapshots(last: &pb::AutomaticSnapshotStatus) -> String {
+fn describe_snapshots(last: &pb::AutomaticSnapshotStatus, has_leader: bool) -> String {
     if !last.enabled {
         return "Automatic snapshots are off.\n".to_owned();
+    }
+    // The master that answered may have lost the record of the snapshot.
+    if last.saved == 0 && !has_leader {
+        return "To see the automatic snapshots, run `hactl cluster snapshot list` on each master.\n".to_owned();
     }
     if last.saved == 0 {
         return "No automatic snapshot has been saved yet.\n".to_owned();
@@ -277,7 +307,7 @@ pub fn format_time_left(expires: i64, now: i64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use problem::{Code, Problem, Subject};
+    use problem::{Problem, Subject};
 
     use super::*;
 
@@ -346,6 +376,60 @@ mod tests {
         assert_eq!(describe_tolerance(&three), "The quorum would not survive the loss of another master.\n");
         assert!(describe_tolerance(&three[..1]).starts_with("A single master is not redundant."));
         assert!(has_majority(&pb::ClusterStatusResponse { members: three, ..Default::default() }));
+    }
+
+    /// Returns the status of a cluster whose only master, `a` with ID 1, reports `own`.
+    fn single_master(leader: u64, own: pb::MemberStatusResponse) -> pb::ClusterStatusResponse {
+        let member = pb::MemberStatus {
+            member: Some(pb::MemberInfo { id: 1, name: "a".into(), ..Default::default() }),
+            voter: true,
+            reachable: true,
+            status: Some(pb::MemberStatusResponse { id: 1, ..own }),
+            lag: 72,
+        };
+        pb::ClusterStatusResponse { leader, members: vec![member], ..Default::default() }
+    }
+
+    #[test]
+    fn a_damaged_master_shows_no_progress() {
+        for (code, intact, expected) in [
+            (Code::MasterDamaged, false, "a damaged 0 - -"),
+            (Code::MasterDamaged, true, "a follower 0 0 72"),
+            (Code::MasterRolledBack, false, "a follower 0 0 72"),
+        ] {
+            let own = pb::MemberStatusResponse {
+                role: "follower".into(),
+                copy: Some(pb::StoredCopy { intact, ..Default::default() }),
+                problems: vec![Problem::new(code, "Lost data", "Check its disk").into()],
+                ..Default::default()
+            };
+            let text = render(&single_master(0, own), 0);
+            let row = text.lines().nth(1).expect("a row");
+            assert_eq!(Vec::from_iter(row.split_whitespace().take(5)).join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_leader_knows_the_store_and_that_there_is_no_snapshot() {
+        for (leader, has_leader) in [(1, true), (0, false)] {
+            let disk = pb::DiskStatus { store_bytes: 386 << 10, store_quota_bytes: 2 << 30, ..Default::default() };
+            let mut status = single_master(leader, pb::MemberStatusResponse { disk: Some(disk), ..Default::default() });
+            status.automatic_snapshots = Some(pb::AutomaticSnapshotStatus { enabled: true, ..Default::default() });
+            let text = render(&status, 0);
+            assert_eq!(text.contains("Store: 386 KiB of 2.0 GiB\n"), has_leader, "{text}");
+            assert_eq!(text.contains("No automatic snapshot"), has_leader, "{text}");
+            assert_eq!(text.contains("hactl cluster snapshot list"), !has_leader, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_note_names_its_subject_once() {
+        for (message, expected) in [("master a waits", "Note: master a waits"), ("late", "Note: master a: late")] {
+            let notice = Problem::new(Code::MasterDamaged, message, "Check it").about(Subject::master("a"));
+            let status = pb::ClusterStatusResponse { notices: vec![notice.into()], ..Default::default() };
+            let text = render_problems(&status, 0);
+            assert!(text.starts_with(expected), "{text}");
+        }
     }
 
     #[test]
