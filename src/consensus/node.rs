@@ -288,7 +288,11 @@ pub(crate) async fn open(
             return Err(error);
         }
     };
-    if let Err(error) = snapshots.ensure_covers_state(&log, &store, loaded.applied).await {
+    let checked = async {
+        snapshots.verify_if_ahead(loaded.applied).await?;
+        snapshots.ensure_covers_state(&log, &store, loaded.applied).await
+    };
+    if let Err(error) = checked.await {
         store.close(false).await;
         log.close().await;
         return Err(error);

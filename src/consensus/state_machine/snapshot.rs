@@ -210,6 +210,27 @@ impl RaftSnapshotStore {
         Ok(RaftSnapshot { meta: snapshot.meta.clone(), snapshot })
     }
 
+    /// Verifies the current snapshot at startup if it is ahead of the state, which ends at `applied`, and discards it
+    /// if it is corrupt. openraft installs such a snapshot, and does not start if that fails. A snapshot that an
+    /// earlier start has discarded is still on disk, and is ahead of the state that was rebuilt without it.
+    ///
+    /// # Errors
+    /// Fails if the files cannot be read for another reason than corruption.
+    pub async fn verify_if_ahead(&self, applied: Option<LogId>) -> Result<(), Error> {
+        let Some(current) = self.current() else { return Ok(()) };
+        if current.meta.last_log_id <= applied {
+            return Ok(());
+        }
+        match current.snapshot.verify().await {
+            Err(Error::Corrupt(reason)) => {
+                tracing::error!(reason, "the Raft snapshot is damaged and is not used. Check the disk for errors");
+                self.discard();
+                Ok(())
+            }
+            verified => verified,
+        }
+    }
+
     /// Takes a snapshot at startup if the state is ahead of the log. A power failure can cause this, because `apply`
     /// does not wait for the local log to be synced. openraft then treats the log as purged up to the state, and purged
     /// entries must be in a snapshot so that this member, as leader, can bring followers up to date.

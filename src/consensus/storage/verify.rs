@@ -158,7 +158,8 @@ mod tests {
         };
         let remove = |path: &Path| fs::remove_file(path).expect("removed");
         let empty = |path: &Path| fs::write(path, "").expect("written");
-        let cases: [(&str, fn(&Path)); 9] = [
+        type Damage = fn(&Path);
+        let cases: [(&str, Damage); 9] = [
             (".sst", flip),
             (".sst", remove),
             (".sst", empty),

@@ -1,11 +1,14 @@
 //! Tests what a recovery reads from the damaged RocksDB files of an only member, and that it can continue from there.
+//! Also tests how a member starts on such files.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
+use problem::Code;
 use rand::distr::{Alphanumeric, SampleString as _};
 use rand::{SeedableRng as _, rngs::StdRng};
 
@@ -223,4 +226,57 @@ async fn the_newest_readable_state_is_continued() {
         ("flipped state and snapshot", no_state_at_all, None),
     ];
     check(Halfway::Snapshot, &cases).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_without_a_sound_log_state_or_snapshot_waits_at_every_start() {
+    for voters in [1, 3] {
+        let mut cluster = RaftTestCluster::with_voters(voters, TestDisk::Real).await;
+        let victim = voters;
+        let leader = cluster.leader().await;
+        let value = Alphanumeric.sample_string(&mut StdRng::seed_from_u64(1), 100_000);
+        accepted(cluster.replica(leader).propose(put("thing", &value)).await);
+        cluster.catch_up(victim, leader).await;
+        cluster.members[&victim].snapshot().await.expect("requested");
+        let mut metrics = cluster.members[&victim].inner().raft.metrics();
+        let taken = metrics.wait_until(|metrics| metrics.snapshot.is_some());
+        tokio::time::timeout(TEST_TIMEOUT, taken).await.expect("a snapshot is taken").expect("running");
+        cluster.kill(victim).await;
+
+        let dir = cluster.data_dir(victim);
+        let mut image = read_image(&dir);
+        remove(&mut image, "log", "");
+        flip(file(&mut image, "state", ".sst"), 50);
+        flip(file(&mut image, "snapshots", ".sst"), 50);
+        write_image(&dir, &image);
+
+        cluster.net.set_cut(victim, true);
+        for start in 1..=3 {
+            let case = format!("{voters} voters, start {start}");
+            cluster.kill(victim).await;
+            cluster.start(victim).await.unwrap_or_else(|error| panic!("{case}: {error}"));
+            let status = cluster.members[&victim].status().await.expect("a status");
+            assert_eq!(status.problem.map(|problem| problem.code), Some(Code::MasterDamaged), "{case}");
+            assert_eq!(status.members.len() as u64, voters, "{case}");
+            assert_eq!(cluster.state(victim).len(), 0, "{case}");
+        }
+
+        if voters > 1 {
+            cluster.net.set_cut(victim, false);
+            let repaired = async {
+                while !cluster.members[&victim].inner().rollback.is_intact() {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+            };
+            tokio::time::timeout(TEST_TIMEOUT, repaired).await.expect("repairs itself");
+            cluster.kill(victim).await;
+            cluster.start(victim).await.expect("starts");
+            cluster.catch_up(victim, 1).await;
+            cluster.assert_equal(&[1, victim]);
+            assert!(cluster.members[&victim].inner().rollback.is_intact());
+        }
+        for id in 1..=voters {
+            cluster.kill(id).await;
+        }
+    }
 }
