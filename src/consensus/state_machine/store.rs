@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use state::State;
+use state::{State, StateLoader, codec};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::Error;
@@ -292,9 +292,14 @@ fn load_beside(
     newest: u32,
     published: &State,
 ) -> Result<LoadedStateDatabase, Error> {
+    // The version comes first, because the rows of another version may look corrupt to this build.
+    if let Some(row) = db.get(codec::META_KEY)? {
+        let state = StateLoader::read_meta(&row).map_err(|error| corrupt(dir, &error.to_string()))?;
+        crate::state_machine::check_version_supported(&state, newest)?;
+    }
+
     let meta = applied(db, dir)?;
     let state = rows::load_beside(db, dir, published)?;
-    crate::state_machine::check_version_supported(&state, newest)?;
     Ok(LoadedStateDatabase { state, applied: meta.last_log_id, membership: meta.last_membership })
 }
 

@@ -5,17 +5,22 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use problem::Code;
 use rand::distr::{Alphanumeric, SampleString as _};
 use rand::{SeedableRng as _, rngs::StdRng};
+use state::codec;
 
 use super::cluster::{TEST_TIMEOUT, accepted, create, member, put};
 use super::{RaftTestCluster, TestDisk};
 use crate::Error;
-use crate::recovery::{self, EpochStart};
+use crate::recovery::{self, EpochStart, quarantine};
+use crate::state_machine::store;
+use crate::storage::rocks::RocksDbBackend;
+use crate::storage::{DatabaseWriteOp, RaftDatabaseKind, StorageBackend, WriteDurability};
 
 /// Number of objects that the member writes, each in a log entry of its own.
 const OBJECTS: usize = 60;
@@ -279,4 +284,27 @@ async fn a_member_without_a_sound_log_state_or_snapshot_waits_at_every_start() {
             cluster.kill(id).await;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_newer_state_with_unknown_rows_is_too_new_and_not_corrupt() {
+    let (mut cluster, ..) = crashed(Halfway::Snapshot).await;
+    let dir = cluster.data_dir(1);
+    let storage: Arc<dyn StorageBackend> = RocksDbBackend::new();
+    let state_dir = store::current_dir(storage.as_ref(), &dir).expect("a database");
+    let db = storage.database(&state_dir, RaftDatabaseKind::State).expect("opens");
+    let mut meta = db.get(codec::META_KEY).expect("read").expect("a meta row");
+    // Field 3 is the version, and its last value counts.
+    prost::encoding::uint32::encode(3, &(state::VERSION + 1), &mut meta);
+    let meta = DatabaseWriteOp::Put(codec::META_KEY.to_vec(), meta);
+    let unknown = DatabaseWriteOp::Put(vec![0x1f], vec![codec::FORMAT]);
+    db.write(vec![meta, unknown], WriteDurability::Buffered).expect("written");
+    db.flush().expect("flushed");
+    drop(db);
+
+    let started = cluster.start(1).await;
+    assert!(matches!(started, Err(Error::Mismatch(_))), "{started:?}");
+    assert!(!quarantine::file(&dir).exists());
+    assert_eq!(store::current_dir(storage.as_ref(), &dir).expect("a database"), state_dir, "it was rebuilt");
+    assert!(matches!(recovery::read_offline_state(&dir, "cluster", 1), Err(Error::Mismatch(_))));
 }

@@ -30,6 +30,8 @@ pub const FORMAT: u8 = 1;
 pub const START: &[u8] = &[0x10];
 /// Exclusive upper bound of the keys that hold state rows.
 pub const END: &[u8] = &[0x20];
+/// Key of the meta row.
+pub const META_KEY: &[u8] = &[META];
 
 pub(crate) const META: u8 = 0x10;
 pub(crate) const OBJECT: u8 = 0x11;

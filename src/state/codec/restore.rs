@@ -9,7 +9,8 @@ use std::sync::Arc;
 use prost::Message;
 
 use crate::codec::{
-    FORMAT, META, OBJECT, OUTCOME, StoredObjectVersion, StoredProposalOutcome, StoredStateMetadata, evicted_events,
+    FORMAT, META, META_KEY, OBJECT, OUTCOME, StoredObjectVersion, StoredProposalOutcome, StoredStateMetadata,
+    evicted_events,
 };
 use crate::key::SharedKey;
 use crate::{ChangeEvent, EvictionMark, Key, MAX_OUTCOMES, RaftEntryId, Record, Revision, State, WatchTopic};
@@ -50,6 +51,17 @@ impl StateLoader {
         let old_versions = loaded.events.values().filter_map(|event| event.old.clone());
         let loaded_history = old_versions.map(|record| (record.revision, record)).collect();
         Self { loaded: loaded.clone(), loaded_history, ..Self::default() }
+    }
+
+    /// Reads only the value of the meta row, whose key is [`crate::codec::META_KEY`]. The result has the version of the
+    /// stored state, but none of its objects.
+    ///
+    /// # Errors
+    /// Fails if the row is malformed.
+    pub fn read_meta(value: &[u8]) -> Result<State, CorruptStateError> {
+        let mut loader = Self::new();
+        loader.add_row(META_KEY, value)?;
+        Ok(loader.state)
     }
 
     /// Returns the equal record of the loaded state, or else `record`.
