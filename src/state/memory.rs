@@ -6,7 +6,8 @@
 //! **Invariant:** `apply` decides by these numbers, so changing one needs a new state version.
 
 use crate::index::{MAX_INDEXED_CLAIMS, volume_claims};
-use crate::{Key, PutObjectOp, Record, RecordHeader};
+use crate::resource::{ROLE_BINDINGS, ROLES};
+use crate::{Key, PutObjectOp, Record, RecordHeader, Resource};
 
 /// The first state version in which the quota limits [`State::memory_bytes`](crate::State::memory_bytes) instead of
 /// [`State::bytes`](crate::State::bytes).
@@ -18,6 +19,9 @@ const OBJECT_BYTES: u64 = 768;
 const INDEX_ENTRY_BYTES: u64 = 48;
 /// A string in a list of the header, besides its text.
 const STRING_BYTES: u64 = 48;
+/// How many times its stored size a Role or RoleBinding can take in the authorizer's index, which keeps it parsed. The
+/// worst case is a list of empty strings.
+const PARSED_RBAC_FACTOR: u64 = 16;
 
 fn estimate(key: &Key, header: &RecordHeader, stored_bytes: u64) -> u64 {
     let key_bytes = key.group.len() + key.resource.len() + key.namespace.len() + key.name.len();
@@ -26,7 +30,9 @@ fn estimate(key: &Key, header: &RecordHeader, stored_bytes: u64) -> u64 {
     // The index of allocations has its own copy of each.
     let strings = header.owners.len() + header.finalizers.len() + 2 * header.allocations.len();
     let parts = INDEX_ENTRY_BYTES * index_entries as u64 + STRING_BYTES * strings as u64;
-    stored_bytes + OBJECT_BYTES + key_bytes as u64 + parts
+    let is_kept_parsed = matches!(Resource::of(key), ROLES | ROLE_BINDINGS);
+    let parsed = if is_kept_parsed { PARSED_RBAC_FACTOR * stored_bytes } else { 0 };
+    stored_bytes + parsed + OBJECT_BYTES + key_bytes as u64 + parts
 }
 
 impl Record {

@@ -106,3 +106,14 @@ fn the_quota_counts_memory_from_its_state_version_on() {
         assert_eq!(state.quota(), state.memory_bytes().max(8_000), "the new measure leaves the headroom free");
     }
 }
+
+#[test]
+fn roles_and_their_bindings_count_with_their_parsed_copy() {
+    use crate::resource::{CONFIG_MAPS, ROLE_BINDINGS, ROLES};
+
+    for (resource, expected) in [(CONFIG_MAPS, true), (ROLES, false), (ROLE_BINDINGS, false)] {
+        let mut object = big("a/y", 2_000);
+        object.0.key = resource.key("a", "y");
+        assert_eq!(is_accepted(&mut seeded_state(), &command(vec![object.put()])), expected, "{resource:?}");
+    }
+}
