@@ -9,3 +9,4 @@ mod imports;
 mod modules;
 mod problems;
 mod source;
+mod threat_model;

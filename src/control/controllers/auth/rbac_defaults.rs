@@ -88,6 +88,11 @@ mod tests {
             ("update", "|resourcequotas||default|x", ""),
             ("list", "|pods||kube-system|", ""),
             ("get", "|nodes|||x", ""),
+            // The namespace makes the RoleBindings apply, so that the roles' rules decide.
+            ("create", "apiextensions.k8s.io|customresourcedefinitions||default|", ""),
+            ("create", "apiregistration.k8s.io|apiservices||default|", ""),
+            ("create", "admissionregistration.k8s.io|mutatingwebhookconfigurations||default|", ""),
+            ("create", "admissionregistration.k8s.io|validatingadmissionpolicies||default|", ""),
         ] {
             let may = |role: &&str| {
                 authorizer.decide(
