@@ -21,6 +21,7 @@ use super::views::{self, NodeMachine, PodAddresses, PodHost, PodProgress};
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::auth::authorizer::{MASTERS_GROUP, NODE_LEASE_NAMESPACE};
 use crate::network;
+use crate::node::JOIN_TOKEN_LABEL;
 use crate::object::header::NodeHeader;
 use crate::object::{json, record, resource_of};
 
@@ -42,7 +43,8 @@ pub const HOLLOW: &str = "hactl.io/hollow";
 /// Hollow nodes give their pods addresses of the benchmarking range (RFC 2544).
 const HOLLOW_POD_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 18, 0, 0), 15);
 /// The Node labels that a node may not set itself, because controllers act on them.
-const RESERVED_LABELS: [&str; 4] = ["hactl.io/pool", "hactl.io/group", "hactl.io/capacity-type", HOLLOW];
+const RESERVED_LABELS: [&str; 5] =
+    ["hactl.io/pool", "hactl.io/group", "hactl.io/capacity-type", HOLLOW, JOIN_TOKEN_LABEL];
 
 /// Checks a write by a node, and that only the pod's node creates a mirror pod. For a pod's status it reads only
 /// `metadata`, `spec.nodeName`, `spec.hostNetwork` and `status`.

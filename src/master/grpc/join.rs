@@ -365,7 +365,8 @@ impl Registrar {
         if existing.is_none() {
             join_checks::check_new_node(state, token, &request.name)?;
             let taint = if token.names.is_empty() { None } else { Some(control::cloud::UNINITIALIZED) };
-            command = node_registration(&self.sessions, state, &request.name, &uid, taint).await?;
+            let token_id = if request.master || token.instance_identity { None } else { Some(token.id.as_str()) };
+            command = node_registration(&self.sessions, state, &request.name, &uid, taint, token_id).await?;
         }
         join_receipts::record(state, token, &join, &uid, self.now(), &mut command)?;
 

@@ -8,7 +8,7 @@ use tonic::Status;
 use crate::server::request::invalid_argument;
 use crate::sessions::{self, SessionManager};
 
-/// Returns the command that creates the Node of a joining machine.
+/// Returns the command that creates the Node of a joining machine. See [`sessions::new_node_intent`].
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` if the name is not a valid Node name, or admission rejects the Node.
@@ -18,9 +18,10 @@ pub async fn node_registration(
     name: &str,
     uid: &str,
     taint: Option<&str>,
+    token_id: Option<&str>,
 ) -> Result<Command, Status> {
     let cx = sessions.context();
-    let intent = sessions::new_node_intent(name, uid, taint, Timestamp::now());
+    let intent = sessions::new_node_intent(name, uid, taint, token_id, Timestamp::now());
     let author = WriteBatchAuthor::ControlPlane(admission::KUBELET);
     let mut command = admission::admit_intent(intent, author, state, &cx, sessions.services())
         .await

@@ -126,7 +126,7 @@ impl Promoter {
             && records::is_cluster_being_created(&state)
             && state.get(&state::Key::node(&name)).is_none()
         {
-            let command = node_registration(&self.sessions, &state, &name, &uid, None).await?;
+            let command = node_registration(&self.sessions, &state, &name, &uid, None, None).await?;
             records::check_applied(records::propose(&self.replica, command).await?)?;
         }
         let own = self.config.member();

@@ -14,6 +14,7 @@ use control::admission::{
     self, AdmissionError, AdmissionOperation, WriteAdmissionError, WriteAdmissionRejection, WriteBatchAuthor,
 };
 use control::auth::authorizer::UserIdentity;
+use control::node::JOIN_TOKEN_LABEL;
 use control::object::header::{PodHeader, PodPhase};
 use control::object::{quarantine, record, write};
 use control::{ReconcileContext, Services, WriteBatch};
@@ -468,8 +469,14 @@ fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value,
 }
 
 /// Returns the intent to create the Node of a joining machine, with the UID of its certificate, before it first
-/// connects.
-pub fn new_node_intent(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> WriteBatch {
+/// connects. `token_id` is the value of its [`JOIN_TOKEN_LABEL`].
+pub fn new_node_intent(
+    name: &str,
+    uid: &str,
+    taint: Option<&str>,
+    token_id: Option<&str>,
+    now: jiff::Timestamp,
+) -> WriteBatch {
     let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "uid": uid, "creationTimestamp": meta::format_time(now),
@@ -479,6 +486,9 @@ pub fn new_node_intent(name: &str, uid: &str, taint: Option<&str>, now: jiff::Ti
             "message": "Kubelet never posted node status.", "lastHeartbeatTime": meta::format_time(now),
             "lastTransitionTime": meta::format_time(now)}]},
     });
+    if let Some(id) = token_id {
+        meta::set(&mut node, &["metadata", "labels", JOIN_TOKEN_LABEL], id.into());
+    }
     builtin::NODE.default(&mut node);
     // Without a stored object, a report always changes something.
     write::report(&builtin::NODE, node, None).unwrap_or_default()
@@ -492,7 +502,7 @@ pub fn new_node(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp
     let state = State::default();
     let services = Services::default();
     let cx = services.context(&state, now, 0, Default::default());
-    Ok(admission::admit_now(new_node_intent(name, uid, taint, now), &state, &cx, &services)?)
+    Ok(admission::admit_now(new_node_intent(name, uid, taint, None, now), &state, &cx, &services)?)
 }
 
 /// Updates a Node's labels, certificate annotation and status from its kubelet's report, keeping all other fields. An

@@ -64,6 +64,22 @@ async fn only_the_first_joiner_can_propose_an_address_for_the_master() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_is_labelled_with_its_token_unless_it_joins_as_a_master() {
+    let (one, mut client) = start_cluster().await;
+    let mut api = one.api().await;
+    for (name, master) in [("worker", false), ("master", true)] {
+        let join = pb::JoinRequest { master, ..request(&mut client, name, 0).await };
+        send(&client, &join).await.expect("joined");
+
+        let (status, node) = api.send(http::Method::GET, &format!("/api/v1/nodes/{name}"), Default::default()).await;
+        let label = node["metadata"]["labels"][control::node::JOIN_TOKEN_LABEL].as_str();
+        let expected = if master { None } else { Some(join.token_id.as_str()) };
+        assert_eq!((status, label), (StatusCode::OK, expected), "{name}");
+    }
+    one.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_machine_returns_only_with_a_new_token_and_a_new_identity() {
     let (one, mut client) = start_cluster().await;
     for (name, nodes_max, master) in [("limited", 1, false), ("unlimited", 0, false), ("master", 0, true)] {

@@ -111,7 +111,8 @@ async fn a_node_status_is_validated_and_takes_nothing_of_another_node() {
         let has_it = control::network::internal_ip(&stored(&sessions, "nodes", "", "n1")) == address;
         assert_eq!((code, has_it), (if is_stored { 200 } else { 409 }, is_stored), "{address}");
     }
-    let labels = json!({"kubernetes.io/hostname": "n2", "hactl.io/pool": "a", "disk": "ssd"});
+    let labels =
+        json!({"kubernetes.io/hostname": "n2", "hactl.io/pool": "a", "hactl.io/join-token": "a", "disk": "ssd"});
     assert_eq!(write(&sessions, node(&json!({"metadata": {"labels": labels}}))).await, 200);
     assert_eq!(stored(&sessions, "nodes", "", "n1")["metadata"]["labels"], json!({"disk": "ssd"}));
 }
