@@ -125,7 +125,12 @@ impl SimHost {
                 (false, true) => Direction::Inbound,
                 (false, false) => return None,
             };
-            Some(pb::PathFault { node: name(other), kind: kind.into(), direction: direction.into() })
+            Some(pb::PathFault {
+                node: name(other),
+                kind: kind.into(),
+                direction: direction.into(),
+                is_unproven: false,
+            })
         };
         fault(Kind::Unreachable, &|_, _| !self.reaches_kernel(other))
             .or_else(|| fault(Kind::Frozen, &|from, to| net.is_blocked(from, to)))

@@ -16,7 +16,7 @@ use rpc::pb::path_fault::{Direction, Kind};
 use super::Suspects;
 use super::doubt::SelfDoubt;
 use super::observations::{MAX_REPORTED_FAULTS, Observations};
-use super::peer::{INTERVAL, Node, NodeId, Peer, Probe, Response, Verdict};
+use super::peer::{INTERVAL, Node, NodeId, Peer, Probe, Response, STARTUP_GRACE, Verdict};
 use super::sampler::{Faults, IDLE_ROUNDS, Part, Sample, Sampler};
 use crate::network::gateway;
 
@@ -340,18 +340,25 @@ impl Detector {
         self.impaired = impaired;
     }
 
+    /// Returns whether a node has joined while this detector ran, and has never responded. The holder of a join token
+    /// can invent such nodes, so they are no reason for self-doubt.
+    fn is_unproven(&self, id: NodeId) -> bool {
+        self.peers[&id].is_unproven(self.started + STARTUP_GRACE)
+    }
+
     /// Decides who is to blame for the current faults, and renews the last choices and the observations.
     fn assess(&mut self, now: Instant) {
         let down = Faults::from_iter(self.verdicts.keys().filter_map(|id| Some((*id, self.peers[id].fault(now)?))));
         // The kernel of a frozen node responds, so the path to it works.
         let unreachable = down.iter().filter(|(_, (kind, _))| *kind == Kind::Unreachable).map(|(id, _)| *id);
-        let lost = BTreeSet::from_iter(unreachable.chain(self.impaired.keys().copied()));
+        let mut lost = BTreeSet::from_iter(unreachable.chain(self.impaired.keys().copied()));
+        let unproven = lost.extract_if(.., |id| self.is_unproven(*id)).count();
 
         // Only the neighbours are sampled all the time, so they stand for all nodes.
         let impaired_neighbours = self.neighbours.iter().filter(|id| self.impaired.contains_key(id)).count();
         let is_loss_shared = is_most(impaired_neighbours, self.neighbours.len());
         let is_isolated = lost.len() >= 2 && now >= self.last_response + ISOLATION_TIMEOUT;
-        let has_lost_most = is_loss_shared || is_isolated || is_most(lost.len(), self.peers.len());
+        let has_lost_most = is_loss_shared || is_isolated || is_most(lost.len(), self.peers.len() - unproven);
         let just_failed = lost.iter().filter(|id| self.peers[*id].has_just_failed(now)).count();
         if self.doubt.update(has_lost_most, is_loss_shared || just_failed >= 2, now - self.started) {
             for id in &lost {
@@ -408,7 +415,8 @@ impl Detector {
 
     /// Returns whether this node would doubt itself if the paths with a warning were added to `faults`.
     fn may_be_faulty(&self, faults: &Faults) -> bool {
-        let doubtful = BTreeSet::from_iter(self.sampler.warnings().chain(faults.keys().copied()));
+        let proven = faults.keys().copied().filter(|id| !self.is_unproven(*id));
+        let doubtful = BTreeSet::from_iter(self.sampler.warnings().chain(proven));
         let neighbours = self.neighbours.iter().filter(|id| doubtful.contains(*id)).count();
         is_most(neighbours, self.neighbours.len()) || is_most(doubtful.len(), self.peers.len())
     }
@@ -417,7 +425,12 @@ impl Detector {
     fn list(&self, faults: &Faults) -> Vec<pb::PathFault> {
         let listed = ring(faults, self.own).take(MAX_REPORTED_FAULTS).map(|id| {
             let (kind, direction) = faults[&id];
-            pb::PathFault { node: self.peers[&id].node.name.clone(), kind: kind.into(), direction: direction.into() }
+            pb::PathFault {
+                node: self.peers[&id].node.name.clone(),
+                kind: kind.into(),
+                direction: direction.into(),
+                is_unproven: self.is_unproven(id),
+            }
         });
         listed.collect()
     }

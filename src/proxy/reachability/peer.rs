@@ -161,6 +161,11 @@ impl Peer {
         }
     }
 
+    /// Returns whether the node was added after `time`, and has never responded.
+    pub fn is_unproven(&self, time: Instant) -> bool {
+        self.rtt.is_none() && self.added_at > time
+    }
+
     /// Returns whether the node has become a suspect in the last few seconds.
     pub fn has_just_failed(&self, now: Instant) -> bool {
         self.failed_at.is_some_and(|at| now < at + RECENT)

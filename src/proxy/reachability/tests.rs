@@ -576,6 +576,25 @@ fn a_new_node_gets_time_to_set_up_its_routes() {
 }
 
 #[test]
+fn new_nodes_that_never_respond_cause_no_self_doubt() {
+    for (at_first, is_unproven, expected) in [(DEAD, true, Standing::Sound), (HEALTHY, false, Standing::Faulty)] {
+        let mut cluster = Cluster::running(3);
+        cluster.change(1, at_first, 0);
+        cluster.change(2, at_first, 50);
+        for nodes in [Nodes::new(), peers_of(0, 3)] {
+            cluster.machines[0].detector.set_nodes(&nodes, &Suspects::default(), cluster.now);
+        }
+        cluster.run(1000);
+
+        cluster.change(1, DEAD, 0);
+        cluster.change(2, DEAD, 15_000);
+        let report = cluster.machines[0].observations.report.as_ref().unwrap();
+        assert_eq!(Vec::from_iter(report.faults.iter().map(|fault| fault.is_unproven)), [is_unproven; 2]);
+        assert_eq!(cluster.standings()[0], expected);
+    }
+}
+
+#[test]
 fn hints_cost_a_limited_number_of_probes_and_prove_nothing() {
     let mut cluster = Cluster::new(100);
     cluster.run_with_hints(&Vec::from_iter((0..110).map(pod_address)), 1000);
