@@ -191,7 +191,7 @@ impl Host for SimHost {
             let node = name(other);
             let is_linked = !net.is_blocked(self.node, other) && !net.is_blocked(other, self.node);
             if is_linked && targets.iter().any(|target| target.node == node) && !nodes.running_on(other).is_empty() {
-                results.push(pb::PingResult { node, reachable: true, serving: Some(true), gateway_responds: false });
+                results.push(pb::PingResult { node, reachable: true, serving: Some(true), ..Default::default() });
             }
         }
         results

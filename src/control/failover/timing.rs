@@ -62,6 +62,9 @@ pub const MIN_PING_SPAN: Duration = Duration::from_millis(500);
 pub const MIN_TIMEOUT_SPAN: Duration = Duration::from_secs(5);
 /// How long the result of a probe is current. It is longer than the slowest round of probes.
 pub const RESULT_LIFETIME: Duration = Duration::from_secs(15);
+/// Time without a result from the senior witness after which the failures of any node count. The witness may be too
+/// busy, or lack a route.
+pub const WITNESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time without a heartbeat or a response after which evidence is missing. Kubernetes would remove the endpoints then.
 pub const MISSING_AFTER: Duration = UPSTREAM_GRACE_PERIOD;
 /// Time after which the pods to probe are selected again. A selection decodes pods, so it is not made at every check.
@@ -159,6 +162,8 @@ const _: () = {
     assert!(is_shorter(MAX_GRACE_EXTENSION, MAX_RECONNECT_EXTENSION), "returning nodes must get more time, not less");
     assert!(is_shorter(MIN_TIMEOUT_SPAN, MISSING_AFTER), "a freeze must be recognized before evidence is missing");
     assert!(is_shorter(RESULT_LIFETIME, MISSING_AFTER), "evidence must not be missing while a response counts");
+    assert!(is_shorter(RESULT_LIFETIME, WITNESS_TIMEOUT), "nodes that delay a round must not outlast the witness");
+    assert!(is_shorter(WITNESS_TIMEOUT, UPSTREAM_GRACE_PERIOD), "a mute witness must not be slower than Kubernetes");
     assert!(is_shorter(EPISODE_GAP, DEGRADED_AFTER), "one short fault must not degrade a machine");
     assert!(is_shorter(DEGRADED_AFTER, RECOVERED_AFTER), "recovery must be the slower step, or the taint flaps");
     assert!(is_shorter(NOT_READY_TOLERATION, UPSTREAM_TOLERATION), "a pod that is down leaves before one that serves");

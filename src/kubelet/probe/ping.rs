@@ -62,7 +62,12 @@ pub async fn ping(targets: &[pb::PingTarget]) -> io::Result<Vec<pb::PingResult>>
     }
     let results = reachable.into_iter();
     Ok(results
-        .map(|(node, reachable)| pb::PingResult { node: node.to_owned(), reachable, serving: None, gateway_responds })
+        .map(|(node, reachable)| pb::PingResult {
+            node: node.to_owned(),
+            reachable,
+            gateway_responds,
+            ..Default::default()
+        })
         .collect())
 }
 

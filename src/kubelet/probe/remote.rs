@@ -61,7 +61,7 @@ async fn probe_node(target: &pb::PingTarget, routes: &Routes) -> Option<pb::Ping
         node: target.node.clone(),
         reachable: true,
         serving,
-        gateway_responds: false,
+        ..Default::default()
     })
 }
 

@@ -366,13 +366,17 @@ mod tests {
     async fn a_path_report_reaches_the_leader_without_its_forgeries_and_expires() {
         let leader = NodeHeartbeats::default();
         let follower = NodeHeartbeats::default();
-        let faults =
-            ["0", "0", "1", "absent"].map(|node| rpc::pb::PathFault { node: node.into(), ..Default::default() });
+        let faults = ["0", "0", "1", "absent"].map(|node| rpc::pb::PathFault {
+            node: node.into(),
+            is_unproven: true,
+            ..Default::default()
+        });
         let report = rpc::pb::PathReport { peers: 2, faulty_peers: 1, faults: faults.into() };
         follower.record("1", Duration::ZERO);
         follower.reachability().record_paths("1", &report, Duration::ZERO, &cluster(3));
         leader.record_report(&follower.report(vec!["1".to_owned()]));
         assert_eq!(Vec::from_iter(leader.reachability().paths()["1"].faults.keys()), ["0"]);
+        assert_eq!(Vec::from_iter(&leader.reachability().paths()["1"].unproven), ["0"]);
 
         tokio::time::advance(control::failover::timing::LATE_AFTER).await;
         assert!(leader.reachability().paths().is_empty());
@@ -391,7 +395,7 @@ mod tests {
                 node: "0".into(),
                 reachable: true,
                 serving,
-                gateway_responds: false,
+                ..Default::default()
             });
             heartbeats.start_grace_period(&state);
             for _ in 0..50 {

@@ -50,6 +50,7 @@ impl ReachabilityExchange {
         let results = std::mem::take(&mut self.0.lock().results);
         let decoded = results.into_iter().map(|(result, at)| ProbeResult {
             node: result.node,
+            witness: result.witness,
             at: at.saturating_duration_since(origin),
             reachable: result.reachable,
             serving: result.serving,
@@ -66,6 +67,7 @@ impl ReachabilityExchange {
             check_gateway: order.check_gateway,
             dataplane: order.dataplane.clone(),
             probes: order.probes.iter().map(encode_probe).collect(),
+            witness: order.witness.clone().unwrap_or_default(),
         }));
         self.0.lock().targets = targets;
     }
@@ -105,16 +107,21 @@ impl ReachabilityExchange {
 
 /// Ignores faults beyond the limit, and those of unknown kinds.
 fn decode_paths(report: &pb::PathReport) -> PathReport {
-    let faults = report.faults.iter().take(MAX_PATH_FAULTS).filter_map(|fault| {
-        let kind = match Kind::try_from(fault.kind).ok()? {
-            Kind::Unreachable => PathFault::Unreachable,
-            Kind::Frozen => PathFault::Frozen,
-            Kind::LargePackets => PathFault::LargePackets,
-            Kind::Loss => PathFault::Loss,
+    let mut decoded = PathReport { peers: report.peers, faulty_peers: report.faulty_peers, ..PathReport::default() };
+    for fault in report.faults.iter().take(MAX_PATH_FAULTS) {
+        let kind = match Kind::try_from(fault.kind) {
+            Ok(Kind::Unreachable) => PathFault::Unreachable,
+            Ok(Kind::Frozen) => PathFault::Frozen,
+            Ok(Kind::LargePackets) => PathFault::LargePackets,
+            Ok(Kind::Loss) => PathFault::Loss,
+            Err(_) => continue,
         };
-        Some((fault.node.clone(), kind))
-    });
-    PathReport { peers: report.peers, faulty_peers: report.faulty_peers, faults: faults.collect() }
+        decoded.faults.insert(fault.node.clone(), kind);
+        if fault.is_unproven {
+            decoded.unproven.insert(fault.node.clone());
+        }
+    }
+    decoded
 }
 
 pub(super) fn encode_paths(report: PathReport) -> pb::PathReport {
@@ -125,7 +132,8 @@ pub(super) fn encode_paths(report: PathReport) -> pb::PathReport {
             PathFault::LargePackets => Kind::LargePackets,
             PathFault::Loss => Kind::Loss,
         };
-        pb::PathFault { node, kind: kind.into(), ..Default::default() }
+        let is_unproven = report.unproven.contains(&node);
+        pb::PathFault { node, kind: kind.into(), is_unproven, ..Default::default() }
     });
     pb::PathReport { peers: report.peers, faulty_peers: report.faulty_peers, faults: faults.collect() }
 }

@@ -21,7 +21,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Replaces [`RESPONSE_TIMEOUT`] for probes, which take a node at most 11 seconds.
 const PROBE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
-/// The number of this master's nodes that ping the same target.
+/// The number of this master's nodes that ping the same target, besides the witness that the leader has named.
 const NODES_PER_TARGET: usize = 3;
 /// Maximum number of this master's nodes that take part in one round.
 const MAX_PINGING_NODES: usize = 64;
@@ -118,36 +118,48 @@ impl SessionManager {
     /// Runs one round. `next_node` rotates, so that a node with a broken network is not chosen every time.
     async fn ping(&self, round: Round, targets: &[pb::PingTarget], next_node: &mut usize) -> Vec<pb::PingResult> {
         let selected = Vec::from_iter(targets.iter().filter_map(|target| round.select(target)));
-        if selected.is_empty() {
-            return Vec::new();
-        }
+        let Some(first_target) = selected.first() else { return Vec::new() };
         let state = self.state();
         let is_healthy = |name: &str| {
             state.get(&Key::node(name)).is_some_and(|node| NodeHeader::new(node).is_ready())
                 && targets.binary_search_by(|target| target.node.as_str().cmp(name)).is_err()
         };
-        let nodes: Vec<SessionHandle> = {
+        let owned = |(name, node): (&String, &SessionHandle)| (name.clone(), node.clone());
+        let (nodes, witness) = {
             let connected = self.connected();
             // The Raft thread takes this lock too, so only a few of a large master's nodes are looked up.
             let first = if connected.len() > MAX_PINGING_NODES { *next_node % connected.len() } else { 0 };
             let rotated = connected.iter().skip(first).chain(connected.iter().take(first));
             let healthy = rotated.filter(|(name, _)| is_healthy(name));
-            healthy.take(MAX_PINGING_NODES).map(|(_, node)| node.clone()).collect()
+            // The leader names the same witness in all targets.
+            let witness = connected.get_key_value(&first_target.witness).map(owned);
+            (Vec::from_iter(healthy.take(MAX_PINGING_NODES).map(owned)), witness)
         };
+
         let requests = FuturesUnordered::new();
         for chunk in selected.chunks(MAX_TARGETS_PER_REQUEST) {
+            let mut senders = Vec::new();
             for _ in 0..NODES_PER_TARGET.min(nodes.len()) {
                 *next_node = next_node.wrapping_add(1);
-                requests.push(self.request_ping(round, &nodes[*next_node % nodes.len()], chunk));
+                senders.push(&nodes[*next_node % nodes.len()]);
+            }
+            if let Some(witness) = &witness
+                && senders.iter().all(|(name, _)| *name != witness.0)
+            {
+                senders.push(witness);
+            }
+            for (name, node) in senders {
+                requests.push(self.request_ping(round, name, node, chunk));
             }
         }
         requests.concat().await
     }
 
-    /// Asks one node to ping the targets. Returns no results if the node is busy or times out.
+    /// Asks the node `name` to ping the targets. Returns no results if the node is busy or times out.
     async fn request_ping(
         &self,
         round: Round,
+        name: &str,
         node: &SessionHandle,
         targets: &[pb::PingTarget],
     ) -> Vec<pb::PingResult> {
@@ -168,6 +180,9 @@ impl SessionManager {
         // A node may report only on the nodes that it was asked about.
         results.truncate(targets.len());
         results.retain(|result| targets.iter().any(|target| target.node == result.node));
+        for result in &mut results {
+            name.clone_into(&mut result.witness);
+        }
         results
     }
 }

@@ -10,7 +10,8 @@
 //!
 //! | Step | File | Turns | Into |
 //! |---|---|---|---|
-//! | 1. Witnesses | `paths` | the nodes' reports of faulty paths | the machines at fault |
+//! | 1. Witnesses | `witnesses` | how and when each node has joined | whose word counts |
+//! | | `paths` | the nodes' reports of faulty paths | the machines at fault |
 //! | | `suspects` | pings of the pods of late nodes | whether those are reachable |
 //! | | `evidence`, `probe_history` | probes of a silent node's processes | whether those serve or are frozen |
 //! | 2. The cluster | `doubt`, `model` | the number of lost and late nodes | whether the leader trusts its view |
@@ -46,6 +47,7 @@ pub mod taints;
 #[cfg(test)]
 mod tests;
 mod verdict;
+mod witnesses;
 
 pub(crate) use self::doubt::Loss;
 pub use self::machine::NodeSilence;
@@ -58,3 +60,4 @@ pub(crate) use self::readiness::{STATUS_UNKNOWN_REASON, clear_saved_conditions};
 pub use self::suspects::{PingTargets, ProbeOrder, ProbeResult, pod_addresses};
 pub use self::verdict::{DEGRADED, Health, UNSTEADY, Verdict};
 pub(crate) use self::verdict::{is_shutting_down, is_stalled, ready_condition};
+pub(crate) use self::witnesses::witnessed_since;

@@ -21,6 +21,7 @@ use super::memory::Now;
 use super::paths::{self, PathFault, PathReport};
 use super::readiness::NodeLivenessObservations;
 use super::suspects::{ProbeOrder, ProbeResult, Reachability, Suspects};
+use super::witnesses::Witnesses;
 use crate::Settings;
 use crate::failover::timing::{
     DOUBT_EXTENSION, DOUBT_PERIOD, LATE_AFTER, MAX_GRACE_EXTENSION, MAX_RECONNECT_EXTENSION, RECONNECT_PROGRESS_PERIOD,
@@ -76,6 +77,7 @@ pub struct Model {
     nodes: BTreeSet<String>,
     /// The machines that are checked even while their heartbeats arrive.
     machines: BTreeMap<String, Machine>,
+    witnesses: Witnesses,
     suspects: Suspects,
     doubted_at: Option<Duration>,
     /// Until when faults earn no penalty, because they are shared or may be the observer's own.
@@ -117,7 +119,9 @@ impl Model {
 
     fn sync_node(&mut self, state: &State, name: &str, now: Now) -> NodeChange {
         let mut machine = self.machines.remove(name).unwrap_or_default();
-        let Some(node) = state.get(&Key::node(name)) else {
+        let node = state.get(&Key::node(name)).map(|node| &**node);
+        self.witnesses.sync(name, node);
+        let Some(node) = node else {
             self.nodes.remove(name);
             return NodeChange::Removed;
         };
@@ -180,17 +184,19 @@ impl Model {
             self.excused_until = Some(time + DOUBT_EXTENSION);
             BTreeMap::new()
         } else {
-            paths::attribute(&observed.paths, &late, self.nodes.len())
+            paths::attribute(&observed.paths, &late, self.nodes.len(), &self.witnesses)
         };
         for name in late.iter().chain(accused.keys()).filter(|name| self.nodes.contains(**name)) {
             self.machines.entry((*name).to_owned()).or_default();
         }
 
+        let senior = self.witnesses.senior(&late);
         for result in &observed.results {
-            self.suspects.record(result);
+            let is_senior = senior.is_none_or(|name| name == result.witness);
+            self.suspects.record(result, is_senior || self.witnesses.is_independent(&result.witness));
         }
         let suspects = self.select_suspects(&observed.silences, grace);
-        self.suspects.select(state, suspects, settings, time);
+        self.suspects.select(state, suspects, senior, settings, time);
         let evidence = self.suspects.probe(state, time, grace);
 
         let circumstances = self.assess_cluster(state, observed, settings, time);

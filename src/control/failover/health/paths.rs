@@ -1,12 +1,14 @@
 //! Finds the machines at fault in what the nodes' probe meshes report about the paths between them.
 //!
-//! **Invariant:** a node is not trusted. Alone, it can accuse no other node that sends heartbeats.
+//! **Invariant:** a node is not trusted. Alone, it can accuse no other node that sends heartbeats, and several count
+//! only as far as `witnesses` says.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use state::{Key, State};
 
 use super::doubt::doubts_itself;
+use super::witnesses::Witnesses;
 use crate::object::header::NodeHeader;
 
 /// Maximum number of faults that one report names.
@@ -38,6 +40,8 @@ pub struct PathReport {
     pub faulty_peers: u32,
     /// At most [`MAX_PATH_FAULTS`] faults, by the name of the other node.
     pub faults: BTreeMap<String, PathFault>,
+    /// The nodes among `faults` that are new and have never responded. They may be invented.
+    pub unproven: BTreeSet<String>,
 }
 
 impl PathReport {
@@ -50,13 +54,21 @@ impl PathReport {
             let is_known = *fault == PathFault::Unreachable && NodeHeader::new(node).is_unknown();
             name != reporter && !is_known
         });
+        self.unproven.retain(|name| self.faults.contains_key(name));
         let removed = (named - self.faults.len()) as u32;
         self.peers = self.peers.saturating_sub(removed);
         self.faulty_peers = self.faulty_peers.saturating_sub(removed);
     }
 
+    /// Returns whether the path to `peer` has a fault, and the peer is known to exist.
+    fn has_lost(&self, peer: &str) -> bool {
+        self.faults.contains_key(peer) && !self.unproven.contains(peer)
+    }
+
     fn is_doubtful(&self) -> bool {
-        doubts_itself(self.faults.len().max(self.faulty_peers as usize), self.peers as usize)
+        let faulty = self.faults.len().max(self.faulty_peers as usize);
+        let unproven = self.unproven.len();
+        doubts_itself(faulty.saturating_sub(unproven), (self.peers as usize).saturating_sub(unproven))
     }
 }
 
@@ -71,6 +83,7 @@ pub(super) fn attribute<'a>(
     reports: &'a BTreeMap<String, PathReport>,
     late: &BTreeSet<&str>,
     nodes: usize,
+    witnesses: &Witnesses,
 ) -> BTreeMap<&'a str, PathFault> {
     let is_live = |name: &str| !late.contains(name);
     let mut accusers = BTreeMap::<&str, usize>::new();
@@ -81,10 +94,10 @@ pub(super) fn attribute<'a>(
     // For each accused machine, the faults of its paths by their other end.
     let mut accused = BTreeMap::<&str, BTreeMap<&str, PathFault>>::new();
     for (reporter, report) in reports.iter().filter(|(reporter, _)| is_live(reporter)) {
-        let own_faults = report.faults.keys().filter(|peer| is_live(peer)).count();
+        let own_faults = report.faults.keys().filter(|peer| is_live(peer) && report.has_lost(peer)).count();
         for (peer, fault) in &report.faults {
             if report.is_doubtful() {
-                if is_live(peer) && !reports.get(peer).is_some_and(PathReport::is_doubtful) {
+                if is_live(peer) && report.has_lost(peer) && !reports.get(peer).is_some_and(PathReport::is_doubtful) {
                     accused.entry(reporter.as_str()).or_default().insert(peer.as_str(), *fault);
                 }
             } else if !is_live(peer) || accusers[peer.as_str()] >= 2 * own_faults {
@@ -98,9 +111,14 @@ pub(super) fn attribute<'a>(
     let confirmed = accused.into_iter().filter_map(|(name, paths)| {
         // The leader, which misses the heartbeats, is the second witness if no node can be.
         let needed = if has_one_witness && !is_live(name) { 1 } else { MIN_WITNESSES };
-        let mut faults = Vec::from_iter(paths.into_values());
-        faults.sort_unstable();
-        Some((name, faults.into_iter().nth_back(needed - 1)?))
+        // A late machine reports nothing, and its silence speaks against it.
+        let was_probed = |peer: &str| !is_live(name) || reports.get(name).is_some_and(|own| own.has_lost(peer));
+        let is_confirmed = |least: &PathFault| {
+            let ends = Vec::from_iter(paths.iter().filter(|(_, fault)| **fault >= *least).map(|(end, _)| *end));
+            ends.len() >= needed && witnesses.confirm(name, &ends, was_probed)
+        };
+        let worst = BTreeSet::from_iter(paths.values().copied()).into_iter().rfind(is_confirmed)?;
+        Some((name, worst))
     });
     confirmed.collect()
 }

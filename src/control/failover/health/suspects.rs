@@ -5,6 +5,7 @@
 //!
 //! **Invariant:** pods count as unreachable only if some node tried and failed, and no node succeeded for a whole grace
 //! period. A lack of results is never evidence, so trouble in the control plane cannot make a healthy node look dead.
+//! While the senior witness reports, only its failures and those of independent nodes count: see `witnesses`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use super::evidence::{self, Evidence, RemoteProbe};
 use super::probe_history::ProbeHistory;
 use crate::Settings;
 use crate::failover::fence::lease;
-use crate::failover::timing::{FAILOVER_PERIOD, MIN_PING_SPAN, PING_CONFIRMATION, SELECTION_LIFETIME};
+use crate::failover::timing::{FAILOVER_PERIOD, MIN_PING_SPAN, PING_CONFIRMATION, SELECTION_LIFETIME, WITNESS_TIMEOUT};
 use crate::object::header::PodHeader;
 
 /// The number of pods of one node that are pinged.
@@ -39,6 +40,8 @@ pub struct ProbeOrder {
     pub dataplane: String,
     /// The readiness probes of some of its pods.
     pub probes: Vec<RemoteProbe>,
+    /// The name of a node that must be among the senders.
+    pub witness: Option<String>,
 }
 
 /// The result of one node's pings or probes.
@@ -46,6 +49,8 @@ pub struct ProbeOrder {
 pub struct ProbeResult {
     /// The name of the node that was checked.
     pub node: String,
+    /// The name of the node that has checked it.
+    pub witness: String,
     /// When the result arrived, on the model's monotonic clock.
     pub at: Duration,
     /// Whether a pod answered a ping.
@@ -97,6 +102,8 @@ struct Suspect {
     since: Duration,
     silence: Duration,
     order: ProbeOrder,
+    /// When the senior witness or an independent node last reported on it.
+    witnessed_at: Option<Duration>,
     last_success: Option<Duration>,
     /// The times of the first and the latest failed ping since the last success.
     failures: Option<(Duration, Duration)>,
@@ -137,9 +144,17 @@ impl Suspect {
 pub(super) struct Suspects(BTreeMap<String, Suspect>);
 
 impl Suspects {
-    /// Records a result, unless its node is no longer suspected.
-    pub(super) fn record(&mut self, result: &ProbeResult) {
+    /// Records a result, unless its node is no longer suspected. It `is_credible` if it is from the senior witness or
+    /// an independent node.
+    pub(super) fn record(&mut self, result: &ProbeResult, is_credible: bool) {
         let Some(suspect) = self.0.get_mut(&result.node) else { return };
+        let has_failed = !result.serving.unwrap_or(result.reachable);
+        if is_credible {
+            suspect.witnessed_at = Some(result.at);
+        } else if has_failed && result.at < suspect.witnessed_at.unwrap_or(suspect.since) + WITNESS_TIMEOUT {
+            return;
+        }
+
         match result.serving {
             Some(serving) => suspect.history.record(serving, result.at),
             None => {
@@ -149,8 +164,15 @@ impl Suspects {
         }
     }
 
-    /// Suspects exactly these nodes, each with the age of its last heartbeat.
-    pub(super) fn select(&mut self, state: &State, nodes: Vec<(&str, Duration)>, settings: &Settings, now: Duration) {
+    /// Suspects exactly these nodes, each with the age of its last heartbeat. The `senior` witness checks them all.
+    pub(super) fn select(
+        &mut self,
+        state: &State,
+        nodes: Vec<(&str, Duration)>,
+        senior: Option<&str>,
+        settings: &Settings,
+        now: Duration,
+    ) {
         let mut previous = std::mem::take(&mut self.0);
         for (name, silence) in nodes {
             let pods = pod_addresses(state, name);
@@ -160,6 +182,7 @@ impl Suspects {
                 pods.is_host_network || ["none", "cloud"].contains(&settings.network.mode.as_str());
             suspect.order.check_gateway = false;
             suspect.order.addresses = pods.addresses;
+            suspect.order.witness = senior.map(str::to_owned);
             self.0.insert(name.to_owned(), suspect);
         }
     }

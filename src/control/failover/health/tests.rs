@@ -13,6 +13,7 @@ use state::resource::PODS;
 use super::*;
 use crate::failover::outage;
 use crate::harness::{ControllerTestHarness, pod};
+use crate::node::JOIN_TOKEN_LABEL;
 use crate::node::placement::ZONE;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -32,6 +33,14 @@ struct Faults {
     paths: Vec<(u32, u32, PathFault)>,
     /// Whether the senders of pings reach their default gateway.
     reaches_gateway: bool,
+    /// The faults that only the first of the two nodes reports.
+    accusations: Vec<(u32, u32, PathFault)>,
+    /// The nodes that have never responded to the mesh.
+    unproven: Vec<u32>,
+    /// A node that reports every ping and probe as failed.
+    liar: Option<u32>,
+    /// Whether no other node's results arrive.
+    is_witness_mute: bool,
 }
 
 fn silent(nodes: &[u32]) -> Faults {
@@ -48,6 +57,11 @@ fn between(left: &[u32], right: &[u32], fault: PathFault) -> Faults {
     Faults { paths: pairs.filter(|(from, to, _)| from != to).collect(), ..Faults::default() }
 }
 
+fn accuse(witnesses: &[u32], accused: u32) -> Faults {
+    let accusations = witnesses.iter().map(|witness| (*witness, accused, PathFault::Unreachable));
+    Faults { accusations: accusations.collect(), ..Faults::default() }
+}
+
 /// A leader with nodes that run one pod each.
 struct Cluster {
     world: ControllerTestHarness,
@@ -60,9 +74,20 @@ struct Cluster {
 }
 
 impl Cluster {
+    /// Returns a cluster whose nodes have all joined with one token, which makes the weakest witnesses.
     fn new(size: u32) -> Self {
-        let mut world = ControllerTestHarness::with_nodes(size as usize);
-        for number in 1..=size {
+        Self::joined_with(&"a".repeat(size as usize))
+    }
+
+    /// Returns a cluster with a node for each letter, which is its token. `-` stands for the node of a master.
+    fn joined_with(tokens: &str) -> Self {
+        let size = tokens.len() as u32;
+        let mut world = ControllerTestHarness::with_nodes(tokens.len());
+        for (number, token) in (1..).zip(tokens.chars()) {
+            if token != '-' {
+                world
+                    .edit(&Key::node(name(number)), |node| node["metadata"]["labels"][JOIN_TOKEN_LABEL] = json!(token));
+            }
             world.create(PODS, pod(&format!("pod-{number}"), json!({"nodeName": name(number)})));
         }
         world.settle();
@@ -76,17 +101,26 @@ impl Cluster {
     fn collect(&mut self, faults: &Faults) -> Observations {
         let mut observed = Observations::default();
         let gateway_responds = faults.reaches_gateway && self.model.orders().any(|(_, order)| order.check_gateway);
+        let senior = self.model.orders().find_map(|(_, order)| order.witness.clone()).unwrap_or_default();
         for (number, age) in &mut self.silences {
             *age = if faults.silent.contains(number) { *age + SECOND } else { Duration::ZERO };
             observed.silences.insert(name(*number), NodeSilence { age: *age, ..NodeSilence::default() });
             let reachable = !faults.unreachable.contains(number);
             let result = |serving| ProbeResult {
                 node: name(*number),
+                witness: senior.clone(),
                 at: self.now.monotonic,
                 reachable,
                 serving,
                 gateway_responds,
             };
+            if let Some(liar) = faults.liar {
+                let lie = |serving| ProbeResult { witness: name(liar), reachable: false, ..result(serving) };
+                observed.results.extend([lie(None), lie(Some(false))]);
+            }
+            if faults.is_witness_mute {
+                continue;
+            }
             observed.results.push(result(None));
             if reachable {
                 observed.results.push(result(Some(true)));
@@ -94,9 +128,13 @@ impl Cluster {
         }
 
         let directed = faults.paths.iter().flat_map(|&(from, to, fault)| [(from, to, fault), (to, from, fault)]);
-        for (from, to, fault) in directed.filter(|(from, ..)| !faults.silent.contains(from)) {
+        let reported = directed.chain(faults.accusations.iter().copied());
+        for (from, to, fault) in reported.filter(|(from, ..)| !faults.silent.contains(from)) {
             let report = observed.paths.entry(name(from)).or_default();
             report.faults.insert(name(to), fault);
+            if faults.unproven.contains(&to) {
+                report.unproven.insert(name(to));
+            }
             report.peers = self.silences.len() as u32 - 1;
             report.faulty_peers = report.faults.len() as u32;
         }
@@ -295,6 +333,63 @@ fn faulty_paths_degrade_only_the_machine_that_they_have_in_common() {
         cluster.rest(16);
         assert!(cluster.select(Verdict::is_last_choice).is_empty(), "{case}");
     }
+}
+
+#[test]
+fn the_nodes_of_one_token_degrade_no_machine_that_others_reach() {
+    let cut = |left: &[u32], right: &[u32]| between(left, right, PathFault::Unreachable);
+    let invented = |old: &[u32], new: &[u32]| Faults { unproven: new.to_vec(), ..cut(old, new) };
+    for (case, tokens, faults, expected) in [
+        ("two newcomers", "aabb", accuse(&[3, 4], 1), vec![]),
+        ("the token of the accused", "aaaaa", accuse(&[3, 4, 5], 2), vec![]),
+        ("two tokens", "aabc", accuse(&[3, 4], 2), vec![]),
+        ("they drop the packets of the accused", "aabb", cut(&[1], &[3, 4]), vec![]),
+        ("they drop all packets", "aabbb", cut(&[1, 2], &[3, 4, 5]), vec![]),
+        ("they are the oldest nodes", "bbaa", accuse(&[1, 2], 3), vec![]),
+        ("the node of a master is younger", "aa-a", accuse(&[1, 2], 4), vec![]),
+        ("the only other node sees no fault", "-bb", accuse(&[2, 3], 1), vec![]),
+        ("the only other node has never reached them", "-bb", invented(&[1], &[2, 3]), vec![]),
+        ("invented nodes are degraded themselves", "-abb", invented(&[1, 2], &[3, 4]), vec![3_u32, 4]),
+        ("a fault of the oldest of three", "aaa", cut(&[1], &[2, 3]), vec![1]),
+        ("a fault of the only master", "-aa", cut(&[1], &[2, 3]), vec![1]),
+        ("a fault of a worker", "-aa", cut(&[2], &[1, 3]), vec![2]),
+        ("a token for each machine", "abc", cut(&[1], &[2, 3]), vec![1]),
+        ("two tokens confirm", "aabb", accuse(&[1, 3], 2), vec![2]),
+        ("masters confirm", "---", accuse(&[2, 3], 1), vec![1]),
+    ] {
+        let mut cluster = Cluster::joined_with(tokens);
+        cluster.flap(&faults, 12, 3);
+        assert_eq!(cluster.select(Verdict::is_last_choice), expected, "{case}");
+    }
+}
+
+#[test]
+fn accusers_neither_worsen_a_fault_nor_count_after_their_deletion() {
+    let mut cluster = Cluster::joined_with("aabb");
+    cluster.run(&Faults { paths: vec![(1, 2, PathFault::Loss)], ..accuse(&[3, 4], 1) }, 15);
+    let node = cluster.world.state.get(&Key::node(name(1))).expect("a Node");
+    assert_eq!(Degradation::of(node), Some(Degradation::Loss));
+
+    let mut cluster = Cluster::joined_with("---");
+    cluster.run(&accuse(&[8, 9], 1), 15);
+    assert!(cluster.select(Verdict::is_last_choice).is_empty());
+}
+
+#[test]
+fn failed_pings_of_a_newer_node_count_only_if_the_senior_witness_stays_mute() {
+    let lies = Faults { liar: Some(3), ..silent(&[1]) };
+    let only_lies = Faults { is_witness_mute: true, ..lies.clone() };
+    let mut cluster = Cluster::new(4);
+    for _ in 0..3 {
+        cluster.run(&only_lies, 25);
+        let node = cluster.world.state.get(&Key::node(name(1))).expect("a Node");
+        assert_ne!(evidence::Evidence::of(node), Some(evidence::Evidence::Frozen));
+        cluster.run(&lies, 1);
+    }
+    assert!(cluster.condemned.is_empty());
+
+    cluster.run(&only_lies, 35);
+    assert_eq!(cluster.with_health(Health::Down), [1]);
 }
 
 #[test]

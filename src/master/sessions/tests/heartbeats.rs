@@ -35,6 +35,47 @@ impl TestSession {
             }
         }
     }
+
+    /// Reports every ping as failed, in the name of the node `witness`.
+    async fn fail_pings(&mut self, witness: &str) {
+        while let Some(received) = self.down.next().await {
+            let Some(Down::Ping(request)) = received.expect("no error").message else { continue };
+            let node = request.targets[0].node.clone();
+            let results = vec![pb::PingResult { node, witness: witness.into(), ..Default::default() }];
+            let response = Up::Ping(pb::PingResponse { id: request.id, results });
+            self.up.send(Ok(pb::NodeMessage { message: Some(response) })).await.expect("an open session");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_senior_witness_is_always_asked_and_no_node_responds_in_its_name() {
+    let mut state = cluster();
+    let names = Vec::from_iter((1..=8).map(|number| format!("node-{number}")));
+    for name in &names {
+        let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+        store(&mut state, "nodes", &json!({"metadata": {"name": name, "uid": name}, "status": status}));
+    }
+    let (sessions, _senders) = sessions(state);
+    let mut open = Vec::new();
+    for name in &names {
+        open.push(TestSession::open(&sessions, name).await);
+    }
+
+    let addresses = vec!["10.244.1.2".to_owned()];
+    let target = pb::PingTarget { node: "n1".into(), addresses, witness: "node-8".into(), ..Default::default() };
+    let senders = Mutex::new(Vec::new());
+    let rounds = sessions.run_pings(|results| {
+        senders.lock().extend(results.into_iter().map(|result| result.witness));
+        std::future::ready(vec![target.clone()])
+    });
+    let nodes = futures::future::join_all(open.iter_mut().map(|session| session.fail_pings("node-8")));
+    let one_round = tokio::time::timeout(Duration::from_millis(700), futures::future::join(rounds, nodes));
+    one_round.await.expect_err("the rounds never end");
+
+    let mut senders = senders.into_inner();
+    senders.sort();
+    assert_eq!(senders, ["node-2", "node-3", "node-4", "node-8"]);
 }
 
 #[tokio::test(start_paused = true)]
