@@ -86,7 +86,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 
     if let Some(current) = state.get(key) {
         let node = sync_node(key, current, cx, &mut plan)?;
-        let mut policy = status::Policy::new(state, current);
+        let mut policy = status::Policy::new(state, &key.name, current);
         for &(key, pod) in &pods {
             if plan.writes.is_full() {
                 break;

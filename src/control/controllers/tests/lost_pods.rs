@@ -10,6 +10,7 @@ use crate::failover::health::NodeLivenessObservations;
 use crate::failover::outage;
 use crate::failover::replica::{self, Mark};
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
+use crate::node::JOIN_TOKEN_LABEL;
 use crate::object::header::PodHeader;
 
 /// Adds `node-2`, and lets ten seconds pass after `node-1` has died.
@@ -71,6 +72,24 @@ fn the_pods_of_an_isolated_ready_node_have_one_stand_in_until_its_repair() {
         world.advance(Duration::from_secs(120));
         assert_eq!(Vec::from_iter(world.pods().into_iter().map(|(key, _)| key)), [original], "{cause}");
     }
+}
+
+#[test]
+fn nodes_that_joined_with_a_token_get_no_stand_in_for_an_older_pod_of_a_ready_node() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    world.create(DEPLOYMENTS, deployment("older", 1));
+    world.settle();
+    let second = world.create(NODES, node("node-2"));
+    world.edit(&second, |node| node["metadata"]["labels"][JOIN_TOKEN_LABEL] = json!("a"));
+    world.change(&second, "spec.unschedulable", true.into());
+    world.create(DEPLOYMENTS, deployment("newer", 1));
+    world.settle();
+    world.change(&second, "spec.unschedulable", false.into());
+
+    let taint = json!({"key": crate::failover::health::DEGRADED, "value": "unreachable", "effect": "PreferNoSchedule"});
+    world.change(&Key::node("node-1"), "spec.taints", json!([taint]));
+    world.advance(Duration::from_secs(60));
+    assert_eq!(["older", "newer"].map(|name| pods_on(&world, "node-2", name)), [0, 1]);
 }
 
 #[test]

@@ -9,6 +9,9 @@
 //! | is lost, and it or its node is Ready again and reachable | [`Step::MarkReturned`] |
 //! | is a replica that a shutdown has ended | [`Step::Delete`] |
 //!
+//! Only a pod that is younger than the senior witness is lost for that reason. Nodes that have joined later could
+//! otherwise take it by dropping the packets of its healthy node.
+//!
 //! | Node | Its pod is down |
 //! |---|---|
 //! | `storage_grace` lasts, and the pod holds data | no |
@@ -24,14 +27,14 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Service;
 use state::resource::{PODS, REPLICA_SETS, REPLICATION_CONTROLLERS};
-use state::{Key, Record, Resource, State};
+use state::{Key, Record, Resource, Revision, State};
 
 use super::pod_deletion::was_shut_down;
 use super::{Role, can_overlap};
 use crate::failover::clock::Clock;
 use crate::failover::fence::lease;
 use crate::failover::health::evidence::{Evidence, RemoteProbe};
-use crate::failover::health::{Degradation, Health, STATUS_UNKNOWN_REASON, Verdict, storage_grace, taints};
+use crate::failover::health::{self, Degradation, Health, STATUS_UNKNOWN_REASON, Verdict, storage_grace, taints};
 use crate::failover::timing::{self, LAST_ENDPOINT_POLL, NODE_JOIN_TIMEOUT};
 use crate::network::backends;
 use crate::object::header::{NodeHeader, PodHeader};
@@ -61,18 +64,22 @@ pub(crate) struct Policy<'a> {
     node: &'a Record,
     is_out_of_service: bool,
     is_isolated: bool,
+    /// If the node is isolated, the revision after which a pod must have been created to get a stand-in.
+    witnessed_since: Option<Revision>,
     /// For each Service that has been checked, whether it has an endpoint that is known to serve.
     served: BTreeMap<Key, bool>,
 }
 
 impl<'a> Policy<'a> {
-    /// Creates the policy for the pods of this Node.
-    pub fn new(state: &'a State, node: &'a Record) -> Self {
+    /// Creates the policy for the pods of the Node `name`.
+    pub fn new(state: &'a State, name: &str, node: &'a Record) -> Self {
+        let is_isolated = Degradation::of(node).is_some_and(Degradation::isolates_pods);
         Self {
             state,
             node,
             is_out_of_service: taints::is_out_of_service(node),
-            is_isolated: Degradation::of(node).is_some_and(Degradation::isolates_pods),
+            is_isolated,
+            witnessed_since: if is_isolated { health::witnessed_since(state, name) } else { None },
             served: BTreeMap::new(),
         }
     }
@@ -102,7 +109,8 @@ impl<'a> Policy<'a> {
                 }
             }
             Role::Replica | Role::Returned | Role::Restored | Role::Rebalancing => {
-                if self.is_isolated && header.is_active() && can_overlap(self.state, key, pod) {
+                let is_witnessed = self.witnessed_since.is_some_and(|revision| revision < pod.created);
+                if is_witnessed && header.is_active() && can_overlap(self.state, key, pod) {
                     return Some(Step::MarkLost);
                 }
             }
