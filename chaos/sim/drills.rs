@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::failover::health::taints::OUT_OF_SERVICE;
-use control::failover::timing::RESTART_GRACE;
+use control::failover::health::{Health, Verdict};
+use control::failover::timing::{DEGRADED_AFTER, RECOVERED_AFTER, RESTART_GRACE};
 use control::object::header::NodeHeader;
 use futures::future::BoxFuture;
 use http::Method;
@@ -20,6 +21,7 @@ use tokio::time::sleep;
 use super::absence;
 use super::cluster::SimCluster;
 use super::faults::lasting::LastingFault;
+use super::hostile;
 use super::master_drills;
 use super::nodes;
 use super::stability::SimFaultTarget;
@@ -98,6 +100,16 @@ pub const ALL: &[Drill] = &[
         name: "late-boot",
         about: "a machine that boots a minute after all masters keeps its pods; afterwards failover takes 15 s again",
         script: Script::Node(|world, node| Box::pin(late_boot(world, node))),
+    },
+    Drill {
+        name: "hostile-nodes",
+        about: "six new nodes lie in every message, and affect no pod, Secret, image or address of a healthy node",
+        script: Script::Node(|world, _| Box::pin(hostile::run(world))),
+    },
+    Drill {
+        name: "one-token",
+        about: "nodes that joined with one token still get an isolated node degraded, and a dead one replaced in 15 s",
+        script: Script::Node(|world, node| Box::pin(one_token(world, node))),
     },
     sick_master("disk-hung", "a master's disk completes no write", LastingFault::DiskHung),
     sick_master("disk-slow", "each sync of a master's log takes 3 s", LastingFault::DiskSlow),
@@ -242,7 +254,25 @@ async fn late_boot(cluster: &Arc<SimCluster>, node: u64) -> Result<(), String> {
     wait_for_failover(cluster, node, &[STATELESS], FAILOVER_TIMEOUT).await
 }
 
-async fn begin_restart(cluster: &SimCluster, node: u64) -> Result<(), String> {
+async fn one_token(cluster: &Arc<SimCluster>, node: u64) -> Result<(), String> {
+    hostile::share_token(cluster).await?;
+    let _exemption = cluster.stability.exempt(SimFaultTarget::Machine(nodes::name(node)));
+    let others = cluster.nodes.ids().into_iter().filter(|other| *other != node);
+    let paths = Vec::from_iter(others.flat_map(|other| [(node, other), (other, node)]));
+    cluster.net.block(&paths);
+    wait_for_failover(cluster, node, &[STATELESS], DEGRADED_AFTER + FAILOVER_TIMEOUT).await?;
+
+    cluster.net.unblock(&paths);
+    let is_healthy = || {
+        let state = cluster.stability.state();
+        state.get(&Key::node(nodes::name(node))).is_some_and(|node| Verdict::of(node).health == Health::Healthy)
+    };
+    cluster.wait_until("the node recovers", RECOVERED_AFTER + OBSERVATION_PERIOD, is_healthy).await?;
+    machine_failure(cluster, node).await
+}
+
+/// Announces the restart of a node's kubelet, and ends that kubelet.
+pub(super) async fn begin_restart(cluster: &SimCluster, node: u64) -> Result<(), String> {
     if !cluster.announce_restart(node).await {
         return Err("the masters did not acknowledge the restart".into());
     }

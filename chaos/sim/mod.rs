@@ -21,6 +21,7 @@ pub mod drills;
 pub mod entropy;
 pub mod failover;
 pub mod faults;
+mod hostile;
 mod liveness;
 mod master_drills;
 pub mod mutants;

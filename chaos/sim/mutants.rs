@@ -131,6 +131,10 @@ pub const ALL: &[MutationTestBug] = &[
         nodes: 3,
         ..exposed_by_drill("short-absence", "hasty-eviction", "a pod is evicted before its replacement is Ready")
     },
+    MutationTestBug {
+        nodes: 3,
+        ..exposed_by_drill("hostile-nodes", "any-node-is-a-witness", "nodes of one token count as independent")
+    },
     exposed_by_drill("disk-hung", "hung-leader", "a leader keeps leading although its disk hangs"),
     exposed_by_drill("disk-full", "unfit-leader", "a leader ignores the verdict that it may not lead"),
     exposed_by_drill("inbound-blocked", "blocked-leader", "a leader ignores that its followers cannot reach it"),

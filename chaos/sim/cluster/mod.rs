@@ -60,6 +60,8 @@ pub struct SimCluster {
     /// Cancelled when the fault phase is over.
     pub healed: CancellationToken,
     pub nodes: SimNodes,
+    /// The names of the hostile nodes, which have stopped responding to the probes of `nodes`.
+    pub hostile_nodes: Mutex<Vec<String>>,
     pub stability: StaticStabilityChecker,
     /// The machines of a plan, which the masters can reboot and upgrade.
     pub plan_machines: OnceLock<Arc<SimMachines>>,
@@ -149,6 +151,7 @@ impl SimCluster {
             stop_workloads: CancellationToken::new(),
             healed: CancellationToken::new(),
             nodes: SimNodes::default(),
+            hostile_nodes: Mutex::default(),
             stability: StaticStabilityChecker::default(),
             plan_machines: OnceLock::new(),
             machines: Mutex::default(),

@@ -154,9 +154,13 @@ impl Host for SimHost {
         let mut peers = self.world.nodes.ids();
         peers.retain(|other| *other != self.node);
         let mut faults = Vec::from_iter(peers.iter().filter_map(|other| self.path_fault(*other)));
+        let hostile = self.world.hostile_nodes.lock();
+        for node in hostile.iter().cloned() {
+            faults.push(pb::PathFault { node, kind: Kind::Unreachable.into(), ..Default::default() });
+        }
         let faulty_peers = faults.len() as u32;
         faults.truncate(MAX_PATH_FAULTS);
-        Some(pb::PathReport { peers: peers.len() as u32, faulty_peers, faults })
+        Some(pb::PathReport { peers: (peers.len() + hostile.len()) as u32, faulty_peers, faults })
     }
 
     async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
