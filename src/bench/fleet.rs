@@ -112,7 +112,7 @@ impl HollowNodeFleet {
             stop: CancellationToken::new(),
             dir: dir.context("cannot write to /dev/shm")?,
             threads: HollowNodeThreads::start().context("cannot start threads")?,
-            token: admin::create_token(access, false, true, READY_TIMEOUT, "hollow nodes of hactl-bench").await?,
+            token: admin::request_token(access, token_request()).await?,
         })
     }
 
@@ -308,6 +308,12 @@ async fn watch_nodes(masters: ApiServerEndpoints, run_id: String, readiness: wat
         last_error = error;
         tokio::time::sleep(WATCH_RETRY_DELAY).await;
     }
+}
+
+/// Returns the request for a token with which any number of nodes can join at once.
+fn token_request() -> rpc::pb::CreateTokenRequest {
+    let default = admin::token_request(false, true, "hollow nodes of hactl-bench");
+    rpc::pb::CreateTokenRequest { ttl_seconds: READY_TIMEOUT.as_secs(), nodes_max: 0, ..default }
 }
 
 #[cfg(test)]

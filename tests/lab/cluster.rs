@@ -106,18 +106,27 @@ impl Lab {
         first.printed_join(Role::Node)?;
         self.use_kubeconfig_of(first)?;
         self.wait_until_joined(first)?;
-        self.join_in_order(others, first, &topology.settings)?;
+        self.join_in_order(others, first, topology)?;
 
         // The kubeconfig of the last master to join lists all masters.
         self.use_kubeconfig_of(others.iter().rfind(|machine| machine.spec.role.is_master()).unwrap_or(first))
     }
 
     /// Joins one machine after another. Their commands overlap, because each watches its node for 15 s after the join.
-    fn join_in_order(&self, machines: &[Arc<Machine>], first: &Machine, settings: &[String]) -> Result<()> {
+    fn join_in_order(&self, machines: &[Arc<Machine>], first: &Machine, topology: &Topology) -> Result<()> {
         let Some((machine, rest)) = machines.split_first() else { return Ok(()) };
+        let masters = topology.machines.iter().filter(|spec| spec.role.is_master()).count();
+        // The tokens that `init` prints admit two masters and ten nodes.
+        let fits_printed = masters <= 3 && topology.machines.len() <= 11;
         std::thread::scope(|scope| -> Result<()> {
-            let command = scope.spawn(|| machine.join(first, machine.spec.role, settings));
-            let joined = self.wait_until_joined(machine).and_then(|()| self.join_in_order(rest, first, settings));
+            let command = scope.spawn(|| {
+                if fits_printed {
+                    machine.join(first, machine.spec.role, &topology.settings)
+                } else {
+                    self.join(machine, first, topology)
+                }
+            });
+            let joined = self.wait_until_joined(machine).and_then(|()| self.join_in_order(rest, first, topology));
             command.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
             joined
         })
@@ -133,7 +142,7 @@ impl Lab {
             return self.local_up(topology);
         }
         let role = machine.spec.role;
-        let created = wait_for("a join token", JOIN_TIMEOUT, || self.query(&["token", "create", role.token_flag()]))?;
+        let created = wait_for("a join token", JOIN_TIMEOUT, || self.query(&["token", "create", "--master", "--node"]))?;
         let token = created["token"].as_str().context("`hactl cluster token create` printed no token")?;
 
         let address = SocketAddr::new(via.addresses()[0], 6443).to_string();

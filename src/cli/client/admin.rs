@@ -12,6 +12,14 @@ use super::credentials::{KubeconfigFlags, wrong_cluster_hint};
 
 /// Timeout of one gRPC call to a master.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// The default number of masters that a join token may add, which turns one master into three.
+pub const TOKEN_MASTERS: u32 = 2;
+/// The default number of nodes that may join with a token.
+pub const TOKEN_NODES: u32 = 10;
+/// The default lifetime of a token for masters, in hours. It gives all keys, like kubeadm's certificate key.
+pub const MASTER_TOKEN_HOURS: u64 = 2;
+/// The default lifetime of a token that is only for nodes, in hours, as in kubeadm.
+pub const NODE_TOKEN_HOURS: u64 = 24;
 
 /// Returns a gRPC client for the cluster's masters that authenticates with the administrator's certificate.
 pub async fn masters_client(access: &KubeconfigFlags) -> Result<rpc::client::FailoverClient> {
@@ -128,7 +136,20 @@ pub async fn revoke_token(access: &KubeconfigFlags, id: &str) -> Result<()> {
     Ok(())
 }
 
-/// Creates a join token for the given roles that expires after `ttl`. `why` is stored as its description.
+/// Returns the request for a join token with the given roles and the default limits. `why` is its description.
+pub fn token_request(master: bool, node: bool, why: &str) -> pb::CreateTokenRequest {
+    let hours = if master { MASTER_TOKEN_HOURS } else { NODE_TOKEN_HOURS };
+    pb::CreateTokenRequest {
+        master,
+        node,
+        ttl_seconds: hours * 3600,
+        description: why.to_owned(),
+        masters_max: TOKEN_MASTERS,
+        nodes_max: TOKEN_NODES,
+    }
+}
+
+/// Creates a join token for one machine with the given roles, which expires after `ttl`. `why` is its description.
 pub async fn create_token(
     access: &KubeconfigFlags,
     master: bool,
@@ -137,8 +158,8 @@ pub async fn create_token(
     why: &str,
 ) -> Result<String> {
     let ttl_seconds = ttl.as_secs();
-    let description = why.to_owned();
-    request_token(access, pb::CreateTokenRequest { master, node, ttl_seconds, description, nodes_max: 0 }).await
+    let request = pb::CreateTokenRequest { ttl_seconds, masters_max: 1, nodes_max: 1, ..token_request(master, node, why) };
+    request_token(access, request).await
 }
 
 /// Creates the join token that `request` describes.

@@ -195,10 +195,18 @@ async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAdd
             "It points to this master. For one that uses the virtual IP {address}: hactl cluster kubeconfig -o FILE"
         );
     }
-    println!("\nThe tokens in these commands are secret and valid for 24 hours.");
-    println!("On two more machines, to add them as masters (add --node to run pods there too):");
+    println!("\nThe tokens in these commands are secret. `hactl cluster token create` prints further ones.");
+    println!(
+        "On {} more machines within {} hours, to add them as masters (add --node to run pods there too):",
+        admin::TOKEN_MASTERS,
+        admin::MASTER_TOKEN_HOURS
+    );
     println!("  hactl cluster join {} --master --token {master}", master::shell_word(&info.api_address));
-    println!("On any further machine, to add it as a node that only runs pods:");
+    println!(
+        "On up to {} machines within {} hours, to add them as nodes that only run pods:",
+        admin::TOKEN_NODES,
+        admin::NODE_TOKEN_HOURS
+    );
     println!("  hactl cluster join {} --node --token {node}", master::shell_word(&info.api_address));
     init_secrets::create_recovery_key(&access).await
 }

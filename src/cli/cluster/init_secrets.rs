@@ -15,8 +15,6 @@ use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::output::print_error;
 use crate::cli::recovery_key::{self, SetKeyError};
 
-/// Lifetime of the join tokens that `init` prints.
-const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 /// How long one step is retried.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,7 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub async fn create_token(access: &KubeconfigFlags, master: bool, description: &str) -> Result<String> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
-        match admin::create_token(access, master, true, TOKEN_TTL, description).await {
+        match admin::request_token(access, admin::token_request(master, true, description)).await {
             Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_INTERVAL).await,
             outcome => return outcome,
         }

@@ -167,6 +167,7 @@ impl Cluster for ClusterService {
             description: request.description,
             pin,
             nodes_max,
+            masters_max: request.masters_max,
             ..Default::default()
         };
         self.delete_expired_tokens().await?;
@@ -186,6 +187,8 @@ impl Cluster for ClusterService {
             .into_iter()
             .filter(|token| token.expires > now)
             .map(|token| pb::TokenInfo {
+                masters_left: remaining(token.masters_max, token.member_ids.len()),
+                nodes_left: remaining(token.nodes_max, token.node_uids.len()),
                 id: token.id,
                 master: token.master,
                 node: token.node,
@@ -353,6 +356,11 @@ impl ClusterService {
         }
         records::delete_tokens(&self.replica, &expired, Timestamp::now()).await
     }
+}
+
+/// Returns how many more machines a token admits, or `None` if `limit` is 0, which means no limit.
+fn remaining(limit: u32, joined: usize) -> Option<u32> {
+    if limit == 0 { None } else { Some(limit.saturating_sub(joined as u32)) }
 }
 
 /// Returns the IDs of the tokens that have expired at the Unix time `now`, except those that expired last.

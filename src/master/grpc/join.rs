@@ -123,18 +123,27 @@ impl Registrar {
         if request.node {
             command = self.join_node(&state, &token, request, response).await?;
         }
+        let mut dead = None;
+        let mut added_member = None;
         if request.master {
-            let dead = self.member_to_replace(&state, request).await?;
+            dead = self.member_to_replace(&state, request).await?;
             self.check_addresses(&state, request, dead)?;
             let registration = self.join_master(&state, request, response)?;
             command.preconditions.extend(registration.preconditions);
             command.ops.extend(registration.ops);
-
-            // Every check has passed before anything is removed.
-            if let Some(dead) = dead {
-                tracing::warn!(member = dead, name = request.replaces, "a dead master is replaced");
-                self.members.remove(dead).await?;
+            if dead.is_none() && records::member(&state, response.member_id).is_none() {
+                added_member = Some(response.member_id);
             }
+        }
+        let node_uid = if request.node { Some(response.node_uid.as_str()) } else { None };
+        join_receipts::charge(&state, &token, node_uid, added_member, self.now(), &mut command)?;
+
+        // Every check has passed before anything is removed.
+        if let Some(dead) = dead {
+            tracing::warn!(member = dead, name = request.replaces, "a dead master is replaced");
+            self.members.remove(dead).await?;
+        }
+        if request.master {
             response.members = self.members.current();
         }
         if command.ops.is_empty() {

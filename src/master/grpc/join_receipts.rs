@@ -64,8 +64,7 @@ impl JoinId {
     }
 }
 
-/// Adds to `command` the receipt for the Node `uid`, and counts that Node against the token's limit. A retry adds
-/// nothing.
+/// Adds to `command` the receipt for the Node `uid`. A retry adds nothing.
 ///
 /// # Errors
 /// `PERMISSION_DENIED` if the token is used up, or has admitted this join as a Node with another UID.
@@ -94,15 +93,40 @@ pub(super) fn record(
     }
     command.preconditions.push(Precondition::absent(key.clone()));
     command.ops.push(StoreTransactionOp::put(records::put(key, &uid, false, now)));
-    if token.nodes_max == 0 {
+    Ok(())
+}
+
+/// Adds to `command` the write that counts a Node's UID and an added member's ID against the token's limits. Neither
+/// counts twice.
+///
+/// # Errors
+/// `PERMISSION_DENIED` if the token is used up.
+pub(super) fn charge(
+    state: &State,
+    token: &JoinTokenRecord,
+    node_uid: Option<&str>,
+    member_id: Option<u64>,
+    now: jiff::Timestamp,
+    command: &mut Command,
+) -> Result<(), Status> {
+    let mut counted = token.clone();
+    if token.nodes_max > 0 {
+        counted.node_uids.extend(node_uid.map(str::to_owned));
+    }
+    if token.masters_max > 0 {
+        counted.member_ids.extend(member_id);
+    }
+    if counted == *token {
         return Ok(());
     }
 
-    let mut counted = token.clone();
-    counted.node_uids.insert(uid.to_owned());
-    if counted.node_uids.len() > token.nodes_max as usize {
-        return Err(denied(&format!("the token has reached its limit of {} nodes", token.nodes_max)));
+    if counted.member_ids.len() > token.masters_max as usize {
+        return Err(denied(&format!("the token is used up: it has reached --max-masters {}", token.masters_max)));
     }
+    if counted.node_uids.len() > token.nodes_max as usize {
+        return Err(denied(&format!("the token is used up: it has reached --max-nodes {}", token.nodes_max)));
+    }
+
     let key = records::token_key(&token.id);
     let stored = state.get(&key).ok_or_else(|| denied("the token was revoked"))?;
     command.preconditions.push(Precondition::revision(key.clone(), stored.revision));

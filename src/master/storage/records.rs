@@ -54,6 +54,12 @@ pub struct JoinTokenRecord {
     /// The UIDs of the nodes that have joined with this token. Recorded only if `nodes_max` is set.
     #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
     pub node_uids: std::collections::BTreeSet<String>,
+    /// Maximum number of masters that this token may add; 0 means no limit.
+    #[serde(default)]
+    pub masters_max: u32,
+    /// The IDs of the members that this token has added. Recorded only if `masters_max` is set.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
+    pub member_ids: std::collections::BTreeSet<u64>,
 }
 
 /// The registry entry of a Raft member ID that was allocated, including the IDs of removed members.

@@ -19,6 +19,10 @@ async fn start_cluster() -> (RunningTestMaster, Client) {
 /// Returns a request to join as the node `name`, with a new token. The nonce depends only on the name.
 async fn request(client: &mut Client, name: &str, nodes_max: u32) -> pb::JoinRequest {
     let options = pb::CreateTokenRequest { master: true, node: true, nodes_max, ..Default::default() };
+    request_with(client, name, options).await
+}
+
+async fn request_with(client: &mut Client, name: &str, options: pb::CreateTokenRequest) -> pb::JoinRequest {
     let created = client.create_token(options).await.expect("a token").into_inner();
     let token = rpc::token::JoinToken::parse(&created.token).expect("valid");
     let (_, csr) = rpc::pki::signing_request().expect("a key");
@@ -132,5 +136,26 @@ async fn a_machine_of_an_unsupported_build_is_not_registered() {
     let older = pb::JoinRequest { name: "older".into(), wire_version: 0, wire_needs: 0, ..valid.clone() };
     assert_eq!(send(&client, &older).await, Err(tonic::Code::FailedPrecondition));
     send(&client, &valid).await.expect("the token is unused");
+    one.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_adds_no_more_masters_than_its_limit() {
+    let (one, mut client) = start_cluster().await;
+    let options = pb::CreateTokenRequest { master: true, node: true, masters_max: 2, nodes_max: 5, ..Default::default() };
+    let valid = request_with(&mut client, "", options).await;
+    for (name, master, expected) in [
+        ("a", true, Ok(())),
+        ("b", true, Ok(())),
+        ("c", true, Err(tonic::Code::PermissionDenied)),
+        ("b", true, Ok(())),
+        ("d", false, Ok(())),
+    ] {
+        let join = pb::JoinRequest { master, name: name.into(), nonce: name.into(), ..valid.clone() };
+        assert_eq!(send(&client, &join).await.map(drop), expected, "{name}");
+    }
+
+    let listed = client.list_tokens(pb::ListTokensRequest {}).await.expect("a list").into_inner().tokens;
+    assert_eq!((listed[0].masters_left, listed[0].nodes_left), (Some(0), Some(2)));
     one.stop().await;
 }

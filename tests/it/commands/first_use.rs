@@ -15,6 +15,14 @@ fn basic_commands_print_accurate_messages() {
     local.ok(&["cluster", "token", "create", "--node"]);
     let list = local.ok(&["cluster", "token", "list"]);
     assert!(list.contains("23h59m") || list.contains("24h"), "{list}");
+    assert!(list.contains("10 nodes"), "{list}");
+    let ignored = local.fails(&["cluster", "token", "create", "--master", "--max-nodes", "1"]);
+    assert!(ignored.contains("--max-nodes needs --node"), "{ignored}");
+    let created = local.hactl(&["cluster", "token", "create", "--master"]);
+    assert!(text(&created.stderr).contains("admits 2 masters for 2h"), "{created:?}");
+    let list = local.ok(&["cluster", "token", "list"]);
+    let row = list.lines().find(|row| row.contains("2 masters")).expect("a token for two masters");
+    assert!(row.contains(" 1h59m") || row.contains(" 2h"), "{list}");
 
     let again = local.hactl(&["local", "start", "master-1"]);
     assert!(text(&again.stderr).contains("master-1 runs already (pid "), "{again:?}");

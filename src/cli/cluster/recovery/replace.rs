@@ -340,11 +340,9 @@ impl ReplaceMasterArgs {
         }
         let mut client = ClusterClient::new(admin::masters_client(access).await?.connect_to(&address).await?);
         let request = pb::CreateTokenRequest {
-            master: true,
-            node: false,
             ttl_seconds: TOKEN_TTL.as_secs(),
-            nodes_max: 0,
-            description: "for `hactl cluster replace`".to_owned(),
+            masters_max: 1,
+            ..admin::token_request(true, false, "for `hactl cluster replace`")
         };
         let created = client.create_token(admin::with_timeout(request)).await.map_err(admin::rpc_error);
         Ok((address, created.context("cannot create a token")?.into_inner().token))

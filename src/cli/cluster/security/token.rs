@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use daemon::settings::units;
 use rpc::pb;
 use serde_json::json;
@@ -28,11 +28,11 @@ pub enum JoinTokenCommand {
 /// Create a join token
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  # Create a token for nodes
-  sudo hactl cluster token create --node
+  # Create a token for three nodes
+  sudo hactl cluster token create --node --max-nodes 3
 
   # Create a token for a master that also runs pods, valid for ten minutes
-  sudo hactl cluster token create --master --node --ttl 10m")]
+  sudo hactl cluster token create --master --node --max-masters 1 --max-nodes 1 --ttl 10m")]
 pub struct CreateArgs {
     /// Allow masters to join with the token
     #[arg(long)]
@@ -40,11 +40,16 @@ pub struct CreateArgs {
     /// Allow nodes to join with the token (the default without --master)
     #[arg(long)]
     node: bool,
-    /// Lifetime of the token
-    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = units::duration)]
-    ttl: Duration,
-    /// Maximum number of nodes that may join with the token [default: unlimited]
-    #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Lifetime of the token [default: 2h with --master, otherwise 24h]
+    #[arg(long, value_name = "DURATION", value_parser = units::duration)]
+    ttl: Option<Duration>,
+    /// Maximum number of masters that the token may add; one that replaces a dead master does not count [default: 2]
+    #[arg(long, value_name = "MASTERS")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    max_masters: Option<u32>,
+    /// Maximum number of nodes that may join with the token [default: 10]
+    #[arg(long, value_name = "NODES")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     max_nodes: Option<u32>,
     /// Description of the token's purpose
     #[arg(long, value_name = "TEXT", default_value = "")]
@@ -95,18 +100,20 @@ impl JoinTokenCommand {
 impl CreateArgs {
     async fn run(self) -> Result<()> {
         let node = self.node || !self.master;
-        let request = pb::CreateTokenRequest {
-            master: self.master,
-            node,
-            ttl_seconds: self.ttl.as_secs(),
-            description: self.description,
-            nodes_max: self.max_nodes.unwrap_or(0),
-        };
+        ensure!(node || self.max_nodes.is_none(), "--max-nodes needs --node; for masters, use --max-masters");
+        ensure!(self.master || self.max_masters.is_none(), "--max-masters needs --master");
+
+        let default = admin::token_request(self.master, node, &self.description);
+        let ttl_seconds = self.ttl.map_or(default.ttl_seconds, |ttl| ttl.as_secs());
+        ensure!(ttl_seconds > 0, "--ttl must be at least 1s");
+        let masters_max = self.max_masters.unwrap_or(default.masters_max);
+        let nodes_max = self.max_nodes.unwrap_or(default.nodes_max);
+        let request = pb::CreateTokenRequest { ttl_seconds, masters_max, nodes_max, ..default };
         let token = admin::request_token(&self.access, request).await?;
         if self.output.is_some() {
             println!(
                 "{}",
-                json!({ "token": token, "master": self.master, "node": node, "ttlSeconds": self.ttl.as_secs() })
+                json!({ "token": token, "master": self.master, "node": node, "ttlSeconds": ttl_seconds })
             );
             return Ok(());
         }
@@ -118,6 +125,17 @@ impl CreateArgs {
             _ => "--node",
         };
         println!("hactl cluster join {} {roles} --token {token}", master::shell_word(address));
+
+        let id = rpc::token::JoinToken::parse(&token)?.id;
+        let machines = format_roles(&pb::TokenInfo {
+            master: self.master,
+            node,
+            masters_left: Some(masters_max),
+            nodes_left: Some(nodes_max),
+            ..Default::default()
+        });
+        let lifetime = format_lifetime(i64::try_from(ttl_seconds)?);
+        note(format!("The token admits {machines} for {lifetime}. `hactl cluster token revoke {id}` revokes it."));
         Ok(())
     }
 }
@@ -135,6 +153,7 @@ impl ListArgs {
                     json!({
                         "id": token.id, "master": token.master, "node": token.node, "expires": token.expires,
                         "description": token.description, "outdated": token.outdated,
+                        "mastersLeft": token.masters_left, "nodesLeft": token.nodes_left,
                     })
                 })
                 .collect();
@@ -148,17 +167,28 @@ impl ListArgs {
         let now = rpc::pki::unix_now();
         let mut rows = vec![["ID", "FOR", "VALID FOR", "DESCRIPTION"].map(str::to_owned).to_vec()];
         for token in tokens {
-            let roles = match (token.master, token.node) {
-                (true, true) => "masters, nodes",
-                (true, false) => "masters",
-                _ => "nodes",
-            };
+            let roles = format_roles(&token);
             let left = if token.outdated { OUTDATED.to_owned() } else { format_lifetime(token.expires - now) };
-            rows.push(vec![token.id, roles.to_owned(), left, token.description]);
+            rows.push(vec![token.id, roles, left, token.description]);
         }
         print!("{}", table(&rows));
         Ok(())
     }
+}
+
+/// Formats the machines that may still join with a token: `1 master, 10 nodes`, or `nodes` without a limit.
+fn format_roles(token: &pb::TokenInfo) -> String {
+    let mut parts = Vec::new();
+    for (role, is_admitted, left) in [("master", token.master, token.masters_left), ("node", token.node, token.nodes_left)] {
+        if is_admitted {
+            parts.push(match left {
+                None => format!("{role}s"),
+                Some(1) => format!("1 {role}"),
+                Some(count) => format!("{count} {role}s"),
+            });
+        }
+    }
+    parts.join(", ")
 }
 
 /// Formats a remaining lifetime in its two largest units: `24h`, `23h59m`, `9m30s`.
