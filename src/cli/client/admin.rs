@@ -146,6 +146,7 @@ pub fn token_request(master: bool, node: bool, why: &str) -> pb::CreateTokenRequ
         description: why.to_owned(),
         masters_max: TOKEN_MASTERS,
         nodes_max: TOKEN_NODES,
+        node_name: String::new(),
     }
 }
 

@@ -161,10 +161,16 @@ async fn delete_if_silent(access: &KubeconfigFlags, name: &str) -> Result<()> {
 async fn register(data_dir: &Path, epoch: u64, address: &str, name: &str) -> Result<InstalledNodeConfig> {
     let progress = ProgressLine::start(format!("registering the node {name}"));
     let access = access(data_dir, address);
+    let request = pb::CreateTokenRequest {
+        ttl_seconds: TOKEN_TTL.as_secs(),
+        nodes_max: 1,
+        node_name: name.to_owned(),
+        ..admin::token_request(false, true, "for the node of a master")
+    };
     let options = master::ClusterJoinOptions {
         data_dir: data_dir.to_owned(),
         address: address.to_owned(),
-        token: admin::create_token(&access, false, true, TOKEN_TTL, "for the node of a master").await?,
+        token: admin::request_token(&access, request).await?,
         master: None,
         node: Some(name.to_owned()),
         version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -168,6 +168,7 @@ impl Cluster for ClusterService {
             pin,
             nodes_max,
             masters_max: request.masters_max,
+            node_name: request.node_name,
             ..Default::default()
         };
         self.delete_expired_tokens().await?;

@@ -118,6 +118,7 @@ impl Registrar {
         let state = self.replica.local_state();
         let token = self.check_token(&state, request)?;
         join_receipts::check_not_removed(&state, &token, request)?;
+        join_checks::check_name(&state, &token, request)?;
 
         let mut command = Command::default();
         if request.node {

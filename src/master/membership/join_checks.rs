@@ -1,5 +1,5 @@
-//! Checks of a join beyond the token's secret: the shape of the request, the limits on the number of nodes, and the
-//! identity of a cloud's instance.
+//! Checks of a join beyond the token's secret: the shape of the request, the machine's name, the limits on the number
+//! of nodes, and the identity of a cloud's instance.
 //!
 //! **Invariant:** an instance is admitted with one nonce in its whole life. A `hostNetwork` pod can read the pool's
 //! token and obtain a valid proof, but it runs only after its machine has joined, and it does not know that nonce.
@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use cloud::attestation::VerifyIdentityError;
 use cloud::identity::InstanceIdentityVerifier;
+use control::object::header::NodeHeader;
 use replica::Replica;
 use rpc::pb;
 use serde::{Deserialize, Serialize};
@@ -66,6 +67,38 @@ pub fn check_fields(request: &pb::JoinRequest) -> Result<(), Status> {
     if [&request.peer_csr_pem, &request.api_csr_pem, &request.node_csr_pem].iter().any(|csr| csr.len() > MAX_CSR_BYTES)
     {
         return Err(invalid_argument(format!("a certificate signing request must have at most {MAX_CSR_BYTES} bytes")));
+    }
+    Ok(())
+}
+
+/// Checks that a joining node does not take the name of another machine's master, nor a joining master that of another
+/// machine's Ready Node. A master and a Node with one name count as one machine.
+pub fn check_name(state: &State, token: &records::JoinTokenRecord, request: &pb::JoinRequest) -> Result<(), Status> {
+    let name = &request.name;
+    if request.node && !token.node_name.is_empty() && token.node_name != *name {
+        return Err(Status::permission_denied(format!("this token admits only the node {}", token.node_name)));
+    }
+
+    let own = nonce_fingerprint(request);
+    let has_name = |member: &records::RaftMemberRecord| {
+        let is_joiner = !own.is_empty() && member.joiner == own;
+        member.name == *name && !member.removed && !is_joiner
+    };
+    let is_new_node = request.node && state.get(&Key::node(name)).is_none();
+    if is_new_node && token.node_name.is_empty() && records::members(state).iter().any(|(_, member)| has_name(member)) {
+        return Err(Status::already_exists(format!(
+            "a master named {name} exists already and is another machine; give this one another --node-name, or take \
+             its place with `hactl cluster replace {name}` if it is dead"
+        )));
+    }
+
+    // A master that is repaired or replaced keeps its Node.
+    let is_new_master = request.master && !request.node && request.replaces.is_empty() && request.epoch == 0;
+    let name = &request.member_name;
+    if is_new_master && state.get(&Key::node(name)).is_some_and(|node| NodeHeader::new(node).is_ready()) {
+        return Err(Status::already_exists(format!(
+            "a node named {name} is Ready and is another machine; give this one another --node-name"
+        )));
     }
     Ok(())
 }
@@ -277,6 +310,57 @@ mod tests {
         assert_eq!(admit(&replica, request("boot", "1,n1,pool")).await, Ok(()));
         records::delete_tokens(&replica, &["pool".to_owned()], NOW).await.expect("deleted");
         assert!(!allowed(&token("a"), "n1"), "the name stays reserved while the instance exists");
+    }
+
+    /// Returns a state with the masters `master` and `removed`, and the Nodes `ready` and `silent`.
+    fn machines() -> State {
+        let mut commands = Vec::new();
+        for (id, name, removed) in [(1, "master", false), (2, "removed", true)] {
+            let member = records::RaftMemberRecord {
+                name: name.into(),
+                peer_address: String::new(),
+                api_address: String::new(),
+                removed,
+                joiner: nonce_fingerprint(&request(name, "")),
+                memory_bytes: 0,
+            };
+            commands.push(records::register_id(id, &member, NOW));
+        }
+        for (name, ready) in [("ready", "True"), ("silent", "Unknown")] {
+            let status = serde_json::json!({"conditions": [{"type": "Ready", "status": ready}]});
+            let node = serde_json::json!({"metadata": {"name": name, "uid": name}, "status": status});
+            let put = control::object::record::put(&objects::kinds::builtin::NODE, &node).expect("a Node");
+            commands.push(Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() });
+        }
+
+        let mut state = State::default();
+        for (index, command) in (1..).zip(commands) {
+            assert_eq!(state.apply(state::RaftEntryId { term: 1, index }, &command).outcome.rejection, None);
+        }
+        state
+    }
+
+    #[test]
+    fn a_master_and_a_node_share_a_name_only_on_one_machine() {
+        let state = machines();
+        let node = |name: &str| pb::JoinRequest { name: name.into(), ..request("other", "") };
+        let master = |name: &str| pb::JoinRequest { master: true, node: false, member_name: name.into(), ..node(name) };
+        for (case, node_name, join, expected) in [
+            ("a free name", "", node("free"), Ok(())),
+            ("a master's name", "", node("master"), Err(Code::AlreadyExists)),
+            ("both roles", "", pb::JoinRequest { node: true, ..master("master") }, Err(Code::AlreadyExists)),
+            ("the master's own retry", "", pb::JoinRequest { nonce: "master".into(), ..node("master") }, Ok(())),
+            ("a removed master's name", "", node("removed"), Ok(())),
+            ("the token for that name", "master", node("master"), Ok(())),
+            ("the token for another name", "free", node("master"), Err(Code::PermissionDenied)),
+            ("a node's name", "", master("ready"), Err(Code::AlreadyExists)),
+            ("a silent node's name", "", master("silent"), Ok(())),
+            ("a replacement", "", pb::JoinRequest { replaces: "ready".into(), ..master("ready") }, Ok(())),
+            ("a master of an earlier epoch", "", pb::JoinRequest { epoch: 1, ..master("ready") }, Ok(())),
+        ] {
+            let token = records::JoinTokenRecord { node_name: node_name.into(), ..token("a") };
+            assert_eq!(check_name(&state, &token, &join).map_err(|status| status.code()), expected, "{case}");
+        }
     }
 
     #[test]

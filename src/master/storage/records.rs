@@ -60,6 +60,9 @@ pub struct JoinTokenRecord {
     /// The IDs of the members that this token has added. Recorded only if `masters_max` is set.
     #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
     pub member_ids: std::collections::BTreeSet<u64>,
+    /// The only name under which a node may join, even if a master has it. Empty means any name that no master has.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub node_name: String,
 }
 
 /// The registry entry of a Raft member ID that was allocated, including the IDs of removed members.

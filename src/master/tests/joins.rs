@@ -159,3 +159,17 @@ async fn a_token_adds_no_more_masters_than_its_limit() {
     assert_eq!((listed[0].masters_left, listed[0].nodes_left), (Some(0), Some(2)));
     one.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_gets_a_masters_name_only_with_a_token_for_that_name() {
+    let (one, mut client) = start_cluster().await;
+    let first = request(&mut client, "first", 0).await;
+    send(&client, &pb::JoinRequest { master: true, node: false, member_name: "m".into(), ..first }).await.expect("a master");
+
+    let stranger = request(&mut client, "m", 0).await;
+    assert_eq!(send(&client, &stranger).await, Err(tonic::Code::AlreadyExists));
+    let options = pb::CreateTokenRequest { node: true, node_name: "m".into(), ..Default::default() };
+    let own = request_with(&mut client, "m", options).await;
+    send(&client, &own).await.expect("the master's node");
+    one.stop().await;
+}
