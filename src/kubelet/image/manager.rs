@@ -11,7 +11,7 @@ use base::limit::FairSemaphore;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::pod_fields::STAND_IN_FOR;
-use objects::workload_images::{self, TEMPLATE_LABEL, WorkloadImages};
+use objects::workload_images::{self, RunningImage, TEMPLATE_LABEL, WorkloadImages};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -133,9 +133,11 @@ impl PodImage<'_> {
     }
 
     async fn inspect(&self, name: &str) -> Result<Option<RuntimeImage>, ImagePullState> {
-        self.manager.puller.inspect(name).await.map_err(|error| {
-            self.inspect_failed("ImageInspectError", &format!("Failed to inspect image \"{}\": {error}", self.image))
-        })
+        self.manager.puller.inspect(name).await.map_err(|error| self.runtime_failed(&error))
+    }
+
+    fn runtime_failed(&self, error: &runtime::Error) -> ImagePullState {
+        self.inspect_failed("ImageInspectError", &format!("Failed to inspect image \"{}\": {error}", self.image))
     }
 
     fn pull_secrets(&self) -> Vec<String> {
@@ -343,14 +345,14 @@ impl PodImage<'_> {
             return Ok(Some(found));
         }
 
-        let Some(name) = self.workload_image() else { return Ok(None) };
-        let found = self.inspect(&name).await?;
+        let Some(image) = self.workload_image() else { return Ok(None) };
+        let found = spare::find(puller, &self.manager.store, &image).await.map_err(|error| self.runtime_failed(&error))?;
         Ok(found.filter(|found| puller.may_use(found, self.image, credentials)))
     }
 
-    /// Returns the reference by digest of what the pod's workload runs as this image, according to the masters.
-    fn workload_image(&self) -> Option<String> {
-        self.workload()?.images.iter().find(|image| image.name == self.image).and_then(spare::pinned)
+    /// Returns what the pod's workload runs as this image, according to the node of its newest pod.
+    fn workload_image(&self) -> Option<RunningImage> {
+        self.workload()?.images.into_iter().find(|image| image.name == self.image)
     }
 
     fn workload(&self) -> Option<WorkloadImages> {

@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use base::backoff::delay_after;
@@ -59,6 +59,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_DOWNLOAD_BYTES_UNDER_PRESSURE: u64 = 1 << 30;
 /// Time after which a pull leaves a silent mirror.
 const MIRROR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum time for one request for the digest of a tag.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time without requests after the first status 429. Docker does not pass on the header `Retry-After`.
 const FIRST_RATE_LIMIT_DELAY: Duration = Duration::from_secs(30);
 const MAX_RATE_LIMIT_DELAY: Duration = Duration::from_secs(300);
@@ -223,9 +225,22 @@ impl Puller {
         let (stage, stages) = watch::channel(Stage::Queued);
         let stages = Arc::new(stages);
         pulls.insert(request.clone(), Arc::downgrade(&stages));
-        let task = PullTask { puller: self.clone(), repository: registry::repository(&request.image), request, stage };
+        let repository = registry::repository(&request.image);
+        let task = PullTask { puller: self.clone(), repository, request, stage, resolved: None };
         base::task::spawn("image-pull", Suspect::current().attach(task.run()));
         Pull(stages)
+    }
+
+    /// Returns the digest that a pull of the request's tag would get, such as `sha256:0a…`. It moves no tag.
+    ///
+    /// # Errors
+    /// Fails like a pull.
+    pub async fn resolve(self: &Arc<Self>, request: PullRequest) -> Result<String, PullError> {
+        let repository = registry::repository(&request.image);
+        let stage = watch::Sender::new(Stage::Queued);
+        let task = PullTask { puller: self.clone(), repository, request, stage, resolved: Some(OnceLock::new()) };
+        Box::pin(task.fetch()).await?;
+        task.resolved.and_then(OnceLock::into_inner).ok_or_else(|| PullError::rejected("the tag has no digest"))
     }
 
     /// Returns whether a pull other than `except` has downloaded layers for `min_time`, or is kept from doing so.
@@ -278,6 +293,8 @@ struct PullTask {
     request: PullRequest,
     repository: String,
     stage: watch::Sender<Stage>,
+    /// Set if the task only asks for the digest of a tag, which it stores here.
+    resolved: Option<OnceLock<String>>,
 }
 
 impl PullTask {
@@ -454,7 +471,7 @@ impl PullTask {
     /// Pulls the image under its name at a mirror, and gives it the requested tag.
     async fn fetch_from_mirror(&self, mirrored: &str) -> Result<(), PullError> {
         self.fetch_as(mirrored, &[]).await?;
-        if registry::digest(mirrored).is_some() {
+        if registry::digest(mirrored).is_some() || self.resolved.is_some() {
             return Ok(());
         }
         self.puller.images.tag_image(mirrored, &self.request.image).await.map_err(PullError::rejected)
@@ -556,6 +573,12 @@ impl PullTask {
     ///
     /// Docker's classic image store completes the pull of a digest that it has without presenting the credentials.
     async fn download_with_verdict(&self, name: &str, credentials: Option<RegistryCredentials>) -> runtime::Result<()> {
+        if let Some(resolved) = &self.resolved {
+            let digest = self.request_digest(name, credentials).await?;
+            resolved.get_or_init(|| digest);
+            return Ok(());
+        }
+
         self.download(name, credentials.clone()).await?;
         if registry::digest(name).is_none() {
             return Ok(());
@@ -570,7 +593,14 @@ impl PullTask {
         if has_access {
             return Ok(());
         }
-        self.puller.images.check_access(name, credentials).await
+        self.puller.images.resolve_image(name, credentials).await.map(drop)
+    }
+
+    async fn request_digest(&self, name: &str, credentials: Option<RegistryCredentials>) -> runtime::Result<String> {
+        let request = self.puller.images.resolve_image(name, credentials);
+        tokio::time::timeout(RESOLVE_TIMEOUT, request).await.unwrap_or_else(|_elapsed| {
+            Err(runtime::Error::Rejected(format!("the request made no progress for {} s", RESOLVE_TIMEOUT.as_secs())))
+        })
     }
 
     /// Asks the runtime for the image once, and publishes the progress.

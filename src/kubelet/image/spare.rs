@@ -2,6 +2,9 @@
 //!
 //! **Invariant:** no pod waits for a spare copy. One is pulled at a time, behind the downloads of pods' images,
 //! and within a disk budget. It is pulled by digest, so it moves no tag.
+//!
+//! **Invariant:** an image stands for a tag only if this node has had it under that tag, or the registry has named it
+//! to this node. The digest that the masters send is another node's word.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,9 +43,32 @@ const UNWANTED_TTL: Duration = Duration::from_secs(10 * 60);
 const UNPACKED_RATIO: u64 = 3;
 
 /// Returns the reference `repository@digest` of a workload's image, or `None` if it is invalid or reserved.
-pub fn pinned(image: &RunningImage) -> Option<String> {
+fn pinned(image: &RunningImage) -> Option<String> {
     let name = format!("{}@{}", registry::repository(&image.name), image.digest);
     (reference::validate(&name).is_ok() && !reference::is_sandbox(&name)).then_some(name)
+}
+
+/// Returns the name under which the spare copy of a workload's image is recorded.
+fn copy_name(image: &RunningImage) -> String {
+    format!("{}@{}", image.name, image.digest)
+}
+
+/// Returns the node's image that may stand for a workload's image: the one with its digest, or else the spare copy.
+///
+/// # Errors
+/// Fails if a call to the container runtime fails.
+pub async fn find(puller: &Puller, store: &Store, image: &RunningImage) -> runtime::Result<Option<RuntimeImage>> {
+    let Some(name) = pinned(image) else { return Ok(None) };
+    if let Some(found) = puller.inspect(&name).await? {
+        let is_in_spec = registry::digest(&image.name) == Some(image.digest.as_str());
+        if is_in_spec || store.read_checkpoint(|checkpoint| checkpoint.images.has_had_tag(&found, &image.name)) {
+            return Ok(Some(found));
+        }
+    }
+
+    let copy = store.read_checkpoint(|checkpoint| checkpoint.images.find_copy(&copy_name(image)));
+    let Some(id) = copy else { return Ok(None) };
+    puller.inspect(&id).await
 }
 
 /// Pulls, verifies and removes the spare copies of a node.
@@ -156,20 +182,20 @@ impl SpareKeeper {
         workload: &WorkloadImages,
         image: &RunningImage,
     ) -> runtime::Result<Option<String>> {
-        let Some(name) = pinned(image) else { return Ok(None) };
-        let Some(found) = self.puller.inspect(&name).await? else { return Ok(None) };
+        let Some(found) = find(&self.puller, &self.store, image).await? else { return Ok(None) };
         // The Secrets of a copy that is held are no longer assigned.
         if workload.spare == Some(CopyState::Held) {
             return Ok(Some(found.id));
         }
 
-        let lookup = credentials::find(&self.store, namespace, workload.pull_secrets.clone(), &name).await;
+        let name = image.name.as_str();
+        let lookup = credentials::find(&self.store, namespace, workload.pull_secrets.clone(), name).await;
         // The pull reports an unusable Secret.
         let credentials = lookup.credentials.unwrap_or_default();
-        if !self.puller.may_use(&found, &name, &credentials) {
+        if !self.puller.may_use(&found, name, &credentials) {
             return Ok(None);
         }
-        let repository = registry::repository(&name);
+        let repository = registry::repository(name);
         self.store
             .update_checkpoint(|checkpoint, _| checkpoint.images.add_sources(&found.id, &repository, &credentials));
         Ok(Some(found.id))
@@ -207,9 +233,43 @@ impl SpareKeeper {
         workload.ok_or_else(|| PullError::rejected("the copy is no longer wanted"))
     }
 
+    fn check_rate_limit(&self, name: &str) -> Result<(), PullError> {
+        if self.puller.is_rate_limited(name) {
+            return Err(PullError::rejected("the registry has recently responded with 429 Too Many Requests"));
+        }
+        Ok(())
+    }
+
+    /// Returns the reference `repository@digest` of the image that a pod would get from the registry now.
+    async fn resolve(&self, object: &CachedObject, image: &RunningImage) -> Result<String, PullError> {
+        let invalid = || PullError::rejected("the reference is invalid");
+        let name = image.name.clone();
+        if reference::validate(&name).is_err() || pinned(image).is_none() {
+            return Err(invalid());
+        }
+        if registry::digest(&name).is_some() {
+            return pinned(image).ok_or_else(invalid);
+        }
+
+        self.check_rate_limit(&name)?;
+        let namespace = object.namespace.clone();
+        let secrets = self.wanting(object, image)?.pull_secrets;
+        let credentials = credentials::find(&self.store, &namespace, secrets, &name).await.credentials?;
+        let digest = self.puller.resolve(PullRequest { namespace, image: name.clone(), credentials }).await?;
+        if digest != image.digest {
+            tracing::warn!(
+                image = name,
+                reported = image.digest,
+                digest,
+                "the registry has another digest than the pod reports; the spare copy is the registry's image"
+            );
+        }
+        pinned(&RunningImage { name, digest }).ok_or_else(invalid)
+    }
+
     /// Pulls one image, and starts again whenever it had to yield.
     async fn pull(&self, object: &CachedObject, image: &RunningImage) -> Result<(), PullError> {
-        let name = pinned(image).ok_or_else(|| PullError::rejected("the reference is invalid"))?;
+        let name = self.resolve(object, image).await?;
         let is_new = self.puller.inspect(&name).await.map_err(PullError::rejected)?.is_none();
         let mut overlap = FIRST_OVERLAP;
         loop {
@@ -218,9 +278,7 @@ impl SpareKeeper {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 continue;
             }
-            if self.puller.is_rate_limited(&name) {
-                return Err(PullError::rejected("the registry has recently responded with 429 Too Many Requests"));
-            }
+            self.check_rate_limit(&name)?;
             let policy = *self.policy.borrow();
             let budget_bytes = self.collector.spare_budget_bytes(policy).await.map_err(PullError::rejected)?;
             if is_new && budget_bytes == 0 {
@@ -238,6 +296,7 @@ impl SpareKeeper {
                 overlap = overlap.saturating_mul(2);
                 continue;
             };
+            self.store.update_checkpoint(|checkpoint, _| checkpoint.images.add_copy(&pulled.id, &copy_name(image)));
             if is_new {
                 self.store.update_checkpoint(|checkpoint, _| checkpoint.images.mark_spare(&pulled.id, began));
             }

@@ -703,13 +703,14 @@ impl ImageService for HollowRuntime {
         Ok(())
     }
 
-    async fn check_access(&self, name: &str, credentials: Option<RegistryCredentials>) -> Result<()> {
+    async fn resolve_image(&self, name: &str, credentials: Option<RegistryCredentials>) -> Result<String> {
         let state = self.lock();
         #[cfg(test)]
         if matches!(state.registry_faults.get(name), Some(RegistryFault::HiddenRejection)) {
             return Err(Error::Rejected("unauthorized: authentication required".to_owned()));
         }
-        state.require_published(name, credentials)
+        state.require_published(name, credentials)?;
+        Ok(digest_reference(name).split_once('@').map(|(_, digest)| digest.to_owned()).unwrap_or_default())
     }
 
     async fn tag_image(&self, source: &str, name: &str) -> Result<()> {

@@ -96,7 +96,7 @@ forward! {
     list_images() -> Result<Vec<RuntimeImage>> => "list_images";
     pull_image(name: &str, credentials: Option<RegistryCredentials>, progress: PullProgressCallback<'_>)
         -> Result<()> => "pull_image";
-    check_access(name: &str, credentials: Option<RegistryCredentials>) -> Result<()>;
+    resolve_image(name: &str, credentials: Option<RegistryCredentials>) -> Result<String>;
     load_image(tar: BoxStream<'static, std::io::Result<Bytes>>, timeout: Duration) -> Result<Vec<String>>;
     tag_image(source: &str, name: &str) -> Result<()>;
     set_registry_cas(cas: BTreeMap<String, String>) -> Result<()>;

@@ -177,8 +177,9 @@ pub trait ImageService: Send + Sync + 'static {
         credentials: Option<RegistryCredentials>,
         progress: PullProgressCallback<'_>,
     ) -> Result<()>;
-    /// Requests the image's manifest from its registry, even if the runtime has it. Fails like [`Self::pull_image`].
-    async fn check_access(&self, name: &str, credentials: Option<RegistryCredentials>) -> Result<()>;
+    /// Requests the image's manifest from its registry, even if the runtime has it, and returns its digest, such as
+    /// `sha256:0a…`. Fails like [`Self::pull_image`].
+    async fn resolve_image(&self, name: &str, credentials: Option<RegistryCredentials>) -> Result<String>;
     /// Loads a tar archive in the format of `docker save`, and returns its tagged images as `name:tag`. The runtime has
     /// `timeout` to read it and respond.
     async fn load_image(

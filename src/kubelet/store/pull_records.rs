@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::runtime::images::registry;
 use crate::runtime::{RegistryCredentials, RuntimeImage};
 
 /// Maximum number of credentials remembered per image and repository. Pods with further credentials contact the
@@ -16,6 +17,8 @@ use crate::runtime::{RegistryCredentials, RuntimeImage};
 const MAX_CREDENTIAL_HASHES: usize = 100;
 /// Maximum number of hashes and sources together. Renewed passwords therefore leave capacity for further Secrets.
 const MAX_HOLDERS: usize = 2 * MAX_CREDENTIAL_HASHES;
+/// Maximum number of workloads' images for which one image is the spare copy.
+const MAX_COPY_NAMES: usize = 64;
 
 /// Specifies which pods may use a pulled image without authenticating to its registry again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +36,10 @@ pub struct ImagePullRecord {
     /// The references `repository@digest` for which a mirror delivered the image. The runtime does not know them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub aliases: BTreeSet<String>,
+    /// The workloads' images of which this is the spare copy, each as `name@digest` with the digest that the masters
+    /// sent. The registry has named this image for `name`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    copy_of: BTreeSet<String>,
     /// Access rules for the image, by repository.
     access: BTreeMap<String, AccessPolicy>,
     /// Whether the container runtime had the image before this kubelet pulled it. None of its names may be removed
@@ -71,7 +78,7 @@ pub struct CompletedImagePull<'a> {
 
 /// Returns whether one of the image's names is in `repository`.
 pub fn has_repository(image: &RuntimeImage, repository: &str) -> bool {
-    image.tags.iter().chain(&image.digests).any(|name| crate::runtime::images::registry::repository(name) == repository)
+    image.tags.iter().chain(&image.digests).any(|name| registry::repository(name) == repository)
 }
 
 fn hash(credentials: &RegistryCredentials) -> String {
@@ -123,6 +130,31 @@ impl ImagePullRecords {
         if let Some(record) = self.0.get_mut(id) {
             record.spare |= record.since >= began && record.names.len() == 1;
         }
+    }
+
+    /// Records that the image `id`, and no other, is the spare copy of a workload's image `name@digest`.
+    pub fn add_copy(&mut self, id: &str, name: &str) {
+        for record in self.0.values_mut() {
+            record.copy_of.remove(name);
+        }
+        let Some(record) = self.0.get_mut(id) else { return };
+        if record.copy_of.len() >= MAX_COPY_NAMES {
+            record.copy_of.pop_first();
+        }
+        record.copy_of.insert(name.to_owned());
+    }
+
+    /// Returns the ID of the spare copy of a workload's image `name@digest`.
+    pub fn find_copy(&self, name: &str) -> Option<String> {
+        self.0.iter().find(|(_, record)| record.copy_of.contains(name)).map(|(id, _)| id.clone())
+    }
+
+    /// Returns whether the image has the tag `name`, or this kubelet has pulled it under that tag.
+    pub fn has_had_tag(&self, image: &RuntimeImage, name: &str) -> bool {
+        let qualify = |name: &str| registry::with_repository(name, &registry::repository(name));
+        let wanted = qualify(name);
+        let pulled = self.0.get(&image.id).into_iter().flat_map(|record| &record.names);
+        image.tags.iter().chain(pulled).any(|known| qualify(known) == wanted)
     }
 
     /// Returns the IDs of the spare copies.
@@ -284,7 +316,7 @@ mod tests {
         let mut pulled = ImagePullRecords::default();
         let mut found = RuntimeImage { id: "sha256:3f2a99".to_owned(), ..RuntimeImage::default() };
         let may_use = |pulled: &ImagePullRecords, found: &RuntimeImage, name: &str| {
-            pulled.may_use(found, &crate::runtime::images::registry::repository(name), &[credentials("good")])
+            pulled.may_use(found, &registry::repository(name), &[credentials("good")])
         };
         assert!(may_use(&pulled, &found, "3f2a"), "somebody else brought it");
         let with = Some(&credentials("good"));

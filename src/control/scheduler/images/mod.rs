@@ -114,7 +114,7 @@ fn lists_all(node: &NodeInfo, usable: &[Vec<u32>]) -> bool {
     usable.iter().all(|ids| ids.iter().any(|id| node.images.contains_key(id)))
 }
 
-/// Returns the images of a running pod. Its node reports only the digest, so it cannot name another repository.
+/// Returns the images of a running pod. Their digests are its node's word, which no other node takes for a tag's.
 fn running_images(pod: &Pod) -> Vec<RunningImage> {
     let statuses = pod
         .status

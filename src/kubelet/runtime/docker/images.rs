@@ -81,11 +81,16 @@ impl ImageService for DockerRuntime {
         self.remove_if_oversized(name).await
     }
 
-    async fn check_access(&self, name: &str, credentials: Option<RegistryCredentials>) -> Result<()> {
+    async fn resolve_image(&self, name: &str, credentials: Option<RegistryCredentials>) -> Result<String> {
         let login = credentials.map(pulls::docker_credentials).unwrap_or_default();
         let login = serde_json::to_vec(&login).map_err(|error| Error::Rejected(error.to_string()))?;
         let manifest = self.read_within_limit("distribution", name, Some(URL_SAFE.encode(login))).await;
-        manifest.map_err(|error| pulls::explain(name, error))?.map(drop).ok_or_else(oversized)
+        let manifest = manifest.map_err(|error| pulls::explain(name, error))?.ok_or_else(oversized)?;
+
+        let manifest: serde_json::Value =
+            serde_json::from_slice(&manifest).map_err(|error| Error::Rejected(error.to_string()))?;
+        let digest = manifest["Descriptor"]["digest"].as_str().map(str::to_owned);
+        digest.ok_or_else(|| Error::Rejected(format!("Docker reports no digest for {name}")))
     }
 
     async fn tag_image(&self, source: &str, name: &str) -> Result<()> {
@@ -346,7 +351,7 @@ mod tests {
         for name in ["../containers/a/logs?stdout=1#", "../version", "a?b", "a#", "%2e%2e/a", "", "/a", "a b"] {
             let errors = [
                 docker.image_status(name).await.err(),
-                docker.check_access(name, None).await.err(),
+                docker.resolve_image(name, None).await.err(),
                 docker.remove_image(name).await.err(),
                 docker.volume_path(name).await.err(),
                 docker.remove_volume(name).await.err(),

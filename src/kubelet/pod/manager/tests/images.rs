@@ -166,8 +166,13 @@ fn keep_spares(node: &PodManagerFixture) {
 
 const APP: &str = "r.example/app";
 
+/// Returns the digest that the hollow registry has for a tag.
+fn digest_of(name: &str) -> String {
+    format!("sha256:{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, name.as_bytes())))
+}
+
 fn digest() -> String {
-    format!("sha256:{}", "0a".repeat(32))
+    digest_of(APP)
 }
 
 fn workload(spare: &str) -> Value {
@@ -235,18 +240,69 @@ async fn a_spare_copy_yields_to_pods_and_to_a_full_disk() {
 async fn node_with_copy(dir: &tempfile::TempDir) -> (Arc<HollowRuntime>, PodManagerFixture) {
     let (runtime, mut node) = node(dir).await;
     node.assign(true, &[("workloadimages", &workload("Held"))]).await;
-    pull(&node, &format!("{APP}@{}", digest())).result().await.expect("a copy");
+    let name = format!("{APP}@{}", digest());
+    let copy = pull(&node, &name).result().await.expect("a copy");
+    node.shared.store.update_checkpoint(|checkpoint, _| checkpoint.images.add_copy(&copy.id, &name));
     runtime.set_registry_fault(APP, RegistryFault::Silent);
     (runtime, node)
 }
 
-/// Provides the image for the first start of the pod's container, and returns how many seconds that took.
-async fn seconds_for_image(node: &PodManagerFixture, pod: Value) -> u64 {
+/// Provides the image for the first start of the pod's container, and returns its ID.
+async fn image_for(node: &PodManagerFixture, pod: Value) -> Option<String> {
     let container = serde_json::from_value(pod["spec"]["containers"][0].clone()).expect("a container");
     let pod = Arc::new(serde_json::from_value(pod).expect("a pod"));
+    node.shared.image_manager.ensure(&pod, &container, None, 0, &node.stop).await.ok()
+}
+
+/// Returns how many seconds [`image_for`] takes.
+async fn seconds_for_image(node: &PodManagerFixture, pod: Value) -> u64 {
     let began = tokio::time::Instant::now();
-    assert!(node.shared.image_manager.ensure(&pod, &container, None, 0, &node.stop).await.is_ok());
+    assert!(image_for(node, pod).await.is_some());
     began.elapsed().as_secs()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replacement_uses_the_image_that_its_node_has_pulled_under_the_tag() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = node(&dir).await;
+    node.assign(true, &[("workloadimages", &workload("Held"))]).await;
+    let pulled = pull(&node, APP).result().await.expect("an image");
+    runtime.set_registry_fault(APP, DOWN);
+    assert_eq!(image_for(&node, replica("a")).await.as_ref(), Some(&pulled.id));
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_nodes_digest_does_not_choose_the_image() {
+    let forged = digest_of("another tag");
+    let copy = format!("sha256:{APP}@{}", digest());
+    for (has_copy, policy, is_down, expected) in [
+        (true, "IfNotPresent", false, Some(copy.clone())),
+        (true, "Always", true, Some(copy.clone())),
+        (false, "IfNotPresent", false, Some(format!("sha256:{APP}"))),
+        (false, "IfNotPresent", true, None),
+        (false, "Always", true, None),
+    ] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (runtime, mut node) = node(&dir).await;
+        pull(&node, &format!("{APP}@{forged}")).result().await.expect("another image of the repository");
+        let mut claim = workload("Wanted");
+        claim["images"][0]["digest"] = json!(forged);
+        node.assign(true, &[("workloadimages", &claim)]).await;
+        if has_copy {
+            keep_spares(&node);
+            assert!(is_held(&node).await);
+            assert_eq!(runtime.image_status(APP).await, Ok(None), "a copy has no tag");
+        }
+        if is_down {
+            runtime.set_registry_fault(APP, DOWN);
+        }
+
+        let mut pod = replica("a");
+        pod["spec"]["containers"][0]["imagePullPolicy"] = json!(policy);
+        assert_eq!(image_for(&node, pod).await, expected, "{has_copy} {policy} {is_down}");
+        node.stop().await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -356,5 +412,18 @@ async fn a_login_goes_only_to_its_own_host() {
         assert!(!error.message.contains("hunter"), "{error}");
     }
     assert_eq!(runtime.pull_count(image), 3, "twice with the pod's login, and once with the cluster's");
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tag_is_resolved_where_it_would_be_pulled() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, node) = node(&dir).await;
+    set_registries(&node, &[]);
+    for (image, source) in [("r.example/app:1", "m.example/app:1"), ("s.example/app:1", "s.example/app:1")] {
+        let request = PullRequest { namespace: "default".to_owned(), image: image.to_owned(), credentials: Vec::new() };
+        assert_eq!(node.shared.image_manager.puller.resolve(request).await.expect("a digest"), digest_of(source));
+        assert_eq!(runtime.image_status(image).await, Ok(None));
+    }
     node.stop().await;
 }
