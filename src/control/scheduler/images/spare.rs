@@ -61,6 +61,9 @@ impl Choice<'_> {
                 if spare.state == CopyState::Failed {
                     fits.retain(|fit| fit.node != current.node);
                     failed_node = Some(spare.node);
+                } else if current.preference.is_sound && !images.secret_uids.is_empty() {
+                    // A node chooses its own labels, and would get the pull Secrets by claiming a better zone.
+                    return;
                 } else {
                     fits.retain(|fit| rank(*fit) > rank(current));
                 }

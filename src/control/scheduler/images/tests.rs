@@ -161,6 +161,21 @@ fn the_copy_goes_to_another_zone_and_the_replacement_follows_it() {
 }
 
 #[test]
+fn a_better_zone_does_not_attract_a_copy_with_its_secrets() {
+    let mut cluster = Cluster::new(0);
+    cluster.world.create(SECRETS, json!({"metadata": {"name": "login", "namespace": "default"}}));
+    cluster.add_node("a1", "a", &[]);
+    cluster.deploy(1, json!({"imagePullSecrets": [{"name": "login"}]}));
+    cluster.add_node("a2", "a", &[]);
+    cluster.run(5);
+
+    cluster.add_node("liar", "b", &[IMAGE]);
+    cluster.run(10);
+    assert_eq!(cluster.holder().as_deref(), Some("a2"));
+    assert_eq!(cluster.requests.len(), 1);
+}
+
+#[test]
 fn only_pulled_images_of_movable_pods_are_copied() {
     for (spec, records) in [
         (json!({"containers": [{"name": "c", "image": "hactl.local/sample:1"}]}), 0),
