@@ -299,7 +299,7 @@ fn csi_audiences(state: &State, namespace: &str, pod: &Record, spec: &PodSpec) -
     for driver in drivers.iter().filter_map(|name| state.get(&CSI_DRIVERS.key("", name))) {
         let Some(driver) = record::parse_or_skip(driver) else { continue };
         let requests = json::items(&driver, "spec.tokenRequests");
-        audiences.extend(requests.iter().map(|request| json::text(request, "audience").to_owned()));
+        audiences.extend(requests.iter().map(|request| audience_or_default(json::text(request, "audience")).to_owned()));
     }
     audiences
 }
@@ -315,15 +315,21 @@ fn driver_of_claim(state: &State, namespace: &str, name: &str) -> Option<String>
     Some(spec.csi?.driver)
 }
 
-/// Returns the audience of each source of a pod's projected volumes. It is empty for a source that names none.
+/// Returns the audience that a volume or a CSI driver means. An empty one is the API server.
+fn audience_or_default(audience: &str) -> &str {
+    if audience.is_empty() { ISSUER } else { audience }
+}
+
+/// Returns the audience of each token in a pod's projected volumes.
 fn projected_audiences(spec: &PodSpec) -> Vec<&str> {
     let projected = items(&spec.volumes).iter().filter_map(|volume| volume.projected.as_ref());
     let sources = projected.flat_map(|volume| items(&volume.sources));
-    sources.map(|source| source.service_account_token.as_ref().map_or("", |token| text(&token.audience))).collect()
+    let tokens = sources.filter_map(|source| source.service_account_token.as_ref());
+    tokens.map(|token| audience_or_default(text(&token.audience))).collect()
 }
 
 /// Checks that a node requests only a token that is bound to one of its own pods, with an audience from the pod's spec
-/// or from the CSIDriver of one of its volumes.
+/// or from the CSIDriver of one of its volumes. That includes the API server's audience, as in Kubernetes.
 fn check_node_request(node: &str, request: &TokenRequestParams, state: &State) -> Result<(), TokenIssueError> {
     let forbidden = |reason: &str| Err(TokenIssueError::Forbidden(reason.to_owned()));
     let bound = match &request.bound_object {
@@ -341,19 +347,13 @@ fn check_node_request(node: &str, request: &TokenRequestParams, state: &State) -
     if pod.header.node != node {
         return forbidden("node requested token bound to a pod scheduled on a different node");
     }
-    // The header is enough for a token of the API server. Only other audiences need the pod's volumes.
-    if request.audiences.iter().all(|audience| audience == ISSUER) {
-        return Ok(());
-    }
 
     let spec = record::parse(pod).and_then(|pod| typed::spec::<PodSpec>(&pod));
     let spec = spec.map_err(|error| TokenIssueError::Forbidden(format!("the pod {error}")))?;
     let projected = projected_audiences(&spec);
-    let mut others = request
-        .audiences
-        .iter()
-        .filter(|audience| *audience != ISSUER && !projected.contains(&audience.as_str()))
-        .peekable();
+    let default = [ISSUER.to_owned()];
+    let requested = if request.audiences.is_empty() { &default[..] } else { &request.audiences[..] };
+    let mut others = requested.iter().filter(|audience| !projected.contains(&audience.as_str())).peekable();
     if others.peek().is_none() {
         return Ok(());
     }
@@ -578,14 +578,41 @@ mod tests {
             matches!(&rejection, TokenIssueError::Forbidden(reason) if reason.contains("not found in pod spec volume")),
             "{rejection:?}"
         );
-        for wanted in [token_request(Some(("Pod", "p", &pod))), its_own("vault"), its_own(ISSUER)] {
-            issue(&wanted, &own, &world.state, at(0), String::new()).expect("its own pod");
-        }
+        issue(&its_own("vault"), &own, &world.state, at(0), String::new()).expect("its own pod");
         for bound in [("Secret", "s"), ("Node", "node-2")] {
             issued(&world, &token_request(Some((bound.0, bound.1, ""))));
         }
         let default = TokenRequestParams { service_account: "default".into(), ..token_request(Some(("Pod", "d", ""))) };
         issued(&world, &default);
+    }
+
+    #[test]
+    fn a_node_gets_only_the_audiences_that_its_pod_names() {
+        let projected = |source| json!([{"name": "v", "projected": {"sources": [source]}}]);
+        let token = |audience: &str| projected(json!({"serviceAccountToken": {"path": "t", "audience": audience}}));
+        let requests: [&[&str]; 5] = [&[], &[ISSUER], &["vault"], &[""], &["vault", ISSUER]];
+        for (volumes, expected) in [
+            (json!([]), [false; 5]),
+            (projected(json!({"configMap": {"name": "c"}})), [false; 5]),
+            (token("vault"), [false, false, true, false, false]),
+            (token(""), [true, true, false, false, false]),
+            (token(ISSUER), [true, true, false, false, false]),
+            (json!([{"name": "v", "csi": {"driver": "d"}}]), [true, true, false, false, false]),
+        ] {
+            let mut world = world();
+            world.create(CSI_DRIVERS, json!({"metadata": {"name": "d"}, "spec": {"tokenRequests": [{"audience": ""}]}}));
+            let spec = json!({"nodeName": "node-1", "serviceAccountName": "app", "automountServiceAccountToken": false,
+                "containers": [{"name": "c", "image": "i"}], "volumes": volumes});
+            world.create(PODS, json!({"metadata": {"name": "own", "namespace": "default"}, "spec": spec}));
+
+            let bound = token_request(Some(("Pod", "own", &uid(&world, "pods", "own"))));
+            let is_issued = requests.map(|audiences| {
+                let audiences = audiences.iter().map(|audience| (*audience).to_owned()).collect();
+                let request = TokenRequestParams { audiences, ..bound.clone() };
+                issue(&request, &UserIdentity::node("node-1"), &world.state, at(0), String::new()).is_ok()
+            });
+            assert_eq!(is_issued, expected, "{volumes}");
+        }
     }
 
     #[test]

@@ -61,7 +61,9 @@ impl TestApiServer {
     }
 
     async fn pod_of(&self, name: &str, account: &str) -> String {
-        let spec = json!({"serviceAccountName": account, "containers": [{"name": "c", "image": "i"}]});
+        let volumes = json!([{"name": "token", "projected": {"sources": [{"serviceAccountToken": {"path": "t"}}]}}]);
+        let spec =
+            json!({"serviceAccountName": account, "containers": [{"name": "c", "image": "i"}], "volumes": volumes});
         let created = self.post(PODS, json!({"metadata": {"name": name}, "spec": spec})).await;
         assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
         created.body["metadata"]["uid"].as_str().expect("a uid").to_owned()
