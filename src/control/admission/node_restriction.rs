@@ -312,10 +312,11 @@ pub fn moves_shared_key(state: &State, old: &Value, new: &Value) -> bool {
 }
 
 /// Returns whether `node` may set this label on its Node, or remove it if `value` is `None`. With another node's
-/// hostname, it would attract the pods that are pinned to that node.
+/// hostname, it would attract the pods that are pinned to that node, and by ending its exclusion the visitors.
 pub fn may_set_label(node: &str, key: &str, value: Option<&str>) -> bool {
     names::is_kubelet_label(key)
         && !RESERVED_LABELS.contains(&key)
+        && (key != network::node_addresses::EXCLUDED_LABEL || value.is_some())
         && (key != "kubernetes.io/hostname" || value.is_none_or(|value| value == node))
 }
 

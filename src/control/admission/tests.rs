@@ -800,6 +800,19 @@ fn a_node_can_set_only_kubelet_labels() {
 }
 
 #[test]
+fn a_node_cannot_end_its_exclusion_from_load_balancers() {
+    let world = ControllerTestHarness::with_nodes(1);
+    let node = UserIdentity::node("node-1");
+    let label = crate::network::node_addresses::EXCLUDED_LABEL;
+    let included = json!({"metadata": {"name": "node-1"}});
+    let excluded = json!({"metadata": {"name": "node-1", "labels": {label: ""}}});
+    for (old, new, is_allowed) in [(&included, &excluded, true), (&excluded, &included, false)] {
+        let admitted = admit(&world, &node, AdmissionOperation::Update, NODES, new.clone(), Some(old), 1);
+        assert_eq!(admitted.is_ok(), is_allowed, "{new}");
+    }
+}
+
+#[test]
 fn a_node_can_write_only_its_own_objects() {
     let world = ControllerTestHarness::with_nodes(2);
     let node = UserIdentity::node("node-1");

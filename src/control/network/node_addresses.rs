@@ -1,4 +1,6 @@
 //! Chooses the addresses of nodes that the status of an Ingress or a Service lists when it has no address of its own.
+//!
+//! **Invariant:** a node chooses its own name and addresses, so only a master's report takes other nodes off the list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,7 +10,7 @@ use objects::ip::{IpFamily, PerFamily};
 use objects::typed::{self, items, text};
 use problem::{Code, Problem};
 use state::resource::NODES;
-use state::{Record, State};
+use state::{Key, Record, Revision, State};
 
 use crate::object::header::NodeHeader;
 use crate::object::{conditions, record};
@@ -19,10 +21,13 @@ pub const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-
 const MAX_ADDRESSES: usize = 8;
 /// Maximum number of serving nodes among which the addresses are chosen.
 const MAX_CANDIDATES: usize = 32;
+const INTERNAL_IP: &str = "InternalIP";
+const EXTERNAL_IP: &str = "ExternalIP";
 
 /// A Ready node that may get traffic from outside.
 #[derive(PartialEq)]
 pub(crate) struct ServingNode {
+    created: Revision,
     internal: PerFamily<IpAddr>,
     external: PerFamily<IpAddr>,
     /// Whether the edge has the HTTP port. A pod or a program on the node may have taken it.
@@ -39,17 +44,15 @@ impl ServingNode {
             return None;
         }
 
+        let created = node.created;
         let node = record::decode_or_skip::<Node>(node)?;
         let status = node.status.as_ref()?;
         let raised = conditions::find(&status.conditions, problem::node::INGRESS).filter(|one| one.status == "True");
         let code = raised.map(|condition| Code::from_name(text(&condition.reason)));
-        let addresses = |kind: &str| -> PerFamily<IpAddr> {
-            let matching = items(&status.addresses).iter().filter(|one| one.type_ == kind);
-            matching.filter_map(|one| one.address.parse::<IpAddr>().ok()).collect()
-        };
         Some(Self {
-            internal: addresses("InternalIP"),
-            external: addresses("ExternalIP"),
+            created,
+            internal: addresses(&node, INTERNAL_IP).collect(),
+            external: addresses(&node, EXTERNAL_IP).collect(),
             has_http: code != Some(Code::HTTPPortInUse),
             has_https: code != Some(Code::HTTPSPortInUse),
             lost_ports: lost_ports(&node).unwrap_or_default(),
@@ -60,6 +63,12 @@ impl ServingNode {
     pub(crate) fn serves_site(&self, has_tls: bool) -> bool {
         self.has_http && (self.has_https || !has_tls)
     }
+}
+
+/// Iterates over a node's addresses of one type.
+fn addresses<'a>(node: &'a Node, kind: &'a str) -> impl Iterator<Item = IpAddr> + 'a {
+    let all = node.status.iter().flat_map(|status| items(&status.addresses));
+    all.filter(move |one| one.type_ == kind).filter_map(|one| one.address.parse().ok())
 }
 
 /// Returns `None` if the node reports no such problem, or its report cannot be read.
@@ -76,14 +85,31 @@ pub(crate) fn serving(state: &State) -> impl Iterator<Item = ServingNode> {
     state.list(NODES, None).filter_map(|(_, node)| ServingNode::read(node))
 }
 
-/// Returns the addresses to publish. In each family they are the external ones, unless no node has one.
-pub(crate) fn select(nodes: impl Iterator<Item = ServingNode>, families: &[IpFamily]) -> BTreeSet<IpAddr> {
-    let nodes = Vec::from_iter(nodes.take(MAX_CANDIDATES));
+/// Returns the addresses to publish: of the oldest nodes the external one, or else the internal one. If the Node of one
+/// of the `masters` has an external address in a family, internal ones are only the last resort.
+pub(crate) fn select(
+    state: &State,
+    masters: &[String],
+    nodes: impl Iterator<Item = ServingNode>,
+    families: &[IpFamily],
+) -> BTreeSet<IpAddr> {
+    let mut nodes = Vec::from_iter(nodes.take(MAX_CANDIDATES));
+    nodes.sort_by_key(|node| node.created);
+    let masters = masters.iter().filter_map(|name| state.get(&Key::node(name)));
+    let has_public_master = |family: IpFamily| {
+        let mut decoded = masters.clone().filter_map(|node| record::decode_or_skip::<Node>(node));
+        decoded.any(|node| addresses(&node, EXTERNAL_IP).any(|address| IpFamily::of(address) == family))
+    };
+
     let mut selected = BTreeSet::new();
     for &family in families {
         let has_external = nodes.iter().any(|node| node.external.get(family).is_some());
-        let all = nodes.iter().map(|node| if has_external { &node.external } else { &node.internal });
-        selected.extend(all.filter_map(|addresses| addresses.get(family).copied()).take(MAX_ADDRESSES));
+        let omits_internal = has_external && has_public_master(family);
+        let listed = nodes.iter().filter_map(|node| {
+            let internal = if omits_internal { None } else { node.internal.get(family) };
+            node.external.get(family).or(internal).copied()
+        });
+        selected.extend(listed.take(MAX_ADDRESSES));
     }
     selected
 }
@@ -92,8 +118,9 @@ pub(crate) fn select(nodes: impl Iterator<Item = ServingNode>, families: &[IpFam
 pub(crate) fn owners(state: &State) -> BTreeMap<IpAddr, &str> {
     let mut owners = BTreeMap::new();
     for (key, node) in state.list(NODES, None) {
-        let Some(status) = record::decode_or_skip::<Node>(node).and_then(|node| node.status) else { continue };
-        for address in items(&status.addresses).iter().filter_map(|one| one.address.parse::<IpAddr>().ok()) {
+        let Some(node) = record::decode_or_skip::<Node>(node) else { continue };
+        // Admission limits only these types.
+        for address in addresses(&node, INTERNAL_IP).chain(addresses(&node, EXTERNAL_IP)) {
             owners.insert(address, key.name.as_str());
         }
     }

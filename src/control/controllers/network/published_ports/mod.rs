@@ -294,7 +294,7 @@ fn update_addresses(state: &State, key: &Key, cx: &mut ReconcileContext) -> Resu
     }
 
     // If no node seems to serve, the masters may be the ones cut off. An empty list would delete the DNS records.
-    let addresses = serving_addresses(state, key, &service)?;
+    let addresses = serving_addresses(state, &cx.settings.master_names, key, &service)?;
     if addresses.is_empty() {
         return Ok(plan);
     }
@@ -311,7 +311,7 @@ fn update_addresses(state: &State, key: &Key, cx: &mut ReconcileContext) -> Resu
     Ok(plan)
 }
 
-fn serving_addresses(state: &State, key: &Key, service: &Service) -> Result<BTreeSet<IpAddr>, DecodeError> {
+fn serving_addresses(state: &State, masters: &[String], key: &Key, service: &Service) -> Result<BTreeSet<IpAddr>, DecodeError> {
     let families = network::service_families(service);
     let ports = recorded_ports(service);
     let needed = BTreeSet::from_iter(ports.iter().map(ToString::to_string));
@@ -320,13 +320,13 @@ fn serving_addresses(state: &State, key: &Key, service: &Service) -> Result<BTre
     if is_local && *key != ingress::service_key() && gateway_of(state, key).is_none() {
         let names = endpoint_nodes(state, key)?;
         let nodes = names.iter().filter_map(|name| state.get(name)).filter_map(|node| ServingNode::read(node));
-        return Ok(node_addresses::select(nodes.filter(has_ports), &families));
+        return Ok(node_addresses::select(state, masters, nodes.filter(has_ports), &families));
     }
 
     let is_site = ports.iter().any(Port::is_shared);
     let has_tls = ports.iter().any(|port| port.number == HTTPS_PORT);
     let nodes = node_addresses::serving(state).filter(|node| !is_site || node.serves_site(has_tls));
-    Ok(node_addresses::select(nodes.filter(has_ports), &families))
+    Ok(node_addresses::select(state, masters, nodes.filter(has_ports), &families))
 }
 
 /// Returns the nodes on which a Service has a ready endpoint.

@@ -11,9 +11,11 @@ use crate::object::json;
 
 const BOTH: [&str; 2] = ["203.0.113.1", "203.0.113.2"];
 
-/// Returns a cluster whose third node has no public address.
+/// Returns a cluster whose first node is a master, and whose third node has no public address.
 fn world() -> ControllerTestHarness {
     let mut world = ControllerTestHarness::with_nodes(3);
+    world.settings.master_names = vec!["node-1".to_owned()];
+    world.become_leader();
     for index in 0..3 {
         let key = Key::node(format!("node-{}", index + 1).as_str());
         let mut all = vec![json!({"type": "InternalIP", "address": format!("198.51.100.{}", index + 1)})];
@@ -224,4 +226,24 @@ fn a_change_of_a_node_visits_only_load_balancers() {
     let before = state::visits::count();
     assert_eq!(Vec::from_iter(published(&world.state)), services[..1]);
     assert!(state::visits::count() - before < 10);
+}
+
+#[test]
+fn a_nodes_report_does_not_displace_the_addresses_of_others() {
+    let mut world = world();
+    world.settings.master_names = vec!["node-3".to_owned()];
+    let key = create(&mut world, "database", &[5432]);
+    let honest = addresses(&world, &key);
+    assert_eq!(honest, ["198.51.100.3", BOTH[0], BOTH[1]]);
+
+    for index in 1..=10 {
+        let external = json!([{"type": "ExternalIP", "address": format!("192.0.2.{index}")}]);
+        let liar = world.create(state::resource::NODES, crate::harness::node(&format!("a{index}")));
+        world.settle();
+        world.put(&with(world.object(&liar), "status.addresses", external), &liar);
+    }
+    world.settle();
+    let listed = addresses(&world, &key);
+    assert_eq!(listed.len(), 8);
+    assert!(honest.iter().all(|address| listed.contains(address)), "{listed:?}");
 }
