@@ -142,7 +142,8 @@ impl Lab {
             return self.local_up(topology);
         }
         let role = machine.spec.role;
-        let created = wait_for("a join token", JOIN_TIMEOUT, || self.query(&["token", "create", "--master", "--node"]))?;
+        let created =
+            wait_for("a join token", JOIN_TIMEOUT, || self.query(&["token", "create", "--master", "--node"]))?;
         let token = created["token"].as_str().context("`hactl cluster token create` printed no token")?;
 
         let address = SocketAddr::new(via.addresses()[0], 6443).to_string();

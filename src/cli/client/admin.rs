@@ -159,7 +159,8 @@ pub async fn create_token(
     why: &str,
 ) -> Result<String> {
     let ttl_seconds = ttl.as_secs();
-    let request = pb::CreateTokenRequest { ttl_seconds, masters_max: 1, nodes_max: 1, ..token_request(master, node, why) };
+    let request =
+        pb::CreateTokenRequest { ttl_seconds, masters_max: 1, nodes_max: 1, ..token_request(master, node, why) };
     request_token(access, request).await
 }
 

@@ -299,7 +299,8 @@ fn csi_audiences(state: &State, namespace: &str, pod: &Record, spec: &PodSpec) -
     for driver in drivers.iter().filter_map(|name| state.get(&CSI_DRIVERS.key("", name))) {
         let Some(driver) = record::parse_or_skip(driver) else { continue };
         let requests = json::items(&driver, "spec.tokenRequests");
-        audiences.extend(requests.iter().map(|request| audience_or_default(json::text(request, "audience")).to_owned()));
+        audiences
+            .extend(requests.iter().map(|request| audience_or_default(json::text(request, "audience")).to_owned()));
     }
     audiences
 }
@@ -600,7 +601,8 @@ mod tests {
             (json!([{"name": "v", "csi": {"driver": "d"}}]), [true, true, false, false, false]),
         ] {
             let mut world = world();
-            world.create(CSI_DRIVERS, json!({"metadata": {"name": "d"}, "spec": {"tokenRequests": [{"audience": ""}]}}));
+            world
+                .create(CSI_DRIVERS, json!({"metadata": {"name": "d"}, "spec": {"tokenRequests": [{"audience": ""}]}}));
             let spec = json!({"nodeName": "node-1", "serviceAccountName": "app", "automountServiceAccountToken": false,
                 "containers": [{"name": "c", "image": "i"}], "volumes": volumes});
             world.create(PODS, json!({"metadata": {"name": "own", "namespace": "default"}, "spec": spec}));

@@ -346,7 +346,8 @@ impl PodImage<'_> {
         }
 
         let Some(image) = self.workload_image() else { return Ok(None) };
-        let found = spare::find(puller, &self.manager.store, &image).await.map_err(|error| self.runtime_failed(&error))?;
+        let found =
+            spare::find(puller, &self.manager.store, &image).await.map_err(|error| self.runtime_failed(&error))?;
         Ok(found.filter(|found| puller.may_use(found, self.image, credentials)))
     }
 

@@ -142,7 +142,8 @@ async fn a_machine_of_an_unsupported_build_is_not_registered() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_adds_no_more_masters_than_its_limit() {
     let (one, mut client) = start_cluster().await;
-    let options = pb::CreateTokenRequest { master: true, node: true, masters_max: 2, nodes_max: 5, ..Default::default() };
+    let options =
+        pb::CreateTokenRequest { master: true, node: true, masters_max: 2, nodes_max: 5, ..Default::default() };
     let valid = request_with(&mut client, "", options).await;
     for (name, master, expected) in [
         ("a", true, Ok(())),
@@ -164,7 +165,9 @@ async fn a_token_adds_no_more_masters_than_its_limit() {
 async fn a_node_gets_a_masters_name_only_with_a_token_for_that_name() {
     let (one, mut client) = start_cluster().await;
     let first = request(&mut client, "first", 0).await;
-    send(&client, &pb::JoinRequest { master: true, node: false, member_name: "m".into(), ..first }).await.expect("a master");
+    send(&client, &pb::JoinRequest { master: true, node: false, member_name: "m".into(), ..first })
+        .await
+        .expect("a master");
 
     let stranger = request(&mut client, "m", 0).await;
     assert_eq!(send(&client, &stranger).await, Err(tonic::Code::AlreadyExists));

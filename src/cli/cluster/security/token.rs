@@ -111,10 +111,7 @@ impl CreateArgs {
         let request = pb::CreateTokenRequest { ttl_seconds, masters_max, nodes_max, ..default };
         let token = admin::request_token(&self.access, request).await?;
         if self.output.is_some() {
-            println!(
-                "{}",
-                json!({ "token": token, "master": self.master, "node": node, "ttlSeconds": ttl_seconds })
-            );
+            println!("{}", json!({ "token": token, "master": self.master, "node": node, "ttlSeconds": ttl_seconds }));
             return Ok(());
         }
         let masters = self.access.masters().await?;
@@ -179,7 +176,9 @@ impl ListArgs {
 /// Formats the machines that may still join with a token: `1 master, 10 nodes`, or `nodes` without a limit.
 fn format_roles(token: &pb::TokenInfo) -> String {
     let mut parts = Vec::new();
-    for (role, is_admitted, left) in [("master", token.master, token.masters_left), ("node", token.node, token.nodes_left)] {
+    for (role, is_admitted, left) in
+        [("master", token.master, token.masters_left), ("node", token.node, token.nodes_left)]
+    {
         if is_admitted {
             parts.push(match left {
                 None => format!("{role}s"),

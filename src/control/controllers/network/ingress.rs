@@ -61,7 +61,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 
             let has_tls = ingress.spec.as_ref().is_some_and(|spec| !items(&spec.tls).is_empty());
             let nodes = node_addresses::serving(state).filter(|node| node.serves_site(has_tls));
-            let addresses = node_addresses::select(state, &cx.settings.master_names, nodes, &network::service_families(&service));
+            let addresses =
+                node_addresses::select(state, &cx.settings.master_names, nodes, &network::service_families(&service));
             addresses.into_iter().map(|ip| point(Some(ip.to_string()), None)).collect()
         }
         balanced => balanced.iter().map(|one| point(one.ip.clone(), one.hostname.clone())).collect(),

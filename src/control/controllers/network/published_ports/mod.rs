@@ -311,7 +311,12 @@ fn update_addresses(state: &State, key: &Key, cx: &mut ReconcileContext) -> Resu
     Ok(plan)
 }
 
-fn serving_addresses(state: &State, masters: &[String], key: &Key, service: &Service) -> Result<BTreeSet<IpAddr>, DecodeError> {
+fn serving_addresses(
+    state: &State,
+    masters: &[String],
+    key: &Key,
+    service: &Service,
+) -> Result<BTreeSet<IpAddr>, DecodeError> {
     let families = network::service_families(service);
     let ports = recorded_ports(service);
     let needed = BTreeSet::from_iter(ports.iter().map(ToString::to_string));
