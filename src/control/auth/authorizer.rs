@@ -32,6 +32,8 @@ pub const ANONYMOUS_USER: &str = "system:anonymous";
 /// The group of all ServiceAccounts. With the suffix `:<namespace>`, it is the group of the ServiceAccounts in that
 /// namespace.
 pub const SERVICE_ACCOUNTS_GROUP: &str = "system:serviceaccounts";
+/// The key of the extra attribute that identifies a user's token or certificate, for example in the audit log.
+pub const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
 const NODE_PREFIX: &str = "system:node:";
 const ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 /// The namespace that holds the Lease objects of nodes.

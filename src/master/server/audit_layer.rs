@@ -55,6 +55,7 @@ pub fn with_audit_log(
                 .extensions()
                 .get::<AuthenticatedCertIdentity>()
                 .map_or_else(UserIdentity::anonymous, listeners::api_user);
+            let user = listeners::with_credential_id(user, request.extensions());
             let who = AuditContext { user, ..AuditContext::default() };
             request.extensions_mut().insert(who.annotations.clone());
             let response = next.run(request).await;

@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use apiserver::{Current, TokenAuthenticatedCallback};
 use axum::body::Body;
-use control::auth::authorizer::UserIdentity;
+use control::auth::authorizer::{CREDENTIAL_ID_KEY, UserIdentity};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::header::CONTENT_TYPE;
@@ -388,6 +388,7 @@ fn register(registration: &OpenConnectionGuard, identity: &AuthenticatedCertIden
 /// Serves the requests of one connection and holds the state that they share.
 struct ConnectionRequestHandler {
     identity: AuthenticatedCertIdentity,
+    credential_id: Option<CredentialId>,
     from: IpAddr,
     handlers: ListenerRequestHandlers,
     registration: Arc<OpenConnectionGuard>,
@@ -416,6 +417,9 @@ impl ConnectionRequestHandler {
         request.extensions_mut().insert(self.connection.clone());
         // The audit log records the client's IP address.
         request.extensions_mut().insert(self.from);
+        if let Some(id) = &self.credential_id {
+            request.extensions_mut().insert(id.clone());
+        }
         if self.registration.is_authenticated() {
             return self.clone().respond(request).boxed();
         }
@@ -479,6 +483,7 @@ async fn serve_connection(
         return;
     };
     let expiry = chain.and_then(<[_]>::first).and_then(|leaf| inspect::expires_at(leaf));
+    let credential_id = chain.and_then(<[_]>::first).map(|leaf| CredentialId::of(leaf));
     let lifetime = profile.connection_lifetime(&identity, expiry, now);
     let (revoked, lifetime) = match (handlers.watch_revocation)(&identity) {
         Some(revoked) => (revoked, lifetime),
@@ -501,6 +506,7 @@ async fn serve_connection(
     let shed = shedding_starts(handlers.is_shedding.clone());
     let handler = Arc::new(ConnectionRequestHandler {
         identity,
+        credential_id,
         from,
         handlers,
         registration: registration.clone(),
@@ -641,7 +647,8 @@ async fn route_request(
     };
     let router = match http {
         Some(http) => {
-            request.extensions_mut().insert(api_user(&identity));
+            let user = with_credential_id(api_user(&identity), request.extensions());
+            request.extensions_mut().insert(user);
             http
         }
         None => {
@@ -661,6 +668,25 @@ pub fn api_user(identity: &AuthenticatedCertIdentity) -> UserIdentity {
         | AuthenticatedCertIdentity::ExpiredNode { .. }
         | AuthenticatedCertIdentity::Anonymous => UserIdentity::anonymous(),
     }
+}
+
+/// A request extension with the ID of the connection's client certificate.
+#[derive(Clone)]
+pub(crate) struct CredentialId(pub String);
+
+impl CredentialId {
+    /// Returns the ID of a certificate in DER, in the format of Kubernetes.
+    pub fn of(certificate: &[u8]) -> Self {
+        Self(format!("X509SHA256={}", rpc::pki::fingerprint(certificate)))
+    }
+}
+
+/// Adds the ID of a request's client certificate to its user, because many certificates can have the same name.
+pub(crate) fn with_credential_id(mut user: UserIdentity, extensions: &http::Extensions) -> UserIdentity {
+    if let Some(CredentialId(id)) = extensions.get::<CredentialId>() {
+        user.extra.insert(CREDENTIAL_ID_KEY.to_owned(), vec![id.clone()]);
+    }
+    user
 }
 
 fn rejection_response(rejection: &ClientCertificateRejection) -> Response<Body> {

@@ -109,7 +109,7 @@ async fn tokens_outlive_new_keys_until_the_former_ones_are_dropped() {
     let rotations: Vec<(&Value, &Value)> = events
         .iter()
         .filter(|event| event["requestURI"] == "/hactl.v1.Cluster/Rotate")
-        .inspect(|event| assert_eq!(event["user"], requested["user"]))
+        .inspect(|event| assert_eq!(event["user"]["username"], requested["user"]["username"]))
         .map(|event| (&event["annotations"]["hactl.io/about"], &event["responseStatus"]["code"]))
         .collect();
     let [key, data, finish] = ["WHAT_TOKEN_KEY", "WHAT_DATA_KEY", "WHAT_TOKEN_KEY_FINISH"].map(Value::from);

@@ -8,11 +8,9 @@ use objects::cel::{Activation, CelValue, CostBudget, Program};
 use serde_json::{Value, json};
 
 use super::config::JwtIssuer;
-use crate::auth::authorizer::{AUTHENTICATED_GROUP, UserIdentity};
+use crate::auth::authorizer::{AUTHENTICATED_GROUP, CREDENTIAL_ID_KEY, UserIdentity};
 use crate::auth::tokens::InvalidTokenError;
 
-/// The key under which the token's `jti` claim appears in a user's extra attributes, and so in the audit log.
-const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
 /// The prefix of the users and groups that the cluster trusts by name: administrators, nodes and ServiceAccounts.
 const RESERVED_PREFIX: &str = "system:";
 
