@@ -180,9 +180,9 @@ pub trait AuditBackend: Send + Sync + 'static {
     /// Writes one audit event, given as a JSON line without a line terminator. Must not block.
     fn write_event(&self, line: String);
 
-    /// Writes the audit event of a failed request without credentials. Anyone can cause these, so a backend may drop
-    /// some.
-    fn write_anonymous_failure(&self, line: String) {
+    /// Writes the audit event of a read or a failed request without credentials. Anyone can cause these, so a backend
+    /// may drop some.
+    fn write_anonymous(&self, line: String) {
         self.write_event(line);
     }
 }

@@ -28,7 +28,7 @@ use crate::discovery::catalog::{Catalog, CatalogCache};
 use crate::discovery::groups::remote_version_cache;
 use crate::discovery::openapi::OpenApiDocuments;
 use crate::filters::access::{Access, Freshness};
-use crate::filters::audit::AuditAnnotations;
+use crate::filters::audit::AuditContext;
 use crate::filters::limits::InflightLimiter;
 use crate::filters::rate_limit::{KeyedRateLimiter, NODE_EVENT_RATE, NODE_WRITE_RATE};
 use crate::filters::request_metrics::RequestMetrics;
@@ -95,8 +95,8 @@ pub struct RequestContext {
     pub user: UserIdentity,
     /// The access with which a long-running request ends.
     pub access: Access,
-    /// The annotations for the request's audit event.
-    pub audit_annotations: AuditAnnotations,
+    /// The request's audit event.
+    pub audit: AuditContext,
     /// The warnings that are sent in the `Warning` headers of the response.
     pub warnings: ApiWarningRecorder,
     /// The request's handle on the worker pool for large requests.

@@ -1,5 +1,4 @@
-//! The life cycle of a request: routing, authentication, authorization and the verb, followed by metrics and the audit
-//! event.
+//! The life cycle of a request: routing, authentication, authorization and the verb, with metrics and the audit event.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -9,8 +8,9 @@ use axum::response::{IntoResponse, Response};
 use base::task;
 use control::aggregation::RemoteApiService;
 use control::auth::authorizer::{self, AuthorizationAttributes, UserIdentity};
-use http::{HeaderMap, Method, Request, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use objects::ServedKindSet;
+use objects::kinds::metadata_fields;
 use tokio::time::Instant;
 
 use crate::aggregation::proxy;
@@ -19,11 +19,11 @@ use crate::console::{self, ConsoleCredentials};
 use crate::context::{ApiServer, RequestContext, authorization_attributes};
 use crate::discovery::catalog::Catalog;
 use crate::filters::access::{Access, Ending};
-use crate::filters::audit::{AuditAnnotations, AuditContext, AuditRequestInfo, PendingAuditEvent};
-use crate::filters::limits::{hold_until_sent, user_limit_key};
+use crate::filters::audit::{AuditContext, AuditRequestInfo, PendingAuditEvent};
+use crate::filters::limits::{hold_until_closed, is_probe, user_limit_key};
 use crate::filters::request_metrics::RequestMetricLabels;
 use crate::filters::revocation::Grant;
-use crate::filters::{audit, authn, impersonation};
+use crate::filters::{authn, impersonation};
 use crate::metrics_api::local_api::VirtualGroup;
 use crate::metrics_api::{resource_metrics, traffic_metrics};
 use crate::request::query::QueryParams;
@@ -39,9 +39,18 @@ struct AuthorizedRequest<'a> {
     query: &'a QueryParams,
     user: UserIdentity,
     access: Access,
-    audit_annotations: AuditAnnotations,
+    audit: AuditContext,
     warnings: ApiWarningRecorder,
     work: WorkerHandle,
+}
+
+/// What is collected about a request while it is handled, also if it fails.
+#[derive(Default)]
+struct RequestRecord {
+    /// The user of the certificate or token. The name is empty until authentication succeeds.
+    user: UserIdentity,
+    audit: AuditContext,
+    warnings: ApiWarningRecorder,
 }
 
 impl ApiServer {
@@ -60,53 +69,83 @@ impl ApiServer {
         let catalog = self.catalog();
         let labels =
             RequestMetricLabels::from_request(&catalog.kinds, &route, &method, query.as_ref().ok(), request.headers());
-        let mut audit_context = AuditContext::default();
-        let warnings = ApiWarningRecorder::default();
-        // Non-resource requests (health, version, metrics, discovery) are not audited.
-        let audited = match ((self.config.audit)(), &route) {
-            (Some(audit), RequestInfo::Resource(resource)) => {
-                let mut context = self.context();
-                Some((audit, resource, AuditRequestInfo::new(&request, context.uid(), context.now)))
-            }
-            _ => None,
-        };
+        let is_long_running = query.as_ref().is_ok_and(|query| stream_ending(&route, query, false).is_some());
+        let event = self.begin_audit_event(&route, &request);
+        let audit = event.as_ref().map(|event| event.context().clone()).unwrap_or_default();
+        let mut record = RequestRecord { audit, ..RequestRecord::default() };
+
         let result = match query {
             // A panic in one request must not close the connection, which other requests share.
             Ok(query) => {
-                let response = pin!(self.authenticate_and_dispatch(
-                    &catalog,
-                    &route,
-                    &query,
-                    &mut audit_context,
-                    &warnings,
-                    request
-                ));
+                let response = pin!(self.authenticate_and_dispatch(&catalog, &route, &query, &mut record, request));
                 task::catch_panic("request", &path, response).await.unwrap_or_else(|_| {
                     Err(StatusError::internal("the request handler panicked; see the master's log"))
                 })
             }
             Err(error) => Err(error),
         };
-        let mut response = result.unwrap_or_else(|mut error| {
-            if error.leaderless {
-                error.append_message(&self.config.health.no_leader_diagnosis());
+
+        let RequestRecord { user, audit, warnings } = record;
+        let mut is_open = false;
+        let mut response = match result {
+            Ok(response) => {
+                is_open = is_long_running || response.status() == StatusCode::SWITCHING_PROTOCOLS;
+                audit.set_status(response.status().as_u16());
+                response
             }
-            error.into_response()
-        });
+            Err(mut error) => {
+                if error.leaderless {
+                    error.append_message(&self.config.health.no_leader_diagnosis());
+                }
+                audit.set_failure(error.code, &error.reason, &error.message);
+                error.into_response()
+            }
+        };
         warnings.write(response.headers_mut());
         if is_from_browser && !console::is_console_path(&path) {
             console::restrict_api_response(response.headers_mut());
         }
-        let is_anonymous =
-            audit_context.user.name.is_empty() || audit_context.user.is_in_group(authorizer::UNAUTHENTICATED_GROUP);
+
+        let is_anonymous = user.name.is_empty() || user.is_in_group(authorizer::UNAUTHENTICATED_GROUP);
         let labels = if is_anonymous { labels.without_resource() } else { labels };
         let elapsed = start.elapsed();
         self.request_metrics.record(labels, response.status(), elapsed);
-        log_request(&route, &audit_context.user.name, response.status(), elapsed);
-        let Some((audit, resource, request_info)) = audited else { return response };
-        let mut event = audit::build_event(&request_info, resource.verb, &audit_context, response.status());
-        event["objectRef"] = audit::object_reference(resource);
-        hold_until_sent(response, PendingAuditEvent { audit, now: self.config.now.clone(), event })
+        log_request(&route, &user.name, response.status(), elapsed);
+
+        let Some(event) = event else { return response };
+        if let Ok(id) = HeaderValue::from_str(event.id()) {
+            response.headers_mut().insert("audit-id", id);
+        }
+        if is_open {
+            event.start_response();
+        }
+        hold_until_closed(response, event)
+    }
+
+    /// Begins the audit event of a request. Health checks, the version and the console's own paths get none.
+    fn begin_audit_event(&self, route: &RequestInfo, request: &Request<Body>) -> Option<PendingAuditEvent> {
+        let backend = (self.config.audit)()?;
+        if is_probe(route) || console::is_console_path(request.uri().path()) {
+            return None;
+        }
+
+        let verb = match route {
+            RequestInfo::Resource(resource) => resource.verb,
+            RequestInfo::NonResource { verb, .. } => verb.as_str(),
+        };
+        let id = self.context().uid();
+        let event = PendingAuditEvent::new(backend, self.config.now.clone(), id, &AuditRequestInfo::new(request), verb);
+        if let RequestInfo::Resource(resource) = route {
+            event.context().set_object(&[
+                ("resource", resource.resource.as_str()),
+                ("apiVersion", resource.version.as_str()),
+                ("namespace", resource.namespace.as_str()),
+                ("name", resource.name.as_str()),
+                ("apiGroup", resource.group.as_str()),
+                ("subresource", resource.subresource.as_str()),
+            ]);
+        }
+        Some(event)
     }
 
     async fn authenticate_and_dispatch(
@@ -114,8 +153,7 @@ impl ApiServer {
         catalog: &Catalog,
         route: &RequestInfo,
         query: &QueryParams,
-        audit_context: &mut AuditContext,
-        warnings: &ApiWarningRecorder,
+        record: &mut RequestRecord,
         request: Request<Body>,
     ) -> Result<Response> {
         if console::is_console_path(request.uri().path()) {
@@ -128,7 +166,8 @@ impl ApiServer {
             (None, Some(user)) => (user.clone(), None),
             (None, None) => authn::authenticate_bearer(self, request.headers()).await?,
         };
-        audit_context.user = user.clone();
+        record.user = user.clone();
+        record.audit.set_user(&user);
         console::check_browser_request(&request, route)?;
         if let Some(authn::TokenAuthenticatedCallback(notify)) = request.extensions().get()
             && !user.is_in_group(authorizer::UNAUTHENTICATED_GROUP)
@@ -144,8 +183,10 @@ impl ApiServer {
         let headers = request.headers();
         let impersonation = self.confirm_denial(route, || self.impersonate(&user, headers)).await?;
         let user = impersonation.as_ref().map_or(user, |(impersonated, _)| impersonated.clone());
-        audit_context.impersonated_user = (user != audit_context.user).then(|| user.clone());
-        let permission = self.confirm_denial(route, || self.authorize(route, query, &user, audit_context)).await?;
+        if impersonation.is_some() {
+            record.audit.set_impersonated_user(&user);
+        }
+        let permission = self.confirm_denial(route, || self.authorize(route, query, &user, &record.audit)).await?;
 
         let mut remote_api = self.remote_api(route);
         let mut caught_up = None;
@@ -163,13 +204,13 @@ impl ApiServer {
                 permissions.extend(cluster_api::list_permissions(path)?);
             }
             let needs_leader = matches!(route, RequestInfo::Resource(_));
-            let grant = Grant { user: audit_context.user.clone(), token, impersonation, permissions, needs_leader };
+            let grant = Grant { user: record.user.clone(), token, impersonation, permissions, needs_leader };
             access = grant.monitor(self.clone());
         }
         // A proxied upload can outlast its response.
         let request = request.map(|body| access.guard(body, Ending::Abort));
 
-        let work = WorkerHandle::new(self.workers.clone(), user_limit_key(&audit_context.user));
+        let work = WorkerHandle::new(self.workers.clone(), user_limit_key(&record.user));
         let response = match route {
             RequestInfo::NonResource { path, .. } if path.starts_with(CLUSTER_API_PREFIX) => {
                 let method = request.method().clone();
@@ -192,8 +233,8 @@ impl ApiServer {
                     query,
                     user,
                     access: access.clone(),
-                    audit_annotations: audit_context.annotations.clone(),
-                    warnings: warnings.clone(),
+                    audit: record.audit.clone(),
+                    warnings: record.warnings.clone(),
                     work: work.clone(),
                 };
                 let response = pin!(self.handle_resource(catalog, remote_api, authorized, request));
@@ -235,7 +276,7 @@ impl ApiServer {
         route: &RequestInfo,
         query: &QueryParams,
         user: &UserIdentity,
-        audit_context: &mut AuditContext,
+        audit: &AuditContext,
     ) -> Result<AuthorizationAttributes> {
         let attributes = match route {
             RequestInfo::NonResource { verb, path } => {
@@ -244,7 +285,13 @@ impl ApiServer {
             RequestInfo::Resource(resource) => authorization_attributes(resource, query, resource.verb),
         };
         let decision = self.authorizer.decide(user, &attributes, &self.config.replica.local_state());
-        audit_context.decision = Some((decision.allowed, decision.reason));
+        audit.set_decision(decision.allowed, &decision.reason);
+        if matches!(attributes.verb.as_str(), "list" | "watch")
+            && attributes.name.is_empty()
+            && let Some(name) = attributes.fields.exact_match(metadata_fields::NAME)
+        {
+            audit.set_object(&[("name", name)]);
+        }
         if !decision.allowed && attributes.path != cluster_api::APPLICATIONS_PATH {
             self.check_permission(user, &attributes)?;
         }
@@ -323,7 +370,7 @@ impl ApiServer {
         authorized: AuthorizedRequest<'_>,
         request: Request<Body>,
     ) -> Result<Response> {
-        let AuthorizedRequest { resource, query, user, access, audit_annotations, warnings, work } = authorized;
+        let AuthorizedRequest { resource, query, user, access, audit, warnings, work } = authorized;
         let binding = resource.as_binding();
         let resource = binding.as_ref().unwrap_or(resource);
         let ResourceRequestInfo { group, version, resource: plural, .. } = resource;
@@ -335,7 +382,10 @@ impl ApiServer {
         self.check_serving().inspect_err(|_| request_goaway(&request))?;
         let (mut parts, body) = request.into_parts();
         let headers = std::mem::take(&mut parts.headers);
-        warnings.add(kind.deprecation());
+        if let Some(warning) = kind.deprecation() {
+            warnings.add([warning]);
+            audit.annotate("k8s.io/deprecated", "true");
+        }
         let server = self.clone();
         let resource = resource.clone();
         let query = query.clone();
@@ -350,7 +400,7 @@ impl ApiServer {
             headers,
             user,
             access,
-            audit_annotations,
+            audit,
             warnings,
             work,
             connection,

@@ -1,157 +1,216 @@
-//! Audit logging: one `audit.k8s.io/v1` Event at level Metadata per request, written after the response has been sent.
-//! An audit event never contains a body or a credential.
-//!
+//! Audit logging: `audit.k8s.io/v1` Events at level Metadata. An audit event never contains a body or a credential.
 //! The destination of the events is up to the [`crate::AuditBackend`].
+//!
+//! **Invariant:** a [`PendingAuditEvent`] exists before its request has any effect, and is written when it is dropped.
+//! A client therefore cannot avoid the event by disconnecting.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use control::auth::authorizer::UserIdentity;
-use http::{HeaderMap, Request, StatusCode, header};
+use control::auth::authorizer::{ANONYMOUS_USER, UserIdentity};
+use http::{HeaderMap, Request, StatusCode};
 use jiff::Timestamp;
 use objects::meta;
 use parking_lot::Mutex;
-use problem::truncate;
 use serde_json::{Value, json};
 
 use crate::config::AuditBackend;
-use crate::request::route::ResourceRequestInfo;
+
+/// The annotation with the ID of a token or certificate that a request has obtained.
+pub const ISSUED_CREDENTIAL_ID: &str = "authentication.kubernetes.io/issued-credential-id";
 
 /// Maximum length of the `userAgent` field of an audit event, in bytes. Longer values are truncated.
 const MAX_USER_AGENT_BYTES: usize = 256;
 /// Maximum length of the `requestURI` field of an audit event, in bytes. Longer values are truncated.
 const MAX_URI_BYTES: usize = 4096;
-/// Maximum length of each `objectRef` field of an audit event, in bytes. No valid name is longer.
+/// Maximum length of the verb and of each `objectRef` field of an audit event, in bytes. No valid name is longer.
 const MAX_NAME_BYTES: usize = 512;
+/// Maximum length of `responseStatus.message`, in bytes.
+const MAX_MESSAGE_BYTES: usize = 1024;
+/// Maximum number of `sourceIPs` that are taken from headers.
+const MAX_FORWARDED_ADDRESSES: usize = 16;
 
-/// The audit fields of a request that are known when it arrives: audit ID, URI, user agent, source IP and time.
+/// The audit fields that the head of a request provides: URI, user agent and source addresses.
+#[derive(Default)]
 pub struct AuditRequestInfo {
-    id: String,
     uri: String,
     user_agent: String,
-    source_ip: Option<IpAddr>,
-    received_at: Timestamp,
-}
-
-/// The identity, authorization decision and annotations that are collected for the audit event of a request.
-#[derive(Clone, Default)]
-pub struct AuditContext {
-    /// The user authenticated by certificate or token. The name is empty until authentication succeeds.
-    pub user: UserIdentity,
-    /// The impersonated user, if the request uses impersonation.
-    pub impersonated_user: Option<UserIdentity>,
-    /// Whether the authorizer allowed the request, and the reason it gave.
-    pub decision: Option<(bool, String)>,
-    /// Annotations that admission plugins and handlers add to the audit event.
-    pub annotations: AuditAnnotations,
-}
-
-/// The annotations of an audit event, added while the request is handled. Clones share the same map.
-#[derive(Clone, Default)]
-pub struct AuditAnnotations(Arc<Mutex<BTreeMap<String, String>>>);
-
-impl AuditAnnotations {
-    /// Adds audit annotations. A later value replaces an earlier one, because a write may pass admission several times.
-    pub fn add(&self, notes: impl IntoIterator<Item = (String, String)>) {
-        self.0.lock().extend(notes);
-    }
+    source_ips: Vec<IpAddr>,
 }
 
 impl AuditRequestInfo {
-    /// Captures the audit fields of a request that was received at the given time.
-    pub fn new<B>(request: &Request<B>, id: String, at: Timestamp) -> Self {
+    /// Captures the audit fields of a request. As in Kubernetes, the address of the connection follows those that
+    /// the client claims in `X-Forwarded-For` and `X-Real-Ip`.
+    pub fn new<B>(request: &Request<B>) -> Self {
+        let headers = request.headers();
+        let claimed = header_text(headers, "x-forwarded-for").split(',').chain([header_text(headers, "x-real-ip")]);
+        let claimed = claimed.filter_map(|address| address.trim().parse::<IpAddr>().ok());
+        let mut source_ips = Vec::from_iter(claimed.take(MAX_FORWARDED_ADDRESSES));
+        source_ips.extend(request.extensions().get::<IpAddr>().copied());
+        source_ips.dedup();
+
+        // Omit the scheme and authority, which are part of the URI in HTTP/2.
+        let uri = request.uri().path_and_query().map_or("", |uri| uri.as_str());
         Self {
-            id,
-            // Omit the scheme and authority, which are part of the URI in HTTP/2.
-            uri: truncate(request.uri().path_and_query().map_or("", |uri| uri.as_str()).to_owned(), MAX_URI_BYTES),
-            user_agent: truncate(header_text(request.headers(), &header::USER_AGENT).to_owned(), MAX_USER_AGENT_BYTES),
-            source_ip: request.extensions().get::<IpAddr>().copied(),
-            received_at: at,
+            uri: prefix(uri, MAX_URI_BYTES).to_owned(),
+            user_agent: prefix(header_text(headers, "user-agent"), MAX_USER_AGENT_BYTES).to_owned(),
+            source_ips,
         }
     }
 }
 
-fn header_text<'a>(headers: &'a HeaderMap, name: &header::HeaderName) -> &'a str {
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-/// A guard that writes an audit event when it is dropped, after the response was sent or the client disconnected.
+fn prefix(text: &str, max_bytes: usize) -> &str {
+    &text[..text.floor_char_boundary(max_bytes)]
+}
+
+/// The handle through which filters and handlers complete the audit event of a request. Clones share the event. The
+/// default belongs to a request that is not audited, and does nothing.
+#[derive(Clone, Default)]
+pub struct AuditContext(Option<Arc<Mutex<Value>>>);
+
+impl AuditContext {
+    fn edit(&self, edit: impl FnOnce(&mut Value)) {
+        if let Some(event) = &self.0 {
+            edit(&mut event.lock());
+        }
+    }
+
+    /// Records the user whom the certificate or token authenticates.
+    pub fn set_user(&self, user: &UserIdentity) {
+        self.edit(|event| event["user"] = user_info(user));
+    }
+
+    /// Records the user as whom the request runs instead.
+    pub fn set_impersonated_user(&self, user: &UserIdentity) {
+        self.edit(|event| event["impersonatedUser"] = user_info(user));
+    }
+
+    /// Records the authorizer's decision and its reason, which may be empty.
+    pub fn set_decision(&self, is_allowed: bool, reason: &str) {
+        self.annotate("authorization.k8s.io/decision", if is_allowed { "allow" } else { "forbid" });
+        self.annotate("authorization.k8s.io/reason", reason);
+    }
+
+    /// Adds an annotation. A later value replaces an earlier one, because a write may pass admission several times.
+    pub fn annotate(&self, key: &str, value: &str) {
+        self.edit(|event| event["annotations"][key] = value.into());
+    }
+
+    /// Sets fields of `objectRef`, given by their JSON names. Empty values are ignored.
+    pub fn set_object(&self, fields: &[(&str, &str)]) {
+        self.edit(|event| {
+            for &(field, value) in fields {
+                if !value.is_empty() {
+                    event["objectRef"][field] = prefix(value, MAX_NAME_BYTES).into();
+                }
+            }
+        });
+    }
+
+    /// Records the HTTP status code of the response.
+    pub fn set_status(&self, code: u16) {
+        self.edit(|event| event["responseStatus"] = json!({"metadata": {}, "code": code}));
+    }
+
+    /// Records an error response with its `StatusReason`, which may be empty. The message is kept only for 403, because
+    /// other errors quote the request's body.
+    pub fn set_failure(&self, code: u16, reason: &str, message: &str) {
+        self.edit(|event| {
+            let mut status = json!({"metadata": {}, "status": "Failure", "code": code});
+            if !reason.is_empty() {
+                status["reason"] = prefix(reason, MAX_NAME_BYTES).into();
+            }
+            if code == StatusCode::FORBIDDEN.as_u16() {
+                status["message"] = prefix(message, MAX_MESSAGE_BYTES).into();
+            }
+            event["responseStatus"] = status;
+        });
+    }
+}
+
+/// The audit event of a request in flight. Dropping it writes the stage `ResponseComplete`.
 pub struct PendingAuditEvent {
-    /// The backend that receives the audit event.
-    pub audit: Arc<dyn AuditBackend>,
-    /// The wall clock that provides the event's `stageTimestamp`.
-    pub now: Arc<dyn Fn() -> Timestamp + Send + Sync>,
-    /// The audit event, complete except for `stageTimestamp`.
-    pub event: Value,
+    backend: Arc<dyn AuditBackend>,
+    now: Arc<dyn Fn() -> Timestamp + Send + Sync>,
+    id: String,
+    context: AuditContext,
+}
+
+impl PendingAuditEvent {
+    /// Begins the event with the `auditID` `id` for a request that arrives now. `now` is the wall clock.
+    pub fn new(
+        backend: Arc<dyn AuditBackend>,
+        now: Arc<dyn Fn() -> Timestamp + Send + Sync>,
+        id: String,
+        request: &AuditRequestInfo,
+        verb: &str,
+    ) -> Self {
+        let event = json!({
+            "kind": "Event",
+            "apiVersion": "audit.k8s.io/v1",
+            "level": "Metadata",
+            "auditID": id,
+            "stage": "",
+            "requestURI": request.uri,
+            "verb": prefix(verb, MAX_NAME_BYTES),
+            "user": {"username": ""},
+            "sourceIPs": request.source_ips,
+            "userAgent": request.user_agent,
+            "requestReceivedTimestamp": meta::format_micro_time(now()),
+        });
+        Self { backend, now, id, context: AuditContext(Some(Arc::new(Mutex::new(event)))) }
+    }
+
+    /// Returns the event's `auditID`.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Returns the handle that completes the event.
+    pub fn context(&self) -> &AuditContext {
+        &self.context
+    }
+
+    /// Writes the stage `ResponseStarted`, so that a stream is in the log while it is open.
+    pub fn start_response(&self) {
+        self.write("ResponseStarted");
+    }
+
+    fn write(&self, stage: &str) {
+        self.context.edit(|event| {
+            event["stage"] = stage.into();
+            event["stageTimestamp"] = meta::format_micro_time((self.now)()).into();
+            if event.get("responseStatus").is_none() {
+                let message = "the request was cancelled before its response, and may have taken effect";
+                event["responseStatus"] =
+                    json!({"metadata": {}, "status": "Failure", "reason": "Timeout", "message": message, "code": 504});
+            }
+
+            if needs_no_credential(event) {
+                self.backend.write_anonymous(event.to_string());
+            } else {
+                self.backend.write_event(event.to_string());
+            }
+        });
+    }
 }
 
 impl Drop for PendingAuditEvent {
     fn drop(&mut self) {
-        self.event["stageTimestamp"] = meta::format_micro_time((self.now)()).into();
-        let name = meta::text(&self.event, &["user", "username"]);
-        let has_failed = meta::int(&self.event, &["responseStatus", "code"]).is_some_and(|code| code >= 400);
-        if has_failed && (name.is_empty() || name == UserIdentity::anonymous().name) {
-            self.audit.write_anonymous_failure(self.event.to_string());
-        } else {
-            self.audit.write_event(self.event.to_string());
-        }
+        self.write("ResponseComplete");
     }
 }
 
-/// Builds the audit event of a request. The caller adds `objectRef` and `stageTimestamp`.
-pub fn build_event(
-    request_info: &AuditRequestInfo,
-    verb: &str,
-    audit_context: &AuditContext,
-    status: StatusCode,
-) -> Value {
-    let mut event = json!({
-        "kind": "Event",
-        "apiVersion": "audit.k8s.io/v1",
-        "level": "Metadata",
-        "auditID": request_info.id,
-        "stage": "ResponseComplete",
-        "requestURI": request_info.uri,
-        "verb": verb,
-        "user": user_info(&audit_context.user),
-        "userAgent": request_info.user_agent,
-        "responseStatus": {"metadata": {}, "code": status.as_u16()},
-        "requestReceivedTimestamp": meta::format_micro_time(request_info.received_at),
-    });
-    if let Some(from) = request_info.source_ip {
-        event["sourceIPs"] = json!([from.to_string()]);
-    }
-    if let Some(other) = &audit_context.impersonated_user {
-        event["impersonatedUser"] = user_info(other);
-    }
-    if let Some((allowed, reason)) = &audit_context.decision {
-        let decision = if *allowed { "allow" } else { "forbid" };
-        event["annotations"] =
-            json!({"authorization.k8s.io/decision": decision, "authorization.k8s.io/reason": reason});
-    }
-    for (name, note) in audit_context.annotations.0.lock().iter() {
-        event["annotations"][name.as_str()] = note.as_str().into();
-    }
-    event
-}
-
-/// Converts a resource request to the `objectRef` field of an audit event.
-pub(crate) fn object_reference(resource: &ResourceRequestInfo) -> Value {
-    let mut object = json!({});
-    for (field, value) in [
-        ("resource", &resource.resource),
-        ("apiVersion", &resource.version),
-        ("namespace", &resource.namespace),
-        ("name", &resource.name),
-        ("apiGroup", &resource.group),
-        ("subresource", &resource.subresource),
-    ] {
-        if !value.is_empty() {
-            object[field] = truncate(value.clone(), MAX_NAME_BYTES).into();
-        }
-    }
-    object
+/// Returns whether anyone could have caused an event. A successful join is anonymous too, but needs a token.
+fn needs_no_credential(event: &Value) -> bool {
+    let name = meta::text(event, &["user", "username"]);
+    let has_failed = meta::int(event, &["responseStatus", "code"]).is_some_and(|code| code >= 400);
+    let is_read = meta::text(event, &["verb"]) == "get";
+    (name.is_empty() || name == ANONYMOUS_USER) && (has_failed || is_read)
 }
 
 /// Converts a user to a Kubernetes `UserInfo` object.

@@ -17,7 +17,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::body::Body;
@@ -330,22 +330,26 @@ impl RequestConcurrencyPermits {
     /// connection has closed.
     pub fn hold_until_sent(mut self, response: Response) -> Response {
         let Some(permit) = self.long_running.take().or_else(|| self.request.take()) else { return response };
-        match response.extensions().get::<UpgradedConnectionPermit>() {
-            // `set` cannot fail: each response has its own slot.
-            Some(slot) => drop(slot.0.set(permit)),
-            None => return hold_until_sent(response, permit),
-        }
-        response
+        hold_until_closed(response, permit)
     }
 }
 
-/// A response extension that holds the request's permit for as long as its upgraded connection is in use.
+/// A response extension that keeps guards alive for as long as the upgraded connection is in use.
 #[derive(Clone, Default)]
-pub(crate) struct UpgradedConnectionPermit(Arc<OnceLock<Permit>>);
+pub(crate) struct UpgradedConnectionGuards(Arc<Mutex<Vec<Box<dyn Send>>>>);
+
+/// Like [`hold_until_sent`], but if the response upgrades its connection, keeps the guard until that closes.
+pub(crate) fn hold_until_closed<T: Send + Unpin + 'static>(response: Response, guard: T) -> Response {
+    let Some(guards) = response.extensions().get::<UpgradedConnectionGuards>() else {
+        return hold_until_sent(response, guard);
+    };
+    guards.0.lock().push(Box::new(guard));
+    response
+}
 
 /// Returns whether a request is for a health or version endpoint. These respond at once from local data and are never
 /// limited.
-fn is_probe(route: &RequestInfo) -> bool {
+pub(crate) fn is_probe(route: &RequestInfo) -> bool {
     let RequestInfo::NonResource { path, .. } = route else { return false };
     let endpoint = path.trim_start_matches('/').split('/').next().unwrap_or("");
     matches!(endpoint, "healthz" | "livez" | "readyz" | "version")

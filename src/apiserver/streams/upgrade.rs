@@ -16,7 +16,7 @@ use hyper_util::rt::TokioIo;
 use crate::connection::ClientConnectionHandle;
 use crate::context::RequestContext;
 use crate::filters::authn;
-use crate::filters::limits::UpgradedConnectionPermit;
+use crate::filters::limits::UpgradedConnectionGuards;
 use crate::response::status::{Result, StatusError};
 
 /// Maximum size of one WebSocket message from a client, in bytes.
@@ -138,8 +138,8 @@ impl PendingProtocolUpgrade {
         S: FnOnce(UpgradedConnection) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let permit = UpgradedConnectionPermit::default();
-        let guards = (permit.clone(), self.connection.tasks.token());
+        let request_guards = UpgradedConnectionGuards::default();
+        let guards = (request_guards.clone(), self.connection.tasks.token());
         let ended = self.connection.close;
         let cancelled = self.cancelled;
         let run = move |upgraded: UpgradedConnection| async move {
@@ -175,7 +175,7 @@ impl PendingProtocolUpgrade {
                 answer
             }
         };
-        response.extensions_mut().insert(permit);
+        response.extensions_mut().insert(request_guards);
         response
     }
 }

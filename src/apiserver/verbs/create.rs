@@ -80,6 +80,7 @@ pub async fn create_object(
             tracking: Some(tracking),
         };
         write::admit(call, create, &mut cx, &state).await?;
+        call.audit.set_object(&[("name", meta::name(&object))]);
         if !options.dry_run {
             custom_resources::update_definition_status(call, &mut object, None, &state);
         }

@@ -41,6 +41,11 @@ pub fn decode(
     let sent = (!duplicates.is_empty() && !call.kind.is_custom()).then(|| object.clone());
     let unknown = decode_fields(call, &mut object, false)?;
     check_name_and_namespace(call, &mut object)?;
+    call.audit.set_object(&[
+        ("name", meta::name(&object)),
+        ("uid", meta::uid(&object)),
+        ("resourceVersion", meta::resource_version(&object)),
+    ]);
     let (api_version, kind) = requested_type(call);
     let found = (duplicates, unknown.as_slice());
     call.warnings.add(body::check_fields_in_order(
@@ -268,7 +273,9 @@ async fn admit_with_options(
         admission::admit(&mut write).await
     };
     let diagnostics = write.diagnostics;
-    call.audit_annotations.add(diagnostics.audit_annotations);
+    for (key, value) in &diagnostics.audit_annotations {
+        call.audit.annotate(key, value);
+    }
     if operation != AdmissionOperation::Delete && !matches!(admitted, Err(WriteAdmissionError::Invalid(_))) {
         call.warnings.add(crate::response::warnings::unknown_annotations(&call.kind.plural, object, old));
         call.warnings.add(crate::response::warnings::misplaced_opt_in(&call.kind.plural, object, old));

@@ -25,7 +25,7 @@ use crate::operations::rotation::ca_rotation::Authorities;
 use crate::operations::rotation::{RotationProgressStream, Rotations};
 use crate::peers::members::{Members, consensus_status};
 use crate::pki::trust::CertificateManager;
-use crate::server::audit_layer::add_audit_details;
+use crate::server::audit_layer::{add_audit_details, add_issued_certificate};
 use crate::server::request::{caller, invalid_argument, require_admin};
 use crate::status::Reporter;
 use crate::storage::records;
@@ -85,7 +85,9 @@ impl Cluster for ClusterService {
             &request,
             format!("{role} with token {}, named {:?}", join_request.token_id, join_request.name),
         );
-        Ok(Response::new(self.registrar.handle_join(join_request).await?))
+        let response = self.registrar.handle_join(join_request).await?;
+        add_issued_certificate(&request, &response.node_certificate_pem);
+        Ok(Response::new(response))
     }
 
     async fn check_peer_port(
@@ -141,8 +143,11 @@ impl Cluster for ClusterService {
         request: Request<pb::CreateTokenRequest>,
     ) -> Result<Response<pb::CreateTokenResponse>, Status> {
         require_admin(&request)?;
-        let params = request.get_ref();
-        add_audit_details(&request, format!("a token that admits a {}", roles(params.master, params.node)));
+        let pin = self.trust.bundles().pin().map_err(|error| Status::internal(error.to_string()))?;
+        let token = JoinToken::generate(&pin).map_err(|error| Status::internal(error.to_string()))?;
+        let role = roles(request.get_ref().master, request.get_ref().node);
+        add_audit_details(&request, format!("token {}, which admits a {role}", token.id));
+
         let request = request.into_inner();
         if !request.master && !request.node {
             return Err(invalid_argument("specify the token's roles: master, node or both"));
@@ -155,8 +160,6 @@ impl Cluster for ClusterService {
         if nodes_max > join_checks::MAX_NODES {
             return Err(invalid_argument(format!("--max-nodes must be at most {}", join_checks::MAX_NODES)));
         }
-        let pin = self.trust.bundles().pin().map_err(|error| Status::internal(error.to_string()))?;
-        let token = JoinToken::generate(&pin).map_err(|error| Status::internal(error.to_string()))?;
         let expires = self.trust.clocks.now().as_second() + i64::try_from(ttl).unwrap_or(i64::MAX);
         let stored = records::JoinTokenRecord {
             id: token.id.clone(),
@@ -310,6 +313,7 @@ impl Cluster for ClusterService {
         let ttl = self.config.lifetimes().user;
         let csr = &request.get_ref().csr_pem;
         let certificate_pem = issuers.issue_user(csr, &name, Some(group), ttl, unix_now()).map_err(invalid_argument)?;
+        add_issued_certificate(&request, &certificate_pem);
         let client_issuer_pem = issuers.bundles().client;
         let mut response = pb::RenewCertificatesResponse { certificate_pem, client_issuer_pem, ..Default::default() };
         let members = if request.get_ref().only_user { Vec::new() } else { self.members.cached() };

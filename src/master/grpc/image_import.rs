@@ -14,7 +14,7 @@ use crate::server::audit_layer::add_audit_details;
 /// Timeout for the chunk that names the node. The agent limits the time for the others.
 const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The single response. As a stream it begins before the transfer, so that a cancelled call is audited too.
+/// The single response, as a stream that begins before the transfer.
 pub(super) type ResponseStream = BoxStream<'static, Result<pb::ImportedImages, Status>>;
 
 /// Accepts an administrator's call. The transfer runs while the returned stream is polled.

@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::Config;
 use crate::pki::trust::CertificateManager;
+use crate::server::audit_layer::add_issued_certificate;
 use crate::server::request::{caller, require_node, require_node_allow_expired};
 use crate::sessions::{MasterMessageStream, SessionManager, WriteClass, check_node};
 
@@ -35,7 +36,8 @@ impl NodeSession for NodeGrpcService {
         request: Request<Streaming<pb::NodeMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let (name, uid) = require_node(&request, &self.config.cluster_id)?;
-        let messages = self.sessions.open(name, uid, request.into_inner()).await?;
+        let sessions = self.sessions.for_call(&request);
+        let messages = sessions.open(name, uid, request.into_inner()).await?;
         Ok(Response::new(messages))
     }
 
@@ -70,8 +72,9 @@ impl NodeSession for NodeGrpcService {
         let ttl = self.config.lifetimes().node;
         let issuers = self.trust.signing_cas();
         let certificate_pem = issuers
-            .issue_node(&request.into_inner().csr_pem, &name, ttl, unix_now())
+            .issue_node(&request.get_ref().csr_pem, &name, ttl, unix_now())
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        add_issued_certificate(&request, &certificate_pem);
         let issuers_pem = issuers.bundles().client;
         Ok(Response::new(pb::RenewResponse { certificate_pem, issuers_pem }))
     }

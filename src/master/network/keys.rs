@@ -1,7 +1,7 @@
 //! Converts between the keys of objects and those of their feed items, `PREFIX/NAMESPACE/NAME`.
 
 use control::network::gateway;
-use state::resource::{INGRESSES, NETWORK_POLICIES, SERVICES};
+use state::resource::{INGRESSES, NETWORK_POLICIES, SECRETS, SERVICES};
 use state::{Key, Resource};
 
 /// The items about which a node reports problems: their prefixes, each with its resource.
@@ -28,4 +28,10 @@ pub fn to_object(item: &str) -> Option<Key> {
     let (namespace, name) = name.split_once('/')?;
     let (_, resource) = PREFIXES.into_iter().find(|(known, _)| *known == prefix)?;
     Some(resource.key(namespace, name))
+}
+
+/// Returns the key of the Secret whose contents an item carries, if it does.
+pub fn to_secret(item: &str) -> Option<Key> {
+    let (namespace, name) = item.strip_prefix("secret/")?.split_once('/')?;
+    Some(SECRETS.key(namespace, name))
 }

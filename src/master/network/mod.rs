@@ -49,7 +49,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::config::Config;
 use crate::leader::LeaderContext;
 use crate::server::request::require_node;
-use crate::sessions::{QuotaTier, SessionManager, WriteClass};
+use crate::sessions::{CallAuditor, QuotaTier, SessionManager, WriteClass};
 use crate::storage::records;
 pub use compile::secrets::SecretChecks;
 use compile::{FeedCompiler, FeedWarning};
@@ -111,6 +111,7 @@ impl pb::network_server::Network for FeedService {
     ) -> Result<Response<Self::FollowStream>, Status> {
         let feed = self.feed.clone();
         let (node, uid) = require_node(&request, &feed.config.cluster_id)?;
+        let sessions = feed.sessions.for_call(&request);
         let mut up = request.into_inner();
         let first = up.message().await?.unwrap_or_default();
         if first.resume.unwrap_or_default().epoch > feed.config.epoch {
@@ -129,8 +130,8 @@ impl pb::network_server::Network for FeedService {
         task::spawn("proxy-connection", async move {
             tokio::select! {
                 () = disconnect.cancelled() => {}
-                _ = feed.send(first, requested, bytes_are_read.subscribe(), &down) => {}
-                _ = feed.receive((&node, &uid), up, &min_revision, &bytes_are_read) => {}
+                _ = feed.send(sessions.auditor(), first, requested, bytes_are_read.subscribe(), &down) => {}
+                _ = feed.receive(&sessions, (&node, &uid), up, &min_revision, &bytes_are_read) => {}
             }
         });
         Ok(Response::new(ReceiverStream::new(updates)))
@@ -327,6 +328,7 @@ impl FeedPublisher {
     /// Sends feed updates to a proxy until it disconnects. `first` is its first report.
     async fn send(
         &self,
+        auditor: &CallAuditor,
         first: pb::ProxyReport,
         mut min_revision: watch::Receiver<Revision>,
         mut bytes_are_read: watch::Receiver<bool>,
@@ -361,6 +363,8 @@ impl FeedPublisher {
                 redirect: std::mem::take(&mut redirect),
                 ..update
             };
+            let delivered = update.entries.iter().filter(|entry| !entry.item.is_empty());
+            auditor.record_route_secrets(delivered.filter_map(|entry| keys::to_secret(&entry.key)));
             for part in parts::split(update) {
                 down.send(Ok(part)).await.ok()?;
             }
@@ -384,12 +388,13 @@ impl FeedPublisher {
     /// Receives a proxy's messages until it disconnects or must reconnect to register its WireGuard key.
     async fn receive(
         &self,
+        sessions: &SessionManager,
         (node, uid): (&str, &str),
         mut up: Streaming<pb::ProxyReport>,
         min_revision: &watch::Sender<Revision>,
         bytes_are_read: &watch::Sender<bool>,
     ) -> Option<()> {
-        let Self { replica, sessions, .. } = self;
+        let replica = &self.replica;
         // The proxy sends its key once. It is checked at every report, because the Node may not be able to have it yet.
         let mut wireguard_key = String::new();
         loop {

@@ -31,9 +31,9 @@ use crate::settings::paths::Reserved;
 const MAX_QUEUE_BYTES: usize = 16 << 20;
 /// Size at which a batch of audit lines is written to the file, in bytes.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
-/// The rate at which failed anonymous requests are logged, so that they cannot rotate the other lines away.
+/// The rate at which anonymous requests are logged, so that they cannot quickly rotate the other lines away.
 const ANONYMOUS_BYTES_PER_SECOND: u32 = 1 << 10;
-/// Burst allowance for logging failed anonymous requests, as a duration at `ANONYMOUS_BYTES_PER_SECOND`.
+/// Burst allowance for logging anonymous requests, as a duration at `ANONYMOUS_BYTES_PER_SECOND`.
 const ANONYMOUS_BURST: Duration = Duration::from_secs(256);
 /// Minimum interval between log messages about failed writes to the audit log.
 const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -55,7 +55,7 @@ pub struct FileAuditLog {
     config: Current<Option<AuditLogConfig>>,
     lines: Mutex<Option<mpsc::Sender<Line>>>,
     queued_bytes: Arc<AtomicUsize>,
-    /// The time until which the rate for failed anonymous requests is used up.
+    /// The time until which the rate for anonymous requests is used up.
     anonymous_used_until: Mutex<Instant>,
     thread: Mutex<Option<std::thread::JoinHandle<()>>>,
 }
@@ -127,7 +127,7 @@ impl AuditBackend for Backend {
         }
     }
 
-    fn write_anonymous_failure(&self, line: String) {
+    fn write_anonymous(&self, line: String) {
         let now = Instant::now();
         let mut used_until = self.log.anonymous_used_until.lock();
         if used_until.saturating_duration_since(now) > ANONYMOUS_BURST {
@@ -386,7 +386,7 @@ mod tests {
         let (log, backend) = start(config, &Registry::default());
         backend.write_event(event(0));
         for _ in 0..4000 {
-            backend.write_anonymous_failure("x".repeat(1000));
+            backend.write_anonymous("x".repeat(1000));
         }
         log.close();
         let lines = lines(&path);

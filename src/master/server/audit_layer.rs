@@ -1,76 +1,109 @@
-//! Writes calls of the `Cluster` and `ClusterUpgrade` gRPC services to the audit log, such as creating a join token,
-//! saving a snapshot or starting an upgrade.
+//! Writes the gRPC calls of the API port to the audit log, such as creating a join token, saving a snapshot or a node's
+//! session. `sessions::audit` adds the objects that a node reads and writes within its calls.
 //!
-//! **Invariant:** every method of these services is audited unless it is listed here as read-only.
+//! **Invariant:** every method is audited unless it is listed here.
 
 use std::sync::Arc;
 
-use apiserver::filters::audit::{AuditAnnotations, AuditContext, AuditRequestInfo, PendingAuditEvent, build_event};
+use apiserver::filters::audit::{AuditContext, AuditRequestInfo, ISSUED_CREDENTIAL_ID};
 use apiserver::{AuditBackend, Current};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::middleware::{self, Next};
+use axum::response::Response;
 use bytes::Bytes;
 use control::auth::authorizer::UserIdentity;
 use http::{HeaderMap, StatusCode};
 use http_body::Frame;
 use http_body_util::BodyExt;
 use rpc::AuthenticatedCertIdentity;
+use rpc::pki::inspect;
 use tonic::{Code, Status};
 
-use crate::server::listeners;
+use crate::server::listeners::{self, CredentialId};
+use crate::sessions::CallAuditor;
 
-const SERVICES: &[&str] = &["/hactl.v1.Cluster/", "/hactl.v1.ClusterUpgrade/"];
-/// The read-only methods, which are not audited because status displays poll them.
-const READ_ONLY_METHODS: &[&str] = &["Issuers", "Status", "Settings", "CheckPeerPort", "Plan"];
+/// The methods that are not audited. They change nothing, and status displays or nodes poll them. A node calls
+/// `NodeSession/Stream` only when a master asks it to.
+const UNAUDITED_METHODS: &[&str] = &[
+    "Cluster/Issuers",
+    "Cluster/Status",
+    "Cluster/Settings",
+    "Cluster/CheckPeerPort",
+    "ClusterUpgrade/Status",
+    "ClusterUpgrade/Plan",
+    "Network/Check",
+    "NodeSession/Stream",
+];
+/// The methods whose caller can keep the response open, and which are therefore also audited when it starts.
+const LONG_RUNNING_METHODS: &[&str] =
+    &["NodeSession/Session", "Network/Follow", "Cluster/SaveSnapshot", "Cluster/CollectDiagnostics", "Bench/Session"];
 /// The audit annotation for details that the request path does not contain.
 const DETAILS_ANNOTATION: &str = "hactl.io/about";
 const MAX_DETAILS_BYTES: usize = 256;
 
 /// Adds a description of the call's subject to its audit event. The description must not contain secrets.
 pub fn add_audit_details<T>(request: &tonic::Request<T>, details: String) {
-    if let Some(notes) = request.extensions().get::<AuditAnnotations>() {
-        let details = problem::truncate(details, MAX_DETAILS_BYTES);
-        notes.add([(DETAILS_ANNOTATION.to_owned(), details)]);
+    if let Some(audit) = request.extensions().get::<AuditContext>() {
+        audit.annotate(DETAILS_ANNOTATION, &problem::truncate(details, MAX_DETAILS_BYTES));
     }
 }
 
-/// Wraps a router so that calls of the administrative services are written to the audit log.
-pub fn with_audit_log(
-    router: axum::Router,
-    audit: Current<Option<Arc<dyn AuditBackend>>>,
-    now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
-) -> axum::Router {
-    router.layer(middleware::from_fn(move |mut request: Request, next: Next| {
-        let audit = audit();
-        let now = now.clone();
-        async move {
-            let Some(audit) = audit else { return next.run(request).await };
-            let method = SERVICES.iter().find_map(|service| request.uri().path().strip_prefix(service));
-            if method.is_none_or(|method| READ_ONLY_METHODS.contains(&method)) {
-                return next.run(request).await;
-            }
-            let arrived = AuditRequestInfo::new(&request, uuid::Uuid::new_v4().to_string(), now());
-            let user = request
-                .extensions()
-                .get::<AuthenticatedCertIdentity>()
-                .map_or_else(UserIdentity::anonymous, listeners::api_user);
-            let user = listeners::with_credential_id(user, request.extensions());
-            let who = AuditContext { user, ..AuditContext::default() };
-            request.extensions_mut().insert(who.annotations.clone());
-            let response = next.run(request).await;
-            let event = build_event(&arrived, "post", &who, http_status(response.headers()).unwrap_or(StatusCode::OK));
-            let mut pending = PendingAuditEvent { audit, now, event };
-            // A streaming call reports its status only in the trailers.
-            let record_status = move |frame: Frame<Bytes>| {
-                if let Some(code) = frame.trailers_ref().and_then(http_status) {
-                    pending.event["responseStatus"]["code"] = code.as_u16().into();
-                }
-                frame
-            };
-            response.map(|body| Body::new(body.map_frame(record_status)))
+/// Adds the ID of the certificate that a call has obtained to its audit event. `pem` is empty if there is none.
+pub fn add_issued_certificate<T>(request: &tonic::Request<T>, pem: &str) {
+    if let Some(audit) = request.extensions().get::<AuditContext>()
+        && let Ok(chain) = inspect::certificates(pem, "the certificate")
+        && let Some(leaf) = chain.first()
+    {
+        audit.annotate(ISSUED_CREDENTIAL_ID, &CredentialId::of(leaf).0);
+    }
+}
+
+/// Wraps a router so that its calls are written to the audit log.
+pub fn with_audit_log(router: axum::Router, backends: Current<Option<Arc<dyn AuditBackend>>>) -> axum::Router {
+    router.layer(middleware::from_fn(move |request: Request, next: Next| audit_call(backends.clone(), request, next)))
+}
+
+async fn audit_call(backends: Current<Option<Arc<dyn AuditBackend>>>, mut request: Request, next: Next) -> Response {
+    let method = request.uri().path().strip_prefix("/hactl.v1.").unwrap_or_default();
+    let is_long_running = LONG_RUNNING_METHODS.contains(&method);
+    if UNAUDITED_METHODS.contains(&method) {
+        return next.run(request).await;
+    }
+
+    // A session needs its auditor even without a log, which may be turned on later.
+    let auditor = CallAuditor::new(backends, AuditRequestInfo::new(&request), caller(request.extensions()));
+    let event = auditor.begin();
+    request.extensions_mut().insert(auditor);
+    let Some(event) = event else { return next.run(request).await };
+    request.extensions_mut().insert(event.context().clone());
+
+    let response = next.run(request).await;
+    let status = http_status(response.headers()).unwrap_or(StatusCode::OK);
+    event.context().set_status(status.as_u16());
+    event.context().set_decision(status != StatusCode::UNAUTHORIZED && status != StatusCode::FORBIDDEN, "");
+    if is_long_running && status.is_success() {
+        event.start_response();
+    }
+
+    // A streaming call reports its status only in the trailers.
+    let record_status = move |frame: Frame<Bytes>| {
+        if let Some(status) = frame.trailers_ref().and_then(http_status) {
+            event.context().set_status(status.as_u16());
         }
-    }))
+        frame
+    };
+    response.map(|body| Body::new(body.map_frame(record_status)))
+}
+
+/// Returns the user of a call. That includes a node which renews an expired certificate.
+fn caller(extensions: &http::Extensions) -> UserIdentity {
+    let user = match extensions.get::<AuthenticatedCertIdentity>() {
+        Some(AuthenticatedCertIdentity::ExpiredNode { name, .. }) => UserIdentity::node(name),
+        Some(identity) => listeners::api_user(identity),
+        None => UserIdentity::anonymous(),
+    };
+    listeners::with_credential_id(user, extensions)
 }
 
 /// Returns the HTTP equivalent of the gRPC status in these headers or trailers, if they contain one.

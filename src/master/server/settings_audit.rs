@@ -1,18 +1,18 @@
 //! Writes an audit event whenever this master adopts other settings. Unlike the event of the request, it is in every
-//! master's log, names the settings, and does not depend on the client waiting for its response.
+//! master's log, and names the settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use apiserver::filters::audit::{AuditContext, AuditRequestInfo, PendingAuditEvent, build_event};
+use apiserver::AuditBackend;
+use apiserver::filters::audit::{AuditRequestInfo, PendingAuditEvent};
 use control::auth::authorizer::UserIdentity;
 use control::cluster_settings::{self, CHANGED_BY};
 use control::object::record;
-use http::{Request, StatusCode};
 use jiff::Timestamp;
 use objects::meta;
 use replica::Replica;
-use serde_json::{Value, json};
+use serde_json::Value;
 use state::State;
 
 use super::audit::FileAuditLog;
@@ -27,12 +27,13 @@ pub(crate) async fn run(channel: Channel, replica: Replica, log: Arc<FileAuditLo
         let new = changes.borrow_and_update().clone();
         let mut names: BTreeSet<&str> = old.texts().keys().chain(new.texts().keys()).map(String::as_str).collect();
         names.retain(|name| old.texts().get(*name) != new.texts().get(*name));
-        let event = event(Vec::from_iter(names).join(","), author(&replica.local_state(), new.texts()));
+        let names = Vec::from_iter(names).join(",");
+        let author = author(&replica.local_state(), new.texts());
 
         let mut configs = Vec::from_iter(AuditLogConfig::of(&new).into_iter().chain(AuditLogConfig::of(&old)));
         configs.dedup_by(|one, other| one.path == other.path);
         for config in configs {
-            drop(PendingAuditEvent { audit: log.backend(config), now: Arc::new(Timestamp::now), event: event.clone() });
+            write_event(log.backend(config), &names, author.as_deref());
         }
         old = new;
     }
@@ -44,15 +45,15 @@ fn author(state: &State, texts: &BTreeMap<String, String>) -> Option<String> {
     (cluster_settings::texts(&object) == *texts).then(|| meta::annotation(&object, CHANGED_BY).to_owned())
 }
 
-fn event(names: String, author: Option<String>) -> Value {
-    let arrived = AuditRequestInfo::new(&Request::new(()), uuid::Uuid::new_v4().to_string(), Timestamp::now());
-    let user = UserIdentity { name: USER.to_owned(), ..UserIdentity::default() };
-    let context = AuditContext { user, ..AuditContext::default() };
-    context.annotations.add([("hactl.io/changed-settings".to_owned(), names)]);
-    context.annotations.add(author.map(|name| (CHANGED_BY.to_owned(), name)));
-
-    let mut event = build_event(&arrived, "update", &context, StatusCode::OK);
-    event["objectRef"] =
-        json!({"resource": "configmaps", "namespace": ::settings::NAMESPACE, "name": ::settings::NAME});
-    event
+fn write_event(backend: Arc<dyn AuditBackend>, names: &str, author: Option<&str>) {
+    let id = uuid::Uuid::new_v4().to_string();
+    let event = PendingAuditEvent::new(backend, Arc::new(Timestamp::now), id, &AuditRequestInfo::default(), "update");
+    let audit = event.context();
+    audit.set_user(&UserIdentity { name: USER.to_owned(), ..UserIdentity::default() });
+    audit.set_object(&[("resource", "configmaps"), ("namespace", ::settings::NAMESPACE), ("name", ::settings::NAME)]);
+    audit.set_status(200);
+    audit.annotate("hactl.io/changed-settings", names);
+    if let Some(author) = author {
+        audit.annotate(CHANGED_BY, author);
+    }
 }

@@ -18,7 +18,7 @@ use control::storage;
 use prost::Message as _;
 use rpc::pb;
 use serde_json::json;
-use state::resource::{CLAIMS, SERVICES};
+use state::resource::{CLAIMS, SECRETS, SERVICES};
 use state::{Key, Record, Revision, State, StringMap, WatchTopic};
 use tokio::time::Instant;
 
@@ -79,6 +79,17 @@ pub struct PendingUpdate {
 }
 
 impl PendingUpdate {
+    /// Returns the keys of the API objects that the update delivers, without Services, which every node may read.
+    pub fn audited_keys(&self) -> impl Iterator<Item = Key> {
+        self.objects.iter().filter_map(|(key, _)| {
+            if key.resource == VOLUME_SECRETS {
+                return Some(SECRETS.key(&key.namespace, &key.name));
+            }
+            let is_served = objects::ServedKindSet::builtin().by_resource(&key.group, &key.resource).is_some();
+            (is_served && key.resource != SERVICES.name).then(|| key.clone())
+        })
+    }
+
     /// Replaces the objects that the node has kept by their fingerprints.
     fn omit_cached(&mut self, cached: &BTreeSet<u64>) {
         self.objects.retain(|(key, payload)| {

@@ -107,6 +107,7 @@ impl AssignmentFeed {
     }
 
     async fn send(&mut self, mut update: PendingUpdate) -> Option<()> {
+        self.sessions.auditor().record_reads(update.audited_keys());
         loop {
             let permit = tokio::time::timeout(SEND_TIMEOUT, self.down.reserve()).await.ok()?.ok()?;
             let part = self.tracker.next_part(&mut update, PART_BYTES);

@@ -14,6 +14,7 @@
 //! opened. Messages are sent to the node in revision order.
 
 mod assignment;
+mod audit;
 pub(crate) mod balance;
 mod budget;
 mod conditions;
@@ -68,6 +69,7 @@ use crate::pki::epoch_proof::EpochSigner;
 use ownership::Decision;
 use session::Session;
 
+pub(crate) use audit::CallAuditor;
 pub use control::admission::node_restriction::CERTIFICATE_ANNOTATION;
 pub use ownership::OtherMasterClients;
 pub(crate) use rate_limits::WriteClass;
@@ -128,9 +130,10 @@ pub struct SessionDependencies {
     pub shutdown: CancellationToken,
 }
 
-/// The sessions of all nodes connected to this master. Cheap to clone.
+/// The sessions of all nodes connected to this master. Cheap to clone. A handle can belong to one gRPC call, as whose
+/// caller its reads and writes are audited.
 #[derive(Clone)]
-pub struct SessionManager(Arc<ManagerState>);
+pub struct SessionManager(Arc<ManagerState>, CallAuditor);
 
 base::thread_safe! {
     struct ManagerState {
@@ -180,7 +183,7 @@ struct SessionHandle {
 impl SessionManager {
     /// Creates a session manager with no connected nodes.
     pub fn new(deps: SessionDependencies) -> Self {
-        Self(Arc::new(ManagerState {
+        let state = ManagerState {
             disconnect: Mutex::new(deps.shutdown.child_token()),
             deps,
             traffic: usage::ReportCache::default(),
@@ -201,7 +204,8 @@ impl SessionManager {
             namespace_webhook_waits: Limiter::per_key(writes::MAX_WEBHOOK_WAITS_PER_NAMESPACE),
             total_webhook_waits: Limiter::new(writes::MAX_WEBHOOK_WAITS, Share::Half),
             rates: rate_limits::WriteLimiters::default(),
-        }))
+        };
+        Self(Arc::new(state), CallAuditor::default())
     }
 
     /// Returns the names of the connected nodes.

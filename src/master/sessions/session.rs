@@ -12,6 +12,7 @@ use base::task;
 use bytes::Bytes;
 use control::failover::{health, timing};
 use control::object::header::NodeHeader;
+use control::object::reserved;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
@@ -235,6 +236,9 @@ impl Session {
         let cluster = settings.borrow_and_update().clone();
         let keys = &self.sessions.0.deps.encryptor;
         let registries = crate::settings::registries::for_nodes(&cluster, &self.sessions.state(), keys.as_ref());
+        if registries.as_ref().is_some_and(|registries| !registries.logins.is_empty()) {
+            self.sessions.auditor().record_reads([reserved::REGISTRY_LOGINS.key()]);
+        }
         let values = cluster.for_nodes().into_iter().collect();
         self.send(Down::Settings(pb::ClusterSettings { values, registries })).await
     }

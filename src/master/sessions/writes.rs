@@ -35,7 +35,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::conditions::{MAX_CONDITIONS, is_kubelet_condition, kept_conditions};
 use super::transitions::correct_transition_times;
-use super::{SessionManager, WriteClass, volumes};
+use super::{SessionManager, WriteClass, audit, volumes};
 
 /// Maximum number of attempts for a node's write when it conflicts with other writes.
 const MAX_ATTEMPTS: usize = 8;
@@ -224,6 +224,9 @@ impl SessionManager {
                 }
             }
             drop(state);
+            if let Err(rejection) = &decision {
+                self.auditor().record_rejection(node, &request, rejection);
+            }
 
             let done = || rejected_part.clone().map_or(respond(200, String::new()), |reason| respond(409, reason));
             let mut command = match decision {
@@ -242,7 +245,7 @@ impl SessionManager {
             let system = !matches!(request, NodeWrite::Event(_) | NodeWrite::Mirror(_));
             command.system = system;
             reached_leader = true;
-            match self.replica().propose(command).await {
+            match self.propose(command, audit::subresource(&request)).await {
                 Ok(outcome) => match outcome.rejection {
                     None => return done(),
                     // Another write came first, so decide again from the current state.
@@ -337,7 +340,7 @@ impl SessionManager {
         let command = admission::admit_intent(intent, author, &state, &cx, &services).await?;
         drop(state);
         let system = quota == QuotaTier::Reserve;
-        Ok(self.replica().propose(Command { time_ms: cx.now_ms(), system, ..command }).await?)
+        Ok(self.propose(Command { time_ms: cx.now_ms(), system, ..command }, "").await?)
     }
 
     /// Returns the intent to record the WireGuard key of `node`. There is none if the key is malformed, is recorded

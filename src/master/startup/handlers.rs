@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::Router;
 use control::auth::authorizer::RequestAuthorizer;
-use jiff::Timestamp;
 use rpc::pb;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -134,7 +133,7 @@ pub fn api_port(
     grpc: Routes,
 ) -> ListenerRequestHandlers {
     let grpc = authorization::with_authorization(grpc.prepare().into_axum_router(), config.cluster_id.clone());
-    let grpc = audit_layer::with_audit_log(grpc, extensions.audit.clone().backends(), Arc::new(Timestamp::now));
+    let grpc = audit_layer::with_audit_log(grpc, extensions.audit.clone().backends());
 
     let check_identity = identity_check(store.replica.clone(), config.cluster_id.clone());
     let watch_revocation = revocation_watch(store.replica.clone(), check_identity.clone());

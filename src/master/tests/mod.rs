@@ -14,6 +14,7 @@ use crate::startup::listeners::ListenAddresses;
 use crate::{ClusterJoinOptions, Config, CreateClusterOptions, MasterJoinOptions, create, join};
 
 mod anonymous;
+mod audit;
 mod cluster_api;
 mod epochs;
 mod event_ttl;

@@ -67,7 +67,9 @@ async fn admit(
     let mut request = Box::new(DynamicAdmissionRequest::new(target, subject, options, &call.user, environment));
     let admitted = call.work.run_on_pool(Box::pin(services.dynamic_admission.admit(&mut request))).await;
     let diagnostics = std::mem::take(&mut request.diagnostics);
-    call.audit_annotations.add(diagnostics.audit_annotations);
+    for (key, value) in &diagnostics.audit_annotations {
+        call.audit.annotate(key, value);
+    }
     call.warnings.add(diagnostics.warnings);
     admitted.map_err(|error| write::write_error(&call.kind, name, error.into()))?;
     Ok(request.object().cloned())

@@ -45,6 +45,7 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
         (url_name, name) if url_name == name => name,
         _ => return Err(StatusError::bad_request("name in URL does not match name in Binding object")),
     };
+    call.audit.set_object(&[("name", name)]);
     let name = &name.to_owned();
     meta::set(&mut binding, &["metadata", "namespace"], call.resource.namespace.as_str().into());
     consistency::catch_up(call).await?;

@@ -9,6 +9,7 @@ use objects::{FieldError, FieldErrorType, meta};
 use serde_json::{Value, json};
 
 use crate::context::RequestContext;
+use crate::filters::audit::ISSUED_CREDENTIAL_ID;
 use crate::request::body;
 use crate::request::query::{WriteOptions, WriteVerb};
 use crate::response::status::{Result, StatusError};
@@ -47,6 +48,7 @@ pub async fn issue(call: &RequestContext, body: Body) -> Result<Response> {
     let token = if options.dry_run {
         String::new()
     } else {
+        call.audit.annotate(ISSUED_CREDENTIAL_ID, &format!("JTI={}", claims.jti));
         keys.sign(&payload, claims.exp).await.map_err(|error| StatusError::unavailable(error.to_string()))?
     };
 

@@ -368,7 +368,7 @@ pub const ALL: &[MetricDescription] = &[
         "hactl_audit_suppressed_total",
         Counter,
         "",
-        "Failed anonymous requests left out of the audit log by its rate limit",
+        "Anonymous requests left out of the audit log by its rate limit",
     ),
     describe(
         "hactl_log_lines_dropped_total",

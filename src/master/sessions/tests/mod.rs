@@ -2,6 +2,7 @@
 //! cluster.
 
 mod assignments;
+mod audit;
 mod heartbeats;
 mod node_writes;
 mod old_store;

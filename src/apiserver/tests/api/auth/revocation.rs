@@ -9,10 +9,10 @@ use tokio::time::timeout;
 use crate::*;
 
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
-const WEBSOCKET: &str = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
+pub(super) const WEBSOCKET: &str = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
                          sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
-const ECHO: &str = "connection: upgrade\r\nupgrade: echo\r\n";
-const PLAIN: &str = "connection: close\r\n";
+pub(super) const ECHO: &str = "connection: upgrade\r\nupgrade: echo\r\n";
+pub(super) const PLAIN: &str = "connection: close\r\n";
 const NODE_SUMMARY: &str = "/hactl/v1/nodes?watch=true";
 const DEADLINE: Duration = Duration::from_secs(11);
 
