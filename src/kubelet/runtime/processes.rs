@@ -5,8 +5,10 @@
 //! so that a reused PID is left alone.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 
+use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -47,6 +49,49 @@ pub fn kill_containers(ids: &[&String]) -> usize {
         }
     }
     count
+}
+
+/// Returns the processes in the cgroups of these containers, without those that have exited and await their parent.
+pub fn find(ids: &[String]) -> Vec<i32> {
+    let is_member = |pid: &i32| {
+        let groups = read(*pid, "cgroup");
+        ids.iter().any(|id| !id.is_empty() && groups.contains(id))
+    };
+    // The state is that of the main thread, which others can outlive.
+    let is_alive = |pid: &i32| state(*pid) != Some('Z') || !read(*pid, "status").contains("\nThreads:\t1\n");
+    pids().filter(is_member).filter(is_alive).collect()
+}
+
+/// Kills processes that were just found in a container. Returns how many of them still existed.
+///
+/// # Errors
+/// Fails at the first process that may not be signalled.
+pub fn kill_all(pids: &[i32]) -> io::Result<usize> {
+    let mut count = 0;
+    // A cgroup lists the processes of another PID namespace as 0.
+    for pid in pids.iter().filter(|pid| **pid > 1) {
+        match kill(Pid::from_raw(*pid), Signal::SIGKILL) {
+            Ok(()) => count += 1,
+            Err(Errno::ESRCH) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(count)
+}
+
+/// Returns the name of a process, which is empty if it is gone.
+pub fn name(pid: i32) -> String {
+    read(pid, "comm").trim_end().to_owned()
+}
+
+/// Returns the state of a process as `ps` shows it, such as `D` or `Z`, or `None` if it is gone.
+pub fn state(pid: i32) -> Option<char> {
+    read(pid, "stat").rsplit_once(") ")?.1.chars().next()
+}
+
+/// Returns a file of a process, which is empty if that is gone. A process can give itself a name that is not UTF-8.
+fn read(pid: i32, file: &str) -> String {
+    String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default()).into_owned()
 }
 
 /// Sends each container's main process the given signal, as the container runtime would. Processes started by `exec`

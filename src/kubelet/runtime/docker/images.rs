@@ -144,10 +144,7 @@ impl ImageService for DockerRuntime {
         };
         let id = self.create_container(&reader).await?;
         let exported = self.download_path(&id, request, spool).await;
-        // A container that cannot be removed now is removed with its pod.
-        if let Err(error) = self.remove_container(&id).await {
-            tracing::debug!(%error, "failed to remove the temporary container for reading an image");
-        }
+        self.remove_reader(&id).await;
         exported
     }
 
@@ -158,6 +155,13 @@ impl ImageService for DockerRuntime {
 }
 
 impl DockerRuntime {
+    /// Removes a container that served to read an image. One that cannot be removed now is removed with its pod.
+    pub(super) async fn remove_reader(&self, id: &str) {
+        if let Err(error) = self.remove_container(id).await {
+            tracing::debug!(%error, "failed to remove the temporary container for reading an image");
+        }
+    }
+
     /// Writes the archive of the requested path in the container `id` to `spool`.
     async fn download_path(&self, id: &str, request: &ExportRequest, mut spool: File) -> Result<File> {
         let ExportRequest { path, max_bytes, .. } = request;

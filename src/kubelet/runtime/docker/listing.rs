@@ -36,6 +36,7 @@ impl DockerRuntime {
         if pod_uid.is_none() {
             let ids: Vec<String> = summaries.iter().filter_map(|summary| summary.id.clone()).collect();
             self.inspect_cache.retain(&ids);
+            self.exec_gates.retain(&ids);
             self.late_inspections.lock().retain(|id, late| !late.task.is_finished() && ids.contains(id));
         }
 
@@ -51,7 +52,10 @@ impl DockerRuntime {
 
             let number = self.inspect_cache.begin(&id);
             let response = match pod_uid {
-                Some(_) => self.client().await?.inspect_container(&id, None).await.map(Some).map_err(|e| self.error(e)),
+                Some(_) => {
+                    let result = self.client().await?.inspect_container(&id, None).await;
+                    self.unlock_after_timeout(&id, result).await.map(Some)
+                }
                 None => self.inspect_until(&id, deadline).await,
             };
             match response {

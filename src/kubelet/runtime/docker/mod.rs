@@ -22,6 +22,7 @@ mod preflight;
 mod pulls;
 mod registry_cas;
 mod storage;
+mod user_files;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv6Addr;
@@ -110,6 +111,8 @@ pub struct DockerRuntime {
     /// The inspections for which listings no longer wait, by container ID.
     late_inspections: parking_lot::Mutex<BTreeMap<String, listing::LateInspection>>,
     downloads: pulls::ImageDownloadTracker,
+    image_checks: user_files::ImageChecks,
+    exec_gates: user_files::ExecGates,
     /// `None` until [`RuntimeService::write_log_files`] has found Docker's files.
     log_exporter: tokio::sync::watch::Sender<Option<Arc<logs::CriLogExporter>>>,
 }
@@ -126,6 +129,8 @@ impl DockerRuntime {
             inspect_cache: Arc::default(),
             late_inspections: Default::default(),
             downloads: pulls::ImageDownloadTracker::default(),
+            image_checks: Default::default(),
+            exec_gates: Default::default(),
             log_exporter: Default::default(),
         }
     }
@@ -158,6 +163,19 @@ impl DockerRuntime {
 
     fn error(&self, error: bollard::errors::Error) -> Error {
         convert_error(&self.host, error)
+    }
+
+    /// Converts the result of a call that takes a container's lock. After a timeout, it first kills a `runc init` for
+    /// which Docker may hold that lock. Kubernetes too cancels a start after 2 minutes.
+    async fn unlock_after_timeout<T>(
+        &self,
+        id: &str,
+        result: std::result::Result<T, bollard::errors::Error>,
+    ) -> Result<T> {
+        if matches!(result, Err(bollard::errors::Error::RequestTimeoutError)) {
+            user_files::kill_runc_init(id).await;
+        }
+        result.map_err(|error| self.error(error))
     }
 
     fn own_filter(&self, more: Option<(&str, &str)>) -> HashMap<String, Vec<String>> {
@@ -229,8 +247,13 @@ impl DockerRuntime {
         let client = self.client().await?;
         let mut spec = spec.clone();
         spec.labels.extend(self.own_labels());
-        let image = self.inspect_image(spec.image_id.as_ref().unwrap_or(&spec.image)).await?;
+        let mut image = self.inspect_image(spec.image_id.as_ref().unwrap_or(&spec.image)).await?;
+        let storage = image.graph_driver.take();
         images::pin(&mut spec, image)?;
+        // Any other container has the pause image, or is never started.
+        if spec.sandbox_id.is_some() {
+            Box::pin(self.check_image(&spec, storage)).await?;
+        }
         if !spec.cdi_devices.is_empty() {
             let info = client.info().await.map_err(|e| self.error(e))?;
             devices::check_cdi(&mut spec, &info)?;
@@ -441,7 +464,11 @@ impl RuntimeService for DockerRuntime {
 
     async fn start_container(&self, id: &str) -> Result<()> {
         let client = self.client_for(id).await?;
-        let started = client.start_container(id, None).await.map_err(|e| self.error(e));
+        let start = async {
+            let result = client.start_container(id, None).await;
+            self.unlock_after_timeout(id, result).await
+        };
+        let started = user_files::watch_start(id, start).await;
         // Docker emits no event for a failed start.
         self.inspect_cache.invalidate(id);
         if let Err(error) = &started {
@@ -519,6 +546,7 @@ impl RuntimeService for DockerRuntime {
 
     async fn exec_sync(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecResult> {
         let client = self.client_for(id).await?;
+        self.check_exec(id).await?;
         let options = CreateExecOptions {
             attach_stdout: Some(true),
             attach_stderr: Some(true),
@@ -559,6 +587,7 @@ impl RuntimeService for DockerRuntime {
 
     async fn exec(&self, id: &str, command: &[String], stdio: ExecStdioSelection) -> Result<String> {
         let client = self.client_for(id).await?;
+        self.check_exec(id).await?;
         let options = CreateExecOptions {
             attach_stdin: Some(stdio.stdin),
             attach_stdout: Some(stdio.stdout),
@@ -617,7 +646,11 @@ impl RuntimeService for DockerRuntime {
             // The container is gone, and the command with it.
             Ok(Err(Error::NotFound(_))) => None,
             Ok(Err(error)) => return Err(error),
-            Err(_) => return Err(Error::Rejected("timed out waiting for the command to start".to_owned())),
+            Err(_) => {
+                self.exec_gates.record_overdue(id, exec);
+                user_files::kill_runc_init(id).await;
+                return Err(Error::Rejected("timed out waiting for the command to start".to_owned()));
+            }
         };
         if let Some(pid) = pid {
             let container = id.to_owned();
