@@ -143,6 +143,7 @@ impl Components {
             pressures: pressures.subscribe(),
             shutting_down: shutting_down.subscribe(),
             admissions: Default::default(),
+            abandoned: Default::default(),
             starts: Arc::default(),
             problems,
             options,

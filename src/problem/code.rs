@@ -281,6 +281,8 @@ codes! {
         ContainerRuntimeNotReady: Degraded,
         /// Pods do not work correctly with the configuration of the container runtime.
         RuntimeUnsupported: Warning,
+        /// The containers of a deleted pod cannot be stopped or removed.
+        FailedKillPod: Warning,
         /// A restart of Docker would stop all pods of a node.
         LiveRestoreOff: Notice,
         /// A node is short of memory.

@@ -59,6 +59,8 @@ pub enum NodeCheck {
     Volume,
     /// The storage or the driver of a volume does not respond.
     Storage,
+    /// The containers of a deleted pod cannot be stopped or removed.
+    Termination,
     /// An assigned object is not processed, because it has crashed hactl.
     Quarantine,
     /// A background task has failed.
@@ -90,7 +92,7 @@ impl NodeCheck {
             Self::IngressPort | Self::ServicePort | Self::Ingress => node::INGRESS,
             Self::Clock => node::CLOCK,
             Self::Disk | Self::Volume | Self::Storage => node::DISK,
-            Self::Runtime | Self::RuntimeConfiguration => node::RUNTIME,
+            Self::Runtime | Self::RuntimeConfiguration | Self::Termination => node::RUNTIME,
             Self::Loop | Self::Quarantine | Self::Task => node::TASK,
             Self::Settings => node::SETTINGS,
             Self::MemoryPressure => "MemoryPressure",

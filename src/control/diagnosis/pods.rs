@@ -35,6 +35,8 @@ const KILLED: [i32; 2] = [137, 143];
 const STOPPED: [i32; 4] = [0, 137, 143, 255];
 /// A container that keeps crashing within this time does not serve, even while it is Ready.
 const USEFUL_RUN_MS: i64 = 60_000;
+/// The problems of a node that concern single pods.
+const NODE_CODES: [Code; 2] = [Code::VolumeStalled, Code::FailedKillPod];
 
 /// Returns whether the header alone shows that the pod works or has succeeded.
 pub(super) fn is_steady(cluster: &Cluster<'_>, stored: &Record) -> bool {
@@ -43,9 +45,9 @@ pub(super) fn is_steady(cluster: &Cluster<'_>, stored: &Record) -> bool {
     (pod.is_ready() && (pod.restarts() == 0 || is_stable())) || pod.phase() == Some(PodPhase::Succeeded)
 }
 
-/// Returns the stalled volume that an Event of the pod names, as long as the pod's node reports it.
-pub(super) fn stalled_volume(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cause> {
-    let events = cluster.events(key, stored, &[Code::VolumeStalled.as_str()]);
+/// Returns the problem of the pod's node that an Event of the pod repeats, as long as the node reports it.
+pub(super) fn node_problem(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cause> {
+    let events = cluster.events(key, stored, &NODE_CODES.map(Code::as_str));
     let pod = PodHeader::new(stored);
     if events.is_empty() || (pod.is_finished() && stored.header.deletion_ms == 0) {
         return None;
@@ -57,10 +59,10 @@ pub(super) fn stalled_volume(cluster: &Cluster<'_>, key: &Key, stored: &Record) 
     }
 
     let mut reported = problems::reported(name, &record::decode_or_skip::<Node>(node)?);
-    reported.retain(|problem| problem.code == Code::VolumeStalled);
+    reported.retain(|problem| NODE_CODES.contains(&problem.code));
     let problem = reported.into_iter().find(|one| events.iter().any(|event| event.message == one.to_string()))?;
     let message = format!("On node {}, {}", kinds::word(name), problem.message);
-    let mut cause = Cause::new(Code::VolumeStalled, message, problem.remedy);
+    let mut cause = Cause::new(problem.code, message, problem.remedy);
     cause.problem.since = problem.since;
     cause.pod = Some(key.name.clone());
     Some(cause.with_severity(if pod.is_active() && !pod.is_ready() { Outage } else { Warning }))
@@ -68,7 +70,7 @@ pub(super) fn stalled_volume(cluster: &Cluster<'_>, key: &Key, stored: &Record) 
 
 /// Returns why the pod does not work, or `None` if it does. The severity is the harm to this pod alone.
 pub(super) fn cause(cluster: &Cluster<'_>, key: &Key, stored: &Record) -> Option<Cause> {
-    if let Some(cause) = stalled_volume(cluster, key, stored) {
+    if let Some(cause) = node_problem(cluster, key, stored) {
         return Some(cause);
     }
     if is_steady(cluster, stored) || !cluster.budget.spend(key, stored.body.len()) {

@@ -120,20 +120,22 @@ fn a_starting_pod_shows_the_progress_of_its_pull() {
 }
 
 #[test]
-fn a_stalled_volume_explains_a_ready_pod_while_its_node_reports_it() {
-    let mut world = World::with_nodes(1);
-    let web = world.create(DEPLOYMENTS, deployment("web", 1));
-    world.settle();
-    let stall = |claim: &str| problem::Problem::new(Code::VolumeStalled, format!("{claim} hangs"), "Repair it");
-    let (key, _) = world.pods().remove(0);
-    warn(&mut world, &key, "VolumeStalled", &stall("data").to_string());
+fn a_problem_of_the_node_explains_a_pod_while_the_node_reports_it() {
+    for code in [Code::VolumeStalled, Code::FailedKillPod] {
+        let mut world = World::with_nodes(1);
+        let web = world.create(DEPLOYMENTS, deployment("web", 1));
+        world.settle();
+        let stall = |name: &str| problem::Problem::new(code, format!("{name} hangs"), "Repair it");
+        let (key, _) = world.pods().remove(0);
+        warn(&mut world, &key, code.as_str(), &stall("data").to_string());
 
-    let node = Key::node(&world.state.get(&key).expect("a pod").header.node);
-    for (claim, expected) in [("data", "Warning VolumeStalled"), ("other", "")] {
-        let mut object = world.object(&node);
-        object["metadata"]["annotations"][problem::node::ANNOTATION] = json!([stall(claim)]).to_string().into();
-        world.put(&object, &node);
-        assert_eq!(verdict(&world, &web, 0), expected);
+        let node = Key::node(&world.state.get(&key).expect("a pod").header.node);
+        for (name, expected) in [("data", format!("Warning {code}")), ("other", String::new())] {
+            let mut object = world.object(&node);
+            object["metadata"]["annotations"][problem::node::ANNOTATION] = json!([stall(name)]).to_string().into();
+            world.put(&object, &node);
+            assert_eq!(verdict(&world, &web, 0), expected);
+        }
     }
 }
 

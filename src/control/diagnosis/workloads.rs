@@ -299,7 +299,7 @@ fn worst_pod(cluster: &Cluster<'_>, pods: Objects<'_>) -> Option<Cause> {
 
 /// Returns a sample of the pods that do not work, each with its cause.
 fn inspect<'a>(cluster: &Cluster<'_>, mut pods: Objects<'a>) -> Vec<(&'a Record, Cause)> {
-    pods.retain(|(key, pod)| !pods::is_steady(cluster, pod) || pods::stalled_volume(cluster, key, pod).is_some());
+    pods.retain(|(key, pod)| !pods::is_steady(cluster, pod) || pods::node_problem(cluster, key, pod).is_some());
     // Both ends are kept, so that many starting pods do not hide an old one that fails.
     if pods.len() > MAX_INSPECTED_PODS {
         pods.drain(MAX_INSPECTED_PODS / 2..pods.len() - MAX_INSPECTED_PODS / 2);

@@ -103,6 +103,8 @@ pub async fn contract(services: ContainerRuntimeServices, hash: &str) {
     };
     container_contract(runtime, &id, &app).await;
 
+    remains_contract(runtime, &app).await;
+
     let late = runtime.create_container(&app).await.expect("created");
     runtime.stop_pod_sandbox(&id).await.expect("stopped");
     assert_eq!(until(runtime, &id, RuntimeContainerState::Exited).await.exit_code, 137);
@@ -180,6 +182,24 @@ async fn container_contract(runtime: &dyn RuntimeService, sandbox: &str, app: &C
         runtime.remove_container(&id).await.expect("removed");
     }
     runtime.signal_container(&id, "SIGKILL").await.expect("nothing to kill");
+}
+
+/// Checks that the processes of the container `app` are found and killed directly, and removes it.
+async fn remains_contract(runtime: &dyn RuntimeService, app: &ContainerConfig) {
+    let app = ContainerConfig { labels: labels("pod-c", "app"), ..app.clone() };
+    let id = runtime.create_container(&app).await.expect("created");
+    runtime.start_container(&id).await.expect("started");
+    let remains = runtime.find_remains("pod-c").await.expect("found");
+    assert_eq!((remains.ids(), remains.has_processes, remains.has_volumes), (vec![id.clone()], true, false));
+
+    runtime.kill_processes(&remains.ids()).await.expect("killed");
+    assert_eq!(until(runtime, &id, RuntimeContainerState::Exited).await.exit_code, 137);
+    assert!(!runtime.find_remains("pod-c").await.expect("found").has_processes);
+    let neighbour = runtime.find_remains("pod-a").await.expect("found");
+    assert!(neighbour.has_processes && !neighbour.has_volumes, "{neighbour:?}");
+
+    runtime.remove_container(&id).await.expect("removed");
+    assert_eq!(runtime.find_remains("pod-c").await, Ok(PodRemains::default()));
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ use tokio::sync::{broadcast, watch};
 use super::{
     AttachedStreams, CgroupResources, ContainerConfig, ContainerLogQuery, ContainerRole, ContainerRuntimeConventions,
     ContainerRuntimeEvent, ContainerRuntimeInfo, ContainerStats, Error, ExecResult, ExecStdioSelection, ExportRequest,
-    ImageService, PodBridgeConfig, PodNetwork, PodPortConnection, PodSandboxConfig, ProcessOutputChunk,
+    ImageService, PodBridgeConfig, PodNetwork, PodPortConnection, PodRemains, PodSandboxConfig, ProcessOutputChunk,
     PullProgressCallback, RegistryCredentials, Result, RunSandboxError, RuntimeContainer, RuntimeContainerState,
     RuntimeImage, RuntimeService, SandboxNetwork, SandboxStartHook, SecondaryNetwork, TerminalResizeTarget,
     VolumeService, label,
@@ -109,6 +109,16 @@ pub(crate) enum RegistryFault {
     Slow(u64, Duration),
 }
 
+/// A pod about whose containers the runtime does not respond.
+#[cfg(test)]
+#[derive(Clone, Copy)]
+pub(crate) struct StuckPod {
+    /// UID of the pod.
+    pub uid: &'static str,
+    /// Whether its processes stay after SIGKILL.
+    pub survives_kill: bool,
+}
+
 #[derive(Default)]
 struct HollowRuntimeState {
     last_id: u64,
@@ -135,6 +145,8 @@ struct HollowRuntimeState {
     /// Listing the containers of the pod with this uid panics, with the lock held.
     #[cfg(test)]
     panicking_pod: Option<String>,
+    #[cfg(test)]
+    stuck_pod: Option<StuckPod>,
 }
 
 impl HollowRuntimeState {
@@ -277,6 +289,29 @@ impl HollowRuntime {
     #[cfg(test)]
     pub fn panic_for(&self, pod_uid: Option<&str>) {
         self.lock().panicking_pod = pod_uid.map(str::to_owned);
+    }
+
+    /// Makes the listing of a pod and the removal of its containers time out, until it is called with `None`.
+    #[cfg(test)]
+    pub(crate) fn set_stuck(&self, pod: Option<StuckPod>) {
+        self.lock().stuck_pod = pod;
+    }
+
+    /// Returns the stuck pod if `name` is its UID or the ID of one of its containers.
+    #[cfg(test)]
+    fn stuck_pod(&self, name: &str) -> Option<StuckPod> {
+        let state = self.lock();
+        let uid = state.containers.get(name).map_or(name, |entry| entry.pod_uid.as_str());
+        state.stuck_pod.filter(|pod| pod.uid == uid)
+    }
+
+    #[cfg(test)]
+    async fn time_out_if_stuck(&self, name: &str) -> Result<()> {
+        if self.stuck_pod(name).is_none() {
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        Err(Error::Unavailable("the call has timed out".to_owned()))
     }
 
     async fn wait_until_responsive(&self) {
@@ -454,6 +489,8 @@ impl RuntimeService for HollowRuntime {
 
     async fn list_containers(&self, pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> {
         self.wait_until_responsive().await;
+        #[cfg(test)]
+        self.time_out_if_stuck(pod_uid.unwrap_or_default()).await?;
         let state = self.lock();
         #[cfg(test)]
         assert!(pod_uid.is_none() || pod_uid != state.panicking_pod.as_deref(), "an injected panic");
@@ -579,9 +616,29 @@ impl RuntimeService for HollowRuntime {
     }
 
     async fn remove_container(&self, id: &str) -> Result<()> {
+        #[cfg(test)]
+        self.time_out_if_stuck(id).await?;
         let removed = self.lock().containers.remove(id);
         if let Some(entry) = removed {
             let _ = self.events.send(event(&entry.container, "destroy"));
+        }
+        Ok(())
+    }
+
+    async fn find_remains(&self, pod_uid: &str) -> Result<PodRemains> {
+        let mut containers = self.list_containers(None).await?;
+        containers.retain(|container| container.label(label::POD_UID) == pod_uid);
+        let has_processes = containers.iter().any(RuntimeContainer::is_running);
+        Ok(PodRemains { containers, has_processes, has_volumes: false })
+    }
+
+    async fn kill_processes(&self, ids: &[String]) -> Result<()> {
+        for id in ids {
+            #[cfg(test)]
+            if self.stuck_pod(id).is_some_and(|pod| pod.survives_kill) {
+                continue;
+            }
+            self.exit_container(id, 137);
         }
         Ok(())
     }

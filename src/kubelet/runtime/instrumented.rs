@@ -71,6 +71,8 @@ forward! {
     update_container_resources(id: &str, resources: CgroupResources) -> Result<()> => "update_container";
     signal_container(id: &str, signal: &str) -> Result<()> => "stop_container";
     remove_container(id: &str) -> Result<()> => "remove_container";
+    find_remains(pod_uid: &str) -> Result<PodRemains>;
+    kill_processes(ids: &[String]) -> Result<()>;
     list_container_stats(ids: &[String]) -> Result<BTreeMap<String, ContainerStats>> => "list_container_stats";
     list_container_metrics(containers: &[RuntimeContainer])
         -> Result<BTreeMap<String, ContainerMetrics>> => "list_podsandbox_metrics";

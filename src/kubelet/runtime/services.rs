@@ -83,6 +83,11 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn signal_container(&self, id: &str, signal: &str) -> Result<()>;
     /// Removes a container by force, including its anonymous volumes. Succeeds if it does not exist.
     async fn remove_container(&self, id: &str) -> Result<()>;
+    /// Returns what is left of a pod, even while the calls about its containers hang.
+    async fn find_remains(&self, pod_uid: &str) -> Result<PodRemains>;
+    /// Sends SIGKILL to all processes of these containers and sandboxes, without the runtime's help. Fails unless it
+    /// can see and signal them all.
+    async fn kill_processes(&self, ids: &[String]) -> Result<()>;
     /// Returns the resource usage of these running containers, by ID. Containers that have exited are omitted.
     async fn list_container_stats(&self, ids: &[String]) -> Result<BTreeMap<String, ContainerStats>>;
     /// Returns all statistics of these running containers, by ID. It omits those for which it knows no more than

@@ -215,6 +215,24 @@ impl RuntimeContainer {
     }
 }
 
+/// What is left of a pod that should have stopped.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct PodRemains {
+    /// The pod's containers and sandboxes, possibly without the details of their starts and exits.
+    pub containers: Vec<RuntimeContainer>,
+    /// Whether the kubelet sees a process of these containers, whatever state the runtime reports for them.
+    pub has_processes: bool,
+    /// Whether a sandbox may keep runtime volumes mounted.
+    pub has_volumes: bool,
+}
+
+impl PodRemains {
+    /// Returns the IDs of the containers and sandboxes.
+    pub fn ids(&self) -> Vec<String> {
+        self.containers.iter().map(|container| container.id.clone()).collect()
+    }
+}
+
 /// A bind mount of a host path into a container.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ContainerMount {

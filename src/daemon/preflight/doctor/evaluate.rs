@@ -340,9 +340,11 @@ fn check_of(code: Code) -> PreflightCheck {
         | Code::DiskFull
         | Code::VolumeDataMissing
         | Code::VolumeStalled => PreflightCheck::Disk,
-        Code::RuntimeSlow | Code::RuntimeStalled | Code::RuntimeUnsupported | Code::ContainerRuntimeNotReady => {
-            PreflightCheck::Docker
-        }
+        Code::RuntimeSlow
+        | Code::RuntimeStalled
+        | Code::RuntimeUnsupported
+        | Code::ContainerRuntimeNotReady
+        | Code::FailedKillPod => PreflightCheck::Docker,
         Code::LoopStalled | Code::TaskFailed | Code::ObjectQuarantined => PreflightCheck::Service,
         _ => PreflightCheck::Network,
     }

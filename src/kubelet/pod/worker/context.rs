@@ -22,7 +22,7 @@ use crate::network::bridge_manager::PodBridge;
 use crate::network::proxy::ProxyClient;
 use crate::node::health::StartTracker;
 use crate::pod::admission::RejectionBackoff;
-use crate::runtime::{ImageService, PodNetwork, RuntimeService};
+use crate::runtime::{self, ImageService, PodNetwork, RuntimeService};
 use crate::store::Store;
 use crate::volumes::manager::VolumeManager;
 
@@ -74,6 +74,8 @@ pub struct PodWorkerContext {
     pub shutting_down: watch::Receiver<bool>,
     /// Locked while a pod is admitted or rejected, so that pods are admitted one at a time.
     pub admissions: Mutex<RejectionBackoff>,
+    /// The UIDs of the killed pods whose containers count as gone, although the runtime has not removed them.
+    pub abandoned: watch::Sender<BTreeSet<String>>,
     /// Short hash of cluster ID and node UID that prefixes container names.
     pub name_prefix: String,
     /// The UID of this process's test pods.
@@ -86,5 +88,25 @@ impl PodWorkerContext {
     /// Returns the addresses that the node currently announces, the primary one first.
     pub fn host_ips(&self) -> Vec<IpAddr> {
         self.host_ips.borrow().clone()
+    }
+
+    /// Returns whether the containers of this pod are abandoned.
+    pub(super) fn is_abandoned(&self, uid: &str) -> bool {
+        self.abandoned.borrow().contains(uid)
+    }
+
+    /// Waits for a call about a pod's containers. Fails with `Unavailable` once they are abandoned.
+    pub(super) async fn unless_abandoned<T>(
+        &self,
+        uid: &str,
+        call: impl Future<Output = runtime::Result<T>>,
+    ) -> runtime::Result<T> {
+        let mut changes = self.abandoned.subscribe();
+        let abandoned = async { changes.wait_for(|uids| uids.contains(uid)).await.is_ok() };
+        tokio::select! {
+            biased;
+            result = call => result,
+            true = abandoned => Err(runtime::Error::Unavailable("the pod's containers are abandoned".to_owned())),
+        }
     }
 }

@@ -16,7 +16,8 @@
 //!    take long. The next sync reports their result.
 //! 5. [`execute`] updates the volume aliases, drops stale mounts, carries out the actions, and saves the checkpoint.
 //!
-//! Between two syncs, [`updates`] records the results of background work.
+//! Between two syncs, [`updates`] records the results of background work. The [`watchdog`] runs beside the worker,
+//! and ends a deleted pod that the container runtime does not stop.
 //!
 //! Only these modules see the worker's fields. The others are its parts, such as [`images`], [`probes`] and [`mounts`].
 //! What the plan or the status reads, such as the results of pulls and probes, is in [`PodFacts`], which both stages
@@ -48,6 +49,7 @@ mod status;
 mod supervise;
 mod timers;
 mod token_renewal;
+mod watchdog;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -197,8 +199,9 @@ impl PodWorker {
                     // Read first, because the manager marks a pod as leaving before it unassigns it.
                     let is_assigned = self.desired.borrow().assigned;
                     self.context.store.clear_leaving(&self.facts.uid);
-                    // Exit at once: a static pod may return with the same UID, and then needs a new worker.
-                    if !is_assigned {
+                    // Exit at once: a static pod may return with the same UID, and then needs a new worker. But the
+                    // watchdog ends with the worker, and has yet to remove abandoned containers.
+                    if !is_assigned && !self.context.is_abandoned(&self.facts.uid) {
                         return;
                     }
                     None

@@ -42,7 +42,7 @@ impl PodWorker {
             self.observe_object(pod, goal).await;
         }
 
-        let mut containers = self.list_containers().await?;
+        let mut containers = self.list_containers(goal).await?;
         let now = Timestamp::now();
         let clock = self.timers.read(now);
         self.observe_containers(desired.pod.as_ref(), &mut containers, now, clock).await;
@@ -101,10 +101,15 @@ impl PodWorker {
         state.drain = state.drain.next(inputs, || context.proxy.is_behind_service(&context.store, pod));
     }
 
-    async fn list_containers(&mut self) -> Result<Vec<RuntimeContainer>, Postponed> {
-        let runtime = self.context.runtime.clone();
+    async fn list_containers(&mut self, goal: PodGoal) -> Result<Vec<RuntimeContainer>, Postponed> {
+        let context = self.context.clone();
         let uid = self.facts.uid.clone();
-        let listed = self.while_probing(runtime.list_containers(Some(&uid))).await;
+        if goal != PodGoal::Run && context.is_abandoned(&uid) {
+            return Ok(Vec::new());
+        }
+
+        let listing = context.unless_abandoned(&uid, context.runtime.list_containers(Some(&uid)));
+        let listed = self.while_probing(listing).await;
         match listed {
             Ok(containers) => Ok(containers),
             Err(error) => {

@@ -8,7 +8,7 @@ use base::task::catch_panic;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::{DesiredState, PodWorker, PodWorkerContext};
+use super::{DesiredState, PodWorker, PodWorkerContext, watchdog};
 
 /// Initial delay before restarting a worker. It doubles up to the maximum, and is reset after a run longer than the
 /// maximum.
@@ -27,8 +27,14 @@ pub async fn supervise(
         let started = Instant::now();
         let order = desired.borrow().desired_state;
         // Boxed, because every future that wraps it would otherwise reserve its size once more.
-        let worker =
-            Box::pin(async { PodWorker::new(context.clone(), &uid, desired.clone(), wake.clone()).run().await });
+        let worker = Box::pin(async {
+            let mut worker = PodWorker::new(context.clone(), &uid, desired.clone(), wake.clone());
+            tokio::select! {
+                biased;
+                () = watchdog::run(&context, &uid, &desired, &wake) => {}
+                () = worker.run() => {}
+            }
+        });
         let Err(panic) = catch_panic("pod_worker", &uid, worker).await else { return };
         let pod = desired.borrow().pod.clone();
         if let Some(pod) = pod {

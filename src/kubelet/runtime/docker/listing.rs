@@ -28,11 +28,16 @@ pub(super) struct LateInspection {
 }
 
 impl DockerRuntime {
-    /// Lists the containers of a pod, or of the node.
-    pub(super) async fn list_inspected(&self, pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> {
+    /// Returns Docker's list of the containers of a pod, or of the node.
+    pub(super) async fn list_summaries(&self, pod_uid: Option<&str>) -> Result<Vec<ContainerSummary>> {
         let filters = Some(self.own_filter(pod_uid.map(|uid| (label::POD_UID, uid))));
         let options = ListContainersOptions { all: true, filters, ..Default::default() };
-        let summaries = self.client().await?.list_containers(Some(options)).await.map_err(|e| self.error(e))?;
+        self.client().await?.list_containers(Some(options)).await.map_err(|e| self.error(e))
+    }
+
+    /// Lists the containers of a pod, or of the node.
+    pub(super) async fn list_inspected(&self, pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> {
+        let summaries = self.list_summaries(pod_uid).await?;
         if pod_uid.is_none() {
             let ids: Vec<String> = summaries.iter().filter_map(|summary| summary.id.clone()).collect();
             self.inspect_cache.retain(&ids);
@@ -107,7 +112,7 @@ impl DockerRuntime {
 }
 
 /// Returns what Docker's list says about a container, which has no details of its start and its exit.
-fn from_summary(summary: ContainerSummary, state: &str) -> RuntimeContainer {
+pub(super) fn from_summary(summary: ContainerSummary, state: &str) -> RuntimeContainer {
     let labels = summary.labels.unwrap_or_default();
     let name = summary.names.into_iter().flatten().next().unwrap_or_default();
     let created = summary.created.and_then(|seconds| Timestamp::from_second(seconds).ok());

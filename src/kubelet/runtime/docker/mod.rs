@@ -21,6 +21,7 @@ mod pause;
 mod preflight;
 mod pulls;
 mod registry_cas;
+mod remains;
 mod storage;
 mod user_files;
 
@@ -506,6 +507,14 @@ impl RuntimeService for DockerRuntime {
             Err(Error::NotFound(_) | Error::Conflict(_)) => Ok(()),
             other => other,
         }
+    }
+
+    async fn find_remains(&self, pod_uid: &str) -> Result<super::PodRemains> {
+        self.list_remains(pod_uid).await
+    }
+
+    async fn kill_processes(&self, ids: &[String]) -> Result<()> {
+        self.kill_directly(ids).await
     }
 
     async fn list_container_stats(&self, ids: &[String]) -> Result<BTreeMap<String, ContainerStats>> {

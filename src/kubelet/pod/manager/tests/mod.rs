@@ -31,6 +31,7 @@ mod pressure;
 mod secrets;
 mod shutdown;
 mod storage;
+mod stuck;
 mod test_pod;
 
 struct PodManagerFixture {

@@ -132,7 +132,7 @@ impl PodWorker {
             context.leases.register_container(&self.facts.uid, &id).await.map_err(reported_as("RunContainerError"))?;
         }
 
-        let started = runtime.start_container(&id).await;
+        let started = context.unless_abandoned(&self.facts.uid, runtime.start_container(&id)).await;
         // From here on, the container holds its devices.
         drop(devices);
         context.starts.record(started.is_ok());

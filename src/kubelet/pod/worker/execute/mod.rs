@@ -25,7 +25,7 @@ use crate::util::limiter;
 use create::ContainerStartParams;
 
 /// Maximum time for which a container removal occupies a slot of the concurrent runtime operations.
-const MAX_REMOVAL_SLOT_TIME: Duration = Duration::from_secs(2);
+pub(super) const MAX_REMOVAL_SLOT_TIME: Duration = Duration::from_secs(2);
 
 impl PodWorker {
     /// Executes the plan's actions until one fails. Returns the delay until the next sync, if one is needed.
@@ -109,7 +109,7 @@ impl PodWorker {
             }
             PodSyncAction::Kill { id } => {
                 let Some(container) = find(id) else { return Ok(()) };
-                self.context.runtime.kill(container).await?;
+                self.context.unless_abandoned(&self.facts.uid, self.context.runtime.kill(container)).await?;
             }
             PodSyncAction::Remove { id } => {
                 let Some(container) = find(id) else { return Ok(()) };
@@ -218,7 +218,8 @@ impl PodWorker {
 
     async fn signal(&mut self, container: &RuntimeContainer) -> Result<(), Error> {
         let signal = if container.stop_signal.is_empty() { "SIGTERM" } else { &container.stop_signal };
-        match self.context.runtime.signal_container(&container.id, signal).await {
+        let call = self.context.runtime.signal_container(&container.id, signal);
+        match self.context.unless_abandoned(&self.facts.uid, call).await {
             // An image can name a signal that does not exist. The container is still killed when its grace period ends.
             Err(Error::Rejected(error)) => {
                 tracing::warn!(pod = %self.facts.uid, signal, error, "failed to send stop signal")
@@ -237,7 +238,7 @@ impl PodWorker {
             // A removal takes as long as the container has files, so a slow one frees its slot for other pods.
             let namespace = container.label(label::POD_NAMESPACE);
             let _slot = limiter::acquire_for(&self.context.operations, namespace, MAX_REMOVAL_SLOT_TIME).await;
-            self.context.runtime.remove(container).await?;
+            self.context.unless_abandoned(&self.facts.uid, self.context.runtime.remove(container)).await?;
         }
         self.facts.checkpoint.containers.forget(&container.id);
         Ok(())
