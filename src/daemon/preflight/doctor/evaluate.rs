@@ -92,6 +92,37 @@ pub(super) fn docker(report: &DockerPreflightReport, findings: &mut PreflightFin
     }
 }
 
+/// Warns of the known escapes from containers that this runc allows. A distribution fixes them without changing the
+/// version, so one that the `changelog` of its package names does not count.
+pub(super) fn runc(version: &str, changelog: Option<&str>, findings: &mut PreflightFindings) {
+    let number = version.split(['+', '-', '~']).next().unwrap_or_default();
+    // Docker may run another runc than that of the package.
+    let changelog = changelog.filter(|text| text.lines().next().is_some_and(|newest| newest.contains(number)));
+
+    let mut escapes = Vec::new();
+    if is_older(version, [1, 1, 12]) {
+        escapes.push("CVE-2024-21626");
+    }
+    // These were fixed in 1.2.8, 1.3.3 and 1.4.0-rc.3.
+    let is_early_1_3 = !is_older(version, [1, 3, 0]) && is_older(version, [1, 3, 3]);
+    let is_early_1_4 = number == "1.4.0" && (version.contains("rc.1") || version.contains("rc.2"));
+    if is_older(version, [1, 2, 8]) || is_early_1_3 || is_early_1_4 {
+        escapes.extend(["CVE-2025-31133", "CVE-2025-52565", "CVE-2025-52881"]);
+    }
+    escapes.retain(|name| !changelog.is_some_and(|text| text.contains(name)));
+    if escapes.is_empty() {
+        return;
+    }
+
+    let unless = if changelog.is_none() { ", unless your distribution has backported the fixes" } else { "" };
+    let message = format!(
+        "runc {version} lets a hostile image or pod escape from its container ({}){unless}: install your \
+         distribution's updates, or runc 1.3.3 or later, which Docker's package containerd.io contains",
+        escapes.join(", ")
+    );
+    findings.warning(PreflightCheck::Docker, message);
+}
+
 /// Evaluates the output of `nft --version`.
 pub(super) fn nft_version(version: &str, findings: &mut PreflightFindings) {
     let version = version.trim();

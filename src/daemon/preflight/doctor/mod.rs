@@ -414,6 +414,10 @@ async fn docker(machine: Arc<ExaminedMachine>) -> PreflightFindings {
         findings.skipped(PreflightCheck::Docker, NEEDS_ROOT);
     } else if let Some(report) = host::docker(&address, &mut findings).await {
         evaluate::docker(&report, &mut findings);
+        if let Some(version) = &report.runc_version {
+            let changelog = observe::runc_changelog().await;
+            evaluate::runc(version, changelog.as_deref(), &mut findings);
+        }
         let images = PathBuf::from(report.storage_dir);
         findings
             .append(blocking(machine, move |machine, findings| disk_space(machine, &images, false, findings)).await);

@@ -20,6 +20,8 @@ use crate::preflight::remote::now_ms;
 
 /// Timeout for one call to a master, including the time to connect.
 const MASTER_TIMEOUT: Duration = Duration::from_secs(12);
+/// Timeout for reading the changelog of a package.
+const CHANGELOG_TIMEOUT: Duration = Duration::from_secs(10);
 const FSYNC_COUNT: u32 = 20;
 const FSYNC_BYTES: u32 = 4096;
 /// The state of a listening socket in `/proc/net/tcp`.
@@ -95,6 +97,15 @@ pub(super) async fn unit() -> io::Result<UnitState> {
         restarts: value("NRestarts=").parse().unwrap_or(0),
         uptime: now.saturating_sub(started),
     })
+}
+
+/// Returns the changelog of the distribution's package of runc, newest entry first, if it is installed with one.
+pub(super) async fn runc_changelog() -> Option<String> {
+    let debian = Command::new("gzip", CHANGELOG_TIMEOUT).args(["-dc", "/usr/share/doc/runc/changelog.Debian.gz"]);
+    if let Ok(text) = debian.run().await {
+        return Some(text);
+    }
+    Command::new("rpm", CHANGELOG_TIMEOUT).args(["-q", "--changelog", "runc"]).run().await.ok()
 }
 
 /// The version of the machine's cgroups and the controllers that are on.

@@ -61,6 +61,31 @@ fn old_or_limited_software_is_reported() {
 }
 
 #[test]
+fn a_runc_with_known_escapes_is_reported_unless_its_package_has_the_fixes() {
+    let debian = "runc (1.1.5+ds1-1+deb12u1) bookworm-security\n  * CVE-2024-21626: several container breakouts";
+    let rpm = "* Wed Nov 05 2025 A Packager - 4:1.2.5-3\n- fix CVE-2025-31133 CVE-2025-52565 CVE-2025-52881";
+    for (version, changelog, expected) in [
+        ("1.1.5+ds1", None, Some("(CVE-2024-21626, CVE-2025-31133, CVE-2025-52565, CVE-2025-52881), unless")),
+        ("1.1.5+ds1", Some(debian), Some("(CVE-2025-31133, CVE-2025-52565, CVE-2025-52881): install")),
+        ("1.1.4", Some(debian), Some("(CVE-2024-21626")),
+        ("1.1.12-0ubuntu3.1", None, Some("(CVE-2025-31133")),
+        ("1.2.5", Some(rpm), None),
+        ("1.2.7", None, Some("(CVE-2025-31133")),
+        ("1.2.8", None, None),
+        ("1.3.2", None, Some("(CVE-2025-31133")),
+        ("1.3.3-0ubuntu1~24.04.2", None, None),
+        ("1.4.0-rc.2", None, Some("(CVE-2025-31133")),
+        ("1.4.0", None, None),
+        ("unknown", None, None),
+    ] {
+        let mut findings = PreflightFindings::default();
+        evaluate::runc(version, changelog, &mut findings);
+        let warnings = findings.messages(FindingStatus::Warning).concat();
+        assert!(expected.map_or(warnings.is_empty(), |text| warnings.contains(text)), "{version}: {warnings}");
+    }
+}
+
+#[test]
 fn a_stopped_or_crash_looping_unit_is_a_failure() {
     for (state, is_enabled, restarts, uptime, expected) in [
         ("running", true, 0, 1, ("passed", "runs")),
