@@ -152,6 +152,25 @@ fn a_certificate_is_back_dated_and_renewed_at_two_thirds() {
 }
 
 #[test]
+fn a_crash_while_a_credential_is_replaced_leaves_a_matching_pair() {
+    let pki = TestPki::new();
+    let temporary = tempfile::tempdir().expect("tempdir");
+    let dir = PkiDir::new(temporary.path());
+    let [old, new, next] = [pki.peer(1), pki.peer(1), pki.peer(1)];
+    let key_file = dir.path().join("peer.key");
+
+    for (crash, in_use) in [("before the certificate is written", &old), ("after it", &new)] {
+        dir.write_credential("peer", in_use).expect("writes");
+        std::fs::write(&key_file, format!("{}{}", new.key_pem, old.key_pem)).expect("writes");
+        assert_eq!(&dir.credential("peer").expect("reads"), in_use, "{crash}");
+
+        dir.write_credential("peer", &next).expect("writes");
+        assert_eq!(dir.credential("peer").expect("reads"), next, "{crash}");
+        assert!(std::fs::read_to_string(&key_file).expect("reads") == next.key_pem, "{crash}: one key is left");
+    }
+}
+
+#[test]
 fn the_pki_directory_round_trips_credentials_and_encrypts_ca_keys() {
     let pki = TestPki::new();
     let temporary = tempfile::tempdir().expect("tempdir");

@@ -1,6 +1,6 @@
 //! Renews the node's certificate and updates its trusted CA bundles.
 //!
-//! The certificate is renewed with the same key at two thirds of its lifetime, or when the masters request it. The next
+//! The certificate is renewed with a new key at two thirds of its lifetime, or when the masters request it. The next
 //! connection uses the new one. Within the masters' `certificate-grace-period`, an expired certificate is still
 //! accepted, but only for renewal. So is a certificate that is not valid yet because a clock was wrong when it was
 //! issued.
@@ -16,7 +16,7 @@ use rpc::client::{FailoverClient, MastersUnreachable};
 use rpc::clock;
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
-use rpc::pki::{self, CaBundles, NodeCertificateReport, PkiDir, files};
+use rpc::pki::{self, CaBundles, CertifiedKeyPem, NodeCertificateReport, PkiDir, files};
 use rpc::tls;
 use tokio::sync::watch;
 
@@ -170,8 +170,7 @@ impl NodeCertificateManager {
     }
 
     async fn renew(&self, current: &NodeCertificateReport, now: i64) -> Result<(), CertificateRenewalError> {
-        let mut credential = self.dir.credential(files::NODE)?;
-        let request = pki::signing_request_for_key(&credential.key_pem)?;
+        let (key_pem, request) = pki::signing_request()?;
         let asked = async {
             let (_, channel) = self.masters.connect().await?;
             let asked = pb::RenewRequest { csr_pem: request };
@@ -191,7 +190,7 @@ impl NodeCertificateManager {
             }
             Err(_) => return Err(CertificateRenewalError::Timeout),
         };
-        credential.certificate_pem = response.certificate_pem;
+        let credential = CertifiedKeyPem { certificate_pem: response.certificate_pem, key_pem };
         // A certificate that does not match the key, or is not valid now, must not replace the current one.
         tls::ReloadableCertificate::new(&credential, "node")?;
         let made = pki::expiry(&credential.certificate_pem, "the node certificate")?;
@@ -200,8 +199,8 @@ impl NodeCertificateManager {
             return Err(reason);
         }
         let dir = self.dir.clone();
-        let pem = credential.certificate_pem.clone();
-        blocking(move || dir.write_certificate(files::NODE, &pem)).await?;
+        let written = credential.clone();
+        blocking(move || dir.write_credential(files::NODE, &written)).await?;
         self.certificate.replace(&credential, "node")?;
         tracing::info!("the node's certificate was renewed");
         Ok(())

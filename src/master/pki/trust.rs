@@ -1,7 +1,7 @@
 //! This master's CAs and its own certificates, all of which can change while it runs.
 //!
-//! A certificate is renewed with the same key at two thirds of its lifetime, or when a new CA starts signing. Changes
-//! are written to disk first. Both ports and all clients use them from their next handshake, and nodes are notified.
+//! A certificate is renewed with a new key at two thirds of its lifetime, or when a new CA starts signing. Changes are
+//! written to disk first. Both ports and all clients use them from their next handshake, and nodes are notified.
 //!
 //! CA rotation is in `ca_rotation`, and node certificates are issued by the node gRPC service.
 //!
@@ -21,7 +21,7 @@ use rpc::pki::files::CaGeneration;
 use rpc::pki::grace::{GracePeriod, SkippedTime};
 use rpc::pki::{
     CaBundles, CaPurpose, CertificateAuthorities, CertifiedKeyPem, NodeSubject, PeerSubject, PkiDir, PkiError, expiry,
-    files, inspect, kubeconfig, signing_request, signing_request_for_key, summarize,
+    files, inspect, kubeconfig, signing_request, summarize,
 };
 use rpc::tls::{self, CertificateAuthenticator, ReloadableCertificate, ReloadableTlsConfig};
 use rustls::{ClientConfig, ServerConfig};
@@ -503,12 +503,9 @@ fn is_intact(dir: &PkiDir, bundles: &CaBundles, file_name: &str) -> bool {
         && describe_certificate(dir, bundles, file_name).is_ok_and(|about| !about.issuer.is_empty())
 }
 
-/// Replaces a certificate with the one that `sign` makes of a signing request. The key stays, unless the pair is
-/// missing or damaged.
+/// Replaces a certificate with the one that `sign` makes of a signing request. The key is replaced too: certificates
+/// are public, so a stolen key would otherwise work with every later one.
 fn reissue(dir: &PkiDir, file_name: &str, sign: &dyn Fn(&str) -> Result<String, PkiError>) -> Result<(), PkiError> {
-    if let Ok(old) = read_pair(dir, file_name) {
-        return dir.write_certificate(file_name, &sign(&signing_request_for_key(&old.key_pem)?)?);
-    }
     let (key_pem, csr) = signing_request()?;
     dir.write_credential(file_name, &CertifiedKeyPem { certificate_pem: sign(&csr)?, key_pem })
 }

@@ -172,16 +172,6 @@ pub fn user_signing_request(user: &str, group: &str) -> Result<(String, String),
     Ok((key.serialize_pem(), request.pem().map_err(issue_error)?))
 }
 
-/// Returns a certificate signing request for an existing key, in PEM.
-///
-/// # Errors
-/// When the key is malformed.
-pub fn signing_request_for_key(key_pem: &str) -> Result<String, PkiError> {
-    let key = KeyPair::from_pem(key_pem).map_err(|cause| PkiError::malformed("the key", cause))?;
-    let request = CertificateParams::default().serialize_request(&key).map_err(issue_error)?;
-    request.pem().map_err(issue_error)
-}
-
 /// Creates a front-proxy CA and a client certificate for `client_name` at the Unix time `now`. Returns the CA's
 /// certificate in PEM and the client's credential. The CA's key is discarded, so it never signs anything else.
 ///

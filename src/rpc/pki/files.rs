@@ -45,6 +45,8 @@ const SKIPPED_TIME: &str = "skipped-time.json";
 const DATA_KEYS: &str = "data-keys.sealed";
 const ISSUERS: &str = "issuers.sealed";
 const SEAL_KEY: &str = "seal.key";
+/// The last line of a private key in PEM.
+const KEY_END: &str = "-----END PRIVATE KEY-----\n";
 
 /// A generation of CAs that exists beside the signing one during a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,33 +117,40 @@ impl PkiDir {
         self.write("client-issuer.pem", bundles.client.as_bytes())
     }
 
-    /// Reads the certificate and key with this file name.
+    /// Reads the certificate and key with this file name. If a crash has left two keys, returns that of the
+    /// certificate.
     ///
     /// # Errors
     /// Fails if a file is missing or unreadable.
     pub fn credential(&self, name: &str) -> Result<CertifiedKeyPem, PkiError> {
-        Ok(CertifiedKeyPem {
-            certificate_pem: self.read(&format!("{name}.pem"))?,
-            key_pem: self.read(&format!("{name}.key"))?,
-        })
+        let certificate_pem = self.read(&format!("{name}.pem"))?;
+        let keys_pem = self.read(&format!("{name}.key"))?;
+
+        let keys = Vec::from_iter(keys_pem.split_inclusive(KEY_END));
+        let key_pem = match keys.as_slice() {
+            [new, _] if is_key_of(new, &certificate_pem) => (*new).to_owned(),
+            [_, old] => (*old).to_owned(),
+            _ => keys_pem.clone(),
+        };
+        Ok(CertifiedKeyPem { certificate_pem, key_pem })
     }
 
-    /// Writes a key and then its certificate. A crash in between leaves a mismatched pair, which [`crate::tls`]
-    /// rejects, so renewals keep the key and write only the certificate.
+    /// Replaces a certificate and its key. The key file holds both keys meanwhile, so that [`Self::credential`] finds a
+    /// matching pair after a crash at any point.
     ///
     /// # Errors
     /// Fails if a file cannot be written.
     pub fn write_credential(&self, name: &str, credential: &CertifiedKeyPem) -> Result<(), PkiError> {
-        self.write(&format!("{name}.key"), credential.key_pem.as_bytes())?;
-        self.write_certificate(name, &credential.certificate_pem)
-    }
+        let key_file = format!("{name}.key");
+        // An unreadable pair leaves nothing to preserve.
+        let old_key = self.credential(name).map(|old| old.key_pem).unwrap_or_default();
 
-    /// Replaces a certificate and keeps its key.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be written.
-    pub fn write_certificate(&self, name: &str, pem: &str) -> Result<(), PkiError> {
-        self.write(&format!("{name}.pem"), pem.as_bytes())
+        self.write(&key_file, format!("{}{old_key}", credential.key_pem).as_bytes())?;
+        self.write(&format!("{name}.pem"), credential.certificate_pem.as_bytes())?;
+        if old_key.is_empty() {
+            return Ok(());
+        }
+        self.write(&key_file, credential.key_pem.as_bytes())
     }
 
     /// Writes the CA certificates, and the CA keys encrypted with this machine's own key.
@@ -283,4 +292,12 @@ impl PkiDir {
         let path = self.0.join(name);
         base::fs::replace_private(&path, bytes).map_err(|source| PkiError::File { path, source })
     }
+}
+
+/// Returns whether the first certificate in `certificate_pem` is that of the private key. False if either is malformed.
+fn is_key_of(key_pem: &str, certificate_pem: &str) -> bool {
+    const WHAT: &str = "the certificate";
+    let Ok(key) = rcgen::KeyPair::from_pem(key_pem) else { return false };
+    let Ok(chain) = inspect::certificates(certificate_pem, WHAT) else { return false };
+    inspect::public_key(&chain[0], WHAT).is_ok_and(|public| public == key.public_key_raw())
 }

@@ -26,7 +26,6 @@ pub mod request;
 
 pub use authority::{
     ApiServerSubject, CertificateAuthorities, CertificateLifetimes, NodeSubject, PeerSubject, signing_request,
-    signing_request_for_key,
 };
 pub use data_keys::DataEncryptionKeys;
 pub use files::{CertifiedKeyPem, PkiDir};

@@ -12,7 +12,7 @@ use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams, WatchEvent, W
 use problem::{Code, Subject};
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
-use rpc::pki::{NodeSubject, PeerSubject, PkiDir, kubeconfig, signing_request_for_key, unix_now};
+use rpc::pki::{CertifiedKeyPem, NodeSubject, PeerSubject, PkiDir, kubeconfig, signing_request, unix_now};
 use serde_json::{Value, json};
 
 use crate::support::{HACTL, LocalTestCluster, WAIT_TIMEOUT, eventually, eventually_async, text};
@@ -140,10 +140,10 @@ fn node_name(data: &Path) -> NodeSubject {
 fn expire_node_certificate(local: &LocalTestCluster, data: &Path, ago: i64) {
     let issuers = PkiDir::new(&local.dir().join("master-1")).authorities().expect("issuers");
     let dir = PkiDir::new(data);
-    let csr = signing_request_for_key(&dir.credential("node").expect("a pair").key_pem).expect("request");
+    let (key_pem, csr) = signing_request().expect("request");
     let minute = Duration::from_secs(60);
-    let pem = issuers.issue_node(&csr, &node_name(data), minute, unix_now() - 60 - ago).expect("signed");
-    dir.write_certificate("node", &pem).expect("written");
+    let certificate_pem = issuers.issue_node(&csr, &node_name(data), minute, unix_now() - 60 - ago).expect("signed");
+    dir.write_credential("node", &CertifiedKeyPem { certificate_pem, key_pem }).expect("written");
 }
 
 fn expire_kubeconfig(local: &LocalTestCluster) {
@@ -243,10 +243,10 @@ async fn a_cluster_with_expired_certificates_can_be_restarted() {
     let dir = PkiDir::new(&local.dir().join("master-1"));
     let issuers = dir.authorities().expect("issuers");
     let cluster_id = node_name(&machine.data()).cluster_id;
-    let csr = signing_request_for_key(&dir.credential("peer").expect("a pair").key_pem).expect("request");
+    let (key_pem, csr) = signing_request().expect("request");
     let name = PeerSubject { cluster_id, epoch: 1, member: 1 };
     let ended = issuers.issue_peer(&csr, &name, Duration::from_secs(60), unix_now() - 3600).expect("signed");
-    dir.write_certificate("peer", &ended).expect("written");
+    dir.write_credential("peer", &CertifiedKeyPem { certificate_pem: ended.clone(), key_pem }).expect("written");
     expire_kubeconfig(&local);
     expire_node_certificate(&local, &machine.data(), 31 * 24 * 3600);
 
@@ -386,7 +386,7 @@ async fn a_deleted_node_and_a_removed_member_are_disconnected_at_once() {
     });
     let masters = rpc::client::FailoverClient::new(vec![address], tls);
     let (_, channel) = masters.connect().await.expect("the certificate still opens the port");
-    let (_, csr_pem) = rpc::pki::signing_request().expect("request");
+    let (_, csr_pem) = signing_request().expect("request");
     let rejected = NodeSessionClient::new(channel).renew_certificate(pb::RenewRequest { csr_pem }).await;
     assert!(rejected.expect_err("refused").message().contains("was deleted"));
 
