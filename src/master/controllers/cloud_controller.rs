@@ -89,10 +89,10 @@ impl CloudAdapter {
         for (owner, AllowedMachines { master, instance_identity, names }) in awaited {
             let token = cloud::CloudControllerDependencies::join_token(self, &owner);
             let expires = now.as_second() + TOKEN_TTL_SECONDS;
-            if stale
-                .remove(&token.id)
-                .is_none_or(|has| has.names != names || (expires - has.expires).abs() > TOKEN_TTL_SECONDS / 2)
-            {
+            let is_current = stale.remove(&token.id).is_some_and(|has| {
+                has.names == names && has.pin == token.pin && (expires - has.expires).abs() <= TOKEN_TTL_SECONDS / 2
+            });
+            if !is_current {
                 let hash = token.hashed();
                 let description = format!("for new machines of {owner}");
                 let stored = records::JoinTokenRecord {

@@ -259,6 +259,11 @@ impl Registrar {
         if stored.expires <= self.now().as_second() {
             return Err(denied("the token has expired"));
         }
+        // An honest machine has compared the pin already.
+        let pin = self.trust.bundles().pin().map_err(|error| Status::internal(error.to_string()))?;
+        if !stored.pin.is_empty() && stored.pin != pin {
+            return Err(denied("the cluster has rotated its CAs since the token was created"));
+        }
         let name = if request.master { &request.member_name } else { &request.name };
         if !stored.names.is_empty() && !stored.names.contains(name) {
             return Err(Status::permission_denied(format!("the cloud provider has not listed a new machine {name}")));
