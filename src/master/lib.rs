@@ -50,6 +50,7 @@ pub use config::{
     RaftTimeoutConfig, host, lifetimes, shell_word,
 };
 pub use consensus::THREAD_NAME as CONSENSUS_THREAD;
+pub use controllers::token_secrets::TOKEN_REVOCATION_DELAY;
 pub use error::Error;
 pub use membership::bootstrap::{
     ClusterJoinOptions, ClusterJoinResult, CreateClusterOptions, CreateClusterResult, MasterJoinOptions,

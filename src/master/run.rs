@@ -188,6 +188,7 @@ fn spawn_controllers(
     tasks.restarting("controller-settings", move || channel.clone().forward(sender.clone()));
 
     let refresher = maintenance::Refresher {
+        replica: store.replica.clone(),
         members: store.members.clone(),
         peers: store.peers.clone(),
         trust: identity.trust.clone(),

@@ -1,5 +1,6 @@
 //! Requests and renews the ServiceAccount tokens for projected volumes, like `pkg/kubelet/token`. The kubelet calls the
-//! TokenRequest API with the node's certificate, and renews a token after 80% of its lifetime.
+//! TokenRequest API with the node's certificate, and renews a token after 80% of its lifetime, or as soon as another
+//! key signs.
 //!
 //! Tokens are stored in the encrypted checkpoint, so that a node can restart its pods while the masters are down.
 //! **Invariant:** a token is requested only for a pod that is bound to this node, and is valid only while that pod
@@ -56,6 +57,12 @@ impl CachedToken {
         now.saturating_add(remaining(local_age).min(remaining(master_age)))
     }
 
+    /// Returns whether the token is from before `epoch`, or from another key than `key_id`, unless that is empty.
+    fn is_outdated(&self, epoch: u64, key_id: &str) -> bool {
+        let has_other_key = rpc::pki::jws::unverified_key_id(&self.token).is_some_and(|own| own != key_id);
+        self.epoch < epoch || (has_other_key && !key_id.is_empty())
+    }
+
     /// Returns the token's `iat` claim, which is in Unix seconds on the clock of the master that signed it.
     fn issued(&self) -> Option<i64> {
         let payload = rpc::pki::jws::unverified_payload(&self.token)?;
@@ -100,17 +107,20 @@ pub fn projected_tokens(pod: &core::Pod) -> Vec<ProjectedTokenSpec> {
     token_spec
 }
 
-/// Returns the pod's tokens that are missing, due for renewal or from an earlier epoch, and the time at which the next
-/// one is due. `master_now` is the masters' time in Unix seconds, if it is known.
+/// Returns the pod's tokens that are missing, due for renewal, from an earlier epoch or from another key, and the time
+/// at which the next one is due. `key_id` names the key that signs, and is empty if that is unknown. `master_now` is
+/// the masters' time in Unix seconds, if it is known.
 pub fn due(
     pod: &core::Pod,
     cached: &BTreeMap<String, CachedToken>,
     epoch: u64,
+    key_id: &str,
     now: Timestamp,
     master_now: Option<i64>,
 ) -> (Vec<ProjectedTokenSpec>, Option<Timestamp>) {
-    let current =
-        |token_spec: &ProjectedTokenSpec| cached.get(&token_spec.key()).filter(|cached| cached.epoch >= epoch);
+    let current = |token_spec: &ProjectedTokenSpec| {
+        cached.get(&token_spec.key()).filter(|cached| !cached.is_outdated(epoch, key_id))
+    };
     let renew_at = |token_spec: &ProjectedTokenSpec| {
         current(token_spec).map_or(i64::MIN, |token| token.renew_at(now.as_second(), master_now))
     };
@@ -277,7 +287,7 @@ mod tests {
 
     #[test]
     fn tokens_are_deduplicated_and_renewed_at_80_percent_of_their_lifetime() {
-        let (missing, next) = due(&pod(), &BTreeMap::new(), 1, at(1000), None);
+        let (missing, next) = due(&pod(), &BTreeMap::new(), 1, "", at(1000), None);
         assert_eq!((missing.len(), next), (2, None));
         let (path, asked) = request(&pod(), &missing[1]);
         assert_eq!(path, "/api/v1/namespaces/shop/serviceaccounts/robot/token");
@@ -289,10 +299,22 @@ mod tests {
                 CachedToken { token: "x".into(), from: 1000, until: 1000 + token_spec.expiration_seconds, epoch: 1 };
             cached.insert(token_spec.key(), token);
         }
-        assert_eq!(due(&pod(), &cached, 1, at(1479), None), (vec![], Some(at(1480))));
-        assert_eq!(due(&pod(), &cached, 1, at(1480), None), (missing[1..].to_vec(), Some(at(3880))));
-        assert_eq!(due(&pod(), &cached, 1, at(9000), None).0.len(), 2);
-        assert_eq!(due(&pod(), &cached, 2, at(1001), None).0.len(), 2, "the cluster was restored");
+        assert_eq!(due(&pod(), &cached, 1, "", at(1479), None), (vec![], Some(at(1480))));
+        assert_eq!(due(&pod(), &cached, 1, "", at(1480), None), (missing[1..].to_vec(), Some(at(3880))));
+        assert_eq!(due(&pod(), &cached, 1, "", at(9000), None).0.len(), 2);
+        assert_eq!(due(&pod(), &cached, 2, "", at(1001), None).0.len(), 2, "the cluster was restored");
+    }
+
+    #[test]
+    fn a_token_is_due_when_another_key_signs() {
+        let key = rpc::pki::jws::TokenSigningKey::generate().expect("randomness");
+        let key = rpc::pki::jws::TokenSigningKey::parse(&key).expect("a key");
+        let token = CachedToken { token: key.sign(b"{}").expect("signed"), from: 1000, until: 1600, epoch: 1 };
+        let cached = BTreeMap::from_iter(projected_tokens(&pod()).iter().map(|spec| (spec.key(), token.clone())));
+
+        for (key_id, count) in [(key.public().id(), 0), ("", 0), ("another", 2)] {
+            assert_eq!(due(&pod(), &cached, 1, key_id, at(1001), None).0.len(), count, "{key_id:?}");
+        }
     }
 
     #[test]

@@ -300,11 +300,20 @@ impl<'a> Exchange<'a> {
                 self.session.cluster_settings.send_replace(Some(settings));
             }
             Some(Down::Stream(request)) => self.on_stream(request),
-            Some(Down::Trust(trust)) => drop(self.session.trust.send_replace(Some(trust))),
+            Some(Down::Trust(trust)) => self.on_trust(trust),
             Some(Down::WriteResult(result)) => self.in_flight.complete(&self.session.outbox, &result),
             Some(Down::Welcome(_) | Down::Rejection(_)) | None => {}
         }
         Ok(())
+    }
+
+    fn on_trust(&self, trust: pb::Trust) {
+        let known = &self.session.store.token_key_id;
+        // A change wakes the worker of every pod that has a token.
+        if *known.borrow() != trust.token_key_id {
+            known.send_replace(trust.token_key_id.clone());
+        }
+        self.session.trust.send_replace(Some(trust));
     }
 
     fn on_assignment(&mut self, part: pb::Assignment) -> Result<(), SessionError> {

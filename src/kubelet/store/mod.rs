@@ -49,6 +49,8 @@ pub struct Store {
     pub pod_left: watch::Sender<()>,
     /// The masters' time, by which the pods' tokens must be valid.
     pub master_clock: MasterClock,
+    /// ID of the key that signs ServiceAccount tokens; empty until a master has named it.
+    pub token_key_id: watch::Sender<String>,
     /// The pods that a node shutdown keeps stopped, by UID, each with the start and seconds of its grace period. It is
     /// not checkpointed, so they run again after the boot.
     pub suspended: watch::Sender<BTreeMap<String, (jiff::Timestamp, i64)>>,
@@ -93,6 +95,7 @@ impl Store {
             objects_changed: watch::Sender::new(()),
             pod_left: watch::Sender::new(()),
             master_clock: MasterClock::default(),
+            token_key_id: watch::Sender::default(),
             suspended: watch::Sender::default(),
             probe_metrics: ProbeMetricsRegistry::default(),
             state: Mutex::new(KubeletState { checkpoint, objects, addresses, pending_failures: BTreeMap::new() }),

@@ -24,13 +24,15 @@ use state::{Command, Key, Record, Resource, Revision, State, op};
 use tokio::time::MissedTickBehavior;
 
 use crate::pki::keyring::EncryptionKeyring;
-use crate::pki::token_signing::ServiceAccountSigner;
+use crate::pki::token_signing::{self, ServiceAccountSigner};
 use crate::pki::trust::CertificateManager;
 use crate::sessions::SessionManager;
 
-/// Interval of a full resync. It detects deleted signing keys and a corrected clock, which change no object.
+/// Interval of a full resync. It detects a corrected clock, which changes no object.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Time after the deletion of a signing key within which the streams that its tokens have opened end.
+pub const TOKEN_REVOCATION_DELAY: Duration = Duration::from_secs(15);
 
 /// The controller of ServiceAccount token Secrets.
 #[derive(Clone)]
@@ -50,11 +52,20 @@ impl Controller {
         };
         let mut secrets = watch(SECRETS);
         let mut accounts = watch(SERVICE_ACCOUNTS);
+        let mut signing_keys = watch(token_signing::RESOURCE);
         let mut all = tokio::time::interval(RESYNC_INTERVAL);
         all.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The revisions of Secrets that are up to date, so that not every Secret is decrypted on every change.
         let mut done = BTreeMap::new();
+        let mut known_keys = 0;
         loop {
+            let keys = self.replica.local_state().list(token_signing::RESOURCE, None).count();
+            if keys < known_keys {
+                // An open watch of a revoked token would receive the new tokens.
+                tokio::time::sleep(TOKEN_REVOCATION_DELAY).await;
+            }
+            known_keys = keys;
+
             let failed = self.reconcile_all(term, &mut done).await;
             let delay = if failed > 0 { RETRY_DELAY } else { RESYNC_INTERVAL };
             tokio::select! {
@@ -62,6 +73,7 @@ impl Controller {
                 _ = all.tick() => done.clear(),
                 () = next_event(&mut secrets, &watch, SECRETS) => {}
                 () = next_event(&mut accounts, &watch, SERVICE_ACCOUNTS) => done.clear(),
+                () = next_event(&mut signing_keys, &watch, token_signing::RESOURCE) => done.clear(),
             }
         }
     }

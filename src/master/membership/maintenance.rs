@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::Settings;
+use replica::Replica;
 use rpc::pb::MemberInfo;
 use rpc::peer::PeerPool;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use crate::peers::members::Members;
+use crate::pki::token_signing;
 use crate::pki::trust::CertificateManager;
 use crate::server::shedding::Addresses;
 
@@ -20,9 +22,10 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the DNS names of masters are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Keeps the member list and the published CA bundle current.
+/// Keeps the member list, the published CA bundle and the announced token signing key current.
 #[derive(Clone)]
 pub struct Refresher {
+    pub replica: Replica,
     pub members: Members,
     pub peers: PeerPool,
     pub trust: Arc<CertificateManager>,
@@ -30,7 +33,7 @@ pub struct Refresher {
 }
 
 impl Refresher {
-    /// Once a second, refreshes the member list and the leader's settings.
+    /// Once a second, refreshes the member list, the leader's settings and the key that is announced to nodes.
     pub async fn run(self) {
         let mut ticker = tokio::time::interval(SYNC_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -58,6 +61,10 @@ impl Refresher {
                 }
                 differs
             });
+
+            if let Some(id) = token_signing::signing_key_id(&self.replica.local_state()) {
+                self.trust.announce_token_key(&id);
+            }
         }
     }
 }

@@ -37,7 +37,8 @@ use crate::pki::rotation_state::ProgressReporter;
 use crate::pki::signature_cache::VerifiedSignatureCache;
 use crate::storage::records::{self, GROUP};
 
-const RESOURCE: Resource<'static> = Resource::new(GROUP, "tokenkeys");
+/// The records of the token signing keys.
+pub const RESOURCE: Resource<'static> = Resource::new(GROUP, "tokenkeys");
 /// Margin by which a signing key's recorded token expiry is extended beyond the requested one, in seconds.
 const EXPIRY_MARGIN_SECONDS: i64 = 24 * 3600;
 /// Time for which an old signing key is kept after its last token has expired, in seconds. It allows for clock skew
@@ -145,6 +146,12 @@ fn list_signing_keys(state: &State) -> Vec<StoredKey> {
 
 fn public_keys(state: &State) -> Vec<TokenVerificationKey> {
     list_signing_keys(state).iter().filter_map(|entry| entry.stored.public()).collect()
+}
+
+/// Returns the ID of the key that signs tokens, or `None` before the leader has created one.
+pub fn signing_key_id(state: &State) -> Option<String> {
+    let newest = list_signing_keys(state).pop()?;
+    Some(newest.stored.public()?.id().to_owned())
 }
 
 /// Returns whether any token signing key is not encrypted with the encryption key `active`.
@@ -274,7 +281,9 @@ impl SigningKeys {
         let last = list_signing_keys(&self.replica.local_state()).last().map_or(0, StoredKey::number);
         self.create_key(last).await?;
         progress
-            .report("a new key signs tokens from now on; existing tokens stay valid until they expire".to_owned())
+            .report(
+                "a new key signs tokens from now on; existing tokens stay valid until their key is deleted".to_owned(),
+            )
             .await;
         Ok(())
     }

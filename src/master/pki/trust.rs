@@ -121,7 +121,7 @@ impl CertificateManager {
             api_server: tls::api_server(&api, &bundles, grace_period(&dir, &config))?.into(),
             peer_client: tls::peer_client(&peer, &bundles)?.into(),
             identifier: CertificateAuthenticator::new(&bundles)?,
-            node_trust: watch::Sender::new(trust_message(&signing_cas, 0)?),
+            node_trust: watch::Sender::new(trust_message(&signing_cas, pb::Trust::default())?),
             signing_cas: ArcSwap::new(signing_cas),
             serving_cas: ArcSwap::new(serving_cas),
             clocks: Clocks::default(),
@@ -171,6 +171,15 @@ impl CertificateManager {
         self.node_trust.subscribe()
     }
 
+    /// Tells the nodes which key signs ServiceAccount tokens, if that has changed.
+    pub fn announce_token_key(&self, id: &str) {
+        self.node_trust.send_if_modified(|node_trust| {
+            let differs = node_trust.token_key_id != id;
+            id.clone_into(&mut node_trust.token_key_id);
+            differs
+        });
+    }
+
     /// Reads the private keys of the next or previous CAs, which exist only during a rotation.
     ///
     /// # Errors
@@ -212,8 +221,8 @@ impl CertificateManager {
         self.peer_client.replace(peer_client);
         self.signing_cas.store(signing_cas.clone());
         self.serving_cas.store(serving_cas);
-        let renew_before = self.node_trust.borrow().renew_before;
-        self.node_trust.send_replace(trust_message(&signing_cas, renew_before)?);
+        let announced = self.node_trust.borrow().clone();
+        self.node_trust.send_replace(trust_message(&signing_cas, announced)?);
         self.renew_where(now, |about, issuers| !is_issued_by(issuers, about))
     }
 
@@ -406,14 +415,15 @@ impl CertificateManager {
     }
 }
 
-fn trust_message(issuers: &CertificateAuthorities, renew_before: i64) -> Result<pb::Trust, PkiError> {
+/// Returns `previous` with the CAs of `issuers`.
+fn trust_message(issuers: &CertificateAuthorities, previous: pb::Trust) -> Result<pb::Trust, PkiError> {
     let bundles = issuers.bundles();
     Ok(pb::Trust {
         peer_issuer_pem: bundles.peer,
         node_issuer_pem: bundles.node,
         client_issuer_pem: bundles.client,
         signs_with: fingerprint(&issuers.signing_certificates().node, "node")?,
-        renew_before,
+        ..previous
     })
 }
 

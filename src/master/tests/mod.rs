@@ -286,6 +286,8 @@ async fn a_node_has_a_session_until_its_node_is_deleted() {
             Some(Down::Settings(_)) => "settings".to_owned(),
             Some(Down::Welcome(welcome)) => format!("welcome to {}", welcome.epoch),
             Some(Down::Masters(_)) => "masters".to_owned(),
+            // It is sent again when the first token signing key exists.
+            Some(Down::Trust(_)) if seen.len() > 2 => continue,
             Some(Down::Trust(trust)) => format!("trust the same: {}", trust.client_issuer_pem == trusted),
             Some(Down::Assignment(assignment)) => format!("full: {}", assignment.full),
             other => panic!("{other:?}"),

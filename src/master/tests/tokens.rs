@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::quota::AdminClient;
+use super::quota::{AdminClient, HeartbeatSession};
 use super::*;
 
 const ACCOUNT: &str = "/api/v1/namespaces/default/serviceaccounts/default";
@@ -43,6 +43,21 @@ async fn are_valid(api: &mut AdminClient, tokens: &[&String]) -> Vec<bool> {
         all.push(response["status"]["authenticated"] == true);
     }
     all
+}
+
+/// Waits until a node is told that the key of `token` signs.
+async fn wait_for_announcement(master: &RunningTestMaster, token: &str) {
+    let key_id = rpc::pki::jws::unverified_key_id(token).expect("a header");
+    let mut session = HeartbeatSession::open(master).await;
+    let announced = async {
+        loop {
+            let message = session.down.message().await.expect("open").expect("open").message;
+            if matches!(message, Some(pb::master_message::Message::Trust(trust)) if trust.token_key_id == key_id) {
+                return;
+            }
+        }
+    };
+    tokio::time::timeout(TIMEOUT, announced).await.expect("announced in time");
 }
 
 async fn key_count(api: &mut AdminClient) -> usize {
@@ -82,6 +97,7 @@ async fn tokens_outlive_new_keys_until_the_former_ones_are_dropped() {
 
     one.rotate(What::TokenKey).await.expect("rotates");
     let second = token(&mut api).await;
+    wait_for_announcement(&one, &second).await;
     assert_eq!((key_count(&mut api).await, are_valid(&mut api, &[&first, &second]).await), (2, vec![true, true]));
     // The signing keys still work after the encryption key is rotated.
     one.rotate(What::DataKey).await.expect("rotates");

@@ -115,12 +115,21 @@ impl TokenVerificationKey {
 /// Returns the payload of `token` if one of `keys` has signed it.
 pub fn verify(token: &str, keys: &[TokenVerificationKey]) -> Option<Vec<u8>> {
     let (message, signature) = token.rsplit_once('.')?;
-    let (header, _) = message.split_once('.')?;
-    let header: JwsHeader = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
+    let header = header(message)?;
     let key = keys.iter().find(|key| header.alg == ALGORITHM && key.id == header.kid)?;
     let signature = BASE64.decode(signature).ok()?;
     UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, &key.point).verify(message.as_bytes(), &signature).ok()?;
     unverified_payload(token)
+}
+
+fn header(token: &str) -> Option<JwsHeader> {
+    let (encoded, _) = token.split_once('.')?;
+    serde_json::from_slice(&BASE64.decode(encoded).ok()?).ok()
+}
+
+/// Returns the ID of the key that `token` names as its signer, without checking the signature.
+pub fn unverified_key_id(token: &str) -> Option<String> {
+    header(token).map(|header| header.kid)
 }
 
 /// Returns the payload of `token` without checking its signature, for a token that [`verify`] has accepted before.

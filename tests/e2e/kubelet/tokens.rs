@@ -126,6 +126,12 @@ fn a_service_account_token_is_valid_until_its_pod_is_deleted() {
         program.run_kubectl(&kubectl, &address, &["get", "pods"]).status.success(),
         "the former key's tokens count"
     );
+    eventually("the running pod gets a token of the new key", || {
+        let file = format!("{TOKEN_DIR}/token");
+        let read = local.try_kubectl(&kubectl, &["--context", &other, "exec", "reader", "--", "/usr/bin/cat", &file]);
+        let is_new = read.status.success() && text(&read.stdout).trim() != program.token.trim();
+        if is_new { Ok(()) } else { Err(text(&read.stderr)) }
+    });
 
     local.kubectl(&["delete", "pod", "reader"]);
     // A master accepts a token by its own state, which a linearizable read brings up to date.

@@ -33,11 +33,11 @@ pub struct RotateEncryptionKeyArgs {
   # Sign new tokens with a new key
   sudo hactl cluster secrets rotate-token-key
 
-  # An hour later, invalidate the tokens of the previous key
+  # A few minutes later, invalidate the tokens of the previous key
   sudo hactl cluster secrets rotate-token-key --finish")]
 pub struct RotateTokenKeyArgs {
-    /// Delete the previous keys, which invalidates every token that they signed. Pods have new tokens one hour after
-    /// the rotation
+    /// Delete the previous keys, which invalidates every token that they signed. Pods get new tokens within seconds
+    /// of the rotation, and programs usually read them once a minute
     #[arg(long)]
     finish: bool,
     #[command(flatten)]

@@ -163,6 +163,7 @@ impl PodWorker {
         let mut previous: Option<Arc<core::Pod>> = None;
         let mut generation = 0;
         let mut master_clock_jumps = self.context.store.master_clock.jumps();
+        let mut token_keys = self.context.store.token_key_id.subscribe();
         let mut suspensions = self.context.store.suspended.subscribe();
         let mut departures = self.context.store.pod_left.subscribe();
         loop {
@@ -231,6 +232,7 @@ impl PodWorker {
                 Some(result) = self.images.next_result() => self.images.record(*result, &mut self.facts.state.images),
                 Some(result) = self.hooks.next_result() => Box::pin(self.handle_hook_result(result)).await,
                 Ok(()) = master_clock_jumps.changed(), if !self.facts.checkpoint.tokens.is_empty() => {}
+                Ok(()) = token_keys.changed(), if !self.facts.checkpoint.tokens.is_empty() => {}
                 result = self.renewal.result() => Box::pin(self.handle_renewal_result(result)).await,
             }
             self.handle_queued_results().await;

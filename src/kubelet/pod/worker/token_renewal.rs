@@ -60,7 +60,8 @@ impl TokenRenewal {
         }
         let now = Timestamp::now();
         let master_now = context.store.master_clock.now();
-        let (mut due, next) = tokens::due(pod, &checkpoint.tokens, epoch(&context.store), now, master_now);
+        let key_id = context.store.token_key_id.borrow().clone();
+        let (mut due, next) = tokens::due(pod, &checkpoint.tokens, epoch(&context.store), &key_id, now, master_now);
         if checkpoint.address.is_none() {
             // The sandbox has not been created yet. Its creation fetches the missing tokens.
             due.retain(|desired| checkpoint.tokens.contains_key(&desired.key()));
@@ -100,7 +101,7 @@ pub async fn fetch_missing(
     pod: &core::Pod,
 ) -> Result<(), ActionError> {
     let held = &facts.checkpoint.tokens;
-    let (mut missing, _) = tokens::due(pod, held, epoch(&context.store), Timestamp::now(), None);
+    let (mut missing, _) = tokens::due(pod, held, epoch(&context.store), "", Timestamp::now(), None);
     missing.retain(|desired| !held.contains_key(&desired.key()));
     if !missing.is_empty() {
         let fresh = context.tokens.fetch(pod, &missing, INITIAL_FETCH_TIMEOUT).await?;
