@@ -8,15 +8,13 @@ mod boot;
 mod target;
 mod up;
 
-use std::io::IsTerminal as _;
-
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use cloud::retry_transient;
 use control::CloudSettings;
 use control::cloud_resources::model::{CloudErrorKind, CloudNetwork, DesiredCloudResource};
 
 use self::target::{CloudClusterFlags, STEP_TIMEOUT, connect, print_inventory};
-use super::output::{ProgressLine, note};
+use super::output::{ProgressLine, confirm, note};
 
 /// The subcommands of `hactl cloud`.
 #[derive(Debug, clap::Subcommand)]
@@ -162,12 +160,7 @@ impl CloudDownArgs {
         if self.yes {
             return Ok(());
         }
-        ensure!(std::io::stdin().is_terminal(), "add --yes to remove all this. Nothing was changed");
-        eprint!("Remove all this? (yes/no): ");
-        match std::io::stdin().lines().next().transpose()?.as_deref() {
-            Some("yes") => Ok(()),
-            _ => bail!("nothing was changed"),
-        }
+        confirm("Remove all this?", "add --yes to remove all this. Nothing was changed")
     }
 }
 

@@ -8,9 +8,9 @@ pub mod problem;
 mod progress;
 mod table;
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 pub use color::{failure, success, warning};
 pub use progress::{Progress, ProgressLine};
@@ -34,6 +34,19 @@ pub fn note(line: impl AsRef<str>) {
     let line = format!("{}\n", line.as_ref());
     // A failure to print a note must not stop the operation.
     let _ = progress::suspend(|| std::io::stderr().write_all(line.as_bytes()));
+}
+
+/// Asks the user a question on the terminal.
+///
+/// # Errors
+/// Fails unless the user types `yes`. Without a terminal, the error is `needs_yes`.
+pub fn confirm(question: &str, needs_yes: &str) -> Result<()> {
+    ensure!(std::io::stdin().is_terminal(), "{needs_yes}");
+    eprint!("{question} (yes/no): ");
+    let mut response = String::new();
+    std::io::stdin().read_line(&mut response)?;
+    ensure!(response.trim() == "yes", "nothing was changed");
+    Ok(())
 }
 
 /// Prints `warning: <message>` to stderr.

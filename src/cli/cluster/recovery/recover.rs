@@ -1,7 +1,7 @@
 //! `hactl cluster recover`: turns one surviving master into a single-member cluster after a majority of the masters is
 //! permanently lost or damaged. Of a damaged master, it salvages what is readable.
 
-use std::io::{BufRead, IsTerminal};
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -17,7 +17,7 @@ use super::{next_steps, replace, salvage};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::flags::DataDirFlag;
-use crate::cli::output::{ProgressLine, pluralize};
+use crate::cli::output::{ProgressLine, confirm, pluralize};
 
 const NEEDS_YES: &str = "nothing was changed, and there is no terminal for confirmation: add --yes if the other \
                          masters are permanently lost or damaged";
@@ -211,16 +211,7 @@ impl ClusterRecoverArgs {
         if self.yes {
             return Ok(());
         }
-        if !self.can_confirm() {
-            bail!("{NEEDS_YES}");
-        }
-        eprint!("\nContinue? Only if the other masters are permanently lost or damaged (yes/no): ");
-        let mut response = String::new();
-        std::io::stdin().lock().read_line(&mut response)?;
-        if response.trim() != "yes" {
-            bail!("nothing was changed");
-        }
-        Ok(())
+        confirm("\nContinue? Only if the other masters are permanently lost or damaged", NEEDS_YES)
     }
 }
 

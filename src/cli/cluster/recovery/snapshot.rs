@@ -2,7 +2,7 @@
 //! it. The file can be in a bucket.
 
 use std::fs::File;
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::cluster::init;
 use crate::cli::flags::{self, DataDirFlag};
-use crate::cli::output::{ProgressLine, note, pluralize, print_error};
+use crate::cli::output::{ProgressLine, confirm, note, pluralize, print_error};
 use crate::cli::recovery_key::RecoveryKeyFlag;
 
 /// Time without data from the master after which a snapshot download fails.
@@ -512,14 +512,7 @@ impl SnapshotRestoreArgs {
              volumes are kept",
             snapshot::display_time(opened.header.created)
         );
-        if !std::io::stdin().is_terminal() {
-            bail!("{effect}. Add --yes to do that; nothing was changed");
-        }
-        eprint!("{effect}.\nContinue? (yes/no): ");
-        match std::io::stdin().lines().next().transpose()?.as_deref().map(str::trim) {
-            Some("yes") => Ok(()),
-            _ => bail!("nothing was changed"),
-        }
+        confirm(&format!("{effect}.\nContinue?"), &format!("{effect}. Add --yes to do that; nothing was changed"))
     }
 }
 
