@@ -4,7 +4,7 @@
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use daemon::installation::ADMIN_KUBECONFIG;
 use master::snapshot::SnapshotRecoveryKey;
 use rpc::pb;
@@ -31,8 +31,8 @@ pub enum RecoveryKeyCommand {
   # Create a new recovery key and write it to a file
   sudo hactl cluster recovery-key rotate -o recovery.key")]
 pub struct RotateArgs {
-    /// Write the key to this file (mode 0600) instead of printing it. Without this flag, a local cluster's
-    /// `recovery.key` is replaced
+    /// Write the key to this file (mode 0600) instead of printing it. A key in that file is kept beside it. Without
+    /// this flag, a local cluster's `recovery.key` is replaced
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
@@ -50,34 +50,69 @@ impl RecoveryKeyCommand {
 
 impl RotateArgs {
     async fn run(self) -> Result<()> {
-        let key = SnapshotRecoveryKey::generate();
-        let local = local_file(&self.access)?;
-        // The new key replaces the file only after the cluster has accepted it.
-        let temp_file = local.as_ref().map(|file| file.with_extension("key.new"));
-        let file = self.output.as_ref().or(temp_file.as_ref());
-        if let Some(file) = file {
-            // Write the key before the cluster uses it, so that no snapshot is encrypted to a lost key.
-            write(file, &key)?;
-        }
-        if let Err(error) = set(&self.access, &key, false).await {
-            return Err(handle_set_failure(file.map(PathBuf::as_path), error));
-        }
-        println!("From now on snapshots are encrypted to a new recovery key; older ones still need the previous key.");
+        rotate(&self.access, self.output.as_deref()).await?;
         println!("No snapshot has the new key yet. Save one now: hactl cluster snapshot save FILE");
-        match (&self.output, local, temp_file) {
-            (Some(file), None, _) => println!("recovery key: {}", file.display()),
-            (None, Some(file), Some(temp_file)) => {
-                let previous = replace_key_file(&file, &temp_file)?;
-                println!("recovery key: {} (previous key: {})", file.display(), previous.display());
-            }
-            (Some(file), Some(stale), _) => {
-                println!("recovery key: {}", file.display());
-                println!("{} holds the previous key, which decrypts older snapshots only", stale.display());
-            }
-            _ => show(&key),
-        }
         Ok(())
     }
+}
+
+/// Gives the cluster a new recovery key, and writes it to `output`, or else to the key file of a local cluster, or else
+/// prints it. It can be repeated, and deletes no key that the cluster may have used.
+///
+/// # Errors
+/// Fails if `output` exists and is not a recovery key, the key cannot be written, or the cluster does not accept it.
+pub async fn rotate(access: &KubeconfigFlags, output: Option<&Path>) -> Result<()> {
+    const ROTATED: &str =
+        "From now on snapshots are encrypted to a new recovery key; older ones still need the previous key.";
+    if let Some(file) = output {
+        check_replaceable(file)?;
+    }
+    let key = SnapshotRecoveryKey::generate();
+    let local = local_file(access)?;
+    let Some(file) = output.or(local.as_deref()) else {
+        set(access, &key, false).await.map_err(|error| handle_set_failure(None, error))?;
+        println!("{ROTATED}");
+        show(&key);
+        return Ok(());
+    };
+
+    // The new key replaces another one only after the cluster has accepted it.
+    let is_replacing = file.exists();
+    let new_file = if is_replacing { file.with_extension("key.new") } else { file.to_owned() };
+    if new_file.exists() {
+        // An interrupted rotation has left this key, which may be in use.
+        base::fs::rename(&new_file, &retired_name(file))
+            .with_context(|| format!("cannot rename {}", new_file.display()))?;
+    }
+    // Write the key before the cluster uses it, so that no snapshot is encrypted to a lost key.
+    write(&new_file, &key)?;
+    set(access, &key, false).await.map_err(|error| handle_set_failure(Some(&new_file), error))?;
+
+    println!("{ROTATED}");
+    if is_replacing {
+        let previous = replace_key_file(file, &new_file)?;
+        println!("recovery key: {} (previous key: {})", file.display(), previous.display());
+        return Ok(());
+    }
+    println!("recovery key: {}", file.display());
+    if let Some(stale) = &local {
+        println!("{} holds the previous key, which decrypts older snapshots only", stale.display());
+    }
+    Ok(())
+}
+
+/// Checks that `file` is missing or holds a recovery key.
+///
+/// # Errors
+/// Fails for any other file.
+pub fn check_replaceable(file: &Path) -> Result<()> {
+    if !file.exists() {
+        return Ok(());
+    }
+    let context = || format!("{} exists and is not a recovery key; give another file", file.display());
+    ensure!(file.is_file(), context());
+    RecoveryKeyFlag { recovery_key_file: Some(file.to_owned()) }.find().with_context(context)?;
+    Ok(())
 }
 
 /// Handles a failure to set a new recovery key. If the cluster rejected the key, deletes its file. Otherwise the
@@ -123,12 +158,24 @@ fn local_file(access: &KubeconfigFlags) -> Result<Option<PathBuf>> {
     Ok(file.filter(|file| file.exists()))
 }
 
+/// Returns an unused path beside `file` for a key that is no longer used from now on.
+fn retired_name(file: &Path) -> PathBuf {
+    let mut seconds = rpc::pki::unix_now();
+    loop {
+        let until = ::master::snapshot::compact_time(seconds);
+        let path = file.with_file_name(format!("recovery-until-{until}.key"));
+        if !path.exists() {
+            return path;
+        }
+        seconds += 1;
+    }
+}
+
 /// Replaces the key file with the new key and keeps its owner. The previous key is kept under a timestamped name, which
 /// is returned.
 fn replace_key_file(file: &Path, temp_file: &Path) -> Result<PathBuf> {
     use std::os::unix::fs::{MetadataExt, chown};
-    let until = ::master::snapshot::compact_time(rpc::pki::unix_now());
-    let previous = file.with_file_name(format!("recovery-until-{until}.key"));
+    let previous = retired_name(file);
     let moved = || {
         // In this order neither key is ever missing, and no other file is overwritten.
         std::fs::hard_link(file, &previous)?;
