@@ -66,6 +66,7 @@ pub use peers::port_probe::connect as probe_tcp;
 pub use pki::key_files;
 pub use pki::trust::{RenewalOptions, renew_offline, repair_node_certificate};
 pub use run::run;
+pub use server::listeners::DISTRUST_DELAY;
 pub use server::metrics::{
     install as install_metrics, render as render_process_metrics, render_node_metrics, run_upkeep as run_metrics_upkeep,
 };

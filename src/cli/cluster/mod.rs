@@ -61,6 +61,7 @@ pub enum ClusterCommand {
     /// Show and renew certificates, and rotate the certificate authorities
     #[command(subcommand)]
     Certs(security::certs::CertsCommand),
+    RotateCredentials(security::rotate_credentials::RotateCredentialsArgs),
     /// Remove this machine from its cluster and delete its pods and keys; volume data is kept
     Leave(leave::ClusterLeaveArgs),
 }
@@ -87,6 +88,7 @@ impl ClusterCommand {
             ClusterCommand::SetAddress(command) => command.run(),
             ClusterCommand::Secrets(command) => command.run().await,
             ClusterCommand::Certs(command) => command.run().await,
+            ClusterCommand::RotateCredentials(command) => Box::pin(command.run()).await,
             ClusterCommand::Leave(command) => command.run().await,
         }
     }

@@ -288,13 +288,22 @@ impl SigningKeys {
         Ok(())
     }
 
-    /// Deletes all signing keys except the newest, which invalidates every token that they signed.
+    /// Deletes all signing keys except the newest, which invalidates every token that they signed. Returns their
+    /// number.
+    ///
+    /// # Errors
+    /// Fails if the deletion cannot be committed.
+    pub async fn delete_previous_keys(&self) -> Result<usize, Status> {
+        let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        self.delete_old_keys(&state, |_| true).await
+    }
+
+    /// Completes a rotation with [`Self::delete_previous_keys`].
     ///
     /// # Errors
     /// Fails if there is no old key, or the deletion cannot be committed.
     pub async fn finish(&self, progress: &ProgressReporter) -> Result<(), Status> {
-        let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        match self.delete_old_keys(&state, |_| true).await? {
+        match self.delete_previous_keys().await? {
             0 => Err(Status::failed_precondition(
                 "there is only one token signing key: start with `hactl cluster secrets rotate-token-key`",
             )),

@@ -80,7 +80,7 @@ const REVOCATION_DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 const EXPIRY_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which a connection stays open after the CA of its client certificate is dropped. The command that finishes
 /// the rotation may itself run over such a connection.
-const DISTRUST_DELAY: Duration = Duration::from_secs(15);
+pub const DISTRUST_DELAY: Duration = Duration::from_secs(15);
 /// Maximum lifetime of a connection on which a node may only renew its expired certificate or learn that its access was
 /// revoked.
 const RESTRICTED_CONNECTION_TTL: Duration = Duration::from_secs(30);

@@ -21,13 +21,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node process without a container runtime. It never runs a pod, but joins, holds a certificate and keeps its
 /// session.
-struct BareNode {
+pub(super) struct BareNode {
     dir: tempfile::TempDir,
     child: Option<Child>,
 }
 
 impl BareNode {
-    fn join(local: &LocalTestCluster, name: &str) -> Self {
+    pub(super) fn join(local: &LocalTestCluster, name: &str) -> Self {
         let response: Value =
             serde_json::from_str(&local.ok(&["cluster", "token", "create", "--node", "-o", "json"])).expect("JSON");
         let mut machine = Self { dir: tempfile::tempdir().expect("dir"), child: None };
@@ -66,7 +66,7 @@ impl BareNode {
         }
     }
 
-    fn data(&self) -> PathBuf {
+    pub(super) fn data(&self) -> PathBuf {
         self.dir.path().join("data")
     }
 
@@ -105,7 +105,7 @@ fn serial(local: &LocalTestCluster, holder: &str, purpose: &str) -> Result<Strin
 }
 
 /// Waits until the node has a session, as shown by the Ready condition that its kubelet reports.
-fn wait_for_session(local: &LocalTestCluster, name: &str) {
+pub(super) fn wait_for_session(local: &LocalTestCluster, name: &str) {
     eventually(&format!("{name} reports"), || -> Result<(), String> {
         let nodes: Value = serde_json::from_str(&local.ok(&["get", "nodes", "-o", "json"])).expect("JSON");
         let nodes = nodes["items"].as_array().cloned().unwrap_or_default();
@@ -126,7 +126,7 @@ fn installation(data: &Path) -> Value {
     serde_json::from_slice(&std::fs::read(data.join("hactl.json")).expect("hactl.json")).expect("JSON")
 }
 
-fn node_name(data: &Path) -> NodeSubject {
+pub(super) fn node_name(data: &Path) -> NodeSubject {
     let installation = installation(data);
     let word = |value: &Value| value.as_str().expect("a text").to_owned();
     NodeSubject {

@@ -4,3 +4,4 @@ pub(crate) mod authentication;
 pub(crate) mod certificates;
 mod json_features;
 pub(crate) mod secrets;
+mod stolen_disk;

@@ -256,21 +256,33 @@ async fn renew_by_masters(access: &KubeconfigFlags, only_user: bool) -> Result<p
     Ok(response)
 }
 
+/// Checks that a rotation of the CAs can update the kubeconfig in use, and returns its path.
+pub fn check_kubeconfig(access: &KubeconfigFlags) -> Result<PathBuf> {
+    let path = access.path()?;
+    let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    kubeconfig::certificate(&text).with_context(|| {
+        format!("{} would lock you out: use the kubeconfig of `hactl cluster kubeconfig`", path.display())
+    })?;
+    Ok(path)
+}
+
+/// Runs one step of a CA rotation, and updates the kubeconfig in use. Returns whether previous CAs are still trusted.
+pub async fn run_ca_rotation(access: &KubeconfigFlags, step: What) -> Result<bool> {
+    run_rotation(access, step).await?;
+    let response = renew_by_masters(access, true).await?;
+    let trusted = rpc::pki::inspect::certificates(&response.client_issuer_pem, "the client issuer")?;
+    Ok(trusted.len() > 1)
+}
+
 impl RotateCaArgs {
     async fn run(self) -> Result<()> {
-        let path = self.access.path()?;
-        let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        kubeconfig::certificate(&text).with_context(|| {
-            format!("{} would lock you out: use the kubeconfig of `hactl cluster kubeconfig`", path.display())
-        })?;
+        let path = check_kubeconfig(&self.access)?;
         if self.finish {
-            run_rotation(&self.access, What::IssuersFinish).await?;
-            renew_by_masters(&self.access, true).await?;
+            run_ca_rotation(&self.access, What::IssuersFinish).await?;
             println!("Only the new issuers are trusted. Existing join tokens no longer work: create new ones");
             return Ok(());
         }
-        run_rotation(&self.access, What::Issuers).await?;
-        renew_by_masters(&self.access, true).await?;
+        run_ca_rotation(&self.access, What::Issuers).await?;
         println!("The new issuers sign, and the previous ones are still trusted. {} was updated.", path.display());
         println!(
             "Give every other user a new kubeconfig (`hactl cluster kubeconfig -o FILE` on a master), then drop the \

@@ -3,6 +3,7 @@
 
 pub(crate) mod certs;
 pub mod kubeconfig;
+pub(crate) mod rotate_credentials;
 pub(crate) mod secrets;
 pub(crate) mod token;
 mod user_access;

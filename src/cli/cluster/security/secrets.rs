@@ -1,12 +1,18 @@
 //! `hactl cluster secrets rotate-key` and `rotate-token-key`, and the progress output shared by all rotations.
 
+use std::time::{Duration, Instant};
+
 use anyhow::Result;
+use base::backoff::Backoff;
 use rpc::pb;
 use rpc::pb::rotate_request::What;
 
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::output::Progress;
+
+/// Maximum wait for another rotation to end. One of the CAs can wait twice for two minutes.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The subcommands of `hactl cluster secrets`.
 #[derive(Debug, clap::Subcommand)]
@@ -65,12 +71,23 @@ impl SecretsCommand {
     }
 }
 
-/// Requests a key or CA rotation and prints its steps until it completes.
+/// Requests a key or CA rotation and prints its steps until it completes. It first waits for any other rotation, such
+/// as that of an interrupted command.
 pub async fn run_rotation(access: &KubeconfigFlags, what: What) -> Result<()> {
     let mut client = admin::connect(access).await?;
-    let request = pb::RotateRequest { what: what.into() };
-    let mut steps = client.rotate(request).await.map_err(admin::rpc_error)?.into_inner();
     let line = Progress::new();
+    let started = Instant::now();
+    let mut backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
+    let mut steps = loop {
+        match client.rotate(pb::RotateRequest { what: what.into() }).await {
+            Err(status) if status.code() == tonic::Code::Aborted && started.elapsed() < BUSY_TIMEOUT => {
+                line.update("waiting for another rotation to end");
+                backoff.wait().await;
+            }
+            response => break response.map_err(admin::rpc_error)?.into_inner(),
+        }
+    };
+
     line.update_on_terminal("rotating");
     while let Some(progress) = steps.message().await.map_err(admin::rpc_error)? {
         if progress.done {

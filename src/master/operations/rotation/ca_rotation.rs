@@ -94,6 +94,12 @@ impl CaRotationStage {
         })
     }
 
+    /// Returns whether there are keys of another generation. Without them, there is no rotation that this member could
+    /// resume, whatever it trusts.
+    fn is_resumable(&self) -> bool {
+        self.generations.next.is_some() || self.generations.previous.is_some()
+    }
+
     fn is_installed_on(&self, status: &pb::MemberStatusResponse) -> bool {
         status.trust == self.trust && status.signs_with == self.signs_with
     }
@@ -134,8 +140,7 @@ impl Authorities {
     pub async fn rotate(&self, progress: &ProgressReporter) -> Result<(), Status> {
         let current = self.trust.signing_cas();
         let mut stage = CaRotationStage::local(&self.trust).map_err(|error| internal(&error))?;
-        // Without keys of another generation there is no rotation that this member could resume, whatever it trusts.
-        if stage.generations.next.is_none() && stage.generations.previous.is_none() {
+        if !stage.is_resumable() {
             self.check_all_up_to_date(&stage).await?;
             self.trust.clocks.check_signing()?;
             let cluster_id = &self.config.cluster_id;
@@ -157,6 +162,19 @@ impl Authorities {
         self.roll_out(progress, &stage).await?;
         progress.report("the new CAs sign; masters and nodes have new certificates".to_owned()).await;
         Ok(())
+    }
+
+    /// Continues an unfinished rotation until it can be finished. Without one, waits until all masters and nodes have
+    /// this master's CAs, which an interrupted `finish` may have left undone.
+    ///
+    /// # Errors
+    /// Fails in the same cases as `rotate`.
+    pub async fn resume(&self, progress: &ProgressReporter) -> Result<(), Status> {
+        let stage = CaRotationStage::local(&self.trust).map_err(|error| internal(&error))?;
+        if stage.is_resumable() {
+            return self.rotate(progress).await;
+        }
+        self.roll_out(progress, &stage).await
     }
 
     /// Completes a CA rotation by dropping the previous CAs.

@@ -4,11 +4,15 @@
 pub(crate) mod ca_rotation;
 pub(crate) mod encryption_keys;
 
+use control::object::reserved;
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use jiff::Timestamp;
 use replica::Replica;
 use rpc::pb::{self, rotate_request::What};
 use rpc::peer::TrafficClass;
+use state::resource::SECRETS;
+use state::{Command, StoreTransactionOp};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -19,6 +23,7 @@ use crate::operations::rotation::encryption_keys::EncryptionKeys;
 use crate::peers::members::Members;
 use crate::pki::rotation_state::{KeyRotationLock, ProgressReporter};
 use crate::pki::token_signing::SigningKeys;
+use crate::storage::records;
 
 /// The stream of progress messages of a key or CA rotation.
 pub type RotationProgressStream = BoxStream<'static, Result<pb::Progress, Status>>;
@@ -44,7 +49,7 @@ impl Rotations {
     /// Starts a rotation on this master if it leads, or else forwards the request to the leader.
     ///
     /// # Errors
-    /// Fails if there is no leader or another rotation is in progress.
+    /// Fails if there is no leader, and with `ABORTED` if another rotation is in progress.
     pub async fn rotate(&self, what: What) -> Result<RotationProgressStream, Status> {
         let leadership = self.replica.leadership().borrow().clone();
         if leadership.leading.is_some() {
@@ -59,13 +64,13 @@ impl Rotations {
     /// Starts a rotation on this master, which must be the leader. The rotation continues if the client disconnects.
     ///
     /// # Errors
-    /// Fails if this member is not the leader or another rotation is in progress.
+    /// Fails if this member is not the leader, and with `ABORTED` if another rotation is in progress.
     pub fn rotate_as_leader(&self, what: What) -> Result<RotationProgressStream, Status> {
         if self.replica.leadership().borrow().leading.is_none() {
             return Err(Status::failed_precondition("this master is not the leader; try again"));
         }
         let Some(guard) = self.rotation_lock.try_lock() else {
-            return Err(Status::failed_precondition("another rotation is in progress; wait until it has finished"));
+            return Err(Status::aborted("another rotation is in progress; wait until it has finished"));
         };
         let (sender, steps) = mpsc::channel(MAX_PENDING_STEPS);
         let rotations = self.clone();
@@ -77,6 +82,8 @@ impl Rotations {
                 What::IssuersFinish => rotations.authorities.finish(&progress).await,
                 What::TokenKey => rotations.signing_keys.rotate(&progress).await,
                 What::TokenKeyFinish => rotations.signing_keys.finish(&progress).await,
+                What::IssuersResume => rotations.authorities.resume(&progress).await,
+                What::RevokeTokens => rotations.revoke_tokens(&progress).await,
                 What::Unspecified => Err(Status::invalid_argument("this master does not know that rotation")),
             };
             drop(guard);
@@ -90,5 +97,24 @@ impl Rotations {
             let _ = sender.send(last).await;
         });
         Ok(ReceiverStream::new(steps).boxed())
+    }
+
+    /// Invalidates all join tokens and bootstrap tokens, and the ServiceAccount tokens of all but the newest key.
+    async fn revoke_tokens(&self, progress: &ProgressReporter) -> Result<(), Status> {
+        self.signing_keys.delete_previous_keys().await?;
+        progress.report("only the ServiceAccount tokens of the new key are valid".to_owned()).await;
+
+        let state = self.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let join_tokens = records::tokens(&state).into_iter().map(|token| records::token_key(&token.id));
+        // A bootstrap token depends on no key, so no rotation invalidates it.
+        let secrets = state.list(SECRETS, Some(::settings::NAMESPACE)).map(|(key, _)| key.clone());
+        let bootstrap_tokens = secrets.filter(|key| reserved::BOOTSTRAP_TOKENS.id(key).is_some());
+        let ops = Vec::from_iter(join_tokens.chain(bootstrap_tokens).map(StoreTransactionOp::delete));
+        if !ops.is_empty() {
+            let command = Command { ops, time_ms: Timestamp::now().as_millisecond(), ..Command::default() };
+            records::check_applied(records::propose(&self.replica, command).await?)?;
+        }
+        progress.report("revoked all join tokens and bootstrap tokens".to_owned()).await;
+        Ok(())
     }
 }
