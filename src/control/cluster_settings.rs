@@ -6,11 +6,10 @@ use objects::registries::Registries;
 use serde::Deserialize;
 use serde_json::Value;
 use settings::{ClusterSettings, setting};
-use state::resource::CONFIG_MAPS;
 use state::{Command, Key, SetQuotaOp, State, StoreTransactionOp, op};
 
 use crate::auth::oidc::parse_authentication_config;
-use crate::object::{budget, record};
+use crate::object::{budget, record, reserved};
 use crate::{CloudSettings, ClusterNetworkSettings, Settings};
 
 /// The annotation with the user who last changed the ConfigMap's data. Clients cannot set it.
@@ -18,7 +17,7 @@ pub const CHANGED_BY: &str = "hactl.io/last-changed-by";
 
 /// Returns the key of the ConfigMap.
 pub fn key() -> Key {
-    CONFIG_MAPS.key(settings::NAMESPACE, settings::NAME)
+    reserved::SETTINGS.key()
 }
 
 /// The part of a ConfigMap that holds the settings. Admission reads it before validation, so a value may be no string.

@@ -164,6 +164,23 @@ fn only_its_own_folder_of_the_kubelet_names_docker() {
 }
 
 #[test]
+fn objects_that_configure_hactl_are_declared_as_reserved() {
+    let fixed_key =
+        Regex::new(r#"\b(CONFIG_MAPS|SECRETS)\s*\.key\(\s*("|[\w:]*NAMESPACE\b)"#).expect("a regular expression");
+    let mut found = Vec::new();
+    sources(&root().join("src"), &mut found);
+    for path in found {
+        let name = path.strip_prefix(root()).expect("a file of the repository");
+        if name.iter().any(|part| part == "tests" || part == "tests.rs") {
+            continue;
+        }
+        let text = std::fs::read_to_string(&path).expect("a source");
+        let code = text.split("mod tests {").next().unwrap_or_default();
+        assert!(!fixed_key.is_match(code), "{}: declare the object in control/object/reserved.rs", name.display());
+    }
+}
+
+#[test]
 fn every_module_has_a_doc_comment() {
     // A `tests.rs` needs no module comment.
     for path in all_sources().into_iter().filter(|path| !path.ends_with("tests.rs")) {

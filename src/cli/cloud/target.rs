@@ -110,10 +110,10 @@ impl CloudClusterFlags {
 
     /// Reads the cloud controller's status ConfigMap and returns its `ready`, `machines` and `problems` entries.
     pub async fn controller_status(&self) -> Result<[String; 3]> {
-        let map =
-            tokio::time::timeout(REQUEST_TIMEOUT, self.config_maps().await?.get(control::cloud::STATUS_CONFIG_MAP))
-                .await
-                .context("no master responds")??;
+        let name = control::object::reserved::CLOUD_STATUS.name();
+        let map = tokio::time::timeout(REQUEST_TIMEOUT, self.config_maps().await?.get(name))
+            .await
+            .context("no master responds")??;
         let mut data = map.data.unwrap_or_default();
         Ok(["ready", "machines", "problems"].map(|key| data.remove(key).unwrap_or_default()))
     }

@@ -9,13 +9,12 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use objects::typed::TypedJson as _;
 use state::State;
-use state::resource::SECRETS;
 
 use crate::auth::authorizer::UserIdentity;
 use crate::auth::tokens::{ISSUER, InvalidTokenError, TokenAuthenticationResult};
 use crate::context::SecretEncryptor;
 use crate::object::header::SecretHeader;
-use crate::object::{encryption, record};
+use crate::object::{encryption, record, reserved};
 
 const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 const BOOTSTRAPPERS_GROUP: &str = "system:bootstrappers";
@@ -48,7 +47,7 @@ pub fn authenticate(
     // The Secret may just have been created through another master.
     let unknown =
         || InvalidTokenError::InCurrentState(format!("the bootstrap token {id} is unknown or does not match"));
-    let key = SECRETS.key("kube-system", format!("bootstrap-token-{id}"));
+    let key = reserved::BOOTSTRAP_TOKENS.key(id);
     let current = state.get(&key).filter(|record| record.header.deletion_ms == 0).ok_or_else(unknown)?;
     if SecretHeader::new(current).secret_type() != SECRET_TYPE {
         return Err(unknown());

@@ -41,7 +41,6 @@ use crate::object::header::PodHeader;
 use crate::object::{event, record};
 use crate::{CloudSettings, ReconcileContext, WriteBatch};
 pub use nodes::UNINITIALIZED;
-pub use status::STATUS_CONFIG_MAP;
 
 const COMPONENT: &str = "cloud-controller";
 /// Time for a new machine to join the cluster before it is replaced, in milliseconds.

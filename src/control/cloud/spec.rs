@@ -11,12 +11,10 @@ use objects::names;
 use objects::typed::{self, DecodeError};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use state::resource::CONFIG_MAPS;
 use state::{Key, Record, State};
 
 use crate::cloud_resources::model::{CloudError, CloudErrorKind};
-use crate::network;
-use crate::object::record;
+use crate::object::{record, reserved};
 
 const FILE: &str = "cloud.yaml";
 const MAX_GROUP_SIZE: u32 = 1000;
@@ -180,7 +178,7 @@ impl NodeGroupSpec {
 
 /// Returns the storage key of the ConfigMap `kube-system/hactl-cloud`.
 pub fn key() -> Key {
-    CONFIG_MAPS.key(network::SYSTEM_NAMESPACE, "hactl-cloud")
+    reserved::CLOUD.key()
 }
 
 impl CloudClusterSpec {

@@ -13,12 +13,9 @@ use super::spec::{self, CloudClusterSpec};
 use super::{ObservedCloudState, read_or_warn, warn};
 use crate::cloud_resources::journal;
 use crate::cloud_resources::model::{CloudError, CloudErrorKind};
-use crate::object::write;
-use crate::{ReconcileContext, WriteBatch, network};
+use crate::object::{reserved, write};
+use crate::{ReconcileContext, WriteBatch};
 
-/// Name of the cloud controller's status ConfigMap in `kube-system`. Its keys `machines` and `problems` hold one line
-/// per item, and `ready` tells whether every group has reached its minimum.
-pub const STATUS_CONFIG_MAP: &str = "hactl-cloud-status";
 const MAX_PROBLEMS: usize = 20;
 
 pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteBatch> {
@@ -53,7 +50,7 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
         ("machines".to_owned(), Vec::from_iter(lines.into_iter().map(|(line, _)| line)).join("\n")),
         ("problems".to_owned(), Vec::from_iter(problems.iter().map(CloudError::to_string)).join("\n")),
     ]));
-    let key = CONFIG_MAPS.key(network::SYSTEM_NAMESPACE, STATUS_CONFIG_MAP);
+    let key = reserved::CLOUD_STATUS.key();
     let Some(current) = state.get(&key) else {
         let map = ConfigMap { metadata: typed::named(&key.namespace, &key.name), data, ..ConfigMap::default() };
         return vec![write::create(CONFIG_MAPS, map.to_json(), cx)];

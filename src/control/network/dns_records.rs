@@ -12,9 +12,8 @@ use objects::{FieldError, FieldErrorType, meta};
 use serde_json::Value;
 
 use super::SYSTEM_NAMESPACE;
+use crate::object::reserved;
 
-/// Name of the ConfigMap in `kube-system`.
-pub const CONFIG_MAP: &str = "hactl-dns";
 /// Maximum number of pairs of a name and a target. Every node receives all of them with each change.
 const MAX_RECORDS: usize = 4096;
 /// Maximum number of invalid lines that are reported.
@@ -53,7 +52,7 @@ enum LineError {
 
 /// Returns whether a ConfigMap with this namespace and name holds the records.
 pub fn is_source(namespace: &str, name: &str) -> bool {
-    namespace == SYSTEM_NAMESPACE && name == CONFIG_MAP
+    namespace == SYSTEM_NAMESPACE && name == reserved::DNS_RECORDS.name()
 }
 
 fn is_address(text: &str) -> bool {

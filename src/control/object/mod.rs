@@ -13,6 +13,7 @@ pub mod private;
 pub mod quarantine;
 pub mod query;
 pub mod record;
+pub mod reserved;
 pub mod write;
 
 use objects::Kind;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base::health::Registry;
 use base::task;
+use control::object::reserved::CONSOLE_OIDC;
 use problem::{Code, Problem};
 use replica::Replica;
 use serde_json::json;
@@ -17,14 +18,14 @@ use crate::pki::keyring::EncryptionKeyring;
 use crate::settings::secrets::{self, SecretError};
 
 /// The name of the Secret in `kube-system`.
-pub(super) const NAME: &str = "hactl-console-oidc";
+pub(super) const NAME: &str = CONSOLE_OIDC.name();
 const KEY: &str = "client-secret";
 const MAX_FILE_BYTES: u64 = 64 << 10;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns the client's secret, or `None` for a public client.
 pub(super) fn read(state: &State, keys: &EncryptionKeyring) -> Result<Option<String>, SecretError> {
-    let Some(mut values) = secrets::read(state, keys, NAME)? else { return Ok(None) };
+    let Some(mut values) = secrets::read(state, keys, CONSOLE_OIDC)? else { return Ok(None) };
     values.remove(KEY).map(Some).ok_or_else(|| SecretError { name: NAME.to_owned(), reason: format!("has no {KEY}") })
 }
 

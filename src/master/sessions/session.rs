@@ -20,7 +20,7 @@ use replica::watch::WatchFilter;
 use rpc::pb;
 use rpc::pb::master_message::Message as Down;
 use rpc::pb::node_message::Message as Up;
-use state::resource::{NODES, SECRETS};
+use state::resource::NODES;
 use state::{Key, State};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinError;
@@ -306,8 +306,8 @@ impl<'a> MessageLoop<'a> {
         session.send(masters_message(&mut masters)).await?;
         session.send(trust_message(&mut trust)).await?;
         let mut settings = deps.cluster_settings.subscribe();
-        let secrets = WatchFilter::resource(SECRETS).in_namespace(::settings::NAMESPACE);
-        let login_changes = change_signals(&deps.replica, secrets.named(objects::registries::SECRET), state.revision());
+        let logins = WatchFilter::object(&reserved::REGISTRY_LOGINS.key());
+        let login_changes = change_signals(&deps.replica, logins, state.revision());
         session.send_settings(&mut settings).await?;
 
         let mut tracker = AssignmentTracker::new(Some(deps.encryptor.clone()));

@@ -6,12 +6,12 @@ use std::time::Duration;
 use ::settings::ClusterSettings;
 use base::health::Registry;
 use control::context::SecretEncryptor;
-use objects::registries::{self, Imported, MAX_BYTES, SECRET, SECRET_KEY};
+use control::object::reserved::REGISTRY_LOGINS;
+use objects::registries::{self, Imported, MAX_BYTES, SECRET_KEY};
 use problem::{Code, Problem};
 use replica::Replica;
 use rpc::pb;
 use state::State;
-use state::resource::SECRETS;
 
 use super::secrets;
 use crate::check::Check;
@@ -35,7 +35,7 @@ pub(crate) fn for_nodes(
     state: &State,
     keys: &dyn SecretEncryptor,
 ) -> Option<pb::Registries> {
-    match secrets::read(state, keys, SECRET) {
+    match secrets::read(state, keys, REGISTRY_LOGINS) {
         Ok(values) => Some(pb::Registries {
             config: cluster.registries.clone().unwrap_or_default(),
             logins: values.and_then(|mut values| values.remove(SECRET_KEY)).unwrap_or_default(),
@@ -74,7 +74,7 @@ impl Seeder {
 
     async fn seed(&self, state: &State, cluster: &ClusterSettings) -> Result<(), Error> {
         let Some(stored) = &cluster.registries else { return Ok(()) };
-        if state.get(&SECRETS.key(::settings::NAMESPACE, SECRET)).is_some() {
+        if state.get(&REGISTRY_LOGINS.key()).is_some() {
             return Ok(());
         }
 

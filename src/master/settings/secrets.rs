@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use control::context::SecretEncryptor;
+use control::object::reserved::ReservedObject;
 use control::object::{encryption, record};
 use http::{Request, StatusCode, header};
 use state::State;
-use state::resource::SECRETS;
 use tower::ServiceExt as _;
 
 use crate::error::Error;
@@ -24,21 +24,21 @@ pub struct SecretError {
     pub reason: String,
 }
 
-/// Returns the values of the Secret `name`, or `None` if it does not exist.
+/// Returns the values of a Secret, or `None` if it does not exist.
 ///
 /// # Errors
 /// Fails if the Secret cannot be decrypted, or a value is not text.
-pub fn read(state: &State, keys: &dyn SecretEncryptor, name: &str) -> Result<Option<Values>, SecretError> {
+pub fn read(state: &State, keys: &dyn SecretEncryptor, secret: ReservedObject) -> Result<Option<Values>, SecretError> {
     let unreadable = |error: &dyn std::fmt::Display| SecretError {
-        name: name.to_owned(),
+        name: secret.name().to_owned(),
         reason: format!("is unreadable: {error}"),
     };
-    let Some(stored) = state.get(&SECRETS.key("kube-system", name)) else { return Ok(None) };
+    let Some(stored) = state.get(&secret.key()) else { return Ok(None) };
     let decrypted = encryption::decrypt_record(stored, Some(keys)).map_err(|error| unreadable(&error))?;
-    let secret = record::parse(&decrypted).map_err(|error| unreadable(&error))?;
+    let object = record::parse(&decrypted).map_err(|error| unreadable(&error))?;
 
     let mut values = Values::new();
-    for (key, encoded) in secret["data"].as_object().into_iter().flatten() {
+    for (key, encoded) in object["data"].as_object().into_iter().flatten() {
         let bytes = encoded.as_str().and_then(|encoded| BASE64_STANDARD.decode(encoded).ok());
         let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
         let text = text.ok_or_else(|| unreadable(&format!("{key} is not text")))?;

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use cloud::environment::CloudEnvironmentVariables;
+use control::object::reserved;
 use http_body_util::BodyExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::client::{
@@ -32,7 +33,7 @@ const MAX_ERROR_BYTES: usize = 64 << 10;
 const MAX_MESSAGE_BYTES: usize = 400;
 
 /// The Secret in `kube-system` with the `AWS_…` variables for `snapshot-dir`.
-pub const SECRET: &str = "hactl-snapshot-s3";
+const SECRET: &str = reserved::SNAPSHOT_S3.name();
 /// The keys that [`SECRET`] may have. None makes a master read a file or send its own credentials.
 const SECRET_KEYS: [&str; 8] = [
     "AWS_ACCESS_KEY_ID",
@@ -91,7 +92,7 @@ fn check_environment(environment: &CloudEnvironmentVariables) -> Result<(), Erro
     Ok(())
 }
 
-/// Creates a client for an S3 bucket from the values of [`SECRET`], or else from the environment. Blocks briefly.
+/// Creates a client for an S3 bucket from the values of its Secret, or else from the environment. Blocks briefly.
 ///
 /// # Errors
 /// Fails if those settings are invalid.

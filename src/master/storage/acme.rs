@@ -11,7 +11,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use control::ReconcileContext;
 use control::context::{EncryptionError, SecretEncryptor};
 use control::network::SYSTEM_NAMESPACE;
-use control::object::{encryption, json, record};
+use control::object::{encryption, json, record, reserved};
 use objects::kinds::builtin::SECRET;
 use objects::meta;
 use serde::de::DeserializeOwned;
@@ -20,7 +20,6 @@ use serde_json::json;
 use state::resource::SECRETS;
 use state::{Key, PutObjectOp, Record, State};
 
-const LEDGER_PREFIX: &str = "hactl-acme-orders-";
 const SECRET_TYPE: &str = "hactl.io/acme";
 
 /// The account at one certificate authority.
@@ -123,17 +122,17 @@ pub fn token(key_authorization: &str) -> &str {
 
 /// Returns the key of the Secret with the account at the directory that has this ID.
 pub fn account_key(directory: &str) -> Key {
-    SECRETS.key(SYSTEM_NAMESPACE, format!("hactl-acme-account-{directory}"))
+    reserved::ACME_ACCOUNTS.key(directory)
 }
 
 /// Returns the key of the Secret with a namespace's ledger.
 pub fn ledger_key(namespace: &str) -> Key {
-    SECRETS.key(SYSTEM_NAMESPACE, format!("{LEDGER_PREFIX}{namespace}"))
+    reserved::ACME_ORDERS.key(namespace)
 }
 
 /// Returns the namespace whose ledger a Secret holds, or `None` for any other Secret.
 pub fn ledger_namespace(secret: &Key) -> Option<&str> {
-    secret.name.strip_prefix(LEDGER_PREFIX).filter(|_| secret.namespace == SYSTEM_NAMESPACE)
+    reserved::ACME_ORDERS.id(secret)
 }
 
 /// Iterates over the namespaces that have a ledger.

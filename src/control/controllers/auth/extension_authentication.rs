@@ -14,10 +14,10 @@ use crate::aggregation::{self, EXTRA_HEADER_PREFIX, FRONT_PROXY, GROUP_HEADER, U
 use crate::auth::rbac::GROUP;
 use crate::auth::rbac::defaults::SCHEDULER_USER;
 use crate::network::SYSTEM_NAMESPACE;
-use crate::object::record;
+use crate::object::{record, reserved};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
-const CONFIG_MAP: &str = "extension-apiserver-authentication";
+const CONFIG_MAP: &str = reserved::EXTENSION_AUTHENTICATION.name();
 const ROLE: &str = "extension-apiserver-authentication-reader";
 const BINDING: &str = "system::extension-apiserver-authentication-reader";
 
@@ -31,7 +31,7 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 fn config_map_key() -> Key {
-    CONFIG_MAPS.key(SYSTEM_NAMESPACE, CONFIG_MAP)
+    reserved::EXTENSION_AUTHENTICATION.key()
 }
 
 fn keys(_state: &State, event: &ChangeEvent) -> Vec<Key> {

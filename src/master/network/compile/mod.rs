@@ -23,7 +23,7 @@ use control::network::gateway::cache::Cache;
 use control::network::hosts::HostClaims;
 use control::network::{SYSTEM_NAMESPACE, gateway};
 use control::object::header::PodHeader;
-use control::object::{quarantine, query, record};
+use control::object::{quarantine, query, record, reserved};
 use rpc::pb;
 use rpc::pb::feed_item::Item;
 use state::resource::{
@@ -119,10 +119,6 @@ fn item_key(kind: &str, key: &Key) -> String {
     format!("{kind}/{}/{}", key.namespace, key.name)
 }
 
-fn dns_records_key() -> Key {
-    CONFIG_MAPS.key(SYSTEM_NAMESPACE, dns_records::CONFIG_MAP)
-}
-
 fn byte_charge(current: &Record, bytes: usize) -> FeedCost {
     FeedCost { created: current.created, cost: bytes + ITEM_OVERHEAD_BYTES }
 }
@@ -164,7 +160,7 @@ impl FeedCompiler {
     /// Compiles the whole network feed from the given state.
     pub fn new(state: &State, settings: Arc<Settings>, encryptor: Option<Arc<dyn SecretEncryptor>>) -> Self {
         let mut compiler = Self { revision: state.revision(), settings, encryptor, ..Self::default() };
-        compiler.compile(state, &dns_records_key());
+        compiler.compile(state, &reserved::DNS_RECORDS.key());
         for namespace in acme::ledger_namespaces(state) {
             compiler.compile(state, &acme::ledger_key(namespace));
         }
@@ -223,7 +219,7 @@ impl FeedCompiler {
             *self = Self::new(state, settings, self.encryptor.clone());
         } else if !self.has_settings(&settings) {
             self.settings = settings;
-            self.compile(state, &dns_records_key());
+            self.compile(state, &reserved::DNS_RECORDS.key());
         }
     }
 

@@ -4,11 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use control::context::SecretEncryptor;
+use control::object::reserved;
 use state::State;
 
 use crate::Error;
 use crate::settings::secrets::{self, SecretError, Values};
-use crate::snapshot::{AutoSnapshotConfig, DEFAULT_DIR, SnapshotDestination, s3};
+use crate::snapshot::{AutoSnapshotConfig, DEFAULT_DIR, SnapshotDestination};
 
 /// Everything on which automatic snapshots depend. Their tasks start again when it changes.
 #[derive(Clone, PartialEq)]
@@ -24,7 +25,7 @@ impl Inputs {
     pub fn read(settings: &::settings::Settings, state: &State, keys: &dyn SecretEncryptor) -> Self {
         let dir = settings.snapshot_dir.clone();
         let is_bucket = dir.as_ref().is_some_and(|dir| dir.starts_with("s3://"));
-        let credentials = if is_bucket { secrets::read(state, keys, s3::SECRET) } else { Ok(None) };
+        let credentials = if is_bucket { secrets::read(state, keys, reserved::SNAPSHOT_S3) } else { Ok(None) };
         Self { interval: settings.snapshot_interval, keep: settings.snapshots_kept(), dir, credentials }
     }
 
