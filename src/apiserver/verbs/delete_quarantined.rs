@@ -2,8 +2,8 @@
 //!
 //! The object is removed at once, because a deletion timestamp cannot be written into its body.
 
-use control::admission::AdmissionOperation;
 use control::admission::dynamic::AdmissionTarget;
+use control::admission::{self, AdmissionOperation};
 use control::object::{quarantine, record};
 use serde_json::Value;
 use state::{CommandRejection, Key, Precondition, Record, State, StoreTransactionOp};
@@ -32,6 +32,8 @@ pub async fn remove(
     let mut cx = call.server.context();
     if is_protected(call, state, stored) {
         call.authorize_verb(UNSAFE_DELETE_VERB)?;
+        admission::authorize_reserved(key, &call.user, call.server.services(), state)
+            .map_err(|error| write::write_error(&call.kind, &key.name, error.into()))?;
     } else {
         write::admit_deletion(call, &object, || write::request_options(call), &mut cx, state).await?;
     }

@@ -1,7 +1,5 @@
-//! Protects the ConfigMap with the cluster's settings: only a cluster administrator changes it, every version of it is
-//! valid, and it can be neither removed nor frozen.
-//!
-//! The settings decide who can sign in and where snapshots go, so the right to edit ConfigMaps is not enough.
+//! Validates the ConfigMap with the cluster's settings: every version of it is valid, and it can be neither removed nor
+//! frozen. [`super::reserved_objects`] decides who may change it.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -14,8 +12,7 @@ use state::State;
 use state::resource::{CONFIG_MAPS, NODES};
 
 use super::node_restriction::{HOLLOW, WIREGUARD_KEY};
-use super::{AdmissionError, AdmissionOperation, AdmissionRequest, controller_user};
-use crate::auth::authorizer::AuthorizationAttributes;
+use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::object::header::NodeHeader;
 use crate::object::{json, record, resource_of};
 use crate::{cluster_settings, network};
@@ -67,16 +64,10 @@ pub(super) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<
 }
 
 fn check_operation(request: &AdmissionRequest<'_>, state: &State) -> Result<(), &'static str> {
-    let everything =
-        AuthorizationAttributes { verb: "*".into(), group: "*".into(), resource: "*".into(), ..Default::default() };
-    if request.services.dynamic_admission.authorizer.authorize(request.user, &everything, state).is_err() {
-        return Err("only a cluster administrator can change the cluster's settings");
-    }
-
     let stored = state.get(&cluster_settings::key());
     match request.operation {
         // An earlier object would take the place of the settings that `init` was given.
-        AdmissionOperation::Create if stored.is_none() && request.user != controller_user() => {
+        AdmissionOperation::Create if stored.is_none() => {
             Err("the masters have not stored the cluster's settings yet; try again")
         }
         // The leader replaces an unreadable object once it is deleted.

@@ -22,6 +22,7 @@ mod pipeline;
 mod pod_security;
 mod pods;
 mod priority_class;
+mod reserved_objects;
 mod resource_quota;
 mod restarts;
 mod routes;
@@ -39,8 +40,8 @@ use objects::Kind;
 use serde_json::Value;
 use state::resource::{
     CERTIFICATE_REQUESTS, CLAIMS, CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, INGRESSES, NAMESPACES, NODES, PODS,
-    PRIORITY_CLASSES, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS, SERVICES, STATEFUL_SETS, VOLUME_ATTRIBUTES_CLASSES,
-    VOLUMES,
+    PRIORITY_CLASSES, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS, SECRETS, SERVICES, STATEFUL_SETS,
+    VOLUME_ATTRIBUTES_CLASSES, VOLUMES,
 };
 use state::{Resource, State};
 
@@ -54,6 +55,7 @@ pub use pipeline::{
     WriteOrigin, WriteUnderAdmission, admit, admit_all, admit_intent, admit_now, admit_plan, controller_user,
     poll_once,
 };
+pub use reserved_objects::authorize_reserved;
 
 pub use crate::context::{
     AdmissionError, AdmissionOperation, AdmissionStatus, WriteAdmissionError, WriteAdmissionRejection,
@@ -273,6 +275,12 @@ static PLUGINS: &[AdmissionPlugin] = &[
         resources: &[SERVICES],
         operations: &[Create, Update],
         handler: PluginFn::Validate(services::validate_external_ips),
+    },
+    AdmissionPlugin {
+        name: "reserved objects",
+        resources: &[CONFIG_MAPS, SECRETS],
+        operations: &[Create, Update, Delete],
+        handler: PluginFn::Validate(reserved_objects::validate),
     },
     AdmissionPlugin {
         name: "cluster settings",

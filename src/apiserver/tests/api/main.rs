@@ -18,6 +18,7 @@ mod large_requests;
 mod protobuf;
 mod quarantine;
 mod recorded;
+mod reserved_objects;
 mod resource_metrics;
 mod response_formats;
 mod served_versions;

@@ -25,7 +25,7 @@ async fn quarantine(api: &TestApiServer, resource: &str, name: &str) {
 }
 
 /// Cuts the last byte off a stored body.
-async fn damage(api: &TestApiServer, resource: &str, name: &str) {
+pub async fn damage(api: &TestApiServer, resource: &str, name: &str) {
     overwrite(api, resource, name, |put| put.body.truncate(put.body.len() - 1)).await;
 }
 

@@ -23,6 +23,7 @@ use crate::admission::dynamic::{
 };
 use crate::admission::{
     AdmissionError, AdmissionOperation, AdmissionRequest, WriteAdmissionError, WriteAdmissionRejection,
+    reserved_objects,
 };
 use crate::auth::authorizer::UserIdentity;
 use crate::context::EncryptionError;
@@ -176,6 +177,7 @@ impl SingleWriteAdmitter<'_> {
     async fn run(&self, action: ObjectWriteAction) -> Result<Option<PutObjectOp>, WriteAdmissionError> {
         match action {
             ObjectWriteAction::Create { mut object, seed, .. } => {
+                reserved_objects::check_controller_create(self.key)?;
                 let entries = self.field_manager().created(self.kind()?, &mut object, self.cx);
                 self.admit(WriteOrigin::Controller, "", &mut object, None, seed).await?;
 

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use control::network::{ACME_ANNOTATION, CERT_MANAGER_ANNOTATIONS, gateway};
 use control::object::json::{items, text};
+use control::object::reserved;
 use objects::meta;
 use serde_json::Value;
 use state::Key;
@@ -95,6 +96,9 @@ impl Source {
         let name = &secret.name;
         if !objects::names::subdomain(name).is_empty() {
             return self.warn(format!("\"{name:.253}\" is not the name of a Secret"));
+        }
+        if reserved::contains(secret) {
+            return self.warn(format!("the name of the Secret {name} is reserved in kube-system; choose another"));
         }
         if hosts.iter().all(String::is_empty) {
             return self.warn(format!("Secret {name} is used for no host that this namespace owns"));

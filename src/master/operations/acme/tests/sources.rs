@@ -60,3 +60,15 @@ fn an_object_that_cannot_be_validated_says_why() {
         check(&object, Some(&owned("shop", "a.test")), 0, warning);
     }
 }
+
+#[test]
+fn no_certificate_is_ordered_for_a_reserved_secret() {
+    let key = gateway::GATEWAYS.key("kube-system", "web");
+    let owned = OwnedHosts::from([(SECRETS.key("kube-system", "hactl-snapshot-s3"), hosts("a.test"))]);
+    let sources = Source::read(&key, 1, &object(), Some(&owned)).map(|source| (key, source));
+
+    let requests = Requests::merge(&sources.into_iter().collect());
+
+    assert!(requests.by_secret.is_empty());
+    assert!(String::from_iter(requests.warnings.into_values()).contains("is reserved"));
+}
