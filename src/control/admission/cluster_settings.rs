@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use objects::typed::{TypedJson as _, items};
+use objects::typed::TypedJson as _;
 use objects::{FieldError, FieldErrorType, meta};
 use serde_json::Value;
 use settings::ClusterSettings;
@@ -86,9 +86,6 @@ fn forbidden_fields(map: &ConfigMap) -> Vec<FieldError> {
     }
     if map.immutable == Some(true) {
         forbid("immutable", "the cluster's settings must stay writable");
-    }
-    if !items(&map.metadata.owner_references).is_empty() {
-        forbid("metadata.ownerReferences", "the cluster's settings would be deleted with their owner");
     }
     errors
 }
@@ -235,7 +232,6 @@ mod tests {
             (json!({"data": dual}), "a machine's address fd00:9::1"),
             (json!({"binaryData": {"event-ttl": "MWg="}}), "binaryData"),
             (json!({"immutable": true}), "immutable"),
-            (json!({"metadata": {"ownerReferences": [{"uid": "a"}]}}), "ownerReferences"),
         ] {
             let reason = rejection("gitops", Update, object);
             assert!(reason.contains(expected), "{expected}: {reason}");

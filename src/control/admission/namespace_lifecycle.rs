@@ -2,7 +2,8 @@
 //! finalizer, and system namespaces cannot be deleted.
 
 use objects::meta;
-use state::{Key, State};
+use state::resource::NAMESPACES;
+use state::{Key, Resource, State};
 
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::object::json;
@@ -13,6 +14,11 @@ const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 const FINALIZER: &str = "kubernetes";
 /// The namespaces that cannot be deleted, because clients and the system rely on them.
 const IMMORTAL: &[&str] = &["default", "kube-system", "kube-public"];
+
+/// Returns whether `key` is that of a Namespace that cannot be deleted.
+pub(crate) fn is_immortal_namespace(key: &Key) -> bool {
+    Resource::of(key) == NAMESPACES && IMMORTAL.contains(&key.name.as_str())
+}
 
 /// Rejects a create in a namespace that does not exist or is being deleted. The state machine checks this again.
 pub(super) fn require_active(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {

@@ -9,6 +9,7 @@
 //! - Orphaning removes dangling references in the same write, so the result does not depend on which key is reconciled
 //!   first.
 //! - A dependent with an unresolvable reference does not block the foreground deletion of another of its owners.
+//! - A reserved object or a system namespace only loses its obsolete references.
 //!
 //! **Invariant:** an object with a solid or an unresolvable owner is never deleted.
 
@@ -20,10 +21,11 @@ use objects::{ServedKindSet, kind_name_allocation};
 use state::resource::{CRDS, PODS};
 use state::{ChangeEvent, ChangeKind, Key, Record, Resource, State, WatchTopic};
 
+use crate::admission::is_immortal_namespace;
 use crate::aggregation::RemoteApiService;
 use crate::index_cache::{IndexChange, IndexScope, PodIndex, PodIndexReader};
 use crate::object::write::{self, FOREGROUND_FINALIZER, ORPHAN_FINALIZER};
-use crate::object::{query, record};
+use crate::object::{query, record, reserved};
 use crate::{Controller, ReconcileContext, ReconcilePlan, WriteBatch};
 
 /// The garbage collector, which deletes objects whose owners no longer exist.
@@ -170,7 +172,9 @@ fn collect(state: &State, key: &Key, record: &Record, cx: &ReconcileContext) -> 
     }
     // A pod does not wait for its dependents: a claim that it owns is protected until the pod is gone.
     let has_dependents = Resource::of(key) != PODS && state.owned_by(&record.header.uid).next().is_some();
-    let intent = if owners.has_solid || owners.has_unresolvable {
+    // Whoever may delete an owner must not thereby delete what admission would not let them delete.
+    let is_protected = reserved::contains(key) || is_immortal_namespace(key);
+    let intent = if owners.has_solid || owners.has_unresolvable || is_protected {
         write::remove_owners(key, record, &obsolete, cx)
     } else if has_dependents && !owners.waiting.is_empty() {
         write::delete_in_foreground(key, record, cx)
@@ -323,6 +327,39 @@ mod tests {
         world.remove(&keys[1]);
         world.settle_and_verify();
         assert!(alive(&world, &keys).is_empty());
+    }
+
+    #[test]
+    fn reserved_objects_and_system_namespaces_outlive_their_owners() {
+        for is_foreground in [false, true] {
+            let mut world = ControllerTestHarness::new();
+            let owner = world.create(
+                PRIORITY_CLASSES,
+                json!({
+                    "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "owner"},
+                }),
+            );
+            let mut keys = vec![Key::namespace("kube-system")];
+            for name in ["hactl-cloud", "other"] {
+                let mut map = config_map(name, &[]);
+                map["metadata"]["namespace"] = "kube-system".into();
+                keys.push(world.create(CONFIG_MAPS, map));
+            }
+            let reference = meta::owner_reference(&world.object(&owner));
+            for key in &keys {
+                world.change(key, "metadata.ownerReferences", json!([reference]));
+            }
+
+            if is_foreground {
+                mark(&mut world, &owner, FOREGROUND_FINALIZER);
+            } else {
+                world.remove(&owner);
+            }
+            world.settle_and_verify();
+
+            assert_eq!(alive(&world, &keys), ["kube-system", "hactl-cloud"]);
+            assert!(world.state.get(&owner).is_none());
+        }
     }
 
     #[test]
