@@ -54,7 +54,7 @@ impl SnapshotLocation {
     pub fn parse(text: &str) -> Result<Self, Error> {
         match SnapshotDestination::from_argument(text)? {
             SnapshotDestination::Directory(path) if !path.is_dir() => Ok(Self::File(path)),
-            SnapshotDestination::ObjectStore { store, folder, url }
+            SnapshotDestination::ObjectStore { store, folder, url, .. }
                 if !folder.as_ref().is_empty() && !url.ends_with('/') =>
             {
                 Ok(Self::Object { store, path: folder, url })

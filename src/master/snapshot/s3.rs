@@ -92,18 +92,42 @@ fn check_environment(environment: &CloudEnvironmentVariables) -> Result<(), Erro
     Ok(())
 }
 
+/// The client for an S3 bucket, and the server to which it sends.
+pub struct Bucket {
+    /// The client.
+    pub store: AmazonS3,
+    /// The server's URL without credentials. Empty for Amazon S3.
+    pub endpoint: String,
+}
+
 /// Creates a client for an S3 bucket from the values of its Secret, or else from the environment. Blocks briefly.
 ///
 /// # Errors
 /// Fails if those settings are invalid.
-pub fn bucket(name: &str, secret: Option<&Values>) -> Result<AmazonS3, Error> {
+pub fn bucket(name: &str, secret: Option<&Values>) -> Result<Bucket, Error> {
     let environment = CloudEnvironmentVariables::load();
     let connector = S3HttpConnector { proxies: HttpProxyRules::from_env(), ca_bundle: environment.aws_ca_bundle() };
-    if let Some(secret) = secret {
-        return build_bucket(from_secret(secret)?, name, connector);
-    }
+    let settings = match secret {
+        Some(secret) => from_secret(secret)?,
+        None => from_environment(&environment)?,
+    };
+    let endpoint = endpoint(&settings)?;
+    Ok(Bucket { store: build_bucket(settings, name, connector)?, endpoint })
+}
 
-    check_environment(&environment)?;
+/// Returns the URL of the server that a client with these settings uses, or an empty text for Amazon S3.
+fn endpoint(settings: &AmazonS3Builder) -> Result<String, Error> {
+    let by_precedence = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
+    let Some(text) = by_precedence.iter().find_map(|key| settings.get_config_value(key)) else {
+        return Ok(String::new());
+    };
+    let url =
+        url::Url::parse(&text).map_err(|error| Error::Invalid(format!("AWS_ENDPOINT_URL is invalid: {error}")))?;
+    Ok(format!("{}{}", url.origin().ascii_serialization(), url.path().trim_end_matches('/')))
+}
+
+fn from_environment(environment: &CloudEnvironmentVariables) -> Result<AmazonS3Builder, Error> {
+    check_environment(environment)?;
     let mut settings = AmazonS3Builder::new();
     // These include object_store's own variables, such as those for server-side encryption. Its `from_env` would take
     // an empty variable for a value.
@@ -128,7 +152,7 @@ pub fn bucket(name: &str, secret: Option<&Values>) -> Result<AmazonS3, Error> {
         let cache = cloud::AwsCredentialCache::new(region, environment.aws_ca_bundle());
         settings = settings.with_credentials(std::sync::Arc::new(SdkCredentials(cache)));
     }
-    build_bucket(settings, name, connector)
+    Ok(settings)
 }
 
 /// Adapts the SDK's credential chain, which unlike object_store's own knows profiles, SSO and `AWS_EC2_METADATA_*`.

@@ -56,6 +56,7 @@ pub fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
         "quorum": quorum_to_json(&status.members),
         "automaticSnapshots": status.automatic_snapshots.as_ref().map(|last| json!({
             "enabled": last.enabled, "saved": last.saved, "location": last.location, "master": last.master,
+            "endpoint": last.endpoint,
         })),
         "clusterId": status.cluster_id, "epoch": status.epoch, "leader": leader.map(|info| &info.name),
         "members": members, "nodes": nodes, "problems": decode(&status.problems), "notices": decode(&status.notices),

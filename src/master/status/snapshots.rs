@@ -16,5 +16,6 @@ pub(crate) fn status(config: &Config, state: &State) -> pb::AutomaticSnapshotSta
         saved: last.saved,
         location: Path::new(&last.destination).join(&last.name).display().to_string(),
         master: last.master,
+        endpoint: last.endpoint,
     }
 }

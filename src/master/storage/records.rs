@@ -106,6 +106,9 @@ pub struct AutomaticSnapshotRecord {
     pub destination: String,
     /// Name of the master that saved that file.
     pub master: String,
+    /// The URL of the S3 server that holds that file. Empty for Amazon S3 and for a directory.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub endpoint: String,
 }
 
 /// The gRPC error returned when an internal record cannot be read or written.

@@ -273,7 +273,12 @@ fn describe_snapshots(last: &pb::AutomaticSnapshotStatus, has_leader: bool) -> S
         return "No automatic snapshot has been saved yet.\n".to_owned();
     }
     let place = if last.location.starts_with('/') { format!("{}:", last.master) } else { String::new() };
-    format!("Last automatic snapshot: {}, {place}{}\n", master::snapshot::display_time(last.saved), last.location)
+    let server = if last.endpoint.is_empty() { String::new() } else { format!(" at {}", last.endpoint) };
+    format!(
+        "Last automatic snapshot: {}, {place}{}{server}\n",
+        master::snapshot::display_time(last.saved),
+        last.location
+    )
 }
 
 /// Formats a node's Ready status as `yes`, `no` or the raw value.
@@ -406,6 +411,25 @@ mod tests {
             let text = render(&single_master(0, own), 0);
             let row = text.lines().nth(1).expect("a row");
             assert_eq!(Vec::from_iter(row.split_whitespace().take(5)).join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn the_last_snapshot_is_named_with_its_machine_or_server() {
+        for (location, endpoint, expected) in [
+            ("/backups/one", "", ", m1:/backups/one\n"),
+            ("s3://vault/one", "", ", s3://vault/one\n"),
+            ("s3://vault/one", "https://s3.example.com", ", s3://vault/one at https://s3.example.com\n"),
+        ] {
+            let last = pb::AutomaticSnapshotStatus {
+                enabled: true,
+                saved: 1,
+                location: location.into(),
+                master: "m1".into(),
+                endpoint: endpoint.into(),
+            };
+            let line = describe_snapshots(&last, true);
+            assert!(line.ends_with(expected), "{line}");
         }
     }
 

@@ -163,7 +163,7 @@ impl Saver {
             // A new destination has no snapshot yet.
             if !schedule.on_every_master
                 && let Some(last) = &mut last
-                && last.destination != schedule.target.to_string()
+                && !is_saved_in(last, &schedule.target)
             {
                 last.saved = 0;
                 if !has_tried {
@@ -277,8 +277,9 @@ impl Saver {
         let created = self.write(schedule).await?;
         let name = name(&self.config.cluster_id, created);
         let destination = schedule.target.to_string();
+        let endpoint = schedule.target.endpoint().to_owned();
         let master = self.config.name.clone();
-        let saved = AutomaticSnapshotRecord { saved: created, name, destination, master, ..attempted };
+        let saved = AutomaticSnapshotRecord { saved: created, name, destination, master, endpoint, ..attempted };
         // A leader that was deposed meanwhile has saved one extra snapshot, which is harmless.
         records::record_automatic_snapshot(&self.replica, term, &saved, Timestamp::now()).await.map_err(to_error)?;
         Ok(Some(saved))
@@ -405,6 +406,11 @@ impl Drop for FailureGuard<'_> {
     fn drop(&mut self) {
         self.0.clear(Check::Snapshots);
     }
+}
+
+/// Returns whether the `last` snapshot went to `target`. A bucket of the same name on another server is another one.
+fn is_saved_in(last: &AutomaticSnapshotRecord, target: &SnapshotDestination) -> bool {
+    last.destination == target.to_string() && last.endpoint == target.endpoint()
 }
 
 /// Returns the time until the next automatic snapshot is due.
@@ -538,6 +544,24 @@ mod tests {
 
             tokio::time::sleep(2 * MIN_STALL_LIMIT).await;
             assert_eq!(health.current().get(Check::SnapshotAge).is_some(), is_overdue, "age {age}");
+        }
+    }
+
+    #[test]
+    fn another_server_is_a_new_destination() {
+        let destination = "s3://vault/backups";
+        let endpoint = "https://one.example";
+        let last = AutomaticSnapshotRecord {
+            destination: destination.into(),
+            endpoint: endpoint.into(),
+            ..Default::default()
+        };
+        for (url, expected) in [(endpoint, true), ("https://two.example", false)] {
+            let secret = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b"), ("AWS_ENDPOINT_URL", url)];
+            let secret =
+                crate::settings::secrets::Values::from(secret.map(|(key, value)| (key.to_owned(), value.to_owned())));
+            let target = SnapshotDestination::parse(destination, Some(&secret)).expect("valid");
+            assert_eq!(is_saved_in(&last, &target), expected, "{url}");
         }
     }
 

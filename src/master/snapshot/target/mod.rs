@@ -60,6 +60,8 @@ pub enum SnapshotDestination {
         folder: object_store::path::Path,
         /// The `s3://` URL as it was configured, for messages.
         url: String,
+        /// The URL of the bucket's server. Empty for Amazon S3.
+        endpoint: String,
     },
 }
 
@@ -104,11 +106,8 @@ impl SnapshotDestination {
             }
             let folder = object_store::path::Path::parse(folder.trim_end_matches('/'))
                 .map_err(|error| Error::Invalid(error.to_string()))?;
-            return Ok(Self::ObjectStore {
-                store: Arc::new(s3::bucket(bucket, secret)?),
-                folder,
-                url: text.to_owned(),
-            });
+            let s3::Bucket { store, endpoint } = s3::bucket(bucket, secret)?;
+            return Ok(Self::ObjectStore { store: Arc::new(store), folder, url: text.to_owned(), endpoint });
         }
         let dir = PathBuf::from(text);
         if !dir.is_absolute() || text.contains("://") {
@@ -132,6 +131,14 @@ impl SnapshotDestination {
             ));
         }
         Ok(Self::Directory(text.into()))
+    }
+
+    /// Returns the URL of a bucket's server, without credentials. It is empty for Amazon S3 and for a directory.
+    pub fn endpoint(&self) -> &str {
+        match self {
+            Self::Directory(_) => "",
+            Self::ObjectStore { endpoint, .. } => endpoint,
+        }
     }
 
     /// Checks, without writing, that the directory exists, is writable and is not `reserved`, or that the bucket can be
@@ -169,7 +176,7 @@ impl SnapshotDestination {
     pub fn location(&self, name: &str) -> Result<SnapshotLocation, Error> {
         match self {
             Self::Directory(dir) => Ok(SnapshotLocation::File(dir.join(name))),
-            Self::ObjectStore { store, folder, url } => Ok(SnapshotLocation::Object {
+            Self::ObjectStore { store, folder, url, .. } => Ok(SnapshotLocation::Object {
                 store: store.clone(),
                 // `join` would escape characters of the name.
                 path: object_store::path::Path::parse(format!("{folder}/{name}")).map_err(storage_error)?,

@@ -21,6 +21,21 @@ fn only_absolute_paths_and_s3_urls_are_destinations() {
     }
 }
 
+#[test]
+fn a_bucket_names_its_server_without_credentials() {
+    for (url, expected) in [
+        (None, ""),
+        (Some("https://s3.example.com/"), "https://s3.example.com"),
+        (Some("http://me:hidden@127.0.0.1:9000/s3?token=hidden"), "http://127.0.0.1:9000/s3"),
+    ] {
+        let mut secret =
+            Values::from(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|key| (key.to_owned(), "a".to_owned())));
+        secret.extend(url.map(|url| ("AWS_ENDPOINT_URL".to_owned(), url.to_owned())));
+        let target = SnapshotDestination::parse("s3://vault/backups", Some(&secret)).expect("valid");
+        assert_eq!(target.endpoint(), expected);
+    }
+}
+
 /// A fake S3 bucket: its objects, and the parts of the upload in progress.
 #[derive(Clone, Default)]
 struct FakeS3Bucket {
@@ -139,7 +154,7 @@ async fn serve(routes: Router) -> SnapshotDestination {
     let settings = s3::from_secret(&secret).expect("valid");
     let store = Arc::new(s3::build_bucket(settings, "vault", s3::S3HttpConnector::default()).expect("a bucket"));
     let folder = object_store::path::Path::from("backups/one");
-    SnapshotDestination::ObjectStore { store, folder, url: "s3://vault/backups/one".into() }
+    SnapshotDestination::ObjectStore { store, folder, url: "s3://vault/backups/one".into(), endpoint }
 }
 
 async fn names(target: &SnapshotDestination) -> Vec<String> {

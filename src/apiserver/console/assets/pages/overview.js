@@ -89,11 +89,12 @@ function Snapshot({ snapshots }) {
   if (!snapshots) return stat(NONE);
   if (!snapshots.enabled) return stat("Off", "Not automatic");
   if (!snapshots.saved) return stat("None yet");
-  const { saved, location, master } = snapshots;
-  const place = location.startsWith("/") && master ? `On ${master}` : location;
+  const { saved, location, master, endpoint } = snapshots;
+  const address = endpoint ? `${location} at ${endpoint}` : location;
+  const place = location.startsWith("/") && master ? `On ${master}` : endpoint || location;
   return stat(
     html`<${Age} time=${saved * 1000} suffix=" ago" />`,
-    html`<span class="truncate" title=${printable(location)}>${printable(place)}</span>`,
+    html`<span class="truncate" title=${printable(address)}>${printable(place)}</span>`,
   );
 }
 
