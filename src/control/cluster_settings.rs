@@ -82,6 +82,7 @@ impl Settings {
             node_monitor_grace_period: cluster.node_monitor_grace_period,
             auto_rebalance: cluster.auto_rebalance == "on",
             spare_images: cluster.spare_images == "on",
+            pod_security_enforce: cluster.pod_security_enforce,
             event_ttl: cluster.event_ttl,
             builtin_storage_class: cluster.builtin_storage_class == "on",
             default_toleration_seconds: i64::try_from(cluster.pod_eviction_timeout.as_secs()).unwrap_or(i64::MAX),

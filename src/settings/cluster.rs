@@ -194,6 +194,7 @@ mod tests {
             ("event-ttl=6", "needs a unit"),
             ("event-ttl=99999999999d", "too long"),
             ("log=degub", "must be one of"),
+            ("pod-security-enforce=strict", "must be one of"),
             ("log=info,a[=debug", "name of a component"),
             ("listen-api=0.0.0.0:1", "belongs to one machine"),
             ("api-connections=0", "reject all clients"),

@@ -14,7 +14,7 @@ use std::time::Duration;
 use objects::ip::DualCidr;
 
 use crate::network::{Cidrs, DnsUpstreams, IpRanges};
-use crate::units;
+use crate::{PodSecurityLevel, units};
 
 /// The group of settings that `--help` shows. All others are hidden flags, to keep the help short.
 pub(super) const COMMON: &str = "common";
@@ -127,6 +127,11 @@ pub struct Settings {
     /// `off` keeps no spare copies of workloads' images on other nodes, so that a failover may have to pull them.
     #[arg(long, default_value = "on", value_parser = units::on_or_off, group = CLUSTER)]
     pub spare_images: String,
+    /// Pod Security level of the namespaces without the label `pod-security.kubernetes.io/enforce`: `privileged`,
+    /// `baseline` or `restricted`. Running pods are not affected.
+    #[arg(long, default_value = "privileged", value_parser = units::pod_security_level)]
+    #[arg(value_name = "LEVEL", group = CLUSTER)]
+    pub pod_security_enforce: PodSecurityLevel,
     /// File with the logins, certificate authorities and mirrors of image registries, like k3s's `registries.yaml`
     /// (docs/images.md). The cluster stores the file's contents, and its logins in a Secret.
     #[arg(long, value_parser = units::text, value_name = "FILE", groups = [CLUSTER, FILE])]

@@ -11,6 +11,7 @@ mod error;
 mod fields;
 mod memory;
 pub mod network;
+mod pod_security;
 mod rules;
 pub mod units;
 
@@ -19,3 +20,4 @@ pub use cluster::{ClusterSettings, NAME, NAMESPACE, with_restart_texts};
 pub use error::Error;
 pub use fields::Settings;
 pub use memory::MemoryLimits;
+pub use pod_security::PodSecurityLevel;

@@ -13,6 +13,7 @@ use ipnet::IpNet;
 use objects::ip::DualCidr;
 use objects::names;
 
+use crate::PodSecurityLevel;
 use crate::network::{Cidrs, DnsUpstreams, IpRanges};
 
 /// The longest duration, which can be added to any time without an overflow.
@@ -60,6 +61,12 @@ pub(super) fn boolean(text: &str) -> Result<bool, InvalidSettingValue> {
 /// Parses the name of a pod network mode.
 pub(super) fn pod_network(text: &str) -> Result<String, InvalidSettingValue> {
     one_of(text, &["auto", "routes", "vxlan", "wireguard", "cloud", "none"])
+}
+
+/// Parses the name of a Pod Security level.
+pub(super) fn pod_security_level(text: &str) -> Result<PodSecurityLevel, InvalidSettingValue> {
+    PodSecurityLevel::parse(text)
+        .ok_or_else(|| invalid("it must be one of privileged, baseline, restricted", "baseline"))
 }
 
 /// Accepts an absolute path, or `s3://bucket/folder`.

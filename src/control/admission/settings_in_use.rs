@@ -9,7 +9,7 @@ use serde_json::Value;
 use state::State;
 use state::resource::{CLAIMS, STORAGE_CLASSES};
 
-use super::{AdmissionError, AdmissionRequest, settings_retention};
+use super::{AdmissionError, AdmissionRequest, pod_security, settings_retention};
 use crate::failover::health::taints::added_toleration_seconds;
 use crate::network::addresses::{self, Source};
 use crate::network::node_addresses;
@@ -106,6 +106,7 @@ fn consequences(state: &State, old: &Settings, new: &Settings) -> Vec<String> {
     }
 
     warnings.extend(storage_class_warning(state, old, new));
+    warnings.extend(pod_security::default_level_warnings(old.pod_security_enforce, new.pod_security_enforce, state));
     warnings
 }
 
@@ -132,10 +133,10 @@ fn storage_class_warning(state: &State, old: &Settings, new: &Settings) -> Optio
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use state::resource::{NODES, SERVICES};
+    use state::resource::{NAMESPACES, NODES, PODS, SERVICES};
 
     use super::*;
-    use crate::harness::{ControllerTestHarness, named, node, with};
+    use crate::harness::{ControllerTestHarness, named, node, pod, with};
 
     /// Returns the test cluster's settings with changes of the form `name=value name=value`.
     fn settings_with(changes: &str) -> Settings {
@@ -174,6 +175,30 @@ mod tests {
         ] {
             let warnings = warn(changes);
             assert!(warnings.len() == 1 && warnings[0].contains(expected), "{changes}: {warnings:?}");
+        }
+    }
+
+    #[test]
+    fn a_stricter_default_for_pod_security_names_the_namespaces_that_violate_it() {
+        let mut world = ControllerTestHarness::new();
+        let labels = json!({"pod-security.kubernetes.io/enforce": "privileged"});
+        world.create(NAMESPACES, json!({"metadata": {"name": "agents", "labels": labels}}));
+        for (namespace, name, has_host_pid) in
+            [("agents", "a", true), ("default", "plain", false), ("kube-system", "a", true), ("kube-system", "b", true)]
+        {
+            let object = with(pod(name, json!({})), "spec.hostPID", has_host_pid.into());
+            world.create(PODS, with(object, "metadata.namespace", namespace.into()));
+        }
+
+        for (old, new, expected) in [
+            ("privileged", "baseline", &["kube-system/a"][..]),
+            ("baseline", "restricted", &["default/plain", "kube-system/a"]),
+            ("restricted", "baseline", &[]),
+        ] {
+            let [old, new] = [old, new].map(|level| settings_with(&format!("pod-security-enforce={level}")));
+            let warnings = consequences(&world.state, &old, &new);
+            assert_eq!(warnings.len(), expected.len(), "{warnings:?}");
+            assert!(warnings.iter().zip(expected).all(|(warning, pod)| warning.contains(pod)), "{warnings:?}");
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use objects::ip::DualCidr;
 use serde::{Deserialize, Serialize};
+use settings::PodSecurityLevel;
 use settings::network::{Cidrs, DnsUpstreams, IpRanges};
 
 /// The cluster-wide settings of controllers and admission. Plain data.
@@ -33,6 +34,9 @@ pub struct Settings {
     pub auto_rebalance: bool,
     /// Whether one more node keeps the images of each workload that can move.
     pub spare_images: bool,
+    /// The Pod Security level of a namespace that has no label for it, like `defaults.enforce` of a
+    /// PodSecurityConfiguration.
+    pub pod_security_enforce: PodSecurityLevel,
     /// Time after which Event objects are deleted, like kube-apiserver's `--event-ttl`.
     pub event_ttl: Duration,
     /// The API addresses of all masters, for the endpoints of the Service `kubernetes`.
@@ -62,6 +66,7 @@ impl Default for Settings {
             builtin_storage_class: true,
             auto_rebalance: false,
             spare_images: true,
+            pod_security_enforce: PodSecurityLevel::Privileged,
             event_ttl: Duration::from_secs(3600),
             masters: Vec::new(),
             unready_masters: Vec::new(),

@@ -52,6 +52,7 @@ const VALUES: &[(&str, &str)] = &[
     ("node-monitor-grace-period", "7s"),
     ("pod-eviction-timeout", "30s"),
     ("pod-network", "routes"),
+    ("pod-security-enforce", "baseline"),
     ("registries", "mirrors:\n  registry.example:\n    endpoint:\n    - mirror.example\nconfigs: {}\n"),
     ("snapshot-dir", "DIR/snapshots"),
     ("snapshot-interval", "1s"),

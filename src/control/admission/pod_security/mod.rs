@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A pod template is never rejected, because it runs nothing by itself: its author gets a warning, and its pods are
-//! rejected. There are no exemptions, and a namespace without labels allows everything.
+//! rejected. There are no exemptions, and a namespace without labels has the level of `pod-security-enforce`.
 //!
 //! **Invariant:** no user or controller can create a pod that violates its namespace's enforced standard. Existing pods
 //! are not affected.
@@ -35,8 +35,10 @@ use super::views::{self, ContainerImage, PodContainers};
 use super::{AdmissionError, AdmissionOperation, AdmissionOutput, AdmissionRequest};
 use crate::object::{json, record, resource_of};
 
-/// Maximum number of existing pods that are checked when a namespace tightens its enforce level.
+/// Maximum number of existing pods that are checked when an enforce level is tightened.
 const MAX_CHECKED_PODS: usize = 3000;
+/// Maximum number of namespaces that get a warning when the cluster's default level is tightened.
+const MAX_WARNED_NAMESPACES: usize = 20;
 
 /// The resources that contain a pod template, with the path of the template.
 const TEMPLATES: &[(Resource<'static>, &str)] = &[
@@ -56,8 +58,9 @@ const ERROR_ANNOTATION: &str = "pod-security.kubernetes.io/error";
 
 /// Rejects a Namespace with invalid Pod Security labels, unless it had the same errors before.
 pub(super) fn validate_labels(request: &AdmissionRequest<'_>, _: &State) -> Result<(), AdmissionError> {
-    let (_, errors) = policy_from_object(request.object);
-    let before = request.old.map(|old| policy_from_object(old).1).unwrap_or_default();
+    let default = request.settings.pod_security_enforce;
+    let (_, errors) = policy_from_object(request.object, default);
+    let before = request.old.map(|old| policy_from_object(old, default).1).unwrap_or_default();
     if errors.is_empty() || errors == before { Ok(()) } else { Err(AdmissionError::Invalid(errors)) }
 }
 
@@ -71,7 +74,7 @@ pub(super) fn enforce(request: &AdmissionRequest<'_>, state: &State) -> Result<(
     if state.get(&Key::namespace(namespace)).is_none() {
         return Err(AdmissionError::NamespaceNotFound(namespace.to_owned()));
     }
-    let enforced = policy_for_namespace(namespace, state).0.enforce;
+    let enforced = policy_for_namespace(namespace, request.settings.pod_security_enforce, state).0.enforce;
     if enforced.level == PodSecurityLevel::Privileged {
         return Ok(());
     }
@@ -92,7 +95,8 @@ pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
         return AdmissionOutput::default();
     }
     if let (NAMESPACES, Some(old)) = (resource, request.old) {
-        return AdmissionOutput { warnings: existing_pod_warnings(old, object, state), ..AdmissionOutput::default() };
+        let warnings = existing_pod_warnings(old, object, request.settings.pod_security_enforce, state);
+        return AdmissionOutput { warnings, ..AdmissionOutput::default() };
     }
     if let Some((_, path)) = TEMPLATES.iter().find(|(kind, _)| *kind == resource) {
         let template = json::at(object, path);
@@ -104,7 +108,8 @@ pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
 }
 
 fn pod_diagnostics(request: &AdmissionRequest<'_>, pod: &Value, enforced: bool, state: &State) -> AdmissionOutput {
-    let (policy, errors) = policy_for_namespace(meta::namespace(request.object), state);
+    let default = request.settings.pod_security_enforce;
+    let (policy, errors) = policy_for_namespace(meta::namespace(request.object), default, state);
     let mut result = AdmissionOutput::default();
     if (policy.is_fully_privileged() && errors.is_empty()) || (enforced && !is_significant_change(request)) {
         return result;
@@ -146,13 +151,17 @@ fn describe_violations(standard: LevelVersion, pod: &CheckedPod) -> Option<Strin
     Some(format!("PodSecurity \"{standard}\": {}", messages.join(", ")))
 }
 
-fn policy_from_object(namespace: &Value) -> (NamespacePolicy, Vec<FieldError>) {
-    NamespacePolicy::from_labels(|label| json::entry(namespace, "metadata.labels", label))
+fn policy_from_object(namespace: &Value, default: PodSecurityLevel) -> (NamespacePolicy, Vec<FieldError>) {
+    NamespacePolicy::from_labels(default, |label| json::entry(namespace, "metadata.labels", label))
 }
 
-fn policy_for_namespace(namespace: &str, state: &State) -> (NamespacePolicy, Vec<FieldError>) {
+fn policy_for_namespace(
+    namespace: &str,
+    default: PodSecurityLevel,
+    state: &State,
+) -> (NamespacePolicy, Vec<FieldError>) {
     let namespace = state.get(&Key::namespace(namespace));
-    NamespacePolicy::from_labels(|label| namespace.and_then(|namespace| namespace.header.labels.get(label)))
+    NamespacePolicy::from_labels(default, |label| namespace.and_then(|namespace| namespace.header.labels.get(label)))
 }
 
 /// Returns whether a pod is new, or has an update that requires a new Pod Security check.
@@ -181,10 +190,45 @@ fn significant_fields(pod: &Value) -> Option<BTreeSet<(&str, &str)>> {
     Some(fields)
 }
 
+/// Returns a warning for each namespace that has a pod which the cluster's `new` default level would reject.
+pub(super) fn default_level_warnings(old: PodSecurityLevel, new: PodSecurityLevel, state: &State) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut checked_pods = 0;
+    for (namespace, _) in state.list(NAMESPACES, None) {
+        let name = namespace.name.as_str();
+        let before = policy_for_namespace(name, old, state).0.enforce;
+        let now = policy_for_namespace(name, new, state).0.enforce;
+        if now.level <= before.level {
+            continue;
+        }
+
+        for (key, stored) in state.list(PODS, Some(name)) {
+            if checked_pods == MAX_CHECKED_PODS || warnings.len() == MAX_WARNED_NAMESPACES {
+                warnings.push(format!("pod-security-enforce: the check of existing pods stopped at namespace {name}"));
+                return warnings;
+            }
+            checked_pods += 1;
+
+            let pod = record::parse(stored).and_then(|pod| CheckedPod::decode(&pod));
+            let found = pod.map(|pod| violations(now, &pod)).unwrap_or_default();
+            if let Some(PodSecurityViolation { reason, .. }) = found.first() {
+                warnings.push(format!(
+                    "pod-security-enforce: pods such as {name}/{} violate \"{now}\" ({reason}), and are not replaced. \
+                     Correct them, or label their namespace with pod-security.kubernetes.io/enforce={}",
+                    key.name,
+                    before.level.as_str()
+                ));
+                break;
+            }
+        }
+    }
+    warnings
+}
+
 /// Returns warnings about the existing pods that violate a namespace's new, stricter enforce level.
-fn existing_pod_warnings(old: &Value, new: &Value, state: &State) -> Vec<String> {
-    let before = policy_from_object(old).0.enforce;
-    let now = policy_from_object(new).0.enforce;
+fn existing_pod_warnings(old: &Value, new: &Value, default: PodSecurityLevel, state: &State) -> Vec<String> {
+    let before = policy_from_object(old, default).0.enforce;
+    let now = policy_from_object(new, default).0.enforce;
     let relaxed = now.minor == before.minor && now.level <= before.level;
     if now.level == PodSecurityLevel::Privileged || relaxed {
         return Vec::new();

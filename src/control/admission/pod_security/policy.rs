@@ -3,23 +3,7 @@
 use std::fmt::{self, Display, Formatter};
 
 use objects::{FieldError, FieldErrorType};
-
-/// A level of the Pod Security Standards, ordered from least to most strict.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PodSecurityLevel {
-    /// Allows everything.
-    Privileged,
-    /// Prevents known privilege escalations.
-    Baseline,
-    /// Also requires pod hardening best practices.
-    Restricted,
-}
-
-const LEVELS: [(&str, PodSecurityLevel); 3] = [
-    ("privileged", PodSecurityLevel::Privileged),
-    ("baseline", PodSecurityLevel::Baseline),
-    ("restricted", PodSecurityLevel::Restricted),
-];
+pub use settings::PodSecurityLevel;
 
 /// A Pod Security level as defined in a specific Kubernetes version, such as `baseline:v1.25`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +16,7 @@ pub struct LevelVersion {
 
 impl Display for LevelVersion {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let (level, _) = LEVELS[self.level as usize];
+        let level = self.level.as_str();
         match self.minor {
             Some(minor) => write!(f, "{level}:v1.{minor}"),
             None => write!(f, "{level}:latest"),
@@ -61,7 +45,17 @@ const MODES: [(&str, &str, PodSecurityLevel); 3] = [
 
 impl NamespacePolicy {
     /// Parses a namespace's labels. Returns a usable policy even if labels are invalid, together with their errors.
-    pub fn from_labels<'a>(label: impl Fn(&str) -> Option<&'a str>) -> (Self, Vec<FieldError>) {
+    /// The cluster's `default` level takes the place of a missing enforce label.
+    pub fn from_labels<'a>(
+        default: PodSecurityLevel,
+        own_label: impl Fn(&str) -> Option<&'a str>,
+    ) -> (Self, Vec<FieldError>) {
+        let [(enforce_label, ..), _, (warn_label, warn_version_label, _)] = MODES;
+        let label = |name: &str| match own_label(name) {
+            None if name == enforce_label => Some(default.as_str()),
+            value => value,
+        };
+
         let mut errors = Vec::new();
         let mut wrong = |name: &str, text: &str, reason: &str| {
             let error = FieldError::new(format!("metadata.labels[{name}]"), FieldErrorType::Invalid, reason);
@@ -70,7 +64,7 @@ impl NamespacePolicy {
         let [enforce, audit, warn] = MODES.map(|(level_label, version_label, otherwise)| {
             let level = match label(level_label) {
                 None => PodSecurityLevel::Privileged,
-                Some(text) => parse_level(text).unwrap_or_else(|| {
+                Some(text) => PodSecurityLevel::parse(text).unwrap_or_else(|| {
                     wrong(level_label, text, "must be one of privileged, baseline, restricted");
                     otherwise
                 }),
@@ -90,9 +84,8 @@ impl NamespacePolicy {
         let mut policy = Self { enforce, audit, warn };
         // Warn at the enforce level by default, so that the author of a template learns at once that its pods will be
         // rejected.
-        let [(enforce_label, ..), _, (warn_label, warn_version_label, _)] = MODES;
         if label(warn_label).is_none()
-            && let Some(level) = label(enforce_label).and_then(parse_level)
+            && let Some(level) = label(enforce_label).and_then(PodSecurityLevel::parse)
         {
             policy.warn.level = level;
             if label(warn_version_label).is_none() {
@@ -106,10 +99,6 @@ impl NamespacePolicy {
     pub fn is_fully_privileged(&self) -> bool {
         [self.enforce, self.audit, self.warn].iter().all(|standard| standard.level == PodSecurityLevel::Privileged)
     }
-}
-
-fn parse_level(text: &str) -> Option<PodSecurityLevel> {
-    LEVELS.iter().find(|(name, _)| *name == text).map(|(_, level)| *level)
 }
 
 /// Parses the minor version from a version label, such as 25 from `v1.25`.
@@ -131,7 +120,7 @@ mod tests {
                     labels.iter().find(|(short, _)| name.strip_prefix("pod-security.kubernetes.io/") == Some(*short));
                 found.map(|(_, value)| *value)
             };
-            let (policy, errors) = NamespacePolicy::from_labels(find);
+            let (policy, errors) = NamespacePolicy::from_labels(PodSecurityLevel::Privileged, find);
             let standards = [policy.enforce, policy.audit, policy.warn].map(|standard| standard.to_string());
             (standards.join(" "), errors.iter().map(ToString::to_string).collect::<Vec<_>>())
         };

@@ -33,7 +33,8 @@ fn restricted_container() -> Value {
 fn each_standard_reports_its_violations() {
     let standard = |text: &'static str| {
         let (level, version) = text.split_once(':').expect("two parts");
-        NamespacePolicy::from_labels(|label| Some(if label.ends_with("version") { version } else { level })).0.enforce
+        let label = |name: &str| Some(if name.ends_with("version") { version } else { level });
+        NamespacePolicy::from_labels(PodSecurityLevel::Privileged, label).0.enforce
     };
     let context = |context: Value| json!({ "securityContext": context });
     let annotated = |name: &str, value: &str| {
@@ -218,6 +219,28 @@ fn pods_are_rejected_and_templates_get_warnings() {
             admit(&world, (group, resource, "scale"), object.clone(), Some(&object)).1,
             AdmissionOutput::default()
         );
+    }
+}
+
+#[test]
+fn the_clusters_default_applies_to_a_namespace_without_an_enforce_label() {
+    let host = pod(json!({"hostPID": true}), restricted_container());
+    let template = json!({"metadata": {"name": "t", "namespace": "shop"}, "template": host});
+    for (default, labels, is_allowed) in [
+        (PodSecurityLevel::Privileged, &[][..], true),
+        (PodSecurityLevel::Baseline, &[], false),
+        (PodSecurityLevel::Baseline, &[("audit", "privileged"), ("enforce-version", "v1.25")], false),
+        (PodSecurityLevel::Restricted, &[("enforce", "privileged")], true),
+    ] {
+        let mut world = ControllerTestHarness::new();
+        world.settings.pod_security_enforce = default;
+        world.create(NAMESPACES, shop(labels));
+
+        let (result, _) = admit(&world, ("", "pods", ""), host.clone(), None);
+        let (_, reported) = admit(&world, ("", "podtemplates", ""), template.clone(), None);
+
+        assert_eq!(result.is_ok(), is_allowed, "{default:?} {labels:?}");
+        assert_eq!(reported.warnings.is_empty(), is_allowed, "{default:?} {labels:?}");
     }
 }
 
