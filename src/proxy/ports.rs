@@ -35,7 +35,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use crate::feed::network_state::{NetworkState, ServiceIndexKey, node_address, parse_in_family};
 use crate::ingress::INGRESS_SERVICE;
 use crate::problems::ProxyProblemReporter;
-use crate::tables::services::{needs_ingress_ports, node_ports};
+use crate::tables::services::{is_excluded, needs_ingress_ports, node_ports};
 use crate::tables::{loopback, protocol_name};
 use crate::{forward, ingress, sockets};
 
@@ -148,9 +148,13 @@ impl PortTracker {
     pub fn reconcile(&mut self, view: &NetworkState) -> BTreeSet<(Protocol, u16)> {
         self.last_used.retain(|_, seen| seen.elapsed() < RELEASE_DELAY);
         let is_toggled = needs_ingress_ports(view) != needs_ingress_ports(&self.view);
+        let is_relabelled = is_excluded(view, &self.node) != is_excluded(&self.view, &self.node);
         let changes = view.changes_since(&std::mem::replace(&mut self.view, view.clone()));
         let mut services = std::mem::take(&mut self.waiting);
         services.extend(changes.with_prefix("service/").chain(is_toggled.then_some(INGRESS_SERVICE)).map(Into::into));
+        if is_relabelled {
+            services.extend(view.services("").map(|(name, _)| name.to_owned()));
+        }
         let mut taken = BTreeSet::new();
         let before = self.node_ports.borrow().clone();
         let claims = self.link.port_claims.borrow().clone();
@@ -357,7 +361,7 @@ impl PortTracker {
             let protocol = port.protocol();
             let leads_to = u16::try_from(port.port).ok().map(|port| SocketAddr::new(address, port));
             if protocol != Protocol::Sctp {
-                all.extend(node_ports(&self.view, service, port).map(|number| ServiceHostPort {
+                all.extend(node_ports(&self.view, &self.node, service, port).map(|number| ServiceHostPort {
                     family,
                     protocol,
                     number,
@@ -615,6 +619,26 @@ mod tests {
             });
             assert_eq!(taken.unwrap().contains(&(Protocol::Tcp, 30080)), is_yielded, "{program}, held: {was_held}");
         }
+    }
+
+    #[test]
+    fn a_node_that_is_no_longer_excluded_leaves_a_published_port_to_its_program() {
+        let ports = vec![pb::Port { port: 2222, is_published: true, ..Default::default() }];
+        let mut view = NetworkState::default();
+        view.set("service/a/git", Some(Item::Service(pb::Service { ports, ..service("10.96.0.5") })));
+        let ran = isolated(async move || {
+            let held = watch::Sender::new(NodePorts::new());
+            let (problems, _) = ProxyProblemReporter::new();
+            let mut tracker = PortTracker::new(Arc::default(), held, problems, "here".into(), IpFamily::V4);
+            let _program = std::net::TcpListener::bind("0.0.0.0:2222")?;
+
+            for excluded in [true, false] {
+                view.set("node/here", Some(Item::Node(pb::NodeNetwork { excluded, ..Default::default() })));
+                assert_eq!(tracker.reconcile(&view).contains(&(Protocol::Tcp, 2222)), !excluded);
+            }
+            Ok(())
+        });
+        ran.unwrap();
     }
 
     #[test]

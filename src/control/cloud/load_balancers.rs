@@ -20,6 +20,7 @@ use crate::cloud_resources::model::{
     TargetInstance,
 };
 use crate::controllers::network::gateway::gateway_of;
+use crate::network::node_addresses::EXCLUDED_LABEL;
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
 use crate::object::event::{self, EventType};
 use crate::object::header::ServiceHeader;
@@ -246,8 +247,7 @@ fn targets(
 ) -> Vec<TargetInstance> {
     let is_local = wanted.listeners.iter().any(|listener| needs_local_pods(state, listener));
     let open = state.list(NODES, None).filter(|(_, node)| {
-        !node.header.labels.contains_key("node.kubernetes.io/exclude-from-external-load-balancers")
-            && (is_local || !drain::is_draining(node))
+        !node.header.labels.contains_key(EXCLUDED_LABEL) && (is_local || !drain::is_draining(node))
     });
     let targets = open.filter_map(|(key, node)| match observed.instance(&key.name) {
         Some(instance) => (!instance.stopping && !instance.address.is_empty()).then(|| instance.target()),

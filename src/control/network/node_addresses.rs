@@ -114,6 +114,19 @@ pub(crate) fn select(
     selected
 }
 
+/// Returns the `listed` addresses without those of excluded nodes, which have closed their ports. The others stay in a
+/// status while no node seems to serve: the masters may be the ones cut off, and an empty list deletes DNS records.
+pub(crate) fn without_excluded(state: &State, listed: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
+    let mut kept = listed.clone();
+    for (_, node) in state.list(NODES, None).filter(|(_, node)| node.header.labels.contains_key(EXCLUDED_LABEL)) {
+        let Some(node) = record::decode_or_skip::<Node>(node) else { continue };
+        for address in addresses(&node, INTERNAL_IP).chain(addresses(&node, EXTERNAL_IP)) {
+            kept.remove(&address);
+        }
+    }
+    kept
+}
+
 /// Returns the name of the node for each internal and external address. It decodes all Nodes, and skips damaged ones.
 pub(crate) fn owners(state: &State) -> BTreeMap<IpAddr, &str> {
     let mut owners = BTreeMap::new();

@@ -64,11 +64,22 @@ pub fn needs_ingress_ports(view: &NetworkState) -> bool {
     view.ingresses("").next().is_some() || view.lookup(ServiceIndexKey::IngressPorts).next().is_some()
 }
 
-/// Returns the host ports that forward to a Service port: its node port, and its own number if that is published or
-/// is a needed port of the Ingress proxy.
-pub fn node_ports(view: &NetworkState, service: &pb::Service, port: &pb::Port) -> impl Iterator<Item = u16> + use<> {
+/// Returns whether `node` has the label `node.kubernetes.io/exclude-from-external-load-balancers`.
+pub fn is_excluded(view: &NetworkState, node: &str) -> bool {
+    view.node(node).is_some_and(|node| node.excluded)
+}
+
+/// Returns the host ports of `node` that forward to a Service port: its node port, and its own number if that is
+/// published or is a needed port of the Ingress proxy. An excluded node has only the node port.
+pub fn node_ports(
+    view: &NetworkState,
+    node: &str,
+    service: &pb::Service,
+    port: &pb::Port,
+) -> impl Iterator<Item = u16> + use<> {
     let open = service.builtin() == Builtin::Ingress && service.source_ranges.is_empty() && needs_ingress_ports(view);
-    [port.node_port, if open || port.is_published { port.port } else { 0 }]
+    let has_own_number = (open || port.is_published) && !is_excluded(view, node);
+    [port.node_port, if has_own_number { port.port } else { 0 }]
         .into_iter()
         .filter(|port| *port != 0)
         .filter_map(|port| port.try_into().ok())
@@ -187,7 +198,8 @@ pub fn frontends(
                     ..side.clone()
                 }));
             }
-            let ports = node_ports(view, service, port).filter(|port| !taken.ports.contains(&(protocol, *port)));
+            let ports = node_ports(view, &network.node, service, port);
+            let ports = ports.filter(|port| !taken.ports.contains(&(protocol, *port)));
             let has_ranges = port.is_published && !service.source_ranges.is_empty();
             for port in ports {
                 all.push(ServiceFrontend { port, restricted: has_ranges && port == number, ..side.clone() });

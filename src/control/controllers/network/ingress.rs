@@ -1,9 +1,12 @@
 //! The controller for Ingresses of hactl's class. It creates the Service that represents the nodes' proxies when the
 //! first Ingress appears, and publishes the addresses in each Ingress's status. The proxy serves the requests.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::{Ingress, IngressLoadBalancerIngress};
-use objects::typed::{self, DecodeError, TypedJson as _, items};
+use objects::typed::{self, DecodeError, TypedJson as _, items, text};
 use state::resource::{INGRESS_CLASSES, INGRESSES, NODES, SERVICES};
 use state::{ChangeEvent, Key, Resource, State};
 
@@ -54,15 +57,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let points: Vec<_> = match network::load_balancer_ingress(&service) {
         // An Ingress without TLS may be served by more nodes than the Service lists.
         listed if listed.is_empty() || has_node_addresses(&service) => {
-            // The masters may be the ones cut off. An empty list would delete the DNS records.
-            if node_addresses::serving(state).next().is_none() {
+            let Some(addresses) = addresses_of_nodes(state, &cx.settings.master_names, &ingress, &service) else {
                 return Ok(plan);
-            }
-
-            let has_tls = ingress.spec.as_ref().is_some_and(|spec| !items(&spec.tls).is_empty());
-            let nodes = node_addresses::serving(state).filter(|node| node.serves_site(has_tls));
-            let addresses =
-                node_addresses::select(state, &cx.settings.master_names, nodes, &network::service_families(&service));
+            };
             addresses.into_iter().map(|ip| point(Some(ip.to_string()), None)).collect()
         }
         balanced => balanced.iter().map(|one| point(one.ip.clone(), one.hostname.clone())).collect(),
@@ -77,6 +74,25 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         plan.update_status(key, current, &ingress, cx);
     }
     Ok(plan)
+}
+
+/// Returns the addresses of the nodes that serve an Ingress, or `None` if its status must stay as it is.
+fn addresses_of_nodes(
+    state: &State,
+    masters: &[String],
+    ingress: &Ingress,
+    service: &Service,
+) -> Option<BTreeSet<IpAddr>> {
+    if node_addresses::serving(state).next().is_none() {
+        let points = items(&ingress.status.as_ref()?.load_balancer.as_ref()?.ingress);
+        let listed = BTreeSet::from_iter(points.iter().filter_map(|point| text(&point.ip).parse::<IpAddr>().ok()));
+        let kept = node_addresses::without_excluded(state, &listed);
+        return if kept == listed { None } else { Some(kept) };
+    }
+
+    let has_tls = ingress.spec.as_ref().is_some_and(|spec| !items(&spec.tls).is_empty());
+    let nodes = node_addresses::serving(state).filter(|node| node.serves_site(has_tls));
+    Some(node_addresses::select(state, masters, nodes, &network::service_families(service)))
 }
 
 /// Creates the Service that represents the nodes' proxies.

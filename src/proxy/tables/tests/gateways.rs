@@ -95,3 +95,25 @@ fn only_a_published_port_is_open_on_the_node_and_has_the_source_ranges() {
     let open = all.iter().filter(|one| one.outside && one.address.is_none());
     assert_eq!(Vec::from_iter(open.map(|one| (one.port, one.restricted))), [(30080, false), (8080, true)]);
 }
+
+#[test]
+fn an_excluded_node_opens_only_node_ports() {
+    let network = test_network_config();
+    let mut inputs = NftablesRuleInputs::default();
+    let ports = vec![pb::Port { port: 5432, node_port: 30432, is_published: true, ..Default::default() }];
+    let database = pb::Service { ports, shares_ingress_ports: true, ..service("10.96.0.5") };
+    inputs.view.set("service/a/database", Some(Item::Service(database)));
+    let ports = vec![pb::Port { port: 80, ..Default::default() }];
+    let ingress = pb::Service { builtin: Builtin::Ingress.into(), ports, ..service("10.96.0.6") };
+    inputs.view.set("service/a/ingress", Some(Item::Service(ingress)));
+
+    for (excluded, expected) in [(false, &[30432, 5432, 80][..]), (true, &[30432])] {
+        let node = pb::NodeNetwork { excluded, ..Default::default() };
+        inputs.view.set(&format!("node/{}", network.node), Some(Item::Node(node)));
+
+        let frontends = |name| services::frontends(&network, DataplanePorts::default(), &inputs, name);
+        let all = ["a/database", "a/ingress"].into_iter().flat_map(frontends);
+        let open = all.filter(|one| one.outside && one.address.is_none());
+        assert_eq!(Vec::from_iter(open.map(|one| one.port)), expected);
+    }
+}

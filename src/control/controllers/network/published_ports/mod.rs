@@ -293,18 +293,22 @@ fn update_addresses(state: &State, key: &Key, cx: &mut ReconcileContext) -> Resu
         return Ok(plan);
     }
 
-    // If no node seems to serve, the masters may be the ones cut off. An empty list would delete the DNS records.
-    let addresses = serving_addresses(state, &cx.settings.master_names, key, &service)?;
+    let mut addresses = serving_addresses(state, &cx.settings.master_names, key, &service)?;
     if addresses.is_empty() {
-        return Ok(plan);
+        let points = network::load_balancer_ingress(&service);
+        let listed = BTreeSet::from_iter(points.iter().filter_map(|point| text(&point.ip).parse::<IpAddr>().ok()));
+        addresses = node_addresses::without_excluded(state, &listed);
+        if addresses == listed {
+            return Ok(plan);
+        }
     }
     let points = addresses.iter().map(|address| LoadBalancerIngress {
         ip: Some(address.to_string()),
         ip_mode: Some("Proxy".into()),
         ..Default::default()
     });
-    service.edit().status.get_or_insert_default().load_balancer.get_or_insert_default().ingress =
-        Some(points.collect());
+    let points = if addresses.is_empty() { None } else { Some(points.collect()) };
+    service.edit().status.get_or_insert_default().load_balancer.get_or_insert_default().ingress = points;
     if let Some(service) = service.changed() {
         plan.update_status(key, current, &service, cx);
     }

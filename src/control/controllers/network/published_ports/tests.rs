@@ -94,6 +94,22 @@ fn the_status_follows_the_public_addresses_of_ready_nodes() {
 }
 
 #[test]
+fn no_status_keeps_the_address_of_an_excluded_node() {
+    let mut world = world();
+    let service = create(&mut world, "db", &[5432]);
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let spec = json!({"ingressClassName": "hactl", "defaultBackend": backend});
+    let site = world.create(state::resource::INGRESSES, named("site", spec));
+
+    for (node, expected) in [("node-3", &BOTH[..]), ("node-1", &BOTH[1..]), ("node-2", &[])] {
+        world.edit(&Key::node(node), |node| node["metadata"]["labels"][node_addresses::EXCLUDED_LABEL] = "".into());
+        world.settle_and_verify();
+        assert_eq!(addresses(&world, &service), expected, "{node}");
+        assert_eq!(addresses(&world, &site), expected, "{node}");
+    }
+}
+
+#[test]
 fn a_local_service_lists_only_the_nodes_of_its_endpoints() {
     let mut world = world();
     let key = create(&mut world, "db", &[5432]);
