@@ -184,11 +184,11 @@ impl HactlCli {
         match self.command {
             TopLevelCommand::Cluster(command) => Box::pin(command.run()),
             TopLevelCommand::Cloud(command) => Box::pin(command.run()),
-            TopLevelCommand::Run(command) => Box::pin(command.run()),
+            TopLevelCommand::Run(command) => command.run(),
             TopLevelCommand::Guard { dir } => Box::pin(async move {
                 kubelet::fencing::guard::run(dir).context("the guard is started by its node, not by hand")
             }),
-            TopLevelCommand::Dataplane(command) => Box::pin(command.run()),
+            TopLevelCommand::Dataplane(command) => command.run(),
             TopLevelCommand::Edge => Box::pin(async move {
                 let dataplane = proxy::parent_connection().context("the edge is started by its node, not by hand")?;
                 Ok(edge::run(dataplane).await?)

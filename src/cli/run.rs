@@ -4,9 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use daemon::installation::{DEFAULT_DATA_DIR, Installation};
+use daemon::process::privileges::Profile;
 use daemon::roles;
 use daemon::settings::SettingFlags;
+use futures::future::LocalBoxFuture;
 
+use super::output::print_warning;
 use super::version::COMMIT;
 
 /// Run the master and node roles configured in a data directory, in the foreground
@@ -26,10 +29,18 @@ pub struct DaemonRunArgs {
 }
 
 impl DaemonRunArgs {
-    /// Loads the installation and runs its roles until a signal arrives or a role fails.
-    pub async fn run(self) -> Result<()> {
-        let installation = Installation::load(&self.data_dir)?;
-        Ok(roles::run(&self.data_dir, &installation, &self.flags, COMMIT).await?)
+    /// Loads the installation and runs its roles until a signal arrives or a role fails. Call it before the
+    /// process starts a thread.
+    pub fn run(self) -> LocalBoxFuture<'static, Result<()>> {
+        let installation = Installation::load(&self.data_dir);
+        if installation.as_ref().is_ok_and(|installation| installation.node.is_none()) {
+            drop_privileges(Profile::Master);
+        }
+
+        Box::pin(async move {
+            let installation = installation?;
+            Ok(roles::run(&self.data_dir, &installation, &self.flags, COMMIT).await?)
+        })
     }
 }
 
@@ -45,11 +56,20 @@ pub struct DataplaneArgs {
 }
 
 impl DataplaneArgs {
-    /// Runs until the process is replaced or stopped.
-    pub async fn run(self) -> Result<()> {
+    /// Runs until the process is replaced or stopped. Call it before the process starts a thread.
+    pub fn run(self) -> LocalBoxFuture<'static, Result<()>> {
         if self.kill {
-            return Ok(proxy::dataplane::kill(&self.data_dir).await?);
+            return Box::pin(async move { Ok(proxy::dataplane::kill(&self.data_dir).await?) });
         }
-        Ok(proxy::dataplane::run(self.data_dir).await?)
+
+        drop_privileges(Profile::Dataplane);
+        Box::pin(async move { Ok(proxy::dataplane::run(self.data_dir).await?) })
+    }
+}
+
+/// A failure is only a warning, because applications depend on these processes.
+fn drop_privileges(profile: Profile) {
+    if let Err(error) = profile.enter() {
+        print_warning(format!("failed to drop capabilities: {error}"));
     }
 }

@@ -1,10 +1,11 @@
-//! The set-up of a hactl process: the runtime, logging, signals, the crash log, the limit on open files, and memory.
+//! The set-up of a hactl process: the runtime, privileges, logging, signals, the crash log, open files, and memory.
 
 pub(crate) mod crash_log;
 pub(crate) mod health;
 pub mod log;
 mod memory;
 pub mod name_service;
+pub mod privileges;
 pub mod runtime;
 
 use std::io::IsTerminal;
