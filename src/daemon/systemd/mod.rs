@@ -280,6 +280,16 @@ mod tests {
         assert!(uses_data_dir(&render(PROGRAM, &link).expect("rendered"), dir.path()).expect("compared"));
     }
 
+    #[test]
+    fn the_unit_shares_the_mounts_of_the_machine() {
+        // The options of systemd.exec(5) that imply a mount namespace have one of these parts.
+        let parts = ["Private", "Protect", "Paths", "Mount", "Root", "Directory", "Temporary", "ProcSubset", "Dynamic"];
+        let options = TEMPLATE.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
+        for (name, _) in options {
+            assert!(!parts.iter().any(|part| name.contains(part)), "{name} would hide the pods' volumes from Docker");
+        }
+    }
+
     /// Validates the unit with `systemd-analyze verify`.
     #[test]
     fn systemd_accepts_the_unit() {
