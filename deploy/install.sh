@@ -8,6 +8,8 @@
 release_url=''
 
 kubectl_releases=https://dl.k8s.io/release
+# The keys that may sign a release. `hactl cluster upgrade` reads the same file.
+default_signers=/etc/hactl/allowed_signers
 unit_dir=/etc/systemd/system
 # The name under which an uninstalled machine keeps its unit, which systemd ignores. The package uses the same name.
 removed_unit=$unit_dir/hactl.service.removed
@@ -19,6 +21,9 @@ Usage: install.sh [OPTION...]
 Installs hactl with its shell completions and man pages. If this machine already runs hactl, restarts it; pods keep running.
 
   --from URL|FOLDER   The release files [default: the folder of this script if they are there${release_url:+, or $release_url}]
+  --allowed-signers FILE
+                      Require a signature by one of these SSH keys [default: $default_signers, if it exists]
+  --no-signature      Do not verify the signature, even if a key is known
   --prefix DIR        Install DIR/bin/hactl [default: /usr/local]
   -y, --yes           Install what is missing without asking: Docker, nftables and iptables from the distribution,
                       and kubectl from the Kubernetes project
@@ -38,16 +43,22 @@ refuse() { fail "$*. Nothing was changed."; }
 have() { command -v "$1" >/dev/null 2>&1; }
 
 parse_options() {
-    from='' prefix=/usr/local dependencies=ask force=false action=install_hactl
+    from='' prefix=/usr/local dependencies=ask force=false signers='' verify=true action=install_hactl
     while [ $# -gt 0 ]; do
         case $1 in
-            --from | --prefix)
+            --from | --prefix | --allowed-signers)
                 [ -n "${2:-}" ] || fail "$1 needs a value; see --help"
-                if [ "$1" = --from ]; then from=$2; else prefix=$2; fi
+                case $1 in
+                    --from) from=$2 ;;
+                    --prefix) prefix=$2 ;;
+                    *) signers=$2 ;;
+                esac
                 shift
                 ;;
             --from=?*) from=${1#*=} ;;
             --prefix=?*) prefix=${1#*=} ;;
+            --allowed-signers=?*) signers=${1#*=} ;;
+            --no-signature) verify=false ;;
             -y | --yes) dependencies=install ;;
             --no-dependencies) dependencies=ignore ;;
             --force) force=true ;;
@@ -57,6 +68,7 @@ parse_options() {
         esac
         shift
     done
+    $verify || [ -z "$signers" ] || fail "give either --allowed-signers or --no-signature"
     case $prefix in
         /*) prefix=${prefix%/} ;;
         *) fail "--prefix must be an absolute path" ;;
@@ -112,8 +124,34 @@ fetch() {
     refuse "cannot get all of $from/$1; check --from and the connection, and try again"
 }
 
+# A broken link or a closed folder may hide a key, and so counts as one.
+has_default_signers() {
+    [ -e "$default_signers" ] || [ -L "$default_signers" ] || { [ -d "${default_signers%/*}" ] && [ ! -x "${default_signers%/*}" ]; }
+}
+
+# Only this machine decides whether a signature is required. Nothing in a release can turn that off.
+verify_signature() {
+    if ! $verify; then
+        warn "the release's signature is not verified, because of --no-signature"
+        return
+    fi
+    if [ -z "$signers" ] && ! has_default_signers; then
+        say "No signature is verified, because $default_signers does not exist."
+        return
+    fi
+    signers=${signers:-$default_signers}
+    [ -r "$signers" ] || refuse "cannot read the keys in $signers"
+    have ssh-keygen || refuse "verifying the signature needs ssh-keygen; install the client of OpenSSH 8.1 or later"
+    transfer "$from/SHA256SUMS.sig" "$work/SHA256SUMS.sig" ||
+        refuse "$signers requires a signature, but $from/SHA256SUMS.sig cannot be read; for a build of your own, give --no-signature"
+    ssh-keygen -Y verify -I hactl -n hactl-release -f "$signers" -s "$work/SHA256SUMS.sig" <"$work/SHA256SUMS" >/dev/null ||
+        refuse "$from/SHA256SUMS was altered, or signed by no key that $signers lists for \`hactl\`"
+    say "$from/SHA256SUMS is signed by a key in $signers."
+}
+
 fetch_verified_binary() {
     fetch SHA256SUMS
+    verify_signature
     expected=$(awk -v name="$file" '$2 == name || $2 == "*" name { print $1; exit }' "$work/SHA256SUMS")
     [ -n "$expected" ] || refuse "$from/SHA256SUMS does not list $file; this machine needs a release for its architecture"
     say "Getting $from/$file"

@@ -59,6 +59,9 @@ jobs:
     permissions:
       contents: write
     steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - uses: actions/download-artifact@v4
         with:
           path: artifacts
@@ -70,6 +73,19 @@ jobs:
           sort --unique artifacts/*/SHA256SUMS | sort --key 2 >dist/SHA256SUMS
           cd dist
           sha256sum --check --strict SHA256SUMS
+      # Only this step gets the key, so no build script or test can read it.
+      - name: Sign the checksums
+        env:
+          PRIVATE_KEY: ${{ secrets.RELEASE_SIGNING_KEY }}
+        run: |
+          if [ -z "$PRIVATE_KEY" ]; then
+            echo "::warning::The secret RELEASE_SIGNING_KEY is not set, so the release is not signed."
+            exit 0
+          fi
+          export HACTL_SIGNING_KEY="$RUNNER_TEMP/signing-key"
+          trap 'rm -f "$HACTL_SIGNING_KEY"' EXIT
+          (umask 077 && printf '%s\n' "$PRIVATE_KEY" >"$HACTL_SIGNING_KEY")
+          sh deploy/release/sign dist
       - name: Create the draft release
         env:
           GH_TOKEN: ${{ github.token }}

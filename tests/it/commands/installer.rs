@@ -38,7 +38,9 @@ impl InstallerFixture {
     /// Creates a machine with version 1, and a release of version 2.
     fn new() -> Self {
         let fixture = Self { dir: tempfile::tempdir().expect("a directory") };
-        fixture.write("release/install.sh", SCRIPT);
+        let signers = fixture.path("allowed_signers");
+        let script = SCRIPT.replace("/etc/hactl/allowed_signers", signers.to_str().expect("UTF-8"));
+        fixture.write("release/install.sh", &script);
         fixture.write("prefix/bin/hactl", &fake_binary("1.0.0", 9, 8));
         fixture.publish(&fake_binary("2.0.0", 9, 8));
         for tool in ["systemctl", "dpkg-query"] {
@@ -183,6 +185,46 @@ fn the_installer_changes_nothing_after_bad_input() {
         let fixture = InstallerFixture::new();
         fixture.tool(tool, script);
         fixture.assert_refused(&from_folder, message);
+    }
+}
+
+#[test]
+fn the_installer_requires_a_signature_where_a_key_is_known() {
+    let signed = || {
+        let fixture = InstallerFixture::new();
+        fixture.write("sign", include_str!("../../../deploy/release/sign"));
+        fixture.ok("for key in trusted other; do ssh-keygen -q -t ed25519 -N '' -f $key; done
+                    echo hactl $(cat trusted.pub) >allowed_signers
+                    HACTL_SIGNING_KEY=trusted sh sign release");
+        fixture
+    };
+    let replace = format!("(cd release; echo 'touch executed' >>{BINARY}; sha256sum {BINARY} >SHA256SUMS);");
+    let without_tool = format!("sed -i '/^ *PATH=/d' release/install.sh; {}", InstallerFixture::only_tools(""));
+
+    for (change, options, message) in [
+        (replace.as_str(), "URL", "SHA256SUMS was altered"),
+        ("sh sign release;", "release", "requires a signature"),
+        ("HACTL_SIGNING_KEY=other sh sign release;", "release", "signed by no key"),
+        ("ssh-keygen -Y sign -n git -f trusted <release/SHA256SUMS >release/SHA256SUMS.sig;", "release", "no key"),
+        ("echo hactl $(cat other.pub) >given;", "release --allowed-signers given", "signed by no key that given"),
+        ("", "release --allowed-signers=missing", "cannot read the keys in missing"),
+        ("ln -sf missing allowed_signers;", "release", "cannot read the keys"),
+        (without_tool.as_str(), "release", "needs ssh-keygen"),
+    ] {
+        let fixture = signed();
+        fixture.assert_refused(&format!("{change} {INSTALL} {options}").replace("URL", &fixture.serve()), message);
+        assert!(!fixture.path("executed").exists(), "{change}");
+    }
+    for (change, options, message) in [
+        ("", "URL", "is signed by a key in"),
+        ("mv allowed_signers given;", "release --allowed-signers given", "is signed by a key in given"),
+        ("rm allowed_signers;", "release", "No signature is verified"),
+        ("sh sign release;", "release --no-signature 2>&1", "signature is not verified"),
+    ] {
+        let fixture = signed();
+        let printed = fixture.ok(&format!("{change} {INSTALL} {options}").replace("URL", &fixture.serve()));
+        assert!(printed.contains(message), "{options}: {printed}");
+        fixture.assert_installed();
     }
 }
 

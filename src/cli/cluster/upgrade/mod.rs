@@ -8,11 +8,13 @@ mod client;
 mod download;
 mod reboot;
 mod report;
+mod signature;
 mod source;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -62,6 +64,10 @@ pub struct ClusterUpgradeArgs {
     /// The SHA-256 checksum of the binary; repeat it for several binaries [default: from SHA256SUMS beside the binary]
     #[arg(long, value_name = "CHECKSUM", requires = "to", value_parser = source::parse_checksum)]
     sha256: Vec<String>,
+    /// Require a signature by one of these SSH keys [default: /etc/hactl/allowed_signers, if it exists and --sha256 is
+    /// not given]
+    #[arg(long, value_name = "FILE", requires = "to", conflicts_with = "sha256")]
+    allowed_signers: Option<PathBuf>,
     /// Machines to leave as they are
     #[arg(long, value_name = "NAME", value_delimiter = ',', requires = "to")]
     skip: Vec<String>,
@@ -69,10 +75,10 @@ pub struct ClusterUpgradeArgs {
     #[arg(long, requires = "to")]
     dry_run: bool,
     /// Show the running or last upgrade, without waiting for its end
-    #[arg(long, conflicts_with_all = ["to", "sha256", "skip", "dry_run", "cancel"])]
+    #[arg(long, conflicts_with_all = ["to", "sha256", "allowed_signers", "skip", "dry_run", "cancel"])]
     status: bool,
     /// Roll the running upgrade back, or dismiss the report of a failed one
-    #[arg(long, conflicts_with_all = ["to", "sha256", "skip", "dry_run"])]
+    #[arg(long, conflicts_with_all = ["to", "sha256", "allowed_signers", "skip", "dry_run"])]
     cancel: bool,
     #[command(flatten)]
     access: KubeconfigFlags,
@@ -128,7 +134,8 @@ impl ClusterUpgradeArgs {
 
     /// Returns the verified binaries of `--to`. From a folder, it takes those for `architectures`.
     async fn binaries(&self, architectures: BTreeSet<&str>) -> Result<Vec<VerifiedBinary>> {
-        BinarySelection { checksums: &self.sha256, architectures }.resolve(&self.to).await
+        let allowed_signers = self.allowed_signers.as_deref();
+        BinarySelection { checksums: &self.sha256, allowed_signers, architectures }.resolve(&self.to).await
     }
 
     /// Checks that the flags do not ask for anything other than the running upgrade.

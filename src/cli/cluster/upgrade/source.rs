@@ -1,9 +1,10 @@
 //! Turns the values of `--to` and `--sha256` into verified binaries on this machine.
 //!
 //! **Invariant:** a file is executed only after its checksum has been compared, and a download always has a checksum.
+//! Where a key is known, that checksum comes from `--sha256` or from a list with a valid signature.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use rpc::machine::{MAX_BINARY_BYTES, local_architecture};
@@ -14,11 +15,14 @@ use url::Url;
 
 use super::binary::{self, VerifiedBinary, mebibytes};
 use super::download::{self, Download};
+use super::signature::{self, AllowedSigners};
 use crate::cli::output::{ProgressLine, note, print_warning};
 
 /// The name of the file that lists a release's checksums, in the format of `sha256sum`.
 const CHECKSUM_FILE: &str = "SHA256SUMS";
-/// Maximum size of that file, in bytes.
+/// The name of that file's signature.
+const SIGNATURE_FILE: &str = "SHA256SUMS.sig";
+/// Maximum size of each of these files, in bytes.
 const MAX_CHECKSUM_FILE_BYTES: u64 = 1 << 20;
 /// The name of a release's binary, without its architecture.
 const BINARY_PREFIX: &str = "hactl-linux-";
@@ -37,11 +41,12 @@ pub fn parse_checksum(text: &str) -> Result<String> {
 /// Returns the checksum that the release in `folder`, a URL or a path, states for its binary of this architecture.
 ///
 /// # Errors
-/// Fails if the release's SHA256SUMS cannot be read or does not list that binary.
+/// Fails if the release's SHA256SUMS cannot be read, lacks a required signature or does not list that binary.
 pub async fn release_checksum(folder: &str, architecture: &str) -> Result<String> {
     let list = BinarySource::parse(folder)?.child(CHECKSUM_FILE)?;
     let wanted = format!("{BINARY_PREFIX}{architecture}");
-    let found = list.read_checksums().await?.into_iter().find(|(_, name)| *name == wanted);
+    let signers = AllowedSigners::find(None, Path::new(signature::DEFAULT_FILE)).await?;
+    let found = list.read_checksums(signers.as_ref()).await?.into_iter().find(|(_, name)| *name == wanted);
     Ok(found.with_context(|| format!("{} does not exist or does not list {wanted}", list.name()))?.0)
 }
 
@@ -110,27 +115,51 @@ impl BinarySource {
             (Self::Url(_), name) if name.starts_with(BINARY_PREFIX) => false,
             // Servers respond with all kinds of errors to a path below a file. If the server itself is the problem,
             // the download of the file reports it.
-            (Self::Url(_), _) => self.child(CHECKSUM_FILE)?.read_checksums().await.is_ok_and(|list| !list.is_empty()),
+            (Self::Url(_), _) => {
+                self.child(CHECKSUM_FILE)?.read_checksums(None).await.is_ok_and(|list| !list.is_empty())
+            }
         })
     }
 
-    /// Reads this file as a list of checksums and file names. A file that does not exist lists nothing.
-    async fn read_checksums(&self) -> Result<Vec<(String, String)>> {
+    /// Reads this small file. Returns `None` if it does not exist.
+    async fn read(&self) -> Result<Option<Vec<u8>>> {
         let mut content = Vec::new();
         let unreadable = || format!("cannot read {}", self.name());
         match self {
             Self::Path(path) => match tokio::fs::File::open(path).await {
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
                 opened => {
                     let mut file = opened.with_context(unreadable)?.take(MAX_CHECKSUM_FILE_BYTES);
                     file.read_to_end(&mut content).await.with_context(unreadable)?;
                 }
             },
             Self::Url(url) => match Download::open(url).await? {
-                None => return Ok(Vec::new()),
+                None => return Ok(None),
                 Some(download) => download.write_to(&mut content, MAX_CHECKSUM_FILE_BYTES, &mut |_| ()).await?,
             },
         }
+        Ok(Some(content))
+    }
+
+    /// Reads this file as a list of checksums and file names, which one of the `signers` must have signed. Without
+    /// them, a file that does not exist lists nothing.
+    async fn read_checksums(&self, signers: Option<&AllowedSigners>) -> Result<Vec<(String, String)>> {
+        let content = self.read().await?;
+        if let Some(signers) = signers {
+            let missing = |file: &Self| {
+                format!(
+                    "{} requires a signed release, but {} does not exist; for a build of your own, give --sha256",
+                    signers.path.display(),
+                    file.name()
+                )
+            };
+            let content = content.as_deref().with_context(|| missing(self))?;
+            let file = self.sibling(SIGNATURE_FILE)?;
+            let signature = file.read().await?.with_context(|| missing(&file))?;
+            signers.verify(content, signature).await.with_context(|| format!("cannot verify {}", self.name()))?;
+        }
+
+        let Some(content) = content else { return Ok(Vec::new()) };
         let entry = |line: &str| {
             let (checksum, name) = line.split_once(' ')?;
             let name = name.trim().trim_start_matches('*').trim_start_matches("./");
@@ -146,6 +175,8 @@ impl BinarySource {
 pub struct BinarySelection<'a> {
     /// The values of `--sha256`. If there are any, every binary must have one of them, and SHA256SUMS is not used.
     pub checksums: &'a [String],
+    /// The value of `--allowed-signers`.
+    pub allowed_signers: Option<&'a Path>,
     /// The architectures to take from a folder. If there are none, that of this machine is taken.
     pub architectures: BTreeSet<&'a str>,
 }
@@ -227,24 +258,33 @@ impl BinarySelection<'_> {
                 origin: "--sha256".into(),
                 any_of: self.checksums.to_vec(),
                 required: true,
+                remark: String::new(),
             });
         }
         let list = source.sibling(CHECKSUM_FILE)?;
         let origin = list.name();
         let file_name = source.file_name();
-        let mut entries = list.read_checksums().await?;
+        let signers = AllowedSigners::find(self.allowed_signers, Path::new(signature::DEFAULT_FILE)).await?;
+        let mut entries = list.read_checksums(signers.as_ref()).await?;
         let is_listed = entries.iter().any(|(_, name)| *name == file_name);
         // A local file may have been renamed, so that only its checksum is in the list.
         entries.retain(|(_, name)| !is_listed || *name == file_name);
         if let BinarySource::Url(url) = source {
             let problem = if entries.is_empty() { "does not exist" } else { "does not list it" };
             ensure!(is_listed, "{} has no checksum: {origin} {problem}; give --sha256", source.name());
-            if url.scheme() == "http" && !matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")) {
-                print_warning("without HTTPS or --sha256, anyone on the network path can replace the binary");
+            let is_loopback = matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
+            if url.scheme() == "http" && !is_loopback && signers.is_none() {
+                print_warning(
+                    "without HTTPS, a signature or --sha256, anyone on the network path can replace the binary",
+                );
             }
         }
         let any_of = entries.into_iter().map(|(checksum, _)| checksum).collect();
-        Ok(ExpectedChecksums { origin, any_of, required: is_listed })
+        let remark = match &signers {
+            Some(signers) => format!(" That file is signed by a key in {}.", signers.path.display()),
+            None => format!(" No signature is verified, because {} does not exist.", signature::DEFAULT_FILE),
+        };
+        Ok(ExpectedChecksums { origin, any_of, required: is_listed || signers.is_some(), remark })
     }
 }
 
@@ -265,13 +305,15 @@ struct ExpectedChecksums {
     any_of: Vec<String>,
     /// Whether a binary with another checksum is rejected.
     required: bool,
+    /// A sentence about the signature of `origin`, with a leading space; or nothing.
+    remark: String,
 }
 
 impl ExpectedChecksums {
     /// Returns a sentence that says whether the checksum is verified.
     fn check(&self, name: &str, sha256: &str, size_bytes: u64) -> Result<String> {
         if self.any_of.iter().any(|expected| expected == sha256) {
-            return Ok(format!("Its checksum matches {}.", self.origin));
+            return Ok(format!("Its checksum matches {}.{}", self.origin, self.remark));
         }
         ensure!(
             !self.required,

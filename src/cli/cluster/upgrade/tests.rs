@@ -11,6 +11,7 @@ use rpc::pb::upgrade_status::Phase;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use super::download::Download;
+use super::signature::AllowedSigners;
 use super::source::{BinarySelection, BinarySource, parse_checksum};
 use super::{binary, is_running, report};
 
@@ -58,8 +59,14 @@ async fn serve(responses: BTreeMap<String, Vec<u8>>) -> String {
 
 /// Resolves `--to` and `--sha256` for a cluster of the foreign architecture. Returns the checksums, or the error.
 async fn resolve(to: &[String], checksums: &[String]) -> String {
+    resolve_signed(to, checksums, None).await
+}
+
+/// Like [`resolve`], with a value for `--allowed-signers`.
+async fn resolve_signed(to: &[String], checksums: &[String], allowed_signers: Option<&Path>) -> String {
     let sources: Vec<_> = to.iter().map(|text| BinarySource::parse(text).expect("a source")).collect();
-    match (BinarySelection { checksums, architectures: [foreign_architecture().0].into() }).resolve(&sources).await {
+    let selection = BinarySelection { checksums, allowed_signers, architectures: [foreign_architecture().0].into() };
+    match selection.resolve(&sources).await {
         Ok(binaries) => binaries.iter().map(|binary| format!("verified {}", binary.build.sha256)).collect(),
         Err(error) => format!("{error:#}"),
     }
@@ -151,6 +158,85 @@ async fn only_a_complete_executable_with_the_right_checksum_is_accepted() {
     let twice = resolve(&[format!("file://{folder}/release"), format!("{folder}/bare/hactl")], none).await;
     assert!(twice.contains("--to names two binaries"), "{twice}");
     assert!(resolve(&["/dev/zero".to_owned()], none).await.contains("is not a regular file"));
+}
+
+#[tokio::test]
+async fn a_known_key_admits_only_binaries_that_it_has_signed() {
+    const RELEASES: &str = r#"
+        for key in trusted other; do ssh-keygen -q -t ed25519 -N '' -f $key; done
+        echo "hactl $(cat trusted.pub)" >signers
+        for name in signed unsigned foreign altered replaced unlisted misused bare; do
+            mkdir $name
+            cp binary $name/$0
+            (cd $name; sha256sum $0 >SHA256SUMS)
+            HACTL_SIGNING_KEY=trusted sh sign $name
+        done
+        HACTL_SIGNING_KEY= sh sign unsigned
+        HACTL_SIGNING_KEY=other sh sign foreign
+        (cd altered; echo >>$0; sha256sum $0 >SHA256SUMS)
+        echo >>replaced/$0
+        echo >>unlisted/$0; mv unlisted/$0 unlisted/hactl
+        ssh-keygen -Y sign -n git -f trusted <misused/SHA256SUMS >misused/SHA256SUMS.sig
+        rm bare/SHA256SUMS*"#;
+
+    let _guard = crate::cli::tests::FORK_LOCK.lock().await;
+    let (architecture, machine) = foreign_architecture();
+    let release_name = format!("hactl-linux-{architecture}");
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::write(dir.path().join("binary"), elf(machine)).expect("a file");
+    std::fs::write(dir.path().join("sign"), include_str!("../../../../deploy/release/sign")).expect("a file");
+    let made = std::process::Command::new("sh").args(["-ec", RELEASES, &release_name]).current_dir(&dir).output();
+    assert!(made.as_ref().is_ok_and(|output| output.status.success()), "{made:?}");
+
+    let verified = format!("verified {}", sha256(&elf(machine)));
+    let cases = [
+        ("signed", verified.as_str()),
+        ("unsigned", "SHA256SUMS.sig does not exist"),
+        ("foreign", "signed by no key"),
+        ("altered", "it was altered"),
+        ("replaced", "has the wrong checksum"),
+        ("misused", "signed by no key"),
+        ("bare", "SHA256SUMS does not exist"),
+    ];
+    let mut responses = BTreeMap::new();
+    for (release, _) in cases {
+        for file in std::fs::read_dir(dir.path().join(release)).expect("a folder").flatten() {
+            let body = std::fs::read(file.path()).expect("a file");
+            responses.insert(format!("/{release}/{}", file.file_name().display()), ok_response(&body));
+        }
+    }
+    let url = serve(responses).await;
+    let folder = dir.path().display().to_string();
+    let signers = dir.path().join("signers");
+
+    for (release, expected) in cases {
+        for base in [&folder, &url] {
+            let result = resolve_signed(&[format!("{base}/{release}/")], &[], Some(&signers)).await;
+            assert!(result.contains(expected) && !result.contains("secret"), "{base}/{release}: {result}");
+        }
+    }
+    let unlisted = resolve_signed(&[format!("{folder}/unlisted/hactl")], &[], Some(&signers)).await;
+    assert!(unlisted.contains("has the wrong checksum"), "{unlisted}");
+    let own_build = resolve_signed(&[format!("{folder}/bare")], &[sha256(&elf(machine))], Some(&signers)).await;
+    assert_eq!(own_build, verified);
+}
+
+#[tokio::test]
+async fn only_a_missing_default_file_means_that_no_key_is_known() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [present, missing, broken] = ["present", "missing", "broken"].map(|name| dir.path().join(name));
+    std::fs::write(&present, "").expect("a file");
+    std::os::unix::fs::symlink(&missing, &broken).expect("a link");
+
+    for (given, default, expected) in [
+        (None, &missing, Some(None)),
+        (None, &present, Some(Some(present.clone()))),
+        (None, &broken, None),
+        (Some(missing.as_path()), &present, None),
+    ] {
+        let found = AllowedSigners::find(given, default).await.ok();
+        assert_eq!(found.map(|signers| signers.map(|signers| signers.path)), expected, "{given:?} {default:?}");
+    }
 }
 
 #[tokio::test]
