@@ -5,5 +5,5 @@ pub mod placement;
 pub mod problems;
 
 /// Node label: the ID of the join token with which the node joined. A node lacks it if no holder of a node token can
-/// have invented it: it joined as a master, or a cloud provider attested its machine.
+/// have invented it: it is a master's, or a cloud provider attested its machine.
 pub const JOIN_TOKEN_LABEL: &str = "hactl.io/join-token";

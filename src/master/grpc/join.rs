@@ -380,7 +380,9 @@ impl Registrar {
         if existing.is_none() {
             join_checks::check_new_node(state, token, &request.name)?;
             let taint = if token.names.is_empty() { None } else { Some(control::cloud::UNINITIALIZED) };
-            let token_id = if request.master || token.instance_identity { None } else { Some(token.id.as_str()) };
+            // A token for one name is how a master becomes a node.
+            let is_independent = request.master || token.instance_identity || !token.node_name.is_empty();
+            let token_id = if is_independent { None } else { Some(token.id.as_str()) };
             command = node_registration(&self.sessions, state, &request.name, &uid, taint, token_id).await?;
         }
         join_receipts::record(state, token, &join, &uid, self.now(), &mut command)?;

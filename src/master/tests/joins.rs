@@ -71,13 +71,14 @@ async fn only_the_first_joiner_can_propose_an_address_for_the_master() {
 async fn a_node_is_labelled_with_its_token_unless_it_joins_as_a_master() {
     let (one, mut client) = start_cluster().await;
     let mut api = one.api().await;
-    for (name, master) in [("worker", false), ("master", true)] {
-        let join = pb::JoinRequest { master, ..request(&mut client, name, 0).await };
+    for (name, master, node_name) in [("worker", false, ""), ("master", true, ""), ("later", false, "later")] {
+        let options = pb::CreateTokenRequest { master, node: true, node_name: node_name.into(), ..Default::default() };
+        let join = pb::JoinRequest { master, ..request_with(&mut client, name, options).await };
         send(&client, &join).await.expect("joined");
 
         let (status, node) = api.send(http::Method::GET, &format!("/api/v1/nodes/{name}"), Default::default()).await;
         let label = node["metadata"]["labels"][control::node::JOIN_TOKEN_LABEL].as_str();
-        let expected = if master { None } else { Some(join.token_id.as_str()) };
+        let expected = if name == "worker" { Some(join.token_id.as_str()) } else { None };
         assert_eq!((status, label), (StatusCode::OK, expected), "{name}");
     }
     one.stop().await;
