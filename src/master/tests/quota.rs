@@ -192,8 +192,11 @@ async fn node_status_and_lease_updates_continue_while_the_store_is_full() {
     assert_eq!(session.report(3, 500_000).await, 507, "but not without end; it is told to try again");
     assert_eq!(session.report(4, 200).await, 200, "and what shrinks is always taken");
 
-    // Deletes are accepted, and free space without operator action.
-    assert_eq!(api.send(Method::DELETE, &format!("{CONFIG_MAPS}/big-1"), json!({})).await.0, StatusCode::OK);
+    // Deletes are accepted, and free space without operator action. The Node has grown since the store was filled to
+    // the last bytes, so one object would not always make room for another of its size.
+    for name in ["big-1", "big-2"] {
+        assert_eq!(api.send(Method::DELETE, &format!("{CONFIG_MAPS}/{name}"), json!({})).await.0, StatusCode::OK);
+    }
     assert_eq!(api.create("again").await.0, StatusCode::CREATED);
     drop(session);
     one.stop().await;
