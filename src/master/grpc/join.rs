@@ -132,7 +132,8 @@ impl Registrar {
             let registration = self.join_master(&state, request, response)?;
             command.preconditions.extend(registration.preconditions);
             command.ops.extend(registration.ops);
-            if dead.is_none() && records::member(&state, response.member_id).is_none() {
+            let is_replacement = dead.is_some() || fills_vacancy(&state, request, self.config.epoch);
+            if !is_replacement && records::member(&state, response.member_id).is_none() {
                 added_member = Some(response.member_id);
             }
         }
@@ -444,6 +445,21 @@ impl Registrar {
         response.data_keys = self.keys.to_json().map_err(invalid_argument)?.into();
         Ok(command)
     }
+}
+
+/// Returns whether a joining master takes a place that a removal, a restore or a recovery has left vacant.
+fn fills_vacancy(state: &State, request: &pb::JoinRequest, epoch: u64) -> bool {
+    // Only a former master states an epoch. A restored snapshot may be older than its join.
+    if epoch > 1 && request.epoch != 0 {
+        return true;
+    }
+
+    let members = records::members(state);
+    let is_taken = |name: &str| members.iter().any(|(_, member)| !member.removed && member.name == name);
+    members.iter().any(|(id, member)| {
+        let is_target = member.name == request.replaces || id.to_string() == request.replaces;
+        is_target && !is_taken(&member.name)
+    })
 }
 
 /// Returns why a port of a joining master cannot be reached. The result is empty if it can, or if there is no such

@@ -6,14 +6,18 @@ type Client = pb::cluster_client::ClusterClient<tonic::transport::Channel>;
 
 async fn start_cluster() -> (RunningTestMaster, Client) {
     let master = start_first_master_with(|config| config.name = "node-1".into()).await;
+    wait_for_registration(&master).await;
+    let client = master.cluster_client().await;
+    (master, client)
+}
+
+async fn wait_for_registration(master: &RunningTestMaster) {
     let started = async {
         while !crate::config::BootstrapFile::load(&master.config.data_dir).expect("readable").started {
             master.wait_for_leader().await;
         }
     };
     tokio::time::timeout(TIMEOUT, started).await.expect("the first member registers in time");
-    let client = master.cluster_client().await;
-    (master, client)
 }
 
 /// Returns a request to join as the node `name`, with a new token. The nonce depends only on the name.
@@ -160,6 +164,45 @@ async fn a_token_adds_no_more_masters_than_its_limit() {
     let listed = client.list_tokens(pb::ListTokensRequest {}).await.expect("a list").into_inner().tokens;
     assert_eq!((listed[0].masters_left, listed[0].nodes_left), (Some(0), Some(2)));
     one.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_used_up_token_still_fills_the_place_of_a_former_master() {
+    for epoch in [1, 2] {
+        let one = start_first_master_with(|config| {
+            config.name = "node-1".into();
+            config.epoch = epoch;
+            // The master issues another, for this epoch.
+            std::fs::remove_file(config.data_dir.join("pki/peer.pem")).expect("removed");
+        })
+        .await;
+        wait_for_registration(&one).await;
+        let mut client = one.cluster_client().await;
+        let options = pb::CreateTokenRequest { master: true, masters_max: 1, ..Default::default() };
+        let valid = pb::JoinRequest { master: true, node: false, ..request_with(&mut client, "", options).await };
+        let first = pb::JoinRequest { member_name: "a".into(), nonce: "first".into(), ..valid.clone() };
+        let (_, member_id) = send(&client, &first).await.expect("joined");
+        client.leave(pb::LeaveRequest { member_id, node: String::new() }).await.expect("removed");
+
+        let removed_id = member_id.to_string();
+        for (case, name, replaces, known_epoch, is_admitted) in [
+            ("a new master", "b", "", 0, false),
+            ("a removed master", "a", "a", 0, true),
+            ("a place that is taken again", "c", removed_id.as_str(), 0, false),
+            ("a master that a snapshot does not know", "d", "", epoch, epoch > 1),
+        ] {
+            let join = pb::JoinRequest {
+                member_name: name.into(),
+                nonce: name.into(),
+                replaces: replaces.into(),
+                epoch: known_epoch,
+                ..valid.clone()
+            };
+            let expected = if is_admitted { Ok(()) } else { Err(tonic::Code::PermissionDenied) };
+            assert_eq!(send(&client, &join).await.map(drop), expected, "{case} in epoch {epoch}");
+        }
+        one.stop().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
