@@ -234,6 +234,8 @@ codes! {
         MasterDamaged: Degraded,
         /// The whole database is older than what a node has followed, so no master holds the newer data.
         DatabaseRolledBack: Outage,
+        /// A node claims, without proof, to have followed a later revision than the database holds.
+        NodeAhead: Degraded,
         /// A master and the leader cannot reach each other.
         MasterCutOff: Degraded,
         /// A master runs but does not serve every request, and no other problem explains it.

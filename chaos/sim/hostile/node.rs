@@ -121,6 +121,7 @@ impl HostileNode {
             revision: if self.number == 2 { u64::MAX } else { 0 },
             node_json: encode(&self.node(&self.victims[0], &address)),
             epoch_proof: Bytes::from_static(b"forged"),
+            revision_proof: "forged".to_owned(),
             wire_version: rpc::version::WIRE,
             wire_needs: rpc::version::OLDEST,
             instance: name(self.number),

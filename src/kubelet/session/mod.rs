@@ -326,12 +326,14 @@ impl KubeletSession {
         let machine = self.claim.current();
         let opening = async {
             let (up, outgoing) = mpsc::channel(64);
-            let (epoch, revision) = self.store.position();
+            let (epoch, revision, revision_proof) =
+                self.store.read_checkpoint(|saved| (saved.epoch, saved.revision, saved.revision_proof.clone()));
             let hello = pb::Hello {
                 node: self.node_name.clone(),
                 uid: self.node_uid.clone(),
                 epoch,
                 revision,
+                revision_proof,
                 node_json: self.node.borrow().clone(),
                 epoch_proof: self.store.epoch_proof().into(),
                 wire_version: rpc::version::WIRE,

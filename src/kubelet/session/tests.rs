@@ -185,6 +185,7 @@ fn assignment(revision: u64) -> pb::Assignment {
     pb::Assignment {
         epoch: 1,
         revision,
+        revision_proof: format!("proof of {revision}"),
         full: true,
         objects: vec![object],
         pod_cidr: "198.18.255.0/28".into(),
@@ -423,6 +424,7 @@ async fn a_session_resumes_and_an_invalid_resume_is_not_applied() {
 
     // The first pod is only named, in the first of two parts. The status of a second one shows that both were applied.
     let (down, hello) = master.welcome().await;
+    assert_eq!((hello.revision, hello.revision_proof.as_str()), (7, "proof of 7"));
     let unchanged = hello.resume.expect("an offer").objects;
     let mut last = assignment(8);
     let pod = &mut last.objects[0];

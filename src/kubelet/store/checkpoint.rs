@@ -200,6 +200,9 @@ pub struct KubeletCheckpoint {
     pub epoch_proof: String,
     /// Revision of the last applied assignment.
     pub revision: u64,
+    /// The masters' proof of that revision, which shows a rolled-back master that it has lost data.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub revision_proof: String,
     /// The node's pod CIDR, or empty if none is assigned yet.
     pub pod_cidr: String,
     /// The node's IPv6 pod CIDR, or empty if it has none.

@@ -376,6 +376,7 @@ impl SessionManager {
             older.ended.cancel();
         }
 
+        let prover = rollback::Prover { encryptor: deps.encryptor.clone(), uid: uid.clone() };
         let (assignments, assignment_stream) = mpsc::channel(1);
         let session = Session {
             sessions: self.clone(),
@@ -391,6 +392,7 @@ impl SessionManager {
 
         let assignments = ReceiverStream::new(assignment_stream)
             .filter(move |_| std::future::ready(!is_ahead))
+            .map(move |assignment| prover.add_proof(assignment))
             .map(|assignment| Ok(pb::MasterMessage { message: Some(Down::Assignment(assignment)) }));
         // All other messages take priority over assignments, which can be large.
         let first = |(): &mut ()| PollNext::Left;

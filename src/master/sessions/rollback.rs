@@ -4,12 +4,16 @@
 //! revisions, and stop the pods that the store has forgotten. Only the operator can accept that loss, by starting a new
 //! epoch. The finding is stored, because the store's revision soon overtakes the node's.
 //!
-//! **Invariant:** a node that lies about its revision affects only itself and the status.
+//! Each assignment carries a proof of its revision, which only a master can make, and the node returns it in its Hello.
+//!
+//! **Invariant:** a node that lies about its revision affects only itself, and the status blames only that node.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-use problem::{Code, Problem};
+use control::context::SecretEncryptor;
+use problem::{Code, Problem, Subject};
 use rpc::pb;
 use serde::{Deserialize, Serialize};
 use state::resource::NODES;
@@ -30,6 +34,9 @@ struct Finding {
     epoch: u64,
     node_revision: Revision,
     store_revision: Revision,
+    /// Whether the node had a valid proof of `node_revision`.
+    #[serde(default)]
+    is_proven: bool,
 }
 
 impl Finding {
@@ -37,6 +44,41 @@ impl Finding {
     fn is_current(&self, state: &State, node: &str, epoch: u64) -> bool {
         self.epoch == epoch && state.get(&Key::node(node)).is_some_and(|node| node.header.uid == self.uid)
     }
+}
+
+/// Adds the proofs to the assignments of the Node `uid`. A proof is a key's ID and the authentication tag of a
+/// [`statement`]. It uses the keys for Secrets, because all masters have them and they are not in the store.
+pub(super) struct Prover {
+    pub encryptor: Arc<dyn SecretEncryptor>,
+    pub uid: String,
+}
+
+impl Prover {
+    /// Sets `revision_proof` in the last part of an assignment. Pods do not wait for a key that this master lacks.
+    pub fn add_proof(&self, mut assignment: pb::Assignment) -> pb::Assignment {
+        if assignment.is_partial {
+            return assignment;
+        }
+        match self.encryptor.encrypt(&statement(&self.uid, assignment.epoch, assignment.revision), &[]) {
+            Ok(Some((key, tag))) => assignment.revision_proof = format!("{key}:{}", hex::encode(tag)),
+            Ok(None) => {}
+            Err(error) => tracing::debug!(%error, "failed to prove the revision of an assignment"),
+        }
+        assignment
+    }
+}
+
+/// Returns the text that a proof authenticates. It names the Node, so that no other can present the proof.
+fn statement(uid: &str, epoch: u64, revision: Revision) -> String {
+    format!("node {uid} was sent revision {revision} of epoch {epoch}")
+}
+
+/// Returns whether a master has sent the node the revision that it claims. A key that was made after the rolled-back
+/// disk's image cannot be checked.
+fn has_valid_proof(encryptor: &dyn SecretEncryptor, hello: &pb::Hello) -> bool {
+    let Some((key, tag)) = hello.revision_proof.rsplit_once(':') else { return false };
+    let Ok(tag) = hex::decode(tag) else { return false };
+    encryptor.decrypt(key, &statement(&hello.uid, hello.epoch, hello.revision), &tag).is_ok()
 }
 
 /// The first confirmed state of this process. While it is the only master, a node that it has not served yet cannot
@@ -107,7 +149,9 @@ impl SessionManager {
             limit
         };
 
-        let finding = Finding { uid: hello.uid.clone(), epoch, node_revision: hello.revision, store_revision };
+        let is_proven = has_valid_proof(&*self.0.deps.encryptor, hello);
+        let finding =
+            Finding { uid: hello.uid.clone(), epoch, node_revision: hello.revision, store_revision, is_proven };
         let command = records::command(Vec::new(), records::put(key, &finding, false, self.now()), self.now());
         records::check_applied(records::propose(self.replica(), command).await?)?;
         tracing::error!("{}", describe(state, &hello.node, &finding));
@@ -115,15 +159,29 @@ impl SessionManager {
     }
 }
 
-/// Describes the rollback and its remedy, if a node has followed revisions of `epoch` that `state` has lost.
+/// Describes one node that is ahead of `state` in `epoch`: as `DatabaseRolledBack` if any has a proof, or else as
+/// `NodeAhead`.
 pub fn problem(state: &State, epoch: u64) -> Option<Problem> {
-    state.list(FINDINGS, None).find_map(|(key, record)| {
-        let finding: Finding = records::spec(record)?;
-        finding.is_current(state, &key.name, epoch).then(|| describe(state, &key.name, &finding))
-    })
+    let stored = state.list(FINDINGS, None).filter_map(|(key, record)| Some((key, records::spec::<Finding>(record)?)));
+    let current = stored.filter(|(key, finding)| finding.is_current(state, &key.name, epoch));
+    let (key, finding) = current.min_by_key(|(_, finding)| !finding.is_proven)?;
+    Some(describe(state, &key.name, &finding))
 }
 
 fn describe(state: &State, node: &str, finding: &Finding) -> Problem {
+    if !finding.is_proven {
+        let message = format!(
+            "node {node} claims without proof to have followed revision {}, but the database held only {}. It gets \
+             no changes",
+            finding.node_revision, finding.store_revision
+        );
+        let remedy = format!(
+            "If the masters run from older copies of their disks, see docs/troubleshooting.md#nodeahead. Otherwise the \
+             node is faulty or compromised: `kubectl delete node {node}`"
+        );
+        return Problem::new(Code::NodeAhead, message, remedy).about(Subject::node(node));
+    }
+
     let masters = master_names(state);
     let place = match masters.as_slice() {
         [only] => only.as_str(),

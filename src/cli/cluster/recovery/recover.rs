@@ -162,7 +162,7 @@ impl ClusterRecoverArgs {
             println!("\nA recovery of this member was interrupted; this completes it.");
             replace::reject_if_another_leads(data_dir, installation).await?;
         } else if others.is_empty() && rollback::problem(&survey.state, installation.epoch).is_some() {
-            println!("\nThis master was rolled back. The nodes will stop the pods that it does not know.");
+            println!("\nA node is ahead of this master. The nodes will stop the pods that it does not know.");
         } else {
             if !is_superseded {
                 reject_if_quorum_is_reachable(&survey, &others)?;
@@ -186,8 +186,9 @@ impl ClusterRecoverArgs {
             bail!("the master of {} is running but does not respond; stop it, then run this again", data_dir.display());
         };
         let problems = rpc::problem::decode(&status.problems);
-        let is_rolled_back = status.members.len() == 1
-            && problems.iter().flat_map(Problem::flatten).any(|problem| problem.code == Code::DatabaseRolledBack);
+        // The operator may know of a rollback that no node can prove.
+        let is_ahead = |problem: &Problem| matches!(problem.code, Code::DatabaseRolledBack | Code::NodeAhead);
+        let is_rolled_back = status.members.len() == 1 && problems.iter().flat_map(Problem::flatten).any(is_ahead);
         if !is_rolled_back && let Some(leader) = admin::leader_name(&status) {
             bail!(
                 "{leader} is the leader, so a majority of the masters is alive and no recovery is needed. Nothing was \

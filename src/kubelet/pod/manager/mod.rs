@@ -212,6 +212,7 @@ impl PodManager {
             }
             checkpoint.epoch = assignment.epoch;
             checkpoint.revision = assignment.revision;
+            checkpoint.revision_proof.clone_from(&assignment.revision_proof);
             checkpoint.awaits_assignment = false;
             if !assignment.pod_cidr.is_empty() {
                 checkpoint.pod_cidr.clone_from(&assignment.pod_cidr);

@@ -39,6 +39,14 @@ fn sessions_with_services(state: State, services: control::Services) -> (Session
 }
 
 fn sessions_on(replica: Replica, services: control::Services) -> (SessionManager, SessionWatchSenders) {
+    sessions_with_encryptor(replica, services, Arc::new(PlaintextTestEncryptor))
+}
+
+fn sessions_with_encryptor(
+    replica: Replica,
+    services: control::Services,
+    encryptor: Arc<dyn SecretEncryptor>,
+) -> (SessionManager, SessionWatchSenders) {
     let senders = SessionWatchSenders::default();
     let parts = SessionDependencies {
         replica,
@@ -52,7 +60,7 @@ fn sessions_on(replica: Replica, services: control::Services) -> (SessionManager
         seeds: Arc::new(SeedGenerator::new(1)),
         settings: watch::channel(Arc::default()).1,
         services: Arc::new(services),
-        encryptor: Arc::new(PlaintextTestEncryptor),
+        encryptor,
         epochs: None,
         other_masters: None,
         shutdown: CancellationToken::new(),
