@@ -60,4 +60,4 @@ pub(crate) use self::readiness::{STATUS_UNKNOWN_REASON, clear_saved_conditions};
 pub use self::suspects::{PingTargets, ProbeOrder, ProbeResult, pod_addresses};
 pub use self::verdict::{DEGRADED, Health, UNSTEADY, Verdict};
 pub(crate) use self::verdict::{is_shutting_down, is_stalled, ready_condition};
-pub(crate) use self::witnesses::witnessed_since;
+pub(crate) use self::witnesses::{is_senior_to, witnessed_since};

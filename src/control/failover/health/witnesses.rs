@@ -48,6 +48,11 @@ pub(crate) fn witnessed_since(state: &State, name: &str) -> Option<Revision> {
     others.map(|(_, node)| Origin::of(node).rank()).min()
 }
 
+/// Returns whether a Node is independent, or has joined before `revision`.
+pub(crate) fn is_senior_to(node: &Record, revision: Revision) -> bool {
+    Origin::of(node).rank() < revision
+}
+
 /// The origins of all nodes.
 #[derive(Debug, Default)]
 pub(super) struct Witnesses {

@@ -29,6 +29,7 @@ use super::node::{NodeInfo, PodInfo};
 use super::pod::PodBeingScheduled;
 use super::scores::{FeasibleNode, NodePreferenceScore};
 use super::{BASE_ATTEMPT_COST, Scheduler, WorkloadView, filters};
+use crate::failover::health;
 use crate::images::{self, ImageRecord};
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
 use crate::object::{quarantine, query, record, write};
@@ -257,7 +258,14 @@ impl Scheduler {
 
         if cx.settings.spare_images && workload.can_move() && !images.images.is_empty() {
             let known = Vec::from_iter(images.spare.iter().map(|spare| spare.node.as_str()));
-            let fits = self.replacement_nodes(state, key, current, object.raw(), &known, cx);
+            let mut fits = self.replacement_nodes(state, key, current, object.raw(), &known, cx);
+            if !images.pull_secrets.is_empty() {
+                // An older node could have been given the pod itself. A newer one may have joined to get its Secrets.
+                fits.retain(|fit| {
+                    let node = state.get(&Key::node(&self.cache.nodes[fit.node].name));
+                    node.is_some_and(|node| health::is_senior_to(node, current.created))
+                });
+            }
             let choice = spare::Choice { state, cluster: &self.cache, workload, usable: usable_ids(images, &object) };
             choice.update(images, &PodInfo::from_record(key, current), fits, cx.now_ms());
         }

@@ -12,6 +12,7 @@ use state::resource::{DEPLOYMENTS, EVENTS, JOBS, NODES, PODS, SECRETS};
 
 use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
 use crate::images::{self, ImageRecord};
+use crate::node::JOIN_TOKEN_LABEL;
 use crate::node::placement::ZONE;
 use crate::object::header::PodHeader;
 use crate::object::json;
@@ -173,6 +174,31 @@ fn a_better_zone_does_not_attract_a_copy_with_its_secrets() {
     cluster.run(10);
     assert_eq!(cluster.holder().as_deref(), Some("a2"));
     assert_eq!(cluster.requests.len(), 1);
+}
+
+#[test]
+fn a_node_that_joined_with_a_token_gets_no_pull_secrets_of_an_older_pod() {
+    let private = json!({"imagePullSecrets": [{"name": "login"}]});
+    for (spec, has_token, is_asked) in [(&private, true, false), (&private, false, true), (&json!({}), true, true)] {
+        let mut cluster = Cluster::new(1);
+        cluster.deploy(1, spec.clone());
+        let mut late = node("late");
+        if has_token {
+            json::set_entry(&mut late, "metadata.labels", JOIN_TOKEN_LABEL, "a".into());
+        }
+        let late = cluster.world.create(NODES, late);
+        cluster.run(10);
+        assert_eq!(!cluster.requests.is_empty(), is_asked, "{spec} {has_token}");
+
+        // The next pod runs on the first node again, and is newer than the second.
+        cluster.world.change(&late, "spec.unschedulable", true.into());
+        let (pod, _) = cluster.world.pods().remove(0);
+        cluster.world.delete(&pod);
+        cluster.run(2);
+        cluster.world.change(&late, "spec.unschedulable", false.into());
+        cluster.run(10);
+        assert_eq!(cluster.holder().as_deref(), Some("late"), "{spec} {has_token}");
+    }
 }
 
 #[test]
