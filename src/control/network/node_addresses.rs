@@ -10,7 +10,7 @@ use objects::ip::{IpFamily, PerFamily};
 use objects::typed::{self, items, text};
 use problem::{Code, Problem};
 use state::resource::NODES;
-use state::{Key, Record, Revision, State};
+use state::{Key, Record, State};
 
 use crate::object::header::NodeHeader;
 use crate::object::{conditions, record};
@@ -27,7 +27,6 @@ const EXTERNAL_IP: &str = "ExternalIP";
 /// A Ready node that may get traffic from outside.
 #[derive(PartialEq)]
 pub(crate) struct ServingNode {
-    created: Revision,
     internal: PerFamily<IpAddr>,
     external: PerFamily<IpAddr>,
     /// Whether the edge has the HTTP port. A pod or a program on the node may have taken it.
@@ -44,13 +43,11 @@ impl ServingNode {
             return None;
         }
 
-        let created = node.created;
         let node = record::decode_or_skip::<Node>(node)?;
         let status = node.status.as_ref()?;
         let raised = conditions::find(&status.conditions, problem::node::INGRESS).filter(|one| one.status == "True");
         let code = raised.map(|condition| Code::from_name(text(&condition.reason)));
         Some(Self {
-            created,
             internal: addresses(&node, INTERNAL_IP).collect(),
             external: addresses(&node, EXTERNAL_IP).collect(),
             has_http: code != Some(Code::HTTPPortInUse),
@@ -80,21 +77,26 @@ fn lost_ports(node: &Node) -> Option<BTreeSet<String>> {
     Some(ports.split(", ").map(String::from).collect())
 }
 
-/// Iterates over the serving nodes, by name.
+/// Iterates over the serving nodes, oldest first. It orders all Nodes, but decodes only those that are consumed.
 pub(crate) fn serving(state: &State) -> impl Iterator<Item = ServingNode> {
-    state.list(NODES, None).filter_map(|(_, node)| ServingNode::read(node))
+    serving_among(state.list(NODES, None).map(|(_, node)| &**node).collect())
 }
 
-/// Returns the addresses to publish: of the oldest nodes the external one, or else the internal one. If the Node of one
-/// of the `masters` has an external address in a family, internal ones are only the last resort.
+/// Like [`serving`], for some of the Nodes.
+pub(crate) fn serving_among(mut nodes: Vec<&Record>) -> impl Iterator<Item = ServingNode> {
+    nodes.sort_by_key(|node| node.created);
+    nodes.into_iter().filter_map(ServingNode::read)
+}
+
+/// Returns the addresses to publish: of the first `nodes` the external one, or else the internal one. If the Node of
+/// one of the `masters` has an external address in a family, internal ones are only the last resort.
 pub(crate) fn select(
     state: &State,
     masters: &[String],
     nodes: impl Iterator<Item = ServingNode>,
     families: &[IpFamily],
 ) -> BTreeSet<IpAddr> {
-    let mut nodes = Vec::from_iter(nodes.take(MAX_CANDIDATES));
-    nodes.sort_by_key(|node| node.created);
+    let nodes = Vec::from_iter(nodes.take(MAX_CANDIDATES));
     let masters = masters.iter().filter_map(|name| state.get(&Key::node(name)));
     let has_public_master = |family: IpFamily| {
         let mut decoded = masters.clone().filter_map(|node| record::decode_or_skip::<Node>(node));
@@ -117,14 +119,23 @@ pub(crate) fn select(
 /// Returns the `listed` addresses without those of excluded nodes, which have closed their ports. The others stay in a
 /// status while no node seems to serve: the masters may be the ones cut off, and an empty list deletes DNS records.
 pub(crate) fn without_excluded(state: &State, listed: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
-    let mut kept = listed.clone();
-    for (_, node) in state.list(NODES, None).filter(|(_, node)| node.header.labels.contains_key(EXCLUDED_LABEL)) {
-        let Some(node) = record::decode_or_skip::<Node>(node) else { continue };
-        for address in addresses(&node, INTERNAL_IP).chain(addresses(&node, EXTERNAL_IP)) {
-            kept.remove(&address);
+    let listed_of = |is_excluded: bool| {
+        let nodes = state.list(NODES, None).map(|(_, node)| node);
+        let mut found = BTreeSet::new();
+        for node in nodes.filter(|node| node.header.labels.contains_key(EXCLUDED_LABEL) == is_excluded) {
+            let Some(node) = record::decode_or_skip::<Node>(node) else { continue };
+            let own = addresses(&node, INTERNAL_IP).chain(addresses(&node, EXTERNAL_IP));
+            found.extend(own.filter(|address| listed.contains(address)));
         }
+        found
+    };
+
+    let mut closed = listed_of(true);
+    if !closed.is_empty() {
+        // An excluded node can report the ExternalIP of another.
+        closed = &closed - &listed_of(false);
     }
-    kept
+    listed - &closed
 }
 
 /// Returns the name of the node for each internal and external address. It decodes all Nodes, and skips damaged ones.

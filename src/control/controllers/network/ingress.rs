@@ -83,7 +83,8 @@ fn addresses_of_nodes(
     ingress: &Ingress,
     service: &Service,
 ) -> Option<BTreeSet<IpAddr>> {
-    if node_addresses::serving(state).next().is_none() {
+    let mut serving = node_addresses::serving(state).peekable();
+    if serving.peek().is_none() {
         let points = items(&ingress.status.as_ref()?.load_balancer.as_ref()?.ingress);
         let listed = BTreeSet::from_iter(points.iter().filter_map(|point| text(&point.ip).parse::<IpAddr>().ok()));
         let kept = node_addresses::without_excluded(state, &listed);
@@ -91,7 +92,7 @@ fn addresses_of_nodes(
     }
 
     let has_tls = ingress.spec.as_ref().is_some_and(|spec| !items(&spec.tls).is_empty());
-    let nodes = node_addresses::serving(state).filter(|node| node.serves_site(has_tls));
+    let nodes = serving.filter(|node| node.serves_site(has_tls));
     Some(node_addresses::select(state, masters, nodes, &network::service_families(service)))
 }
 

@@ -328,7 +328,8 @@ fn serving_addresses(
     let is_local = service.spec.as_ref().is_some_and(|spec| text(&spec.external_traffic_policy) == "Local");
     if is_local && *key != ingress::service_key() && gateway_of(state, key).is_none() {
         let names = endpoint_nodes(state, key)?;
-        let nodes = names.iter().filter_map(|name| state.get(name)).filter_map(|node| ServingNode::read(node));
+        let records = names.iter().filter_map(|name| state.get(name)).map(|node| &**node);
+        let nodes = node_addresses::serving_among(records.collect());
         return Ok(node_addresses::select(state, masters, nodes.filter(has_ports), &families));
     }
 

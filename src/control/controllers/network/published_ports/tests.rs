@@ -110,6 +110,23 @@ fn no_status_keeps_the_address_of_an_excluded_node() {
 }
 
 #[test]
+fn an_excluded_node_removes_no_address_of_another_from_a_status() {
+    let mut world = world();
+    let service = create(&mut world, "db", &[5432]);
+    let liar = Key::node("node-3");
+    world.edit(&liar, |node| node["metadata"]["labels"][node_addresses::EXCLUDED_LABEL] = "".into());
+    let claimed = json!(BOTH.map(|address| json!({"type": "ExternalIP", "address": address})));
+    world.put(&with(world.object(&liar), "status.addresses", claimed), &liar);
+
+    for node in ["node-1", "node-2"].map(Key::node) {
+        let conditions = json!([{"type": "Ready", "status": "False"}]);
+        world.put(&with(world.object(&node), "status.conditions", conditions), &node);
+    }
+    world.settle();
+    assert_eq!(addresses(&world, &service), BOTH);
+}
+
+#[test]
 fn a_local_service_lists_only_the_nodes_of_its_endpoints() {
     let mut world = world();
     let key = create(&mut world, "db", &[5432]);
@@ -252,7 +269,7 @@ fn a_nodes_report_does_not_displace_the_addresses_of_others() {
     let honest = addresses(&world, &key);
     assert_eq!(honest, ["198.51.100.3", BOTH[0], BOTH[1]]);
 
-    for index in 1..=10 {
+    for index in 1..=40 {
         let external = json!([{"type": "ExternalIP", "address": format!("192.0.2.{index}")}]);
         let liar = world.create(state::resource::NODES, crate::harness::node(&format!("a{index}")));
         world.settle();
