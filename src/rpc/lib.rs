@@ -58,6 +58,7 @@ pub mod pki;
 pub mod problem;
 pub mod readiness;
 pub mod resume;
+pub mod rotation;
 pub mod revocation;
 pub mod routes;
 pub mod service_cost;

@@ -6,6 +6,7 @@ use anyhow::Result;
 use base::backoff::Backoff;
 use rpc::pb;
 use rpc::pb::rotate_request::What;
+use rpc::rotation::{INTERRUPTED, explain_interruption};
 
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
@@ -89,11 +90,11 @@ pub async fn run_rotation(access: &KubeconfigFlags, what: What) -> Result<()> {
     };
 
     line.update_on_terminal("rotating");
-    while let Some(progress) = steps.message().await.map_err(admin::rpc_error)? {
+    while let Some(progress) = steps.message().await.map_err(explain_interruption).map_err(admin::rpc_error)? {
         if progress.done {
             return Ok(());
         }
         line.println(&progress.step);
     }
-    anyhow::bail!("the leader was lost during the rotation; run the same command again to resume")
+    anyhow::bail!(INTERRUPTED)
 }

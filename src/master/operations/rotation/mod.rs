@@ -5,12 +5,13 @@ pub(crate) mod ca_rotation;
 pub(crate) mod encryption_keys;
 
 use control::object::reserved;
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use jiff::Timestamp;
 use replica::Replica;
 use rpc::pb::{self, rotate_request::What};
 use rpc::peer::TrafficClass;
+use rpc::rotation::explain_interruption;
 use state::resource::SECRETS;
 use state::{Command, StoreTransactionOp};
 use tokio::runtime::Handle;
@@ -57,8 +58,8 @@ impl Rotations {
         }
         let leader = self.members.remote_leader().ok_or_else(|| Status::unavailable("no leader; try again"))?;
         let mut client = self.members.client(&leader, TrafficClass::General);
-        let steps = client.rotate(pb::RotateRequest { what: what.into() }).await?.into_inner();
-        Ok(steps.boxed())
+        let response = client.rotate(pb::RotateRequest { what: what.into() }).await.map_err(explain_interruption)?;
+        Ok(response.into_inner().map_err(explain_interruption).boxed())
     }
 
     /// Starts a rotation on this master, which must be the leader. The rotation continues if the client disconnects.
