@@ -34,10 +34,12 @@ pub enum JoinConnectError {
         cause: String,
     },
     #[error(
-        "{address} is not a master of the cluster this token was made for (its CAs differ from the token's pin); the secret was \
-         not sent. Check the address, and take a token of that cluster from `hactl cluster token create`"
+        "{address} is not a master of the cluster this token was made for, or the token is older than that cluster's \
+         last `hactl cluster rotate-credentials` (its CAs differ from the token's pin); the secret was not sent. Check \
+         the address, and create a new token with `hactl cluster token create`"
     )]
-    /// The server's CA certificates do not match the token's pin, and it does not know the token.
+    /// The server's CA certificates do not match the token's pin, and it does not know the token. A rotation of all
+    /// credentials also deletes the tokens, so its cluster cannot be told from another.
     WrongCluster {
         /// The API address (`host:port`) that was contacted.
         address: String,

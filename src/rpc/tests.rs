@@ -423,6 +423,7 @@ async fn joining_rejects_a_cluster_that_the_token_does_not_pin() {
     let address = serve_issuers(&stranger, stranger.bundles.clone(), crate::version::WIRE).await;
     let error = crate::join::connect(&address, &token).await.expect_err("another cluster");
     assert!(matches!(error, crate::join::JoinConnectError::WrongCluster { .. }), "{error}");
+    assert!(error.to_string().contains("rotate-credentials"), "{error}");
 
     // This server returns the right CA certificates, but its own certificate is not signed by them.
     let address = serve_issuers(&stranger, pki.bundles.clone(), crate::version::WIRE).await;
