@@ -19,8 +19,8 @@ use crate::spec::container;
 use crate::util::blocking;
 use crate::volumes;
 
-/// Maximum bytes that are read from an image's `/etc/passwd`. The rest is ignored.
-const MAX_PASSWD_BYTES: u64 = 1 << 20;
+/// Maximum bytes that are read from an image's `/etc/passwd`. The runtime creates no container with more.
+const MAX_PASSWD_BYTES: u64 = 3 << 20;
 /// Maximum size of the archive of an image's `/etc/passwd`, in bytes. A larger file or directory at that path is an
 /// error.
 const MAX_PASSWD_ARCHIVE_BYTES: u64 = 16 << 20;

@@ -14,7 +14,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{Reader, UserFileError, check_root};
+use super::{Descriptors, Reader, UserFileError, check_root};
 use crate::runtime::docker::{DockerRuntime, REQUEST_TIMEOUT_SECONDS, cgroup};
 use crate::runtime::processes::{self, is_in_container};
 use crate::runtime::{Error, Result};
@@ -104,6 +104,7 @@ fn cannot_exec(cause: impl std::fmt::Display) -> Error {
 fn check_inside(pid: i32, id: &str) -> Result<()> {
     static WARNING: Once = Once::new();
 
+    let descriptors = Descriptors::open().map_err(cannot_exec)?;
     let entered = enter(pid, id);
     if entered.is_err() && (pid == 0 || processes::state(pid) == Some('Z')) {
         return Err(Error::Conflict("the container has exited".to_owned()));
@@ -119,7 +120,7 @@ fn check_inside(pid: i32, id: &str) -> Result<()> {
     };
 
     let error = |error: UserFileError| cannot_exec(format!("its {error}"));
-    check_root(Path::new("."), Reader::Dockerd).map_err(error)?;
+    check_root(Path::new("."), Reader::Dockerd(&descriptors)).map_err(error)?;
     check_root(Path::new("/"), Reader::RuncInit).map_err(error)
 }
 

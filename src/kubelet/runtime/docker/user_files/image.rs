@@ -11,11 +11,13 @@ use std::sync::Arc;
 
 use bollard::container::PathStatResponse;
 use bollard::models::DriverData;
-use bollard::query_parameters::ContainerArchiveInfoOptions;
+use bollard::query_parameters::{ContainerArchiveInfoOptions, DownloadFromContainerOptions};
+use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use super::{Defect, MAX_BYTES, PATHS, Reader, UserFileError, check_file};
+use super::content::Counts;
+use super::{Defect, MAX_BYTES, PATHS, SMALL_BYTES, UserFileError, file_size};
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::{ContainerConfig, Error, Result, RuntimeService, label};
 use crate::util::blocking;
@@ -24,6 +26,8 @@ use crate::util::blocking;
 const MAX_RESULTS: usize = 1024;
 /// The bits of Go's `FileMode` for a symbolic link, a device, a FIFO, a socket and an irregular file.
 const GO_MODE_SPECIAL: u32 = (1 << 27) | (1 << 26) | (1 << 25) | (1 << 24) | (1 << 19);
+/// The bit of Go's `FileMode` for a directory.
+const GO_MODE_DIR: u32 = 1 << 31;
 
 /// The result for one image. It is empty until a check has completed.
 type ImageCheck = OnceCell<Option<UserFileError>>;
@@ -103,16 +107,34 @@ impl DockerRuntime {
         if stat.link_target.contains(char::REPLACEMENT_CHARACTER) {
             return Ok(Some(Defect::Link));
         }
+        let mut path = path.to_owned();
         if !stat.link_target.is_empty() {
-            let Some(target) = self.stat(id, &stat.link_target).await? else { return Ok(None) };
+            path.clone_from(&stat.link_target);
+            let Some(target) = self.stat(id, &path).await? else { return Ok(None) };
             stat = target;
         }
 
         if stat.file_mode & GO_MODE_SPECIAL != 0 {
             return Ok(Some(Defect::Special));
         }
+        if stat.file_mode & GO_MODE_DIR != 0 || stat.size.unsigned_abs() <= SMALL_BYTES {
+            return Ok(None);
+        }
         if stat.size.unsigned_abs() > MAX_BYTES {
             return Ok(Some(Defect::TooLarge));
+        }
+        self.defect_of_content(id, path).await
+    }
+
+    /// Counts the archive of a file as it arrives. Its header can only add to the counts.
+    async fn defect_of_content(&self, id: &str, path: String) -> Result<Option<Defect>> {
+        let options = DownloadFromContainerOptions { path };
+        let mut parts = self.client_for(id).await?.download_from_container(id, Some(options)).boxed();
+        let mut counts = Counts::default();
+        while let Some(part) = parts.next().await {
+            if let Err(defect) = counts.add(&part.map_err(|e| self.error(e))?) {
+                return Ok(Some(defect));
+            }
         }
         Ok(None)
     }
@@ -130,7 +152,7 @@ impl DockerRuntime {
     }
 }
 
-/// Returns whether this process sees all layers of an image, and none has a link or a defect at either path. How they
+/// Returns whether this process sees all layers of an image, and each has at most a small file at either path. How they
 /// combine then does not matter. Blocks.
 pub(super) fn has_harmless_layers(storage: &DriverData) -> bool {
     let Some(top) = storage.data.get("UpperDir") else { return false };
@@ -151,5 +173,5 @@ fn is_harmless_entry(path: &str) -> bool {
     };
     // With this attribute, the overlay continues at another path of the layers below.
     let is_redirected = rustix::fs::lgetxattr(path, "trusted.overlay.redirect", &mut [0_u8; 0][..]).is_ok();
-    !is_redirected && check_file(&metadata, Reader::Dockerd).is_ok()
+    !is_redirected && file_size(&metadata).is_ok_and(|bytes| bytes <= SMALL_BYTES)
 }

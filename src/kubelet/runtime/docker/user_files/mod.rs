@@ -11,6 +11,7 @@
 //! hangs gets no further one, so it cannot use up dockerd's threads.
 
 mod container;
+mod content;
 mod image;
 #[cfg(test)]
 mod tests;
@@ -22,10 +23,11 @@ use std::path::{Component, Path, PathBuf};
 pub(super) use container::{ExecGates, kill_runc_init, watch_start};
 pub(super) use image::ImageChecks;
 
+use content::{Descriptors, MAX_BYTES, MAX_FIELDS, MAX_LINES};
+
 const PATHS: [&str; 2] = ["/etc/passwd", "/etc/group"];
-/// Maximum size of each file, in bytes. That is about 2,000 users. dockerd needs up to 100 times as much for each
-/// start or exec, because it keeps a struct for every matching line.
-const MAX_BYTES: u64 = 128 << 10;
+/// Size in bytes up to which a file is not read, because no content makes it cost dockerd more than the limits allow.
+const SMALL_BYTES: u64 = 64 << 10;
 /// Maximum number of path components that are resolved for one file, including those of symbolic links.
 const MAX_COMPONENTS: usize = 256;
 /// The device number of `/dev/null`.
@@ -36,8 +38,10 @@ const NULL_DEVICE: u64 = 0x103;
 enum Defect {
     #[error("is not a regular file")]
     Special,
-    #[error("exceeds the limit of {} bytes", MAX_BYTES)]
+    #[error("has more than {} MiB, {} lines or {} fields and members", MAX_BYTES >> 20, MAX_LINES, MAX_FIELDS)]
     TooLarge,
+    #[error("cannot be read")]
+    Unreadable,
     #[error("is a symbolic link that cannot be followed")]
     Link,
 }
@@ -51,38 +55,41 @@ struct UserFileError {
 }
 
 /// The program that reads the files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reader {
-    Dockerd,
+#[derive(Clone, Copy)]
+enum Reader<'a> {
+    /// A file that is not small is read through these descriptors, to find what it costs.
+    Dockerd(&'a Descriptors),
     /// It runs in the container's cgroup, so the container pays for a large file.
     RuncInit,
 }
 
-/// Checks both files below the directory `root`. It opens neither, but blocks.
-fn check_root(root: &Path, reader: Reader) -> Result<(), UserFileError> {
+/// Checks both files below the directory `root`. Blocks.
+fn check_root(root: &Path, reader: Reader<'_>) -> Result<(), UserFileError> {
     for path in PATHS {
         let error = |defect| UserFileError { path, defect };
-        let resolved = resolve(root, path).map_err(error)?;
+        let resolved = root.join(resolve(root, path).map_err(error)?);
         // Both readers skip a file that they cannot open.
-        if let Ok(metadata) = fs::symlink_metadata(root.join(resolved)) {
-            check_file(&metadata, reader).map_err(error)?;
+        let Ok(metadata) = fs::symlink_metadata(&resolved) else { continue };
+        let bytes = file_size(&metadata).map_err(error)?;
+        if let Reader::Dockerd(descriptors) = reader
+            && bytes > SMALL_BYTES
+        {
+            descriptors.check(&resolved).map_err(error)?;
         }
     }
     Ok(())
 }
 
-fn check_file(metadata: &Metadata, reader: Reader) -> Result<(), Defect> {
+/// Returns the number of bytes that reading a file yields, unless that may block or never end.
+fn file_size(metadata: &Metadata) -> Result<u64, Defect> {
     let is_null = metadata.file_type().is_char_device() && metadata.rdev() == NULL_DEVICE;
     if is_null || metadata.is_dir() {
-        return Ok(());
+        return Ok(0);
     }
     if !metadata.is_file() {
         return Err(Defect::Special);
     }
-    if reader == Reader::Dockerd && metadata.len() > MAX_BYTES {
-        return Err(Defect::TooLarge);
-    }
-    Ok(())
+    Ok(metadata.len())
 }
 
 /// Follows the symbolic links of `path` within `root`, and returns a relative path.

@@ -19,21 +19,32 @@ use crate::runtime::{
 #[derive(Clone, Copy, Debug)]
 enum Entry {
     File(u64),
+    /// A text, and the number of its repetitions.
+    Text(&'static str, usize),
     Fifo,
     Link(&'static str),
 }
-use Entry::{Fifo, File, Link};
+use Entry::{Fifo, File, Link, Text};
 
 type Tree = &'static [(&'static str, Entry)];
 
+const USER: &str =
+    "mailbox12345:x:12345:12345:Firstname Lastname,,,:/srv/mail/example.com/mailbox12345:/usr/sbin/nologin\n";
+const TOO_LARGE: Option<&str> = Some("/etc/group has more than 3 MiB, 30000 lines or 300000 fields and members");
+
 /// File systems, each with what dockerd must not read in it.
-const TREES: [(Tree, Option<&str>); 8] = [
+const TREES: [(Tree, Option<&str>); 13] = [
     (&[], None),
-    (&[("etc/passwd", File(0)), ("etc/group", File(MAX_BYTES))], None),
+    (&[("etc/passwd", File(0)), ("etc/group", File(SMALL_BYTES))], None),
+    (&[("etc/passwd", Text(USER, 29_000)), ("etc/group", File(MAX_BYTES))], None),
     (&[("etc/passwd", Link("../data/users")), ("data/users", File(0))], None),
     (&[("etc/passwd", Link("/data/absent"))], None),
     (&[("etc/passwd", Fifo)], Some("/etc/passwd is not a regular file")),
-    (&[("etc/group", File(MAX_BYTES + 1))], Some("/etc/group exceeds the limit of 131072 bytes")),
+    (&[("etc/group", File(MAX_BYTES + 1))], TOO_LARGE),
+    (&[("etc/group", Text("g:x\n", MAX_LINES + 1))], TOO_LARGE),
+    (&[("etc/group", Text(",", MAX_FIELDS + 1))], TOO_LARGE),
+    (&[("etc/group", Text(":", MAX_FIELDS + 1))], TOO_LARGE),
+    (&[("etc/group", Link("/a")), ("a", Text(",", MAX_FIELDS + 1))], TOO_LARGE),
     (&[("etc/group", Link("/a")), ("a", Link("../../b")), ("b", Fifo)], Some("/etc/group is not a regular file")),
     (&[("etc/passwd", Link("/absent/../b")), ("b", Fifo)], Some("/etc/passwd is not a regular file")),
 ];
@@ -47,6 +58,7 @@ fn write_tree(root: &Path, tree: Tree) {
         }
         match entry {
             File(bytes) => fs::File::create(&path).and_then(|file| file.set_len(*bytes)).expect("a file"),
+            Text(text, count) => fs::write(&path, text.repeat(*count)).expect("a file"),
             Fifo => nix::unistd::mkfifo(&path, Mode::S_IRWXU).expect("a FIFO"),
             Link(target) => symlink(target, &path).expect("a link"),
         }
@@ -60,10 +72,12 @@ fn directory(tree: Tree) -> tempfile::TempDir {
 }
 
 #[test]
-fn only_small_regular_user_files_may_be_read() {
+fn only_regular_user_files_within_the_limits_may_be_read() {
+    let descriptors = Descriptors::open().expect("opened");
+    let dockerd = Reader::Dockerd(&descriptors);
     let check = |tree, reader| check_root(directory(tree).path(), reader).err();
     for (tree, expected) in TREES {
-        assert_eq!(check(tree, Reader::Dockerd).map(|error| error.to_string()).as_deref(), expected, "{tree:?}");
+        assert_eq!(check(tree, dockerd).map(|error| error.to_string()).as_deref(), expected, "{tree:?}");
     }
 
     let trees: [(Tree, _); 3] = [
@@ -75,8 +89,8 @@ fn only_small_regular_user_files_may_be_read() {
         assert_eq!(check(tree, Reader::RuncInit).map(|error| error.defect), expected, "{tree:?}");
     }
 
-    let device = |path| check_file(&fs::metadata(path).expect("a device"), Reader::Dockerd);
-    assert_eq!([device("/dev/null"), device("/dev/zero")], [Ok(()), Err(Defect::Special)]);
+    let device = |path| file_size(&fs::metadata(path).expect("a device"));
+    assert_eq!([device("/dev/null"), device("/dev/zero")], [Ok(0), Err(Defect::Special)]);
 }
 
 #[test]
@@ -120,18 +134,19 @@ impl TestPod {
         header.set_size(pause::image().bytes.len() as u64);
         archive.append_data(&mut header.clone(), "pause", pause::image().bytes).expect("added");
         for (path, entry) in tree {
-            let (kind, bytes) = match entry {
-                File(bytes) => (tar::EntryType::Regular, *bytes),
-                Fifo => (tar::EntryType::Fifo, 0),
-                Link(_) => (tar::EntryType::Symlink, 0),
+            let (kind, content) = match entry {
+                File(bytes) => (tar::EntryType::Regular, "#".repeat(*bytes as usize)),
+                Text(text, count) => (tar::EntryType::Regular, text.repeat(*count)),
+                Fifo => (tar::EntryType::Fifo, String::new()),
+                Link(_) => (tar::EntryType::Symlink, String::new()),
             };
             let mut header = header.clone();
             header.set_entry_type(kind);
-            header.set_size(bytes);
+            header.set_size(content.len() as u64);
             if let Link(target) = entry {
                 header.set_link_name(target).expect("a target");
             }
-            archive.append_data(&mut header, path, &vec![b'\n'; bytes as usize][..]).expect("added");
+            archive.append_data(&mut header, path, content.as_bytes()).expect("added");
         }
 
         let name = format!("{}-{}", self.name, self.images.len());
@@ -209,7 +224,8 @@ async fn no_exec_reads_a_user_file_that_the_container_has_replaced() {
 
     let command = ["/pause".to_owned()];
     let mut errors = Vec::new();
-    let trees: [Tree; 4] = [
+    let trees: [Tree; 5] = [
+        &[("etc/group", Text(",", MAX_FIELDS + 1))],
         &[("etc/group", Fifo)],
         &[("etc/group", File(MAX_BYTES + 1))],
         &[("etc/group", Link("/data/hidden"))],
@@ -220,7 +236,7 @@ async fn no_exec_reads_a_user_file_that_the_container_has_replaced() {
         errors.push(docker.exec_sync(&id, &command, Duration::from_secs(1)).await.err());
         errors.push(docker.exec(&id, &command, ExecStdioSelection::default()).await.err());
     }
-    write_tree(Path::new(&format!("/proc/{pid}/root")), &[("etc/group", File(0))]);
+    write_tree(Path::new(&format!("/proc/{pid}/root")), &[("etc/group", File(0)), ("etc/passwd", Text(USER, 29_000))]);
     let repaired = docker.exec(&id, &command, ExecStdioSelection::default()).await;
     pod.remove().await;
 
