@@ -36,6 +36,9 @@ use crate::{ReconcileContext, WriteBatch, eviction, storage};
 
 /// Time in milliseconds for which a drain waits for a staying pod to finish.
 const COMPLETION_TIMEOUT_MS: i64 = 600_000;
+/// Time in milliseconds after its grace period for which a drain waits for a deleted pod. Then the reboot ends it. The
+/// pod is not removed before that, so no successor starts beside it.
+const STOP_TIMEOUT_MS: i64 = 300_000;
 
 /// The result of one step.
 #[derive(Debug, Default)]
@@ -429,7 +432,12 @@ impl<'a> Drain<'a, '_> {
         let mut progress = Progress { stop_seconds: plan.stop_seconds(), ..Progress::default() };
         let mut waiting = Vec::new();
 
+        let mut stuck = None;
         for (key, pod) in pods_on(self.state, self.node).filter(|(_, pod)| pod.header.deletion_ms != 0) {
+            if cx.now_ms().saturating_sub(pod.header.deletion_ms) >= STOP_TIMEOUT_MS {
+                stuck = Some(key);
+                continue;
+            }
             progress.is_within_grace |= pod.created <= self.baseline.revision && pod.header.deletion_ms > cx.now_ms();
             waiting.push(format!("pod {} is stopping", name(key)));
         }
@@ -463,6 +471,13 @@ impl<'a> Drain<'a, '_> {
         let is_busy = progress.is_within_grace || !progress.writes.is_empty();
         let reason = waiting.into_iter().next();
         progress.waiting_for = if is_busy { reason } else { blockers.next().or(reason) };
+
+        // A budget or another replica may be waiting for the successor of that pod.
+        if let Some(key) = stuck
+            && let Some(reason) = &mut progress.waiting_for
+        {
+            *reason = format!("{reason}; pod {} does not stop, which `systemctl reboot` on the node cures", name(key));
+        }
         Ok(progress)
     }
 

@@ -504,6 +504,20 @@ fn a_drain_allows_for_long_grace_periods() {
 }
 
 #[test]
+fn a_drain_leaves_a_pod_that_does_not_stop_to_the_reboot() {
+    let mut world = crowded(recreated(deployment("web", 1)));
+    world.dead_nodes.insert("a".into());
+    assert!(drain_first_node(&mut world).is_some_and(|reason| reason.ends_with("is stopping")));
+    world.advance(Duration::from_secs(400));
+    assert_eq!(drain_step(&mut world).waiting_for, None);
+    assert_eq!(world.state.on_node("a").count(), 1, "only its node may remove the pod");
+
+    world.create(PODS, pod("task", json!({"nodeName": "a", "restartPolicy": "Never"})));
+    let reason = drain_step(&mut world).waiting_for.expect("an unfinished pod");
+    assert!(reason.contains("; pod default/web-") && reason.contains("systemctl reboot"), "{reason}");
+}
+
+#[test]
 fn a_drain_waits_ten_minutes_for_a_pod_that_runs_to_completion() {
     for policy in ["Never", "OnFailure"] {
         let mut world = crowded(deployment("web", 0));
