@@ -101,6 +101,9 @@ const MIN_EXEC_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_EXEC_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time to wait for an exec session's process to start so that it can be killed.
 const EXEC_START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time for which the removal of a container waits for another one that is in progress.
+const REMOVAL_CONFLICT_TIMEOUT: Duration = Duration::from_secs(5);
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The container runtime that runs a node's pods on a local Docker Engine.
 pub struct DockerRuntime {
@@ -278,6 +281,20 @@ impl DockerRuntime {
             (label::CLUSTER.to_owned(), self.cluster_id.clone()),
             (label::NODE.to_owned(), self.node_uid.clone()),
         ])
+    }
+}
+
+/// Repeats a removal while Docker responds that another one is in progress, which proves nothing about the container.
+/// Returns that `Conflict` after [`REMOVAL_CONFLICT_TIMEOUT`].
+async fn remove_until_gone<F: Future<Output = Result<()>>>(remove: impl Fn() -> F) -> Result<()> {
+    let started = tokio::time::Instant::now();
+    loop {
+        match remove().await {
+            Err(Error::NotFound(_)) => return Ok(()),
+            Err(Error::Conflict(_)) if started.elapsed() < REMOVAL_CONFLICT_TIMEOUT => {}
+            result => return result,
+        }
+        tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
     }
 }
 
@@ -502,11 +519,10 @@ impl RuntimeService for DockerRuntime {
         storage::prepare_removal(client, id).await.map_err(|e| self.error(e))?;
         self.finish_log(id).await;
         let options = query::RemoveContainerOptions { v: true, force: true, ..Default::default() };
-        match client.remove_container(id, Some(options)).await.map_err(|e| self.error(e)) {
-            // The container is gone or another call is removing it. The next listing shows the result.
-            Err(Error::NotFound(_) | Error::Conflict(_)) => Ok(()),
-            other => other,
-        }
+        let options = &options;
+        let remove =
+            move || async move { client.remove_container(id, Some(options.clone())).await.map_err(|e| self.error(e)) };
+        remove_until_gone(remove).await
     }
 
     async fn find_remains(&self, pod_uid: &str) -> Result<super::PodRemains> {

@@ -180,3 +180,16 @@ fn an_exec_that_the_machine_cannot_start_has_no_result() {
         assert_eq!(health::classify_exec(ExecResult { code, output: output.to_owned() }).is_ok(), has_result);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_removal_in_progress_counts_only_when_the_container_is_gone() {
+    let conflict = || Err(Error::Conflict("removal is already in progress".to_owned()));
+    for (seconds, expected) in [(0, Ok(())), (2, Ok(())), (3600, conflict())] {
+        let gone_at = tokio::time::Instant::now() + Duration::from_secs(seconds);
+        let is_gone = || tokio::time::Instant::now() >= gone_at;
+        let remove = || std::future::ready(if is_gone() { Err(Error::NotFound(String::new())) } else { conflict() });
+
+        assert_eq!(remove_until_gone(remove).await, expected);
+        assert_eq!(is_gone(), expected.is_ok());
+    }
+}
