@@ -36,7 +36,7 @@ pub fn kill_tree(pid: i32, container_id: &str) -> usize {
 pub fn kill_containers(ids: &[&String]) -> usize {
     let mut count = 0;
     for pid in pids() {
-        let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        let groups = cgroups(pid);
         let mut own =
             groups.lines().filter(|group| ids.iter().any(|id| !id.is_empty() && group.contains(*id))).peekable();
         if own.peek().is_none() {
@@ -54,7 +54,7 @@ pub fn kill_containers(ids: &[&String]) -> usize {
 /// Returns the processes in the cgroups of these containers, without those that have exited and await their parent.
 pub fn find(ids: &[String]) -> Vec<i32> {
     let is_member = |pid: &i32| {
-        let groups = read(*pid, "cgroup");
+        let groups = cgroups(*pid);
         ids.iter().any(|id| !id.is_empty() && groups.contains(id))
     };
     // The state is that of the main thread, which others can outlive.
@@ -98,7 +98,7 @@ fn read(pid: i32, file: &str) -> String {
 /// get it too.
 pub fn terminate_containers(signals: &[(String, Signal)]) {
     for (pid, parent) in parents() {
-        let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        let groups = cgroups(pid);
         if let Some((_, signal)) =
             signals.iter().find(|(id, _)| !id.is_empty() && groups.contains(id) && !is_in_container(parent, id))
         {
@@ -120,9 +120,26 @@ fn pids() -> impl Iterator<Item = i32> {
 
 /// Returns whether the process is in the container's cgroup.
 pub fn is_in_container(pid: i32, container_id: &str) -> bool {
-    pid > 1
-        && !container_id.is_empty()
-        && std::fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| groups.contains(container_id))
+    pid > 1 && !container_id.is_empty() && cgroups(pid).contains(container_id)
+}
+
+/// Returns the cgroups of a process in the format of `/proc/PID/cgroup`, or nothing if it is gone.
+fn cgroups(pid: i32) -> String {
+    cgroups_at(&Path::new("/proc").join(pid.to_string()))
+}
+
+/// On cgroup v1, a thread that exits names only the root groups. If that is the main thread, the others may still run.
+fn cgroups_at(process: &Path) -> String {
+    let read = |thread: &Path| std::fs::read_to_string(thread.join("cgroup")).unwrap_or_default();
+    let names_group = |groups: &str| groups.lines().any(|line| !line.starts_with("0::") && !line.ends_with(":/"));
+    let main = read(process);
+    let is_unified = main.lines().all(|line| line.starts_with("0::"));
+    if is_unified || names_group(&main) {
+        return main;
+    }
+
+    let threads = std::fs::read_dir(process.join("task")).into_iter().flatten().flatten();
+    threads.map(|thread| read(&thread.path())).find(|groups| names_group(groups)).unwrap_or(main)
 }
 
 /// Returns the parent PID of every process.
@@ -146,5 +163,23 @@ mod tests {
         assert_eq!(kill_tree(own, "no-such-container"), 0);
         assert_eq!(kill_tree(own, ""), 0);
         assert!(parents().contains_key(&own));
+    }
+
+    #[test]
+    fn a_process_whose_main_thread_has_exited_is_found_by_its_other_threads() {
+        for (main, other, expected) in [
+            ("2:pids:/\n1:memory:/\n", "2:pids:/docker/c\n1:memory:/docker/c\n", true),
+            ("1:memory:/\n0::/system.slice\n", "1:memory:/docker/c\n0::/system.slice\n", true),
+            ("0::/docker/c\n", "", true),
+            ("1:memory:/\n", "1:memory:/\n", false),
+        ] {
+            let process = tempfile::tempdir().expect("a directory");
+            for (thread, groups) in [("", main), ("task/1", main), ("task/2", other)] {
+                let thread = process.path().join(thread);
+                std::fs::create_dir_all(&thread).expect("created");
+                std::fs::write(thread.join("cgroup"), groups).expect("written");
+            }
+            assert_eq!(cgroups_at(process.path()).contains("/docker/c"), expected, "{main}");
+        }
     }
 }
