@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use apiserver::filters::audit::{AuditContext, AuditRequestInfo, ISSUED_CREDENTIAL_ID};
+use apiserver::filters::audit::{AuditContext, AuditRequestInfo, ISSUED_CREDENTIAL_ID, PendingAuditEvent};
 use apiserver::{AuditBackend, Current};
 use axum::body::Body;
 use axum::extract::Request;
@@ -16,11 +16,12 @@ use control::auth::authorizer::UserIdentity;
 use http::{HeaderMap, StatusCode};
 use http_body::Frame;
 use http_body_util::BodyExt;
+use jiff::Timestamp;
 use rpc::AuthenticatedCertIdentity;
 use rpc::pki::inspect;
 use tonic::{Code, Status};
 
-use crate::server::listeners::{self, CredentialId};
+use crate::server::listeners::{self, ClientCertificateRejection, CredentialId};
 use crate::sessions::CallAuditor;
 
 /// The methods that are not audited. They change nothing, and status displays or nodes poll them. A node calls
@@ -72,7 +73,8 @@ async fn audit_call(backends: Current<Option<Arc<dyn AuditBackend>>>, mut reques
     }
 
     // A session needs its auditor even without a log, which may be turned on later.
-    let auditor = CallAuditor::new(backends, AuditRequestInfo::new(&request), caller(request.extensions()));
+    let user = caller(request.extensions().get(), request.extensions());
+    let auditor = CallAuditor::new(backends, AuditRequestInfo::new(&request), user);
     let event = auditor.begin();
     request.extensions_mut().insert(auditor);
     let Some(event) = event else { return next.run(request).await };
@@ -96,9 +98,37 @@ async fn audit_call(backends: Current<Option<Arc<dyn AuditBackend>>>, mut reques
     response.map(|body| Body::new(body.map_frame(record_status)))
 }
 
+/// Records an HTTP request or a gRPC call whose certificate gives no access, such as that of a deleted Node.
+pub fn record_rejected_certificate<B>(
+    backends: &Current<Option<Arc<dyn AuditBackend>>>,
+    request: &http::Request<B>,
+    identity: &AuthenticatedCertIdentity,
+    rejection: &ClientCertificateRejection,
+) {
+    let Some(backend) = backends() else { return };
+    let backend = Arc::new(RateLimitedBackend(backend));
+    let id = uuid::Uuid::new_v4().to_string();
+    let verb = request.method().as_str().to_ascii_lowercase();
+    let event = PendingAuditEvent::new(backend, Arc::new(Timestamp::now), id, &AuditRequestInfo::new(request), &verb);
+
+    let (code, reason) = rejection.status();
+    event.context().set_user(&caller(Some(identity), request.extensions()));
+    event.context().set_failure(code.as_u16(), reason, "");
+    event.context().annotate(DETAILS_ANNOTATION, &rejection.to_string());
+}
+
+/// Writes events at the rate of anonymous requests, so that a revoked certificate cannot rotate the log away.
+struct RateLimitedBackend(Arc<dyn AuditBackend>);
+
+impl AuditBackend for RateLimitedBackend {
+    fn write_event(&self, line: String) {
+        self.0.write_anonymous(line);
+    }
+}
+
 /// Returns the user of a call. That includes a node which renews an expired certificate.
-fn caller(extensions: &http::Extensions) -> UserIdentity {
-    let user = match extensions.get::<AuthenticatedCertIdentity>() {
+fn caller(identity: Option<&AuthenticatedCertIdentity>, extensions: &http::Extensions) -> UserIdentity {
+    let user = match identity {
         Some(AuthenticatedCertIdentity::ExpiredNode { name, .. }) => UserIdentity::node(name),
         Some(identity) => listeners::api_user(identity),
         None => UserIdentity::anonymous(),

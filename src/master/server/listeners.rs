@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use apiserver::{Current, TokenAuthenticatedCallback};
+use apiserver::{AuditBackend, Current, TokenAuthenticatedCallback};
 use axum::body::Body;
 use control::auth::authorizer::{CREDENTIAL_ID_KEY, UserIdentity};
 use futures::FutureExt;
@@ -49,6 +49,7 @@ use tower::ServiceExt;
 
 use crate::Error;
 use crate::config::ListenerConnectionLimits;
+use crate::server::audit_layer;
 use crate::server::connections::{ConnectionTracker, HandshakeStream, OpenConnectionGuard};
 use crate::server::limits::{ConnectionIdleTracker, TlsHandshakeLimiter};
 use crate::server::slow_clients::{SlowClientDetector, WriteTimeoutStream};
@@ -109,6 +110,16 @@ pub enum ClientCertificateRejection {
     Unconfirmed { node: String },
 }
 
+impl ClientCertificateRejection {
+    /// Returns the HTTP status code of the rejection, and its `StatusReason`.
+    pub(crate) fn status(&self) -> (http::StatusCode, &'static str) {
+        match self {
+            Self::Unconfirmed { .. } => (http::StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable"),
+            _ => (http::StatusCode::UNAUTHORIZED, "Unauthorized"),
+        }
+    }
+}
+
 /// Checks whether a client identity may use the port, and returns the reason if not.
 pub type IdentityCheckFn =
     Arc<dyn Fn(&AuthenticatedCertIdentity) -> Result<(), ClientCertificateRejection> + Send + Sync>;
@@ -126,6 +137,8 @@ pub struct ListenerRequestHandlers {
     pub http: Option<axum::Router>,
     /// Checks that a node certificate still belongs to an existing Node.
     pub check_identity: IdentityCheckFn,
+    /// The audit log for the requests that `check_identity` rejects, which reach no router.
+    pub audit: Current<Option<Arc<dyn AuditBackend>>>,
     /// Signals that a client's access was revoked, which closes its connections.
     pub watch_revocation: RevocationWatchFn,
     /// When this becomes true, watches end and the open connections close after their other requests. Later connections
@@ -636,9 +649,15 @@ async fn route_request(
     let http = match (grpc, handlers.http, rejection) {
         // The gRPC methods check the Node themselves.
         (true, _, None | Some(ClientCertificateRejection::Unconfirmed { .. })) => None,
-        (true, _, Some(reason)) => return Ok(rpc::revocation::revoked(reason.to_string()).into_http()),
+        (true, _, Some(reason)) => {
+            audit_layer::record_rejected_certificate(&handlers.audit, &request, &identity, &reason);
+            return Ok(rpc::revocation::revoked(reason.to_string()).into_http());
+        }
         (false, Some(http), None) => Some(http),
-        (false, Some(_), Some(reason)) => return Ok(rejection_response(&reason)),
+        (false, Some(_), Some(reason)) => {
+            audit_layer::record_rejected_certificate(&handlers.audit, &request, &identity, &reason);
+            return Ok(rejection_response(&reason));
+        }
         (false, None, _) => {
             let mut response = Response::new(Body::from("this port is for masters only\n"));
             *response.status_mut() = http::StatusCode::NOT_FOUND;
@@ -690,10 +709,7 @@ pub(crate) fn with_credential_id(mut user: UserIdentity, extensions: &http::Exte
 }
 
 fn rejection_response(rejection: &ClientCertificateRejection) -> Response<Body> {
-    let (code, reason) = match rejection {
-        ClientCertificateRejection::Unconfirmed { .. } => (http::StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable"),
-        _ => (http::StatusCode::UNAUTHORIZED, "Unauthorized"),
-    };
+    let (code, reason) = rejection.status();
     let status = serde_json::json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
         "message": rejection.to_string(), "reason": reason, "code": code.as_u16(),

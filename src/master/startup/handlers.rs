@@ -133,12 +133,13 @@ pub fn api_port(
     grpc: Routes,
 ) -> ListenerRequestHandlers {
     let grpc = authorization::with_authorization(grpc.prepare().into_axum_router(), config.cluster_id.clone());
-    let grpc = audit_layer::with_audit_log(grpc, extensions.audit.clone().backends());
+    let audit = extensions.audit.clone().backends();
+    let grpc = audit_layer::with_audit_log(grpc, audit.clone());
 
     let check_identity = identity_check(store.replica.clone(), config.cluster_id.clone());
     let watch_revocation = revocation_watch(store.replica.clone(), check_identity.clone());
     let is_shedding = Some(operations.checks.shedding.is_shedding.subscribe());
-    ListenerRequestHandlers { grpc, http: Some(http), check_identity, watch_revocation, is_shedding, bulk: None }
+    ListenerRequestHandlers { grpc, http: Some(http), check_identity, audit, watch_revocation, is_shedding, bulk: None }
 }
 
 /// Returns the handlers of the peer port. Connections for bulk data run on the caller's runtime.
@@ -173,6 +174,7 @@ pub fn peer_port(
         grpc: Routes::new(peer).prepare().into_axum_router(),
         http: None,
         check_identity: Arc::new(|_| Ok(())),
+        audit: Arc::new(|| None),
         watch_revocation: revocation_watch(store.replica.clone(), check_node),
         is_shedding: None,
         bulk: Some(Handle::current()),

@@ -1,12 +1,22 @@
-//! Tests that a node's gRPC calls are in the audit log, with the certificate that made them.
+//! Tests that the audit log shows the issue and the use of certificates, also of rejected ones.
 
 use futures::StreamExt as _;
 use rpc::pb::master_message::Message as Down;
 use rpc::pb::node_message::Message as Up;
-use rpc::pki::inspect;
+use rpc::pki::{authority, inspect};
 use serde_json::{Value, json};
 
 use super::*;
+
+fn read_events(path: &std::path::Path) -> Vec<Value> {
+    let log = std::fs::read_to_string(path).expect("the audit log");
+    log.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+}
+
+fn credential_id(pem: &str) -> String {
+    let leaf = &inspect::certificates(pem, "the certificate").expect("a certificate")[0];
+    format!("X509SHA256={}", rpc::pki::fingerprint(leaf))
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_and_its_writes_are_audited_with_the_id_of_the_certificate() {
@@ -46,10 +56,8 @@ async fn a_session_and_its_writes_are_audited_with_the_id_of_the_certificate() {
     tokio::time::timeout(TIMEOUT, written).await.expect("written in time");
     one.stop().await;
 
-    let leaf = &inspect::certificates(&credential.certificate_pem, "node").expect("a certificate")[0];
-    let id = format!("X509SHA256={}", rpc::pki::fingerprint(leaf));
-    let log = std::fs::read_to_string(path).expect("the audit log");
-    let mut events: Vec<Value> = log.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let id = credential_id(&credential.certificate_pem);
+    let mut events = read_events(&path);
     events.retain(|event| event["requestURI"] == "/hactl.v1.NodeSession/Session");
     for event in &events {
         assert_eq!(event["user"]["username"], "system:node:node-1");
@@ -57,6 +65,52 @@ async fn a_session_and_its_writes_are_audited_with_the_id_of_the_certificate() {
         assert_eq!(event["sourceIPs"], json!(["127.0.0.1"]));
     }
     let node = json!({"resource": "nodes", "apiVersion": "v1", "name": "node-1", "subresource": "status"});
-    assert!(events.iter().any(|event| event["stage"] == "ResponseStarted"), "{log}");
-    assert!(events.iter().any(|event| event["objectRef"] == node && event["responseStatus"]["code"] == 200), "{log}");
+    assert!(events.iter().any(|event| event["stage"] == "ResponseStarted"), "{events:?}");
+    assert!(
+        events.iter().any(|event| event["objectRef"] == node && event["responseStatus"]["code"] == 200),
+        "{events:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_with_the_certificate_of_a_deleted_node_are_audited_at_a_limited_rate() {
+    let dir = tempfile::tempdir().expect("tempdir");
+    let path = dir.path().join("audit.log");
+    let one =
+        start_first_master_with(|config| config.cluster_settings.set("audit-log-path", &path.to_string_lossy())).await;
+    one.wait_for_leader().await;
+    let initialized = async {
+        while one.get("/api/v1/nodes/node-1").await != StatusCode::OK {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, initialized).await.expect("a Node in time");
+
+    let authorities = PkiDir::new(&one.config.data_dir).authorities().expect("authorities");
+    let (key_pem, request) = authority::signing_request().expect("a request");
+    let subject =
+        authority::NodeSubject { cluster_id: one.config.cluster_id.clone(), name: "gone".into(), uid: "gone".into() };
+    let certificate_pem = authorities.issue_node(&request, &subject, TIMEOUT * 60, unix_now()).expect("issued");
+    let id = credential_id(&certificate_pem);
+    let credential = rpc::pki::CertifiedKeyPem { certificate_pem, key_pem };
+    let certificate = tls::ReloadableCertificate::new(&credential, "node").expect("a pair");
+    let tls = tls::api_client(&authorities.bundles().client, Some(&certificate)).expect("a client");
+
+    assert_eq!(one.get_as(tls.clone(), "/api/v1/secrets").await, StatusCode::UNAUTHORIZED);
+    let masters = rpc::client::FailoverClient::new(vec![one.addresses.api.to_string()], tls);
+    let mut client = pb::cluster_client::ClusterClient::new(connect_with_retries(&masters).await);
+    let calls = 1000;
+    for _ in 0..calls {
+        client.status(pb::ClusterStatusRequest {}).await.expect_err("revoked");
+    }
+    one.stop().await;
+
+    let mut events = read_events(&path);
+    events.retain(|event| event["user"]["username"] == "system:node:gone");
+    assert!((2..calls).contains(&events.len()), "{} events", events.len());
+    for (event, uri) in events.iter().zip(["/api/v1/secrets", "/hactl.v1.Cluster/Status"]) {
+        assert_eq!(event["requestURI"], uri);
+        assert_eq!(event["responseStatus"]["code"], 401);
+        assert_eq!(event["user"]["extra"], json!({"authentication.kubernetes.io/credential-id": [id]}));
+    }
 }

@@ -79,6 +79,7 @@ fn handlers(bulk: Option<tokio::runtime::Handle>) -> ListenerRequestHandlers {
         grpc: axum::Router::new(),
         http: Some(axum::Router::new().fallback(response)),
         check_identity: Arc::new(|_| Ok(())),
+        audit: Arc::new(|| None),
         watch_revocation: Arc::new(|_| Some(Box::pin(std::future::pending()))),
         is_shedding: None,
         bulk,

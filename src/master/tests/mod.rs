@@ -115,9 +115,12 @@ impl RunningTestMaster {
     }
 
     async fn get(&self, path: &str) -> StatusCode {
+        self.get_as(self.admin_tls(), path).await
+    }
+
+    async fn get_as(&self, client: std::sync::Arc<rustls::ClientConfig>, path: &str) -> StatusCode {
         let transport: std::sync::Arc<dyn ByteStreamTransport> = std::sync::Arc::new(TcpTransport);
-        let stream =
-            connect_tls(&transport, &self.addresses.api.to_string(), tls::API_NAME, self.admin_tls(), TIMEOUT).await;
+        let stream = connect_tls(&transport, &self.addresses.api.to_string(), tls::API_NAME, client, TIMEOUT).await;
         let io = hyper_util::rt::TokioIo::new(stream.expect("connects"));
         let (mut sender, connection) =
             hyper::client::conn::http2::handshake(hyper_util::rt::TokioExecutor::new(), io).await.expect("handshake");
