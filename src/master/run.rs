@@ -480,6 +480,10 @@ fn spawn_monitoring(
     let record = move || server::settings_audit::run(channel.clone(), replica.clone(), audit.clone());
     tasks.restarting("settings-audit", record);
 
+    let backends = extensions.audit.clone().backends();
+    let replica = store.replica.clone();
+    tasks.restarting("csr-audit", move || server::csr_audit::run(replica.clone(), backends.clone()));
+
     let mut changes = config.cluster_settings.subscribe();
     let store_limits = config.current_store_limits(store.replica.clone());
     let port_limits = config.current_port_limits();

@@ -18,7 +18,6 @@ use http_body::Frame;
 use http_body_util::BodyExt;
 use jiff::Timestamp;
 use rpc::AuthenticatedCertIdentity;
-use rpc::pki::inspect;
 use tonic::{Code, Status};
 
 use crate::server::listeners::{self, ClientCertificateRejection, CredentialId};
@@ -53,10 +52,9 @@ pub fn add_audit_details<T>(request: &tonic::Request<T>, details: String) {
 /// Adds the ID of the certificate that a call has obtained to its audit event. `pem` is empty if there is none.
 pub fn add_issued_certificate<T>(request: &tonic::Request<T>, pem: &str) {
     if let Some(audit) = request.extensions().get::<AuditContext>()
-        && let Ok(chain) = inspect::certificates(pem, "the certificate")
-        && let Some(leaf) = chain.first()
+        && let Some(CredentialId(id)) = CredentialId::of_pem(pem)
     {
-        audit.annotate(ISSUED_CREDENTIAL_ID, &CredentialId::of(leaf).0);
+        audit.annotate(ISSUED_CREDENTIAL_ID, &id);
     }
 }
 

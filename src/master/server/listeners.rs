@@ -698,6 +698,12 @@ impl CredentialId {
     pub fn of(certificate: &[u8]) -> Self {
         Self(format!("X509SHA256={}", rpc::pki::fingerprint(certificate)))
     }
+
+    /// Returns the ID of the first certificate in a PEM text, if it has one.
+    pub fn of_pem(pem: &str) -> Option<Self> {
+        let chain = inspect::certificates(pem, "the certificate").ok()?;
+        Some(Self::of(chain.first()?))
+    }
 }
 
 /// Adds the ID of a request's client certificate to its user, because many certificates can have the same name.

@@ -3,6 +3,7 @@
 pub mod audit;
 pub(crate) mod audit_layer;
 pub(crate) mod connections;
+pub(crate) mod csr_audit;
 pub(crate) mod health;
 pub(crate) mod limits;
 pub(crate) mod listeners;

@@ -1,6 +1,11 @@
 //! Tests that the audit log shows the issue and the use of certificates, also of rejected ones.
 
+use apiserver::filters::audit::ISSUED_CREDENTIAL_ID;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
+use http::Method;
+use objects::meta;
 use rpc::pb::master_message::Message as Down;
 use rpc::pb::node_message::Message as Up;
 use rpc::pki::{authority, inspect};
@@ -113,4 +118,39 @@ async fn requests_with_the_certificate_of_a_deleted_node_are_audited_at_a_limite
         assert_eq!(event["responseStatus"]["code"], 401);
         assert_eq!(event["user"]["extra"], json!({"authentication.kubernetes.io/credential-id": [id]}));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_certificate_of_a_signing_request_is_audited_once_with_its_id() {
+    const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+    let dir = tempfile::tempdir().expect("tempdir");
+    let path = dir.path().join("audit.log");
+    let one =
+        start_first_master_with(|config| config.cluster_settings.set("audit-log-path", &path.to_string_lossy())).await;
+    one.wait_for_leader().await;
+    let mut api = one.api().await;
+
+    let (_, pem) = authority::user_signing_request("alice", "team").expect("a request");
+    let spec = json!({"signerName": "kubernetes.io/kube-apiserver-client", "request": STANDARD.encode(pem),
+        "usages": ["client auth"]});
+    let request = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
+        "metadata": {"name": "alice"}, "spec": spec});
+    let (status, mut request) = api.send(Method::POST, REQUESTS, request).await;
+    assert_eq!(status, StatusCode::CREATED, "{request}");
+    request["status"] = json!({"conditions": [{"type": "Approved", "status": "True"}]});
+    let (status, response) = api.send(Method::PUT, &format!("{REQUESTS}/alice/approval"), request).await;
+    assert_eq!(status, StatusCode::OK, "{response}");
+
+    let url = format!("{REQUESTS}/alice");
+    let is_issued = |request: &Value| request["status"]["certificate"].is_string();
+    let mut request = super::gateways::get_when(&mut api, &url, is_issued).await;
+    let pem = STANDARD.decode(meta::text(&request, &["status", "certificate"])).expect("base64");
+    request["metadata"]["labels"] = json!({"seen": "true"});
+    assert_eq!(api.send(Method::PUT, &url, request).await.0, StatusCode::OK);
+    one.stop().await;
+
+    let mut events = read_events(&path);
+    events.retain(|event| event["objectRef"]["name"] == "alice");
+    let ids = events.iter().filter_map(|event| event["annotations"][ISSUED_CREDENTIAL_ID].as_str());
+    assert_eq!(Vec::from_iter(ids), [credential_id(str::from_utf8(&pem).expect("text"))]);
 }

@@ -12,7 +12,7 @@ fn gateways(version: &str) -> String {
     format!("/apis/gateway.networking.k8s.io/{version}/namespaces/default/gateways")
 }
 
-async fn get_when(api: &mut quota::AdminClient, path: &str, holds: impl Fn(&Value) -> bool) -> Value {
+pub(super) async fn get_when(api: &mut quota::AdminClient, path: &str, holds: impl Fn(&Value) -> bool) -> Value {
     let mut polls = tokio::time::interval(Duration::from_millis(20));
     let start = polls.tick().await;
     loop {
