@@ -53,8 +53,8 @@ pub(crate) use default_classes::default_storage_class;
 pub(crate) use namespace_lifecycle::is_immortal_namespace;
 pub use pipeline::{
     API_SERVER, AdmittedBatches, AdmittedPlan, CONTROLLER_MANAGER, KUBELET, Services, WriteBatchAuthor, WriteContext,
-    WriteOrigin, WriteUnderAdmission, admit, admit_all, admit_intent, admit_now, admit_plan, controller_user,
-    poll_once,
+    WriteOrigin, WriteUnderAdmission, admit, admit_all, admit_audited_intent, admit_intent, admit_now, admit_plan,
+    controller_user, poll_once,
 };
 pub use reserved_objects::authorize_reserved;
 

@@ -102,11 +102,18 @@ impl CallAuditor {
         }
     }
 
-    /// Records a write of `node` that was rejected before its proposal.
-    pub(super) fn record_rejection(&self, node: &str, write: &Write, WriteRejection(code, message): &WriteRejection) {
+    /// Records a write of `node` that was rejected before its proposal, with the `annotations` of its admission.
+    pub(super) fn record_rejection(
+        &self,
+        node: &str,
+        write: &Write,
+        WriteRejection(code, message): &WriteRejection,
+        annotations: &[(String, String)],
+    ) {
         let Some(call) = self.audited() else { return };
         let (verb, key) = target(node, write);
         let event = call.begin_object(verb, &key, subresource(write));
+        annotate(&event, annotations);
         event.context().set_decision(*code != 403, "");
         event.context().set_failure(u16::try_from(*code).unwrap_or(500), "", message);
     }
@@ -123,9 +130,18 @@ impl SessionManager {
         &self.1
     }
 
-    /// Proposes a command, and audits each object that it writes, also if this future is dropped meanwhile.
-    pub(super) async fn propose(&self, command: Command, subresource: &str) -> Result<CommandOutcome, replica::Error> {
+    /// Proposes a command, and audits each object that it writes, also if this future is dropped meanwhile. Each event
+    /// gets the `annotations` of the command's admission.
+    pub(super) async fn propose(
+        &self,
+        command: Command,
+        subresource: &str,
+        annotations: &[(String, String)],
+    ) -> Result<CommandOutcome, replica::Error> {
         let events = self.begin_writes(&command, subresource);
+        for (event, _) in &events {
+            annotate(event, annotations);
+        }
         let result = self.replica().propose(command).await;
 
         for (event, success) in events {
@@ -153,6 +169,12 @@ impl SessionManager {
             });
         }
         events
+    }
+}
+
+fn annotate(event: &PendingAuditEvent, annotations: &[(String, String)]) {
+    for (key, value) in annotations {
+        event.context().annotate(key, value);
     }
 }
 

@@ -204,9 +204,18 @@ impl SessionManager {
                 return reject_for_load("the master is overloaded".into());
             };
             let mut rejected_part = None;
+            let mut annotations = Vec::new();
             let state = self.state();
             let mut cx = self.context();
-            let decided = admit_request(&state, (node, uid), &request, &mut cx, self.services(), &mut rejected_part);
+            let decided = admit_request(
+                &state,
+                (node, uid),
+                &request,
+                &mut cx,
+                self.services(),
+                &mut rejected_part,
+                &mut annotations,
+            );
             let decided = task::catch_panic("session", node, decided).unwrap_or_else(|_| Err(panicked()));
             let decision = self.await_admission((node, class), &mut permit, decided).await;
 
@@ -225,7 +234,7 @@ impl SessionManager {
             }
             drop(state);
             if let Err(rejection) = &decision {
-                self.auditor().record_rejection(node, &request, rejection);
+                self.auditor().record_rejection(node, &request, rejection, &annotations);
             }
 
             let done = || rejected_part.clone().map_or(respond(200, String::new()), |reason| respond(409, reason));
@@ -245,7 +254,7 @@ impl SessionManager {
             let system = !matches!(request, NodeWrite::Event(_) | NodeWrite::Mirror(_));
             command.system = system;
             reached_leader = true;
-            match self.propose(command, audit::subresource(&request)).await {
+            match self.propose(command, audit::subresource(&request), &annotations).await {
                 Ok(outcome) => match outcome.rejection {
                     None => return done(),
                     // Another write came first, so decide again from the current state.
@@ -340,7 +349,7 @@ impl SessionManager {
         let command = admission::admit_intent(intent, author, &state, &cx, &services).await?;
         drop(state);
         let system = quota == QuotaTier::Reserve;
-        Ok(self.propose(Command { time_ms: cx.now_ms(), system, ..command }, "").await?)
+        Ok(self.propose(Command { time_ms: cx.now_ms(), system, ..command }, "", &[]).await?)
     }
 
     /// Returns the intent to record the WireGuard key of `node`. There is none if the key is malformed, is recorded
@@ -374,7 +383,8 @@ fn has_same_pod(request: &NodeWrite, node: &str, before: &State, after: &State) 
 }
 
 /// Decides a node's request from one state snapshot and admits the result. Returns the command to propose, if any.
-/// `rejected_part` receives the reason if only a part of the request is written.
+/// `rejected_part` receives the reason if only a part of the request is written, and `annotations` those that
+/// admission has for the audit log.
 async fn admit_request(
     state: &State,
     (node, uid): (&str, &str),
@@ -382,6 +392,7 @@ async fn admit_request(
     cx: &mut ReconcileContext,
     services: &Services,
     rejected_part: &mut Option<String>,
+    annotations: &mut Vec<(String, String)>,
 ) -> Result<Option<Command>, WriteRejection> {
     let intent = match request {
         NodeWrite::NodeStatus(json) => node_status(state, (node, uid), json, cx.now, rejected_part)?,
@@ -402,7 +413,8 @@ async fn admit_request(
     let is_volume = matches!(request, NodeWrite::VolumeGone(_) | NodeWrite::VolumeCreated(_));
     let author =
         if is_volume { WriteBatchAuthor::ControlPlane(admission::KUBELET) } else { WriteBatchAuthor::User(&user) };
-    match admission::admit_intent(intent, author, state, cx, services).await.map_err(|rejection| rejection.error) {
+    let admitted = admission::admit_audited_intent(intent, author, state, cx, services, annotations).await;
+    match admitted.map_err(|rejection| rejection.error) {
         Ok(command) => Ok(Some(command)),
         Err(error @ WriteAdmissionError::Invalid(_)) if matches!(request, NodeWrite::Mirror(_)) => {
             Err(WriteRejection(403, error.to_string()))
@@ -792,7 +804,8 @@ mod tests {
     fn admit(state: &State, node: (&str, &str), request: &NodeWrite) -> Admitted {
         let services = Services::default();
         let mut cx = services.context(state, jiff::Timestamp::UNIX_EPOCH, 1, Default::default());
-        admission::poll_once(admit_request(state, node, request, &mut cx, &services, &mut None)).expect("no webhooks")
+        admission::poll_once(admit_request(state, node, request, &mut cx, &services, &mut None, &mut Vec::new()))
+            .expect("no webhooks")
     }
 
     fn pod_status(state: &State, node: &str, status: &pb::PodStatus) -> Admitted {

@@ -100,6 +100,21 @@ pub async fn admit_intent(
     cx: &ReconcileContext,
     services: &Services,
 ) -> Result<Command, WriteAdmissionRejection> {
+    admit_audited_intent(intent, author, state, cx, services, &mut Vec::new()).await
+}
+
+/// Like [`admit_intent`], and appends the audit annotations of plugins, policies and webhooks to `annotations`.
+///
+/// # Errors
+/// Returns the first write that is rejected. Its annotations are included.
+pub async fn admit_audited_intent(
+    intent: WriteBatch,
+    author: WriteBatchAuthor<'_>,
+    state: &State,
+    cx: &ReconcileContext,
+    services: &Services,
+    annotations: &mut Vec<(String, String)>,
+) -> Result<Command, WriteAdmissionRejection> {
     let user = match author {
         WriteBatchAuthor::ControlPlane(_) => controller_user(),
         WriteBatchAuthor::User(user) => user,
@@ -114,7 +129,8 @@ pub async fn admit_intent(
             _ => String::new(),
         };
 
-        let admission = SingleWriteAdmitter { key: &write.key, operation, author, user, state, cx, services };
+        let mut admission =
+            SingleWriteAdmitter { key: &write.key, operation, author, user, state, cx, services, annotations };
         let admitted = admission.run(write.action).await.and_then(|put| {
             if let WriteBatchAuthor::User(_) = author
                 && let Some(put) = &put
@@ -170,11 +186,12 @@ struct SingleWriteAdmitter<'a> {
     state: &'a State,
     cx: &'a ReconcileContext,
     services: &'a Services,
+    annotations: &'a mut Vec<(String, String)>,
 }
 
-impl SingleWriteAdmitter<'_> {
+impl<'a> SingleWriteAdmitter<'a> {
     /// Returns the object to store, or `None` if the key is removed.
-    async fn run(&self, action: ObjectWriteAction) -> Result<Option<PutObjectOp>, WriteAdmissionError> {
+    async fn run(&mut self, action: ObjectWriteAction) -> Result<Option<PutObjectOp>, WriteAdmissionError> {
         match action {
             ObjectWriteAction::Create { mut object, seed, .. } => {
                 reserved_objects::check_controller_create(self.key)?;
@@ -220,7 +237,7 @@ impl SingleWriteAdmitter<'_> {
 
     /// Admits the removal of a key. That of a terminating object with finalizers is the update that removes them,
     /// because its deletion was admitted when it was requested.
-    async fn admit_removal(&self) -> Result<(), WriteAdmissionError> {
+    async fn admit_removal(&mut self) -> Result<(), WriteAdmissionError> {
         let Some(stored) = self.state.get(self.key) else { return Ok(()) };
         let is_finalized = stored.header.deletion_ms != 0 && !stored.header.finalizers.is_empty();
         let operation = if is_finalized { AdmissionOperation::Update } else { AdmissionOperation::Delete };
@@ -233,9 +250,8 @@ impl SingleWriteAdmitter<'_> {
         if is_finalized {
             meta::remove(&mut object, &["metadata", "finalizers"]);
         }
-        SingleWriteAdmitter { operation, ..*self }
-            .admit(WriteOrigin::Trusted, "", &mut object, Some(&old), self.cx.seed)
-            .await
+        self.operation = operation;
+        self.admit(WriteOrigin::Trusted, "", &mut object, Some(&old), self.cx.seed).await
     }
 
     /// Shows the scheduler's binding to webhooks and policies as a Binding, whose annotations they may change. The API
@@ -286,7 +302,7 @@ impl SingleWriteAdmitter<'_> {
     }
 
     async fn admit_put(
-        &self,
+        &mut self,
         put: PutObjectOp,
         purpose: ObjectWriteCategory,
     ) -> Result<PutObjectOp, WriteAdmissionError> {
@@ -337,7 +353,7 @@ impl SingleWriteAdmitter<'_> {
     }
 
     async fn admit(
-        &self,
+        &mut self,
         writer: WriteOrigin<'_>,
         subresource: &str,
         object: &mut Value,
@@ -359,10 +375,14 @@ impl SingleWriteAdmitter<'_> {
             settings: &self.cx.settings,
             services: self.services,
         };
-        admit(&mut WriteUnderAdmission::new(request, writer, self.state)).await
+        let mut write = WriteUnderAdmission::new(request, writer, self.state);
+        let admitted = admit(&mut write).await;
+        let mut annotations = write.diagnostics.audit_annotations;
+        self.annotations.append(&mut annotations);
+        admitted
     }
 
-    fn kind(&self) -> Result<&Kind, WriteAdmissionError> {
+    fn kind(&self) -> Result<&'a Kind, WriteAdmissionError> {
         write::kind(Resource::of(self.key), self.cx)
     }
 

@@ -34,7 +34,7 @@ mod tests;
 
 pub use driver::{admit, poll_once};
 pub use field_managers::{API_SERVER, CONTROLLER_MANAGER, KUBELET};
-pub use intent::{WriteBatchAuthor, admit_intent, admit_now, controller_user};
+pub use intent::{WriteBatchAuthor, admit_audited_intent, admit_intent, admit_now, controller_user};
 pub use plan::{AdmittedBatches, AdmittedPlan, admit_all, admit_plan};
 pub use services::Services;
 pub use stages::{WriteContext, WriteOrigin, WriteUnderAdmission};

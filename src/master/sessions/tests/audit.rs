@@ -85,6 +85,37 @@ async fn the_writes_of_a_node_are_audited_unless_they_change_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_write_of_a_node_has_the_annotations_of_its_admission() {
+    let group = "admissionregistration.k8s.io";
+    let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["*"], "resources": ["pods/status"]});
+    for (expression, code) in [("true", 200), ("false", 503)] {
+        let policy = json!({
+            "matchConstraints": {"resourceRules": [rule]},
+            "validations": [{"expression": expression}],
+            "auditAnnotations": [{"key": "pod", "valueExpression": "string(object.metadata.name)"}],
+        });
+        let binding = json!({"policyName": "a", "validationActions": ["Deny"]});
+        let mut state = cluster_with_pods();
+        for (resource, spec) in
+            [("validatingadmissionpolicies", policy), ("validatingadmissionpolicybindings", binding)]
+        {
+            let kind = objects::ServedKindSet::builtin().by_resource(group, resource).expect("a kind");
+            let object = json!({"metadata": {"name": "a", "uid": resource}, "spec": spec});
+            let put = control::object::record::put(kind, &object).expect("an object");
+            let command = Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() };
+            let applied = state.apply(RaftEntryId { term: 1, index: state.revision() + 1 }, &command);
+            assert_eq!(applied.outcome.rejection, None);
+        }
+
+        let (sessions, log) = audited(&sessions(state).0);
+        sessions.write("n1", "n1", pb::Write { id: 1, write: Some(running("web")) }).await;
+        let event: Value = serde_json::from_str(&log.0.lock()[0]).expect("JSON");
+        assert_eq!(event["responseStatus"]["code"], code, "{event}");
+        assert_eq!(event["annotations"]["a/pod"], "web", "{event}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_write_is_audited_although_its_node_disconnects() {
     let (replica, controls) = replica::memory::start_controlled(cluster_with_pods());
     let (sessions, log) = audited(&sessions_on(replica, control::Services::default()).0);
