@@ -54,8 +54,8 @@ pub enum Input {
     Alert(Vec<NodeId>),
     /// A probe from this address, which has been responded to.
     Request(IpAddr),
-    /// One of the responses to a sample.
-    Sample { sequence: u64, family: IpFamily, part: Part },
+    /// One of the responses to a sample, from this address.
+    Sample { from: IpAddr, sequence: u64, part: Part },
 }
 
 /// The nodes that wait for a check, each at most once.
@@ -118,6 +118,11 @@ pub struct Detector {
 /// Returns all keys, beginning after `start` and wrapping around.
 fn ring<T>(map: &BTreeMap<NodeId, T>, start: NodeId) -> impl DoubleEndedIterator<Item = NodeId> {
     map.range((Excluded(start), Unbounded)).chain(map.range(..=start)).map(|(id, _)| *id)
+}
+
+/// Returns the addresses to which a node's samples are sent, one for each family.
+fn gateways(node: &Node) -> impl Iterator<Item = IpAddr> {
+    std::iter::once(node.subnet).chain(node.secondary_subnet).map(gateway)
 }
 
 impl Detector {
@@ -222,7 +227,13 @@ impl Detector {
                     peer.record_request(now);
                 }
             }
-            Input::Sample { sequence, family, part } => self.sampler.record(sequence, family, part),
+            Input::Sample { from, sequence, part } => {
+                // Sequence numbers are consecutive, so a node can guess those that were sent to others.
+                let recipient = self.sampler.recipient(sequence).and_then(|id| self.peers.get(&id));
+                if recipient.is_some_and(|peer| gateways(&peer.node).any(|address| address == from)) {
+                    self.sampler.record(sequence, IpFamily::of(from), part);
+                }
+            }
             Input::Alert(nodes) => {
                 for id in nodes {
                     if let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.verdict().is_none()) {
@@ -316,8 +327,7 @@ impl Detector {
             let peer = &self.peers[&sample.id];
             // Full-sized packets would displace the probes that wait for a dead machine's ARP response.
             if !peer.is_down() {
-                let subnets = std::iter::once(peer.node.subnet).chain(peer.node.secondary_subnet);
-                outputs.extend(subnets.map(|subnet| Output::Sample { to: gateway(subnet), sample }));
+                outputs.extend(gateways(&peer.node).map(|to| Output::Sample { to, sample }));
             }
         }
         outputs

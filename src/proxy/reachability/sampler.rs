@@ -185,6 +185,11 @@ impl Sampler {
         }
     }
 
+    /// Returns the node to which a sample was sent, until that sample is judged.
+    pub fn recipient(&self, sequence: u64) -> Option<NodeId> {
+        self.pending.get(&sequence).map(|sample| sample.id)
+    }
+
     /// Records a response. Late and unknown ones are ignored.
     pub fn record(&mut self, sequence: u64, family: IpFamily, part: Part) {
         if let Some(sample) = self.pending.get_mut(&sequence) {

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use edge::last_choices::Rank;
 use ipnet::IpNet;
-use objects::ip::IpFamily;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use rpc::link::Standing;
@@ -31,6 +30,10 @@ const ONLY_PINGS: Behaviour = &[Response::Ping];
 
 fn pod_address(index: usize) -> IpAddr {
     IpAddr::from([10, (index / 256) as u8, index as u8, 9])
+}
+
+fn gateway_address(index: usize) -> IpAddr {
+    IpAddr::from([10, (index / 256) as u8, index as u8, 1])
 }
 
 fn index_of(address: IpAddr) -> usize {
@@ -191,7 +194,7 @@ impl Cluster {
             Output::Sample { to: IpAddr::V6(to), sample } => {
                 let parts = if from == 0 || to.segments()[1] == 0 { self.ipv6_parts } else { ALL_PARTS };
                 for &part in parts {
-                    let input = Input::Sample { sequence: sample.sequence, family: IpFamily::V6, part };
+                    let input = Input::Sample { from: to.into(), sequence: sample.sequence, part };
                     self.in_flight.entry(self.now + rtt).or_default().push((from, input));
                 }
             }
@@ -223,7 +226,7 @@ impl Cluster {
         let large = self.sample_passes(from, to, true);
         for (part, is_sent) in [(Part::Small, small), (Part::Receipt, large), (Part::Large, large)] {
             if is_sent && self.sample_passes(to, from, part == Part::Large) {
-                let input = Input::Sample { sequence, family: IpFamily::V4, part };
+                let input = Input::Sample { from: gateway_address(to), sequence, part };
                 self.in_flight.entry(self.now + Duration::from_millis(self.rtt)).or_default().push((from, input));
             }
         }
@@ -600,6 +603,48 @@ fn hints_cost_a_limited_number_of_probes_and_prove_nothing() {
     cluster.run_with_hints(&Vec::from_iter((0..110).map(pod_address)), 1000);
     assert!((100..=185).contains(&cluster.take_max_probes()));
     assert_eq!(cluster.route_changes, 0);
+}
+
+/// Returns the messages with which a hostile node tells a lie once. A new kind of message needs a lie in the next test.
+fn tell(lie: &Input) -> Vec<Input> {
+    match *lie {
+        Input::Response { id, response, rtt } => vec![Input::Response { id, response, rtt }],
+        Input::Alert(ref nodes) => vec![Input::Alert(nodes.clone())],
+        Input::Request(address) => vec![Input::Request(address)],
+        // It guesses all numbers up to this one.
+        Input::Sample { from, sequence, part } => {
+            (0..sequence).map(|sequence| Input::Sample { from, sequence, part }).collect()
+        }
+    }
+}
+
+#[test]
+fn a_hostile_node_makes_no_other_node_a_suspect_or_a_last_choice() {
+    // Node 3 lies to node 0 about node 2. The transport lets it respond only with its own ID and address.
+    let from = gateway_address(3);
+    for lie in [
+        Input::Response { id: 3, response: Response::Starting, rtt: Duration::ZERO },
+        Input::Response { id: 3, response: Response::Refused, rtt: Duration::MAX },
+        Input::Alert(vec![0, 1, 2, NodeId::MAX]),
+        Input::Request(gateway_address(2)),
+        Input::Sample { from, sequence: 400, part: Part::Small },
+        Input::Sample { from, sequence: 400, part: Part::Receipt },
+        Input::Sample { from, sequence: 400, part: Part::Large },
+    ] {
+        for behaviour in [HEALTHY, NO_DATAPLANE] {
+            let mut cluster = Cluster::running(4);
+            cluster.machines[2].behaviour = behaviour;
+            for _ in 0..40 {
+                let messages = tell(&lie).into_iter().map(|message| (0, message));
+                cluster.in_flight.entry(cluster.now).or_default().extend(messages);
+                cluster.run(200);
+
+                let seen = (cluster.suspects(0).contains(&"2"), cluster.rank(0, 2), cluster.standings()[0]);
+                assert_eq!(seen, (false, Rank::Healthy, Standing::Sound), "{lie:?}, {behaviour:?}");
+                assert!(cluster.faults(0).iter().all(|(node, ..)| *node == "3"), "{lie:?}, {behaviour:?}");
+            }
+        }
+    }
 }
 
 #[test]

@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use nix::sys::socket::{setsockopt, sockopt};
-use objects::ip::IpFamily;
 use ring::hmac;
 use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
 use tokio::net::{TcpSocket, UdpSocket};
@@ -209,7 +208,7 @@ impl Transport {
             _ => return None,
         };
         let sequence = token.wrapping_sub(self.sample_offset(sender.ip()));
-        Some(Input::Sample { sequence, family: IpFamily::of(sender.ip()), part })
+        Some(Input::Sample { from: sender.ip(), sequence, part })
     }
 
     fn handle_datagram(&self, bytes: &[u8], sender: SocketAddr) -> Option<Input> {
@@ -363,8 +362,8 @@ mod tests {
                 let mut missing = vec![Part::Small, Part::Receipt, Part::Large];
                 while !missing.is_empty() {
                     let input = tokio::time::timeout(Duration::from_secs(60), transport.receive()).await.unwrap()?;
-                    if let Some(Input::Sample { sequence: 9, family, part }) = input {
-                        assert_eq!(family, IpFamily::of(to));
+                    if let Some(Input::Sample { from, sequence: 9, part }) = input {
+                        assert_eq!(from, to);
                         missing.retain(|other| *other != part);
                     }
                 }
