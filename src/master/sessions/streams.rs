@@ -72,6 +72,19 @@ impl Drop for PendingStreamGuard<'_> {
     }
 }
 
+/// Returns how many quarters of the limits on pending streams a request may fill. Users leave room for the connections
+/// to webhooks and aggregated API servers. Nodes leave room for users, because they can ask for their own probe reports
+/// and never send them.
+fn pending_quarters(open: &pb::StreamOpen) -> usize {
+    if open.probe_report {
+        1
+    } else if open.user.starts_with("system:apiserver:") {
+        4
+    } else {
+        3
+    }
+}
+
 /// Opens streams to nodes whose session another master holds.
 #[async_trait::async_trait]
 pub trait StreamRelay: Send + Sync + 'static {
@@ -99,8 +112,7 @@ impl SessionManager {
         {
             let mut pending = self.0.pending_streams.0.lock();
             let of_node = pending.values().filter(|(node, _)| *node == open.node).count();
-            // Users leave a quarter for the connections to webhooks and aggregated API servers.
-            let share = |limit: usize| if open.user.starts_with("system:apiserver:") { limit } else { limit / 4 * 3 };
+            let share = |limit: usize| limit / 4 * pending_quarters(&open);
             if pending.len() >= share(MAX_PENDING_STREAMS) || of_node >= share(MAX_PENDING_STREAMS_PER_NODE) {
                 return Some(Err(Status::resource_exhausted("too many streams are being opened")));
             }
@@ -409,6 +421,22 @@ mod tests {
         assert!(tokio::time::timeout(Duration::from_secs(1), &mut flood).await.is_err());
         assert!(is_overloaded("tenant").await);
         assert!(!is_overloaded("system:apiserver:hook.shop.svc").await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_pending_streams_of_nodes_leave_capacity_for_users() {
+        let streams = StreamDialer { sessions: sessions(), relay: Arc::new(FakeRelay::default()) };
+        let _requested = connect_node(&streams.sessions);
+        let is_overloaded = async |probe_report: bool| {
+            let open = pb::StreamOpen { node: "well".into(), probe_report, ..Default::default() };
+            matches!(streams.dial(open).await, Err(StreamError::Overloaded(_)))
+        };
+
+        let flood = (0..MAX_PENDING_STREAMS_PER_NODE).map(|_| is_overloaded(true));
+        let mut flood = std::pin::pin!(futures::future::join_all(flood));
+        assert!(tokio::time::timeout(Duration::from_secs(1), &mut flood).await.is_err());
+        assert!(is_overloaded(true).await);
+        assert!(!is_overloaded(false).await);
     }
 
     #[tokio::test(start_paused = true)]
