@@ -224,12 +224,19 @@ fn decode_event(event: &Value) -> Result<Event, String> {
 
 fn is_node_or_its_pod(involved: &ObjectReference, node: &str, state: &State) -> bool {
     let ObjectReference { kind, namespace, name, uid, .. } = involved;
+    // Events are found by this UID, whatever their other fields say.
+    let owner = state.by_uid(text(uid)).filter(|_| !text(uid).is_empty());
+    let resource = if text(kind) == "Node" { NODES } else { PODS };
+    if owner.is_some_and(|key| *key != resource.key(text(namespace), text(name))) {
+        return false;
+    }
+
     match text(kind) {
         "Node" => text(name) == node && text(namespace).is_empty(),
         // A pod's last Events follow its deletion, and the first ones of a static pod precede its mirror.
         "Pod" => match state.get(&PODS.key(text(namespace), text(name))) {
             Some(pod) => pod.header.node == node,
-            None => !text(uid).is_empty() && state.by_uid(text(uid)).is_none(),
+            None => !text(uid).is_empty(),
         },
         _ => false,
     }

@@ -169,6 +169,8 @@ async fn events_are_about_the_node_or_its_pods_and_expire() {
         ("c", about("Pod", "absent", "foreign"), 403),
         ("d", about("Deployment", "web", "any"), 403),
         ("e", about("Pod", "web", &"x".repeat(20_000)), 403),
+        ("f", about("Pod", "web", "foreign"), 403),
+        ("g", json!({"kind": "Node", "name": "n1", "uid": "n2"}), 403),
     ] {
         assert_eq!(write(&sessions, event(name, about)).await, code, "{name}");
     }
