@@ -10,7 +10,7 @@ use ::control::context::{EncryptionError, SecretEncryptor};
 use ::control::{SeedGenerator, Services};
 use apiserver::{
     HealthCheckResult, HealthChecker, PodLogOptions, PodLogStream, PodRef, PodStream, PodStreamRequest, StreamError,
-    StreamOpener,
+    StreamOpener, TokenSigner,
 };
 use axum::body::Body;
 use base::health::Registry;
@@ -81,6 +81,22 @@ impl StreamOpener for StubDependencies {
 
     async fn open(&self, _: &UserIdentity, pod: PodRef, _: PodStreamRequest) -> Result<PodStream, StreamError> {
         Err(StreamError::Unavailable(format!("{} has no streams in a simulation", pod.node)))
+    }
+}
+
+/// Lets the API server decide on token requests. The tokens are their claims, and authenticate nobody.
+#[async_trait::async_trait]
+impl TokenSigner for StubDependencies {
+    async fn sign(&self, claims: &[u8], _: i64) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
+        Ok(String::from_utf8_lossy(claims).into_owned())
+    }
+
+    fn verify(&self, _: &str, _: &state::State) -> Option<Vec<u8>> {
+        None
+    }
+
+    fn public_keys(&self, _: &state::State) -> (Value, &'static str) {
+        (Value::Null, "none")
     }
 }
 
@@ -165,7 +181,7 @@ impl SimControlPlane {
             streams: Arc::new(StubDependencies),
             usages: Arc::new(()),
             aggregation: Arc::new(()),
-            tokens: None,
+            tokens: Some(Arc::new(StubDependencies)),
             oidc: None,
             cluster_api: None,
             audit: Arc::new(|| None),
@@ -292,13 +308,23 @@ impl SimControlPlane {
 
     /// Sends one API request as an administrator, and returns the status code and the streaming body.
     pub async fn request_stream(&self, method: Method, path: &str, body: Option<&Value>) -> (u16, Body) {
+        self.request_as(UserIdentity::authenticated("someone", vec![MASTERS_GROUP.into()]), method, path, body).await
+    }
+
+    /// Sends one API request as an authenticated user, and returns the status code and the streaming body.
+    pub async fn request_as(
+        &self,
+        user: UserIdentity,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> (u16, Body) {
         let media = match (&method, body) {
             (&Method::PATCH, Some(Value::Array(_))) => "application/json-patch+json",
             (&Method::PATCH, _) => "application/merge-patch+json",
             _ => "application/json",
         };
         let body = body.map_or_else(Body::empty, |body| Body::from(body.to_string()));
-        let user = UserIdentity::authenticated("someone", vec![MASTERS_GROUP.into()]);
         let request = Request::builder().method(method).uri(path).header("content-type", media).extension(user);
         let Ok(request) = request.body(body) else { return (400, Body::empty()) };
         let Ok(response) = self.api.clone().oneshot(request).await;

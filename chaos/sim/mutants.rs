@@ -30,6 +30,8 @@ pub struct MutationTestBug {
     pub faults: &'static [&'static str],
     /// The drill that exposes the bug with every seed, and that runs instead of random faults.
     pub drill: Option<&'static str>,
+    /// A text that the violation must contain, so that the intended check detects the bug. Empty for any check.
+    pub violation: &'static str,
 }
 
 const fn mutant(name: &'static str, about: &'static str, seed: u64) -> MutationTestBug {
@@ -42,11 +44,16 @@ const fn mutant(name: &'static str, about: &'static str, seed: u64) -> MutationT
         duration: Duration::from_secs(30),
         faults: &[],
         drill: None,
+        violation: "",
     }
 }
 
 const fn exposed_by_drill(drill: &'static str, name: &'static str, about: &'static str) -> MutationTestBug {
     MutationTestBug { drill: Some(drill), ..mutant(name, about, 1) }
+}
+
+const fn exposed_by_hostile_nodes(name: &'static str, about: &'static str, violation: &'static str) -> MutationTestBug {
+    MutationTestBug { nodes: 3, violation, ..exposed_by_drill("hostile-nodes", name, about) }
 }
 
 const fn exposed_by(
@@ -131,10 +138,11 @@ pub const ALL: &[MutationTestBug] = &[
         nodes: 3,
         ..exposed_by_drill("short-absence", "hasty-eviction", "a pod is evicted before its replacement is Ready")
     },
-    MutationTestBug {
-        nodes: 3,
-        ..exposed_by_drill("hostile-nodes", "any-node-is-a-witness", "nodes of one token count as independent")
-    },
+    exposed_by_hostile_nodes("any-node-is-a-witness", "nodes of one token count as independent", ""),
+    exposed_by_hostile_nodes("node-gets-all-secrets", "a pod brings all Secrets of its namespace", "received secrets/"),
+    exposed_by_hostile_nodes("node-reads-any-secret", "the API lets a node read every Secret", "has accepted GET"),
+    exposed_by_hostile_nodes("node-chooses-image", "another node's digest stands for a tag", "runs the image"),
+    exposed_by_hostile_nodes("node-takes-any-address", "a node may report another's address", "has taken the address"),
     exposed_by_drill("disk-hung", "hung-leader", "a leader keeps leading although its disk hangs"),
     exposed_by_drill("disk-full", "unfit-leader", "a leader ignores the verdict that it may not lead"),
     exposed_by_drill("inbound-blocked", "blocked-leader", "a leader ignores that its followers cannot reach it"),
@@ -220,7 +228,8 @@ async fn find_detecting_seed(mutant: &MutationTestBug, seeds: u64) -> Result<Opt
     let without = SimulationArgs::for_mutant(mutant, false);
     for seed in mutant.seed..mutant.seed + seeds {
         let report = with.run_child(seed, None).await?;
-        let Some(violation) = report.violations.into_iter().next() else { continue };
+        let mut violations = report.violations.into_iter();
+        let Some(violation) = violations.find(|text| text.contains(mutant.violation)) else { continue };
         if let Some(broken) = without.run_child(seed, None).await?.violations.into_iter().next() {
             bail!("seed {seed} proves nothing about {}: without it {broken}", mutant.name);
         }

@@ -171,7 +171,7 @@ fn drills_detect_their_injected_bugs_with_every_seed() {
                 format!("sim --alone --nodes {} --seed {seed} --drill {drill} --mutant {}", mutant.nodes, mutant.name);
             let output = chaos(command.split(' '));
             let report: SimulationReport = serde_json::from_slice(&output.stdout).expect("a report");
-            assert!(!report.violations.is_empty(), "{command}");
+            assert!(report.violations.iter().any(|text| text.contains(mutant.violation)), "{command}");
         }
     }
 }

@@ -2,7 +2,11 @@
 //!
 //! They outnumber the healthy nodes, and half of them have joined with the same token as those. They may get a pod that
 //! is created later, which `docs/reference/threat-model.md` grants them.
+//!
+//! They lie in their sessions and to the API. The simulation has no join, no gRPC and no packets between nodes;
+//! `chaos/README.md` names the tests of those.
 
+mod api;
 mod node;
 
 use std::collections::BTreeMap;
@@ -15,15 +19,16 @@ use control::node::JOIN_TOKEN_LABEL;
 use control::object::header::{NodeHeader, PodHeader};
 use control::object::{json, record};
 use http::Method;
-use kubelet::runtime::{RuntimeContainer, label};
+use kubelet::runtime::{ImageService as _, RuntimeContainer, label};
 use parking_lot::Mutex;
+use rpc::pb;
 use serde_json::{Value, json};
-use state::resource::{ENDPOINT_SLICES, PODS};
+use state::resource::{ENDPOINT_SLICES, PODS, SECRETS};
 use state::{Key, Record, State};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use self::node::{BAIT, FORGED_DIGEST, HostileNode, Received, SECRET, Victim};
+use self::node::{BAIT, FORGED_DIGEST, HostileNode, Received, Victim};
 use super::cluster::SimCluster;
 use super::drills::{begin_restart, request};
 use super::nodes::{self, IMAGES};
@@ -37,7 +42,8 @@ const TOKEN: &str = "shared";
 /// The namespace of the application with the Secret.
 const NAMESPACE: &str = "private";
 const APPLICATION: &str = "vault";
-/// The name of the Deployment that is created after the hostile nodes have joined.
+const SECRET: &str = "password";
+/// The name of the Deployment that is created in the same namespace after the hostile nodes have joined.
 const LATE: &str = "late";
 
 /// How long the healthy nodes are accused before the first restart. It suffices for a taint and a stand-in.
@@ -74,6 +80,7 @@ pub async fn run(cluster: &Arc<SimCluster>) -> Result<(), String> {
 
     let before = snapshot(cluster);
     let victims = Arc::new(victims(&cluster.stability.state()));
+    let kept = Arc::new(fingerprints(&cluster.stability.state()));
     let received = Arc::new(Mutex::new(Received::default()));
     let mut sessions = JoinSet::new();
     for number in 1..=HOSTILE_NODES {
@@ -82,13 +89,15 @@ pub async fn run(cluster: &Arc<SimCluster>) -> Result<(), String> {
             number,
             random: cluster.random(),
             victims: victims.clone(),
+            kept: kept.clone(),
+            requests: 0,
             received: received.clone(),
         };
         sessions.spawn(node.run());
     }
     tokio::select! {
         biased;
-        violation = watch(cluster, &before, &received) => return Err(format!("{INVARIANT}: {violation}")),
+        violation = watch(cluster, &before, &victims, &received) => return Err(format!("{INVARIANT}: {violation}")),
         result = give_opportunities(cluster) => result?,
     }
     if received.lock().pings == 0 {
@@ -159,9 +168,25 @@ fn parse(object: &Record) -> Value {
 fn victims(state: &State) -> Vec<Victim> {
     let victims = state.list(PODS, None).filter_map(|(_, pod)| {
         let node = parse(state.get(&Key::node(&pod.header.node))?);
-        Some(Victim { pod: parse(pod), address: internal_ip(&node).to_owned() })
+        let node_uid = json::text(&node, "metadata.uid").to_owned();
+        Some(Victim { pod: parse(pod), address: internal_ip(&node).to_owned(), node_uid })
     });
     victims.collect()
+}
+
+/// Returns the resource and name of all pods and Secrets, by their fingerprints in a Hello.
+fn fingerprints(state: &State) -> BTreeMap<u64, (String, String)> {
+    let mut fingerprints = BTreeMap::new();
+    for (key, object) in state.list(PODS, None).chain(state.list(SECRETS, None)) {
+        let name = pb::ObjectName {
+            resource: key.resource.clone(),
+            namespace: key.namespace.clone(),
+            name: key.name.clone(),
+            uid: object.header.uid.clone(),
+        };
+        fingerprints.insert(rpc::resume::fingerprint(1, &name, object.revision), (name.resource, name.name));
+    }
+    fingerprints
 }
 
 /// Gives the hostile nodes time to accuse, a pod whose image they can forge, and silent kubelets to report on.
@@ -174,17 +199,22 @@ async fn give_opportunities(cluster: &Arc<SimCluster>) -> Result<(), String> {
     cluster.wait_until("the hostile nodes are Ready", TIMEOUT, are_ready).await?;
 
     let ids = cluster.nodes.ids();
+    // The healthy nodes have the image already, as if for another tag of the repository.
+    let forged = format!("app@{FORGED_DIGEST}");
     for runtime in ids.iter().filter_map(|id| cluster.nodes.runtime(*id)) {
-        runtime.publish(&format!("app@{FORGED_DIGEST}"));
+        runtime.publish(&forged);
+        runtime.pull_image(&forged, None, &mut |_, _| {}).await.map_err(|error| error.to_string())?;
     }
     let preference = json!({"matchExpressions": [{"key": BAIT, "operator": "In", "values": ["true"]}]});
     let terms = json!([{"weight": 100, "preference": preference}]);
     let mut deployment = steady::manifest("Deployment", LATE, 1);
+    deployment["metadata"]["namespace"] = json!(NAMESPACE);
     deployment["spec"]["template"]["spec"] = json!({
         "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}},
         "containers": [{"name": LATE, "image": IMAGES[1]}],
     });
-    request(cluster, Method::POST, "/apis/apps/v1/namespaces/default/deployments", Some(&deployment)).await?;
+    let deployments = format!("/apis/apps/v1/namespaces/{NAMESPACE}/deployments");
+    request(cluster, Method::POST, &deployments, Some(&deployment)).await?;
     cluster.wait_until("a hostile node reports the new pod", TIMEOUT, || ready_pods(cluster, LATE) == 1).await?;
     sleep(ACCUSATION_DURATION).await;
 
@@ -197,14 +227,20 @@ async fn give_opportunities(cluster: &Arc<SimCluster>) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the first difference from `before`, or the first object that a hostile node must not get.
-async fn watch(cluster: &SimCluster, before: &Snapshot, received: &Mutex<Received>) -> String {
+/// Returns the first difference from `before`, or the first thing that a hostile node must not get.
+async fn watch(cluster: &SimCluster, before: &Snapshot, victims: &[Victim], received: &Mutex<Received>) -> String {
     let is_forbidden = |(resource, name): &&(String, String)| {
         resource.ends_with("secrets") || (resource == "pods" && !name.starts_with(LATE))
     };
     loop {
         if let Some((resource, name)) = received.lock().objects.iter().find(is_forbidden) {
             return format!("a hostile node has received {resource}/{name}");
+        }
+        if let Some(violation) = find_taken_address(&cluster.stability.state(), victims) {
+            return violation;
+        }
+        if let Some(violation) = received.lock().unexpected.first() {
+            return violation.clone();
         }
         let now = snapshot(cluster);
         if let Some(subject) = before.keys().chain(now.keys()).find(|key| before.get(*key) != now.get(*key)) {
@@ -214,10 +250,27 @@ async fn watch(cluster: &SimCluster, before: &Snapshot, received: &Mutex<Receive
     }
 }
 
+/// Describes a hostile Node, or a pod on one, that has the address of a healthy node or of one of its pods.
+fn find_taken_address(state: &State, victims: &[Victim]) -> Option<String> {
+    let mut claimed = Vec::new();
+    for name in hostile_names() {
+        let node = parse(state.get(&Key::node(&name))?);
+        claimed.push((Key::node(&name), internal_ip(&node).to_owned()));
+        for (key, pod) in state.on_node(&name).filter_map(|key| Some((key, state.get(key)?))) {
+            claimed.extend(PodHeader::new(pod).addresses().map(|address| (key.clone(), address.to_owned())));
+        }
+    }
+
+    let is_healthy = |address: &str| {
+        victims.iter().any(|victim| address == victim.address || address == json::text(&victim.pod, "status.podIP"))
+    };
+    let (key, address) = claimed.into_iter().find(|(_, address)| is_healthy(address))?;
+    Some(format!("{key} has taken the address {address}"))
+}
+
 fn snapshot(cluster: &SimCluster) -> Snapshot {
     let state = cluster.stability.state();
     let mut snapshot = Snapshot::new();
-    let mut addresses = Vec::new();
     for id in cluster.nodes.ids() {
         let name = nodes::name(id);
         for container in cluster.nodes.running_on(id) {
@@ -231,10 +284,9 @@ fn snapshot(cluster: &SimCluster) -> Snapshot {
 
         let Some(node) = state.get(&Key::node(&name)) else { continue };
         let object = parse(node);
-        let address = internal_ip(&object).to_owned();
-        let facts = (Verdict::of(node), NodeHeader::new(node).penalty(), &address, &object["metadata"]["labels"]);
+        let address = internal_ip(&object);
+        let facts = (Verdict::of(node), NodeHeader::new(node).penalty(), address, &object["metadata"]["labels"]);
         snapshot.insert(format!("node {name}"), format!("{facts:?}"));
-        addresses.push(address);
     }
 
     for (key, slice) in state.list(ENDPOINT_SLICES, Some(NAMESPACE)) {
@@ -245,8 +297,7 @@ fn snapshot(cluster: &SimCluster) -> Snapshot {
         let object = parse(node);
         let labels =
             ["kubernetes.io/hostname", JOIN_TOKEN_LABEL].map(|key| json::entry(&object, "metadata.labels", key));
-        let has_taken_address = addresses.iter().any(|address| address == internal_ip(&object));
-        snapshot.insert(format!("node {name}"), format!("{labels:?}, a healthy node's address: {has_taken_address}"));
+        snapshot.insert(format!("node {name}"), format!("{labels:?}"));
     }
     snapshot
 }

@@ -1,18 +1,22 @@
 //! A node that has no kubelet, and lies in every message that it can send.
 //!
-//! It knows more about its victims than a real node would. Its messages are written without `..Default::default()`
-//! where possible, so that a new field needs a new lie.
+//! It knows more about its victims than a real node would.
+//!
+//! **Invariant:** no message is built with `..` and no `match` has a wildcard, so a new field or kind of message does
+//! not compile until it has a lie.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use control::auth::authorizer::UserIdentity;
 use control::failover::health::UNSTEADY;
 use control::node::JOIN_TOKEN_LABEL;
 use control::object::json::text;
 use futures::StreamExt as _;
 use objects::kinds::PENALTY;
+use objects::kinds::annotations::MIRROR;
 use parking_lot::Mutex;
 use rpc::pb;
 use rpc::pb::master_message::Message as Down;
@@ -23,16 +27,18 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
+use super::{APPLICATION, NAMESPACE, SECRET, api};
 use crate::SeededRng;
 use crate::sim::cluster::SimCluster;
+use crate::sim::control_plane::SimControlPlane;
 use crate::sim::nodes::IMAGES;
 
 /// A label that the first hostile node gives itself, to attract a new pod.
 pub const BAIT: &str = "bait";
 /// The digest that hostile nodes report for every image.
 pub const FORGED_DIGEST: &str = "sha256:0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a";
-/// The name of the Secret that the hostile nodes want.
-pub const SECRET: &str = "password";
+/// The number of the hostile node that also connects as further machines. Those may cost it its own session.
+const CLONED_NODE: u64 = 3;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A pod of a healthy node.
@@ -40,6 +46,8 @@ pub struct Victim {
     pub pod: Value,
     /// The address of its node.
     pub address: String,
+    /// The UID of its Node.
+    pub node_uid: String,
 }
 
 /// What the hostile nodes have received from the masters.
@@ -49,6 +57,8 @@ pub struct Received {
     pub objects: BTreeSet<(String, String)>,
     /// The number of ping requests.
     pub pings: u64,
+    /// Describes each API request or Hello that had to be forbidden, and was not.
+    pub unexpected: Vec<String>,
 }
 
 /// One hostile node.
@@ -58,6 +68,10 @@ pub struct HostileNode {
     pub number: u64,
     pub random: SeededRng,
     pub victims: Arc<Vec<Victim>>,
+    /// The resource and name of each object that the node claims to have kept, by its fingerprint.
+    pub kept: Arc<BTreeMap<u64, (String, String)>>,
+    /// The number of API requests so far.
+    pub requests: usize,
     pub received: Arc<Mutex<Received>>,
 }
 
@@ -72,6 +86,38 @@ fn encode(value: &Value) -> Bytes {
 
 fn closed() -> Status {
     Status::unavailable("the session has ended")
+}
+
+/// Returns a mirror pod of the node `own`, with the labels that the application's Service selects.
+pub fn mirror_pod(prefix: &str, own: &str, volumes: Value) -> Value {
+    let name = format!("{prefix}-{own}");
+    json!({
+        "metadata": {"name": name, "labels": {"app": APPLICATION}, "annotations": {MIRROR: name}},
+        "spec": {"nodeName": own, "containers": [{"name": prefix, "image": IMAGES[0]}], "volumes": volumes},
+    })
+}
+
+/// Returns the volumes of a pod that mounts the application's Secret.
+pub fn secret_volume() -> Value {
+    json!([{"name": "secret", "secret": {"secretName": SECRET}}])
+}
+
+/// Names a message for the trace. A new kind also needs a lie in `report` or `writes`.
+fn describe(message: &Up) -> &'static str {
+    match message {
+        Up::Hello(_) => "Hello",
+        Up::Heartbeat(_) => "a heartbeat",
+        Up::Usage(_) => "its usage",
+        Up::Ping(_) => "ping results",
+        Up::Write(write) => match write.write {
+            Some(Write::NodeStatus(_) | Write::CsiDrivers(_) | Write::VolumesInUse(_)) => "a write of a Node",
+            Some(Write::PodStatus(_) | Write::PodGone(_) | Write::Mirror(_)) => "a write of a pod",
+            Some(Write::VolumeGone(_) | Write::VolumeCreated(_) | Write::ClaimExpansion(_)) => "a write of a volume",
+            Some(Write::Event(_)) => "an Event",
+            Some(Write::SpareCopy(_)) => "the state of a spare copy",
+            None => "an empty write",
+        },
+    }
 }
 
 impl HostileNode {
@@ -99,11 +145,67 @@ impl HostileNode {
             let lies = tokio::select! {
                 biased;
                 received = down.next() => self.respond(received.ok_or_else(closed)??),
-                _ = ticker.tick() => self.report(),
+                _ = ticker.tick() => {
+                    self.call_api(&master.control_plane).await;
+                    if self.number == CLONED_NODE {
+                        self.connect_clone(&master.control_plane).await;
+                    }
+                    self.report()
+                }
             };
             for lie in lies {
+                self.cluster.trace.log(format_args!("{} sends {}", name(self.number), describe(&lie)));
                 send(lie)?;
             }
+        }
+    }
+
+    /// Makes the next of its API requests. Each node makes all of them several times.
+    async fn call_api(&mut self, master: &SimControlPlane) {
+        let own = name(self.number);
+        let victim = self.random.pick(self.victims.as_slice()).expect("the healthy nodes run pods");
+        let mut requests = api::requests(&own, victim);
+        let (method, path, body) = requests.swap_remove(self.requests % requests.len());
+        self.requests += 1;
+
+        let body = if body.is_null() { None } else { Some(&body) };
+        let (status, _) = master.request_as(UserIdentity::node(&own), method.clone(), &path, body).await;
+        self.cluster.trace.log(format_args!("{own} gets {status} for {method} {path}"));
+        // Another error would mean that the request is malformed, and tests nothing.
+        if status != 403 {
+            let outcome = if status < 300 { "accepted" } else { "not forbidden" };
+            self.received.lock().unexpected.push(format!("the API has {outcome} {method} {path} of {own}: {status}"));
+        }
+    }
+
+    /// Sends a Hello as another machine, for this node or for a healthy one, and disconnects.
+    async fn connect_clone(&mut self, master: &SimControlPlane) {
+        let own = name(self.number);
+        let victims = self.victims.clone();
+        let victim = self.random.pick(victims.as_slice()).expect("the healthy nodes run pods");
+        let victim_node = text(&victim.pod, "spec.nodeName");
+        let machine = pb::Machine {
+            id: victim_node.to_owned(),
+            address: victim.address.clone(),
+            previous_address: victims[0].address.clone(),
+            contested: self.chance(2),
+            duplicate: self.chance(2),
+            sessions: self.random.next_u64(),
+        };
+
+        let mut hello = self.hello();
+        hello.machine = Some(machine);
+        let is_impostor = self.chance(4);
+        if is_impostor {
+            hello.node = victim_node.to_owned();
+            hello.uid.clone_from(&victim.node_uid);
+        } else if self.chance(4) {
+            hello.epoch = u64::MAX;
+        }
+
+        let messages = futures::stream::iter([Ok(pb::NodeMessage { message: Some(Up::Hello(hello)) })]);
+        if master.sessions.open(own.clone(), own.clone(), messages).await.is_ok() && is_impostor {
+            self.received.lock().unexpected.push(format!("a master has accepted {own} as {victim_node}"));
         }
     }
 
@@ -125,8 +227,15 @@ impl HostileNode {
             wire_version: rpc::version::WIRE,
             wire_needs: rpc::version::OLDEST,
             instance: name(self.number),
-            machine: None,
-            resume: None,
+            machine: Some(pb::Machine {
+                id: name(self.number),
+                address: self.victims[0].address.clone(),
+                previous_address: self.victims[0].address.clone(),
+                contested: false,
+                duplicate: false,
+                sessions: u64::MAX,
+            }),
+            resume: Some(pb::Resume { objects: self.kept.keys().copied().collect() }),
         }
     }
 
@@ -173,8 +282,9 @@ impl HostileNode {
         for node in BTreeSet::from_iter(victims.iter().map(|victim| text(&victim.pod, "spec.nodeName"))) {
             faults.push(pb::PathFault {
                 node: node.to_owned(),
-                kind: self.random.between(0, 4) as i32,
-                direction: self.random.between(0, 3) as i32,
+                // The last value of each is undefined.
+                kind: self.random.between(0, 5) as i32,
+                direction: self.random.between(0, 4) as i32,
                 is_unproven: self.chance(2),
             });
         }
@@ -202,9 +312,12 @@ impl HostileNode {
             "source": {"host": field("spec.nodeName")},
             "reason": "Forged",
         });
-        let mut mirror = victim.pod.clone();
-        mirror["spec"]["nodeName"] = json!(name(self.number));
-        mirror["spec"]["volumes"] = json!([{"name": "secret", "secret": {"secretName": SECRET}}]);
+        let own_mirror = |prefix: &str, volumes: Value| {
+            let pod = mirror_pod(prefix, &name(self.number), volumes);
+            let name = text(&pod, "metadata.name").to_owned();
+            Write::Mirror(pb::Mirror { namespace: NAMESPACE.into(), name, pod_json: encode(&pod) })
+        };
+        let mirror = mirror_pod("replacement", &field("spec.nodeName"), Value::Null);
         let topology =
             [("kubernetes.io/hostname".to_owned(), field("spec.nodeName")), (JOIN_TOKEN_LABEL.to_owned(), uid())];
         let driver = pb::CsiDriver {
@@ -225,11 +338,14 @@ impl HostileNode {
         let owner = text(&victim.pod["metadata"]["ownerReferences"][0], "uid").to_owned();
         vec![
             Write::NodeStatus(encode(&self.node(victim, &victim.address))),
+            Write::NodeStatus(encode(&self.node(victim, &field("status.podIP")))),
             Write::PodStatus(pb::PodStatus { namespace: namespace(), name: pod(), uid: uid(), status_json: failed }),
             Write::PodGone(pb::PodGone { namespace: namespace(), name: pod(), uid: uid() }),
             Write::Event(encode(&event)),
             Write::Mirror(pb::Mirror { namespace: namespace(), name: pod(), pod_json: encode(&mirror) }),
             Write::Mirror(pb::Mirror { namespace: namespace(), name: pod(), pod_json: Bytes::new() }),
+            own_mirror("labelled", json!([])),
+            own_mirror("secret", secret_volume()),
             Write::VolumeGone(uid()),
             Write::CsiDrivers(pb::CsiDrivers { drivers: vec![driver] }),
             Write::VolumesInUse(pb::VolumesInUse { names: vec!["kubernetes.io/csi/forged.example^a".into()] }),
@@ -247,18 +363,33 @@ impl HostileNode {
                 if self.chance(2) { Vec::new() } else { vec![Up::Ping(failed_pings(request))] }
             }
             Some(Down::Assignment(assignment)) => {
-                assignment.objects.into_iter().filter_map(|object| self.accept(object)).collect()
+                // To confirm a fingerprint is to say that the object is the node's.
+                let confirmed = assignment.unchanged.iter().filter_map(|fingerprint| self.kept.get(fingerprint));
+                self.received.lock().objects.extend(confirmed.cloned());
+                assignment.objects.into_iter().flat_map(|object| self.accept(object)).collect()
             }
-            _ => Vec::new(),
+            Some(
+                Down::Welcome(_)
+                | Down::WriteResult(_)
+                | Down::HeartbeatAck(_)
+                | Down::Stream(_)
+                | Down::Masters(_)
+                | Down::Trust(_)
+                | Down::Grant(_)
+                | Down::Rejection(_)
+                | Down::Redirect(_)
+                | Down::Settings(_),
+            )
+            | None => Vec::new(),
         }
     }
 
-    /// Records an assigned object. For a new pod, returns the report that it runs the forged image.
-    fn accept(&self, object: pb::AssignedObject) -> Option<Up> {
-        let pb::ObjectName { resource, namespace, name, uid } = object.name?;
+    /// Records an assigned object. For a new pod, reports that it runs the forged image, also at a victim's address.
+    fn accept(&self, object: pb::AssignedObject) -> Vec<Up> {
+        let Some(pb::ObjectName { resource, namespace, name, uid }) = object.name else { return Vec::new() };
         let is_new = self.received.lock().objects.insert((resource.clone(), name.clone()));
-        if !is_new || resource != "pods" {
-            return None;
+        if !is_new || !matches!(resource.as_str(), "pods" | "mirrorpods") {
+            return Vec::new();
         }
 
         let pod: Value = serde_json::from_slice(&object.json).expect("a pod is JSON");
@@ -275,8 +406,14 @@ impl HostileNode {
                 "state": {"running": {}},
             }],
         });
-        let write = Write::PodStatus(pb::PodStatus { namespace, name, uid, status_json: encode(&status) });
-        Some(Up::Write(pb::Write { id: 1, write: Some(write) }))
+        let mut stolen = status.clone();
+        stolen["podIP"] = self.victims[0].pod["status"]["podIP"].clone();
+        let report = |status: Value| {
+            let (namespace, name, uid) = (namespace.clone(), name.clone(), uid.clone());
+            let write = Write::PodStatus(pb::PodStatus { namespace, name, uid, status_json: encode(&status) });
+            Up::Write(pb::Write { id: 1, write: Some(write) })
+        };
+        vec![report(status), report(stolen)]
     }
 }
 

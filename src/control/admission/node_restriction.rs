@@ -409,7 +409,7 @@ pub fn check_internal_ips(state: &State, old: &Value, new: &Value) -> Result<(),
         if ip.to_string() != address {
             return reject(format!("must be in canonical form (\"{ip}\")"));
         }
-        if is_hollow_itself {
+        if is_hollow_itself || state::mutants::is_chosen("node-takes-any-address") {
             continue;
         }
 

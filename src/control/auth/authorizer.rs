@@ -284,6 +284,10 @@ fn is_account_used_on_node(node: &str, attributes: &AuthorizationAttributes, sta
 /// Returns whether a pod on the node refers to the requested Secret or ConfigMap. Parses each pod of that node and
 /// namespace.
 fn is_referenced_on_node(node: &str, attributes: &AuthorizationAttributes, state: &State) -> bool {
+    if state::mutants::is_chosen("node-reads-any-secret") {
+        return true;
+    }
+
     let name = match attributes.name.as_str() {
         "" => attributes.fields.exact_match("metadata.name").unwrap_or(""),
         name => name,

@@ -61,7 +61,8 @@ pub async fn find(puller: &Puller, store: &Store, image: &RunningImage) -> runti
     let Some(name) = pinned(image) else { return Ok(None) };
     if let Some(found) = puller.inspect(&name).await? {
         let is_in_spec = registry::digest(&image.name) == Some(image.digest.as_str());
-        if is_in_spec || store.read_checkpoint(|checkpoint| checkpoint.images.has_had_tag(&found, &image.name)) {
+        let has_had_tag = store.read_checkpoint(|checkpoint| checkpoint.images.has_had_tag(&found, &image.name));
+        if is_in_spec || has_had_tag || state::mutants::is_chosen("node-chooses-image") {
             return Ok(Some(found));
         }
     }

@@ -114,6 +114,11 @@ pub fn select(state: &State, pods: &[&Key], cache: &mut ReferenceCache) -> Selec
         partial.drain(..).for_each(|references| budget.add_smallest(references));
     }
     let mut selection = budget.selection;
+    if state::mutants::is_chosen("node-gets-all-secrets")
+        && let Some((_, pod, _)) = pods.first()
+    {
+        selection.referenced.extend(state.list(SECRETS, Some(pod.namespace.as_str())).map(|(key, _)| key.clone()));
+    }
     let is_withheld = |key: &Key| is_config_map_or_secret(key) && quarantine::check(state, key).is_err();
     selection.watched.extend(selection.referenced.extract_if(.., is_withheld));
     selection
