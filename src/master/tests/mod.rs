@@ -20,6 +20,7 @@ mod epochs;
 mod event_ttl;
 mod gateways;
 mod heartbeat_timeout;
+mod hostile;
 mod joins;
 mod limits;
 mod listeners;

@@ -38,18 +38,24 @@ impl AdminClient {
 
 impl RunningTestMaster {
     pub(super) async fn api(&self) -> AdminClient {
+        AdminClient(self.connect_http2(self.admin_tls()).await)
+    }
+
+    pub(super) async fn connect_http2(
+        &self,
+        config: std::sync::Arc<rustls::ClientConfig>,
+    ) -> hyper::client::conn::http2::SendRequest<Body> {
         let transport: std::sync::Arc<dyn ByteStreamTransport> = std::sync::Arc::new(TcpTransport);
-        let stream =
-            connect_tls(&transport, &self.addresses.api.to_string(), tls::API_NAME, self.admin_tls(), TIMEOUT).await;
+        let stream = connect_tls(&transport, &self.addresses.api.to_string(), tls::API_NAME, config, TIMEOUT).await;
         let io = TokioIo::new(stream.expect("connects"));
         let (sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.expect("handshake");
         tokio::spawn(connection);
-        AdminClient(sender)
+        sender
     }
 }
 
-/// A session of the master's own node, which sends heartbeats in the background.
+/// A session of a node, which sends heartbeats in the background.
 pub(super) struct HeartbeatSession {
     pub(super) up: tokio::sync::mpsc::Sender<pb::NodeMessage>,
     pub(super) down: tonic::Streaming<pb::MasterMessage>,
@@ -61,6 +67,7 @@ pub(super) fn up(message: pb::node_message::Message) -> pb::NodeMessage {
 }
 
 impl HeartbeatSession {
+    /// Opens the session of the master's own node.
     pub(super) async fn open(one: &RunningTestMaster) -> Self {
         let dir = PkiDir::new(&one.config.data_dir);
         let bundles = dir.bundles().expect("bundles");
@@ -73,8 +80,12 @@ impl HeartbeatSession {
             Ok(Some(rpc::AuthenticatedCertIdentity::Node { uid, .. })) => uid,
             other => panic!("{other:?}"),
         };
+        Self::open_as(channel, "node-1", uid).await
+    }
+
+    pub(super) async fn open_as(channel: tonic::transport::Channel, name: &str, uid: String) -> Self {
         let hello = pb::Hello {
-            node: "node-1".into(),
+            node: name.into(),
             uid,
             node_json: "{}".into(),
             wire_version: rpc::version::WIRE,

@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 use rpc::link::Standing;
 use tokio::time::Instant;
 
@@ -631,5 +633,58 @@ fn a_stranger_that_cannot_forge_the_address_does_not_displace_its_holder() {
         election.resume(now);
         election.handle_unsigned(mac(0), forged, now);
         assert!(election.is_holding(), "{forged:?}");
+    }
+}
+
+/// Returns a message with a random value in every field.
+fn random_message(rng: &mut StdRng) -> Message {
+    match rng.random_range(0..4) {
+        0 => Message::Confirmation,
+        1 => Message::Probe(None),
+        2 => Message::Probe(Some(rng.random())),
+        _ => Message::Announcement(Announcement {
+            candidate: Candidate { priority: rng.random(), backends_digest: rng.random() },
+            interval: Duration::from_millis(rng.random::<u16>().into()),
+            is_tentative: rng.random(),
+            is_new: rng.random(),
+        }),
+    }
+}
+
+/// Returns whether a message diverts the clients, whatever the election does.
+fn is_claim(message: Message) -> bool {
+    match message {
+        Message::Announcement(announcement) => !announcement.is_tentative,
+        Message::Probe(_) | Message::Confirmation => false,
+    }
+}
+
+#[test]
+fn a_hostile_node_moves_an_address_only_with_the_key_or_a_claim_and_only_while_it_lies() {
+    for (has_key, may_claim) in [(false, false), (false, true), (true, false), (true, true)] {
+        for seed in 0..10 {
+            let case = format!("key: {has_key}, claims: {may_claim}, seed {seed}");
+            let mut rng = StdRng::seed_from_u64(seed);
+            let mut link = Simulation::new(3);
+            for _ in 0..200 {
+                // It also forges the hardware addresses of the others, and tells each something else.
+                let from = mac(rng.random_range(0..4));
+                let to = rng.random_range(0..3);
+                let message = Packet::broadcast(TAG, from, ADDRESS, random_message(&mut rng)).message(TAG).unwrap();
+                if may_claim || !is_claim(message) {
+                    let handle = if has_key { Election::handle_message } else { Election::handle_unsigned };
+                    if let Some(response) = handle(&mut link.machines[to].election, from, message, link.now) {
+                        link.broadcast(to, response);
+                    }
+                }
+                link.run(10);
+                if !has_key && !may_claim {
+                    assert_eq!(link.holders(), [0], "{case}");
+                }
+            }
+
+            link.run(2000);
+            assert_eq!(link.holders(), [*link.history.last().unwrap()], "{case}");
+        }
     }
 }
