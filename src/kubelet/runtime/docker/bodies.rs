@@ -26,6 +26,9 @@ const CPU_PERIOD_MICROS: i64 = 100_000;
 const MIN_MEMORY_BYTES: i64 = 6 << 20;
 /// The size of a pod's `/dev/shm` with containerd.
 const SHM_BYTES: i64 = 64 << 20;
+/// The OCI annotation with which a container joins the containerd shim of the container with that ID, as those of a pod
+/// do on a Kubernetes node. Docker before 24 ignores annotations, and starts a shim for each container.
+const SHIM_GROUP: &str = "io.containerd.runc.v2.group";
 
 /// The capabilities of Linux, from capabilities(7).
 const CAPABILITIES: &str = "AUDIT_CONTROL AUDIT_READ AUDIT_WRITE BLOCK_SUSPEND BPF CHECKPOINT_RESTORE CHOWN DAC_OVERRIDE \
@@ -217,6 +220,7 @@ pub fn create(spec: &ContainerConfig, sandbox: &PodSandboxConfig, node: HostProp
             network_mode: Some(network_mode),
             ipc_mode: Some(ipc_mode),
             pid_mode,
+            annotations: spec.sandbox_id.clone().map(|id| HashMap::from([(SHIM_GROUP.to_owned(), id)])),
             uts_mode: spec.host_uts.then(|| "host".to_owned()),
             port_bindings: (!bindings.is_empty()).then_some(bindings),
             mounts: Some(spec.mounts.iter().map(mount).chain(sandbox.volumes.iter().enumerate().map(volume)).collect()),

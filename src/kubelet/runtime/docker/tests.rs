@@ -45,6 +45,15 @@ fn the_pause_container_carries_the_settings_of_its_sandbox() {
 }
 
 #[test]
+fn a_container_joins_the_shim_of_its_sandbox() {
+    for (sandbox_id, expected) in [(Some("s"), json!({"io.containerd.runc.v2.group": "s"})), (None, json!(null))] {
+        let spec = ContainerConfig { sandbox_id: sandbox_id.map(str::to_owned), ..ContainerConfig::default() };
+        let body = json!(bodies::create(&spec, &PodSandboxConfig::default(), bodies::HostProperties::default()));
+        assert_eq!(body["HostConfig"]["Annotations"], expected);
+    }
+}
+
+#[test]
 fn docker_publishes_no_host_port_to_other_machines_over_ipv6() {
     for (host_ips, expected) in [
         (vec!["::"], vec!["0.0.0.0"]),
