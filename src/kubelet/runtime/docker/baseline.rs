@@ -44,18 +44,15 @@ impl DockerBaseline {
     /// Fails if a Docker call fails.
     pub fn start(&self, number: u32) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let config = |name: &str, image: String, sandbox_id: Option<String>| ContainerConfig {
-                name: format!("{}_{number}_{name}", self.bridge.name),
-                image,
-                sandbox_id,
-                ..ContainerConfig::default()
-            };
+            let name = |container: &str| format!("{}_{number}_{container}", self.bridge.name);
             let address = (u32::from(BENCHMARK_SUBNET.network()) + 2 + number).into();
             let network = Some(SandboxNetwork { bridge: self.bridge.name.clone(), address });
-            let sandbox = PodSandboxConfig { network, ..PodSandboxConfig::default() };
-            let id = self.docker.create(&config(label::SANDBOX, pause::image().name, None), &sandbox).await?;
-            self.docker.start_container(&id).await?;
-            let id = self.docker.create_container(&config("app", self.image.clone(), Some(id))).await?;
+            let sandbox = PodSandboxConfig { name: name(label::SANDBOX), network, ..PodSandboxConfig::default() };
+            let id = self.docker.run_pod_sandbox(&sandbox, None).await.map_err(|error| error.cause().clone())?;
+
+            let image = self.image.clone();
+            let app = ContainerConfig { name: name("app"), image, sandbox_id: Some(id), ..ContainerConfig::default() };
+            let id = self.docker.create_container(&app).await?;
             self.docker.start_container(&id).await
         })
     }

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE;
-use bollard::models::ImageInspect;
+use bollard::models::{DriverData, ImageInspect};
 use bollard::query_parameters as query;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -44,6 +45,8 @@ const MAX_ENV_BYTES: usize = 256 << 10;
 /// Maximum total size of an image's `ENTRYPOINT` and `CMD`, in bytes. Every container list repeats them for each
 /// container.
 const MAX_COMMAND_BYTES: usize = 64 << 10;
+/// Maximum number of images whose [`ImageConfig`] is kept.
+const MAX_CACHED_CONFIGS: usize = 32;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -185,8 +188,30 @@ impl DockerRuntime {
     /// # Errors
     /// `NotFound` if the image does not exist, and `Rejected` for an invalid name or a configuration above
     /// `MAX_CONFIG_BYTES`.
-    pub(super) async fn inspect_image(&self, name: &str) -> Result<ImageInspect> {
+    async fn inspect_image(&self, name: &str) -> Result<ImageInspect> {
         self.inspect_within_limit(name).await?.ok_or_else(oversized)
+    }
+
+    /// Returns the configuration of the image of `spec`. An ID always names the same one, so that is read only once.
+    ///
+    /// # Errors
+    /// As for [`Self::inspect_image`] and [`ImageConfig::new`].
+    pub(super) async fn image_config(&self, spec: &ContainerConfig) -> Result<Arc<ImageConfig>> {
+        let name = spec.image_id.as_ref().unwrap_or(&spec.image);
+        let cached = self.image_configs.lock().get(name).cloned();
+        if let Some(config) = cached {
+            return Ok(config);
+        }
+
+        let config = Arc::new(ImageConfig::new(self.inspect_image(name).await?)?);
+        let mut configs = self.image_configs.lock();
+        if configs.len() >= MAX_CACHED_CONFIGS {
+            configs.clear();
+        }
+        if let Some(id) = &config.id {
+            configs.insert(id.clone(), config.clone());
+        }
+        Ok(config)
     }
 
     /// Removes an image that was just pulled if its configuration is too large. It would burden every list of images.
@@ -260,48 +285,70 @@ fn summary(image: ImageInspect) -> RuntimeImage {
     }
 }
 
-/// Binds `spec` to the inspected image, and overrides what the container must not inherit from it.
-///
-/// # Errors
-/// When the image has too many labels, volumes or variables, or too long a command.
-pub(super) fn pin(spec: &mut ContainerConfig, image: ImageInspect) -> Result<()> {
-    let config = image.config.unwrap_or_default();
-    let labels = config.labels.unwrap_or_default();
-    if labels.keys().map(String::len).sum::<usize>() > MAX_LABEL_NAME_BYTES {
-        let limit = MAX_LABEL_NAME_BYTES;
-        return Err(Error::Rejected(format!("the names of the image's labels exceed the limit of {limit} bytes")));
+/// What the creation of a container needs to know about its image.
+pub(super) struct ImageConfig {
+    id: Option<String>,
+    label_names: Vec<String>,
+    has_invalid_stop_signal: bool,
+    /// Where the image's layers were when it was inspected.
+    pub storage: Option<DriverData>,
+}
+
+impl ImageConfig {
+    /// Validates an inspected image.
+    ///
+    /// # Errors
+    /// When the image has too many labels, volumes or variables, or too long a command.
+    fn new(image: ImageInspect) -> Result<Self> {
+        let config = image.config.unwrap_or_default();
+        let labels = config.labels.unwrap_or_default();
+        if labels.keys().map(String::len).sum::<usize>() > MAX_LABEL_NAME_BYTES {
+            let limit = MAX_LABEL_NAME_BYTES;
+            return Err(Error::Rejected(format!("the names of the image's labels exceed the limit of {limit} bytes")));
+        }
+        if config.volumes.as_ref().is_some_and(|volumes| volumes.len() > MAX_VOLUMES) {
+            return Err(Error::Rejected(format!("the image has more than the limit of {MAX_VOLUMES} VOLUME paths")));
+        }
+        // Each word also takes a separator.
+        let bytes = |words: &Option<Vec<String>>| words.iter().flatten().map(|word| word.len() + 1).sum::<usize>();
+        if bytes(&config.entrypoint) + bytes(&config.cmd) > MAX_COMMAND_BYTES {
+            let limit = MAX_COMMAND_BYTES;
+            return Err(Error::Rejected(format!("the image's ENTRYPOINT and CMD exceed the limit of {limit} bytes")));
+        }
+        if bytes(&config.volumes) > MAX_VOLUME_PATH_BYTES {
+            return Err(Error::Rejected(format!(
+                "the image's VOLUME paths exceed the limit of {MAX_VOLUME_PATH_BYTES} bytes"
+            )));
+        }
+        if bytes(&config.env) > MAX_ENV_BYTES {
+            return Err(Error::Rejected(format!("the image's ENV exceeds the limit of {MAX_ENV_BYTES} bytes")));
+        }
+        if config.env.is_some_and(|variables| variables.len() > MAX_ENV_VARIABLES) {
+            return Err(Error::Rejected(format!(
+                "the image has more than the limit of {MAX_ENV_VARIABLES} ENV variables"
+            )));
+        }
+        Ok(Self {
+            id: image.id,
+            label_names: labels.into_keys().collect(),
+            has_invalid_stop_signal: config.stop_signal.is_some_and(|signal| !signal.is_empty() && !is_signal(&signal)),
+            storage: image.graph_driver,
+        })
     }
-    if config.volumes.as_ref().is_some_and(|volumes| volumes.len() > MAX_VOLUMES) {
-        return Err(Error::Rejected(format!("the image has more than the limit of {MAX_VOLUMES} VOLUME paths")));
+
+    /// Binds `spec` to this image, and overrides what the container must not inherit from it.
+    pub fn pin(&self, spec: &mut ContainerConfig) {
+        spec.image_id.clone_from(&self.id);
+        spec.labels.insert(label::IMAGE.to_owned(), spec.image.clone());
+        // Labels steer the kubelet and other programs that watch Docker. An inherited one can only be emptied.
+        for name in &self.label_names {
+            spec.labels.entry(name.clone()).or_default();
+        }
+        // Docker rejects every signal but SIGKILL for a container whose stop signal it does not know.
+        if self.has_invalid_stop_signal {
+            spec.stop_signal.get_or_insert_with(|| "SIGTERM".to_owned());
+        }
     }
-    // Each word also takes a separator.
-    let bytes = |words: &Option<Vec<String>>| words.iter().flatten().map(|word| word.len() + 1).sum::<usize>();
-    if bytes(&config.entrypoint) + bytes(&config.cmd) > MAX_COMMAND_BYTES {
-        let limit = MAX_COMMAND_BYTES;
-        return Err(Error::Rejected(format!("the image's ENTRYPOINT and CMD exceed the limit of {limit} bytes")));
-    }
-    if bytes(&config.volumes) > MAX_VOLUME_PATH_BYTES {
-        return Err(Error::Rejected(format!(
-            "the image's VOLUME paths exceed the limit of {MAX_VOLUME_PATH_BYTES} bytes"
-        )));
-    }
-    if bytes(&config.env) > MAX_ENV_BYTES {
-        return Err(Error::Rejected(format!("the image's ENV exceeds the limit of {MAX_ENV_BYTES} bytes")));
-    }
-    if config.env.is_some_and(|variables| variables.len() > MAX_ENV_VARIABLES) {
-        return Err(Error::Rejected(format!("the image has more than the limit of {MAX_ENV_VARIABLES} ENV variables")));
-    }
-    spec.image_id = image.id;
-    spec.labels.insert(label::IMAGE.to_owned(), spec.image.clone());
-    // Labels steer the kubelet and other programs that watch Docker. An inherited one cannot be removed, only emptied.
-    for name in labels.into_keys() {
-        spec.labels.entry(name).or_default();
-    }
-    // Docker rejects every signal but SIGKILL for a container whose stop signal it does not know.
-    if config.stop_signal.is_some_and(|signal| !signal.is_empty() && !is_signal(&signal)) {
-        spec.stop_signal.get_or_insert_with(|| "SIGTERM".to_owned());
-    }
-    Ok(())
 }
 
 /// Returns whether `text` is a signal's number or name, with or without `SIG`.
@@ -327,7 +374,8 @@ mod tests {
     fn pinned(config: Value) -> Result<ContainerConfig> {
         let mut spec = ContainerConfig { image: "app:1".to_owned(), ..ContainerConfig::default() };
         let image = serde_json::from_value(json!({"Id": "sha256:1", "Config": config})).expect("an image");
-        pin(&mut spec, image).map(|()| spec)
+        ImageConfig::new(image)?.pin(&mut spec);
+        Ok(spec)
     }
 
     #[test]

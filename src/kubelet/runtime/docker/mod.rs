@@ -21,6 +21,8 @@ mod pause;
 mod preflight;
 mod pulls;
 mod registry_cas;
+#[cfg(test)]
+mod relay;
 mod remains;
 mod storage;
 mod user_files;
@@ -115,6 +117,10 @@ pub struct DockerRuntime {
     /// The inspections for which listings no longer wait, by container ID.
     late_inspections: parking_lot::Mutex<BTreeMap<String, listing::LateInspection>>,
     downloads: pulls::ImageDownloadTracker,
+    /// The configurations of the images that containers were created from, by image ID.
+    image_configs: parking_lot::Mutex<BTreeMap<String, Arc<images::ImageConfig>>>,
+    /// The ID of the pause image, once it was loaded.
+    pause_image_id: parking_lot::Mutex<Option<String>>,
     image_checks: user_files::ImageChecks,
     exec_gates: user_files::ExecGates,
     /// `None` until [`RuntimeService::write_log_files`] has found Docker's files.
@@ -133,6 +139,8 @@ impl DockerRuntime {
             inspect_cache: Arc::default(),
             late_inspections: Default::default(),
             downloads: pulls::ImageDownloadTracker::default(),
+            image_configs: Default::default(),
+            pause_image_id: Default::default(),
             image_checks: Default::default(),
             exec_gates: Default::default(),
             log_exporter: Default::default(),
@@ -251,12 +259,11 @@ impl DockerRuntime {
         let client = self.client().await?;
         let mut spec = spec.clone();
         spec.labels.extend(self.own_labels());
-        let mut image = self.inspect_image(spec.image_id.as_ref().unwrap_or(&spec.image)).await?;
-        let storage = image.graph_driver.take();
-        images::pin(&mut spec, image)?;
+        let image = self.image_config(&spec).await?;
+        image.pin(&mut spec);
         // Any other container has the pause image, or is never started.
         if spec.sandbox_id.is_some() {
-            Box::pin(self.check_image(&spec, storage)).await?;
+            Box::pin(self.check_image(&spec, image.storage.clone())).await?;
         }
         if !spec.cdi_devices.is_empty() {
             let info = client.info().await.map_err(|e| self.error(e))?;

@@ -42,16 +42,13 @@ fn classify(error: Error) -> Error {
 }
 
 impl DockerRuntime {
-    /// Loads the pause image, then creates and starts the sandbox's pause container. Returns its ID.
+    /// Creates and starts the sandbox's pause container. Returns its ID.
     pub(super) async fn run_pause_container(
         &self,
         sandbox: &PodSandboxConfig,
         before_start: Option<SandboxStartHook<'_>>,
     ) -> Result<String, RunSandboxError> {
-        let image = image();
-        let image_id = Some(image.load(self).await.map_err(RunSandboxError::Prepare)?);
-        let spec = ContainerConfig { image_id, ..container_config(sandbox, image.name) };
-        let id = self.create(&spec, sandbox).await.map_err(|error| RunSandboxError::Create(classify(error)))?;
+        let id = self.create_pause_container(sandbox).await?;
         if let Some(hook) = before_start {
             hook(id.clone()).await.map_err(RunSandboxError::Prepare)?;
         }
@@ -61,5 +58,23 @@ impl DockerRuntime {
             return Err(RunSandboxError::Start(classify(error)));
         }
         Ok(id)
+    }
+
+    /// Creates the sandbox's pause container. The image is looked for only the first time, and after it was removed.
+    async fn create_pause_container(&self, sandbox: &PodSandboxConfig) -> Result<String, RunSandboxError> {
+        let image = image();
+        let mut spec = container_config(sandbox, image.name.clone());
+        spec.image_id.clone_from(&self.pause_image_id.lock());
+        if spec.image_id.is_some() {
+            match self.create(&spec, sandbox).await.map_err(classify) {
+                Err(Error::NotFound(_)) => {}
+                created => return created.map_err(RunSandboxError::Create),
+            }
+        }
+
+        let image_id = image.load(self).await.map_err(RunSandboxError::Prepare)?;
+        *self.pause_image_id.lock() = Some(image_id.clone());
+        spec.image_id = Some(image_id);
+        self.create(&spec, sandbox).await.map_err(|error| RunSandboxError::Create(classify(error)))
     }
 }

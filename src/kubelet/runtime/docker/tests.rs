@@ -80,6 +80,53 @@ async fn docker_runtime_meets_the_contract() {
 }
 
 #[tokio::test]
+async fn a_start_a_probe_and_a_removal_make_no_needless_call() {
+    let relay = relay::Relay::start(|_| None);
+    let docker = &relay.docker;
+    let _listening = docker.inspect_cache.listen();
+    let image = pause::image();
+    let image_id = Some(image.load(docker).await.expect("loaded"));
+    // For the first pod, the pause image seems to have been removed.
+    *docker.pause_image_id.lock() = Some(format!("sha256:{}", "0".repeat(64)));
+
+    let mut calls = Vec::new();
+    for pod in ["first", "second"] {
+        let name = format!("{}_{pod}", docker.cluster_id);
+        let app_name = format!("{name}_app");
+        let sandbox = PodSandboxConfig { name, labels: labels(pod, label::SANDBOX), ..PodSandboxConfig::default() };
+        let sandbox_id = docker.run_pod_sandbox(&sandbox, None).await.expect("started");
+        docker.list_containers(Some(pod)).await.expect("a list");
+        let app = ContainerConfig {
+            name: app_name,
+            image: image.name.clone(),
+            image_id: image_id.clone(),
+            labels: labels(pod, "app"),
+            sandbox_id: Some(sandbox_id.clone()),
+            ..ContainerConfig::default()
+        };
+        let id = docker.create_container(&app).await.expect("created");
+        docker.start_container(&id).await.expect("started");
+        docker.list_containers(Some(pod)).await.expect("a list");
+        let start = relay.take_calls();
+
+        docker.exec_sync(&id, &["/missing".to_owned()], Duration::from_secs(60)).await.expect_err("no program");
+        let mut probe = relay.take_calls();
+        // The exit code is polled.
+        probe.dedup();
+
+        docker.remove_container(&id).await.expect("removed");
+        docker.remove_pod_sandbox(&sandbox_id).await.expect("removed");
+        calls = vec![start, probe, relay.take_calls()];
+    }
+
+    let inspect = "GET /containers/ID/json";
+    let start = ["POST /containers/create", "POST /containers/ID/start", "GET /containers/json", inspect];
+    assert_eq!(calls[0], start.repeat(2));
+    assert_eq!(calls[1], ["POST /containers/ID/exec", "POST /exec/ID/start", "GET /exec/ID/json"]);
+    assert_eq!(calls[2], [inspect, "POST /containers/ID/kill", "DELETE /containers/ID"].repeat(2));
+}
+
+#[tokio::test]
 async fn unavailable_docker_error_names_the_socket_and_the_fix() {
     let docker = DockerRuntime::new("unix:///nonexistent/docker.sock", "c", "n");
     let Err(Error::Unavailable(text)) = docker.list_containers(None).await else { panic!("an engine where none is") };
