@@ -132,6 +132,9 @@ struct HollowRuntimeState {
     /// The image of each pull so far.
     #[cfg(test)]
     pulls: Vec<String>,
+    /// The number of listings of a single pod so far.
+    #[cfg(test)]
+    pod_listings: usize,
     /// Commands of the exec sessions that have not been waited for yet, by ID.
     execs: BTreeMap<String, Vec<String>>,
     /// What the containers of each program use, if it is not one process and 1 MiB.
@@ -219,6 +222,12 @@ impl HollowRuntime {
     #[cfg(test)]
     pub(crate) fn set_registry_fault(&self, image: &str, fault: RegistryFault) {
         self.lock().registry_faults.insert(image.to_owned(), fault);
+    }
+
+    /// Returns how often the containers of a single pod have been listed, which each sync of a pod does once.
+    #[cfg(test)]
+    pub(crate) fn pod_listings(&self) -> usize {
+        self.lock().pod_listings
     }
 
     /// Returns how many pulls of `image` have begun.
@@ -491,6 +500,10 @@ impl RuntimeService for HollowRuntime {
         self.wait_until_responsive().await;
         #[cfg(test)]
         self.time_out_if_stuck(pod_uid.unwrap_or_default()).await?;
+        #[cfg(test)]
+        if pod_uid.is_some() {
+            self.lock().pod_listings += 1;
+        }
         let state = self.lock();
         #[cfg(test)]
         assert!(pod_uid.is_none() || pod_uid != state.panicking_pod.as_deref(), "an injected panic");

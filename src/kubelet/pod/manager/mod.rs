@@ -18,8 +18,8 @@ use rpc::pb;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::node::ownership::NodeOwnership;
-use crate::plan::PodGoal;
-use crate::pod::worker::{DesiredState, PodWorkerContext, supervise};
+use crate::plan::{self, PodGoal};
+use crate::pod::worker::{DesiredState, PodWorkerContext, has_status, supervise};
 use crate::runtime::{self, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
 use crate::store::checkpoint::{CachedObject, STATIC_PODS};
@@ -51,6 +51,19 @@ impl PodWorkerHandle {
                 && known.metadata.labels == pod.metadata.labels
                 && known.metadata.annotations == pod.metadata.annotations
         })
+    }
+
+    /// Returns whether `desired` only brings back the status that the worker of a running pod has generated last.
+    fn is_echo(&self, desired: &DesiredState, store: &Store, uid: &str) -> bool {
+        let known = self.desired.borrow().clone();
+        let is_running = known.assigned && known.desired_state == PodGoal::Run && desired.desired_state == PodGoal::Run;
+        if !is_running || known.generation != desired.generation || known.node_fit != desired.node_fit {
+            return false;
+        }
+
+        let status = store.read_checkpoint(|checkpoint| checkpoint.pods.get(uid)?.status.clone());
+        let Some((pod, status)) = desired.pod.as_ref().zip(status) else { return false };
+        !plan::is_reported_finished(pod, PodGoal::Run) && has_status(pod, &status)
     }
 
     /// Returns whether the masters' copy of the pod is Ready and not being deleted.
@@ -351,7 +364,11 @@ impl PodManager {
                 handle.stopping = stopping;
                 // The worker of an orphaned pod has none.
                 handle.namespace.clone_from(&object.namespace);
-                handle.desired.send_replace(desired);
+                let needs_sync = !handle.is_echo(&desired, &self.context.store, &object.uid);
+                handle.desired.send_if_modified(|known| {
+                    *known = desired;
+                    needs_sync
+                });
             }
             None => self.spawn(&object.uid, &object.namespace, stopping, desired),
         }

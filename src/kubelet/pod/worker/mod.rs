@@ -54,6 +54,7 @@ mod watchdog;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use k8s_openapi::api::core::v1 as core;
 use tokio::sync::{Notify, watch};
 
@@ -71,6 +72,7 @@ use observe::Observation;
 use probes::Probes;
 use redact::Secrets;
 use status::StatusReporter;
+pub use status::has_status;
 pub use supervise::supervise;
 use timers::Timers;
 use token_renewal::TokenRenewal;
@@ -189,6 +191,8 @@ impl PodWorker {
                 Box::pin(self.refresh()).await;
             }
 
+            // This sync sees the cause of every earlier wake-up, such as the events of the worker's own actions.
+            self.wake.notified().now_or_never();
             let has_lease = self.context.leases.until_termination(&self.facts.uid).is_some();
             let wait = match self.phase {
                 Phase::Recovering | Phase::Active => Box::pin(self.sync_pod_timed(&desired)).await,

@@ -162,7 +162,7 @@ impl StatusReporter {
 
 /// Returns whether the masters' copy of a pod has this status. They store it with Go's zero values, such as
 /// `lastState: {}`.
-fn has_status(pod: &core::Pod, status: &core::PodStatus) -> bool {
+pub fn has_status(pod: &core::Pod, status: &core::PodStatus) -> bool {
     let encode = |status: &core::PodStatus| {
         let mut json = status.to_json();
         if let Some(schema) = schema::find_kind("v1", "PodStatus") {
