@@ -38,6 +38,8 @@ pub fn kill_containers<'a>(
 
 /// Removes this node's containers, network and pod directories (`hactl cluster leave`). The data of claims stays.
 ///
+/// Returns advice for the operator if the runtime keeps the network, which no further attempt would change.
+///
 /// # Errors
 /// Fails if the runtime is unavailable or rejects a request, or if a volume cannot be unmounted.
 pub fn teardown<'a>(
@@ -45,13 +47,18 @@ pub fn teardown<'a>(
     cluster_id: &'a str,
     node_uid: &'a str,
     data_dir: &'a Path,
-) -> BoxFuture<'a, Result<(), Error>> {
+) -> BoxFuture<'a, Result<Option<String>, Error>> {
     Box::pin(async move {
         kill_containers(endpoint, cluster_id, node_uid).await?;
         let services = runtime::select::connect(endpoint, cluster_id, node_uid);
-        services.network.remove_networks().await?;
+        let advice = match services.network.remove_networks().await {
+            Ok(()) => None,
+            Err(runtime::Error::Conflict(advice)) => Some(advice),
+            Err(error) => return Err(error.into()),
+        };
         services.images.set_registry_cas(Default::default()).await?;
-        release_volumes(data_dir)
+        release_volumes(data_dir)?;
+        Ok(advice)
     })
 }
 

@@ -90,7 +90,12 @@ impl ClusterLeaveArgs {
             let docker = &settings.docker_host;
             roles::remove_network(&data_dir, &installation, node).await?;
             match kubelet::teardown(docker, &installation.cluster_id, &node.uid, &data_dir).await {
-                Ok(()) => progress.done("removed"),
+                Ok(advice) => {
+                    progress.done("removed");
+                    if let Some(advice) = advice {
+                        note(advice);
+                    }
+                }
                 Err(error) if self.force => {
                     note(format!(
                         "the pods stay: {error}. Once Docker runs, remove them by hand: \

@@ -192,9 +192,12 @@ async fn remove_previous(data_dir: &Path, current: &Installation) -> Result<()> 
     let Some(node) = &current.node else { return Ok(()) };
     let settings = current.resolve_settings(data_dir)?;
     roles::remove_network(data_dir, current, node).await?;
-    kubelet::teardown(&settings.docker_host, &current.cluster_id, &node.uid, data_dir)
+    let advice = kubelet::teardown(&settings.docker_host, &current.cluster_id, &node.uid, data_dir)
         .await
         .context("cannot remove the pods of the previous node; run this again when Docker runs")?;
+    if let Some(advice) = advice {
+        note(advice);
+    }
 
     for entry in ["kubelet", "proxy"] {
         cleanup::remove_entry(data_dir, entry)?;

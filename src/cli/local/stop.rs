@@ -175,9 +175,13 @@ async fn teardown(layout: &LocalClusterLayout, name: &str) -> Result<()> {
     let Some(node) = &installation.node else { return Ok(()) };
     let docker = installation.resolve_settings(&data_dir)?.docker_host.clone();
     roles::remove_network(&data_dir, &installation, node).await?;
-    kubelet::teardown(&docker, &installation.cluster_id, &node.uid, &data_dir)
+    let advice = kubelet::teardown(&docker, &installation.cluster_id, &node.uid, &data_dir)
         .await
-        .with_context(|| format!("cannot remove the pods of {name}; is Docker running?"))
+        .with_context(|| format!("cannot remove the pods of {name}; is Docker running?"))?;
+    if let Some(advice) = advice {
+        note(advice);
+    }
+    Ok(())
 }
 
 impl KillArgs {

@@ -223,7 +223,8 @@ pub trait PodNetwork: Send + Sync + 'static {
     /// Frees an address that the bridge still considers used although no running container has it. Returns whether it
     /// freed one.
     async fn free_address(&self, bridge: &str, address: Ipv4Addr) -> Result<bool>;
-    /// Removes all networks of this node from the container runtime.
+    /// Removes all networks of this node from the container runtime. Fails with `Conflict`, whose message says what to
+    /// do, if the runtime considers one in use.
     async fn remove_networks(&self) -> Result<()>;
 }
 

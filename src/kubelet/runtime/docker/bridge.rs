@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::Ipv4Addr;
 
 use async_trait::async_trait;
-use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest, NetworkDisconnectRequest};
+use bollard::models::{EndpointResource, Ipam, IpamConfig, NetworkCreateRequest, NetworkDisconnectRequest};
 use bollard::query_parameters as query;
 
 use super::{DockerRuntime, chains};
@@ -98,52 +98,127 @@ impl PodNetwork for DockerRuntime {
     }
 
     async fn free_address(&self, bridge: &str, address: Ipv4Addr) -> Result<bool> {
-        let client = self.client().await?;
-        let network = client.inspect_network(bridge, None).await.map_err(|e| self.error(e))?;
-        let holds = |endpoint: &bollard::models::EndpointResource| {
+        let address = address.to_string();
+        let mut is_freed = false;
+        for (id, endpoint) in self.endpoints(bridge).await? {
             let held = endpoint.ipv4_address.as_deref().and_then(|text| text.split('/').next());
-            held == Some(&address.to_string())
-        };
-        let mut freed = false;
-        for (id, endpoint) in network.containers.unwrap_or_default() {
-            if !holds(&endpoint) {
-                continue;
-            }
-            // An endpoint whose container is unknown has a synthetic ID, so both its ID and its name are tried.
-            let alive = match client.inspect_container(&id, None).await.map_err(|e| self.error(e)) {
-                Ok(inspect) => inspect.state.and_then(|state| state.running).unwrap_or_default(),
-                Err(Error::NotFound(_)) => false,
-                Err(error) => return Err(error),
-            };
-            if alive {
-                return Ok(false);
-            }
-            for container in [Some(id), endpoint.name].into_iter().flatten() {
-                let request = NetworkDisconnectRequest { container, force: Some(true) };
-                match client.disconnect_network(bridge, request).await.map_err(|e| self.error(e)) {
-                    Ok(()) => {
-                        freed = true;
-                        break;
-                    }
-                    Err(Error::NotFound(_) | Error::Rejected(_)) => {}
-                    Err(error) => return Err(error),
-                }
+            if held == Some(address.as_str()) {
+                is_freed |= self.remove_stale_endpoint(bridge, id, endpoint).await?;
             }
         }
-        Ok(freed)
+        Ok(is_freed)
     }
 
     async fn remove_networks(&self) -> Result<()> {
         let client = self.client().await?;
         let options = query::ListNetworksOptions { filters: Some(self.own_filter(None)) };
         for network in client.list_networks(Some(options)).await.map_err(|e| self.error(e))? {
-            let id = network.id.unwrap_or_default();
-            match client.remove_network(&id).await.map_err(|e| self.error(e)) {
+            match self.remove_bridge(&network.id.unwrap_or_default(), &network.name.unwrap_or_default()).await {
                 Ok(()) | Err(Error::NotFound(_)) => {}
                 Err(error) => return Err(error),
             }
         }
 
         Ok(())
+    }
+}
+
+impl DockerRuntime {
+    /// Returns the endpoints of a network, by the IDs of their containers.
+    async fn endpoints(&self, network: &str) -> Result<HashMap<String, EndpointResource>> {
+        let inspected = self.client().await?.inspect_network(network, None).await.map_err(|e| self.error(e))?;
+        Ok(inspected.containers.unwrap_or_default())
+    }
+
+    /// Removes the endpoint of the container `id`, unless that runs. Returns whether it was removed.
+    async fn remove_stale_endpoint(&self, network: &str, id: String, endpoint: EndpointResource) -> Result<bool> {
+        let client = self.client().await?;
+        let is_running = match client.inspect_container(&id, None).await.map_err(|e| self.error(e)) {
+            Ok(inspect) => inspect.state.and_then(|state| state.running).unwrap_or_default(),
+            Err(Error::NotFound(_)) => false,
+            Err(error) => return Err(error),
+        };
+        if is_running {
+            return Ok(false);
+        }
+
+        // An endpoint whose container is unknown has a synthetic ID, so both its ID and its name are tried.
+        for container in [Some(id), endpoint.name].into_iter().flatten() {
+            let request = NetworkDisconnectRequest { container, force: Some(true) };
+            match client.disconnect_network(network, request).await.map_err(|e| self.error(e)) {
+                Ok(()) => return Ok(true),
+                Err(Error::NotFound(_) | Error::Rejected(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(false)
+    }
+
+    /// Removes a network with its stale endpoints. Fails with `Conflict` and advice if Docker considers it in use.
+    async fn remove_bridge(&self, id: &str, name: &str) -> Result<()> {
+        let mut users = Vec::new();
+        for (container, endpoint) in self.endpoints(id).await? {
+            let user = endpoint.name.clone().unwrap_or_else(|| container.clone());
+            if !self.remove_stale_endpoint(id, container, endpoint).await? {
+                users.push(user);
+            }
+        }
+
+        match self.client().await?.remove_network(id).await.map_err(|e| self.error(e)) {
+            Err(Error::Rejected(message) | Error::Conflict(message)) if message.contains("active endpoints") => {}
+            removed => return removed,
+        }
+        // Concurrent starts and exits race for the count, which Docker corrects only when it starts (moby/moby#42119).
+        let advice = if users.is_empty() {
+            "Docker before 28.1 can miscount the containers of a network: restart Docker".to_owned()
+        } else {
+            format!("other containers use it: disconnect {}", users.join(", "))
+        };
+        Err(Error::Conflict(format!(
+            "the Docker network {name} stays, because {advice}, and then run `docker network rm {name}`"
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::runtime::docker::relay::Relay;
+
+    #[tokio::test]
+    async fn a_network_with_active_endpoints_is_removed_or_the_cause_is_named() {
+        for (endpoints, expected) in [
+            (json!({"gone": {"Name": "sandbox"}}), None),
+            (json!({"running": {"Name": "web"}}), Some("disconnect web, and then run `docker network rm pods`")),
+            (json!({}), Some("restart Docker, and then run `docker network rm pods`")),
+        ] {
+            let is_free = AtomicBool::new(false);
+            let relay = Relay::start(move |call| {
+                let response = match call {
+                    "GET /version" => (200, json!({"ApiVersion": "1.44"})),
+                    "GET /networks" => (200, json!([{"Id": "n", "Name": "pods"}])),
+                    "GET /networks/n" => (200, json!({"Containers": endpoints})),
+                    "GET /containers/running/json" => (200, json!({"State": {"Running": true}})),
+                    "POST /networks/n/disconnect" => {
+                        is_free.store(true, Ordering::SeqCst);
+                        (200, json!({}))
+                    }
+                    "DELETE /networks/n" if is_free.load(Ordering::SeqCst) => (200, json!({})),
+                    "DELETE /networks/n" => (403, json!({"message": "network pods id n has active endpoints"})),
+                    _ => (404, json!({"message": "not found"})),
+                };
+                Some(response)
+            });
+
+            match (relay.docker.remove_networks().await, expected) {
+                (Ok(()), None) => assert_eq!(relay.take_calls().last().expect("a call"), "DELETE /networks/n"),
+                (Err(Error::Conflict(advice)), Some(expected)) => assert!(advice.ends_with(expected), "{advice}"),
+                other => panic!("{other:?}"),
+            }
+        }
     }
 }
