@@ -164,7 +164,7 @@ impl ApiServer {
             // The console acts as the user who signed in, also in a browser that has a client certificate.
             (Some(session), _) => Box::pin(console::authenticate(self, session)).await?,
             (None, Some(user)) => (user.clone(), None),
-            (None, None) => authn::authenticate_bearer(self, request.headers()).await?,
+            (None, None) => authn::authenticate_bearer(self, request.headers(), &record.audit).await?,
         };
         record.user = user.clone();
         record.audit.set_user(&user);

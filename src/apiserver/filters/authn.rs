@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use crate::config::TokenSigner;
 use crate::context::ApiServer;
+use crate::filters::audit::AuditContext;
 use crate::response::status::{Result, StatusError};
 
 /// URL path of the OpenID Connect discovery document of the ServiceAccount token issuer.
@@ -69,10 +70,18 @@ pub fn certificate_user(user: Option<&UserIdentity>) -> Option<&UserIdentity> {
 pub async fn authenticate_bearer(
     server: &ApiServer,
     headers: &HeaderMap,
+    audit: &AuditContext,
 ) -> Result<(UserIdentity, Option<BearerToken>)> {
     let Some(token) = bearer_token(headers) else { return Ok((UserIdentity::anonymous(), None)) };
     match verify_token(server, &token, &[]).await? {
-        Ok(holder) => Ok((holder.user, Some(BearerToken::new(server, token.into_owned(), holder.valid_until)))),
+        Ok(holder) => {
+            if let Some(seconds) = holder.stale_seconds {
+                let text = format!("subject: {}, seconds after warning threshold: {seconds}", holder.user.name);
+                audit.annotate("authentication.k8s.io/stale-token", &text);
+                metrics::counter!("serviceaccount_stale_tokens_total").increment(1);
+            }
+            Ok((holder.user, Some(BearerToken::new(server, token.into_owned(), holder.valid_until))))
+        }
         Err(reason) => {
             tracing::debug!(target: "audit", reason = reason.to_string(), "rejected bearer token");
             Err(StatusError::unauthorized())

@@ -12,6 +12,7 @@ use state::{Record, State};
 
 use super::views::{self, PodHost, PodOptions, PodTolerations};
 use super::{AdmissionError, AdmissionRequest};
+use crate::auth::tokens::AUTOMOUNT_EXPIRATION_SECONDS;
 use crate::failover::health::taints::{NOT_READY, UNREACHABLE, added_toleration_seconds};
 use crate::object::{json, pod_edit, quarantine, record};
 
@@ -21,8 +22,6 @@ const DEFAULT_ACCOUNT: &str = "default";
 /// The directory in which containers find the pod's ServiceAccount token and the cluster's CA certificate.
 const TOKEN_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
-/// The lifetime of an automounted token, in seconds. Kubernetes uses one hour plus 7 seconds to recognize such tokens.
-const TOKEN_SECONDS: i64 = 3607;
 
 /// The `ServiceAccount` plugin: sets the pod's ServiceAccount, copies its image pull secrets if the pod has none, and
 /// mounts its token. The account `default` need not exist yet, so that a namespace and its pods can be applied
@@ -104,7 +103,7 @@ fn mount_token(pod: &mut Value, seed: u64) {
 fn token_volume(name: &str) -> Value {
     static VOLUME: LazyLock<Value> = LazyLock::new(|| {
         json!({"name": "", "projected": {"defaultMode": 0o644, "sources": [
-            {"serviceAccountToken": {"expirationSeconds": TOKEN_SECONDS, "path": "token"}},
+            {"serviceAccountToken": {"expirationSeconds": AUTOMOUNT_EXPIRATION_SECONDS, "path": "token"}},
             {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
             {"downwardAPI": {"items": [
                 {"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}},

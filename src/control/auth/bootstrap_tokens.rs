@@ -84,7 +84,12 @@ pub fn authenticate(
         ));
     }
     let user = UserIdentity::authenticated(format!("system:bootstrap:{id}"), groups.into_iter().collect());
-    Ok(TokenAuthenticationResult { user, audiences: vec![ISSUER.to_owned()], valid_until: until.as_second() })
+    Ok(TokenAuthenticationResult {
+        user,
+        audiences: vec![ISSUER.to_owned()],
+        valid_until: until.as_second(),
+        stale_seconds: None,
+    })
 }
 
 /// Returns an entry of a Secret, or an empty string if it is missing or not UTF-8.

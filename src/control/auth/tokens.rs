@@ -33,6 +33,11 @@ pub const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
 const MIN_EXPIRATION_SECONDS: i64 = 600;
 /// Maximum lifetime that a token request may ask for, in seconds.
 pub const MAX_EXPIRATION_SECONDS: i64 = 1 << 32;
+/// The lifetime that the automounted token of a pod asks for, in seconds. The unusual value marks it for the extension.
+pub const AUTOMOUNT_EXPIRATION_SECONDS: i64 = 3607;
+/// The lifetime that such a token gets, in seconds, because many programs read it only once. Upstream:
+/// `--service-account-extend-token-expiration`.
+const EXTENDED_EXPIRATION_SECONDS: i64 = 365 * 24 * 3600;
 /// The allowed clock skew between masters, in seconds. A token also stays valid this long after the `deletionTimestamp`
 /// of an object that it refers to.
 const LEEWAY_SECONDS: i64 = 60;
@@ -77,6 +82,9 @@ pub struct KubernetesTokenClaims {
     /// The Node that the token is bound to, or the node of the bound pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<ObjectRef>,
+    /// The time at which an extended token would have expired, in seconds since the Unix epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warnafter: Option<i64>,
 }
 
 /// The name and UID of an object that a token's claims refer to.
@@ -171,9 +179,14 @@ pub struct TokenAuthenticationResult {
     /// The time until which the token is accepted, in seconds since the Unix epoch, unless an object that it refers to
     /// is deleted first.
     pub valid_until: i64,
+    /// The seconds since the token's `warnafter` time, if that has passed. Its holder does not read renewed tokens.
+    pub stale_seconds: Option<i64>,
 }
 
 /// Builds the claims of a new token that `requester` asks for. `id` becomes the token's `jti`.
+///
+/// A token for this API server alone that is bound to a pod lasts a year if it asks for
+/// [`AUTOMOUNT_EXPIRATION_SECONDS`].
 ///
 /// # Errors
 /// Fails if the request is invalid, refers to a missing or replaced object, or is not allowed for the requesting node.
@@ -194,6 +207,7 @@ pub fn issue(
         pod: None,
         secret: None,
         node: None,
+        warnafter: None,
     };
     if let Some(node) = requester.as_node() {
         check_node_request(node, request, state)?;
@@ -201,11 +215,20 @@ pub fn issue(
     if let Some(bound) = &request.bound_object {
         bind(&mut names, bound, state)?;
     }
+
     let audiences = if request.audiences.is_empty() { vec![ISSUER.to_owned()] } else { request.audiences.clone() };
     let iat = now.as_second();
+    let mut exp = iat.saturating_add(*seconds);
+    // Other audiences may check only the signature, and so would not notice the deletion of the pod.
+    let is_for_api = audiences.iter().all(|audience| audience == ISSUER);
+    if *seconds == AUTOMOUNT_EXPIRATION_SECONDS && names.pod.is_some() && is_for_api {
+        names.warnafter = Some(exp);
+        exp = iat.saturating_add(EXTENDED_EXPIRATION_SECONDS);
+    }
+
     Ok(TokenClaims {
         aud: audiences,
-        exp: iat.saturating_add(*seconds),
+        exp,
         iat,
         iss: ISSUER.to_owned(),
         jti: id,
@@ -396,7 +419,7 @@ pub fn authenticate(
         let reason = format!("token audiences {:?} is invalid for the target audiences {requested:?}", claims.aud);
         return Err(InvalidTokenError::Permanent(reason));
     }
-    let KubernetesTokenClaims { namespace, serviceaccount, pod, secret, node } = &claims.names;
+    let KubernetesTokenClaims { namespace, serviceaccount, pod, secret, node, warnafter } = &claims.names;
     if claims.sub != service_account_username(namespace, &serviceaccount.name) {
         return invalid("the token's subject does not match its ServiceAccount");
     }
@@ -412,7 +435,9 @@ pub fn authenticate(
     if let (Some(node), None) = (node, pod) {
         check_exists(state, NODES, "", node, now)?;
     }
-    Ok(TokenAuthenticationResult { user: user_from_claims(claims), audiences, valid_until: until })
+
+    let stale_seconds = warnafter.map(|time| now_s.saturating_sub(time)).filter(|seconds| *seconds > 0);
+    Ok(TokenAuthenticationResult { user: user_from_claims(claims), audiences, valid_until: until, stale_seconds })
 }
 
 fn check_exists(
@@ -533,6 +558,36 @@ mod tests {
         assert_eq!(holder.user.extra["authentication.kubernetes.io/pod-name"], ["p"]);
         assert_eq!(holder.user.extra["authentication.kubernetes.io/node-name"], ["node-1"]);
         assert_eq!(holder.audiences, [ISSUER]);
+    }
+
+    #[test]
+    fn only_the_automounted_token_of_a_pod_lasts_a_year() {
+        let mut world = world();
+        let request = |bound: Option<(&str, &str, &str)>, audiences: &[&str], expiration_seconds: i64| {
+            let audiences = audiences.iter().map(|audience| (*audience).to_owned()).collect();
+            TokenRequestParams { audiences, expiration_seconds, ..token_request(bound) }
+        };
+        let pod = Some(("Pod", "p", ""));
+        for (wanted, lifetime) in [
+            (request(pod, &[], 3607), 31_536_000),
+            (request(pod, &[ISSUER], 3607), 31_536_000),
+            (request(pod, &[], 3600), 3600),
+            (request(pod, &[ISSUER, "vault"], 3607), 3607),
+            (request(Some(("Node", "node-1", "")), &[], 3607), 3607),
+            (request(None, &[], 3607), 3607),
+        ] {
+            let claims = issued(&world, &wanted);
+            assert_eq!(claims.exp - claims.iat, lifetime, "{wanted:?}");
+            assert_eq!(claims.names.warnafter.is_some(), lifetime > 3607, "{wanted:?}");
+        }
+
+        let claims = issued(&world, &request(pod, &[], 3607));
+        for (second, expected) in [(3607, None), (86_400, Some(82_793))] {
+            let holder = authenticate(&claims, &[], &world.state, at(second)).expect("valid");
+            assert_eq!(holder.stale_seconds, expected);
+        }
+        world.remove(&PODS.key("default", "p"));
+        assert!(authenticate(&claims, &[], &world.state, at(1)).is_err(), "the pod is gone");
     }
 
     #[test]

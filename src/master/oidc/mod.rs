@@ -84,7 +84,8 @@ impl ConfiguredIssuer {
             verified.map_err(|error| InvalidTokenError::Permanent(format!("oidc: verify token: {error}")))?;
         let user = self.authenticator.map_claims(&verified.claims)?;
         let audiences = vec![ISSUER.to_owned()];
-        Ok((TokenAuthenticationResult { user, audiences, valid_until: verified.expires }, verified.claims))
+        let result = TokenAuthenticationResult { user, audiences, valid_until: verified.expires, stale_seconds: None };
+        Ok((result, verified.claims))
     }
 }
 

@@ -61,7 +61,9 @@ pub async fn issue(call: &RequestContext, body: Body) -> Result<Response> {
     );
     meta::set(&mut request, &["spec", "audiences"], json!(claims.aud));
     meta::set(&mut request, &["spec", "expirationSeconds"], params.expiration_seconds.into());
-    let end = jiff::Timestamp::from_second(claims.exp).map_err(StatusError::internal)?;
+    // An extended token must still be renewed after the time that was requested.
+    let end = claims.names.warnafter.unwrap_or(claims.exp);
+    let end = jiff::Timestamp::from_second(end).map_err(StatusError::internal)?;
     let status = json!({"token": token, "expirationTimestamp": meta::format_time(end)});
     meta::set(&mut request, &["status"], status);
     call.plain_encoder()?.json(StatusCode::CREATED, request.to_string().into_bytes())

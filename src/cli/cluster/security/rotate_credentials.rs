@@ -30,7 +30,8 @@ Only you can do the rest:
      for registries, the snapshot bucket and the identity provider. Do the same for credentials in files on that disk.
   3. Give users new kubeconfigs (`hactl cluster kubeconfig`), and programs outside the cluster new tokens. Replace a
      removed master, with a new join token.
-  4. Restart the pods that call the Kubernetes API and read its CA certificate only at start, as client-go does.
+  4. Restart the pods that call the Kubernetes API and read its CA certificate (as client-go does) or their token only
+     at start.
   5. If the stolen machine was a node and `pod-network` is `wireguard`, let it leave and join again for a new key.
   6. Look for what the thief has added: masters, Nodes, role bindings, webhooks, workloads and settings. If the audit
      log shows the thief during this rotation, block that address and run this command again.

@@ -44,7 +44,7 @@ pub struct RotateEncryptionKeyArgs {
   sudo hactl cluster secrets rotate-token-key --finish")]
 pub struct RotateTokenKeyArgs {
     /// Delete the previous keys, which invalidates every token that they signed. Pods get new tokens within seconds
-    /// of the rotation, and programs usually read them once a minute
+    /// of the rotation, and programs usually read them once a minute. Restart a program that reads its token only once
     #[arg(long)]
     finish: bool,
     #[command(flatten)]

@@ -81,6 +81,12 @@ pub const ALL: &[MetricDescription] = &[
         "Remaining lifetime of the client certificate of each request",
     ),
     describe(
+        "serviceaccount_stale_tokens_total",
+        Counter,
+        "",
+        "Requests with the automounted token of a pod that is older than an hour",
+    ),
+    describe(
         "aggregator_unavailable_apiservice_total",
         Counter,
         "name, reason",

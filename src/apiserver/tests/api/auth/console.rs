@@ -31,7 +31,7 @@ impl OidcAuthenticator for FakeOidcProvider {
         let mut fields = token.strip_prefix("oidc:")?.split(':');
         let user = UserIdentity::authenticated(fields.next()?, vec![MASTERS_GROUP.into()]);
         let valid_until = NOW + fields.next()?.parse::<i64>().ok()?;
-        Some(Ok(TokenAuthenticationResult { user, audiences: Vec::new(), valid_until }))
+        Some(Ok(TokenAuthenticationResult { user, audiences: Vec::new(), valid_until, stale_seconds: None }))
     }
 
     fn login_issuer(&self) -> Option<String> {

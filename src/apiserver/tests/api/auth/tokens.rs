@@ -111,6 +111,28 @@ async fn a_token_authenticates_as_its_service_account() {
     assert_eq!(api.user_for_token(&token).await, None, "another account of that name");
 }
 
+#[tokio::test]
+async fn an_extended_token_is_due_after_an_hour_and_then_audited_as_stale() {
+    let mut api = TestApiServer::new().await;
+    api.account("app").await;
+    api.pod_of("reader", "app").await;
+    let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": "reader"});
+    let response = api.request("app", json!({"expirationSeconds": 3607, "boundObjectRef": bound})).await;
+    assert_eq!(response.body["spec"]["expirationSeconds"], 3607, "{}", response.text);
+    assert_eq!(response.body["status"]["expirationTimestamp"], "2026-01-01T01:00:07Z");
+
+    let fresh = response.body["status"]["token"].as_str().expect("a token").to_owned();
+    // The server's clock stands at 1767225600.
+    let stale = fresh.replace(r#""warnafter":1767229207"#, r#""warnafter":1767225595"#);
+    let warning = json!("subject: system:serviceaccount:default:app, seconds after warning threshold: 5");
+    api.user = None;
+    for (token, expected) in [(fresh, Value::Null), (stale, warning)] {
+        assert!(api.user_for_token(&token).await.is_some());
+        let event = api.audit_log.take().pop().expect("an event");
+        assert_eq!(event["annotations"]["authentication.k8s.io/stale-token"], expected);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn long_running_requests_end_when_their_token_expires() {
     let mut api = TestApiServer::with_scheduled_pod("speaks").await;
