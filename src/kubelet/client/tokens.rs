@@ -1,6 +1,6 @@
 //! Requests and renews the ServiceAccount tokens for projected volumes, like `pkg/kubelet/token`. The kubelet calls the
-//! TokenRequest API with the node's certificate, and renews a token after 80% of its lifetime, or as soon as another
-//! key signs.
+//! TokenRequest API with the node's certificate, and renews a token after 80% of its lifetime or a day, or as soon as
+//! another key signs.
 //!
 //! Tokens are stored in the encrypted checkpoint, so that a node can restart its pods while the masters are down.
 //! **Invariant:** a token is requested only for a pod that is bound to this node, and is valid only while that pod
@@ -30,6 +30,8 @@ const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A token that was issued further in the future than this is renewed. The masters accept twice as much.
 const CLOCK_TOLERANCE_SECONDS: i64 = 30;
+/// Age at which a token is renewed however long it lasts, in seconds.
+const MAX_AGE_SECONDS: i64 = 24 * 3600;
 
 /// A ServiceAccount token that the kubelet has obtained for a pod, with its validity period.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +51,7 @@ impl CachedToken {
     /// Returns when to renew the token, in Unix seconds on this node's clock. It is due as soon as it is old or not
     /// valid yet by either this node's time `now` or the masters' time.
     fn renew_at(&self, now: i64, master_now: Option<i64>) -> i64 {
-        let max_age = (self.until - self.from) / 5 * 4;
+        let max_age = ((self.until - self.from) / 5 * 4).min(MAX_AGE_SECONDS);
         let remaining = |age: i64| if age < -CLOCK_TOLERANCE_SECONDS { 0 } else { max_age.saturating_sub(age) };
 
         let local_age = now - self.from;
@@ -303,6 +305,12 @@ mod tests {
         assert_eq!(due(&pod(), &cached, 1, "", at(1480), None), (missing[1..].to_vec(), Some(at(3880))));
         assert_eq!(due(&pod(), &cached, 1, "", at(9000), None).0.len(), 2);
         assert_eq!(due(&pod(), &cached, 2, "", at(1001), None).0.len(), 2, "the cluster was restored");
+    }
+
+    #[test]
+    fn a_long_lived_token_is_renewed_daily() {
+        let token = CachedToken { token: "x".into(), from: 1000, until: 1000 + 30 * 86_400, epoch: 1 };
+        assert_eq!(token.renew_at(1000, None), 1000 + 86_400);
     }
 
     #[test]
