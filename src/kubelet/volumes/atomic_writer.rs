@@ -84,7 +84,8 @@ fn repair(target: &Path, files: &ProjectedFiles, group: Option<u32>) -> Result<(
     Ok(())
 }
 
-fn is_damaged(path: &Path, expected: &[u8]) -> io::Result<bool> {
+/// Returns whether the file is missing or has other contents.
+pub(super) fn is_damaged(path: &Path, expected: &[u8]) -> io::Result<bool> {
     let file = match File::options().read(true).custom_flags(OPEN_FLAGS).open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
         opened => opened?,

@@ -35,6 +35,7 @@ pub(crate) mod block;
 mod budget;
 pub(crate) mod csi;
 mod error;
+mod etc_files;
 mod host_files;
 pub(crate) mod manager;
 pub(crate) mod monitor;
@@ -49,6 +50,7 @@ pub(crate) mod subpath;
 use budget::SizeBudget;
 pub use error::VolumeError;
 use error::io_context;
+pub use etc_files::EtcFiles;
 use host_files::{READ_WRITE_MASK, names, prepare_host_path, set_ownership};
 pub use pod_dir::{PodDir, dir_for_pod, images_dir, pods_dir};
 use sources::{has_sub_path, is_kubelet_managed, is_linked, propagation};
@@ -57,12 +59,13 @@ pub use sources::{is_memory_backed, is_on_disk};
 /// Maximum number of bytes that are kept from the end of a container's termination message.
 pub const MAX_TERMINATION_MESSAGE_BYTES: u64 = 4096;
 
-/// Creates or updates the volumes of the pod, except for what a plugin provides.
+/// Prepares the pod's files for a new sandbox: creates or updates its volumes, except for what a plugin provides.
 ///
 /// # Errors
 /// Fails if the pod exceeds a limit, and with `SetUp` at the first volume that cannot be created.
 pub fn prepare(pod: &core::Pod, pod_dir: &PodDir, source: &dyn ObjectSource) -> Result<(), VolumeError> {
     budget::check_counts(pod)?;
+    etc_files::reset(pod_dir)?;
     let mut budget = SizeBudget::measure(pod, pod_dir)?;
     for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_ref()).into_iter().flatten() {
         budget
@@ -233,8 +236,8 @@ fn tmpfs(dir: &Path, bytes: Option<i64>) -> Result<(), VolumeError> {
         .map_err(|cause| VolumeError::Mount { action: "mounting a tmpfs on", path: dir.to_owned(), cause })
 }
 
-/// Prepares and returns the mounts of one container: its volumes, the kubelet's files in `/etc` (`etc_files`: name and
-/// contents) unless a volume covers them, and its termination log.
+/// Prepares and returns the mounts of one container: its volumes, the pod's files in `/etc` unless a volume covers
+/// them, and its termination log.
 ///
 /// # Errors
 /// Fails if a volume is missing, a `subPath` is invalid or a file cannot be written.
@@ -243,7 +246,7 @@ pub fn mounts(
     container: &core::Container,
     pod_dir: &PodDir,
     attempt: u32,
-    etc_files: &[(&str, String)],
+    etc_files: &EtcFiles,
     variables: &BTreeMap<String, String>,
 ) -> Result<Vec<ContainerMount>, VolumeError> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
@@ -272,13 +275,11 @@ pub fn mounts(
         });
     }
     let taken = |out: &[ContainerMount], target: &str| out.iter().any(|mount| mount.target == target);
-    for (name, text) in etc_files {
-        let target = format!("/etc/{name}");
-        if !taken(&out, &target) {
-            let path = pod_dir.file(name);
-            write_file(&path, text.as_bytes(), 0o644)?;
-            out.push(bind(&path, &target));
-        }
+    if !taken(&out, "/etc/hosts") {
+        out.extend(etc_files.mount_hosts(pod_dir)?);
+    }
+    if !taken(&out, "/etc/resolv.conf") {
+        out.extend(etc_files.mount_resolv_conf(container, pod_dir)?);
     }
     let message_path = container.termination_message_path.as_deref().unwrap_or("/dev/termination-log");
     let message_target = normalize(message_path);
@@ -373,7 +374,7 @@ fn bind(path: &Path, target: &str) -> ContainerMount {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "running containers mount this inode, and every start writes it again")]
+#[expect(clippy::disallowed_methods, reason = "running containers mount this inode, and a new sandbox gets it again")]
 fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), VolumeError> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(io_context("creating", parent))?;
@@ -552,7 +553,8 @@ mod tests {
             let pod = pod(json!({}), volumes.clone(), json!([mount]));
             prepare(&pod, &fixture.pod_dir(), &FixedConfigMap).expect("prepared");
             let container = &pod.spec.as_ref().expect("a spec").containers[0];
-            let made = mounts(&pod, container, &fixture.pod_dir(), 0, &[("hosts", "x".to_owned())], &variables);
+            let files = EtcFiles { hosts: Some("x".to_owned()), resolv_conf: None };
+            let made = mounts(&pod, container, &fixture.pod_dir(), 0, &files, &variables);
             match expected {
                 Ok(path) => {
                     let made = made.expect("mounts");
@@ -568,6 +570,32 @@ mod tests {
             }
         }
         assert!(fixture.pod_dir().volume("v").join("a/$(A)").is_dir());
+    }
+
+    #[test]
+    fn resolv_conf_belongs_to_the_sandbox_and_hosts_is_restored() {
+        let fixture = PodDirFixture::new();
+        let pod_dir = fixture.pod_dir();
+        let pod = pod(json!({}), json!([]), json!([]));
+        // Returns the contents of both files in a new container, and whether they are read-only.
+        let start = |resolv_conf: Option<&str>, is_read_only: bool| {
+            let container = json!({"name": "c", "securityContext": {"readOnlyRootFilesystem": is_read_only}});
+            let container: core::Container = serde_json::from_value(container).expect("a container");
+            let files = EtcFiles { hosts: Some("hosts".to_owned()), resolv_conf: resolv_conf.map(str::to_owned) };
+            let made = mounts(&pod, &container, &pod_dir, 0, &files, &BTreeMap::new()).expect("mounts");
+            [0, 1].map(|at| format!("{} {}", fs::read_to_string(&made[at].source).expect("read"), made[at].read_only))
+        };
+
+        prepare(&pod, &pod_dir, &FixedConfigMap).expect("prepared");
+        assert_eq!(start(Some("first"), false), ["hosts false", "first false"]);
+        for name in ["hosts", "resolv.conf"] {
+            fs::write(pod_dir.file(name), "sidecar").expect("written");
+        }
+        assert_eq!(start(Some("second"), false), ["hosts false", "sidecar false"]);
+        assert_eq!(start(None, true), ["hosts false", "sidecar true"]);
+
+        prepare(&pod, &pod_dir, &FixedConfigMap).expect("prepared for a new sandbox");
+        assert_eq!(start(Some("third"), false), ["hosts false", "third false"]);
     }
 
     #[test]
@@ -628,7 +656,7 @@ mod tests {
         let pod_dir = fixture.pod_dir();
         prepare(&pod, &pod_dir, &FixedConfigMap).expect("prepared");
         let container = &pod.spec.as_ref().expect("a spec").containers[0];
-        let made = mounts(&pod, container, &pod_dir, 0, &[], &BTreeMap::new()).expect("mounts");
+        let made = mounts(&pod, container, &pod_dir, 0, &EtcFiles::default(), &BTreeMap::new()).expect("mounts");
         fs::write(Path::new(&made[0].source).join("data"), "").expect("written");
         unmount_sub_paths(&pod, &pod_dir).expect("unmounted");
         assert_eq!((pod_dir.mount_count().expect("counted"), Path::new(&made[0].source).exists()), (1, false));

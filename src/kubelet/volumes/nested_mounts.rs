@@ -246,7 +246,8 @@ mod tests {
             let container: core::Container = serde_json::from_value(container).expect("a container");
             let pod_dir = PodDir::new(dir.path(), "u");
             volumes::prepare(&pod, &pod_dir, &SingleKeySource("key")).expect("volumes");
-            let mounts = volumes::mounts(&pod, &container, &pod_dir, 0, &[], &BTreeMap::new()).expect("mounts");
+            let files = volumes::EtcFiles::default();
+            let mounts = volumes::mounts(&pod, &container, &pod_dir, 0, &files, &BTreeMap::new()).expect("mounts");
             let image =
                 ImageDeclaredVolumes { paths: image_volumes.iter().map(ToString::to_string).collect(), owner: 70 };
             let mounts = prepare(&pod, &container, &pod_dir, 0, &image, mounts).expect("nested mounts");

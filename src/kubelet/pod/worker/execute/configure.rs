@@ -133,21 +133,19 @@ impl PodWorker {
                 return Ok(HostFiles::default());
             }
             let variables: BTreeMap<String, String> = environment_in.variables.iter().cloned().collect();
-            let mut etc_files = Vec::new();
             let of_host = |name: &str| {
                 String::from_utf8_lossy(&std::fs::read(Path::new("/etc").join(name)).unwrap_or_default()).into_owned()
             };
             let hosts = dns::hosts_file(&pod_in, &addresses, has_ipv6, &of_host("hosts"));
-            etc_files.extend(hosts.map(|text| ("hosts", text)));
             let resolver = dns::resolv_conf(
                 &pod_in,
                 &of_host("resolv.conf"),
                 context.proxy.dns(),
                 context.runtime.profile().fallback_resolver,
             );
-            let (resolver, dns_warning) =
+            let (resolv_conf, dns_warning) =
                 resolver.map_or((None, None), |(text, dns_warning)| (Some(text), dns_warning));
-            etc_files.extend(resolver.map(|text| ("resolv.conf", text)));
+            let etc_files = volumes::EtcFiles { hosts, resolv_conf };
             let pod_dir = volumes::dir_for_pod(&context.volumes.data_dir, &pod_in);
             let mounts = volumes::mounts(&pod_in, &wanted_in, &pod_dir, attempt, &etc_files, &variables)
                 .map_err(reported_as(CONFIG_ERROR))?;
