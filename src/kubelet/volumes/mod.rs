@@ -207,7 +207,8 @@ fn empty_dir(dir: &Path, tmpfs_size: Option<i64>, group: Option<u32>) -> Result<
             return Ok(());
         }
         tmpfs(dir, tmpfs_size)?;
-        return set_ownership(dir, 0o777, READ_WRITE_MASK, group);
+        // Kubernetes keeps the sticky bit that a tmpfs has by default. Ruby, for one, rejects a `/tmp` without it.
+        return set_ownership(dir, 0o1777, READ_WRITE_MASK, group);
     }
     if dir.exists() {
         return Ok(());
@@ -504,12 +505,12 @@ mod tests {
             {"name": "map", "configMap": {"name": "m", "defaultMode": 0o400, "items": [{"key": "a.txt", "path": "sub/a.txt"}]}},
         ]);
         for (group, expected) in [
-            (None, [("disk", 0o777, 0), ("memory", 0o777, 0), ("map/sub", 0o755, 0), ("map/sub/a.txt", 0o400, 0)]),
+            (None, [("disk", 0o777, 0), ("memory", 0o1777, 0), ("map/sub", 0o755, 0), ("map/sub/a.txt", 0o400, 0)]),
             (
                 Some(2000),
                 [
                     ("disk", 0o2777, 2000),
-                    ("memory", 0o2777, 2000),
+                    ("memory", 0o3777, 2000),
                     ("map/sub", 0o2755, 2000),
                     ("map/sub/a.txt", 0o440, 2000),
                 ],
