@@ -17,6 +17,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use k8s_openapi::api::core::v1 as core;
 use nix::mount::{MsFlags, mount};
@@ -233,8 +234,31 @@ fn tmpfs(dir: &Path, bytes: Option<i64>) -> Result<(), VolumeError> {
         Some(bytes) if bytes > 0 => format!("mode=0777,size={bytes}"),
         _ => "mode=0755".to_owned(),
     };
-    mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some(options.as_str()))
-        .map_err(|cause| VolumeError::Mount { action: "mounting a tmpfs on", path: dir.to_owned(), cause })
+    mount_tmpfs(dir, &options).map_err(|cause| VolumeError::Mount {
+        action: "mounting a tmpfs on",
+        path: dir.to_owned(),
+        cause,
+    })
+}
+
+/// Mounts a tmpfs whose files never reach the swap space, if the kernel offers that: from Linux 6.4, outside user
+/// namespaces.
+fn mount_tmpfs(dir: &Path, options: &str) -> nix::Result<()> {
+    // The kernel logs each rejection of the option.
+    static LACKS_NOSWAP: AtomicBool = AtomicBool::new(false);
+
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    let mount_with = |options: &str| mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(options));
+    if !LACKS_NOSWAP.load(Ordering::Relaxed) {
+        match mount_with(&format!("{options},noswap")) {
+            Err(nix::Error::EINVAL) => {}
+            result => return result,
+        }
+    }
+
+    mount_with(options)?;
+    LACKS_NOSWAP.store(true, Ordering::Relaxed);
+    Ok(())
 }
 
 /// Prepares and returns the mounts of one container: its volumes, the pod's files in `/etc` unless a volume covers
@@ -597,6 +621,24 @@ mod tests {
 
         prepare(&pod, &pod_dir, &FixedConfigMap).expect("prepared for a new sandbox");
         assert_eq!(start(Some("third"), false), ["hosts false", "third false"]);
+    }
+
+    #[test]
+    fn volumes_in_memory_are_not_swapped_where_the_kernel_can_prevent_it() {
+        let fixture = PodDirFixture::new();
+        let pod_dir = fixture.pod_dir();
+        let volumes = json!([{"name": "memory", "emptyDir": {"medium": "Memory"}}, {"name": "keys", "projected": {}}]);
+        prepare(&pod(json!({}), volumes, json!([])), &pod_dir, &FixedConfigMap).expect("prepared");
+
+        let control = pod_dir.volume("control");
+        fs::create_dir(&control).expect("a directory");
+        let is_offered = mount(Some("tmpfs"), &control, Some("tmpfs"), MsFlags::empty(), Some("noswap")).is_ok();
+        let table = fs::read_to_string("/proc/self/mounts").expect("mounts");
+        for name in ["memory", "keys"] {
+            let path = pod_dir.volume(name).display().to_string();
+            let line = table.lines().find(|line| line.contains(&path)).expect("mounted");
+            assert_eq!(line.contains("noswap"), is_offered, "{line}");
+        }
     }
 
     #[test]
