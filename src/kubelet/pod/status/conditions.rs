@@ -43,7 +43,9 @@ pub fn conditions(inputs: &PodStatusInputs<'_>, summary: &PodConditionInputs<'_>
     let earlier: &[core::PodCondition] = inputs.previous.and_then(|old| old.conditions.as_deref()).unwrap_or_default();
     let assigned = inputs.pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
     let ready = if containers_ready.0 { readiness_gates(inputs.pod, assigned) } else { containers_ready.clone() };
-    let sandbox = (summary.sandbox_runs, "", String::new());
+    // The status with the final phase can be the last one, and precedes the stop of the sandbox.
+    let has_ended = matches!(summary.phase, "Succeeded" | "Failed");
+    let sandbox = (summary.sandbox_runs && !has_ended, "", String::new());
     let values = [sandbox, initialized(inputs.pod, summary), ready, containers_ready, CONDITION_TRUE];
     let values = values.map(Some).into_iter().chain([resize_pending(inputs), resize_in_progress(inputs)]);
     let own = KUBELET_CONDITION_TYPES.iter().zip(values).filter_map(|(type_, values)| Some((type_, values?))).map(

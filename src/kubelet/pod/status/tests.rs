@@ -74,6 +74,9 @@ fn check(
     let conditions = status.conditions.unwrap_or_default();
     assert!(conditions.iter().any(|c| c.type_ == "DisruptionTarget"), "foreign conditions stay");
     let ready = conditions.iter().find(|c| c.type_ == "Ready").expect("a Ready condition");
+    let can_start = conditions.iter().any(|c| c.type_ == "PodReadyToStartContainers" && c.status == "True");
+    let has_ended = expect.starts_with("Succeeded") || expect.starts_with("Failed");
+    assert_eq!(can_start, !containers.is_empty() && !has_ended, "{expect}");
     let web = &status.container_statuses.as_ref().expect("statuses")[0];
     let state = web.state.clone().unwrap_or_default();
     let text = match (state.waiting, state.running, state.terminated) {
