@@ -78,13 +78,7 @@ impl ImagePulls {
         let Some(spec) = podspec::find_container(pod, container) else { return };
         let reference = spec.image.clone().unwrap_or_default();
         let tries = match states.get(container) {
-            Some(ImagePullState::Failed { reason: "InvalidImageName", tries, .. }) => *tries,
-            Some(ImagePullState::Failed { tries, .. }) => {
-                let text = format!("Back-off pulling image \"{reference}\"");
-                context.recorder.record_pod_event(pod, Some(container), "Normal", "BackOff", &text);
-                context.recorder.record_pod_event(pod, Some(container), "Warning", "Failed", "Error: ImagePullBackOff");
-                *tries
-            }
+            Some(ImagePullState::Failed { tries, .. }) => *tries,
             Some(ImagePullState::Pulling | ImagePullState::Ready) | None => 0,
         };
 
@@ -112,10 +106,18 @@ impl ImagePulls {
                         tries: tries + 1,
                     })
                 });
-                if !cancel.is_cancelled() {
-                    // If the worker has ended, the result is no longer needed.
-                    let _ = results.send(Box::new(ImagePullResult { container, reference, id })).await;
+                if cancel.is_cancelled() {
+                    return;
                 }
+
+                if matches!(id, Err(ImagePullState::Failed { reason: "ErrImagePull", .. })) {
+                    let recorder = &context.recorder;
+                    let text = format!("Back-off pulling image \"{reference}\"");
+                    recorder.record_pod_event(&pod, Some(&container), "Normal", "BackOff", &text);
+                    recorder.record_pod_event(&pod, Some(&container), "Warning", "Failed", "Error: ImagePullBackOff");
+                }
+                // If the worker has ended, the result is no longer needed.
+                let _ = results.send(Box::new(ImagePullResult { container, reference, id })).await;
             }),
         );
     }

@@ -370,7 +370,14 @@ async fn a_missing_image_backs_off() {
     let waiting =
         |reason: &'static str| move |s: &Value| s["containerStatuses"][0]["state"]["waiting"]["reason"] == reason;
     node.status("b", "the failed pull", waiting("ErrImagePull")).await;
-    node.status("b", "the back-off", waiting("ImagePullBackOff")).await;
+    let mut has_event = false;
+    node.until("the back-off", |write| {
+        let text = format!("{write:?}");
+        has_event |= matches!(write, W::Event(_)) && text.contains("Back-off pulling image");
+        (matches!(write, W::PodStatus(_)) && text.contains("ImagePullBackOff")).then_some(())
+    })
+    .await;
+    assert!(has_event, "the Event precedes the status");
     node.stop().await;
 }
 
