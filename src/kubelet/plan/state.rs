@@ -96,6 +96,8 @@ pub struct PodWorkerState {
     pub started: BTreeSet<String>,
     /// IDs of the containers that are ready.
     pub ready: BTreeSet<String>,
+    /// The identities with which containers were started, by container ID. `None` if the runtime has not revealed one.
+    pub users: BTreeMap<String, Option<core::ContainerUser>>,
     /// Running containers that must be stopped, with the reason, by container ID.
     pub unhealthy: BTreeMap<String, ContainerKillReason>,
     /// IDs of the containers whose postStart hook is running or has failed.

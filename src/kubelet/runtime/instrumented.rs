@@ -68,6 +68,7 @@ forward! {
     list_containers(pod_uid: Option<&str>) -> Result<Vec<RuntimeContainer>> => "list_containers";
     create_container(spec: &ContainerConfig) -> Result<String> => "create_container";
     start_container(id: &str) -> Result<()> => "start_container";
+    container_user(id: &str) -> Result<Option<ContainerUser>>;
     update_container_resources(id: &str, resources: CgroupResources) -> Result<()> => "update_container";
     signal_container(id: &str, signal: &str) -> Result<()> => "stop_container";
     remove_container(id: &str) -> Result<()> => "remove_container";

@@ -144,11 +144,12 @@ fn cgroups_at(process: &Path) -> String {
 
 /// Returns the parent PID of every process.
 fn parents() -> BTreeMap<i32, i32> {
-    pids().filter_map(|pid| Some((pid, parent(&Path::new("/proc").join(pid.to_string()).join("stat"))?))).collect()
+    pids().filter_map(|pid| Some((pid, parent(pid)?))).collect()
 }
 
-fn parent(stat: &Path) -> Option<i32> {
-    let text = std::fs::read_to_string(stat).ok()?;
+/// Returns the PID of a process's parent, or `None` if the process is gone.
+pub fn parent(pid: i32) -> Option<i32> {
+    let text = read(pid, "stat");
     // The format is `pid (name) state parent …`. The name may contain any character, including a parenthesis.
     text.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
 }

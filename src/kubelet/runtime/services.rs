@@ -77,6 +77,10 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn create_container(&self, spec: &ContainerConfig) -> Result<String>;
     /// Starts a container. Does nothing if it is already running.
     async fn start_container(&self, id: &str) -> Result<()>;
+    /// Returns the identity with which a running container was started, if the runtime reveals it.
+    async fn container_user(&self, _id: &str) -> Result<Option<ContainerUser>> {
+        Ok(None)
+    }
     /// Changes the CPU and memory settings of a running container.
     async fn update_container_resources(&self, id: &str, resources: CgroupResources) -> Result<()>;
     /// Sends a signal to a container. Does nothing if the container is stopped or gone.

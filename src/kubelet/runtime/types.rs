@@ -559,6 +559,17 @@ pub struct ContainerStoragePaths {
     pub pids: Vec<i32>,
 }
 
+/// The identity with which a container's main process was started. The upstream counterpart is CRI's `ContainerUser`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ContainerUser {
+    /// The user ID.
+    pub uid: u32,
+    /// The ID of the primary group.
+    pub gid: u32,
+    /// The IDs of the supplemental groups.
+    pub groups: Vec<u32>,
+}
+
 /// The result of a command that ran to completion in a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecResult {

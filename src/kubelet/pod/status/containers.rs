@@ -1,5 +1,7 @@
 //! Generates the API status of one container.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -7,12 +9,14 @@ use objects::kinds::WAITING_FOR_PREDECESSOR;
 
 use super::{PodStatusInputs, whole_seconds};
 use crate::plan::{self, ImagePullState, PodGoal};
-use crate::runtime::{ContainerRole, RuntimeContainer, RuntimeContainerState, label};
+use crate::runtime::{ContainerRole, ContainerUser, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
 use crate::store::history;
 
 /// Maximum total size of the termination messages in a pod's status, in bytes, shared equally between its containers.
 const MAX_POD_MESSAGE_BYTES: usize = 12 * 1024;
+/// Maximum number of supplemental groups in a container's status. An image can define thousands.
+const MAX_GROUPS: usize = 256;
 
 /// Generates the status of one container from its spec and its newest instance, if it has one.
 pub fn status(
@@ -31,6 +35,7 @@ pub fn status(
         image: desired.image.clone().unwrap_or_default(),
         started: Some(false),
         allocated_resources: desired.resources.as_ref().and_then(|resources| resources.requests.clone()),
+        volume_mounts: desired.volume_mounts.as_ref().map(|mounts| mounts.iter().map(mount_status).collect()),
         ..Default::default()
     };
     let waiting = waiting(inputs, desired);
@@ -61,6 +66,7 @@ pub fn status(
         None => inputs.runtime.qualify(&current.image_id),
     };
     status.resources = inputs.progress.resources(current);
+    status.user = inputs.worker_state.users.get(&current.id).cloned().flatten();
     let signal = desired.lifecycle.as_ref().and_then(|hooks| hooks.stop_signal.as_ref());
     status.stop_signal = signal.map(|_| current.stop_signal.clone());
     if current.state == RuntimeContainerState::Running {
@@ -82,6 +88,36 @@ pub fn status(
         None => status.state = Some(terminated(inputs, current)),
     }
     status
+}
+
+fn mount_status(mount: &core::VolumeMount) -> core::VolumeMountStatus {
+    let mut status = core::VolumeMountStatus {
+        name: mount.name.clone(),
+        mount_path: mount.mount_path.clone(),
+        ..Default::default()
+    };
+    if mount.read_only == Some(true) {
+        let is_recursive = matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"));
+        let mode = if is_recursive { "Enabled" } else { "Disabled" };
+        status.read_only = Some(true);
+        status.recursive_read_only = Some(mode.to_owned());
+    }
+    status
+}
+
+/// Returns the `user` of a container's status. Returns `None` if it has too many groups, or an ID for which the masters
+/// would reject the whole status.
+pub fn api_user(user: &ContainerUser) -> Option<core::ContainerUser> {
+    let groups = BTreeSet::from_iter(user.groups.iter().copied());
+    let are_valid = groups.iter().chain([&user.uid, &user.gid]).all(|id| i32::try_from(*id).is_ok());
+    if !are_valid || groups.len() > MAX_GROUPS {
+        return None;
+    }
+
+    let groups = Vec::from_iter(groups.into_iter().map(i64::from));
+    let supplemental_groups = if groups.is_empty() { None } else { Some(groups) };
+    let linux = core::LinuxContainerUser { uid: user.uid.into(), gid: user.gid.into(), supplemental_groups };
+    Some(core::ContainerUser { linux: Some(linux) })
 }
 
 /// Returns the terminated status of a finished pod's removed container, taken from the previous pod status.

@@ -16,6 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use crate::plan::{self, PodGoal, PodProgress, PodWorkerState};
 use crate::runtime::{ContainerRuntimeConventions, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
+pub use containers::api_user;
 
 /// Status reason and message of a pod that exceeded `activeDeadlineSeconds`.
 pub const DEADLINE_EXCEEDED: (&str, &str) =

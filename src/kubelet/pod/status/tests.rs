@@ -351,6 +351,50 @@ fn terminated_state_is_kept_after_containers_are_removed() {
 }
 
 #[test]
+fn a_container_reports_its_mounts_before_it_starts() {
+    let mounts = json!([
+        {"name": "v", "mountPath": "/a", "readOnly": false, "subPath": "a"},
+        {"name": "v", "mountPath": "/b", "readOnly": true},
+        {"name": "v", "mountPath": "/c", "readOnly": true, "recursiveReadOnly": "IfPossible"},
+    ]);
+    let pod = json!({"metadata": {}, "spec": {"containers": [{"name": "web", "volumeMounts": mounts}]}});
+    let status = generate_pod_status(&PodStatusInputs {
+        runtime: &crate::runtime::docker::PROFILE,
+        pod: &serde_json::from_value(pod).expect("a pod"),
+        desired_state: PodGoal::Run,
+        containers: &[],
+        worker_state: &PodWorkerState::default(),
+        progress: PodCheckpoint::default().progress(),
+        messages: &BTreeMap::new(),
+        digests: &BTreeMap::new(),
+        previous: None,
+        pod_ips: Vec::new(),
+        host_ips: Vec::new(),
+        now: at(NOW),
+    });
+    let expected = json!([
+        {"name": "v", "mountPath": "/a"},
+        {"name": "v", "mountPath": "/b", "readOnly": true, "recursiveReadOnly": "Disabled"},
+        {"name": "v", "mountPath": "/c", "readOnly": true, "recursiveReadOnly": "Enabled"},
+    ]);
+    assert_eq!(json!(status)["containerStatuses"][0]["volumeMounts"], expected);
+}
+
+#[test]
+fn a_user_is_reported_unless_it_would_break_the_status() {
+    for (uid, groups, expected) in [
+        (5, vec![], json!({"linux": {"uid": 5, "gid": 7}})),
+        (5, vec![7, 3, 7], json!({"linux": {"uid": 5, "gid": 7, "supplementalGroups": [3, 7]}})),
+        (u32::MAX, vec![], json!(null)),
+        (5, vec![u32::MAX], json!(null)),
+        (5, Vec::from_iter(0..257), json!(null)),
+    ] {
+        let user = crate::runtime::ContainerUser { uid, gid: 7, groups };
+        assert_eq!(json!(api_user(&user)), expected, "{user:?}");
+    }
+}
+
+#[test]
 fn durations_are_formatted_as_in_go() {
     for (seconds, text) in [(10, "10s"), (160, "2m40s"), (300, "5m0s")] {
         assert_eq!(containers::duration(seconds), text);

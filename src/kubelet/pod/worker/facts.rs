@@ -40,12 +40,17 @@ impl PodFacts {
         let failed_by_node = checkpoint.failure.as_ref().map(|failure| (failure.at, failure.grace_seconds));
         let mut state = PodWorkerState { failed_by_node, ..PodWorkerState::default() };
         if let Some(status) = &checkpoint.status {
-            for container in status.container_statuses.iter().chain(&status.init_container_statuses).flatten() {
+            let lists =
+                [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
+            for container in lists.into_iter().flatten().flatten() {
                 let Some((_, id)) = container.container_id.as_deref().and_then(|id| id.split_once("://")) else {
                     continue;
                 };
                 if container.started == Some(true) {
                     state.started.insert(id.to_owned());
+                }
+                if container.user.is_some() {
+                    state.users.insert(id.to_owned(), container.user.clone());
                 }
                 if container.ready {
                     state.ready.insert(id.to_owned());
@@ -104,6 +109,7 @@ impl PodFacts {
         self.state.unhealthy.retain(|id, _| exists(id));
         self.state.ready.retain(exists);
         self.state.started.retain(exists);
+        self.state.users.retain(|id, _| exists(id));
         self.checkpoint.post_started.retain(exists);
         self.checkpoint.terminations.retain(|id, _| exists(id));
         self.checkpoint.resized.retain(|id, _| exists(id));

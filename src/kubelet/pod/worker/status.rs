@@ -69,6 +69,7 @@ impl StatusReporter {
     ) {
         self.read_messages(context, facts, pod, containers).await;
         self.read_digests(context, containers).await;
+        read_users(context, facts, containers).await;
         facts.checkpoint.containers.record_details(&self.messages, &self.digests);
 
         let mut digests = self.digests.clone();
@@ -157,6 +158,21 @@ impl StatusReporter {
                 self.digests.insert(container.image_id.clone(), digest.clone());
             }
         }
+    }
+}
+
+/// Asks the runtime once for the identity of each running container.
+async fn read_users(context: &PodWorkerContext, facts: &mut PodFacts, containers: &[RuntimeContainer]) {
+    for container in containers {
+        if !container.is_running() || container.is_sandbox() || facts.state.users.contains_key(&container.id) {
+            continue;
+        }
+        let user = context.runtime.container_user(&container.id).await.unwrap_or_else(|error| {
+            // The container may just have exited.
+            tracing::debug!(pod = %facts.uid, %error, "failed to read a container's user");
+            None
+        });
+        facts.state.users.insert(container.id.clone(), user.as_ref().and_then(status::api_user));
     }
 }
 

@@ -6,6 +6,7 @@
 mod baseline;
 mod bodies;
 mod bridge;
+mod bundle;
 mod cgroup;
 mod chains;
 mod devices;
@@ -502,6 +503,12 @@ impl RuntimeService for DockerRuntime {
         started?;
         enable_oom_group(id).await;
         Ok(())
+    }
+
+    async fn container_user(&self, id: &str) -> Result<Option<super::ContainerUser>> {
+        let (pid, id) = self.main_process(self.client_for(id).await?, id).await?;
+        let read = blocking::call(move || bundle::user(pid, &id)).await.map_err(std::io::Error::other).flatten();
+        read.map_err(|error| Error::Rejected(format!("failed to read the container's OCI configuration: {error}")))
     }
 
     async fn update_container_resources(&self, id: &str, resources: CgroupResources) -> Result<()> {

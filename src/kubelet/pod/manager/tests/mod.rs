@@ -405,6 +405,7 @@ async fn pod_lifecycle_works_on_docker() {
                   "volumeMounts": [{ "name": "conf", "mountPath": "/conf" }, { "name": "keys", "mountPath": "/keys" },
                                    { "name": "data", "mountPath": "/data" }] },
                 { "name": "side", "image": "hactl.local/sample:2", "env": [{ "name": "PORT", "value": "9090" }],
+                  "securityContext": { "runAsUser": 2000, "runAsGroup": 2001 },
                   "resources": { "limits": { "cpu": "100m", "memory": "32Mi" } } },
             ],
             "volumes": [{ "name": "conf", "configMap": { "name": "settings" } }, { "name": "keys", "secret": { "secretName": "keys" } },
@@ -419,6 +420,8 @@ async fn pod_lifecycle_works_on_docker() {
     let status = node.ready("d0c").await;
     let ip = status["podIP"].as_str().expect("an address").to_owned();
     assert_eq!(status["qosClass"], "Burstable");
+    let user = &status["containerStatuses"][1]["user"]["linux"];
+    assert_eq!((&user["uid"], &user["gid"]), (&json!(2000), &json!(2001)));
     assert_eq!(page(&ip, 8080).await, "hactl sample, version 1, pod pod-d0c\n");
     assert_eq!(page(&ip, 9090).await, "hactl sample, version 2, pod pod-d0c\n");
 
