@@ -36,6 +36,13 @@ const IMAGE_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 const STALL_LIMIT: Duration = Duration::from_secs(60);
 const MAX_REPORTED_IMAGES: usize = 50;
 const MAX_NAMES_PER_IMAGE: usize = 5;
+/// Each standard condition, with the reasons of the Events for its change to `True` and to `False`.
+const TRANSITION_REASONS: [(&str, &str, &str); 4] = [
+    ("MemoryPressure", "NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
+    ("DiskPressure", "NodeHasDiskPressure", "NodeHasNoDiskPressure"),
+    ("PIDPressure", "NodeHasInsufficientPID", "NodeHasSufficientPID"),
+    ("Ready", "NodeReady", "NodeNotReady"),
+];
 
 /// The sources of the Node's status. A change on one of the channels triggers an update.
 pub struct NodeStatusInputs {
@@ -259,8 +266,13 @@ impl Reporter {
         let Snapshot { health, runtime, host_ips, certificate, devices } = &snapshot;
         let pod_cidr = self.inputs.store.read_checkpoint(|checkpoint| checkpoint.pod_cidr.parse().ok());
         let machine = self.machine.limited_to(pod_cidr);
+        let before = self.transitions.clone();
         let mut node =
             build_node(&self.config, &machine, runtime, host_ips, health, certificate, &mut self.transitions);
+        for reason in transition_reasons(&before, &self.transitions) {
+            let message = format!("Node {} status is now: {reason}", self.config.node_name);
+            self.recorder.record_node_event(&self.config.node_uid, "Normal", reason, &message);
+        }
 
         if let Some(problems) = annotation(&health.problems, &self.config.node_name) {
             node["metadata"]["annotations"][problem::node::ANNOTATION] = problems.into();
@@ -288,6 +300,22 @@ impl Reporter {
     }
 }
 
+/// Returns the reasons of the Events for the conditions that have changed. Both maps have the status and the last
+/// transition time of each condition.
+fn transition_reasons(
+    before: &BTreeMap<String, (String, String)>,
+    after: &BTreeMap<String, (String, String)>,
+) -> Vec<&'static str> {
+    let mut reasons = Vec::new();
+    for (kind, if_true, if_false) in TRANSITION_REASONS {
+        let Some(((old, _), (new, _))) = before.get(kind).zip(after.get(kind)) else { continue };
+        if old != new {
+            reasons.push(if new == "True" { if_true } else { if_false });
+        }
+    }
+    reasons
+}
+
 /// Returns the entries for the Node's `status.images`: the largest images that have a tag or digest.
 fn image_statuses(mut images: Vec<RuntimeImage>) -> Vec<Value> {
     images.retain(|image| !image.digests.is_empty() || !image.tags.is_empty());
@@ -297,4 +325,24 @@ fn image_statuses(mut images: Vec<RuntimeImage>) -> Vec<Value> {
         json!({"names": names, "sizeBytes": image.size})
     };
     images.iter().take(MAX_REPORTED_IMAGES).map(entry).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_changed_condition_has_an_event() {
+        let conditions = |disk: &str, ready: &str| {
+            let all = [("DiskPressure", disk), ("Ready", ready)];
+            BTreeMap::from(all.map(|(kind, status)| (kind.to_owned(), (status.to_owned(), String::new()))))
+        };
+        for (before, expected) in [
+            (BTreeMap::new(), ""),
+            (conditions("True", "False"), ""),
+            (conditions("False", "True"), "NodeHasDiskPressure NodeNotReady"),
+        ] {
+            assert_eq!(transition_reasons(&before, &conditions("True", "False")).join(" "), expected);
+        }
+    }
 }
