@@ -12,6 +12,7 @@ mod chains;
 mod devices;
 mod engine;
 mod exits;
+mod handlers;
 mod health;
 mod images;
 mod inspect_cache;

@@ -10,12 +10,13 @@ use crate::runtime::{
     SandboxStartHook,
 };
 
+const PROGRAM_NAME: &str = "pause";
 const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
 
 /// Returns the pause image: `hactl.local/sandbox:<hash of the program>`.
 pub(super) fn image() -> BuiltinImage {
     let name = format!("{SANDBOX_REPOSITORY}:{}", &builtin::digest(PROGRAM)[..12]);
-    BuiltinImage { name, program: "pause", bytes: PROGRAM, serves_http: false }
+    BuiltinImage { name, program: PROGRAM_NAME, bytes: PROGRAM, serves_http: false }
 }
 
 /// Returns the settings of a sandbox's pause container that any container has.
@@ -52,7 +53,11 @@ impl DockerRuntime {
         if let Some(hook) = before_start {
             hook(id.clone()).await.map_err(RunSandboxError::Prepare)?;
         }
-        if let Err(error) = self.start_container(&id).await {
+        let start = async {
+            self.start_container(&id).await?;
+            self.check_handler(&sandbox.runtime_handler, &id, PROGRAM_NAME).await
+        };
+        if let Err(error) = start.await {
             // Best effort: remove the failed sandbox so that it does not block the next attempt.
             let _ = self.remove_container(&id).await;
             return Err(RunSandboxError::Start(classify(error)));
