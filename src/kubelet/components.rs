@@ -10,6 +10,7 @@ use rpc::pb;
 use rpc::pki::NodeCertificateReport;
 use tokio::sync::watch;
 
+use crate::cgroups::CgroupManager;
 use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
 use crate::client::tokens::TokenClient;
@@ -75,6 +76,7 @@ impl Components {
         let recorder = Arc::new(EventRecorder::new(&store.node_name, outbox.clone()));
         let operations = Arc::new(FairSemaphore::new(MAX_NODE_OPERATIONS, MAX_NAMESPACE_OPERATIONS));
         let unpacker = Arc::new(ImageUnpacker::new(&services, host.clone(), data_dir.clone(), name_prefix.clone()));
+        let cgroups = Arc::new(CgroupManager::new(config, store.capacity, runtime.clone()));
         let tokens = Arc::new(TokenClient::new(uplink.client()));
 
         let csi = Arc::new(CsiPlugin::new(CsiPluginConfig {
@@ -112,6 +114,7 @@ impl Components {
             runtime: runtime.clone(),
             store: store.clone(),
             host: host.clone(),
+            cgroups: cgroups.clone(),
             storage: storage.clone(),
             garbage_collector: garbage_collector.clone(),
             pressures: pressures.clone(),
@@ -154,6 +157,7 @@ impl Components {
             outbox,
             recorder,
             volumes,
+            cgroups,
             unpacker,
             operations,
             sandbox_starts: FairSemaphore::new(MAX_NODE_SANDBOX_STARTS, MAX_NAMESPACE_SANDBOX_STARTS),

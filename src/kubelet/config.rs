@@ -78,7 +78,8 @@ pub struct Config {
     pub pod_tester: PodTester,
     /// The monitor of the file system of `data_dir`, which the roles of one machine share.
     pub disk: base::disk_latency::SyncMonitor,
-    /// Whether the node is the machine's service. Only such a node gives advice on the runtime's configuration.
+    /// Whether the node is the machine's service. Only such a node gives advice on the runtime's configuration, and
+    /// owns the cgroup `kubepods`.
     pub is_installed: bool,
     /// Cancelled once the kubelet has read its files, before it needs the container runtime or a master.
     pub started: tokio_util::sync::CancellationToken,

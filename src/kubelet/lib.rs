@@ -17,6 +17,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests need no supervision or durability"))]
 
 pub mod bench;
+mod cgroups;
 mod client;
 mod components;
 mod config;

@@ -381,6 +381,10 @@ impl Kubelet {
         let problems = self.problems.clone();
         tasks.restarting("pod-quarantine", move || quarantine::report(store.clone(), problems.clone()));
 
+        let cgroups = workers.cgroups.clone();
+        let problems = self.problems.clone();
+        tasks.restarting("pod-cgroups", move || cgroups.clone().run(problems.clone()));
+
         let context = workers.clone();
         let tester = self.config.pod_tester.clone();
         tasks.restarting("test-pod", move || test_pod::run(context.clone(), tester.clone()));

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use futures::future::BoxFuture;
 
+use crate::cgroups;
 use crate::config::LOG_CHECKPOINTS_DIR;
 use crate::error::Error;
 use crate::fencing::guard;
@@ -36,7 +37,8 @@ pub fn kill_containers<'a>(
     })
 }
 
-/// Removes this node's containers, network and pod directories (`hactl cluster leave`). The data of claims stays.
+/// Removes this node's containers, cgroups, network and pod directories (`hactl cluster leave`). The data of claims
+/// stays.
 ///
 /// Returns advice for the operator if the runtime keeps the network, which no further attempt would change.
 ///
@@ -56,6 +58,7 @@ pub fn teardown<'a>(
             Err(runtime::Error::Conflict(advice)) => Some(advice),
             Err(error) => return Err(error.into()),
         };
+        cgroups::remove_all(&*services.runtime, cluster_id, node_uid, data_dir).await;
         services.images.set_registry_cas(Default::default()).await?;
         release_volumes(data_dir)?;
         Ok(advice)

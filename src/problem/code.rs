@@ -287,6 +287,8 @@ codes! {
         FailedKillPod: Warning,
         /// A restart of Docker would stop all pods of a node.
         LiveRestoreOff: Notice,
+        /// A node cannot set up the cgroups of its pods.
+        PodCgroupsUnavailable: Notice,
         /// A node is short of memory.
         MemoryPressure: Degraded,
         /// A node is short of disk space or inodes.

@@ -39,6 +39,8 @@ pub enum NodeCheck {
     Probe,
     /// Pods do not work correctly with the configuration of the container runtime.
     RuntimeConfiguration,
+    /// The cgroups of pods cannot be set up.
+    Cgroups,
     /// A pod or a program has a port of the built-in Ingress. The node's address is left out of the Ingresses' status.
     IngressPort,
     /// A pod or a program has a published port. The node's address is left out of that Service's status.
@@ -92,7 +94,7 @@ impl NodeCheck {
             Self::IngressPort | Self::ServicePort | Self::Ingress => node::INGRESS,
             Self::Clock => node::CLOCK,
             Self::Disk | Self::Volume | Self::Storage => node::DISK,
-            Self::Runtime | Self::RuntimeConfiguration | Self::Termination => node::RUNTIME,
+            Self::Runtime | Self::RuntimeConfiguration | Self::Cgroups | Self::Termination => node::RUNTIME,
             Self::Loop | Self::Quarantine | Self::Task => node::TASK,
             Self::Settings => node::SETTINGS,
             Self::MemoryPressure => "MemoryPressure",

@@ -20,13 +20,13 @@ await() {
     done
 }
 
-# MACHINE: prints the cgroups of its containers, in all hierarchies. They are at Docker's default places, outside the machine's
-# cgroup, because the kubelet reads only those directly.
+# MACHINE: prints the cgroups of its containers, in all hierarchies. They are below those of their pods or at Docker's default
+# places, outside the machine's cgroup.
 container_groups() {
     local container group
     for container in "$dir/$1"/docker/containers/*; do
         container=${container##*/}
-        for group in /sys/fs/cgroup/{,*/}{"docker/$container","system.slice/docker-$container.scope"}; do
+        for group in /sys/fs/cgroup/{,*/}{docker,system.slice,kubepods_*/{,*/}*pod*}/{"$container","docker-$container.scope"}; do
             [ ! -d "$group" ] || echo "$group"
         done
     done
@@ -40,12 +40,19 @@ remove_group() {
 
 # MACHINE: kills its processes, Docker before the containers.
 kill_processes() {
-    local group address
+    local group address pods
     step await remove_group "$unified/$id/$1"
     for group in $(container_groups "$1"); do
         [ ! -e "$group/cgroup.kill" ] || step await remove_group "$group"
     done
     for group in $(container_groups "$1"); do step await remove_group "$group"; done
+    pods=$(cat "$dir/$1"/{,data/}kubelet/cgroup-root 2>/dev/null)
+    if [[ $pods = kubepods_* ]]; then
+        [ ! -d "$unified/$pods.slice" ] || step systemctl stop "$pods.slice"
+        for group in /sys/fs/cgroup/{,*/}"$pods"{,.slice}; do
+            [ ! -d "$group" ] || step await remove_group "$group"
+        done
+    fi
     # containerd's shims keep their sockets in a directory of the host.
     for address in "$dir/$1"/run/containerd/*/*/*/address; do
         [ ! -s "$address" ] || step rm -f "/run/containerd/s/$(basename "$(cat "$address")")"

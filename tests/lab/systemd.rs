@@ -168,14 +168,23 @@ impl Machine {
     /// # Errors
     /// When the machine's cgroups cannot be read.
     pub fn container_roots(&self) -> Result<Vec<PathBuf>> {
-        let slice = self.host.cgroup(self.name())?.join("system.slice");
-        let mut roots = Vec::new();
-        for entry in unless_gone(std::fs::read_dir(slice))?.into_iter().flatten() {
-            let Some(group) = unless_gone(entry)? else { break };
-            if !group.file_name().to_string_lossy().starts_with("docker-") {
-                continue;
+        let mut slices = vec![self.host.cgroup(self.name())?];
+        let mut scopes = Vec::new();
+        while let Some(slice) = slices.pop() {
+            for entry in unless_gone(std::fs::read_dir(slice))?.into_iter().flatten() {
+                let Some(group) = unless_gone(entry)? else { break };
+                let name = group.file_name().to_string_lossy().into_owned();
+                if name.ends_with(".slice") {
+                    slices.push(group.path());
+                } else if name.starts_with("docker-") {
+                    scopes.push(group.path());
+                }
             }
-            let Some(pids) = unless_gone(std::fs::read_to_string(group.path().join("cgroup.procs")))? else { continue };
+        }
+
+        let mut roots = Vec::new();
+        for scope in scopes {
+            let Some(pids) = unless_gone(std::fs::read_to_string(scope.join("cgroup.procs")))? else { continue };
             // cgroup v2 lists processes in the order in which they joined, so the container's main process is first.
             roots.extend(pids.lines().next().map(|pid| PathBuf::from(format!("/proc/{pid}/root"))));
         }

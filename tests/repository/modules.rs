@@ -42,7 +42,7 @@ const KUBELET: &[&[&str]] = &[
     // The machine, the masters and the node's state.
     &["probe", "host", "client", "config", "store"],
     // What pods need.
-    &["fencing", "dependencies", "devices", "network", "volumes", "image"],
+    &["fencing", "dependencies", "cgroups", "devices", "network", "volumes", "image"],
     // The loops and servers.
     &["stats", "streams", "eviction", "node", "pod", "session"],
     // The entry points.

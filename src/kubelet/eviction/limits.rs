@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, RuntimeService, label};
-use crate::spec::{podspec, roles};
+use crate::spec::{podspec, resources, roles};
 use crate::stats::disk_usage::{
     ChargeTarget, DiskUsageMeter, DiskUsageScope, EphemeralStorageError, PendingScan, PodDiskUsage, Result,
 };
@@ -153,9 +153,9 @@ impl StorageLimitEnforcer {
     }
 
     /// Returns an eviction message if the pod's memory-backed volumes exceed its memory limit. The pages of a tmpfs
-    /// survive a container restart, and there is no pod-level cgroup that would still count them.
+    /// survive a container restart, and only a pod's cgroup still counts them, which the pod may lack.
     async fn memory_violation(&self, pod: &core::Pod) -> Result<Option<String>> {
-        let Some(limit) = volumes::memory_limit(pod) else { return Ok(None) };
+        let Some(limit) = resources::memory_limit(pod) else { return Ok(None) };
         let exceeds = self.memory_volume_bytes(pod).await? > limit.unsigned_abs();
         let limit = Quantity::from_bytes(limit.into());
         Ok(exceeds.then(|| format!("Usage of memory-backed EmptyDir volumes exceeds the pod's memory limit {limit}. ")))

@@ -29,6 +29,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::cgroups::{CgroupManager, PodMemory};
 use crate::config::{EvictionThresholds, NodePolicy};
 use crate::eviction;
 use crate::eviction::limits::StorageLimitEnforcer;
@@ -37,7 +38,7 @@ use crate::eviction::relief::{Consumer, GROWTH_WINDOW, INODES, MEMORY, PIDS, STO
 use crate::host::{Host, HostStats, NodePressure};
 use crate::image::gc::ImageGarbageCollector;
 use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
-use crate::spec::{podspec, security};
+use crate::spec::{podspec, resources, security};
 use crate::stats::disk_usage::{
     ChargeTarget, DiskUsage, DiskUsageMeter, DiskUsageScope, EphemeralStorageError, PendingScan, PodDiskUsage, Result,
 };
@@ -57,7 +58,7 @@ const PAUSE_FACTOR: u32 = 10;
 const RELIEF_PERIOD: Duration = Duration::from_secs(300);
 /// Interval at which the sizes in the node's problem are updated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
-/// The name under which a pod's usage outside its containers is reported.
+/// The name under which a pod's usage and requests outside its containers are reported.
 const VOLUMES: &str = "volumes";
 /// A pod that cannot be measured in this time ranks as the largest user of the disk.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -85,6 +86,13 @@ fn shortages(stats: HostStats, thresholds: EvictionThresholds) -> impl Iterator<
         (NodePressure::Processes, of(PIDS, min_pids, free_pids, stats.max_processes)),
     ];
     all.into_iter().filter(|(_, shortage)| shortage.available < shortage.threshold)
+}
+
+/// Returns the shortage if the pods together use more than the allocatable memory, so that one is evicted before the
+/// kernel kills any at the limit of their cgroup. Upstream: the signal `allocatableMemory.available`.
+fn allocatable_shortage(PodMemory { limit, available }: PodMemory, allocatable_bytes: u64) -> Option<Shortage> {
+    let threshold = limit.saturating_sub(allocatable_bytes);
+    (available < threshold).then_some(Shortage { resource: MEMORY, threshold, available, capacity: limit })
 }
 
 fn check_of(pressure: NodePressure) -> NodeCheck {
@@ -210,6 +218,8 @@ pub struct EvictionManager {
     pub store: Arc<Store>,
     /// Provides the machine's free resources.
     pub host: Arc<dyn Host>,
+    /// Measures the memory of all pods together.
+    pub cgroups: Arc<CgroupManager>,
     /// Measures and frees the pods' local storage.
     pub storage: Arc<StorageLimitEnforcer>,
     /// Removes dead containers and unused images.
@@ -273,7 +283,10 @@ impl EvictionManager {
         // Memory and process IDs are the same for every disk.
         let first = disks.first().map(|disk| self.host.stats(disk));
         let others = disks.iter().skip(1).map(|disk| self.host.disk_stats(disk));
-        first.into_iter().chain(others).flat_map(|stats| shortages(stats, thresholds)).collect()
+        let of_machine = first.into_iter().chain(others).flat_map(|stats| shortages(stats, thresholds));
+        let allocatable_bytes = self.store.allocatable().memory_bytes.unsigned_abs();
+        let of_pods = self.cgroups.memory().and_then(|memory| allocatable_shortage(memory, allocatable_bytes));
+        of_machine.chain(of_pods.map(|shortage| (NodePressure::Memory, shortage))).collect()
     }
 
     /// Returns the worst shortage of a resource on any of the disks.
@@ -566,6 +579,9 @@ impl ActivePod {
             *sum = sum.saturating_add(used(&container.id));
         }
         let requested = |name: &str| {
+            if name == VOLUMES && resource == MEMORY {
+                return Some(resources::shared_memory_request(&self.pod).unsigned_abs());
+            }
             let container = security::containers(&self.pod).find(|container| container.name == name)?;
             u64::try_from(quantity::value(&container.resources.as_ref()?.requests.as_ref()?.get(resource)?.0)).ok()
         };
@@ -588,6 +604,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn pods_are_short_of_memory_beyond_the_allocatable_amount() {
+        for (available, allocatable_bytes, expected) in [(100, 900, None), (99, 900, Some(100)), (0, 1000, None)] {
+            let shortage = allocatable_shortage(PodMemory { limit: 1000, available }, allocatable_bytes);
+            assert_eq!(shortage.map(|shortage| shortage.threshold), expected);
+        }
+    }
 
     const PLENTY: HostStats = HostStats {
         cores: 1,

@@ -60,6 +60,7 @@ forward! {
     status() -> Result<()> => "status";
     check_components() -> Result<()>;
     run_test_container() -> Result<()>;
+    cgroup_driver() -> Result<Option<CgroupDriver>>;
     run_pod_sandbox(config: &PodSandboxConfig, hook: Option<SandboxStartHook<'_>>)
         -> std::result::Result<String, RunSandboxError> => "run_podsandbox";
     has_ipv6_address(sandbox_id: &str, address: Ipv6Addr) -> Result<bool>;

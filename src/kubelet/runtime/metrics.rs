@@ -108,6 +108,8 @@ pub struct ContainerMetrics {
     pub disks: BTreeMap<String, BlockDeviceCounters>,
     /// The pod's interfaces. Empty except for a sandbox with a network of its own.
     pub interfaces: Vec<NetworkInterfaceCounters>,
+    /// The statistics of the pod's cgroup. `None` except for a sandbox that runs in one.
+    pub pod: Option<Box<ContainerMetrics>>,
 }
 
 impl ContainerMetrics {

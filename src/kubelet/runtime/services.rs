@@ -56,6 +56,11 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn check_components(&self) -> Result<()>;
     /// Creates, starts and removes a container that depends on no pod, registry or volume.
     async fn run_test_container(&self) -> Result<()>;
+    /// Returns the runtime's cgroup driver, like CRI's `RuntimeConfig`, or `None` if it runs no processes. Fails with
+    /// `Rejected` if it cannot put containers into cgroups that this process creates.
+    async fn cgroup_driver(&self) -> Result<Option<CgroupDriver>> {
+        Ok(None)
+    }
 
     /// Creates and starts a pod's sandbox, and returns its ID. Fails with `NetworkMissing` if the bridge does not
     /// exist, and with `AddressInUse` if the bridge has given the address to something else.

@@ -323,6 +323,8 @@ pub struct PodSandboxConfig {
     pub volumes: Vec<RuntimeNamedVolume>,
     /// The CPU weight with which the sandbox starts, as in [`CgroupResources`].
     pub cpu_shares: Option<i64>,
+    /// Absolute path of the pod's cgroup, in which the sandbox gets its own. `None` uses the runtime's default.
+    pub cgroup_parent: Option<String>,
     /// The runtime handler from the pod's RuntimeClass, or empty for the default.
     pub runtime_handler: String,
 }
@@ -366,7 +368,16 @@ pub enum SecurityProfile {
     Localhost(String),
 }
 
-/// The cgroup CPU and memory settings of a container. `None` keeps the runtime's default.
+/// The way in which a runtime creates cgroups. The kubelet must create their parents in the same way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CgroupDriver {
+    /// As directories of the cgroup file system.
+    Cgroupfs,
+    /// As units of systemd.
+    Systemd,
+}
+
+/// The cgroup CPU and memory settings of a container or pod. `None` keeps the runtime's default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CgroupResources {
     /// Relative CPU weight, with 1024 shares per core.
@@ -432,6 +443,8 @@ pub struct ContainerConfig {
     pub host_uts: bool,
     /// The container's CPU and memory settings.
     pub resources: CgroupResources,
+    /// Absolute path of the pod's cgroup, in which the container gets its own. `None` uses the runtime's default.
+    pub cgroup_parent: Option<String>,
     /// Adjustment of the container's OOM score. Higher values are killed first. A runtime that may not set a negative
     /// one uses 0.
     pub oom_score_adj: Option<i64>,

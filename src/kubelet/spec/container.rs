@@ -12,9 +12,9 @@ use crate::runtime::{
 };
 use crate::spec::dns::{self, HostnameTooLong};
 use crate::spec::env::{ExpandedProcess, ObjectSource};
-use crate::spec::podspec::{flag, host_network, host_ports, name, named_port, namespace, resources, spec_hash, uid};
+use crate::spec::podspec::{flag, host_network, host_ports, name, named_port, namespace, spec_hash, uid};
 use crate::spec::security::{self, SecurityContextError, SecurityContextInputs};
-use crate::spec::{oom_score, roles};
+use crate::spec::{oom_score, resources, roles};
 
 /// The reason why a sandbox or container cannot be configured from its pod spec.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,8 @@ fn labels(pod: &core::Pod, container: &str, attempt: u32) -> BTreeMap<String, St
     .collect()
 }
 
-/// Builds the configuration of the pod's sandbox, without its volumes. `network` is `None` for a host network pod.
+/// Builds the configuration of the pod's sandbox, without its volumes and its cgroup parent. `network` is `None` for a
+/// host network pod.
 ///
 /// # Errors
 /// Fails if the hostname is too long or the pod's RuntimeClass is missing.
@@ -74,17 +75,18 @@ pub fn sandbox_config(
         sysctls: security::sysctls(pod),
         volumes: Vec::new(),
         cpu_shares: sandbox_cpu_shares(pod),
+        cgroup_parent: None,
         runtime_handler: runtime_handler(pod, source)?,
     })
 }
 
 /// Returns the highest CPU weight of the pod's containers.
 ///
-/// The runtime sets a sandbox up inside the sandbox's cgroup. Kubernetes gives that cgroup the lowest weight, but puts
-/// it below the pod's cgroup. There is none here, so the lowest weight would starve the start on a busy node.
+/// The runtime sets a sandbox up inside the sandbox's cgroup. Kubernetes gives that cgroup the lowest weight, which
+/// would starve the start on a busy node that has no cgroups for pods.
 fn sandbox_cpu_shares(pod: &core::Pod) -> Option<i64> {
     let containers = roles::main_containers(pod).iter().chain(roles::init_containers(pod));
-    containers.filter_map(|container| resources(container).cpu_shares).max()
+    containers.filter_map(|container| resources::for_container(pod, container).cpu_shares).max()
 }
 
 /// Returns the runtime handler of the pod's RuntimeClass, or an empty string for the default handler.
@@ -167,7 +169,7 @@ pub fn container_config(
         },
         host_ipc: flag(pod, |spec| spec.host_ipc),
         host_uts: host_network(pod),
-        resources: resources(desired),
+        resources: resources::for_container(pod, desired),
         oom_score_adj: Some(oom_score::adjustment(pod, desired, context.node_memory_bytes)),
         tty: desired.tty.unwrap_or(false),
         stdin: desired.stdin.unwrap_or(false),

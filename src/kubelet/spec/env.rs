@@ -499,8 +499,9 @@ pub fn resolve_resource_ref(
         .ok_or_else(|| ContainerEnvError::UnsupportedResource(reference.resource.clone()))?;
     let stated = resources.and_then(|all| if kind == "limits" { all.limits.as_ref() } else { all.requests.as_ref() });
     let stated = stated.and_then(|all| all.get(name).map(|q| Quantity::parse(&q.0))).transpose()?;
+    let of_pod = podspec::pod_amount(pod, kind, name).filter(|_| kind == "limits").map(Quantity::parse).transpose()?;
     // A limit of zero means no limit.
-    let milli = match (stated.filter(|amount| !amount.is_zero()), kind, name) {
+    let milli = match ([stated, of_pod].into_iter().flatten().find(|amount| !amount.is_zero()), kind, name) {
         (Some(amount), ..) => amount.milli(),
         (None, "limits", "cpu") => i128::from(node.cpu_millis),
         (None, "limits", "memory") => i128::from(node.memory_bytes) * 1000,

@@ -5,6 +5,7 @@ pub(crate) mod dns;
 pub(crate) mod env;
 mod oom_score;
 pub(crate) mod podspec;
+pub(crate) mod resources;
 pub(crate) mod roles;
 pub(crate) mod security;
 pub(crate) mod token;

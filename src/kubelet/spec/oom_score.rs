@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1 as core;
 use objects::quantity;
 
 use crate::spec::podspec::{amount, qos_class};
-use crate::spec::roles;
+use crate::spec::{resources, roles};
 
 const GUARANTEED: i64 = -997;
 const BEST_EFFORT: i64 = 1000;
@@ -18,7 +18,10 @@ pub fn adjustment(pod: &core::Pod, container: &core::Container, node_bytes: i64)
         "BestEffort" => BEST_EFFORT,
         _ if node_bytes <= 0 => BEST_EFFORT - 1,
         _ => {
-            let permille = protected_bytes(pod, container).saturating_mul(1000) / node_bytes;
+            let containers = roles::main_containers(pod).len() + roles::init_containers(pod).len();
+            let shared_bytes = resources::shared_memory_request(pod) / i64::try_from(containers).unwrap_or(1).max(1);
+            let bytes = protected_bytes(pod, container).saturating_add(shared_bytes);
+            let permille = bytes.saturating_mul(1000) / node_bytes;
             // Even a Guaranteed container that uses all memory does not rank above a Burstable one.
             1000 - permille.clamp(1, -GUARANTEED)
         }

@@ -7,12 +7,9 @@ use objects::quantity;
 use objects::typed::TypedJson as _;
 use serde_json::Value;
 
-use crate::runtime::{CgroupResources, ContainerHostPort};
+use crate::runtime::ContainerHostPort;
 use crate::spec::roles;
 
-/// Upper bound for CPU requests and limits, in millicores. It exceeds any real machine, so clamping to it has no
-/// effect.
-const MAX_CPU_MILLIS: i64 = 100_000_000;
 /// The share of the node's threads that one pod may use.
 const POD_THREADS_PERCENT: u64 = 50;
 
@@ -76,7 +73,8 @@ pub fn container_count(pod: &core::Pod) -> usize {
 /// Returns the maximum number of processes and threads for one container of the pod, on a node that allows
 /// `node_threads`.
 ///
-/// There is no cgroup for a pod, so the containers that can run at the same time share the pod's limit equally.
+/// The containers that can run at the same time share the pod's limit equally, so that it also holds without a cgroup
+/// for the pod.
 pub fn pids_limit(pod: &core::Pod, node_threads: u64) -> i64 {
     let containers = (roles::long_running_containers(pod).count() + ephemeral(pod).len()).max(1) as u64;
     i64::try_from(node_threads.saturating_mul(POD_THREADS_PERCENT) / 100 / containers).unwrap_or(i64::MAX).max(1)
@@ -135,32 +133,37 @@ pub fn host_ports(pod: &core::Pod) -> impl Iterator<Item = ContainerHostPort> {
 
 /// Returns the container's quantity of one resource. `kind` is `requests` or `limits`.
 pub fn amount<'a>(container: &'a core::Container, kind: &str, name: &str) -> Option<&'a str> {
-    let resources = container.resources.as_ref()?;
+    stated_amount(container.resources.as_ref()?, kind, name)
+}
+
+/// Like [`amount`], for the pod-level `resources`.
+pub fn pod_amount<'a>(pod: &'a core::Pod, kind: &str, name: &str) -> Option<&'a str> {
+    stated_amount(pod.spec.as_ref()?.resources.as_ref()?, kind, name)
+}
+
+/// Like [`amount`], for any requests and limits.
+pub fn stated_amount<'a>(resources: &'a core::ResourceRequirements, kind: &str, name: &str) -> Option<&'a str> {
     let all = if kind == "limits" { &resources.limits } else { &resources.requests };
     all.as_ref()?.get(name).map(|quantity| quantity.0.as_str())
 }
 
-/// Converts a container's requests and limits to cgroup settings.
-pub fn resources(desired: &core::Container) -> CgroupResources {
-    let cpu = |kind| amount(desired, kind, "cpu").map(|text| quantity::milli(text).min(MAX_CPU_MILLIS));
-    CgroupResources {
-        cpu_shares: Some(cpu("requests").or(cpu("limits")).map_or(2, |milli| (milli * 1024 / 1000).clamp(2, 262_144))),
-        cpu_quota: cpu("limits").filter(|milli| *milli > 0).map(|milli| (milli * 100).max(1000)),
-        memory: amount(desired, "limits", "memory").map(quantity::value).filter(|bytes| *bytes > 0),
-    }
-}
-
-/// Returns the pod's QoS class: `Guaranteed`, `Burstable` or `BestEffort`.
+/// Returns the pod's QoS class: `Guaranteed`, `Burstable` or `BestEffort`. Pod-level `resources` decide it alone.
 pub fn qos_class(pod: &core::Pod) -> &'static str {
+    let is_stated = |kind: &&str| ["cpu", "memory"].iter().any(|name| pod_amount(pod, kind, name).is_some());
+    let all = if ["requests", "limits"].iter().any(is_stated) {
+        vec![pod.spec.as_ref().and_then(|spec| spec.resources.as_ref())]
+    } else {
+        let containers = roles::main_containers(pod).iter().chain(roles::init_containers(pod));
+        containers.map(|container| container.resources.as_ref()).collect()
+    };
+
     let mut any = false;
     let mut guaranteed = !roles::main_containers(pod).is_empty();
-    for container in roles::main_containers(pod).iter().chain(roles::init_containers(pod)) {
-        let resources = container.resources.clone().unwrap_or_default();
-        let limits = resources.limits.unwrap_or_default();
-        let requests = resources.requests.unwrap_or_default();
+    for resources in all {
         for name in ["cpu", "memory"] {
-            let limit = limits.get(name).map(|q| quantity::milli(&q.0)).filter(|amount| *amount > 0);
-            let request = requests.get(name).map(|q| quantity::milli(&q.0)).filter(|amount| *amount > 0);
+            let milli = |kind: &str| stated_amount(resources?, kind, name).map(quantity::milli);
+            let limit = milli("limits").filter(|amount| *amount > 0);
+            let request = milli("requests").filter(|amount| *amount > 0);
             any |= limit.is_some() || request.is_some();
             guaranteed &= limit.is_some() && (request.is_none() || request == limit);
         }
@@ -207,6 +210,9 @@ pub(super) mod tests {
             (json!({"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "500m"}}), "Burstable"),
         ] {
             assert_eq!(qos_class(&pod(resources.clone())), expect, "{resources}");
+            let spec = json!({"containers": [{"name": "web"}], "resources": resources});
+            let pod_level: core::Pod = serde_json::from_value(json!({"spec": spec})).expect("a pod");
+            assert_eq!(qos_class(&pod_level), expect, "{spec}");
         }
     }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod address;
 pub(crate) mod blocking;
+pub(crate) mod cgroupfs;
 pub(crate) mod go_json;
 pub(crate) mod json_text;
 pub(crate) mod limiter;

@@ -25,7 +25,7 @@ use nix::mount::{MsFlags, mount};
 use crate::runtime::ContainerMount;
 use crate::spec::env::{self, ObjectSource};
 use crate::spec::podspec::uid;
-use crate::spec::{roles, security};
+use crate::spec::{resources, security};
 use crate::util::tree;
 use crate::volumes::nested_mounts::normalize;
 use crate::volumes::projected::{ProjectedFiles, validate_relative_path};
@@ -130,30 +130,13 @@ fn set_up_volume(
     if is_propagated(pod, &volume.name) { subpath::make_shared(&dir) } else { Ok(()) }
 }
 
-/// Returns the bytes of memory that the pod may use at most, if every container has a limit.
-///
-/// As in Kubernetes and its quotas, only containers that run at the same time add up.
-pub fn memory_limit(pod: &core::Pod) -> Option<i64> {
-    let mut running = 0_i64;
-    let mut peak = 0_i64;
-    let inits = roles::init_containers(pod).iter().map(|init| (init, roles::is_sidecar(init)));
-    for (container, keeps_running) in inits.chain(roles::main_containers(pod).iter().map(|main| (main, true))) {
-        let total = running.saturating_add(crate::spec::podspec::resources(container).memory?);
-        peak = peak.max(total);
-        if keeps_running {
-            running = total;
-        }
-    }
-    (peak > 0).then_some(peak)
-}
-
 /// Returns the smallest of the volume's limit, the pod's and the node's memory in bytes, as in Kubernetes; 0 if none is
 /// known.
 fn tmpfs_size(pod: &core::Pod, volume: &core::Volume, source: &dyn ObjectSource) -> i64 {
     let size_limit = volume.empty_dir.as_ref().and_then(|source| source.size_limit.as_ref());
     let limits = [
         size_limit.map(|limit| objects::quantity::value(&limit.0)),
-        memory_limit(pod),
+        resources::memory_limit(pod),
         Some(source.allocatable().memory_bytes),
     ];
     limits.into_iter().flatten().filter(|bytes| *bytes > 0).min().unwrap_or(0)
@@ -666,15 +649,6 @@ mod tests {
         let written = fs::write(fixture.pod_dir().volume("v").join("file"), vec![1; 2 << 20]);
         assert_eq!(written.map_err(|error| error.kind()), Err(io::ErrorKind::StorageFull));
         assert_eq!(tmpfs_bytes(&fixture.pod_dir().volume("v")), Some(1 << 20));
-    }
-
-    #[test]
-    fn init_containers_do_not_add_up_to_a_larger_memory_limit() {
-        let plain = json!({"name": "c", "resources": {"limits": {"memory": "3Mi"}}});
-        let sidecar = json!({"name": "s", "restartPolicy": "Always", "resources": {"limits": {"memory": "1Mi"}}});
-        let spec = json!({"initContainers": [plain, sidecar, plain, plain], "containers": [plain]});
-        let pod: core::Pod = serde_json::from_value(json!({"metadata": {}, "spec": spec})).expect("a pod");
-        assert_eq!(memory_limit(&pod), Some(4 << 20));
     }
 
     #[test]

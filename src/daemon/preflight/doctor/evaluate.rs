@@ -365,6 +365,7 @@ fn check_of(code: Code) -> PreflightCheck {
     match code {
         Code::DNSUnreachable | Code::UpstreamDNSFailing => PreflightCheck::Dns,
         Code::ClockSkew => PreflightCheck::Clock,
+        Code::PodCgroupsUnavailable => PreflightCheck::Cgroups,
         Code::DiskSlow
         | Code::DiskStalled
         | Code::DiskFailed

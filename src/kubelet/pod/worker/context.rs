@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use rpc::node_problems::NodeProblemRegistry;
 use tokio::sync::watch;
 
+use crate::cgroups::CgroupManager;
 use crate::client::events::EventRecorder;
 use crate::client::outbox::Outbox;
 use crate::client::tokens::TokenClient;
@@ -42,6 +43,8 @@ pub struct PodWorkerContext {
     pub recorder: Arc<EventRecorder>,
     /// Sets up and removes the pods' volumes.
     pub volumes: Arc<VolumeManager>,
+    /// Keeps the pods' cgroups.
+    pub cgroups: Arc<CgroupManager>,
     /// Allocates the containers' devices.
     pub devices: Arc<DeviceManager>,
     /// Pulls images.

@@ -35,6 +35,7 @@ mod updates;
 // The parts.
 mod admit;
 mod aliases;
+mod cgroup;
 mod context;
 mod error;
 mod facts;

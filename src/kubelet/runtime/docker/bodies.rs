@@ -93,6 +93,14 @@ pub fn update(CgroupResources { cpu_shares, cpu_quota, memory }: CgroupResources
     ContainerUpdateBody { cpu_shares, cpu_period, cpu_quota, memory, memory_swap: memory, ..Default::default() }
 }
 
+/// Returns a cgroup as Docker takes it: a slice by its name, which implies its parents, and any other by its path.
+fn cgroup_parent(path: &str) -> String {
+    match path.rsplit_once('/') {
+        Some((_, name)) if name.ends_with(".slice") => name.to_owned(),
+        _ => path.to_owned(),
+    }
+}
+
 fn list(values: &[String]) -> Option<Vec<String>> {
     (!values.is_empty()).then(|| values.to_vec())
 }
@@ -232,6 +240,7 @@ pub fn create(spec: &ContainerConfig, sandbox: &PodSandboxConfig, node: HostProp
             memory,
             memory_swap: memory,
             ulimits: node.open_files.map(open_files),
+            cgroup_parent: spec.cgroup_parent.as_deref().map(cgroup_parent),
             cgroupns_mode: Some(cgroup_namespace),
             init: Some(false),
             shm_size: Some(SHM_BYTES),
@@ -281,6 +290,12 @@ mod tests {
         ] {
             assert_eq!(capabilities(&names(add), &names(drop)), (names(added), names(dropped)), "{add} without {drop}");
         }
+    }
+
+    #[test]
+    fn a_slice_is_given_by_its_name() {
+        assert_eq!(cgroup_parent("/kubepods.slice/kubepods-poda.slice"), "kubepods-poda.slice");
+        assert_eq!(cgroup_parent("/kubepods/poda"), "/kubepods/poda");
     }
 
     #[test]

@@ -6,70 +6,76 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::runtime::ContainerStats;
 use crate::runtime::metrics::{BlockDeviceCounters, CgroupStatistic, ContainerMetrics, network_interfaces};
+use crate::util::cgroupfs::{self, KUBEPODS, ROOT, entry, number, read};
 
-const ROOT: &str = "/sys/fs/cgroup";
 /// Length of a Docker container ID, in hexadecimal digits.
 const ID_LENGTH: usize = 64;
-
-/// The search for a container's group below a custom `cgroup-parent` goes this many levels deep.
-const SEARCH_DEPTH: usize = 4;
+/// The remembered groups of containers are forgotten when there are this many.
+const MAX_LOCATIONS: usize = 4096;
 const OOM_GROUP: &str = "memory.oom.group";
 
-/// Returns whether the machine uses cgroup v2 alone.
-pub fn is_unified() -> bool {
-    static UNIFIED: LazyLock<bool> = LazyLock::new(|| Path::new(ROOT).join("cgroup.controllers").exists());
-    *UNIFIED
+/// Returns the path of a container's group within each hierarchy, or `None` if the group is gone or not visible.
+///
+/// It is below the cgroup of a pod, or at Docker's default place for a container that started without one.
+fn locate(root: &Path, id: &str) -> Option<String> {
+    static LOCATIONS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+    let hierarchies = [root.to_owned(), root.join("memory")];
+    let exists = |name: &String| hierarchies.iter().any(|hierarchy| hierarchy.join(name).is_dir());
+    let known = LOCATIONS.lock().get(id).cloned();
+    if let Some(name) = known.filter(exists) {
+        return Some(name);
+    }
+
+    let mut parents = vec!["docker".to_owned(), "system.slice".to_owned()];
+    for hierarchy in &hierarchies {
+        for top in cgroupfs::children(hierarchy).iter().filter(|name| name.starts_with(KUBEPODS)) {
+            parents.extend(cgroupfs::pods_below(hierarchy, top));
+        }
+    }
+    let in_parent = |parent: String| {
+        if parent.ends_with(".slice") { format!("{parent}/docker-{id}.scope") } else { format!("{parent}/{id}") }
+    };
+    let name = parents.into_iter().map(in_parent).find(exists)?;
+
+    let mut locations = LOCATIONS.lock();
+    if locations.len() >= MAX_LOCATIONS {
+        locations.clear();
+    }
+    locations.insert(id.to_owned(), name.clone());
+    Some(name)
 }
 
 /// Makes the OOM killer end all processes of the container together, as the kubelet does on cgroup v2 since Kubernetes
 /// 1.28. It does nothing if the container has ended or its group has no memory controller. Blocking.
 ///
+/// It must be repeated: systemd resets the value whenever it applies the settings of a container's scope again, for
+/// example on `daemon-reload`.
+///
 /// # Errors
 /// When the group cannot be written, as in a container with a read-only `/sys/fs/cgroup`.
 pub fn enable_oom_group(id: &str) -> io::Result<()> {
-    enable_oom_group_below(Path::new(ROOT), id, SEARCH_DEPTH)
+    enable_oom_group_below(Path::new(ROOT), id)
 }
 
-/// Like [`enable_oom_group`], but cheap enough to repeat: it looks only at Docker's default groups. systemd resets the
-/// value whenever it applies the settings of a container's scope again, for example on `daemon-reload`.
-pub fn restore_oom_group(id: &str) -> io::Result<()> {
-    enable_oom_group_below(Path::new(ROOT), id, 0)
-}
-
-fn enable_oom_group_below(root: &Path, id: &str, depth: usize) -> io::Result<()> {
-    let known = default_groups(id).into_iter().map(|name| root.join(name)).find(|group| group.is_dir());
-    let Some(group) = known.or_else(|| search(root, id, depth)) else { return Ok(()) };
+fn enable_oom_group_below(root: &Path, id: &str) -> io::Result<()> {
+    let Some(name) = locate(root, id) else { return Ok(()) };
+    let group = root.join(name);
     if read(&group, OOM_GROUP).is_none_or(|value| value.trim() == "1") {
         return Ok(());
     }
     base::fs::write_kernel(group.join(OOM_GROUP), "1")
 }
 
-fn search(dir: &Path, id: &str, depth: usize) -> Option<PathBuf> {
-    let below = depth.checked_sub(1)?;
-    let entries = std::fs::read_dir(dir).ok()?.flatten();
-    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).find_map(|entry| {
-        let name = entry.file_name();
-        let is_own = name == id || name == format!("docker-{id}.scope").as_str();
-        if is_own { Some(entry.path()) } else { search(&entry.path(), id, below) }
-    })
-}
-
-/// The container's group with the cgroupfs driver and with the systemd driver.
-fn default_groups(id: &str) -> [String; 2] {
-    [format!("docker/{id}"), format!("system.slice/docker-{id}.scope")]
-}
-
-/// Returns the ids of the container's processes, or `None` if its group is not one of Docker's default groups.
-/// Blocking.
+/// Returns the ids of the container's processes, or `None` if its group is gone or not visible. Blocking.
 pub fn pids(id: &str) -> Option<Vec<i32>> {
-    let root = if is_unified() { PathBuf::from(ROOT) } else { Path::new(ROOT).join("memory") };
-    let list = default_groups(id).iter().find_map(|name| read(&root.join(name), "cgroup.procs"))?;
+    let group = cgroupfs::hierarchy("memory").join(locate(Path::new(ROOT), id)?);
+    let list = read(&group, "cgroup.procs")?;
     Some(list.lines().filter_map(|pid| pid.parse().ok()).collect())
 }
 
@@ -86,29 +92,24 @@ fn usage_below(root: &Path, id: &str) -> Option<ContainerStats> {
     if !is_container_id(id) {
         return None;
     }
-    default_groups(id).iter().find_map(|name| usage_v2(&root.join(name)).or_else(|| usage_v1(root, name)))
+    let name = locate(root, id)?;
+    usage_v2(&root.join(&name)).or_else(|| usage_v1(root, &name))
 }
 
 /// Reads a container's usage from cgroup v2, which has one hierarchy.
 fn usage_v2(group: &Path) -> Option<ContainerStats> {
     let micros = entry(&read(group, "cpu.stat")?, "usage_usec")?;
-    let memory = number(&read(group, "memory.current")?)?;
-    let idle = entry(&read(group, "memory.stat")?, "inactive_file").unwrap_or(0);
-    Some(ContainerStats {
-        cpu: Duration::from_micros(micros),
-        memory_bytes: memory.saturating_sub(idle),
-        processes: processes(group),
-    })
+    let memory_bytes = cgroupfs::working_set(group)?;
+    Some(ContainerStats { cpu: Duration::from_micros(micros), memory_bytes, processes: processes(group) })
 }
 
 /// Reads a container's usage from cgroup v1, which has one hierarchy per controller.
 fn usage_v1(root: &Path, name: &str) -> Option<ContainerStats> {
     let group = |controller: &str| -> PathBuf { root.join(controller).join(name) };
     let nanos = number(&read(&group("cpuacct"), "cpuacct.usage")?)?;
-    let memory = number(&read(&group("memory"), "memory.usage_in_bytes")?)?;
-    let idle = entry(&read(&group("memory"), "memory.stat")?, "total_inactive_file").unwrap_or(0);
+    let memory_bytes = cgroupfs::working_set(&group("memory"))?;
     let processes = processes(&group("pids"));
-    Some(ContainerStats { cpu: Duration::from_nanos(nanos), memory_bytes: memory.saturating_sub(idle), processes })
+    Some(ContainerStats { cpu: Duration::from_nanos(nanos), memory_bytes, processes })
 }
 
 /// The place of a statistic: its file, its key in that file (empty if the file is one number), and its unit's factor.
@@ -164,8 +165,20 @@ const UNLIMITED: u64 = 1 << 62;
 
 /// Returns all statistics of a container, or `None` if its cgroup is gone or not visible to this process. Blocking.
 pub fn metrics(id: &str, is_sandbox: bool) -> Option<ContainerMetrics> {
-    let mut metrics = metrics_below(Path::new(ROOT), id)?;
-    metrics.disks = metrics.disks.into_iter().map(|(number, disk)| (device_path(&number), disk)).collect();
+    if !is_container_id(id) {
+        return None;
+    }
+    let measure = |name: &str| {
+        let mut metrics = metrics_below(Path::new(ROOT), name)?;
+        metrics.disks = metrics.disks.into_iter().map(|(number, disk)| (device_path(&number), disk)).collect();
+        Some(metrics)
+    };
+    let name = locate(Path::new(ROOT), id)?;
+    let mut metrics = measure(&name)?;
+    let (parent, _) = name.rsplit_once('/')?;
+    if is_sandbox && cgroupfs::is_pod(parent) {
+        metrics.pod = measure(parent).map(Box::new);
+    }
     if let Some(pid) = is_sandbox.then(|| pids(id)?.first().copied()).flatten() {
         let process = PathBuf::from(format!("/proc/{pid}"));
         let network = |process: &Path| std::fs::read_link(process.join("ns/net")).ok();
@@ -184,16 +197,14 @@ fn device_path(number: &str) -> String {
     name.map_or_else(|| number.to_owned(), |name| format!("/dev/{}", name.display()))
 }
 
-/// Reads the statistics of a container's cgroup. Block devices are named by their numbers.
-fn metrics_below(root: &Path, id: &str) -> Option<ContainerMetrics> {
-    let (name, usage, is_v2) = default_groups(id).into_iter().filter(|_| is_container_id(id)).find_map(|name| {
-        let v2 = usage_v2(&root.join(&name));
-        let usage = v2.or_else(|| usage_v1(root, &name))?;
-        Some((name, usage, v2.is_some()))
-    })?;
+/// Reads the statistics of the cgroup `name`. Block devices are named by their numbers.
+fn metrics_below(root: &Path, name: &str) -> Option<ContainerMetrics> {
+    let v2 = usage_v2(&root.join(name));
+    let is_v2 = v2.is_some();
+    let usage = v2.or_else(|| usage_v1(root, name))?;
     // A file that this kernel lacks reads as empty. On cgroup v1, a file's name begins with its controller.
     let read_from = |controller: &str, file: &str| {
-        read(&root.join(if is_v2 { "" } else { controller }).join(&name), file).unwrap_or_default()
+        read(&root.join(if is_v2 { "" } else { controller }).join(name), file).unwrap_or_default()
     };
     let file = |file: &str| read_from(file.split('.').next().unwrap_or_default(), file);
     let mut files = BTreeMap::new();
@@ -229,7 +240,7 @@ fn metrics_below(root: &Path, id: &str) -> Option<ContainerMetrics> {
     } else {
         disks_v1(&file("blkio.throttle.io_serviced"), &file("blkio.throttle.io_service_bytes"))
     };
-    Some(ContainerMetrics { cgroup: format!("/{name}"), usage, statistics, disks, interfaces: Vec::new() })
+    Some(ContainerMetrics { cgroup: format!("/{name}"), usage, statistics, disks, interfaces: Vec::new(), pod: None })
 }
 
 /// Parses lines of the form `8:0 rbytes=1 wbytes=2 rios=3 wios=4`.
@@ -265,19 +276,6 @@ fn processes(group: &Path) -> u64 {
     read(group, "pids.current").and_then(|text| number(&text)).unwrap_or(0)
 }
 
-fn read(group: &Path, file: &str) -> Option<String> {
-    std::fs::read_to_string(group.join(file)).ok()
-}
-
-fn number(text: &str) -> Option<u64> {
-    text.trim().parse().ok()
-}
-
-/// Returns the value for `name` from lines of the form `name number`.
-fn entry(text: &str, name: &str) -> Option<u64> {
-    text.lines().find_map(|line| number(line.strip_prefix(name)?.strip_prefix(' ')?))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -285,13 +283,18 @@ mod tests {
     #[test]
     fn the_oom_group_is_enabled_for_the_container_only() {
         let dir = tempfile::tempdir().expect("a directory");
-        let groups = ["docker/a", "system.slice/docker-b.scope", "my.slice/my-pods.slice/docker-c.scope", "docker/d"];
+        let groups = [
+            "docker/a",
+            "system.slice/docker-b.scope",
+            "kubepods.slice/kubepods-podu.slice/docker-c.scope",
+            "docker/d",
+        ];
         for group in groups.map(|group| dir.path().join(group)) {
             std::fs::create_dir_all(&group).expect("a group");
             base::fs::write_kernel(group.join(OOM_GROUP), "0\n").expect("written");
         }
         for id in ["a", "b", "c", "ended"] {
-            enable_oom_group_below(dir.path(), id, SEARCH_DEPTH).expect("enabled");
+            enable_oom_group_below(dir.path(), id).expect("enabled");
         }
         let values = groups.map(|group| read(&dir.path().join(group), OOM_GROUP).expect("a value"));
         assert_eq!(values, ["1", "1", "1", "0\n"]);
@@ -335,7 +338,7 @@ mod tests {
                 std::fs::create_dir_all(&group).expect("made");
                 std::fs::write(group.join(file), text).expect("written");
             }
-            metrics_below(root.path(), &id).expect("statistics")
+            metrics_below(root.path(), &format!("docker/{id}")).expect("statistics")
         };
         let found = read_tree(&v2);
         assert_eq!(found, read_tree(&v1));
@@ -359,7 +362,7 @@ mod tests {
         write(format!("{scope}/cpu.stat"), "usage_usec 2500000\nuser_usec 1\n");
         write(format!("{scope}/memory.current"), "5000\n");
         write(format!("{scope}/memory.stat"), "anon 7\ninactive_file 1000\nactive_file 3\n");
-        let name = format!("docker/{}", id("b"));
+        let name = format!("kubepods_0a/burstable/podu/{}", id("b"));
         write(format!("cpuacct/{name}/cpuacct.usage"), "1500000000\n");
         write(format!("memory/{name}/memory.usage_in_bytes"), "900\n");
         write(format!("memory/{name}/memory.stat"), "inactive_file 1\ntotal_inactive_file 1000\n");

@@ -8,6 +8,7 @@ mod bodies;
 mod bridge;
 mod bundle;
 mod cgroup;
+mod cgroup_driver;
 mod chains;
 mod devices;
 mod engine;
@@ -48,14 +49,14 @@ use jiff::Timestamp;
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 
-use crate::util::blocking;
+use crate::util::{blocking, cgroupfs};
 
 use self::inspect_cache::InspectCache;
 use super::metrics::ContainerMetrics;
 use super::netns;
 use super::processes::{is_in_container, kill_tree};
 use super::{
-    AttachedStreams, CgroupResources, ContainerConfig, ContainerLogQuery, ContainerRuntimeConventions,
+    AttachedStreams, CgroupDriver, CgroupResources, ContainerConfig, ContainerLogQuery, ContainerRuntimeConventions,
     ContainerRuntimeEvent, ContainerRuntimeInfo, ContainerStats, Error, ExecResult, ExecStdioSelection,
     MAX_EXEC_OUTPUT_BYTES, PodPortConnection, PodSandboxConfig, ProcessOutputChunk, Result, RunSandboxError,
     RuntimeContainer, RuntimeContainerState, RuntimeService, SandboxStartHook, TerminalResizeTarget, VolumeService,
@@ -115,6 +116,8 @@ pub struct DockerRuntime {
     cluster_id: String,
     node_uid: String,
     client: OnceCell<Client>,
+    /// `None` until Docker has been asked since its last start.
+    known_cgroup_driver: parking_lot::Mutex<Option<CgroupDriver>>,
     inspect_cache: Arc<InspectCache>,
     /// The inspections for which listings no longer wait, by container ID.
     late_inspections: parking_lot::Mutex<BTreeMap<String, listing::LateInspection>>,
@@ -138,6 +141,7 @@ impl DockerRuntime {
             cluster_id: cluster_id.to_owned(),
             node_uid: node_uid.to_owned(),
             client: OnceCell::new(),
+            known_cgroup_driver: Default::default(),
             inspect_cache: Arc::default(),
             late_inspections: Default::default(),
             downloads: pulls::ImageDownloadTracker::default(),
@@ -276,7 +280,7 @@ impl DockerRuntime {
             None => engine::RuntimeLimits::default(),
         };
         spec.oom_score_adj = spec.oom_score_adj.map(|score| score.max(min_oom_score));
-        let node = bodies::HostProperties { open_files, cgroup_v2: cgroup::is_unified(), ipv6: netns::has_ipv6() };
+        let node = bodies::HostProperties { open_files, cgroup_v2: cgroupfs::is_unified(), ipv6: netns::has_ipv6() };
         let body = bodies::create(&spec, sandbox, node);
         let options = query::CreateContainerOptions { name: Some(spec.name.clone()), ..Default::default() };
         match client.create_container(Some(options), body).await.map_err(|e| self.error(e)) {
@@ -309,7 +313,7 @@ async fn remove_until_gone<F: Future<Output = Result<()>>>(remove: impl Fn() -> 
 
 /// Sets `memory.oom.group` on cgroup v2. A failure is only logged, because the container is already running.
 async fn enable_oom_group(id: &str) {
-    if !cgroup::is_unified() {
+    if !cgroupfs::is_unified() {
         return;
     }
     let container = id.to_owned();
@@ -459,6 +463,10 @@ impl RuntimeService for DockerRuntime {
         self.test_pause_container().await
     }
 
+    async fn cgroup_driver(&self) -> Result<Option<CgroupDriver>> {
+        self.find_cgroup_driver().await.map(Some)
+    }
+
     async fn run_pod_sandbox(
         &self,
         config: &PodSandboxConfig,
@@ -551,8 +559,8 @@ impl RuntimeService for DockerRuntime {
     async fn list_container_stats(&self, ids: &[String]) -> Result<BTreeMap<String, ContainerStats>> {
         let desired = ids.to_vec();
         let read = blocking::call(move || {
-            for id in desired.iter().filter(|_| cgroup::is_unified()) {
-                if let Err(error) = cgroup::restore_oom_group(id) {
+            for id in desired.iter().filter(|_| cgroupfs::is_unified()) {
+                if let Err(error) = cgroup::enable_oom_group(id) {
                     tracing::debug!(id, %error, "failed to restore memory.oom.group");
                 }
             }
@@ -780,6 +788,8 @@ impl RuntimeService for DockerRuntime {
         filters.insert("event".to_owned(), ["start", "die", "oom", "destroy"].map(str::to_owned).to_vec());
         let options =
             query::EventsOptions { since: Some(since.to_string()), filters: Some(filters), ..Default::default() };
+        // The previous stream may have ended because Docker has restarted with another configuration.
+        *self.known_cgroup_driver.lock() = None;
         let listening = self.inspect_cache.listen();
         let cache = self.inspect_cache.clone();
         let to_event = move |event: bollard::models::EventMessage| {

@@ -28,6 +28,7 @@ pub(super) fn container_config(sandbox: &PodSandboxConfig, image: String) -> Con
         processes: if sandbox.host_pid { PidNamespaceMode::Host } else { PidNamespaceMode::Private },
         host_ipc: sandbox.host_ipc,
         resources: CgroupResources { cpu_shares: sandbox.cpu_shares, ..CgroupResources::default() },
+        cgroup_parent: sandbox.cgroup_parent.clone(),
         runtime_handler: sandbox.runtime_handler.clone(),
         ..ContainerConfig::default()
     }

@@ -80,6 +80,7 @@ pub fn render(stats: &NodeStatsSnapshot) -> String {
     let mut all = vec![MeasuredCgroup::new("/", ["", ""], &machine, None)];
     for (pod, id) in stats.pods.values().zip(&pod_ids) {
         let names = [pod.namespace.as_str(), pod.name.as_str()];
+        let id = if pod.total.cgroup.is_empty() { id } else { &pod.total.cgroup };
         all.push(MeasuredCgroup::new(id, names, &pod.total, None));
         for one in &pod.containers {
             all.push(MeasuredCgroup::new(&one.metrics.cgroup, names, &one.metrics, Some(one)));

@@ -58,7 +58,8 @@ pub struct MeasuredPod {
     pub name: String,
     /// The running containers, including the sandbox.
     pub containers: Vec<MeasuredContainer>,
-    /// The sum over the containers. Its CPU time includes that of ended containers as last measured, so it never falls.
+    /// The statistics of the pod's cgroup, or without one the sum over the containers. The CPU time includes that of
+    /// ended containers, so it never falls.
     pub total: ContainerMetrics,
 }
 
@@ -128,7 +129,21 @@ pub fn group_by_pod(
         }
         pod.containers.push(measured);
     }
+    pods.values_mut().for_each(use_pod_cgroup);
     pods
+}
+
+/// Replaces a pod's total with the statistics of its cgroup, if all its containers are in that. They include the
+/// memory of volumes whose writers have ended.
+fn use_pod_cgroup(pod: &mut MeasuredPod) {
+    let Some(mut total) = pod.containers.iter_mut().find_map(|one| one.metrics.pod.take()) else { return };
+    if !pod.containers.iter().all(|one| one.metrics.cgroup.starts_with(&total.cgroup)) {
+        return;
+    }
+    // A cgroup lists only the processes that are directly in it.
+    let processes = pod.total.get(CgroupStatistic::Processes).unwrap_or(0);
+    total.statistics.insert(CgroupStatistic::Processes, processes);
+    pod.total = *total;
 }
 
 /// Returns the current statistics of the node and its containers.

@@ -100,6 +100,19 @@ fn the_cpu_time_of_a_pod_keeps_that_of_ended_containers() {
 }
 
 #[test]
+fn the_total_of_a_pod_is_that_of_its_cgroup_if_all_containers_are_in_it() {
+    for (cgroup_of_web, expected) in [("/g/web", ("/g", 500)), ("/elsewhere/web", ("", 11))] {
+        let mut sandbox = measured(label::SANDBOX, 500, 1);
+        let mut web = measured("web", 1500, 10);
+        let usage = ContainerStats { memory_bytes: 500, ..ContainerStats::default() };
+        sandbox.metrics.pod = Some(Box::new(ContainerMetrics { cgroup: "/g".into(), usage, ..Default::default() }));
+        web.metrics.cgroup = cgroup_of_web.to_owned();
+        let pods = group_by_pod(vec![sandbox, web], None);
+        assert_eq!((pods["u"].total.cgroup.as_str(), pods["u"].total.usage.memory_bytes), expected);
+    }
+}
+
+#[test]
 fn the_summary_has_each_pod_with_its_containers() {
     let summary = summary::render(&stats(), &PodStorageSnapshot::default());
     assert_eq!(summary["node"]["memory"]["availableBytes"], 40);

@@ -52,6 +52,7 @@ async fn pressure_evicts_one_pod_if_that_helps_and_names_the_consumer() {
             runtime: parts.runtime.clone(),
             store: parts.store.clone(),
             host: Arc::new(ShortHost { runtime, short }),
+            cgroups: parts.cgroups.clone(),
             storage: parts.storage.clone(),
             garbage_collector: parts.garbage_collector.clone(),
             pressures: parts.pressures.clone(),

@@ -54,6 +54,7 @@ impl PodWorker {
         let mut config = container::sandbox_config(&context.name_prefix, pod, network, attempt, &source)
             .map_err(reported_as(SANDBOX_FAILED))?;
         config.volumes = volumes;
+        config.cgroup_parent = context.cgroups.prepare(&self.facts.uid).await;
 
         let _turn = limiter::acquire_for(&context.sandbox_starts, podspec::namespace(pod), MAX_SANDBOX_TURN_TIME).await;
         let _slot = limiter::acquire_for(&context.operations, podspec::namespace(pod), MAX_START_SLOT_TIME).await;
@@ -111,7 +112,8 @@ impl PodWorker {
         self.network.prepare(&self.context, &mut self.facts, pod, params.sandbox_id).await?;
         // A plugin that hangs must not occupy a slot of the runtime's operations.
         let devices = self.allocate_devices(pod, desired, params.sandbox_id).await?;
-        let spec = self.configure(pod, desired, params, &devices).await?;
+        let mut spec = self.configure(pod, desired, params, &devices).await?;
+        spec.cgroup_parent = self.context.cgroups.prepare(&self.facts.uid).await;
 
         let context = self.context.clone();
         let runtime = &context.runtime;

@@ -14,12 +14,12 @@ use super::error::{ActionError, ContainerResizeError, ContainerStartFailure, Pos
 use super::hooks::POST_START_TIMEOUT;
 use super::observe::Observation;
 use super::token_renewal::TokenRenewal;
-use super::{Phase, PodWorker, mounts};
+use super::{Phase, PodWorker, cgroup, mounts};
 use crate::plan::{self, LeaseState, PodSyncAction, PodSyncPlan, RETRY_DELAY};
 use crate::pod::hook::LifecycleHookKind;
 use crate::pod::quarantine;
 use crate::runtime::{Error, RuntimeContainer, label};
-use crate::spec::podspec;
+use crate::spec::{podspec, resources};
 use crate::store::history;
 use crate::util::limiter;
 use create::ContainerStartParams;
@@ -38,6 +38,7 @@ impl PodWorker {
         plan: &PodSyncPlan,
     ) -> Result<Option<Duration>, Postponed> {
         let steps = &plan.housekeeping;
+        cgroup::sync(&self.context, &self.facts, observed);
         self.aliases.sync(&self.context, &self.facts.uid, observed.pod.as_ref(), steps.aliases).await;
         if steps.drops_stale_mounts
             && let Err(error) = Box::pin(mounts::drop_stale(&self.context, &mut self.facts)).await
@@ -183,7 +184,9 @@ impl PodWorker {
         let name = container.label(label::CONTAINER);
         let Some(desired) = podspec::find_container(pod, name) else { return };
         let runtime = &self.context.runtime;
-        let resources = podspec::resources(&desired);
+        let resources = resources::for_container(pod, &desired);
+        // The pod's limits grow before those of the container, and shrink after them.
+        self.context.cgroups.prepare(&self.facts.uid).await;
         let stats = runtime.list_container_stats(std::slice::from_ref(id)).await;
         let used = stats.ok().and_then(|stats| Some(stats.get(id)?.memory_bytes));
         let result = match resources.memory.zip(used) {
@@ -257,6 +260,7 @@ impl PodWorker {
         self.renewal = TokenRenewal::default();
         self.probes.stop_all();
         context.proxy.withdraw(uid);
+        context.cgroups.release(uid);
         context.store.release(uid);
 
         if observed.is_assigned
