@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 
 use objects::{meta, quota};
+use serde_json::Value;
 use state::State;
 
 use super::views::{self, ContainerResources, PodContainers};
 use super::{AdmissionError, AdmissionRequest};
 
-/// Rejects a pod in which a container does not specify a compute resource that a quota limits.
+/// Rejects a pod that specifies a compute resource that a quota limits neither as a whole nor in each container.
 pub(super) fn require_limited_resources(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let pod = &*request.object;
     let mut quotas = state.namespace_quotas(meta::namespace(pod)).peekable();
@@ -24,7 +25,7 @@ pub(super) fn require_limited_resources(request: &AdmissionRequest<'_>, state: &
         let required: BTreeSet<&str> = names.filter(|name| quota::COMPUTE_RESOURCES.contains(name)).collect();
 
         let mut missing = Vec::new();
-        for name in required {
+        for name in required.into_iter().filter(|name| !has_pod_level(pod, name)) {
             let lacking = containers.with_resources().filter(|container| !specifies(container, name));
             let lacking: BTreeSet<&str> = lacking.map(|container| container.name.unwrap_or_default()).collect();
             if !lacking.is_empty() {
@@ -37,6 +38,12 @@ pub(super) fn require_limited_resources(request: &AdmissionRequest<'_>, state: &
         }
     }
     Ok(())
+}
+
+/// Returns whether a pod has a pod-level value for a quota's resource.
+fn has_pod_level(pod: &Value, name: &str) -> bool {
+    let (list, resource) = name.split_once('.').unwrap_or(("requests", name));
+    meta::at(pod, &["spec", "resources", list, resource]).is_some()
 }
 
 /// Returns whether a container has a value for a quota's resource, such as `limits.cpu`. A plain `cpu` is a request.

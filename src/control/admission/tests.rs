@@ -463,6 +463,10 @@ fn quotas_require_pods_to_specify_limited_resources() {
         create(&world, PODS, pod(json!({ "containers": containers }))),
         "failed quota: q: must specify cpu for: b,c; limits.memory for: c",
     );
+    assert_rejected(
+        create(&world, PODS, pod(json!({"resources": {"requests": {"cpu": "1"}}}))),
+        "failed quota: q: must specify limits.memory for: c",
+    );
     let beyond = |name: &str, asked, taken, limit| state::ExceededQuotaLimit {
         name: name.into(),
         requested: asked,

@@ -260,7 +260,7 @@ impl TargetMetrics<'_> {
                 Some((_, used)) => PodSample::Ready(used),
             };
             let request = match target {
-                PodTarget::Utilization(_) => requested(key, pod, resource, is_included)?,
+                PodTarget::Utilization(_) => requested(key, pod, resource, container)?,
                 PodTarget::AverageValue(_) => 0,
             };
             pods.push(PodMetric { sample, request });
@@ -425,14 +425,18 @@ impl TargetMetrics<'_> {
     }
 }
 
-/// Sums the requests for a resource over a pod's included containers and sidecars, in thousandths of its unit.
-fn requested(
-    key: &Key,
-    pod: &Record,
-    resource: &str,
-    is_included: impl Fn(&str) -> bool,
-) -> Result<i64, HpaMetricError> {
+/// Returns the request for a resource of one container, or else of the whole pod, in thousandths of its unit. Without a
+/// pod-level request, that is the sum over its containers and sidecars.
+fn requested(key: &Key, pod: &Record, resource: &str, only: Option<&str>) -> Result<i64, HpaMetricError> {
     let spec = record::decode::<Pod>(pod)?.spec.unwrap_or_default();
+    let pod_level = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()?.get(resource));
+    if let Some(request) = pod_level
+        && only.is_none()
+    {
+        return Ok(quantity::milli(&request.0));
+    }
+
+    let is_included = |name: &str| only.is_none_or(|only| only == name);
     let sidecars = items(&spec.init_containers).iter().filter(|init| init.restart_policy.as_deref() == Some("Always"));
     let included = spec.containers.iter().chain(sidecars).filter(|container| is_included(&container.name));
     let mut total = 0_i64;

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::requests::container_amounts;
 use crate::kinds::storage::persistentvolumeclaim;
 use crate::{meta, names};
 
@@ -45,6 +46,22 @@ pub(super) fn default_pod(pod: &mut Value) {
             }
         }
     }
+    default_pod_requests(spec);
+}
+
+/// Defaults the missing pod-level requests of a pod that has pod-level limits: to what its containers request, or else
+/// to the limit. Upstream: `defaultPodRequests`.
+fn default_pod_requests(spec: &mut Value) {
+    if meta::strings(spec, &["resources", "limits"]).is_empty() {
+        return;
+    }
+    let requested = container_amounts(spec, "requests");
+    for resource in ["cpu", "memory"] {
+        if let Some(amount) = requested.get(resource) {
+            meta::set_if_absent(spec, &["resources", "requests", resource], amount.to_string().into());
+        }
+    }
+    requests_from_limits(spec);
 }
 
 /// Keeps `podIP` and `podIPs` in step. If the addresses disagree, `podIP` wins.

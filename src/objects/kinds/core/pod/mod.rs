@@ -404,15 +404,19 @@ fn has_affinity_across_namespaces(pod: &Value) -> bool {
 }
 
 /// Returns the pod's QoS class: Guaranteed if every container has CPU and memory limits equal to its requests,
-/// BestEffort if none has any, otherwise Burstable.
+/// BestEffort if none has any, otherwise Burstable. Pod-level `resources` take the place of all containers.
 fn qos_class(spec: &Value) -> &'static str {
+    let owners = if requests::has_pod_level(spec) {
+        [std::slice::from_ref(spec), &[]]
+    } else {
+        [meta::list(spec, &["containers"]), meta::list(spec, &["initContainers"])]
+    };
     let mut any = false;
     let mut guaranteed = true;
-    for container in meta::list(spec, &["containers"]).iter().chain(meta::list(spec, &["initContainers"])) {
+    for owner in owners.into_iter().flatten() {
         for resource in ["cpu", "memory"] {
-            let amount = |list| {
-                Quantity::parse(meta::text(container, &["resources", list, resource])).ok().filter(|q| !q.is_zero())
-            };
+            let amount =
+                |list| Quantity::parse(meta::text(owner, &["resources", list, resource])).ok().filter(|q| !q.is_zero());
             let limit = amount("limits");
             let request = amount("requests");
             any |= limit.is_some() || request.is_some();

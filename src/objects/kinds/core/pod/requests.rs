@@ -70,12 +70,26 @@ pub(super) fn requests_with_overhead(pod: &Value) -> ResourceQuantities {
     all
 }
 
-/// Returns a pod's effective `requests` or `limits`: the larger of the sum over app containers and sidecars, and of any
-/// init container plus the sidecars started before it.
+/// Returns a pod's effective `requests` or `limits`: the pod-level amount of a resource, or else that of its
+/// containers.
 pub fn pod_amounts(pod: &Value, list: &str) -> ResourceQuantities {
+    let Some(spec) = meta::field(pod, "spec") else { return ResourceQuantities::new() };
+    let mut all = container_amounts(spec, list);
+    all.extend(amounts(spec, &["resources", list]));
+    all
+}
+
+/// Returns whether a pod spec has pod-level requests or limits.
+pub(super) fn has_pod_level(spec: &Value) -> bool {
+    ["requests", "limits"].into_iter().any(|list| !amounts(spec, &["resources", list]).is_empty())
+}
+
+/// Returns the `requests` or `limits` of the containers of a pod spec: the larger of the sum over app containers and
+/// sidecars, and of any init container plus the sidecars started before it.
+pub(super) fn container_amounts(spec: &Value, list: &str) -> ResourceQuantities {
     let mut sidecars = ResourceQuantities::new();
     let mut peak = ResourceQuantities::new();
-    for container in meta::list(pod, &["spec", "initContainers"]) {
+    for container in meta::list(spec, &["initContainers"]) {
         // Resources that only the sidecars name cannot peak here: they are part of the sum below.
         let mut together = amounts(container, &["resources", list]);
         for (resource, amount) in &mut together {
@@ -87,7 +101,7 @@ pub fn pod_amounts(pod: &Value, list: &str) -> ResourceQuantities {
         }
     }
     let mut all = sidecars;
-    for container in meta::list(pod, &["spec", "containers"]) {
+    for container in meta::list(spec, &["containers"]) {
         add(&mut all, &amounts(container, &["resources", list]));
     }
     max_each(&mut all, &peak);
@@ -145,6 +159,12 @@ mod tests {
         let asks = |cpu: &str, memory: &str| json!({"requests": {"cpu": cpu, "memory": memory}});
         for (spec, cpu, memory, ports) in [
             (json!({"containers": [{"name": "a"}]}), None, None, None),
+            (
+                json!({"containers": [{"resources": asks("1", "1Ki")}], "resources": {"requests": {"cpu": "2"}}}),
+                Some("2000"),
+                Some("1024"),
+                None,
+            ),
             (
                 json!({"containers": [{"resources": asks("100m", "1Mi")}, {"resources": asks("1", "1Ki")}]}),
                 Some("1100"),

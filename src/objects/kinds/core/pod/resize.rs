@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::qos_class;
+use super::requests::has_pod_level;
 use super::spec::os::is_windows;
 use crate::{FieldErrors, FieldRef, meta};
 
@@ -44,6 +45,10 @@ pub(super) fn validate(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut Fiel
     if is_windows(before.value) {
         // This is how Kubernetes prints an empty path.
         return errors.push(FieldRef::new("[]", new.value).forbidden("windows pods cannot be resized"));
+    }
+    if has_pod_level(before.value) {
+        let message = "pods with pod-level resources cannot be resized";
+        return errors.push(FieldRef::new("[]", new.value).forbidden(message));
     }
     if qos_class(spec.value) != qos_class(before.value) {
         let class = new.fields(&["status", "qosClass"]).value.clone();

@@ -163,3 +163,31 @@ fn doubtful_pods_get_a_warning() {
         assert!(warnings.concat().contains(expected.unwrap_or("")), "{warnings:?}");
     }
 }
+
+#[test]
+fn pod_level_resources_are_defaulted_and_contain_those_of_containers() {
+    let cpu = |list: &str, amount: &str| json!({list: {"cpu": amount}});
+    let both = json!({"limits": {"cpu": "1", "memory": "1Gi"}});
+    for (of_pod, of_container, cpu_request, class, cause) in [
+        (both.clone(), json!({}), "1", "Guaranteed", None),
+        (both.clone(), cpu("requests", "100m"), "100m", "Burstable", None),
+        (cpu("requests", "2"), both, "2", "Burstable", None),
+        (cpu("requests", "1"), cpu("requests", "2"), "1", "Burstable", Some("spec.resources.requests[cpu] Invalid")),
+        (
+            cpu("limits", "1"),
+            json!({"requests": {"cpu": "1"}, "limits": {"cpu": "2"}}),
+            "1",
+            "Burstable",
+            Some("spec.resources.containers[0][cpu].limits Invalid"),
+        ),
+    ] {
+        let pod = created(&POD, pod_spec(&json!({"resources": of_pod}), &json!({"resources": of_container})));
+        assert_eq!(pod["spec"]["resources"]["requests"]["cpu"], cpu_request, "{pod}");
+        assert_eq!(pod["status"]["qosClass"], class, "{pod}");
+        assert_eq!(causes(&POD.validate(&pod, None)), Vec::from_iter(cause), "{pod}");
+    }
+
+    let pod = created(&POD, pod_spec(&json!({"resources": cpu("limits", "1")}), &json!({})));
+    let patch = json!({"spec": {"resources": cpu("limits", "2")}});
+    assert_eq!(updated(&POD, &pod, &patch, UpdateTargetSubresource::Resize).1, ["[] Forbidden"]);
+}

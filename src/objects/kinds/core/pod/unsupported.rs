@@ -33,13 +33,14 @@ type UnsupportedPodField = (&'static str, RejectCondition, &'static str);
 const OS_LABELS: [&str; 2] = ["kubernetes.io/os", "beta.kubernetes.io/os"];
 
 const OTHER_VOLUME: &str = "no node has a driver for it; use a persistentVolumeClaim or a CSI driver";
-const NO_HUGE_PAGES: &str = "Docker cannot limit huge pages";
+const NO_HUGE_PAGES: &str = "huge pages are not supported";
 const NO_CLAIMS: &str = "dynamic resource allocation is not supported";
 
 static UNSUPPORTED_FIELDS: &[UnsupportedPodField] = &[
     ("hostUsers", Not(&["true"]), "Docker has user namespaces only per daemon (userns-remap)"),
     ("resourceClaims", Set, NO_CLAIMS),
-    ("resources", Set, "Docker limits single containers only; set them on its containers"),
+    ("resources.limits", Keys("hugepages-"), NO_HUGE_PAGES),
+    ("resources.requests", Keys("hugepages-"), NO_HUGE_PAGES),
     ("schedulingGroup", Set, "scheduling groups are not supported"),
     // Containers.
     ("containers[].env[].valueFrom.fileKeyRef", Present, "variables from files are not supported yet"),
@@ -245,6 +246,7 @@ mod tests {
                 "priority",
                 "priorityClassName",
                 "readinessGates",
+                "resources",
                 "restartPolicy",
                 "runtimeClassName",
                 "securityContext",

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::PodSpecScope;
+use crate::kinds::core::pod::requests::{amounts, container_amounts};
 use crate::kinds::validation::resources;
 use crate::quantity::Quantity;
 use crate::{FieldErrorType, FieldErrors, FieldRef, names};
@@ -43,6 +44,37 @@ pub(super) fn validate_pod_level(scope: &PodSpecScope<'_>, errors: &mut FieldErr
     }
     validate_amounts(&requirements, validate_pod_resource_name, errors);
     validate_claim_names(&claims, &scope.claims, errors);
+    if requirements.is_set() {
+        validate_containers_fit(&scope.spec, errors);
+    }
+}
+
+/// Validates that the containers are within the pod-level `resources`. Upstream: `validatePodResourceConsistency`.
+fn validate_containers_fit(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let requirements = spec.field("resources");
+    let requested = container_amounts(spec.value, "requests");
+    for (name, request) in amounts(requirements.value, &["requests"]) {
+        if let Some(sum) = requested.get(&name)
+            && *sum > request
+        {
+            let message = format!("must be greater than or equal to aggregate container requests of {sum}");
+            errors.push(requirements.field("requests").key(&name).invalid(message));
+        }
+    }
+
+    let limits = amounts(requirements.value, &["limits"]);
+    for (index, container) in spec.field("containers").items().enumerate() {
+        for (name, limit) in amounts(container.value, &["resources", "limits"]) {
+            if let Some(most) = limits.get(&name)
+                && limit > *most
+            {
+                // This is the path that Kubernetes reports.
+                let at = FieldRef::new(format!("{}.containers[{index}][{name}].limits", requirements.path), spec.value);
+                let message = format!("must be less than or equal to pod limits of {most}");
+                errors.push(at.invalid_value(limit.to_string(), message));
+            }
+        }
+    }
 }
 
 /// Validates the overhead of a pod or RuntimeClass. Kubernetes reports its errors as those of limits.
