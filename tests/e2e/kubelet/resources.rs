@@ -1,11 +1,13 @@
 //! Tests of pod resources: in-place resize, reservations, extended resources, ephemeral storage, and the eviction order
-//! under node pressure.
+//! under node pressure, and a node whose pods take all that they may.
+
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, pod};
 use crate::support::tools::TestToolsImage;
-use crate::support::{LocalTestCluster, run};
+use crate::support::{LocalTestCluster, eventually, run};
 
 fn limited(name: &str, script: &str, limits: Value, spec: Value) -> Value {
     pod(name, script, json!({"resources": {"limits": limits}}), spec)
@@ -25,6 +27,20 @@ fn resize(local: &LocalTestCluster, kubectl: &KubectlRunner, name: &str, cpu: &s
     );
 }
 
+/// Waits until the cgroup of a pod has these values of cAdvisor's `container_spec_*` metrics.
+fn wait_for_cgroup(kubectl: &KubectlRunner, name: &str, cpu_quota: u64, memory_bytes: u64) {
+    eventually(&format!("the cgroup of {name} has its limits"), || {
+        let page = kubectl.try_run("get --raw /api/v1/nodes/node-1/proxy/metrics/cadvisor", &[])?;
+        let is_total = |line: &&str| line.contains(r#"image="""#) && line.contains(&format!(r#"pod="{name}""#));
+        let value = |metric: &str| -> Option<u64> {
+            let line = page.lines().filter(is_total).find(|line| line.starts_with(metric))?;
+            line.split_whitespace().nth(1)?.parse().ok()
+        };
+        let found = [value("container_spec_cpu_quota"), value("container_spec_memory_limit_bytes")];
+        if found == [Some(cpu_quota), Some(memory_bytes)] { Ok(()) } else { Err(format!("{found:?}")) }
+    });
+}
+
 #[test]
 fn pods_are_limited_to_allocatable_resources_and_resized_in_place() {
     let _tools = TestToolsImage::load();
@@ -36,11 +52,13 @@ fn pods_are_limited_to_allocatable_resources_and_resized_in_place() {
     other["spec"]["containers"][0]["resizePolicy"] =
         json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
     let writes = format!("perl -e 'print 1 x 3e6' > /tmp/file; {IDLE}");
+    let whole = json!({"requests": {"cpu": "10m"}, "limits": {"cpu": "200m", "memory": "48Mi"}});
     kubectl.create(&[
         limited("grows", IDLE, small, json!({})),
         other,
         limited("greedy", IDLE, json!({"cpu": "1100m"}), json!({"nodeName": "node-1"})),
         limited("writes", &writes, json!({"ephemeral-storage": "1Mi"}), json!({})),
+        pod("whole", IDLE, json!({}), json!({"resources": whole})),
         limited("dongle", IDLE, json!({"example.com/dongle": 1}), json!({})),
     ]);
     kubectl.wait_for("pod/greedy", "{.status.phase} {.status.reason}", "Failed OutOfcpu");
@@ -55,6 +73,10 @@ fn pods_are_limited_to_allocatable_resources_and_resized_in_place() {
     kubectl.wait_for("pod/other", has, "300m 64Mi 1");
     let kernel = "cd /sys/fs/cgroup; cat memory.max cpu.max || cat memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us";
     assert!(kubectl.sh("grows", kernel).starts_with("67108864\n50000"));
+    wait_for_cgroup(&kubectl, "grows", 50_000, 64 << 20);
+    wait_for_cgroup(&kubectl, "whole", 20_000, 48 << 20);
+    resize(&local, &kubectl, "other", "200m", "64Mi");
+    wait_for_cgroup(&kubectl, "other", 20_000, 64 << 20);
     resize(&local, &kubectl, "grows", "2", "64Mi");
     kubectl.wait_for("pod/grows", pending, "Infeasible");
     resize(&local, &kubectl, "grows", "900m", "64Mi");
@@ -111,5 +133,47 @@ fn a_node_under_pressure_keeps_pods_whose_eviction_would_not_help() {
         kubectl.wait_for_output("describe node node-1", &format!("node.kubernetes.io/{taint}:NoSchedule"));
         kubectl.wait_for_output("get node node-1 -o json", "are used outside of pods. No pod is evicted");
         kubectl.wait_for("pods", "{.items[*].status.phase}", "Running Running Running");
+    }
+}
+
+#[test]
+#[ignore = "run by `make test-long SUITE=recovery`"]
+fn pods_that_take_all_they_may_cause_no_election_and_no_unready_node() {
+    const DURATION: Duration = Duration::from_secs(300);
+    let _tools = TestToolsImage::load();
+    let local = LocalTestCluster::up_with(3, 2, &["--node-memory", "1GiB"]);
+    let kubectl = KubectlRunner(local.kubeconfig());
+    let cores = std::thread::available_parallelism().expect("the cores").get();
+    let spin = format!("perl -e 'for (1..{}) {{ fork or last }} 1 while 1'", 8 * cores);
+    // The kernel kills the process at the limit, and on cgroup v2 its whole container.
+    let fill = r#"while :; do perl -e 'push @all, "x" x 1e6 while 1'; done"#;
+    let mut pods = Vec::new();
+    for node in ["node-1", "node-2"] {
+        let spec = json!({"nodeName": node, "terminationGracePeriodSeconds": 0});
+        let requests = json!({"resources": {"requests": {"cpu": "100m"}}});
+        pods.push(pod(&format!("burstable-{node}"), &spin, requests, spec.clone()));
+        pods.push(pod(&format!("effort-{node}"), &spin, json!({}), spec.clone()));
+        let limits = json!({"resources": {"requests": {"cpu": "100m"}, "limits": {"memory": "256Mi"}}});
+        pods.push(pod(&format!("limited-{node}"), fill, limits, spec.clone()));
+        // Only the limit of all pods stops this one.
+        let requests = json!({"resources": {"requests": {"cpu": "100m"}}});
+        pods.push(pod(&format!("unlimited-{node}"), fill, requests, spec));
+    }
+
+    let observe = || {
+        let status: Value = serde_json::from_str(&kubectl.run("get --raw /hactl/v1/status", &[])).expect("a status");
+        let term = status["term"].as_u64().expect("a term");
+        let ready = "{.items[*].status.conditions[?(@.type=='Ready')]['status','lastTransitionTime']}";
+        (term, kubectl.get("nodes", ready), kubectl.get("nodes", "{.items[*].spec.taints}"))
+    };
+    kubectl.wait_for("nodes", "{.items[*].status.conditions[?(@.type=='Ready')].status}", "True True");
+    kubectl.wait_for("nodes", "{.items[*].spec.taints}", "");
+    let before = observe();
+    kubectl.create(&pods);
+    kubectl.wait_for("pods", "{.items[*].status.phase}", &["Running"; 8].join(" "));
+    let started = Instant::now();
+    while started.elapsed() < DURATION {
+        assert_eq!(observe(), before, "after {:?}", started.elapsed());
+        std::thread::sleep(Duration::from_secs(2));
     }
 }
