@@ -70,7 +70,7 @@ fn prune(local: &LocalTestCluster, kubectl: &KubectlRunner) {
     let missing = json!({"name": "missing", "image": IMAGE, "command": ["/missing"]});
     pruned["spec"]["containers"].as_array_mut().expect("containers").extend([once("once"), missing]);
     kubectl.create(&[pruned]);
-    kubectl.wait_for("pod/pruned", "{.status.containerStatuses[*].state.terminated.reason}", "Completed StartError");
+    kubectl.wait_for("pod/pruned", "{.status.containerStatuses[*].state.terminated.reason}", "StartError Completed");
     kubectl.wait_for("pod/pruned", "{.status.containerStatuses[0].ready}", "true");
     let statuses = "{.status.phase} {.status.initContainerStatuses} {.status.containerStatuses}";
     let before = kubectl.get("pod/pruned", statuses);

@@ -77,9 +77,9 @@ pub fn generate_pod_status(inputs: &PodStatusInputs<'_>) -> core::PodStatus {
     let (reason, message) = reason_and_message.unzip();
     core::PodStatus {
         conditions: Some(conditions::conditions(inputs, &facts)),
-        container_statuses: Some(mains),
+        container_statuses: Some(sorted_by_name(mains)),
         init_container_statuses: (!inits.is_empty()).then_some(inits),
-        ephemeral_container_statuses: (!ephemeral.is_empty()).then_some(ephemeral),
+        ephemeral_container_statuses: (!ephemeral.is_empty()).then_some(sorted_by_name(ephemeral)),
         host_ip: inputs.host_ips.first().map(ToString::to_string),
         host_ips: Some(inputs.host_ips.iter().map(|ip| core::HostIP { ip: ip.to_string() }).collect()),
         pod_ip: pod_ips.iter().flatten().next().map(|primary| primary.ip.clone()),
@@ -92,6 +92,12 @@ pub fn generate_pod_status(inputs: &PodStatusInputs<'_>) -> core::PodStatus {
         start_time: Some(start),
         ..Default::default()
     }
+}
+
+/// Sorts statuses as a kubelet does. Only those of init containers keep the order of the spec.
+fn sorted_by_name(mut statuses: Vec<core::ContainerStatus>) -> Vec<core::ContainerStatus> {
+    statuses.sort_by(|one, other| one.name.cmp(&other.name));
+    statuses
 }
 
 /// Returns `status.podIPs`. A finished pod still shows the addresses that it has released.

@@ -6,7 +6,7 @@ fn spec(policy: &str) -> Value {
     let container =
         |name: &str, command: &str| json!({"name": name, "image": "hactl.local/sample:1", "command": [command]});
     json!({"restartPolicy": policy, "initContainers": [container("init", "true")],
-        "containers": [container("stays", "serve"), container("once", "true")]})
+        "containers": [container("main", "serve"), container("once", "true")]})
 }
 
 fn has_completed_once(status: &Value) -> bool {

@@ -420,7 +420,8 @@ async fn pod_lifecycle_works_on_docker() {
     let status = node.ready("d0c").await;
     let ip = status["podIP"].as_str().expect("an address").to_owned();
     assert_eq!(status["qosClass"], "Burstable");
-    let user = &status["containerStatuses"][1]["user"]["linux"];
+    // Statuses are sorted by name.
+    let user = &status["containerStatuses"][0]["user"]["linux"];
     assert_eq!((&user["uid"], &user["gid"]), (&json!(2000), &json!(2001)));
     assert_eq!(page(&ip, 8080).await, "hactl sample, version 1, pod pod-d0c\n");
     assert_eq!(page(&ip, 9090).await, "hactl sample, version 2, pod pod-d0c\n");
@@ -436,10 +437,10 @@ async fn pod_lifecycle_works_on_docker() {
     let web = all.iter().find(|c| c.label(label::CONTAINER) == "web").expect("web");
     let side = all.iter().find(|c| c.label(label::CONTAINER) == "side").expect("side");
     runtime.signal_container(&web.id, "SIGKILL").await.expect("killed");
-    let restarted = |s: &Value| s["containerStatuses"][0]["restartCount"] == 1 && condition(s, "Ready") == "True";
+    let restarted = |s: &Value| s["containerStatuses"][1]["restartCount"] == 1 && condition(s, "Ready") == "True";
     let status = node.status("d0c", "the restart", restarted).await;
     assert_eq!(status["podIP"], ip.as_str());
-    assert_eq!(status["containerStatuses"][1]["containerID"], format!("docker://{}", side.id));
+    assert_eq!(status["containerStatuses"][0]["containerID"], format!("docker://{}", side.id));
 
     // Another kubelet takes over without touching anything.
     let ids = |all: Vec<RuntimeContainer>| all.into_iter().map(|c| (c.id, c.started)).collect::<BTreeSet<_>>();
