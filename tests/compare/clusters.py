@@ -14,6 +14,8 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
+# Not in the build cache, which may belong to the user who called sudo.
+CACHE = Path("/var/cache/hactl-compare")
 NAMESPACE = "/api/v1/namespaces/default"
 UNCOMPRESSED = {"Accept-Encoding": "identity"}
 
@@ -211,7 +213,7 @@ class Hactl(Cluster):
 
 
 class Kubernetes(Cluster):
-    """One API server, controller manager and scheduler, and three etcd members."""
+    """One API server, controller manager and scheduler, and three etcd members. `launcher` precedes their commands."""
 
     name = "Kubernetes"
     PORT = 16443
@@ -219,9 +221,10 @@ class Kubernetes(Cluster):
     ETCD_PORTS = {"etcd-1": 2379, "etcd-2": 2381, "etcd-3": 2383}
     CONTROLLERS = ["kube-controller-manager", "kube-scheduler"]
 
-    def __init__(self, programs, directory):
+    def __init__(self, programs, directory, launcher=()):
         super().__init__(directory)
         self.programs = programs
+        self.launcher = launcher
         self.processes = {}
 
     def start(self):
@@ -257,7 +260,7 @@ class Kubernetes(Cluster):
         with open(self.directory / f"{name}.log", "ab") as log:
             # Linux may share the CPU equally between sessions, and each master of hactl has its own too.
             self.processes[name] = subprocess.Popen(
-                command, cwd=self.directory, stdout=log, stderr=log, start_new_session=True)
+                [*self.launcher, *command], cwd=self.directory, stdout=log, stderr=log, start_new_session=True)
 
     def kill(self, names):
         for name in names:
@@ -283,6 +286,7 @@ class Kubernetes(Cluster):
             "advertise-address": "127.0.0.1",
             # A loopback address is not a valid endpoint of the Service `kubernetes`.
             "endpoint-reconciler-type": "none",
+            "kubelet-preferred-address-types": "InternalIP",
             "tls-cert-file": self.authority,
             "tls-private-key-file": "server.key",
             "token-auth-file": "tokens.csv",
