@@ -66,7 +66,8 @@ impl DockerRuntime {
             match response {
                 Ok(Some(inspected)) => {
                     let pid = main_pid(&inspected);
-                    let container = to_container(inspected);
+                    let mut container = to_container(inspected);
+                    container.oom_killed |= self.oom_events.explains(&container);
                     containers.push(container.clone());
                     self.inspect_cache.insert(number, Inspection { listed_state: state, container, pid });
                 }

@@ -19,6 +19,7 @@ mod images;
 mod inspect_cache;
 mod listing;
 mod logs;
+mod oom_kills;
 mod oom_score;
 mod pause;
 mod preflight;
@@ -119,6 +120,7 @@ pub struct DockerRuntime {
     /// `None` until Docker has been asked since its last start.
     known_cgroup_driver: parking_lot::Mutex<Option<CgroupDriver>>,
     inspect_cache: Arc<InspectCache>,
+    oom_events: Arc<oom_kills::OomEvents>,
     /// The inspections for which listings no longer wait, by container ID.
     late_inspections: parking_lot::Mutex<BTreeMap<String, listing::LateInspection>>,
     downloads: pulls::ImageDownloadTracker,
@@ -143,6 +145,7 @@ impl DockerRuntime {
             client: OnceCell::new(),
             known_cgroup_driver: Default::default(),
             inspect_cache: Arc::default(),
+            oom_events: Arc::default(),
             late_inspections: Default::default(),
             downloads: pulls::ImageDownloadTracker::default(),
             image_configs: Default::default(),
@@ -792,12 +795,16 @@ impl RuntimeService for DockerRuntime {
         *self.known_cgroup_driver.lock() = None;
         let listening = self.inspect_cache.listen();
         let cache = self.inspect_cache.clone();
+        let oom_events = self.oom_events.clone();
         let to_event = move |event: bollard::models::EventMessage| {
             // Keep the subscription guard alive for as long as the stream.
             let _ = &listening;
             let mut actor = event.actor?;
             cache.invalidate(actor.id.as_deref().unwrap_or_default());
             let pod_uid = actor.attributes.as_mut()?.remove(label::POD_UID)?;
+            if event.action.as_deref() == Some("oom") {
+                oom_events.record(&pod_uid, Timestamp::now());
+            }
             Some(ContainerRuntimeEvent { pod_uid, action: event.action.unwrap_or_default() })
         };
         let stream = client
