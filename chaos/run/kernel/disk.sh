@@ -26,7 +26,7 @@ chroot root systemctl -q mask getty.target timers.target dbus.socket dbus system
 find root/usr/lib/systemd/system/{sysinit,sockets}.target.wants -type l ! -name '*journald*' ! -name '*tmpfiles-setup.*' -delete
 umount root/proc
 
-# Compiling a seccomp filter takes seconds. With systemd's driver, a pod without requests starves beside the busy daemons.
+# Compiling a seccomp filter takes seconds, and the cgroupfs driver saves the calls to systemd.
 mkdir -p root/etc/docker
 echo '{"seccomp-profile": "unconfined", "exec-opts": ["native.cgroupdriver=cgroupfs"], "live-restore": true}' >root/etc/docker/daemon.json
 

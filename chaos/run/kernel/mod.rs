@@ -15,7 +15,7 @@ use super::targets::{blocking, create_lab};
 use super::trials::{Selection, seconds};
 
 /// The names of the trials, in the order in which they run. Each has a script `NAME.sh`.
-pub const TRIALS: [&str; 6] = ["apparmor", "oom", "nfs", "wireguard", "power-cut", "blackout"];
+pub const TRIALS: [&str; 7] = ["apparmor", "cgroups", "oom", "nfs", "wireguard", "power-cut", "blackout"];
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Arguments of `chaos kernel`.
