@@ -409,7 +409,9 @@ impl HostileNode {
         let mut stolen = status.clone();
         stolen["podIP"] = self.victims[0].pod["status"]["podIP"].clone();
         let report = |status: Value| {
-            let (namespace, name, uid) = (namespace.clone(), name.clone(), uid.clone());
+            let namespace = namespace.clone();
+            let name = name.clone();
+            let uid = uid.clone();
             let write = Write::PodStatus(pb::PodStatus { namespace, name, uid, status_json: encode(&status) });
             Up::Write(pb::Write { id: 1, write: Some(write) })
         };
