@@ -1,8 +1,7 @@
 //! Evicts pods that exceed a limit of local storage, and frees the storage of pods that have finished.
 //!
-//! The limits are `ephemeral-storage`, an `emptyDir`'s `sizeLimit`, and the pod's memory limit for its memory-backed
-//! volumes. The messages are those of the kubelet's eviction manager. `disk_usage` defines what counts as a pod's
-//! usage.
+//! The limits are `ephemeral-storage` and an `emptyDir`'s `sizeLimit`. The messages are those of the kubelet's eviction
+//! manager. `disk_usage` defines what counts as a pod's usage.
 //!
 //! **Invariant:** every pod has a task of its own, so a slow measurement, eviction or removal delays no other pod.
 
@@ -19,7 +18,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, RuntimeService, label};
-use crate::spec::{podspec, resources, roles};
+use crate::spec::{podspec, roles};
 use crate::stats::disk_usage::{
     ChargeTarget, DiskUsageMeter, DiskUsageScope, EphemeralStorageError, PendingScan, PodDiskUsage, Result,
 };
@@ -74,8 +73,7 @@ impl StorageLimitEnforcer {
                     continue;
                 }
                 // Most pods have no such limit, and are not parsed.
-                let may_have_limit =
-                    || [STORAGE, "\"sizeLimit\"", "\"Memory\""].iter().any(|key| object.json.get().contains(key));
+                let may_have_limit = || [STORAGE, "\"sizeLimit\""].iter().any(|key| object.json.get().contains(key));
                 if let Some(monitor) = monitors.get(&object.uid) {
                     monitor.pod.send_replace(object.json);
                 } else if may_have_limit() || self.is_finished(&object.uid) {
@@ -119,10 +117,6 @@ impl StorageLimitEnforcer {
         let pod = TypedApiObject::<core::Pod>::from_slice(json.get().as_bytes())
             .map_err(EphemeralStorageError::InvalidPod)?;
         let uid = podspec::uid(&pod);
-        if let Some(message) = self.memory_violation(&pod).await? {
-            eviction::count(VOLUME_SIGNAL);
-            return Ok(eviction::evict(&*self.runtime, &self.store, uid, message).await?);
-        }
         let total = pod_amounts(pod.raw(), "limits").get(STORAGE).copied();
         if total.is_none() && volume_limits(&pod).next().is_none() {
             return Ok(());
@@ -150,15 +144,6 @@ impl StorageLimitEnforcer {
             }
         }
         Ok(())
-    }
-
-    /// Returns an eviction message if the pod's memory-backed volumes exceed its memory limit. The pages of a tmpfs
-    /// survive a container restart, and only a pod's cgroup still counts them, which the pod may lack.
-    async fn memory_violation(&self, pod: &core::Pod) -> Result<Option<String>> {
-        let Some(limit) = resources::memory_limit(pod) else { return Ok(None) };
-        let exceeds = self.memory_volume_bytes(pod).await? > limit.unsigned_abs();
-        let limit = Quantity::from_bytes(limit.into());
-        Ok(exceeds.then(|| format!("Usage of memory-backed EmptyDir volumes exceeds the pod's memory limit {limit}. ")))
     }
 
     /// Returns the bytes in the pod's memory-backed `emptyDir` volumes.
