@@ -1,6 +1,8 @@
 //! Finds why one pod does not work, and tells that from an ordinary start.
 
-use k8s_openapi::api::core::v1::{Container, ContainerStateTerminated, ContainerStatus, Node, Pod, PodSpec, PodStatus};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerStateTerminated, ContainerStatus, Node, Pod, PodSpec, PodStatus, ResourceRequirements, Volume,
+};
 use objects::kinds::WAITING_FOR_PREDECESSOR;
 use objects::typed::{self, items, text};
 use problem::Code;
@@ -480,13 +482,7 @@ impl Inspection<'_> {
             return self.start_failure(subject, spec, reason, text(&run.message));
         }
         if reason == "OOMKilled" {
-            let limit = spec.resources.as_ref().and_then(|resources| resources.limits.as_ref()?.get("memory"));
-            let flag = if limit.is_some() { "limits" } else { "requests" };
-            let commands = self.change("set resources", &format!("-c {} --{flag}=memory=SIZE", spec.name));
-            let limit = limit.map_or("it has no limit of its own".into(), |limit| format!("its limit is {}", limit.0));
-            let message = format!("{subject} was killed for lack of memory; {limit}");
-            let cause = Cause::new(Code::OOMKilled, message, format!("Give it more memory: {commands}"));
-            return Cause { log: Some(log), ..cause };
+            return Cause { log: Some(log), ..self.out_of_memory(subject, spec) };
         }
         if let Some((field, error)) = self.failed_probe(spec, run) {
             return self.program_failure(Code::ProbeFailed, &format!("{subject} was killed. {error}"), field, log);
@@ -501,12 +497,33 @@ impl Inspection<'_> {
         self.program_failure(Code::ContainerCrashed, &message, "command or environment", log)
     }
 
+    /// Explains an OOM kill by the limit that applies to the container.
+    fn out_of_memory(&self, subject: &str, spec: &Container) -> Cause {
+        let set = |list: &str| self.change("set resources", &format!("-c {} --{list}=memory=SIZE", spec.name));
+        let (limit, commands) = match (memory_limit(&spec.resources), memory_limit(&self.spec.resources)) {
+            (Some(own), _) => (format!("its limit is {own}"), set("limits")),
+            (None, Some(whole)) => (format!("the limit of the whole pod is {whole}"), self.change("edit", "")),
+            (None, None) => ("it has no limit of its own".to_owned(), set("requests")),
+        };
+        let mut message = format!("{subject} was killed for lack of memory; {limit}");
+        let is_in_memory =
+            |volume: &&Volume| volume.empty_dir.as_ref().is_some_and(|dir| text(&dir.medium) == "Memory");
+        if let Some(volume) = items(&self.spec.volumes).iter().find(is_in_memory) {
+            message = format!("{message}. The files in the volume {} count as memory", volume.name);
+        }
+        Cause::new(Code::OOMKilled, message, format!("Give it more memory: {commands}"))
+    }
+
     /// Returns the newest Event about a container that has this reason and contains `phrase`.
     fn event(&self, container: &Container, reason: &str, phrase: &str) -> Option<Evidence> {
         let field = format!("{{{}}}", container.name);
         let mut events = self.cluster.events(self.key, self.stored, &[reason]).into_iter();
         events.find(|event| event.field_path.ends_with(&field) && event.message.contains(phrase))
     }
+}
+
+fn memory_limit(resources: &Option<ResourceRequirements>) -> Option<&str> {
+    Some(&resources.as_ref()?.limits.as_ref()?.get("memory")?.0)
 }
 
 /// A crash-looping container is Ready between its crashes. It has recovered once it clearly outlasts its last run.

@@ -101,6 +101,33 @@ fn a_pod_explains_its_workload_although_others_are_ready() {
 }
 
 #[test]
+fn an_oom_kill_names_the_limit_that_applies() {
+    let limit = json!({"limits": {"memory": "64Mi"}});
+    let in_memory = json!([{"name": "tmp", "emptyDir": {"medium": "Memory"}}]);
+    for (field, value, expected) in [
+        ("containers", json!([{"name": "c", "image": "app", "resources": limit}]), "its limit is 64Mi"),
+        ("resources", limit, "the limit of the whole pod is 64Mi"),
+        ("volumes", in_memory, "no limit of its own. The files in the volume tmp count as memory"),
+    ] {
+        let mut world = World::with_nodes(1);
+        let web = world.create(DEPLOYMENTS, with(deployment("web", 1), &format!("spec.template.spec.{field}"), value));
+        world.settle();
+        let (key, _) = world.pods().remove(0);
+        let container = json!({
+            "name": "c",
+            "restartCount": 3,
+            "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+            "lastState": {"terminated": {"exitCode": 137, "reason": "OOMKilled"}},
+        });
+        let status = json!({"phase": "Running", "containerStatuses": [container]});
+        world.put(&with(world.object(&key), "status", status), &key);
+
+        let cause = entry(&world, &web, &RequestRates::new(), 0).cause.expect("a cause");
+        assert!(cause.problem.message.contains(expected), "{}", cause.problem.message);
+    }
+}
+
+#[test]
 fn a_starting_pod_shows_the_progress_of_its_pull() {
     let mut world = World::with_nodes(1);
     let web = world.create(DEPLOYMENTS, deployment("web", 1));
