@@ -117,6 +117,8 @@ impl RunHistory {
             {
                 container.exit_code = exit_code;
                 container.error.clear();
+                // The runtime infers some OOM kills from events, which it forgets.
+                container.oom_killed |= record.oom_killed;
             }
             if container.state != RuntimeContainerState::Created {
                 self.0.entry(container.id.clone()).or_default().update(container);
@@ -303,6 +305,21 @@ mod tests {
         let results = Vec::from_iter(containers.iter().map(|one| (one.exit_code, one.error.as_str())));
         assert_eq!(results, [(0, ""), (NOT_LOCATED_EXIT_CODE, NOT_LOCATED)]);
         assert!(containers.iter().all(is_record) && history.vanished(&[]).is_empty());
+    }
+
+    #[test]
+    fn an_oom_kill_is_remembered_when_the_runtime_has_forgotten_it() {
+        let exited = |oom_killed| {
+            let started = Some(Timestamp::UNIX_EPOCH);
+            LastObservedContainer { exit_code: Some(137), oom_killed, started, ..Default::default() }
+                .to_container("app")
+        };
+        let mut history = RunHistory::default();
+        history.observe(&mut vec![exited(true)], Timestamp::UNIX_EPOCH);
+
+        let mut containers = vec![exited(false)];
+        history.observe(&mut containers, Timestamp::UNIX_EPOCH);
+        assert!(containers[0].oom_killed);
     }
 
     #[test]
