@@ -50,15 +50,22 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason why a cgroup was not created, changed or removed.
 #[derive(Debug, thiserror::Error)]
-enum CgroupError {
+pub enum CgroupError {
+    /// The container runtime did not name its cgroup driver.
     #[error(transparent)]
     Runtime(#[from] runtime::Error),
+    /// The kernel rejected a change.
     #[error("cannot change {}: {cause}", .path.display())]
     File { path: PathBuf, cause: io::Error },
+    /// The call to systemd failed.
     #[error(transparent)]
     Systemd(#[from] base::command::Error),
+    /// A blocking task panicked.
     #[error(transparent)]
     Panicked(#[from] base::task::Panic),
+    /// The change, with those before it, took too long.
+    #[error(transparent)]
+    Timeout(#[from] tokio::time::error::Elapsed),
 }
 
 /// The cgroup that a pod needs.
@@ -195,21 +202,31 @@ impl CgroupManager {
     /// Creates or updates the declared cgroup of a pod, and returns its absolute path. Returns `None` if the pod has to
     /// do without one, which [`Self::run`] reports.
     pub async fn prepare(&self, uid: &str) -> Option<String> {
+        // Outdated limits are better than none.
+        let (cgroup, _logged) = self.set_up(uid).await?;
+        Some(cgroup.absolute_path())
+    }
+
+    /// Gives a pod's cgroup its declared limits, except a memory limit below its usage.
+    ///
+    /// # Errors
+    /// Fails if the pod has a cgroup that keeps its previous limits.
+    pub async fn update(&self, uid: &str) -> Result<(), CgroupError> {
+        self.set_up(uid).await.map_or(Ok(()), |(_, result)| result)
+    }
+
+    /// Returns the pod's cgroup, unless it has none, and the result of applying its limits.
+    async fn set_up(&self, uid: &str) -> Option<(Cgroup, Result<(), CgroupError>)> {
         let pod = *self.pods.lock().get(uid)?;
         let driver = self.runtime.cgroup_driver().await.ok()??;
         let root = Cgroup::top(driver, &self.root_name);
         let cgroup = pod.cgroup(&root, uid);
 
         let created = tokio::time::timeout(PREPARE_TIMEOUT, Box::pin(self.create(&root, &cgroup, pod))).await;
-        let error = match created {
-            Ok(Ok(())) => return Some(cgroup.absolute_path()),
-            Ok(Err(error)) => error.to_string(),
-            Err(elapsed) => elapsed.to_string(),
-        };
-        tracing::warn!(pod = uid, error, "failed to set up the pod's cgroup");
-        // Outdated limits are better than none.
+        let Err(error) = created.map_err(CgroupError::from).flatten() else { return Some((cgroup, Ok(()))) };
+        tracing::warn!(pod = uid, %error, "failed to set up the pod's cgroup");
         let exists = cgroup.exists().await.is_ok_and(|exists| exists);
-        exists.then(|| cgroup.absolute_path())
+        exists.then_some((cgroup, Err(error)))
     }
 
     async fn create(&self, root: &Cgroup, cgroup: &Cgroup, pod: PodCgroup) -> Result<(), CgroupError> {

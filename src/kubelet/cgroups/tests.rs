@@ -151,6 +151,11 @@ async fn a_cgroup_lasts_as_long_as_its_pod_and_belongs_to_one_node() {
         manager.reconcile(&node.root).await.expect("reconciled");
         resized.push(memory());
     }
+    let busy = manager.applied.lock().await;
+    tokio::time::pause();
+    let while_busy = (manager.update("kept").await.is_ok(), manager.prepare("kept").await);
+    tokio::time::resume();
+    drop(busy);
     let is_running = node.docker.list_containers(Some("kept")).await.expect("a list")[0].is_running();
 
     node.tear_down().await;
@@ -163,6 +168,7 @@ async fn a_cgroup_lasts_as_long_as_its_pod_and_belongs_to_one_node() {
     assert_eq!(of_pod.cgroup, kept.absolute_path());
     assert_eq!(after_restart, (Some(64 << 20), false));
     assert_eq!(resized, [Some(32 << 20); 2], "a limit below the usage waits");
+    assert_eq!(while_busy, (false, Some(kept.absolute_path())), "a resize fails, and a start goes on");
     assert!(is_running);
     assert_eq!(remain, [false, true]);
 }

@@ -47,6 +47,9 @@ pub enum ContainerResizeError {
     /// The container uses more memory than its new limit in bytes.
     #[error("attempting to set container {container:?} memory limit ({limit}) below current usage")]
     BelowUsage { container: String, limit: i64 },
+    /// The limits of the whole pod were not changed.
+    #[error("failed to resize the pod's cgroup: {0}")]
+    PodCgroup(#[from] crate::cgroups::CgroupError),
     /// The call to the container runtime failed.
     #[error(transparent)]
     Runtime(#[from] runtime::Error),

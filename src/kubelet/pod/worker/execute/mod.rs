@@ -14,11 +14,11 @@ use super::error::{ActionError, ContainerResizeError, ContainerStartFailure, Pos
 use super::hooks::POST_START_TIMEOUT;
 use super::observe::Observation;
 use super::token_renewal::TokenRenewal;
-use super::{Phase, PodWorker, cgroup, mounts};
+use super::{Phase, PodWorker, PodWorkerContext, cgroup, mounts};
 use crate::plan::{self, LeaseState, PodSyncAction, PodSyncPlan, RETRY_DELAY};
 use crate::pod::hook::LifecycleHookKind;
 use crate::pod::quarantine;
-use crate::runtime::{Error, RuntimeContainer, label};
+use crate::runtime::{CgroupResources, Error, RuntimeContainer, label};
 use crate::spec::{podspec, resources};
 use crate::store::history;
 use crate::util::limiter;
@@ -183,23 +183,9 @@ impl PodWorker {
         let id = &container.id;
         let name = container.label(label::CONTAINER);
         let Some(desired) = podspec::find_container(pod, name) else { return };
-        let runtime = &self.context.runtime;
         let resources = resources::for_container(pod, &desired);
-        // The pod's limits grow before those of the container, and shrink after them.
-        self.context.cgroups.prepare(&self.facts.uid).await;
-        let stats = runtime.list_container_stats(std::slice::from_ref(id)).await;
-        let used = stats.ok().and_then(|stats| Some(stats.get(id)?.memory_bytes));
-        let result = match resources.memory.zip(used) {
-            // A limit below the current usage would make the kernel kill the container.
-            Some((limit, used)) if limit.unsigned_abs() < used => {
-                Err(ContainerResizeError::BelowUsage { container: name.to_owned(), limit })
-            }
-            Some(_) | None => {
-                runtime.update_container_resources(id, resources).await.map_err(ContainerResizeError::from)
-            }
-        };
 
-        match result {
+        match set_resources(&self.context, &self.facts.uid, container, resources).await {
             Ok(()) => {
                 self.facts.state.failures.remove(id);
                 self.facts.checkpoint.resized.insert(id.clone(), desired.resources.unwrap_or_default());
@@ -293,4 +279,29 @@ fn target_container_id<'a>(
     }
     let message = format!("unable to find target container {target:?}: it does not run");
     Err(ContainerStartFailure::new(configure::CONFIG_ERROR, message))
+}
+
+/// Changes the limits of a running container of the pod `uid`.
+async fn set_resources(
+    context: &PodWorkerContext,
+    uid: &str,
+    container: &RuntimeContainer,
+    resources: CgroupResources,
+) -> Result<(), ContainerResizeError> {
+    // The pod's limits grow before those of the container, and shrink after them.
+    context.cgroups.update(uid).await?;
+
+    let id = &container.id;
+    let stats = context.runtime.list_container_stats(std::slice::from_ref(id)).await;
+    let used = stats.ok().and_then(|stats| Some(stats.get(id)?.memory_bytes));
+    // A limit below the current usage would make the kernel kill the container.
+    if let Some((limit, used)) = resources.memory.zip(used)
+        && limit.unsigned_abs() < used
+    {
+        return Err(ContainerResizeError::BelowUsage {
+            container: container.label(label::CONTAINER).to_owned(),
+            limit,
+        });
+    }
+    Ok(context.runtime.update_container_resources(id, resources).await?)
 }
