@@ -11,8 +11,25 @@ use objects::quantity::Quantity;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use state::Resource;
+use state::resource::{
+    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, POD_TEMPLATES, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS,
+};
 
 use super::AdmissionError;
+
+/// Returns the pod template of a workload or a PodTemplate, or `None` for any other object, including a Pod.
+pub fn pod_template<'a>(resource: Resource<'_>, object: &'a Value) -> Option<&'a Value> {
+    let path: &[&str] = match resource {
+        POD_TEMPLATES => &["template"],
+        DAEMON_SETS | DEPLOYMENTS | JOBS | REPLICA_SETS | REPLICATION_CONTROLLERS | STATEFUL_SETS => {
+            &["spec", "template"]
+        }
+        CRON_JOBS => &["spec", "jobTemplate", "spec", "template"],
+        _ => return None,
+    };
+    objects::meta::at(object, path)
+}
 
 /// Reads a view of a pod's or Node's `spec`. An absent one is empty.
 pub fn spec<'a, T: Deserialize<'a> + Default>(object: &'a Value) -> Result<T, String> {

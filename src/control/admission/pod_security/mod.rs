@@ -23,11 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::input::CheckedPod;
 use objects::{FieldError, meta};
 use serde_json::Value;
-use state::resource::{
-    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NAMESPACES, POD_TEMPLATES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
-    STATEFUL_SETS,
-};
-use state::{Key, Resource, State};
+use state::resource::{NAMESPACES, PODS};
+use state::{Key, State};
 
 use self::checks::{PodSecurityViolation, violations};
 use self::policy::{LevelVersion, NamespacePolicy, PodSecurityLevel};
@@ -39,18 +36,6 @@ use crate::object::{json, record, resource_of};
 const MAX_CHECKED_PODS: usize = 3000;
 /// Maximum number of namespaces that get a warning when the cluster's default level is tightened.
 const MAX_WARNED_NAMESPACES: usize = 20;
-
-/// The resources that contain a pod template, with the path of the template.
-const TEMPLATES: &[(Resource<'static>, &str)] = &[
-    (POD_TEMPLATES, "template"),
-    (REPLICATION_CONTROLLERS, "spec.template"),
-    (DAEMON_SETS, "spec.template"),
-    (DEPLOYMENTS, "spec.template"),
-    (REPLICA_SETS, "spec.template"),
-    (STATEFUL_SETS, "spec.template"),
-    (CRON_JOBS, "spec.jobTemplate.spec.template"),
-    (JOBS, "spec.template"),
-];
 
 const ENFORCE_POLICY_ANNOTATION: &str = "pod-security.kubernetes.io/enforce-policy";
 const AUDIT_VIOLATIONS_ANNOTATION: &str = "pod-security.kubernetes.io/audit-violations";
@@ -98,11 +83,8 @@ pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
         let warnings = existing_pod_warnings(old, object, request.settings.pod_security_enforce, state);
         return AdmissionOutput { warnings, ..AdmissionOutput::default() };
     }
-    if let Some((_, path)) = TEMPLATES.iter().find(|(kind, _)| *kind == resource) {
-        let template = json::at(object, path);
-        if !template.is_null() {
-            return pod_diagnostics(request, template, false, state);
-        }
+    if let Some(template) = views::pod_template(resource, object) {
+        return pod_diagnostics(request, template, false, state);
     }
     AdmissionOutput::default()
 }
