@@ -7,6 +7,7 @@
 //!
 //! **Invariant:** admitting an already admitted object changes nothing.
 
+mod addons;
 mod certificates;
 mod cluster_settings;
 mod default_classes;
@@ -402,6 +403,7 @@ pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
         diagnostics.warnings.extend(routes::warnings(request, state));
         diagnostics.warnings.extend(fencing::warnings(request, state));
         diagnostics.warnings.extend(settings_in_use::warnings(request, state));
+        diagnostics.warnings.extend(addons::warning(request, state));
     }
     diagnostics
 }

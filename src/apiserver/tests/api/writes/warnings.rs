@@ -36,3 +36,22 @@ async fn error_responses_carry_earlier_warnings() {
         assert_eq!(found, warnings, "{method} {path}");
     }
 }
+
+#[tokio::test]
+async fn a_dry_run_names_each_object_of_an_addon_that_does_not_work() {
+    let api = TestApiServer::new().await;
+    let labels = json!({"app": "cilium"});
+    let pod = json!({"containers": [{"name": "agent", "image": "quay.io/cilium/cilium:v1.20.0"}]});
+    let agent = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+    let class = json!({"controller": "cilium.io/ingress-controller"});
+    for (path, spec, expected) in [
+        ("apps/v1/namespaces/default/daemonsets", agent, "DaemonSet default/cilium: image quay.io/cilium/cilium: "),
+        ("networking.k8s.io/v1/ingressclasses", class, "IngressClass cilium: controller cilium.io/"),
+    ] {
+        let object = json!({"metadata": {"name": "cilium"}, "spec": spec});
+        let response = api.post(&format!("/apis/{path}?dryRun=All"), object).await;
+        assert_eq!(response.status.as_u16(), 201, "{}", response.text);
+        let warning = response.headers["warning"].to_str().unwrap();
+        assert!(warning.contains(expected), "{warning}");
+    }
+}
