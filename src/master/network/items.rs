@@ -94,15 +94,17 @@ fn port(port: &Value) -> pb::Port {
 /// Converts a Service to its feed item. `is_gateway` says whether it belongs to a Gateway that hactl serves.
 pub fn service(service: &Value, is_gateway: bool) -> pb::Service {
     let spec = &service["spec"];
-    let builtin = match (meta::namespace(service), meta::name(service)) {
-        // A Service with a selector is served by its pods, such as CoreDNS, instead of the built-in implementation.
-        _ if !meta::is_empty(&spec["selector"]) => pb::Builtin::None,
+    let server = match (meta::namespace(service), meta::name(service)) {
         ("default", "kubernetes") => pb::Builtin::Api,
         (SYSTEM_NAMESPACE, DNS_SERVICE) => pb::Builtin::Dns,
         (SYSTEM_NAMESPACE, INGRESS_SERVICE) => pb::Builtin::Ingress,
         _ if is_gateway => pb::Builtin::Gateway,
         _ => pb::Builtin::None,
     };
+    // A Service with a selector is served by its pods, such as CoreDNS, instead of the built-in implementation.
+    let has_selector = !meta::is_empty(&spec["selector"]);
+    let builtin = if has_selector { pb::Builtin::None } else { server };
+
     let balanced = items(service, "status.loadBalancer.ingress").iter().filter(|one| one["ipMode"] != "Proxy");
     let balanced_ips: Vec<String> = balanced.filter_map(|one| Some(one["ip"].as_str()?.to_owned())).collect();
     let mut source_ranges = strings(spec, "loadBalancerSourceRanges");
@@ -134,6 +136,7 @@ pub fn service(service: &Value, is_gateway: bool) -> pb::Service {
         affinity_s: number(spec, "sessionAffinityConfig.clientIP.timeoutSeconds"),
         distribution: text(spec, "trafficDistribution").into(),
         builtin: builtin.into(),
+        has_dns_fallback: has_selector && server == pb::Builtin::Dns,
         foreign: entry(service, "metadata.labels", "service.kubernetes.io/service-proxy-name").is_some(),
         hides_unreachable: spec["clusterIP"] == "None" && spec["publishNotReadyAddresses"] != true,
         sharing_is_unchecked: typed.as_ref().is_some_and(is_sharing_unchecked),

@@ -8,7 +8,6 @@ use base::task::{self, blocking};
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use parking_lot::Mutex;
-use rpc::pb::Builtin;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -17,7 +16,7 @@ use super::forwarder::DnsForwarder;
 use super::resolv_conf::UpstreamResolvConf;
 use crate::feed::network_state::{NetworkState, parse_valid};
 use crate::problems::ProxyProblemReporter;
-use crate::tables::dns_fallback::DNS_SERVICE;
+use crate::tables::dns_fallback::dns_service;
 
 /// The settings and /etc/resolv.conf are read at most this often.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -98,7 +97,7 @@ impl UpstreamDnsResolver {
         }
         let view = self.view.borrow().clone();
         // A node may list the cluster's DNS first, to resolve Services itself.
-        let service = view.service(DNS_SERVICE).filter(|service| service.builtin() == Builtin::Dns);
+        let service = dns_service(&view);
         let own = Vec::from_iter(service.into_iter().flat_map(|service| parse_valid::<IpAddr>(&service.cluster_ips)));
         let configured = view.cluster().into_iter().flat_map(|cluster| &cluster.forwardings).filter_map(|one| {
             let servers = parse_valid::<SocketAddr>(&one.servers).collect();
@@ -125,6 +124,19 @@ impl UpstreamDnsResolver {
         current.all.iter().filter(|one| one.domain.zone_of(name)).max_by_key(|one| one.domain.num_labels()).cloned()
     }
 
+    /// Returns whether this server stands in for pods that may know `name` from a zone of their own.
+    ///
+    /// The node's search domains are excepted, because musl would end its search at a failure in one of them.
+    async fn may_be_private(&self, name: &Name) -> bool {
+        let is_fallback = dns_service(&self.view.borrow()).is_some_and(|service| service.has_dns_fallback);
+        if !is_fallback {
+            return false;
+        }
+
+        let current = self.forwardings.lock().await;
+        !current.node.searches.iter().any(|search| search.zone_of(name))
+    }
+
     /// Adds the records of the upstream response to `answer`, and returns its code.
     pub async fn resolve(&self, name: Name, kind: RecordType, answer: &mut Message) -> ResponseCode {
         let Some(forwarding) = self.forwarding(&name).await else { return ResponseCode::NXDomain };
@@ -143,11 +155,17 @@ impl UpstreamDnsResolver {
         }
         // The health check queries the root while pods' queries fail, and must not keep itself running.
         let is_from_pod = !name.is_root();
-        let Some(response) = forwarding.forwarder.lookup(name, kind).await else {
+        let Some(response) = forwarding.forwarder.lookup(name.clone(), kind).await else {
             self.counters.upstream_failures.fetch_add(is_from_pod.into(), std::sync::atomic::Ordering::Relaxed);
             forwarding.probe_for_loop();
             return ResponseCode::ServFail;
         };
+        // Clients cache a denial and do not retry. The server of a stub domain is the authority on its names.
+        let is_denied = response.metadata.response_code == ResponseCode::NXDomain;
+        if is_denied && domain.is_root() && self.may_be_private(&name).await {
+            return ResponseCode::ServFail;
+        }
+
         answer.answers.extend(response.answers);
         answer.authorities.extend(response.authorities);
         response.metadata.response_code

@@ -10,11 +10,11 @@
 use std::net::{IpAddr, SocketAddr};
 
 use objects::ip::IpFamily;
-use rpc::pb::Builtin;
+use rpc::pb::{self, Builtin};
 
 use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
-use super::{DataplanePorts, NftablesRuleInputs, family_keyword};
+use super::{DataplanePorts, NftablesRuleInputs, family_keyword, services};
 use crate::feed::network_state::{NetworkState, node_subnet, parse_valid};
 use crate::network::{NodeNetworkConfig, gateway};
 
@@ -53,14 +53,19 @@ fn peers(network: &NodeNetworkConfig, inputs: &NftablesRuleInputs) -> Vec<IpAddr
     candidates.into_iter().map(|(_, address)| address).take(MAX_PEERS).collect()
 }
 
-/// Returns the ClusterIP of the DNS Service, or `None` unless the dataplane serves it.
+/// Returns the DNS Service, if the dataplane serves it or stands in for its pods.
+pub fn dns_service(view: &NetworkState) -> Option<&pb::Service> {
+    view.service(DNS_SERVICE).filter(|service| service.builtin() == Builtin::Dns || service.has_dns_fallback)
+}
+
+/// Returns the ClusterIP of [`dns_service`], unless another proxy serves it.
 pub fn cluster_ip(network: &NodeNetworkConfig, view: &NetworkState) -> Option<IpAddr> {
-    let service = view.service(DNS_SERVICE).filter(|service| service.builtin() == Builtin::Dns && !service.foreign)?;
+    let service = dns_service(view).filter(|service| !service.foreign)?;
     parse_valid(&service.cluster_ips).find(|ip| network.is_same_family(*ip))
 }
 
-/// Returns the rules for both roles: falling back to other nodes, and serving them. There are none when the DNS Service
-/// is backed by pods.
+/// Returns the rules for both roles: falling back to other nodes, and serving them. There are none while pods serve the
+/// DNS Service for this node.
 pub fn fragment(
     network: &NodeNetworkConfig,
     dataplane_ports: DataplanePorts,
@@ -73,6 +78,10 @@ pub fn fragment(
     let (ip, address) = network.family_keywords();
     let server = gateway(*subnet);
     let icmp = if ip == "ip" { "icmp" } else { "icmpv6" };
+    let frontends = services::frontends(network, dataplane_ports, inputs, DNS_SERVICE);
+    if !frontends.iter().flat_map(|frontend| &frontend.backends).any(|backend| backend.ip() == server) {
+        return out;
+    }
 
     out.set("dns-down", &format!("type {address}; flags dynamic, timeout; timeout {DOWN_TIMEOUT}"));
     let refused = |protocol: &str, port: u16| {

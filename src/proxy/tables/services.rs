@@ -18,6 +18,7 @@ use crate::network::{NodeNetworkConfig, gateway};
 
 /// Name prefix of the sets that hold the clients with session affinity to one endpoint.
 pub const AFFINITY_SET_PREFIX: &str = "clients-";
+const DNS_PORT: u32 = 53;
 
 /// The host ports and addresses that something else already uses, and for which Services get no rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -85,8 +86,25 @@ pub fn node_ports(
         .filter_map(|port| port.try_into().ok())
 }
 
-fn dataplane_port(own: DataplanePorts, service: &pb::Service, port: &pb::Port) -> Option<u16> {
-    Some(match service.builtin() {
+/// Returns whether the built-in DNS server stands in for the pods of the Service `name`, because `node` can use none.
+///
+/// It decides for all protocols and families at once, so that a client never gets responses from both servers.
+fn needs_dns_fallback(inputs: &NftablesRuleInputs, node: &str, name: &str, service: &pb::Service) -> bool {
+    if !service.has_dns_fallback {
+        return false;
+    }
+
+    let index = inputs.view.port_index(name);
+    let ports = service.ports.iter().filter(|port| port.port == DNS_PORT);
+    let mut targets = ports.flat_map(|port| index.targets(port, usize::MAX));
+    !targets.any(|(_, endpoint)| {
+        let is_allowed = !service.internal_local || endpoint.node == node;
+        is_allowed && !inputs.suspects.contains(&endpoint.node)
+    })
+}
+
+fn dataplane_port(own: DataplanePorts, builtin: Builtin, port: &pb::Port) -> Option<u16> {
+    Some(match builtin {
         Builtin::None => return None,
         Builtin::Api => own.api,
         Builtin::Dns if port.protocol() == Protocol::Udp => own.dns_udp,
@@ -124,9 +142,10 @@ fn preferred<'a>(
 pub fn frontends(
     network: &NodeNetworkConfig,
     own: DataplanePorts,
-    NftablesRuleInputs { view, taken, suspects, .. }: &NftablesRuleInputs,
+    inputs: &NftablesRuleInputs,
     name: &str,
 ) -> Vec<ServiceFrontend> {
+    let NftablesRuleInputs { view, taken, suspects, .. } = inputs;
     let mut all = Vec::new();
     let has_family = |one: &pb::Service| parse_valid(&one.cluster_ips).any(|ip| network.is_same_family(ip));
     let Some(service) = view.service(name).filter(|one| !one.foreign && has_family(one)) else {
@@ -144,11 +163,12 @@ pub fn frontends(
     if max_endpoints == 0 {
         return all;
     }
+    let falls_back = needs_dns_fallback(inputs, &network.node, name, service);
     for port in &service.ports {
         let (Ok(number), protocol) = (u16::try_from(port.port), port.protocol()) else { continue };
         let mut targets = index.targets(port, max_endpoints);
         targets.retain(|(target, _)| network.is_same_family(target.ip()));
-        let backends = |among: &dyn Fn(&str) -> bool| match dataplane_port(own, service, port) {
+        let backends = |among: &dyn Fn(&str) -> bool| match dataplane_port(own, service.builtin(), port) {
             Some(own) => BTreeSet::from([SocketAddr::new(gateway(network.subnet), own)]),
             None => {
                 let mut targets = Vec::from_iter(targets.iter().filter(|(_, endpoint)| among(&endpoint.node)).copied());
@@ -177,7 +197,13 @@ pub fn frontends(
             true => ServiceFrontend { backends: backends(among), local, ..anywhere.clone() },
             false => anywhere.clone(),
         };
-        let internal = by_policy(service.internal_local, &|node| node == network.node);
+        let mut internal = by_policy(service.internal_local, &|node| node == network.node);
+        // Only at the cluster IP: the pods may limit what they resolve for outside clients.
+        if falls_back && port.port == DNS_PORT {
+            let server = dataplane_port(own, Builtin::Dns, port);
+            internal.backends = server.map(|own| SocketAddr::new(gateway(network.subnet), own)).into_iter().collect();
+            internal.local = false;
+        }
         all.extend(
             parse_valid(&service.cluster_ips).map(|ip| ServiceFrontend { address: Some(ip), ..internal.clone() }),
         );

@@ -269,6 +269,19 @@ fn endpoints_lead_neither_to_the_node_itself_nor_into_a_metric() {
 }
 
 #[test]
+fn only_the_pods_of_the_dns_service_have_a_fallback() {
+    for (name, selector, expected) in [
+        ("kube-system/kube-dns", json!({}), (pb::Builtin::Dns, false)),
+        ("kube-system/kube-dns", json!({"app": "dns"}), (pb::Builtin::None, true)),
+        ("kube-system/hactl-ingress", json!({"app": "firewall"}), (pb::Builtin::None, false)),
+        ("a/kube-dns", json!({"app": "dns"}), (pb::Builtin::None, false)),
+    ] {
+        let item = items::service(&named(name, json!({"spec": {"selector": selector}})), false);
+        assert_eq!((item.builtin(), item.has_dns_fallback), expected, "{name} {selector}");
+    }
+}
+
+#[test]
 fn nodes_get_the_real_address_of_a_master_on_loopback() {
     let metadata = json!({"labels": {"kubernetes.io/service-name": "kubernetes"}});
     let slice = json!({"metadata": metadata, "endpoints": [{"addresses": ["10.96.0.1"]}]});

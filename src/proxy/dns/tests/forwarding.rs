@@ -243,3 +243,43 @@ fn musl_resolves_the_names_of_the_cluster_and_of_the_node() {
     let found = ran.unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(found, "10.96.0.5 10.96.0.5 many 192.0.2.7 192.0.2.7 192.0.2.7 192.0.2.7 many -");
 }
+
+#[test]
+fn a_server_that_stands_in_for_pods_denies_no_name_that_they_may_know() {
+    use ResponseCode::{NXDomain, NoError, ServFail};
+    let temp = ResolverDir(std::env::temp_dir().join(format!("fallback-{}", rand::random::<u64>())));
+    std::fs::create_dir(&temp.0).expect("created");
+    let config = temp.0.join("node");
+    std::fs::write(&config, "search node.example\nnameserver 127.0.0.10\nnameserver 127.0.0.2\n").expect("written");
+
+    let ran = isolated(async move || {
+        unshare(CloneFlags::CLONE_NEWNS)?;
+        shell(&format!("mount --make-rprivate /; mount --bind {} /etc/resolv.conf", config.display()));
+        shell("ip link set lo up");
+        let cluster_queries = start_server("127.0.0.10:53".parse()?, ServerMode::Good).await?;
+        start_server("127.0.0.2:53".parse()?, ServerMode::Good).await?;
+
+        let stub = rpc::pb::Forwarding { domain: "stub.example.".into(), servers: vec!["127.0.0.2:53".into()] };
+        let cluster = rpc::pb::ClusterNetwork { forwardings: vec![stub], ..Default::default() };
+        let dns = rpc::pb::Service { has_dns_fallback: true, ..service("127.0.0.10") };
+        let mut view = NetworkState::default();
+        view.set("cluster", Some(Item::Cluster(cluster)));
+        view.set("service/kube-system/kube-dns", Some(Item::Service(dns)));
+        let view = watch::Sender::new(view);
+        let (problems, _) = ProxyProblemReporter::new();
+        let resolver = UpstreamDnsResolver::new(view.subscribe(), problems, Arc::default());
+
+        for (name, expected) in [
+            ("host.corp.example.", NoError),
+            ("none.corp.example.", ServFail),
+            ("none.stub.example.", NXDomain),
+            ("none.node.example.", NXDomain),
+        ] {
+            let code = resolver.resolve(Name::from_ascii(name)?, RecordType::A, &mut Message::query()).await;
+            assert_eq!(code, expected, "{name}");
+        }
+        assert_eq!(cluster_queries.load(Ordering::Relaxed), 0, "the cluster IP leads back to this server");
+        Ok(())
+    });
+    ran.unwrap_or_else(|error| panic!("{error}"));
+}

@@ -72,6 +72,56 @@ fn backends_are_chosen_as_kube_proxy_does() {
 }
 
 #[test]
+fn the_builtin_dns_server_stands_in_while_no_pod_is_usable() {
+    let network = test_network_config();
+    let own = DataplanePorts { dns_udp: 5301, dns_tcp: 5302, ..Default::default() };
+    let port = |name: &str, protocol: Protocol, port| pb::Port {
+        name: name.into(),
+        protocol: protocol.into(),
+        port,
+        ..Default::default()
+    };
+    let udp = port("udp", Protocol::Udp, 53);
+    let metrics = port("metrics", Protocol::Tcp, 9153);
+    let ports = vec![udp.clone(), port("tcp", Protocol::Tcp, 53), metrics.clone()];
+    let mut rules = NftablesRuleSet::new(network.clone(), own);
+
+    // One pod on another node, which lacks the TCP port. The result has the target ports of each Service port.
+    let pod: [&[u16]; 3] = [&[53], &[], &[9153]];
+    let builtin: [&[u16]; 3] = [&[5301], &[5302], &[]];
+    let both_servers: [&[u16]; 3] = [&[5301], &[5302], &[9153]];
+    for (state, expected) in [
+        ("starting", builtin),
+        ("ready", pod),
+        ("unreachable", both_servers),
+        ("draining", pod),
+        ("only local", builtin),
+    ] {
+        let mut inputs = NftablesRuleInputs::default();
+        let mut dns = pb::Service { ports: ports.clone(), has_dns_fallback: true, ..service("10.96.0.10") };
+        dns.internal_local = state == "only local";
+        let mut pods = slice(["10.244.1.5".to_owned()].into_iter());
+        pods.ports = vec![udp.clone(), metrics.clone()];
+        pods.endpoints[0].ready = !matches!(state, "starting" | "draining");
+        pods.endpoints[0].draining = state == "draining";
+        if state == "unreachable" {
+            inputs.suspects = Suspects::from_iter(["there"]);
+        }
+        inputs.view.set("service/kube-system/kube-dns", Some(Item::Service(dns)));
+        inputs.view.set("slice/kube-system/kube-dns/1", Some(Item::Slice(pods)));
+
+        let all = services::frontends(&network, own, &inputs, dns_fallback::DNS_SERVICE);
+        let targets = Vec::from_iter(all.iter().map(|one| Vec::from_iter(one.backends.iter().map(|one| one.port()))));
+        assert_eq!(targets, expected, "{state}");
+
+        // Other nodes' pods must not get around a replacement that works.
+        rules.update(&inputs);
+        rules.table.force_replace();
+        assert_eq!(rules.transaction().contains("dns-serve"), expected != pod, "{state}");
+    }
+}
+
+#[test]
 fn a_change_of_another_node_recomputes_only_the_services_with_endpoints_on_it() {
     let mut old = NftablesRuleInputs::default();
     for name in ["a/empty", "a/web"] {
@@ -391,6 +441,6 @@ fn check_dns_fallback(family: IpFamily) {
                 .await?)
         });
         let listed = ran.unwrap_or_else(|error| panic!("{error}"));
-        assert!(!listed.contains("dns-"), "with a selector there is no fallback: {listed}");
+        assert!(!listed.contains("dns-"), "there is no fallback for another server: {listed}");
     }
 }
