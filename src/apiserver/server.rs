@@ -267,7 +267,7 @@ impl ApiServer {
         if objects::kinds::is_builtin_group(group) {
             return None;
         }
-        RemoteApiService::find(&self.config.replica.local_state(), group, version)
+        RemoteApiService::find(&self.config.replica.local_state(), group, version).filter(RemoteApiService::is_routed)
     }
 
     /// Authorizes a request, and returns the permission that it needs.
@@ -350,7 +350,10 @@ impl ApiServer {
         if !resource.proxy_path.is_empty() && !objects::kinds::is_builtin_group(group) {
             return Err(StatusError::no_such_path());
         }
-        let is_replaced = || RemoteApiService::for_metrics_group(&self.config.replica.local_state(), group).is_some();
+        let is_replaced = || {
+            let installed = RemoteApiService::for_metrics_group(&self.config.replica.local_state(), group);
+            installed.is_some_and(|api| api.is_available)
+        };
         match VirtualGroup::find(group, version) {
             None => self.handle_stored(&catalog.kinds, authorized, request).await,
             Some(_) if is_replaced() => Err(StatusError::no_such_path()),

@@ -51,7 +51,8 @@ pub async fn serve(
         let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, server.caught_up_catalog()).await;
         catalog = caught_up.ok().and_then(Result::ok).unwrap_or(catalog);
     }
-    let remotes = RemoteApiService::all(&server.config.replica.local_state());
+    let mut remotes = RemoteApiService::all(&server.config.replica.local_state());
+    remotes.retain(RemoteApiService::is_routed);
     if let Some(api) = remotes.iter().find(|api| api.path() == described) {
         return proxy::forward(server, api, user, Access::default(), request).await;
     }

@@ -102,12 +102,12 @@ fn unavailability(state: &State, api: &RemoteApiService) -> Option<Problem> {
     }
 
     let name = &key.name;
-    let path = api.path();
+    let effect = if api.is_routed() { format!(", so requests for {} fail", api.path()) } else { String::new() };
     let reason = json::truncated(text(&condition.reason));
     let message = json::truncated(text(&condition.message));
     let problem = Problem::new(
         Code::APIServiceUnavailable,
-        format!("the APIService {name} is not available, so requests for {path} fail ({reason}): {message}"),
+        format!("the APIService {name} is not available{effect} ({reason}): {message}"),
         format!("Repair the Service that `kubectl get apiservice {name}` names, or delete an unused APIService"),
     );
     let since = typed::time_ms(&condition.last_transition_time).map(|ms| ms / 1000);

@@ -34,6 +34,9 @@ pub const EXTRA_HEADER_PREFIX: &str = "X-Remote-Extra-";
 
 /// The type of the condition that tells whether requests are proxied to an APIService's server.
 const AVAILABLE: &str = "Available";
+/// The API groups that masters serve themselves unless an available APIService replaces them: the resource metrics, the
+/// custom metrics and the external metrics.
+pub(crate) const METRICS_GROUPS: [&str; 3] = ["metrics.k8s.io", "custom.metrics.k8s.io", "external.metrics.k8s.io"];
 /// The versions in which servers offer the metrics APIs, most preferred first.
 const METRICS_VERSIONS: [&str; 3] = ["v1beta2", "v1beta1", "v1"];
 
@@ -103,9 +106,16 @@ impl RemoteApiService {
         state.list(API_SERVICES, None).filter_map(|(_, record)| Self::from_record(record)).collect()
     }
 
-    /// Returns the installed server of a metrics API group. It replaces the built-in one in all versions.
+    /// Returns the installed server of a metrics API group, preferably an available one. While it is available, it
+    /// replaces the built-in one in all versions.
     pub fn for_metrics_group(state: &State, group: &str) -> Option<Self> {
-        METRICS_VERSIONS.iter().find_map(|version| Self::find(state, group, version))
+        let installed = METRICS_VERSIONS.iter().filter_map(|version| Self::find(state, group, version));
+        installed.min_by_key(|api| !api.is_available)
+    }
+
+    /// Returns whether requests and discovery lead to this server. An unavailable one gives way to a built-in API.
+    pub fn is_routed(&self) -> bool {
+        self.is_available || !METRICS_GROUPS.contains(&self.group.as_str())
     }
 
     /// Returns the storage key of the APIService.

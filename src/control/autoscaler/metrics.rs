@@ -169,6 +169,14 @@ impl TargetMetrics<'_> {
         spec: &MetricSpec,
         remote: Option<&RemoteMetricResult>,
     ) -> Result<HpaReplicaRecommendation, HpaMetricError> {
+        // A built-in metric of the same name may see only a part of the load, so it can add pods but never remove them.
+        if let Some(Err(RemoteMetricError::Unavailable)) = remote
+            && let Ok(builtin) = self.evaluate(spec, None)
+            && builtin.replicas > self.replicas
+        {
+            return Ok(builtin);
+        }
+
         let remote = remote.map(Result::as_ref).transpose().map_err(|error| HpaMetricError::Remote(error.clone()))?;
         let mut status = MetricStatus { type_: spec.type_.clone(), ..MetricStatus::default() };
         let measure =

@@ -17,11 +17,9 @@ use state::resource::NAMESPACES;
 use state::{Key, State};
 
 use super::{ContainerResourceUsage, MAX_METRICS, PodResourceUsage};
-use crate::aggregation::RemoteApiService;
+use crate::aggregation::{METRICS_GROUPS, RemoteApiService};
 use crate::backend::BackendError;
 use crate::object::{record, resource_of};
-
-const RESOURCE_GROUP: &str = "metrics.k8s.io";
 
 /// The samples of one metric from an installed server, or the reason why there are none.
 pub type RemoteMetricResult = Result<RemoteMetricSamples, RemoteMetricError>;
@@ -75,8 +73,10 @@ pub struct InstalledMetricsServers {
 impl InstalledMetricsServers {
     /// Looks up the installed servers in a state.
     pub fn new(state: &State) -> Self {
-        let [resource, custom, external] = [RESOURCE_GROUP, "custom.metrics.k8s.io", "external.metrics.k8s.io"]
-            .map(|group| RemoteApiService::for_metrics_group(state, group));
+        let [resource, custom, external] =
+            METRICS_GROUPS.map(|group| RemoteApiService::for_metrics_group(state, group));
+        // Every server of the resource metrics measures the same, so the built-in samples are a full substitute.
+        let resource = resource.filter(|server| server.is_available);
         Self { resource, custom, external }
     }
 

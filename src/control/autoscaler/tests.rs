@@ -53,7 +53,12 @@ impl HpaFixture {
             usage: pods.iter().map(|(_, pod)| (pod.header.uid.clone(), usage.clone())).collect(),
             traffic: Some([("default".into(), flows.collect())].into()),
         };
-        let reconciled = self.autoscaler.reconcile(&self.world.state, &self.key, &samples, &mut cx);
+        let state = &self.world.state;
+        let servers = remote::InstalledMetricsServers::new(state);
+        // No installed server of these tests is available.
+        let requests = servers.requests(state, &self.key, &cx.kinds);
+        let failures = Vec::from_iter(requests.into_iter().map(|request| request?.path.err().map(Err)));
+        let reconciled = self.autoscaler.reconcile_with_remote(state, &self.key, &samples, &failures, &mut cx);
         if let Some(intent) = reconciled.expect("the autoscaler decodes") {
             assert_eq!(self.world.write(intent).rejection, None);
         }
@@ -149,6 +154,27 @@ fn a_new_leader_waits_for_the_stabilization_window() {
     assert_eq!(web.after(3, 400.0), 8);
     web.autoscaler = HpaController::default();
     assert_eq!([3, 200, 200].map(|seconds| web.after(seconds, 0.0)), [8, 8, 1]);
+}
+
+#[test]
+fn builtin_metrics_stand_in_for_an_unavailable_server_and_its_traffic_metrics_remove_no_pod() {
+    let cpu = json!({"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}});
+    for (group, metric, expected) in [
+        ("metrics.k8s.io", json!({"type": "Resource", "resource": cpu}), [6, 6, 2]),
+        ("custom.metrics.k8s.io", json!({"type": "Pods", "pods": source(REQUESTS)}), [6, 6, 6]),
+        ("external.metrics.k8s.io", external(REQUESTS), [6, 6, 6]),
+        ("external.metrics.k8s.io", external("queue"), [4, 4, 4]),
+    ] {
+        let mut web = HpaFixture::new(json!({"metrics": [metric]}));
+        let spec = json!({
+            "group": group, "version": "v1beta1", "groupPriorityMinimum": 1, "versionPriority": 1,
+            "service": {"namespace": "default", "name": "missing", "port": 443},
+        });
+        web.world.create(API_SERVICES, json!({"metadata": {"name": format!("v1beta1.{group}")}, "spec": spec}));
+
+        let sizes = [(40, 290.0), (20, 90.0), (300, 90.0)].map(|(seconds, load)| web.after(seconds, load));
+        assert_eq!(sizes, expected, "{metric}");
+    }
 }
 
 #[test]

@@ -177,6 +177,24 @@ async fn an_installed_server_takes_over_a_metrics_group() {
 }
 
 #[tokio::test]
+async fn a_builtin_metrics_api_serves_while_the_installed_server_is_unavailable() {
+    let api = TestApiServer::new().await;
+    for (group, builtin_version) in
+        [("metrics.k8s.io", "v1beta1"), ("custom.metrics.k8s.io", "v1beta2"), ("external.metrics.k8s.io", "v1beta1")]
+    {
+        register(&api, group, "v1beta1", "False").await;
+        let versions = api.get(&format!("/apis/{group}")).await.body["versions"].clone();
+        let group_version = format!("{group}/{builtin_version}");
+        assert_eq!(versions, json!([{"groupVersion": group_version, "version": builtin_version}]));
+        assert_eq!(api.get(&format!("/apis/{group_version}")).await.status, StatusCode::OK, "{group}");
+    }
+
+    assert_eq!(api.get("/apis/metrics.k8s.io/v1beta1/nodes").await.body["kind"], "NodeMetricsList");
+    let discovery = api.send("GET", "/apis", &[AGGREGATED], Vec::new()).await;
+    assert!(!discovery.text.contains("Stale"), "{}", discovery.text);
+}
+
+#[tokio::test]
 async fn openapi_v2_joins_builtin_custom_and_aggregated_kinds() {
     let api = TestApiServer::new().await;
     register(&api, "example.org", "v1", "True").await;
