@@ -106,6 +106,7 @@ fn network(cluster: &settings::Settings) -> ClusterNetworkSettings {
         trusted_proxies: cluster.ingress_trusted_proxies.clone().unwrap_or_default(),
         proxy_protocol: cluster.ingress_proxy_protocol == "on",
         access_log: cluster.ingress_access_log == "on",
+        builtin_ingress_ports: cluster.builtin_ingress_ports == "on",
     }
 }
 

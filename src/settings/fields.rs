@@ -82,6 +82,10 @@ pub struct Settings {
     /// `on` writes each request to an Ingress or a Gateway to `proxy/access.log` in the data dir of the serving node.
     #[arg(long, default_value = "off", value_parser = units::on_or_off, group = CLUSTER)]
     pub ingress_access_log: String,
+    /// `off` leaves ports 80 and 443 of the nodes to the LoadBalancer Service of another controller. The built-in
+    /// Ingress and Gateways then need `load-balancer-pool`.
+    #[arg(long, default_value = "on", value_parser = units::on_or_off, group = CLUSTER)]
+    pub builtin_ingress_ports: String,
     /// URL of the ACME directory for automatic certificates (docs/reference/acme.md). By default they are off.
     #[arg(long, value_parser = units::https_url, value_name = "URL", group = CLUSTER)]
     pub acme_directory: Option<String>,

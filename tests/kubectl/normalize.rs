@@ -31,7 +31,7 @@ const REPLACEMENTS: &[(&str, &str)] = &[
     (r"-[bcdfghjklmnpqrstvwxz2456789]{5}\b", "-RANDOM"),
     (r"\b[0-9a-f]{64}\b", "SHA256"),
     (r"\bnode-\d\b", "NODE"),
-    (r"\b80:3\d{4}/", "80:PORT/"),
+    (r"\b(22|80):3\d{4}/", "${1}:PORT/"),
     (r"\b(127|10)\.\d+\.\d+\.\d+(:\d+)?", "ADDRESS"),
 ];
 

@@ -20,7 +20,7 @@ mod namespace_lifecycle;
 pub mod node_restriction;
 mod nodes;
 mod pipeline;
-mod pod_security;
+pub(crate) mod pod_security;
 mod pods;
 mod priority_class;
 mod reserved_objects;

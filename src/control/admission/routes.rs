@@ -8,7 +8,8 @@ use state::State;
 use state::resource::{CRDS, INGRESS_CLASSES, INGRESSES, SERVICES};
 
 use super::{AdmissionError, AdmissionRequest};
-use crate::network::{self, ACME_ANNOTATION, CERT_MANAGER_ANNOTATIONS, INGRESS_CLASS, claims, gateway};
+use crate::Settings;
+use crate::network::{self, ACME_ANNOTATION, CERT_MANAGER_ANNOTATIONS, INGRESS_CLASS, claims, gateway, load_balancer};
 use crate::object::{private, record, resource_of};
 
 /// The prefix of the annotations that Traefik reads from a Service.
@@ -37,7 +38,7 @@ pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<Str
     let object = &*request.object;
     let messages = match resource_of(request.kind) {
         SERVICES => service_warnings(object, state),
-        INGRESSES => ingress_warnings(object, state),
+        INGRESSES => ingress_warnings(object, state, request.settings),
         gateway::GATEWAYS if gateway::is_builtin_gateway(state, object) => {
             let mut messages = gateway::warnings(state, gateway::GATEWAYS, object);
             messages.extend(cert_manager_warning(object, state));
@@ -51,7 +52,7 @@ pub(super) fn warnings(request: &AdmissionRequest<'_>, state: &State) -> Vec<Str
     messages.iter().map(|message| format!("{}/{}: {message}", meta::namespace(object), meta::name(object))).collect()
 }
 
-fn ingress_warnings(object: &Value, state: &State) -> Vec<String> {
+fn ingress_warnings(object: &Value, state: &State, settings: &Settings) -> Vec<String> {
     // `record_claims` rejects an Ingress that cannot be decoded.
     let Ok(ingress) = Ingress::from_json(object) else { return Vec::new() };
     if network::lacks_ingress_class(state, &ingress) {
@@ -67,6 +68,9 @@ fn ingress_warnings(object: &Value, state: &State) -> Vec<String> {
 
     let translation = network::ingress::translate(state, &ingress);
     let mut messages = [translation.errors, translation.warnings].concat();
+    if let Some(reason) = load_balancer::ingress_obstacle(state, settings) {
+        messages.push(format!("the built-in Ingress has no external address: {reason}; set another ingressClassName"));
+    }
     messages.extend(cert_manager_warning(object, state));
     messages
 }
@@ -124,16 +128,28 @@ mod tests {
         let mut world = ControllerTestHarness::with_nodes(1);
         let copied = create(&mut world, "copied", "traefik");
         assert!(is_served(&world.state, &copied));
-        assert!(ingress_warnings(&copied, &world.state).is_empty());
+        assert!(ingress_warnings(&copied, &world.state, &world.settings).is_empty());
 
         let class = json!({"metadata": {"name": "traefik"}, "spec": {"controller": "traefik.io/ingress-controller"}});
         let class = world.create(INGRESS_CLASSES, class);
         let foreign = create(&mut world, "foreign", "traefik");
         assert!(!is_served(&world.state, &copied));
-        assert!(ingress_warnings(&foreign, &world.state).is_empty());
+        assert!(ingress_warnings(&foreign, &world.state, &world.settings).is_empty());
 
         world.remove(&class);
         assert!(!is_served(&world.state, &foreign));
+    }
+
+    #[test]
+    fn an_ingress_gets_a_warning_if_the_builtin_proxy_will_have_no_address() {
+        let mut world = ControllerTestHarness::with_nodes(1);
+        let site = create(&mut world, "site", "hactl");
+        let mut settings = world.settings.clone();
+        settings.network.builtin_ingress_ports = false;
+        assert!(ingress_warnings(&site, &world.state, &settings)[0].contains("builtin-ingress-ports"));
+
+        settings.network.load_balancer_pool = "192.0.2.9".parse().unwrap();
+        assert!(ingress_warnings(&site, &world.state, &settings).is_empty());
     }
 
     #[test]
@@ -154,10 +170,12 @@ mod tests {
     fn a_missing_class_or_cert_manager_is_named_in_a_warning() {
         let mut world = ControllerTestHarness::with_nodes(1);
         let chart = create(&mut world, "chart", "nginx");
-        assert!(ingress_warnings(&chart, &world.state)[0].contains("IngressClass nginx does not exist"));
+        assert!(
+            ingress_warnings(&chart, &world.state, &world.settings)[0].contains("IngressClass nginx does not exist")
+        );
 
         let mut site = create(&mut world, "site", "hactl");
         site["metadata"]["annotations"]["cert-manager.io/cluster-issuer"] = "letsencrypt".into();
-        assert!(ingress_warnings(&site, &world.state)[0].contains("cert-manager is not installed"));
+        assert!(ingress_warnings(&site, &world.state, &world.settings)[0].contains("cert-manager is not installed"));
     }
 }

@@ -7,12 +7,12 @@ use ::settings::ClusterSettings;
 use objects::{FieldError, FieldErrorType};
 use serde_json::Value;
 use state::State;
-use state::resource::{CLAIMS, STORAGE_CLASSES};
+use state::resource::{CLAIMS, SERVICES, STORAGE_CLASSES};
 
 use super::{AdmissionError, AdmissionRequest, pod_security, settings_retention};
 use crate::failover::health::taints::added_toleration_seconds;
 use crate::network::addresses::{self, Source};
-use crate::network::node_addresses;
+use crate::network::{self, node_addresses};
 use crate::object::header::ClaimHeader;
 use crate::{ClusterNetworkSettings, Settings, cluster_settings, storage};
 
@@ -98,6 +98,12 @@ fn consequences(state: &State, old: &Settings, new: &Settings) -> Vec<String> {
         ));
     }
 
+    let has_sites = state.get(&SERVICES.key(network::SYSTEM_NAMESPACE, network::INGRESS_SERVICE)).is_some();
+    if has_sites && old.network.builtin_ingress_ports && !new.network.builtin_ingress_ports {
+        let message = "builtin-ingress-ports: the built-in Ingress and Gateways leave ports 80 and 443 of the nodes";
+        warnings.push(message.to_owned());
+    }
+
     let seconds = added_toleration_seconds(old);
     if seconds != added_toleration_seconds(new) {
         warnings.push(format!(
@@ -133,7 +139,7 @@ fn storage_class_warning(state: &State, old: &Settings, new: &Settings) -> Optio
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use state::resource::{NAMESPACES, NODES, PODS, SERVICES};
+    use state::resource::{NAMESPACES, NODES, PODS};
 
     use super::*;
     use crate::harness::{ControllerTestHarness, named, node, pod, with};

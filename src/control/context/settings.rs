@@ -96,6 +96,8 @@ pub struct ClusterNetworkSettings {
     pub proxy_protocol: bool,
     /// Whether the Ingress proxy logs every request.
     pub access_log: bool,
+    /// Whether the Ingress proxy may have ports 80 and 443 of the nodes.
+    pub builtin_ingress_ports: bool,
 }
 
 impl Default for ClusterNetworkSettings {
@@ -109,6 +111,7 @@ impl Default for ClusterNetworkSettings {
             trusted_proxies: Cidrs::default(),
             proxy_protocol: false,
             access_log: false,
+            builtin_ingress_ports: true,
         }
     }
 }

@@ -434,7 +434,7 @@ fn a_pending_load_balancer_shows_why_it_has_no_address() {
     let (world, _) = create_site(with(site(), "services.spec.type", json!("LoadBalancer")));
     let service = SERVICES.key("default", "web");
     let cause = entry(&world, &service, &RequestRates::new(), 600).cause.expect("a cause");
-    assert!(cause.problem.message.contains("host ports"), "{}", cause.problem.message);
+    assert!(cause.problem.message.contains("builtin-ingress-ports"), "{}", cause.problem.message);
 }
 
 #[test]

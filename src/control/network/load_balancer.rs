@@ -9,14 +9,18 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::Service;
 use objects::typed::{self, items, text};
 use routing::gateway::{HTTP_PORT, HTTPS_PORT};
+use state::resource::SERVICES;
+use state::{Key, State};
 
-use crate::object::conditions;
+use crate::object::{conditions, record};
 use crate::{Settings, network};
 
 /// Condition type that marks a Service's address as allocated from the pool, so that a node announces it.
 pub(crate) const ASSIGNED: &str = "hactl.io/AddressFromPool";
 /// Type of the condition whose message lists the granted ports, such as `53/UDP,5432/TCP`.
 pub(crate) const GRANTED: &str = "hactl.io/PortsOnNodes";
+/// The reason of that condition if the Service has port 80 or 443 alone, instead of sharing it through the edge.
+pub(crate) const EXCLUSIVE: &str = "Exclusive";
 /// The ports of SSH, of DHCP clients and of hactl. Each node also keeps the ports on which its programs listen.
 const MACHINE_PORTS: [u16; 11] = [22, 68, 546, 6442, 6443, 6444, 6445, 8472, 10250, 10256, 51871];
 pub(crate) const FIRST_NODE_PORT: u16 = 30_000;
@@ -32,8 +36,8 @@ pub struct Port {
 }
 
 impl Port {
-    /// Returns whether the port belongs to the edge.
-    pub fn is_shared(&self) -> bool {
+    /// Returns whether the port is 80 or 443, which Ingresses and Gateways share unless one Service has it alone.
+    pub fn is_web(&self) -> bool {
         [HTTP_PORT, HTTPS_PORT].contains(&self.number)
     }
 }
@@ -90,10 +94,46 @@ pub(crate) fn desired_ports(service: &Service) -> BTreeSet<Port> {
 /// Returns the ports that the nodes serve for a Service: those that were granted, and that no edit has invalidated.
 pub fn served_ports(service: &Service) -> BTreeSet<Port> {
     let mut ports = &recorded_ports(service) & &desired_ports(service);
-    if has_source_ranges(service) {
-        ports.retain(|port| !port.is_shared());
+    if has_source_ranges(service) && !has_exclusive_web_ports(service) {
+        ports.retain(|port| !port.is_web());
     }
     ports
+}
+
+/// Returns whether port 80 or 443 of the nodes was granted to this Service alone.
+pub fn has_exclusive_web_ports(service: &Service) -> bool {
+    let condition = service.status.as_ref().and_then(|status| conditions::find(&status.conditions, GRANTED));
+    condition.is_some_and(|condition| condition.reason == EXCLUSIVE)
+}
+
+/// Iterates over the Services that have port 80 or 443 of the nodes alone. It searches all load balancers, but decodes
+/// only the likely ones.
+pub(crate) fn web_port_holders(state: &State) -> impl Iterator<Item = &Key> {
+    let holders = state.load_balancers().filter(|(_, service)| {
+        let is_likely = std::str::from_utf8(&service.body).is_ok_and(|body| body.contains(EXCLUSIVE));
+        is_likely && record::decode_or_skip::<Service>(service).is_some_and(|one| has_exclusive_web_ports(&one))
+    });
+    holders.map(|(key, _)| key)
+}
+
+/// Returns why the built-in Ingress lacks the ports of the nodes, unless it has them or has another address.
+pub(crate) fn ingress_obstacle(state: &State, settings: &Settings) -> Option<&'static str> {
+    let stored = state.get(&SERVICES.key(network::SYSTEM_NAMESPACE, network::INGRESS_SERVICE));
+    let has_address = match stored.and_then(|stored| record::decode_or_skip::<Service>(stored)) {
+        Some(service) => !network::load_balancer_ingress(&service).is_empty(),
+        // The first Ingress creates the Service.
+        None => settings.cloud.is_some() || !settings.network.load_balancer_pool.is_empty(),
+    };
+
+    if has_address {
+        None
+    } else if !settings.network.builtin_ingress_ports {
+        Some("the setting builtin-ingress-ports is off")
+    } else if web_port_holders(state).next().is_some() {
+        Some("another Service has port 80 or 443 of the nodes")
+    } else {
+        None
+    }
 }
 
 /// Returns whether the Service restricts the addresses of its clients.

@@ -22,7 +22,7 @@ use objects::ip::{DualCidr, IpFamily};
 use objects::typed::{self, items, text};
 use serde_json::Value;
 pub use settings::network::{Cidrs, DnsUpstreams, IpRanges, NetworkSettingError};
-use state::resource::INGRESS_CLASSES;
+use state::resource::{INGRESS_CLASSES, INGRESSES};
 use state::{Key, State};
 
 use crate::object::{conditions, json, private, record};
@@ -63,6 +63,12 @@ pub(crate) fn ingress_class(ingress: &Ingress) -> Option<&str> {
 pub fn is_builtin_ingress(state: &State, ingress: &Ingress) -> bool {
     let is_recorded = typed::annotation(&ingress.metadata, private::CLAIMS).is_some();
     has_builtin_class(state, ingress) && (is_recorded || !uses_alias(state, ingress))
+}
+
+/// Returns whether hactl's own proxy serves any Ingress. It may decode all of them, and skips damaged ones.
+pub(crate) fn has_builtin_ingress(state: &State) -> bool {
+    let mut ingresses = state.list(INGRESSES, None).filter_map(|(_, one)| record::decode_or_skip::<Ingress>(one));
+    ingresses.any(|ingress| is_builtin_ingress(state, &ingress))
 }
 
 /// An IngressClass that cannot be read names no controller.

@@ -57,6 +57,7 @@ pub fn cluster(settings: &control::Settings, records: DnsRecords, election_key: 
         access_log: settings.network.access_log,
         dns_records: records.targets.into_iter().map(record).collect(),
         election_key,
+        yields_ingress_ports: !settings.network.builtin_ingress_ports,
     }
 }
 
@@ -115,9 +116,11 @@ pub fn service(service: &Value, is_gateway: bool) -> pb::Service {
     let typed = if items(service, "status.conditions").is_empty() { None } else { Service::from_json(service).ok() };
     let is_from_pool = typed.as_ref().is_some_and(load_balancer::is_from_pool);
     let published = typed.as_ref().map(load_balancer::served_ports).unwrap_or_default();
+    let is_exclusive = typed.as_ref().is_some_and(load_balancer::has_exclusive_web_ports);
+    let is_shared = |port: &load_balancer::Port| port.is_web() && !is_exclusive;
     let service_port = |value: &Value| {
         let item = port(value);
-        let mut exclusive = published.iter().filter(|one| !one.is_shared());
+        let mut exclusive = published.iter().filter(|one| !is_shared(one));
         let is_published =
             exclusive.any(|one| u32::from(one.number) == item.port && one.protocol == text(value, "protocol"));
         pb::Port { is_published, ..item }
@@ -140,7 +143,7 @@ pub fn service(service: &Value, is_gateway: bool) -> pb::Service {
         foreign: entry(service, "metadata.labels", "service.kubernetes.io/service-proxy-name").is_some(),
         hides_unreachable: spec["clusterIP"] == "None" && spec["publishNotReadyAddresses"] != true,
         sharing_is_unchecked: typed.as_ref().is_some_and(is_sharing_unchecked),
-        shares_ingress_ports: builtin == pb::Builtin::Gateway && published.iter().any(load_balancer::Port::is_shared),
+        shares_ingress_ports: builtin == pb::Builtin::Gateway && published.iter().any(is_shared),
     }
 }
 

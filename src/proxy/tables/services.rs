@@ -19,6 +19,7 @@ use crate::network::{NodeNetworkConfig, gateway};
 /// Name prefix of the sets that hold the clients with session affinity to one endpoint.
 pub const AFFINITY_SET_PREFIX: &str = "clients-";
 const DNS_PORT: u32 = 53;
+const WEB_PORTS: [u32; 2] = [80, 443];
 
 /// The host ports and addresses that something else already uses, and for which Services get no rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,8 +61,15 @@ pub fn depends_on_nodes(service: &pb::Service) -> bool {
         || service.ports.iter().any(|port| port.node_port != 0 || port.is_published)
 }
 
-/// Returns whether an Ingress or a Gateway is served on the Ingress proxy's ports of the nodes.
+/// Returns whether an Ingress or a Gateway is served on the Ingress proxy's ports of the nodes. None is while a setting
+/// forbids it, or another Service has port 80 or 443.
 pub fn needs_ingress_ports(view: &NetworkState) -> bool {
+    let is_published = |port: u32| view.lookup(ServiceIndexKey::NodePort(port)).next().is_some();
+    let is_off = view.cluster().is_some_and(|cluster| cluster.yields_ingress_ports);
+    if is_off || WEB_PORTS.into_iter().any(is_published) {
+        return false;
+    }
+
     view.ingresses("").next().is_some() || view.lookup(ServiceIndexKey::IngressPorts).next().is_some()
 }
 

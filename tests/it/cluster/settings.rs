@@ -28,6 +28,7 @@ const VALUES: &[(&str, &str)] = &[
     ("audit-log-path", "DIR/audit.log"),
     ("authentication-config", AUTHENTICATION),
     ("auto-rebalance", "on"),
+    ("builtin-ingress-ports", "off"),
     ("builtin-storage-class", "off"),
     ("ca-ttl", "3000d"),
     ("certificate-grace-period", "20d"),

@@ -146,6 +146,12 @@ fn policy_for_namespace(
     NamespacePolicy::from_labels(default, |label| namespace.and_then(|namespace| namespace.header.labels.get(label)))
 }
 
+/// Returns whether the enforced level of a namespace lets its pods have host ports. `default` is the cluster's level.
+pub(crate) fn allows_host_ports(namespace: &str, default: PodSecurityLevel, state: &State) -> bool {
+    let (policy, _) = policy_for_namespace(namespace, default, state);
+    policy.enforce.level == PodSecurityLevel::Privileged
+}
+
 /// Returns whether a pod is new, or has an update that requires a new Pod Security check.
 fn is_significant_change(request: &AdmissionRequest<'_>) -> bool {
     if request.operation == AdmissionOperation::Delete {

@@ -139,7 +139,7 @@ pub(super) fn validate_external_ips(request: &AdmissionRequest<'_>, state: &Stat
     for &(protocol, number) in &ports {
         // Validation has rejected a larger number.
         let Ok(port) = u16::try_from(number).map(|number| Port { number, protocol: protocol.into() }) else { continue };
-        let users = if port.is_shared() {
+        let users = if port.is_web() {
             "Ingresses and Gateways"
         } else if load_balancer::is_reserved(port.number, request.settings) {
             "the machine itself"

@@ -11,7 +11,7 @@ use state::resource::{INGRESS_CLASSES, INGRESSES, NODES, SERVICES};
 use state::{ChangeEvent, Key, Resource, State};
 
 use crate::controllers::keys_of;
-use crate::network::load_balancer::has_node_addresses;
+use crate::network::load_balancer::{has_node_addresses, ingress_obstacle};
 use crate::network::node_addresses::{self, ServingNode};
 use crate::network::{self, INGRESS_SERVICE, SYSTEM_NAMESPACE};
 use crate::object::{query, record};
@@ -55,6 +55,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let point = |ip, hostname| IngressLoadBalancerIngress { ip, hostname, ports: None };
     let service: Service = record::decode(service)?;
     let points: Vec<_> = match network::load_balancer_ingress(&service) {
+        // The nodes' addresses would lead its visitors to another controller.
+        [] if ingress_obstacle(state, &cx.settings).is_some() => Vec::new(),
         // An Ingress without TLS may be served by more nodes than the Service lists.
         listed if listed.is_empty() || has_node_addresses(&service) => {
             let Some(addresses) = addresses_of_nodes(state, &cx.settings.master_names, &ingress, &service) else {

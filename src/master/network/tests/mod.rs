@@ -282,6 +282,20 @@ fn only_the_pods_of_the_dns_service_have_a_fallback() {
 }
 
 #[test]
+fn port_80_leads_to_the_pods_of_a_service_only_if_it_was_granted_to_it_alone() {
+    for (reason, expected) in [("Granted", false), ("Exclusive", true)] {
+        let condition = json!({
+            "type": "hactl.io/PortsOnNodes", "status": "True", "reason": reason, "message": "80/TCP",
+            "lastTransitionTime": "2020-01-01T00:00:00Z",
+        });
+        let spec = json!({"type": "LoadBalancer", "selector": {"a": "b"}, "ports": [{"port": 80, "protocol": "TCP"}]});
+        let service =
+            json!({"apiVersion": "v1", "kind": "Service", "spec": spec, "status": {"conditions": [condition]}});
+        assert_eq!(items::service(&named("a/web", service), false).ports[0].is_published, expected, "{reason}");
+    }
+}
+
+#[test]
 fn nodes_get_the_real_address_of_a_master_on_loopback() {
     let metadata = json!({"labels": {"kubernetes.io/service-name": "kubernetes"}});
     let slice = json!({"metadata": metadata, "endpoints": [{"addresses": ["10.96.0.1"]}]});

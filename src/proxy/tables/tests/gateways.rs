@@ -117,3 +117,20 @@ fn an_excluded_node_opens_only_node_ports() {
         assert_eq!(Vec::from_iter(open.map(|one| one.port)), expected);
     }
 }
+
+#[test]
+fn the_ingress_proxy_leaves_the_ports_of_the_node_for_a_setting_or_another_service() {
+    for (yields_ingress_ports, published, expected) in [(false, 8443, true), (true, 8443, false), (false, 443, false)] {
+        let mut inputs = NftablesRuleInputs::default();
+        let cluster = pb::ClusterNetwork { yields_ingress_ports, ..Default::default() };
+        let ingress = pb::Service { builtin: Builtin::Ingress.into(), ..service("10.96.0.6") };
+        let ports = vec![pb::Port { port: published, is_published: true, ..Default::default() }];
+        inputs.view.set("cluster", Some(Item::Cluster(cluster)));
+        inputs.view.set("ingress/a/site", Some(Item::Ingress(pb::RoutingModel::default())));
+        inputs.view.set("service/a/ingress", Some(Item::Service(ingress)));
+        inputs.view.set("service/a/other", Some(Item::Service(pb::Service { ports, ..service("10.96.0.5") })));
+
+        let all = services::frontends(&test_network_config(), DataplanePorts::default(), &inputs, "a/ingress");
+        assert_eq!(all.iter().any(|one| one.address.is_none()), expected, "{yields_ingress_ports} {published}");
+    }
+}

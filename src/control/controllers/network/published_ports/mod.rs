@@ -6,7 +6,8 @@
 //! addresses too while the pool has none for it.
 //!
 //! **Invariant:** a port is granted only while no other Service's condition has it. The exceptions are ports 80 and
-//! 443, which only Gateways and the Ingress Service get, and on which the edge tells them apart by host.
+//! 443, which Gateways and the Ingress Service share, and on which the edge tells them apart by host. Another Service
+//! gets these only while the edge has no claim to them, and the edge has neither while another Service has one.
 
 #[cfg(test)]
 mod tests;
@@ -24,10 +25,11 @@ use state::{ChangeEvent, Key, Record, Resource, State};
 
 use super::gateway::{gateway_of, service_key};
 use super::{ingress, load_balancer};
+use crate::admission::pod_security;
 use crate::index_cache::{IndexChange, IndexScope, PodIndex, PodIndexReader};
 use crate::network::load_balancer::{
-    GRANTED, Port, desired_ports, has_node_addresses, has_source_ranges, is_from_pool, is_reserved, recorded_ports,
-    served_ports,
+    EXCLUSIVE, GRANTED, Port, desired_ports, has_exclusive_web_ports, has_node_addresses, has_source_ranges,
+    is_from_pool, is_reserved, recorded_ports, served_ports,
 };
 use crate::network::node_addresses::{self, ServingNode};
 use crate::network::{self, gateway};
@@ -39,8 +41,8 @@ use crate::{Controller, ReconcileContext, ReconcilePlan, Settings};
 /// Maximum number of ports of one namespace, besides 80 and 443. Every node checks each of them continually.
 const MAX_NAMESPACE_PORTS: usize = 64;
 /// The remedy for a Service that asks for a port of the edge, and belongs to no Gateway.
-const EDGE_REMEDY: &str = "Publish a site with an Ingress, run another Ingress controller with host ports and a \
-                           ClusterIP Service, choose another port";
+const EDGE_REMEDY: &str = "Publish a site with an Ingress, choose another port, set builtin-ingress-ports=off for \
+                           another Ingress controller";
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
 /// The controller that publishes Services at the nodes' addresses.
@@ -61,6 +63,10 @@ enum Rejection {
     Reserved(Port),
     #[error("port {0} is reserved for Ingresses and Gateways, with plain HTTP on port 80 and TLS on port 443")]
     Edge(Port),
+    #[error("the setting builtin-ingress-ports keeps Ingresses and Gateways off port {0}")]
+    EdgeOff(Port),
+    #[error("another Service has port 80 or 443")]
+    EdgeReplaced,
     #[error("port {0} is shared, and so cannot have loadBalancerSourceRanges")]
     SourceRanges(Port),
     #[error("port {0} is in use by another Service")]
@@ -76,18 +82,25 @@ enum Rejection {
 struct Grants {
     /// The number of Services with each exclusive port.
     ports: BTreeMap<Port, usize>,
-    /// The number of exclusive ports by namespace.
+    /// The number of ports by namespace, besides 80 and 443.
     counts: BTreeMap<String, usize>,
     /// The number of grants of shared ports.
     shared: usize,
+    /// The number of exclusive grants of ports 80 and 443.
+    exclusive_web: usize,
 }
 
 impl Grants {
-    fn update(&mut self, key: &Key, ports: &BTreeSet<Port>, change: IndexChange) {
+    /// `is_exclusive` says whether the Service has its ports 80 and 443 alone.
+    fn update(&mut self, key: &Key, ports: &BTreeSet<Port>, is_exclusive: bool, change: IndexChange) {
         for port in ports {
-            change.count_if(&mut self.shared, port.is_shared());
-            if !port.is_shared() {
+            let is_shared = port.is_web() && !is_exclusive;
+            change.count_if(&mut self.shared, is_shared);
+            change.count_if(&mut self.exclusive_web, port.is_web() && is_exclusive);
+            if !is_shared {
                 change.count_in(&mut self.ports, port.clone());
+            }
+            if !port.is_web() {
                 change.count_in(&mut self.counts, key.namespace.clone());
             }
         }
@@ -100,7 +113,7 @@ impl Grants {
             return Err(Rejection::InUse(port.clone()));
         }
         let held: usize = both.iter().filter_map(|grants| grants.counts.get(&key.namespace)).sum();
-        let added = new.iter().filter(|port| !port.is_shared()).count();
+        let added = new.iter().filter(|port| !port.is_web()).count();
         if held + added > MAX_NAMESPACE_PORTS { Err(Rejection::Limit) } else { Ok(()) }
     }
 }
@@ -114,15 +127,15 @@ struct PortIndex {
 }
 
 impl PodIndex for PortIndex {
-    /// Whether new ports are granted.
-    type Inputs = bool;
+    /// Whether new ports are granted, and whether the edge may have ports 80 and 443.
+    type Inputs = (bool, bool);
     const SCOPE: IndexScope = IndexScope::ServicesAnd(gateway::GATEWAYS);
 
-    fn scan<'a>(_: &'a bool, state: &'a State, _: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
+    fn scan<'a>(_: &'a (bool, bool), state: &'a State, _: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
         state.list(SERVICES, None).collect()
     }
 
-    fn apply(&mut self, _: &bool, key: &Key, stored: &Arc<Record>, change: IndexChange) -> bool {
+    fn apply(&mut self, _: &(bool, bool), key: &Key, stored: &Arc<Record>, change: IndexChange) -> bool {
         if key.group == gateway::GROUP {
             self.unsettled.insert(service_key(key));
             return false;
@@ -132,7 +145,7 @@ impl PodIndex for PortIndex {
         if may_have_ports(stored)
             && let Some(service) = record::decode_or_skip::<Service>(stored)
         {
-            self.recorded.update(key, &recorded_ports(&service), change);
+            self.recorded.update(key, &recorded_ports(&service), has_exclusive_web_ports(&service), change);
         }
         true
     }
@@ -183,8 +196,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         return update_addresses(state, key, cx);
     }
     let reader = PodIndexReader::new(state, key, cx);
-    let enabled = is_enabled(&cx.settings);
-    reader.read::<PortIndex, _>(enabled, |index, _| grant(state, index, cx))
+    let inputs = (is_enabled(&cx.settings), cx.settings.network.builtin_ingress_ports);
+    reader.read::<PortIndex, _>(inputs, |index, _| grant(state, index, cx))
 }
 
 fn grant(state: &State, index: &mut PortIndex, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -205,17 +218,33 @@ fn grant(state: &State, index: &mut PortIndex, cx: &mut ReconcileContext) -> Res
         }
         let mut service = record::read::<Service>(current)?;
         let mut ports = served_ports(&service);
+        let was_exclusive = has_exclusive_web_ports(&service);
+        if !was_exclusive && !cx.settings.network.builtin_ingress_ports {
+            ports.retain(|port| !port.is_web());
+        }
         let misused = misused_ports(state, key);
         if let Some(misused) = &misused {
             ports.retain(|port| !misused.contains(&port.number));
         }
+
+        let mut is_exclusive = was_exclusive && ports.iter().any(Port::is_web);
         let new = &desired_ports(&service) - &ports;
         let needs_ports = !new.is_empty() && is_enabled(&cx.settings) && !is_from_pool(&service);
         if needs_ports {
-            let may_share = |port: &Port| {
-                *key == ingress_service || misused.as_ref().is_some_and(|all| !all.contains(&port.number))
-            };
-            let allowed = new.iter().try_for_each(|port| check_port(port, &service, may_share(port), &cx.settings));
+            let is_edge = *key == ingress_service || misused.is_some();
+            let grants = [&index.recorded, &planned];
+            let allowed = new.iter().try_for_each(|port| {
+                check_port(port, &service, &cx.settings)?;
+                if !port.is_web() {
+                    Ok(())
+                } else if is_edge {
+                    check_shared_port(port, &service, misused.as_deref().unwrap_or_default(), grants, &cx.settings)
+                } else if was_exclusive || may_replace_edge(state, &key.namespace, grants, &cx.settings) {
+                    Ok(())
+                } else {
+                    Err(Rejection::Edge(port.clone()))
+                }
+            });
             if let Err(reason) = allowed.and_then(|()| index.recorded.check(&planned, key, &new)) {
                 let lacks_gateway = matches!(reason, Rejection::Edge(_)) && misused.is_none();
                 let remedy = if lacks_gateway { EDGE_REMEDY } else { "Change that" };
@@ -225,12 +254,14 @@ fn grant(state: &State, index: &mut PortIndex, cx: &mut ReconcileContext) -> Res
                 );
                 plan.writes.extend(event::warn_once(state, service.raw(), load_balancer::FAILED, &message, cx));
             } else {
-                planned.update(key, &new, IndexChange::Add);
+                is_exclusive |= !is_edge && new.iter().any(Port::is_web);
+                planned.update(key, &new, is_exclusive, IndexChange::Add);
                 ports.extend(new);
             }
         }
-        if ports != recorded_ports(&service) {
-            record_ports(service.edit(), &ports, cx);
+
+        if ports != recorded_ports(&service) || is_exclusive != was_exclusive {
+            record_ports(service.edit(), &ports, is_exclusive, cx);
         } else if !needs_ports {
             index.unsettled.remove(key);
         }
@@ -255,23 +286,55 @@ fn misused_ports(state: &State, service: &Key) -> Option<Vec<u16>> {
     Some(misused)
 }
 
-fn check_port(port: &Port, service: &Service, may_share: bool, settings: &Settings) -> Result<(), Rejection> {
+fn check_port(port: &Port, service: &Service, settings: &Settings) -> Result<(), Rejection> {
     if load_balancer::requests_address(service) {
         Err(Rejection::Address)
     } else if port.protocol == "SCTP" {
         Err(Rejection::Sctp)
     } else if is_reserved(port.number, settings) {
         Err(Rejection::Reserved(port.clone()))
-    } else if port.is_shared() && !may_share {
+    } else {
+        Ok(())
+    }
+}
+
+/// Checks that the Ingress Service, or that of a Gateway with these [`misused_ports`], can share port 80 or 443.
+fn check_shared_port(
+    port: &Port,
+    service: &Service,
+    misused: &[u16],
+    grants: [&Grants; 2],
+    settings: &Settings,
+) -> Result<(), Rejection> {
+    if !settings.network.builtin_ingress_ports {
+        Err(Rejection::EdgeOff(port.clone()))
+    } else if grants.iter().any(|grants| grants.exclusive_web > 0) {
+        Err(Rejection::EdgeReplaced)
+    } else if misused.contains(&port.number) {
         Err(Rejection::Edge(port.clone()))
-    } else if port.is_shared() && has_source_ranges(service) {
+    } else if has_source_ranges(service) {
         Err(Rejection::SourceRanges(port.clone()))
     } else {
         Ok(())
     }
 }
 
-fn record_ports(service: &mut Service, ports: &BTreeSet<Port>, cx: &ReconcileContext) {
+/// Returns whether a Service of `namespace` may have port 80 or 443 alone.
+///
+/// Unless the setting releases them, the edge must be unused, and the namespace able to take them as host ports anyway.
+fn may_replace_edge(state: &State, namespace: &str, grants: [&Grants; 2], settings: &Settings) -> bool {
+    if !settings.network.builtin_ingress_ports {
+        return true;
+    }
+    if state.get(&ingress::service_key()).is_some() || grants.iter().any(|grants| grants.shared > 0) {
+        return false;
+    }
+
+    pod_security::allows_host_ports(namespace, settings.pod_security_enforce, state)
+        && !network::has_builtin_ingress(state)
+}
+
+fn record_ports(service: &mut Service, ports: &BTreeSet<Port>, is_exclusive: bool, cx: &ReconcileContext) {
     if ports.is_empty() && has_node_addresses(service) {
         return network::clear_load_balancer_status(service, GRANTED);
     }
@@ -280,8 +343,8 @@ fn record_ports(service: &mut Service, ports: &BTreeSet<Port>, cx: &ReconcileCon
         return conditions::remove(all, GRANTED);
     }
     let message = Vec::from_iter(ports.iter().map(ToString::to_string)).join(",");
-    let granted =
-        StatusConditionFields { kind: GRANTED, status: ConditionStatus::True, reason: "Granted", message: &message };
+    let reason = if is_exclusive { EXCLUSIVE } else { "Granted" };
+    let granted = StatusConditionFields { kind: GRANTED, status: ConditionStatus::True, reason, message: &message };
     conditions::set(all, &granted, cx.now);
 }
 
@@ -333,7 +396,7 @@ fn serving_addresses(
         return Ok(node_addresses::select(state, masters, nodes.filter(has_ports), &families));
     }
 
-    let is_site = ports.iter().any(Port::is_shared);
+    let is_site = ports.iter().any(Port::is_web) && !has_exclusive_web_ports(service);
     let has_tls = ports.iter().any(|port| port.number == HTTPS_PORT);
     let nodes = node_addresses::serving(state).filter(|node| !is_site || node.serves_site(has_tls));
     Ok(node_addresses::select(state, masters, nodes.filter(has_ports), &families))

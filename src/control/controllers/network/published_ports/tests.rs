@@ -2,6 +2,7 @@
 
 use objects::typed::TypedJson as _;
 use serde_json::{Value, json};
+use settings::PodSecurityLevel;
 use state::resource::{ENDPOINT_SLICES, SERVICES};
 
 use super::*;
@@ -35,6 +36,14 @@ fn create(world: &mut ControllerTestHarness, name: &str, numbers: &[u16]) -> Key
     key
 }
 
+fn create_site(world: &mut ControllerTestHarness) -> Key {
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let spec = json!({"ingressClassName": "hactl", "defaultBackend": backend});
+    let key = world.create(state::resource::INGRESSES, named("site", spec));
+    world.settle();
+    key
+}
+
 fn ports(world: &ControllerTestHarness, key: &Key) -> Vec<u16> {
     served_ports(&Service::from_json(&world.object(key)).expect("a Service")).iter().map(|port| port.number).collect()
 }
@@ -46,6 +55,7 @@ fn addresses(world: &ControllerTestHarness, key: &Key) -> Vec<Value> {
 #[test]
 fn a_service_with_a_reserved_port_or_too_many_stays_pending() {
     let mut world = world();
+    world.settings.pod_security_enforce = PodSecurityLevel::Baseline;
     let reserved = [22, 80, 443, 6443, 6444, 10250, 30080].map(|port| vec![port, 5432]);
     for numbers in reserved.into_iter().chain([Vec::from_iter(1000..1065)]) {
         let key = create(&mut world, &format!("port-{}", numbers[0]), &numbers);
@@ -55,12 +65,53 @@ fn a_service_with_a_reserved_port_or_too_many_stays_pending() {
 }
 
 #[test]
-fn only_a_service_on_a_port_of_the_edge_is_advised_to_use_host_ports() {
+fn only_a_service_on_a_port_of_the_edge_is_advised_to_release_it() {
     let mut world = world();
+    create_site(&mut world);
     for (name, port, expected) in [("controller", 443, true), ("ssh", 22, false)] {
         create(&mut world, name, &[port]);
         let events = world.events_about(name);
-        assert_eq!(events.iter().any(|(_, message)| message.contains("host ports")), expected, "{events:?}");
+        assert_eq!(events.iter().any(|(_, message)| message.contains("builtin-ingress-ports")), expected, "{events:?}");
+    }
+}
+
+#[test]
+fn a_service_keeps_the_ports_of_an_unused_edge_until_it_is_deleted() {
+    let mut world = world();
+    let controller = create(&mut world, "controller", &[443]);
+    let rival = create(&mut world, "rival", &[443]);
+    let site = create_site(&mut world);
+    world.change(&controller, "spec.loadBalancerSourceRanges", json!(["192.0.2.0/24"]));
+    world.settle_and_verify();
+    assert_eq!(ports(&world, &controller), [443]);
+    assert_eq!(addresses(&world, &controller), BOTH);
+    for key in [&rival, &ingress::service_key(), &site] {
+        assert!(addresses(&world, key).is_empty(), "{key}");
+    }
+
+    world.remove(&controller);
+    world.settle_and_verify();
+    assert_eq!(addresses(&world, &site), BOTH);
+    assert!(ports(&world, &rival).is_empty());
+}
+
+#[test]
+fn only_the_setting_takes_the_ports_from_an_edge_that_is_in_use() {
+    let mut world = world();
+    let site = create_site(&mut world);
+    let controller = create(&mut world, "controller", &[80, 443]);
+    world.remove(&ingress::service_key());
+    world.settle_and_verify();
+    assert!(ports(&world, &controller).is_empty());
+    assert_eq!(addresses(&world, &site), BOTH);
+
+    for is_on in [false, true] {
+        world.settings.network.builtin_ingress_ports = is_on;
+        world.become_leader();
+        world.settle_and_verify();
+        assert_eq!(ports(&world, &controller), [80, 443], "{is_on}");
+        assert!(ports(&world, &ingress::service_key()).is_empty(), "{is_on}");
+        assert!(addresses(&world, &site).is_empty(), "{is_on}");
     }
 }
 
@@ -97,9 +148,7 @@ fn the_status_follows_the_public_addresses_of_ready_nodes() {
 fn no_status_keeps_the_address_of_an_excluded_node() {
     let mut world = world();
     let service = create(&mut world, "db", &[5432]);
-    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
-    let spec = json!({"ingressClassName": "hactl", "defaultBackend": backend});
-    let site = world.create(state::resource::INGRESSES, named("site", spec));
+    let site = create_site(&mut world);
 
     for (node, expected) in [("node-3", &BOTH[..]), ("node-1", &BOTH[1..]), ("node-2", &[])] {
         world.edit(&Key::node(node), |node| node["metadata"]["labels"][node_addresses::EXCLUDED_LABEL] = "".into());
