@@ -196,6 +196,10 @@ codes! {
         ReplicasNotSpread: Notice,
         /// A Service keeps an address that `load-balancer-pool` or `external-ips` no longer contains.
         AddressRetained: Notice,
+        /// Something that an operator has installed serves instead of a built-in part.
+        BuiltinReplaced: Notice,
+        /// A built-in part serves, because its replacement does not.
+        BuiltinFallback: Notice,
         /// One of the checks of the status has failed or timed out.
         StatusIncomplete: Warning,
         /// A newer build or another program has reported a problem that this build does not know.

@@ -9,6 +9,7 @@
 //! charged to a budget.
 
 mod budget;
+mod builtin;
 mod certificates;
 mod findings;
 mod first_seen;
@@ -36,6 +37,7 @@ use state::resource::{AUTOSCALERS, CLAIMS, EVENTS, PODS, STORAGE_CLASSES};
 use state::{Key, Record, Resource, Revision, State};
 
 use self::budget::Budget;
+pub use self::builtin::replacements;
 pub use self::certificates::Certificate;
 pub use self::findings::{
     Finding, FullMessages, SITE_NOTICES, blocks_new_pods, full_messages, problems, site_notices, supersedes,

@@ -258,6 +258,7 @@ impl Reporter {
             problems.extend(crate::quarantine::problems(&state));
             problems.extend(sessions::rollback::problem(&state, epoch));
             problems.extend(control::aggregation::availability::problems(&state));
+            problems.extend(control::diagnosis::replacements(&state, &settings));
             (nodes, problems)
         });
         let checked = task::catch_panic("status", "objects", check).await;
