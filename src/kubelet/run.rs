@@ -271,6 +271,8 @@ impl Kubelet {
         }
         tasks.essential("node-status", reporter.run());
 
+        let leases = workers.leases.clone();
+        tasks.restarting("lease-revocations", move || leases.clone().follow_revocations());
         if self.machine.can_fence_nfs {
             let leases = workers.leases.clone();
             tasks.restarting("nfs-fence", move || leases.clone().back_up_guard());

@@ -7,6 +7,9 @@
 //! kubelet ─ renames ─▶ /run/hactl/<node>-<boot>/deadlines ◀─ reads ─ guard ─ signals ─▶ the containers' processes
 //! ```
 //!
+//! The extension of a lease covers the absence of hactl, but not that of the network. If the masters' machines do not
+//! respond for as long as an ordinary lease lasts, the guard revokes it, and tells the kubelet in a second file.
+//!
 //! The guard starts with the first lease and exits after the last. It reads a file rather than a socket, so that either
 //! side may die or freeze without blocking the other. **Invariant:** the sandbox is killed too, so that a container
 //! which a slow runtime starts after the deadline has no network to join, and fails.
@@ -23,10 +26,12 @@ use std::time::Duration;
 
 use nix::sys::signal::{SigHandler, Signal, signal};
 use nix::time::ClockId;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::fencing::contact::ContactMonitor;
 use crate::fencing::nfs::{NfsFence, Superblock};
 use crate::host::{Host, LinuxHost};
 use crate::runtime::hollow::HollowRuntime;
@@ -38,7 +43,11 @@ const RUNTIME_DIR: &str = "/run/hactl";
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The file that a running guard keeps locked. Its number changes when the deadlines get a field that must be enforced,
 /// so that an upgraded kubelet starts its own guard beside the running one.
-const LOCK_FILE: &str = "lock-2";
+const LOCK_FILE: &str = "lock-3";
+/// The file with the [`LeaseDeadlines`], which only the kubelet writes.
+const DEADLINES_FILE: &str = "deadlines";
+/// The file with the [`Revocations`], which only the guard writes.
+const REVOCATIONS_FILE: &str = "revocations";
 
 /// The fencing lease of one pod, as the guard enforces it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +64,12 @@ pub struct FencingLeaseDeadline {
     pub termination_grace: Duration,
     /// Whether `until` includes the extension for a planned restart.
     pub extended: bool,
+    /// How long the lease lasts without an extension. Zero if it was never renewed.
+    pub duration: Duration,
+    /// When the last renewal was requested, on the guard's clock.
+    pub renewed_at: Duration,
+    /// The masters' API addresses at the last renewal, as `host:port`.
+    pub masters: Vec<String>,
     /// Whether the pod has NFS or CSI mounts.
     pub has_mounts: bool,
     /// Whether an earlier lease has expired while the pod had these mounts.
@@ -80,6 +95,46 @@ impl FencingLeaseDeadline {
     /// Returns whether the pod's mounts have outlived a lease.
     pub fn has_stale_mounts(&self, now: Duration) -> bool {
         self.has_mounts && (self.lapsed || self.until <= now)
+    }
+
+    /// Makes an extended lease an ordinary one that expires at `until`.
+    pub(super) fn end_extension(&mut self, until: Duration) {
+        self.until = until;
+        self.extended = false;
+    }
+
+    /// Returns the revocation of the extension, if a lease from the last `contact` with the masters would end now.
+    fn revocation(&self, contact: Duration, now: Duration) -> Option<Revocation> {
+        if !self.extended || self.duration.is_zero() {
+            return None;
+        }
+        let until = contact.max(self.renewed_at).saturating_add(self.duration);
+        if until >= self.until || now < until.saturating_sub(self.termination_grace) {
+            return None;
+        }
+        Some(Revocation { extended_until: self.until, until })
+    }
+}
+
+/// The early end of an extended lease on a machine that is cut off.
+#[derive(Serialize, Deserialize)]
+struct Revocation {
+    /// The deadline that is revoked. A later extension has another, and is not affected.
+    extended_until: Duration,
+    /// The deadline that replaces it.
+    until: Duration,
+}
+
+/// Revocations by pod UID.
+type Revocations = BTreeMap<String, Revocation>;
+
+fn apply_revocations(revocations: &Revocations, deadlines: &mut LeaseDeadlines) {
+    for (uid, revocation) in revocations {
+        if let Some(pod) = deadlines.get_mut(uid)
+            && pod.until == revocation.extended_until
+        {
+            pod.end_extension(revocation.until);
+        }
     }
 }
 
@@ -124,7 +179,7 @@ pub type LeaseDeadlines = BTreeMap<String, FencingLeaseDeadline>;
 pub trait FencingGuard: Send + Sync + 'static {
     /// Returns the time on a monotonic clock that keeps running while the machine is suspended.
     fn now(&self) -> Duration;
-    /// Returns the deadlines that were last stored since the machine booted.
+    /// Returns the deadlines that were last stored since the machine booted, without revoked extensions.
     fn load_deadlines(&self) -> LeaseDeadlines;
     /// Returns whether the guard is able to kill this running container. May block.
     fn can_kill(&self, id: &str) -> bool;
@@ -158,8 +213,42 @@ impl GuardProcess {
         let _ = fs::remove_dir_all(&self.dir);
     }
 
+    fn read_file<T: DeserializeOwned>(&self, name: &str) -> io::Result<T> {
+        Ok(serde_json::from_slice(&fs::read(self.dir.join(name))?)?)
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "the file is valid for one boot")]
+    fn replace_file(&self, name: &str, content: &impl Serialize) -> io::Result<()> {
+        let draft = self.dir.join(format!("{name}.draft"));
+        fs::write(&draft, serde_json::to_vec(content)?)?;
+        fs::rename(draft, self.dir.join(name))
+    }
+
     fn read(&self) -> io::Result<LeaseDeadlines> {
-        Ok(serde_json::from_slice(&fs::read(self.dir.join("deadlines"))?)?)
+        let mut deadlines: LeaseDeadlines = self.read_file(DEADLINES_FILE)?;
+        apply_revocations(&self.revocations(), &mut deadlines);
+        Ok(deadlines)
+    }
+
+    fn revocations(&self) -> Revocations {
+        // The file is missing until the first revocation.
+        self.read_file(REVOCATIONS_FILE).unwrap_or_default()
+    }
+
+    /// Revokes the extensions that the last `contact` with the masters no longer covers.
+    fn revoke_extensions(&self, deadlines: &mut LeaseDeadlines, contact: Duration, now: Duration) {
+        let due = deadlines.iter().filter_map(|(uid, pod)| Some((uid.clone(), pod.revocation(contact, now)?)));
+        let mut due = Revocations::from_iter(due);
+        if due.is_empty() {
+            return;
+        }
+        apply_revocations(&due, deadlines);
+
+        let mut all = self.revocations();
+        all.retain(|uid, _| deadlines.contains_key(uid));
+        all.append(&mut due);
+        // After a failure, the next round finds the same revocations.
+        let _ = self.replace_file(REVOCATIONS_FILE, &all);
     }
 
     /// Tries to take the guard's lock file. Returns `None` if a guard process is running.
@@ -209,12 +298,21 @@ impl GuardProcess {
         let mut done = LeaseDeadlines::new();
         let mut terminations = PendingContainerKills::default();
         let mut flushes = BTreeMap::new();
+        let mut monitor = ContactMonitor::default();
         let nfs = NfsFence::new(self.dir.clone());
         loop {
             // Read the clock before the file, so that a lease that was renewed in time is never treated as expired.
             let now = self.now();
             // If the file is unreadable, the previous deadlines stay in force.
             deadlines = self.read().unwrap_or(deadlines);
+
+            let is_extended = deadlines.values().any(|pod| pod.extended && pod.until > now);
+            if let Some(newest) = deadlines.values().max_by_key(|pod| pod.renewed_at)
+                && let Some(contact) = monitor.poll(&newest.masters, is_extended, now)
+            {
+                self.revoke_extensions(&mut deadlines, contact, now);
+            }
+
             done.retain(|uid, known| deadlines.get(uid) == Some(known));
             let past = deadlines.iter().filter(|(uid, pod)| pod.until <= now && !done.contains_key(*uid));
             let past: LeaseDeadlines = past.map(|(uid, pod)| (uid.clone(), pod.clone())).collect();
@@ -262,12 +360,10 @@ impl FencingGuard for GuardProcess {
         self.read().unwrap_or_default()
     }
 
-    #[expect(clippy::disallowed_methods, reason = "the file is valid for one boot, and the guard outlives the kubelet")]
+    #[expect(clippy::disallowed_methods, reason = "the guard outlives the kubelet")]
     fn store_deadlines(&self, deadlines: &LeaseDeadlines) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
-        let draft = self.dir.join("draft");
-        fs::write(&draft, serde_json::to_vec(deadlines)?)?;
-        fs::rename(draft, self.dir.join("deadlines"))?;
+        self.replace_file(DEADLINES_FILE, deadlines)?;
         let Some(lock) = self.lock()? else { return Ok(()) };
         // Run the current executable, even if an upgrade has replaced its file. The child inherits the lock, so it
         // holds it from the start.
@@ -377,6 +473,44 @@ mod tests {
         assert!(terminations.begin(&lease_until(20), seconds(9)).is_empty());
         assert!(terminations.take_overdue(seconds(9)).is_empty());
         assert_eq!(terminations.take_overdue(seconds(10)), ["app"]);
+    }
+
+    #[test]
+    fn an_extension_is_revoked_when_the_masters_have_been_unreachable_for_one_lease() {
+        let seconds = Duration::from_secs;
+        let lease = |extended, duration, until| {
+            let pod = FencingLeaseDeadline {
+                until: seconds(until),
+                extended,
+                duration: seconds(duration),
+                renewed_at: seconds(10),
+                termination_grace: seconds(1),
+                ..Default::default()
+            };
+            LeaseDeadlines::from([("pod".into(), pod)])
+        };
+        // The lease, the last contact, the time, and the lease that is in force afterwards.
+        for (mut deadlines, contact, now, expected) in [
+            (lease(true, 5, 135), 0, 13, lease(true, 5, 135)),
+            (lease(true, 5, 135), 0, 14, lease(false, 5, 15)),
+            (lease(true, 5, 135), 50, 53, lease(true, 5, 135)),
+            (lease(true, 5, 135), 50, 54, lease(false, 5, 55)),
+            (lease(true, 60, 190), 50, 54, lease(true, 60, 190)),
+            (lease(true, 5, 135), 133, 140, lease(true, 5, 135)),
+            (lease(true, 0, 135), 50, 54, lease(true, 0, 135)),
+            (lease(false, 5, 135), 50, 54, lease(false, 5, 135)),
+        ] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let guard = GuardProcess { dir: dir.path().to_owned() };
+            guard.replace_file(DEADLINES_FILE, &deadlines).expect("written");
+            guard.revoke_extensions(&mut deadlines, seconds(contact), seconds(now));
+            assert_eq!(deadlines, expected, "at {now} s");
+            assert_eq!(guard.load_deadlines(), expected, "the kubelet learns of it");
+
+            let later = lease(true, 5, 200);
+            guard.replace_file(DEADLINES_FILE, &later).expect("written");
+            assert_eq!(guard.load_deadlines(), later);
+        }
     }
 
     #[test]

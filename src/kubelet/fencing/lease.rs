@@ -64,6 +64,8 @@ pub struct FencingLeaseManager {
     /// The lease deadlines that the guard has recorded.
     deadlines: watch::Sender<LeaseDeadlines>,
     update_lock: Mutex<()>,
+    /// The masters' API addresses, which each renewal passes to the guard.
+    masters: parking_lot::Mutex<Vec<String>>,
     /// The UIDs of the pods with a late renewal that their workers have not seen yet.
     late_renewals: parking_lot::Mutex<BTreeSet<String>>,
     /// Notified when a pod needs its first fencing lease.
@@ -82,6 +84,7 @@ impl FencingLeaseManager {
             nfs: guard.nfs_fence(),
             guard,
             update_lock: Mutex::default(),
+            masters: Default::default(),
             late_renewals: Default::default(),
             requested: Notify::new(),
             fenced: Notify::new(),
@@ -109,10 +112,9 @@ impl FencingLeaseManager {
         self.deadlines.borrow().values().any(|pod| pod.extended && pod.until > self.now())
     }
 
-    /// Returns whether an ordinary renewal, requested at `requested_at`, would shorten the pod's extended lease.
-    pub fn would_shorten(&self, requested_at: Duration, pod: &pb::PodGrant) -> bool {
-        let until = requested_at.saturating_add(Duration::from_secs(pod.seconds));
-        self.deadlines.borrow().get(&pod.uid).is_some_and(|held| held.extended && held.until > until)
+    /// Sets the API addresses (`host:port`) of all masters. An extension lasts while a majority of them is reachable.
+    pub fn set_masters(&self, addresses: Vec<String>) {
+        *self.masters.lock() = addresses;
     }
 
     /// Returns whether the pod is registered with the guard.
@@ -270,6 +272,51 @@ impl FencingLeaseManager {
         .await
     }
 
+    /// Ends the extensions that the guard has revoked, so that their pods wait for a new lease. Never returns.
+    pub async fn follow_revocations(self: Arc<Self>) {
+        let mut changes = self.deadlines.subscribe();
+        let mut was_failing = false;
+        loop {
+            if !self.any_extended() {
+                // The sender lives as long as `self`.
+                let _ = changes.changed().await;
+                continue;
+            }
+            let result = self.adopt_revocations().await;
+            if !was_failing && let Err(error) = &result {
+                tracing::error!(%error, "failed to end the extension of a fencing lease");
+            }
+            was_failing = result.is_err();
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn adopt_revocations(&self) -> Result<(), FencingLeaseError> {
+        let _turn = self.update_lock.lock().await;
+        let guard = self.guard.clone();
+        let loaded = blocking::call(move || guard.load_deadlines()).await;
+        let enforced = loaded.map_err(io::Error::other).map_err(FencingLeaseError::Guard)?;
+
+        let mut all = self.deadlines.borrow().clone();
+        let mut revoked = Vec::new();
+        for (uid, held) in &mut all {
+            if let Some(pod) = enforced.get(uid)
+                && held.extended
+                && !pod.extended
+            {
+                held.end_extension(pod.until);
+                revoked.push(uid.clone());
+            }
+        }
+        if revoked.is_empty() {
+            return Ok(());
+        }
+
+        self.store(all).await?;
+        tracing::warn!(pods = ?revoked, "the masters are unreachable; the guard has revoked extended fencing leases");
+        Ok(())
+    }
+
     /// Fences NFS mounts if the guard is dead or frozen. A pod's worker cannot, because it may be waiting for the same
     /// server. Never returns.
     pub async fn back_up_guard(self: Arc<Self>) {
@@ -328,12 +375,39 @@ impl FencingLeaseManager {
         pods: &[pb::PodGrant],
         extension: Duration,
     ) -> Result<(), FencingLeaseError> {
+        self.apply_renewal(requested_at, pods, extension, false).await
+    }
+
+    /// Applies a renewal response without an extension, but shortens no extended lease.
+    pub async fn renew_keeping_extensions(
+        &self,
+        requested_at: Duration,
+        pods: &[pb::PodGrant],
+    ) -> Result<(), FencingLeaseError> {
+        self.apply_renewal(requested_at, pods, Duration::ZERO, true).await
+    }
+
+    async fn apply_renewal(
+        &self,
+        requested_at: Duration,
+        pods: &[pb::PodGrant],
+        extension: Duration,
+        keeps_extensions: bool,
+    ) -> Result<(), FencingLeaseError> {
+        let masters = self.masters.lock().clone();
         let mut stop_times = Vec::new();
         self.change(|all| {
             for pod in pods {
                 if let Some(held) = all.get_mut(&pod.uid) {
                     let duration = Duration::from_secs(pod.seconds);
+                    held.duration = duration;
+                    held.renewed_at = held.renewed_at.max(requested_at);
+                    held.masters.clone_from(&masters);
+
                     let mut until = requested_at.saturating_add(duration).saturating_add(extension);
+                    if keeps_extensions && held.extended && held.until > until {
+                        continue;
+                    }
                     if held.is_releasing {
                         until = until.min(held.until);
                     }
@@ -445,16 +519,46 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_ordinary_renewal_shortens_an_extended_lease_only_until_the_extension_runs_out() {
-        let guard = HollowGuard::start(Arc::new(HollowRuntime::new("c", "n")));
-        let leases = FencingLeaseManager::new(Arc::new(guard));
+    async fn an_extension_is_kept_only_on_request_and_until_it_runs_out() {
         let seconds = Duration::from_secs;
         let grant = [pb::PodGrant { uid: "pod".into(), seconds: 10 }];
-        leases.register_pod("pod", &[]).await.expect("registered");
-        leases.renew(seconds(0), &grant, seconds(120)).await.expect("extended");
-        assert!(leases.would_shorten(seconds(5), &grant[0]));
-        assert!(!leases.would_shorten(seconds(120), &grant[0]));
-        leases.renew(seconds(5), &grant, Duration::ZERO).await.expect("shortened");
-        assert!(!leases.any_extended() && !leases.would_shorten(seconds(0), &grant[0]));
+        for (keeps, requested_at, until, is_extended) in
+            [(false, 5, 15, false), (true, 5, 130, true), (true, 125, 135, false)]
+        {
+            let guard = Arc::new(HollowGuard::start(Arc::new(HollowRuntime::new("c", "n"))));
+            let leases = FencingLeaseManager::new(guard.clone());
+            leases.register_pod("pod", &[]).await.expect("registered");
+            leases.renew(seconds(0), &grant, seconds(120)).await.expect("extended");
+            leases.set_masters(vec!["master:6443".to_owned()]);
+            if keeps {
+                leases.renew_keeping_extensions(seconds(requested_at), &grant).await.expect("renewed");
+            } else {
+                leases.renew(seconds(requested_at), &grant, Duration::ZERO).await.expect("renewed");
+            }
+
+            let deadlines = guard.load_deadlines();
+            let held = &deadlines["pod"];
+            assert_eq!((held.until, held.extended), (seconds(until), is_extended));
+            assert_eq!((held.renewed_at, held.duration), (seconds(requested_at), seconds(10)));
+            assert_eq!(held.masters, ["master:6443"]);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_extension_that_the_guard_has_revoked_ends_for_the_kubelet_too() {
+        let guard = Arc::new(HollowGuard::start(Arc::new(HollowRuntime::new("c", "n"))));
+        let leases = Arc::new(FencingLeaseManager::new(guard.clone()));
+        let grants = ["revoked", "kept"].map(|uid| pb::PodGrant { uid: uid.into(), seconds: 10 });
+        for grant in &grants {
+            leases.register_pod(&grant.uid, &[]).await.expect("registered");
+        }
+        leases.renew(leases.now(), &grants, Duration::from_secs(120)).await.expect("extended");
+        let mut enforced = guard.load_deadlines();
+        enforced.get_mut("revoked").expect("a lease").end_extension(Duration::from_secs(10));
+        guard.store_deadlines(&enforced).expect("stored");
+
+        tokio::time::timeout(Duration::from_secs(11), leases.clone().follow_revocations()).await.expect_err("endless");
+        assert_eq!(leases.until_expiry("revoked"), None);
+        assert!(leases.until_expiry("kept").is_some());
     }
 }

@@ -1,5 +1,6 @@
 //! Fencing leases for at-most-once pods, and the guard process that enforces them.
 
+mod contact;
 pub mod guard;
 pub(crate) mod lease;
 pub(crate) mod lease_timeout;

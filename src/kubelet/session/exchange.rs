@@ -366,13 +366,14 @@ impl<'a> Exchange<'a> {
         leases.timeout.renewed(leases.now().saturating_sub(requested_at));
 
         let extension = Duration::from_secs(grant.extension_seconds);
-        let mut pods = grant.pods;
-        if extension.is_zero() && restart.keeps_extended_leases() {
+        let result = if extension.is_zero() && restart.keeps_extended_leases() {
             // This is as safe as a lost renewal: the heartbeats keep the restart recorded on the Node.
-            pods.retain(|pod| !leases.would_shorten(requested_at, pod));
-        }
+            leases.renew_keeping_extensions(requested_at, &grant.pods).await
+        } else {
+            leases.renew(requested_at, &grant.pods, extension).await
+        };
 
-        match leases.renew(requested_at, &pods, extension).await {
+        match result {
             Err(reason) => tracing::error!(%reason, "failed to renew fencing leases"),
             Ok(()) if !extension.is_zero() => restart.acknowledged.cancel(),
             Ok(()) => {}
@@ -399,6 +400,7 @@ impl<'a> Exchange<'a> {
 
     fn on_masters(&self, addresses: Vec<String>) {
         if !addresses.is_empty() {
+            self.session.leases.set_masters(addresses.clone());
             self.session.store.update_checkpoint(|checkpoint, _| checkpoint.masters = addresses);
             self.session.update_addresses();
         }

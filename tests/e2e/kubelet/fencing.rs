@@ -104,4 +104,19 @@ fn a_fenced_pod_never_runs_twice_at_once() {
     runs_on("a");
     assert_eq!(kubectl.sh("ordinary", "echo there"), "there");
     assert_eq!(kubectl.get("pod/ordinary", "{.status.containerStatuses[0].restartCount}"), "0");
+
+    // The extension for a restart covers the absence of hactl on both machines, but not that of the network.
+    a.signal(ProcessSignal::Terminate).expect("signalled");
+    assert!(a.wait_for_hactl_exit());
+    master.kill_hactl();
+    let stopped = Instant::now();
+    eventually_promptly("the lease would have expired", || {
+        assert!(holders.try_lock().is_err(), "the pod has stopped");
+        (stopped.elapsed() > Duration::from_secs(10)).then_some(()).ok_or("not yet")
+    });
+    a.inject(Fault::LinkDown).expect("injected");
+    let cut = Instant::now();
+    eventually_promptly("the guard has stopped it", || holders.try_lock());
+    assert!(cut.elapsed() < Duration::from_secs(12), "a lease of 8 s ended after {:?}", cut.elapsed());
+    a.heal(Fault::LinkDown).expect("healed");
 }
