@@ -245,6 +245,27 @@ impl ControllerTestHarness {
         key
     }
 
+    /// Creates a pod as the operator of `owner` would, with the owner's name and `spec.nodeName`, and settles.
+    pub fn create_bound_pod(&mut self, owner: &Key, node: &str) -> Key {
+        let object = self.object(owner);
+        let reference = json!({
+            "apiVersion": object["apiVersion"], "kind": object["kind"], "name": owner.name,
+            "uid": object["metadata"]["uid"], "controller": true,
+        });
+        let bound = pod(&owner.name, json!({"nodeName": node}));
+        let key = self.create(PODS, with(bound, "metadata.ownerReferences", json!([reference])));
+        self.settle();
+
+        let entry = json!({
+            "manager": "operator", "operation": "Update", "apiVersion": "v1", "time": "2026-01-01T00:00:00Z",
+            "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {"f:nodeName": {}}},
+        });
+        let managed = with(self.object(&key), "metadata.managedFields", json!([entry]));
+        self.put(&managed, &key);
+        self.settle();
+        key
+    }
+
     /// Changes an object as a client's PUT would.
     pub fn edit(&mut self, key: &Key, change: impl FnOnce(&mut Value)) {
         let kinds = self.services.kind_registry.kinds(&self.state);

@@ -6,13 +6,22 @@ use k8s_openapi::api::core::v1::{
 };
 use objects::typed::{DecodeError, TypedJson, items};
 use serde_json::Value;
-use state::StringMap;
+use state::{Record, State, StringMap};
+
+use crate::object::header::PodHeader;
+use crate::object::{query, record};
 
 /// The well-known Node label for the availability zone.
 pub const ZONE: &str = "topology.kubernetes.io/zone";
 /// The fields of a pod spec that constrain its placement, apart from its resource requests and volumes.
 pub(crate) const SCHEDULING_FIELDS: [&str; 6] =
     ["nodeSelector", "affinity", "tolerations", "topologySpreadConstraints", "priority", "preemptionPolicy"];
+
+/// Returns whether a pod serves its node like a DaemonSet's, as Longhorn's instance managers do: an operator has
+/// created it with `spec.nodeName`, and it has no claim. A scheduler's binding gives that field no field manager.
+pub(crate) fn is_bound_by_operator(state: &State, pod: &Record) -> bool {
+    query::has_operator(state, pod) && !PodHeader::new(pod).has_claims() && record::has_owner(pod, "nodeName")
+}
 
 /// Decodes only the node selector, affinity, tolerations, topology spread constraints, priority and preemption policy
 /// of a pod spec, so that the cost does not depend on its containers and volumes.

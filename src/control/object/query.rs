@@ -107,3 +107,9 @@ pub fn candidates<'a>(
 pub fn controller_of(record: &Record) -> Option<&str> {
     record.header.owners.iter().find(|owner| owner.controller).map(|owner| owner.uid.as_str())
 }
+
+/// Returns whether a pod has a controller that is no built-in workload, such as the custom resource of an operator.
+pub fn has_operator(state: &State, pod: &Record) -> bool {
+    let controller = controller_of(pod).and_then(|uid| state.by_uid(uid));
+    controller.is_some_and(|owner| !matches!(owner.group.as_str(), "" | "apps" | "batch"))
+}

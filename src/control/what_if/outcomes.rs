@@ -216,6 +216,9 @@ impl<'a> OutcomeClassifier<'a> {
         match anchor {
             Some(Anchor::StaticPod) => return Some((NodeBound, "A static pod runs only on its own node.")),
             Some(Anchor::DaemonSet) => return Some((NodeBound, "A DaemonSet pod runs only on its own node.")),
+            None if placement::is_bound_by_operator(state, pod) => {
+                return Some((NodeBound, "Its operator has created it for this node."));
+            }
             Some(Anchor::LocalVolume) | None => {}
         }
         Some(if !self.has_quorum {

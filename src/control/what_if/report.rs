@@ -132,7 +132,7 @@ pub enum PodOutcome {
     Preempted,
     /// A replacement runs on another node.
     Moves,
-    /// The pod belongs to its node, as DaemonSet pods and static pods do.
+    /// The pod belongs to its node, as DaemonSet pods, static pods and the per-node pods of operators do.
     NodeBound,
 }
 

@@ -8,8 +8,8 @@ use objects::kinds::annotations::AT_MOST_ONCE;
 use serde_json::{Value, json};
 use state::Key;
 use state::resource::{
-    CLAIMS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, INGRESSES, JOBS, NODES, PODS, PRIORITY_CLASSES, REPLICA_SETS,
-    SERVICES, STATEFUL_SETS, VALIDATING_WEBHOOKS, VOLUMES,
+    CLAIMS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, INGRESSES, JOBS, LEASES, NODES, PODS, PRIORITY_CLASSES,
+    REPLICA_SETS, SERVICES, STATEFUL_SETS, VALIDATING_WEBHOOKS, VOLUMES,
 };
 
 use super::PodOutcome::{DoesNotFit, Lost, Moves, NoQuorum, NodeBound, PinnedByVolume, Preempted, WaitsForNode};
@@ -170,6 +170,22 @@ fn each_kind_of_pod_gets_its_outcome_and_it_comes_true() {
     world.delete(&DEPLOYMENTS.key("default", "named"));
     world.settle();
     assert_comes_true(&mut world, &report);
+}
+
+#[test]
+fn a_pod_that_its_operator_has_bound_belongs_to_its_node() {
+    let mut world = ControllerTestHarness::with_nodes(3);
+    // The Lease stands for a custom resource.
+    let owner = world.create(LEASES, named("manager", json!({})));
+    let key = world.create_bound_pod(&owner, "node-1");
+    let report = predict(&world, FailureTarget::Node("node-1".into()));
+    assert_eq!((report.pods[0].outcome, report.recovers()), (NodeBound, true));
+
+    let mut scheduled = world.object(&key);
+    json::remove(&mut scheduled, "metadata.managedFields");
+    world.put(&scheduled, &key);
+    let report = predict(&world, FailureTarget::Node("node-1".into()));
+    assert_eq!((report.pods[0].outcome, report.recovers()), (WaitsForNode, false));
 }
 
 #[test]

@@ -38,12 +38,8 @@ struct CsiNodeDriver {
 
 /// Returns whether a node runs a storage system: a CSI driver, or an operator's pod with a claim, such as a database.
 pub(crate) fn applies_to(state: &State, node: &str) -> bool {
-    let has_operator = |pod: &Record| {
-        let controller = query::controller_of(pod).and_then(|uid| state.by_uid(uid));
-        controller.is_some_and(|owner| !matches!(owner.group.as_str(), "" | "apps" | "batch"))
-    };
-    has_driver(state, node)
-        || state.on_node(node).filter_map(|pod| state.get(pod)).any(|pod| has_claim(pod) && has_operator(pod))
+    let mut pods = state.on_node(node).filter_map(|pod| state.get(pod));
+    has_driver(state, node) || pods.any(|pod| has_claim(pod) && query::has_operator(state, pod))
 }
 
 /// Returns whether an external CSI driver has registered on a node. A damaged CSINode lists none.
