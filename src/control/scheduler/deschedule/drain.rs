@@ -3,7 +3,7 @@
 //!
 //! | A pod that | Is |
 //! |---|---|
-//! | has no controller, a local claim, or data that is deleted with it | left to stop with the machine |
+//! | belongs to its node, or has no controller, a local claim, or data that is deleted with it | left to the reboot |
 //! | has other local data, has opted out, has failed to move, or fits nowhere else | evicted if a budget needs it |
 //! | has none of these | moved as for rebalancing, or else evicted |
 //!
@@ -26,8 +26,9 @@ use state::{Key, Record, Resource, State};
 use super::baseline::{Baseline, pods_on};
 use super::obstacle::Obstacle;
 use super::workload::Workload;
-use super::{Move, evict, has_elapsed};
+use super::{Move, evict, has_elapsed, longhorn};
 use crate::failover::replica;
+use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, query, record, write};
 use crate::scheduler::pod::PodBeingScheduled;
@@ -181,10 +182,6 @@ impl DrainedPod<'_> {
         self.owner.is_some_and(|owner| Resource::of(owner) == resource)
     }
 
-    fn has_operator(&self) -> bool {
-        self.owner.is_some_and(|owner| !matches!(owner.group.as_str(), "" | "apps" | "batch"))
-    }
-
     /// Returns whether the pod's stop is a disruption. As in `kubectl drain`, the pods of DaemonSets do not count.
     fn serves(&self) -> bool {
         PodHeader::new(self.current).is_ready() && !self.is_owned_by(DAEMON_SETS)
@@ -216,6 +213,14 @@ impl Stay {
     fn preferred(reason: &str) -> Self {
         Self { is_evictable: true, ..Self::required(reason) }
     }
+
+    /// Adds the annotation with which the pod would leave to another remedy.
+    fn or_opt_out(&self, remedy: String) -> String {
+        match &self.opt_out {
+            Some(annotation) => format!("{remedy}, or give up that data with the pod annotation `{annotation}`"),
+            None => remedy,
+        }
+    }
 }
 
 /// A PodDisruptionBudget that does not allow a pod to stop.
@@ -224,9 +229,11 @@ struct Blocker {
     message: String,
     remedy: String,
     /// Whether an operator may lift the budget when it sees the cordon, as those of Longhorn and CloudNativePG do.
-    has_operator: bool,
+    may_be_lifted: bool,
     /// Whether the pod may be one that serves the node's attached volumes, such as an instance manager of Longhorn.
     may_serve_volumes: bool,
+    /// The pod's controller, if that is an instance manager of Longhorn.
+    instance_manager: Option<Key>,
 }
 
 /// What happens to the active pods of one node.
@@ -252,8 +259,8 @@ impl Plan<'_> {
                 forecast.warnings.push(format!("the drain waits for pod {} to finish", name(pod.key)));
             }
         }
-        for Blocker { message, remedy, has_operator, .. } in self.blockers {
-            if has_operator {
+        for Blocker { message, remedy, may_be_lifted, .. } in self.blockers {
+            if may_be_lifted {
                 forecast.warnings.push(format!("{message}; the drain waits for its operator to change that"));
             } else {
                 forecast.errors.push(format!("{message}; {remedy}"));
@@ -329,6 +336,17 @@ impl<'a> Drain<'a, '_> {
             }
         }
 
+        for blocker in &mut plan.blockers {
+            if let Some(manager) = &blocker.instance_manager
+                && let Some(remedy) = self.lasting_engine(manager, &plan.staying)
+            {
+                blocker.remedy = remedy;
+                blocker.may_be_lifted = false;
+                // Evicting the users of other volumes would only keep them down.
+                blocker.may_serve_volumes = false;
+            }
+        }
+
         // Such a budget lasts until the node's volumes are detached (longhorn/longhorn-manager#707).
         if plan.blockers.iter().any(|blocker| blocker.may_serve_volumes) {
             let holds_volume = |(pod, stay): &mut (DrainedPod<'a>, Stay)| {
@@ -339,12 +357,28 @@ impl<'a> Drain<'a, '_> {
         Ok(plan)
     }
 
+    /// Describes an engine in an instance manager of Longhorn that the drain cannot end, and how a user can.
+    fn lasting_engine(&self, manager: &Key, staying: &[(DrainedPod<'_>, Stay)]) -> Option<String> {
+        if let Some(orphan) = longhorn::orphaned_engine(self.state, manager) {
+            let command = format!("kubectl delete orphans.longhorn.io {} -n {}", orphan.name, orphan.namespace);
+            return Some(format!("Longhorn keeps it for an orphaned engine; stop that with `{command}`"));
+        }
+
+        let mut lasting = staying.iter().filter(|(pod, stay)| !stay.is_evictable && !pod.runs_to_completion());
+        let (pod, stay) = lasting.find(|(pod, _)| longhorn::needs_local_engine(self.state, pod.key, pod.current))?;
+        let holder = format!("pod {}, which stays, because {}", name(pod.key), stay.reason);
+        Some(stay.or_opt_out(format!("Longhorn keeps it for the volume of {holder}; delete that pod during the drain")))
+    }
+
     fn reason_to_stay(&self, pod: &DrainedPod<'_>) -> Result<Option<Stay>, DecodeError> {
         let Some(workload) = &pod.workload else {
             return Ok(Some(Stay::required("no controller would replace it on another node")));
         };
         if pod.is_owned_by(DAEMON_SETS) || pod.current.created > self.baseline.revision {
             return Ok(Some(Stay::required("it ignores the cordon")));
+        }
+        if placement::is_bound_by_operator(self.state, pod.current) {
+            return Ok(Some(Stay::required("its operator has created it for this node")));
         }
 
         let mut all = storage::local_data(self.state, pod.key, pod.current)?;
@@ -416,14 +450,20 @@ impl<'a> Drain<'a, '_> {
             count => format!("the PodDisruptionBudget {} allows only {count} of the node's pods to stop", key.name),
         };
         let mut remedy = format!("relax the budget with `kubectl edit pdb {} -n {}`", key.name, key.namespace);
-        if let Some(annotation) = stay.and_then(|stay| stay.opt_out.as_ref()) {
-            remedy = format!("{remedy}, or give up that data with the pod annotation `{annotation}`");
+        let has_operator = query::has_operator(self.state, pod.current);
+        if has_operator && let Some(owner) = pod.owner {
+            let owner = format!("{}.{}/{}", owner.resource, owner.group, owner.name);
+            remedy = format!("look for the reason in the log of the operator of {owner}, or {remedy}");
+        }
+        if let Some(stay) = stay {
+            remedy = stay.or_opt_out(remedy);
         }
         Ok(Some(Blocker {
             message: format!("{subject} {refusal}"),
             remedy,
-            has_operator: pod.has_operator() || !stored.header.owners.is_empty(),
-            may_serve_volumes: pod.has_operator() && !PodHeader::new(pod.current).has_claims(),
+            may_be_lifted: has_operator || !stored.header.owners.is_empty(),
+            may_serve_volumes: has_operator && !PodHeader::new(pod.current).has_claims(),
+            instance_manager: if pod.is_owned_by(longhorn::INSTANCE_MANAGERS) { pod.owner.cloned() } else { None },
         }))
     }
 

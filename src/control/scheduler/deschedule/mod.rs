@@ -15,6 +15,7 @@
 mod baseline;
 pub mod drain;
 mod finish;
+mod longhorn;
 mod obstacle;
 pub mod rebalance;
 #[cfg(test)]

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use state::resource::{
-    CLAIMS, CSI_NODES, DAEMON_SETS, DEPLOYMENTS, DISRUPTION_BUDGETS, LEASES, NODES, PODS, RESOURCE_QUOTAS,
-    STORAGE_CLASSES,
+    CLAIMS, CRDS, CSI_NODES, DAEMON_SETS, DEPLOYMENTS, DISRUPTION_BUDGETS, LEASES, NODES, PODS, RESOURCE_QUOTAS,
+    STORAGE_CLASSES, VOLUMES,
 };
 use state::{Key, State};
 
-use super::drain;
 use super::rebalance::{self, Outcome, Scope};
+use super::{drain, longhorn};
+use crate::failover::fence::LONGHORN_DRIVER;
 use crate::harness::{ControllerTestHarness, deployment, named, node, pod, with};
 use crate::object::json;
 use crate::scheduler::Scheduler;
@@ -565,6 +566,63 @@ fn a_pod_that_fits_nowhere_else_releases_its_volume_if_a_storage_operator_waits_
             world.delete(&DISRUPTION_BUDGETS.key("default", "web"));
             assert_eq!(drain_first_node(&mut world), None);
         }
+    }
+}
+
+/// Returns a cluster with Longhorn's instance manager `web` and its pod on the node `a`, and that manager's key.
+fn with_instance_manager() -> (ControllerTestHarness, Key) {
+    let mut world = crowded(deployment("other", 0));
+    for (plural, kind) in [("instancemanagers", "InstanceManager"), ("orphans", "Orphan")] {
+        let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+        let version = json!({"name": "v1beta2", "served": true, "storage": true, "schema": schema});
+        let names = json!({"plural": plural, "kind": kind});
+        let spec = json!({"group": "longhorn.io", "scope": "Namespaced", "names": names, "versions": [version]});
+        world.create(CRDS, json!({"metadata": {"name": format!("{plural}.longhorn.io")}, "spec": spec}));
+    }
+    world.settle();
+    let manager = world.create(longhorn::INSTANCE_MANAGERS, named("web", json!({})));
+    world.create_bound_pod(&manager, "a");
+    (world, manager)
+}
+
+#[test]
+fn a_budget_that_longhorn_will_never_lift_fails_the_forecast_with_its_cause() {
+    let engine = |manager| Some(("engine-instance", manager));
+    // An Orphan, the driver of the database's volume, whether the database has local data too, and the error.
+    for (orphan, driver, has_local_data, error) in [
+        (None, LONGHORN_DRIVER, false, None),
+        (engine("web"), LONGHORN_DRIVER, false, Some("`kubectl delete orphans.longhorn.io old -n default`")),
+        (engine("elsewhere"), LONGHORN_DRIVER, false, None),
+        (Some(("replica-instance", "web")), LONGHORN_DRIVER, false, None),
+        (None, LONGHORN_DRIVER, true, Some("for the volume of pod default/db-")),
+        (None, "csi.example.com", true, None),
+    ] {
+        let (mut world, _) = with_instance_manager();
+        if let Some((kind, manager)) = orphan {
+            let spec = json!({"orphanType": kind, "parameters": {"InstanceManager": manager}});
+            world.create(longhorn::ORPHANS, named("old", spec));
+        }
+        let storage = json!({"storage": "1Gi"});
+        let common = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "net"});
+        let volume = with(common.clone(), "csi", json!({"driver": driver, "volumeHandle": "data"}));
+        world.create(VOLUMES, json!({"metadata": {"name": "data"}, "spec": with(volume, "capacity", storage.clone())}));
+        world.create(CLAIMS, named("data", with(common, "resources.requests", storage)));
+        let mut db = only_on_first_node(deployment("db", 1));
+        if has_local_data {
+            db = with_local_data(db);
+        }
+        let claim = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
+        json::list(&mut db, "spec.template.spec.volumes").push(claim);
+        world.create(DEPLOYMENTS, db);
+        add_budget(&mut world, 1);
+
+        let forecast = forecast(&mut world);
+        let waiting_for = drain_first_node(&mut world).expect("the budget blocks the drain");
+        assert!(forecast.staying.contains(&"default/web".to_owned()), "{forecast:?}");
+        assert_eq!(forecast.errors.first(), error.and(Some(&waiting_for)), "{orphan:?} {driver}");
+        assert!(waiting_for.contains(error.unwrap_or("instancemanagers.longhorn.io/web")), "{waiting_for}");
+        let is_evicted = error.is_none() && !has_local_data;
+        assert_eq!(placement(&world), if is_evicted { "a" } else { "aa" }, "{waiting_for}");
     }
 }
 
