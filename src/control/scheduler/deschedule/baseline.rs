@@ -11,7 +11,10 @@ use serde::{Deserialize, Serialize};
 use state::resource::CSI_NODES;
 use state::{Key, Record, Revision, State};
 
-use crate::object::header::PodHeader;
+use super::workload::active_pods;
+use crate::eviction;
+use crate::node::placement;
+use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{query, record};
 
 /// Node annotation with a [`Baseline`] as JSON.
@@ -40,6 +43,8 @@ struct ServingWorkload {
     replicas: usize,
     /// The transition times of the Ready conditions of its pods on the node, in Unix milliseconds.
     ready_since_ms: BTreeSet<i64>,
+    /// Whether an operator has created its pod for the node, and a PodDisruptionBudget says that it is meant to last.
+    serves_node: bool,
 }
 
 /// Returns the UID of a pod's controller, or its own if it has none.
@@ -67,14 +72,16 @@ impl Baseline {
     pub fn observe(state: &State, node: &str, now_ms: i64) -> Result<Self, DecodeError> {
         let mut workloads = BTreeMap::<String, ServingWorkload>::new();
         let mut broken = BTreeSet::new();
-        for (_, pod) in pods_on(state, node).filter(|(_, pod)| pod.header.deletion_ms == 0) {
+        for (key, pod) in pods_on(state, node).filter(|(_, pod)| pod.header.deletion_ms == 0) {
             let uid = workload_uid(pod);
             if !PodHeader::new(pod).is_ready() {
                 broken.insert(uid);
             }
             let workload = workloads.entry(uid.to_owned()).or_insert_with(|| ServingWorkload {
-                replicas: super::workload::active_pods(state, uid).count(),
+                replicas: active_pods(state, uid).count(),
                 ready_since_ms: BTreeSet::new(),
+                serves_node: placement::is_bound_by_operator(state, pod)
+                    && !eviction::budgets_of(state, &key.namespace, pod).is_empty(),
             });
             workload.ready_since_ms.extend(PodHeader::new(pod).ready_since_ms());
         }
@@ -118,8 +125,31 @@ impl Baseline {
             }
         }
 
+        if let Some(key) = self.controller_without_pod(state, node) {
+            let owner = format!("{}.{}/{}", key.resource, key.group, key.name);
+            return Ok(Some(format!("the operator of {owner} has not created its pod again on {node}")));
+        }
+
         let registered = registered_drivers(state, node)?;
         let driver = self.drivers.difference(&registered).next();
         Ok(driver.map(|driver| format!("the CSI driver {driver} is not registered again on {node}")))
+    }
+
+    /// Returns a controller whose pod served the node and has not been replaced. Longhorn replaces an instance manager
+    /// only when the cordon is gone, and attaches no volume there before.
+    fn controller_without_pod<'a>(&self, state: &'a State, node: &str) -> Option<&'a Key> {
+        if NodeHeader::new(state.get(&Key::node(node))?).is_unschedulable() {
+            return None;
+        }
+        for (uid, workload) in &self.workloads {
+            if workload.serves_node
+                && let Some(key) = state.by_uid(uid)
+                && state.get(key).is_some_and(|controller| controller.header.deletion_ms == 0)
+                && active_pods(state, uid).next().is_none()
+            {
+                return Some(key);
+            }
+        }
+        None
     }
 }

@@ -686,6 +686,34 @@ fn a_node_is_back_when_the_pods_and_drivers_that_served_there_serve_again() {
 }
 
 #[test]
+fn a_node_is_back_only_when_an_operator_has_replaced_the_pod_that_served_it() {
+    // Whether the pod has a budget, a user has cordoned the node, the controller remains, and the pod is awaited.
+    for (has_budget, is_cordoned, has_controller, is_awaited) in
+        [(true, false, true, true), (false, false, true, false), (true, true, true, false), (true, false, false, false)]
+    {
+        let (mut world, manager) = with_instance_manager();
+        if has_budget {
+            add_budget(&mut world, 1);
+        }
+        if is_cordoned {
+            world.change(&Key::node("a"), "spec.unschedulable", true.into());
+        }
+        drain_first_node(&mut world);
+        world.remove(&PODS.key("default", "web"));
+        if !has_controller {
+            world.remove(&manager);
+        }
+        world.advance(Duration::from_secs(60));
+
+        assert_eq!(resume_first_node(&mut world).is_some(), is_awaited, "{has_budget} {is_cordoned} {has_controller}");
+        if is_awaited {
+            world.create_bound_pod(&manager, "a");
+            assert_eq!(resume_first_node(&mut world), None);
+        }
+    }
+}
+
+#[test]
 fn rebalancing_after_a_reboot_keeps_local_data() {
     for (web, moves) in [(deployment("web", 2), 1), (with_local_data(deployment("web", 2)), 0)] {
         let mut world = crowded(web);
