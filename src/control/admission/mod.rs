@@ -16,6 +16,7 @@ mod dns_records;
 pub mod dynamic;
 mod fencing;
 mod limit_ranger;
+mod longhorn;
 mod namespace_lifecycle;
 pub mod node_restriction;
 mod nodes;
@@ -402,6 +403,7 @@ pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
         diagnostics.warnings.extend(request.kind.warnings(request.object, request.old));
         diagnostics.warnings.extend(routes::warnings(request, state));
         diagnostics.warnings.extend(fencing::warnings(request, state));
+        diagnostics.warnings.extend(longhorn::warning(request));
         diagnostics.warnings.extend(settings_in_use::warnings(request, state));
         diagnostics.warnings.extend(addons::warning(request, state));
     }
