@@ -23,7 +23,7 @@ scrape_configs:
         source_labels: [__meta_kubernetes_service_name, __meta_kubernetes_endpoint_port_name]
         regex: kubernetes;https
 
-  # The nodes. A kubelet's serving certificate is self-signed.
+  # The nodes. They are not verified, so that one that gets no certificate from the masters is still scraped.
   - job_name: kubelet
     scheme: https
     authorization: {credentials_file: /var/run/secrets/kubernetes.io/serviceaccount/token}

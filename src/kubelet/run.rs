@@ -258,6 +258,11 @@ impl Kubelet {
         let session = self.session(reporter.subscribe(), assignments);
 
         if let Some(listener) = self.tls.api_listener.take() {
+            let manager = listener.certificate_manager.clone();
+            let addresses = workers.host_ips.clone();
+            let trust = self.tls.certificate.clone();
+            tasks.restarting("serving-certificate", move || manager.clone().run(addresses.clone(), trust.clone()));
+
             let stats = session.stream_server.stats.clone();
             let host_ips = workers.host_ips.clone();
             tasks.restarting("kubelet-port", move || listener.clone().serve(stats.clone(), host_ips.clone()));

@@ -48,6 +48,8 @@ pub struct Settings {
     /// PEM certificates with which clients verify the API server. They are published in the ConfigMap
     /// `kube-root-ca.crt` of every namespace.
     pub root_ca_pem: String,
+    /// PEM certificates with which pods verify the kubelets' ports. They follow `root_ca_pem` in that ConfigMap.
+    pub node_ca_pem: String,
     /// Whether admission mounts ServiceAccount tokens into pods. It is false in tests and simulations, which have no
     /// signing key.
     pub mount_tokens: bool,
@@ -72,6 +74,7 @@ impl Default for Settings {
             unready_masters: Vec::new(),
             master_names: Vec::new(),
             root_ca_pem: String::new(),
+            node_ca_pem: String::new(),
             mount_tokens: false,
         }
     }

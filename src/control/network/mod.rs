@@ -12,6 +12,7 @@ pub mod hosts;
 pub mod ingress;
 pub mod load_balancer;
 pub mod node_addresses;
+pub mod serving_certificate;
 pub mod traffic;
 
 use std::net::IpAddr;

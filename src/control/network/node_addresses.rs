@@ -21,8 +21,8 @@ pub const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-
 const MAX_ADDRESSES: usize = 8;
 /// Maximum number of serving nodes among which the addresses are chosen.
 const MAX_CANDIDATES: usize = 32;
-const INTERNAL_IP: &str = "InternalIP";
-const EXTERNAL_IP: &str = "ExternalIP";
+pub(super) const INTERNAL_IP: &str = "InternalIP";
+pub(super) const EXTERNAL_IP: &str = "ExternalIP";
 
 /// A Ready node that may get traffic from outside.
 #[derive(PartialEq)]

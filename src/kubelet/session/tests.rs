@@ -90,6 +90,13 @@ impl NodeSession for FakeService {
     async fn renew_certificate(&self, _: Request<pb::RenewRequest>) -> Result<Response<pb::RenewResponse>, Status> {
         Err(Status::unimplemented("not supported by the fake master"))
     }
+
+    async fn issue_serving_certificate(
+        &self,
+        _: Request<pb::ServingCertificateRequest>,
+    ) -> Result<Response<pb::ServingCertificateResponse>, Status> {
+        Err(Status::unimplemented("not supported by the fake master"))
+    }
 }
 
 /// A fake master: its address, the events it receives, and its server task.

@@ -57,7 +57,7 @@ impl AccessLevel {
             "NodeSession/RenewCertificate" => Self::Renewal,
             "NodeSession/Session" | "Network/Follow" => Self::NodeSession,
             "NodeSession/Stream" => Self::NodeStream,
-            "Network/Check" => Self::NodeUnary,
+            "Network/Check" | "NodeSession/IssueServingCertificate" => Self::NodeUnary,
             _ => Self::Administrator,
         }
     }

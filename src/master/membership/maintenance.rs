@@ -9,6 +9,7 @@ use control::Settings;
 use replica::Replica;
 use rpc::pb::MemberInfo;
 use rpc::peer::PeerPool;
+use rpc::pki::CaBundles;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
@@ -51,12 +52,14 @@ impl Refresher {
             }
             let master_names = Vec::from_iter(members.iter().map(|member| member.name.clone()));
             before = members;
-            let root_ca_pem = self.trust.bundles().client;
+            let CaBundles { client: root_ca_pem, node: node_ca_pem, .. } = self.trust.bundles();
             self.settings.send_if_modified(|settings| {
-                let differs = settings.root_ca_pem != root_ca_pem || settings.master_names != master_names;
+                let has_other_cas = settings.root_ca_pem != root_ca_pem || settings.node_ca_pem != node_ca_pem;
+                let differs = has_other_cas || settings.master_names != master_names;
                 if differs {
                     let settings = Arc::make_mut(settings);
                     settings.root_ca_pem = root_ca_pem;
+                    settings.node_ca_pem = node_ca_pem;
                     settings.master_names = master_names;
                 }
                 differs

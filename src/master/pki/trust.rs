@@ -140,8 +140,8 @@ impl CertificateManager {
         self.signing_cas.load_full()
     }
 
-    /// Returns the CAs that sign API serving certificates. During a rotation these are the old CAs, the only ones that
-    /// users trust.
+    /// Returns the CAs that sign serving certificates. During a rotation these are the old CAs, the only ones that
+    /// users and running pods trust.
     pub fn serving_cas(&self) -> Arc<CertificateAuthorities> {
         self.serving_cas.load_full()
     }
@@ -159,6 +159,14 @@ impl CertificateManager {
     /// Returns the certificate that this master presents to its peers, in PEM format.
     pub fn peer_certificate_pem(&self) -> String {
         self.peer.chain_pem()
+    }
+
+    /// Returns whether the node certificate in this master's own PKI directory names the Node with this UID. A Node's
+    /// name does not prove that it runs on this machine, and neither does a file that cannot be read. Blocks.
+    pub fn is_local_node(&self, uid: &str) -> bool {
+        let Ok(credential) = self.dir.credential(files::NODE) else { return false };
+        let identity = inspect::identity_of_pem(&credential.certificate_pem, &self.bundles());
+        matches!(identity, Ok(Some(rpc::AuthenticatedCertIdentity::Node { uid: own, .. })) if own == uid)
     }
 
     /// Returns this master's PKI directory.

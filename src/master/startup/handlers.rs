@@ -99,6 +99,7 @@ pub fn grpc_api(
     let bench = BenchGrpcService { replica: store.replica.clone(), data_dir: config.data_dir.clone() };
 
     let node = NodeGrpcService {
+        settings: services.settings.subscribe(),
         config: config.clone(),
         replica: store.replica.clone(),
         sessions: services.sessions.clone(),

@@ -80,6 +80,7 @@ impl Services {
             masters,
             master_names: addresses.members().into_iter().map(|member| member.name).collect(),
             root_ca_pem: trust.bundles().client,
+            node_ca_pem: trust.bundles().node,
             mount_tokens: true,
             ..control::Settings::default().with_cluster(&config.cluster_settings.current())
         });

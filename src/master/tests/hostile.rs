@@ -25,8 +25,10 @@ use super::*;
 const MASTER: &str = "master";
 const HEALTHY: &str = "healthy";
 const HOSTILE: &str = "hostile";
+/// An additional address in the master's API certificate.
+const API_ADDRESS: &str = "198.51.100.1";
 /// The methods that a node may call. Each needs its lies here or in the simulation.
-const NODE_METHODS: [&str; 9] = [
+const NODE_METHODS: [&str; 10] = [
     "Cluster/Issuers",
     "Cluster/Join",
     "Cluster/CheckPeerPort",
@@ -36,6 +38,7 @@ const NODE_METHODS: [&str; 9] = [
     "NodeSession/Session",
     "NodeSession/Stream",
     "NodeSession/RenewCertificate",
+    "NodeSession/IssueServingCertificate",
 ];
 
 /// A node that has joined.
@@ -115,7 +118,11 @@ async fn join_node(master: &RunningTestMaster, token: &rpc::token::JoinToken, na
 
 impl Cluster {
     async fn start() -> Self {
-        let master = start_first_master_with(|config| config.name = MASTER.into()).await;
+        let configure = |config: &mut Config| {
+            config.name = MASTER.into();
+            config.api_names = vec![API_ADDRESS.into()];
+        };
+        let master = start_first_master_with(configure).await;
         let started = async {
             while !crate::config::BootstrapFile::load(&master.config.data_dir).expect("readable").started
                 || master.get("/api/v1/namespaces/default").await != StatusCode::OK
@@ -139,9 +146,9 @@ impl Cluster {
         object
     }
 
-    /// Sets a field of the healthy Node, or of its `subresource`, in spite of conflicts with the controllers.
-    async fn update_healthy(&self, subresource: &str, field: &[&str], value: Value) {
-        let path = format!("/api/v1/nodes/{HEALTHY}{subresource}");
+    /// Sets a field of a Node, or of its `subresource`, in spite of conflicts with the controllers.
+    async fn update_node(&self, name: &str, subresource: &str, field: &[&str], value: Value) {
+        let path = format!("/api/v1/nodes/{name}{subresource}");
         loop {
             let mut node = self.read(&path).await;
             objects::meta::set(&mut node, field, value.clone());
@@ -220,8 +227,8 @@ async fn a_hostile_node_gains_nothing_in_any_call_with_its_certificate() {
     let cluster = Cluster::start().await;
     let key = "k".repeat(44);
     let addresses = json!([{"type": "InternalIP", "address": "192.0.2.1"}]);
-    cluster.update_healthy("/status", &["status", "addresses"], addresses).await;
-    cluster.update_healthy("", &["metadata", "annotations", WIREGUARD_KEY], json!(key)).await;
+    cluster.update_node(HEALTHY, "/status", &["status", "addresses"], addresses).await;
+    cluster.update_node(HEALTHY, "", &["metadata", "annotations", WIREGUARD_KEY], json!(key)).await;
     let before = cluster.snapshot().await;
 
     call_other_methods(&cluster).await;
@@ -233,6 +240,45 @@ async fn a_hostile_node_gains_nothing_in_any_call_with_its_certificate() {
     assert_eq!(cluster.snapshot().await, before);
 
     open_streams(&cluster).await;
+    cluster.master.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hostile_node_gets_a_serving_certificate_only_for_an_address_of_its_own() {
+    let cluster = Cluster::start().await;
+    let bundles = bundles(&cluster.master);
+    let report = async |name: &str, address: &str| {
+        let addresses = json!([{"type": "InternalIP", "address": address}]);
+        cluster.update_node(name, "/status", &["status", "addresses"], addresses).await;
+    };
+    let issue = async |channel: &Channel, address: &str| {
+        let csr_pem = forged_signing_request().1;
+        let request = pb::ServingCertificateRequest { csr_pem, addresses: vec![address.into()] };
+        let response = NodeSessionClient::new(channel.clone()).issue_serving_certificate(request).await;
+        response.map(|response| response.into_inner().certificate_pem).map_err(|status| status.code())
+    };
+
+    report(HEALTHY, "192.0.2.1").await;
+    for claimed in ["192.0.2.1", "127.0.0.1", "10.96.0.1", API_ADDRESS] {
+        report(HOSTILE, claimed).await;
+        assert_eq!(issue(&cluster.hostile.channel, claimed).await, Err(Code::FailedPrecondition), "{claimed}");
+    }
+
+    // The certificate names only the address, identifies no client, and verifies with no kubeconfig's CA.
+    report(HOSTILE, "192.0.2.2").await;
+    let pem = issue(&cluster.hostile.channel, "192.0.2.2").await.expect("issued");
+    assert_eq!(rpc::pki::inspect::server_names(&pem, "it").expect("a certificate"), ["192.0.2.2"]);
+    assert_eq!(rpc::pki::inspect::identity_of_pem(&pem, &bundles).expect("a certificate"), None);
+    let is_signed_by = |ca: &str| !rpc::pki::summarize(&pem, ca, "it").expect("a certificate").issuer.is_empty();
+    assert!(is_signed_by(&bundles.node));
+    assert!(!is_signed_by(&bundles.client));
+
+    // Only the node on the master's own machine gets the master's address.
+    let credential = PkiDir::new(&cluster.master.config.data_dir).credential(rpc::pki::files::NODE).expect("a node");
+    let certificate = tls::ReloadableCertificate::new(&credential, "node").expect("a pair");
+    let local = connect(&cluster.master, tls::api_client(&bundles.client, Some(&certificate)).expect("a client")).await;
+    report("node-1", API_ADDRESS).await;
+    issue(&local, API_ADDRESS).await.expect("issued");
     cluster.master.stop().await;
 }
 

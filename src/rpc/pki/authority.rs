@@ -13,6 +13,10 @@ use ring::rand::{SecureRandom, SystemRandom};
 use super::request::{self, CertificateKeyUsages, CertificateSigningParams};
 use super::{CaBundles, CaPurpose, CertifiedKeyPem, PkiError, inspect};
 
+/// Lifetime of the certificate of a kubelet's port. It is short, because clients learn of no revocation when the node
+/// is deleted or another machine gets its address.
+pub const KUBELET_SERVING_TTL: Duration = Duration::from_secs(3600);
+
 /// The lifetimes of the cluster's certificates. Each is renewed after two thirds of its lifetime.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub struct CertificateLifetimes {
@@ -135,7 +139,7 @@ pub struct CertificateAuthority {
 pub struct CertificateAuthorities {
     /// The CA that signs the certificates of Raft members.
     pub peer: CertificateAuthority,
-    /// The CA that signs the certificates of kubelets.
+    /// The CA that signs the client and serving certificates of kubelets.
     pub node: CertificateAuthority,
     /// The CA that signs the certificates of users and API servers.
     pub client: CertificateAuthority,
@@ -273,6 +277,25 @@ impl CertificateAuthorities {
         let mut params = params(&format!("system:node:{}", name.name), Some("system:nodes"), life, now)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.subject_alt_names = vec![uri(&name.uri())?];
+        self.node.sign(csr_pem, &params)
+    }
+
+    /// Signs the certificate of a kubelet's port with the node CA, which no kubeconfig trusts for a server. It is valid
+    /// for `addresses`, which the caller must have approved, and for no DNS name, because a node chooses its own name.
+    ///
+    /// # Errors
+    /// When the request is malformed.
+    pub fn issue_kubelet_serving(
+        &self,
+        csr_pem: &str,
+        node: &str,
+        addresses: &[IpAddr],
+        now: i64,
+    ) -> Result<String, PkiError> {
+        // Some clients match the common name against the host, and no host name has a colon.
+        let mut params = params(&format!("hactl:kubelet:{node}"), None, KUBELET_SERVING_TTL, now)?;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        params.subject_alt_names = addresses.iter().copied().map(SanType::IpAddress).collect();
         self.node.sign(csr_pem, &params)
     }
 

@@ -38,7 +38,7 @@ use ring::digest;
 pub enum CaPurpose {
     /// Raft members, which authenticate each other on the peer port.
     Peer,
-    /// Kubelets, which authenticate to the masters on the API port.
+    /// Kubelets, which authenticate to the masters on the API port, and to pods on their own port.
     Node,
     /// Users, and the API servers they talk to.
     Client,

@@ -38,7 +38,7 @@ items:
             scheme: https
             honor_labels: true
             bearer_token_file: /var/run/secrets/kubernetes.io/serviceaccount/token
-            tls_config: {insecure_skip_verify: true}
+            tls_config: {ca_file: /var/run/secrets/kubernetes.io/serviceaccount/ca.crt}
             kubernetes_sd_configs: [{role: node}]
             relabel_configs:
               - {source_labels: [__metrics_path__], target_label: metrics_path}

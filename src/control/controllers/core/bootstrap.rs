@@ -221,7 +221,9 @@ fn ensure_root_ca(
     if cx.settings.root_ca_pem.is_empty() {
         return Ok(());
     }
-    let data = Some(BTreeMap::from([("ca.crt".to_owned(), cx.settings.root_ca_pem.clone())]));
+    // Some clients read only the first certificate.
+    let bundle = format!("{}{}", cx.settings.root_ca_pem, cx.settings.node_ca_pem);
+    let data = Some(BTreeMap::from([("ca.crt".to_owned(), bundle)]));
     let key = CONFIG_MAPS.key(namespace, ROOT_CA);
     if let Some(current) = state.get(&key) {
         let mut map = record::read::<ConfigMap>(current)?;
@@ -366,7 +368,8 @@ mod tests {
     #[test]
     fn default_objects_are_created_and_restored() {
         let mut world = ControllerTestHarness::new();
-        world.settings.root_ca_pem = "PEM".into();
+        world.settings.root_ca_pem = "API\n".into();
+        world.settings.node_ca_pem = "NODES\n".into();
         world.become_leader();
         world.settle_and_verify();
         for name in SYSTEM_NAMESPACES {
@@ -385,7 +388,7 @@ mod tests {
         world.edit(&map, |map| map["data"]["ca.crt"] = "forged".into());
         world.remove(&SERVICE_ACCOUNTS.key("default", "default"));
         world.settle_and_verify();
-        assert_eq!(json::entry(&world.object(&map), "data", "ca.crt"), Some("PEM"));
+        assert_eq!(json::entry(&world.object(&map), "data", "ca.crt"), Some("API\nNODES\n"));
         assert!(world.state.get(&SERVICE_ACCOUNTS.key("default", "default")).is_some());
         assert_eq!(world.state.list(PRIORITY_CLASSES, None).count(), SYSTEM_PRIORITIES.len());
     }

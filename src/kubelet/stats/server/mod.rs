@@ -1,13 +1,13 @@
 //! The kubelet's port, 10250 by default: serves the read-only API of [`super::endpoint`] over TLS to monitoring
 //! systems. The control plane does not use it.
 //!
-//! As in Kubernetes by default, the serving certificate is self-signed. It must not come from the cluster's CA: a node
-//! chooses its own address, and could then pose as an API server.
+//! The serving certificate is self-signed until `certificate` has obtained one from the masters.
 //!
 //! **Invariants:** nothing about this port stops the node. Connections that have had no authorized request are closed
 //! to make room for new ones.
 
 mod auth;
+mod certificate;
 
 use std::convert::Infallible;
 use std::io;
@@ -29,6 +29,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::auth::{MasterReviewClient, RequestAuthorizer};
+use self::certificate::{MasterSigner, ServingCertificateManager};
 use super::endpoint::{self, StatsSources};
 use crate::config::Config;
 use crate::util::blocking;
@@ -43,7 +44,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Pause after each new connection. It limits the TLS handshakes and abandoned reviews that strangers can cause.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(10);
-/// Lifetime of the serving certificate. Each process creates its own.
+/// Lifetime of the self-signed certificate. Each process creates its own.
 const CERTIFICATE_TTL: Duration = Duration::from_secs(3650 * 24 * 3600);
 
 /// The reason why the kubelet's port is not served.
@@ -80,6 +81,8 @@ pub struct ApiListener {
     authorizer: Arc<RequestAuthorizer>,
     /// The port number, for the Node's `status.daemonEndpoints`.
     pub port: u16,
+    /// Replaces the self-signed certificate, once it runs.
+    pub certificate_manager: ServingCertificateManager,
 }
 
 impl ApiListener {
@@ -98,9 +101,11 @@ impl ApiListener {
         let certificate = ReloadableCertificate::new(&credential, "kubelet's serving")?;
         let tls = PortTls::new(&certificate, &PkiDir::new(&config.data_dir).bundles()?)?;
         let listener = Arc::new(bind(Ipv4Addr::UNSPECIFIED, config.api_port).await?);
+        let signer = Arc::new(MasterSigner::new(config, &masters));
+        let certificate_manager = ServingCertificateManager::new(signer, certificate.clone());
         let client = Box::new(MasterReviewClient::new(masters));
         let authorizer = Arc::new(RequestAuthorizer::new(client, config.node_name.clone()));
-        Ok(Self { port: listener.local_addr()?.port(), listener, certificate, tls, authorizer })
+        Ok(Self { port: listener.local_addr()?.port(), listener, certificate, tls, authorizer, certificate_manager })
     }
 
     /// Serves connections until the future is dropped, which closes them. The CAs are read again whenever the
