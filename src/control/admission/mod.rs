@@ -16,6 +16,7 @@ mod dns_records;
 pub mod dynamic;
 mod fencing;
 mod limit_ranger;
+mod load_balancers;
 mod longhorn;
 mod namespace_lifecycle;
 pub mod node_restriction;
@@ -401,6 +402,7 @@ pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
     let mut diagnostics = pod_security::diagnostics(request, state);
     if request.subresource.is_empty() && request.operation != AdmissionOperation::Delete {
         diagnostics.warnings.extend(request.kind.warnings(request.object, request.old));
+        diagnostics.warnings.extend(load_balancers::warnings(request));
         diagnostics.warnings.extend(routes::warnings(request, state));
         diagnostics.warnings.extend(fencing::warnings(request, state));
         diagnostics.warnings.extend(longhorn::warning(request));

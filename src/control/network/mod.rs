@@ -2,6 +2,7 @@
 //!
 //! `master::network` sends the network state to nodes, and the `proxy` crate applies it.
 
+pub(crate) mod address_request;
 pub mod addresses;
 pub mod api_endpoints;
 pub(crate) mod backends;

@@ -23,6 +23,7 @@ use state::resource::SERVICES;
 use state::{ChangeEvent, Key, Record, Resource, State};
 
 use crate::controllers::keys_of;
+use crate::network::address_request::SHARING_ANNOTATIONS;
 use crate::network::gateway::{self, CLASS, CLASSES, GATEWAYS, Infrastructure, class, listeners};
 use crate::network::{load_balancer_ingress, prefer_dual_stack};
 use crate::object::{event, json, query, record, write};
@@ -200,7 +201,7 @@ impl DesiredService<'_> {
             annotations.insert(COPIED_ANNOTATION.into(), copied.join(","));
         }
         // The nodes choose the holder of a shared address by endpoints, which this Service lacks.
-        annotations.retain(|key, _| !key.ends_with("/allow-shared-ip"));
+        annotations.retain(|key, _| !SHARING_ANNOTATIONS.contains(&key.as_str()));
 
         let name = meta::name(self.gateway);
         let label = if names::label_value(name).is_empty() { name.to_owned() } else { gateway::service_name(name) };

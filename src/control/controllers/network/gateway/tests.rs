@@ -71,7 +71,7 @@ fn infrastructure_metadata_comes_and_goes_beside_that_of_other_writers() {
     let mut world = cluster();
     let key = create(&mut world, "web");
     world.change(&service_key(&key), "metadata.annotations", json!({"other": "kept"}));
-    let annotations = json!({"note": "b", "metallb.io/allow-shared-ip": "x"});
+    let annotations = json!({"note": "b", "metallb.io/allow-shared-ip": "x", "lbipam.cilium.io/sharing-key": "x"});
     let labels = json!({"team": "a", NAME_LABEL: "forged"});
     world.change(&key, "spec.infrastructure", json!({"labels": labels, "annotations": annotations}));
     let service = world.object(&service_key(&key));

@@ -18,11 +18,12 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
 use objects::ip::{IpFamily, PerFamily};
-use objects::typed::{self, DecodeError, text};
+use objects::typed::{DecodeError, text};
 use state::resource::SERVICES;
 use state::{Key, Record, State};
 
 use crate::index_cache::{IndexChange, IndexScope, PodIndex, PodIndexReader};
+use crate::network::address_request::{RequestError, requested_address, requested_by_spec};
 use crate::network::load_balancer::{ASSIGNED, has_node_addresses, is_foreign, is_from_pool};
 use crate::network::{self, IpRanges, gateway, node_addresses};
 use crate::object::conditions::{self, ConditionStatus, StatusConditionFields};
@@ -55,14 +56,8 @@ enum AllocationError<'a> {
     NoFamily(IpFamily),
     #[error("every {0} address of load-balancer-pool {1} is taken")]
     Exhausted(IpFamily, &'a IpRanges),
-    #[error("spec.loadBalancerIP {0} is in none of spec.ipFamilies")]
-    WrongFamily(IpAddr),
-    #[error("spec.loadBalancerIP {0} is not in load-balancer-pool {1}")]
-    OutsidePool(String, &'a IpRanges),
-    #[error("the annotation loadBalancerIPs must have exactly one {0} address, from load-balancer-pool {1}")]
-    Annotation(IpFamily, &'a IpRanges),
-    #[error("the annotation loadBalancerIPs differs from spec.loadBalancerIP")]
-    Ambiguous,
+    #[error("{0}")]
+    Request(RequestError<'a>),
     #[error("the requested address {0} is in use by another Service: {1}")]
     InUse(IpAddr, Conflict),
 }
@@ -96,7 +91,7 @@ impl Allocations {
         pool: &'a IpRanges,
         is_node: &dyn Fn(IpAddr) -> bool,
     ) -> Result<IpAddr, AllocationError<'a>> {
-        let requested = requested_address(service, family, pool)?;
+        let requested = requested_address(service, family, pool).map_err(AllocationError::Request)?;
         if let Some(kept) = kept.filter(|kept| requested.is_none_or(|requested| requested == *kept)) {
             return Ok(kept);
         }
@@ -152,55 +147,6 @@ struct Holder<'a> {
     usage: Usage,
     /// Whether the address is from the pool, and `spec.loadBalancerIP` names no other one.
     wants_to_stay: bool,
-}
-
-/// Returns an annotation of MetalLB under its current or its former prefix, unless it is empty.
-fn metallb_annotation<'a>(service: &'a Service, name: &str) -> Option<&'a str> {
-    let value = |prefix| typed::annotation(&service.metadata, &format!("{prefix}/{name}"));
-    ["metallb.io", "metallb.universe.tf"].into_iter().filter_map(value).find(|value| !value.is_empty())
-}
-
-/// Returns `spec.loadBalancerIP`, unless it is empty or belongs to the Service's other family.
-fn requested_by_spec(service: &Service, family: IpFamily) -> Option<&str> {
-    let field = network::requested_address(service);
-    if field.is_empty() || is_for_other_family(service, family, field) { None } else { Some(field) }
-}
-
-fn is_for_other_family(service: &Service, family: IpFamily, address: &str) -> bool {
-    network::address_family(address)
-        .is_some_and(|other| other != family && network::service_families(service).contains(&other))
-}
-
-/// Returns the address of the pool that a Service requests in one family, by its spec or by MetalLB's annotation.
-fn requested_address<'p>(
-    service: &Service,
-    family: IpFamily,
-    pool: &'p IpRanges,
-) -> Result<Option<IpAddr>, AllocationError<'p>> {
-    let annotated = requested_by_annotation(service, family, pool)?;
-    let Some(field) = requested_by_spec(service, family) else { return Ok(annotated) };
-    match field.parse::<IpAddr>().ok() {
-        address if annotated.is_some() && annotated != address => Err(AllocationError::Ambiguous),
-        Some(address) if IpFamily::of(address) != family => Err(AllocationError::WrongFamily(address)),
-        Some(address) if pool.contains(field) => Ok(Some(address)),
-        _ => Err(AllocationError::OutsidePool(field.into(), pool)),
-    }
-}
-
-/// The list may have an address of a family that the Service lacks, as manifests for dual-stack clusters do.
-fn requested_by_annotation<'p>(
-    service: &Service,
-    family: IpFamily,
-    pool: &'p IpRanges,
-) -> Result<Option<IpAddr>, AllocationError<'p>> {
-    let Some(list) = metallb_annotation(service, "loadBalancerIPs") else { return Ok(None) };
-    let all = || list.split(',').map(str::trim);
-    let own = all().filter(|address| network::address_family(address).is_none_or(|other| other == family));
-    match Vec::from_iter(own)[..] {
-        [] if all().any(|address| is_for_other_family(service, family, address)) => Ok(None),
-        [address] if pool.contains(address) => Ok(address.parse().ok()),
-        _ => Err(AllocationError::Annotation(family, pool)),
-    }
 }
 
 fn wants_to_stay(service: &Service, current: IpAddr) -> bool {
@@ -362,11 +308,6 @@ fn publish(service: &mut Service, addresses: &[IpAddr], cx: &ReconcileContext) {
     let status = service.status.get_or_insert_default();
     status.load_balancer.get_or_insert_default().ingress = Some(points.collect());
     conditions::set(&mut status.conditions, &assigned, cx.now);
-}
-
-/// Returns whether the Service asks for a specific address.
-pub(super) fn requests_address(service: &Service) -> bool {
-    !network::requested_address(service).is_empty() || metallb_annotation(service, "loadBalancerIPs").is_some()
 }
 
 /// Returns whether the Service's sharing key, ports or backends have changed since its address was confirmed.

@@ -7,7 +7,7 @@ use objects::typed::{items, text};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
-use super::metallb_annotation;
+use crate::network::address_request;
 
 /// Maximum number of Services on one address. Nodes visit all of them when one changes.
 const MAX_SERVICES: usize = 128;
@@ -50,11 +50,11 @@ fn hash(value: &Value) -> String {
 impl Usage {
     /// Returns the usage of one Service.
     pub fn of(service: &Service) -> Self {
-        let Some(key) = metallb_annotation(service, "allow-shared-ip") else { return Self::default() };
+        let Some(key) = address_request::sharing_key(service) else { return Self::default() };
         let Some(spec) = &service.spec else { return Self::default() };
         let namespace = text(&service.metadata.namespace).to_owned();
         Self {
-            key: Some(hash(&key.into())),
+            key: Some(hash(&key)),
             ports: items(&spec.ports).iter().map(|port| (text(&port.protocol).to_owned(), port.port)).collect(),
             backends: BTreeSet::from([(namespace, hash(&json!(spec.selector)))]),
             is_local: text(&spec.external_traffic_policy) == "Local",

@@ -83,6 +83,46 @@ fn services_that_are_created_together_share_by_the_rules_of_metallb() {
 }
 
 #[test]
+fn the_annotations_of_other_load_balancers_request_an_address() {
+    for (name, value) in [
+        ("metallb.io/loadBalancerIPs", SHARED),
+        ("metallb.universe.tf/loadBalancerIPs", SHARED),
+        ("lbipam.cilium.io/ips", "192.0.2.12, fd00::1"),
+        ("io.cilium/lb-ipam-ips", SHARED),
+        ("kube-vip.io/loadbalancerIPs", SHARED),
+        ("purelb.io/addresses", SHARED),
+        ("projectcalico.org/loadBalancerIPs", r#"["192.0.2.12", "fd00::1"]"#),
+    ] {
+        let mut world = world();
+        let service = with(dns("tcp", "TCP"), "spec.loadBalancerIP", json!(""));
+        let key = world.create(SERVICES, with(service, "metadata.annotations", json!({name: value})));
+        world.settle_and_verify();
+        assert_eq!(address_of(&world, &key), SHARED, "{name}");
+    }
+}
+
+#[test]
+fn a_key_of_cilium_crosses_namespaces_only_on_request() {
+    let private = json!({"lbipam.cilium.io/sharing-key": "k"});
+    let public = json!({"io.cilium/lb-ipam-sharing-key": "k", "lbipam.cilium.io/sharing-cross-namespace": "*"});
+    let forged = json!({"metallb.io/allow-shared-ip": r#"["default","k"]"#});
+    for (first, second, namespace, expected) in [
+        (&private, &private, "default", SHARED),
+        (&private, &private, "kube-public", ""),
+        (&private, &public, "kube-public", ""),
+        (&private, &forged, "kube-public", ""),
+        (&public, &public, "kube-public", SHARED),
+    ] {
+        let mut world = world();
+        world.create(SERVICES, with(dns("tcp", "TCP"), "metadata.annotations", first.clone()));
+        let service = with(dns("udp", "UDP"), "metadata.annotations", second.clone());
+        let key = world.create(SERVICES, with(service, "metadata.namespace", json!(namespace)));
+        world.settle_and_verify();
+        assert_eq!(address_of(&world, &key), expected, "{first} {second} {namespace}");
+    }
+}
+
+#[test]
 fn an_edit_that_causes_a_conflict_takes_the_address_only_from_the_edited_service() {
     for (path, value) in [
         ("spec.ports", json!([{"name": "a", "port": 53}, {"name": "b", "port": 53, "protocol": "UDP"}])),

@@ -287,7 +287,7 @@ fn misused_ports(state: &State, service: &Key) -> Option<Vec<u16>> {
 }
 
 fn check_port(port: &Port, service: &Service, settings: &Settings) -> Result<(), Rejection> {
-    if load_balancer::requests_address(service) {
+    if network::address_request::requests_address(service) {
         Err(Rejection::Address)
     } else if port.protocol == "SCTP" {
         Err(Rejection::Sctp)
