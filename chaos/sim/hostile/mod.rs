@@ -153,7 +153,9 @@ async fn register(cluster: &SimCluster) -> Result<(), String> {
     let leader = cluster.leader().and_then(|id| cluster.process(id)).ok_or("there is no leader")?;
     for number in 1..=HOSTILE_NODES {
         let name = node::name(number);
-        let command = master::sessions::new_node(&name, &name, None, cluster.wall_clock(1)).expect("a valid name");
+        let command =
+            master::sessions::new_node(&name, &name, master::sessions::NodeOrigin::Known, cluster.wall_clock(1))
+                .expect("a valid name");
         leader.replica.propose(command).await.map_err(|error| error.to_string())?;
         set_token(cluster, &name, if number.is_multiple_of(2) { TOKEN } else { "stolen" }).await?;
     }

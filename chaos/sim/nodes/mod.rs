@@ -353,7 +353,9 @@ impl SimCluster {
 
     /// Creates a node and starts its kubelet.
     pub async fn add_node(self: &Arc<Self>, id: u64) {
-        let node = master::sessions::new_node(&name(id), &uid(id), None, self.wall_clock(1)).expect("a good name");
+        let node =
+            master::sessions::new_node(&name(id), &uid(id), master::sessions::NodeOrigin::Known, self.wall_clock(1))
+                .expect("a good name");
         let first = self.process(1).expect("the first master runs");
         first.replica.propose(node).await.expect("a whole cluster takes a write");
         let runtime = Arc::new(HollowRuntime::new(CLUSTER_ID, &uid(id)));

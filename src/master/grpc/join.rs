@@ -32,7 +32,7 @@ use crate::peers::port_probe;
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::trust::CertificateManager;
 use crate::server::request::invalid_argument;
-use crate::sessions::SessionManager;
+use crate::sessions::{NodeOrigin, SessionManager};
 use crate::storage::records;
 
 /// Maximum number of attempts to register a machine when concurrent joins conflict.
@@ -381,10 +381,8 @@ impl Registrar {
         if existing.is_none() {
             join_checks::check_new_node(state, token, &request.name)?;
             let taint = if token.names.is_empty() { None } else { Some(control::cloud::UNINITIALIZED) };
-            // A token for one name is how a master becomes a node.
-            let is_independent = request.master || token.instance_identity || !token.node_name.is_empty();
-            let token_id = if is_independent { None } else { Some(token.id.as_str()) };
-            command = node_registration(&self.sessions, state, &request.name, &uid, taint, token_id).await?;
+            let origin = node_origin(state, token, request);
+            command = node_registration(&self.sessions, state, &request.name, &uid, taint, origin).await?;
         }
         join_receipts::record(state, token, &join, &uid, self.now(), &mut command)?;
 
@@ -469,6 +467,19 @@ async fn probe_master_port(request: &pb::JoinRequest, address: &str) -> String {
         return String::new();
     }
     port_probe::connect(address).await.err().map(|error| error.to_string()).unwrap_or_default()
+}
+
+fn node_origin<'a>(state: &State, token: &'a records::JoinTokenRecord, request: &pb::JoinRequest) -> NodeOrigin<'a> {
+    // A token for one name is how a master becomes a node.
+    let is_named = !token.node_name.is_empty();
+    let is_member = records::members(state).iter().any(|(_, member)| !member.removed && member.name == token.node_name);
+    if request.master || (is_named && is_member) {
+        NodeOrigin::Master
+    } else if is_named || token.instance_identity {
+        NodeOrigin::Known
+    } else {
+        NodeOrigin::Token(&token.id)
+    }
 }
 
 fn name_taken_error(name: &str) -> Status {

@@ -226,7 +226,8 @@ fn register_local_node(
         commands.push(Command { ops, time_ms: now.as_millisecond(), ..Command::default() });
     }
     let uid = current_uid.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
-    commands.push(sessions::new_node(name, &uid, None, now).map_err(|rejected| Error::Invalid(rejected.1))?);
+    let command = sessions::new_node(name, &uid, sessions::NodeOrigin::Master, now);
+    commands.push(command.map_err(|rejected| Error::Invalid(rejected.1))?);
     Ok(uid)
 }
 

@@ -6,7 +6,7 @@ use state::{Command, State};
 use tonic::Status;
 
 use crate::server::request::invalid_argument;
-use crate::sessions::{self, SessionManager};
+use crate::sessions::{self, NodeOrigin, SessionManager};
 
 /// Returns the command that creates the Node of a joining machine. See [`sessions::new_node_intent`].
 ///
@@ -18,10 +18,10 @@ pub async fn node_registration(
     name: &str,
     uid: &str,
     taint: Option<&str>,
-    token_id: Option<&str>,
+    origin: NodeOrigin<'_>,
 ) -> Result<Command, Status> {
     let cx = sessions.context();
-    let intent = sessions::new_node_intent(name, uid, taint, token_id, Timestamp::now());
+    let intent = sessions::new_node_intent(name, uid, taint, origin, Timestamp::now());
     let author = WriteBatchAuthor::ControlPlane(admission::KUBELET);
     let mut command = admission::admit_intent(intent, author, state, &cx, sessions.services())
         .await

@@ -18,7 +18,7 @@ use crate::peers::addresses::{MasterAddresses, member_from_proto, member_to_prot
 use crate::peers::members::Members;
 use crate::peers::peer_transport::GrpcPeerTransport;
 use crate::pki::trust::CertificateManager;
-use crate::sessions::SessionManager;
+use crate::sessions::{NodeOrigin, SessionManager};
 use crate::storage::records::{self, RaftMemberRecord};
 
 /// Delay between attempts to become a voter.
@@ -126,7 +126,7 @@ impl Promoter {
             && records::is_cluster_being_created(&state)
             && state.get(&state::Key::node(&name)).is_none()
         {
-            let command = node_registration(&self.sessions, &state, &name, &uid, None, None).await?;
+            let command = node_registration(&self.sessions, &state, &name, &uid, None, NodeOrigin::Master).await?;
             records::check_applied(records::propose(&self.replica, command).await?)?;
         }
         let own = self.config.member();

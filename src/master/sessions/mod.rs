@@ -74,7 +74,7 @@ pub use control::admission::node_restriction::CERTIFICATE_ANNOTATION;
 pub use ownership::OtherMasterClients;
 pub(crate) use rate_limits::WriteClass;
 pub use streams::{EstablishedStream, FramesFromNode, StreamDialer, StreamRelay, forward_to_master};
-pub use writes::new_node;
+pub use writes::{NodeOrigin, new_node};
 pub(crate) use writes::{QuotaTier, WriteRejection, new_node_intent};
 
 /// Maximum number of messages queued for a slow node. Beyond it the session waits, and the next assignment diff is

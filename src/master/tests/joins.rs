@@ -85,6 +85,11 @@ async fn a_node_is_labelled_with_its_token_unless_it_joins_as_a_master() {
         let expected = if name == "worker" { Some(join.token_id.as_str()) } else { None };
         assert_eq!((status, label), (StatusCode::OK, expected), "{name}");
     }
+
+    for (name, expected) in [("node-1", Some("")), ("master", Some("")), ("worker", None), ("later", None)] {
+        let (_, node) = api.send(http::Method::GET, &format!("/api/v1/nodes/{name}"), Default::default()).await;
+        assert_eq!(node["metadata"]["labels"][control::node::CONTROL_PLANE_LABEL].as_str(), expected, "{name}");
+    }
     one.stop().await;
 }
 

@@ -1,7 +1,8 @@
 //! Labels the Nodes that have the name of a master, for the column ROLES of `kubectl get nodes`.
 //!
-//! The role is neither `control-plane` nor `master`. Many manifests select or avoid those, and would then not run at
-//! all where every node is a master. **Invariant:** the label is only for display; hactl decides nothing by it.
+//! It follows the members, unlike [`crate::node::CONTROL_PLANE_LABEL`], by which manifests place their pods.
+//!
+//! **Invariant:** the label is only for display; hactl decides nothing by it.
 
 use objects::typed::{self, DecodeError, PartialObjectMetadata};
 use state::resource::NODES;
