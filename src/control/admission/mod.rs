@@ -8,6 +8,7 @@
 //! **Invariant:** admitting an already admitted object changes nothing.
 
 mod addons;
+mod alert_rules;
 mod certificates;
 mod cluster_settings;
 mod default_classes;
@@ -402,6 +403,7 @@ pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
     let mut diagnostics = pod_security::diagnostics(request, state);
     if request.subresource.is_empty() && request.operation != AdmissionOperation::Delete {
         diagnostics.warnings.extend(request.kind.warnings(request.object, request.old));
+        diagnostics.warnings.extend(alert_rules::warnings(request));
         diagnostics.warnings.extend(load_balancers::warnings(request));
         diagnostics.warnings.extend(routes::warnings(request, state));
         diagnostics.warnings.extend(fencing::warnings(request, state));
