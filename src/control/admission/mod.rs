@@ -21,6 +21,7 @@ mod load_balancers;
 mod longhorn;
 mod namespace_lifecycle;
 pub mod node_restriction;
+mod node_roles;
 mod nodes;
 mod pipeline;
 pub(crate) mod pod_security;
@@ -405,6 +406,7 @@ pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
         diagnostics.warnings.extend(request.kind.warnings(request.object, request.old));
         diagnostics.warnings.extend(alert_rules::warnings(request));
         diagnostics.warnings.extend(load_balancers::warnings(request));
+        diagnostics.warnings.extend(node_roles::warning(request, state));
         diagnostics.warnings.extend(routes::warnings(request, state));
         diagnostics.warnings.extend(fencing::warnings(request, state));
         diagnostics.warnings.extend(longhorn::warning(request));
