@@ -159,13 +159,13 @@ impl NodeCertificateManager {
             node: reported.node_issuer_pem.clone(),
             client: reported.client_issuer_pem.clone(),
         };
-        if bundles.pin()? == self.dir.bundles()?.pin()? {
-            return Ok(());
-        }
         let client = tls::api_client(&bundles.client, Some(&self.certificate))?;
-        self.dir.write_bundles(&bundles)?;
+        // A master on this machine shares the files, and may have written them already.
+        if bundles.pin()? != self.dir.bundles()?.pin()? {
+            self.dir.write_bundles(&bundles)?;
+            tracing::info!("updated the trusted CA bundles");
+        }
         self.masters.set_tls(tls::for_node(&client));
-        tracing::info!("updated the trusted CA bundles");
         Ok(())
     }
 
@@ -249,6 +249,43 @@ fn read_report(dir: &PkiDir) -> Result<NodeCertificateReport, pki::PkiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn new_cas_take_effect_although_a_master_has_already_written_them() {
+        let now = pki::unix_now();
+        let lifetimes = pki::CertificateLifetimes::default();
+        let [old, new] =
+            ["old", "new"].map(|id| pki::CertificateAuthorities::create(id, &lifetimes, now).expect("CAs"));
+        let (key_pem, csr) = pki::signing_request().expect("a key");
+        let node = pki::NodeSubject { cluster_id: "c".into(), name: "n".into(), uid: "u".into() };
+        let certificate_pem = new.issue_node(&csr, &node, lifetimes.node, now).expect("signed");
+
+        let data = tempfile::tempdir().expect("a directory");
+        let dir = PkiDir::new(data.path());
+        std::fs::create_dir_all(dir.path()).expect("created");
+        dir.write_bundles(&old.bundles()).expect("written");
+        let credential = CertifiedKeyPem { certificate_pem, key_pem };
+        dir.write_credential(files::NODE, &credential).expect("written");
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let masters = vec![listener.local_addr().expect("an address").to_string()];
+        let config = Config { data_dir: data.path().to_owned(), masters, ..Config::default() };
+        let (manager, channels) = NodeCertificateManager::load(&config).expect("loaded");
+
+        dir.write_bundles(&new.bundles()).expect("written");
+        let CaBundles { peer: peer_issuer_pem, node: node_issuer_pem, client: client_issuer_pem } = new.bundles();
+        let update = pb::Trust { peer_issuer_pem, node_issuer_pem, client_issuer_pem, ..Default::default() };
+        manager.update_trust(&update).expect("applied");
+
+        let (key_pem, csr) = pki::signing_request().expect("a key");
+        let api = pki::ApiServerSubject { member: 1, hosts: Vec::new(), shared_ips: Vec::new() };
+        let certificate_pem = new.issue_api(&csr, &api, lifetimes.api, now).expect("signed");
+        let serving = tls::ReloadableCertificate::new(&CertifiedKeyPem { certificate_pem, key_pem }, "API");
+        let server = tls::api_server(&serving.expect("a pair"), &new.bundles(), Duration::ZERO).expect("a server");
+        let connecting = tokio::spawn(async move { channels.masters.connect().await });
+        let (stream, _) = listener.accept().await.expect("a connection");
+        tokio_rustls::TlsAcceptor::from(server).accept(stream).await.expect("the node trusts the new CA");
+        connecting.abort();
+    }
 
     #[test]
     fn a_wrong_clock_neither_postpones_the_check_nor_causes_a_busy_loop() {
