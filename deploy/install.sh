@@ -187,7 +187,7 @@ check_data_format() {
     find_data_dir
     if $force || [ ! -r "$data_dir/hactl.json" ]; then return; fi
     [ "$(json_field format <"$data_dir/hactl.json")" = "$(say "$build" | json_field dataFormat)" ] ||
-        refuse "this binary cannot read the format of $data_dir; see docs/upgrades.md#oldest-supported-build"
+        refuse "this binary cannot read the format of $data_dir; see docs/guides/upgrades.md#oldest-supported-build"
 }
 
 # A master does not start on data of a later state version than its own. If the master does not respond, the installed binary

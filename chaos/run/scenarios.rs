@@ -89,7 +89,7 @@ pub const TOUR: &str = "tour";
 /// The name of the scenario whose limits apply to an optimized binary.
 pub const FAILOVER: &str = "failover";
 
-/// The limit that `docs/failures.md` states for one sick master.
+/// The limit that `docs/reference/failures.md` states for one sick master.
 const WRITES_CONTINUE: Limit = Limit::PauseMs(5_000);
 const LEADER_IS_REPLACED: &[Limit] = &[WRITES_CONTINUE, Limit::NewLeader];
 

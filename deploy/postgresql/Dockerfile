@@ -1,4 +1,4 @@
-# PostgreSQL, Patroni and restic from Debian's packages, for docs/database.md and docs/volume-backup.md.
+# PostgreSQL, Patroni and restic from Debian's packages, for docs/guides/database.md and docs/guides/volume-backup.md.
 FROM debian:13-slim
 RUN groupadd --system --gid 999 postgres \
  && useradd --system --uid 999 --gid 999 --home-dir /var/lib/postgresql postgres \

@@ -1,4 +1,4 @@
-# PostgreSQL on three nodes, with automatic failover by Patroni; see docs/database.md.
+# PostgreSQL on three nodes, with automatic failover by Patroni; see docs/guides/database.md.
 # It needs the Secret `postgres`, and the image of the Dockerfile beside this file in the place of POSTGRES_IMAGE.
 apiVersion: v1
 kind: ConfigMap

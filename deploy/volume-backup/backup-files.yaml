@@ -1,4 +1,4 @@
-# Backs up the files of a claim every hour; see docs/volume-backup.md.
+# Backs up the files of a claim every hour; see docs/guides/volume-backup.md.
 apiVersion: batch/v1
 kind: CronJob
 metadata: {name: backup-uploads}

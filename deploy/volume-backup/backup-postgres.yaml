@@ -1,4 +1,4 @@
-# Backs up all databases and roles of a PostgreSQL server every hour; see docs/volume-backup.md.
+# Backs up all databases and roles of a PostgreSQL server every hour; see docs/guides/volume-backup.md.
 apiVersion: batch/v1
 kind: CronJob
 metadata: {name: backup-postgres}

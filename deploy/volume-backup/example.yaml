@@ -1,4 +1,4 @@
-# What docs/volume-backup.md backs up: one PostgreSQL server, and an application with files.
+# What docs/guides/volume-backup.md backs up: one PostgreSQL server, and an application with files.
 apiVersion: v1
 kind: Service
 metadata: {name: postgres}

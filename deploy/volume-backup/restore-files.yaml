@@ -1,4 +1,4 @@
-# Restores files, with their owners and modes, into an empty claim; see docs/volume-backup.md.
+# Restores files, with their owners and modes, into an empty claim; see docs/guides/volume-backup.md.
 apiVersion: batch/v1
 kind: Job
 metadata: {name: restore-uploads}

@@ -1,4 +1,4 @@
-# Loads a backup into a new PostgreSQL server, and stops at a database that exists; see docs/volume-backup.md.
+# Loads a backup into a new PostgreSQL server, and stops at a database that exists; see docs/guides/volume-backup.md.
 apiVersion: batch/v1
 kind: Job
 metadata: {name: restore-postgres}

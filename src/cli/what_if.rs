@@ -121,7 +121,7 @@ fn render(report: &WhatIfReport) -> String {
     if report.lost_claims() > 0 {
         let claims = pluralize(report.lost_claims(), "claim");
         text.push_str(&format!(
-            "  Data:   {claims} would be lost if the disks never return; see docs/volume-backup.md\n"
+            "  Data:   {claims} would be lost if the disks never return; see docs/guides/volume-backup.md\n"
         ));
     }
     if report.affected_sites() > 0 {
@@ -286,7 +286,7 @@ mod tests {
             "web.example ingress n/www n/web partly interrupted",
             "... and 1 more site",
             "n/web 1 none until a pod has moved",
-            "Data: 3 claims would be lost if the disks never return; see docs/volume-backup.md",
+            "Data: 3 claims would be lost if the disks never return; see docs/guides/volume-backup.md",
             "n/data a 1Gi v",
             "... and 2 more claims",
             "- A note.",

@@ -118,7 +118,8 @@ pub enum DataDirError {
     #[error(
         "{dir} was written by an earlier hactl, from which there is no upgrade; nothing was changed. Keep using that \
          hactl, or delete the data and start over: `hactl local down --delete --dir DIR` for the local cluster in \
-         DIR, otherwise `hactl cluster leave --force --data-dir {dir}`. See docs/upgrades.md#oldest-supported-build",
+         DIR, otherwise `hactl cluster leave --force --data-dir {dir}`. \
+         See docs/guides/upgrades.md#oldest-supported-build",
         dir = .0.display()
     )]
     OlderFormat(PathBuf),

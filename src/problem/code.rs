@@ -1,4 +1,4 @@
-//! The codes of all problems. Each has a section in `docs/troubleshooting.md`.
+//! The codes of all problems. Each has a section in `docs/runbooks/troubleshooting.md`.
 //!
 //! **Invariant:** a code is never renamed, because alerts and scripts select it.
 

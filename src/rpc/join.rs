@@ -54,7 +54,7 @@ pub enum JoinConnectError {
         address: String,
     },
     /// The master and this build have no wire protocol version in common.
-    #[error("{0}. Nothing was changed; see docs/upgrades.md#oldest-supported-build")]
+    #[error("{0}. Nothing was changed; see docs/guides/upgrades.md#oldest-supported-build")]
     Incompatible(crate::version::VersionMismatch),
     /// A CA certificate is malformed, or TLS cannot be set up.
     #[error(transparent)]

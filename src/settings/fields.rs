@@ -96,7 +96,7 @@ pub struct Settings {
     /// Contact address of the account at `acme-directory`.
     #[arg(long, value_parser = units::email, group = CLUSTER)]
     pub acme_email: Option<String>,
-    /// Cloud provider for machines, load balancers, routes and disks (docs/cloud.md); `hactl cloud up` sets all
+    /// Cloud provider for machines, load balancers, routes and disks (docs/guides/cloud.md); `hactl cloud up` sets all
     /// `cloud-` settings.
     #[arg(long, default_value = "none", value_parser = units::label_value, groups = [CLUSTER, IMMUTABLE])]
     pub cloud_provider: String,
@@ -137,7 +137,7 @@ pub struct Settings {
     #[arg(value_name = "LEVEL", group = CLUSTER)]
     pub pod_security_enforce: PodSecurityLevel,
     /// File with the logins, certificate authorities and mirrors of image registries, like k3s's `registries.yaml`
-    /// (docs/images.md). The cluster stores the file's contents, and its logins in a Secret.
+    /// (docs/guides/images.md). The cluster stores the file's contents, and its logins in a Secret.
     #[arg(long, value_parser = units::text, value_name = "FILE", groups = [CLUSTER, FILE])]
     pub registries: Option<String>,
 
@@ -216,7 +216,7 @@ pub struct Settings {
     #[arg(long, default_value = "1h", value_parser = units::duration, group = CLUSTER)]
     pub event_ttl: Duration,
     /// File with a Kubernetes AuthenticationConfiguration, which lists the OpenID Connect providers whose tokens the
-    /// API accepts (docs/single-sign-on.md). The cluster stores the file's contents.
+    /// API accepts (docs/guides/single-sign-on.md). The cluster stores the file's contents.
     #[arg(long, value_parser = units::text, value_name = "FILE", groups = [COMMON, CLUSTER, FILE])]
     pub authentication_config: Option<String>,
     /// Client ID with which the console signs users in at an OpenID Connect provider; it must be one of the issuer's

@@ -1,4 +1,4 @@
-# The application that docs/migrating-from-k3s.md moves, as a user of k3s would write it.
+# The application that docs/guides/migrating-from-k3s.md moves, as a user of k3s would write it.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: data}

@@ -8,7 +8,7 @@ use regex::Regex;
 
 use crate::documentation::files;
 
-const GUIDE: &str = "docs/troubleshooting.md";
+const GUIDE: &str = "docs/runbooks/troubleshooting.md";
 
 fn read(path: &Path) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect("a text file")

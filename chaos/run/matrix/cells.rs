@@ -1,4 +1,4 @@
-//! The cells of the fault matrix, and what each must achieve. `docs/failures.md` states the same limits.
+//! The cells of the fault matrix, and what each must achieve. `docs/reference/failures.md` states the same limits.
 
 use std::time::Duration;
 

@@ -65,7 +65,7 @@ async fn enable_gateway_api(access: &KubeconfigFlags) -> Result<()> {
     accepted.context("the GatewayClass is not accepted; check that all masters run this version of hactl")?;
     progress.done("accepted");
 
-    println!("Next, create a Gateway with `gatewayClassName: {}`; see docs/gateway.md", gateway::CLASS);
+    println!("Next, create a Gateway with `gatewayClassName: {}`; see docs/guides/gateway.md", gateway::CLASS);
     Ok(())
 }
 

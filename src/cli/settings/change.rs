@@ -30,7 +30,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Time within which the leader begins a restart that is possible.
 const RESTART_BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
 const RESTART_BLOCKED: &str = "the change is stored, but the leader cannot restart all machines now; see \
-                               `hactl cluster status` and docs/reboots.md#restarts-for-settings";
+                               `hactl cluster status` and docs/guides/reboots.md#restarts-for-settings";
 /// Time after a change during which a reported failure may still be that of the previous value.
 const FAILURE_GRACE: Duration = Duration::from_secs(3);
 

@@ -287,7 +287,7 @@ pub fn check_version_supported(state: &State, newest: u32) -> Result<(), crate::
     if state.is_obsolete() {
         return Err(crate::Error::Mismatch(format!(
             "the cluster's data has state version {version}, and this hactl supports none before {}; see \
-             docs/upgrades.md#oldest-supported-build",
+             docs/guides/upgrades.md#oldest-supported-build",
             state::OLDEST_VERSION
         )));
     }

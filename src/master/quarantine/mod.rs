@@ -26,7 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SUSPECT_MACHINE: &str = "Suspect that machine before the object: check its memory and its kernel log (`dmesg`)";
 const AWAIT_RETRY: &str = "Wait: each master retries it once the others form a quorum without that master. With two \
                            masters, restart hactl on one at a time";
-const GUIDE: &str = "docs/troubleshooting.md#an-object-is-quarantined";
+const GUIDE: &str = "docs/runbooks/troubleshooting.md#an-object-is-quarantined";
 
 /// Keeps the ledger's masters and objects current, and raises [`Check::Quarantine`].
 #[derive(Clone)]

@@ -176,7 +176,7 @@ fn describe(state: &State, node: &str, finding: &Finding) -> Problem {
             finding.node_revision, finding.store_revision
         );
         let remedy = format!(
-            "If the masters run from older copies of their disks, see docs/troubleshooting.md#nodeahead. Otherwise the \
+            "If the masters run from older copies of their disks, see docs/runbooks/troubleshooting.md#nodeahead. Otherwise the \
              node is faulty or compromised: `kubectl delete node {node}`"
         );
         return Problem::new(Code::NodeAhead, message, remedy).about(Subject::node(node));

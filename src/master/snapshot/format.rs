@@ -201,7 +201,7 @@ impl<R: Read> SnapshotFileReader<R> {
         if format != DATA_FORMAT {
             return Err(corrupt(format!(
                 "the snapshot has format {format}, but this hactl reads only format {DATA_FORMAT}. Restore it with the \
-                 hactl that saved it; see docs/upgrades.md#oldest-supported-build"
+                 hactl that saved it; see docs/guides/upgrades.md#oldest-supported-build"
             )));
         }
 

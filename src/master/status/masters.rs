@@ -100,7 +100,7 @@ fn no_leader(members: &[pb::MemberStatus]) -> Problem {
             format!(
                 "Start {missing} more (`systemctl start hactl` there, or `hactl local start NAME`); if they are \
                  permanently lost, run `hactl cluster recover --from-this-member` on one that responds: see \
-                 docs/backup-and-recovery.md"
+                 docs/guides/snapshots.md"
             ),
         ),
     }

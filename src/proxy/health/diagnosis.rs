@@ -222,7 +222,7 @@ fn describe(
             );
             let remedy = format!(
                 "Give every interface and switch between the machines an MTU of at least {link_mtu}, or lower the MTU \
-                 of all nodes' interfaces to that of the path (see docs/networking.md)"
+                 of all nodes' interfaces to that of the path (see docs/guides/networking.md)"
             );
             Problem::new(Code::MTUBlackHole, message, remedy)
         }

@@ -1,7 +1,7 @@
 // This program runs unmodified client-go against any Kubernetes API server. The script `build` compiles it.
 //
 //	goclient verify [FLAGS] SAMPLES...   checks that protobuf and JSON responses decode to the same values
-//	goclient bench [FLAGS]               measures informers and watches; see docs/bench.md
+//	goclient bench [FLAGS]               measures informers and watches; see docs/reference/benchmarks.md
 //
 // Use a disposable cluster: the samples include Nodes and role bindings, and a failed run leaves its objects behind.
 package main

@@ -41,7 +41,7 @@ fn the_alert_rules_pass_their_promtool_tests() {
 
 #[test]
 fn every_alert_has_a_test_and_a_section_of_the_troubleshooting_page() {
-    let page = read("docs/troubleshooting.md");
+    let page = read("docs/runbooks/troubleshooting.md");
     let tests = read("deploy/monitoring/alerts.test.yaml");
     let rules = nested("alerts.yaml", "groups", "rules");
     let selector = Regex::new(r#"code[=!]~"([^"]*)""#).expect("a valid pattern");
@@ -52,15 +52,18 @@ fn every_alert_has_a_test_and_a_section_of_the_troubleshooting_page() {
         let runbook = &rule["annotations"]["runbook_url"];
         assert!(tests.contains(&format!("alertname=\"{name}\"")), "alerts.test.yaml has no case for {name}");
         if query.contains("hactl_status_problems") {
-            assert_eq!(*runbook, "docs/troubleshooting.md#{{ $labels.code | toLower }}");
+            assert_eq!(*runbook, "docs/runbooks/troubleshooting.md#{{ $labels.code | toLower }}");
             for selected in selector.captures_iter(query) {
                 for code in selected[1].split('|') {
                     assert_eq!(problem::Code::from_name(code).as_str(), code, "{name} selects an unknown code");
                 }
             }
         } else {
-            assert_eq!(*runbook, format!("docs/troubleshooting.md#{}", name.to_lowercase()));
-            assert!(page.contains(&format!("\n### {name}\n")), "docs/troubleshooting.md has no section {name}");
+            assert_eq!(*runbook, format!("docs/runbooks/troubleshooting.md#{}", name.to_lowercase()));
+            assert!(
+                page.contains(&format!("\n### {name}\n")),
+                "docs/runbooks/troubleshooting.md has no section {name}"
+            );
             sections += 1;
         }
     }

@@ -129,7 +129,7 @@ fn print_machines(machines: &[pb::UpgradeMachine]) -> Result<()> {
 fn print_status(status: &pb::UpgradeStatus) -> Result<()> {
     print_machines(&status.machines)?;
     let summary = printable(&status.summary);
-    ensure!(status.failure.is_empty(), "{summary}\nSee docs/reboots.md#if-the-reboot-stops");
+    ensure!(status.failure.is_empty(), "{summary}\nSee docs/guides/reboots.md#if-the-reboot-stops");
     let stage = if is_running(status) { "In progress" } else { "Done" };
     print_all(format!("{stage}: {summary}\n").as_bytes())
 }

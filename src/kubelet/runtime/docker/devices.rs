@@ -15,7 +15,7 @@ pub fn check_cdi(spec: &mut ContainerConfig, info: &SystemInfo) -> Result<()> {
     }
     if spec.requires_cdi {
         return Err(Error::Rejected(format!(
-            "the CDI devices {} need Docker 25 or later with the feature \"cdi\"; see docs/devices.md",
+            "the CDI devices {} need Docker 25 or later with the feature \"cdi\"; see docs/guides/devices.md",
             spec.cdi_devices.join(", ")
         )));
     }

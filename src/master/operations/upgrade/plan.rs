@@ -38,7 +38,7 @@ pub fn plan(request: &pb::UpgradeRequest, view: &ClusterView) -> UpgradePlan {
     }
     if view.is_cloud && !request.reboot {
         let warning = "machines that the cloud controller creates later still install the earlier binary, until you \
-                       change `install.url` and `install.sha256`; see docs/cloud.md#upgrading";
+                       change `install.url` and `install.sha256`; see docs/guides/cloud.md#upgrading";
         plan.warnings.push(warning.to_owned());
     }
     let skip: BTreeSet<&str> = request.skip.iter().map(String::as_str).collect();

@@ -1,4 +1,4 @@
-# CoreDNS replaces the built-in DNS server as docs/networking.md describes, and follows Services and EndpointSlices.
+# CoreDNS replaces the built-in DNS server as docs/guides/networking.md describes, and follows Services and EndpointSlices.
 
 # resolve SERVICE: prints the address that a pod gets from CoreDNS, or `none`.
 resolve() { kubectl exec client -- sh -c "getent hosts $1.default.svc.coredns.test. || echo none" | cut -d' ' -f1; }
