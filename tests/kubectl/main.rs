@@ -1,6 +1,6 @@
 //! Compares the requests and output of each supported kubectl version with the transcripts in `tests/golden/kubectl`.
 //!
-//! `HACTL_RECORD=1 cargo test --test kubectl` records the transcripts again; check every change against what Kubernetes
+//! `HACTL_UPDATE=1 cargo test --test kubectl` records the transcripts again; check every change against what Kubernetes
 //! prints. `HACTL_TRANSCRIPT=pods` runs only that file.
 //!
 //! The kubectl versions run in parallel. Each runs the transcripts in turn, each in its own namespace. Commands can use
@@ -185,7 +185,7 @@ fn requests_and_output_match_the_recorded_transcripts() {
             }
         }
         let now = transcript::render(&cases);
-        if std::env::var_os("HACTL_RECORD").is_some() {
+        if std::env::var_os("HACTL_UPDATE").is_some() {
             std::fs::write(&files[name], now).expect("recorded");
         } else {
             let difference = difference(local.dir(), &files[name], &now);
@@ -194,5 +194,5 @@ fn requests_and_output_match_the_recorded_transcripts() {
             }
         }
     }
-    assert!(differences.is_empty(), "{differences}\nHACTL_RECORD=1 records it; but what does Kubernetes print?");
+    assert!(differences.is_empty(), "{differences}\nHACTL_UPDATE=1 records it; but what does Kubernetes print?");
 }

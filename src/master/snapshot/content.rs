@@ -394,7 +394,7 @@ mod tests {
         let key = SnapshotRecoveryKey::parse(GOLDEN_KEY).expect("a key");
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/snapshot/authenticated.bin");
         let read = || std::fs::read(path).expect("golden file");
-        if std::env::var_os("HACTL_GOLDEN").is_some() && check(&mut read().as_slice()).is_err() {
+        if std::env::var_os("HACTL_UPDATE").is_some() && check(&mut read().as_slice()).is_err() {
             std::fs::write(path, saved(&State::default(), &key)).expect("write");
         }
         open(&mut read().as_slice(), &key).expect("readable");

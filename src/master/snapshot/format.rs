@@ -398,7 +398,7 @@ mod tests {
     fn the_bytes_of_a_file_never_change() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/snapshot/file.bin");
         let current = file(b"chunk");
-        if std::env::var_os("HACTL_GOLDEN").is_some() {
+        if std::env::var_os("HACTL_UPDATE").is_some() {
             std::fs::create_dir_all(std::path::Path::new(path).parent().expect("a folder")).expect("folder");
             std::fs::write(path, &current).expect("write");
         }

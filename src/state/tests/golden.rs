@@ -1,4 +1,4 @@
-//! Golden bytes of every stored or sent format. `HACTL_GOLDEN=write cargo test -p state golden` regenerates them.
+//! Golden bytes of every stored or sent format. `HACTL_UPDATE=1 cargo test -p state golden` regenerates them.
 
 use prost::Message;
 
@@ -7,7 +7,7 @@ use crate::codec::{DatabaseRowWrite, dump, meta, rows};
 use crate::{CompactHistoryOp, ExceededQuotaLimit, PreconditionKind, QuotaExceeded, RaiseVersionOp};
 
 fn check(name: &str, bytes: &[u8], golden: &[u8]) {
-    if std::env::var_os("HACTL_GOLDEN").is_some_and(|mode| mode == "write") {
+    if std::env::var_os("HACTL_UPDATE").is_some() {
         let path = format!("{}/../../tests/golden/state/{name}.bin", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(path, bytes).expect("golden bytes can be written");
         return;

@@ -2,7 +2,7 @@
 //!
 //! `tests/golden/state/recorded-<version>.{log,rows}` are written once, when that state version is the newest, and
 //! never regenerated. A failure here means that members of two versions would diverge. After raising
-//! [`crate::VERSION`], run `HACTL_GOLDEN=write cargo test -p state recorded` to add a recording.
+//! [`crate::VERSION`], run `HACTL_UPDATE=1 cargo test -p state recorded` to add a recording.
 
 use std::path::PathBuf;
 
@@ -121,11 +121,11 @@ fn record(version: u32) {
 fn every_version_ends_in_the_state_it_recorded() {
     for version in crate::OLDEST_VERSION..=crate::VERSION {
         let exists = path(version, "log").exists();
-        if !exists && std::env::var_os("HACTL_GOLDEN").is_some_and(|mode| mode == "write") {
+        if !exists && std::env::var_os("HACTL_UPDATE").is_some() {
             record(version);
         }
         let bytes = std::fs::read(path(version, "log")).unwrap_or_else(|error| {
-            panic!("version {version} has no recording ({error}): HACTL_GOLDEN=write cargo test -p state recorded")
+            panic!("version {version} has no recording ({error}): HACTL_UPDATE=1 cargo test -p state recorded")
         });
         let (hash, rest) = bytes.split_at(16);
         let (revision, mut rest) = rest.split_at(8);
