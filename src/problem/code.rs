@@ -360,6 +360,21 @@ impl Code {
     pub fn is_reported_by_nodes(self) -> bool {
         matches!(self.group(), Group::Machine | Group::Node)
     }
+
+    /// Returns the page with the steps of the repair, as a path from the root of the repository. Most codes have none,
+    /// because their remedy is one step.
+    pub fn runbook(self) -> Option<&'static str> {
+        match self {
+            Self::NodeUnreachable | Self::FailoverBlocked | Self::EvictionsHalted => Some("docs/runbooks/lost-node.md"),
+            Self::MasterUnreachable | Self::MasterQuarantined => Some("docs/runbooks/lost-master.md"),
+            Self::QuorumLost => Some("docs/runbooks/lost-quorum.md"),
+            Self::MasterDamaged => Some("docs/runbooks/damaged-last-copy.md"),
+            Self::UpgradeFailed => Some("docs/runbooks/bad-upgrade.md"),
+            Self::StoreFull | Self::StoreNearlyFull => Some("docs/runbooks/full-store.md"),
+            Self::DiskFull | Self::DiskSpaceLow | Self::DiskPressure => Some("docs/runbooks/full-disk.md"),
+            _ => None,
+        }
+    }
 }
 
 impl fmt::Display for Code {

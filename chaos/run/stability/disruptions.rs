@@ -29,7 +29,7 @@ pub enum Disruption {
     Crash(&'static str, Duration),
     /// Runs `systemctl stop hactl` on these machines, and starts it again after the duration.
     Stop(&'static [&'static str], Duration),
-    /// A snapshot is saved and restored as docs/guides/snapshots.md says.
+    /// A snapshot is saved and restored as docs/runbooks/undo-change.md says.
     Restore,
     /// Runs `hactl cluster upgrade`.
     Upgrade(UpgradeTestStep),
@@ -125,7 +125,7 @@ impl DisruptionRunner<'_> {
         Ok(())
     }
 
-    /// Restores a snapshot as in docs/guides/snapshots.md. Each command restarts the
+    /// Restores a snapshot as in docs/runbooks/undo-change.md. Each command restarts the
     /// machine's hactl.
     async fn restore(&mut self) -> Result<()> {
         let lab = &self.cluster.lab;

@@ -26,7 +26,7 @@ use crate::cli::output::{ProgressLine, note};
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const LAST_COPY: &str = "nothing was changed, because this master may hold the last copy of the cluster's database and \
-    keys. To repair the cluster, see docs/guides/snapshots.md. To destroy this copy for good, use --force \
+    keys. To repair the cluster, see docs/runbooks/README.md. To destroy this copy for good, use --force \
     --delete-last-copy";
 
 /// Remove this machine from its cluster and delete its pods and keys; volume data is kept

@@ -6,7 +6,8 @@ use problem::{Code, Problem, Severity};
 use super::{failure, printable, warning};
 
 /// Formats a problem and, indented, its consequences, as lines that end in a line break. `now` is in Unix seconds.
-/// A remedy that several of them share is printed once.
+/// A remedy that several of them share is printed once. Only the cause names a runbook: those of its consequences
+/// would repair the wrong thing.
 pub fn render(problem: &Problem, now: i64) -> String {
     let mut text = String::new();
     let mut remedies = Vec::new();
@@ -23,6 +24,11 @@ pub fn render(problem: &Problem, now: i64) -> String {
         if !part.remedy.is_empty() && !remedies.contains(&part.remedy.as_str()) {
             text.push_str(&format!("{indent}  Remedy: {}.\n", printable(&part.remedy)));
             remedies.push(part.remedy.as_str());
+        }
+        if position == 0
+            && let Some(page) = part.code.runbook()
+        {
+            text.push_str(&format!("  Runbook: {page}\n"));
         }
     }
     text
@@ -70,6 +76,7 @@ mod tests {
             "[Degraded] NodeUnreachable: node a, for 30s",
             "  It is off.",
             "  Remedy: Start it.",
+            "  Runbook: docs/runbooks/lost-node.md",
             "    [Degraded] MasterUnreachable: master a",
             "      It is silent.",
         ];

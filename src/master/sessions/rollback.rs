@@ -176,8 +176,8 @@ fn describe(state: &State, node: &str, finding: &Finding) -> Problem {
             finding.node_revision, finding.store_revision
         );
         let remedy = format!(
-            "If the masters run from older copies of their disks, see docs/runbooks/troubleshooting.md#nodeahead. Otherwise the \
-             node is faulty or compromised: `kubectl delete node {node}`"
+            "If the masters run from older copies of their disks, see docs/reference/problems.md#nodeahead. \
+             Otherwise the node is faulty or compromised: `kubectl delete node {node}`"
         );
         return Problem::new(Code::NodeAhead, message, remedy).about(Subject::node(node));
     }

@@ -99,8 +99,7 @@ fn no_leader(members: &[pb::MemberStatus]) -> Problem {
             format!("{count}: without a majority nothing can be changed, but containers keep running"),
             format!(
                 "Start {missing} more (`systemctl start hactl` there, or `hactl local start NAME`); if they are \
-                 permanently lost, run `hactl cluster recover --from-this-member` on one that responds: see \
-                 docs/guides/snapshots.md"
+                 permanently lost, run `hactl cluster recover --from-this-member` on one that responds"
             ),
         ),
     }

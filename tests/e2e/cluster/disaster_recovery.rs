@@ -111,7 +111,7 @@ fn restart(machine: &TestMachine) {
     machine.run_again();
 }
 
-/// The procedures of docs/guides/snapshots.md on three machines that are masters and nodes.
+/// The procedures of docs/runbooks/ on three machines that are masters and nodes.
 #[test]
 #[ignore = "run by `make test-long SUITE=recovery`"]
 fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_and_leave() {

@@ -120,7 +120,7 @@ async fn without_a_quorum_every_error_names_the_cause_and_the_next_step() {
         assert!(reported.lines().any(|line| line.starts_with(heading)), "{heading}: {reported}");
     }
     assert!(reported.contains("1 of 3 masters responds: without a majority"), "{reported}");
-    assert!(reported.contains("docs/guides/snapshots.md"), "{reported}");
+    assert!(reported.contains("Runbook: docs/runbooks/lost-quorum.md"), "{reported}");
     let peer = format!("127.0.0.1:{}", local.plan()["masters"][0]["peer"]);
     assert!(reported.contains(&format!("master-1 does not respond at {peer}")), "the true port: {reported}");
     assert!(local.ok(&["local", "status"]).contains("There is no leader: 1 of 3 masters runs, 2 are needed"));

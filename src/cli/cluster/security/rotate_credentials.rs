@@ -35,13 +35,13 @@ Only you can do the rest:
   5. If the stolen machine was a node and `pod-network` is `wireguard`, let it leave and join again for a new key.
   6. Look for what the thief has added: masters, Nodes, role bindings, webhooks, workloads and settings. If the audit
      log shows the thief during this rotation, block that address and run this command again.
-See \"After a theft\" in docs/guides/snapshots.md.";
+See docs/runbooks/stolen-disk.md.";
 
 /// Replace all of the cluster's keys, after a master's disk or a snapshot with its key was stolen
 ///
 /// Replaces the recovery key, the keys for Secrets and ServiceAccount tokens, the certificate authorities and all
 /// certificates, and revokes all join and bootstrap tokens. No pod is stopped. All other kubeconfigs stop working.
-/// First remove a master that is gone; see docs/guides/snapshots.md#after-a-theft.
+/// First remove a master that is gone; see docs/runbooks/stolen-disk.md.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Replace all keys; run it again after an interruption

@@ -150,11 +150,11 @@ fn conclude(status: &pb::UpgradeStatus) -> Result<()> {
         }
         Phase::RolledBack => bail!(
             "the upgrade was rolled back, and every machine runs the binary that it ran before: {reason}\nSee \
-             docs/guides/upgrades.md#if-the-upgrade-fails"
+             docs/runbooks/bad-upgrade.md"
         ),
         _ => bail!(
             "the upgrade failed: {reason}\nThese machines were not rolled back and may run the new binary: {}. See \
-             docs/guides/upgrades.md#if-a-machine-was-not-rolled-back",
+             docs/runbooks/bad-upgrade.md#if-a-machine-was-not-rolled-back",
             names(&status.machines, State::RollbackFailed).join(", ")
         ),
     }

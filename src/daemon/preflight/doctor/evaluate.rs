@@ -312,7 +312,7 @@ pub(super) fn rejection(Rejection { cause, is_revoked }: &Rejection, is_master: 
     }
     format!(
         "{rejected}: check the clocks of this machine and of the masters. {CLOCK_REMEDY}. If this lasts, see \
-         docs/runbooks/troubleshooting.md#certificatenotrenewed"
+         docs/reference/problems.md#certificatenotrenewed"
     )
 }
 
