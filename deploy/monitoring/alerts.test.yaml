@@ -356,7 +356,7 @@ tests:
             exp_annotations:
               summary: The cluster does not accept changes, or does not apply them.
               description: 'Problems with the code WritesFailing: 1. `hactl cluster status` has the remedy.'
-              runbook_url: docs/runbooks/troubleshooting.md#writesfailing
+              runbook_url: docs/reference/problems.md#writesfailing
 
   - name: HactlMasterDown
     interval: 1m
@@ -379,7 +379,7 @@ tests:
             exp_annotations:
               summary: A master cannot be reached.
               description: 'Problems with the code MasterUnreachable: 1. `hactl cluster status` has the remedy.'
-              runbook_url: docs/runbooks/troubleshooting.md#masterunreachable
+              runbook_url: docs/runbooks/lost-master.md
 
   - name: HactlNoFailureTolerance
     interval: 1m
@@ -402,7 +402,7 @@ tests:
             exp_annotations:
               summary: The cluster loses its leader if one more master fails.
               description: 'Problems with the code QuorumAtRisk: 1. `hactl cluster status` has the remedy.'
-              runbook_url: docs/runbooks/troubleshooting.md#quorumatrisk
+              runbook_url: docs/reference/problems.md#quorumatrisk
 
   - name: HactlNodeNotReady
     interval: 1m
@@ -425,7 +425,7 @@ tests:
             exp_annotations:
               summary: A node is not Ready.
               description: 'Problems with the code NodeUnreachable: 1. `hactl cluster status` has the remedy.'
-              runbook_url: docs/runbooks/troubleshooting.md#nodeunreachable
+              runbook_url: docs/runbooks/lost-node.md
 
   - name: HactlDataPathBroken
     interval: 1m
@@ -448,7 +448,7 @@ tests:
             exp_annotations:
               summary: Pods cannot reach other pods, Services, DNS or the API.
               description: 'Problems with the code TunnelBlocked: 1. `hactl cluster status` has the remedy.'
-              runbook_url: docs/runbooks/troubleshooting.md#tunnelblocked
+              runbook_url: docs/reference/problems.md#tunnelblocked
 
   - name: HactlStatusProblems
     interval: 1m
@@ -471,4 +471,4 @@ tests:
             exp_annotations:
               summary: The cluster or an application has a problem.
               description: 'Problems with the code CertificateExpired: 1. `hactl cluster status` has the remedy.'
-              runbook_url: docs/runbooks/troubleshooting.md#certificateexpired
+              runbook_url: docs/reference/problems.md#certificateexpired

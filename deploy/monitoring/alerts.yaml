@@ -1,4 +1,4 @@
-# Alert rules for hactl itself; see docs/guides/monitoring.md.
+# Alert rules for hactl itself; see docs/guides/monitoring.md and docs/reference/alerts.md.
 #
 # The masters are the job `apiserver` and the nodes the job `kubelet`, as in prometheus.yaml and kube-prometheus-stack.
 # A master that is also a node serves its hactl_* series in both jobs, so the rules select one. Gauges that only the
@@ -16,7 +16,16 @@ groups:
         annotations:
           summary: The cluster does not accept changes, or does not apply them.
           description: 'Problems with the code {{ $labels.code }}: {{ $value }}. `hactl cluster status` has the remedy.'
-          runbook_url: 'docs/runbooks/troubleshooting.md#{{ $labels.code | toLower }}'
+          # The runbooks are those that `hactl cluster status` names.
+          runbook_url: &page_of_code >-
+            {{ if eq $labels.code "NodeUnreachable" "FailoverBlocked" "EvictionsHalted" }}docs/runbooks/lost-node.md
+            {{- else if eq $labels.code "MasterUnreachable" "MasterQuarantined" }}docs/runbooks/lost-master.md
+            {{- else if eq $labels.code "QuorumLost" }}docs/runbooks/lost-quorum.md
+            {{- else if eq $labels.code "MasterDamaged" }}docs/runbooks/damaged-last-copy.md
+            {{- else if eq $labels.code "UpgradeFailed" }}docs/runbooks/bad-upgrade.md
+            {{- else if eq $labels.code "StoreFull" "StoreNearlyFull" }}docs/runbooks/full-store.md
+            {{- else if eq $labels.code "DiskFull" "DiskSpaceLow" "DiskPressure" }}docs/runbooks/full-disk.md
+            {{- else }}docs/reference/problems.md#{{ $labels.code | toLower }}{{ end }}
 
       - alert: HactlMasterDown
         expr: |
@@ -27,7 +36,7 @@ groups:
         annotations:
           summary: A master cannot be reached.
           description: 'Problems with the code {{ $labels.code }}: {{ $value }}. `hactl cluster status` has the remedy.'
-          runbook_url: 'docs/runbooks/troubleshooting.md#{{ $labels.code | toLower }}'
+          runbook_url: *page_of_code
 
       - alert: HactlNoFailureTolerance
         expr: |
@@ -38,7 +47,7 @@ groups:
         annotations:
           summary: The cluster loses its leader if one more master fails.
           description: 'Problems with the code {{ $labels.code }}: {{ $value }}. `hactl cluster status` has the remedy.'
-          runbook_url: 'docs/runbooks/troubleshooting.md#{{ $labels.code | toLower }}'
+          runbook_url: *page_of_code
 
       - alert: HactlNodeNotReady
         expr: |
@@ -49,7 +58,7 @@ groups:
         annotations:
           summary: A node is not Ready.
           description: 'Problems with the code {{ $labels.code }}: {{ $value }}. `hactl cluster status` has the remedy.'
-          runbook_url: 'docs/runbooks/troubleshooting.md#{{ $labels.code | toLower }}'
+          runbook_url: *page_of_code
 
       - alert: HactlDataPathBroken
         expr: |
@@ -60,7 +69,7 @@ groups:
         annotations:
           summary: Pods cannot reach other pods, Services, DNS or the API.
           description: 'Problems with the code {{ $labels.code }}: {{ $value }}. `hactl cluster status` has the remedy.'
-          runbook_url: 'docs/runbooks/troubleshooting.md#{{ $labels.code | toLower }}'
+          runbook_url: *page_of_code
 
       - alert: HactlStatusProblems
         expr: |
@@ -75,7 +84,7 @@ groups:
         annotations:
           summary: The cluster or an application has a problem.
           description: 'Problems with the code {{ $labels.code }}: {{ $value }}. `hactl cluster status` has the remedy.'
-          runbook_url: 'docs/runbooks/troubleshooting.md#{{ $labels.code | toLower }}'
+          runbook_url: *page_of_code
 
   - name: hactl-consensus
     rules:
@@ -87,7 +96,7 @@ groups:
         annotations:
           summary: No master is the leader.
           description: Nothing can be changed, and failed pods are not replaced. Running pods are not affected.
-          runbook_url: docs/runbooks/troubleshooting.md#hactlnoleader
+          runbook_url: docs/runbooks/lost-quorum.md
 
       - alert: HactlMasterNotScraped
         expr: |
@@ -97,7 +106,7 @@ groups:
         annotations:
           summary: Prometheus cannot scrape a master.
           description: The alerts about the disk and the certificates of {{ $labels.instance }} cannot fire.
-          runbook_url: docs/runbooks/troubleshooting.md#hactlmasternotscraped
+          runbook_url: docs/reference/alerts.md#hactlmasternotscraped
 
       - alert: HactlFrequentElections
         expr: |
@@ -107,7 +116,7 @@ groups:
         annotations:
           summary: The leader changes often.
           description: The leader changed {{ printf "%.0f" $value }} times in 15 minutes.
-          runbook_url: docs/runbooks/troubleshooting.md#hactlfrequentelections
+          runbook_url: docs/reference/alerts.md#hactlfrequentelections
 
       - alert: HactlMemberLagging
         expr: |
@@ -117,7 +126,7 @@ groups:
         annotations:
           summary: A master does not keep up with the leader.
           description: A master is {{ $value }} log entries behind. `hactl cluster status` names it.
-          runbook_url: docs/runbooks/troubleshooting.md#hactlmemberlagging
+          runbook_url: docs/reference/alerts.md#hactlmemberlagging
 
       - alert: HactlMasterQuarantined
         expr: |
@@ -127,7 +136,7 @@ groups:
         annotations:
           summary: A master's state differs from the majority's.
           description: '{{ $labels.instance }} has stopped serving, and must be replaced.'
-          runbook_url: docs/runbooks/troubleshooting.md#hactlmasterquarantined
+          runbook_url: docs/runbooks/lost-master.md
 
   - name: hactl-storage
     rules:
@@ -139,7 +148,7 @@ groups:
         annotations:
           summary: A master's disk is slow.
           description: One in 100 syncs on {{ $labels.instance }} takes {{ humanizeDuration $value }} or longer.
-          runbook_url: docs/runbooks/troubleshooting.md#hactlslowdisk
+          runbook_url: docs/reference/alerts.md#hactlslowdisk
 
       - alert: HactlStoreNearQuota
         expr: |
@@ -150,7 +159,7 @@ groups:
         annotations:
           summary: The store is almost full.
           description: The objects take {{ humanizePercentage $value }} of store-quota. At 100%, creates fail.
-          runbook_url: docs/runbooks/troubleshooting.md#hactlstorenearquota
+          runbook_url: docs/runbooks/full-store.md
 
       - alert: HactlDiskSpaceLow
         expr: |
@@ -161,7 +170,7 @@ groups:
         annotations:
           summary: A master's disk is almost full.
           description: '{{ $labels.instance }} has {{ humanize1024 $value }}B free. Below disk-reserve, writes fail.'
-          runbook_url: docs/runbooks/troubleshooting.md#hactldiskspacelow
+          runbook_url: docs/runbooks/full-disk.md
 
       - alert: HactlDiskUnwritable
         expr: |
@@ -171,7 +180,7 @@ groups:
         annotations:
           summary: A master cannot write to its disk.
           description: The disk of {{ $labels.instance }} is full or has failed.
-          runbook_url: docs/runbooks/troubleshooting.md#hactldiskunwritable
+          runbook_url: docs/reference/alerts.md#hactldiskunwritable
 
       - alert: HactlSnapshotMissing
         expr: |
@@ -182,7 +191,7 @@ groups:
         annotations:
           summary: There is no recent snapshot.
           description: No automatic snapshot was saved for two snapshot intervals.
-          runbook_url: docs/runbooks/troubleshooting.md#hactlsnapshotmissing
+          runbook_url: docs/reference/alerts.md#hactlsnapshotmissing
 
   - name: hactl-operations
     rules:
@@ -195,7 +204,7 @@ groups:
         annotations:
           summary: A machine responds but completes no work.
           description: The {{ $labels.role }} {{ $labels.instance }} reports {{ $labels.reason }}.
-          runbook_url: docs/runbooks/troubleshooting.md#hactlmachinestalled
+          runbook_url: docs/reference/alerts.md#hactlmachinestalled
 
       - alert: HactlAPIErrors
         expr: |
@@ -206,7 +215,7 @@ groups:
         annotations:
           summary: Many API requests fail.
           description: '{{ humanizePercentage $value }} of the requests end with a server error.'
-          runbook_url: docs/runbooks/troubleshooting.md#hactlapierrors
+          runbook_url: docs/reference/alerts.md#hactlapierrors
 
       - alert: HactlAPISlow
         expr: |
@@ -217,7 +226,7 @@ groups:
         annotations:
           summary: API requests are slow.
           description: One in 100 requests for a single object takes {{ humanizeDuration $value }} or longer.
-          runbook_url: docs/runbooks/troubleshooting.md#hactlapislow
+          runbook_url: docs/reference/alerts.md#hactlapislow
 
       - alert: HactlCertificateExpiring
         expr: |
@@ -229,7 +238,7 @@ groups:
         annotations:
           summary: A certificate expires soon.
           description: A certificate of {{ $labels.instance }} expires in {{ humanizeDuration $value }}.
-          runbook_url: docs/runbooks/troubleshooting.md#hactlcertificateexpiring
+          runbook_url: docs/reference/alerts.md#hactlcertificateexpiring
 
       - alert: HactlPanics
         # A series begins with the first panic, which `increase` does not see.
@@ -240,7 +249,7 @@ groups:
         annotations:
           summary: hactl has hit a bug.
           description: The component {{ $labels.component }} of {{ $labels.instance }} panicked. The process continues.
-          runbook_url: docs/runbooks/troubleshooting.md#hactlpanics
+          runbook_url: docs/reference/alerts.md#hactlpanics
 
       - alert: HactlTaskFailed
         expr: |
@@ -250,7 +259,7 @@ groups:
         annotations:
           summary: A background task of hactl has failed.
           description: The task {{ $labels.task }} of {{ $labels.instance }} ended unexpectedly.
-          runbook_url: docs/runbooks/troubleshooting.md#hactltaskfailed
+          runbook_url: docs/reference/alerts.md#hactltaskfailed
 
       - alert: HactlUpgradeFailed
         expr: |
@@ -260,4 +269,4 @@ groups:
         annotations:
           summary: An upgrade has failed.
           description: '`hactl cluster status` shows the cause and the state of the rollback.'
-          runbook_url: docs/runbooks/troubleshooting.md#hactlupgradefailed
+          runbook_url: docs/runbooks/bad-upgrade.md

@@ -8,5 +8,6 @@ mod generated;
 mod imports;
 mod modules;
 mod problems;
+mod problems_page;
 mod source;
 mod threat_model;
