@@ -9,5 +9,6 @@ mod imports;
 mod modules;
 mod problems;
 mod problems_page;
+mod setup;
 mod source;
 mod threat_model;
