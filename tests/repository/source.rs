@@ -257,7 +257,7 @@ fn tests_install_packages_only_from_locks() {
         "tests/support/update-locks",
         // `make test` does not run these.
         "tests/e2e/operators/build-image",
-        "tests/e2e/peers/install",
+        "tests/support/install-conda",
     ];
     let installer = Regex::new(r"\b(pip3?|npm|npx|micromamba)\b").expect("a regular expression");
 

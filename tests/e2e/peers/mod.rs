@@ -15,6 +15,7 @@ const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/peers");
 /// Installs a conda-forge package, given as `name=version`, into the build cache. Returns its `bin` directory.
 fn install(package: &str) -> PathBuf {
     let prefix = Path::new(env!("CARGO_TARGET_TMPDIR")).join(package.replace('=', "-"));
-    run(&format!("{FILES}/install"), &[&prefix.display().to_string(), package]);
+    let installer = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/install-conda");
+    run(installer, &[&prefix.display().to_string(), package]);
     prefix.join("bin")
 }
