@@ -73,7 +73,8 @@ test-long: setup
 	@sh tests/run-long
 
 lint:
-	@sh deploy/setup compiler
+	@sh deploy/setup compiler lint
+	sh tests/lint/run
 	cargo fmt --all --check
 	cargo clippy --all-targets --locked -- -D warnings
 

@@ -26,7 +26,7 @@ class Failure(Exception):
 
 def output(*command, timeout_s=300):
     """Runs a program and returns its standard output. Raises Failure if it fails."""
-    result = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=timeout_s)
+    result = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=timeout_s, check=False)
     if result.returncode != 0:
         raise Failure(f"{command[0]} exited with {result.returncode}: {result.stderr or result.stdout}")
     return result.stdout

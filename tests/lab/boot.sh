@@ -1,5 +1,6 @@
 # Becomes process 1 of a systemd machine. It gets no disks, cannot set the clock or load modules, and of the kernel's settings can
 # change only those of its own network. Usage, in new namespaces: bash boot.sh DIR NAME
+# shellcheck shell=bash
 set -euo pipefail
 umask 022
 export PATH=$PATH:/usr/sbin:/sbin

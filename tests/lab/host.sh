@@ -1,5 +1,6 @@
 # Operations on what a lab has created on the host. They are in shell because they must also run after the lab's process was
 # killed, and they find everything from the lab's directory and ID. Usage: bash host.sh DIR ID FUNCTION [ARGUMENT...]
+# shellcheck shell=bash disable=SC2317,SC2329  # The last lines call the function that the arguments name.
 set -u
 shopt -s nullglob
 export PATH=$PATH:/usr/sbin:/sbin
@@ -15,7 +16,7 @@ step() { "$@" || { echo "failed: $*" >&2; status=1; }; }
 await() {
     local deadline=$((SECONDS + 60))
     until "$@"; do
-        [ $SECONDS -lt $deadline ] || return 1
+        [ "$SECONDS" -lt "$deadline" ] || return 1
         sleep 0.02
     done
 }
@@ -66,6 +67,7 @@ freeze_group() {
     grep -qx "frozen $2" "$1/cgroup.events" && return
 
     # A thread that waits for a frozen FUSE server never counts as frozen, but cannot return to user space either.
+    # shellcheck disable=SC2038  # The paths are in /proc, and have no spaces.
     [ "$2" = 1 ] && find "$1" -name cgroup.threads -exec sed 's|.*|/proc/&/wchan|' {} + | xargs -r grep -qs request_wait_answer
 }
 
@@ -86,6 +88,7 @@ limit_threads() {
     mkdir -p "$legacy_pids/$1" || return
     # The second pass finds the processes that were forked during the first. Others may have ended.
     for _ in 1 2; do
+        # shellcheck disable=SC2044  # The words are process IDs.
         for pid in $(find "$unified/$id/$1" -name cgroup.procs -exec cat {} +); do echo "$pid" >"$legacy_pids/$1/cgroup.procs"; done
     done 2>/dev/null
     grep -qxFf "$dir/$1/pid" "$legacy_pids/$1/cgroup.procs" && echo "$2" >"$legacy_pids/$1/pids.max"
@@ -204,7 +207,7 @@ clean_up() {
     fi
     unmount_below "$dir"
 
-    if [ "$verdict" = remove ] && [ $status = 0 ]; then rm -rf --one-file-system "$dir"; fi
+    if [ "$verdict" = remove ] && [ "$status" = 0 ]; then rm -rf --one-file-system "$dir"; fi
 }
 
 step "${@:3}"

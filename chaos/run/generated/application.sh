@@ -1,4 +1,5 @@
 # An application of a generated plan. runner.rs sets its variables and reads its files in /dev, which no disk fault reaches.
+# shellcheck shell=bash
 stop() {
     trap '' TERM
     : >/dev/stopping
@@ -11,6 +12,7 @@ echo "$POD_NAME $POD_UID" >/dev/instance
 # Leaves 200 MiB, and refuses any file system that is larger than a lab machine's own disk.
 exhaust_disk() {
     mkdir -p "$DATA"
+    # shellcheck disable=SC2046  # Three numbers.
     set -- $(stat -f -c '%S %b %a' "$DATA")
     [ $(($1 * $2)) -le $((8 << 30)) ] || return 1
     excess=$(($1 * $3 - (200 << 20)))
@@ -25,6 +27,7 @@ exhaust_pids() {
         spare="$spare $!"
     done
     sh -c 'for _ in $(seq "$LIMIT"); do sleep 600 & done' || true
+    # shellcheck disable=SC2086  # A list of process IDs.
     kill $spare
 }
 

@@ -1,6 +1,7 @@
 # Builds the applications' image on a machine, from its bash and the busybox in the archive $archive. Names it $image.
+# shellcheck shell=bash disable=SC2154  # runner.rs sets variables.
 mkdir /run/image
-cd /run/image
+cd /run/image || exit
 tar -xf "$archive" ./usr/bin/busybox
 chroot . /usr/bin/busybox --install -s /usr/bin
 ldd /usr/bin/bash | grep -o '/[^ ]*' | xargs cp --parents -t . /usr/bin/bash

@@ -1,4 +1,5 @@
 # Each kind of AppArmor profile takes effect, and a container whose profile is not loaded does not run.
+# shellcheck shell=bash
 shared_cluster
 vm apparmor_parser --replace <<'END'
 profile lab flags=(attach_disconnected) {

@@ -2,6 +2,7 @@
 #
 # Each data dir is on a loop device. The VM's page cache of the device's file is the disk's volatile write cache, and a flush
 # of the device syncs that file. With `write through` the kernel sends no flush, although the cache is as volatile as before.
+# shellcheck shell=bash disable=SC2154  # run.sh sets variables.
 MASTERS=(vm vm2 vm3)
 MIN_WRITES=200
 DATA_DIR=/var/lib/hactl
@@ -51,6 +52,7 @@ expect_on_all_masters() {
 remove_cluster
 create_vms vm2 vm3
 for name in "${MASTERS[@]}"; do add_disk "$name"; done
+# shellcheck disable=SC2086  # A list of flags.
 init vm $TIMERS
 join=$(grep -m 1 -o 'hactl cluster join .* --master .*' "$lab/output")
 for name in vm2 vm3; do quietly $name "${join/ --node/} $TIMERS"; done

@@ -1,4 +1,5 @@
 # On cgroup v2 with its controllers, limits hold for whole pods, and requests decide the pods' shares beside a busy service.
+# shellcheck shell=bash
 shared_cluster
 quietly vm "systemctl unmask dbus.socket dbus; systemctl start dbus"
 

@@ -1,4 +1,5 @@
 # The clusters and pods of the trials.
+# shellcheck shell=bash disable=SC2154  # run.sh sets variables.
 IMAGE=lab.local/busybox:1
 
 k() { kubectl --kubeconfig "$lab/admin.kubeconfig" --cache-dir "$lab/cache" --request-timeout 120s "$@"; }
@@ -69,12 +70,12 @@ logs() {
 # POD PATTERN
 has_logged() { k logs "$1" | grep -- "$2"; }
 restarts() { field "pod/$1" '.status.containerStatuses[0].restartCount'; }
-delete_pods() { quietly k delete statefulsets,pods --all --timeout ${TIMEOUT}s; }
+delete_pods() { quietly k delete statefulsets,pods --all --timeout "${TIMEOUT}s"; }
 
 # NAME COUNT [OPTION...]: creates ConfigMaps one after another, and prints each one that is acknowledged. Needs a subshell.
 write() {
     seq "$2" | sed 's/.*/{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "'"$1"'-&"}}/' >"$lab/$1.json"
-    exec timeout $TIMEOUT kubectl --kubeconfig "$lab/admin.kubeconfig" --cache-dir "$lab/cache" "${@:3}" \
+    exec timeout "$TIMEOUT" kubectl --kubeconfig "$lab/admin.kubeconfig" --cache-dir "$lab/cache" "${@:3}" \
         create --validate=false -o name -f "$lab/$1.json"
 }
 

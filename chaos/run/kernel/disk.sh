@@ -1,4 +1,5 @@
 # Creates the VM's disk from the layers of a systemd machine. Usage, in a new mount namespace: bash disk.sh LAYERS DIR ADDRESS GATEWAY
+# shellcheck shell=bash
 set -euo pipefail
 umask 022
 cd "$2"

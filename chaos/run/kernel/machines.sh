@@ -1,4 +1,5 @@
 # Commands, waits and faults on the machines of run.sh.
+# shellcheck shell=bash disable=SC2034,SC2154  # It shares variables with run.sh and the trials.
 export PATH=$PATH:/usr/sbin:/sbin
 unset {http,https}_proxy {HTTP,HTTPS}_PROXY
 M1=192.0.2.11 VM=192.0.2.12 ROUTER=192.0.2.254
@@ -63,7 +64,7 @@ create_vms() {
 power_on() {
     local name accelerator=tcg cpu=Nehalem,+aes,+pclmulqdq,+rdrand
     local options=(root=/dev/nvme0n1 rootwait rw console=ttyS0 quiet mitigations=off cryptomgr.notests nosoftlockup init_on_alloc=0
-        lsm=apparmor norandmaps highres=off hardened_usercopy=off systemd.default_timeout_start_sec=$TIMEOUT systemd.service_watchdogs=0)
+        lsm=apparmor norandmaps highres=off hardened_usercopy=off "systemd.default_timeout_start_sec=$TIMEOUT" systemd.service_watchdogs=0)
     # Some hosts have a /dev/kvm without hardware support, on which Debian's kernel does not boot.
     if [ -w /dev/kvm ] && grep -qwE 'vmx|svm' /proc/cpuinfo; then
         accelerator=kvm cpu=host

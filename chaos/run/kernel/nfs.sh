@@ -1,5 +1,6 @@
 # An at-most-once pod on the VM is cut off with a write in flight, and fails over. That write must never reach the server.
 # A bystander with another volume of the same server must lose nothing, and the VM must mount the volume again afterwards.
+# shellcheck shell=bash disable=SC2154  # run.sh sets variables.
 EXPORT=/var/lib/containerd/export
 export_dir=$lab/m1/var/containerd/export
 
@@ -62,7 +63,7 @@ set_partition on
 await "vm is cut off, and both pods wait for a write" vm '[ $(grep -ls "nfs_wb_all\|nfs_file_fsync" /proc/[0-9]*/stack | wc -l) -ge 2 ]'
 # m1 becomes a node only now, because probing a peer takes a third of an emulated machine's time.
 import_image m1
-quietly m1 hactl cluster join $M1:6443 --node
+quietly m1 hactl cluster join "$M1:6443" --node
 await "db writes on m1" writes_on m1
 records db-0 >>"$lab/db"
 expect_no_loss db
@@ -80,7 +81,7 @@ expect_no_loss bystander
 expect "restarts of the bystander" "$(restarts bystander)" 0
 
 quietly k cordon m1
-quietly k delete pod db-0 --timeout ${TIMEOUT}s
+quietly k delete pod db-0 --timeout "${TIMEOUT}s"
 quietly k delete node m1
 await "db writes on vm again" writes_on vm
 records db-0 >>"$lab/db"

@@ -1,4 +1,5 @@
 # The machine runs out of memory. The kernel kills an ordinary pod, and not a larger node-critical pod without requests.
+# shellcheck shell=bash
 shared_cluster
 
 # MIB: prints a script that holds this much memory. dd fills its buffer, and then blocks on the pipe.

@@ -1,4 +1,5 @@
 # The only master loses power under writes, so no other master can restore what it has not flushed.
+# shellcheck shell=bash disable=SC2154  # run.sh sets variables.
 MIN_WRITES=200
 
 # The kernel writes nothing back by itself, from before the cluster's keys are written.

@@ -5,6 +5,7 @@
 #   vm2, vm3          two more, only in the trial `blackout`
 #
 # The first trial boots the VM, and the later ones reuse it. A trial fails at its first failed command.
+# shellcheck shell=bash disable=SC2154  # machines.sh sets variables.
 set -eEuo pipefail
 lab=$1 trial=$2 scripts=$(dirname "$0")
 . "$scripts/machines.sh"
@@ -15,6 +16,7 @@ report_failure() {
     trap - ERR
     k get nodes,pods -o wide
     k get events --field-selector type=Warning
+    # shellcheck disable=SC2045  # The folder may be empty, and the names are those of functions.
     for name in $(ls "$vms_dir"); do "$name" journalctl --output short-iso-precise >"$lab/$name.log"; done
     rm -f "$vms_dir"/*/disk
 } >&2

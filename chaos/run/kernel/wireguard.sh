@@ -1,6 +1,7 @@
 # Pod traffic between two nodes arrives completely and with its source address, and only encrypted packets carry it.
 # That also holds after a change to VXLAN and back, which restarts no pod.
 # Both nodes need the VM's kernel, so the second is a network namespace of the VM with a Docker daemon of its own.
+# shellcheck shell=bash disable=SC2154  # run.sh sets variables.
 SECOND=203.0.113.2
 BYTES=1048576
 
@@ -8,8 +9,8 @@ init m1 --pod-network wireguard
 join_vm
 
 # Its link is routed through the VM, and its packets to the first node cross the interface `second`.
-ip route replace $SECOND via $VM
-m1 ip route replace $SECOND via $VM
+ip route replace "$SECOND" via "$VM"
+m1 ip route replace "$SECOND" via "$VM"
 quietly vm "ip netns add second
     ip link add second up type veth peer name eth0 netns second
     ip address add 203.0.113.1/24 dev second

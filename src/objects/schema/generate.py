@@ -32,7 +32,8 @@ import re
 import subprocess
 import sys
 from collections import Counter, defaultdict
-from dataclasses import dataclass, field as dataclass_field
+from dataclasses import dataclass
+from dataclasses import field as dataclass_field
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -155,7 +156,7 @@ class JsonNames:
     """The JSON names of the fields of k8s-openapi's structs."""
 
     def __init__(self):
-        feature = re.search(r'^k8s-openapi = .*"(v1_\d+)"', (ROOT / "Cargo.toml").read_text(), re.M)[1]
+        feature = re.search(r'^k8s-openapi = .*"(v1_\d+)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
         self.by_struct, self.counts = {}, defaultdict(Counter)
         for path in sorted((crate_source("k8s-openapi") / feature).rglob("*.rs")):
             text = path.read_text(encoding="utf-8")
@@ -218,8 +219,8 @@ def read_messages():
             continue
         text = path.read_text(encoding="utf-8")
         groups.update(dict.fromkeys(re.findall(r'const API_VERSION: &\'static str = "([^"]+)"', text), package))
-        for doc, struct, body in re.findall(struct_pattern, text, re.M | re.S):
-            found = re.findall(field_pattern, body, re.M | re.S)
+        for doc, struct, body in re.findall(struct_pattern, text, re.MULTILINE | re.DOTALL):
+            found = re.findall(field_pattern, body, re.MULTILINE | re.DOTALL)
             fields = [parse_field(package, struct, names, *parts) for parts in found]
             if len(fields) != body.count("#[prost("):
                 sys.exit(f"cannot parse the fields of {package}.{struct}")

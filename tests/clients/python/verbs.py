@@ -134,7 +134,9 @@ def watches_resume_where_they_ended():
 
 
 def programs_run_and_logs_are_followed():
-    command = lambda *words: dict(name="tools", namespace="default", command=list(words), stderr=True, stdout=True)
+    def command(*words):
+        return {"name": "tools", "namespace": "default", "command": list(words), "stderr": True, "stdout": True}
+
     said = stream(core.connect_get_namespaced_pod_exec, **command("sh", "-c", "echo out; echo err >&2"))
     assert sorted(said.split()) == ["err", "out"], said
     session = stream(core.connect_get_namespaced_pod_exec, stdin=True, _preload_content=False,

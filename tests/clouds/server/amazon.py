@@ -18,11 +18,10 @@ from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from botocore.serialize import EC2Serializer
+from common import TOKEN, Base, Refused, demand
 from moto.backends import get_backend
 from moto.ec2.models.amis import Ami
 from moto.moto_server.werkzeug_app import create_backend_app
-
-from common import TOKEN, Base, Refused, demand
 
 REGION = "eu-central-1"
 READS = ("Describe", "Get")

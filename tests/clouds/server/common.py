@@ -129,7 +129,7 @@ class Base:
                 return self.with_faults(request)
             except Refused as refused:
                 return self.error(*refused.args)
-            except Exception as wrong:
+            except Exception as wrong:  # noqa: BLE001  # The test reads it from `malformed`.
                 self.malformed.append(f"{request.method} {request.path}: {wrong!r}")
                 traceback.print_exc(limit=-3)
                 return self.error(400, "invalid", self.malformed[-1])

@@ -26,7 +26,7 @@ def operations(package):
     for method in source.split("\n    def ")[1:]:
         body, builder = re.search(r"_models\.(\w+)", method.split("->")[0]), re.search(r"= (build_\w+)", method)
         bodies.update({builder[1]: body[1]} if body and builder else {})
-    for name, text in re.findall(r"^def (build_\w+)(.*?return HttpRequest.*?)$", source, re.S | re.M):
+    for name, text in re.findall(r"^def (build_\w+)(.*?return HttpRequest.*?)$", source, re.DOTALL | re.MULTILINE):
         method, path, version = (re.search(one, text) for one in (r'method="(\w+)"', r'_url = \(?\s*"(.*)"', r'"api-version", "(.*)"'))
         if version:
             yield method[1], path[1].lower().split("/"), version[1], {*re.findall(r'_params\["(.*)"\] =', text)}, package, bodies.get(name)
@@ -39,7 +39,7 @@ OPERATIONS = [one for package in ("compute", "network", "resource.resources") fo
 def fields(model):
     """Returns the fields of a model by their JSON names, each with its type and whether it is required."""
     model.__new__(model)
-    said = {name: (kind, " Required." in text) for name, text, kind in re.findall(r":ivar (\w+):(.*?):vartype \w+:\s+(.*?)\s*(?=:ivar|\Z)", model.__doc__, re.S)}
+    said = {name: (kind, " Required." in text) for name, text, kind in re.findall(r":ivar (\w+):(.*?):vartype \w+:\s+(.*?)\s*(?=:ivar|\Z)", model.__doc__, re.DOTALL)}
     return {field._rest_name: said[name] for name, field in model._attr_to_rest_field.items()}
 
 

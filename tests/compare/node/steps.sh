@@ -1,5 +1,6 @@
 # The commands of scenarios.txt. Each step runs in a new bash on the host, in its scenario's directory. SCENARIO is the
 # scenario's name and namespace, and NODE_ROOT the machine's root directory.
+# shellcheck shell=bash
 set -eu -o pipefail
 unset BASH_ENV
 

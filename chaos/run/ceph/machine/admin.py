@@ -10,7 +10,6 @@ from pathlib import Path
 
 import rados
 import rbd
-
 from clients import ATTACHMENTS, NODE, POOL, command, connect, get, open_image
 from volume import SLOT_BYTES, VOLUME_BYTES
 

@@ -11,7 +11,6 @@ import traceback
 from http.client import HTTPException
 
 import rados
-
 from clients import ATTACHMENTS, DRIVER, command, connect, recorded_clients, request, update
 from volume import log
 

@@ -13,9 +13,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import grpc
-
 import csi_pb2
+import grpc
 import registration_pb2
 from clients import ATTACHMENTS, CLIENTS, DRIVER, NODE, POOL, get, open_image, recorded_clients, update
 from volume import log
@@ -54,7 +53,7 @@ def start_client(volume, target):
 
 
 def stop_client(target):
-    if subprocess.run(["systemctl", "--quiet", "is-active", unit(target)]).returncode == 0:
+    if subprocess.run(["systemctl", "--quiet", "is-active", unit(target)], check=False).returncode == 0:
         run("systemctl", "stop", unit(target))
     if is_mounted(target):
         run("umount", "--lazy", target)

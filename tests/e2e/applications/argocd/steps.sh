@@ -1,5 +1,6 @@
 # Argo CD deploys commits with server-side apply, prunes and self-heals, and leaves `replicas` to the autoscalers.
 # The manifest of `api` keeps `replicas`, with a rule that ignores it. That of `web` loses both after it was scaled.
+# shellcheck shell=bash disable=SC2154  # run-step sets variables.
 
 git() { GIT_CONFIG_GLOBAL=/dev/null command git -C shop -c user.name=test -c user.email=test@example.com "$@"; }
 

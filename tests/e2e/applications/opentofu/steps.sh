@@ -1,4 +1,5 @@
 # OpenTofu applies changes from outside the cluster. After the controllers have acted, it finds nothing to change.
+# shellcheck shell=bash disable=SC2154  # run-step sets variables.
 
 tofu() {
     KUBE_CONFIG_PATH=$KUBECONFIG TF_CLI_CONFIG_FILE=/dev/null \

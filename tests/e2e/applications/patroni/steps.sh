@@ -1,4 +1,5 @@
 # Patroni, from deploy/postgresql, keeps its leader lock in the API. Its primary never stops, and writes continue.
+# shellcheck shell=bash disable=SC2154  # run-step sets variables.
 
 # Patroni's default TTL of the leader lock.
 ttl_seconds=30

@@ -1,4 +1,5 @@
 # Vault authenticates ServiceAccounts with TokenReviews, and keeps its state in the labels of its pod.
+# shellcheck shell=bash disable=SC2154  # run-step sets variables.
 
 # vault ARGUMENT...: runs the client with the Vault token in the variable `token`, if it is set.
 vault() { kubectl exec vault -- env "VAULT_TOKEN=${token:-}" vault "$@"; }

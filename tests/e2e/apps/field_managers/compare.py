@@ -25,7 +25,7 @@ KNOWN_DIFFERENCES = {"terminatingReplicas", "lastPhaseTransitionTime"}
 
 
 def kubectl(*arguments):
-    done = subprocess.run([sys.argv[1], "-n", NAMESPACE, *arguments], capture_output=True, text=True)
+    done = subprocess.run([sys.argv[1], "-n", NAMESPACE, *arguments], capture_output=True, text=True, check=False)
     if done.returncode != 0:
         sys.exit(done.stderr)
     return done.stdout

@@ -102,8 +102,7 @@ def start_webhook():
     """Starts the webhook and returns its CA bundle."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     with tempfile.TemporaryDirectory() as folder:
-        subprocess.run("openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=webhook -keyout key -out certificate "
-                       "-addext subjectAltName=IP:127.0.0.1".split(), cwd=folder, check=True, capture_output=True)
+        subprocess.run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=webhook", "-keyout", "key", "-out", "certificate", "-addext", "subjectAltName=IP:127.0.0.1"], cwd=folder, check=True, capture_output=True)
         context.load_cert_chain(f"{folder}/certificate", f"{folder}/key")
         bundle = base64.b64encode(pathlib.Path(folder, "certificate").read_bytes()).decode()
     server = http.server.ThreadingHTTPServer(("127.0.0.1", WEBHOOK_PORT), ScriptedWebhook)
@@ -121,7 +120,7 @@ def expand(text, variables):
 def parse_request(text, resources, variables):
     """Returns the verb, the path, the body and the compared parts of the response."""
     pattern = r"(\w+) ([\w-]+)(\S*)(?: see=(\S*))?(.*)"
-    verb, name, rest, see, body = re.match(pattern, expand(text, variables), re.S).groups()
+    verb, name, rest, see, body = re.match(pattern, expand(text, variables), re.DOTALL).groups()
     resource, body = resources[name], yaml.safe_load(body)
     if verb in ("POST", "PUT", "APPLY") and not isinstance(body, str):
         whole, body = copy.deepcopy(resource["object"]), body or {}
@@ -185,7 +184,7 @@ def record_case(server, resources, variables, text):
                 time.sleep(SETTLE_SECONDS)
         return match[1] + "".join(f"> {line}\n" for line in describe(code, response, warnings, see))
 
-    text = re.sub(r"^([A-Z].*\n(?: .*\n)*)(?:>.*\n)*", record_step, text, flags=re.M)
+    text = re.sub(r"^([A-Z].*\n(?: .*\n)*)(?:>.*\n)*", record_step, text, flags=re.MULTILINE)
     # Deleting a definition deletes its objects.
     for path in reversed([path for path in created if f"/apis/{name}." not in path]):
         send(server, "DELETE", path)
@@ -203,7 +202,7 @@ def start(server):
 def main(server, *files):
     variables = start(server)
     for file in map(pathlib.Path, files):
-        head, *cases = re.split(r"^(?=== )", file.read_text(), flags=re.M)
+        head, *cases = re.split(r"^(?=== )", file.read_text(), flags=re.MULTILINE)
         resources = file.with_name("resources.yaml").read_text()
         with concurrent.futures.ThreadPoolExecutor(8) as pool:
             recorded = pool.map(lambda case: record_case(server, resources, variables, case), cases)
