@@ -6,6 +6,7 @@ make test        run the tests; SUITE=control selects a crate, and FILTER=text s
 make clean       remove the cluster of `make cluster`
 make build       build the optimized binary
 make release     build the files that install hactl on other machines, in dist/
+make site        build the documentation as a site with search, in site/
 make setup       install everything that `cargo build` and `cargo test` need
 
 Each target installs what it needs on Debian or Ubuntu, as root or with sudo. CONTRIBUTING.md has the other targets.
@@ -33,7 +34,7 @@ MINUTES_release = 30
 # The cluster's processes need root, because they use Docker and write firewall rules.
 ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 
-.PHONY: help setup build cluster chaos test-fast test test-long lint doc deny fuzz bench compare release image clean
+.PHONY: help setup build cluster chaos test-fast test test-long lint doc site deny fuzz bench compare release image clean
 # The tests measure times, so no two targets may run side by side.
 .NOTPARALLEL:
 
@@ -81,6 +82,14 @@ lint:
 doc:
 	@sh deploy/setup compiler
 	RUSTDOCFLAGS='-D warnings' cargo doc --no-deps --document-private-items --locked
+
+MDBOOK_VERSION = 0.5.2
+MDBOOK_DIR = $(CARGO_TARGET_DIR)/tmp/mdbook-$(MDBOOK_VERSION)
+
+site:
+	@sh tests/support/install-conda $(MDBOOK_DIR) mdbook=$(MDBOOK_VERSION)
+	$(MDBOOK_DIR)/bin/mdbook build
+	@echo "Open site/index.html in a browser."
 
 deny:
 	@sh deploy/setup compiler

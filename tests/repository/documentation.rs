@@ -1,5 +1,5 @@
 //! Checks that the links of all Markdown files and the pages cited by other files exist, including their anchors, and
-//! that the index leads to every page.
+//! that the site has every page and no dead link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
@@ -24,7 +24,7 @@ fn root() -> &'static Path {
 
 /// Returns the repository's files below `dir`, relative to the root, without build output and fuzzing inputs.
 pub fn files(dir: &Path) -> Vec<PathBuf> {
-    const SKIPPED: &[&str] = &["target", "dist", "node_modules", "corpus"];
+    const SKIPPED: &[&str] = &["target", "dist", "site", "node_modules", "corpus"];
     let mut found = Vec::new();
     for entry in std::fs::read_dir(root().join(dir)).expect("a folder") {
         let entry = entry.expect("a folder entry");
@@ -158,13 +158,21 @@ fn every_cited_page_exists() {
 }
 
 #[test]
-fn the_indexes_list_every_page() {
+fn the_site_has_every_page() {
     let pages = pages();
-    for path in pages.keys().filter(|path| path.starts_with("docs")) {
-        // A page belongs in the index of its folder, and an index in that of the folder above.
-        let folder = path.ancestors().nth(if path.ends_with("README.md") { 2 } else { 1 }).expect("a folder");
-        let index = folder.join("README.md");
-        let listed = pages.get(&index).is_some_and(|page| page.links.iter().any(|to| resolve(&index, to).0 == *path));
-        assert!(listed, "{} does not link to {}", index.display(), path.display());
+    let summary = Path::new("docs/SUMMARY.md");
+    let listed = BTreeSet::from_iter(pages[summary].links.iter().map(|link| resolve(summary, link).0));
+    for path in pages.keys().filter(|path| path.starts_with("docs") && *path != summary) {
+        assert!(listed.contains(path), "{} does not list {}", summary.display(), path.display());
     }
+}
+
+#[test]
+fn no_link_leaves_the_site() {
+    let mut dead = Vec::new();
+    for (path, page) in pages().iter().filter(|(path, _)| path.starts_with("docs")) {
+        let links = page.links.iter().filter(|link| !resolve(path, link).0.starts_with("docs"));
+        dead.extend(links.map(|link| format!("{}: {link}", path.display())));
+    }
+    assert!(dead.is_empty(), "the site has only docs/, so name these files in code font:\n{}", dead.join("\n"));
 }
