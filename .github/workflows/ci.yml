@@ -20,6 +20,17 @@ jobs:
       - run: make lint
       - run: cargo test --locked -p objects -p routing -p state -p control
 
+  site:
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - run: make site
+      - uses: actions/upload-artifact@v4
+        with:
+          name: site
+          path: site/
+
   dependencies:
     runs-on: ubuntu-latest
     timeout-minutes: 10

@@ -24,36 +24,32 @@ jobs:
             exit 1
           fi
 
-  # Without a cache, so that a release contains only what this run has compiled.
-  build:
+  amd64:
     needs: version
-    strategy:
-      matrix:
-        include:
-          - architecture: amd64
-            runner: ubuntu-24.04
-            tests: test-long
-          - architecture: arm64
-            runner: ubuntu-24.04-arm
-            tests: test-long SUITE=install
-    runs-on: ${{ matrix.runner }}
-    timeout-minutes: 360
+    uses: ./.github/workflows/long.yml
+    with:
+      # A called workflow does not inherit `env`.
+      release-url: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
+
+  # Without a cache, so that a release contains only what this run has compiled.
+  arm64:
+    needs: version
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@v4
         with:
-          # The upgrade test builds the oldest supported commit.
-          fetch-depth: 0
           persist-credentials: false
       - run: make release
-      - run: make ${{ matrix.tests }}
+      - run: make test-long SUITE=install
       - uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.architecture }}
+          name: release-arm64
           path: dist/
           if-no-files-found: error
 
   publish:
-    needs: build
+    needs: [amd64, arm64]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
@@ -64,12 +60,13 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v4
         with:
+          pattern: release-*
           path: artifacts
       - name: Merge the architectures
         run: |
           mkdir dist
-          cp artifacts/amd64/* dist/
-          cp artifacts/arm64/* dist/
+          cp artifacts/release-amd64/* dist/
+          cp artifacts/release-arm64/* dist/
           sort --unique artifacts/*/SHA256SUMS | sort --key 2 >dist/SHA256SUMS
           cd dist
           sha256sum --check --strict SHA256SUMS
