@@ -9,7 +9,7 @@ make release     build the files that install hactl on other machines, in dist/
 make site        build the documentation as a site with search, in site/
 make setup       install everything that `cargo build` and `cargo test` need
 
-Each target installs what it needs on Debian or Ubuntu, as root or with sudo. CONTRIBUTING.md has the other targets.
+Each target installs what it needs on Debian or Ubuntu, as root or with sudo. docs/internals/testing.md has the other targets.
 endef
 
 SHELL := /bin/sh
