@@ -162,7 +162,7 @@ async fn timed<T>(step: impl Future<Output = Result<T>>) -> Result<(Duration, T)
     let since = Instant::now();
     let done = tokio::time::timeout(STEP_TIMEOUT, step)
         .await
-        .context("timed out waiting for the node; check `hactl events`")??;
+        .context("timed out waiting for the node; check `kubectl events`")??;
     Ok((since.elapsed(), done))
 }
 

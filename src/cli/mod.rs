@@ -73,23 +73,14 @@ enum TopLevelCommand {
     Get(workload::GetArgs),
     Describe(workload::DescribeArgs),
     Logs(workload::LogsArgs),
-    Events(workload::EventsArgs),
     Why(workload::WhyArgs),
     WhatIf(what_if::WhatIfArgs),
-    /// Show the CPU and memory usage of nodes or pods
-    #[command(subcommand)]
-    Top(workload::TopCommand),
     Apply(workload::ApplyArgs),
     /// Create an object
     #[command(subcommand)]
     Create(workload::CreateCommand),
     Expose(workload::ExposeArgs),
-    Scale(workload::ScaleArgs),
-    Autoscale(workload::AutoscaleArgs),
-    /// Change one property of an object
-    #[command(subcommand)]
-    Set(workload::SetSubcommand),
-    /// Watch, undo, pause or restart the rollout of a deployment
+    /// Watch, pause, resume or restart the rollout of a deployment
     #[command(subcommand)]
     Rollout(workload::RolloutCommand),
     Delete(workload::DeleteArgs),
@@ -131,7 +122,21 @@ enum TopLevelCommand {
 }
 
 /// Common commands of kubectl that hactl does not have.
-const KUBECTL_COMMANDS: [&str; 8] = ["annotate", "cordon", "drain", "edit", "label", "patch", "taint", "uncordon"];
+const KUBECTL_COMMANDS: &[&str] = &[
+    "annotate",
+    "autoscale",
+    "cordon",
+    "drain",
+    "edit",
+    "events",
+    "label",
+    "patch",
+    "scale",
+    "set",
+    "taint",
+    "top",
+    "uncordon",
+];
 
 /// Corrects the suggestion in a usage error if the `arguments` belong to `hactl cluster`, kubectl or k3s. They do not
 /// include the name of the program.
@@ -141,7 +146,10 @@ pub(crate) fn suggest_command(mut error: clap::Error, arguments: &[OsString]) ->
         matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(flag)) if flag == "--server");
     match (error.kind(), words.as_slice()) {
         (ErrorKind::InvalidSubcommand, [name, ..]) if KUBECTL_COMMANDS.contains(name) => {
-            replace_suggestions(&mut error, format!("use 'kubectl {name}'; hactl has only some of kubectl's commands"));
+            replace_suggestions(&mut error, kubectl_tip(name));
+        }
+        (ErrorKind::InvalidSubcommand, ["rollout", name @ ("history" | "undo"), ..]) => {
+            replace_suggestions(&mut error, kubectl_tip(&format!("rollout {name}")));
         }
         (ErrorKind::InvalidSubcommand, [name, ..]) => {
             if let Some(name) = cluster_command(name) {
@@ -155,6 +163,11 @@ pub(crate) fn suggest_command(mut error: clap::Error, arguments: &[OsString]) ->
         _ => {}
     }
     error
+}
+
+/// Returns the tip for a `command` that only kubectl has.
+fn kubectl_tip(command: &str) -> String {
+    format!("use 'kubectl {command}'; hactl has only some of kubectl's commands")
 }
 
 /// Returns the command of `hactl cluster` that is meant by an unknown top-level command, which may be one of k3s.
@@ -206,16 +219,11 @@ impl HactlCli {
             TopLevelCommand::Attach(command) => Box::pin(command.run()),
             TopLevelCommand::PortForward(command) => Box::pin(command.run()),
             TopLevelCommand::Create(command) => Box::pin(command.run()),
-            TopLevelCommand::Scale(command) => Box::pin(command.run()),
-            TopLevelCommand::Autoscale(command) => Box::pin(command.run()),
             TopLevelCommand::Why(command) => Box::pin(command.run()),
             TopLevelCommand::WhatIf(command) => Box::pin(command.run()),
-            TopLevelCommand::Set(command) => Box::pin(command.run()),
             TopLevelCommand::Rollout(command) => Box::pin(command.run()),
             TopLevelCommand::Expose(command) => Box::pin(command.run()),
-            TopLevelCommand::Events(command) => Box::pin(command.run()),
             TopLevelCommand::Describe(command) => Box::pin(command.run()),
-            TopLevelCommand::Top(command) => Box::pin(command.run()),
             TopLevelCommand::Bench(command) => Box::pin(command.run()),
             TopLevelCommand::Doctor(command) => Box::pin(command.run()),
             TopLevelCommand::SupportBundle(command) => Box::pin(command.run()),
@@ -255,6 +263,9 @@ mod tests {
             ("status", "'cluster status'"),
             ("cordon node-1", "'kubectl cordon'"),
             ("drain node-1", "'kubectl drain'"),
+            ("scale deployment/web --replicas=3", "'kubectl scale'"),
+            ("set image deployment/web nginx=nginx:1.29", "'kubectl set'"),
+            ("rollout undo deployment/web", "'kubectl rollout undo'"),
             ("cluster join --server https://192.0.2.10:6443", "'hactl cluster join ADDRESS"),
             ("cluster init --server=https://192.0.2.10:6443", "'hactl cluster join ADDRESS"),
         ] {

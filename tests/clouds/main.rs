@@ -157,7 +157,8 @@ impl EmulatedCloud {
 impl Drop for EmulatedCloud {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let logs = self.sh(&format!("tail -n 12 $HOME/*/console; timeout 10 {HACTL} events -A | tail -n 30"));
+            let events = format!("timeout 10 {} events -A", support::kubectl_default().display());
+            let logs = self.sh(&format!("tail -n 12 $HOME/*/console; {events} | tail -n 30"));
             println!("{}", logs.unwrap_or_default());
         }
         drop(self.server.stdin.take());

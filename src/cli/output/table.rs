@@ -16,7 +16,7 @@ pub fn table(rows: &[Vec<String>]) -> String {
     colored_table(rows, &|_, cell| cell.to_owned())
 }
 
-/// Formats rows as [`table`] does, but two spaces apart, as `kubectl describe` and `kubectl rollout history` do.
+/// Formats rows as [`table`] does, but two spaces apart, as `kubectl describe` does.
 pub fn compact_table(rows: &[Vec<String>]) -> String {
     align(rows, PADDING - 1, &|_, cell| cell.to_owned())
 }

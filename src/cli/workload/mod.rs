@@ -4,7 +4,6 @@
 //! columns from the server's Table responses.
 
 pub(crate) mod apply;
-mod autoscale;
 pub(crate) mod client;
 mod create;
 mod delete;
@@ -15,23 +14,16 @@ pub(crate) mod inspect;
 mod manifests;
 mod retry;
 mod rollout;
-mod scale;
-mod set;
 pub(crate) mod streams;
 
 pub use apply::ApplyArgs;
-pub use autoscale::AutoscaleArgs;
 pub use create::CreateCommand;
 pub use delete::DeleteArgs;
 pub use expose::ExposeArgs;
 pub use inspect::describe::DescribeArgs;
-pub use inspect::events::EventsArgs;
 pub use inspect::get::GetArgs;
-pub use inspect::top::TopCommand;
 pub use inspect::why::WhyArgs;
 pub use rollout::RolloutCommand;
-pub use scale::ScaleArgs;
-pub use set::SetSubcommand;
 pub use streams::exec::{AttachArgs, ExecArgs};
 pub use streams::logs::LogsArgs;
 pub use streams::port_forward::PortForwardArgs;

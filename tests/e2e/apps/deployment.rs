@@ -73,9 +73,8 @@ fn check_resource_metrics(local: &LocalTestCluster) {
         let none = kubectl.try_run("top pod nothing");
         assert!(none.is_err_and(|why| why.contains("not found")), "a pod that is not there");
     }
-    let ours = local.ok(&["top", "pods", "-A", "--sum", "--sort-by=memory"]);
-    assert!(ours.starts_with("NAMESPACE") && ours.matches("busy-").count() == 2, "{ours}");
-    assert!(local.ok(&["top", "nodes"]).contains("node-2"));
+    let all = local.kubectl(&["top", "pods", "-A", "--sum", "--sort-by=memory"]);
+    assert!(all.starts_with("NAMESPACE") && all.matches("busy-").count() == 2, "{all}");
     local.kubectl(&["delete", "deployment", "busy"]);
 }
 

@@ -53,7 +53,7 @@ fn statefulsets_daemonsets_and_jobs_act_once_across_leader_failovers() {
         match step {
             0 => {}
             1 => drop(kubectl.run("set env sts/db ds/agent V=2", &[])),
-            _ => drop((local.ok(&["rollout", "undo", "sts/db"]), kubectl.run("rollout undo ds/agent", &[]))),
+            _ => drop(kubectl.run("rollout undo sts/db ds/agent", &[])),
         }
         kill_leader(&local);
         for set in ["sts/db", "ds/agent"] {
@@ -91,8 +91,22 @@ fn autoscaling_follows_load_and_a_pending_pod_is_explained() {
     let kubectl = KubectlRunner(local.kubeconfig());
     kubectl.run("create deployment web --image=hactl.local/sample:1", &[]);
     kubectl.run("expose deployment web --port=80 --target-port=8080", &[]);
-    local.ok(&["autoscale", "web", "--connections-per-second=1", "--min=0", "--max=2"]);
-    kubectl.run("patch hpa web -p", &[r#"{"spec": {"behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}}}}"#]);
+    let metric = json!({"type": "Object", "object": {
+        "describedObject": {"apiVersion": "v1", "kind": "Service", "name": "web"},
+        "metric": {"name": "connections_per_second"},
+        "target": {"type": "AverageValue", "averageValue": "1"},
+    }});
+    kubectl.create(&[json!({
+        "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "web"},
+        "spec": {
+            "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
+            "minReplicas": 0, "maxReplicas": 2, "metrics": [metric],
+            "behavior": {
+                "scaleUp": {"policies": [{"type": "Pods", "value": 2, "periodSeconds": 15}]},
+                "scaleDown": {"stabilizationWindowSeconds": 0},
+            },
+        },
+    })]);
     kubectl.wait_for("pods -l app=web", "{.items}", "[]");
     kubectl.run("patch hpa web -p", &[r#"{"spec": {"behavior": {"scaleDown": {"stabilizationWindowSeconds": 300}}}}"#]);
     // Ten connections per second, and several times the CPU that the pod requests.

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result};
 use serde_json::{Map, Value, json};
 
-use super::events;
 use super::get::{ACCEPT_TABLE, render};
 use super::why::Explanation;
 use crate::cli::output;
@@ -117,7 +116,7 @@ impl ObjectDescriber<'_> {
             let name = object["metadata"]["name"].as_str().unwrap_or_default();
             let selector = percent_encode(&format!("spec.nodeName={name}"));
             let table = self.table(&format!("/api/v1/pods?fieldSelector={selector}")).await?;
-            return Ok(render(&table, false, true, None, true));
+            return Ok(render(&table, false, true, None));
         }
         let labels = object["spec"]["selector"]["matchLabels"].as_object();
         let selector = labels
@@ -132,7 +131,7 @@ impl ObjectDescriber<'_> {
             let rows: Vec<Value> = rows.into_iter().filter(|row| is_owned(row, &uids)).collect();
             uids.extend(rows.iter().filter_map(|row| row["object"]["metadata"]["uid"].as_str()).map(str::to_owned));
             table["rows"] = rows.into();
-            text.push(render(&table, false, false, Some(&resource.display_name("")), true));
+            text.push(render(&table, false, false, Some(&resource.display_name(""))));
         }
         text.retain(|table| !table.is_empty());
         Ok(text.join("\n"))
@@ -145,9 +144,9 @@ impl ObjectDescriber<'_> {
         let collection = events.collection_path(object["metadata"]["namespace"].as_str());
         let mut table = self.table(&format!("{collection}?includeObject=Object&fieldSelector={selector}")).await?;
         if let Some(rows) = table["rows"].as_array_mut() {
-            rows.sort_by_key(|row| events::last_seen(&row["object"]));
+            rows.sort_by_key(|row| last_seen(&row["object"]));
         }
-        Ok(render(&table, false, false, None, true))
+        Ok(render(&table, false, false, None))
     }
 }
 
@@ -194,7 +193,7 @@ fn conditions(object: &Value) -> String {
     };
     let columns = ["Type", "Status", "Reason", "Message"].map(|name| json!({"name": name}));
     let rows: Vec<Value> = conditions.iter().map(row).collect();
-    render(&json!({"columnDefinitions": columns, "rows": rows}), false, false, None, true)
+    render(&json!({"columnDefinitions": columns, "rows": rows}), false, false, None)
 }
 
 /// Returns the time and the finalizers of an object that is being deleted.
@@ -203,6 +202,12 @@ fn deletion(object: &Value) -> Option<String> {
     let holders = object["metadata"]["finalizers"].as_array().map_or(&[][..], Vec::as_slice);
     let holders: Vec<&str> = holders.iter().filter_map(Value::as_str).collect();
     Some(if holders.is_empty() { since.to_owned() } else { format!("{since}; held by {}", holders.join(", ")) })
+}
+
+/// Returns the time of an Event's last occurrence, from the first of its timestamp fields that is set.
+fn last_seen(event: &Value) -> Option<jiff::Timestamp> {
+    let fields = ["/series/lastObservedTime", "/lastTimestamp", "/eventTime", "/metadata/creationTimestamp"];
+    fields.iter().find_map(|field| event.pointer(field)?.as_str()?.parse().ok())
 }
 
 #[cfg(test)]
@@ -229,6 +234,14 @@ mod tests {
             assert_eq!(dual_stack_addresses(&object).as_deref(), Some("10.0.0.2,fd00::2"));
         }
         assert_eq!(dual_stack_addresses(&json!({"spec": {"clusterIPs": ["10.0.0.2"]}})), None);
+    }
+
+    #[test]
+    fn the_time_of_an_event() {
+        let at = |event: Value| last_seen(&event).map(|time| time.to_string());
+        let event = json!({"lastTimestamp": null, "eventTime": "2026-01-01T00:00:00.5Z", "metadata": {}});
+        assert_eq!(at(event), Some("2026-01-01T00:00:00.5Z".to_owned()));
+        assert_eq!(at(json!({})), None);
     }
 
     #[test]

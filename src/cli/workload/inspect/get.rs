@@ -337,15 +337,15 @@ pub fn print_objects(format: &str, documents: Vec<Value>, several: bool) -> Resu
 }
 
 /// Formats a Table as text, with columns padded to their widest cell and three spaces apart.
-pub fn render(table: &Value, wide: bool, namespaces: bool, prefix: Option<&str>, header: bool) -> String {
-    output::table(&table_rows(table, wide, namespaces, prefix, header))
+pub fn render(table: &Value, wide: bool, namespaces: bool, prefix: Option<&str>) -> String {
+    output::table(&table_rows(table, wide, namespaces, prefix, true))
 }
 
 /// The text of a table's cells, row by row.
 type TableRows = Vec<Vec<String>>;
 
 /// Returns the cells of a Table. A Table without rows has no header either.
-pub fn table_rows(table: &Value, wide: bool, namespaces: bool, prefix: Option<&str>, header: bool) -> TableRows {
+fn table_rows(table: &Value, wide: bool, namespaces: bool, prefix: Option<&str>, header: bool) -> TableRows {
     let none = Vec::new();
     let columns = table["columnDefinitions"].as_array().unwrap_or(&none);
     let shown: Vec<usize> =
@@ -415,8 +415,8 @@ mod tests {
             ),
         ];
         for (wide, namespaces, prefix, expected) in cases {
-            assert_eq!(render(&table, wide, namespaces, prefix, true), expected);
+            assert_eq!(render(&table, wide, namespaces, prefix), expected);
         }
-        assert_eq!(render(&serde_json::json!({"columnDefinitions": [{"name": "Name"}]}), false, false, None, true), "");
+        assert_eq!(render(&serde_json::json!({"columnDefinitions": [{"name": "Name"}]}), false, false, None), "");
     }
 }

@@ -1,9 +1,7 @@
 //! `hactl rollout …`: manages the rollout of a workload's pod template.
 //!
-//! `status` watches a rollout until it completes. `history` and `undo` use the ReplicaSets or ControllerRevisions of
-//! earlier templates. `restart`, `pause` and `resume` each patch one field.
+//! `status` watches a rollout until it completes. `restart`, `pause` and `resume` each patch one field.
 
-mod history;
 mod status;
 mod target;
 
@@ -18,8 +16,6 @@ const RESTARTED: &str = "kubectl.kubernetes.io/restartedAt";
 #[derive(Debug, clap::Subcommand)]
 pub enum RolloutCommand {
     Status(status::RolloutStatusArgs),
-    History(history::RolloutHistoryArgs),
-    Undo(history::RolloutUndoArgs),
     /// Replace all pods with new ones of the same template
     #[command(after_help = "Examples:
   # Replace the pods, for example to read a changed ConfigMap
@@ -49,8 +45,6 @@ impl RolloutCommand {
     pub async fn run(self) -> Result<()> {
         match self {
             Self::Status(command) => command.run().await,
-            Self::History(command) => command.run().await,
-            Self::Undo(command) => command.run().await,
             Self::Restart(args) => args.patch_each("restarted", restart).await,
             Self::Pause(args) => args.patch_each("paused", |object| pause(object, true)).await,
             Self::Resume(args) => args.patch_each("resumed", |object| pause(object, false)).await,
@@ -67,7 +61,7 @@ impl TargetArgs {
             check_supports_rollout(resource, name)?;
             let changed = async {
                 let patch = patch(&api.get(resource, name).await?)?;
-                api.patch(resource, name, "strategic-merge-patch+json", &patch).await
+                api.patch(resource, name, &patch).await
             };
             changed.await.with_context(|| format!("{label} is not {done}"))?;
             println!("{label} {done}");

@@ -9,12 +9,13 @@ use futures::{AsyncBufReadExt, TryStreamExt};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::history;
 use super::target::{RolloutClient, RolloutWorkloadArgs};
 use crate::cli::output::Progress;
 use crate::cli::workload::client::{request, user_error};
 use crate::cli::workload::discovery::DiscoveredResource;
 use crate::cli::workload::retry::with_retries;
+
+const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
 
 /// Watch a rollout until it completes
 #[derive(Debug, clap::Args)]
@@ -125,7 +126,8 @@ fn rollout_status(object: &Value, revision: Option<i64>) -> RolloutStatus {
         return RolloutStatus::Failed("with the strategy OnDelete there is no rollout to follow".into());
     }
     if let Some(desired) = revision {
-        let current = history::revision_of(object).unwrap_or(0);
+        let annotation = object["metadata"]["annotations"][REVISION_ANNOTATION].as_str();
+        let current: i64 = annotation.and_then(|text| text.parse().ok()).unwrap_or(0);
         if desired != current {
             return RolloutStatus::Failed(format!(
                 "desired revision ({desired}) is different from the running revision ({current})"

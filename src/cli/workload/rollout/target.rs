@@ -46,10 +46,10 @@ impl RolloutClient {
         read(&self.client, &resource.object_path(&self.namespace, name)).await
     }
 
-    /// Patches a workload. `kind` is the media type without `application/`.
-    pub async fn patch(&self, resource: &DiscoveredResource, name: &str, kind: &str, patch: &Value) -> Result<Value> {
+    /// Applies a strategic merge patch to a workload.
+    pub async fn patch(&self, resource: &DiscoveredResource, name: &str, patch: &Value) -> Result<Value> {
         let path = format!("{}?fieldManager=hactl-rollout", resource.object_path(&self.namespace, name));
-        send(&self.client, "PATCH", &path, &format!("application/{kind}"), patch).await
+        send(&self.client, "PATCH", &path, "application/strategic-merge-patch+json", patch).await
     }
 }
 

@@ -92,7 +92,7 @@ export function WorkloadTable({ rows, truncated, empty }) {
   `;
 }
 
-/** Returns a map from the names of pods to their `{cpu, memory}` in millicores and bytes, as `hactl top` shows them. */
+/** Returns a map from the names of pods to their `{cpu, memory}` in millicores and bytes, as `kubectl top` shows them. */
 function usePodUsage(namespace, labelSelector) {
   const allowed = useAccess({ verb: "list", group: "metrics.k8s.io", resource: "pods", namespace });
   const url = withQuery(`/apis/metrics.k8s.io/v1beta1/namespaces/${namespace}/pods`, { labelSelector });
