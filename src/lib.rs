@@ -1,4 +1,4 @@
-//! The commands of `hactl`, and the clients and output that `hactl-bench` shares.
+//! The commands of `hactl`, and the clients, output and local clusters that `hactl-bench` shares.
 //!
 //! **Invariant:** nothing that must be fast is compiled here, so this crate needs no optimization. Generic functions
 //! and the body of an `async fn` are compiled in the crate that uses them. A role is therefore entered through a

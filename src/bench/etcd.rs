@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hactl::cli::bench::results::LoadTestResults;
 use rpc::channel::{GrpcChannelConfig, PING_INTERVAL};
 use rpc::etcd::kv_client::KvClient;
 use rpc::etcd::maintenance_client::MaintenanceClient;
@@ -22,6 +21,7 @@ use super::flags::{KeySpaceFlags, LoadTestFlags};
 use super::kv::{disk_latency, random_value, run_name, scattered_key, stamped};
 use super::load::{self, LoadGeneratorClient};
 use super::report::BenchReport;
+use super::results::LoadTestResults;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(30);

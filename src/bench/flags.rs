@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use daemon::settings::units::InvalidSettingValue;
-use hactl::cli::bench::options::duration;
+use daemon::settings::units::{self, InvalidSettingValue};
 
 /// Flags for the concurrency, duration and target servers of a benchmark.
 #[derive(Clone, Debug, clap::Args)]
@@ -45,6 +44,15 @@ pub struct KeySpaceFlags {
     /// Keep the objects after the run; they expire an hour later
     #[arg(long)]
     pub keep: bool,
+}
+
+/// Parses a positive duration flag: a number of seconds, or a value with a unit such as `10s`.
+pub(crate) fn duration(text: &str) -> Result<Duration, InvalidSettingValue> {
+    match text.parse::<u32>() {
+        Ok(seconds) if seconds > 0 => Ok(Duration::from_secs(u64::from(seconds))),
+        Ok(_) => Err(InvalidSettingValue { reason: "it must be above zero".to_owned(), example: "10s" }),
+        Err(_) => units::duration(text),
+    }
 }
 
 /// Parses a duration flag like [`duration`], but also accepts zero (`0`, `0s`).

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use daemon::process;
-use hactl::cli::bench::results::LoadTestResults;
 use hactl::cli::output::Progress;
 use tokio_util::sync::CancellationToken;
 
 use super::flags::LoadTestFlags;
+use super::results::LoadTestResults;
 
 /// Pause after a failed request, to avoid a busy loop while a server is down.
 const ERROR_BACKOFF: Duration = Duration::from_millis(20);

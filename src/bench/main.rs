@@ -2,10 +2,11 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `flags`, `load`, `report` | Shared flags, the load generator, and text or JSON output |
+//! | `flags`, `load`, `results`, `report` | Shared flags, the load generator, latencies, and text or JSON output |
 //! | `kv`, `etcd` | Key-value reads and writes on hactl or etcd |
 //! | `list`, `watch`, `http` | Lists and watches through the Kubernetes API |
 //! | `api` | Client-visible performance of any Kubernetes API server, compared with targets |
+//! | `failover` | The gap in accepted writes when the leader of a local cluster is killed |
 //! | `fleet`, `nodes`, `scale` | Hollow nodes, alone or filled with pods |
 //! | `memory` | Resident memory, with and without mapped files |
 //! | `pods` | Pod start latency on a real node |
@@ -16,6 +17,7 @@ mod etcd;
 #[cfg(test)]
 #[path = "../cli/examples.rs"]
 mod examples;
+mod failover;
 mod flags;
 mod fleet;
 mod http;
@@ -27,6 +29,7 @@ mod nodes;
 mod pods;
 mod proxy;
 mod report;
+mod results;
 mod scale;
 mod schedule;
 mod watch;
@@ -48,6 +51,7 @@ enum BenchCommand {
     List(list::ListBenchArgs),
     Watch(watch::WatchBenchArgs),
     Api(api::ApiBenchArgs),
+    Failover(failover::FailoverBenchArgs),
     Nodes(nodes::NodesBenchArgs),
     Scale(scale::ScaleBenchArgs),
     Pods(pods::PodsBenchArgs),
@@ -67,6 +71,7 @@ impl BenchCommand {
             BenchCommand::List(command) => command.run().await,
             BenchCommand::Watch(command) => command.run().await,
             BenchCommand::Api(command) => command.run().await,
+            BenchCommand::Failover(command) => command.run().await,
             BenchCommand::Nodes(command) => command.run().await,
             BenchCommand::Scale(command) => command.run().await,
             BenchCommand::Pods(command) => command.run().await,

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use daemon::process;
-use hactl::cli::bench::options;
 use hactl::cli::client::credentials::KubeconfigFlags;
 use tokio_util::sync::CancellationToken;
 
+use super::flags;
 use super::fleet::{HOLLOW, HollowNodeFleet};
 
 /// Simulate many hollow nodes; only pods that tolerate the taint hactl.io/hollow are scheduled to them
@@ -21,7 +21,7 @@ pub struct NodesBenchArgs {
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     count: u32,
     /// How long to keep the nodes after all are Ready [default: until Ctrl-C]
-    #[arg(long, value_name = "DURATION", value_parser = options::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = flags::duration)]
     duration: Option<Duration>,
     #[command(flatten)]
     access: KubeconfigFlags,

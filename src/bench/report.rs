@@ -1,12 +1,12 @@
 //! Benchmark output: a few lines of text, or one JSON object for scripts.
 
 use anyhow::Result;
-use hactl::cli::bench::results::{LoadTestResults, ops_per_s, quantiles, summary_json};
 use hactl::cli::output::pluralize;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::flags::LoadTestFlags;
+use super::results::{LoadTestResults, ops_per_s, quantiles, summary_json};
 
 /// The fsync latency of one server's disk, and the round-trip time to that server.
 #[derive(Clone, Debug, Serialize)]

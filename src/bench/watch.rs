@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use futures::StreamExt;
-use hactl::cli::bench::results::{self, LoadTestResults, micros, ms};
 use hactl::cli::client::credentials::KubeconfigFlags;
 use hactl::cli::output::Progress;
 use http::Method;
@@ -28,6 +27,7 @@ use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::kv::run_name;
 use super::load;
 use super::report::BenchReport;
+use super::results::{self, LoadTestResults, micros, ms};
 
 /// Time to wait for outstanding events after the last write.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 /// Name of the file that holds the names and ports of a local cluster.
-pub const SPEC_FILE: &str = "local.json";
+pub(crate) const SPEC_FILE: &str = "local.json";
 
 /// Returns the default directory of a local cluster, `~/.hactl/local`.
 pub fn default_dir() -> PathBuf {

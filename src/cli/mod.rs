@@ -4,7 +4,6 @@
 //! This module contains no cluster logic, and the `daemon` crate manages the machine. Only this module and the tests
 //! depend on the command-line syntax.
 
-pub mod bench;
 pub mod client;
 mod cloud;
 mod cluster;
@@ -14,8 +13,8 @@ mod diagnostics;
 mod examples;
 mod flags;
 mod image;
-mod local;
-mod local_dir;
+pub mod local;
+pub mod local_dir;
 pub mod output;
 mod recovery_key;
 mod run;
@@ -94,9 +93,6 @@ enum TopLevelCommand {
     Settings(settings::SettingsArgs),
     /// Run the master and node roles configured in a data directory, in the foreground
     Run(run::DaemonRunArgs),
-    /// Measure the failover of a local cluster
-    #[command(subcommand)]
-    Bench(bench::BenchCommand),
     Doctor(Box<diagnostics::DoctorArgs>),
     SupportBundle(diagnostics::SupportBundleArgs),
     Completion(completion::ShellCompletionArgs),
@@ -224,7 +220,6 @@ impl HactlCli {
             TopLevelCommand::Rollout(command) => Box::pin(command.run()),
             TopLevelCommand::Expose(command) => Box::pin(command.run()),
             TopLevelCommand::Describe(command) => Box::pin(command.run()),
-            TopLevelCommand::Bench(command) => Box::pin(command.run()),
             TopLevelCommand::Doctor(command) => Box::pin(command.run()),
             TopLevelCommand::SupportBundle(command) => Box::pin(command.run()),
             TopLevelCommand::Completion(command) => Box::pin(async move { command.run(Self::command()) }),

@@ -125,7 +125,7 @@ impl LocalTestCluster {
         let mut command = Command::new(HACTL);
         command.args(arguments).env("KUBECONFIG", self.kubeconfig()).stdin(Stdio::null());
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
-        if matches!(arguments, ["local", ..] | ["bench", "failover", ..]) {
+        if matches!(arguments, ["local", ..]) {
             command.arg("--dir").arg(self.dir());
         }
         command.output().expect("run hactl")

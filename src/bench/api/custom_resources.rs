@@ -5,7 +5,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use hactl::cli::bench::results::{self, ms, summary_json};
 use hactl::cli::output::ProgressLine;
 use http::Method;
 use serde_json::{Map, Value, json};
@@ -15,6 +14,7 @@ use super::targets::{BenchRequestStats, CustomResourceStats};
 use crate::http::{ApiServerConnection, ApiServerEndpoints};
 use crate::load::LoadGeneratorClient;
 use crate::memory::ResidentMemory;
+use crate::results::{self, ms, summary_json};
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const RUN_LABEL: &str = "bench.example.com/run";

@@ -21,8 +21,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hactl::cli::bench::options::duration;
-use hactl::cli::bench::results::{LoadTestResults, ms, summary_json};
 use hactl::cli::client::credentials::KubeconfigFlags;
 use hactl::cli::output::ProgressLine;
 use http::Method;
@@ -34,12 +32,13 @@ use tokio_util::sync::CancellationToken;
 use targets::ApiBenchResults;
 
 use super::etcd;
-use super::flags::{LoadTestFlags, duration_or_zero};
+use super::flags::{LoadTestFlags, duration, duration_or_zero};
 use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::kv::{self, run_name};
 use super::list;
 use super::load::{self, LoadGeneratorClient};
 use super::memory::ResidentMemory;
+use super::results::{LoadTestResults, ms, summary_json};
 use super::watch::WatchBenchArgs;
 
 /// Number of distinct keys for the direct writes to the store.

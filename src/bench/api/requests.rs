@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hactl::cli::bench::results::{LoadTestResults, summary_json};
 use http::{Method, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -18,6 +17,7 @@ use crate::http::{ApiServerConnection, ApiServerEndpoints};
 use crate::kv;
 use crate::list;
 use crate::load::LoadGeneratorClient;
+use crate::results::{LoadTestResults, summary_json};
 
 /// Number of objects that the GETs choose from, and that one LIST returns.
 pub const READ_OBJECTS: usize = 1000;

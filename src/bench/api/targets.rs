@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use hactl::cli::bench::results::{LoadTestResults, ms};
 use hactl::cli::output::table;
 use serde::Serialize;
 
@@ -11,6 +10,7 @@ use super::informer::SyncDurations;
 use super::list_forms::ListTime;
 use super::requests::READ_OBJECTS;
 use crate::memory::{ResidentMemory, mebibytes};
+use crate::results::{LoadTestResults, ms};
 
 const STORE_FACTOR: f64 = 1.5;
 const MIN_CREATES_PER_S: f64 = 5_000.0;

@@ -5,7 +5,6 @@ pub(crate) mod session;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use hactl::cli::bench::results::{self, LoadTestResults, micros, ms};
 use hactl::cli::client::admin;
 use hactl::cli::client::credentials::KubeconfigFlags;
 use rpc::pb;
@@ -19,6 +18,7 @@ use self::session::BenchGrpcStream;
 use super::flags::{KeySpaceFlags, LoadTestFlags};
 use super::load::{self, LoadGeneratorClient};
 use super::report::{BenchReport, ServerLatency};
+use super::results::{self, LoadTestResults, micros, ms};
 
 /// Maximum number of keys that one pre-population call writes; `FILL_BYTES` limits their total size.
 const FILL_KEYS: u64 = 500;

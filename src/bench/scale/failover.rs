@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use futures::FutureExt as _;
-use hactl::cli::bench::failover::killer::LeaderKiller;
 use hactl::cli::output::note;
 use objects::meta;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use super::{ScaleBenchRun, create, deployment, within};
+use crate::failover::killer::LeaderKiller;
 use crate::fleet::{HollowNode, has_condition};
 use crate::http::ApiServerConnection;
 

@@ -12,8 +12,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use daemon::process;
 use futures::{StreamExt as _, TryStreamExt as _};
-use hactl::cli::bench::failover::killer::LeaderKiller;
-use hactl::cli::bench::options;
 use hactl::cli::client::admin;
 use hactl::cli::client::credentials::KubeconfigFlags;
 use hactl::cli::output::{ProgressLine, note, pluralize};
@@ -24,6 +22,8 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+use super::failover::killer::LeaderKiller;
+use super::flags;
 use super::fleet::{HOLLOW, HollowNodeFleet, RUN_LABEL};
 use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::memory::{ResidentMemory, number_after};
@@ -82,10 +82,10 @@ pub struct ScaleBenchArgs {
     #[arg(long, value_name = "N", default_value_t = 5000, value_parser = clap::value_parser!(u32).range(1..))]
     max_starting: u32,
     /// Duration of each measurement at rest, which follows a pause of half as long
-    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = options::duration)]
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = flags::duration)]
     rest: Duration,
     /// How long to keep the load after the measurements; nodes that are not Ready are still counted
-    #[arg(long, value_name = "DURATION", value_parser = options::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = flags::duration)]
     duration: Option<Duration>,
     /// Do not delete the Nodes and namespaces at the end
     #[arg(long)]

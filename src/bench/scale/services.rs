@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use base::task::blocking;
 use futures::{StreamExt as _, TryStreamExt as _};
-use hactl::cli::bench::results::{histogram, micros, ms, record};
 use hactl::cli::client::admin;
 use hactl::cli::output::ProgressLine;
 use hyper::Method;
@@ -23,6 +22,7 @@ use tokio::io::{AsyncBufRead, Lines};
 use super::{CREATE_CONCURRENCY, POLL_INTERVAL, ScaleBenchRun, create, load_name, pod_template, within};
 use crate::fleet::has_condition;
 use crate::http::ApiServerConnection;
+use crate::results::{histogram, micros, ms, record};
 
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -289,16 +289,6 @@ fn merge(paths: &[PathBuf], context: Option<&str>) -> Result<(Kubeconfig, PathBu
     Ok((merged, path))
 }
 
-/// Creates a Kubernetes API client that connects to the master at `url` with the credentials in `kubeconfig`, without
-/// retries.
-pub async fn client_for_master(kubeconfig: &Path, url: &str, timeout: Duration) -> Result<kube::Client> {
-    let mut config = KubeconfigFlags::from_path(kubeconfig).config().await?;
-    config.cluster_url = url.parse().with_context(|| format!("{url} is not a valid URL"))?;
-    config.connect_timeout = Some(timeout);
-    config.default_retry = false;
-    client(config)
-}
-
 /// Returns a hint for a connection error that is, or may be, caused by credentials of another cluster.
 pub fn wrong_cluster_hint(reason: &str) -> Option<&'static str> {
     let has = |words: &[&str]| words.iter().any(|word| reason.contains(word));

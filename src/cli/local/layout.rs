@@ -27,7 +27,9 @@ pub fn is_recovery_key(name: &str) -> bool {
 /// A local cluster's directory, with the names and ports of its machines.
 #[derive(Clone, Debug)]
 pub struct LocalClusterLayout {
+    /// The canonical path of the directory.
     pub dir: PathBuf,
+    /// The contents of its `local.json`.
     pub spec: LocalClusterSpec,
 }
 

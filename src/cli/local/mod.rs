@@ -24,13 +24,15 @@ use daemon::process::cancel_on_signal;
 use tokio_util::sync::CancellationToken;
 
 use layout::DirFlag;
-pub use layout::{LocalClusterLayout, LocalMaster};
+pub use layout::LocalClusterLayout;
+pub(crate) use layout::LocalMaster;
 pub use status::collect;
-pub use stop::{kill, start, start_and_wait};
+pub use stop::kill;
+pub(crate) use stop::start_and_wait;
 
 /// The subcommands of `hactl local`.
 #[derive(Debug, clap::Subcommand)]
-pub enum LocalClusterCommand {
+pub(crate) enum LocalClusterCommand {
     /// Start a cluster in the background and return when it is ready; running it again is harmless
     Up(up::UpArgs),
     /// Stop all processes and pods of the cluster
@@ -48,7 +50,7 @@ pub enum LocalClusterCommand {
 
 /// Arguments of the hidden `hactl local forward` command.
 #[derive(Debug, clap::Args)]
-pub struct ForwardArgs {
+pub(crate) struct ForwardArgs {
     #[command(flatten)]
     dir: DirFlag,
 }

@@ -314,7 +314,7 @@ async fn has_session(layout: &LocalClusterLayout, name: &str, since: Duration) -
 ///
 /// # Errors
 /// Fails if the machine never joined, or its data is gone.
-pub fn start(layout: &LocalClusterLayout, name: &str) -> Result<i32> {
+fn start(layout: &LocalClusterLayout, name: &str) -> Result<i32> {
     let data_dir = layout.data_dir(name);
     if !Installation::exists(&data_dir) {
         bail!("{name} has no data any more; `hactl local up --dir {}` creates it again", layout.dir.display());

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::support::{LocalTestCluster, eventually, text};
+use crate::support::{LocalTestCluster, bench, eventually, text};
 
 fn pods(local: &LocalTestCluster) -> Vec<Value> {
     let list: Value =
@@ -130,7 +130,8 @@ fn a_failover_leaves_containers_untouched() {
     let local = LocalTestCluster::up(3, 1);
     deploy_web(&local, "3");
     let before = containers(&local);
-    let report = local.ok(&["bench", "failover", "--kills", "3", "-o", "json"]);
+    let dir = local.dir().display().to_string();
+    let report = bench::ok(&local.kubeconfig(), &["failover", "--dir", &dir, "--kills", "3", "-o", "json"]);
     let report: Value = serde_json::from_str(&report).expect("JSON");
     assert_eq!(report["writesLost"], serde_json::json!([]), "{report}");
     assert_eq!(containers(&local), before);

@@ -20,7 +20,6 @@ fn an_unoptimized_build_warns_once_and_names_the_remedy() {
 
     for command in [
         vec!["version"],
-        vec!["bench", "failover", "--dir", path],
         [&["cluster", "init"][..], &machine[..]].concat(),
         [&["cluster", "join", "127.0.0.1:1", "--master", "--token", token.as_str()][..], &machine[..]].concat(),
     ] {

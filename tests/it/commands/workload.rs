@@ -64,7 +64,8 @@ fn apply_get_and_delete() {
 #[test]
 fn failover_loses_nothing() {
     let local = LocalTestCluster::up(3, 0);
-    let report = local.ok(&["bench", "failover", "--kills", "2", "-o", "json"]);
+    let dir = local.dir().display().to_string();
+    let report = bench::ok(&local.kubeconfig(), &["failover", "--dir", &dir, "--kills", "2", "-o", "json"]);
     let report: serde_json::Value = serde_json::from_str(&report).expect("JSON");
     assert_eq!(report["gapsMs"].as_array().map(Vec::len), Some(2), "{report}");
     assert_eq!(report["writesLost"].as_array().map(Vec::len), Some(0), "{report}");

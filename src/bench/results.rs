@@ -1,6 +1,4 @@
 //! The latencies and errors of a benchmark, and the figures that every benchmark derives from them.
-//!
-//! What runs for each request is `#[inline]`, so that `hactl-bench` compiles it with its own optimization level.
 
 use std::time::Duration;
 
@@ -32,7 +30,6 @@ impl LoadTestResults {
     }
 
     /// Records the latency of a successful request.
-    #[inline]
     pub fn record_latency(&mut self, latency: Duration) {
         record(&mut self.latencies, micros(latency));
     }
@@ -67,14 +64,12 @@ pub fn histogram() -> Histogram<u64> {
 }
 
 /// Adds a latency in microseconds to a histogram.
-#[inline]
 pub fn record(latencies: &mut Histogram<u64>, micros: u64) {
     // Cannot fail: the histogram resizes automatically.
     let _ = latencies.record(micros);
 }
 
 /// Converts a duration to microseconds, saturating at `u64::MAX`.
-#[inline]
 pub fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }

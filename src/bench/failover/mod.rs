@@ -1,27 +1,28 @@
-//! `hactl bench failover`: the gap in accepted writes when the leader's machine loses power.
+//! `hactl-bench failover`: the gap in accepted writes when the leader's machine loses power.
 //!
 //! A gap lasts from the `kill -9` until any master acknowledges a write that was sent after it. The killed master is
 //! restarted and must catch up before the next kill, so that every gap is measured on a fully healthy cluster.
 
 pub mod killer;
-pub(crate) mod writer;
+mod writer;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use base::command::Command;
+use hactl::cli::client::credentials::KubeconfigFlags;
+use hactl::cli::client::{admin, api};
+use hactl::cli::local::{self, LocalClusterLayout};
+use hactl::cli::local_dir;
+use hactl::cli::output::{self, ProgressLine, pluralize};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use self::writer::{AcknowledgedWrites, FailoverBenchWriter};
-use super::options::duration;
-use super::results::summary_json;
-use crate::cli::client::admin;
-use crate::cli::client::credentials::{KubeconfigFlags, client_for_master};
-use crate::cli::local::{self, LocalClusterLayout};
-use crate::cli::local_dir;
-use crate::cli::output::{self, ProgressLine, pluralize};
+use crate::flags::duration;
+use crate::results::summary_json;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -29,6 +30,8 @@ const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest gap in accepted writes that still counts as a failover; a longer one fails the benchmark.
 const MAX_GAP: Duration = Duration::from_secs(60);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
+/// A master of a large cluster loads its state for a long time.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time of normal writing between two kills, so that each kill hits a cluster in steady state.
 const SETTLE_TIME: Duration = Duration::from_millis(1500);
 /// Number of log entries that a member may lag and still count as caught up, since writes continue meanwhile.
@@ -38,7 +41,7 @@ const MAX_LAG_ENTRIES: u64 = 200;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Kill the leader of the local cluster five times
-  sudo hactl bench failover --kills 5")]
+  sudo hactl-bench failover --kills 5")]
 pub struct FailoverBenchArgs {
     /// Number of times to kill the leader
     #[arg(long, value_name = "N", default_value_t = 10)]
@@ -170,6 +173,7 @@ impl FailoverBenchArgs {
         layout: &LocalClusterLayout,
         ledger: &AcknowledgedWrites,
     ) -> Result<Vec<Duration>> {
+        let program = hactl_program()?;
         let mut gaps = Vec::new();
         let started = Instant::now();
         tokio::time::sleep(SETTLE_TIME).await;
@@ -182,7 +186,7 @@ impl FailoverBenchArgs {
             let killed = Instant::now();
             local::kill(layout, &leader)?;
             let gap = self.gap(ledger, killed).await;
-            local::start(layout, &leader)?;
+            start_master(&program, layout, &leader).await?;
             let gap = gap.with_context(|| format!("after {leader} was killed"))?;
             output::note(format!("kill {round}/{}: {leader}, gap {} ms", self.kills, gap.as_millis()));
             gaps.push(gap);
@@ -229,6 +233,30 @@ impl FailoverBenchArgs {
         }
         Ok(())
     }
+}
+
+/// Creates a Kubernetes API client that connects to the master at `url` with the credentials in `kubeconfig`, without
+/// retries.
+async fn client_for_master(kubeconfig: &Path, url: &str, timeout: Duration) -> Result<kube::Client> {
+    let mut config = KubeconfigFlags::from_path(kubeconfig).config().await?;
+    config.cluster_url = url.parse().with_context(|| format!("{url} is not a valid URL"))?;
+    config.connect_timeout = Some(timeout);
+    config.default_retry = false;
+    api::client(config)
+}
+
+/// Returns the path of the `hactl` binary that restarts a master, which is in the directory of this program.
+fn hactl_program() -> Result<PathBuf> {
+    let program = std::env::current_exe()?.with_file_name("hactl");
+    anyhow::ensure!(program.exists(), "{} is needed to restart a master", program.display());
+    Ok(program)
+}
+
+/// Starts the master `name` with the `hactl` binary `program`, and does not wait until it serves.
+async fn start_master(program: &Path, layout: &LocalClusterLayout, name: &str) -> Result<()> {
+    let start = Command::new(program, RECOVERY_TIMEOUT).args(["local", "start", name, "--no-wait", "--dir"]);
+    start.arg(&layout.dir).run().await?;
+    Ok(())
 }
 
 async fn leader(layout: &LocalClusterLayout) -> Result<String> {

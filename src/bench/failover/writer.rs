@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::bench::results::LoadTestResults;
+use crate::results::LoadTestResults;
 
 /// Timeout of one write attempt, after which the next master is tried.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);

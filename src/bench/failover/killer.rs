@@ -1,20 +1,19 @@
-//! Single kills of a local cluster's leader, for `hactl-bench`, which observes their effect on its own load.
+//! Single kills of a local cluster's leader, for `hactl-bench scale`, which observes their effect on its own load.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use base::command::Command;
 use base::task::blocking;
+use hactl::cli::local::{self, LocalClusterLayout};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::sync::oneshot;
 
-use super::{FailoverBenchArgs, SETTLE_TIME, leader, wait_until_healthy};
-use crate::cli::local::{self, LocalClusterLayout};
+use super::{
+    FailoverBenchArgs, RECOVERY_TIMEOUT, SETTLE_TIME, hactl_program, leader, start_master, wait_until_healthy,
+};
 
-/// A master of a large cluster loads its state for a long time.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Minimum time between two writes of one writer, in milliseconds.
 const PACE_MS: u64 = 10;
 
@@ -43,9 +42,7 @@ impl LeaderKiller {
             pace: PACE_MS,
             output: None,
         };
-        let program = std::env::current_exe()?.with_file_name("hactl");
-        ensure!(program.exists(), "{} is needed to restart a master", program.display());
-        Ok(Self { layout: args.layout()?, args, program })
+        Ok(Self { layout: args.layout()?, args, program: hactl_program()? })
     }
 
     /// Waits until all masters have caught up. Returns the name of the leader, and its API address as `host:port`.
@@ -90,9 +87,6 @@ impl LeaderKiller {
         let layout = self.layout.clone();
         let master = name.to_owned();
         blocking(move || local::kill(&layout, &master)).await?;
-
-        let start = Command::new(&self.program, RECOVERY_TIMEOUT).args(["local", "start", name, "--no-wait", "--dir"]);
-        start.arg(&self.layout.dir).run().await?;
-        Ok(())
+        start_master(&self.program, &self.layout, name).await
     }
 }
