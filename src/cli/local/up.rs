@@ -33,7 +33,11 @@ const TOKEN_TTL: Duration = Duration::from_secs(600);
 
 /// Start a cluster in the background and return when it is ready
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_help = "\
+It needs root and Docker. Settings that are given as flags apply only to the masters and nodes
+that this command creates.
+
+Examples:
   # Start a cluster on this machine
   sudo hactl local up
 

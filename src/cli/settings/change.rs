@@ -39,7 +39,12 @@ type Changes = BTreeMap<String, Option<String>>;
 
 /// Change settings of the cluster or defaults for all nodes, and wait until they are in effect
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_help = "\
+It fails if the change is rejected or undone, or is not in effect within `--timeout`. After a timeout,
+the change stays stored. A machine that is down or cannot apply the value causes only a warning.
+A lower `max-pods` or a higher reservation stops no running pod.
+
+Examples:
   # Change two settings; either both change or neither does
   sudo hactl settings set snapshot-dir=/backup snapshot-interval=6h
 
@@ -58,7 +63,10 @@ pub struct SetArgs {
 
 /// Return settings to their built-in defaults, and wait until those are in effect
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_help = "\
+It changes all of the named settings or none, and waits and fails as `hactl settings set` does.
+
+Examples:
   # Keep snapshots in the data dirs again, at the default interval
   sudo hactl settings unset snapshot-dir snapshot-interval")]
 pub struct UnsetArgs {

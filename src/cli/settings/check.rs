@@ -9,7 +9,10 @@ use crate::cli::output::print_warning;
 
 /// Check this machine's settings file, without applying it
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_help = "\
+It does not check the environment variables of the systemd unit.
+
+Examples:
   # Check the file before a restart
   sudo hactl settings check
 

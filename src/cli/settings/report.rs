@@ -19,7 +19,14 @@ const MAX_NAMED_MACHINES: usize = 7;
 
 /// Show the values of settings, where they come from, and on which machines they are in effect
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_help = "\
+It needs an administrator's kubeconfig, but no quorum.
+
+With `-o json`, each entry of `settings` has the cluster's `value` and its `reports`. A report names
+all its `machines`, and has the `state` `InEffect`, `Outdated`, `RestartPending` or `Failed`.
+`unknown` lists the machines that gave no report.
+
+Examples:
   # Show all values
   sudo hactl settings get
 
