@@ -121,7 +121,7 @@ pub enum LoadBalancerSpecError {
     #[error("annotation {0}: is not known; did you mean {1}?")]
     Misspelled(String, &'static str),
     /// The name of an annotation has a reserved prefix but is not supported.
-    #[error("annotation {0}: is not supported by hactl; docs/guides/cloud.md lists them")]
+    #[error("annotation {0}: is not supported by hactl; docs/reference/cloud.md lists them")]
     UnsupportedAnnotation(String),
     /// The annotation that lists TLS ports (first) names a port (second) that the Service lacks.
     #[error("annotation {0}: there is no port {1}")]

@@ -1,5 +1,5 @@
-//! The desired machines of the cluster: `cloud.yaml` in the ConfigMap `kube-system/hactl-cloud`. `docs/guides/cloud.md`
-//! describes each field.
+//! The desired machines of the cluster: `cloud.yaml` in the ConfigMap `kube-system/hactl-cloud`.
+//! `docs/reference/cloud.md` describes each field.
 //!
 //! **Invariant:** while the spec is missing or invalid, it causes no machine to be created or drained.
 

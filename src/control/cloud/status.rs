@@ -90,7 +90,7 @@ fn machine_summary(
     let voters = observed.members.iter().filter(|member| member.voter && member.unresponsive_for.is_none()).count();
     let mut lines = vec![(format!("masters: {voters} of {} vote", spec.masters.count), voters >= spec.masters.count)];
     if !spec.instance_identity && observed.has_instance_identity {
-        lines.push(("joining: by token alone; to turn on instanceIdentity, see docs/guides/cloud.md".into(), true));
+        lines.push(("joining: by token alone; to turn on instanceIdentity, see docs/reference/cloud.md".into(), true));
     }
     let fleet = node_groups::fleet(state, observed);
     for (name, group) in &spec.groups {

@@ -301,7 +301,7 @@ impl CloudErrorKind {
         match self {
             Self::Pending | Self::Invalid | Self::NotFound => "",
             Self::Throttled => "; hactl calls less often until that ends",
-            Self::Unauthenticated => "; docs/guides/cloud.md says where to give or renew the credentials",
+            Self::Unauthenticated => "; docs/reference/cloud.md says where to give or renew the credentials",
             Self::PermissionDenied => "; grant that permission",
             Self::QuotaExceeded => "; ask the provider for more, or choose another type or zone",
             Self::NotOurs => "; it is left as it is: rename or remove it",

@@ -1,4 +1,4 @@
-# CoreDNS replaces the built-in DNS server as docs/guides/networking.md describes, and follows Services and EndpointSlices.
+# CoreDNS replaces the built-in DNS server as docs/reference/networking.md describes, and follows Services and EndpointSlices.
 # shellcheck shell=bash disable=SC2154  # run-step sets variables.
 
 # resolve SERVICE: prints the address that a pod gets from CoreDNS, or `none`.
