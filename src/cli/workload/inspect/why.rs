@@ -31,10 +31,10 @@ const MAX_FRESH_AGE_S: u64 = 2;
 /// Explain why a workload, pod, Service, route, claim or node does not work
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-It also takes an Ingress, a Gateway or an autoscaler. It prints the root cause with its code and
-remedy, then what follows from it, and then any further faults of an Ingress or a route. It adds
-the last 10 log lines of a failed container, or the obstacles on each node for a Pending pod.
-In a remedy, replace the words in capitals. A cordon is a note, and not a problem.
+The object can also be an Ingress, a Gateway or an autoscaler. The command prints the root cause with
+its code and remedy, then what follows from it, and then any further faults of an Ingress or a route.
+It adds the last 10 log lines of a failed container, or the obstacles on each node for a Pending pod.
+In a remedy, replace the words in capitals. A cordoned node gets a note; a cordon is not a problem.
 
 You see only what you may list; the role `view` in a namespace is enough for that namespace.
 The log needs `get` on `pods/log`, and the obstacles need `get` on `pods/why`.
