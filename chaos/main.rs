@@ -2,10 +2,7 @@
 //! `cargo run -p chaos -- sim --seeds 100`.
 
 use anyhow::Result;
-use chaos::run::{
-    RunArgs, SuiteArgs, TourArgs, ceph, generated, images, kernel, matrix, nemeses, plug, scenarios, stability,
-    workloads,
-};
+use chaos::run::{RunArgs, SuiteArgs, TourArgs, generated, nemeses, plug, scenarios, stability, trial_sets, workloads};
 use clap::Parser;
 
 /// The allocator of hactl. A simulation spends much of its time on small allocations.
@@ -17,23 +14,15 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 enum ChaosCommand {
     /// Kill, freeze and partition real masters under load for five minutes, and print a table of the results
     Tour(TourArgs),
-    /// Run all scenarios except those of static stability, and print one summary
+    /// Run all scenarios, and print one summary
     Suite(SuiteArgs),
     /// Run one scenario on a real cluster and check the results
     Run(Box<RunArgs>),
-    /// Inject each lasting fault on a leader, a follower and a node, and measure the recovery
-    Matrix(matrix::Args),
-    /// Pull the plug on each machine, and measure what the visitors of an application notice
-    Plug(plug::Args),
-    /// Fail the machine that has both an application and its registry, and import a large image
-    Images(images::Args),
-    /// Fail the machine of a writer on Ceph, and check that its volume moves and keeps every acknowledged write
-    Ceph(ceph::Args),
+    /// Run a set of fixed trials on installed machines, such as `plug` or `upgrade`
+    Trials(trial_sets::Args),
     /// Run generated sequences of faults on systemd machines, and check that no failover is worse than doing nothing
     Generated(generated::Args),
-    /// Test NFS, WireGuard, AppArmor, the OOM killer and a power cut on a virtual machine with Debian's kernel
-    Kernel(kernel::Args),
-    /// Run the application of `chaos plug` inside a pod
+    /// Run the application of `chaos trials plug` inside a pod
     #[command(hide = true)]
     Serve,
     /// Run the client of the `database` workload inside a pod
@@ -44,7 +33,7 @@ enum ChaosCommand {
     /// Inject known bugs one at a time and check that the simulation finds each; an optimized build needs `--features
     /// mutants`
     Mutants(chaos::sim::mutants::MutationTestArgs),
-    /// List the scenarios, workloads, nemeses, checkers and simulated faults
+    /// List the scenarios, workloads, nemeses, checkers, trials and simulated faults
     List,
 }
 
@@ -58,14 +47,9 @@ fn main() -> Result<()> {
     }
     match &command {
         ChaosCommand::Run(run) => run.target_args.prepare_process()?,
-        ChaosCommand::Tour(_)
-        | ChaosCommand::Suite(_)
-        | ChaosCommand::Kernel(_)
-        | ChaosCommand::Matrix(_)
-        | ChaosCommand::Plug(_)
-        | ChaosCommand::Images(_)
-        | ChaosCommand::Ceph(_)
-        | ChaosCommand::Generated(_) => lab::isolate_process()?,
+        ChaosCommand::Tour(_) | ChaosCommand::Suite(_) | ChaosCommand::Trials(_) | ChaosCommand::Generated(_) => {
+            lab::isolate_process()?
+        }
         _ => {}
     }
     tokio::runtime::Runtime::new()?.block_on(run(command))
@@ -76,12 +60,8 @@ async fn run(command: ChaosCommand) -> Result<()> {
         ChaosCommand::Tour(tour) => tour.run().await,
         ChaosCommand::Suite(suite) => suite.run().await,
         ChaosCommand::Run(run) => run.run().await,
-        ChaosCommand::Matrix(matrix) => matrix.run().await,
-        ChaosCommand::Plug(plug) => plug.run().await,
-        ChaosCommand::Images(images) => images.run().await,
-        ChaosCommand::Ceph(ceph) => ceph.run().await,
+        ChaosCommand::Trials(trials) => trials.run().await,
         ChaosCommand::Generated(generated) => generated.run().await,
-        ChaosCommand::Kernel(kernel) => kernel.run().await,
         ChaosCommand::Serve => plug::serve().await,
         ChaosCommand::Probe(probe) => probe.run().await,
         ChaosCommand::Sim(sim) => sim.run().await,
@@ -90,22 +70,17 @@ async fn run(command: ChaosCommand) -> Result<()> {
             let line = |name: &str, about: &str| println!("{name:<16} {about}");
             println!("Scenarios (run):");
             scenarios::ALL.iter().for_each(|scenario| line(scenario.name, scenario.about));
-            stability::SCENARIOS.iter().for_each(|scenario| line(scenario.name, scenario.about));
             println!("Workloads (run):");
-            line(stability::WORKLOAD, stability::WORKLOAD_ABOUT);
             workloads::ALL.iter().for_each(|workload| line(workload.name, workload.about));
             println!("Nemeses (run):");
             nemeses::ALL.iter().for_each(|nemesis| line(nemesis.name, nemesis.about));
             println!("Checkers (run):");
             chaos::run::CHECKERS.iter().for_each(|checker| println!("{}", checker.name));
-            println!("Cells (matrix):");
-            matrix::cells::all().iter().for_each(|cell| println!("{cell}"));
-            println!("Trials (plug):");
-            plug::names().for_each(|name| println!("{name}"));
-            println!("Trials (images):");
-            images::names().for_each(|name| println!("{name}"));
-            println!("Trials (kernel):");
-            kernel::TRIALS.iter().for_each(|name| println!("{name}"));
+            println!("Sets of trials (trials):");
+            for set in trial_sets::ALL {
+                line(set.name, set.about);
+                (set.trials)().iter().for_each(|trial| line("", &format!("- {trial}")));
+            }
             println!("Workloads (sim):");
             chaos::sim::workloads::ALL.iter().for_each(|workload| line(workload.name, workload.about));
             println!("Faults (sim):");

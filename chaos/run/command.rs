@@ -9,7 +9,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::report::{Report, ReportHeader};
 use super::scenarios::{ChaosScenario, Schedule};
-use super::stability::{self, StabilityTestScenario};
 use super::targets::{Target, TargetArgs};
 use super::{RunSpec, RunningChaosTest, check_capabilities, cluster_spec, nemeses, run_spec, take_record};
 use crate::{SeededRng, parse_duration};
@@ -45,9 +44,6 @@ pub struct RunArgs {
     /// [default: set by the scenario]
     #[arg(long, value_name = "TIMES", value_parser = clap::value_parser!(u64).range(1..=1000))]
     pace: Option<u64>,
-    /// The hactl binary that the `upgrade` scenario installs [default: a changed copy of --hactl]
-    #[arg(long, value_name = "FILE")]
-    upgrade_to: Option<PathBuf>,
     /// Directory for report.html, report.json and history.jsonl [default: a new directory, which is printed]
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
@@ -112,12 +108,6 @@ impl RunArgs {
 
     /// Like [`Self::run`], and ends the faults early when `stop` is cancelled.
     pub(super) async fn run_until(&self, stop: CancellationToken) -> Result<()> {
-        if self.upgrade_to.is_some() && self.scenario != stability::UPGRADE {
-            bail!("only the scenario {} takes --upgrade-to", stability::UPGRADE);
-        }
-        if let Some(scenario) = stability::SCENARIOS.iter().find(|scenario| scenario.name == self.scenario) {
-            return self.run_stability(scenario, stop).await;
-        }
         let scenario = ChaosScenario::find(&self.scenario)?;
         let script = self.spec(scenario)?;
         let seed = self.seed.unwrap_or_else(fresh_seed);
@@ -125,31 +115,12 @@ impl RunArgs {
         let nodes = self.nodes.unwrap_or(scenario.nodes);
         let target = self.target_args.create(cluster_spec(masters, nodes, &script), seed)?;
         check_capabilities(&*target, &script.nemeses)?;
-        self.run_and_report(&*target, seed, self.run_on_target(&target, &script, scenario, seed, stop)).await
-    }
 
-    async fn run_stability(&self, scenario: &StabilityTestScenario, stop: CancellationToken) -> Result<()> {
-        if self.target_args.target != "systemd" {
-            bail!("the scenario {} needs --target systemd", scenario.name);
-        }
-        let seed = self.seed.unwrap_or_else(fresh_seed);
-        let lab = Arc::new(self.target_args.create_systemd(seed)?);
-        let run = scenario.perform(lab.clone(), seed, self.upgrade_to.as_deref(), stop);
-        self.run_and_report(&*lab, seed, run).await
-    }
-
-    /// Awaits the run, takes the target down and writes the report.
-    async fn run_and_report(
-        &self,
-        target: &dyn Target,
-        seed: u64,
-        run: impl Future<Output = Result<Report>>,
-    ) -> Result<()> {
         let directory =
             self.report.clone().unwrap_or_else(|| std::env::temp_dir().join(format!("hactl-chaos-report-{seed}")));
         std::fs::create_dir_all(&directory).with_context(|| format!("failed to create {}", directory.display()))?;
         eprintln!("scenario {} on {}, seed {seed}", self.scenario, target.name());
-        let performed = run.await;
+        let performed = self.run_on_target(&target, &script, scenario, seed, stop).await;
         let holds = performed.as_ref().is_ok_and(Report::passed);
         let ended = target.down(self.keep || !holds).await.context("cannot clean up");
         let report = performed.with_context(|| format!("seed {seed}; the cluster's data is kept"))?;

@@ -16,7 +16,7 @@ use crate::SeededRng;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for one request to `/readyz`.
-const READYZ_TIMEOUT: Duration = Duration::from_secs(1);
+pub const READYZ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The cluster under test and the shared state that nemeses use to choose their victims.
 pub struct NemesisContext {
@@ -189,14 +189,14 @@ pub fn leader(samples: &[LeadershipStatus]) -> Option<String> {
 }
 
 /// Returns the number of voters in the output of `hactl cluster status -o json`, or 0 if any member is a learner.
-fn voters(status: &str) -> usize {
+pub fn voters(status: &str) -> usize {
     let status: serde_json::Value = serde_json::from_str(status).unwrap_or_default();
     let members = status["members"].as_array().map(Vec::as_slice).unwrap_or_default();
     if members.iter().all(|member| member["voter"] == true) { members.len() } else { 0 }
 }
 
 /// Returns the masters that report present or repaired damage, and are not among the `damaged` ones.
-fn false_alarms(status: &Status, damaged: &BTreeSet<String>) -> Vec<String> {
+pub fn false_alarms(status: &Status, damaged: &BTreeSet<String>) -> Vec<String> {
     let all = status.problems.iter().chain(&status.notices).flat_map(Problem::flatten);
     let reporters = all.filter(|problem| problem.code == Code::MasterDamaged).map(|problem| &problem.subject.name);
     reporters.filter(|master| !damaged.contains(*master)).cloned().collect()

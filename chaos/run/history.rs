@@ -11,7 +11,6 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
 use super::sequence::StepResult;
-use super::stability::record::{PowerOffObservations, WorkloadResults};
 
 /// Microseconds since the run began.
 pub type Micros = u64;
@@ -336,10 +335,6 @@ pub struct History {
     pub duplicate_containers: Vec<ObservedDuplicateContainer>,
     /// For each Job that completed during the run, how it differed from its pods, or `None` if it did not.
     pub completed_jobs: BTreeMap<String, Option<String>>,
-    /// The results of the workload `database` while hactl was disrupted.
-    pub applications: Option<WorkloadResults>,
-    /// The observations after a machine was powered off.
-    pub failover: Option<PowerOffObservations>,
     pub tenants: TenantObservations,
     /// For each master with a memory limit, the number of processes that the kernel killed during the run.
     pub oom_kills: BTreeMap<String, u64>,

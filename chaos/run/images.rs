@@ -1,16 +1,18 @@
 //! Trials of large images on three machines: a failover whose registry fails with the application, and an import.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use http::Method;
-use lab::{Fault, Lab, Topology};
+use lab::{Backend, Fault, Lab, Topology};
 use serde_json::json;
 
-use super::targets::systemd::{POSTGRES_ARCHIVE, provide_files};
-use super::trials::cluster::{Cluster, DEPLOYMENTS, MASTERS, NODE_PORT, OBSERVER, PODS, VICTIM_MASTER, list};
-use super::trials::{Selection, run_each, seconds};
+use super::trials::cluster::{
+    Cluster, DEPLOYMENTS, MASTERS, NODE_PORT, OBSERVER, PODS, POSTGRES_ARCHIVE, VICTIM_MASTER, list, provide_files,
+};
+use super::trials::{Selection, seconds};
 use super::wait::{eventually, measure};
 
 const FAILOVER_LIMIT: Duration = Duration::from_secs(15);
@@ -45,32 +47,18 @@ const TRIALS: &[(&str, Trial)] =
     &[("spare-copy", Trial::SpareCopy), ("no-copy", Trial::NoCopy), ("import", Trial::Import)];
 
 /// Returns the names of the trials, in the order in which they run.
-pub fn names() -> impl Iterator<Item = &'static str> {
-    TRIALS.iter().map(|(name, _)| *name)
+pub fn names() -> Vec<String> {
+    TRIALS.iter().map(|&(name, _)| name.to_owned()).collect()
 }
 
-/// Arguments of `chaos images`.
-#[derive(Debug, clap::Args)]
-pub struct Args {
-    #[command(flatten)]
-    selection: Selection,
-}
-
-impl Args {
-    /// Runs the selected trials and prints their results. The process must be in the lab's network.
-    ///
-    /// # Errors
-    /// When a pattern matches nothing, a cluster cannot be installed or a trial fails.
-    pub async fn run(self) -> Result<()> {
-        let program = self.selection.program()?;
-        let all = Vec::from_iter(TRIALS.iter().map(|&(name, trial)| (name.to_owned(), trial)));
-        let run = async |cluster: &Cluster, name: &str, trial: Trial| match trial {
-            Trial::SpareCopy => spare_copy(cluster, name).await,
-            Trial::NoCopy => no_copy(cluster, name).await,
-            Trial::Import => import(cluster, name).await,
-        };
-        run_each(&self.selection.select(all)?, async || install(&program).await, run).await
-    }
+/// Runs the selected trials and prints their results.
+pub async fn run(selection: &Selection) -> Result<()> {
+    let run = async |cluster: &Cluster, name: &str, trial: Trial| match trial {
+        Trial::SpareCopy => spare_copy(cluster, name).await,
+        Trial::NoCopy => no_copy(cluster, name).await,
+        Trial::Import => import(cluster, name).await,
+    };
+    selection.run_each(Backend::Systemd, TRIALS.iter().copied(), install, run).await
 }
 
 async fn spare_copy(cluster: &Cluster, name: &str) -> Result<()> {
@@ -127,8 +115,8 @@ async fn import(cluster: &Cluster, name: &str) -> Result<()> {
 }
 
 /// Installs the cluster, and on the victim a registry that all machines trust.
-async fn install(program: &Path) -> Result<Cluster> {
-    let cluster = Cluster::start(program, Topology::combined(3), provide).await?;
+async fn install(lab: Arc<Lab>) -> Result<Cluster> {
+    let cluster = Cluster::start(lab, Topology::combined(3), provide).await?;
     let address = cluster.lab.machine(VICTIM_MASTER)?.address();
     let certificate = cluster.sh(VICTIM_MASTER, &format!("address={address}\n{START_REGISTRY}")).await?;
 

@@ -2,7 +2,7 @@
 //! checked afterwards.
 //!
 //! ```text
-//! run ─ target (local, lab, systemd, …)     a cluster, and administrative access to its machines
+//! run ─ target (local, lab, compose)        a cluster, and administrative access to its machines
 //!     ├ workloads ── clients ──┐            requests to the Kubernetes API
 //!     ├ scheduler ── nemeses ──┼─▶ history  concurrent faults, chosen by the seed
 //!     └ observe ───────────────┘      │     leadership, pod placement and the final state
@@ -10,19 +10,22 @@
 //!                                 checkers ─▶ report (HTML, JSON)
 //! ```
 //!
+//! The [trials](trial_sets) are fixed sequences on installed machines instead, and check their own results.
+//!
 //! **Invariant:** a run uses only what users have: the API, the hactl commands and administrative access to the
 //! machines. The checkers see only the history.
 
-pub mod ceph;
+mod ceph;
 mod checkers;
 mod clients;
 mod command;
+mod compose;
 mod context;
 pub mod generated;
 mod history;
-pub mod images;
-pub mod kernel;
-pub mod matrix;
+mod images;
+mod kernel;
+mod matrix;
 pub mod nemeses;
 mod observe;
 pub mod plug;
@@ -34,6 +37,7 @@ pub mod stability;
 mod status;
 mod suite;
 mod targets;
+pub mod trial_sets;
 mod trials;
 mod wait;
 pub mod workloads;

@@ -247,11 +247,25 @@ pub fn final_state_violations(record: &History) -> Vec<String> {
 }
 
 async fn read_cluster_state(context: &NemesisContext, namespace: &str) -> Result<FinalState> {
+    let has_nodes = !context.target.nodes().is_empty();
+    let mut final_state = read_api_state(&context.master_clients, namespace, has_nodes).await?;
+    if has_nodes {
+        let cluster = cluster_id(&*context.target).await?;
+        add_containers(&mut final_state, running_containers(&*context.target, &cluster).await?);
+    }
+    Ok(final_state)
+}
+
+/// Reads the final state without its containers. The workloads are those of `namespace`.
+///
+/// # Errors
+/// Fails if a master does not respond.
+pub async fn read_api_state(master_clients: &ApiClients, namespace: &str, has_nodes: bool) -> Result<FinalState> {
     let mut final_state = FinalState::default();
-    let Some(master_client) = context.master_clients.0.first() else { return Ok(final_state) };
+    let Some(master_client) = master_clients.0.first() else { return Ok(final_state) };
     // List each resource on all masters before the next resource, so that the responses are close in time.
     for (path, resource) in resources(master_client).await? {
-        for (at, master_client) in context.master_clients.0.iter().enumerate() {
+        for (at, master_client) in master_clients.0.iter().enumerate() {
             let list = master_client
                 .get(&path)
                 .await
@@ -269,7 +283,6 @@ async fn read_cluster_state(context: &NemesisContext, namespace: &str) -> Result
     }
     let pods = master_client.get("/api/v1/pods").await?;
     let pods = pods["items"].as_array().cloned().unwrap_or_default();
-    let nodes = context.target.nodes().len();
     let deployments = master_client.get(&format!("/apis/apps/v1/namespaces/{namespace}/deployments")).await?;
     let stateful_sets = master_client.get(&format!("/apis/apps/v1/namespaces/{namespace}/statefulsets")).await?;
     for deployment in items(&deployments, "items").iter().chain(items(&stateful_sets, "items")) {
@@ -284,11 +297,11 @@ async fn read_cluster_state(context: &NemesisContext, namespace: &str) -> Result
         };
         let right = |pod: &&Value| &pod["metadata"]["labels"][TEMPLATE_LABEL] == template;
         let there = pods.iter().filter(own).count() as u64;
-        let good = pods.iter().filter(own).filter(right).filter(|pod| nodes == 0 || is_ready(pod)).count() as u64;
+        let good = pods.iter().filter(own).filter(right).filter(|pod| !has_nodes || is_ready(pod)).count() as u64;
         // An extra pod, or one of another template, is as wrong as a missing one.
         final_state.replicas.insert(name.to_owned(), (wanted, if there == wanted { good } else { there }));
     }
-    if nodes > 0 {
+    if has_nodes {
         let nodes = master_client.get("/api/v1/nodes").await?;
         for (group, resource) in controllers::RESOURCES {
             let list = master_client.get(&format!("/apis/{group}/v1/namespaces/{namespace}/{resource}")).await?;
@@ -299,7 +312,6 @@ async fn read_cluster_state(context: &NemesisContext, namespace: &str) -> Result
     for pod in pods.iter().filter(|pod| text(&pod["status"]["phase"]) == "Running") {
         final_state.pods.insert(text(&pod["metadata"]["uid"]).to_owned(), text(&pod["metadata"]["name"]).to_owned());
     }
-    containers(context, &mut final_state).await?;
     Ok(final_state)
 }
 
@@ -379,16 +391,10 @@ pub async fn processes(target: &dyn Target) -> BTreeMap<String, Option<String>> 
     all
 }
 
-async fn containers(context: &NemesisContext, final_state: &mut FinalState) -> Result<()> {
-    if context.target.nodes().is_empty() {
-        return Ok(());
-    }
-    let cluster = cluster_id(&*context.target).await?;
-    if let Some(containers) = running_containers(&*context.target, &cluster).await? {
-        final_state.engines = true;
-        final_state.containers = containers.into_iter().map(|container| (container.pod_uid, container.name)).collect();
-    }
-    Ok(())
+/// Adds the running containers of all nodes to a final state.
+pub fn add_containers(final_state: &mut FinalState, containers: Vec<ListedContainer>) {
+    final_state.engines = true;
+    final_state.containers = containers.into_iter().map(|container| (container.pod_uid, container.name)).collect();
 }
 
 async fn cluster_id(target: &dyn Target) -> Result<String> {
@@ -397,11 +403,15 @@ async fn cluster_id(target: &dyn Target) -> Result<String> {
 }
 
 /// Returns the running containers of this cluster.
-async fn running_containers(target: &dyn Target, cluster: &str) -> Result<Option<Vec<ListedContainer>>> {
+async fn running_containers(target: &dyn Target, cluster: &str) -> Result<Vec<ListedContainer>> {
     let filter = format!("label={CLUSTER_LABEL}={cluster}");
-    let format = [POD_LABEL, CONTAINER_LABEL, POD_NAME_LABEL].map(|key| format!("{{{{.Label \"{key}\"}}}}")).join(" ");
-    let lines = target.docker(&["ps", "--filter", &filter, "--format", &format]).await?;
-    Ok(lines.map(|lines| lines.lines().filter_map(container).collect()))
+    let lines = target.docker(&["ps", "--filter", &filter, "--format", &container_format()]).await?;
+    Ok(lines.lines().filter_map(container).collect())
+}
+
+/// Returns the format in which `docker ps` prints the lines that [`container`] parses.
+pub fn container_format() -> String {
+    [POD_LABEL, CONTAINER_LABEL, POD_NAME_LABEL].map(|key| format!("{{{{.Label \"{key}\"}}}}")).join(" ")
 }
 
 /// Periodically records containers that run more than once, until stopped. A container runtime that is down reports
@@ -413,13 +423,13 @@ pub async fn record_duplicate_containers(target: Arc<dyn Target>, history: &Reco
             cluster = cluster_id(&*target).await.ok();
         }
         if let Some(cluster) = &cluster
-            && let Ok(Some(containers)) = running_containers(&*target, cluster).await
+            && let Ok(containers) = running_containers(&*target, cluster).await
         {
             let mut found = find_duplicates(&containers, history.now());
             // The nodes are inspected one after another, so a pod and its successor can both be listed. They have run
             // at the same time only if both are listed again.
             if found.iter().any(|duplicate| duplicate.pod_uids.len() > 1) {
-                let again = running_containers(&*target, cluster).await.ok().flatten().unwrap_or_default();
+                let again = running_containers(&*target, cluster).await.unwrap_or_default();
                 let again = find_duplicates(&again, history.now());
                 found.retain(|one| one.pod_uids.len() == 1 || again.iter().any(|other| other.pod_uids == one.pod_uids));
             }
@@ -432,7 +442,8 @@ pub async fn record_duplicate_containers(target: Arc<dyn Target>, history: &Reco
     }
 }
 
-fn container(line: &str) -> Option<ListedContainer> {
+/// Parses a line in the [`container_format`]. Returns `None` for a container that belongs to no pod.
+pub fn container(line: &str) -> Option<ListedContainer> {
     let mut words = line.split_whitespace().map(str::to_owned);
     let pod_uid = words.next()?;
     let name = words.next().filter(|name| name != TEST_CONTAINER)?;

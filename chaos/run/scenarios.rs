@@ -131,7 +131,7 @@ const FAILOVER_STEPS: &[Step] = &[
     step("A follower returns after four minutes", "kill", Follower, &[Limit::CatchUp]).repeat(1, 240),
 ];
 
-/// All scenarios of `chaos run`, except the stability scenarios.
+/// All scenarios of `chaos run`.
 pub const ALL: &[ChaosScenario] = &[
     ChaosScenario {
         name: TOUR,

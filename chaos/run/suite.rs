@@ -52,8 +52,7 @@ impl SuiteArgs {
     /// # Errors
     /// When a pattern matches nothing, a binary or a tool is missing, or a scenario fails or is interrupted.
     pub async fn run(self) -> Result<()> {
-        let all = Vec::from_iter(scenarios::ALL.iter().map(|scenario| (scenario.name.to_owned(), scenario.about)));
-        let selected = self.selection.select(all)?;
+        let selected = self.selection.select(scenarios::ALL.iter().map(|scenario| (scenario.name, scenario.about)))?;
         let programs = selected.iter().map(|(name, _)| self.program(name)).collect::<Result<Vec<_>>>()?;
         check_tools().await?;
 

@@ -84,8 +84,6 @@ fn unsupported_runs_are_rejected_with_an_explanation() {
     rejected(&["--scenario", "partitions", "--target", "local"], "take another --target");
     rejected(&["--scenario", "memory", "--target", "local"], "needs --target lab");
     rejected(&["--scenario", "nothing"], "chaos list");
-    rejected(&["--scenario", "upgrade"], "--target systemd");
-    rejected(&["--scenario", "calm", "--upgrade-to", "hactl"], "only the scenario upgrade");
-    rejected(&["--scenario", "calm", "--target", "ssh"], "--hosts");
+    rejected(&["--scenario", "nodes", "--target", "compose", "--without", "docker"], "--without node-kill");
     rejected(&["--scenario", "calm", "--without", "nothing"], "no nemesis");
 }

@@ -1,11 +1,9 @@
 //! A three-machine installation on Debian machines with systemd and Docker 26 (`tests/lab`),
-//! and the stability scenarios on it. `make test-long SUITE=stability` runs the full-length scenario.
+//! and the trials on it. `make test-long SUITE=stability` runs the full-length stability trial.
 
 use std::process::Command;
 
 use parking_lot::Mutex;
-
-const RUN: [&str; 3] = ["run", "--target", "systemd"];
 
 /// Two labs at once would starve each other on a small machine.
 static ONE_LAB: Mutex<()> = Mutex::new(());
@@ -20,19 +18,29 @@ fn run(configure: impl FnOnce(&mut Command) -> &mut Command) -> (Option<i32>, St
 
 #[test]
 fn applications_on_the_readme_installation_outlive_hactl_and_leave_a_dead_machine() {
-    let report = tempfile::tempdir().expect("a directory");
-    let (code, printed) =
-        run(|chaos| chaos.args(RUN).args(["--scenario", "stability-short", "--report"]).arg(report.path()));
+    let (code, printed) = run(|chaos| chaos.args(["trials", "stability-short"]));
     println!("{printed}");
     assert_eq!(code, Some(0));
-    assert!(printed.contains("holds   applications are undisturbed"));
-    assert!(printed.contains("holds   pods leave a dead machine in time"));
+    assert!(printed.contains("connections to the database: "));
+    assert!(printed.contains("the at-most-once pod ran elsewhere"));
+}
+
+#[test]
+fn wrong_arguments_of_trials_are_rejected_with_an_explanation() {
+    for (arguments, explanation) in [
+        ("nothing", "there is no such set"),
+        ("plug nothing", "nothing matches nothing"),
+        ("plug --upgrade-to hactl", "only the set upgrade"),
+    ] {
+        let (code, printed) = run(|chaos| chaos.arg("trials").args(arguments.split(' ')));
+        assert!(code != Some(0) && printed.contains(explanation), "{arguments}: {printed}");
+    }
 }
 
 /// One cell of the fault matrix. `make test-long SUITE=matrix` runs all.
 #[test]
 fn a_leader_with_a_hung_disk_is_replaced() {
-    let (code, printed) = run(|chaos| chaos.args(["matrix", "leader/disk-hung"]));
+    let (code, printed) = run(|chaos| chaos.args(["trials", "matrix", "leader/disk-hung"]));
     println!("{printed}");
     assert_eq!(code, Some(0));
     assert!(printed.contains("1 of 1 trials passed"));
@@ -41,13 +49,12 @@ fn a_leader_with_a_hung_disk_is_replaced() {
 #[test]
 #[ignore = "run by `make test-long SUITE=simulation`"]
 fn masters_that_take_a_silent_node_for_dead_are_caught() {
+    // The failed trial leaves its lab in this directory.
     let dir = tempfile::tempdir().expect("a directory");
-    let (code, printed) = run(|chaos| {
-        chaos.env("HACTL_MUTANT", "silence-is-death").args(RUN).args(["--scenario", "silent-node"]);
-        chaos.arg("--dir").arg(dir.path().join("lab")).arg("--report").arg(dir.path().join("report"))
-    });
+    let environment = [("HACTL_MUTANT", "silence-is-death".as_ref()), ("TMPDIR", dir.path())];
+    let (code, printed) = run(|chaos| chaos.envs(environment).args(["trials", "silent-node"]));
     println!("{printed}");
     assert_eq!(code, Some(1));
-    assert!(printed.contains("BROKEN  applications are undisturbed"));
+    assert!(printed.contains("an application was disturbed"));
     assert!(printed.contains("pod web-"), "a stand-in was created for a pod that served");
 }

@@ -8,9 +8,6 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{Backend, Disk, Machine, ProcessSignal, shell_quote, systemd};
 
-/// Number of checks after which a machine removes the rules of [`drop_rules`] by itself.
-const WATCHDOG_CHECKS: u32 = 120;
-const WATCHDOG_INTERVAL: &str = "5s";
 const MAX_SMALL_PACKET_BYTES: u16 = 1400;
 
 /// Which of a machine's packets a fault affects.
@@ -29,8 +26,8 @@ pub enum Fault {
     Unplug,
     /// The interface is down and has lost its routes. It outlasts a power cycle. Needs [`Backend::Namespaces`].
     LinkDown,
-    /// The machine drops the packets that this address sends to it, for at most ten minutes. The other direction works,
-    /// and so does traffic that the machine only forwards to its pods.
+    /// The machine drops the packets that this address sends to it. The other direction works, and so does traffic
+    /// that the machine only forwards to its pods.
     CutFrom(Ipv4Addr),
     /// No frame passes between the machine and this one on the same link, nor between their pods.
     Sever(Ipv4Addr),
@@ -216,18 +213,12 @@ impl Machine {
     }
 }
 
-/// Returns the script that makes a machine drop packets from these addresses, and the script that undoes it. The rules
-/// remove themselves after ten minutes, because chaos runs also use them on real machines, and may lose access.
+/// Returns the script that makes a machine drop packets from these addresses, and the script that undoes it.
 pub fn drop_rules(table: &str, addresses: &[String]) -> (String, String) {
     let undo = format!("nft delete table inet {table} 2>/dev/null || true");
     let from = addresses.join(", ");
     let rules = format!(
         "table inet {table} {{ chain in {{ type filter hook input priority -10; ip saddr {{ {from} }} counter drop; }}; }}"
     );
-    let still = format!("nft list table inet {table} >/dev/null 2>&1");
-    let watch = format!(
-        "looks=0; while [ $looks -lt {WATCHDOG_CHECKS} ] && {still}; do sleep {WATCHDOG_INTERVAL}; looks=$((looks + 1)); done; {undo}"
-    );
-    let guard = format!("(setsid sh -c {} >/dev/null 2>&1 </dev/null &)", shell_quote(&watch));
-    (format!("{undo}; nft {} && {guard}", shell_quote(&rules)), undo)
+    (format!("{undo}; nft {}", shell_quote(&rules)), undo)
 }

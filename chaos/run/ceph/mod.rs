@@ -5,16 +5,16 @@
 
 mod journal;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
-use futures::future::try_join_all;
-use lab::{Fault, Lab, Topology};
+use lab::{Backend, Fault, Lab, Topology};
 
-use super::targets::{blocking, find_program};
+use super::targets::blocking;
 use super::trials::cluster::{Cluster, MASTERS, OBSERVER};
-use super::trials::seconds;
+use super::trials::{Selection, seconds};
 use super::wait::eventually;
 use journal::{Damage, Entry, Journal, Outage};
 
@@ -25,109 +25,71 @@ const MAX_OUTAGE: Duration = Duration::from_secs(60);
 /// A write that reached Ceph just before the cable was pulled is not applied again, so the control may need several
 /// failovers to cause an overwrite.
 const MAX_CONTROL_FAILOVERS: usize = 5;
+/// The number of failovers. In every second one, the writer's machine is made the leader first.
+const FAILOVERS: usize = 20;
+/// The failures of the writer's machine, which take turns.
+const FAILURES: [Fault; 3] = [Fault::PowerOff, Fault::Unplug, Fault::Freeze];
+/// The trials, in the order in which they run, and whether the driver fences in them. The control leaves the fence off.
+pub const TRIALS: [(&str, bool); 2] = [("failovers", true), ("control", false)];
 
-#[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Failure {
-    Power,
-    Cable,
-    Freeze,
+/// Runs the selected trials and prints their results.
+pub async fn run(selection: &Selection) -> Result<()> {
+    let run = async |cluster: &Cluster, _: &str, is_fenced: bool| {
+        if is_fenced { run_failovers(cluster).await } else { run_control(cluster).await }
+    };
+    selection.run_each(Backend::Systemd, TRIALS, install, run).await
 }
 
-impl Failure {
-    fn fault(self) -> Fault {
-        match self {
-            Self::Power => Fault::PowerOff,
-            Self::Cable => Fault::Unplug,
-            Self::Freeze => Fault::Freeze,
-        }
+/// Installs the cluster, Ceph, the driver and the writer.
+async fn install(lab: Arc<Lab>) -> Result<Cluster> {
+    let mut topology = Topology::combined(3);
+    for spec in &mut topology.machines {
+        spec.flavour = "storage";
     }
+
+    let cluster = Cluster::start(lab, topology, provide_files).await?;
+    cluster.sh_on(&MASTERS, "/opt/ceph/install").await?;
+    println!("{}", cluster.sh(OBSERVER, "/opt/ceph/admin.py deploy").await?);
+    settle(&cluster).await?;
+    Ok(cluster)
 }
 
-/// Arguments of `chaos ceph`.
-#[derive(Debug, clap::Args)]
-pub struct Args {
-    /// The hactl binary [default: the one next to this program]
-    #[arg(long, value_name = "FILE", env = "HACTL_PROGRAM")]
-    hactl: Option<PathBuf>,
-    /// The number of failovers; in every second one, the writer's machine is made the leader first
-    #[arg(long, value_name = "NUMBER", default_value_t = 20)]
-    failovers: usize,
-    /// The failures of the writer's machine, which take turns
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "power,cable,freeze")]
-    kinds: Vec<Failure>,
-    /// Leave out the control, in which the driver does not fence and a record must be overwritten
-    #[arg(long)]
-    no_control: bool,
-}
-
-impl Args {
-    /// Runs the failovers and the control, and prints their results. The process must be in the lab's network, and in
-    /// the root directory of the repository.
-    ///
-    /// # Errors
-    /// When the installation fails, a record is damaged, a failover is too slow, or the control damages nothing.
-    pub async fn run(self) -> Result<()> {
-        let program = find_program(self.hactl.as_deref())?;
-        let mut topology = Topology::combined(3);
-        for spec in &mut topology.machines {
-            spec.flavour = "storage";
+/// Fails if a record is damaged, a failover is too slow, or the new writer is restarted.
+async fn run_failovers(cluster: &Cluster) -> Result<()> {
+    let mut outages = Vec::new();
+    let mut violations = Vec::new();
+    for (number, failure) in (1..=FAILOVERS).zip(FAILURES.into_iter().cycle()) {
+        if number.is_multiple_of(2) {
+            cluster.sh(&next_write(cluster).await?.machine, "/opt/ceph/admin.py lead").await?;
         }
+        let outage = fail_over(cluster, &number.to_string(), failure).await?;
+        let damage = inspect(cluster).await?;
+        ensure!(damage.lost.is_empty() && damage.overwritten.is_empty(), "failover {number}: {damage}");
 
-        let cluster = Cluster::start(&program, topology, provide_files).await?;
-        let result = self.run_on(&cluster).await;
-        let removed = cluster.remove(result.is_err()).await;
-        result.and(removed)
+        if outage.total > MAX_OUTAGE {
+            violations.push(format!("failover {number} took more than {MAX_OUTAGE:?}"));
+        }
+        if next_write(cluster).await?.writer() != outage.first_write.writer() {
+            violations.push(format!("the new writer was restarted after failover {number}"));
+        }
+        outages.push(outage);
     }
+    print_range("outage", outages.iter().map(|outage| outage.total).collect());
+    print_range("hactl's share", outages.iter().map(Outage::hactl).collect());
+    print_range("Ceph's share", outages.iter().map(Outage::ceph).collect());
+    println!("{}", inspect(cluster).await?);
 
-    async fn run_on(&self, cluster: &Cluster) -> Result<()> {
-        on_all(cluster, "/opt/ceph/install").await?;
-        println!("{}", cluster.sh(OBSERVER, "/opt/ceph/admin.py deploy").await?);
-        settle(cluster).await?;
-
-        let mut outages = Vec::new();
-        let mut violations = Vec::new();
-        for (number, failure) in (1..=self.failovers).zip(self.kinds.iter().cycle()) {
-            if number.is_multiple_of(2) {
-                cluster.sh(&next_write(cluster).await?.machine, "/opt/ceph/admin.py lead").await?;
-            }
-            let outage = fail_over(cluster, &number.to_string(), *failure).await?;
-            let damage = inspect(cluster).await?;
-            ensure!(damage.lost.is_empty() && damage.overwritten.is_empty(), "failover {number}: {damage}");
-
-            if outage.total > MAX_OUTAGE {
-                violations.push(format!("failover {number} took more than {MAX_OUTAGE:?}"));
-            }
-            if next_write(cluster).await?.writer() != outage.first_write.writer() {
-                violations.push(format!("the new writer was restarted after failover {number}"));
-            }
-            outages.push(outage);
-        }
-        print_range("outage", outages.iter().map(|outage| outage.total).collect());
-        print_range("hactl's share", outages.iter().map(Outage::hactl).collect());
-        print_range("Ceph's share", outages.iter().map(Outage::ceph).collect());
-        println!("{}", inspect(cluster).await?);
-
-        if !self.no_control
-            && let Err(error) = run_control(cluster).await
-        {
-            violations.push(format!("the control failed: {error:#}"));
-        }
-        ensure!(violations.is_empty(), "{}", violations.join("; "));
-        Ok(())
-    }
+    ensure!(violations.is_empty(), "{}", violations.join("; "));
+    Ok(())
 }
 
 fn provide_files(lab: &Lab) -> Result<()> {
-    for file in std::fs::read_dir(FILES).context("run `chaos ceph` in the root directory of the repository")? {
+    for file in std::fs::read_dir(FILES).context("run these trials in the root directory of the repository")? {
         let file = file?;
         lab.provide(&file.path(), &format!("/opt/ceph/{}", file.file_name().to_string_lossy()))?;
     }
     lab.provide(Path::new("proto/csi/csi.proto"), "/opt/ceph/csi.proto")?;
     lab.provide(Path::new("proto/pluginregistration/api.proto"), "/opt/ceph/registration.proto")
-}
-
-async fn on_all(cluster: &Cluster, script: &str) -> Result<()> {
-    try_join_all(MASTERS.map(|machine| cluster.sh(machine, script))).await.map(drop)
 }
 
 async fn read_journal(cluster: &Cluster) -> Result<Journal> {
@@ -142,21 +104,21 @@ async fn next_write(cluster: &Cluster) -> Result<Entry> {
 
 /// Waits until the nodes are Ready, Ceph has three copies, and no former writer's client can still send a write.
 async fn settle(cluster: &Cluster) -> Result<()> {
-    on_all(cluster, "/opt/ceph/admin.py settle").await
+    cluster.sh_on(&MASTERS, "/opt/ceph/admin.py settle").await.map(drop)
 }
 
 /// Fails the writer's machine until another machine writes, prints the outage, and brings the machine back.
-async fn fail_over(cluster: &Cluster, name: &str, failure: Failure) -> Result<Outage> {
+async fn fail_over(cluster: &Cluster, name: &str, failure: Fault) -> Result<Outage> {
     let leader = cluster.status().await?.leader;
     let victim = next_write(cluster).await?.machine;
     let role = if leader.as_ref() == Some(&victim) { "leader" } else { "follower" };
 
     let since = UNIX_EPOCH.elapsed()?;
-    cluster.inject(&victim, failure.fault()).await?;
+    cluster.inject(&victim, failure).await?;
     let outage =
         eventually("another machine writes", async || read_journal(cluster).await?.outage(&victim, since)).await;
     // Also after a failure, so that the machine's logs can be saved.
-    cluster.heal(&victim, failure.fault()).await?;
+    cluster.heal(&victim, failure).await?;
 
     let title = format!("{name}: {failure:?} of {victim} ({role})");
     let outage = outage.context(title.clone())?;
@@ -175,9 +137,9 @@ async fn inspect(cluster: &Cluster) -> Result<Damage> {
 
 /// Makes the driver detach without the blocklist, and fails unless the check then finds an overwritten record.
 async fn run_control(cluster: &Cluster) -> Result<()> {
-    on_all(cluster, "touch /etc/ceph/no-fence").await?;
+    cluster.sh_on(&MASTERS, "touch /etc/ceph/no-fence").await?;
     for _ in 0..MAX_CONTROL_FAILOVERS {
-        fail_over(cluster, "control", Failure::Cable).await?;
+        fail_over(cluster, "control", Fault::Unplug).await?;
         let damage = inspect(cluster).await?;
         println!("without the fence: {damage}");
         if !damage.overwritten.is_empty() {

@@ -7,7 +7,6 @@ mod append;
 mod controllers;
 mod counter;
 mod expiries;
-mod failover;
 pub mod final_state;
 mod leaders;
 mod leases;
@@ -21,7 +20,6 @@ mod revisions;
 mod set;
 mod snapshots;
 mod tenants;
-mod undisturbed;
 mod watches;
 
 use serde::Serialize;
@@ -30,7 +28,6 @@ use std::collections::BTreeMap;
 
 use super::history::{History, Micros, Operation, RunConfig};
 use super::nemeses::LAG;
-use super::stability;
 use super::workloads::{HOARD, HOSTILE_TENANT};
 
 /// Maximum number of violations reported in full per checker. The rest are only counted.
@@ -60,8 +57,6 @@ pub enum CheckerInput {
     /// The workload with this name, and nodes that run its pods.
     PodsOf(&'static str),
     Nemeses,
-    /// Clients of the API, which every workload but `database` has.
-    ApiClients,
     /// The nemesis with this name.
     Nemesis(&'static str),
 }
@@ -75,7 +70,6 @@ impl CheckerInput {
             Self::Pods => works("deployments") && intended.nodes,
             Self::PodsOf(name) => works(name) && intended.nodes,
             Self::Nemeses => !intended.nemeses.is_empty(),
-            Self::ApiClients => !works(stability::WORKLOAD),
             Self::Nemesis(name) => intended.nemeses.contains(&name),
         }
     }
@@ -133,11 +127,11 @@ pub const ALL: &[Checker] = &[
     ),
     checker(
         "revisions never repeat and follow the order of calls",
-        CheckerInput::ApiClients,
+        CheckerInput::Always,
         "writes",
         revisions::check_revisions,
     ),
-    checker("one master leads in a term", CheckerInput::ApiClients, "terms", leaders::check_one_leader_per_term),
+    checker("one master leads in a term", CheckerInput::Always, "terms", leaders::check_one_leader_per_term),
     checker(
         "bound pods never move and terminal phases are final",
         CheckerInput::Pods,
@@ -178,18 +172,6 @@ pub const ALL: &[Checker] = &[
         final_state::check_containers_match_pods,
     ),
     checker(
-        "applications are undisturbed",
-        CheckerInput::Workload(stability::WORKLOAD),
-        "attempts",
-        undisturbed::check_undisturbed,
-    ),
-    checker(
-        "pods leave a dead machine in time, and never run twice",
-        CheckerInput::Nemesis(stability::POWER_OFF),
-        "pods",
-        failover::check_failover,
-    ),
-    checker(
         "another tenant's pods start within 10 s",
         CheckerInput::Workload(HOSTILE_TENANT),
         "pods",
@@ -210,7 +192,7 @@ pub const ALL: &[Checker] = &[
         "snapshots",
         snapshots::count_installed_snapshots,
     ),
-    checker("clients made progress", CheckerInput::ApiClients, "writes", count_writes_during_faults),
+    checker("clients made progress", CheckerInput::Always, "writes", count_writes_during_faults),
     checker("faults were injected", CheckerInput::Nemeses, "faults", check_faults_injected),
     checker("a healed cluster converges", CheckerInput::Always, "runs", |record| Findings {
         checked: 1,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 
-use super::targets::find_program;
+use super::targets::{blocking, find_program};
 use super::trials::cluster::{Cluster, OBSERVER};
 use crate::generator::{Plan, Tally, Violation, check, execute, shrink};
 use runner::LabRunner;
@@ -170,7 +170,7 @@ async fn attempt(program: &Path, plan: &Plan, dir: &Path) -> Result<Verdict> {
 
 /// Removes a cluster. A failure is only printed, so that it hides no verdict.
 async fn remove(cluster: Cluster) {
-    if let Err(error) = cluster.remove(false).await {
+    if let Err(error) = blocking(cluster.lab, |lab| lab.stop(false)).await {
         eprintln!("failed to remove the cluster: {error:#}");
     }
 }

@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use futures::future::{select_ok, try_join_all};
 use http::{Method, Request, StatusCode};
 use lab::Direction::{Inbound, Outbound};
-use lab::{Disk, Lab, Machine, ProcessSignal, Role, Spec, Topology, unless_gone};
+use lab::{Backend, Disk, Lab, Machine, ProcessSignal, Role, Spec, Topology, unless_gone};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -22,8 +22,8 @@ use crate::generator::{
     PEERS_SUFFIX, PORT, Plan, Resource, Runner, Storage,
 };
 use crate::run::targets::blocking;
-use crate::run::targets::systemd::{POSTGRES_ARCHIVE, provide_files};
-use crate::run::trials::cluster::{Cluster, OBSERVER, list};
+use crate::run::trials::cluster::{Cluster, OBSERVER, POSTGRES_ARCHIVE, list, provide_files};
+use crate::run::trials::new_lab;
 use crate::run::wait::WAIT_TIMEOUT;
 
 /// The machines share a few busy cores, and a fault takes seconds to inject and to end.
@@ -68,7 +68,8 @@ pub struct LabRunner {
 impl LabRunner {
     /// Installs the plan's machines, without its applications. Removes them if that fails.
     pub async fn install(program: &Path, plan: &Plan) -> Result<Self> {
-        let cluster = Cluster::start(program, topology(plan)?, provide_files).await?;
+        let lab = new_lab(Backend::Systemd, program).await?;
+        let cluster = Cluster::start(lab, topology(plan)?, provide_files).await?;
         let script = format!("archive={POSTGRES_ARCHIVE} image={IMAGE}\n{}", include_str!("image.sh"));
         try_join_all(plan.nodes().map(|node| cluster.sh(&node.name, &script))).await?;
 

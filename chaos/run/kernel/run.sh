@@ -1,4 +1,4 @@
-# Runs one trial of `chaos kernel`, in the network of the lab's router. Usage: bash run.sh LAB_DIR TRIAL
+# Runs one trial of `chaos trials kernel`, in the network of the lab's router. Usage: bash run.sh LAB_DIR TRIAL
 #
 #   m1   192.0.2.11   a systemd machine of the lab
 #   vm   192.0.2.12   a virtual machine with the same image and Debian's kernel

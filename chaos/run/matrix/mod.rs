@@ -2,40 +2,37 @@
 //!
 //! Unlike a scenario, a cell checks that the cluster works *during* its fault, and that the status explains it.
 
-pub mod cells;
+mod cells;
 mod load;
 mod overload;
 mod trial;
 
 use anyhow::Result;
+use lab::Backend;
 
+use super::trials::Selection;
 use super::trials::cluster::Cluster;
-use super::trials::{Selection, run_each};
+use cells::Cell;
 
-/// Arguments of `chaos matrix`.
-#[derive(Debug, clap::Args)]
-pub struct Args {
-    #[command(flatten)]
-    selection: Selection,
+/// Returns the trials in the order in which they run. The one without a cell is the overload.
+fn trials() -> Vec<(String, Option<Cell>)> {
+    let mut all = Vec::from_iter(cells::all().into_iter().map(|cell| (cell.to_string(), Some(cell))));
+    // The overload leaves the disks slow, so it comes last.
+    all.push((overload::NAME.to_owned(), None));
+    all
 }
 
-impl Args {
-    /// Runs the selected cells and prints a table of their times. The process must be in the lab's network.
-    ///
-    /// # Errors
-    /// When a pattern matches nothing, a cluster cannot be installed or a cell fails.
-    pub async fn run(self) -> Result<()> {
-        let program = self.selection.program()?;
-        let mut all = Vec::from_iter(cells::all().into_iter().map(|cell| (cell.to_string(), Some(cell))));
-        // The overload leaves the disks slow, so it comes last.
-        all.push((overload::NAME.to_owned(), None));
-        let selected = self.selection.select(all)?;
-        println!("{}", trial::HEADING);
+/// Returns the names of the trials, in the order in which they run.
+pub fn names() -> Vec<String> {
+    trials().into_iter().map(|(name, _)| name).collect()
+}
 
-        let run = async |cluster: &Cluster, _: &str, cell: Option<cells::Cell>| match cell {
-            Some(cell) => trial::run(cluster, cell).await,
-            None => overload::run(cluster).await,
-        };
-        run_each(&selected, async || Cluster::install(&program).await, run).await
-    }
+/// Runs the selected cells and prints a table of their times.
+pub async fn run(selection: &Selection) -> Result<()> {
+    println!("{}", trial::HEADING);
+    let run = async |cluster: &Cluster, _: &str, cell: Option<Cell>| match cell {
+        Some(cell) => trial::run(cluster, cell).await,
+        None => overload::run(cluster).await,
+    };
+    selection.run_each(Backend::Systemd, trials(), Cluster::install, run).await
 }

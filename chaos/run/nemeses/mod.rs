@@ -91,7 +91,7 @@ const fn exclusive(spec: NemesisRegistryEntry) -> NemesisRegistryEntry {
     NemesisRegistryEntry { exclusive: true, ..spec }
 }
 
-use Capability::{Delay, Files, Join, Nodes, Partitions, PrivateDocker, Settings, Shim, SmallDisks};
+use Capability::{Crash, Delay, Files, Join, Partitions, PrivateDocker, Settings, Shim, SmallDisks};
 
 /// All nemeses that scenarios can use.
 pub const ALL: &[NemesisRegistryEntry] = &[
@@ -185,20 +185,16 @@ pub const ALL: &[NemesisRegistryEntry] = &[
         (16_000, 20_000),
         || Box::new(process::certificates::CertificateExpiryNemesis::default()),
     ),
-    nemesis("node-kill", "a node dies with its pods", &[Nodes], (2_000, 20_000), || {
+    nemesis("node-kill", "a node dies with its pods", &[Crash], (2_000, 20_000), || {
         Box::new(node::node_kill::NodeKillNemesis::default())
     }),
-    nemesis(
-        "kubelet",
-        "a node's process is killed or stopped, its containers run on",
-        &[Nodes],
-        (1_000, 15_000),
-        || Box::new(node::kubelet::KubeletOutageNemesis::default()),
-    ),
-    nemesis("cut-node", "a node is cut off from all masters", &[Nodes, Partitions], (2_000, 20_000), || {
+    nemesis("kubelet", "a node's process is killed or stopped, its containers run on", &[], (1_000, 15_000), || {
+        Box::new(node::kubelet::KubeletOutageNemesis::default())
+    }),
+    nemesis("cut-node", "a node is cut off from all masters", &[Partitions], (2_000, 20_000), || {
         Box::new(network::node_partition::NodePartitionNemesis::default())
     }),
-    nemesis("docker", "the Docker engine of a node is killed", &[Nodes, PrivateDocker], (500, 8_000), || {
+    nemesis("docker", "the Docker engine of a node is killed", &[PrivateDocker], (500, 8_000), || {
         Box::new(node::docker::DockerKillNemesis::default())
     }),
 ];

@@ -1,20 +1,22 @@
-//! The cluster of `chaos plug`, and the application on it.
+//! The cluster of `chaos trials plug`, and the application on it.
 //!
 //! The pods run this program, because the sample application has no UDP port and closes every connection, so that the
 //! Ingress would have no pooled connections to a failed machine.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use http::Method;
-use lab::{Stack, Topology, ipv6_of};
+use lab::{Lab, Stack, Topology, ipv6_of};
 use objects::ip::IpFamily;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, UdpSocket};
 
-use crate::run::targets::systemd::{CHAOS_PROGRAM, POSTGRES_ARCHIVE, POSTGRES_IMAGE, provide_files};
-use crate::run::trials::cluster::{Cluster, DEPLOYMENTS, MASTERS, NODE_PORT, OBSERVER, PODS, list, ready_pods};
+use crate::run::trials::cluster::{
+    CHAOS_PROGRAM, Cluster, DEPLOYMENTS, MASTERS, NODE_PORT, OBSERVER, PODS, POSTGRES_ARCHIVE, POSTGRES_IMAGE, list,
+    provide_files, ready_pods,
+};
 use crate::run::wait::eventually;
 
 pub const API_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 100);
@@ -64,7 +66,7 @@ async fn echo(socket: UdpSocket) -> std::io::Result<()> {
 }
 
 /// Installs the cluster and the application, which has no pods until [`spread`] is called.
-pub async fn install(program: &Path) -> Result<Cluster> {
+pub async fn install(lab: Arc<Lab>) -> Result<Cluster> {
     let mut topology = Topology::combined(3);
     for spec in &mut topology.machines {
         spec.stack = Stack::Dual;
@@ -75,7 +77,7 @@ pub async fn install(program: &Path) -> Result<Cluster> {
         "--cluster-cidr=10.244.0.0/14,fd00:10:244::/56".to_owned(),
         "--service-cluster-ip-range=10.96.0.0/16,fd00:10:96::/112".to_owned(),
     ];
-    let cluster = Cluster::start(program, topology, provide_files).await?;
+    let cluster = Cluster::start(lab, topology, provide_files).await?;
     for machine in MASTERS {
         cluster.sh(machine, &format!("docker import {POSTGRES_ARCHIVE} {POSTGRES_IMAGE}")).await?;
     }

@@ -13,11 +13,11 @@ mod visitors;
 use std::time::Duration;
 
 use anyhow::Result;
+use lab::{Backend, Fault};
 use objects::ip::IpFamily::{V4, V6};
 
+use super::trials::Selection;
 use super::trials::cluster::Cluster;
-use super::trials::{Selection, run_each};
-use crate::parse_duration;
 pub use application::serve;
 use trial::{Failure, Victim};
 
@@ -25,8 +25,7 @@ use trial::{Failure, Victim};
 enum Trial {
     Idle,
     Outage(Failure, Victim),
-    Overload,
-    Delay,
+    FalseAlarm(Fault, Duration),
 }
 
 const TRIALS: &[(&str, Trial)] = &[
@@ -42,56 +41,27 @@ const TRIALS: &[(&str, Trial)] = &[
     ("one-survivor", Trial::Outage(Failure::UnplugTwo, Victim::IngressHolder(V4))),
     ("pair", Trial::Outage(Failure::Sever, Victim::IngressHolder(V4))),
     ("hactl-killed", Trial::Outage(Failure::Kill, Victim::IngressHolder(V4))),
-    ("false-alarm/delay", Trial::Delay),
-    ("false-alarm/overload", Trial::Overload),
+    // The delay applies in each direction, so the round-trip time is 200 ms.
+    ("false-alarm/delay", Trial::FalseAlarm(Fault::Delay(100), Duration::from_mins(2))),
+    ("false-alarm/overload", Trial::FalseAlarm(Fault::Loss(2), Duration::from_mins(10))),
 ];
 
 /// Returns the names of the trials, in the order in which they run.
-pub fn names() -> impl Iterator<Item = &'static str> {
-    TRIALS.iter().map(|(name, _)| *name)
+pub(super) fn names() -> Vec<String> {
+    TRIALS.iter().map(|&(name, _)| name.to_owned()).collect()
 }
 
-/// Arguments of `chaos plug`.
-#[derive(Debug, clap::Args)]
-pub struct Args {
-    #[command(flatten)]
-    selection: Selection,
-    /// How long `false-alarm/overload` lasts
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
-    overload_for: Duration,
-    /// How long `false-alarm/delay` lasts
-    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
-    delay_for: Duration,
-    /// The round-trip time between machines in `false-alarm/delay`
-    #[arg(long, value_name = "MILLISECONDS", default_value_t = 200)]
-    round_trip_ms: u64,
+/// Runs the selected trials and prints a table of their results.
+pub(super) async fn run(selection: &Selection) -> Result<()> {
+    println!("{}", trial::heading());
+    selection.run_each(Backend::Systemd, TRIALS.iter().copied(), application::install, run_trial).await
 }
 
-impl Args {
-    /// Runs the selected trials and prints a table of their results. The process must be in the lab's network.
-    ///
-    /// # Errors
-    /// When a pattern matches nothing, a cluster cannot be installed or a trial fails.
-    pub async fn run(self) -> Result<()> {
-        let program = self.selection.program()?;
-        let all = Vec::from_iter(TRIALS.iter().map(|&(name, trial)| (name.to_owned(), trial)));
-        let selected = self.selection.select(all)?;
-        println!("{}", trial::heading());
-
-        let install = async || application::install(&program).await;
-        let run = async |cluster: &Cluster, name: &str, trial: Trial| self.run_trial(cluster, name, trial).await;
-        run_each(&selected, install, run).await
-    }
-
-    async fn run_trial(&self, cluster: &Cluster, name: &str, trial: Trial) -> Result<()> {
-        application::spread(cluster).await?;
-        match trial {
-            Trial::Idle => idle::run(cluster).await,
-            Trial::Outage(failure, victim) => trial::outage(cluster, name, failure, victim).await,
-            Trial::Overload => trial::false_alarm(cluster, name, lab::Fault::Loss(2), self.overload_for).await,
-            Trial::Delay => {
-                trial::false_alarm(cluster, name, lab::Fault::Delay(self.round_trip_ms / 2), self.delay_for).await
-            }
-        }
+async fn run_trial(cluster: &Cluster, name: &str, trial: Trial) -> Result<()> {
+    application::spread(cluster).await?;
+    match trial {
+        Trial::Idle => idle::run(cluster).await,
+        Trial::Outage(failure, victim) => trial::outage(cluster, name, failure, victim).await,
+        Trial::FalseAlarm(fault, duration) => trial::false_alarm(cluster, name, fault, duration).await,
     }
 }

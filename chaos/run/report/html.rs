@@ -82,10 +82,6 @@ fn head(page: &mut String, report: &Report) {
         1 => write!(page, "<p class=\"verdict bad\">✗ One check failed.</p>"),
         many => write!(page, "<p class=\"verdict bad\">✗ {many} checks failed.</p>"),
     };
-    if let Some(lines) = report.application_summary() {
-        page.extend(lines.iter().map(|line| format!("<p>{}</p>", escape_html(line))));
-        return;
-    }
     let gaps: Vec<Micros> = sorted_gaps(report);
     let tiles = [
         (report.faults.len().to_string(), "faults"),

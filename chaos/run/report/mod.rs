@@ -264,14 +264,6 @@ impl Report {
         history.flush().with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Returns the summary lines of a stability scenario. It has no API clients, so they replace the request
-    /// statistics.
-    fn application_summary(&self) -> Option<Vec<String>> {
-        let mut lines = self.record.applications.as_ref()?.summary();
-        lines.extend(self.record.failover.iter().flat_map(|failover| failover.summary()));
-        Some(lines)
-    }
-
     /// Returns a plain-text summary for the terminal, without the checkers that do not apply to the run.
     pub fn summary(&self) -> String {
         let figures = &self.figures;
@@ -290,9 +282,6 @@ impl Report {
             for what in verdict.broken.iter().chain(&verdict.unknown) {
                 let _ = writeln!(text, "        {what}");
             }
-        }
-        if let Some(lines) = self.application_summary() {
-            return text + &lines.join("\n") + "\n";
         }
         let _ = writeln!(
             text,

@@ -7,28 +7,25 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use futures::StreamExt as _;
-use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use super::cluster::StabilityTestCluster;
 use super::probes;
 use super::record::{Attempt, Inventory, RequestKind, now};
 use crate::run::history::Micros;
-use crate::run::targets::Target as _;
-use crate::run::targets::systemd::{MACHINES, POSTGRES_ARCHIVE, POSTGRES_IMAGE};
+use crate::run::trials::cluster::{Cluster, MASTERS, PODS, POSTGRES_ARCHIVE, POSTGRES_IMAGE, list, ready_pods};
 use crate::run::wait::eventually;
 
 /// The machine on which `database.yaml` places PostgreSQL.
 pub const DATABASE_MACHINE: &str = "m2";
 /// Number of pods of the workload: PostgreSQL, and a client and a web server on each machine.
-const POD_COUNT: usize = 1 + 2 * MACHINES.len();
+const POD_COUNT: usize = 1 + 2 * MASTERS.len();
 const ATTEMPT_LOG: &str = "/var/log/chaos/attempts.jsonl";
 
-/// The running PostgreSQL workload of a stability run. Its Ingress clients stop when it is dropped.
+/// The running PostgreSQL workload of a stability trial. Its Ingress clients stop when it is dropped.
 pub struct PostgresTestWorkload<'a> {
-    cluster: &'a StabilityTestCluster,
+    cluster: &'a Cluster,
     ingress_attempts: Arc<Mutex<Vec<Attempt>>>,
     _ingress_clients: JoinSet<()>,
 }
@@ -38,26 +35,26 @@ impl<'a> PostgresTestWorkload<'a> {
     ///
     /// # Errors
     /// When a pod does not become ready, or a client keeps failing.
-    pub async fn start(cluster: &'a StabilityTestCluster) -> Result<Self> {
+    pub async fn start(cluster: &'a Cluster) -> Result<Self> {
         let import = format!("docker import {POSTGRES_ARCHIVE} {POSTGRES_IMAGE}");
-        try_join_all(MACHINES.map(|machine| cluster.lab.shell(machine, &import))).await?;
+        cluster.sh_on(&MASTERS, &import).await?;
         cluster.apply(include_str!("database.yaml")).await?;
         eventually("the workload's pods are ready", async || {
-            let ready = cluster.ready_pods().await?;
+            let ready = ready_pods(cluster.api()).await?;
             ensure!(ready.len() == POD_COUNT, "only these are: {ready:?}");
             let has_web = |machine| ready.iter().any(|(name, node)| name.starts_with("web-") && node == machine);
-            ensure!(MACHINES.into_iter().all(has_web), "a machine has no web server: {ready:?}");
+            ensure!(MASTERS.into_iter().all(has_web), "a machine has no web server: {ready:?}");
             Ok(())
         })
         .await?;
 
         let ingress_attempts = Arc::new(Mutex::new(Vec::new()));
         let mut clients = JoinSet::new();
-        for node in cluster.lab.nodes() {
-            let address = SocketAddr::new(node.address.parse()?, 80);
+        for machine in MASTERS {
+            let address = SocketAddr::new(cluster.lab.machine(machine)?.address().into(), 80);
             let attempts = ingress_attempts.clone();
             clients.spawn(async move {
-                let mut requests = std::pin::pin!(probes::ingress(&node.name, address));
+                let mut requests = std::pin::pin!(probes::ingress(machine, address));
                 while let Some(attempt) = requests.next().await {
                     attempts.lock().push(attempt);
                 }
@@ -89,7 +86,7 @@ impl<'a> PostgresTestWorkload<'a> {
     /// # Errors
     /// When a machine's log cannot be read.
     pub async fn attempts(&self) -> Result<Vec<Attempt>> {
-        let logs = self.shell_on_all(&format!("cat {ATTEMPT_LOG}")).await?;
+        let logs = self.cluster.sh_on(&MASTERS, &format!("cat {ATTEMPT_LOG}")).await?;
         let mut attempts = self.ingress_attempts.lock().clone();
         // The last line may be incomplete.
         for line in logs.iter().flat_map(|log| log.split_inclusive('\n')).filter(|line| line.ends_with('\n')) {
@@ -103,30 +100,26 @@ impl<'a> PostgresTestWorkload<'a> {
     /// # Errors
     /// When the API or a Docker daemon does not respond.
     pub async fn inventory(&self) -> Result<Inventory> {
-        let pods = eventually("the API lists the pods", async || self.cluster.pods().await).await?;
+        let pods = eventually("the API lists the pods", async || list(self.cluster.api(), PODS).await).await?;
+        let pods: Vec<Pod> = serde_json::from_value(pods.into())?;
         let script = "docker ps --all --quiet --filter label=hactl.io/pod-namespace=default | \
                       xargs -r docker inspect --format '{{.Name}} {{slice .Id 0 12}}, {{.State.Status}}, started {{.State.StartedAt}}'";
         // A container that is removed between the two commands makes the second fail.
-        let list = async || self.shell_on_all(script).await;
-        let outputs = eventually("Docker lists the containers", list).await?;
+        let inspect = async || self.cluster.sh_on(&MASTERS, script).await;
+        let outputs = eventually("Docker lists the containers", inspect).await?;
         let mut containers = BTreeMap::new();
-        for (machine, lines) in MACHINES.into_iter().zip(outputs) {
+        for (machine, lines) in MASTERS.into_iter().zip(outputs) {
             for (name, state) in lines.lines().filter_map(|line| line.split_once(' ')) {
                 containers.insert(format!("{machine}{name}"), state.to_owned());
             }
         }
         Ok(Inventory { at: now(), pods: pods.into_iter().map(describe).collect(), containers })
     }
-
-    /// Runs a script on all machines at once. Returns the outputs in the order of [`MACHINES`].
-    async fn shell_on_all(&self, script: &str) -> Result<Vec<String>> {
-        try_join_all(MACHINES.map(|machine| self.cluster.lab.shell(machine, script))).await
-    }
 }
 
 /// Returns the latest attempt of every client. Fails if one of them began before `since`.
 fn latest_since(attempts: &[Attempt], since: Micros) -> Result<Vec<&Attempt>> {
-    let clients = MACHINES.into_iter().flat_map(|machine| RequestKind::ALL.map(|kind| (machine, kind)));
+    let clients = MASTERS.into_iter().flat_map(|machine| RequestKind::ALL.map(|kind| (machine, kind)));
     let latest = |(machine, kind): (&str, RequestKind)| {
         let latest = attempts.iter().rfind(|one| one.machine == machine && one.kind == kind);
         latest.filter(|one| one.begun >= since).with_context(|| format!("{machine}: no new {}", kind.description()))

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use futures::future::try_join_all;
 
-use super::cluster::StabilityTestCluster;
+use super::cluster::await_recovery;
 use super::record::{ExemptionCause, ExemptionWindow, now};
 use super::upgrade::UpgradeTestStep;
-use crate::run::targets::systemd::MACHINES;
-use crate::run::targets::{Target as _, blocking};
+use crate::run::targets::blocking;
+use crate::run::trials::cluster::{Cluster, MASTERS};
 use crate::run::wait::eventually;
 
 /// Script that kills hactl with SIGKILL and waits until the process is gone.
@@ -17,7 +16,7 @@ const KILL: &str = r#"pid=$(systemctl show --property MainPID --value hactl) && 
                       while [ -e "/proc/$pid" ]; do sleep 0.02; done"#;
 const NO_RESTART_FILE: &str = "/run/systemd/system/hactl.service.d/no-restart.conf";
 
-/// One disruption of hactl in a stability scenario, during which the machines stay up.
+/// One disruption of hactl in a stability trial, during which the machines stay up.
 #[derive(Clone, Copy, Debug)]
 pub enum Disruption {
     /// Runs `systemctl restart hactl` on a machine.
@@ -36,18 +35,6 @@ pub enum Disruption {
 }
 
 impl Disruption {
-    /// Returns the name under which the disruption appears in the report.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Restart(_) => "restart",
-            Self::Kill(_) => "kill",
-            Self::Crash(..) => "crash",
-            Self::Stop(..) => "stop",
-            Self::Restore => "restore",
-            Self::Upgrade(_) => "upgrade",
-        }
-    }
-
     /// Describes the action, its machines and its duration.
     pub fn description(self) -> String {
         match self {
@@ -63,7 +50,7 @@ impl Disruption {
 
 /// Performs disruptions, and records which client failures each one makes unavoidable.
 pub struct DisruptionRunner<'a> {
-    pub cluster: &'a StabilityTestCluster,
+    pub cluster: &'a Cluster,
     pub exemptions: Vec<ExemptionWindow>,
 }
 
@@ -94,7 +81,7 @@ impl DisruptionRunner<'_> {
                 self.exemptions[ends].to = now();
             }
         }
-        self.cluster.await_healthy().await
+        await_recovery(self.cluster).await
     }
 
     /// Begins an exemption, which lasts until the caller sets its end. Returns its index.
@@ -105,21 +92,20 @@ impl DisruptionRunner<'_> {
 
     async fn end_process(&mut self, machine: &str, script: &str) -> Result<()> {
         let ends = self.open(ExemptionCause::ApiServerEnds);
-        self.cluster.lab.shell(machine, script).await?;
+        self.cluster.sh(machine, script).await?;
         self.exemptions[ends].to = now();
         Ok(())
     }
 
     async fn outage(&mut self, machines: &[&str], outage: Duration, stop: &str, start: &str) -> Result<()> {
-        let lab = &self.cluster.lab;
-        let no_master = (machines.len() == MACHINES.len()).then(|| self.open(ExemptionCause::NoMaster));
+        let no_master = (machines.len() == MASTERS.len()).then(|| self.open(ExemptionCause::NoMaster));
         let ends = self.open(ExemptionCause::ApiServerEnds);
-        try_join_all(machines.iter().map(|machine| lab.shell(machine, stop))).await?;
+        self.cluster.sh_on(machines, stop).await?;
         self.exemptions[ends].to = now();
         tokio::time::sleep(outage).await;
-        try_join_all(machines.iter().map(|machine| lab.shell(machine, start))).await?;
+        self.cluster.sh_on(machines, start).await?;
         if let Some(index) = no_master {
-            self.cluster.await_healthy().await?;
+            await_recovery(self.cluster).await?;
             self.exemptions[index].to = now();
         }
         Ok(())
@@ -128,14 +114,18 @@ impl DisruptionRunner<'_> {
     /// Restores a snapshot as in docs/runbooks/undo-change.md. Each command restarts the
     /// machine's hactl.
     async fn restore(&mut self) -> Result<()> {
-        let lab = &self.cluster.lab;
-        blocking(lab.machine(MACHINES[0])?, lab::Machine::save_snapshot).await?;
-        lab.workstation("kubectl create configmap newer-than-the-snapshot").await?;
+        let cluster = self.cluster;
+        let [first, others @ ..] = MASTERS;
+        blocking(cluster.lab.machine(first)?, lab::Machine::save_snapshot).await?;
+        cluster.workstation("kubectl create configmap newer-than-the-snapshot").await?;
         let ends = self.open(ExemptionCause::ApiServerEnds);
-        lab.restore_snapshot().await?;
+        blocking(cluster.lab.clone(), move |lab| lab.restore_snapshot(lab.machine(first)?.as_ref())).await?;
+        for machine in others {
+            blocking(cluster.lab.machine(machine)?, lab::Machine::replace_master).await?;
+        }
         self.exemptions[ends].to = now();
         // Fails if the ConfigMap still exists, that is, if nothing was restored.
-        let create = async || lab.workstation("kubectl create configmap newer-than-the-snapshot").await;
+        let create = async || cluster.workstation("kubectl create configmap newer-than-the-snapshot").await;
         eventually("what was created after the snapshot is gone", create).await.map(drop)
     }
 }

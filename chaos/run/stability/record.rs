@@ -1,4 +1,4 @@
-//! The observations of a stability run; the only input of the `undisturbed` and `failover` checkers.
+//! The observations of a stability trial; the only input of the checks in `undisturbed` and `failover`.
 //!
 //! Times are microseconds since the Unix epoch: pods, Docker engines and this process share the host's clock.
 
@@ -75,7 +75,7 @@ pub struct Attempt {
 }
 
 /// A condition under which certain client failures are unavoidable and therefore allowed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExemptionCause {
     /// A process that serves the API ends, so established connections to the API may be interrupted.
     ApiServerEnds,
@@ -84,7 +84,7 @@ pub enum ExemptionCause {
 }
 
 /// A period in which certain client failures do not count as violations.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 pub struct ExemptionWindow {
     pub kind: ExemptionCause,
     pub from: Micros,
@@ -105,7 +105,7 @@ impl ExemptionWindow {
 }
 
 /// The workload's pods and containers at one moment. A restart or a replacement changes an entry.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default)]
 pub struct Inventory {
     pub at: Micros,
     /// For each pod name, its uid, node, restart count and deletion state according to the API.
@@ -115,7 +115,7 @@ pub struct Inventory {
 }
 
 /// The workload's results while hactl was restarted, killed, stopped and restored.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default)]
 pub struct WorkloadResults {
     pub machines: Vec<String>,
     /// Start of the period that is checked.
@@ -156,7 +156,7 @@ impl WorkloadResults {
 }
 
 /// The three kinds of pod on the machine that is powered off.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PodRole {
     /// A Deployment's pod.
     Stateless,
@@ -181,7 +181,7 @@ impl PodRole {
 }
 
 /// The start of an application container, as its Docker engine reported it.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 pub struct ContainerStartEvent {
     pub at: Micros,
     pub machine: String,
@@ -189,7 +189,7 @@ pub struct ContainerStartEvent {
 }
 
 /// The observations after a machine with one pod of each role was powered off.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default)]
 pub struct PowerOffObservations {
     pub machine: String,
     pub powered_off: Micros,

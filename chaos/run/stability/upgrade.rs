@@ -1,4 +1,4 @@
-//! The steps of the scenario `upgrade`: `hactl cluster upgrade` from beside the machines, with good and bad binaries.
+//! The steps of the trial `upgrade`: `hactl cluster upgrade` from beside the machines, with good and bad binaries.
 //!
 //! A fourth machine is only a node and runs none of the workload, so it can be unplugged without failing a client.
 
@@ -7,12 +7,13 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use lab::{Role, Spec, Topology};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
-use super::cluster::{SPARE_TAINT, StabilityTestCluster};
-use crate::run::targets::systemd::{MACHINES, SPARE_NODE};
-use crate::run::targets::{Target as _, shell_quote};
+use super::cluster::{SPARE_NODE, SPARE_TAINT, with_flavour};
+use crate::run::targets::{blocking, shell_quote};
+use crate::run::trials::cluster::{Cluster, MASTERS, OBSERVER};
 use crate::run::wait::eventually;
 
 /// Time for which `hactl cluster upgrade` may print nothing.
@@ -56,7 +57,7 @@ impl UpgradeTestStep {
         Self::Interrupted,
     ];
 
-    /// Returns the name of the step in the report.
+    /// Describes the step.
     pub fn description(self) -> &'static str {
         match self {
             Self::FullDisk => "an upgrade while a machine's disk is full",
@@ -72,7 +73,7 @@ impl UpgradeTestStep {
     ///
     /// # Errors
     /// When the upgrade ends in another way than it should.
-    pub async fn perform(self, cluster: &StabilityTestCluster) -> Result<()> {
+    pub async fn perform(self, cluster: &Cluster) -> Result<()> {
         match self {
             Self::FullDisk => full_disk(cluster).await?,
             Self::Unplugged => unplugged(cluster).await?,
@@ -88,8 +89,8 @@ impl UpgradeTestStep {
         let expected = if matches!(self, Self::Interrupted) { NEW } else { OLD };
         let checksum = checksum(cluster, expected).await?;
         let script = "cksum </usr/local/bin/hactl && cksum </proc/$(systemctl show -p MainPID --value hactl)/exe";
-        for machine in MACHINES.into_iter().chain([SPARE_NODE]) {
-            let found = cluster.lab.shell(machine, script).await?;
+        for machine in MASTERS.into_iter().chain([SPARE_NODE]) {
+            let found = cluster.sh(machine, script).await?;
             ensure!(found.lines().eq([&checksum; 2]), "{machine} does not run {expected}");
         }
         Ok(())
@@ -98,38 +99,40 @@ impl UpgradeTestStep {
 
 /// Adds the spare node, and creates the binaries.
 ///
-/// [`OLD`] is the installed build and [`NEW`] is `new`. Without `new`, [`NEW`] is [`OLD`] with some bytes appended.
+/// [`OLD`] is the installed build and [`NEW`] is the file at the absolute path `new`. Without `new`, [`NEW`] is [`OLD`]
+/// with some bytes appended.
 ///
 /// # Errors
 /// When the node cannot join, or there is no C compiler.
-pub async fn prepare(cluster: &StabilityTestCluster, new: Option<&Path>) -> Result<()> {
-    let lab = &cluster.lab;
-    lab.add_spare_node().await?;
-    lab.workstation(&format!("kubectl taint node {SPARE_NODE} {SPARE_TAINT}:NoSchedule")).await?;
+pub async fn prepare(cluster: &Cluster, new: Option<&Path>) -> Result<()> {
+    blocking(cluster.lab.clone(), |lab| {
+        let node = lab.add(with_flavour(Spec::new(SPARE_NODE, 14, Role::Node)))?;
+        lab.join(&node, lab.machine(OBSERVER)?.as_ref(), &Topology::default())
+    })
+    .await?;
+    cluster.workstation(&format!("kubectl taint node {SPARE_NODE} {SPARE_TAINT}:NoSchedule")).await?;
+
     let quote = |path: &Path| shell_quote(&path.display().to_string());
-    let dir = quote(lab.dir());
-    let old = quote(&std::path::absolute(lab.local_program())?);
+    let old = quote(cluster.lab.first_build());
     let copy = match new {
-        Some(new) => format!("cp {} {NEW}", quote(&std::path::absolute(new)?)),
+        Some(new) => format!("cp {} {NEW}", quote(new)),
         None => format!("cp {OLD} {NEW}; echo another build >>{NEW}"),
     };
-    let version = lab.workstation(&format!("cd {dir}; install {old} {OLD}; {copy}; ./{OLD} version -o json")).await?;
+    let version = cluster.workstation(&format!("install {old} {OLD}; {copy}; ./{OLD} version -o json")).await?;
     let source = format!(
         "#include <stdio.h>\n#include <stdlib.h>\n#include <string.h>\n\
          int main(int argc, char **argv) {{ if (argc < 2 || strcmp(argv[1], \"version\")) abort(); puts({:?}); }}\n",
         version.trim()
     );
-    let compile = format!("printf %s {} | cc -x c -o {CRASHING} -", shell_quote(&source));
-    lab.workstation(&format!("cd {dir}; {compile}")).await.map(drop)
+    cluster.workstation(&format!("printf %s {} | cc -x c -o {CRASHING} -", shell_quote(&source))).await.map(drop)
 }
 
-async fn checksum(cluster: &StabilityTestCluster, name: &str) -> Result<String> {
-    let script = format!("cksum <{}", shell_quote(&cluster.lab.dir().join(name).display().to_string()));
-    Ok(cluster.lab.workstation(&script).await?.trim().to_owned())
+async fn checksum(cluster: &Cluster, name: &str) -> Result<String> {
+    cluster.workstation(&format!("cksum <{name}")).await
 }
 
 /// Waits until a dry run succeeds with an output that is `wanted`, and returns that.
-async fn wait_for_plan(cluster: &StabilityTestCluster, what: &str, wanted: impl Fn(&str) -> bool) -> Result<String> {
+async fn wait_for_plan(cluster: &Cluster, what: &str, wanted: impl Fn(&str) -> bool) -> Result<String> {
     let dry_run = async || {
         let plan = UpgradeCommand::spawn(cluster, &format!("--to {NEW} --dry-run"))?.expect_success().await?;
         ensure!(wanted(&plan), "the plan is: {plan}");
@@ -139,46 +142,45 @@ async fn wait_for_plan(cluster: &StabilityTestCluster, what: &str, wanted: impl 
 }
 
 /// Waits until all machines are healthy, and returns the masters in the order of the plan. The last one is the leader.
-async fn planned_masters(cluster: &StabilityTestCluster) -> Result<Vec<String>> {
+async fn planned_masters(cluster: &Cluster) -> Result<Vec<String>> {
     let is_healthy = |plan: &str| !plan.contains("is not upgraded") && !plan.contains("need not be healthy");
     let plan = wait_for_plan(cluster, "the plan has only healthy machines", is_healthy).await?;
     let names = plan.lines().filter_map(|row| row.split(' ').next());
-    Ok(names.filter(|name| MACHINES.contains(name)).map(str::to_owned).collect())
+    Ok(names.filter(|name| MASTERS.contains(name)).map(str::to_owned).collect())
 }
 
-async fn full_disk(cluster: &StabilityTestCluster) -> Result<()> {
-    let lab = &cluster.lab;
+async fn full_disk(cluster: &Cluster) -> Result<()> {
     let flags = format!("--to {NEW}");
     let shrink = "mkdir /run/full && \
                   mount -t tmpfs -o size=$(($(stat -c %s /usr/local/bin/hactl) + 1048576)),mode=755 full /run/full && \
                   cp /usr/local/bin/hactl /run/full && mount --bind /run/full /usr/local/bin && \
                   systemctl restart hactl";
-    lab.shell(SPARE_NODE, shrink).await?;
+    cluster.sh(SPARE_NODE, shrink).await?;
     wait_for_plan(cluster, "the plan names the full disk", |plan| plan.contains("MiB of disk space")).await?;
-    lab.shell(SPARE_NODE, "umount -l /usr/local/bin && systemctl restart hactl").await?;
+    cluster.sh(SPARE_NODE, "umount -l /usr/local/bin && systemctl restart hactl").await?;
     planned_masters(cluster).await?;
 
     // The free space is measured in the parent directory, so only the write fails.
     let fill = format!("mkdir -p {STAGING_DIR} && mount -t tmpfs -o size=1m,mode=700 full {STAGING_DIR}");
-    lab.shell(SPARE_NODE, &fill).await?;
+    cluster.sh(SPARE_NODE, &fill).await?;
     let texts = ["stopped before any machine was restarted", "No space left"];
     UpgradeCommand::spawn(cluster, &flags)?.expect_failure(&texts).await?;
-    lab.shell(SPARE_NODE, &format!("umount -l {STAGING_DIR}")).await.map(drop)
+    cluster.sh(SPARE_NODE, &format!("umount -l {STAGING_DIR}")).await.map(drop)
 }
 
-async fn unplugged(cluster: &StabilityTestCluster) -> Result<()> {
+async fn unplugged(cluster: &Cluster) -> Result<()> {
     planned_masters(cluster).await?;
     let mut command = UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?;
     command.read_until("The upgrade has started").await?;
-    cluster.lab.inject(SPARE_NODE, lab::Fault::Unplug).await?;
+    cluster.inject(SPARE_NODE, lab::Fault::Unplug).await?;
     command.expect_failure(&["error: the upgrade"]).await?;
     let skipped = format!("{SPARE_NODE} is not upgraded");
     wait_for_plan(cluster, "the plan skips the machine", |plan| plan.contains(&skipped)).await?;
-    cluster.lab.heal(SPARE_NODE, lab::Fault::Unplug).await?;
+    cluster.heal(SPARE_NODE, lab::Fault::Unplug).await?;
     planned_masters(cluster).await.map(drop)
 }
 
-async fn crashes_on_second_master(cluster: &StabilityTestCluster) -> Result<()> {
+async fn crashes_on_second_master(cluster: &Cluster) -> Result<()> {
     let masters = planned_masters(cluster).await?;
     let [first, second, _] = masters.as_slice() else { bail!("the plan has the masters {masters:?}") };
     // A real hactl does not crash on demand, so the unit's start does while the new binary is installed.
@@ -188,16 +190,16 @@ async fn crashes_on_second_master(cluster: &StabilityTestCluster) -> Result<()> 
         "echo {crash} >/run/crash && printf '[Service]\\nExecStartPre=/bin/sh /run/crash\\n' | \
          install -D -m 644 /dev/stdin {CRASH_DROP_IN} && systemctl daemon-reload"
     );
-    cluster.lab.shell(second, &arm).await?;
+    cluster.sh(second, &arm).await?;
     let upgraded = format!("{first}: upgraded");
     let restored = format!("{first}: rolled back");
     UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?
         .expect_failure(&[&upgraded, &restored, ROLLED_BACK])
         .await?;
-    cluster.lab.shell(second, &format!("rm {CRASH_DROP_IN} && systemctl daemon-reload")).await.map(drop)
+    cluster.sh(second, &format!("rm {CRASH_DROP_IN} && systemctl daemon-reload")).await.map(drop)
 }
 
-async fn cancelled(cluster: &StabilityTestCluster) -> Result<()> {
+async fn cancelled(cluster: &Cluster) -> Result<()> {
     let masters = planned_masters(cluster).await?;
     let [first, _, _] = masters.as_slice() else { bail!("the plan has the masters {masters:?}") };
     let mut command = UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?;
@@ -206,15 +208,15 @@ async fn cancelled(cluster: &StabilityTestCluster) -> Result<()> {
     command.expect_failure(&[ROLLED_BACK, "cancelled it"]).await
 }
 
-async fn interrupted(cluster: &StabilityTestCluster) -> Result<()> {
+async fn interrupted(cluster: &Cluster) -> Result<()> {
     let masters = planned_masters(cluster).await?;
     let [_, second, _] = masters.as_slice() else { bail!("the plan has the masters {masters:?}") };
     let mut command = UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?;
     command.read_until(&format!("{SPARE_NODE}: upgraded")).await?;
     let pid = command.child.id().context("the command has ended")?;
-    cluster.lab.workstation(&format!("kill -HUP {pid}")).await?;
+    cluster.workstation(&format!("kill -HUP {pid}")).await?;
     command.expect_failure(&["the masters continue the upgrade"]).await?;
-    let transfer = async || cluster.lab.hactl(&["cluster", "transfer-leadership", second]).await;
+    let transfer = async || cluster.hactl(&["cluster", "transfer-leadership", second]).await;
     eventually("the leader changes", transfer).await?;
     let printed = UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?.expect_success().await?;
     ensure!(printed.contains("Following the running upgrade"), "the second command did not attach: {printed}");
@@ -230,9 +232,9 @@ struct UpgradeCommand {
 
 impl UpgradeCommand {
     /// Starts [`OLD`] in the lab's directory. `flags` are shell words.
-    fn spawn(cluster: &StabilityTestCluster, flags: &str) -> Result<Self> {
+    fn spawn(cluster: &Cluster, flags: &str) -> Result<Self> {
         let mut command = Command::new("sh");
-        // The scenario itself may run under nohup.
+        // The trial itself may run under nohup.
         command.args(["-c", &format!(r#"exec env --default-signal=HUP "$0" cluster upgrade {flags} 2>&1"#)]);
         command.arg(cluster.lab.dir().join(OLD)).env("KUBECONFIG", cluster.lab.kubeconfig());
         command.current_dir(cluster.lab.dir()).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);

@@ -30,7 +30,6 @@ impl ComposeTarget {
     }
 
     async fn compose(&self, arguments: &[&str]) -> Result<String> {
-        let file = self.file.display().to_string();
         // Use the Compose plugin if it is installed, and the older `docker-compose` otherwise.
         let plugin = Command::new("docker").args(["compose", "version"]).output().await;
         let mut command = if plugin.is_ok_and(|output| output.status.success()) {
@@ -40,12 +39,8 @@ impl ComposeTarget {
         } else {
             Command::new("docker-compose")
         };
-        run(command.args(compose_args(&file, arguments))).await
+        run(command.arg("-f").arg(&self.file).args(arguments)).await
     }
-}
-
-fn compose_args<'a>(file: &'a str, arguments: &[&'a str]) -> Vec<&'a str> {
-    [&["-f", file], arguments].concat()
 }
 
 /// Returns the Compose arguments that deliver a signal. Docker treats its own SIGKILL as intentional and does not
@@ -66,7 +61,7 @@ impl Target for ComposeTarget {
     }
 
     fn capabilities(&self) -> Vec<Capability> {
-        vec![Capability::Nodes]
+        Vec::new()
     }
 
     async fn up(&self) -> Result<()> {
@@ -128,20 +123,7 @@ impl Target for ComposeTarget {
         run_hactl(&self.program, &self.kubeconfig(), arguments).await
     }
 
-    async fn docker(&self, arguments: &[&str]) -> Result<Option<String>> {
-        run(Command::new("docker").args(arguments)).await.map(Some)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn command_lines() {
-        let killed = signal_args("master-2", ProcessSignal::Kill);
-        assert_eq!(compose_args("/c.yml", &killed), ["-f", "/c.yml", "kill", "-s", "SIGKILL", "master-2"]);
-        assert_eq!(signal_args("master-2", ProcessSignal::Stop), ["pause", "master-2"]);
-        assert_eq!(signal_args("master-2", ProcessSignal::Continue), ["unpause", "master-2"]);
+    async fn docker(&self, arguments: &[&str]) -> Result<String> {
+        run(Command::new("docker").args(arguments)).await
     }
 }

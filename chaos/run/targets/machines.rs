@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
-use lab::{Backend, Disk, Fault, Lab, Machine, Role, Spec, Topology};
+use lab::{Backend, Disk, Lab, Machine, Role, Spec, Topology};
 use serde_json::Value;
 use tokio::process::Command;
 
@@ -157,8 +157,8 @@ impl Target for LabDriver {
     }
 
     fn capabilities(&self) -> Vec<Capability> {
-        use Capability::{Delay, Files, Join, Nodes, Partitions, PrivateDocker, Settings, Shim, SmallDisks};
-        let mut all = vec![Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Nodes];
+        use Capability::{Crash, Delay, Files, Join, Partitions, PrivateDocker, Settings, Shim, SmallDisks};
+        let mut all = vec![Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Crash];
         if !self.is_local() {
             all.extend([Partitions, Delay]);
         }
@@ -260,16 +260,13 @@ impl Target for LabDriver {
         Ok(())
     }
 
-    async fn docker(&self, arguments: &[&str]) -> Result<Option<String>> {
-        if self.spec.nodes == 0 {
-            return Ok(None);
-        }
+    async fn docker(&self, arguments: &[&str]) -> Result<String> {
         let engines = if self.is_local() { 1 } else { self.spec.nodes };
         let mut all = String::new();
         for node in self.nodes().iter().take(engines) {
             all += &run(Command::from(self.engine_of(&node.name)?.command("docker")?).args(arguments)).await?;
         }
-        Ok(Some(all))
+        Ok(all)
     }
 
     async fn set_docker_running(&self, machine: &str, runs: bool) -> Result<()> {
@@ -277,9 +274,5 @@ impl Target for LabDriver {
             if runs { machine.start_docker() } else { machine.signal_docker(ProcessSignal::Kill) }
         })
         .await
-    }
-
-    async fn kill_node(&self, machine: &str) -> Result<()> {
-        self.inject(machine, Fault::Crash).await
     }
 }

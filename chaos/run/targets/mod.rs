@@ -4,10 +4,7 @@
 //! A target declares its capabilities and a nemesis those that it needs. A mismatch is rejected before anything starts.
 
 mod compose;
-mod hosts;
 mod machines;
-mod ssh;
-pub mod systemd;
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -43,8 +40,8 @@ pub enum Capability {
     Settings,
     /// Machines can be wiped and joined again, and the recovery key is known.
     Join,
-    /// The cluster has nodes whose containers can be inspected.
-    Nodes,
+    /// A node can be killed together with its containers.
+    Crash,
 }
 
 impl Capability {
@@ -59,7 +56,7 @@ impl Capability {
             Self::PrivateDocker => "Docker engines of its own",
             Self::Settings => "a cluster whose settings it may choose",
             Self::Join => "machines that it may wipe and join again",
-            Self::Nodes => "nodes that run pods",
+            Self::Crash => "nodes that it can kill together with their pods",
         }
     }
 }
@@ -162,10 +159,8 @@ pub trait Target: Send + Sync {
         bail!("the target {} restores no snapshot", self.name())
     }
 
-    /// Runs a `docker` command on every node's daemon and returns the combined output, or `None` if there is no daemon.
-    async fn docker(&self, _arguments: &[&str]) -> Result<Option<String>> {
-        Ok(None)
-    }
+    /// Runs a `docker` command on every node's daemon and returns the combined output.
+    async fn docker(&self, arguments: &[&str]) -> Result<String>;
 
     /// Starts the Docker daemon of a node if `runs` is true, and kills it otherwise.
     async fn set_docker_running(&self, _machine: &str, _runs: bool) -> Result<()> {
@@ -174,34 +169,27 @@ pub trait Target: Send + Sync {
 
     /// Kills a node together with all its containers.
     async fn kill_node(&self, machine: &str) -> Result<()> {
-        self.signal(machine, ProcessSignal::Kill).await
+        self.inject(machine, Fault::Crash).await
     }
 }
 
 /// Command-line arguments that select and configure the chaos target.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct TargetArgs {
-    /// `local`: processes of this machine; `lab`: network namespaces of this machine; `systemd`: containers with
-    /// systemd and Docker on this machine; `compose`: docker-compose.yml; `ssh`: your hosts
-    #[arg(long, value_name = "TARGET", default_value = "local", value_parser = ["local", "lab", "systemd", "compose", "ssh"])]
+    /// `local`: processes of this machine; `lab`: network namespaces of this machine; `compose`: docker-compose.yml
+    #[arg(long, value_name = "TARGET", default_value = "local", value_parser = ["local", "lab", "compose"])]
     pub target: String,
-    /// The cluster's directory (local, lab, systemd); on local one that exists is used and kept [default: a new one,
+    /// The cluster's directory (local, lab); on local one that exists is used and kept [default: a new one,
     /// removed after success]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
     /// The hactl binary [default: the one next to this program]
     #[arg(long, value_name = "FILE", env = "HACTL_PROGRAM")]
     pub hactl: Option<PathBuf>,
-    /// For target ssh: a file with one machine per line, `NAME [USER@]HOST master|node`
-    #[arg(long, value_name = "FILE")]
-    pub hosts: Option<PathBuf>,
-    /// For target ssh: an administrator's kubeconfig for the cluster
-    #[arg(long, value_name = "FILE")]
-    pub kubeconfig: Option<PathBuf>,
     /// For target compose: the Compose file
     #[arg(long, value_name = "FILE", default_value = "docker-compose.yml")]
     pub compose_file: PathBuf,
-    /// A setting for every machine, `name=value`, as in docs/reference/settings.md (local, lab, systemd)
+    /// A setting for every machine, `name=value`, as in docs/reference/settings.md (local, lab)
     #[arg(long = "set", value_name = "NAME=VALUE")]
     pub settings: Vec<String>,
 }
@@ -212,33 +200,12 @@ impl TargetArgs {
     /// # Errors
     /// When the process is not root's.
     pub fn prepare_process(&self) -> Result<()> {
-        match self.target.as_str() {
-            "lab" | "systemd" => lab::isolate_process(),
-            _ => Ok(()),
-        }
-    }
-
-    /// Returns the absolute path of the hactl binary. Fails if it does not exist.
-    pub fn program(&self) -> Result<PathBuf> {
-        find_program(self.hactl.as_deref())
+        if self.target == "lab" { lab::isolate_process() } else { Ok(()) }
     }
 
     fn parsed_settings(&self) -> Result<Vec<(String, String)>> {
         let pairs = self.settings.iter().map(|setting| setting.split_once('=').context("--set wants NAME=VALUE"));
         pairs.map(|pair| pair.map(|(name, value)| (name.to_owned(), value.to_owned()))).collect()
-    }
-
-    fn directory(&self, seed: u64) -> PathBuf {
-        let name = format!("hactl-chaos-{seed}-{}", std::process::id());
-        self.dir.clone().unwrap_or_else(|| std::env::temp_dir().join(name))
-    }
-
-    /// Creates the `systemd` target, which always has three machines. Nothing is started yet.
-    ///
-    /// # Errors
-    /// When the program is missing, a setting is malformed or the directory exists.
-    pub fn create_systemd(&self, seed: u64) -> Result<systemd::SystemdTarget> {
-        systemd::SystemdTarget::new(self.program()?, &self.directory(seed), &self.parsed_settings()?)
     }
 
     /// Creates the selected target. Nothing is started yet.
@@ -250,18 +217,13 @@ impl TargetArgs {
             bail!("the scenario limits the memory of the masters, which needs --target lab");
         }
         spec.settings.extend(self.parsed_settings()?);
-        let dir = || self.directory(seed);
+        let program = find_program(self.hactl.as_deref())?;
+        let name = format!("hactl-chaos-{seed}-{}", std::process::id());
+        let dir = self.dir.clone().unwrap_or_else(|| std::env::temp_dir().join(name));
         Ok(match self.target.as_str() {
-            "local" => Arc::new(machines::LabDriver::processes(self.program()?, dir(), self.dir.is_some(), spec)?),
-            "lab" => Arc::new(machines::LabDriver::namespaces(self.program()?, dir(), spec)?),
-            "systemd" => Arc::new(self.create_systemd(seed)?),
-            "compose" => Arc::new(compose::ComposeTarget::new(self.program()?, self.compose_file.clone())?),
-            _ => {
-                // Report missing arguments before looking for the binary.
-                let hosts = self.hosts.as_ref().context("the target ssh needs --hosts FILE")?;
-                let kubeconfig = self.kubeconfig.clone().context("the target ssh needs --kubeconfig FILE")?;
-                Arc::new(ssh::SshTarget::new(self.program()?, hosts, kubeconfig)?)
-            }
+            "local" => Arc::new(machines::LabDriver::processes(program, dir, self.dir.is_some(), spec)?),
+            "lab" => Arc::new(machines::LabDriver::namespaces(program, dir, spec)?),
+            _ => Arc::new(compose::ComposeTarget::new(program, self.compose_file.clone())?),
         })
     }
 }

@@ -1,14 +1,15 @@
 //! The cluster of the trials, and the application `web` on it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use control::failover::health::{DEGRADED, UNSTEADY};
 use control::object::json::text;
+use futures::future::try_join_all;
 use http::Method;
-use lab::{Backend, Disk, Fault, Lab, Role, Spec, Topology};
+use lab::{Disk, Fault, Lab, Role, Spec, Topology};
 use objects::kinds::PENALTY;
 use problem::Code;
 use serde_json::{Value, json};
@@ -16,7 +17,7 @@ use serde_json::{Value, json};
 use crate::run::clients::{ApiClient, ApiClients};
 use crate::run::observe;
 use crate::run::status::{STATUS_SCRIPT, Status};
-use crate::run::targets::{TargetMachine, blocking, create_lab};
+use crate::run::targets::{TargetMachine, blocking};
 use crate::run::wait::eventually;
 
 /// The machine through which the operator and the visitors see the cluster.
@@ -29,6 +30,13 @@ pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 pub const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 pub const PODS: &str = "/api/v1/namespaces/default/pods";
+
+/// Path of the chaos binary on every machine, so that pods can run it.
+pub const CHAOS_PROGRAM: &str = "/usr/local/bin/chaos";
+/// Path of the PostgreSQL image's root file system on every machine.
+pub const POSTGRES_ARCHIVE: &str = "/opt/postgres.tar";
+/// The name under which that image is imported. It has the C and C++ libraries that the chaos binary needs.
+pub const POSTGRES_IMAGE: &str = "hactl.local/postgres:17";
 
 /// Whether a Deployment's pod may run on another node than the given one.
 #[derive(Clone, Copy)]
@@ -46,7 +54,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Installs the cluster of the matrix, with a Service and an Ingress for the pods of the application `web`.
-    pub async fn install(program: &Path) -> Result<Self> {
+    pub async fn install(lab: Arc<Lab>) -> Result<Self> {
         let mut topology = Topology::combined(3);
         topology.machines.push(Spec::new(VICTIM_NODE, 14, Role::Node));
         for spec in &mut topology.machines {
@@ -58,7 +66,7 @@ impl Cluster {
             }
         }
 
-        let cluster = Self::start(program, topology, |_| Ok(())).await?;
+        let cluster = Self::start(lab, topology, |_| Ok(())).await?;
         cluster.expose(json!({"ports": [{"port": 80, "targetPort": 8080, "nodePort": NODE_PORT}]})).await?;
         cluster.deploy("steady", "web", Placement::Required(OBSERVER)).await?;
         eventually("the application runs", async || cluster.ready_node("steady").await).await?;
@@ -66,24 +74,22 @@ impl Cluster {
     }
 
     /// Installs an empty cluster whose first machine is [`OBSERVER`]. `provide` runs before the machines boot.
-    pub async fn start(program: &Path, topology: Topology, provide: fn(&Lab) -> Result<()>) -> Result<Self> {
-        let masters = topology.machines.iter().filter(|spec| spec.role.is_master());
-        let masters = Vec::from_iter(masters.map(TargetMachine::from));
-
-        let dir = tempfile::Builder::new().prefix("lab").tempdir()?.keep();
-        let lab = create_lab(Backend::Systemd, program, &dir).await?;
+    pub async fn start(lab: Arc<Lab>, topology: Topology, provide: fn(&Lab) -> Result<()>) -> Result<Self> {
+        let installed = topology.clone();
         blocking(lab.clone(), provide).await?;
-        blocking(lab.clone(), move |lab| lab.start(&topology)).await?;
-        let clients = ApiClients::open(&lab.kubeconfig(), &masters).await?;
+        blocking(lab.clone(), move |lab| lab.start(&installed)).await?;
 
-        let cluster = Self { lab, clients };
+        let cluster = Self::connect(lab, &topology).await?;
         cluster.await_healthy().await?;
         Ok(cluster)
     }
 
-    /// Removes the machines. With `keep`, their journals stay.
-    pub async fn remove(self, keep: bool) -> Result<()> {
-        blocking(self.lab, move |lab| lab.stop(keep)).await
+    /// Opens a client for each master of a cluster that runs in the lab.
+    pub async fn connect(lab: Arc<Lab>, topology: &Topology) -> Result<Self> {
+        let masters = topology.machines.iter().filter(|spec| spec.role.is_master());
+        let masters = Vec::from_iter(masters.map(TargetMachine::from));
+        let clients = ApiClients::open(&lab.kubeconfig(), &masters).await?;
+        Ok(Self { lab, clients })
     }
 
     /// Returns the client of [`OBSERVER`].
@@ -169,6 +175,30 @@ impl Cluster {
         blocking(self.lab.machine(machine)?, move |machine| machine.sh(&script)).await
     }
 
+    /// Runs a script on several machines at once, and returns their outputs in the same order.
+    pub async fn sh_on(&self, machines: &[&str], script: &str) -> Result<Vec<String>> {
+        try_join_all(machines.iter().map(|machine| self.sh(machine, script))).await
+    }
+
+    /// Runs a script beside the machines, in the lab's directory and with its kubeconfig. Returns the output.
+    pub async fn workstation(&self, script: &str) -> Result<String> {
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).current_dir(self.lab.dir());
+        command.env("KUBECONFIG", self.lab.kubeconfig()).env("KUBECACHEDIR", self.lab.dir().join("cache"));
+        tokio::task::spawn_blocking(move || lab::run(&mut command)).await?
+    }
+
+    /// Runs hactl beside the machines, and returns its output.
+    pub async fn hactl(&self, arguments: &[&str]) -> Result<String> {
+        let mut command = self.lab.hactl(arguments);
+        tokio::task::spawn_blocking(move || lab::run(&mut command)).await?
+    }
+
+    /// Applies a manifest with `kubectl apply`.
+    pub async fn apply(&self, manifest: &str) -> Result<()> {
+        self.workstation(&format!("printf %s {} | kubectl apply -f -", lab::shell_quote(manifest))).await.map(drop)
+    }
+
     pub async fn inject(&self, machine: &str, fault: Fault) -> Result<()> {
         blocking(self.lab.machine(machine)?, move |machine| machine.inject(fault)).await
     }
@@ -243,6 +273,16 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+/// Provides [`CHAOS_PROGRAM`] and [`POSTGRES_ARCHIVE`] on every machine, and enables the bug that `HACTL_MUTANT` names.
+pub fn provide_files(lab: &Lab) -> Result<()> {
+    lab.provide(&std::env::current_exe()?, CHAOS_PROGRAM)?;
+    lab.provide(&lab::images("stable")?.join("postgres.tar"), POSTGRES_ARCHIVE)?;
+    if let Ok(mutant) = std::env::var("HACTL_MUTANT") {
+        lab.provide_mutant(&mutant)?;
+    }
+    Ok(())
 }
 
 /// Creates a ConfigMap with this many bytes of data, and returns its name.

@@ -1,7 +1,5 @@
 //! Network partitions between masters, implemented with nftables rules on each machine. Clients can still reach every
 //! master, so they can check that a partitioned master serves nothing stale.
-//!
-//! Every rule removes itself after a while, in case the runner loses access to the machine.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -115,7 +113,7 @@ pub fn create(shape: NetworkPartitionShape) -> Box<dyn Nemesis> {
 }
 
 impl MasterPartitionNemesis {
-    /// Returns a new nftables table name, so that the watchdog of an earlier partition does not remove this one.
+    /// Returns a new nftables table name, so that concurrent partitions are healed separately.
     fn table(&self, context: &mut NemesisContext) -> String {
         let shape = format!("{:?}", self.shape).to_lowercase();
         format!("hactl_chaos_{shape}_{:x}", context.random.next_u64() & 0xFFFF)
@@ -225,14 +223,5 @@ mod tests {
             "two and two, both ways"
         );
         assert_eq!(blocked_links(NetworkPartitionShape::Halves, &names(&["a"]), None), None);
-    }
-
-    #[test]
-    fn rules_undo_themselves() {
-        let (act, undo) = lab::drop_rules("t", &names(&["10.0.0.1", "10.0.0.2"]));
-        assert!(act.contains("ip saddr { 10.0.0.1, 10.0.0.2 } counter drop"), "{act}");
-        let guard = act.split_once("setsid").expect("a guard").1;
-        assert!(guard.contains("nft delete table inet t"), "{act}");
-        assert_eq!(undo, "nft delete table inet t 2>/dev/null || true");
     }
 }

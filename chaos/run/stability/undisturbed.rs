@@ -3,18 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Findings;
-use crate::run::history::{History, Micros};
+use super::record::{Attempt, RequestKind, WorkloadResults, micros};
+use crate::run::checkers::Findings;
+use crate::run::history::Micros;
 use crate::run::report::format_micros;
-use crate::run::stability::record::{Attempt, RequestKind, WorkloadResults, micros};
 
 /// Maximum pause between a client's attempts, in microseconds. After a longer one it may have missed an outage.
 const MAX_PAUSE_US: Micros = 10_000_000;
 
 /// Reports any disturbance of the application as a violation. The result is inconclusive if a client made fewer than
 /// half of its attempts, paused, or never succeeded.
-pub fn check_undisturbed(record: &History) -> Findings {
-    let Some(record) = &record.applications else { return Findings::default() };
+pub fn check_undisturbed(record: &WorkloadResults) -> Findings {
     let mut result = Findings { checked: record.attempts.len(), violations: changes(record), inconclusive: Vec::new() };
     let baseline = record.inventories.first().filter(|first| !first.pods.is_empty() && !first.containers.is_empty());
     let last_fault = record.faults.last().map_or(record.from, |(at, _)| *at);
@@ -136,7 +135,7 @@ mod tests {
     fn findings(change: impl FnOnce(&mut WorkloadResults)) -> (usize, usize) {
         let mut applications = undisturbed();
         change(&mut applications);
-        let result = check_undisturbed(&History { applications: Some(applications), ..History::default() });
+        let result = check_undisturbed(&applications);
         (result.violations.len(), result.inconclusive.len())
     }
 

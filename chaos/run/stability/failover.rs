@@ -1,20 +1,13 @@
 //! After a machine is powered off, its stateless and at-most-once pods run elsewhere within the limit, and a default
 //! StatefulSet pod only once the operator has released it. No StatefulSet pod is started twice.
 
-use super::Findings;
-use crate::run::history::History;
+use super::record::{PodRole, PowerOffObservations};
 use crate::run::report::format_micros;
-use crate::run::stability::record::{PodRole, PowerOffObservations};
 
-/// Checks the failover of the three test pods, based on the container starts that Docker reported.
-pub fn check_failover(record: &History) -> Findings {
-    let Some(record) = &record.failover else { return Findings::default() };
+/// Returns the violations in the failover of the three test pods, based on the container starts that Docker reported.
+pub fn check_failover(record: &PowerOffObservations) -> Vec<String> {
     let finding = |role: PodRole| Some(format!("{} {}", role.description(), violation(record, role)?));
-    Findings {
-        checked: PodRole::ALL.len(),
-        violations: PodRole::ALL.into_iter().filter_map(finding).collect(),
-        inconclusive: Vec::new(),
-    }
+    PodRole::ALL.into_iter().filter_map(finding).collect()
 }
 
 fn violation(record: &PowerOffObservations, role: PodRole) -> Option<String> {
@@ -46,7 +39,7 @@ mod tests {
         let mut failover =
             PowerOffObservations { machine: "c".into(), powered_off: 100, limit: 15, released: Some(130), starts };
         change(&mut failover);
-        check_failover(&History { failover: Some(failover), ..History::default() }).violations.join("; ")
+        check_failover(&failover).join("; ")
     }
 
     #[test]
