@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use objects::meta;
+use problem::{Code, Problem};
 use serde_json::{Value, json};
 use state::resource::{API_SERVICES, AUTOSCALERS, DEPLOYMENTS, INGRESSES, PODS, SERVICES};
 
@@ -65,6 +66,14 @@ impl HpaFixture {
         self.world.settle();
         self.world.pods().len()
     }
+
+    /// Returns the problem that the diagnosis finds in the autoscaler.
+    fn problem(&self) -> Option<Problem> {
+        let entries =
+            crate::diagnosis::diagnose(&self.world.state, &Default::default(), self.world.now.as_millisecond());
+        let entry = entries.into_iter().find(|entry| entry.resource == self.key.resource).expect("an entry");
+        entry.cause.map(|cause| cause.problem)
+    }
 }
 
 fn source(metric: &str) -> Value {
@@ -113,6 +122,28 @@ fn a_missing_metric_is_reported_and_prevents_scale_down() {
     web.world.change(&web.key, "spec.scaleTargetRef.name", "nothing".into());
     web.after(3, 0.0);
     assert!(web.world.has_event("web", "FailedGetScale"));
+}
+
+#[test]
+fn an_autoscaler_that_cannot_follow_its_load_has_a_problem() {
+    for (metric, target, load, code, remedy) in [
+        (REQUESTS, "web", 9000.0, Code::TooManyReplicas, "maxReplicas"),
+        ("queue", "web", 200.0, Code::CannotScale, "Correct its metrics"),
+        (REQUESTS, "nothing", 200.0, Code::CannotScale, "Correct scaleTargetRef"),
+    ] {
+        let mut web = HpaFixture::new(json!({"metrics": [external(REQUESTS)]}));
+        web.after(20, 200.0);
+        assert_eq!(web.problem(), None);
+
+        web.world.change(&web.key, "spec.metrics", json!([external(metric)]));
+        web.world.change(&web.key, "spec.scaleTargetRef.name", target.into());
+        for _ in 0..3 {
+            web.after(20, load);
+        }
+        let problem = web.problem().expect(remedy);
+        assert_eq!(problem.code, code);
+        assert!(problem.remedy.contains(remedy), "{problem:?}");
+    }
 }
 
 #[test]

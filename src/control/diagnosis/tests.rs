@@ -101,6 +101,70 @@ fn a_pod_explains_its_workload_although_others_are_ready() {
 }
 
 #[test]
+fn a_workload_names_the_failure_of_its_node_its_pod_or_its_controller() {
+    let condition = |kind, status| json!({"conditions": [{"type": kind, "status": status, "message": "It failed"}]});
+    let evicted = json!({"phase": "Failed", "reason": "Evicted"});
+    let lost = vec![("nodes", condition("Ready", "Unknown")), ("pods", condition("Ready", "False"))];
+    let stuck = vec![("deployments", condition("Progressing", "False"))];
+    let rejected = vec![("deployments", condition("ReplicaFailure", "True"))];
+
+    for (statuses, expected, remedy) in [
+        (lost, "Outage NodeFailure", "`hactl why node/node-1`"),
+        (vec![("pods", evicted)], "Outage PodFailed", "`kubectl delete pod/web-"),
+        (stuck, "Warning ProgressDeadlineExceeded", "`kubectl rollout undo deployment/web"),
+        (rejected, "Warning FailedCreate", "`kubectl edit deployment/web"),
+    ] {
+        let mut world = World::with_nodes(1);
+        let web = world.create(DEPLOYMENTS, deployment("web", 1));
+        world.settle();
+        assert_eq!(verdict(&world, &web, 60), "");
+
+        let keys = [Key::node("node-1"), world.pods().remove(0).0, web.clone()];
+        for (resource, status) in statuses {
+            let key = keys.iter().find(|key| key.resource == resource).expect(resource);
+            world.put(&with(world.object(key), "status", status), key);
+        }
+        let found = entry(&world, &web, &RequestRates::new(), 60);
+        assert_eq!(describe(&found), expected);
+        let problem = found.cause.expect("a cause").problem;
+        assert!(problem.remedy.contains(remedy), "{problem:?}");
+    }
+}
+
+#[test]
+fn a_job_that_exceeds_its_deadline_has_failed_without_a_pod_to_blame() {
+    let mut world = World::with_nodes(1);
+    let job = world.create(JOBS, named("once", job_spec(json!({"activeDeadlineSeconds": 60}))));
+    world.settle();
+    assert_eq!(verdict(&world, &job, 0), "");
+
+    world.advance(Duration::from_secs(120));
+    world.settle();
+    let found = entry(&world, &job, &RequestRates::new(), 0);
+    assert_eq!(describe(&found), "Warning JobFailed");
+    let problem = found.cause.expect("a cause").problem;
+    assert!(problem.remedy.contains("`kubectl delete job/once"), "{problem:?}");
+}
+
+#[test]
+fn a_deletion_that_a_finalizer_holds_becomes_a_warning() {
+    let mut world = World::with_nodes(1);
+    let web = world.create(DEPLOYMENTS, with(deployment("web", 1), "metadata.finalizers", json!(["example.com/hold"])));
+    world.settle();
+    let after = |world: &World, later_ms| diagnose_object(&world.state, &web, world.now.as_millisecond() + later_ms);
+    let late_ms = 2 * pods::SLOW_MS;
+    assert_eq!(describe(&after(&world, late_ms)), "");
+
+    world.delete(&web);
+    world.settle();
+    assert_eq!(describe(&after(&world, 0)), "Notice StuckTerminating");
+    let found = after(&world, late_ms);
+    assert_eq!(describe(&found), "Warning StuckTerminating");
+    let problem = found.cause.expect("a cause").problem;
+    assert!(problem.remedy.contains("finalizers") && problem.remedy.contains("deployment/web"), "{problem:?}");
+}
+
+#[test]
 fn an_oom_kill_names_the_limit_that_applies() {
     let limit = json!({"limits": {"memory": "64Mi"}});
     let in_memory = json!([{"name": "tmp", "emptyDir": {"medium": "Memory"}}]);
@@ -204,9 +268,9 @@ fn a_quota_explains_every_kind_of_workload() {
     let entries = diagnose(&world.state, &Observations::default(), world.now.as_millisecond());
     assert_eq!(entries.iter().filter(|entry| entry.resource == "replicasets").count(), 1);
     for key in keys {
-        let severity = if key.resource == "jobs" { "Warning" } else { "Outage" };
+        let expected = if key.resource == "jobs" { "Warning QuotaExceeded" } else { "Outage QuotaExceeded" };
         let entry = entry(&world, &key, &RequestRates::new(), 0);
-        assert_eq!(describe(&entry), format!("{severity} QuotaExceeded"), "{key}");
+        assert_eq!(describe(&entry), expected, "{key}");
         let command = r#"`kubectl patch resourcequota/none -n default -p '{"spec":{"hard":{"pods":"LIMIT"}}}'`"#;
         assert!(entry.cause.unwrap().problem.remedy.ends_with(command), "{key}");
     }

@@ -96,3 +96,25 @@ pub fn notices<'a>(used: impl Iterator<Item = UsedAddress<'a>>, settings: &Clust
     }
     notices
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::harness::{ControllerTestHarness, named};
+
+    #[test]
+    fn an_address_that_its_setting_no_longer_allows_is_a_notice() {
+        let mut world = ControllerTestHarness::new();
+        world.settings.network.external_ips = "192.0.2.0/24".parse().expect("a range");
+        world.create(SERVICES, named("web", json!({"externalIPs": ["192.0.2.3"], "ports": [{"port": 80}]})));
+        assert_eq!(notices(in_use(&world.state), &world.settings.network), []);
+
+        world.settings.network.external_ips = "198.51.100.0/24".parse().expect("a range");
+        let notice = notices(in_use(&world.state), &world.settings.network).remove(0);
+        assert_eq!(notice.code, Code::AddressRetained);
+        assert!(notice.message.contains("192.0.2.3 of Service default/web"), "{notice:?}");
+        assert!(notice.remedy.contains("spec.externalIPs"), "{notice:?}");
+    }
+}

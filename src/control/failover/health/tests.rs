@@ -415,6 +415,21 @@ fn a_degraded_machine_isolates_its_pods_only_until_it_is_seen_to_work() {
 }
 
 #[test]
+fn a_degraded_machine_is_a_problem_with_the_remedy_for_its_fault() {
+    for (fault, remedy) in [(PathFault::Unreachable, "firewall"), (PathFault::LargePackets, "MTU")] {
+        let mut cluster = Cluster::new(3);
+        cluster.rest(15);
+        assert_eq!(cluster.codes(), []);
+
+        cluster.run(&between(&[3], &[1, 2], fault), 15);
+        assert_eq!(cluster.codes(), [Code::NodeDegraded]);
+        let problem = outage::problems(&cluster.world.state).remove(0);
+        assert_eq!(problem.subject.machine(), Some("node-3"));
+        assert!(problem.remedy.contains(remedy), "{problem:?}");
+    }
+}
+
+#[test]
 fn a_silent_machine_without_full_sized_packets_is_down_although_pings_pass() {
     for (size, witnesses, expected) in
         [(3, vec![1, 3], Health::Down), (2, vec![1], Health::Down), (3, vec![1], Health::Silent)]
