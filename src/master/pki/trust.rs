@@ -678,4 +678,25 @@ mod tests {
             assert!(matches!(identity, Some(rpc::AuthenticatedCertIdentity::Node { uid, .. }) if uid == "uid-1"));
         }
     }
+
+    #[test]
+    fn cas_are_reported_in_the_last_tenth_of_their_lifetime() {
+        let data_dir = tempfile::tempdir().expect("dir");
+        let config = Config::new(data_dir.path(), "c1", 1);
+        let dir = PkiDir::new(data_dir.path());
+        let created = rpc::pki::unix_now();
+        let lifetimes = config.lifetimes();
+        dir.write_authorities(&CertificateAuthorities::create("c1", &lifetimes, created).expect("CAs"))
+            .expect("written");
+        let trust = CertificateManager::load(dir, config, created).expect("loaded");
+        let lifetime = i64::try_from(lifetimes.issuer.as_secs()).expect("in range");
+        let at_percent = |percent: i64| trust.ca_problem(created + lifetime * percent / 100);
+        assert_eq!(at_percent(89), None);
+
+        for (percent, severity) in [(91, Severity::Warning), (101, Severity::Outage)] {
+            let problem = at_percent(percent).expect("a problem");
+            assert_eq!((problem.code, problem.severity), (Code::CaRotationDue, severity));
+            assert!(problem.remedy.contains("`hactl cluster certs rotate-issuers`"), "{problem:?}");
+        }
+    }
 }

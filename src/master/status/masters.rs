@@ -83,6 +83,19 @@ pub fn has_reachable_quorum(members: &[pb::MemberStatus]) -> bool {
     members.iter().filter(|member| member.voter && member.reachable).count() > voters / 2
 }
 
+/// Returns the problem of the master `own_name` if the master `other` has answered its query with the reason for a
+/// rejection. An error without a reason means that there was no response.
+pub fn rejection(
+    own_name: &str,
+    other: &str,
+    answer: &Result<pb::MemberStatusResponse, Option<String>>,
+) -> Option<Problem> {
+    let Err(Some(reason)) = answer else { return None };
+    let message = format!("master {other} rejects this master: {reason}");
+    let remedy = format!("Run `hactl cluster status` on {other} to see the state of the cluster");
+    Some(Problem::new(Code::MasterRejected, message, remedy).about(Subject::master(own_name)))
+}
+
 fn no_leader(members: &[pb::MemberStatus]) -> Problem {
     let voters = members.iter().filter(|member| member.voter).count();
     let responding = members.iter().filter(|member| member.voter && member.reachable).count();
@@ -160,17 +173,35 @@ mod tests {
     #[test]
     fn missing_masters_are_listed_with_their_effect_on_the_quorum() {
         for (survey, blocked_peer, expected) in [
-            (survey(1, 1, Some(1)), None, ""),
-            (survey(2, 2, Some(1)), None, "EvenMasterCount"),
-            (survey(5, 4, Some(1)), None, "MasterUnreachable"),
-            (survey(3, 2, Some(1)), None, "MasterUnreachable QuorumAtRisk"),
-            (survey(3, 2, Some(1)), Some(3), "MasterPortClosed QuorumAtRisk"),
-            (survey(3, 2, None), None, "NoLeader; MasterUnreachable"),
-            (survey(3, 1, None), None, "QuorumLost MasterUnreachable MasterUnreachable"),
+            (survey(1, 1, Some(1)), None, vec![]),
+            (survey(2, 2, Some(1)), None, vec![vec![Code::EvenMasterCount]]),
+            (survey(5, 4, Some(1)), None, vec![vec![Code::MasterUnreachable]]),
+            (survey(3, 2, Some(1)), None, vec![vec![Code::MasterUnreachable, Code::QuorumAtRisk]]),
+            (survey(3, 2, Some(1)), Some(3), vec![vec![Code::MasterPortClosed, Code::QuorumAtRisk]]),
+            (survey(3, 2, None), None, vec![vec![Code::NoLeader], vec![Code::MasterUnreachable]]),
+            (survey(3, 1, None), None, vec![vec![Code::QuorumLost, Code::MasterUnreachable, Code::MasterUnreachable]]),
         ] {
             let entries = group(survey.problems(Option::<u64>::as_slice(&blocked_peer)), survey.effects(None));
-            let codes = |entry: &Problem| Vec::from_iter(entry.flatten().map(|one| one.code.as_str())).join(" ");
-            assert_eq!(Vec::from_iter(entries.iter().map(codes)).join("; "), expected);
+            let codes = |entry: &Problem| Vec::from_iter(entry.flatten().map(|one| one.code));
+            assert_eq!(Vec::from_iter(entries.iter().map(codes)), expected);
+        }
+    }
+
+    #[test]
+    fn masters_differ_only_if_their_hashes_do_at_the_same_revision() {
+        for (revision, hash, differs) in [(7, "a", false), (8, "b", false), (7, "", false), (7, "b", true)] {
+            let mut survey = survey(3, 3, Some(1));
+            for (member, (revision, hash)) in survey.members.iter_mut().zip([(7, "a"), (7, "a"), (revision, hash)]) {
+                member.status =
+                    Some(pb::MemberStatusResponse { revision, state_hash: hash.into(), ..Default::default() });
+            }
+
+            let problem = survey.problems(&[]).pop();
+            assert_eq!(problem.is_some(), differs, "{hash:?} at {revision}");
+            if let Some(problem) = problem {
+                assert_eq!((problem.code, &problem.subject), (Code::StateMismatch, &Subject::cluster()));
+                assert!(problem.remedy.contains("Keep all data dirs"), "{problem:?}");
+            }
         }
     }
 
@@ -180,8 +211,13 @@ mod tests {
         let remedy = survey.problems(&[]).remove(0).remedy;
         assert!(remedy.contains("Start 1 more") && remedy.contains("hactl cluster recover"), "{remedy}");
 
-        let rejection = Problem::new(Code::MasterRejected, "Member 1 was removed", "Join again");
-        survey.isolation.push(rejection.clone());
-        assert_eq!(survey.problems(&[]), [rejection.with_severity(Severity::Outage)]);
+        assert_eq!(rejection("m1", "m2", &Ok(Default::default())), None);
+        assert_eq!(rejection("m1", "m2", &Err(None)), None);
+        let rejected = rejection("m1", "m2", &Err(Some("member 1 was removed".into()))).expect("a problem");
+        assert_eq!((rejected.code, &rejected.subject), (Code::MasterRejected, &Subject::master("m1")));
+        assert!(rejected.remedy.contains("`hactl cluster status` on m2"), "{rejected:?}");
+
+        survey.isolation.push(rejected.clone());
+        assert_eq!(survey.problems(&[]), [rejected.with_severity(Severity::Outage)]);
     }
 }

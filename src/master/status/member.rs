@@ -1,5 +1,6 @@
 //! Collects the status and the problems of this member.
 
+use std::path::Path;
 use std::time::Duration;
 
 use base::health::Conditions;
@@ -124,7 +125,15 @@ impl Reporter {
         problems.extend(self.config.address.borrow().problem.clone());
         problems.extend(self.sessions.duplicate_problems());
         problems.extend(self.webhooks.problems(&self.replica.local_state()));
-        problems.extend(disk_free_bytes.and_then(|free| self.low_space_problem(free)));
+        if let Some(free_bytes) = disk_free_bytes
+            && !self.consensus.is_disk_full()
+        {
+            problems.extend(low_space_problem(
+                free_bytes,
+                self.config.store_limits.disk_reserve,
+                &self.config.data_dir,
+            ));
+        }
         response.problems = self.encode(problems);
         response
     }
@@ -139,20 +148,6 @@ impl Reporter {
         let message =
             format!("lacks the encryption key {key} for Secrets, and cannot serve them until the leader has sent it");
         Some(Problem::new(Code::MasterNotServing, message, READ_LOG))
-    }
-
-    fn low_space_problem(&self, free_bytes: u64) -> Option<Problem> {
-        let reserve = self.config.store_limits.disk_reserve;
-        if free_bytes >= LOW_DISK_BYTES.max(reserve.saturating_mul(2)) || self.consensus.is_disk_full() {
-            return None;
-        }
-        let message = format!(
-            "has only {} MiB of disk free; below {} it rejects writes (setting disk-reserve)",
-            free_bytes >> 20,
-            reserve >> 20
-        );
-        let remedy = format!("Free space on the file system of {}, or make it larger", self.config.data_dir.display());
-        Some(Problem::new(Code::DiskSpaceLow, message, remedy))
     }
 
     /// Returns the failures of background work, which do not make this member unhealthy.
@@ -262,8 +257,22 @@ fn slow_disk_problem(status: &consensus::RaftStatus) -> Option<Problem> {
     Some(Problem::new(Code::DiskSlow, message, "Move its data dir to a dedicated or faster disk"))
 }
 
+/// Returns a problem if the free space of `data_dir` is close to the reserve, below which writes are rejected.
+fn low_space_problem(free_bytes: u64, reserve_bytes: u64, data_dir: &Path) -> Option<Problem> {
+    if free_bytes >= LOW_DISK_BYTES.max(reserve_bytes.saturating_mul(2)) {
+        return None;
+    }
+    let message = format!(
+        "has only {} MiB of disk free; below {} it rejects writes (setting disk-reserve)",
+        free_bytes >> 20,
+        reserve_bytes >> 20
+    );
+    let remedy = format!("Free space on the file system of {}, or make it larger", data_dir.display());
+    Some(Problem::new(Code::DiskSpaceLow, message, remedy))
+}
+
 /// Returns the free space on the file system that contains `path`, in bytes.
-fn free_disk_bytes(path: &std::path::Path) -> Option<u64> {
+fn free_disk_bytes(path: &Path) -> Option<u64> {
     let stat = nix::sys::statvfs::statvfs(path).ok()?;
     Some(stat.blocks_available() * stat.fragment_size())
 }
@@ -300,5 +309,19 @@ mod tests {
         let messages = Vec::from_iter(reported.flatten().map(|problem| problem.message.as_str()));
         assert_eq!(messages, ["master a cannot save", "master a is late"]);
         assert!(reported.flatten().all(|problem| problem.subject == Subject::master("a")));
+    }
+
+    #[test]
+    fn space_is_low_below_one_gibibyte_or_twice_the_reserve() {
+        for (free_mib, reserve_mib, is_low) in
+            [(1024, 256, false), (1023, 256, true), (4096, 2048, false), (4095, 2048, true)]
+        {
+            let found = low_space_problem(free_mib << 20, reserve_mib << 20, Path::new("/data"));
+            assert_eq!(found.is_some(), is_low, "{free_mib} MiB with a reserve of {reserve_mib}");
+            if let Some(problem) = found.map(|problem| attribute(problem, "a")) {
+                assert_eq!((problem.code, &problem.subject), (Code::DiskSpaceLow, &Subject::master("a")));
+                assert!(problem.remedy.contains("the file system of /data"), "{problem:?}");
+            }
+        }
     }
 }

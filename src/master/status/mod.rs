@@ -36,7 +36,7 @@ use consensus::RaftMemberHandle;
 use control::diagnosis::{Entry, FirstSeen, FullMessages, full_messages};
 use control::network::addresses;
 use parking_lot::Mutex;
-use problem::{Code, Problem, Severity, Subject};
+use problem::{Code, Problem, Severity};
 use replica::Replica;
 use rpc::pb;
 use rpc::pki::unix_now;
@@ -199,14 +199,7 @@ impl Reporter {
         let mut members = Vec::new();
         let mut rejection = None;
         for (member, answer) in answers {
-            if rejection.is_none()
-                && let Err(Some(reason)) = &answer
-            {
-                let message = format!("master {} rejects this master: {reason}", member.name);
-                let remedy = format!("Run `hactl cluster status` on {} to see the state of the cluster", member.name);
-                let problem = Problem::new(Code::MasterRejected, message, remedy);
-                rejection = Some(problem.about(Subject::master(&self.config.name)));
-            }
+            rejection = rejection.or_else(|| masters::rejection(&self.config.name, &member.name, &answer));
             let voter = known.iter().any(|known| known.member.id == member.id && known.voter);
             let status = answer.ok();
             members.push(pb::MemberStatus { voter, reachable: status.is_some(), status, member: Some(member), lag: 0 });
@@ -215,18 +208,16 @@ impl Reporter {
     }
 
     async fn leader_checks(&self) -> LeaderChecks {
-        let diagnosis = task::catch_panic("status", "applications", self.diagnosis.get());
         let (failed_write, diagnosis, problems) = tokio::join!(
             self.write_problem(),
-            tokio::time::timeout(DIAGNOSIS_TIMEOUT, diagnosis),
+            await_diagnosis(self.diagnosis.get()),
             self.redundancy.notices(self.replica.local_state())
         );
 
         let mut checks = LeaderChecks { failed_write, problems, ..Default::default() };
         match diagnosis {
-            Ok(Ok((entries, _))) => checks.applications = entries,
-            Ok(Err(error)) => checks.problems.push(check_failed("the applications", &error)),
-            Err(error) => checks.problems.push(check_failed("the applications", &error)),
+            Ok((entries, _)) => checks.applications = entries,
+            Err(problem) => checks.problems.push(*problem),
         }
         checks
     }
@@ -303,6 +294,19 @@ fn starting(entry: &Entry) -> Option<Problem> {
     (entry.is_workload() && is_waiting).then(|| Problem { code: Code::Starting, ..problem.clone() })
 }
 
+/// Waits for the diagnosis of the applications.
+///
+/// # Errors
+/// Returns the problem to report if it panics or takes longer than [`DIAGNOSIS_TIMEOUT`].
+async fn await_diagnosis<T>(diagnosis: impl Future<Output = T>) -> Result<T, Box<Problem>> {
+    let diagnosis = task::catch_panic("status", "applications", diagnosis);
+    match tokio::time::timeout(DIAGNOSIS_TIMEOUT, diagnosis).await {
+        Ok(Ok(result)) => Ok(result),
+        Ok(Err(error)) => Err(check_failed("the applications", &error).into()),
+        Err(error) => Err(check_failed("the applications", &error).into()),
+    }
+}
+
 fn check_failed(what: &str, error: &dyn Display) -> Problem {
     let message = format!("failed to check {what}: {error}");
     Problem::new(Code::StatusIncomplete, message, "Try again. If this lasts, see `journalctl -u hactl` on the masters")
@@ -310,6 +314,8 @@ fn check_failed(what: &str, error: &dyn Display) -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use problem::Subject;
+
     use super::*;
 
     #[test]
@@ -324,6 +330,19 @@ mod tests {
             let cause = Some(Problem::new(code, "message", "remedy").with_severity(Severity::Notice).into());
             let entry = Entry { resource: "deployments".into(), cause, ..Entry::default() };
             assert_eq!(starting(&entry).is_some(), expected, "{code}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_diagnosis_that_hangs_or_panics_makes_the_status_incomplete() {
+        assert_eq!(await_diagnosis(tokio::time::sleep(DIAGNOSIS_TIMEOUT / 2)).await, Ok(()));
+
+        let hung = await_diagnosis(std::future::pending::<()>()).await;
+        let panicked = await_diagnosis::<()>(async { panic!("an injected panic") }).await;
+        for result in [hung, panicked] {
+            let problem = result.expect_err("a problem");
+            assert_eq!((problem.code, &problem.subject), (Code::StatusIncomplete, &Subject::cluster()));
+            assert!(problem.message.starts_with("failed to check the applications"), "{problem:?}");
         }
     }
 }

@@ -98,4 +98,18 @@ mod tests {
         let found = disconnected(&members, &nodes).into_iter().map(|problem| (problem.code, problem.subject));
         assert_eq!(Vec::from_iter(found), [(Code::NodeDisconnected, Subject::node("b"))]);
     }
+
+    #[test]
+    fn a_certificate_is_reported_from_the_last_quarter_of_its_lifetime() {
+        const DAY: i64 = 24 * 3600;
+        let certificate = Some(pb::CertificateInfo { not_before: 0, not_after: 100 * DAY, ..Default::default() });
+        let node = pb::NodeSummary { name: "a".into(), certificate, ..Default::default() };
+        assert_eq!(certificate_problem(&node, 74 * DAY), None);
+
+        for (day, remedy) in [(76, "`journalctl -u hactl` on a"), (100, "certificate-grace-period")] {
+            let problem = certificate_problem(&node, day * DAY).expect(remedy);
+            assert_eq!((problem.code, &problem.subject), (Code::CertificateNotRenewed, &Subject::node("a")));
+            assert!(problem.remedy.contains(remedy), "{problem:?}");
+        }
+    }
 }

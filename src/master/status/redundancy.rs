@@ -63,3 +63,23 @@ fn describe(all: &[Concentration]) -> Vec<Problem> {
     }
     notices
 }
+
+#[cfg(test)]
+mod tests {
+    use state::resource::DEPLOYMENTS;
+
+    use super::*;
+
+    #[test]
+    fn a_rebalance_is_advised_only_for_a_workload_that_it_would_spread() {
+        assert_eq!(describe(&[]), []);
+
+        for (can_rebalance, remedy) in [(true, "`hactl cluster rebalance`"), (false, "delete a pod")] {
+            let found = Concentration { workload: DEPLOYMENTS.key("shop", "web"), node: "a".into(), can_rebalance };
+            let [notice] = <[Problem; 1]>::try_from(describe(&[found])).expect("one notice");
+            assert_eq!(notice.code, Code::ReplicasNotSpread);
+            assert!(notice.message.contains("deployments/shop/web on a"), "{notice:?}");
+            assert!(notice.remedy.contains(remedy), "{notice:?}");
+        }
+    }
+}

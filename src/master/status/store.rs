@@ -146,7 +146,12 @@ mod tests {
             let store_quota = quota_mib.map(|mib| mib * MIB);
             let history_bytes = history_mib.map(|mib| mib * MIB);
             let settings = ::settings::Settings { store_quota, history_bytes, ..Default::default() };
-            assert_eq!(memory_problem(&state, &settings).is_some(), warns, "{quota_mib:?} and {history_mib:?}");
+            let problem = problems(&state, &settings).pop();
+            assert_eq!(problem.is_some(), warns, "{quota_mib:?} and {history_mib:?}");
+            if let Some(problem) = problem {
+                assert_eq!(problem.code, Code::StoreExceedsMemory);
+                assert!(problem.message.starts_with("master m3 "), "{problem:?}");
+            }
         }
     }
 }

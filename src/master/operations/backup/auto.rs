@@ -536,7 +536,8 @@ mod tests {
             assert!(health.current().is_empty(), "age {age}");
 
             tokio::time::sleep(2 * MIN_STALL_LIMIT).await;
-            assert_eq!(health.current().get(Check::SnapshotAge).is_some(), is_overdue, "age {age}");
+            let code = health.current().get(Check::SnapshotAge).map(|problem| problem.code);
+            assert_eq!(code, is_overdue.then_some(Code::SnapshotsFailing), "age {age}");
         }
     }
 

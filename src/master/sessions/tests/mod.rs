@@ -3,6 +3,7 @@
 
 mod assignments;
 mod audit;
+mod duplicates;
 mod heartbeats;
 mod node_writes;
 mod old_store;

@@ -413,6 +413,29 @@ async fn a_restored_snapshot_does_not_continue_its_upgrade() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_operation_is_a_notice_while_it_runs() {
+    let notices = |simulation: &UpgradeSimulation| {
+        let mut status = pb::ClusterStatusResponse::default();
+        report::add_to_cluster_status(&mut status, &simulation.state());
+        assert!(status.problems.is_empty(), "{status:?}");
+        Vec::from_iter(rpc::problem::decode(&status.notices).iter().map(|notice| notice.code))
+    };
+
+    for (is_upgrade, code) in [(true, problem::Code::UpgradeRunning), (false, problem::Code::RestartRunning)] {
+        let mut simulation = UpgradeSimulation::new(1).await;
+        if is_upgrade {
+            simulation.start().await;
+        } else {
+            simulation.reboot().await;
+        }
+        assert_eq!(notices(&simulation), [code]);
+
+        assert_eq!(simulation.finish().await, UpgradePhase::Succeeded);
+        assert_eq!(notices(&simulation), []);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn each_machine_reboots_once_whoever_leads() {
     for (masters, unstable) in [(1, false), (3, false), (3, true)] {
         let mut simulation = UpgradeSimulation::new(masters).await;
