@@ -271,14 +271,7 @@ impl CgroupManager {
                 Ok(None) => std::future::pending().await,
                 Err(error) => Err(error.into()),
             };
-            match &result {
-                Ok(()) => problems.clear(NodeCheck::Cgroups),
-                // The pod manager reports that.
-                Err(CgroupError::Runtime(runtime::Error::Unavailable(_))) => {}
-                Err(error) if has_failed => problems.raise(NodeCheck::Cgroups, notice(error)),
-                // The kernel rejects some changes for a moment after a container has exited.
-                Err(error) => tracing::warn!(%error, "failed to update the pods' cgroups; retrying"),
-            }
+            report(&result, has_failed, &problems);
             has_failed = result.is_err();
 
             tokio::select! {
@@ -351,6 +344,18 @@ impl CgroupManager {
             base::fs::replace_private(&path, name).map_err(|cause| CgroupError::File { path, cause })
         };
         blocking::call(write).await?
+    }
+}
+
+/// Raises or clears the problem after a reconciliation. `has_failed` is whether the previous one failed.
+fn report(result: &Result<(), CgroupError>, has_failed: bool, problems: &NodeProblemRegistry) {
+    match result {
+        Ok(()) => problems.clear(NodeCheck::Cgroups),
+        // The pod manager reports that.
+        Err(CgroupError::Runtime(runtime::Error::Unavailable(_))) => {}
+        Err(error) if has_failed => problems.raise(NodeCheck::Cgroups, notice(error)),
+        // The kernel rejects some changes for a moment after a container has exited.
+        Err(error) => tracing::warn!(%error, "failed to update the pods' cgroups; retrying"),
     }
 }
 

@@ -66,6 +66,22 @@ fn limits_are_the_same_with_each_driver_and_version() {
     assert_eq!(properties(none, false), format!("CPUWeight t 1 CPUQuotaPerSecUSec t {0} TasksMax t {0}", u64::MAX));
 }
 
+#[test]
+fn only_a_repeated_failure_of_the_cgroups_is_a_problem() {
+    let denied = || Err(CgroupError::File { path: "cpu.max".into(), cause: io::ErrorKind::PermissionDenied.into() });
+    let no_runtime = Err(CgroupError::Runtime(runtime::Error::Unavailable("no socket".into())));
+    let problems = NodeProblemRegistry::default();
+    for (result, has_failed, expected) in [
+        (denied(), false, None),
+        (no_runtime, true, None),
+        (denied(), true, Some(Code::PodCgroupsUnavailable)),
+        (Ok(()), true, None),
+    ] {
+        report(&result, has_failed, &problems);
+        assert_eq!(problems.current().get(NodeCheck::Cgroups).map(|problem| problem.code), expected, "{result:?}");
+    }
+}
+
 /// A node on this machine's Docker.
 struct Node {
     config: Config,

@@ -281,6 +281,22 @@ mod tests {
     }
 
     #[test]
+    fn the_code_and_the_command_depend_on_the_resource() {
+        for (resource, code, command) in [
+            (MEMORY, Code::MemoryPressure, "`ps aux --sort=-rss`"),
+            (PIDS, Code::PIDPressure, "`ps -eLf`"),
+            (INODES, Code::DiskPressure, "`du -x --inodes`"),
+            (STORAGE, Code::DiskPressure, "`du -xh`"),
+        ] {
+            let [mut sample, _] = samples([600; 2], &[]);
+            sample.shortage.resource = resource;
+            let problem = sample.problem(Err(Refusal::NoGain));
+            assert_eq!(problem.code, code);
+            assert!(problem.remedy.contains(command), "{problem:?}");
+        }
+    }
+
+    #[test]
     fn a_pod_that_only_makes_room_is_not_blamed() {
         for (available, consumers, expected) in [
             ([600; 2], vec![("web", [900; 2]), ("hog", [6000; 2])], true),

@@ -516,7 +516,10 @@ mod tests {
         let message = manager.set_up(&pod).await.expect_err("missing").to_string();
         assert!(message.contains(&format!("kubectl annotate pv data {VOLUME_CREATED}-")), "{message}");
         assert!(manager.publish(&pod).await.is_err());
-        assert!(!data.exists() && !problems.current().is_empty());
+        assert!(!data.exists());
+        let problem = problems.current().get(rpc::node_problems::NodeCheck::Volume).cloned().expect("a problem");
+        assert_eq!(problem.code, problem::Code::VolumeDataMissing);
+        assert!(problem.remedy.contains(&format!("`kubectl annotate pv data {VOLUME_CREATED}-`")), "{problem:?}");
 
         annotate(json!({SELECTED_NODE: "n"}));
         manager.publish(&pod).await.expect("published");

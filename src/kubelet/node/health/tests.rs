@@ -234,10 +234,13 @@ async fn a_slow_test_container_is_reported_before_it_makes_the_node_not_ready() 
     node.runtime.delay_test_containers(Duration::from_secs(40));
     node.monitor.starts.record(false);
 
-    for (seconds, is_reported, is_sick) in [(25, true, false), (10, true, true), (10, false, false)] {
+    for (seconds, code, is_sick) in
+        [(25, Some(Code::RuntimeSlow), false), (10, Some(Code::RuntimeStalled), true), (10, None, false)]
+    {
         sleep(Duration::from_secs(seconds)).await;
         let problems = node.monitor.problems.current();
-        assert_eq!((!problems.is_empty(), is_machine_sick(&problems)), (is_reported, is_sick), "{problems:?}");
+        assert_eq!(problems.get(NodeCheck::Runtime).map(|problem| problem.code), code);
+        assert_eq!((problems.is_empty(), is_machine_sick(&problems)), (code.is_none(), is_sick), "{problems:?}");
     }
 }
 

@@ -148,8 +148,21 @@ mod tests {
         let reason =
             |option: &str| unsupported(&info(json!({"SecurityOptions": ["name=seccomp,profile=builtin", option]})));
         assert_eq!(reason("name=cgroupns"), None);
-        assert!(reason("name=rootless").is_some_and(|problem| problem.message.contains("rootless")));
-        assert!(reason("name=userns").is_some_and(|problem| problem.remedy.contains("userns-remap")));
+        for (option, remedy) in [("name=rootless", "runs as root"), ("name=userns", "userns-remap")] {
+            let problem = reason(option).expect(option);
+            assert_eq!(problem.code, Code::RuntimeUnsupported);
+            assert!(problem.remedy.contains(remedy), "{problem:?}");
+        }
+    }
+
+    #[test]
+    fn an_engine_without_live_restore_is_a_notice() {
+        assert_eq!(restart_notice(&info(json!({"LiveRestoreEnabled": true}))), None);
+        for fields in [json!({"LiveRestoreEnabled": false}), json!({})] {
+            let notice = restart_notice(&info(fields)).expect("a notice");
+            assert_eq!(notice.code, Code::LiveRestoreOff);
+            assert!(notice.remedy.contains(r#""live-restore": true"#), "{notice:?}");
+        }
     }
 
     #[test]

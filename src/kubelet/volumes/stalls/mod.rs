@@ -183,14 +183,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_volume_has_one_problem_until_it_recovers() {
         let problems = NodeProblemRegistry::default();
-        let raised = || Vec::from_iter(problems.current().iter().map(|(_, problem)| problem.since));
+        let raised = || Vec::from_iter(problems.current().iter().map(|(_, problem)| (problem.code, problem.since)));
         let shared = |since: i64| vec![(volume("a", "data"), since), (volume("b", "data"), since)];
         let mut stalls = Stalls::default();
         assert_eq!(stalls.update(shared(1), &problems).len(), 2);
         assert_eq!(stalls.update(shared(2), &problems).len(), 0);
         tokio::time::advance(EVENT_INTERVAL).await;
         assert_eq!(stalls.update(shared(3), &problems).len(), 2);
-        assert_eq!(raised(), [Some(1)]);
+        assert_eq!(raised(), [(Code::VolumeStalled, Some(1))]);
 
         let many = (0..100_i64).map(|number| (volume("a", &number.to_string()), number));
         assert_eq!(stalls.update(many.collect(), &problems).len(), 100);
