@@ -355,7 +355,9 @@ mod tests {
             let node = node(dir.path(), own);
             receive(&node, wrong);
             let problems = node.node_problems.current();
-            assert!(problems.get(NodeCheck::Settings).expect(expected).message.contains(expected));
+            let problem = problems.get(NodeCheck::Settings).expect(expected);
+            assert_eq!(problem.code, Code::SettingIgnored);
+            assert!(problem.message.contains(expected), "{problem:?}");
             assert_eq!(node.policy.borrow().pressure.memory_bytes, 100 << 20);
 
             receive(&node, right);

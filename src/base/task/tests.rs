@@ -38,6 +38,7 @@ async fn any_end_of_an_essential_task_fails_the_group() {
 
         assert_eq!(tasks.failed().await.to_string(), format!("the task port {end}"));
         assert_eq!(message(&health), Some(format!("the task port {end}")));
+        assert_eq!(health.current().get(()).map(|problem| problem.code), Some(problem::Code::TaskFailed));
     }
 }
 
