@@ -45,3 +45,20 @@ pub fn publish_secondary_error(link: &ProxyLink, error: Option<Error>) {
         !is_same
     });
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_ipv6_setup_is_a_problem_until_it_succeeds() {
+        let link = ProxyLink::default();
+        publish_secondary_error(&link, Some(Error::Ipv6Disabled));
+        let problem = link.problems.current().get(NodeCheck::PodNetwork).cloned().expect("a problem");
+        assert_eq!(problem.code, Code::IPv6Unavailable);
+        assert!(problem.message.contains("disable_ipv6"), "{problem:?}");
+
+        publish_secondary_error(&link, None);
+        assert!(link.problems.current().is_empty());
+    }
+}

@@ -230,7 +230,8 @@ mod tests {
             let pods = range("10.244.0.0/16");
             let services = range("10.96.0.0/16");
             let config = NodeNetworkConfig { mode, pods, services, ..crate::bench::test_network_config() };
-            assert_eq!(overlap(&config, [("eth1", range(network))].into_iter()).is_some(), expected, "{network}");
+            let code = overlap(&config, [("eth1", range(network))].into_iter()).map(|problem| problem.code);
+            assert_eq!(code, expected.then_some(Code::NetworkOverlap), "{network}");
         }
     }
 

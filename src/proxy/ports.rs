@@ -582,6 +582,57 @@ mod tests {
         }
     }
 
+    /// Returns a socket that reserves a port, and that port. It is free for the tracker until the socket listens.
+    fn reserve_port(name: &str) -> (Socket, pb::Port) {
+        let socket = sockets::bound(SocketAddr::new(loopback(IpFamily::V4), 0), Type::STREAM, false).expect("bound");
+        socket.set_reuse_address(true).expect("shared");
+        let number = socket.local_addr().expect("an address").as_socket().expect("an IP address").port();
+        (socket, pb::Port { name: name.into(), port: number.into(), ..Default::default() })
+    }
+
+    /// Returns the problem of `check` after a new tracker has probed the ports of `view`.
+    fn port_problem(view: &NetworkState, check: NodeCheck) -> Option<Problem> {
+        let link = Arc::new(ProxyLink::default());
+        let (problems, _) = ProxyProblemReporter::new();
+        PortTracker::new(link.clone(), watch::Sender::default(), problems, "here".into(), IpFamily::V4).reconcile(view);
+        link.problems.current().get(check).cloned()
+    }
+
+    #[test]
+    fn a_program_on_a_port_of_the_ingress_proxy_is_a_problem() {
+        let [(http, http_port), (https, https_port)] = ["http", "https"].map(reserve_port);
+        let ports = vec![http_port.clone(), https_port.clone()];
+        let ingress = pb::Service { ports, builtin: Builtin::Ingress.into(), ..service("10.96.0.5") };
+        let mut view = NetworkState::default();
+        view.set(&format!("service/{INGRESS_SERVICE}"), Some(Item::Service(ingress)));
+        view.set("ingress/a/web", Some(Item::Ingress(Default::default())));
+        assert_eq!(port_problem(&view, NodeCheck::IngressPort), None);
+
+        for (program, port, code) in
+            [(&https, https_port, Code::HTTPSPortInUse), (&http, http_port, Code::HTTPPortInUse)]
+        {
+            program.listen(1).expect("listens");
+            let problem = port_problem(&view, NodeCheck::IngressPort).expect("a problem");
+            assert_eq!(problem.code, code);
+            assert!(problem.message.contains(&port.port.to_string()), "{problem:?}");
+        }
+    }
+
+    #[test]
+    fn a_program_on_a_published_port_is_a_problem() {
+        let (program, port) = reserve_port("ssh");
+        let number = port.port;
+        let ports = vec![pb::Port { is_published: true, ..port }];
+        let mut view = NetworkState::default();
+        view.set("service/a/git", Some(Item::Service(pb::Service { ports, ..service("10.96.0.5") })));
+        assert_eq!(port_problem(&view, NodeCheck::ServicePort), None);
+
+        program.listen(1).expect("listens");
+        let problem = port_problem(&view, NodeCheck::ServicePort).expect("a problem");
+        assert_eq!(problem.code, Code::ServicePortInUse);
+        assert!(problem.message.ends_with(&format!(" {number}/TCP")), "{problem:?}");
+    }
+
     #[test]
     fn a_restart_yields_a_node_port_only_to_a_program_that_bound_it_first() {
         let mut web = service("10.96.0.5");

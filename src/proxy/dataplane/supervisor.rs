@@ -344,8 +344,8 @@ impl DataplaneSupervisor {
 }
 
 /// Reports the state of the edge process. A new binary is not confirmed until its edge serves.
-fn publish_edge(channels: &Channels, report: &DataplaneActivityReport) {
-    let ProxyLink { dataplane, problems, .. } = &*channels.link;
+fn publish_edge(link: &ProxyLink, report: &DataplaneActivityReport) {
+    let ProxyLink { dataplane, problems, .. } = link;
     let is_pending = !report.edge_is_ready;
     dataplane.send_if_modified(|health| std::mem::replace(&mut health.is_pending, is_pending) != is_pending);
 
@@ -508,7 +508,7 @@ impl DataplaneConnection {
     async fn exchange(&mut self, channels: &Channels, update: &SupervisorMessage) -> io::Result<()> {
         protocol::send(&mut self.stream, update).await?;
         let report: DataplaneActivityReport = protocol::receive(&mut self.stream).await?;
-        publish_edge(channels, &report);
+        publish_edge(&channels.link, &report);
         publish_observations(channels, report.observations);
         if let Some(suspects) = report.suspects {
             publish_suspects(channels, suspects.into());
@@ -559,5 +559,26 @@ async fn reap(mut child: Child) {
     match child.wait().await {
         Ok(status) => tracing::info!(pid, %status, "the dataplane exited"),
         Err(error) => tracing::warn!(pid, %error, "failed to wait for the dataplane"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failing_edge_is_a_problem_and_a_starting_one_is_not() {
+        let link = ProxyLink::default();
+        let problem_after = |edge_failure: Option<&str>| {
+            let report =
+                DataplaneActivityReport { edge_failure: edge_failure.map(str::to_owned), ..Default::default() };
+            publish_edge(&link, &report);
+            link.problems.current().get(NodeCheck::Ingress).cloned()
+        };
+
+        let problem = problem_after(Some("it was killed")).expect("a problem");
+        assert_eq!(problem.code, Code::EdgeFailing);
+        assert!(problem.message.ends_with("it was killed"), "{problem:?}");
+        assert_eq!(problem_after(None), None);
     }
 }

@@ -55,6 +55,20 @@ fn exception_missing(error: &Error) -> Problem {
     )
 }
 
+/// Raises or clears the problem after a pass, and returns the new number of consecutive `failures`.
+fn report(result: Result<(), Error>, failures: u32, problems: &NodeProblemRegistry) -> u32 {
+    let Err(error) = result else {
+        problems.clear(NodeCheck::Firewall);
+        return 0;
+    };
+    let failures = failures.saturating_add(1);
+    tracing::debug!(%error, failures, "failed to add exceptions to the host firewall");
+    if failures >= FAILURE_THRESHOLD {
+        problems.raise(NodeCheck::Firewall, exception_missing(&error));
+    }
+    failures
+}
+
 /// Keeps the exceptions for one family in place, and raises a problem while it cannot. Never returns.
 ///
 /// `changed` must be notified when another program changes nftables.
@@ -63,19 +77,7 @@ pub(crate) async fn run(network: &NodeNetworkConfig, changed: &Notify, problems:
     let problems = problems.about(network.family().name());
     let mut failures = 0_u32;
     loop {
-        match reconcile(network, &mut firewalld).await {
-            Ok(()) => {
-                failures = 0;
-                problems.clear(NodeCheck::Firewall);
-            }
-            Err(error) => {
-                failures = failures.saturating_add(1);
-                tracing::debug!(%error, failures, "failed to add exceptions to the host firewall");
-                if failures >= FAILURE_THRESHOLD {
-                    problems.raise(NodeCheck::Firewall, exception_missing(&error));
-                }
-            }
-        }
+        failures = report(reconcile(network, &mut firewalld).await, failures, &problems);
         tokio::time::sleep(MIN_INTERVAL).await;
         let must_poll = failures > 0 || !ruleset::legacy_tables(network.family()).await.is_empty();
         tokio::select! {

@@ -294,3 +294,22 @@ fn ipv6_exceptions_follow_the_block_list_of_ufw() {
     let edits = plan::add_exceptions(&table, "hactl", BRIDGE, crate::bench::test_network(IpFamily::V6).subnet);
     assert_eq!(edits.iter().filter(|edit| matches!(edit, FirewallEdit::Insert { before: None, .. })).count(), 2);
 }
+
+#[test]
+fn only_consecutive_failures_to_add_the_exception_are_a_problem() {
+    let problems = NodeProblemRegistry::default();
+    let mut failures = 0;
+    let failed = || Err(Error::FirewalldPolicyMissing { name: "hactl".into() });
+    for result in [failed(), failed(), Ok(()), failed(), failed()] {
+        failures = report(result, failures, &problems);
+        assert!(problems.current().is_empty());
+    }
+
+    failures = report(failed(), failures, &problems);
+    let problem = problems.current().get(NodeCheck::Firewall).cloned().expect("a problem");
+    assert_eq!(problem.code, Code::FirewallExceptionMissing);
+    assert!(problem.remedy.contains("`ct mark & "), "{problem:?}");
+
+    report(Ok(()), failures, &problems);
+    assert!(problems.current().is_empty());
+}

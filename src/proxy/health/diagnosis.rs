@@ -222,7 +222,7 @@ fn describe(
             );
             let remedy = format!(
                 "Give every interface and switch between the machines an MTU of at least {link_mtu}, or lower the MTU \
-                 of all nodes' interfaces to that of the path (see docs/guides/networking.md)"
+                 of all nodes' interfaces to that of the path (see docs/reference/networking.md)"
             );
             Problem::new(Code::MTUBlackHole, message, remedy)
         }
@@ -303,6 +303,7 @@ mod tests {
             (TUNNEL, Code::TunnelBlocked, "8472 for incoming packets on nodes a, b."),
             (Finding { direction: Direction::Both, ..TUNNEL }, Code::TunnelBlocked, "ufw allow 8472/udp"),
             (Finding { route: RouteKind::Direct, ..TUNNEL }, Code::RouteBlocked, "open UDP port 8472"),
+            (Finding { route: RouteKind::Missing, ..TUNNEL }, Code::RouteMissing, "reason=PodNetworkIncomplete"),
             (Finding { kind: Kind::LargePackets, ..TUNNEL }, Code::MTUBlackHole, "an MTU of at least 1500"),
             (Finding { kind: Kind::Loss, ..TUNNEL }, Code::PacketLoss, "on the way to nodes a, b"),
         ] {
@@ -311,7 +312,10 @@ mod tests {
             assert!(found.to_string().contains(text) && found.message.contains("nodes a, b"), "{found:?}");
             assert_eq!(found.remedy.contains("ufw allow 8472/udp"), finding.direction == Direction::Both, "{found:?}");
         }
-        assert!(describe_forwarding(&config, Some(&HostFirewall::Ufw)).remedy.contains("ufw route"));
+
+        let forwarding = describe_forwarding(&config, Some(&HostFirewall::Ufw));
+        assert_eq!(forwarding.code, Code::ForwardingBlocked);
+        assert!(forwarding.remedy.contains("ufw route"), "{forwarding:?}");
     }
 
     #[test]

@@ -220,6 +220,30 @@ async fn busiest_client() -> Option<IpAddr> {
     found.inspect_err(|error| tracing::warn!(%error, "failed to read the conntrack table")).ok()?
 }
 
+/// Returns what `count` entries mean for a conntrack table, or `None` if its problem stays as it is. A `limit` of 0
+/// means that there is none.
+fn conntrack_transition(count: u64, limit: u64) -> Option<HealthCheckTransition> {
+    match count.saturating_mul(100).checked_div(limit)? {
+        CONNTRACK_FULL_PERCENT.. => Some(HealthCheckTransition::Failed),
+        ..CONNTRACK_RECOVERED_PERCENT => Some(HealthCheckTransition::Recovered),
+        _ => None,
+    }
+}
+
+/// Describes a full conntrack table of `limit` entries, and the `client` that fills it.
+fn conntrack_problem(limit: u64, client: Option<IpAddr>) -> Problem {
+    let mut message = "the kernel's connection tracking table is full, so new connections are dropped".to_owned();
+    let mut remedy = format!(
+        "Raise its limit of {limit} with `sysctl -w net.netfilter.nf_conntrack_max={}`",
+        limit.saturating_mul(2)
+    );
+    if let Some(client) = client {
+        message = format!("{message}; {CLIENT_PREFIX}{client}");
+        remedy.push_str(", or repair that client");
+    }
+    Problem::new(Code::ConntrackFull, message, remedy)
+}
+
 /// Reports a full conntrack table, with which the kernel drops new connections. Never returns.
 pub async fn check_conntrack(channels: &Channels) {
     // Reading these counters does not block.
@@ -234,34 +258,60 @@ pub async fn check_conntrack(channels: &Channels) {
     let mut client = None;
     let mut next_search = Instant::now();
     loop {
-        // A limit of 0 means that there is none.
-        if let (Some(count), Some(limit @ 1..)) = (read("count"), read("max")) {
-            match count.saturating_mul(100) / limit {
-                CONNTRACK_FULL_PERCENT.. => {
+        if let (Some(count), Some(limit)) = (read("count"), read("max")) {
+            match conntrack_transition(count, limit) {
+                Some(HealthCheckTransition::Failed) => {
                     count_failure("conntrack");
-                    let message = "the kernel's connection tracking table is full, so new connections are dropped";
-                    let remedy = format!(
-                        "Raise its limit of {limit} with `sysctl -w net.netfilter.nf_conntrack_max={}`",
-                        limit.saturating_mul(2)
-                    );
                     if Instant::now() >= next_search {
                         client = busiest_client().await;
                         next_search = Instant::now() + CLIENT_SEARCH_INTERVAL;
                     }
-                    let problem = match client {
-                        Some(client) => Problem::new(
-                            Code::ConntrackFull,
-                            format!("{message}; {CLIENT_PREFIX}{client}"),
-                            format!("{remedy}, or repair that client"),
-                        ),
-                        None => Problem::new(Code::ConntrackFull, message, remedy),
-                    };
-                    channels.link.problems.raise(NodeCheck::Conntrack, problem);
+                    channels.link.problems.raise(NodeCheck::Conntrack, conntrack_problem(limit, client));
                 }
-                ..CONNTRACK_RECOVERED_PERCENT => channels.link.problems.clear(NodeCheck::Conntrack),
-                _ => {}
+                Some(HealthCheckTransition::Recovered) => channels.link.problems.clear(NodeCheck::Conntrack),
+                None => {}
             }
         }
         tokio::time::sleep(HEALTHY_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bench::test_network_config;
+
+    #[test]
+    fn each_failed_check_has_its_own_code_and_remedy() {
+        for (check, code, remedy) in [
+            (CheckKind::Dns, Code::DNSUnreachable, "`ufw prepend allow from 10.240.0.0/12`"),
+            (CheckKind::Api, Code::APIUnreachable, "`ufw prepend allow from 10.240.0.0/12`"),
+            (CheckKind::Service, Code::ServiceUnreachable, "`ufw route prepend allow from 10.240.0.0/12`"),
+            (CheckKind::UpstreamDns, Code::UpstreamDNSFailing, "dns-forward"),
+        ] {
+            let problem = check.describe(&test_network_config(), Some(&HostFirewall::Ufw));
+            assert_eq!(problem.code, code);
+            assert!(problem.remedy.contains(remedy), "{problem:?}");
+        }
+    }
+
+    #[test]
+    fn a_conntrack_table_is_full_from_95_percent_until_it_is_below_80() {
+        for (count, limit, expected) in [
+            (949, 1000, None),
+            (950, 1000, Some(HealthCheckTransition::Failed)),
+            (800, 1000, None),
+            (799, 1000, Some(HealthCheckTransition::Recovered)),
+            (950, 0, None),
+        ] {
+            assert_eq!(conntrack_transition(count, limit), expected, "{count} of {limit}");
+        }
+
+        for client in [None, Some(IpAddr::from([10, 244, 0, 7]))] {
+            let problem = conntrack_problem(1000, client);
+            assert_eq!(problem.code, Code::ConntrackFull);
+            assert!(problem.remedy.contains("nf_conntrack_max=2000`"), "{problem:?}");
+            assert_eq!(problem.message.ends_with(&format!("{CLIENT_PREFIX}10.244.0.7")), client.is_some());
+        }
     }
 }

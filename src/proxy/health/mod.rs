@@ -270,4 +270,46 @@ mod tests {
         drop(secondary);
         assert_eq!(*link.probe_report.borrow(), Some(report(4)));
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_missing_bridge_is_a_problem_only_on_a_ready_node_with_pods() {
+        const STEP: Duration = Duration::from_millis(100);
+        for (ready, has_pods, expected) in
+            [(true, true, Some(Code::NetworkProbeUnavailable)), (true, false, None), (false, true, None)]
+        {
+            let mut view = NetworkState::default();
+            view.set("node/here", Some(pb::feed_item::Item::Node(pb::NodeNetwork { ready, ..Default::default() })));
+            let link = Arc::new(ProxyLink::default());
+            if has_pods {
+                let pod = rpc::link::LocalPod {
+                    namespace: "a".into(),
+                    labels: Default::default(),
+                    address: [10, 244, 0, 2].into(),
+                    secondary_address: None,
+                    host_ports: Vec::new(),
+                };
+                link.pods.send_replace([("uid".to_owned(), Arc::new(pod))].into());
+            }
+            let channels = Channels {
+                link: link.clone(),
+                view: watch::channel(view).1,
+                observations: watch::Sender::default().subscribe(),
+                dns: Arc::default(),
+            };
+
+            // In one step, the paused clock would jump to the end while the first request to the kernel is in flight.
+            let wait = async {
+                let end = Instant::now() + 3 * FAILURE_THRESHOLD * FAILING_INTERVAL;
+                while Instant::now() < end {
+                    tokio::time::sleep(STEP).await;
+                }
+            };
+            tokio::select! {
+                () = keep_probing(channels, crate::bench::test_network_config()) => {}
+                () = wait => {}
+            }
+            let code = link.problems.current().get(NodeCheck::Probe).map(|problem| problem.code);
+            assert_eq!(code, expected, "ready: {ready}, with pods: {has_pods}");
+        }
+    }
 }

@@ -611,4 +611,24 @@ mod tests {
         drop(thread.lock().await);
         assert_eq!(run_cleanup(thread, CLEANUP_TIMEOUT, |_| Ok(1)).await.unwrap(), 1);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_sync_is_delayed_before_its_loop_is_stalled() {
+        let channels = Channels::standalone(watch::Sender::default().subscribe(), ProxyProblemReporter::new().0);
+        let problems = channels.link.problems.clone();
+        let syncer =
+            NftablesSyncer::new(channels, &test_network_config(), DataplanePorts::default(), NftRunner::default());
+        tokio::spawn(problems.clone().run_watcher());
+        let syncs = syncer.watch_syncs();
+        let _pending = syncs.begin();
+
+        for (wait, expected) in [
+            (DELAY_LIMIT / 2, vec![]),
+            (DELAY_LIMIT, vec![Code::RulesDelayed]),
+            (STALL_LIMIT, vec![Code::LoopStalled, Code::RulesDelayed]),
+        ] {
+            tokio::time::sleep(wait).await;
+            assert_eq!(Vec::from_iter(problems.current().iter().map(|(_, problem)| problem.code)), expected);
+        }
+    }
 }
