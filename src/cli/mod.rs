@@ -16,6 +16,8 @@ mod image;
 pub mod local;
 pub mod local_dir;
 pub mod output;
+#[cfg(test)]
+mod page;
 mod recovery_key;
 mod run;
 mod settings;
