@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use http::header::{CONNECTION, CONTENT_TYPE, EXPECT, SET_COOKIE};
 use http::request::Parts;
-use http::{HeaderValue, Request, Response, StatusCode, Version};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
@@ -113,6 +113,7 @@ impl Handler {
         exchange: Arc<Exchange>,
     ) -> Response<ResponseBody> {
         let is_http1 = request.version() < Version::HTTP_2;
+        let is_head = request.method() == Method::HEAD;
         let mut is_gateway = self.frontend.is_some();
         let is_grpc = headers::is_grpc(request.headers());
         let cancellation = DropGuard::new((), |()| self.activity.count_cancellation());
@@ -133,6 +134,10 @@ impl Handler {
         DropGuard::dismiss(cancellation);
 
         let mut response = outcome.unwrap_or_else(|reply| local_response(reply, is_grpc && is_gateway, &exchange));
+        // hyper drops the body only in HTTP/1. A client of HTTP/2 would reject the response.
+        if is_head && matches!(response.body(), ResponseBody::Local(_)) {
+            *response.body_mut() = ResponseBody::Empty;
+        }
         exchange.record().set_status(response.status().as_u16());
         extra.apply(response.headers_mut());
 

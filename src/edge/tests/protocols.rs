@@ -115,6 +115,16 @@ async fn a_request_in_a_body_stays_a_body() {
 }
 
 #[tokio::test]
+async fn a_local_response_to_head_has_no_body() {
+    let edge = Fixture::with_pods(&["a"]);
+    let head = Request::head("http://unknown/").body(()).unwrap();
+    let (response, _) = edge.http2(VISITOR).await.send_request(head, true).unwrap();
+    let response = in_time(response).await.unwrap();
+    assert_eq!(response.status(), 404);
+    assert!(response.body().is_end_stream());
+}
+
+#[tokio::test]
 async fn a_grpc_call_keeps_its_host_and_its_trailers() {
     let mut edge = Fixture::with_pods(&["a"]);
     let call = request("POST /call", &[GRPC, "cookie: a=1", "cookie: b=2"], ());
