@@ -109,6 +109,7 @@ impl AsyncWrite for KeepaliveTcpStream {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_request_to_a_machine_that_has_died_fails() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -309,6 +309,7 @@ fn measure_dns(services: u32, each: Duration, results: &mut ProxyBenchResults) -
 #[cfg(test)]
 mod tests {
     #[test]
+    #[ignore = "needs root"]
     fn ten_pods_get_a_tenth_each_of_ten_thousand_connections() {
         let spread = super::run(30, std::time::Duration::from_millis(100)).expect("measured").spread;
         assert!(spread.len() == 10 && spread.iter().all(|count| (850..=1150).contains(count)), "{spread:?}");

@@ -83,6 +83,7 @@ mod tests {
     use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, table_name};
 
     #[test]
+    #[ignore = "needs root"]
     fn a_node_is_silent_from_a_request_until_its_response() {
         let ran = isolated(async || {
             let setup = "ip link set lo up; ip address add 10.244.0.1/32 dev lo; ip address add 10.244.1.2/32 dev lo

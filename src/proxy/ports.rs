@@ -634,6 +634,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_restart_yields_a_node_port_only_to_a_program_that_bound_it_first() {
         let mut web = service("10.96.0.5");
         web.ports[0].node_port = 30080;
@@ -673,6 +674,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_node_that_is_no_longer_excluded_leaves_a_published_port_to_its_program() {
         let ports = vec![pb::Port { port: 2222, is_published: true, ..Default::default() }];
         let mut view = NetworkState::default();
@@ -693,6 +695,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_program_takes_a_published_port_at_any_time_and_keeps_it_over_a_restart() {
         let ports = vec![pb::Port { port: 2222, is_published: true, ..Default::default() }];
         let mut view = NetworkState::default();

@@ -32,7 +32,7 @@ impl EmulatedCloud {
         let mut command = Command::new("sh");
         command.args([
             concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clouds/server/run"),
-            concat!(env!("CARGO_TARGET_TMPDIR"), "/clouds"),
+            concat!(env!("CARGO_TARGET_TMPDIR"), "/clouds-root"),
             provider,
         ]);
         let mut server = command

@@ -57,6 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn a_program_regains_no_dropped_capability() {
         let held = capabilities(None).expect("the capabilities").permitted;
         assert!(held.contains(CapabilitySet::SYS_ADMIN), "this test needs root");

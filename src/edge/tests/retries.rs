@@ -14,6 +14,7 @@ async fn hint(edge: &Fixture) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_slow_or_rejected_connection_is_hedged_on_another_node_and_the_request_is_sent_once() {
     for content_type in CONTENT_TYPES {
         let mut edge = Fixture::with_pods(&[vec!["dead"; 30], vec!["closed"; 30], vec!["a", "b"]].concat());

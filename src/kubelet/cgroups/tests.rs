@@ -129,6 +129,7 @@ fn exists_anywhere(cgroup: &Cgroup) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_cgroup_lasts_as_long_as_its_pod_and_belongs_to_one_node() {
     let node = Node::new().await;
     let neighbour = Node::new().await;

@@ -469,6 +469,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_lease_is_fenced_once_and_breaks_other_mounts_only_on_older_kernels() {
         for (release, breaks_others) in [("6.8.0-45-generic", true), ("6.12.43+deb13-amd64", false), ("7.0", false)] {
             let kernel = Kernel::new(release);
@@ -481,6 +482,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn an_unmounted_superblock_is_fenced_and_the_next_user_of_its_device_number_is_not() {
         let kernel = Kernel::new("7.0");
         let lease = kernel.lease(1);
@@ -493,6 +495,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_settled_lease_shuts_nothing_down_but_the_next_one_does() {
         let kernel = Kernel::new("6.8.0");
         let lease = kernel.lease(1);
@@ -556,6 +559,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_mount_with_a_shared_lock_client_is_never_shut_down() {
         for (options, is_fenced) in [("local_lock=none", false), ("nolock,local_lock=all", true)] {
             let kernel = Kernel::new("7.0");

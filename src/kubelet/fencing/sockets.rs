@@ -106,6 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn only_the_connections_to_the_peer_are_aborted() {
         check_support().expect("supported");
         for address in ["127.0.0.1:0", "[::1]:0"] {

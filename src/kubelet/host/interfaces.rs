@@ -166,9 +166,10 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn only_stable_ipv6_addresses_are_selected() {
         let test = || {
-            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("tests run as root");
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("this test needs root");
             let script = "ip link add eth0 up type veth peer name eth1; ip link set eth1 up
                           cd /proc/sys/net/ipv6/conf/eth0; echo 2 > use_tempaddr; echo 1000 > dad_transmits
                           ip address add 2001:db8::2/64 dev eth0

@@ -156,6 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn files_added_by_the_runtime_are_not_unpacked() {
         let mut tar = tar::Builder::new(Vec::new());
         let mut add = |name: &str, kind: tar::EntryType, bytes: &[u8]| {
@@ -211,6 +212,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_repair_restores_damaged_files_in_place_and_leaves_the_others() {
         let names = ["truncated", "zeroed", "sub/lost", "intact"];
         let contents = b"abc".repeat(200_000);

@@ -209,6 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn only_the_next_hop_of_a_default_route_is_a_witness() {
         for (change, expected) in [
             ("ip route add default via 192.0.2.254; ip address add 192.0.2.254/32 dev lo", true),
@@ -216,7 +217,7 @@ mod tests {
             ("ip route add 198.51.100.0/24 via 192.0.2.254; ip address add 192.0.2.254/32 dev lo", false),
         ] {
             let test = move || {
-                nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("tests run as root");
+                nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("this test needs root");
                 let script = format!(
                     "ip link set lo up; ip link add eth0 up type veth peer name eth1; ip link set eth1 up
                      ip address add 192.0.2.1/24 dev eth0; {change}"
@@ -233,10 +234,11 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn targets_are_reachable_unreachable_or_not_tried() {
         let test = || {
             // A network namespace of this thread, with one link on which nobody responds.
-            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("tests run as root");
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("this test needs root");
             let script = "ip link set lo up; ip link add eth0 up type veth peer name eth1; ip link set eth1 up
                           ip address add 2001:db8::1/64 dev eth0 nodad
                           ip address add 192.0.2.1/24 dev eth0; ip route add default via 192.0.2.254";

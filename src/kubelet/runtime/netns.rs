@@ -181,9 +181,10 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_secondary_address_is_added_completely_or_not_at_all() {
         let test = || {
-            nix::sched::unshare(CloneFlags::CLONE_NEWNET).expect("tests run as root");
+            nix::sched::unshare(CloneFlags::CLONE_NEWNET).expect("this test needs root");
             shell("ip link add eth0 up type veth peer name eth1; ip link set eth1 up");
             shell("ip address add 10.9.0.2/24 dev eth0");
             let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
@@ -209,6 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn the_loopback_of_a_process_is_reached() {
         let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let port = listener.local_addr().expect("an address").port();

@@ -323,6 +323,7 @@ pub(crate) mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn links_pipes_and_mounts_are_not_entered() {
         let dir = tempfile::tempdir().expect("a directory");
         let root = dir.path().join("root");

@@ -320,6 +320,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn an_alias_is_mounted_once_and_follows_a_reboot_a_replaced_volume_and_a_new_root() {
         let node = Node::new();
         let check = |root: &str| {
@@ -345,6 +346,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_pod_whose_directory_is_gone_is_an_orphan_and_foreign_files_stay() {
         let node = Node::new();
         node.mount("root", Mounter::Kubelet).expect("mounted");
@@ -358,6 +360,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn only_the_alias_of_a_runtime_volume_ends_with_the_sandbox() {
         for (mounter, expected) in [(Mounter::Kubelet, 1), (Mounter::Runtime, 0)] {
             let node = Node::new();

@@ -84,6 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn only_a_block_device_reaches_a_container() {
         let dir = tempfile::tempdir().expect("a directory");
         let pod_dir = PodDir::new(dir.path(), "u");

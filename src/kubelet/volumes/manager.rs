@@ -444,6 +444,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn volumes_are_writable_at_the_paths_of_kubernetes() {
         let dir = tempfile::tempdir().expect("a directory");
         let more = [

@@ -505,6 +505,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn volumes_belong_to_the_fs_group() {
         let volumes = json!([
             {"name": "disk", "emptyDir": {}},
@@ -538,6 +539,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn sub_paths_select_the_mount_source() {
         let fixture = PodDirFixture::new();
         let outside = fixture.0.path().join("outside");
@@ -607,6 +609,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn volumes_in_memory_are_not_swapped_where_the_kernel_can_prevent_it() {
         let fixture = PodDirFixture::new();
         let pod_dir = fixture.pod_dir();
@@ -639,6 +642,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_memory_backed_volume_is_no_larger_than_the_pods_memory() {
         let fixture = PodDirFixture::new();
         let mut pod =
@@ -665,6 +669,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_sub_path_that_the_pod_can_move_does_not_stay_mounted_on_the_node() {
         let fixture = PodDirFixture::new();
         let volumes = json!([{"name": "v"}, {"name": "map", "configMap": {"name": "m"}}]);

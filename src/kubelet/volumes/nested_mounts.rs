@@ -266,6 +266,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn mount_points_are_created_and_survive_updates() {
         let fixture = NestedMountFixture::new(
             json!([{"name": "map", "mountPath": "/run/secrets/"}, {"name": "inner", "mountPath": "/var/run/secrets/a/b"},
@@ -281,6 +282,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_covered_key_becomes_a_mount_point_unless_another_mount_shows_it() {
         let outer = json!({"name": "map", "mountPath": "/a"});
         let inner = json!({"name": "inner", "mountPath": "/a/key", "subPath": "key"});
@@ -306,6 +308,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn an_image_volume_shows_the_innermost_pod_volume() {
         let fixture = NestedMountFixture::new(
             json!([{"name": "empty", "mountPath": "/data"}, {"name": "host", "mountPath": "/data/db"}]),

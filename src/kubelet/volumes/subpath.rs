@@ -350,6 +350,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn paths_stay_inside_and_missing_ones_are_made() {
         let fixture = SubPathFixture::new();
         let volume = fixture.volume();
@@ -380,6 +381,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn mount_is_unaffected_by_a_later_symlink_swap() {
         let fixture = SubPathFixture::new();
         let data = fixture.volume().join("data");
@@ -433,6 +435,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn unmount_does_not_propagate_to_the_source() {
         let fixture = SubPathFixture::new();
         let volume = fixture.volume();
@@ -447,6 +450,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn read_only_bind_applies_to_submounts() {
         let fixture = SubPathFixture::new();
         tmpfs(&fixture.volume().join("disk"));

@@ -145,6 +145,7 @@ async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_server() {
     let ran = isolated(async || {
         shell("ip link set lo up")?;

@@ -171,6 +171,7 @@ mod tests {
     use crate::mesh::Neighbour;
 
     #[test]
+    #[ignore = "needs root"]
     fn the_kernel_delivers_probes_on_both_paths_in_both_families() {
         let ran = isolated(async || {
             let tunnel_source = IpAddr::from([127, 0, 0, 2]);

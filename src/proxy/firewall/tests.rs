@@ -32,7 +32,7 @@ fn sh(script: &str) -> String {
 /// Runs a test on a thread whose network namespace is empty.
 fn in_namespace(test: impl AsyncFnOnce() + Send + 'static) {
     let thread = std::thread::spawn(move || {
-        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("tests run as root");
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("this test needs root");
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(test());
     });
     thread.join().expect("the test passes");
@@ -57,6 +57,7 @@ fn nft_position(chain: &str) -> Option<usize> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn exception_precedes_the_default_deny_and_follows_block_lists() {
     in_namespace(async || {
         let cases = [
@@ -95,6 +96,7 @@ fn exception_precedes_the_default_deny_and_follows_block_lists() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn both_variants_of_iptables_are_opened_and_stay_readable() {
     for iptables in ["iptables-nft", "iptables-legacy"] {
         in_namespace(async move || {
@@ -131,6 +133,7 @@ fn both_variants_of_iptables_are_opened_and_stay_readable() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn native_chains_in_the_table_of_iptables_are_changed_with_nft() {
     in_namespace(async || {
         sh(
@@ -143,6 +146,7 @@ fn native_chains_in_the_table_of_iptables_are_changed_with_nft() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nftables_backend_of_docker_29_is_opened() {
     in_namespace(async || {
         sh(&format!(
@@ -264,6 +268,7 @@ fn exception_that_the_owner_of_a_locked_table_has_added_is_accepted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ipv6_chains_admit_marked_connections_and_neighbour_discovery() {
     in_namespace(async || {
         sh("ip6tables-nft -P FORWARD DROP; ip6tables-nft -A INPUT -j DROP");

@@ -104,6 +104,7 @@ mod tests {
     use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, table_name};
 
     #[test]
+    #[ignore = "needs root"]
     fn a_new_backend_is_announced_and_listed() {
         let ran = isolated(async || {
             let table = table_name(&test_network_config().bridge);

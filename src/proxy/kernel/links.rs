@@ -762,6 +762,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn routes_can_be_read_concurrently() {
         let ran = isolated(async || {
             shell(MACHINE)?;
@@ -781,6 +782,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn the_routes_of_both_families_are_added_repaired_and_removed() {
         let ran = isolated(async || {
             shell(MACHINE)?;
@@ -814,6 +816,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn routes_follow_the_probes_and_the_mode_and_survive_a_restart() {
         let ran = isolated(async || {
             shell(MACHINE)?;
@@ -842,6 +845,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn an_mtu_below_1280_fails_only_ipv6() {
         let ran = isolated(async || {
             shell(MACHINE)?;

@@ -178,6 +178,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn only_an_unmarked_change_of_the_table_is_foreign() {
         let ran = isolated(async || {
             let nft = NftRunner::default();
@@ -204,6 +205,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn each_family_repairs_only_its_own_table() {
         let ran = isolated(async || {
             let nft = NftRunner::default();
@@ -219,6 +221,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn an_overflow_is_no_evidence_of_another_program() {
         let ran = isolated(async || {
             let nft = NftRunner::default();

@@ -198,6 +198,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn forwarding_keeps_learned_routes_and_router_advertisements() {
         let ran = isolated(async || {
             connect_router(100);
@@ -217,6 +218,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_router_stays_a_router() {
         let ran = isolated(async || {
             set_if_present(IPV6_FORWARDING, "1")?;

@@ -340,6 +340,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn real_sockets_yield_every_kind_of_response() {
         let ran = crate::bench::isolated(async || {
             assert!(std::process::Command::new("ip").args(["link", "set", "lo", "up"]).status()?.success());

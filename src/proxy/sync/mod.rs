@@ -566,6 +566,7 @@ mod tests {
     use crate::bench::{isolated, service, slice, test_network_config};
 
     #[test]
+    #[ignore = "needs root"]
     fn a_suspect_leaves_the_rules_while_a_cleanup_runs() {
         let ran = isolated(async || {
             let mut endpoints = slice(["10.244.0.2", "10.244.1.2"].map(String::from).into_iter());

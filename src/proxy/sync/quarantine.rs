@@ -71,6 +71,7 @@ mod tests {
     use crate::sync::{Channels, NftablesSyncer};
 
     #[test]
+    #[ignore = "needs root"]
     fn a_rule_that_nft_rejects_fails_closed_in_its_namespace_only() {
         let ran = isolated(async || {
             let mut view = NetworkState::default();

@@ -63,6 +63,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn other_networks_are_bridged_but_not_routed() {
         let ran = isolated(async || {
             shell(

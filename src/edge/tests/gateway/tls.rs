@@ -62,6 +62,7 @@ async fn a_host_of_another_listener_than_the_server_names_is_misdirected() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_fragmented_hello_passes_through_to_a_live_pod_and_outlasts_a_drain() {
     let mut edge = Fixture::with_gateway(&["dead", "closed"]);
     let pod = listen();

@@ -70,6 +70,7 @@ fn docker_publishes_no_host_port_to_other_machines_over_ipv6() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn docker_runtime_meets_the_contract() {
     let cluster = uuid::Uuid::new_v4().to_string();
     let docker = Arc::new(DockerRuntime::new("", &cluster, "contract"));
@@ -80,6 +81,7 @@ async fn docker_runtime_meets_the_contract() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_start_a_probe_and_a_removal_make_no_needless_call() {
     let relay = relay::Relay::start(|_| None);
     let docker = &relay.docker;
@@ -134,6 +136,7 @@ async fn unavailable_docker_error_names_the_socket_and_the_fix() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn overlapping_pod_network_is_rejected_with_advice() {
     let clusters = [uuid::Uuid::new_v4().to_string(), uuid::Uuid::new_v4().to_string()];
     let engines = clusters.each_ref().map(|cluster| DockerRuntime::new("", cluster, "n"));
@@ -159,6 +162,7 @@ fn processes(id: &str) -> usize {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn exec_that_times_out_is_killed() {
     let cluster = uuid::Uuid::new_v4().to_string();
     let docker = DockerRuntime::new("", &cluster, "n");
@@ -181,6 +185,7 @@ async fn exec_that_times_out_is_killed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn exec_keeps_running_without_its_streams_until_killed() {
     let cluster = uuid::Uuid::new_v4().to_string();
     let docker = DockerRuntime::new("", &cluster, "n");
@@ -212,6 +217,7 @@ async fn exec_keeps_running_without_its_streams_until_killed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_health_checks_pass_and_leave_no_container() {
     let docker = DockerRuntime::new("", &uuid::Uuid::new_v4().to_string(), "n");
     docker.check_components().await.expect("all components respond");

@@ -273,6 +273,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn an_export_is_mounted_once_and_keeps_its_files() {
         let dir = tempfile::tempdir().expect("a directory");
         let export = dir.path().join("export");
@@ -297,6 +298,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_failed_or_hanging_mount_is_reported() {
         let dir = tempfile::tempdir().expect("a directory");
         let volume = volume(json!({"nfs": {"server": "s", "path": "/"}}), false);

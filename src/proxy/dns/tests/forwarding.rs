@@ -108,6 +108,7 @@ fn shell(script: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_name_that_is_slow_to_resolve_does_not_demote_a_server() {
     let ran = isolated(async || {
         shell("ip link set lo up");
@@ -126,6 +127,7 @@ fn a_name_that_is_slow_to_resolve_does_not_demote_a_server() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_response_of_the_first_working_server_is_used() {
     use ServerMode::*;
     let ran = isolated(async || {
@@ -200,6 +202,7 @@ impl Drop for ResolverDir {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn musl_resolves_the_names_of_the_cluster_and_of_the_node() {
     let temp = ResolverDir(std::env::temp_dir().join(format!("musl-{}", rand::random::<u64>())));
     let dir = temp.0.display().to_string();
@@ -245,6 +248,7 @@ fn musl_resolves_the_names_of_the_cluster_and_of_the_node() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_server_that_stands_in_for_pods_denies_no_name_that_they_may_know() {
     use ResponseCode::{NXDomain, NoError, ServFail};
     let temp = ResolverDir(std::env::temp_dir().join(format!("fallback-{}", rand::random::<u64>())));

@@ -33,6 +33,7 @@ fn udp(port: u16) -> UdpSocket {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn services_are_translated_rejected_counted_and_cleaned_up_in_each_family() {
     let ran = isolated(async || {
         let mut inputs = inputs();
@@ -71,6 +72,7 @@ fn services_are_translated_rejected_counted_and_cleaned_up_in_each_family() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn link_local_multicast_fragments_and_unknown_sources_do_not_bypass_a_policy() {
     let ran = isolated(async || {
         let mut inputs = inputs();
@@ -109,6 +111,7 @@ fn link_local_multicast_fragments_and_unknown_sources_do_not_bypass_a_policy() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn other_machines_do_not_reach_dockers_relay_for_a_host_port_over_ipv6() {
     let ran = isolated(async || {
         let mut inputs = inputs();
@@ -146,6 +149,7 @@ fn other_machines_do_not_reach_dockers_relay_for_a_host_port_over_ipv6() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_port_exists_and_is_reserved_only_in_the_families_of_its_service() {
     let ran = isolated(async || {
         let held = tokio::sync::watch::Sender::new(NodePorts::new());
@@ -192,6 +196,7 @@ fn a_public_range_is_masqueraded_only_towards_machines() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_nodes_reach_the_tunnel_over_ipv6() {
     let ran = isolated(async || {
         crate::bench::shell("ip link set lo up")?;
@@ -236,6 +241,7 @@ fn send_in_fragments(port: u16, payload: &[u8], id: u8) -> std::io::Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn fragments_do_not_bypass_the_guard_of_the_tunnel_over_ipv6() {
     let ran = isolated(async || {
         crate::bench::shell("ip link set lo up")?;

@@ -27,6 +27,7 @@ fn inputs() -> NftablesRuleInputs {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_edge_sees_the_client_and_the_original_destination() {
     for family in IpFamily::ALL {
         let check = move |edge: &TcpListener| {
@@ -51,6 +52,7 @@ fn the_edge_sees_the_client_and_the_original_destination() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_egress_rule_applies_to_the_port_of_the_listener() {
     let mut inputs = inputs();
     // The range also covers the port on which the edge really listens.

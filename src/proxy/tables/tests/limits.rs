@@ -85,6 +85,7 @@ fn the_large_changes_of_a_namespace_are_spread_over_transactions() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_kernel_accepts_overlapping_ranges_and_odd_addresses_and_names_cannot_inject_rules() {
     let ran = isolated(async || {
         let mut inputs = NftablesRuleInputs::default();

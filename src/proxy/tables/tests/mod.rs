@@ -243,6 +243,7 @@ async fn listed() -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn incremental_transactions_yield_the_same_table_as_a_full_one_for_ipv4_and_ipv6() {
     let [subnet, pods, services] =
         ["fd01::/120", "fd01::/64", "fd02::/112"].map(|range| range.parse().expect("a range"));
@@ -297,6 +298,7 @@ fn established_connections_visit_the_counters_only_while_bytes_are_counted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn replacing_the_table_keeps_session_affinity() {
     for family in IpFamily::ALL {
         let client = ip(family, "192.0.2.7");
@@ -365,6 +367,7 @@ fn a_suspect_keeps_its_idle_sticky_clients() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn dns_queries_go_to_another_node_once_the_local_server_is_dead() {
     IpFamily::ALL.into_iter().for_each(check_dns_fallback);
 }

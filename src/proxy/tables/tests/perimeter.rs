@@ -111,18 +111,21 @@ fn check(mode: PodNetworkMode, admitted: &'static [&'static str]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn with_a_tunnel_only_published_ports_are_reached_from_the_link() {
     check(PodNetworkMode::Vxlan, &[]);
     check(PodNetworkMode::WireGuard, &[]);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn with_direct_routes_only_nodes_and_their_pods_reach_the_pod_range() {
     check(PodNetworkMode::Routes, &[NODE, POD]);
     check(PodNetworkMode::None, &[NODE, POD, UNASSIGNED]);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_reaches_other_nodes_pods_from_the_address_that_they_know() {
     for family in IpFamily::ALL {
         let ran = isolated(async move || {
@@ -140,6 +143,7 @@ fn a_node_reaches_other_nodes_pods_from_the_address_that_they_know() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_visitor_enters_the_tunnel_from_an_address_that_is_valid_on_every_path() {
     for family in IpFamily::ALL {
         let ran = isolated(async move || {

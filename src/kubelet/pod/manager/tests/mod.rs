@@ -384,6 +384,7 @@ async fn a_missing_image_backs_off() {
 /// Runs a real pod with two containers, volumes and probes. Sends requests over the bridge, kills a container and
 /// deletes the pod.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn pod_lifecycle_works_on_docker() {
     let cluster = uuid::Uuid::new_v4().to_string();
     let hash = crate::runtime::short_hash(&cluster, "n");

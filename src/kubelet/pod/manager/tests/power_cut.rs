@@ -34,6 +34,7 @@ async fn empty_runtime() -> Arc<HollowRuntime> {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn emptied_files_are_repaired_after_a_boot_and_under_running_containers() {
     let metadata = |uid| json!({"name": "source", "namespace": "default", "uid": uid});
     let map = json!({"metadata": metadata("m"), "data": {"key": "text"}});
@@ -153,6 +154,7 @@ async fn image_volume_node() -> ImageVolumeNode {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_truncated_image_volume_is_repaired_after_a_boot() {
     for is_from_earlier_version in [false, true] {
         let old = image_volume_node().await;
@@ -172,6 +174,7 @@ async fn a_truncated_image_volume_is_repaired_after_a_boot() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_image_volume_without_a_marker_is_repaired_under_a_running_pod() {
     let old = image_volume_node().await;
     fs::remove_file(&old.marker).expect("removed");
@@ -189,6 +192,7 @@ async fn an_image_volume_without_a_marker_is_repaired_under_a_running_pod() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_pod_starts_although_the_image_of_its_unverified_volume_is_gone() {
     let old = image_volume_node().await;
     fs::remove_file(&old.marker).expect("removed");

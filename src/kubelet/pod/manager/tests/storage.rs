@@ -41,6 +41,7 @@ impl Drop for TempDataDir {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs root"]
 async fn every_file_that_a_pod_can_write_counts() {
     type WriteFilesFn = fn(&PodDir, &[u8]);
     let total = "exceeds the total limit of containers 2Mi";
@@ -101,6 +102,7 @@ async fn every_file_that_a_pod_can_write_counts() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs root"]
 async fn disk_pressure_evicts_the_pod_that_uses_the_scarce_resource() {
     for (resource, offender, bystander) in [("ephemeral-storage", "bytes", "files"), ("inodes", "files", "bytes")] {
         let dir = TempDataDir::new();
@@ -132,6 +134,7 @@ async fn disk_pressure_evicts_the_pod_that_uses_the_scarce_resource() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs root"]
 async fn an_expired_lease_drops_the_mounts_and_keeps_the_other_volumes() {
     let dir = TempDataDir::new();
     let (_, mut node) = hollow_node(&dir.0, KubeletCheckpoint::default(), Duration::ZERO).await;
@@ -158,6 +161,7 @@ async fn an_expired_lease_drops_the_mounts_and_keeps_the_other_volumes() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs root"]
 async fn a_suspended_pod_drops_its_stale_mounts_although_it_has_a_lease_again() {
     let dir = TempDataDir::new();
     let (_, mut node) = hollow_node(&dir.0, KubeletCheckpoint::default(), Duration::ZERO).await;
@@ -186,6 +190,7 @@ async fn a_suspended_pod_drops_its_stale_mounts_although_it_has_a_lease_again() 
 
 /// Several causes may wake a worker at once, and it picks one of them at random.
 #[tokio::test(start_paused = true)]
+#[ignore = "needs root"]
 async fn a_secret_reaches_its_volume_whatever_else_wakes_the_worker() {
     let dir = TempDataDir::new();
     let (_, mut node) = hollow_node(&dir.0, KubeletCheckpoint::default(), Duration::ZERO).await;

@@ -45,6 +45,7 @@ async fn is_clean(node: &PodManagerFixture) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs root"]
 async fn a_full_node_passes_and_the_masters_learn_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
     let (runtime, bridge) = hollow();
@@ -62,6 +63,7 @@ async fn a_full_node_passes_and_the_masters_learn_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs root"]
 async fn a_failure_has_a_reason_and_leaves_nothing_behind() {
     let dir = tempfile::tempdir().expect("a directory");
     let (runtime, bridge) = hollow();
@@ -80,6 +82,7 @@ async fn a_failure_has_a_reason_and_leaves_nothing_behind() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs root"]
 async fn the_pod_is_an_orphan_only_for_the_next_process() {
     let dir = tempfile::tempdir().expect("a directory");
     let (runtime, bridge) = hollow();
@@ -103,6 +106,7 @@ async fn the_pod_is_an_orphan_only_for_the_next_process() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn the_pod_responds_to_its_probe_on_docker() {
     let cluster = uuid::Uuid::new_v4().to_string();
     let hash = crate::runtime::short_hash(&cluster, "n");

@@ -185,6 +185,7 @@ impl TestPod {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_image_with_harmful_user_files_gets_no_container() {
     let mut pod = TestPod::start().await;
     let volume = directory(&[("passwd", File(0))]);
@@ -201,6 +202,7 @@ async fn an_image_with_harmful_user_files_gets_no_container() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_start_that_hangs_on_a_mounted_fifo_fails() {
     let mut pod = TestPod::start().await;
     let volume = directory(&[("passwd", Fifo)]);
@@ -213,6 +215,7 @@ async fn a_start_that_hangs_on_a_mounted_fifo_fails() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn no_exec_reads_a_user_file_that_the_container_has_replaced() {
     let mut pod = TestPod::start().await;
     let volume = directory(&[("hidden", File(0)), ("mounted", Fifo)]);
@@ -247,6 +250,7 @@ async fn no_exec_reads_a_user_file_that_the_container_has_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_container_gets_no_exec_while_an_earlier_one_hangs() {
     let mut pod = TestPod::start().await;
     let volume = directory(&[]);

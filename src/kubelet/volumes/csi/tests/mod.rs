@@ -206,6 +206,7 @@ impl Drop for CsiNodeFixture {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_volume_is_staged_once_for_its_pods_and_is_in_use_until_it_is_unstaged() {
     let node = CsiNodeFixture::reliable();
     node.set_driver(json!({"podInfoOnMount": true}));
@@ -255,6 +256,7 @@ async fn a_volume_is_staged_once_for_its_pods_and_is_in_use_until_it_is_unstaged
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_kubelet_may_die_before_and_after_the_effect_of_each_call() {
     let crash = Arc::new(Notify::new());
     let mut attempts = BTreeMap::<&str, u32>::new();
@@ -299,6 +301,7 @@ async fn the_kubelet_may_die_before_and_after_the_effect_of_each_call() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_failed_call_is_undone_if_it_may_have_had_an_effect() {
     for (failing, after_effect, code, expected) in [
         ("stage", false, Code::InvalidArgument, ""),
@@ -321,6 +324,7 @@ async fn a_failed_call_is_undone_if_it_may_have_had_an_effect() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_volume_that_stays_mounted_keeps_its_files_and_stays_in_use() {
     for (code, expected) in [(Code::Internal, "injected"), (Code::NotFound, "injected"), (Code::Ok, "has left")] {
         let node = CsiNodeFixture::new(Box::new(move |call, _| {
@@ -339,6 +343,7 @@ async fn a_volume_that_stays_mounted_keeps_its_files_and_stays_in_use() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn no_pod_reuses_a_mount_whose_attachment_was_lost_or_replaced() {
     let node = CsiNodeFixture::reliable();
     let kubelet = node.start_kubelet("1");
@@ -361,6 +366,7 @@ async fn no_pod_reuses_a_mount_whose_attachment_was_lost_or_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_mount_needs_no_guard_if_its_driver_declares_that_a_detach_fences_it() {
     let node = CsiNodeFixture::reliable();
     let kubelet = node.start_kubelet("1");
@@ -374,6 +380,7 @@ async fn a_mount_needs_no_guard_if_its_driver_declares_that_a_detach_fences_it()
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_attachment_that_a_restore_replaces_leaves_the_mount_usable() {
     let node = CsiNodeFixture::reliable();
     let kubelet = node.start_kubelet("1");
@@ -390,6 +397,7 @@ async fn an_attachment_that_a_restore_replaces_leaves_the_mount_usable() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_rebooted_node_mounts_an_exclusive_volume_only_after_an_assignment() {
     let node = CsiNodeFixture::reliable();
     let kubelet = node.start_kubelet("1");
@@ -402,6 +410,7 @@ async fn a_rebooted_node_mounts_an_exclusive_volume_only_after_an_assignment() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_restart_needs_no_driver_and_a_reboot_repeats_the_calls() {
     let mut node = CsiNodeFixture::reliable();
     let pod = node.pod("a", claim_source());
@@ -428,6 +437,7 @@ async fn a_restart_needs_no_driver_and_a_reboot_repeats_the_calls() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_published_volume_is_expanded_and_published_again() {
     for (code, expected) in
         [(Code::Ok, Phase::Finished), (Code::Internal, Phase::Failed), (Code::OutOfRange, Phase::Infeasible)]
@@ -450,6 +460,7 @@ async fn a_published_volume_is_expanded_and_published_again() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_block_volume_is_published_and_expanded_at_the_paths_of_kubernetes() {
     let node = CsiNodeFixture::reliable();
     node.edit_volume("volumeMode", json!("Block"));
@@ -478,6 +489,7 @@ async fn a_block_volume_is_published_and_expanded_at_the_paths_of_kubernetes() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_shared_volume_is_expanded_after_another_node_has_updated_the_claim() {
     let not_required = json!({(objects::kinds::NODE_EXPANSION_NOT_REQUIRED): "true"});
     for (mode, annotations, expected) in [
@@ -501,6 +513,7 @@ async fn a_shared_volume_is_expanded_after_another_node_has_updated_the_claim() 
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_expansion_that_was_refused_online_is_repeated_before_the_next_pod_starts() {
     let mut is_in_use = true;
     let node = CsiNodeFixture::new(Box::new(move |call, _| {
@@ -518,6 +531,7 @@ async fn an_expansion_that_was_refused_online_is_repeated_before_the_next_pod_st
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn inline_and_ephemeral_volumes_need_their_driver_or_their_own_claim() {
     let inline = |driver: &str| json!({"csi": {"driver": driver}});
     let allows_inline = json!({"volumeLifecycleModes": ["Ephemeral"], "podInfoOnMount": true});
@@ -560,6 +574,7 @@ fn only_csi_plugins_with_a_valid_name_and_version_register() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_secret_that_the_driver_repeats_is_redacted() {
     let node = CsiNodeFixture::new(Box::new(|_, _| Err(Status::invalid_argument("mount -o password=value failed"))));
     let kubelet = node.start_kubelet("1");
