@@ -67,7 +67,7 @@ pub const EVICTION_VERSION: u32 = 12;
 pub const OLDEST_VERSION: u32 = 11;
 
 /// The format of data directories and snapshot files. Those of any other format are rejected before they are used, so
-/// raising it withdraws all upgrades from earlier builds. See "Compatibility" in `CONTRIBUTING.md`.
+/// raising it withdraws all upgrades from earlier builds. See "Compatibility" in `docs/internals/conventions.md`.
 pub const DATA_FORMAT: u32 = 2;
 
 /// The version of an empty state. Every log begins with it, and its first leader raises it at once. Until then the

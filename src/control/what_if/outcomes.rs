@@ -35,7 +35,8 @@ const UNFENCED: Verdict =
 const NOT_OPTED_IN: Verdict = (
     PodOutcome::WaitsForNode,
     "A StatefulSet pod or a ReadWriteOnce claim moves only when the node is known to be off. \
-     For automatic failover, opt in with hactl.io/at-most-once and recreate the pod; see docs/guides/database.md.",
+     For automatic failover, opt in with hactl.io/at-most-once and recreate the pod; \
+     see docs/guides/volume-failover.md.",
 );
 const EVICTIONS_HALTED: Verdict = (PodOutcome::WaitsForNode, "It is not evicted, because too few nodes remain Ready.");
 const STILL_ATTACHED: Verdict =

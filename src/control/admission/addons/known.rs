@@ -1,4 +1,4 @@
-//! The add-ons that get a warning, and what replaces each. `docs/guides/migrating-from-k3s.md` has the same list.
+//! The add-ons that get a warning, and what replaces each. `docs/guides/check-manifests.md` has the same list.
 
 use super::Marker::{self, Annotation, Api, Chart, Controller, HostPath, Image};
 
