@@ -229,6 +229,7 @@ fn the_installer_requires_a_signature_where_a_key_is_known() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_installer_keeps_the_old_binary_on_a_full_disk() {
     let fixture = InstallerFixture::new();
     let script = format!(
@@ -323,6 +324,7 @@ fn the_installer_adds_a_verified_kubectl_only_with_consent() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_installer_installs_packages_only_with_consent() {
     let fixture = InstallerFixture::new();
     fixture.tool("apt-get", &format!("echo \"$*\" >>{}", fixture.path("log").display()));

@@ -25,6 +25,7 @@ fn assert_confined(held: CapabilitySet) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_thread_of_the_dataplane_keeps_all_capabilities() {
     let (_supervisor, theirs) = UnixStream::pair().expect("a connection");
     let mut command = Command::new(HACTL);
@@ -38,6 +39,7 @@ fn no_thread_of_the_dataplane_keeps_all_capabilities() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_thread_of_a_master_without_a_node_keeps_all_capabilities() {
     let local = LocalTestCluster::up(1, 0);
     let pid = local.status()["masters"][0]["pid"].as_u64().expect("a pid");

@@ -54,6 +54,7 @@ fn installation(dir: &Path) -> serde_json::Value {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_snapshot_is_restored_into_any_data_dir_and_over_any_database() {
     let local = LocalTestCluster::up(1, 0);
     local.ok(&["cluster", "snapshot", "save", &local.dir().join("all.snapshot").display().to_string()]);
@@ -90,6 +91,7 @@ fn a_snapshot_is_restored_into_any_data_dir_and_over_any_database() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_restore_says_what_to_do_if_the_previous_log_does_not_fit_aside() {
     let local = LocalTestCluster::up(1, 0);
     let file = local.dir().join("all.snapshot").display().to_string();
@@ -114,6 +116,7 @@ fn a_restore_says_what_to_do_if_the_previous_log_does_not_fit_aside() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn masters_are_recovered_and_replaced_where_directories_cannot_be_renamed() {
     let local = LocalTestCluster::up(3, 0);
     for master in local.masters() {

@@ -70,6 +70,7 @@ async fn wait_for_write(local: &LocalTestCluster, master: &str, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space() {
     let local = up_with_small_disks(3, &["master-1"], 96, "16MiB");
     let small = local.lab.machine("master-1").expect("a machine");
@@ -118,6 +119,7 @@ async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn writes_survive_one_full_disk_and_are_rejected_while_a_majority_is_full() {
     let full = ["master-2", "master-3"];
     let local = up_with_small_disks(3, &full, 96, "16MiB");
@@ -195,6 +197,7 @@ fn noise(len: usize) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_disk_that_fills_up_in_the_middle_of_a_write_loses_nothing_acknowledged() {
     // The reserve is too small to stop writes before the disk is full.
     let local = up_with_small_disks(1, &["master-1"], 128, "1MiB");

@@ -242,6 +242,7 @@ fn hide_systemd() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn restore_keeps_the_uid_of_the_local_node() {
     hide_systemd();
     let mut machine = SingleMachineCluster::new();
