@@ -193,7 +193,7 @@ impl WatchBenchArgs {
             watcher.await?.context("a watch ended early")?;
         }
         let mut latencies = recorder.latencies.lock();
-        let mut measured = std::mem::replace(&mut latencies.from_send, LoadTestResults::new());
+        let mut measured = std::mem::take(&mut latencies.from_send);
         for (number, arrived) in std::mem::take(&mut latencies.early) {
             let acked = recorder.acked[number as usize].load(Ordering::Relaxed);
             results::record(&mut latencies.after_ack, if acked == 0 { 0 } else { arrived.saturating_sub(acked) });

@@ -128,6 +128,7 @@ fn update_condition(store: &Store, problems: &NodeProblemRegistry) {
     }
 
     let message = format!("hactl has crashed on {}, now quarantined on this machine", names.join(", "));
-    let remedy = "If no other machine has crashed, check this one's memory; see docs/reference/problems.md#objectquarantined";
+    let remedy =
+        "If no other machine has crashed, check this one's memory; see docs/reference/problems.md#objectquarantined";
     problems.raise(NodeCheck::Quarantine, Problem::new(Code::ObjectQuarantined, message, remedy));
 }
