@@ -174,8 +174,7 @@ class LostNodeLab(RunbookLab):
 class LostMasterLab(RunbookLab):
     """m3 has a new, empty disk."""
 
-    # The cause is the machine, whose page leads to this one.
-    NAMED_PAGE = "lost-node.md"
+    NAMED_PAGE = "lost-master.md"
 
     def inject(self):
         self.wipe("m3")
@@ -200,8 +199,7 @@ class LostQuorumLab(RunbookLab):
 class DamagedLastCopyLab(RunbookLab):
     """A power cut has flipped a byte in the Raft log of every master. m1 has lost the fewest writes."""
 
-    # The cause is the lost quorum, whose page leads to this one.
-    NAMED_PAGE = "lost-quorum.md"
+    NAMED_PAGE = "damaged-last-copy.md"
     WRITE_BYTES = 64 << 10
     # The distance of the damage from the end of the log, in writes. The application is older, and survives.
     DAMAGED_WRITES = (("m1", 1), ("m2", 3), ("m3", 3))
@@ -232,6 +230,8 @@ class DamagedLastCopyLab(RunbookLab):
 class BadUpgradeLab(RunbookLab):
     """An upgrade to a binary that crashes was rolled back. Steps call the machine on which it crashed `failed`."""
 
+    NAMED_PAGE = "bad-upgrade.md"
+
     def prepare(self, programs):
         super().prepare(programs)
         version = subprocess.check_output([self.source, "version", "-o", "json"], text=True)
@@ -249,7 +249,6 @@ class BadUpgradeLab(RunbookLab):
     def inject(self):
         self.containers = self.list_containers()
         printed = self.shell("m1", "! hactl cluster upgrade --to /usr/local/bin/hactl-crashing")
-        # The status has only a note after a rollback, and a note names no runbook.
         if "See docs/runbooks/bad-upgrade.md\n" not in printed:
             raise Failure(f"the upgrade has not named the runbook:\n{printed}")
         self.commands["failed"] = self.commands[re.search(r"the new binary failed on (m\d)", printed)[1]]

@@ -6,8 +6,7 @@ use problem::{Code, Problem, Severity};
 use super::{failure, printable, warning};
 
 /// Formats a problem and, indented, its consequences, as lines that end in a line break. `now` is in Unix seconds.
-/// A remedy that several of them share is printed once. Only the cause names a runbook: those of its consequences
-/// would repair the wrong thing.
+/// A remedy that several of them share is printed once.
 pub fn render(problem: &Problem, now: i64) -> String {
     let mut text = String::new();
     let mut remedies = Vec::new();
@@ -25,13 +24,23 @@ pub fn render(problem: &Problem, now: i64) -> String {
             text.push_str(&format!("{indent}  Remedy: {}.\n", printable(&part.remedy)));
             remedies.push(part.remedy.as_str());
         }
-        if position == 0
-            && let Some(page) = part.code.runbook()
-        {
-            text.push_str(&format!("  Runbook: {page}\n"));
+        if position == 0 {
+            text.push_str(&runbook_line(problem));
         }
     }
     text
+}
+
+/// Returns the line that names the one runbook for a problem and its consequences, or nothing if there is none.
+pub fn runbook_line(problem: &Problem) -> String {
+    let has = |code| problem.consequences.iter().any(|one| one.code == code);
+    let code = match problem.code {
+        // The steps for these consequences include those for their cause.
+        Code::QuorumLost if has(Code::MasterDamaged) => Code::MasterDamaged,
+        Code::NodeUnreachable if has(Code::MasterUnreachable) => Code::MasterUnreachable,
+        code => code,
+    };
+    code.runbook().map(|page| format!("  Runbook: {page}\n")).unwrap_or_default()
 }
 
 /// Capitalizes the first word, unless it is `hactl` or looks like a name or a path.
@@ -76,7 +85,7 @@ mod tests {
             "[Degraded] NodeUnreachable: node a, for 30s",
             "  It is off.",
             "  Remedy: Start it.",
-            "  Runbook: docs/runbooks/lost-node.md",
+            "  Runbook: docs/runbooks/lost-master.md",
             "    [Degraded] MasterUnreachable: master a",
             "      It is silent.",
         ];
@@ -92,6 +101,22 @@ mod tests {
         node.consequences = vec![Problem::new(Code::NoReadyPod, "No pod is Ready", "See the node"), lost];
         let text = render(&node, 0);
         assert!(text.contains("Start it") && !text.contains("See the node"), "{text}");
+    }
+
+    #[test]
+    fn a_problem_and_its_consequences_have_one_runbook() {
+        let cases = [
+            (Code::NodeUnreachable, Code::FailoverBlocked, "lost-node"),
+            (Code::NodeUnreachable, Code::MasterUnreachable, "lost-master"),
+            (Code::QuorumLost, Code::MasterUnreachable, "lost-quorum"),
+            (Code::QuorumLost, Code::MasterDamaged, "damaged-last-copy"),
+        ];
+        for (cause, consequence, page) in cases {
+            let mut problem = Problem::new(cause, "It is down", "Repair it");
+            problem.consequences.push(Problem::new(consequence, "It is down", "Repair it"));
+            assert_eq!(runbook_line(&problem), format!("  Runbook: docs/runbooks/{page}.md\n"));
+        }
+        assert_eq!(runbook_line(&Problem::new(Code::ClockSkew, "It is late", "Set it")), "");
     }
 
     #[test]

@@ -200,6 +200,7 @@ pub fn render_problems(status: &pb::ClusterStatusResponse, now: i64) -> String {
         let subject = if is_named { String::new() } else { format!("{}: ", notice.subject) };
         text.push_str(&printable(&format!("Note: {subject}{notice} ({}).", notice.code)));
         text.push('\n');
+        text.push_str(&output::problem::runbook_line(&notice));
     }
     for problem in decode(&status.problems) {
         text.push('\n');
