@@ -110,7 +110,7 @@ codes! {
         ///
         /// `hactl why POD` lists the obstacles, such as requests, taints, affinity or volumes. Add or repair a node, or
         /// change what the pod asks for. A master runs pods only if it is also a node, and a pod with a
-        /// [local volume](../guides/storage.md) runs only where the volume is. `node(s) were unschedulable` means that
+        /// [local volume](storage.md#missing-data) runs only where the volume is. `node(s) were unschedulable` means that
         /// those nodes are cordoned; `kubectl uncordon NODE` ends that.
         Unschedulable: Outage,
         /// A container does not start, because its image cannot be pulled (`ImagePullBackOff`).
@@ -278,7 +278,8 @@ codes! {
     Cluster {
         /// Too few intact masters respond to elect a leader.
         ///
-        /// The API does not work and no failed pod is replaced, but containers keep running.
+        /// The API does not work and no failed pod is replaced, but containers keep running, except those of
+        /// at-most-once pods.
         ///
         /// Start the masters that the status names, and the cluster continues by itself. Run a recovery only if they
         /// are lost for good.
@@ -400,8 +401,8 @@ codes! {
         ReplicasNotSpread: Notice,
         /// A Service has an address that `load-balancer-pool` or `external-ips` no longer contains.
         ///
-        /// It keeps working, so do not give the address to another machine yet. [Release it](../guides/networking.md),
-        /// or add it to the setting again.
+        /// It keeps working, so do not give the address to another machine yet.
+        /// [Release it](networking.md#change-the-addresses), or add it to the setting again.
         AddressRetained: Notice,
         /// Something that you have installed serves [instead of a built-in part](replacing-built-in-parts.md).
         ///
@@ -478,17 +479,10 @@ codes! {
         /// On a node, correct `node-ip` and restart hactl. On a master, run
         /// `sudo hactl cluster set-address --advertise HOST`.
         AddressUnusable: Degraded,
-        /// A machine has not [renewed its certificate](recovery.md), and is rejected once it expires.
+        /// A machine has not renewed its certificate, and is rejected once it expires.
         ///
-        /// Check its clock, its free disk space and its log, and run `sudo hactl cluster certs renew`. After the
-        /// expiry, it depends on the certificate:
-        ///
-        /// - That of a kubeconfig is never renewed. Run `sudo hactl cluster kubeconfig -o FILE` on a master, which need
-        ///   not be running.
-        /// - For that of a master, restart hactl there.
-        /// - A node renews its own for another 30 days, when it reaches a master. After that, run
-        ///   `sudo hactl cluster leave --force` there, delete the Node, and join again. On a master, stop hactl and run
-        ///   `sudo hactl cluster certs renew --offline` instead.
+        /// Check its clock, its free disk space and its log, and run `sudo hactl cluster certs renew`. If it has
+        /// expired, see [Certificate renewal and expiry](recovery.md#certificate-renewal-and-expiry).
         CertificateNotRenewed: Warning,
         /// An object has crashed hactl twice, and is not processed for a while.
         ///
@@ -706,7 +700,7 @@ codes! {
         PIDPressure: Degraded,
         /// The data of a local volume is missing, so its pod does not start.
         ///
-        /// Mount its disk or restore the data. You can also [accept an empty volume](../guides/storage.md).
+        /// Mount its disk or restore the data. You can also [accept an empty volume](storage.md#missing-data).
         VolumeDataMissing: Degraded,
         /// The server, the disk or the CSI driver of a volume does not respond.
         ///
