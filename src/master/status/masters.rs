@@ -54,7 +54,8 @@ impl Survey {
     }
 
     /// Returns what the failure of voters does to the quorum, and a failure of writes with its causes if they are known.
-    pub fn effects(&self, failed_write: Option<Problem>) -> Vec<Effect> {
+    /// `failed_write` is the result of a test write through the master `own_name`.
+    pub fn effects(&self, failed_write: Option<Problem>, own_name: &str) -> Vec<Effect> {
         let failed = self.members.iter().filter(|member| member.voter && !can_store_writes(member));
         let names = Vec::from_iter(failed.filter_map(|member| member.member.as_ref()).map(|info| info.name.as_str()));
         let causes = Vec::from_iter(names.iter().copied().map(Subject::master));
@@ -70,8 +71,15 @@ impl Survey {
         // The leader's own report says more than the test write.
         let reports = self.members.iter().filter_map(|member| member.status.as_ref());
         let reported = reports.flat_map(|own| decode(&own.problems)).find(|one| one.code == Code::WritesFailing);
+        let causes = if tolerated < 0 {
+            causes
+        } else if reported.is_none() && names.contains(&own_name) {
+            vec![Subject::master(own_name)]
+        } else {
+            Vec::new()
+        };
         if let Some(problem) = reported.or(failed_write) {
-            effects.push(Effect { problem, causes: if tolerated < 0 { causes } else { Vec::new() } });
+            effects.push(Effect { problem, causes });
         }
         effects
     }
@@ -181,9 +189,22 @@ mod tests {
             (survey(3, 2, None), None, vec![vec![Code::NoLeader], vec![Code::MasterUnreachable]]),
             (survey(3, 1, None), None, vec![vec![Code::QuorumLost, Code::MasterUnreachable, Code::MasterUnreachable]]),
         ] {
-            let entries = group(survey.problems(Option::<u64>::as_slice(&blocked_peer)), survey.effects(None));
+            let entries = group(survey.problems(Option::<u64>::as_slice(&blocked_peer)), survey.effects(None, "m1"));
             let codes = |entry: &Problem| Vec::from_iter(entry.flatten().map(|one| one.code));
             assert_eq!(Vec::from_iter(entries.iter().map(codes)), expected);
+        }
+    }
+
+    #[test]
+    fn a_write_that_fails_through_a_full_master_is_listed_below_its_disk() {
+        let mut survey = survey(3, 3, Some(2));
+        survey.members[0].status = Some(pb::MemberStatusResponse { stores_no_writes: true, ..Default::default() });
+        let full = Problem::new(Code::DiskFull, "has a full disk", "Free space").about(Subject::master("m1"));
+        let failed_write = Problem::new(Code::WritesFailing, "writes fail", "Check the disks");
+
+        for (own_name, expected) in [("m1", vec![Code::DiskFull]), ("m3", vec![Code::DiskFull, Code::WritesFailing])] {
+            let entries = group(vec![full.clone()], survey.effects(Some(failed_write.clone()), own_name));
+            assert_eq!(Vec::from_iter(entries.iter().map(|entry| entry.code)), expected, "{own_name}");
         }
     }
 

@@ -116,7 +116,7 @@ impl Reporter {
             problems.extend(nodes::disconnected(&survey.members, &nodes));
         }
         problems.extend(other_problems);
-        let effects = survey.effects(failed_write);
+        let effects = survey.effects(failed_write, &self.config.name);
 
         let state = self.replica.local_state();
         let mut status = pb::ClusterStatusResponse {
