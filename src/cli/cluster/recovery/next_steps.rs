@@ -143,8 +143,8 @@ pub fn print_node_command(data_dir: &Path, installation: &Installation) {
 /// Only the user knows whether a silent machine is off, and a deleted Node cannot return, so no recovery runs it.
 pub fn print_delete_command(data_dir: &Path, names: &str) {
     println!("\nThe pods of a lost machine may not be replaced until its Node is deleted.");
-    println!("Do not delete one whose machine still exists: its pods would run twice until it leaves and joins again.");
-    println!("Run this here, only with the names of machines that are gone for good:");
+    println!("Do not delete one whose containers still run: they would run twice until it leaves and joins again.");
+    println!("Run this here, only with the names of machines that are gone for good or have an empty disk:");
     println!("  hactl delete node {names} --data-dir {}", data_dir.display());
 }
 
