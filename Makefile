@@ -34,7 +34,7 @@ MINUTES_release = 30
 # The cluster's processes need root, because they use Docker and write firewall rules.
 ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 
-.PHONY: help setup build cluster chaos test-fast test test-long lint doc site deny fuzz bench compare release image clean
+.PHONY: help setup build cluster chaos test-fast test test-long lint doc site recording deny fuzz bench compare release image clean
 # The tests measure times, so no two targets may run side by side.
 .NOTPARALLEL:
 
@@ -90,6 +90,10 @@ site:
 	@sh tests/support/install-conda $(MDBOOK_DIR) mdbook=$(MDBOOK_VERSION)
 	$(MDBOOK_DIR)/bin/mdbook build
 	@echo "Open site/index.html in a browser."
+
+recording: setup
+	cargo build --locked --bins
+	$(ROOT) tests/recording/record $(or $(BINARY),$(CARGO_TARGET_DIR)/debug/hactl)
 
 deny:
 	@sh deploy/setup compiler
