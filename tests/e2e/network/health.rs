@@ -20,11 +20,16 @@ fn status(lab: &NetworkTestLab, flags: &str) -> String {
 /// Waits until each problem, given by its code, its node and two facts, has appeared in the status.
 fn wait_for_problems(lab: &NetworkTestLab, problems: &[(Code, &str, [&str; 2])]) {
     let started = Instant::now();
-    for (code, node, facts) in problems {
-        eventually_promptly("the status names the cause", || {
-            Status::parse(&status(lab, "-o json"))?.find(*code, &Subject::node(node), facts)
-        });
-    }
+    let mut missing = problems.to_vec();
+    // One status serves all problems, because the time of each command counts against the limit.
+    eventually_promptly("the status names the causes", || {
+        let status = Status::parse(&status(lab, "-o json"))?;
+        missing.retain(|(code, node, facts)| status.find(*code, &Subject::node(node), facts).is_err());
+        match missing.first() {
+            Some((code, node, facts)) => status.find(*code, &Subject::node(node), facts).map(drop),
+            None => Ok(()),
+        }
+    });
     println!("named after {:.1?}:\n{}", started.elapsed(), status(lab, ""));
     assert!(started.elapsed() < DETECTION_TIMEOUT);
 }
