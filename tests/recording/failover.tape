@@ -15,7 +15,7 @@ Set TypingSpeed 40ms
 Hide
 Type `tmux -u set -g status off \; set -g default-command 'PS1="$ " bash --norc' \; `
 Type `set -g pane-border-status top \; set -g pane-border-format ' #T ' \; `
-Type `new \; select-pane -T 'An operator of three machines' \; `
+Type `new \; select-pane -T 'A cluster of three machines' \; `
 Type `split-window -h -l 44 'visit http://192.0.2.200/' \; select-pane -T '20 requests a second, no retries' \; `
 Type `select-pane -L`
 Enter
