@@ -1,6 +1,7 @@
 //! The names and ports of a local cluster, which are chosen once and stored in `local.json`. This module does not start
 //! or stop processes.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -67,16 +68,23 @@ impl LocalClusterLayout {
     /// Loads the local cluster in `dir`.
     ///
     /// # Errors
-    /// Fails if `local.json` is missing, unreadable or corrupt.
+    /// Fails if `local.json` is missing, unreadable or corrupt. Also fails for another user's cluster, except for root:
+    /// the machines' directories are private, so their processes and data would appear to be gone.
     pub fn load(dir: &Path) -> Result<Self> {
         let path = dir.join(SPEC_FILE);
-        let text = match std::fs::read(&path) {
-            Ok(text) => text,
+        let owner = match std::fs::metadata(&path) {
+            Ok(metadata) => metadata.uid(),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 bail!("there is no local cluster in {}; create one with `hactl local up --dir {0}`", dir.display())
             }
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
+        let user = nix::unistd::geteuid();
+        if !user.is_root() && user.as_raw() != owner {
+            bail!("the local cluster in {} belongs to another user; use sudo and `--dir {0}`", dir.display());
+        }
+
+        let text = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let plan = serde_json::from_slice(&text).with_context(|| {
             format!(
                 "{} is damaged; restore it. To start over, end the processes that NAME/process.json beside it name, \

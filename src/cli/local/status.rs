@@ -1,6 +1,6 @@
 //! `hactl local status`: shows which processes are running and which master is the leader.
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use serde::Serialize;
 
 use super::layout::{DirFlag, LocalClusterLayout};
@@ -93,11 +93,6 @@ impl StatusArgs {
     /// Prints the processes of the local cluster as a table or as JSON.
     pub async fn run(self) -> Result<()> {
         let layout = self.dir.load()?;
-        if let Err(error) = std::fs::File::open(layout.kubeconfig())
-            && error.kind() == std::io::ErrorKind::PermissionDenied
-        {
-            bail!("cannot read {}: it is another user's; use sudo", layout.kubeconfig().display());
-        }
         let status = collect(&layout).await;
         if self.output.is_some() {
             println!("{}", serde_json::to_string_pretty(&status)?);

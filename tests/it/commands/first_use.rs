@@ -1,10 +1,13 @@
 //! Tests that the messages that a new user sees are accurate and do not mislead.
 
-use std::os::unix::fs::MetadataExt;
+use std::fs::Permissions;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 
 use http::{Request, StatusCode};
 
-use crate::support::{LocalTestCluster, eventually, text};
+use crate::support::{HACTL, LocalTestCluster, eventually, run, text};
 
 #[test]
 fn basic_commands_print_accurate_messages() {
@@ -72,6 +75,33 @@ fn check_access_of_a_colleague(local: &LocalTestCluster) {
     assert!(!may(&first, &["get", "configmaps"]), "the earlier certificate has no role any more");
     local.ok(&["delete", "-n", "default", "rolebinding", "hactl:user:jane"]);
     assert!(!may(&second, &["get", "configmaps"]));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_cluster_started_with_sudo_does_not_look_dead_without_it() {
+    const USER: u32 = 65534;
+    let local = LocalTestCluster::up(1, 0);
+    // `sudo hactl local up` leaves this in the user's home.
+    std::fs::set_permissions(local.dir(), Permissions::from_mode(0o755)).expect("chmod");
+    std::os::unix::fs::chown(local.kubeconfig(), Some(USER), Some(USER)).expect("chown");
+    // The build cache may be closed to the user.
+    let program = local.dir().join("program");
+    run("install", &[HACTL, program.to_str().expect("a path")]);
+    let as_user = |line: &str| {
+        let mut command = Command::new(&program);
+        command.uid(USER).gid(USER).args(line.split(' '));
+        command.env("HACTL_LOCAL_DIR", local.dir()).env("KUBECONFIG", local.kubeconfig());
+        command.output().expect("run hactl")
+    };
+
+    for line in ["local status", "local kill master-1", "local start master-1", "local up --nodes 0", "local down"] {
+        let output = as_user(line);
+        assert!(!output.status.success(), "{line}: {output:?}");
+        assert!(text(&output.stderr).contains("belongs to another user; use sudo"), "{line}: {output:?}");
+    }
+    let status = as_user("cluster status");
+    assert!(status.status.success(), "the kubeconfig is enough for this: {status:?}");
 }
 
 #[test]

@@ -16,6 +16,7 @@ use rpc::problem::decode;
 use crate::cli::client::admin;
 use crate::cli::client::credentials::{DISK_TIMEOUT, KubeconfigFlags};
 use crate::cli::local::LocalClusterLayout;
+use crate::cli::local_dir;
 use crate::cli::output::{self, colored_table, failure, printable, success, warning};
 
 /// Time to wait for a leader election in progress; a healthy cluster elects a leader sooner.
@@ -95,7 +96,9 @@ fn master_data_dirs(access: &KubeconfigFlags) -> Vec<PathBuf> {
     if let Ok(kubeconfig) = access.path()
         && let Some(dir) = kubeconfig.parent()
     {
-        if let Ok(layout) = LocalClusterLayout::load(dir) {
+        if local_dir::has_cluster(dir) {
+            // The status needs only the kubeconfig, which may belong to a user who cannot inspect the masters.
+            let Ok(layout) = LocalClusterLayout::load(dir) else { return Vec::new() };
             return layout.spec.masters.iter().map(|master| layout.data_dir(&master.name)).collect();
         }
         if Installation::exists(dir) {
