@@ -23,7 +23,8 @@ endif
 
 # One build cache for all checkouts. deploy/setup makes it cargo's default too.
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/hactl/target
-export PATH := $(HOME)/.cargo/bin:$(PATH)
+# Debian leaves the folders of nft, blkid and mkfs out of a user's PATH.
+export PATH := $(HOME)/.cargo/bin:$(PATH):/usr/sbin:/sbin
 PROFILE = $(if $(filter 1,$(OPTIMIZED)),release,debug)
 HACTL = $(CARGO_TARGET_DIR)/$(PROFILE)/hactl
 # Without `--package`, dependencies get the features that the tests use; see tests/workspace-hack.
