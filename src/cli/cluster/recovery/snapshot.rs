@@ -354,7 +354,9 @@ impl SnapshotRestoreArgs {
         let issuers_differ = current.as_ref().is_some_and(|current| has_other_issuers(&data_dir, current, &opened));
         let in_place = match &current {
             Some(current) => {
-                self.confirm(&data_dir, current, &opened, issuers_differ, has_other_masters).await?;
+                check_in_place(&data_dir, current, &opened).await?;
+                reject_unaware_masters(&data_dir, current, &advertise_peer, issuers_differ).await?;
+                self.confirm(&data_dir, current, &opened, issuers_differ, has_other_masters)?;
                 Some(InPlaceRestore::begin(&data_dir, current).await?)
             }
             None => None,
@@ -418,7 +420,11 @@ impl SnapshotRestoreArgs {
 
         println!("\nChanges to objects after the snapshot was saved are gone.");
         if has_other_masters && !issuers_differ {
-            println!("The other masters are locked out until they are replaced.");
+            if current.as_ref().is_some_and(|current| current.master.is_some()) {
+                println!("The other masters are locked out until they are replaced.");
+            } else {
+                println!("Former masters may not notice the restore. If any still run, stop hactl there.");
+            }
         }
         if !other_nodes.is_empty() && !issuers_differ {
             println!("Nodes that know {advertise_api} reconnect, and keep their volumes and the snapshot's pods.");
@@ -469,8 +475,8 @@ impl SnapshotRestoreArgs {
         Ok(())
     }
 
-    /// Checks that the snapshot can be restored over the current installation, and asks the user for confirmation.
-    async fn confirm(
+    /// Asks the user to confirm a restore over the current installation.
+    fn confirm(
         &self,
         data_dir: &Path,
         current: &Installation,
@@ -478,29 +484,7 @@ impl SnapshotRestoreArgs {
         issuers_differ: bool,
         has_other_masters: bool,
     ) -> Result<()> {
-        let belongs =
-            format!("{} already belongs to cluster {} as `{}`", data_dir.display(), current.cluster_id, current.name);
-        if current.cluster_id != opened.header.cluster_id {
-            bail!("{belongs}, and the snapshot is of cluster {}; give another --data-dir", opened.header.cluster_id);
-        }
-        if opened.state.is_obsolete() || opened.state.version() > state::VERSION {
-            bail!("the snapshot has an unsupported state version; use the hactl that saved it. Nothing was changed");
-        }
-        if data_dir.join(cleanup::RESTORE_MARKER).exists() {
-            replace::reject_if_another_leads(data_dir, current).await?;
-        }
         if issuers_differ {
-            // They could not verify the restored master, so they would never learn of its epoch and would keep their
-            // majority.
-            let others = replace::other_masters(data_dir, current).await?;
-            let addresses: Vec<String> = others.into_iter().map(|(address, _)| address).collect();
-            if !addresses.is_empty() {
-                bail!(
-                    "the masters at {} would not notice the restore and would keep serving: stop hactl there first. \
-                     {REJOIN_WARNING}. Nothing was changed",
-                    addresses.join(", ")
-                );
-            }
             note(format!("{REJOIN_WARNING}."));
         }
         if self.yes {
@@ -508,12 +492,98 @@ impl SnapshotRestoreArgs {
         }
         let lockout = if has_other_masters { " and locks out the other masters" } else { "" };
         let effect = format!(
-            "{belongs}. Restoring undoes all changes to objects since {}{lockout}. This machine's node, pods and \
-             volumes are kept",
+            "{}. Restoring undoes all changes to objects since {}{lockout}. This machine's node, pods and volumes are \
+             kept",
+            describe_membership(data_dir, current),
             snapshot::display_time(opened.header.created)
         );
         confirm(&format!("{effect}.\nContinue?"), &format!("{effect}. Add --yes to do that; nothing was changed"))
     }
+}
+
+fn describe_membership(data_dir: &Path, current: &Installation) -> String {
+    format!("{} already belongs to cluster {} as `{}`", data_dir.display(), current.cluster_id, current.name)
+}
+
+/// Checks that the snapshot can be restored over the current installation.
+async fn check_in_place(data_dir: &Path, current: &Installation, opened: &DecryptedSnapshot) -> Result<()> {
+    if current.cluster_id != opened.header.cluster_id {
+        bail!(
+            "{}, and the snapshot is of cluster {}; give another --data-dir",
+            describe_membership(data_dir, current),
+            opened.header.cluster_id
+        );
+    }
+    if opened.state.is_obsolete() || opened.state.version() > state::VERSION {
+        bail!("the snapshot has an unsupported state version; use the hactl that saved it. Nothing was changed");
+    }
+    if data_dir.join(cleanup::RESTORE_MARKER).exists() {
+        replace::reject_if_another_leads(data_dir, current).await?;
+    }
+    Ok(())
+}
+
+/// Fails if running masters would not learn of a master that is restored at `peer_address`, and so would continue as a
+/// second cluster. A master looks for a later epoch only at the addresses of its members, and only with its own
+/// issuers.
+async fn reject_unaware_masters(
+    data_dir: &Path,
+    current: &Installation,
+    peer_address: &str,
+    issuers_differ: bool,
+) -> Result<()> {
+    let addresses = if current.master.is_some() {
+        let mut others = replace::other_masters(data_dir, current).await?;
+        if !issuers_differ {
+            others.retain(|(_, status)| status.leader != 0 && !has_member_at(status, peer_address));
+        }
+        Vec::from_iter(others.into_iter().map(|(address, _)| address))
+    } else {
+        running_masters(data_dir, current).await?
+    };
+    if addresses.is_empty() {
+        return Ok(());
+    }
+
+    let advice = if issuers_differ {
+        REJOIN_WARNING
+    } else if current.master.is_some() {
+        "If the cluster is already restored there, run `hactl cluster replace` here instead"
+    } else {
+        "This machine is only a node; a restore on one of those masters needs no stop"
+    };
+    bail!(
+        "the masters at {} would not notice the restore and would keep serving: stop hactl there first. {advice}. \
+         Nothing was changed",
+        addresses.join(", ")
+    )
+}
+
+fn has_member_at(status: &pb::ClusterStatusResponse, peer_address: &str) -> bool {
+    status.members.iter().filter_map(|member| member.member.as_ref()).any(|info| info.peer_address == peer_address)
+}
+
+/// Returns the API addresses of the masters that complete a TLS handshake with this node, which may not read their
+/// status. If the node's CAs are unusable, prints a note and returns nothing, so that disaster recovery stays possible.
+async fn running_masters(data_dir: &Path, current: &Installation) -> Result<Vec<String>> {
+    let mut addresses = replace::known_masters(data_dir, current).await?.extra_masters;
+    addresses.extend(current.node.iter().flat_map(|node| node.masters.clone()));
+    addresses.sort();
+    addresses.dedup();
+
+    let tls = || anyhow::Ok(rpc::tls::api_client(&pki::PkiDir::new(data_dir).bundles()?.client, None)?);
+    let client = match tls() {
+        Ok(tls) => &rpc::client::FailoverClient::new(addresses.clone(), tls),
+        Err(error) => {
+            note(format!("cannot look for running masters: {error:#}"));
+            return Ok(Vec::new());
+        }
+    };
+    let probes = addresses.iter().map(|address| async move {
+        client.connect_to(address).await.ok()?;
+        Some(address.clone())
+    });
+    Ok(futures::future::join_all(probes).await.into_iter().flatten().collect())
 }
 
 /// Returns whether the cluster had several masters when the snapshot was saved, or this machine knows of one besides
