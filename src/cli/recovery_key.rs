@@ -241,12 +241,16 @@ impl RecoveryKeyFlag {
         let text = match &self.recovery_key_file {
             None => return Ok(None),
             Some(path) if path == Path::new("-") => stdin()?,
+            // The error for a missing file would print the key.
+            Some(path) if path.to_string_lossy().contains("AGE-SECRET-KEY-1") => {
+                bail!("--recovery-key-file takes the path of a file that holds the key, not the key itself")
+            }
             Some(path) => {
-                let mut text = String::new();
+                let mut bytes = Vec::new();
                 std::fs::File::open(path)
-                    .and_then(|file| file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text))
+                    .and_then(|file| file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut bytes))
                     .with_context(|| format!("cannot read {}", path.display()))?;
-                text
+                String::from_utf8_lossy(&bytes).into_owned()
             }
         };
         Ok(Some(SnapshotRecoveryKey::parse(&text)?))

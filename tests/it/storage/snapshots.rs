@@ -305,6 +305,11 @@ fn a_lost_recovery_key_is_replaced() {
     local.ok(&["cluster", "snapshot", "save", path(&file)]);
     let error = local.fails(&["cluster", "snapshot", "verify", path(&file), "--recovery-key-file", path(&old)]);
     assert!(error.contains("give the key that was current"), "{error}");
+    let error = local.fails(&["cluster", "snapshot", "verify", path(&new), "--recovery-key-file", path(&file)]);
+    assert!(error.contains("not a recovery key"), "the arguments are swapped: {error}");
+    let error =
+        local.fails(&["cluster", "snapshot", "verify", path(&file), "--recovery-key-file", "AGE-SECRET-KEY-1Q"]);
+    assert!(error.contains("not the key itself") && !error.contains("AGE-SECRET-KEY"), "{error}");
     local.ok(&["cluster", "snapshot", "verify", path(&file), "--recovery-key-file", path(&new)]);
     // A local cluster stores the new key in place of the old one, and keeps the old one for earlier snapshots.
     let first = std::fs::read(&old).expect("the key");
