@@ -100,6 +100,8 @@ fn a_cluster_started_with_sudo_does_not_look_dead_without_it() {
         assert!(!output.status.success(), "{line}: {output:?}");
         assert!(text(&output.stderr).contains("belongs to another user; use sudo"), "{line}: {output:?}");
     }
+    let replaced = as_user(&format!("cluster replace --data-dir {}", local.dir().join("master-1").display()));
+    assert!(text(&replaced.stderr).contains("permission denied; use sudo"), "it is not empty: {replaced:?}");
     let status = as_user("cluster status");
     assert!(status.status.success(), "the kubeconfig is enough for this: {status:?}");
 }

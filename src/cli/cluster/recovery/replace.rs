@@ -81,6 +81,9 @@ impl ReplaceMasterArgs {
             rpc::token::JoinToken::parse(token)?;
         }
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
+        if std::fs::read_dir(&data_dir).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+            bail!("cannot read {}: permission denied; use sudo", data_dir.display());
+        }
         let was_installed = Installation::exists(&data_dir);
         let mut installation = if was_installed {
             self.repair(&data_dir, Installation::load(&data_dir)?).await?
