@@ -100,16 +100,18 @@ impl StatusArgs {
         }
         print!("{}", render(&status));
         println!("\nkubeconfig: {}", layout.kubeconfig().display());
-        if status.leader().is_none() {
-            let all = status.masters.len();
-            let living = status.masters.iter().filter(|one| one.pid.is_some()).count();
-            let needed = all / 2 + 1;
+        let all = status.masters.len();
+        let living = status.masters.iter().filter(|one| one.pid.is_some()).count();
+        let needed = all / 2 + 1;
+        if living < needed && status.leader().is_none() {
             println!(
                 "\nThere is no leader: {living} of {} {}, {needed} {} needed (`hactl local start NAME`).",
                 pluralize(all, "master"),
                 if living == 1 { "runs" } else { "run" },
                 if needed == 1 { "is" } else { "are" }
             );
+        } else if status.leader().is_none() {
+            println!("\nThere is no leader, although enough masters run; `hactl cluster status` says why.");
         } else if let Some(cluster) = &status.cluster {
             print!("\n{}", render_problems(cluster, rpc::pki::unix_now()).trim_start());
         }
