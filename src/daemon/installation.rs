@@ -8,6 +8,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::Flock;
@@ -89,16 +90,27 @@ impl Installation {
     /// # Errors
     /// Fails if `dir` already belongs to a cluster.
     pub fn reject_existing(dir: &Path) -> Result<()> {
-        if Self::exists(dir) {
-            let Self { cluster_id, name, .. } = Self::load(dir)?;
+        if let Some(Self { cluster_id, name, .. }) = Self::find(dir)? {
             return Err(DataDirError::AlreadyInstalled { dir: dir.to_owned(), cluster_id, name }.into());
         }
         Ok(())
     }
 
-    /// Returns whether `data_dir` contains `hactl.json` or its copy.
+    /// Returns whether `data_dir` contains `hactl.json` or its copy. Returns `false` for a directory that cannot be
+    /// read; [`Self::find`] reports that.
     pub fn exists(data_dir: &Path) -> bool {
         data_dir.join(FILE).exists() || data_dir.join(COPY).exists()
+    }
+
+    /// Like [`Self::load`], but returns `None` if `data_dir` does not belong to a cluster.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be read, or if its installation cannot be used.
+    pub fn find(data_dir: &Path) -> Result<Option<Self>> {
+        match Self::load(data_dir) {
+            Err(Error::DataDir(DataDirError::NotInstalled(_))) => Ok(None),
+            loaded => loaded.map(Some),
+        }
     }
 
     /// Reads `hactl.json` from `data_dir`, or its copy if it is missing, unreadable or corrupt.
@@ -150,7 +162,7 @@ impl Installation {
     fn read(data_dir: &Path, name: &str) -> Result<Vec<u8>> {
         let path = data_dir.join(name);
         match std::fs::read(&path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
                 Err(DataDirError::NotInstalled(data_dir.to_owned()).into())
             }
             result => result.with_context(|| format!("cannot read {}; are you root?", path.display())),

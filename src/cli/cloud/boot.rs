@@ -41,9 +41,9 @@ impl CloudBootArgs {
     pub async fn run(self) -> Result<()> {
         let settings = self.flags.resolve(&Default::default())?;
         let data_dir = Path::new(DEFAULT_DATA_DIR);
-        let installation = match self.founder {
-            _ if Installation::exists(data_dir) => Installation::load(data_dir)?,
-            Some(_) => {
+        let installation = match Installation::find(data_dir)? {
+            Some(installation) => installation,
+            None if self.founder.is_some() => {
                 let (advertise_api, advertise_peer) = advertise::advertised_addresses(None, None, &settings)?;
                 let name = self.name(&settings).await?;
                 prepare::init(ClusterInitOptions {

@@ -74,11 +74,12 @@ impl ClusterJoinArgs {
         let settings = self.flags.resolve(&Default::default())?;
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         let address = advertise::master_address(&self.address)?;
-        if self.node && !self.master && Installation::exists(&data_dir) {
-            let current = Installation::load(&data_dir)?;
-            if current.master.is_some() {
-                return self.add_node_to_master(&data_dir, &current, &address).await;
-            }
+        if self.node
+            && !self.master
+            && let Some(current) = Installation::find(&data_dir)?
+            && current.master.is_some()
+        {
+            return self.add_node_to_master(&data_dir, &current, &address).await;
         }
 
         let name = prepare::machine_name(self.node_name.as_deref())?;

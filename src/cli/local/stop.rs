@@ -316,9 +316,8 @@ async fn has_session(layout: &LocalClusterLayout, name: &str, since: Duration) -
 /// Fails if the machine never joined, or its data is gone.
 fn start(layout: &LocalClusterLayout, name: &str) -> Result<i32> {
     let data_dir = layout.data_dir(name);
-    if !Installation::exists(&data_dir) {
+    if Installation::find(&data_dir)?.is_none() {
         bail!("{name} has no data any more; `hactl local up --dir {}` creates it again", layout.dir.display());
     }
-    Installation::load(&data_dir)?;
     up::start_machine(layout, name)
 }

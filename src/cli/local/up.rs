@@ -124,10 +124,8 @@ impl UpArgs {
     /// Warns about flags that the cluster was not created with, because only new machines get them.
     fn warn_about_ignored_flags(&self, layout: &LocalClusterLayout) -> Result<()> {
         let data_dir = layout.data_dir(&bootstrap_master(layout)?.name);
-        if !Installation::exists(&data_dir) {
-            return Ok(());
-        }
-        let ignored = self.flags.unrecorded_flags(&Installation::load(&data_dir)?.settings).join(", ");
+        let Some(installation) = Installation::find(&data_dir)? else { return Ok(()) };
+        let ignored = self.flags.unrecorded_flags(&installation.settings).join(", ");
         if !ignored.is_empty() {
             print_warning(format!(
                 "{ignored}: existing masters and nodes keep their settings; `hactl settings set` changes the \
@@ -463,10 +461,7 @@ pub fn lock(dir: &Path) -> Result<Flock<std::fs::File>> {
 /// Fails if this build cannot use the data directory of one of the machines.
 fn check_data_dirs(layout: &LocalClusterLayout) -> Result<()> {
     for name in layout.names() {
-        let data_dir = layout.data_dir(&name);
-        if Installation::exists(&data_dir) {
-            Installation::load(&data_dir)?;
-        }
+        Installation::find(&layout.data_dir(&name))?;
     }
     Ok(())
 }

@@ -100,8 +100,10 @@ fn a_cluster_started_with_sudo_does_not_look_dead_without_it() {
         assert!(!output.status.success(), "{line}: {output:?}");
         assert!(text(&output.stderr).contains("belongs to another user; use sudo"), "{line}: {output:?}");
     }
-    let replaced = as_user(&format!("cluster replace --data-dir {}", local.dir().join("master-1").display()));
-    assert!(text(&replaced.stderr).contains("permission denied; use sudo"), "it is not empty: {replaced:?}");
+    for command in ["replace", "snapshot list", "snapshot restore all.snapshot"] {
+        let output = as_user(&format!("cluster {command} --data-dir {}", local.dir().join("master-1").display()));
+        assert!(text(&output.stderr).contains("hactl.json; are you root?"), "{command}: {output:?}");
+    }
     let status = as_user("cluster status");
     assert!(status.status.success(), "the kubeconfig is enough for this: {status:?}");
 }

@@ -81,14 +81,11 @@ impl ReplaceMasterArgs {
             rpc::token::JoinToken::parse(token)?;
         }
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        if std::fs::read_dir(&data_dir).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
-            bail!("cannot read {}: permission denied; use sudo", data_dir.display());
-        }
-        let was_installed = Installation::exists(&data_dir);
-        let mut installation = if was_installed {
-            self.repair(&data_dir, Installation::load(&data_dir)?).await?
-        } else {
-            self.join_from_empty_data_dir(&data_dir).await?
+        let current = Installation::find(&data_dir)?;
+        let was_installed = current.is_some();
+        let mut installation = match current {
+            Some(current) => self.repair(&data_dir, current).await?,
+            None => self.join_from_empty_data_dir(&data_dir).await?,
         };
 
         let may_become_node = installation.node.is_none() && (self.node || !was_installed);

@@ -294,7 +294,7 @@ impl SnapshotRestoreArgs {
         if self.start && local.is_none() {
             systemd::check(&data_dir, false)?;
         }
-        let current = if Installation::exists(&data_dir) { Some(Installation::load(&data_dir)?) } else { None };
+        let current = Installation::find(&data_dir)?;
         let former_name = current.as_ref().map(|current| &current.name).or(local.as_ref().map(|master| &master.name));
         let name = prepare::machine_name(self.node_name.as_ref().or(former_name).map(String::as_str))?;
         let location = SnapshotLocation::parse(&self.snapshot)?;

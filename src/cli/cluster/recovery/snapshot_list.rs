@@ -97,8 +97,8 @@ impl SnapshotListArgs {
 
 /// Returns the destination of the automatic snapshots of the master in `data_dir`.
 fn own_destination(data_dir: &Path) -> Result<SnapshotDestination> {
-    if Installation::exists(data_dir)
-        && let Some(dir) = &Installation::load(data_dir)?.resolve_settings(data_dir)?.snapshot_dir
+    if let Some(installation) = Installation::find(data_dir)?
+        && let Some(dir) = &installation.resolve_settings(data_dir)?.snapshot_dir
     {
         return Ok(SnapshotDestination::parse(dir, None)?);
     }
