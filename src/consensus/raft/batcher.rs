@@ -300,8 +300,8 @@ impl ProposalBatcherContext {
                     metrics::histogram!("hactl_raft_commit_seconds").record(started.elapsed().as_secs_f64());
                     distribute_outcomes(items, response.data.outcomes, response.log_id.index);
                 }
-                Ok(Ok(Err(ClientWriteError::ForwardToLeader(error)))) => {
-                    respond_to_all(items, || RaftProposalResult::Rejected(error.to_string()));
+                Ok(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => {
+                    respond_to_all(items, || RaftProposalResult::Rejected("this member cannot act as leader".into()));
                 }
                 Ok(Ok(Err(error))) => respond_to_all(items, || RaftProposalResult::Unknown(error.to_string())),
                 Ok(Err(_)) => respond_to_all(items, || RaftProposalResult::Unknown("this member is stopping".into())),

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use openraft::ReadPolicy;
+use openraft::errors::{LinearizableReadError, RaftError};
 use state::State;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -215,9 +216,13 @@ impl BatcherContext {
             return Ok(self.published.applied.borrow().next.saturating_sub(1));
         }
         let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
-        linearizer
-            .map(|linearizer| linearizer.read_log_id().index())
-            .map_err(|error| ReadIndexError::Unconfirmed(Arc::new(error)))
+        match linearizer {
+            Ok(linearizer) => Ok(linearizer.read_log_id().index()),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
+                Err(forward.leader_id.map_or(ReadIndexError::NoLeader, ReadIndexError::OtherLeader))
+            }
+            Err(error) => Err(ReadIndexError::Unconfirmed(Arc::new(error))),
+        }
     }
 
     async fn respond_when_applied(&self, readers: Vec<PendingLinearizableRead>, index: ReadIndexResult) {
