@@ -159,7 +159,14 @@ async fn without_a_quorum_every_error_names_the_cause_and_the_next_step() {
     assert!(reported.contains(&format!("master-1 does not respond at {peer}")), "the true port: {reported}");
     assert!(local.ok(&["local", "status"]).contains("There is no leader: 1 of 3 masters runs, 2 are needed"));
 
-    let waited = local.fails(&["get", "ns"]);
+    // Both commands wait for 20 s.
+    let stopped = local.dir().join("master-1").display().to_string();
+    let (waited, replaced) = std::thread::scope(|scope| {
+        let replaced = scope.spawn(|| local.fails(&["cluster", "replace", "--data-dir", &stopped]));
+        (local.fails(&["get", "ns"]), replaced.join().expect("it fails"))
+    });
+    assert!(replaced.contains("looking for a master to join"), "{replaced}");
+    assert!(replaced.contains("nothing was changed, because the cluster has no leader"), "{replaced}");
     assert!(waited.contains("waiting for the masters to respond, at most 20 s"), "{waited}");
     let last = waited.lines().last().unwrap_or_default();
     assert!(last.starts_with("error: gave up after 20 s: "), "{waited}");

@@ -302,9 +302,13 @@ impl ReplaceMasterArgs {
         }
         // With a member down, a leader election may be in progress.
         let since = Instant::now();
+        let progress = ProgressLine::start("looking for a master to join");
         loop {
             match self.find_master(access, role, known_epoch).await {
-                Ok(found) => return Ok(found),
+                Ok((address, token)) => {
+                    progress.done(&address);
+                    return Ok((address, token));
+                }
                 Err(error) if since.elapsed() > TOKEN_TIMEOUT => {
                     if lacks_leader(access, role, known_epoch).await {
                         return Err(error.context(
