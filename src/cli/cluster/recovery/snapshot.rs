@@ -490,7 +490,8 @@ impl SnapshotRestoreArgs {
         if self.yes {
             return Ok(());
         }
-        let lockout = if has_other_masters { " and locks out the other masters" } else { "" };
+        let locks_out = has_other_masters && current.master.is_some();
+        let lockout = if locks_out { " and locks out the other masters" } else { "" };
         let effect = format!(
             "{}. Restoring undoes all changes to objects since {}{lockout}. This machine's node, pods and volumes are \
              kept",
