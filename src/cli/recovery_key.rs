@@ -242,7 +242,7 @@ impl RecoveryKeyFlag {
             None => return Ok(None),
             Some(path) if path == Path::new("-") => stdin()?,
             // The error for a missing file would print the key.
-            Some(path) if path.to_string_lossy().contains("AGE-SECRET-KEY-1") => {
+            Some(path) if path.to_string_lossy().contains(SnapshotRecoveryKey::PREFIX) => {
                 bail!("--recovery-key-file takes the path of a file that holds the key, not the key itself")
             }
             Some(path) => {
@@ -269,7 +269,7 @@ impl RecoveryKeyFlag {
 fn stdin() -> Result<String> {
     let mut text = String::new();
     if std::io::stdin().is_terminal() {
-        eprintln!("recovery key (what `hactl cluster init` showed, AGE-SECRET-KEY-1…):");
+        eprintln!("recovery key (what `hactl cluster init` showed, {}…):", SnapshotRecoveryKey::PREFIX);
         std::io::stdin().read_line(&mut text)?;
     } else {
         std::io::stdin().take(MAX_KEY_FILE_BYTES).read_to_string(&mut text)?;

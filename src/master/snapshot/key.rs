@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::Error;
 
-const PREFIX: &str = "AGE-SECRET-KEY-1";
 /// The context of the derivation of an [`AuthenticationKey`]. It is part of the snapshot format.
 const AUTHENTICATION_CONTEXT: &[u8] = b"hactl snapshot authentication v1";
 
@@ -19,6 +18,9 @@ const AUTHENTICATION_CONTEXT: &[u8] = b"hactl snapshot authentication v1";
 pub struct SnapshotRecoveryKey(pub(super) Identity);
 
 impl SnapshotRecoveryKey {
+    /// The text with which every recovery key begins.
+    pub const PREFIX: &str = "AGE-SECRET-KEY-1";
+
     /// Generates a new random recovery key.
     pub fn generate() -> Self {
         Self(Identity::generate())
@@ -29,10 +31,11 @@ impl SnapshotRecoveryKey {
     /// # Errors
     /// Fails if the text contains no valid key. The error does not repeat the text.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        let line = text.lines().map(str::trim).find(|line| line.starts_with(PREFIX));
+        let line = text.lines().map(str::trim).find(|line| line.starts_with(Self::PREFIX));
         let line = line.ok_or_else(|| {
             Error::Invalid(format!(
-                "not a recovery key: no line begins with {PREFIX}; use the key that `hactl cluster init` showed"
+                "not a recovery key: no line begins with {}; use the key that `hactl cluster init` showed",
+                Self::PREFIX
             ))
         })?;
         let identity = Identity::from_str(line)
