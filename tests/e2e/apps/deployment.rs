@@ -1,9 +1,9 @@
-//! Tests the life cycle of a Deployment with each supported kubectl version.
+//! Tests the life cycle of a Deployment. `tests/kubectl` runs the same commands with each supported kubectl version.
 
 use std::path::Path;
 
 use crate::fixtures::pods::KubectlRunner;
-use crate::support::{LocalTestCluster, eventually, kubectls, text};
+use crate::support::{LocalTestCluster, eventually, kubectl_default, kubectls, text};
 
 /// One kubectl binary, run against a local cluster.
 struct KubectlBinaryRunner<'a> {
@@ -44,14 +44,13 @@ impl KubectlBinaryRunner<'_> {
 }
 
 #[test]
-fn deployment_lifecycle_works_with_every_supported_kubectl() {
+fn a_deployment_is_spread_scaled_updated_and_measured() {
     let local = LocalTestCluster::up(3, 2);
     // A node loses its taint only after it has become Ready.
     KubectlRunner(local.kubeconfig()).wait_for("nodes", "{.items[*].spec.taints[*].key}", "");
+    check_deployment_lifecycle(&KubectlBinaryRunner { local: &local, program: &kubectl_default() });
     for program in kubectls() {
-        let kubectl = KubectlBinaryRunner { local: &local, program: &program };
-        check_deployment_lifecycle(&kubectl);
-        check_invalid_requests_are_rejected(&kubectl);
+        check_invalid_requests_are_rejected(&KubectlBinaryRunner { local: &local, program: &program });
     }
     check_resource_metrics(&local);
 }
