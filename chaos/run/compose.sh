@@ -32,6 +32,23 @@ has_all_machines() {
         ([.members[] | select(.voter)] | length) == 3 and ([.nodes[] | select(.ready == "true")] | length) == 2'
 }
 
+has_lost_node() {
+    on_master get node node-2 | grep NotReady
+}
+
+# Writes the sample application's pages, which name their pods, to a file. Fails unless all four pods respond.
+save_pages() {
+    for _ in {1..30}; do
+        curl -fsS --max-time 5 "http://$address/" || return
+    done >"$1"
+    sort --unique --output "$1" "$1"
+    [ "$(wc --lines <"$1")" = 4 ]
+}
+
+has_new_pods() {
+    save_pages "$dir/pages-now" && ! cmp "$dir/pages-before" "$dir/pages-now"
+}
+
 # Prints everything that the services could leave behind, except images.
 inventory() {
     docker ps --all --format 'container {{.Names}}'
@@ -67,8 +84,20 @@ docker-compose exec -T master-1 hactl get nodes
 
 docker-compose exec -T master-1 hactl apply -f - <deploy/sample.yaml
 address=$(on_master get service sample -o json | jq --raw-output .spec.clusterIP)
-eventually curl -fsS --max-time 5 "http://$address/"
+eventually save_pages "$dir/pages-before"
 echo "The sample application responds at $address."
+
+docker-compose kill node-2
+eventually has_lost_node
+eventually save_pages "$dir/pages-now"
+diff "$dir/pages-before" "$dir/pages-now"
+for pod in $(on_master get pods -o wide | awk '/ node-2 / { print $1 }'); do
+    docker ps --quiet --filter "label=hactl.io/pod-name=$pod" | xargs docker rm --force
+done
+eventually has_new_pods
+echo "Pods outlive their node's container, and are replaced when their own are gone."
+docker-compose start node-2
+eventually has_all_machines
 
 # Together, the two scenarios kill, stop and freeze services.
 scenario=("$chaos" run --target compose --hactl "$hactl" --duration 30s --pace 4)

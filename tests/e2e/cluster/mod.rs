@@ -1,7 +1,6 @@
 //! Tests of whole clusters: installation, joining, certificates, failures and disaster recovery.
 
 pub(crate) mod certificates;
-pub(crate) mod compose;
 pub(crate) mod csi;
 pub(crate) mod database;
 pub(crate) mod disaster_recovery;
