@@ -1,5 +1,5 @@
-//! Tests of exec, attach, logs and port forwarding through every master, with each supported kubectl version. It is a
-//! separate test binary so that nothing else uses Docker meanwhile.
+//! Tests of exec, attach, logs and port forwarding through every master, with the oldest and the newest supported
+//! kubectl. It is a separate test binary so that nothing else uses Docker meanwhile.
 
 #![allow(clippy::disallowed_methods, reason = "tests need no supervision or durability")]
 
@@ -68,7 +68,10 @@ impl KubectlWithContext<'_> {
 fn exec_logs_and_port_forward_work_through_every_master() {
     let _tools = TestToolsImage::load();
     let local = LocalTestCluster::up(3, 1);
-    let programs = kubectls();
+    // The oldest uses SPDY, and the newest WebSocket. `tests/kubectl` runs these commands with each version.
+    let installed = kubectls();
+    let mut programs = Vec::from_iter(installed.first().into_iter().chain(installed.last()).cloned());
+    programs.dedup();
     let first = KubectlWithContext { local: &local, program: &programs[0], context: "local" };
     for manifest in [POD, SERVICE] {
         let made = first.output_with_stdin(&["apply", "-f", "-"], manifest.as_bytes());
