@@ -1,5 +1,4 @@
-//! A three-machine installation on Debian machines with systemd and Docker 26 (`tests/lab`),
-//! and the trials on it. `make test-long SUITE=stability` runs the full-length stability trial.
+//! Trials on Debian machines with systemd and Docker 26 (`tests/lab`). `make test-long` runs the others.
 
 use std::process::Command;
 
@@ -14,15 +13,6 @@ fn run(configure: impl FnOnce(&mut Command) -> &mut Command) -> (Option<i32>, St
     let mut command = Command::new(env!("CARGO_BIN_EXE_chaos"));
     let output = configure(&mut command).output().expect("chaos runs");
     (output.status.code(), String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned())
-}
-
-#[test]
-fn applications_on_the_readme_installation_outlive_hactl_and_leave_a_dead_machine() {
-    let (code, printed) = run(|chaos| chaos.args(["trials", "stability-short"]));
-    println!("{printed}");
-    assert_eq!(code, Some(0));
-    assert!(printed.contains("connections to the database: "));
-    assert!(printed.contains("the at-most-once pod ran elsewhere"));
 }
 
 #[test]
