@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lab::{Backend, Lab, Topology};
+use nix::unistd::Pid;
 use serde_json::Value;
 
 /// The binary under test. `make test-long` selects the released one.
@@ -175,6 +176,14 @@ impl LocalTestCluster {
         let masters = status["masters"].as_array().expect("masters");
         let found = masters.iter().find(|one| one["name"] == master).expect("the master");
         found["api"].as_str().expect("an address").trim_start_matches("https://").to_owned()
+    }
+
+    /// Returns the process ID of a master, which must be running.
+    pub fn pid(&self, master: &str) -> Pid {
+        let status = self.status();
+        let masters = status["masters"].as_array().expect("masters");
+        let found = masters.iter().find(|one| one["name"] == master).expect("the master");
+        Pid::from_raw(serde_json::from_value(found["pid"].clone()).expect("it runs"))
     }
 
     /// Returns the cluster's `local.json`, which lists each master's ports.

@@ -28,13 +28,6 @@ fn up_with_small_disks(masters: usize, small: &[&str], mib: u64, reserve: &str) 
     LocalTestCluster::up_on(LocalTestCluster::fresh(), topology, &["--disk-reserve", reserve])
 }
 
-fn pid(local: &LocalTestCluster, master: &str) -> i64 {
-    let status = local.status();
-    let masters = status["masters"].as_array().expect("masters");
-    let found = masters.iter().find(|one| one["name"] == master).expect("the master");
-    found["pid"].as_i64().expect("alive")
-}
-
 async fn get(local: &LocalTestCluster, master: &str, path: &str) -> Result<String, String> {
     let client = local.client(master).await;
     let request = http::Request::get(path).body(Vec::new()).expect("request");
@@ -74,7 +67,7 @@ async fn wait_for_write(local: &LocalTestCluster, master: &str, name: &str) {
 async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space() {
     let local = up_with_small_disks(3, &["master-1"], 96, "16MiB");
     let small = local.lab.machine("master-1").expect("a machine");
-    let before = pid(&local, "master-1");
+    let before = local.pid("master-1");
     create(&local, "master-2", "before", "1").await.expect("create");
 
     small.inject(NEARLY_FULL).expect("injected");
@@ -107,7 +100,7 @@ async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space()
     create(&local, "master-1", "afterwards", "1").await.expect("create");
     let expected = list_all_objects(&local.client("master-2").await).await;
     assert_eq!(list_all_objects(&local.client("master-1").await).await, expected);
-    assert_eq!(pid(&local, "master-1"), before, "the same process");
+    assert_eq!(local.pid("master-1"), before, "the same process");
 
     // A master that starts on a completely full disk uses its reserve file.
     local.ok(&["local", "kill", "master-1"]);
@@ -132,7 +125,7 @@ async fn writes_survive_one_full_disk_and_are_rejected_while_a_majority_is_full(
         });
     };
     let term = member(&local, "master-1")["term"].as_u64();
-    let before: Vec<i64> = full.iter().map(|name| pid(&local, name)).collect();
+    let before: Vec<Pid> = full.iter().map(|name| local.pid(name)).collect();
 
     // One full follower: the leader stays, and commits writes with the third master.
     small[0].inject(NEARLY_FULL).expect("injected");
@@ -180,7 +173,7 @@ async fn writes_survive_one_full_disk_and_are_rejected_while_a_majority_is_full(
             if all == expected { Ok(()) } else { Err(format!("{} of {} objects", all.len(), expected.len())) }
         })
         .await;
-        assert_eq!(pid(&local, name), pid_before, "the same process");
+        assert_eq!(local.pid(name), pid_before, "the same process");
     }
 }
 
@@ -203,7 +196,7 @@ async fn a_disk_that_fills_up_in_the_middle_of_a_write_loses_nothing_acknowledge
     let local = up_with_small_disks(1, &["master-1"], 128, "1MiB");
     let small = local.lab.machine("master-1").expect("a machine");
     let fault = Fault::FullDisk(8 << 10);
-    let before = pid(&local, "master-1");
+    let before = local.pid("master-1");
     let mut acknowledged = Vec::new();
     let mut refusals = 0;
     for round in 0..2 {
@@ -218,7 +211,7 @@ async fn a_disk_that_fills_up_in_the_middle_of_a_write_loses_nothing_acknowledge
                 }
             }
         }
-        assert_eq!(pid(&local, "master-1"), before, "the process stays up");
+        assert_eq!(local.pid("master-1"), before, "the process stays up");
         small.heal(fault).expect("healed");
         local.serves("master-1").await;
         wait_for_write(&local, "master-1", &format!("again-{round}")).await;
@@ -302,7 +295,7 @@ async fn a_power_loss_on_all_masters_loses_no_acknowledged_write() {
     for name in &masters {
         local.lab.machine(name).expect("a machine").record_syncs().expect("recording");
     }
-    let pids: Vec<i64> = masters.iter().map(|name| pid(&local, name)).collect();
+    let pids: Vec<Pid> = masters.iter().map(|name| local.pid(name)).collect();
     let mut writers = Vec::new();
     for (at, name) in masters.iter().enumerate() {
         let api: Api<ConfigMap> = Api::default_namespaced(local.client(name).await);
@@ -325,7 +318,7 @@ async fn a_power_loss_on_all_masters_loses_no_acknowledged_write() {
     })
     .await;
     for pid in pids {
-        kill(Pid::from_raw(pid as i32), Signal::SIGKILL).expect("kill");
+        kill(pid, Signal::SIGKILL).expect("kill");
     }
     let mut acknowledged = Vec::new();
     for writer in writers {

@@ -137,12 +137,7 @@ async fn a_master_with_a_diverged_state_is_quarantined_until_it_is_replaced() {
     get(&local, &victim, "/api/v1/namespaces/default/configmaps/kept-3").await.expect("the victim has applied it");
 
     // Stop the master gracefully, so that its state is on disk.
-    let pid = {
-        let status = local.status();
-        let found = status["masters"].as_array().expect("masters").iter().find(|one| one["name"] == *victim).cloned();
-        found.expect("listed")["pid"].as_i64().expect("a pid")
-    };
-    let process = nix::unistd::Pid::from_raw(i32::try_from(pid).expect("a pid"));
+    let process = local.pid(&victim);
     nix::sys::signal::kill(process, nix::sys::signal::Signal::SIGTERM).expect("a signal");
     eventually("it ends", || if nix::sys::signal::kill(process, None).is_err() { Ok(()) } else { Err("it runs") });
     diverge(&data_dir, "kept-3");
